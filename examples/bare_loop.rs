@@ -328,6 +328,7 @@ fn main() -> anyhow::Result<()> {
             "usage: bare_loop DIRECTORY MOUNTPOINT [passthrough | writeback | xattr | xattr-direct]"
         ),
     };
+
     let mut config = Config::default();
     (config.n_threads, config.clone_fd) = (Some(4), true);
     config.mount_options = vec![MountOption::DefaultPermissions];

@@ -19,6 +19,7 @@ fn main() -> anyhow::Result<()> {
             format!("line {i}\n").repeat(1 + i * 9000),
         )?;
     }
+
     let profile = Profile::UNIXFS_V1_2025;
     let mut blocks = HashMap::new();
     let mut entries = Vec::new();
@@ -31,10 +32,12 @@ fn main() -> anyhow::Result<()> {
         let name = entry.file_name().to_string_lossy().into_owned();
         entries.push(DirectoryEntry { name, link });
     }
+
     let root = build_directory(&profile, entries, &mut |cid, data| {
         blocks.insert(cid, data);
         Ok(())
     })?;
+
     let mut out = File::create(dir.join("tree.car"))?;
     let load = &mut |cid: &_| blocks.get(cid).cloned().ok_or(ContentError::Missing(*cid));
     let report = export(&mut out, 1, &[root.cid], load, &mut |_, _| {})?;

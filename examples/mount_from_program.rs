@@ -11,6 +11,7 @@ fn main() -> anyhow::Result<()> {
             "usage: mount_from_program VOLUME MOUNTPOINT (make the volume with `cairn init`)"
         );
     };
+
     run_mount(&MountRequest {
         volume: std::path::absolute(volume)?,
         mountpoint: std::path::absolute(mountpoint)?,

@@ -14,6 +14,7 @@ fn main() -> anyhow::Result<()> {
     for i in 0..100 {
         volume.write_file(format!("file-{i}"), format!("number {i}").as_bytes())?;
     }
+
     let text = String::from_utf8(volume.read_file("file-42")?)?;
     println!("{} is {text:?}", volume.cid("file-42")?);
     println!("the tree is {}", volume.cid("/")?);

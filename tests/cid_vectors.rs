@@ -48,6 +48,7 @@ fn reader(how: &Value) -> Box<dyn Read> {
     if let Some(text) = how["utf8"].as_str() {
         return Box::new(std::io::Cursor::new(text.as_bytes().to_vec()));
     }
+
     let size = how["size"].as_u64().unwrap();
     match how["pattern"].as_str().unwrap() {
         "mod251" => Box::new(Mod251(0).take(size)),
@@ -102,6 +103,7 @@ fn directory(profile: &Profile, how: &Value) -> Link {
             }
         }
     }
+
     if let Some(numbered) = how["numbered"].as_object() {
         let format = numbered["format"].as_str().unwrap();
         let content = file(profile, &numbered["content"]);
@@ -113,8 +115,10 @@ fn directory(profile: &Profile, how: &Value) -> Link {
             at.leaves.insert(name, content);
         }
     }
+
     if let Some(names) = how["chacha20_names"].as_object() {
         const ALPHABET: &[u8; 39] = b"abcdefghijklmnopqrstuvwxyz01234567890-_";
+
         let content = file(profile, &names["content"]);
         let mut stream = key_stream(names["seed"].as_str().unwrap());
         let count = names["count"].as_u64().unwrap();
@@ -130,6 +134,7 @@ fn directory(profile: &Profile, how: &Value) -> Link {
             tree.leaves.insert(name, content);
         }
     }
+
     tree.build(profile)
 }
 
@@ -161,5 +166,6 @@ fn check_vectors(is_wanted: fn(u64) -> bool) -> usize {
         assert_eq!(link.cid.to_string(), vector["cid"].as_str().unwrap(), "{name} {profile}");
         assert_eq!(Some(link.tsize), vector["tsize"].as_u64(), "tsize of {name} {profile}");
     }
+
     vectors.len()
 }

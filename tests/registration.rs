@@ -70,8 +70,10 @@ fn registered_kind_parses_and_opens() {
     assert!(tape.is_same_place(&spec("tape://shelf")));
     assert!(!tape.is_same_place(&spec("tape://other")) && !tape.is_same_place(&spec("/shelf")));
     assert_eq!(open(&tape, true).unwrap().kind(), "memory");
+
     let changed = tape.with(&BTreeMap::from([("speed".to_owned(), String::new())])).unwrap();
     assert_eq!(changed.url, "tape://shelf?tier=cold");
+
     for (url, hint) in [
         ("tape://shelf?speed=bad", "write a better value"),
         ("tape://shelf?colour=red", "read_only, speed, tier"),
@@ -96,6 +98,7 @@ fn registered_credential_settings_stay_on_this_machine() {
     assert_eq!(stored.without_auth().url, "safe://a?proxy=p&speed=1");
     assert_eq!(stored.with_auth_of(&spec("safe://a?login=y")).url, "safe://a?speed=1&login=y");
     assert_eq!(stored.moved_to(&spec("safe://b")).url, "safe://b?speed=1");
+
     let unknown = BackendSpec { id: stored.id, url: "unknown://a?auth=x&speed=1".to_owned() };
     assert_eq!(unknown.without_auth().url, "unknown://a?speed=1");
 }
@@ -103,6 +106,7 @@ fn registered_credential_settings_stay_on_this_machine() {
 #[test]
 fn clashing_and_invalid_kinds_are_rejected() {
     use RegisterError::{InvalidScheme, NameTaken, NoScheme, SchemeTaken, SettingTaken};
+
     let first = custom("first", &["first"], &[]);
     register(first).unwrap();
     for (kind, expected) in [
@@ -117,6 +121,7 @@ fn clashing_and_invalid_kinds_are_rejected() {
     ] {
         assert_eq!(register(kind), Err(expected));
     }
+
     assert!(
         error("second://a").contains("not a kind of backend"),
         "a rejected kind leaves nothing behind"

@@ -101,6 +101,7 @@ fn repository() -> Tree {
             paths
         }
     };
+
     // Skip tracked files that were deleted, and dangling symlinks.
     paths
         .into_iter()
@@ -117,6 +118,7 @@ fn walk(root: &Path, folder: &Path, paths: &mut Vec<String>) {
         if matches!(name.as_str(), "target" | ".git") {
             continue;
         }
+
         if entry.file_type().unwrap().is_dir() {
             walk(root, &path, paths);
         } else {
@@ -161,6 +163,7 @@ fn first_names(rest: &str) -> Vec<String> {
             _ => {}
         }
     }
+
     names
 }
 
@@ -178,6 +181,7 @@ fn imports(path: &str, code: &str) -> BTreeSet<String> {
             }
         }
     }
+
     // `src/a/b.rs` is `crate::a::b`, so `super::super::` reaches the crate root.
     let depth = path.split('/').count() - 1 - usize::from(path.ends_with("/mod.rs"));
     let chain = "super::".repeat(depth.max(1));
@@ -198,6 +202,7 @@ fn upward_imports(tree: &Tree) -> Vec<String> {
             }
         }
     }
+
     found
 }
 
@@ -226,11 +231,13 @@ fn crowded_folders(tree: &Tree) -> Vec<String> {
         (path.starts_with("src/") || path.starts_with("tests/"))
             && !path.starts_with("tests/fixtures/")
     };
+
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     let files = tree.keys().filter(|path| is_rust(path) && is_checked(path));
     for (folder, _) in files.filter_map(|path| path.rsplit_once('/')) {
         *counts.entry(folder).or_default() += 1;
     }
+
     counts
         .into_iter()
         .filter(|(_, count)| *count > FOLDER_FILES_MAX)
@@ -299,6 +306,7 @@ fn machine_paths(tree: &Tree) -> Vec<String> {
             }
         }
     }
+
     found
 }
 
@@ -309,6 +317,7 @@ fn unsafe_code(tree: &Tree) -> Vec<String> {
         let after = code[i + "unsafe".len()..].chars().next().is_some_and(part);
         !before && !after
     };
+
     sources(tree)
         .filter(|(path, _)| !UNSAFE.contains(path))
         .filter(|(_, code)| code.match_indices("unsafe").any(|(i, _)| is_word(code, i)))
@@ -340,6 +349,7 @@ fn changed_golden_files(tree: &Tree) -> Vec<String> {
         .filter_map(|line| line.split_once("  "))
         .map(|(sum, name)| (name, sum))
         .collect();
+
     let mut found = Vec::new();
     for (path, bytes) in tree {
         let Some(name) = path.strip_prefix(GOLDEN).filter(|name| *name != "SHA256SUMS") else {
@@ -352,6 +362,7 @@ fn changed_golden_files(tree: &Tree) -> Vec<String> {
             None => found.push(format!("{list}: add the line `{sum}  {name}`")),
         }
     }
+
     found.extend(
         listed.keys().map(|name| format!("{GOLDEN}{name}: a golden file is never removed")),
     );
@@ -366,6 +377,7 @@ fn tests_that_are_not_there(tree: &Tree) -> Vec<String> {
         let names = text.split("fn ").skip(1).filter_map(|rest| rest.split('(').next());
         known.extend(names.map(str::to_owned));
     }
+
     let mut found = Vec::new();
     for (path, bytes) in tree.iter().filter(|(path, _)| path.starts_with("src/docs/")) {
         let text = String::from_utf8_lossy(bytes);
@@ -378,6 +390,7 @@ fn tests_that_are_not_there(tree: &Tree) -> Vec<String> {
             }
         }
     }
+
     found
 }
 

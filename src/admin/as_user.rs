@@ -37,6 +37,7 @@ pub(crate) fn execute(
         );
         Error::new(ErrorCode::Denied, text)
     };
+
     match message.name() {
         ListBackends::NAME | GetHistory::NAME => {}
         GetStatus::NAME => return encode(&redact_status(decode(run()?)?)),
@@ -60,6 +61,7 @@ pub(crate) fn execute(
             {
                 return Err(denied(&what));
             }
+
             let mut page: FileListing = decode(run()?)?;
             for entry in std::mem::take(&mut page.entries) {
                 page.entries.extend(filter_entry(volume, &who, top, names.len(), entry)?);
@@ -68,6 +70,7 @@ pub(crate) fn execute(
         }
         _ => return Err(refusal()),
     }
+
     run()
 }
 
@@ -114,9 +117,11 @@ fn redact_status(mut status: VolumeStatus) -> VolumeStatus {
         }
         alarm.detail = format!("{} (only the volume's owner sees the details)", alarm.alarm);
     }
+
     for record in status.last_backup.iter_mut().chain(&mut status.last_drill) {
         record.path.clear();
     }
+
     status.checkpoint.cid = None;
     for conflict in status.safety.iter_mut().flat_map(|safety| &mut safety.conflicts) {
         conflict.cid.clear();
@@ -137,6 +142,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("volume");
         Volume::create(&dir, &CreateOptions::new(Vec::new())).unwrap();
+
         let mut status = status_json(&Volume::open(&dir, &VolumeMode::default()).unwrap());
         let alarm = |kind: &str, subject: &str| json!({ "alarm": kind, "subject": subject, "detail": "/hidden", "since": "", "advice": "" });
         status["alarms"] = json!([alarm("corrupt", "hidden"), alarm("capacity", "local")]);
@@ -144,6 +150,7 @@ mod tests {
         status["safety"]["conflicts"] = json!([
             { "id": "1", "cid": "hidden", "written": "", "files": 0, "bytes": 0, "readable": true },
         ]);
+
         let status = encode(&redact_status(decode(status).unwrap())).unwrap();
         assert!(!status.to_string().contains("hidden"), "{status}");
         assert_eq!(status["alarms"][1]["subject"], "local");

@@ -55,6 +55,7 @@ fn in_batches(
         }
         Ok::<(), Error>(())
     };
+
     let mut outcome = Ok(());
     let walked = volume.namespace.each_file(top, &mut |_, root| {
         outcome = add(root);
@@ -84,6 +85,7 @@ fn require_cache(volume: &Volume) -> Result<()> {
 fn is_at_or_below(volume: &Volume, ino: Ino, top: Ino) -> Result<bool> {
     /// Ends the walk in a damaged tree.
     const MAX_DEPTH: usize = 4096;
+
     let mut at = ino;
     for _ in 0..MAX_DEPTH {
         if at == top || at == Ino::ROOT {
@@ -127,6 +129,7 @@ impl KeptAround {
             }
             around.others.0.insert(kept);
         }
+
         Ok(around)
     }
 }
@@ -138,9 +141,11 @@ fn refuse_beyond_cache(volume: &Volume, path: &str, bytes: u64, kept: &KeptAroun
     for ino in &kept.others.0 {
         others += measure(volume, *ino)?.bytes;
     }
+
     if kept.above.is_some() || bytes + others <= capacity {
         return Ok(());
     }
+
     Err(failed(format!(
         "{path} has {}, and the cache has room for {}\nhint: mount with a larger --cache-size, free \
          disk space, or drop what `cairn cache ls` lists",
@@ -169,6 +174,7 @@ fn download(
         Some(_) => volume.evictor.warm(roots, &cancel),
         None => volume.replicator.fetch_until(roots, &cancel).map(drop),
     };
+
     let downloaded = with_ticks(work, || {
         progress(read_bytes().saturating_sub(before));
         if let Err(error) = interruption.stop("the download") {
@@ -185,6 +191,7 @@ impl Operation for WarmCache {
         if volume.namespace.inode(ino).is_ok_and(|inode| inode.kind == FileKind::Symlink) {
             return Err(usage(format!("{path} is a symbolic link; name its target instead")));
         }
+
         let total = measure(volume, ino)?;
         let mut kept = KeptAround::of(volume, ino)?;
         refuse_beyond_cache(volume, &path, total.bytes, &kept)?;
@@ -195,11 +202,13 @@ impl Operation for WarmCache {
                     "{path} is in a restore point, which expires; restore it first"
                 )));
             }
+
             if kept.above.is_none() {
                 kept.others.0.insert(ino);
                 kept.others.store(&volume.namespace).map_err(failed)?;
             }
         }
+
         let interruption = Interruption::of_client(volume, client);
         report(progress, "bytes downloaded", Amount::default(), total);
         let mut finished_bytes = 0;
@@ -216,6 +225,7 @@ impl Operation for WarmCache {
                 report(progress, "bytes downloaded", done, total);
                 Ok(())
             })?;
+
         volume.namespace.engine().persist().map_err(failed)?;
         Ok(CachedPath { path, files, bytes })
     }
@@ -230,9 +240,11 @@ impl Operation for DropFromCache {
             let above = path_of(volume, above)?;
             return Err(usage(format!("{path} is kept as a part of {above}; drop that folder")));
         }
+
         if kept.is_kept_below {
             kept.others.store(&volume.namespace).map_err(failed)?;
         }
+
         let total = measure(volume, ino)?;
         let interruption = Interruption::of_client(volume, client);
         let mut dropped = DroppedPath { path, evicted_bytes: 0, remaining_files: 0 };
@@ -247,6 +259,7 @@ impl Operation for DropFromCache {
             report(progress, "bytes checked", done, total);
             Ok(())
         })?;
+
         Ok(dropped)
     }
 }
@@ -266,6 +279,7 @@ impl Operation for ListKept {
                 })?;
             kept.push(KeptPath { path: path_of(volume, ino)?, files, bytes, missing_files });
         }
+
         kept.sort_by(|one, other| one.path.cmp(&other.path));
         Ok(KeptInCache { kept })
     }

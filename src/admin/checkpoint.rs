@@ -50,6 +50,7 @@ impl FetchFailures {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -88,6 +89,7 @@ impl Operation for FetchAll {
                  replica (`cairn mount --local-role replica`) to fetch them all";
             return Err(usage(text));
         }
+
         let _hold = volume.store.hold();
         let total = Some(referenced_bytes(volume)?);
         let mut after = None;
@@ -110,11 +112,13 @@ impl Operation for FetchAll {
                     }
                     Err(error) => return Err(failed(error)),
                 }
+
                 contents += roots.len() as u64;
                 done = chunk.iter().map(|(_, record)| record.size).fold(done, u64::saturating_add);
                 progress(ProgressReport { what: "bytes downloaded".into(), done, total });
             }
         }
+
         failures.into_result(volume).map(|()| Fetched { contents, blocks })
     }
 }
@@ -133,6 +137,7 @@ impl Operation for WriteCheckpoint {
                 done: 0,
                 total: None,
             });
+
             let deadline = Duration::from_secs(interval) * 2 + Duration::from_mins(1);
             let waited = volume.checkpointer.wait_for_regular(deadline).map_err(failed)?;
             waited.ok_or_else(|| {

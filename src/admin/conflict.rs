@@ -125,6 +125,7 @@ pub(crate) fn keep_theirs(dir: &Path, id: Option<&String>) -> Result<Resolution>
     let volume = Volume::start(dir, &mode, &StartOptions::new(Intent::Own))?;
     let conflict = find(&volume.checkpointer.diverged_heads(), id);
     volume.close()?;
+
     let id = conflict?.id;
     remove_checkout(dir, &id)?;
     let options = StartOptions { switch_to: Some(id.clone()), ..StartOptions::new(Intent::Own) };
@@ -152,6 +153,7 @@ fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
     copy_checkpoint(conflict, &checkpoints)?;
     let namespace = new_namespace(&dir)?;
     let loaded = load_head(&conflict.head, &namespace, &checkpoints, false).map_err(failed)?;
+
     // This side's URLs come first, because they have this machine's paths and credentials.
     let mut specs = volume.registry.specs();
     for spec in &loaded.recovered.backends {
@@ -159,10 +161,12 @@ fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
             specs.push(spec.clone());
         }
     }
+
     let keys = KeyStore::of_volume(&dir);
     if let Some(keyring) = KeyStore::of_volume(&volume.dir).load().map_err(failed)? {
         keys.import(&keyring, Evidence::default()).map_err(failed)?;
     }
+
     let backends = open_readers(&specs, &dir, &keys);
     let survey = Survey::run(volume.identity.id, &backends, &volume.bridge, SURVEY_DEADLINE);
     let (recovered, _) =
@@ -172,6 +176,7 @@ fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
     write_settings(&dir, &specs, &recovered.policy, &recovered.definitions)?;
     let cache = LocalChange { role: Some(LocalRole::Cache), cache_bytes: Some(BROWSE_CACHE) };
     complete_folder(&dir, lock, &recovered, &cache)?;
+
     // Its mount is another process, which must find the nodes' stores.
     RememberedCluster::load(&volume.dir)?.map_or(Ok(()), |cluster| cluster.save(&dir))?;
     Ok(dir)
@@ -183,6 +188,7 @@ pub(crate) fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comp
     volume.vfs.commit_all().map_err(failed)?;
     let scratch = tempfile::tempdir_in(&conflict.dir).map_err(failed)?;
     copy_checkpoint(&conflict, scratch.path())?;
+
     let theirs = new_namespace(scratch.path())?;
     load_head(&conflict.head, &theirs, scratch.path(), true).map_err(failed)?;
     let (names, display_path) = split_path(&request.path)?;
@@ -192,6 +198,7 @@ pub(crate) fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comp
         limit: request.limit,
         found: Comparison::default(),
     };
+
     let start = [walk.mine, walk.theirs].map(|tree| resolve(tree, &names));
     let [mine, theirs] = start;
     let mine = mine.map_err(failed)?;
@@ -199,6 +206,7 @@ pub(crate) fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comp
     if mine.is_none() && theirs.is_none() {
         return Err(not_found(format!("neither side has {display_path}")));
     }
+
     let path: Vec<u8> = names.iter().flat_map(|name| [b"/", name.as_bytes()].concat()).collect();
     walk.run(path, mine, theirs).map_err(failed)?;
     walk.found.differences.sort_by(|a, b| a.path.cmp(&b.path));
@@ -248,6 +256,7 @@ impl Walk<'_> {
                 Ok(())
             })?;
         }
+
         Ok(())
     }
 
@@ -262,12 +271,14 @@ impl Walk<'_> {
         let b = theirs.map(|ino| self.theirs.inode(ino)).transpose()?;
         let is_directory = |inode: &InodeRecord| inode.kind == FileKind::Directory;
         let content = |one: &InodeRecord| (one.kind, one.content, one.target.clone(), one.rdev);
+
         // Patches have no CID until they are replayed.
         let chain = theirs.and_then(|ino| self.theirs.chains.get(ino));
         let differs = |a: &InodeRecord, b: &InodeRecord| match &chain {
             Some(chain) if !chain.is_sealed(b) => !chain.ends_at(a.size, a.mtime),
             _ => content(a) != content(b),
         };
+
         let attributes = |one: &InodeRecord| (one.mode, one.uid, one.gid, one.policy.clone());
         let difference = match (&a, &b) {
             (Some(_), None) => Some(Difference::OnlyMine),
@@ -276,6 +287,7 @@ impl Walk<'_> {
             (Some(a), Some(b)) if attributes(a) != attributes(b) => Some(Difference::Attributes),
             _ => None,
         };
+
         let directories = a.iter().chain(&b).all(is_directory);
         let descend = mine.zip(theirs).filter(|_| directories).map(|(a, b)| (path.clone(), a, b));
         if let Some(difference) = difference {
@@ -287,6 +299,7 @@ impl Walk<'_> {
                     .push(DifferingPath { difference, path: printable_path(&path) });
             }
         }
+
         Ok(descend)
     }
 }

@@ -60,6 +60,7 @@ impl Report {
         } else {
             sample.more += problems;
         }
+
         if self.listed.len() < MAX_LISTED_PROBLEMS {
             self.listed.push(text);
         }
@@ -103,10 +104,12 @@ pub(super) fn fsck(volume: &Volume, request: &Fsck, progress: Progress<'_>) -> R
                     hint: run the check on the writer; replace a damaged follower with a new folder";
         return Err(usage(text));
     }
+
     let mut report = Report::default();
     let _hold = volume.store.hold();
     volume.vfs.commit_all().map_err(failed)?;
     read_all_rows(volume).map_err(failed)?;
+
     let problems =
         volume.namespace.check(repair, &mut |problem| report.add(format!("metadata: {problem}")));
     let problems = problems.map_err(failed)?;
@@ -115,6 +118,7 @@ pub(super) fn fsck(volume: &Volume, request: &Fsck, progress: Progress<'_>) -> R
     check_contents(volume, deep, &mut report, progress)?;
     check_checkpoints(volume, repair, &mut report)?;
     check_events(volume, repair, &mut report);
+
     let remaining = report.found - report.repaired.min(report.found);
     let reclaimable_bytes = reclaimable(volume);
     if remaining > 0 {
@@ -127,6 +131,7 @@ pub(super) fn fsck(volume: &Volume, request: &Fsck, progress: Progress<'_>) -> R
         let text = format!("the volume has {problems}:\n  {}\nhint: {hint}", report.summary());
         return Err(Error::new(ErrorCode::Damaged, text));
     }
+
     Ok(FsckReport {
         problems: report.found,
         repaired: report.repaired,
@@ -182,6 +187,7 @@ fn check_blocks(
             },
         )
         .map_err(failed)?;
+
     if repair {
         for id in bad {
             // Without an index entry, the fetch downloads the block from another replica and stores
@@ -193,6 +199,7 @@ fn check_blocks(
             }
         }
     }
+
     Ok(())
 }
 
@@ -210,6 +217,7 @@ fn check_contents(
 ) -> Result<()> {
     let mut after = None;
     let mut done = 0;
+
     // Paths are looked up at the end, because each lookup scans the inodes.
     let mut damaged = Vec::new();
     let mut add = |root: Cid, problem: String| {
@@ -220,6 +228,7 @@ fn check_contents(
             report.kinds.entry("file".into()).or_default().more += 1;
         }
     };
+
     loop {
         let page = volume.namespace.contents_page(after.as_ref(), 1024).map_err(failed)?;
         let Some((last, _)) = page.last() else { break };
@@ -246,12 +255,14 @@ fn check_contents(
             }
             done += 1;
         }
+
         progress(ProgressReport {
             what: "files checked".into(),
             done,
             total: Some(volume.namespace.stats().pins),
         });
     }
+
     // Damaged metadata can make the lookup fail; the CIDs still identify the files.
     let paths = volume.paths.paths(damaged.iter().map(|(root, _)| *root)).unwrap_or_default();
     for (root, problem) in damaged {
@@ -277,6 +288,7 @@ fn check_events(volume: &Volume, repair: bool, report: &mut Report) {
         if !repair {
             continue;
         }
+
         let registry = &volume.registry;
         let id = &volume.identity.id;
         match repair_event_file(registry, &volume.bridge, id, (dir, &file)) {
@@ -296,6 +308,7 @@ fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Resu
     let mut manifests: Vec<_> = paths.collect::<Result<_, _>>().map_err(failed)?;
     manifests.retain(|path| path.extension().is_some_and(|ext| ext == "json"));
     manifests.sort();
+
     let Some(newest) = manifests.last() else { return Ok(()) };
     let checked = std::fs::read(newest)
         .map_err(|e| e.to_string())
@@ -311,6 +324,7 @@ fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Resu
                     return Err(format!("{} does not match its CID", path.display()));
                 }
             }
+
             let base = dir.join(format!("base-{:012}", manifest.base.sequence));
             let deltas: Vec<_> =
                 manifest.deltas.iter().map(|file| dir.join(Manifest::local_name(file))).collect();
@@ -320,6 +334,7 @@ fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Resu
             }
             Ok(())
         });
+
     if let Err(reason) = checked {
         report.add(format!("checkpoint {}: {reason}", newest.display()));
         if repair {
@@ -331,5 +346,6 @@ fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Resu
         report.add(format!("checkpoint: {} was damaged; a new one was written", path.display()));
         report.repaired += 1;
     }
+
     Ok(())
 }

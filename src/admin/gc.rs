@@ -40,6 +40,7 @@ pub(crate) fn gc(
             "cannot delete anything: the volume is mounted read-only; omit --run for a dry run";
         return Err(usage(text));
     }
+
     let ids = match &request.id {
         Some(id) if id == "local" => vec![BackendId::local()],
         Some(id) => vec![known_backend(volume, id)?],
@@ -58,6 +59,7 @@ pub(crate) fn gc(
         // A pass writes a checkpoint before it frees anything.
         space_reserve(volume.store.root()).release_if_full();
     }
+
     let _reclaiming = run.then(|| volume.namespace.engine().reclaiming());
     // A begun point is completed first, so that `--no-grace` removes it too.
     volume.vfs.finish_restore_point().map_err(failed)?;
@@ -65,10 +67,12 @@ pub(crate) fn gc(
     if request.abandon_whole {
         abandon_whole_points(volume, &ids)?;
     }
+
     if run {
         keeper.end_whole_points_if_off()?;
         volume.advance_whole_points();
     }
+
     let removed_restore_points = match (request.no_grace, request.abandon_whole) {
         (false, _) => 0,
         (true, false) => keeper.remove_all()?,
@@ -79,10 +83,12 @@ pub(crate) fn gc(
         keeper.remove_expired()?;
         keeper.sweep()?;
     }
+
     if request.abandon_whole {
         let retention = Retention::new(&volume.namespace, volume.registry.locations());
         ids.iter().try_for_each(|id| retention.abandon_earlier_versions(id)).map_err(failed)?;
     }
+
     let mut locations = Vec::new();
     let progress = RefCell::new(progress);
     for (done, id) in ids.iter().enumerate() {
@@ -100,6 +106,7 @@ pub(crate) fn gc(
             }
             pass
         };
+
         match pass {
             Ok(pass) => locations.push(pass),
             Err(error) if ids.len() == 1 => return Err(error),
@@ -109,6 +116,7 @@ pub(crate) fn gc(
             }
         }
     }
+
     Ok(GcReport {
         dry_run: !run,
         grace_s: grace_s(volume, request),
@@ -145,6 +153,7 @@ fn abandon_whole_points(volume: &Volume, ids: &[BackendId]) -> Result<()> {
             record_event(volume, EventKind::SettingChanged, id.as_str(), detail);
         }
     }
+
     Ok(())
 }
 
@@ -239,9 +248,11 @@ fn collect_backend(
         report.deleted_bytes += first.deleted_bytes;
         report.released_copies += first.released_copies;
     }
+
     if run {
         report_pass(&volume.events, id, &report);
     }
+
     if has_other_keys {
         volume.collector.retire_journal(id).map_err(failed)?;
     }

@@ -66,6 +66,7 @@ fn walkdir(dir: &Path) -> Vec<std::fs::Metadata> {
             found.push(entry.metadata().unwrap());
         }
     }
+
     found
 }
 
@@ -83,6 +84,7 @@ fn ino_of(volume: &Volume, file: &str) -> Ino {
     if let Ok((ino, _)) = volume.vfs.lookup(Ino::ROOT, &name(file)) {
         return ino;
     }
+
     let node = NewNode {
         kind: FileKind::File,
         mode: 0o644,
@@ -115,6 +117,7 @@ fn read(volume: &Volume, file: &str) -> Vec<u8> {
         assert!(count > 0, "{file} ends at {at}");
         at += count;
     }
+
     volume.vfs.release(handle).unwrap();
     data
 }
@@ -149,6 +152,7 @@ fn local_gc_frees_dead_files_and_spares_backends() {
         write(&volume, &format!("small-{n}"), 0, &random(100 + n, 60_000), true);
     }
     assert!(volume.drain(None, &mut |_| {}).unwrap());
+
     let store = world.path("volume/store");
     let stored = || ["b/blocks", "b/packs"].map(|folder| used(&world.path(folder)));
     let before = used(&store).0;
@@ -159,6 +163,7 @@ fn local_gc_frees_dead_files_and_spares_backends() {
         volume.vfs.unlink(Ino::ROOT, &name(&format!("small-{n}"))).unwrap();
     }
     assert!(volume.drain(None, &mut |_| {}).unwrap());
+
     // The verification of an edit reads the previous root, and would download it again.
     wait_for_verification(&volume, "changed");
     let waiting = is_clean(&volume).reclaimable_bytes.unwrap();
@@ -169,10 +174,12 @@ fn local_gc_frees_dead_files_and_spares_backends() {
     // 8 reserved for the open pack.
     assert!(after + (21 << 20) <= before, "{before} to {after}");
     assert_eq!(is_clean(&volume).reclaimable_bytes, Some(0));
+
     // The backend has lost no blocks.
     for (now, before) in stored().iter().zip(on_backend) {
         assert!(now.0 >= before.0 && now.1 >= before.1, "{now:?}");
     }
+
     let mut changed = random(2, 8 << 20);
     changed[1 << 20..3 << 20].copy_from_slice(&random(4, 2 << 20));
     volume.close().unwrap();
@@ -180,6 +187,7 @@ fn local_gc_frees_dead_files_and_spares_backends() {
     let volume = world.open();
     assert!(read(&volume, "changed") == changed);
     assert!(read(&volume, "kept") == random(3, 3 << 20));
+
     for n in (0..400).filter(|n| n % 8 == 0) {
         assert!(read(&volume, &format!("small-{n}")) == random(100 + n, 60_000));
     }
@@ -190,6 +198,7 @@ fn local_gc_frees_dead_files_and_spares_backends() {
 fn gc_keeps_live_data_under_concurrent_changes() {
     let seed = crate::runtime::test_seed();
     eprintln!("seed {seed}");
+
     // Without backends, no other replica can mask a loss.
     let world = World::new(&[], "min=1,target=1,max=1");
     let mut expected: BTreeMap<String, Vec<u8>> = BTreeMap::new();
@@ -207,6 +216,7 @@ fn gc_keeps_live_data_under_concurrent_changes() {
                 }
                 removed
             });
+
             let workers: Vec<_> = (0..3)
                 .map(|worker| {
                     let prefix = format!("w{worker}-");
@@ -220,18 +230,21 @@ fn gc_keeps_live_data_under_concurrent_changes() {
                     scope.spawn(move || churn(volume, &prefix, mine, seed))
                 })
                 .collect();
+
             let ended: Vec<_> =
                 workers.into_iter().map(std::thread::ScopedJoinHandle::join).collect();
             done.store(true, Ordering::Relaxed);
             expected = ended.into_iter().flat_map(Result::unwrap).collect();
             assert!(collecting.join().unwrap() > 0, "nothing was ever collected");
         });
+
         is_clean(&volume);
         volume.close().unwrap();
         let volume = world.open();
         for (file, data) in &expected {
             assert!(read(&volume, file) == *data, "{file} of session {session}, seed {seed}");
         }
+
         collector(&volume).collect().unwrap().unwrap();
         is_clean(&volume);
         volume.close().unwrap();
@@ -280,10 +293,12 @@ fn churn(
                 let from = open(&file, false);
                 let into = open(&to, true);
                 volume.vfs.unlink(Ino::ROOT, &name(&file)).unwrap();
+
                 let mut at = 0;
                 while at < old.len() as u64 {
                     at += volume.vfs.copy_range((from, at), (into, at), old.len() as u64).unwrap();
                 }
+
                 for handle in [from, into] {
                     volume.vfs.flush(handle).unwrap();
                     volume.vfs.release(handle).unwrap();
@@ -296,6 +311,7 @@ fn churn(
             }
         }
     }
+
     files
 }
 
@@ -311,6 +327,7 @@ fn unreadable_node_aborts_gc() {
     let before = used(&world.path("volume/store")).0;
     assert!(collector(&volume).collect().is_err());
     assert_eq!(used(&world.path("volume/store")).0, before);
+
     let rows = volume.namespace.contents_page(None, 10).unwrap();
     assert_eq!(rows.len(), 2, "rows go only with a complete mark");
     volume.close().unwrap();
@@ -327,6 +344,7 @@ fn unreferenced_content_is_copied_not_shared() {
     let root = volume.namespace.inode(a).unwrap().content.unwrap();
     let shared = volume.namespace.content(&root).unwrap().unwrap();
     volume.vfs.unlink(Ino::ROOT, &name("a")).unwrap();
+
     let inode = volume.namespace.inode(b).unwrap();
     let commit = crate::metadata::ContentCommit {
         shared: true,
@@ -363,17 +381,20 @@ fn fsck_restores_damaged_event_file_from_backend() {
     volume.events.emit(EventKind::PolicySet, "volume", "target=2");
     volume.events.flush();
     assert!(volume.log.seal().unwrap());
+
     check(false).unwrap();
     let path = volume.log.dir().join(volume.log.files()[0].name());
     let whole = std::fs::read(&path).unwrap();
     let harm = || std::fs::write(&path, &whole[..whole.len() / 2]).unwrap();
     harm();
+
     // No backend has the file yet, so the damage is reported and the remainder is kept.
     let failure = check(true).unwrap_err();
     for words in ["events: ", "cannot repair", "no reachable backend"] {
         assert!(failure.to_string().contains(words), "{failure:?}");
     }
     assert_eq!(std::fs::read(&path).unwrap().len(), whole.len() / 2);
+
     std::fs::write(&path, &whole).unwrap();
     let registry = Arc::clone(&volume.registry);
     let stop = volume.shutdown.clone();
@@ -392,8 +413,10 @@ fn status_shows_damage_before_it_is_recorded() {
     let volume = world.open();
     write(&volume, "file", 0, &random(1, 4096), true);
     assert!(volume.drain(None, &mut |_| {}).unwrap());
+
     let assessor = crate::volume::safety::Assessor::new(&volume);
     let id = "b".parse().unwrap();
+
     // Nothing is verified again while the queue is paused.
     volume.registry.backend_table().write().set_paused(None, true);
     assert!(assessor.assess().backends[0].complete);

@@ -64,6 +64,7 @@ impl Operation for SetQuota {
                  `cairn quota remove`"
             )));
         }
+
         let quota = volume.vfs.set_quota(ino, limits).map_err(|e| vfs_failure(e, &path))?;
         record_event(volume, EventKind::QuotaSet, &path, &limits.to_string());
         describe(volume, &quota)

@@ -33,6 +33,7 @@ impl Operation for SetSettings {
             // Validate the policy before changing anything.
             rules::changed_policy(volume, &policy)?;
         }
+
         // These are read from the file for each request.
         let on_demand = ["backup.folders", "access.http_sources", "access.trust_network"];
         let is_live = |key: &str| RuntimeSettings::has(key) || on_demand.contains(&key);
@@ -43,6 +44,7 @@ impl Operation for SetSettings {
                 record_event(volume, EventKind::SettingChanged, &key, value);
             }
         }
+
         let change = match policy.as_str() {
             "" => None,
             text => Some(rules::set_volume(volume, text, progress)?),
@@ -119,6 +121,7 @@ fn settle_recovered(
             confirmed.enabled.push(name);
         }
     }
+
     confirmed.not_restored = all.omitted;
     Protections::default().store_disabled(&volume.dir)
 }
@@ -146,6 +149,7 @@ pub(crate) fn change(volume: &Volume, values: &BTreeMap<String, String>) -> Resu
         error => usage(error),
     })?;
     *runtime_settings = config.runtime_settings();
+
     let mut applied = Ok(());
     let grace = offline_grace(&runtime_settings.replication);
     volume

@@ -99,6 +99,7 @@ impl Operation for HoldSnapshot {
                 printable(&self.name)
             )));
         };
+
         refuse_read_only(volume)?;
         let _hold = volume.store.hold();
         volume.namespace.points.hold(point.number, self.held).map_err(failed)?;
@@ -195,6 +196,7 @@ impl Operation for ShowSnapshot {
             counted.map_err(failed)?;
             return Ok(SnapshotDetails { snapshot: describe_point(&point), exclusive_bytes });
         }
+
         let (name, root_ino, note) = find(volume, &self.name)?;
         each_file(volume, root_ino, &mut |_, root| {
             let record = volume.namespace.content(&root).map_err(failed)?;
@@ -219,10 +221,12 @@ impl Operation for RemoveSnapshot {
                     Suggestion::cairn("snapshot release").arg(point.name()).on(&volume.dir)
                 )));
             }
+
             settle(volume)?;
             record_event(volume, EventKind::SnapshotRemoved, text, "");
             return Ok(RemovedSnapshot { removed: self.name });
         }
+
         let (name, ..) = find(volume, text)?;
         volume.vfs.remove_snapshot(&name).map_err(|error| match error {
             VfsError::Posix(Errno::BUSY) => {
@@ -288,6 +292,7 @@ fn require_all_files(done: RestoredPath) -> Result<RestoredTree> {
         let text = format!("{omission}; everything else was restored to {path}\n  {lost}");
         return Err(damaged(text).with_hint(hint));
     }
+
     let RestoredPath { path, files, directories, bytes, .. } = done;
     Ok(RestoredTree { path, files, directories, bytes })
 }

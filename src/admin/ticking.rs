@@ -19,6 +19,7 @@ pub(super) fn with_ticks<T: Send>(
             tick();
         }
     };
+
     let work = move || {
         let _running = running;
         work()

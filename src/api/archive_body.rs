@@ -57,6 +57,7 @@ pub(crate) async fn download<R: IntoMessage>(
         drop(to);
         written
     });
+
     let (sender, mut receiver) = mpsc::channel::<std::io::Result<Bytes>>(BUFFERED_CHUNKS);
     tokio::task::spawn_blocking(move || {
         loop {
@@ -69,6 +70,7 @@ pub(crate) async fn download<R: IntoMessage>(
                 }
                 Err(error) => Err(error),
             };
+
             let is_last = chunk.is_err();
             // If the client disconnected, closing the pipe stops the request.
             if sender.blocking_send(chunk).is_err() || is_last {
@@ -76,6 +78,7 @@ pub(crate) async fn download<R: IntoMessage>(
             }
         }
     });
+
     let file = disposition_text(true, file_name);
     let headers = [
         (CONTENT_TYPE, HeaderValue::from_static(media_type)),
@@ -86,11 +89,13 @@ pub(crate) async fn download<R: IntoMessage>(
         writing.await.map_err(|join_error| failed(&join_error))??;
         return Ok((headers, Body::empty()).into_response());
     }
+
     let first = first.ok().flatten();
     let rest = unfold((receiver, Some((writing, permit))), |(mut receiver, writing)| async move {
         if let Some(chunk) = receiver.recv().await {
             return Some((chunk, (receiver, writing)));
         }
+
         let (writing, _permit) = writing?;
         let error = match writing.await {
             Ok(Ok(_)) => return None,

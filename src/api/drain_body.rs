@@ -76,6 +76,7 @@ impl Drop for DrainOnDrop {
                     read += piece.len();
                 }
             };
+
             // A client that keeps sending past the limits has its connection closed.
             tokio::time::timeout(DRAIN_TIMEOUT, forget).await.unwrap_or_default();
         });

@@ -180,6 +180,7 @@ impl IntoResponse for Problem {
         if status.is_server_error() {
             tracing::warn!(code = self.code.as_str(), detail = %self.detail, "a request failed");
         }
+
         let later = matches!(self.code, ProblemCode::TooMany | ProblemCode::Ending);
         // Strings and numbers always serialize.
         let body = serde_json::to_vec(&self).unwrap_or_default();
@@ -189,6 +190,7 @@ impl IntoResponse for Problem {
         if status == StatusCode::UNAUTHORIZED {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
+
         if later {
             headers.insert(RETRY_AFTER, HeaderValue::from(RETRY_AFTER_S));
         }
@@ -220,10 +222,12 @@ mod tests {
         names.sort_unstable();
         names.dedup();
         assert_eq!(names.len(), ProblemCode::ALL.len());
+
         for code in ProblemCode::ALL {
             assert!(code.status().is_client_error() || code.status().is_server_error());
             assert!(!code.hint().is_empty());
         }
+
         let body = serde_json::to_value(Problem::new(ProblemCode::NotFound, "no pin")).unwrap();
         assert_eq!((&body["code"], &body["status"]), (&"not_found".into(), &404.into()));
         assert_eq!((&body["type"], &body["title"]), (&"about:blank".into(), &"Not Found".into()));

@@ -59,15 +59,18 @@ impl EventWatch {
             wanted = self.has_subscribers();
             wanted
         };
+
         let ended = Message::new(&ListEvents { query, follow: true })
             .and_then(|message| handler.call_stream(&message, &mut forward).transpose());
         if !wanted {
             return;
         }
+
         if let Err(failure) = ended {
             tracing::debug!(%failure, "event subscription failed; falling back to polling");
         }
         *self.running.lock() = false;
+
         // Wake the subscribers so that they poll and discover that the volume is closed.
         self.newest.send_modify(|_| ());
     }

@@ -75,6 +75,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
             // Serde would fill the fields from an array by position.
             Some(_) => return Err(usage("invalid request body: expected a JSON object")),
         };
+
         let Json(given) = given.map_err(|error| match error.status() {
             StatusCode::UNSUPPORTED_MEDIA_TYPE => usage(error.body_text()),
             _ => undecodable("request body", &error.body_text()),

@@ -86,6 +86,7 @@ fn words() -> impl Strategy<Value = Vec<u8>> {
         "operation=heal",
         "é",
     ];
+
     prop_oneof![
         proptest::sample::select(KNOWN).prop_map(|word| word.as_bytes().to_vec()),
         proptest::collection::vec(any::<u8>(), 0..40),
@@ -111,6 +112,7 @@ fn query() -> impl Strategy<Value = String> {
         "path", "after", "limit", "state", "cid", "name", "format", "since", "status", "match",
         "metric", "points", "job", "replace", "force", "meta", "span", "x",
     ];
+
     let pair = (proptest::sample::select(NAMES), words());
     proptest::collection::vec(pair, 0..4).prop_map(|pairs| {
         let text = |(name, word): (&str, Vec<u8>)| {
@@ -137,6 +139,7 @@ fn headers() -> impl Strategy<Value = Vec<(&'static str, Vec<u8>)>> {
         "upload-metadata",
         "content-length",
     ];
+
     proptest::collection::vec((proptest::sample::select(NAMES), words()), 0..5)
 }
 

@@ -176,6 +176,7 @@ impl Jobs {
             let text = format!("Idempotency-Key must have 1 to {MAX_KEY_BYTES} characters");
             return Err(Problem::new(ProblemCode::Usage, text));
         }
+
         let key = key.map(|key| (caller.name.clone(), key.to_owned()));
         let mut all = self.all.lock();
         if let Some(known) = all.iter().find(|entry| key.is_some() && entry.key == key) {
@@ -187,16 +188,19 @@ impl Jobs {
                 Problem::new(ProblemCode::Usage, text).hint("use a new key for each change")
             );
         }
+
         let running = all.iter().filter(|entry| entry.shown.state == JobState::Running).count();
         if running >= MAX_RUNNING {
             let text = format!("{MAX_RUNNING} jobs are already running");
             return Err(Problem::new(ProblemCode::TooMany, text).hint("GET /api/jobs shows them"));
         }
+
         if all.len() >= MAX_RETAINED
             && let Some(oldest) = all.iter().position(|e| e.shown.state != JobState::Running)
         {
             all.remove(oldest);
         }
+
         let id = uuid::Uuid::now_v7().simple().to_string();
         let (sender, ended) = watch::channel(None);
         let shown = Job {
@@ -212,6 +216,7 @@ impl Jobs {
         };
         all.push_back(JobEntry { shown, key, request_hash, ended: ended.clone() });
         drop(all);
+
         let handler = Arc::clone(handler);
         let jobs = Arc::clone(&self.all);
         let job = id.clone();
@@ -234,9 +239,11 @@ impl Jobs {
                     }
                 }
             });
+
             // `send_replace` succeeds even if no receiver is left.
             sender.send_replace(Some(result));
         });
+
         Ok((id, ended))
     }
 
@@ -339,6 +346,7 @@ mod tests {
         assert_eq!(ask("ann", Command::Stats, Some("k")).await, Ok(0), "the same");
         assert_eq!(ask("bob", Command::Stats, Some("k")).await, Ok(1), "of another one");
         assert_eq!(ask("ann", Command::Stats, None).await, Ok(2));
+
         let other = ask("ann", Command::Status, Some("k")).await;
         assert_eq!(other, Err(ProblemCode::Usage));
         assert_eq!(jobs.list().len(), 3);
@@ -357,6 +365,7 @@ mod tests {
         }
         assert_eq!(jobs.get(&id).unwrap().progress.unwrap().done, 3);
         assert_eq!(jobs.forget(&id).unwrap_err().code, ProblemCode::Busy);
+
         for _ in 1..MAX_RUNNING {
             jobs.begin(
                 &handler,
@@ -367,6 +376,7 @@ mod tests {
             )
             .unwrap();
         }
+
         let one_more = jobs.begin(
             &handler,
             &caller("ann"),
@@ -375,6 +385,7 @@ mod tests {
             None,
         );
         assert_eq!(one_more.err().unwrap().code, ProblemCode::TooMany);
+
         counts.go_on.trigger();
         ended.wait_for(Option::is_some).await.unwrap();
         assert_eq!(jobs.get(&id).unwrap().state, JobState::Done);

@@ -193,6 +193,7 @@ impl Provider {
             });
             task.await
         };
+
         match tokio::time::timeout(DEADLINE, work).await {
             Ok(Ok(answer)) => answer.map_err(Problem::from),
             Ok(Err(cut)) => Err(Problem::new(ProblemCode::Failed, cut.to_string())),

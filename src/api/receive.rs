@@ -95,6 +95,7 @@ pub(super) async fn form(
         let text = "Content-Type must be multipart/form-data with a boundary";
         Problem::new(ProblemCode::MediaType, text).hint("curl -F file=@NAME; or PUT a single file")
     })?;
+
     let mut parts = Multipart::new(body.into_data_stream(), boundary);
     let mut added: Vec<Info> = Vec::new();
     let with_added = |added: &[Info], mut problem: Problem| {
@@ -104,6 +105,7 @@ pub(super) async fn form(
         }
         problem
     };
+
     loop {
         let part = match tokio::time::timeout(IDLE_TIMEOUT, parts.next_field()).await {
             Ok(Ok(Some(part))) => part,
@@ -120,16 +122,19 @@ pub(super) async fn form(
                 .hint("give each part a `filename`, and send options in the query string");
             return Err(with_added(&added, problem));
         }
+
         // A browser sends an empty file name for an input in which no file was chosen.
         let Some(name) = name_of(&part) else { continue };
         let mut path = directory.to_vec();
         if !path.is_empty() && !path.ends_with(b"/") {
             path.push(b'/');
         }
+
         let name = Name::new(name).map_err(|error| {
             with_added(&added, Problem::new(ProblemCode::Usage, format!("bad `filename`: {error}")))
         })?;
         path.extend(name.as_bytes());
+
         let handler = provider.handler();
         let expected = expected.clone();
         let access = access.clone();
@@ -141,6 +146,7 @@ pub(super) async fn form(
             Err(problem) => return Err(with_added(&added, problem)),
         }
     }
+
     if added.is_empty() {
         let problem = Problem::new(ProblemCode::Usage, "the form has no file");
         return Err(problem.hint("select a file; each part needs a `filename`"));

@@ -58,6 +58,7 @@ impl ResponseCache {
                 return cached.answer.clone();
             }
         }
+
         let number = self.begun.fetch_add(1, Ordering::AcqRel) + 1;
         let seen = seen();
         let at = Instant::now();
@@ -87,6 +88,7 @@ mod tests {
                 Ok(Bytes::from(number.to_string()))
             })
         };
+
         let later = async {
             // The first computation has started, so its result may be stale for later callers.
             tokio::task::yield_now().await;
@@ -101,9 +103,11 @@ mod tests {
         let (first, later) = tokio::join!(ask(), later);
         assert_eq!(first.unwrap(), "0");
         assert!(later.into_iter().all(|answer| answer.unwrap() == "1"));
+
         // With no concurrent request, the response is recomputed.
         go.notify_one();
         assert_eq!(ask().await.unwrap(), "2");
+
         let fails = async || Err(Problem::new(ProblemCode::Failed, "no"));
         assert!(shared.get(&|| None, fails).await.is_err());
     }
@@ -126,6 +130,7 @@ mod tests {
             shared.get(&seen, make).await.unwrap()
         };
         assert_eq!((ask().await, ask().await), ("0".into(), "0".into()));
+
         done.fetch_add(1, Ordering::Relaxed);
         assert_eq!((ask().await, ask().await), ("1".into(), "1".into()));
         tokio::time::advance(TTL).await;

@@ -21,6 +21,7 @@ pub fn router(provider: Arc<Provider>) -> Router {
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(guard)
         .with_state(provider);
+
     Router::new()
         .fallback_service(routes)
         .layer(from_fn(super::tus::routes::follow_protocol))

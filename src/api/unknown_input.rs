@@ -132,6 +132,7 @@ impl DeclaredInput {
             Some(_) if OPEN_BODIES.contains(&path) => DeclaredBody::Open,
             Some(_) => DeclaredBody::Checked,
         };
+
         Self {
             parameters: parameters.collect(),
             body,
@@ -177,6 +178,7 @@ impl DeclaredInput {
         let is_download = self.is_file && !self.is_change;
         let is_replace = |pair| decode(pair) == ("replace".into(), "true".into());
         let replaces = self.is_file && self.is_change && query.split('&').any(is_replace);
+
         // The pairs stay encoded, because a path need not be UTF-8.
         let mut kept: Vec<&str> = Vec::new();
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
@@ -190,6 +192,7 @@ impl DeclaredInput {
                 ignored.push(name.into_owned());
                 continue;
             }
+
             match kept.iter_mut().find(|earlier| decode(earlier).0 == name) {
                 None => kept.push(pair),
                 Some(earlier) if *earlier == pair || is_download => *earlier = pair,
@@ -198,6 +201,7 @@ impl DeclaredInput {
                 }
             }
         }
+
         let kept = kept.join("&");
         if kept != query {
             let filtered = format!("{}?{kept}", uri.path()).parse();
@@ -218,6 +222,7 @@ impl DeclaredInput {
             DeclaredBody::Open => &self.fields,
             DeclaredBody::Absent | DeclaredBody::Checked => return Ok(body),
         };
+
         let body = Bytes::from_request(Request::from_parts(parts.clone(), body), &()).await;
         let body = body.map_err(unreadable_body)?;
         parts.headers.remove(CONTENT_LENGTH);
@@ -226,10 +231,12 @@ impl DeclaredInput {
             if text.is_empty() {
                 return Ok(Body::empty());
             }
+
             // A form, or broken JSON, may ask for a dry run too.
             let mut words = text.split(|c: char| !c.is_alphanumeric() && !"_-".contains(c));
             let name = words.find(|word| resembles_dry_run(word)).unwrap_or(WHOLE_BODY);
             self.check_ignorable("input", name, false)?;
+
             let media_type = parts.headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes);
             let is_json = media_type.is_some_and(|name| name.starts_with(b"application/json"));
             if self.body == DeclaredBody::Open && (is_json || text.starts_with(['{', '['])) {
@@ -239,10 +246,12 @@ impl DeclaredInput {
             ignored.push(WHOLE_BODY.to_owned());
             return Ok(Body::empty());
         };
+
         for (name, value) in fields.iter().filter(|(name, _)| !known.contains(name)) {
             self.check_ignorable("field", name, *value == false)?;
             ignored.push(name.clone());
         }
+
         fields.retain(|name, _| known.contains(name));
         parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         Ok(Value::Object(fields).to_string().into())
@@ -269,6 +278,7 @@ fn header_value(mut names: Vec<String>) -> Option<HeaderValue> {
     names.retain(|name| !name.is_empty());
     names.sort();
     names.dedup();
+
     let mut listed = Vec::new();
     let mut bytes = 0;
     for name in names {
@@ -280,6 +290,7 @@ fn header_value(mut names: Vec<String>) -> Option<HeaderValue> {
         }
         listed.push(encoded);
     }
+
     // Encoded names are always a valid value.
     HeaderValue::try_from(listed.join(", ")).ok().filter(|value| !value.is_empty())
 }
@@ -302,6 +313,7 @@ async fn filter(
         Err(problem) if is_pinning => return problem.for_pins().into_response(),
         Err(problem) => return problem.into_response(),
     };
+
     let UnusedParameters(unused) = response.extensions_mut().remove().unwrap_or_default();
     ignored.extend(unused.into_iter().map(str::to_owned));
     if let Some(value) = header_value(ignored) {
@@ -328,6 +340,7 @@ pub(super) fn filtered((schemas, paths, handlers): DocumentedRoute) -> Documente
             declared.insert(method, input);
         }
     }
+
     (schemas, paths, handlers.route_layer(from_fn_with_state(Arc::new(declared), filter)))
 }
 

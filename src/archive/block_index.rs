@@ -84,6 +84,7 @@ impl BlockTable {
         if self.row_of(id).is_some() {
             return false;
         }
+
         let Self { rows, table, hasher, .. } = self;
         let key = Key::of(id);
         let hash = hasher.hash_one(&key);

@@ -45,6 +45,7 @@ fn list(
             soon(&next.cid, next.size);
         }
     };
+
     let mut seen = HashSet::new();
     let mut inlined = HashSet::new();
     let mut order = Vec::new();
@@ -53,31 +54,37 @@ fn list(
         if let Some(at) = stack.len().checked_sub(LOOKAHEAD_BLOCKS) {
             announce(&stack[at]);
         }
+
         if let Some(block) = inline {
             if id.codec() != cid::RAW && inlined.insert(id) {
                 stack.extend(children(&id, &block)?.into_iter().rev());
             }
             continue;
         }
+
         let key = Key::of(&id);
         if !seen.insert(key.clone()) {
             continue;
         }
+
         let declared_len = size.and_then(|len| u32::try_from(len).ok());
         if id.codec() == cid::RAW && (declared_len.is_some() || !lengths) {
             order.push((key, declared_len));
             continue;
         }
+
         let block = load(&id)?;
         if block.len() > Block::MAX_LEN {
             let reason =
                 format!("block {id} has {} bytes; the limit is {}", block.len(), Block::MAX_LEN);
             return Err(ArchiveError::Unusable(reason));
         }
+
         order.push((key, Some(block.len() as u32)));
         stack.extend(children(&id, &block)?.into_iter().rev());
         stack.iter().rev().take(LOOKAHEAD_BLOCKS).for_each(&mut announce);
     }
+
     Ok(order)
 }
 
@@ -143,6 +150,7 @@ pub(crate) fn export_measured(
         2 => true,
         _ => return Err(ArchiveError::Unusable(format!("unsupported CAR version {version}"))),
     };
+
     let order = list(roots, indexed, load, soon)?;
     let header = encode_wide_header(roots)?;
     let mut before = 0;
@@ -152,11 +160,13 @@ pub(crate) fn export_measured(
         put_v2_header(out, header.len() as u64 + sections.sum::<u64>())?;
         before = V2_DATA_OFFSET;
     }
+
     let mut stream = CarStream::start(out, roots)?;
     let mut offset = header.len() as u64;
     let mut index = IndexBuilder::default();
     let mut announce = |(key, len): &ListedBlock| soon(&key.cid(), len.map(u64::from));
     order.iter().take(LOOKAHEAD_BLOCKS).for_each(&mut announce);
+
     let total_bytes = order.iter().map(|(_, len)| len.map(u64::from)).sum();
     let mut written =
         ExportProgress { blocks: 0, total_blocks: order.len() as u64, bytes: 0, total_bytes };
@@ -165,20 +175,24 @@ pub(crate) fn export_measured(
         if let Some(later) = order.get(done + LOOKAHEAD_BLOCKS) {
             announce(later);
         }
+
         let data = load(&id)?;
         if len.is_some_and(|len| len as usize != data.len()) || data.len() > Block::MAX_LEN {
             let reason = format!("block {id} has {} bytes; expected {len:?}", data.len());
             return Err(ArchiveError::Unusable(reason));
         }
+
         stream.write(out, &id, &data)?;
         if indexed {
             index.push(&id, offset);
         }
+
         offset += section_len(&id, data.len() as u64);
         written.blocks += 1;
         written.bytes += data.len() as u64;
         progress(written);
     }
+
     let mut bytes = before + offset;
     if indexed {
         bytes += index.write(out)?;

@@ -106,6 +106,7 @@ impl Attributes {
             // A program would run as whoever extracted it.
             fs::set_permissions(path, Permissions::from_mode(mode & !acl::SETUID_AND_SETGID))?;
         }
+
         let Some(mtime) = self.mtime else { return Ok(()) };
         let times = Timestamps {
             last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT },
@@ -186,6 +187,7 @@ impl Extractor<'_, '_> {
             }
             other => return other,
         }
+
         Ok(())
     }
 
@@ -207,6 +209,7 @@ impl Extractor<'_, '_> {
             }
             Step::Filled { .. } | Step::Origin { .. } => {}
         }
+
         Ok(self.nodes)
     }
 
@@ -350,6 +353,7 @@ impl Extractor<'_, '_> {
         } else {
             create_empty(temporary, node.kind, &node.target, node.rdev)?
         };
+
         for refusal in Attributes::of(node).apply(created) {
             self.report.warnings.add(path, refusal);
         }
@@ -379,6 +383,7 @@ impl Extractor<'_, '_> {
             last_loaded.set(Some(Block { cid: *id, data: data.clone() }));
             Ok(data)
         };
+
         let mut write = |run| {
             let Run::Leaf(span) = run else { return Ok(ControlFlow::Continue(())) };
             let known = last_loaded.take().filter(|block| block.cid == span.cid);
@@ -396,6 +401,7 @@ impl Extractor<'_, '_> {
             (self.progress)("bytes extracted", self.written_bytes, None)?;
             Ok(ControlFlow::Continue(()))
         };
+
         let zeros = (root.size > Block::MAX_LEN as u64).then(|| zeros_for(&root.cid));
         let whole = 0..root.size;
         runs(root, &[whole], zeros, &mut load, &mut write)?;

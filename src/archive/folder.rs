@@ -49,6 +49,7 @@ impl CarFolder {
                 names.push(path);
             }
         }
+
         names.sort();
         for path in names {
             match car_folder.add(&path, progress) {
@@ -61,6 +62,7 @@ impl CarFolder {
                 Ok(()) | Err(_) => {}
             }
         }
+
         Ok(car_folder)
     }
 
@@ -72,6 +74,7 @@ impl CarFolder {
             if verdict != cid::Verdict::Match || section.cid.hash().code() == cid::IDENTITY {
                 continue;
             }
+
             let before = varint_len(body.len() as u64) + (body.len() - section.data.len()) as u64;
             let offset = section.offset + before;
             let len = section.data.len() as u32;
@@ -80,6 +83,7 @@ impl CarFolder {
                 offset,
                 len,
             });
+
             if self.blocks.len() > MAX_BLOCKS {
                 let reason = format!(
                     "the archives have more than {MAX_BLOCKS} blocks; use fewer archives at a time"
@@ -88,6 +92,7 @@ impl CarFolder {
             }
             progress(self.blocks.len() as u64);
         }
+
         Ok(())
     }
 

@@ -94,6 +94,7 @@ impl Archive {
         if !scanned.tolerance.accepts(&scanned.report) {
             return Err(ArchiveError::Faulty(Box::new(scanned.report)));
         }
+
         let Report { duplicates, extra, index, .. } = &scanned.report;
         Ok(Self {
             duplicates: duplicates.count,

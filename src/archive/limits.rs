@@ -145,10 +145,12 @@ impl Totals {
         if edge == Edge::Opaque {
             return;
         }
+
         let is_part = edge == Edge::Part;
         if !is_part {
             self.bytes = self.bytes.saturating_add(child.bytes);
         }
+
         self.blocks = self.blocks.saturating_add(child.blocks);
         self.entries = self.entries.saturating_add(child.entries).saturating_add((!is_part).into());
         self.nodes = self.nodes.saturating_add(child.nodes);
@@ -193,6 +195,7 @@ impl DagStats {
     pub fn check(&self) -> Result<(), ArchiveError> {
         const REPACK: &str = "repack the data with a standard chunker and layout";
         const SPLIT: &str = "split it into several archives";
+
         let refuse = |cause: String, limit: &str, next: &str| {
             Err(ArchiveError::Unusable(format!("{cause} ({limit} limit); {next}")))
         };
@@ -202,6 +205,7 @@ impl DagStats {
             let cause = format!("directories nest too deep, over {} levels", grouped(MAX_DEPTH));
             return refuse(cause, "depth", "import its subtrees separately");
         }
+
         if u64::from(all.file_depth) > MAX_FILE_DEPTH {
             let cause = format!("a file's nodes nest too deep, over {MAX_FILE_DEPTH} levels");
             return refuse(cause, "depth", REPACK);
@@ -210,6 +214,7 @@ impl DagStats {
             let cause = format!("a file is larger than {}", ByteSize(MAX_FILE_SIZE));
             return refuse(cause, "file size", "split that file or leave it out");
         }
+
         let expands = |max_count: u64, what: &str| {
             format!(
                 "its {} links expand to more than {} {what}",
@@ -217,11 +222,13 @@ impl DagStats {
                 grouped(max_count)
             )
         };
+
         let max_count = self.max_entries();
         if u64::from(all.entries) > max_count {
             let limit = if max_count == MAX_ENTRIES { "entry" } else { "expansion" };
             return refuse(expands(max_count, "directory entries"), limit, SPLIT);
         }
+
         let max_in_file = BASE_FILE_BLOCKS + FILE_BLOCKS_PER_LINK * links;
         if *max_small_blocks > max_in_file {
             return refuse(expands(max_in_file, "small blocks in one file"), "expansion", REPACK);

@@ -44,6 +44,7 @@ pub fn encode_metadata(rows: &[Change], spool: &Path) -> Result<(Cid, Vec<Block>
         }
         writer.push(row)?;
     }
+
     writer.finish()?;
     let mut blocks = Vec::new();
     let mut entries = Vec::new();
@@ -57,6 +58,7 @@ pub fn encode_metadata(rows: &[Change], spool: &Path) -> Result<(Cid, Vec<Block>
         })?;
         entries.push(DirectoryEntry { name, link });
     }
+
     let root = build_directory(&profile, entries, &mut |cid, data: Bytes| {
         blocks.push(Block { cid, data });
         Ok(())
@@ -97,11 +99,13 @@ pub(super) fn table_files(
     if !matches!(parse_node(root, &archive.load(root)?), Ok(Node::Directory { .. })) {
         return Ok(None);
     }
+
     let mut files = Vec::new();
     read_directory(root, &mut |id| archive.load_node(id), &mut |entry| {
         files.push(entry);
         Ok(())
     })?;
+
     let mut names: Vec<&str> = files.iter().map(|file| file.name.as_str()).collect();
     names.sort_unstable();
     let mut wanted = TABLES.map(file_name);
@@ -127,6 +131,7 @@ fn copy_out(archive: &Archive, root: &Cid, path: &Path) -> Result<(), ArchiveErr
     if link.size > max_table_bytes {
         return Err(too_large(&format!("a table of more than {}", ByteSize(max_table_bytes))));
     }
+
     let mut out = File::create_new(path)?;
     leaves(&link, 0..link.size, load, &mut |leaf| match parse_node(
         &leaf.cid,

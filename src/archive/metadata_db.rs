@@ -119,6 +119,7 @@ fn fill(
     let mut xattrs = prepare("INSERT INTO xattrs VALUES (?1, ?2, ?3)")?;
     let max_rows = dag_stats.max_entries();
     let max_xattrs = BASE_XATTRS + XATTRS_PER_LINK * dag_stats.links;
+
     let mut top = None;
     let mut xattr_bytes = 0;
     for table in TABLES {
@@ -130,6 +131,7 @@ fn fill(
             if count >= max_rows {
                 return Err(too_large(&format!("a table of more than {} rows", grouped(max_rows))));
             }
+
             match change? {
                 Change::Inode(ino, Some(row)) => {
                     let times = [row.atime, row.mtime, row.ctime, row.btime];
@@ -139,6 +141,7 @@ fn fill(
                     if row.parent == ino && top.replace(ino).is_some() {
                         return Err(unusable("more than one root inode"));
                     }
+
                     let kind = row.kind;
                     let mode = row.mode & 0o7777;
                     let rdev = row.rdev;
@@ -165,6 +168,7 @@ fn fill(
             }
         }
     }
+
     top.ok_or_else(|| unusable("no root inode"))
 }
 
@@ -237,6 +241,7 @@ impl Lookup<'_> {
         };
         [node.mode, node.uid, node.gid] = [row.mode, row.uid, row.gid].map(Some);
         [node.atime, node.mtime, node.ctime, node.btime] = row.times.map(Some);
+
         let xattrs = self.xattrs.query_map([key(ino)], |row| Ok((row.get(0)?, row.get(1)?)));
         let mut bytes = 0;
         for xattr in xattrs.map_err(spool_error)? {
@@ -248,6 +253,7 @@ impl Lookup<'_> {
             }
             node.xattrs.push((name, value));
         }
+
         Ok(true)
     }
 

@@ -48,6 +48,7 @@ pub(super) fn car_file(
              copy the archive into the mount as a file instead"
         )));
     }
+
     let mut file = BlockFile::car(archive.original_cid(root), sink)?;
     each_block(archive, root, &mut |id, data| {
         *budget = budget.checked_sub(1).ok_or_else(|| {
@@ -59,6 +60,7 @@ pub(super) fn car_file(
         }
         Ok(())
     })?;
+
     let (link, blocks) = file.finish(sink)?.ok_or(ArchiveError::Missing(*root))?;
     Ok(content(link, blocks))
 }
@@ -95,6 +97,7 @@ fn each_block(
             visit(&id, data)?;
         }
     }
+
     Ok(())
 }
 
@@ -130,11 +133,13 @@ impl DirectoryOrigin {
         let mut tsize = 0;
         let mut stack = self.nodes;
         stack.push(Key::of(root));
+
         while let Some(key) = stack.pop() {
             let id = key.cid();
             if !seen.insert(key) {
                 continue;
             }
+
             let data = archive.load(&id)?;
             let (entries, below) = match parse_node(&id, &data)? {
                 Node::Directory { entries, .. } => (entries, Vec::new()),
@@ -147,10 +152,12 @@ impl DirectoryOrigin {
                 let links = entries.iter().map(|entry| &entry.link).chain(&below);
                 tsize = links.fold(data.len() as u64, |sum, link| sum.saturating_add(link.tsize));
             }
+
             if inline_block(&id).is_none() {
                 file.push(&id, data, sink)?;
             }
         }
+
         let cid = archive.original_cid(root).to_string();
         let state = self.digest.state();
         Ok((

@@ -34,6 +34,7 @@ pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, Archiv
         let name = path.file_name().unwrap_or_default().display();
         MetadataError::Checkpoint(format!("{name} of the archive is damaged: {reason}"))
     };
+
     let file = File::open(path)?;
     let len = file.metadata()?.len();
     let mut footer = [0; 4];
@@ -41,15 +42,18 @@ pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, Archiv
         &mut footer,
         len.checked_sub(8).ok_or_else(|| damaged(&"it is truncated"))?,
     )?;
+
     let footer = u64::from(u32::from_le_bytes(footer));
     if (MAX_FOOTER..len).contains(&footer) {
         return Err(too_large(&format!("a footer of more than {}", ByteSize(MAX_FOOTER))));
     }
+
     let metadata = ParquetMetaDataReader::new().parse_and_finish(&file).map_err(|e| damaged(&e))?;
     let schema = metadata.file_metadata().schema_descr();
     if schema.columns().iter().any(|column| column.max_rep_level() > 0) {
         return Err(damaged(&"a column holds lists").into());
     }
+
     let mut rows = 0u64;
     let mut stored = 0u64;
     let mut largest = 1;
@@ -58,6 +62,7 @@ pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, Archiv
         if rows > max_rows {
             return Err(too_large(&format!("a table of more than {} rows", grouped(max_rows))));
         }
+
         let mut decoded = 0u64;
         for column in group.columns() {
             let start = column.dictionary_page_offset().unwrap_or(column.data_page_offset());
@@ -72,9 +77,11 @@ pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, Archiv
         }
         largest = largest.max(decoded);
     }
+
     if largest > MAX_DECODED {
         return Err(too_large(&format!("pages that decode to over {}", ByteSize(MAX_DECODED))));
     }
+
     // With a dictionary, every row of a batch can be as large as a page.
     Ok((MAX_DECODED / largest).min(1024) as usize)
 }

@@ -64,6 +64,7 @@ impl Archive {
                 Step::Filled { node, .. } | Step::Origin { node, .. } => (None, node as usize),
                 Step::Lost { reason, .. } => return Err(ArchiveError::Unusable(reason)),
             };
+
             if let Some((parent, name)) = place {
                 plan.entries.push(ImportEntry { parent: parent as usize, name, node });
             }

@@ -132,6 +132,7 @@ impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         /// Maximum findings of each category shown in a message.
         const MAX_SHOWN: usize = 8;
+
         let mut parts: Vec<String> = Vec::new();
         parts.extend(self.fault.iter().map(ToString::to_string));
         for (what, found) in [("damaged", &self.damaged), ("missing", &self.missing)] {
@@ -144,13 +145,16 @@ impl fmt::Display for Report {
                 "missing" => format!("missing: {one}"),
                 _ => one.to_string(),
             }));
+
             if is_partial {
                 parts.push(format!("{} blocks are {what} in total", found.count));
             }
         }
+
         if let IndexState::Bad(reason) = &self.index {
             parts.push(format!("invalid index: {reason}"));
         }
+
         if parts.is_empty() {
             return write!(f, "{} blocks, all intact", self.blocks);
         }

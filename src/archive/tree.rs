@@ -81,6 +81,7 @@ impl<'a> Tree<'a> {
             [_, second] => metadata::find(archive, second),
             _ => Ok(None),
         };
+
         let tree = Self { as_car: false, ..Self::as_car(archive) };
         match found {
             Err(error) if archive.salvages() && error.is_damage() => {
@@ -150,6 +151,7 @@ impl<'a> Tree<'a> {
             nodes: HashMap::new(),
             notes: Vec::new(),
         };
+
         let has_metadata = tables.is_some() || self.metadata_damage.is_some();
         let top = match self.archive.roots() {
             [root] => walk.root(root, None, false),
@@ -158,6 +160,7 @@ impl<'a> Tree<'a> {
             }
             roots => walk.forest(None, roots).map(Some),
         }?;
+
         if let Some(damage) = &self.metadata_damage {
             let reason = format!(
                 "the modes, owners, times and hard links are lost, so a new top directory is \
@@ -165,6 +168,7 @@ impl<'a> Tree<'a> {
             );
             walk.step(Step::Lost { path: TreePath::default(), reason })?;
         }
+
         if let Some(top) = top.filter(|_| !self.archive.orphans().is_empty()) {
             walk.forest(Some(top), self.archive.orphans())?;
         }
@@ -252,6 +256,7 @@ impl Walk<'_, '_, '_> {
             let name = name_of(format!("lost+found-{}", &root[root.len().saturating_sub(6)..]))?;
             path = path.join(name.as_bytes());
             self.note(|| format!("what has lost its directory is in {name:?}, named by its CID"));
+
             let place = Some((parent, name));
             self.step(Step::Make {
                 place,
@@ -272,6 +277,7 @@ impl Walk<'_, '_, '_> {
                         .to_owned()
                 });
             }
+
             self.step(Step::Make { place: None, path: path.clone(), node, dag: None })?
         };
 
@@ -343,10 +349,12 @@ impl Walk<'_, '_, '_> {
         if let Some(origin) = origin.filter(|_| self.sink.is_some()) {
             self.step(Step::Origin { node, origin, blocks: None })?;
         }
+
         if let (Some(rows), Some(ino)) = (&mut self.rows, ino) {
             // Directories cannot be hard-linked, so store `None`, which matches no CID.
             rows.set_made(ino, &CreatedNode { node, cid: (!is_directory).then_some(cid) })?;
         }
+
         if is_directory {
             if self.stack.len() as u64 >= MAX_PENDING {
                 return Err(too_many_pending());
@@ -383,6 +391,7 @@ impl Walk<'_, '_, '_> {
             }
             loaded => loaded.map(Some),
         };
+
         let read = read_present_shards(&open.cid, &mut load, &mut |entry| {
             self.entry(open, &entry, &mut listing).map_err(|error| {
                 // This error only stops the traversal; `failure` is the one reported.
@@ -390,6 +399,7 @@ impl Walk<'_, '_, '_> {
                 ContentError::Missing(open.cid)
             })
         });
+
         failure.map_or(Ok(()), Err)?;
         let damage = read.err().or(lost_shard);
         let lacks_names = damage.is_some();
@@ -419,6 +429,7 @@ impl Walk<'_, '_, '_> {
             ))
         })?;
         let hash = xxhash_rust::xxh3::xxh3_128(name.as_bytes());
+
         // The set stops growing at its memory limit. Creating a duplicate name fails later anyway.
         let within_budget = (names.len() as u64) < self.archive.allowance().blocks / 4;
         let is_repeated = if within_budget { !names.insert(hash) } else { names.contains(&hash) };
@@ -448,6 +459,7 @@ impl Walk<'_, '_, '_> {
             (Some(rows), Some(directory)) => rows.take(directory, &name)?,
             _ => None,
         };
+
         let cid = entry.link.cid;
         let (mut node, origin) = match self.node(&cid) {
             Ok(found) => found,
@@ -461,6 +473,7 @@ impl Walk<'_, '_, '_> {
         if origin.as_ref().is_some_and(|origin| origin.block.is_some()) {
             listing.original.add_node(&cid);
         }
+
         let mut ino = None;
         if let (Some(rows), Some(found)) = (&mut self.rows, row) {
             match rows.made(found)? {
@@ -476,11 +489,13 @@ impl Walk<'_, '_, '_> {
                 None => ino = Some(found),
             }
         }
+
         if let (Some(rows), Some(found)) = (&mut self.rows, ino)
             && !rows.describe(found, &mut node)?
         {
             ino = None;
         }
+
         if ino.is_none() && open.ino.is_some() {
             self.note(|| format!("{name:?} is in the tree but has no matching metadata"));
         }
@@ -518,6 +533,7 @@ impl Walk<'_, '_, '_> {
                 _ => self.note(|| format!("{name:?} exists only in the metadata and is skipped")),
             }
         }
+
         Ok(())
     }
 
@@ -527,6 +543,7 @@ impl Walk<'_, '_, '_> {
         if let Some(known) = self.nodes.get(id) {
             return Ok(known.clone());
         }
+
         let archive = self.archive;
         let file = ImportNode::of(FileKind::File);
         let is_raw = id.codec() == cid::RAW && !self.as_car;
@@ -545,6 +562,7 @@ impl Walk<'_, '_, '_> {
             } else {
                 self.unixfs_node(id, parse_node(id, &block)?)?
             };
+
             let is_long_inline = archive.original_cid(id).long_inline_block().is_some();
             let origin = match &node.content {
                 _ if node.kind == FileKind::Directory => None,
@@ -555,6 +573,7 @@ impl Walk<'_, '_, '_> {
             };
             (node, origin)
         };
+
         if !is_raw {
             if self.nodes.len() >= CACHED_NODES {
                 self.nodes.clear();
@@ -579,6 +598,7 @@ impl Walk<'_, '_, '_> {
                 ImportNode { target: target.to_vec(), ..ImportNode::of(FileKind::Symlink) }
             }
         };
+
         node.mode = extra.mode.map(|mode| mode & 0o7777);
         node.mtime = extra.mtime;
         Ok(node)
@@ -591,6 +611,7 @@ impl Walk<'_, '_, '_> {
         if found.link.size == 0 {
             return Ok(None);
         }
+
         let profile = match found.profile.map(|profile| profile.name) {
             Some(name) if Some(name) == self.own => String::new(),
             Some(name) => name.to_owned(),

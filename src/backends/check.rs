@@ -15,6 +15,7 @@ pub(crate) fn block(block: &Block) -> Result<()> {
     if block.data.len() <= Block::MAX_LEN {
         return Ok(());
     }
+
     Err(BackendError::new(
         ErrorKind::Invalid,
         format!(
@@ -33,6 +34,7 @@ pub(crate) fn range(cid: &Cid, asked: Option<Range<u64>>, len: u64) -> Result<Ra
     if range.start <= range.end && range.end <= len {
         return Ok(range);
     }
+
     Err(BackendError::new(
         ErrorKind::Invalid,
         format!(
@@ -59,6 +61,7 @@ pub(crate) fn name(name: &str) -> Result<()> {
     if fits && name.split('/').all(|part| !matches!(part, "" | "." | "..")) {
         return Ok(());
     }
+
     Err(BackendError::new(
         ErrorKind::Invalid,
         format!(

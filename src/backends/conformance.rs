@@ -116,6 +116,7 @@ async fn reads_what_was_put(backend: &dyn Backend) -> Check {
             hold("a part is the bytes of its range", part == wanted, (block.cid, range))?;
         }
     }
+
     Ok(())
 }
 
@@ -128,6 +129,7 @@ async fn refuses_what_cannot_be(backend: &dyn Backend) -> Check {
     let rule = "a range that ends before it starts is Invalid";
     let reversed = std::ops::Range { start: 50, end: 40 };
     refused(rule, backend.get(&stored.cid, Some(reversed)).await, ErrorKind::Invalid)?;
+
     let absent = block(2, 100);
     let rule = "a missing block is NotFound";
     refused(rule, backend.get(&absent.cid, None).await, ErrorKind::NotFound)?;
@@ -163,6 +165,7 @@ async fn puts_many_in_order(backend: &dyn Backend) -> Check {
         let data = done("a block of a batch can be read", backend.get(&block.cid, None).await)?;
         hold("a read gives the bytes that were put", data == block.data, block.cid)?;
     }
+
     // The third block is rejected, so the stored blocks must be a prefix of the batch.
     let some = [block(10, 10), block(11, 10), block(12, Block::MAX_LEN + 1), block(13, 10)];
     let rule = "blocks put together with a bad one are Invalid";
@@ -194,9 +197,11 @@ async fn puts_leaves_while_they_are_read(backend: &dyn Backend) -> Check {
         let data = done("a stored leaf can be read", backend.get(&block.cid, None).await)?;
         hold("a read gives the bytes that were put", data == block.data, block.cid)?;
     }
+
     let short = Leaves::new(rows(&blocks[9..]), Arc::new(BlockSource(blocks[9..11].to_vec())));
     let rule = "a leaf that cannot be read ends the put with the reason";
     refused(rule, backend.put_leaves(&short).await, ErrorKind::Invalid)?;
+
     let gone = done("presence answers", backend.presence(&[blocks[11].cid]).await)?;
     equal("an unreadable leaf is absent", &gone, &vec![Presence::Absent])?;
     done("the remaining leaves can be put", backend.put_many(&blocks[9..]).await)?;
@@ -206,6 +211,7 @@ async fn puts_leaves_while_they_are_read(backend: &dyn Backend) -> Check {
     if !backend.capabilities().delete {
         return Ok(());
     }
+
     done("they can be deleted", backend.delete_many(&cids[1..]).await)?;
     let found = done("presence answers", backend.presence(&cids[..2]).await)?;
     let wanted = vec![Presence::Present(100_000), Presence::Absent];
@@ -223,6 +229,7 @@ async fn takes_puts_at_the_same_time(backend: Arc<dyn Backend>) -> Check {
             Ok::<_, BackendError>((backend.get(&same.cid, None).await?, own))
         })
     });
+
     for task in join_all(tasks).await {
         let ended = task.map_err(|error| Violation {
             rule: "concurrent puts finish",
@@ -234,6 +241,7 @@ async fn takes_puts_at_the_same_time(backend: Arc<dyn Backend>) -> Check {
             done("a concurrently stored block can be read", backend.get(&own.cid, None).await)?;
         hold("a read gives the bytes that were put", data == own.data, own.cid)?;
     }
+
     Ok(())
 }
 
@@ -245,6 +253,7 @@ async fn deletes(backend: &dyn Backend) -> Check {
         let rule = "a backend without delete says Unsupported";
         return refused(rule, backend.delete(&gone.cid).await, ErrorKind::Unsupported);
     }
+
     done("a block can be deleted", backend.delete(&gone.cid).await)?;
     done("a block can be deleted again", backend.delete(&gone.cid).await)?;
     let presence = done("presence answers", backend.presence(&[gone.cid, kept.cid]).await)?;
@@ -255,6 +264,7 @@ async fn deletes(backend: &dyn Backend) -> Check {
     hold("a read gives the bytes that were put", data == gone.data, gone.cid)?;
     let many: Vec<Block> = (3..9).map(|seed| block(seed, 20)).collect();
     done("blocks can be put", backend.put_many(&many).await)?;
+
     // One CID is repeated, and the last one is not stored.
     let wanted = [many[1].cid, many[3].cid, many[1].cid, block(99, 20).cid];
     done("several blocks can be deleted", backend.delete_many(&wanted).await)?;
@@ -291,11 +301,13 @@ async fn lists_in_pages(backend: &dyn Backend) -> Check {
         let rule = "a backend without list says Unsupported";
         return refused(rule, backend.list(None, 10).await, ErrorKind::Unsupported);
     }
+
     let none = list_all(backend, 10).await?;
     equal("an empty backend lists nothing", &none, &Vec::new())?;
     let mut blocks = shapes();
     blocks.extend((0..60).map(|i| block(1000 + i, 8)));
     done("blocks can be put", backend.put_many(&blocks).await)?;
+
     let wanted: BTreeSet<(Cid, u64)> =
         blocks.iter().map(|block| (block.cid, block.data.len() as u64)).collect();
     let mut first = None;
@@ -307,6 +319,7 @@ async fn lists_in_pages(backend: &dyn Backend) -> Check {
         let order = first.get_or_insert_with(|| seen.clone());
         equal("the order of a listing does not depend on its pages", &seen, order)?;
     }
+
     Ok(())
 }
 
@@ -314,12 +327,14 @@ async fn lists_while_blocks_go(backend: &dyn Backend) -> Check {
     if !backend.capabilities().list || !backend.capabilities().delete {
         return Ok(());
     }
+
     let blocks: Vec<Block> = (0..30).map(|i| block(i, 8)).collect();
     done("blocks can be put", backend.put_many(&blocks).await)?;
     let first = done("a page can be listed", backend.list(None, 10).await)?;
     for (cid, _) in &first.blocks {
         done("a block can be deleted", backend.delete(cid).await)?;
     }
+
     let mut seen = first.blocks.len();
     let mut from = first.next;
     while let Some(next) = from {
@@ -339,6 +354,7 @@ async fn keeps_names(backend: &dyn Backend, longest: usize) -> Check {
     for name in given {
         done("a name can be put", backend.put_name(name, &one).await)?;
     }
+
     done("a name can be put again", backend.put_name("volumes/v/a", &two).await)?;
     let all = done("names can be listed", backend.names("").await)?;
     let mut wanted: Vec<(String, Cid)> = given
@@ -347,17 +363,20 @@ async fn keeps_names(backend: &dyn Backend, longest: usize) -> Check {
         .collect();
     wanted.sort();
     equal("names are sorted, with their last CID", &all, &wanted)?;
+
     for prefix in ["volumes/", "volumes/v", "volumes/v/", "volumes/v/a", "vol", "none", "other/"] {
         let found = done("names can be listed", backend.names(prefix).await)?;
         let wanted: Vec<(String, Cid)> =
             all.iter().filter(|(name, _)| name.starts_with(prefix)).cloned().collect();
         equal("names are those with the prefix", &found, &wanted)?;
     }
+
     done("a name can be deleted", backend.delete_name("volumes/v/a").await)?;
     done("a name can be deleted again", backend.delete_name("volumes/v/a").await)?;
     done("a missing name can be deleted", backend.delete_name("no/such/name").await)?;
     let found = done("names can be listed", backend.names("volumes/v/").await)?;
     equal("a deleted name is gone", &found, &vec![("volumes/v/b".to_owned(), one)])?;
+
     let too_long = "x".repeat(NAME_MAX + 1);
     let bad =
         ["", "/", "/a", "a/", "a//b", "..", "../a", "a/../b", ".", "A", "a b", "ä", "a\n", "a\0"];
@@ -377,6 +396,7 @@ async fn reports_itself(backend: &dyn Backend) -> Check {
     hold("it is not read-only", !can.read_only, &can)?;
     done("it answers a probe", backend.probe().await)?;
     let before = done("it reports its usage", backend.usage().await)?;
+
     // Large enough that padding and framing are less than a second copy.
     done("a block can be put", backend.put(&block(1, 100_000)).await)?;
     done("a block can be put again", backend.put(&block(1, 100_000)).await)?;
@@ -388,6 +408,7 @@ async fn reports_itself(backend: &dyn Backend) -> Check {
             (before, after),
         )?;
     }
+
     let listed = done("names can be listed", backend.names("").await)?;
     equal("blocks are not listed as names", &listed, &Vec::new())
 }

@@ -14,6 +14,7 @@ pub(crate) fn public_warning(spec: &BackendSpec) -> Option<String> {
     if spec.options().public || spec.is_encrypted() {
         return None;
     }
+
     let cause = parse(&spec.url).ok()?.config.exposure()?;
     let id = &spec.id;
     Some(format!(
@@ -30,6 +31,7 @@ pub(crate) fn plaintext_warning(spec: &BackendSpec, others: &[BackendSpec]) -> O
     if spec.mentions_encryption() || spec.is_read_only() {
         return None;
     }
+
     let remedy = match parse(&spec.url).ok()?.kind.setting(Setting::ENCRYPT.key) {
         Some(_) => "encrypt=1 in its URL encrypts it, and encrypt=0 accepts plaintext",
         None => "this kind of backend cannot be encrypted",

@@ -121,6 +121,7 @@ impl Marker {
         if bytes.len() > MARKER_MAX {
             return Err(damaged(format!("more than {MARKER_MAX} bytes")));
         }
+
         // Check the version first, because a newer marker may have different fields.
         let value: serde_json::Value =
             serde_json::from_slice(bytes).map_err(|error| damaged(error.to_string()))?;
@@ -202,9 +203,11 @@ mod tests {
         let marker = Marker::new();
         let text = marker.encode().unwrap();
         assert_eq!(Marker::decode(&text, "here").unwrap().id, marker.id);
+
         let id = Uuid::nil();
         let later = format!("{{\"format\":1,\"id\":\"{id}\",\"colour\":\"red\"}}");
         assert_eq!(Marker::decode(later.as_bytes(), "here").unwrap().id, id);
+
         for (text, kind, hint) in [
             ("", ErrorKind::Invalid, "remove it"),
             ("{\"format\":1}", ErrorKind::Invalid, "`id`"),

@@ -63,6 +63,7 @@ fn without_secrets(text: &str) -> Cow<'_, str> {
         Some((secret, _)) => format!("***{}", &rest[secret.len()..]).into(),
         None => Cow::from(rest),
     };
+
     let Some(query) = query else { return format!("{scheme}://{rest}").into() };
     let shown = query.split('&').map(|pair| {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -117,6 +118,7 @@ fn as_sftp_url(text: &str) -> Option<String> {
     {
         return None;
     }
+
     let home = if path.starts_with('/') { "" } else { "/~/" };
     let path = crate::types::path_in_url(path.trim_start_matches("~/").as_bytes());
     Some(format!("sftp://{login}{home}{}", if path.is_empty() { "FOLDER" } else { &path }))
@@ -127,6 +129,7 @@ pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
     if text.bytes().any(|b| b.is_ascii_control()) {
         return Err(invalid(CONTROL_CHARACTER.into()));
     }
+
     let or_sftp = |reason: String| match as_sftp_url(text) {
         Some(url) => invalid(format!("for a directory on an SSH server, write {url}")),
         None => invalid(reason),
@@ -141,14 +144,17 @@ pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
     if url.fragment().is_some() {
         return Err(invalid("write `#` in a URL path as %23".into()));
     }
+
     let Some(kind) = table::kind_for_scheme(url.scheme()) else {
         return Err(or_sftp(table::unknown_scheme_error(url.scheme())));
     };
     let mut config = (kind.parse)(&url).map_err(invalid)?;
+
     // A registered kind's parser may overlook a password, which would then be stored and logged.
     if url.password().is_some() {
         return Err(invalid(client::secret_in_url_error(kind.auth_help)));
     }
+
     let (id, options) =
         apply_settings(&url, kind, config.as_mut()).map_err(|error| invalid(error.into()))?;
     config.check().map_err(invalid)?;
@@ -205,11 +211,13 @@ fn apply_settings(
                 None => return Err(usage(kind.unknown_setting_error(&key))),
             },
         }
+
         if seen.contains(&key) {
             return Err(usage(format!("`{key}` is set twice")));
         }
         seen.push(key);
     }
+
     if options.as_is {
         if kind.setting(Setting::AS_IS.key).is_none() {
             return Err(usage(format!(
@@ -217,12 +225,14 @@ fn apply_settings(
                 table::schemes_with_setting(Setting::AS_IS.key)
             )));
         }
+
         if Removable::of(url.as_str()).is_some() {
             let reason = "as_is=1 stores no marker to recognise a disk by; remove removable=1";
             return Err(usage(reason));
         }
         options.read_only = true;
     }
+
     Ok((id, options))
 }
 
@@ -372,12 +382,14 @@ fn open_encoded(
         (true, false) => (None, own_dir),
         (true, true) => (own_dir, dir.map(|dir| dir.join(format!("{}.encrypted", spec.id)))),
     };
+
     let state = keys.map(|keys| StateFile::new(keys, &spec.url));
     if encrypt && state.is_none() {
         let text = "encrypt=1 is for the backends of a volume; a backup is encrypted with \
                     --encrypt-to or a passphrase";
         return Err(BackendError::new(ErrorKind::Invalid, text));
     }
+
     let listing_cache = dir.map(|dir| dir.join(format!("{}.listing", spec.id)));
     let plain = open_parsed(
         spec,
@@ -387,6 +399,7 @@ fn open_encoded(
         listing_cache.as_deref(),
         plain_folder,
     )?;
+
     match state {
         Some(state) if encrypt => return plain.encrypted(state, compress, index.as_deref()),
         Some(state) => plain.refuse_encrypted(&state)?,

@@ -25,6 +25,7 @@ pub fn overlaps(a: &Path, b: &Path) -> std::io::Result<bool> {
     if a.contains(&b)? || b.contains(&a)? {
         return Ok(true);
     }
+
     let mounts = match Mount::all() {
         Ok(mounts) => mounts,
         // Without /proc, rely on the inode comparison alone.
@@ -76,6 +77,7 @@ impl Resolved {
                             "a path through `..` that does not exist",
                         ));
                     };
+
                     missing = if missing.as_os_str().is_empty() {
                         PathBuf::from(name)
                     } else {
@@ -93,6 +95,7 @@ impl Resolved {
         if self.path != self.existing {
             return Ok(false);
         }
+
         let outer = std::fs::metadata(&self.path)?;
         for at in inner.existing.ancestors() {
             let meta = std::fs::metadata(at)?;
@@ -129,6 +132,7 @@ pub fn refuse_overlap(
                 format!("cannot tell whether {one} and {two} lie inside each other: {error}");
             BackendError::new(ErrorKind::Unavailable, message).caused_by(error)
         })?;
+
         if clash {
             let message = format!(
                 "the backend {} and the {what} {} lie inside each other: choose another directory",
@@ -138,6 +142,7 @@ pub fn refuse_overlap(
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
     }
+
     Ok(())
 }
 

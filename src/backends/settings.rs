@@ -229,6 +229,7 @@ impl PlaceSettings {
             *to = Some(value.to_owned());
             Ok(())
         };
+
         let money = |to: &mut Micros| {
             *to = Micros(parse_amount(value).map_err(|error| usage(format!("{key}: {error}")))?);
             Ok(())
@@ -242,6 +243,7 @@ impl PlaceSettings {
                 Ok(size)
             }
         };
+
         Some(match key {
             "collect" => flag(key, value).map(|yes| self.collect = yes),
             "scrub" => match value {
@@ -338,8 +340,10 @@ mod tests {
         assert_eq!(settings.price.gb_month, Micros(23_000));
         assert_eq!((settings.bandwidth, settings.parallel), (Some(10 << 20), Some(2)));
         assert_eq!((settings.alarm_bytes, settings.stop_bytes), (100_000_000_000, None));
+
         let stops = PlaceSettings::of(&"file:///x?stop=2GB&alarm=1GB".parse().unwrap());
         assert_eq!((stops.alarm_bytes, stops.stop_bytes), (1_000_000_000, Some(2_000_000_000)));
+
         for (key, value) in [
             ("tier", "a/b"),
             ("alarm", "0"),

@@ -78,12 +78,14 @@ impl BackendSpec {
             };
             return Err(invalid(format!("the id `{base}` {why}: choose another one with id=")));
         }
+
         let mut name = base.clone();
         let mut number = 2;
         while is_taken(&name) {
             name = format!("{base}-{number}");
             number += 1;
         }
+
         let id = name.parse::<BackendId>().map_err(|error| invalid(error.to_string()))?;
         Ok(Self { id, url: parsed.url.into() }.without("id"))
     }
@@ -220,6 +222,7 @@ impl BackendSpec {
         {
             settings.gather.get_or_insert(parsed.kind.gather);
         }
+
         if self.scrub_budget().is_some() {
             settings.scrub = Scrub::Audit;
         }
@@ -389,6 +392,7 @@ impl BackendSpec {
         let (Ok(from), Ok(to)) = (Url::parse(&self.url), Url::parse(&other.url)) else {
             return Self { id: self.id.clone(), url: other.url.clone() };
         };
+
         let one_kind = kind_of(&self.url) == kind_of(&other.url);
         // `endpoint` and the access settings belong to the old address. The others describe the
         // backend's role in the volume.
@@ -398,6 +402,7 @@ impl BackendSpec {
                 || PlaceSettings::default().set(key, value).is_some()
                 || one_kind && key != "endpoint" && !self.is_access_setting(key)
         };
+
         let said = |key: &str| to.query_pairs().any(|(given, _)| given == key);
         let kept: Vec<(String, String)> = from
             .query_pairs()
@@ -435,6 +440,7 @@ impl BackendSpec {
                  as_is=1";
             return Err(invalid(reason.into()));
         }
+
         let given = settings.iter().map(|(key, value)| (key.clone(), value.clone()));
         let given: Vec<(String, String)> = given.filter(|(_, value)| !value.is_empty()).collect();
         let changed = self.keeping(|key| !settings.contains_key(key), &given);
@@ -444,6 +450,7 @@ impl BackendSpec {
                  new location and encrypt=0";
             return Err(invalid(reason.into()));
         }
+
         let is_known = |key: &str| Setting::common(key).or_else(|| kind.setting(key)).is_some();
         if let Some(unknown) = settings.keys().find(|key| !is_known(key)) {
             return Err(invalid(kind.unknown_setting_error(unknown)));

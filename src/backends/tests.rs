@@ -78,16 +78,19 @@ async fn small_blocks_share_a_file_in_a_directory_unless_it_is_told_not_to() {
         let url = format!("file://{}/place{settings}", dir.path().display());
         BackendSpec::parse(&url, &[]).unwrap()
     };
+
     let packs = || {
         let files = std::fs::read_dir(dir.path().join("place/packs")).into_iter().flatten();
         let files = files.map(|entry| entry.unwrap().path());
         files.filter(|path| path.extension().is_some_and(|end| end == "car")).count()
     };
     let some = |from: u8| -> Vec<Block> { (from..from + 20).map(block).collect() };
+
     // Start with a backend written without packs.
     let old = open(&spec("?packs=0"), true).unwrap();
     old.put_many(&some(0)).await.unwrap();
     assert!(!dir.path().join("place/packs").exists());
+
     let place = open(&spec(""), false).unwrap();
     place.put_many(&some(100)).await.unwrap();
     place.put(&block(200)).await.unwrap();
@@ -96,12 +99,14 @@ async fn small_blocks_share_a_file_in_a_directory_unless_it_is_told_not_to() {
         (spec("").settings().gather, spec("?gather=1s").settings().gather),
         (None, Some(Duration::from_secs(1)))
     );
+
     // Packed and unpacked blocks are readable, even with packing or writes disabled.
     for settings in ["", "?packs=0", "?read_only=1"] {
         let place = open(&spec(settings), false).unwrap();
         for one in some(0).iter().chain(&some(100)).chain([&block(200)]) {
             assert_eq!(place.get(&one.cid, None).await.unwrap(), one.data, "{settings}");
         }
+
         let mut listed = 0;
         let mut from = None::<String>;
         loop {
@@ -114,6 +119,7 @@ async fn small_blocks_share_a_file_in_a_directory_unless_it_is_told_not_to() {
         }
         assert_eq!(listed, 41, "{settings}");
     }
+
     open(&spec("?packs=0"), false).unwrap().put_many(&some(220)).await.unwrap();
     assert_eq!(packs(), 1);
 }
@@ -131,6 +137,7 @@ async fn archives_conform(form: &str) {
         let url = format!("{kind}://{}/{name}", dir.path().display());
         BackendSpec::parse(&url, &[]).unwrap()
     };
+
     let count = AtomicU64::new(0);
     let index = dir.path().join("index");
     conforms(|| {
@@ -138,6 +145,7 @@ async fn archives_conform(form: &str) {
         open_in(&spec(form, &name), true, Some(&index)).unwrap()
     })
     .await;
+
     let all = [block(1), block(2), Block::raw(Bytes::from(vec![3; 1 << 20]))];
     let archives = open(&spec(form, "last"), true).unwrap();
     assert_eq!((archives.kind(), archives.capabilities().layout), (form, Layout::Packs));
@@ -145,14 +153,17 @@ async fn archives_conform(form: &str) {
     let files = || std::fs::read_dir(dir.path().join("last/packs")).unwrap().count();
     assert_eq!(files(), 3, "one archive, the head and its lock file");
     drop(archives);
+
     // Opened as a plain directory, the backend reads the archives but adds none.
     let plain = open(&spec("file", "last"), false).unwrap();
     for one in &all {
         assert_eq!(plain.get(&one.cid, None).await.unwrap(), one.data);
     }
+
     plain.put(&block(4)).await.unwrap();
     plain.delete(&all[0].cid).await.unwrap();
     assert_eq!(files(), 4, "deletion adds a dead list");
+
     let archives = open(&spec(form, "last"), false).unwrap();
     let cids = [all[0].cid, all[1].cid, block(4).cid];
     let found = archives.presence(&cids).await.unwrap();
@@ -171,6 +182,7 @@ async fn archives_that_another_folder_replaced_say_nothing_of_what_is_absent() {
     std::fs::create_dir(&packs).unwrap();
     let asked = archives.presence(&[block(2).cid]).await;
     assert_eq!(asked.unwrap_err().kind, ErrorKind::Unavailable);
+
     let put = archives.put(&block(2)).await.unwrap_err();
     assert_eq!(put.kind, ErrorKind::Unavailable);
     assert!(put.message.contains("was it replaced?"), "{put}");
@@ -178,6 +190,7 @@ async fn archives_that_another_folder_replaced_say_nothing_of_what_is_absent() {
     std::fs::remove_dir(&packs).unwrap();
     std::fs::rename(root.join("away"), &packs).unwrap();
     assert_eq!(archives.presence(&[block(1).cid]).await.unwrap(), [Presence::Present(10)]);
+
     // The capacity also applies to archives.
     let url = format!("{}?capacity=1000", spec.url);
     let full = open(&BackendSpec::parse(&url, &[]).unwrap(), false).unwrap();
@@ -301,6 +314,7 @@ async fn forwards<A: Around>(around: A) {
     let wrapped = Wrapped::new(inner.clone(), around);
     assert_eq!((wrapped.kind(), wrapped.location().as_str()), ("recording", "here"));
     assert_eq!(wrapped.capabilities().failure_domain, "recorded");
+
     let one = block(1);
     let two = block(2);
     wrapped.put(&one).await.unwrap();
@@ -310,6 +324,7 @@ async fn forwards<A: Around>(around: A) {
     wrapped.delete(&one.cid).await.unwrap();
     wrapped.delete_many(&[one.cid]).await.unwrap();
     assert_eq!(wrapped.list(Some("f"), 3).await.unwrap().next.as_deref(), Some("n"));
+
     wrapped.put_name("put", &one.cid).await.unwrap();
     assert_eq!(wrapped.names("p").await.unwrap()[0].0, "p");
     wrapped.delete_name("delete").await.unwrap();
@@ -353,6 +368,7 @@ async fn faults_cause_no_false_success_and_no_wrong_byte() {
             lost_page: 10,
         },
     ];
+
     for (number, plan) in plans.into_iter().enumerate() {
         for seed in 0..20 {
             let inner = Arc::new(MemoryBackend::new("m"));
@@ -364,14 +380,17 @@ async fn faults_cause_no_false_success_and_no_wrong_byte() {
                 if backend.put(&block).await.is_ok() {
                     assert!(inner.contains(&block.cid), "plan {number}, seed {seed}");
                 }
+
                 if let Ok(data) = backend.get(&block.cid, None).await
                     && cid::verify(&block.cid, &data) == cid::Verdict::Match
                 {
                     assert_eq!(data, block.data, "plan {number}, seed {seed}");
                 }
+
                 if backend.delete(&block.cid).await.is_ok() {
                     assert!(!inner.contains(&block.cid), "plan {number}, seed {seed}");
                 }
+
                 if backend.put_name("n", &block.cid).await.is_ok() {
                     let names = inner.names("").await.unwrap();
                     assert_eq!(names, [("n".to_owned(), block.cid)], "plan {number}, seed {seed}");
@@ -387,6 +406,7 @@ async fn only_what_may_pass_by_itself_is_tried_again() {
         Corrupt, Denied, Full, Invalid, NotFound, Other, ReadOnly, Throttled, Timeout as Late,
         Unavailable, Unsupported,
     };
+
     let repeated = [Throttled, Corrupt, Other];
     // A timeout is not retried here; the caller requeues the work.
     let once = [NotFound, Denied, ReadOnly, Full, Unavailable, Late, Invalid, Unsupported];
@@ -399,6 +419,7 @@ async fn only_what_may_pass_by_itself_is_tried_again() {
             assert_eq!(inner.calls(Operation::Probe), calls, "{kind:?}");
         }
     }
+
     let inner = Arc::new(MemoryBackend::new("m"));
     inner.fail_times(Operation::Put, Other, 2);
     Wrapped::new(inner.clone(), Retry::default()).put(&block(1)).await.unwrap();
@@ -443,6 +464,7 @@ async fn a_stalled_call_ends_at_a_deadline_that_grows_with_its_bytes() {
     let start = Instant::now();
     assert_eq!(backend.probe().await.unwrap_err().kind, ErrorKind::Timeout);
     assert_eq!(start.elapsed().as_secs(), 3);
+
     let start = Instant::now();
     let large = Block::raw(Bytes::from(vec![0; Block::MAX_LEN]));
     assert_eq!(backend.put(&large).await.unwrap_err().kind, ErrorKind::Timeout);
@@ -465,12 +487,14 @@ async fn limits_bound_calls_requests_and_bytes() {
             start.elapsed().as_millis()
         }
     };
+
     assert_eq!(calls(Limit::new(10)).await, 1_000);
     assert_eq!(calls(Limit::new(5)).await, 2_000);
     // The tenth request starts after nine tenths of a second.
     assert!((1_900..1_950).contains(&calls(Limit::new(10).requests_per_second(10)).await));
     // With ten 10-byte blocks, the last starts after 90 bytes have been sent.
     assert!((10_000..10_050).contains(&calls(Limit::new(10).bytes_per_second(10)).await));
+
     // A call cancelled while waiting consumes no allowance.
     let backend = Wrapped::new(memory(), Limit::new(1).bytes_per_second(1));
     let start = Instant::now();
@@ -479,6 +503,7 @@ async fn limits_bound_calls_requests_and_bytes() {
     assert!(cut.is_err(), "the rate limit delays the call by nine seconds");
     backend.put(&block(3)).await.unwrap();
     assert!((10_000..10_050).contains(&start.elapsed().as_millis()), "{:?}", start.elapsed());
+
     let backend = Wrapped::new(memory(), Limit::new(1).bytes_per_second(10));
     backend.put(&block(1)).await.unwrap();
     let start = Instant::now();
@@ -497,11 +522,14 @@ async fn calls_are_counted_by_how_they_end() {
     inner.set_delay(Some(Duration::from_mins(1)));
     let cut = tokio::time::timeout(Duration::from_secs(1), backend.get(&block(1).cid, None)).await;
     assert!(cut.is_err());
+
     let stats = backend.around().stats();
     let put = stats[&Operation::Put];
     assert_eq!((put.succeeded, put.failed, put.bytes), (1, 0, 10));
+
     let get = stats[&Operation::Get];
     assert_eq!((get.succeeded, get.failed, get.cancelled, get.bytes), (1, 1, 1, 10));
+
     let text = crate::telemetry::metrics().encode();
     for outcome in ["ok", "not_found", "cancelled"] {
         let line = format!(
@@ -533,9 +561,11 @@ fn urls_become_specs() {
         assert_eq!(BackendSpec::parse(&spec.url, &[]).unwrap().url, spec.url);
     }
     assert_eq!(parse("/what?#100%").path().unwrap(), std::path::Path::new("/what?#100%"));
+
     let here = std::env::current_dir().unwrap();
     assert_eq!(parse("some/where").path().unwrap(), here.join("some/where"));
     assert_eq!(parse("./a:b").path().unwrap(), here.join("a:b"));
+
     let taken: Vec<BackendId> = vec!["b".parse().unwrap(), "b-2".parse().unwrap()];
     assert_eq!(BackendSpec::parse("/x/b", &taken).unwrap().id.as_str(), "b-3");
     assert!(BackendSpec::parse("file:///x?id=b", &taken).is_err());
@@ -612,6 +642,7 @@ async fn a_spec_opens_what_it_names_with_its_settings() {
     let text = format!("file://{}/b?domain=rack-1&capacity=5&read_only=0", dir.path().display());
     let spec = BackendSpec::parse(&text, &[]).unwrap();
     assert_eq!(open(&spec, false).err().unwrap().kind, ErrorKind::Unavailable);
+
     let backend = open(&spec, true).unwrap();
     assert_eq!(
         (backend.kind(), backend.location()),
@@ -619,8 +650,10 @@ async fn a_spec_opens_what_it_names_with_its_settings() {
     );
     assert_eq!(backend.capabilities().failure_domain, "domain:rack-1");
     assert_eq!(backend.put(&block(1)).await.unwrap_err().kind, ErrorKind::Full);
+
     let mode = std::fs::metadata(dir.path().join("b")).unwrap().permissions().mode();
     assert_eq!(mode & 0o7777, 0o700, "the directory is private to its owner");
+
     // An existing directory keeps its permissions.
     std::fs::create_dir(dir.path().join("c")).unwrap();
     std::fs::set_permissions(dir.path().join("c"), Permissions::from_mode(0o755)).unwrap();

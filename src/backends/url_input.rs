@@ -60,6 +60,7 @@ fn as_url(typed: &str) -> Result<String> {
     if text.contains(|c: char| c.is_ascii_control()) {
         return Err(usage(CONTROL_CHARACTER));
     }
+
     let (address, query) = match text.split_once('?') {
         Some((address, query)) if looks_like_settings(query) => (address, Some(query)),
         _ => (text, None),
@@ -77,6 +78,7 @@ fn as_url(typed: &str) -> Result<String> {
         }
         None => ("file", parse_path(address)?, query),
     };
+
     let path = std::path::absolute(path).map_err(usage)?;
     let mut url = Url::from_file_path(path).map_err(|()| usage("it is not a valid path"))?;
     url.set_query(query);
@@ -129,6 +131,7 @@ pub(super) fn refuse_missing_parent(path: &Path, has_domain: bool) -> Result<()>
     if has_domain && missing.len() == 1 && !may_be_disk {
         return Ok(());
     }
+
     Err(usage(format!(
         "the directory {} does not exist; mount the disk if it is not mounted, or create {} first",
         topmost.display(),
@@ -165,13 +168,16 @@ mod tests {
             assert_eq!(spec(typed), spec(&url), "{typed}");
         }
         assert_eq!(BackendSpec::given_id("/mnt/x?id=y").unwrap().unwrap().as_str(), "y");
+
         let limited = spec("/x?bandwidth=1.5 MiB/s&stop=1.5TB&gather=2S").settings();
         assert_eq!(
             (limited.bandwidth, limited.stop_bytes),
             (Some(3 << 19), Some(1_500_000_000_000))
         );
+
         let change = BTreeMap::from([("Collect".to_owned(), "No".to_owned())]);
         assert_eq!(spec("/x?collect=1").with(&change).unwrap().url, "file:///x?collect=0");
+
         for (text, cause) in [
             ("/mnt/x?domian=z", "did you mean `domain`?"),
             ("/mnt/x?stop=1,5TB", "comma is ambiguous"),

@@ -60,6 +60,7 @@ impl UrlOptions {
                 _ => {}
             }
         }
+
         options
     }
 

@@ -46,6 +46,7 @@ impl Around for Watched {
         if operation != Operation::Get {
             return attempt().await;
         }
+
         self.0.all.fetch_add(1, Ordering::SeqCst);
         let now = self.0.now.fetch_add(1, Ordering::SeqCst) + 1;
         self.0.most.fetch_max(now, Ordering::SeqCst);

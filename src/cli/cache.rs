@@ -82,6 +82,7 @@ fn list(target: MountOrVolume, output: &Output) -> Result<()> {
         output.note("nothing is kept; keep a folder for offline use with `cairn cache keep PATH`");
         return Ok(());
     }
+
     let mut table =
         Table::new(&["PATH", "FILES", "SIZE", "NOT DOWNLOADED"]).right_align(&[1, 2, 3]);
     for kept in &found.kept {
@@ -92,6 +93,7 @@ fn list(target: MountOrVolume, output: &Output) -> Result<()> {
             grouped(kept.missing_files),
         ]);
     }
+
     output.lines(&found, &table.lines());
     if found.kept.iter().any(|kept| kept.missing_files > 0) {
         output.note(

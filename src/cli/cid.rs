@@ -36,6 +36,7 @@ pub(super) fn cid(
         .map(|name| name.trim().to_ascii_lowercase().parse())
         .transpose()
         .map_err(|e: UnknownProfile| usage(e.to_string()))?;
+
     let mut rows = Vec::new();
     let mut lines = Vec::new();
     for path in paths {
@@ -54,6 +55,7 @@ pub(super) fn cid(
                 }
             },
         };
+
         let profile = requested.unwrap_or(Profile::UNIXFS_V1_2025);
         let cid = match known {
             Some(cid) => cid,
@@ -70,6 +72,7 @@ pub(super) fn cid(
         lines.push(format!("{cid}  {}", printable(&path.display().to_string())));
         rows.push(CidRow { path: path.display().to_string(), cid });
     }
+
     output.lines(&rows, &lines);
     Ok(())
 }
@@ -86,6 +89,7 @@ fn cid_in_mount(path: &Path) -> Result<Option<String>> {
         // FUSE keeps root out of another user's mount.
         _ => errno == Errno::ACCESS && rustix::process::geteuid().is_root(),
     };
+
     match rustix::fs::lgetxattr(path, "user.cairn.cid", &mut value[..]) {
         Ok(len) => Ok(Some(String::from_utf8_lossy(&value[..len]).into_owned())),
         Err(errno) if needs_daemon(errno) => {
@@ -142,6 +146,7 @@ fn leaf_of(path: &Path, profile: &Profile, hashed: &mut Hashed) -> Result<Option
     if !meta.is_file() {
         return Ok(None);
     }
+
     let mut file = File::open(path).map_err(|e| failure(path, e))?;
     let link = import_file(profile, &mut file, &mut |_, block| {
         hashed.add(block.len());
@@ -172,6 +177,7 @@ fn cid_on_disk(
     if !directory(path) {
         return leaf_of(path, profile, hashed);
     }
+
     let mut stack = vec![frame(path, String::new(), no_hidden)?];
     loop {
         let Some(top) = stack.last_mut() else { return Ok(None) };
@@ -184,6 +190,7 @@ fn cid_on_disk(
             }
             continue;
         }
+
         let Some(done) = stack.pop() else { return Ok(None) };
         let link = build_directory(profile, done.built, &mut |_, _| Ok(()))
             .map_err(|e| failure(path, e))?;

@@ -115,11 +115,13 @@ pub(super) fn volume_not_found(problem: &str) -> Error {
     } else {
         lines.push("hint: name a volume with --volume DIR, or run the command inside its mount; these are mounted:".into());
     }
+
     lines.extend(mounts.iter().take(LISTED_MOUNTS).map(
         |MountEntry { mountpoint, volume, .. }| {
             printable(&format!("  {}  (volume {})", mountpoint.display(), volume.display()))
         },
     ));
+
     if mounts.len() > LISTED_MOUNTS {
         lines.push(format!("  and {} more", mounts.len() - LISTED_MOUNTS));
     }
@@ -156,6 +158,7 @@ pub(super) fn holder_of(absolute: &Path) -> Option<(PathBuf, Vec<u8>)> {
         let below = absolute.strip_prefix(&mount.mountpoint).ok()?;
         Some((below, mount))
     });
+
     // The innermost mount wins, and the newest of those on one mountpoint.
     let holder = holders.max_by_key(|(below, _)| std::cmp::Reverse(below.as_os_str().len()));
     holder.map(|(below, mount)| {
@@ -204,6 +207,7 @@ impl Target {
         if Identity::exists(&path) {
             return Ok((Self::of_directory(&path)?, Vec::new()));
         }
+
         // A symlink outside any mount can only be meant as its target.
         let resolved = path.canonicalize().ok().map(|target| Self::try_of_path(&target));
         resolved.transpose()?.flatten().ok_or_else(|| {
@@ -222,6 +226,7 @@ impl Target {
         if volume.is_none() {
             return Self::of_path(path);
         }
+
         let target = Self::of_volume(volume)?;
         let inner = from_root(path);
         let in_mount = match (path.components().next(), mount_containing(path)?) {
@@ -267,6 +272,7 @@ impl Target {
                 }
             }
         }
+
         Self::of_directory(&named)
     }
 
@@ -290,6 +296,7 @@ impl Target {
             Some(failure) => return Err(failure),
             None => {}
         }
+
         let volume = enter_volume(&volume)?;
         Identity::load(&volume)?;
         Ok(Self::new(volume))
@@ -300,6 +307,7 @@ impl Target {
         if let Some(mounted) = volume_of_working_directory() {
             return Self::of_directory(&mounted);
         }
+
         let default = default_volume();
         if missing_identity(&default).is_some_and(|failure| failure.code == ErrorCode::NotFound) {
             return Err(volume_not_found(&format!(
@@ -355,6 +363,7 @@ impl Target {
             // is exiting, the lock is released shortly.
             drop(Lock::take(&self.volume)?);
         }
+
         if intent.writes() {
             refuse_outside_cluster(&self.volume)?;
         } else {
@@ -385,10 +394,12 @@ impl Target {
             bar.clear();
             return decode(response?);
         }
+
         let handler = offline(self.open(intent)?);
         let pid = i32::try_from(std::process::id()).unwrap_or(0);
         let response = handler.call(&message, pid, &mut progress);
         bar.clear();
+
         // A background thread can meet the damage first, which then fails any step.
         let classify = |failure| blame_damaged_metadata(&self.volume, failure);
         handler.close().map_err(Error::from).map_err(classify)?;
@@ -424,6 +435,7 @@ impl Target {
         if let Some(response) = self.subscribe(request, item) {
             return response;
         }
+
         let message = Message::new(request)?;
         let terminated = termination_flag()?;
         let handler = offline(self.open(intent_of(request))?);

@@ -14,6 +14,7 @@ pub fn main() -> ExitCode {
     if let Err(failure) = super::owner::drop_privileges() {
         return finish(&failure);
     }
+
     let words: Vec<OsString> = std::env::args_os().collect();
     let called = words.first().map(std::path::Path::new).and_then(|path| path.file_name());
     let words = match called.and_then(|name| name.to_str()) {
@@ -26,6 +27,7 @@ pub fn main() -> ExitCode {
         }
         _ => words,
     };
+
     super::owner::set_command_line(&words);
     let arguments = match parse(words) {
         Ok(arguments) => arguments,
@@ -37,9 +39,11 @@ pub fn main() -> ExitCode {
             return ExitCode::from(code);
         }
     };
+
     if let Err(error) = crate::types::sha256::check_environment() {
         return finish(&crate::types::error::usage(error));
     }
+
     let result = run(arguments, command);
     super::output::print_repeats();
     match result {

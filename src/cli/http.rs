@@ -79,6 +79,7 @@ fn table(tokens: &[TokenSummary]) -> Vec<String> {
             token.expires.as_deref().map_or_else(|| "never".into(), local_time),
         ]);
     }
+
     table.lines()
 }
 
@@ -105,6 +106,7 @@ pub(super) fn token(verb: TokenVerb, output: &Output) -> Result<()> {
             output.sentence(&call(target, &RevokeToken { name }, output)?, &text);
         }
     }
+
     Ok(())
 }
 

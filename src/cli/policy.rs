@@ -50,6 +50,7 @@ pub(super) fn policy(verb: PolicyVerb, output: &Output) -> Result<()> {
             output.lines(&response, &explanation_lines(&response));
         }
     }
+
     Ok(())
 }
 
@@ -58,6 +59,7 @@ fn print_policies(list: &Policies, output: &Output) {
     for row in &list.policies {
         table.row(vec![printable(&row.name), printable(&row.text)]);
     }
+
     output.lines(list, &if list.policies.is_empty() { Vec::new() } else { table.lines() });
     for name in &list.undefined {
         output.note(&format!(
@@ -65,6 +67,7 @@ fn print_policies(list: &Policies, output: &Output) {
             printable(name)
         ));
     }
+
     if list.policies.is_empty() {
         output.note(
             "no named policies; create one with `cairn policy define NAME TEXT`, or see the \
@@ -84,6 +87,7 @@ fn show(of: Option<PathBuf>, at: MountOrVolume, output: &Output) -> Result<()> {
         None => at.volume,
         mount => Some(Target::of_volume_or_path(mount, at.volume)?.volume().to_owned()),
     };
+
     let (target, path) = match of.filter(|_| name.is_none()) {
         Some(dir) if is_volume_directory(&dir) => {
             (Target::of_volume_or_path(Some(dir), volume)?, None)
@@ -135,6 +139,7 @@ fn set(
         }
         None => (Target::of_volume(volume)?, None),
     };
+
     let change = target.call(&SetPolicy { path, text, dry_run }, output)?;
     match &change {
         PolicyChange::Preview(preview) => {
@@ -163,6 +168,7 @@ fn set(
             }
         }
     }
+
     Ok(())
 }
 
@@ -178,6 +184,7 @@ fn preview_lines(preview: &PolicyPreview) -> Vec<String> {
     ] {
         table.row(vec![state.into(), grouped(before), grouped(after)]);
     }
+
     let mut lines = vec![
         format!("The volume's policy would be: {}", printable(&preview.policy)),
         format!(
@@ -213,12 +220,14 @@ fn explanation_lines(explanation: &PolicyExplanation) -> Vec<String> {
             lines.push(format!("Problem:  {}", printable(&explanation.missing)));
         }
     }
+
     lines.push(format!("Policy:   {}", printable(&explanation.policy)));
     let shared = explanation.content.as_ref().filter(|one| one.policy != explanation.policy);
     if let Some(content) = shared {
         lines.push(format!("Applied:  {}", printable(&content.policy)));
         lines.push(format!("          (combined for {} with this content)", files(content.files)));
     }
+
     lines.push(format!("Fsync:    waits for {}", printable(&explanation.wait.text)));
     let cost = &explanation.cost;
     if cost.ceiling.is_some() || cost.per_month != "0" || cost.volume_forecast != "0" {
@@ -231,9 +240,11 @@ fn explanation_lines(explanation: &PolicyExplanation) -> Vec<String> {
             if cost.above { ": over budget, so cheaper backends are preferred" } else { "" },
         ));
     }
+
     for id in &explanation.unknown {
         lines.push(format!("Warning:  the policy names an unknown backend `{}`", printable(id)));
     }
+
     lines.extend([String::new(), "Rules, where later ones override earlier ones:".into()]);
     for rule in &explanation.rules {
         lines.push(format!("  {}  (from {})", printable(&rule.text), printable(&rule.from)));
@@ -244,6 +255,7 @@ fn explanation_lines(explanation: &PolicyExplanation) -> Vec<String> {
         }
         lines.extend(rule.problem.iter().map(|problem| format!("    {}", printable(problem))));
     }
+
     let parts: Vec<_> = explanation.parts.iter().filter(|part| part.from != "built in").collect();
     if explanation.rules.len() > 1 && !parts.is_empty() {
         let mut table = Table::new(&["SETTING", "VALUE", "FROM"]);
@@ -253,6 +265,7 @@ fn explanation_lines(explanation: &PolicyExplanation) -> Vec<String> {
         lines.push(String::new());
         lines.extend(table.lines());
     }
+
     lines.push(String::new());
     let is_new = explanation.content.is_none();
     let mut table = Table::new(&["LOCATION", if is_new { "FOR A NEW FILE" } else { "COPY" }]);
@@ -269,9 +282,11 @@ fn describe_placement(location: &Placement) -> String {
     if location.preferred {
         phrases.push("preferred".to_owned());
     }
+
     if location.excluded {
         phrases.push("excluded".to_owned());
     }
+
     if let Some(copy) = &location.copy {
         let time = Timestamp { nanoseconds: 0, ..copy.at };
         let time = local_time(&humantime::format_rfc3339_seconds(time.to_system()).to_string());
@@ -280,6 +295,7 @@ fn describe_placement(location: &Placement) -> String {
     } else if location.chosen {
         phrases.push("chosen".into());
     }
+
     for step in &location.steps {
         let action = match step.job.as_str() {
             "send" => "gets a copy",
@@ -293,6 +309,7 @@ fn describe_placement(location: &Placement) -> String {
             round => format!("{action} in round {}", round + 1),
         });
     }
+
     if !location.why_not.is_empty() {
         phrases.push(format!("no copy: {}", location.why_not));
     }
@@ -393,6 +410,7 @@ mod tests {
             let (text, path) = in_order(a.as_os_str().to_owned(), Some(b.as_os_str().to_owned()));
             (PathBuf::from(text), path.unwrap())
         };
+
         let text = Path::new("min=3");
         let none = Path::new("");
         let gone = dir.path().join("gone");

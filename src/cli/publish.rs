@@ -83,6 +83,7 @@ fn find_kubo(target: &Target, to: &str, output: &Output) -> Result<BackendSpec> 
     if to.contains("://") {
         return BackendSpec::parse(to, &[]).map_err(|error| usage(error.to_string()));
     }
+
     let all = target.call(&ListBackends {}, output)?;
     let url =
         all.iter().find(|backend| backend.id == to).map(|backend| &backend.url).ok_or_else(
@@ -94,6 +95,7 @@ fn find_kubo(target: &Target, to: &str, output: &Output) -> Result<BackendSpec> 
 pub(super) fn publish(request: &Publish, output: &Output) -> Result<()> {
     let (target, inner) = Target::of_path_in(&request.path, request.volume.clone())?;
     let spec = find_kubo(&target, &request.to, output)?;
+
     // The name depends only on the volume and path, so publishing again replaces the pin.
     let name = format!("{}/{}", Identity::load(target.volume())?.id, inner.escape_ascii());
     let kubo = publisher(&spec, &name).map(Arc::new).map_err(|error| kubo_failure(&error))?;
@@ -102,6 +104,7 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<()> {
         if let Some(path) = &request.mfs {
             wait(&bridge, REQUEST_TIMEOUT, kubo.show_at(path, None))?;
         }
+
         let ended = wait(&bridge, REQUEST_TIMEOUT, kubo.end_others(None))?;
         let text = match ended {
             0 => format!("{} was not published on this node.", shown(&request.path)),
@@ -110,18 +113,22 @@ pub(super) fn publish(request: &Publish, output: &Output) -> Result<()> {
         output.sentence(&Unpublished { ended }, &text);
         return Ok(());
     }
+
     let root = upload(&target, inner, &kubo, &bridge, output)?;
     if let Some(path) = &request.mfs {
         wait(&bridge, REQUEST_TIMEOUT, kubo.show_at(path, Some(&root)))?;
     }
+
     let key = request.ipns.as_ref();
     let ipns = key.map(|key| wait(&bridge, REQUEST_TIMEOUT, kubo.name(key, &root))).transpose()?;
+
     // Unpin the previous version only after every name points to the new one.
     wait(&bridge, REQUEST_TIMEOUT, kubo.end_others(Some(&root)))?;
     let ipns = ipns.map(|name| format!("/ipns/{name}"));
     let mut lines = vec![format!("Published {} at /ipfs/{root}", shown(&request.path))];
     lines.extend(request.mfs.as_ref().map(|path| format!("MFS path: {}", printable(path))));
     lines.extend(ipns.as_ref().map(|name| format!("IPNS name: {}", printable(name))));
+
     let published = Published {
         path: request.path.display().to_string(),
         cid: root.to_string(),
@@ -154,6 +161,7 @@ fn upload(
     let written = target.call(&export, output);
     let is_abandoned = has_no_reader(&to);
     drop(to);
+
     if written.is_ok() {
         // If the uploader has already stopped, its result carries the error.
         if complete.send(()).is_err() {
@@ -162,6 +170,7 @@ fn upload(
     } else {
         drop(complete);
     }
+
     let uploaded = uploader.join().map_err(|_| failed("the upload thread panicked"))?;
     match (uploaded, written) {
         (Ok(root), Ok(_)) => Ok(root),

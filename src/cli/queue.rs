@@ -89,6 +89,7 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<()> {
         }
         Ok(target)
     };
+
     match verb {
         QueueVerb::Ls { target, limit, after } => {
             let listing = fetch_pages(&resolve(target)?, ListQueue { limit, after }, output)?;
@@ -114,6 +115,7 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<()> {
             if all.iter().any(is_root) {
                 all.clear();
             }
+
             let merge =
                 |total: &mut PinsRetried, batch: PinsRetried| total.contents += batch.contents;
             let total = call_in_batches(&target, all, output, |of| RetryQueued { of }, merge)?;
@@ -140,6 +142,7 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<()> {
             output.sentence(&total, &text);
         }
     }
+
     Ok(())
 }
 
@@ -190,9 +193,11 @@ fn print_listing(listing: &QueueListing, output: &Output) {
     if listing.pending == 0 {
         output.note("the replication queue is empty");
     }
+
     if let Some(pauses) = describe_pauses(&listing.paused) {
         output.note(&pauses);
     }
+
     if let Some(next) = &listing.next {
         let pending = grouped(listing.pending);
         output.note(&format!("the queue has {pending} entries; for more, use --after {next}"));
@@ -204,6 +209,7 @@ fn listing_lines(items: &[QueueItem], output: &Output) -> Vec<String> {
     if items.is_empty() {
         return Vec::new();
     }
+
     let headers = ["PATH", "SIZE", "COPIES", "ATTEMPTS", "NEXT ATTEMPT", "ETA", "CID"];
     let mut table = Table::new(&headers).right_align(&[1, 2, 3]);
     let mut reasons: BTreeMap<&str, u64> = BTreeMap::new();
@@ -219,9 +225,11 @@ fn listing_lines(items: &[QueueItem], output: &Output) -> Vec<String> {
             eta(row),
             pin.cid.clone(),
         ]);
+
         let reason = if row.reason.is_empty() || row.cancelled { &row.waits } else { &row.reason };
         *reasons.entry(reason).or_default() += 1;
     }
+
     let mut reasons: Vec<(&str, u64)> = reasons.into_iter().collect();
     reasons.sort_by_key(|(_, count)| Reverse(*count));
     let mut lines = table.lines();
@@ -229,6 +237,7 @@ fn listing_lines(items: &[QueueItem], output: &Output) -> Vec<String> {
     for (reason, count) in reasons.iter().take(MAX_LISTED_REASONS) {
         lines.push(format!("{}: {}", files(*count), output.advice(&printable(reason))));
     }
+
     if reasons.len() > MAX_LISTED_REASONS {
         lines.push("Other files wait for other reasons; see `cairn pin status PATH`.".into());
     }

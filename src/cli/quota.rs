@@ -45,6 +45,7 @@ pub(super) fn quota(verb: QuotaVerb, output: &Output) -> Result<()> {
             output.sentence(&removed, &format!("Removed the quota of {}.", removed.path));
         }
     }
+
     Ok(())
 }
 
@@ -119,5 +120,6 @@ fn table(quotas: &[Quota]) -> Vec<String> {
             percent(quota.used_inodes, quota.inodes_percent),
         ]);
     }
+
     table.lines()
 }

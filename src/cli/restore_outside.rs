@@ -31,12 +31,14 @@ pub(super) fn copy_out(
             "{shown} already exists and is not replaced; choose a new path"
         )));
     }
+
     let mountpoint = target.mountpoint().ok_or_else(|| {
         let mount = Suggestion::cairn("mount MOUNTPOINT").on(target.volume());
         usage(format!(
             "a restore to a path outside the volume needs its root mounted\nhint: run {mount}"
         ))
     })?;
+
     let LocatedVersion { path, report } = target.call(request, output)?;
     let cannot_copy = |error| failed(format!("cannot restore to {shown}: {error}"));
     let mount = Directory::open(&mountpoint).map_err(cannot_copy)?;
@@ -165,5 +167,6 @@ fn remove_truncated(original: &Path, copy: &Path) -> io::Result<Copied> {
             copied.bytes += if metadata.is_file() { metadata.len() } else { 0 };
         }
     }
+
     Ok(copied)
 }

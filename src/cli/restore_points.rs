@@ -89,6 +89,7 @@ fn version_row(version: &PathVersion) -> Vec<String> {
         (None, _) if version.incomplete => "directory; some files may no longer be stored",
         (None, kind) => kind,
     };
+
     vec![
         version.at.name.clone(),
         exact_local_time(&version.at.time),
@@ -104,6 +105,7 @@ pub(super) fn versions(arguments: Versions, output: &Output) -> Result<()> {
     let mut table = Table::new(&["AT", "TIME", "MODIFIED", "SIZE", "CONTENT"]).right_align(&[3]);
     found.versions.iter().for_each(|version| table.row(version_row(version)));
     output.lines(&found, &table.lines());
+
     if found.interval_s == 0 {
         output.note(
             "automatic restore points are off; turn them on with `cairn config set \
@@ -113,6 +115,7 @@ pub(super) fn versions(arguments: Versions, output: &Output) -> Result<()> {
         let interval = format_duration(Duration::from_secs(found.interval_s));
         output.note(&format!("no earlier version; restore points are {interval} apart"));
     }
+
     Ok(())
 }
 
@@ -148,6 +151,7 @@ pub(super) fn diff(arguments: Diff, output: &Output) -> Result<()> {
             Suggestion::cairn("diff").arg(&from).words("now").path(&to)
         )));
     }
+
     check_time_zone(Some(&from)).and(check_time_zone(Some(&to)))?;
     let (target, path) = locate(path.as_deref(), volume)?;
     let request = CompareTrees { from, to, path, limit };
@@ -160,6 +164,7 @@ pub(super) fn diff(arguments: Diff, output: &Output) -> Result<()> {
         }
         found => found?,
     };
+
     output.lines(&found, &found.changes.iter().map(change_line).collect::<Vec<_>>());
     let [added, removed, modified, attributes] =
         [found.added, found.removed, found.modified, found.attributes].map(grouped);
@@ -169,6 +174,7 @@ pub(super) fn diff(arguments: Diff, output: &Output) -> Result<()> {
         describe(&found.from),
         describe(&found.to)
     ));
+
     if found.added + found.removed + found.modified + found.attributes > u64::from(limit) {
         output.note("not all of them are listed; raise --limit, or name a subdirectory");
     }
@@ -186,6 +192,7 @@ pub(super) fn restored_lines(done: &RestoredPath) -> Vec<String> {
         let files = counted(done.files, "file", "files");
         format!("Restored {path} as of {from}: {files}, {}.", ByteSize(done.bytes))
     }];
+
     let counts = [
         (done.replaced, "Replaced", "existing file", "existing files", ""),
         (done.removed, "Deleted", "newer name", "newer names", ""),
@@ -198,6 +205,7 @@ pub(super) fn restored_lines(done: &RestoredPath) -> Vec<String> {
             " in place of a file; --delete replaces them",
         ),
     ];
+
     for (count, verb, one, many, rest) in counts.into_iter().filter(|(count, ..)| *count > 0) {
         lines.push(format!("{verb} {}{rest}.", counted(count, one, many)));
     }
@@ -209,6 +217,7 @@ pub(super) fn restore_outcome(done: &RestoredPath) -> Result<()> {
     if done.lost_files == 0 {
         return Ok(());
     }
+
     let hint = match done.unreachable_files {
         0 => "look for them in a backup",
         _ => "attach that backend, and restore again",
@@ -217,6 +226,7 @@ pub(super) fn restore_outcome(done: &RestoredPath) -> Result<()> {
         0 => "no file was restored",
         _ => "everything else was restored",
     };
+
     Err(damaged(format!(
         "{}; {outcome}\n  {}\nhint: {hint}",
         done.omission(),
@@ -252,6 +262,7 @@ pub(super) fn restore(arguments: Restore, output: &Output) -> Result<()> {
             return restore_outcome(&done);
         }
     }
+
     let to = destination(&target, to.as_deref(), volume.clone())?;
     let done = target.call(&RestorePath { path, at, to, delete }, output)?;
     let mut lines = restored_lines(&done);
@@ -261,6 +272,7 @@ pub(super) fn restore(arguments: Restore, output: &Output) -> Result<()> {
         let undo = if volume.is_some() { undo.on(target.volume()) } else { undo };
         lines.push(format!("To undo this: {}", undo.line()));
     }
+
     output.lines(&done, &lines);
     restore_outcome(&done)
 }

@@ -124,6 +124,7 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
     let target = Target::of_volume_or_path(mountpoint.clone(), volume)?;
     let source = arguments.path.as_deref().or(mountpoint.as_deref());
     let exclude = arguments.exclusions.patterns(source);
+
     // Each run reads the file again. This only warns of its lines.
     arguments.exclusions.patterns_of_file(source, output)?;
     let path = match (arguments.path, mountpoint) {
@@ -131,6 +132,7 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
         (None, Some(dir)) => Target::of_path(&dir)?.1,
         (None, None) => Vec::new(),
     };
+
     let has_keys = !arguments.encrypt_to.is_empty()
         || arguments.identity.is_some()
         || arguments.passphrase_file.is_some();
@@ -140,6 +142,7 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
              hint: pass --passphrase-file FILE, or unset the variable"
         )));
     }
+
     if let Some(text) = arguments.to.as_deref().filter(|_| arguments.task == ScheduleTask::Backup) {
         Location::refuse_encrypt_setting(text, has_keys)?;
         if !has_keys {
@@ -148,6 +151,7 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
         }
         super::backup::command::warn_of_shared_disk(&Location::parse(text)?, &target, output);
     }
+
     let location = match arguments.to.as_deref().map(Location::parse).transpose()? {
         Some(Location::Directory(path)) => absolute(Some(path))?,
         Some(Location::Backend(url)) => {
@@ -157,6 +161,7 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
         }
         None => None,
     };
+
     let rules = arguments.keep.retention(output);
     let count = |count: u32| (count > 0).then_some(count);
     let schedule = ScheduleSpec {
@@ -183,6 +188,7 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
         keep_yearly: count(rules.yearly),
         keep_within: rules.within.map(unambiguous),
     };
+
     let added = target.call(&SetSchedule { schedule, replace: arguments.replace }, output)?;
     let name = &added.schedule.name;
     let next = local_time(&added.next);
@@ -190,6 +196,7 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
     if target.mountpoint().is_none() {
         output.note("schedules run only while the volume is mounted");
     }
+
     let makes_copies = matches!(arguments.task, ScheduleTask::Snapshot | ScheduleTask::Backup);
     if makes_copies && rules == Retention::default() {
         output.note("it has no --keep rule, so nothing that it creates expires");
@@ -211,6 +218,7 @@ fn table(schedules: &[ScheduleStatus]) -> Vec<String> {
                 None => "running".to_owned(),
             },
         );
+
         table.row(vec![
             spec.name.clone(),
             spec.task.as_str().into(),
@@ -221,6 +229,7 @@ fn table(schedules: &[ScheduleStatus]) -> Vec<String> {
             spec.location().map_or_else(|_| "-".into(), |target| target.to_string()),
         ]);
     }
+
     let problems = schedules.iter().filter_map(|status| status.problem.as_deref());
     let problems = problems.map(|problem| format!("Warning: {}", printable_once(problem)));
     table.lines().into_iter().chain(problems).collect()
@@ -237,6 +246,7 @@ fn history(status: &ScheduleStatus) -> Vec<String> {
     if status.history.is_empty() {
         return vec![format!("No runs yet. The first is at {}.", local_time(&status.next))];
     }
+
     let headers = ["STARTED", "DURATION", "SIZE", "WRITTEN", "RESULT", "DETAIL"];
     let mut table = Table::new(&headers).right_align(&[1, 2, 3]);
     for run in &status.history {
@@ -249,6 +259,7 @@ fn history(status: &ScheduleStatus) -> Vec<String> {
             printable_once(&run.detail),
         ]);
     }
+
     table.lines()
 }
 
@@ -295,5 +306,6 @@ pub(super) fn schedule(verb: ScheduleVerb, output: &Output) -> Result<()> {
             }
         }
     }
+
     Ok(())
 }

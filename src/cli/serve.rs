@@ -110,6 +110,7 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<()> {
         }
         (None, store) => store.unwrap_or_default(),
     };
+
     let url = if store.contains("://") {
         store
     } else {
@@ -118,6 +119,7 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<()> {
         let url = Url::from_file_path(&path);
         url.map_err(|()| usage(format!("{} is not a valid path", path.display())))?.into()
     };
+
     let spec = BackendSpec::parse(&url, &[]).map_err(|error| usage(error.to_string()))?;
     let store = open_in(&spec, true, None).map_err(failed)?;
     let store = wrap::standard(store, DEADLINE, &spec.settings());
@@ -132,6 +134,7 @@ pub(super) fn run(arguments: ServeArguments, output: &Output) -> Result<()> {
         }
         (None, false) => Some("only you and root have access; use --tokens FILE to allow others"),
     };
+
     serve(store, &options, |address| {
         let listening =
             ServedStore { url: format!("{scheme}://{address}"), store: spec.url.as_str() };
@@ -183,6 +186,7 @@ fn report_shutdown(
         Ok(Some(ServerStopped { ended: Some(reason) })) => output.note(&reason),
         Ok(_) => {}
     }
+
     Ok(())
 }
 
@@ -195,6 +199,7 @@ pub(super) fn gateway(arguments: GatewayArguments, output: &Output) -> Result<()
              its permissions; restrict access with --tokens FILE",
         );
     }
+
     // Send absolute paths: the daemon has a different working directory.
     let absolute = |path: PathBuf| std::path::absolute(path).map_err(crate::types::error::failed);
     let request = ServeGateway {
@@ -207,6 +212,7 @@ pub(super) fn gateway(arguments: GatewayArguments, output: &Output) -> Result<()
         insecure,
         all: arguments.all,
     };
+
     let target = arguments.target;
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let mut started = false;

@@ -109,12 +109,14 @@ fn is_directory_argument(word: &str) -> Result<bool> {
     if word.contains('/') || matches!(word, "." | "..") {
         return Ok(true);
     }
+
     let path = Path::new(word);
     let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let is_mountpoint = mount_containing(&resolved)?.is_some_and(|(_, inner)| inner.is_empty());
     if !is_mountpoint && !Identity::exists(path) {
         return Ok(false);
     }
+
     let Ok(implied) = Target::of_volume(None) else { return Ok(true) };
     let quoted = shell_word(word);
     let volume = shell_word(&crate::types::named_path(implied.volume()).to_string_lossy());
@@ -137,6 +139,7 @@ fn create(
     {
         mountpoint = name.take().map(PathBuf::from);
     }
+
     let (target, path) = match (path, mountpoint) {
         (Some(path), _) => Target::of_path_in(&path, volume)?,
         (None, Some(dir)) => {
@@ -144,6 +147,7 @@ fn create(
         }
         (None, None) => (Target::of_volume(volume)?, Vec::new()),
     };
+
     let created = target.call(&CreateSnapshot { name, path }, output)?;
     let Snapshot { name, path, files, bytes, .. } = &created;
     let source = if path == "/" { "the whole volume" } else { path };
@@ -209,5 +213,6 @@ pub(super) fn snapshot(verb: SnapshotVerb, output: &Output) -> Result<()> {
             output.sentence(&restored, &text);
         }
     }
+
     Ok(())
 }

@@ -19,10 +19,12 @@ pub(crate) fn sync(path: Option<PathBuf>, volume: Option<PathBuf>, output: &Outp
         output.printed_json(&synced);
         return Err(Error::new(ErrorCode::Degraded, text.clone()));
     }
+
     let what = match synced.path.trim_start_matches('/') {
         "" => "the volume".to_owned(),
         path => format!("/{}", printable_once(path)),
     };
+
     let reached = match synced.result {
         WriteResult::TargetAchieved => "it has the target number of copies",
         WriteResult::QuorumAchieved => {

@@ -369,12 +369,14 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
         };
         init_logging(level.unwrap_or(usual), arguments.log_format.unwrap_or_default())
             .map_err(usage)?;
+
         // A server's log and a log that was configured explicitly stay complete.
         let is_server = matches!(arguments.verb, Verb::Serve(_) | Verb::Gateway(_));
         if !is_server && level.is_none() && arguments.log_format.is_none() {
             collapse_repeats();
         }
     }
+
     let output = Output::new(arguments.json);
     let done = match arguments.verb {
         Verb::Adopt(request) => super::adopt::command::adopt(&request, &output),

@@ -43,6 +43,7 @@ impl Config {
         let text = decode(&path, &bytes)?;
         let mut document = Source::parse(&path, &text)?.into_document();
         change(&mut document)?;
+
         let line_end = if bytes.contains(&b'\r') { "\r\n" } else { "\n" };
         let text = document.to_string().replace('\n', line_end);
         // A symbolic link stays one.
@@ -92,6 +93,7 @@ impl Config {
                 table["url"] = toml_edit::value(spec.url.as_str());
                 tables.push(table);
             }
+
             if tables.is_empty() {
                 document.remove("backends");
             } else {

@@ -89,6 +89,7 @@ impl EmailConfig {
         if tls == SmtpTls::None && ca.is_some() {
             return Err(usage("a hook's `ca` has no effect with tls = \"none\"; remove one"));
         }
+
         let port = url.port().unwrap_or(match tls {
             SmtpTls::Implicit => IMPLICIT_TLS_PORT,
             SmtpTls::StartTls => 587,
@@ -106,6 +107,7 @@ impl EmailConfig {
                 "a hook's `to` can have at most {MAX_RECIPIENTS} recipients"
             )));
         }
+
         let Ok([from]) = <[Mailbox; 1]>::try_from(parse_mailboxes("from", from)?) else {
             return Err(usage("a hook's `from` must be one address"));
         };
@@ -125,6 +127,7 @@ fn parse_url(text: &str) -> Result<Url> {
             "a hook's `smtp` must not contain credentials; use `user` and `password`",
         ));
     }
+
     let is_server = |url: &Url| {
         url.host_str().is_some_and(|host| !host.is_empty())
             && matches!(url.path(), "" | "/")
@@ -145,6 +148,7 @@ fn parse_login(user: Option<&str>, password: Option<&str>) -> Result<Option<Smtp
         (Some(user), Some(password)) if !user.is_empty() => (user, password),
         _ => return Err(usage("an e-mail hook needs both `user` and `password`, or neither")),
     };
+
     let source = SecretSource::parse(password).ok_or_else(|| {
         usage("keep the SMTP password out of cairn.toml; use file:/PATH, env:NAME or command:TEXT")
     })?;

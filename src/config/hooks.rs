@@ -84,6 +84,7 @@ impl TryFrom<HookTable> for HookConfig {
             ("tls", table.tls),
             ("ca", table.ca),
         ];
+
         let mut email = email.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
         if let Some(server) = table.smtp {
             if !command.is_empty() || !webhook.is_empty() {
@@ -92,6 +93,7 @@ impl TryFrom<HookTable> for HookConfig {
             if !headers.is_empty() {
                 return Err("a hook's `headers` require a webhook".into());
             }
+
             let server = server.trim();
             let (scheme, address) = server.split_once("://").unwrap_or(("smtp", server));
             webhook = format!("{}://{address}", scheme.to_ascii_lowercase());
@@ -104,6 +106,7 @@ impl TryFrom<HookTable> for HookConfig {
         } else if let Some((key, _)) = email.next() {
             return Err(format!("a hook's `{key}` requires `smtp`, the server that sends e-mail"));
         }
+
         Ok(Self { on, command, webhook, headers, interval_s, deadline_s })
     }
 }
@@ -161,6 +164,7 @@ impl HookConfig {
                 "a hook's `on` must name at least one alarm; valid alarms: {kinds}"
             ));
         }
+
         match (self.command.first(), self.webhook.is_empty()) {
             (Some(_), false) => return Err("a hook has a command or a webhook, not both".into()),
             (None, true) => {
@@ -181,9 +185,11 @@ impl HookConfig {
             }
             (Some(_), true) | (None, false) => {}
         }
+
         if !self.command.is_empty() && !self.headers.is_empty() {
             return Err("a hook's `headers` require a webhook".into());
         }
+
         for (name, value) in &self.headers {
             let secret = value.starts_with("env:") || value.starts_with("file:/");
             if !secret && name.eq_ignore_ascii_case("authorization") {
@@ -193,6 +199,7 @@ impl HookConfig {
                 );
             }
         }
+
         if self.deadline_s == 0 || self.deadline_s > 3600 {
             return Err("a hook's deadline_s must be from 1 to 3600".into());
         }

@@ -67,6 +67,7 @@ impl HttpConfig {
         if self.cert.as_os_str().is_empty() != self.key.as_os_str().is_empty() {
             return Err(usage("http.cert and http.key must be set together; set both or neither"));
         }
+
         let gateway = &self.gateway;
         if !gateway.is_empty() && !["https://", "http://"].iter().any(|s| gateway.starts_with(s)) {
             return Err(usage(format!(
@@ -95,6 +96,7 @@ mod tests {
         {
             check(good).unwrap();
         }
+
         for (bad, hint) in [
             ("listen = \"7182\"", "127.0.0.1:7182"),
             ("listen = \"nas.lan:7182\"", "ADDRESS:PORT"),

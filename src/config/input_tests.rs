@@ -46,6 +46,7 @@ fn every_encoding_is_read_and_edited() {
         SAMPLE.replace('"', "'").into(),
         SAMPLE.trim_end().into(),
     ];
+
     let mut expected = load(SAMPLE).unwrap().config;
     expected.mount.threads = 9;
     for bytes in variants {
@@ -56,6 +57,7 @@ fn every_encoding_is_read_and_edited() {
         let text = std::fs::read_to_string(Config::path(dir.path())).unwrap();
         assert!(text.contains("# Zürich") && text.contains("\r\n") == bytes.contains(&b'\r'));
     }
+
     let latin1 = load_with(b"[log]\n# Z\xfcrich\n", ("", "")).unwrap_err();
     assert!(latin1.contains("cairn.toml: line 2: the text is not UTF-8"), "{latin1}");
 }
@@ -83,6 +85,7 @@ fn typed_values_equal_their_plain_form() {
         let expected = load(&format!("{key} = {plain}")).unwrap();
         assert_ne!(expected, Settings::default());
         assert_eq!(load(&format!("{key} = {typed}")).unwrap(), expected, "{key} = {typed}");
+
         let variable = key.replace('.', "_").to_uppercase();
         let text = typed.trim_matches('"');
         let overridden = load_with(b"", (&format!("CAIRN_{variable}"), text)).unwrap();
@@ -90,12 +93,14 @@ fn typed_values_equal_their_plain_form() {
         std::fs::write(Config::path(dir.path()), TEMPLATE).unwrap();
         set(dir.path(), &[(&key.to_uppercase(), text)]).unwrap();
         assert_eq!(Settings::load(dir.path()).unwrap(), overridden, "{key}");
+
         let ceiling = |settings: &Settings| settings.config.capacity.ceiling();
         assert!(
             overridden == expected
                 || key.contains("cost") && ceiling(&overridden) == ceiling(&expected)
         );
     }
+
     let hook = "[[hooks]]\non = \"Corrupt, backend-down\"\ncommand = [\"/x\"]\ninterval_s = \"2h\"";
     let hooks = load(hook).unwrap().config.hooks;
     assert_eq!((hooks[0].on.len(), hooks[0].interval_s), (2, 7200));
@@ -163,6 +168,7 @@ fn errors_name_line_key_and_cause() {
         let error = load(text).unwrap_err();
         assert!(error.contains("cairn.toml: line ") && error.contains(expected), "{text}: {error}");
     }
+
     for value in ["soon", "0"] {
         let error = load_with(b"", ("CAIRN_REPLICATION_RETRY_INTERVAL_S", value)).unwrap_err();
         assert!(error.contains("variable CAIRN_REPLICATION_RETRY_INTERVAL_S"), "{error}");

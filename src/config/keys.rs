@@ -80,6 +80,7 @@ pub(super) fn unknown_key(section: &str, name: &str) -> String {
     } else {
         "`cairn config show` lists the known ones".to_owned()
     };
+
     let place = if section.is_empty() { String::new() } else { format!(" in [{section}]") };
     format!("unknown key `{name}`{place}; {hint}")
 }

@@ -104,6 +104,7 @@ impl Config {
         let undecodable = |e: toml::de::Error| source.error(&[], e.message());
         let mut table: toml::Table = toml::from_str(text).map_err(undecodable)?;
         normalize(&mut table, &source)?;
+
         let origins = apply_environment(&mut table, environment)?;
         // A check's message names its keys, and the first that is not a default is the culprit.
         let invalid = |reason: String| {
@@ -115,6 +116,7 @@ impl Config {
                 None => source.error(&[], reason),
             }
         };
+
         let commit: CommitConfig =
             take_section(&mut table, commit::SECTION).map_err(undecodable)?;
         let restore_points = take_section(&mut table, RESTORE_POINTS).map_err(undecodable)?;
@@ -125,6 +127,7 @@ impl Config {
         access.check().map_err(|error| invalid(error.into()))?;
         let schedules = parse_schedules(&mut table, &source)?;
         commit.check().map_err(|error| invalid(error.into()))?;
+
         let hooks = parse_entries(&mut table, "hooks", &source, HookConfig::check)?;
         let config = Self { hooks, ..table.try_into().map_err(undecodable)? };
         let policy = config.volume.policy.parse::<Policy>();
@@ -134,12 +137,14 @@ impl Config {
                 source.error(&["policies", name], format!("[policies] {name}: {e}"))
             })?;
         }
+
         MemoryPlan::of(&config).map_err(invalid)?;
         let size = config.store.cache_bytes;
         if config.store.role == LocalRole::Cache && size.0 < LEAST_CACHE {
             let minimum = ByteSize(LEAST_CACHE);
             return Err(invalid(format!("store.cache_bytes = {size}: must be at least {minimum}")));
         }
+
         config.replication.check().map_err(invalid)?;
         config.capacity.ceiling().map_err(invalid)?;
         config.http.check().map_err(|error| invalid(error.into()))?;
@@ -178,6 +183,7 @@ fn apply_environment(
         };
         origins.insert(key.full_name(), origin);
     }
+
     Ok(origins)
 }
 
@@ -208,6 +214,7 @@ fn parse_schedules(
                 .error(&["schedules", &index.to_string(), key], format!("[[schedules]]: {reason}"))
         })?;
     }
+
     Ok(schedules)
 }
 

@@ -81,8 +81,10 @@ mod tests {
         let (config, _) = Config::load(dir.path()).unwrap();
         assert_eq!(config.store.role, LocalRole::Cache);
         assert_eq!(config.store.cache_bytes.0, 20 << 30);
+
         let text = std::fs::read_to_string(Config::path(dir.path())).unwrap();
         assert!(text.contains("# A pack is sealed at this size."));
+
         let size = |bytes| LocalChange { role: None, cache_bytes: Some(ByteSize(bytes)) };
         assert!(size(1 << 30).check(LocalRole::Replica).unwrap_err().contains("--local-role"));
         assert_eq!(size(1 << 30).check(LocalRole::Cache), Ok(LocalRole::Cache));
@@ -93,6 +95,7 @@ mod tests {
             "[store]\nrole = \"cache\"\ncache_bytes = \"1MiB\"\n",
         )
         .unwrap();
+
         let error = Config::load(dir.path()).unwrap_err().to_string();
         assert!(error.contains("store.cache_bytes"), "{error}");
     }

@@ -99,6 +99,7 @@ fn cgroup_limit(membership: &str, mounted_at: &Path) -> Option<u64> {
             limits.extend(files.iter().filter_map(|file| read(file)?.trim().parse::<u64>().ok()));
         }
     }
+
     limits.into_iter().min()
 }
 
@@ -130,6 +131,7 @@ impl MemoryPlan {
         if budget < MIN_BUDGET {
             return Err(format!("mount.memory_bytes is below {}", ByteSize(MIN_BUDGET)));
         }
+
         let unreduced = Self::divide(config, budget);
         let sum = unreduced.total();
         if sum > budget {
@@ -140,6 +142,7 @@ impl MemoryPlan {
                 ByteSize(budget)
             ));
         }
+
         let shortfall = MIN_PROGRAM_BYTES.saturating_sub(unreduced.program);
         let mut plan = Self::divide(config, budget - (shortfall * 64).div_ceil(DISK_BACKED_SHARES));
         plan.program += sum - plan.total();
@@ -254,6 +257,7 @@ mod tests {
             assert!(sum <= mib << 20, "{mib} MiB");
             assert!(mib > 512 || sum > (mib << 20) * 9 / 10, "{mib} MiB");
         }
+
         let default = MemoryPlan::of(&Config::default()).unwrap();
         assert_eq!((default.dirty, default.engine_cache), (64 << 20, 64 << 20));
         assert_eq!((default.node_cache, default.budget), (32 << 20, 512 << 20));

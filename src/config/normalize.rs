@@ -36,6 +36,7 @@ pub(super) fn normalize(table: &mut Table, source: &Source<'_>) -> Result<(), Co
             _ => return fail(unknown_key("", section)),
         }
     }
+
     Ok(())
 }
 
@@ -80,6 +81,7 @@ fn hooks(entries: &mut [Value], source: &Source<'_>) -> Result<(), ConfigError> 
             }
         }
     }
+
     Ok(())
 }
 
@@ -121,12 +123,14 @@ fn backends(entries: &mut [Value], source: &Source<'_>) -> Result<(), ConfigErro
             };
             return Err(fail(name, format!("unknown key `{name}` in [[backends]]; {hint}")));
         }
+
         let text = |name: &str, example: &str| {
             keys.get(name).and_then(Value::as_str).ok_or_else(|| {
                 let cause = if keys.contains_key(name) { "must be text" } else { "is missing" };
                 fail(name, format!("backends.{name} {cause}; write {name} = \"{example}\""))
             })
         };
+
         let id = text("id", "disk-b")?;
         let url = text("url", "file:///mnt/disk-b/cairn")?;
         let id: BackendId =
@@ -136,9 +140,11 @@ fn backends(entries: &mut [Value], source: &Source<'_>) -> Result<(), ConfigErro
         if ids.contains(&id) {
             return Err(fail("id", format!("backends.id: two backends have the id `{id}`")));
         }
+
         keys.insert("id".into(), id.as_str().into());
         keys.insert("url".into(), url.into());
         ids.push(id);
     }
+
     Ok(())
 }

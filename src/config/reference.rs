@@ -60,6 +60,7 @@ fn tables() -> String {
             .unwrap();
         }
     }
+
     text + "\n"
 }
 

@@ -83,6 +83,7 @@ impl ReplicationConfig {
             ("collect_interval_s", self.collect_interval_s, 0),
             ("collect_grace_s", self.collect_grace_s, 0),
         ];
+
         for (name, seconds, minimum) in times {
             if seconds < minimum {
                 return Err(format!("replication.{name} = 0: must be at least 1"));
@@ -91,6 +92,7 @@ impl ReplicationConfig {
                 return Err(format!("replication.{name}: must be at most ten years"));
             }
         }
+
         if self.scrub_bytes_per_second.0 == 0 {
             let text = "replication.scrub_bytes_per_second = 0: must be at least 1; to scrub less \
                  often, raise scrub_days";

@@ -18,6 +18,7 @@ fn settable(name: &str) -> Result<&'static Key> {
         let unknown = unknown_key("", &name);
         return Err(usage(format!("expected SECTION.KEY, such as replication.grace_s: {unknown}")));
     };
+
     match (section, key) {
         ("volume", "policy") => {
             Err(usage("change the policy with `cairn policy set`, which also applies it"))
@@ -74,6 +75,7 @@ impl Config {
                 if seen.contains(&full_name) {
                     return Err(invalid(format!("{full_name} is set twice")));
                 }
+
                 let wanted =
                     key.kind.parse(text).map_err(|e| invalid(format!("{full_name}: {e}")))?;
                 seen.push(full_name);
@@ -81,11 +83,13 @@ impl Config {
                     // The value is unchanged, so keep the user's notation.
                     continue;
                 }
+
                 let variable = key.variable();
                 if environment(&variable).is_some() {
                     let reason = format!("it overrides {name} in cairn.toml; unset it first");
                     return Err(ConfigError::Environment { name: variable, reason });
                 }
+
                 let table = document.entry(key.section).or_insert_with(toml_edit::table);
                 let mut value = key.kind.notation(&wanted);
                 // Preserve the old value's trailing comment.
@@ -95,9 +99,11 @@ impl Config {
                 table[key.name] = toml_edit::Item::Value(value);
                 changed.push(name.clone());
             }
+
             settings = read(&document.to_string()).map_err(without_line)?;
             Ok(())
         })?;
+
         Ok((settings.config, changed))
     }
 
@@ -156,15 +162,18 @@ mod tests {
                 ("http.hosts", "nas.lan, nas"),
             ],
         );
+
         let config = config.unwrap();
         let RuntimeSettings { replication, capacity } = config.runtime_settings();
         assert_eq!((replication.grace_s, replication.automatic), (60, false));
         assert_eq!(replication.scrub_bytes_per_second.0, 1 << 20);
         assert_eq!(capacity.cost_ceiling, "12");
         assert_eq!(config.http.hosts, ["nas.lan", "nas"]);
+
         let text = std::fs::read_to_string(&path).unwrap();
         assert!(text.contains("\ngrace_s = 60 # ours\n"), "{text}");
         assert_eq!(text.lines().count(), TEMPLATE.lines().count());
+
         for (key, value, says) in [
             ("replication.grace", "1", "did you mean `grace_s`"),
             ("replication.retry_interval_s", "0", "at least 1"),

@@ -58,6 +58,7 @@ impl<'a> Source<'a> {
             let span = named.and_then(|(key, _)| key.span()).or_else(|| item?.span());
             offset = span.map(|span| span.start).or(offset);
         }
+
         let reason = match offset {
             Some(offset) => {
                 format!("line {}: {}", line_at(self.document.raw(), offset), reason.into())
@@ -100,6 +101,7 @@ fn syntax_error(text: &str, error: &toml_edit::TomlError) -> String {
         };
         return format!("line {number}: {key}: {cause}");
     }
+
     let hint = if line.starts_with('[') && cause.contains("duplicate") {
         "; this section appears twice, so move its keys into the first one"
     } else if line.starts_with("```") {

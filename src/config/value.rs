@@ -164,10 +164,12 @@ fn time(text: &str, unit: TimeUnit) -> Result<u64> {
             usage(format!("{error}; use a number of {}, or a duration with a unit", unit.name()))
         });
     }
+
     // Hardly any setting is meant in months, and `5M` is an easy way to mistype five minutes.
     if text.strip_suffix('M').is_some_and(|number| !number.contains(char::is_alphabetic)) {
         return Err(usage(format!("`{text}` is ambiguous: write min or months as the unit")));
     }
+
     let nanos = parse_duration(text)?.as_nanos();
     let unit_nanos = unit.length().as_nanos();
     if !nanos.is_multiple_of(unit_nanos) {

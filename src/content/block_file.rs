@@ -55,6 +55,7 @@ impl BlockFile {
             put_section_head(&mut head, id, len)?;
             self.push_inline(&head, sink)?;
         }
+
         if len == 0 {
             return Ok(());
         }

@@ -19,6 +19,7 @@ pub fn leaf(profile: &Profile, data: &[u8]) -> (Link, Option<Bytes>) {
     if profile.raw_leaves {
         return (Link { cid: cid::of_raw(data), size, tsize: size }, None);
     }
+
     let unixfs = UnixFs {
         kind: TYPE_FILE,
         data: (!data.is_empty()).then(|| Bytes::copy_from_slice(data)),
@@ -190,5 +191,6 @@ fn fill(reader: &mut dyn Read, buf: &mut [u8]) -> std::io::Result<usize> {
             Err(e) => return Err(e),
         }
     }
+
     Ok(filled)
 }

@@ -68,6 +68,7 @@ pub(super) fn read_varint<E>(
             return Ok(value);
         }
     }
+
     Err(malformed(format!("a varint over {bits} bits")))
 }
 
@@ -123,26 +124,32 @@ fn encode_unixfs(message: &UnixFs) -> Vec<u8> {
     if let Some(data) = &message.data {
         put_bytes(&mut out, 0x12, data);
     }
+
     if let Some(size) = message.file_size {
         out.push(0x18);
         put_varint(&mut out, size);
     }
+
     for size in &message.block_sizes {
         out.push(0x20);
         put_varint(&mut out, *size);
     }
+
     if let Some(hash) = message.hash_type {
         out.push(0x28);
         put_varint(&mut out, hash);
     }
+
     if let Some(fanout) = message.fanout {
         out.push(0x30);
         put_varint(&mut out, fanout);
     }
+
     if let Some(mode) = message.mode {
         out.push(0x38);
         put_varint(&mut out, u64::from(mode));
     }
+
     if let Some((seconds, nanos)) = message.mtime {
         let mut time = vec![0x08];
         put_varint(&mut time, seconds.cast_unsigned());
@@ -152,6 +159,7 @@ fn encode_unixfs(message: &UnixFs) -> Vec<u8> {
         }
         put_bytes(&mut out, 0x42, &time);
     }
+
     out
 }
 
@@ -179,6 +187,7 @@ impl Fields {
         if self.rest.is_empty() {
             return Ok(None);
         }
+
         let key = self.varint()?;
         let value = match key & 7 {
             0 => Value::Varint(self.varint()?),
@@ -227,6 +236,7 @@ pub(super) fn decode(bytes: &Bytes) -> Result<PbNode> {
             (field, _) => return Err(damaged(format!("unknown field {field} in PBNode"))),
         }
     }
+
     Ok(node)
 }
 
@@ -242,6 +252,7 @@ fn decode_link(bytes: Bytes) -> Result<(PbLink, Option<Bytes>)> {
         if field <= last {
             return Err(damaged(format!("field {field} after field {last} in PBLink")));
         }
+
         last = field;
         match (field, value) {
             (1, Value::Bytes(bytes)) => {
@@ -255,6 +266,7 @@ fn decode_link(bytes: Bytes) -> Result<(PbLink, Option<Bytes>)> {
                     inline = id.long_inline_block().map(Bytes::copy_from_slice);
                     id.narrow()
                 };
+
                 if !rest.is_empty() {
                     return Err(damaged("trailing bytes after a link CID"));
                 }
@@ -265,6 +277,7 @@ fn decode_link(bytes: Bytes) -> Result<(PbLink, Option<Bytes>)> {
             (field, _) => return Err(damaged(format!("unknown field {field} in PBLink"))),
         }
     }
+
     Ok((PbLink { cid: cid.ok_or_else(|| damaged("a link without a CID"))?, name, tsize }, inline))
 }
 
@@ -303,6 +316,7 @@ pub(super) fn decode_unixfs(bytes: &Bytes) -> Result<UnixFs> {
             (field, _) => return Err(damaged(format!("unknown field {field} in UnixFS data"))),
         }
     }
+
     message.kind = kind.ok_or_else(|| damaged("UnixFS data without a type"))?;
     Ok(message)
 }
@@ -319,5 +333,6 @@ fn decode_time(bytes: Bytes) -> Result<(i64, u32)> {
             (field, _) => return Err(damaged(format!("unknown field {field} in UnixTime"))),
         }
     }
+
     Ok((seconds.ok_or_else(|| damaged("UnixTime without seconds"))?, nanos))
 }

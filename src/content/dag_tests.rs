@@ -65,6 +65,7 @@ fn edit(profile: &Profile, old: &[u8], new: &[u8], blocks: &Blocks) -> Rebuilt {
             }
         }
     }
+
     let old_root = (!old.is_empty()).then_some(&root);
     let changes = (&changed, &zeros);
     rebuild(profile, old_root, new.len() as u64, changes, &mut loader(blocks), &mut |id, data| {
@@ -165,6 +166,7 @@ fn huge_zero_tree_is_built_read_and_counted() {
         leaves: BTreeMap::from([(leaves / 2, one)]),
         zeros: vec![0..leaves / 2, leaves / 2 + 1..leaves],
     };
+
     let sent = std::cell::Cell::new(0);
     let rebuilt = rebuild(
         &profile,
@@ -181,6 +183,7 @@ fn huge_zero_tree_is_built_read_and_counted() {
     .unwrap();
     assert!(sent.get() < 8 && rebuilt.nodes_hashed == 3, "{rebuilt:?}");
     assert_eq!(rebuilt.blocks, leaves + (leaves >> 10) + (leaves >> 20) + 1);
+
     let loads = std::cell::Cell::new(0);
     let mut load = |id: &Cid| {
         loads.set(loads.get() + 1);
@@ -191,9 +194,11 @@ fn huge_zero_tree_is_built_read_and_counted() {
     assert_eq!(seek(&root, 0, false, &zeros, &mut load).unwrap(), Some(data));
     assert_eq!(seek(&root, data, true, &zeros, &mut load).unwrap(), Some(data + (1 << 20)));
     assert_eq!(seek(&root, data + (1 << 20), false, &zeros, &mut load).unwrap(), None);
+
     let counted = holes(&root, from_ref(&(0..1 << 44)), &zeros, &mut load).unwrap();
     assert_eq!(counted, (1 << 44) - (1 << 20));
     assert!(loads.get() < 16, "{} nodes were loaded", loads.get());
+
     // Truncate the file and punch a hole over all of the remainder.
     let changed =
         Changed { leaves: BTreeMap::new(), zeros: std::iter::once(0..leaves / 4).collect() };
@@ -210,6 +215,7 @@ fn huge_zero_tree_is_built_read_and_counted() {
         },
     )
     .unwrap();
+
     let load = &mut |id: &Cid| match zeros.full(2) {
         Some(full) if full.cid != *id => Ok(blocks.borrow()[id].clone()),
         _ => panic!("an all-zero subtree was loaded"),
@@ -229,6 +235,7 @@ fn holes_of_a_repeated_subtree_are_counted_once() {
         blocks.borrow_mut().insert(link.cid, block);
         children = vec![link; 1000];
     }
+
     // Each node can be loaded once.
     let load = &mut |id: &Cid| blocks.borrow_mut().remove(id).ok_or(ContentError::Missing(*id));
     let root = children[0];
@@ -249,10 +256,12 @@ fn append_rehashes_only_ancestors_of_new_leaf() {
         blocks.borrow_mut().insert(id, data);
         Ok(())
     };
+
     let zeros = leaf(&profile, &vec![0u8; 1 << 20]).0;
     for _ in 0..2048 {
         builder.push(zeros, sink).unwrap();
     }
+
     let root = builder.finish(sink).unwrap();
     let known = Zeros::new(&profile);
     let changed = |index, bytes: &[u8]| Changed {
@@ -265,6 +274,7 @@ fn append_rehashes_only_ancestors_of_new_leaf() {
         rebuild(&profile, Some(&root), size, (&tail, &known), &mut loader(&blocks), sink).unwrap();
     // Only the new third node of level 1 and the root are hashed; the two full nodes are reused.
     assert_eq!((rebuilt.nodes_hashed, rebuilt.nodes_loaded), (2, 1));
+
     let middle = changed(5, &vec![7u8; 1 << 20]);
     let old = Some(&rebuilt.root);
     let changes = (&middle, &known);

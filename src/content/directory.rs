@@ -29,6 +29,7 @@ pub fn build_directory(
     if estimate(profile, &entries) > profile.hamt_threshold {
         return hamt::build(profile, entries, sink);
     }
+
     let links: Vec<PbLink> = entries
         .into_iter()
         .map(|e| PbLink { cid: e.link.cid, name: e.name.into_bytes(), tsize: e.link.tsize })
@@ -74,6 +75,7 @@ pub(crate) fn read_present_shards(
         if depth > 16 {
             return Err(ContentError::TooDeep(*root));
         }
+
         let block = inline_block(&id).map_or_else(|| load(&id), |block| Ok(Some(block)))?;
         let Some(block) = block else { continue };
         match parse_node(&id, &block)? {
@@ -99,6 +101,7 @@ pub(crate) fn read_present_shards(
             }
         }
     }
+
     Ok(())
 }
 

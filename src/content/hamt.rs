@@ -54,6 +54,7 @@ fn shard(
     if level >= MAX_DEPTH {
         return Err(ContentError::TooDeep(Cid::default()));
     }
+
     let mut links = Vec::new();
     let mut bitmap = vec![0u8; profile.hamt_fanout / 8];
     let mut rest = entries;
@@ -62,6 +63,7 @@ fn shard(
         let count = rest.iter().take_while(|(h, _)| h[level] == bucket).count();
         let (group, tail) = rest.split_at(count);
         rest = tail;
+
         // The bitmap is big-endian: bit 0 is the lowest bit of the last byte.
         let byte_index = bitmap.len() - 1 - usize::from(bucket) / 8;
         bitmap[byte_index] |= 1 << (bucket % 8);
@@ -77,6 +79,7 @@ fn shard(
             PbLink { cid: below.cid, name, tsize: below.tsize }
         });
     }
+
     let zeros = bitmap.iter().take_while(|b| **b == 0).count();
     let unixfs = UnixFs {
         kind: TYPE_HAMT,

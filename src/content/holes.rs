@@ -56,6 +56,7 @@ impl Holes<'_, '_> {
         if wanted == 0 {
             return Ok(0);
         }
+
         // Recognizing a short raw leaf as zeros requires a hash; a full leaf needs only a
         // comparison.
         let is_raw = link.cid.codec() == cid::RAW;
@@ -64,6 +65,7 @@ impl Holes<'_, '_> {
         if let Some(known) = key.and_then(|key| self.known.get(&key)) {
             return Ok(*known);
         }
+
         let mut total = 0;
         if self.zeros.covers(link) {
             total = wanted;
@@ -71,6 +73,7 @@ impl Holes<'_, '_> {
             if depth > MAX_FILE_DEPTH {
                 return Err(ContentError::TooDeep(link.cid));
             }
+
             self.loaded += 1;
             let (inline, children) = file_node(link, self.load)?;
             let mut at = offset.saturating_add(inline);
@@ -79,6 +82,7 @@ impl Holes<'_, '_> {
                 at = at.saturating_add(child.size);
             }
         }
+
         if let Some(key) = key.filter(|_| (self.known.len() as u64) < MAX_NODES) {
             self.known.insert(key, total);
         }
@@ -101,6 +105,7 @@ pub fn seek(
     if offset >= root.size {
         return Ok(None);
     }
+
     let mut found = None;
     let mut reached = offset;
     let mut loaded = 0;
@@ -108,6 +113,7 @@ pub fn seek(
         loaded += 1;
         if loaded > MAX_NODES { Err(ContentError::TooDeep(*id)) } else { load(id) }
     };
+
     let rest = offset..root.size;
     let walked = runs(root, from_ref(&rest), Some(zeros), &mut load, &mut |run| {
         let (at, end, is_hole) = match run {
@@ -121,6 +127,7 @@ pub fn seek(
         reached = end;
         Ok(ControlFlow::Continue(()))
     });
+
     match walked {
         // The node limit was reached, so treat the rest as data.
         Err(_) if loaded > MAX_NODES => Ok(Some(if hole { root.size } else { reached })),

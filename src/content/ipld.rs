@@ -74,6 +74,7 @@ fn pb_children(data: &Bytes) -> Result<Vec<Child>> {
     for (position, block) in node.long_inline {
         children[position].inline = Some(block);
     }
+
     let unixfs = node.data.and_then(|data| dag_pb::decode_unixfs(&data).ok());
     if let Some(file) = unixfs.filter(|message| [TYPE_RAW, TYPE_FILE].contains(&message.kind)) {
         children.iter_mut().zip(file.block_sizes).for_each(|(one, size)| one.size = Some(size));
@@ -124,6 +125,7 @@ fn cbor_children(mut rest: &[u8]) -> Result<Vec<Child>> {
         };
         expected = (expected - 1).saturating_add(nested);
     }
+
     if rest.is_empty() { Ok(children) } else { Err(damaged("trailing bytes")) }
 }
 
@@ -143,6 +145,7 @@ fn json_children(data: &[u8]) -> Result<Vec<Child>> {
             _ => {}
         }
     }
+
     Ok(children)
 }
 
@@ -173,6 +176,7 @@ pub(crate) fn follow(id: &Cid, data: &[u8], names: &[&str]) -> PathEnd {
         }
         Some(PathEnd::Value)
     }
+
     let end = match id.codec() {
         DAG_JSON => walk(
             serde_json::from_slice::<Value>(data).ok(),

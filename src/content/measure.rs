@@ -154,6 +154,7 @@ fn inner_fit(profile: &Profile, id: &Cid, children: &[Option<Fit>]) -> Option<Fi
     {
         return None;
     }
+
     let leaves = before.iter().flatten().map(|child| child.leaves).sum::<u64>() + last.leaves;
     let full = last.full && children.len() == profile.max_links;
     Some(Fit { depth: last.depth + 1, leaves, full })
@@ -171,26 +172,31 @@ impl Measure<'_> {
             let fits = profiles.map(|profile| leaf_fit(&profile, id, len));
             return Ok(Part { size: len, tsize: len, blocks: 1, fits });
         }
+
         if let Some(part) = self.known.get(id) {
             return Ok(*part);
         }
         if depth > MAX_DEPTH {
             return Err(ContentError::TooDeep(*id));
         }
+
         let is_inline = inline.is_some();
         let block = inline.map_or_else(|| self.visitor.load(id), Ok)?;
         let Node::File { data, links, size, metadata } = parse_node(id, &block)? else {
             return Err(malformed(id, "not a file or file chunk"));
         };
+
         let mut tsize = block.len() as u64;
         let mut blocks = 1u64;
         let mut below: [Vec<Option<Fit>>; 2] = [Vec::new(), Vec::new()];
         let prefix_len = self.prefix.len();
         self.open_nodes_with_data += usize::from(!data.is_empty());
+
         for link in &links {
             if self.open_nodes_with_data == 0 && !self.prefix.is_empty() {
                 self.visitor.reach(&self.prefix)?;
             }
+
             let child = self.part(&link.cid, depth + 1)?;
             if child.size != link.size {
                 let reason = format!(
@@ -199,15 +205,18 @@ impl Measure<'_> {
                 );
                 return Err(malformed(id, reason));
             }
+
             let overflow = || malformed(id, "sizes over 64 bits");
             tsize = tsize.checked_add(child.tsize).ok_or_else(overflow)?;
             blocks = blocks.checked_add(child.blocks).ok_or_else(overflow)?;
             for (list, fit) in below.iter_mut().zip(child.fits) {
                 list.push(fit);
             }
+
             let link = Link { tsize: child.tsize, ..*link };
             self.prefix.push(Subtree { link, blocks: child.blocks });
         }
+
         self.open_nodes_with_data -= usize::from(!data.is_empty());
         self.prefix.truncate(prefix_len);
         if !is_inline {

@@ -28,6 +28,7 @@ pub fn escape_name(name: &[u8]) -> String {
         }
         push_escaped(&mut out, chunk.invalid());
     }
+
     out
 }
 

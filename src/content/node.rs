@@ -118,11 +118,13 @@ pub fn parse_node(id: &Cid, data: &Bytes) -> Result<Node, ContentError> {
     if id.hash().code() == cid::IDENTITY && data.len() > MAX_IDENTITY {
         return Err(malformed("unixfs", format!("an identity CID of {} bytes", data.len())));
     }
+
     match id.codec() {
         cid::RAW => return Ok(Node::Raw(data.clone())),
         cid::DAG_PB => {}
         codec => return Err(ContentError::UnsupportedCodec { cid: *id, codec }),
     }
+
     let node = dag_pb::decode(data).map_err(|reason| malformed("dag-pb", reason.into()))?;
     let unixfs = match &node.data {
         Some(data) => {
@@ -134,6 +136,7 @@ pub fn parse_node(id: &Cid, data: &Bytes) -> Result<Node, ContentError> {
         mode: unixfs.mode,
         mtime: unixfs.mtime.map(|(seconds, nanoseconds)| Timestamp { seconds, nanoseconds }),
     };
+
     match unixfs.kind {
         dag_pb::TYPE_RAW | dag_pb::TYPE_FILE => file(node, unixfs, metadata),
         dag_pb::TYPE_DIRECTORY => {
@@ -159,6 +162,7 @@ fn file(node: PbNode, unixfs: UnixFs, metadata: UnixFsMetadata) -> Result<Node> 
             unixfs.block_sizes.len()
         )));
     }
+
     let data = unixfs.data.unwrap_or_default();
     let mut size = data.len() as u64;
     let mut links = Vec::with_capacity(node.links.len());
@@ -166,6 +170,7 @@ fn file(node: PbNode, unixfs: UnixFs, metadata: UnixFsMetadata) -> Result<Node> 
         size = size.checked_add(block).ok_or_else(|| damaged("sizes over 64 bits"))?;
         links.push(Link { cid: link.cid, size: block, tsize: link.tsize });
     }
+
     match unixfs.file_size {
         Some(declared_size) if declared_size != size => Err(damaged(format!(
             "declared file size is {declared_size}, but its parts total {size}"
@@ -190,15 +195,18 @@ fn shard(node: PbNode, unixfs: &UnixFs, metadata: UnixFsMetadata) -> Result<Node
     if unixfs.hash_type != Some(super::hamt::MURMUR3_X64_64) {
         return Err(damaged("a shard hashed with something other than murmur3-x64-64"));
     }
+
     let prefix = format!("{:X}", fanout - 1).len();
     let bitmap = unixfs.data.as_deref().unwrap_or_default();
     if bitmap.len() as u64 > fanout / 8 {
         return Err(damaged(format!("a bitmap of {} bytes", bitmap.len())));
     }
+
     let bits: u32 = bitmap.iter().map(|byte| byte.count_ones()).sum();
     if bits as usize != node.links.len() {
         return Err(damaged(format!("{} links, {bits} bits", node.links.len())));
     }
+
     let mut entries = Vec::new();
     let mut shards = Vec::new();
     let mut buckets = Vec::new();
@@ -211,11 +219,13 @@ fn shard(node: PbNode, unixfs: &UnixFs, metadata: UnixFsMetadata) -> Result<Node
             return Err(damaged(format!("bucket {slot:X} out of order")));
         }
         last = Some(slot);
+
         // A big-endian integer whose leading zero bytes may be absent.
         let byte = bitmap.len().checked_sub(slot / 8 + 1).and_then(|at| bitmap.get(at));
         if byte.is_none_or(|byte| byte >> (slot % 8) & 1 == 0) {
             return Err(damaged(format!("bucket {slot:X} is not in the bitmap")));
         }
+
         if link.name.len() == prefix {
             shards.push(Link { cid: link.cid, size: 0, tsize: link.tsize });
             buckets.push(slot);
@@ -223,6 +233,7 @@ fn shard(node: PbNode, unixfs: &UnixFs, metadata: UnixFsMetadata) -> Result<Node
             entries.push(entry(link, prefix)?);
         }
     }
+
     Ok(Node::Shard { entries, shards, buckets, fanout, order, metadata })
 }
 

@@ -70,6 +70,7 @@ fn non_canonical_dag_pb_is_rejected() {
     refused(&[0x12, 0, 0x0a, 2, 8, 1], "without a CID");
     refused(&[0x12, 4, 0x12, 0, 0x0a, 0, 0x0a, 2, 8, 1], "field 1 after field 2");
     refused(&[0x12, 3, 0x0a, 1, 7, 0x0a, 2, 8, 1], "link CID");
+
     let mut trailing = vec![0x12, 0x27, 0x0a, 0x25];
     trailing.extend_from_slice(&cid::of_raw(b"x").to_bytes());
     trailing.extend_from_slice(&[9, 0x0a, 2, 8, 1]);
@@ -97,6 +98,7 @@ fn invalid_unixfs_is_rejected() {
     refused(&wrap(&[8, 2, 0x42, 0]), "without seconds");
     refused(&wrap(&[8, 2, 0x42, 7, 8, 1, 0x15, 0, 0, 0, 0]), "0 nanoseconds");
     refused(&wrap(&[8, 2, 0x42, 7, 8, 1, 0x15, 0, 0xca, 0x9a, 0x3b]), "1000000000 nanoseconds");
+
     let file = UnixFs { block_sizes: vec![1, 2], ..unixfs(TYPE_FILE) };
     refused(&encode(&[link(b"", 1)], &file), "1 links, 2 block sizes");
     let file = UnixFs { block_sizes: vec![u64::MAX, 2], ..unixfs(TYPE_FILE) };
@@ -105,6 +107,7 @@ fn invalid_unixfs_is_rejected() {
     refused(&encode(&[link(b"", 1)], &file), "file size is 5");
     refused(&encode(&[link(b"", 1)], &unixfs(TYPE_SYMLINK)), "symlink with links");
     assert!(parse(&encode(&[link(b"\xff", 1)], &unixfs(TYPE_DIRECTORY))).is_ok());
+
     let cbor = cid::v1(cid::DAG_CBOR, &cid::sha256(b"\xa0"));
     let error = parse_node(&cbor, &Bytes::from_static(b"\xa0")).unwrap_err();
     assert!(matches!(error, ContentError::UnsupportedCodec { codec: 0x71, .. }), "{error}");
@@ -121,6 +124,7 @@ fn invalid_shards_are_rejected() {
         parse(&shard(&["003name"], &[0b1000], 1024)).is_ok(),
         "three-digit prefixes are accepted"
     );
+
     refused(&shard(&["03name"], &[0b1000], 2048), "fanout of 2048");
     refused(&shard(&["03name"], &[0b1000], 100), "fanout of 100");
     refused(&shard(&["03name"], &[0b1000], 0), "fanout of 0");
@@ -148,6 +152,7 @@ fn unixfs_1_5_mode_and_mtime_are_compatible() {
         ),
         (None, Some((-1, 0)), "bafybeia5nonn3m476to2u3uctvzkluebcypvrkxcpganodamujkfxs6yiu"),
     ];
+
     for (mode, mtime, expected) in agreed {
         // Implementations agree on the encoding of a single leaf wrapped in a node.
         let text = Bytes::from_static(b"hello world");
@@ -159,6 +164,7 @@ fn unixfs_1_5_mode_and_mtime_are_compatible() {
             mtime,
             ..unixfs(TYPE_FILE)
         };
+
         let raw = PbLink { cid: cid::of_raw(&text), name: Vec::new(), tsize: 11 };
         let forms =
             [encode(&[], &message(Some(text), vec![])), encode(&[raw], &message(None, vec![11]))];
@@ -183,12 +189,14 @@ fn a_sharded_directory_reads_back_whole() {
             parse_node(&root.cid, &blocks.borrow()[&root.cid]).unwrap(),
             Node::Shard { .. }
         ));
+
         let mut found = BTreeMap::new();
         read_directory(&root.cid, &mut loader(&blocks), &mut |entry| {
             assert!(found.insert(entry.name, entry.link.cid).is_none());
             Ok(())
         })
         .unwrap();
+
         let expected: BTreeMap<_, _> =
             numbered(9000).into_iter().map(|entry| (entry.name, entry.link.cid)).collect();
         assert_eq!(found, expected);
@@ -209,6 +217,7 @@ fn visitor_can_prune_a_walk() {
     let bytes: Vec<u8> = (0..60).collect();
     let root = import_file(&profile, &mut &bytes[..], &mut keep(&blocks)).unwrap();
     let top = parse_node(&root.cid, &blocks.borrow()[&root.cid]).unwrap().children();
+
     let mut visited = Vec::new();
     walk_post_order(&root.cid, &mut |id| Ok(*id != top[0]), &mut loader(&blocks), &mut |id, _| {
         visited.push(*id);
@@ -247,6 +256,7 @@ fn identity_children_are_read_but_not_visited() {
     })
     .unwrap();
     assert_eq!(visited, [root]);
+
     let measured = measure_file(&root, &mut loader(&blocks), &mut |id| panic!("{id}")).unwrap();
     assert_eq!((measured.link.size, measured.blocks, measured.profile), (6, 2, None));
 }
@@ -269,6 +279,7 @@ fn small_dag_cannot_cause_unbounded_work() {
     for _ in 0..40 {
         node = fan(&blocks, &node, 100);
     }
+
     let mut spans = 0;
     leaves(&node, 0..u64::MAX, &mut loader(&blocks), &mut |_| {
         spans += 1;
@@ -276,11 +287,13 @@ fn small_dag_cannot_cause_unbounded_work() {
     })
     .unwrap();
     assert_eq!(spans, 0);
+
     let error = measure_file(&node.cid, &mut loader(&blocks), &mut |_| Ok(0)).unwrap_err();
     assert!(matches!(error, ContentError::Malformed { .. }), "100^40 blocks do not fit: {error}");
     for _ in 0..40 {
         node = fan(&blocks, &node, 1);
     }
+
     let error = measure_file(&node.cid, &mut loader(&blocks), &mut |_| Ok(0)).unwrap_err();
     assert!(matches!(error, ContentError::TooDeep(_)), "{error}");
 }
@@ -296,6 +309,7 @@ fn measure_reports_blocks_sizes_and_profile() {
             let found = measure_file(&root.cid, &mut loader(&blocks), raw_len).unwrap();
             assert_eq!(found.link, root);
             assert_eq!(found.profile.map(|p| p.name), Some(profile.name), "{len} bytes");
+
             let leaves = len.div_ceil(chunk).max(1) as u64;
             let inner = leaves.div_ceil(profile.max_links as u64);
             let expected = leaves + if leaves == 1 { 0 } else { inner + u64::from(inner > 1) };
@@ -311,6 +325,7 @@ fn foreign_tree_has_no_profile_and_is_not_extended() {
     let chunk = 1 << 20;
     let long = leaf(&profile, &vec![1; chunk + chunk / 2]).0;
     let short = leaf(&profile, &vec![2; chunk / 2]).0;
+
     // Leaves of 1.5 and 0.5 MiB: the right count for 2 MiB, but the wrong boundary.
     let links = [long, short].map(|l| PbLink { cid: l.cid, name: Vec::new(), tsize: l.tsize });
     let message = UnixFs {
@@ -321,6 +336,7 @@ fn foreign_tree_has_no_profile_and_is_not_extended() {
     let root = Link { cid: put(&blocks, encode(&links, &message)), size: 2 << 20, tsize: 0 };
     let raw_len = &mut |id: &Cid| Ok(if *id == long.cid { long.size } else { short.size });
     assert_eq!(measure_file(&root.cid, &mut loader(&blocks), raw_len).unwrap().profile, None);
+
     let changed = Changed {
         leaves: BTreeMap::from([(0, leaf(&profile, &vec![9; chunk]).0)]),
         ..Changed::default()
@@ -329,6 +345,7 @@ fn foreign_tree_has_no_profile_and_is_not_extended() {
     let error =
         rebuild(&profile, Some(&root), 2 << 20, changes, &mut loader(&blocks), &mut |_, _| Ok(()));
     assert!(matches!(error, Err(ContentError::Malformed { .. })));
+
     // An incorrect leaf length is detected.
     let error = measure_file(&root.cid, &mut loader(&blocks), &mut |_| Ok(7)).unwrap_err();
     assert!(error.to_string().contains("actual size is 7"), "{error}");

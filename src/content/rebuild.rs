@@ -75,18 +75,21 @@ pub fn rebuild(
         let root = empty(profile, sink)?;
         return Ok(Rebuilt { root, nodes_hashed: 0, nodes_loaded: 0, blocks: 1 });
     }
+
     let old = old.filter(|link| link.size > 0).map(|link| OldNode {
         root: *link,
         shape: Shape::of(profile, link.size),
         path: BTreeMap::new(),
         loaded: 0,
     });
+
     let mut work =
         Rebuild { profile, shape, old, changed, zeros, emitted_levels: 0, load, sink, hashed: 0 };
     let root = work.node(shape.depth, 0)?;
     if root.size != new_size {
         return Err(not_balanced(&root.cid, "the leaves do not add up to the size"));
     }
+
     Ok(Rebuilt {
         root,
         nodes_hashed: work.hashed,
@@ -170,6 +173,7 @@ impl Rebuild<'_, '_, '_> {
         {
             return self.emit_zeros(level).map(|()| link);
         }
+
         if !self.changed.touches(start, end)
             && let Some(old) = &mut self.old
             && level <= old.shape.depth
@@ -177,11 +181,13 @@ impl Rebuild<'_, '_, '_> {
         {
             return old_link(old, level, index, self.load);
         }
+
         if level == 0 {
             return self.changed.leaves.get(&index).copied().ok_or_else(|| {
                 not_balanced(&Cid::default(), "a leaf beyond the previous content is missing")
             });
         }
+
         let children = (start..end).step_by(self.shape.width.saturating_pow(level - 1) as usize);
         let first = index * self.shape.width;
         let count = children.count() as u64;
@@ -216,6 +222,7 @@ fn old_link(
     if level == old.shape.depth {
         return Ok(old.root);
     }
+
     let parent = index / old.shape.width;
     if old.path.get(&(level + 1)).is_none_or(|(held, _)| *held != parent) {
         let link = old_link(old, level + 1, parent, load)?;
@@ -225,6 +232,7 @@ fn old_link(
         let (start, end) = old.shape.covered(level + 1, parent);
         let span = old.shape.width.saturating_pow(level);
         let expected = (end - start).div_ceil(span);
+
         // Leaves of different lengths can sum to the same size, so the tree is reusable only if
         // every child has the length expected at its position.
         let fits = |(at, link): (u64, &Link)| {
@@ -236,9 +244,11 @@ fn old_link(
         if !data.is_empty() || links.len() as u64 != expected || !(0..).zip(&links).all(fits) {
             return Err(not_balanced(&link.cid, "not a balanced tree of this profile"));
         }
+
         old.loaded += 1;
         old.path.insert(level + 1, (parent, links));
     }
+
     old.path
         .get(&(level + 1))
         .and_then(|(_, links)| links.get((index % old.shape.width) as usize))

@@ -70,6 +70,7 @@ pub fn runs(
         let next = ranges.get(ranges.partition_point(|range| range.end <= start));
         next.is_some_and(|range| range.start < end && !range.is_empty())
     };
+
     let mut stack = vec![(*root, 0u64, 0usize)];
     while let Some((link, offset, depth)) = stack.pop() {
         let end = offset.saturating_add(link.size);
@@ -82,6 +83,7 @@ pub fn runs(
         if depth > MAX_FILE_DEPTH {
             return Err(ContentError::TooDeep(root.cid));
         }
+
         let known = if zeros.is_some_and(|zeros| zeros.covers(&link)) {
             Some(Run::Hole(offset..end))
         } else if link.cid.codec() == cid::RAW {
@@ -95,6 +97,7 @@ pub fn runs(
             }
             continue;
         }
+
         let (inline, links) = file_node(&link, load)?;
         if inline > 0 && wanted(offset, offset + inline) {
             let leaf = Run::Leaf(LeafSpan { cid: link.cid, offset, len: inline });
@@ -102,12 +105,14 @@ pub fn runs(
                 return Ok(());
             }
         }
+
         let mut at = end;
         for child in links.iter().rev() {
             at -= child.size;
             stack.push((*child, at, depth + 1));
         }
     }
+
     Ok(())
 }
 
@@ -151,6 +156,7 @@ pub fn walk_post_order(
         block: Bytes,
         children: std::vec::IntoIter<Cid>,
     }
+
     let mut seen = HashSet::new();
     let mut stack: Vec<Frame> = Vec::new();
     let mut held = 0;
@@ -170,6 +176,7 @@ pub fn walk_post_order(
                 stack.push(Frame { cid: id, block, children });
             }
         }
+
         let Some(frame) = stack.last_mut() else { return Ok(()) };
         next = frame.children.next();
         if next.is_none()

@@ -56,6 +56,7 @@ impl Zeros {
             full.push(link);
             nodes.push(block);
         }
+
         Self { profile: *profile, full, nodes, leaf: block.unwrap_or_else(|| zeros.into()) }
     }
 

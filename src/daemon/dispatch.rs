@@ -76,10 +76,12 @@ impl DaemonState {
             GetStatus::NAME => self.check_mount()?,
             _ => {}
         }
+
         let volume = self.volume()?;
         if let Some(node) = self.node().filter(|_| message.name() == GetStats::NAME) {
             node.update_gauges(&volume);
         }
+
         let mountpoint = self.mountpoint.as_deref();
         let name_editor = &self.name_editor;
         let requests = &self.requests;
@@ -117,10 +119,12 @@ impl DaemonState {
                 dispatch(message, context)
             }
         };
+
         if response.is_ok() && CHANGE_SETTINGS.contains(&message.name()) {
             volume.checkpointer.publish_settings();
             self.node().inspect(|node| super::cluster::settings::announce(node));
         }
+
         if let Some(node) = self.node().filter(|_| message.name() == GetStatus::NAME) {
             let mut status: VolumeStatus = decode(response?)?;
             status.safety.iter_mut().for_each(|safety| safety.warnings.extend(node.warnings()));

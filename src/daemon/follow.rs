@@ -35,6 +35,7 @@ impl DaemonState {
                  first, or omit --follow";
             return Err(usage(text));
         }
+
         let before = self.followers.fetch_add(1, Ordering::AcqRel);
         let _slot = SlotGuard(&self.followers);
         if before >= MAX_FOLLOWERS {
@@ -42,6 +43,7 @@ impl DaemonState {
                 "{MAX_FOLLOWERS} clients are already following events; stop one of them"
             )));
         }
+
         let mut query = request.query;
         let ended =
             || Ok(EventsResponse::Ended { ended: "the volume is being unmounted".to_owned() });
@@ -53,12 +55,14 @@ impl DaemonState {
             let log = Arc::clone(&volume.log);
             let paths = Arc::clone(&volume.paths);
             events.flush();
+
             // A file that is written while it is followed gets a new CID.
             let commits = Some(volume.namespace.commits());
             if resolved_at != commits {
                 (contents, resolved_at) = (resolve_filter(&volume, &query)?, commits);
             }
             drop(volume);
+
             let page = read_page(&log, &paths, &query, &contents)?;
             drop((log, paths));
             let is_caught_up = !page.more || page.events.is_empty();
@@ -67,6 +71,7 @@ impl DaemonState {
                     return Ok(EventsResponse::Disconnected);
                 }
             }
+
             query.after = Some(page.next);
             query.limit = PAGE;
             if is_caught_up {

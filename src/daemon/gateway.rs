@@ -85,6 +85,7 @@ impl Source for BlockSource {
         if self.unknown.get(id).is_some_and(|since| since.elapsed() < NEGATIVE_CACHE_TTL) {
             return Err(block_not_found(id));
         }
+
         let weak = self.volume.clone();
         let id = *id;
         let unknown = Arc::clone(&self.unknown);
@@ -167,6 +168,7 @@ impl FileTree {
         if found.is_directory || found.size > max_bytes as u64 {
             return Ok((found, None));
         }
+
         let id = volume.vfs.open_file(ino, OpenOptions::default())?;
         let mut data = vec![0; found.size as usize];
         let read = volume.vfs.read(id, 0, &mut data);
@@ -181,6 +183,7 @@ impl FileTree {
         let parts = |path: &[u8]| -> Vec<Vec<u8>> {
             path.split(|byte| *byte == b'/').rev().map(<[u8]>::to_vec).collect()
         };
+
         let mut at = Ino::ROOT;
         let mut record = volume.vfs.attributes(Ino::ROOT).map_err(backend_error)?;
         let mut todo = parts(path);
@@ -199,10 +202,12 @@ impl FileTree {
                 record = volume.vfs.attributes(at).map_err(backend_error)?;
                 continue;
             }
+
             self.may(volume, at, &record, Principal::SEARCH)?;
             if part.starts_with(HIDDEN.as_bytes()) {
                 return Err(none());
             }
+
             let name = Name::new(part).map_err(|_| none())?;
             let found = volume.vfs.namespace().lookup(at, &name);
             let found = found.map_err(|error| backend_error(error.into()))?.ino;
@@ -216,9 +221,11 @@ impl FileTree {
                 todo.extend(parts(&next.target));
                 continue;
             }
+
             above.push(at);
             (at, record) = (found, next);
         }
+
         Ok((at, record))
     }
 }
@@ -281,6 +288,7 @@ impl Tree for FileTree {
         if matches!(self.access, Access::User(_)) {
             return None;
         }
+
         let volume = self.volume.upgrade()?;
         let step =
             volume.vfs.near(&Brought::default(), || self.read_small(&volume, path, max_bytes));
@@ -289,6 +297,7 @@ impl Tree for FileTree {
             // an async worker thread.
             drop(Worker::new("cairn-close").run(move || drop(last)));
         }
+
         match step {
             Ok(Step::Done(found)) => Some(found),
             Ok(Step::Wait(_)) | Err(_) => None,
@@ -355,6 +364,7 @@ impl DaemonState {
                 "{MAX_GATEWAYS} gateways are already running; stop one of them"
             )));
         }
+
         let volume = self.volume().map(|_| self.volume_ref())?;
         let access = if request.all { Access::All } else { Access::Others };
         let gateway = gateway_of(volume.clone(), access);
@@ -365,6 +375,7 @@ impl DaemonState {
             tokens: request.tokens.clone(),
             insecure: request.insecure,
         };
+
         let scheme = if request.tls.is_some() { "https" } else { "http" };
         let sink = RefCell::new(sink);
         let served = serve_gateway_with(
@@ -382,6 +393,7 @@ impl DaemonState {
             },
             || self.volume.lock().is_some() && sink.borrow_mut()(None),
         );
+
         served.map_err(|error| {
             let code = match error.kind {
                 ErrorKind::Invalid | ErrorKind::Unsupported => ErrorCode::Usage,

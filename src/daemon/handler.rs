@@ -67,6 +67,7 @@ impl DaemonState {
             node.request_publication()?;
             self.await_latest()?;
         }
+
         let forwarder = match placement {
             Placement::Here if shows_leader && describes_file(message) => {
                 self.forwarder(message.name())?
@@ -75,6 +76,7 @@ impl DaemonState {
             Placement::LeaderIfAny if self.node().is_none() => None,
             _ => self.forwarder(message.name())?,
         };
+
         let Some(node) = forwarder else { return self.call_here(message, client, progress) };
         if placement == Placement::OnlyOnLeader {
             let leader = node.leader_name().map(|name| format!(", which is node \"{name}\""));
@@ -83,6 +85,7 @@ impl DaemonState {
                 leader.unwrap_or_default()
             )));
         }
+
         let response = node.forward(message)?;
         if placement == Placement::Leader {
             self.show_own_change();
@@ -108,6 +111,7 @@ impl DaemonState {
                 (None, None) => Ok(!volume.registry.is_fenced()),
             };
             drop(volume);
+
             let cause = match is_current {
                 Ok(true) => return Ok(()),
                 Ok(false) => "the writer is changing".to_owned(),
@@ -143,17 +147,20 @@ impl DaemonState {
         if message.name() != GetStatus::NAME {
             self.completed_commands.fetch_add(1, Ordering::Release);
         }
+
         let changes = || matches!(placement(message), Placement::Leader | Placement::OnlyOnLeader);
         if response.is_ok() && self.node().is_some() && changes() {
             let volume = self.volume()?;
             if runs_local_schedule(&volume, message)? {
                 return response;
             }
+
             if adds_contents(message) {
                 await_backlog(&volume.replicator).map_err(|error| {
                     failed(error).after("the change is made, but a failover could undo it")
                 })?;
             }
+
             if changes_tree(message) {
                 self.replicate_tree(&volume)?;
             } else if volume.registry.voting.has_voters()
@@ -167,6 +174,7 @@ impl DaemonState {
                 volume.checkpointer.checkpoint_within(false, CHECKPOINT_WAIT).map_err(failed)?;
             }
         }
+
         response
     }
 
@@ -246,6 +254,7 @@ impl Handler for DaemonState {
         if message.user().is_some() {
             return None;
         }
+
         match message.name() {
             ListEvents::NAME => {
                 // `call` reports a request that does not decode.

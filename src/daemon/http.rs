@@ -37,6 +37,7 @@ fn check(listen: SocketAddr, serve: &Serve, auth: &Auth) -> Result<()> {
     if listen.ip().is_loopback() {
         return Ok(());
     }
+
     let missing = if auth.tokens()?.is_empty() {
         "No token exists, so nobody could sign in; create one first (`cairn token create NAME \
          --role viewer`)"
@@ -57,6 +58,7 @@ fn url(address: SocketAddr, serve: &Serve, hosts: &[String]) -> String {
     if let Some(host) = hosts.first().filter(|_| serve.tls.is_some()) {
         return format!("{scheme}://{host}:{port}");
     }
+
     let ip = match address.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -115,6 +117,7 @@ fn listen_at(
         rate: config.rate,
         gateway: config.gateway.trim_end_matches('/').to_owned(),
     };
+
     let handler = Arc::clone(daemon_state) as Arc<dyn Handler>;
     let of = daemon_state.volume_ref();
     let files = Files::new(move |access| node::files(gateway_of(of.clone(), access)));
@@ -125,6 +128,7 @@ fn listen_at(
         files,
         volume.dir.join("uploads"),
     );
+
     let folder = daemon_state.mountpoint.as_ref().unwrap_or(&volume.dir);
     let app = api::router(Arc::new(provider.for_folder(named_path(folder))));
     let (sender, receiver) = sync_channel(1);
@@ -140,6 +144,7 @@ fn listen_at(
             report(Err(error.message));
         }
     };
+
     let thread = Worker::new("cairn-http").spawn(serving);
     let thread = thread.map_err(failed)?;
     let hint = "choose another address: --http ADDRESS:PORT, or http.listen in cairn.toml";
@@ -176,10 +181,12 @@ impl DaemonState {
         if let Some(user) = &user {
             User::find(user).map_err(usage)?;
         }
+
         let lifetime = lasts_s.map(Duration::from_secs);
         if lifetime.is_some_and(|lifetime| lifetime > MAX_TOKEN_LIFETIME) {
             return Err(usage("the lifetime is too long; omit it for a token that never expires"));
         }
+
         let expires = lifetime.map(|lifetime| self.auth.until(lifetime)).or(limit);
         if let Some(limit) = limit.filter(|limit| expires > Some(*limit)) {
             let text = format!(
@@ -189,6 +196,7 @@ impl DaemonState {
             );
             return Err(Error::new(ErrorCode::Denied, text));
         }
+
         let (token, secret) = self.auth.create_until(&name, role, expires, user)?;
         record_event(volume, EventKind::TokenCreated, &name, role.as_str());
         Ok(CreatedToken { summary: summarize(&token), token: secret.expose().into() })
@@ -238,11 +246,13 @@ impl DaemonState {
                     "the dashboard is already served at {url}; run `cairn open`"
                 )));
             }
+
             let (thread, url) = listen_at(&daemon_state, &volume, listen, &ended)?;
             sink(Some(DashboardUrl { url: url.clone() }));
             *known = Some(url);
             thread
         };
+
         while !thread.is_finished() && sink(None) && !ended.wait(POLL_INTERVAL) {}
         let stopped_early = thread.is_finished();
         ended.trigger();
@@ -250,6 +260,7 @@ impl DaemonState {
         if thread.join().is_err() {
             tracing::error!("the HTTP server thread panicked");
         }
+
         let is_closed = self.volume.lock().is_none();
         if stopped_early && !is_closed {
             return Err(failed(

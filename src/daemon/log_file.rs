@@ -35,6 +35,7 @@ pub(super) fn start_rotation(volume: &Volume) -> io::Result<()> {
     if log.is_err() || log != rustix::fs::fstat(stderr()).map(identity) {
         return Ok(());
     }
+
     let shutdown = volume.shutdown.clone();
     Worker::new("cairn-log").run(move || {
         while !shutdown.wait(CHECK_INTERVAL) {

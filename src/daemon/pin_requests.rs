@@ -104,6 +104,7 @@ fn read(path: &Path) -> Result<Vec<StoredRequest>> {
     struct Head {
         format: u32,
     }
+
     let Some(text) = if_exists(fs::read(path)).map_err(failed)? else { return Ok(Vec::new()) };
     let damaged = |error: serde_json::Error| {
         let text = format!(
@@ -112,6 +113,7 @@ fn read(path: &Path) -> Result<Vec<StoredRequest>> {
         );
         Error::new(ErrorCode::Damaged, text)
     };
+
     let Head { format } = serde_json::from_slice(&text).map_err(damaged)?;
     if format > FORMAT {
         return Err(failed(format!(
@@ -119,6 +121,7 @@ fn read(path: &Path) -> Result<Vec<StoredRequest>> {
             path.display()
         )));
     }
+
     let RequestFile { mut requests, .. } = serde_json::from_slice(&text).map_err(damaged)?;
     for request in &mut requests {
         // The previous daemon stopped while processing this request.
@@ -208,6 +211,7 @@ impl PinRequestQueue {
             Some(requests) => requests,
             None => read(&self.path)?,
         };
+
         let before = requests.clone();
         let changed = work(&mut requests).and_then(|value| {
             let text =
@@ -247,6 +251,7 @@ impl PinRequestQueue {
         {
             return all.clone();
         }
+
         let addresses = Self::retriever(volume).and_then(|kubo| {
             volume.bridge.wait(ADDRESS_DEADLINE, kubo.addresses()).map_err(failed)?.map_err(failed)
         });
@@ -262,12 +267,14 @@ impl PinRequestQueue {
     fn to_response(volume: &Volume, request: &StoredRequest, delegates: &[String]) -> PinRequest {
         let mut state = request.state;
         let mut details = request.details.clone();
+
         // A failed lookup leaves the reported state unchanged.
         let is_gone = |path: &String| matches!(find_if_unchanged(volume, request, path), Ok(None));
         if state == RequestState::Pinned && request.path.as_ref().is_some_and(is_gone) {
             state = RequestState::Failed;
             details = "the pinned path was removed, renamed or changed in the volume".into();
         }
+
         let mut path = request.path.clone();
         if request.refers_to_existing_files() {
             match existing_path(volume, &request.pin.cid) {
@@ -279,6 +286,7 @@ impl PinRequestQueue {
                 Err(failure) => tracing::warn!(%failure, "cannot look up a registered CID"),
             }
         }
+
         let path = path.into_iter().map(|path| ("path".to_owned(), path));
         let why = (!details.is_empty()).then(|| ("status_details".to_owned(), details));
         let created = Timestamp::from_nanos(request.created).to_system();
@@ -303,12 +311,14 @@ impl PinRequestQueue {
         if pins.iter().filter_map(|pin| pin.name.as_ref()).any(|name| name.len() > MAX_NAME_BYTES) {
             return Err(usage(format!("a pin name must be at most {MAX_NAME_BYTES} bytes")));
         }
+
         // Report a missing Kubo backend now instead of through a failed request.
         if let Some(missing) = pins.iter().find(|pin| !existing.contains(&pin.cid)) {
             Self::retriever(volume).map_err(|failure| {
                 Error::new(failure.code, format!("{}: {failure}", missing.cid))
             })?;
         }
+
         let now = volume.clock.now().as_nanos();
         let added = self.change(|all| {
             let last = all.iter().map(|request| request.created).max().unwrap_or_default();
@@ -326,6 +336,7 @@ impl PinRequestQueue {
                         "the limit of {MAX_REQUESTS} pin requests has been reached; remove some first"
                     )));
                 }
+
                 let request = StoredRequest {
                     id: Uuid::new_v4().to_string(),
                     state: if exists { RequestState::Pinned } else { RequestState::Queued },
@@ -337,6 +348,7 @@ impl PinRequestQueue {
                 all.push(request.clone());
                 added.push(request);
             }
+
             Ok(added)
         })?;
         self.added_signal.notify_all();
@@ -351,6 +363,7 @@ impl PinRequestQueue {
         })?;
         let Some(path) = &request.path else { return Ok(()) };
         let _guard = name_editor.lock();
+
         // Keep the entry if a user has modified it since the import.
         let Some((entry, kind)) = find_if_unchanged(volume, &request, path)? else { return Ok(()) };
         name_editor.remove_all(volume, &entry, kind)
@@ -392,11 +405,13 @@ impl PinRequestQueue {
         {
             return Err(not_found(id));
         }
+
         let added = self.add(volume, vec![pin], &HashSet::new())?;
         if let Some(id) = replaces {
             // Shared blocks remain available: garbage collection waits for a day.
             self.remove(volume, name_editor, &id)?;
         }
+
         let added = added.first().ok_or_else(|| failed("the pin request was not stored"))?;
         Ok(Self::to_response(volume, added, &self.delegates(volume)))
     }
@@ -415,6 +430,7 @@ impl PinRequestQueue {
                 Err(failure) => return Err(failure),
             }
         }
+
         let pin = |cid| WantedPin { cid, name: None, origins: None, meta: None };
         let added = self.add(volume, cids.into_iter().map(pin).collect(), &existing)?;
         let delegates = self.delegates(volume);
@@ -491,6 +507,7 @@ fn free_path(volume: &Volume, request: &StoredRequest) -> Result<String> {
         }
         found => found.map(drop).map_err(|e| vfs_failure(e, FOLDER))?,
     }
+
     let name = request.file_name();
     let path = format!("{FOLDER}/{name}");
     Ok(if find_entry(volume, &path)?.is_none() { path } else { format!("{path} ({})", request.id) })
@@ -507,6 +524,7 @@ fn fetch(daemon_state: &DaemonState, request: &StoredRequest) -> Result<Option<F
     let archive = tempfile::tempfile_in(dir).map_err(failed)?;
     let root = parse_cid(&request.pin.cid).map_err(failed)?.narrow();
     let origins = request.pin.origins.clone().unwrap_or_default();
+
     let mut to = tokio::fs::File::from_std(archive.try_clone().map_err(failed)?);
     let cancelled = async {
         while daemon_state.volume.lock().is_some() && daemon_state.requests.contains(&request.id) {
@@ -519,6 +537,7 @@ fn fetch(daemon_state: &DaemonState, request: &StoredRequest) -> Result<Option<F
             () = cancelled => None,
         }
     };
+
     let bridge = Bridge::start(1).map_err(failed)?;
     match bridge.wait(FETCH_DEADLINE, fetch_or_cancel).map_err(failed)? {
         None => Ok(None),
@@ -534,12 +553,14 @@ fn fetch_and_import(daemon_state: &DaemonState, request: &StoredRequest) -> Resu
         // The import finished, but a crash prevented the state update.
         return Ok(Some(path.clone()));
     }
+
     let Some(mut archive) = fetch(daemon_state, request)? else { return Ok(None) };
     archive.rewind().map_err(failed)?;
     let volume = daemon_state.volume()?;
     let path = free_path(&volume, request)?;
     daemon_state.requests.set(&request.id, |stored| stored.path = Some(path.clone()))?;
     import(&volume, path.as_bytes(), archive, Unpacking::FilesIfPossible, &mut |_| {})?;
+
     let cid = cid_at(&volume, &path)?;
     if !is_same_cid(&cid, &request.pin.cid) {
         if let Some((entry, kind)) = find_entry(&volume, &path)? {
@@ -547,6 +568,7 @@ fn fetch_and_import(daemon_state: &DaemonState, request: &StoredRequest) -> Resu
         }
         return Err(failed(format!("Kubo returned another DAG, whose CID is {cid}")));
     }
+
     // Missing replicas are created later and do not fail the request.
     if let Err(error) = sync(&volume, path.as_bytes(), Patience::FromStart, &mut |_| {}) {
         tracing::warn!(path, %error, "the pinned data is not fully replicated yet");
@@ -557,6 +579,7 @@ fn fetch_and_import(daemon_state: &DaemonState, request: &StoredRequest) -> Resu
 fn process(daemon_state: &DaemonState, request: &StoredRequest) -> Result<()> {
     let requests = &daemon_state.requests;
     let imported = fetch_and_import(daemon_state, request);
+
     // After an unmount, the next mount restarts the request.
     let Ok(volume) = daemon_state.volume() else { return Ok(()) };
     if !requests.contains(&request.id) {
@@ -568,6 +591,7 @@ fn process(daemon_state: &DaemonState, request: &StoredRequest) -> Result<()> {
         }
         return Ok(());
     }
+
     requests.set(&request.id, |stored| match imported {
         Ok(path) => {
             stored.state = RequestState::Pinned;
@@ -587,12 +611,14 @@ pub(crate) fn start(daemon_state: &Arc<DaemonState>) -> std::io::Result<()> {
     if daemon_state.requests.worker_started.swap(true, Ordering::AcqRel) {
         return Ok(());
     }
+
     let daemon_state = Arc::downgrade(daemon_state);
     let work = move || {
         while let Some(daemon_state) = Weak::upgrade(&daemon_state) {
             if daemon_state.volume.lock().is_none() {
                 return;
             }
+
             let done = match daemon_state.requests.next() {
                 Ok(Some(request)) => process(&daemon_state, &request),
                 Ok(None) => {
@@ -602,6 +628,7 @@ pub(crate) fn start(daemon_state: &Arc<DaemonState>) -> std::io::Result<()> {
                 }
                 Err(error) => Err(error),
             };
+
             if let Err(error) = done {
                 tracing::error!(%error, "cannot process pin requests; retrying later");
                 // The failure may be temporary, such as a full disk.
@@ -628,6 +655,7 @@ mod tests {
         assert_eq!(states, [RequestState::Pinned, RequestState::Queued, RequestState::Failed]);
         assert_eq!(all[0].path.as_deref(), Some("pinned/a"));
         assert_eq!(all[1].pin.origins.as_ref().unwrap().len(), 1);
+
         let dir = tempfile::tempdir().unwrap();
         let newer = dir.path().join("newer.json");
         fs::write(&newer, r#"{"format":2,"requests":[{}]}"#).unwrap();
@@ -642,6 +670,7 @@ mod tests {
             origins: None,
             meta: Some([("a".to_owned(), "b".to_owned())].into()),
         };
+
         let id = "x".to_owned();
         let details = String::new();
         let mut request =
@@ -652,6 +681,7 @@ mod tests {
             change(&mut filter);
             filter
         };
+
         for change in [
             (|_| {}) as fn(&mut RequestFilter),
             |f| f.cids = vec![CID.into()],
@@ -664,6 +694,7 @@ mod tests {
         ] {
             assert!(request.matches(&filter(change)), "{:?}", filter(change));
         }
+
         for change in [
             (|f: &mut RequestFilter| f.states = vec![RequestState::Queued])
                 as fn(&mut RequestFilter),
@@ -676,6 +707,7 @@ mod tests {
             assert!(!request.matches(&filter(change)), "{:?}", filter(change));
         }
         assert_eq!(request.file_name(), "Some_Name");
+
         for (name, wanted) in
             [("..", CID), ("", CID), ("é".repeat(120).as_str(), &*"é".repeat(100))]
         {

@@ -120,6 +120,7 @@ impl PublicCids {
         if origin.verified_at.load(Ordering::Acquire) == commits {
             return Ok(true);
         }
+
         let holds = if_visible(self.tree.cid(&found))?
             .is_some_and(|id| cid::is_equivalent(&id, &origin.root));
         if holds {
@@ -160,6 +161,7 @@ impl PublicCids {
                     return Ok(Some(form));
                 }
             }
+
             Ok(None)
         });
         if let Some(content) = content.await? {
@@ -168,6 +170,7 @@ impl PublicCids {
         if id.codec() == cid::RAW {
             return Ok(None);
         }
+
         // Do not reveal to this user why a block is unreadable.
         let Ok(data) = self.blocks.whole(&id).await else { return Ok(None) };
         let entries = match parse_node(&id, &data) {
@@ -191,6 +194,7 @@ impl PublicCids {
         let inode = |ino| -> Result<Option<InodeRecord>, BackendError> {
             if_visible(namespace.inode(ino).map_err(metadata_error))
         };
+
         let mut pending = vec![(Ino::SNAPSHOTS, SNAPSHOTS_FOLDER.to_vec()), (Ino::ROOT, vec![])];
         while let Some((directory, path)) = pending.pop() {
             let Some(record) = inode(directory)? else { continue };
@@ -205,11 +209,13 @@ impl PublicCids {
             {
                 return Ok(Some(origin));
             }
+
             let mut after = Some(0);
             while let Some(cookie) = after {
                 if start.elapsed() > SEARCH_DEADLINE || volume.shutdown.is_triggered() {
                     return Err(too_slow());
                 }
+
                 let page =
                     namespace.read_directory(directory, cookie, PAGE).map_err(metadata_error)?;
                 after = page.entries.last().filter(|_| !page.last).map(|(_, last)| last.cookie);
@@ -219,6 +225,7 @@ impl PublicCids {
                         pending.push((entry.ino, below));
                         continue;
                     }
+
                     let Some(file) = inode(entry.ino)? else { continue };
                     let is_candidate = match (wanted, file.content) {
                         (Wanted::File(root), Some(content)) if content != *root => {
@@ -236,6 +243,7 @@ impl PublicCids {
                 }
             }
         }
+
         Ok(None)
     }
 
@@ -243,6 +251,7 @@ impl PublicCids {
         if let Some(origin) = self.blocking(move |this, volume| this.cached(volume, id)).await? {
             return Ok(Some(origin));
         }
+
         let Some(wanted) = self.classify(id).await? else { return Ok(None) };
         let permit = Arc::clone(&self.searches).acquire_owned();
         let Ok(Ok(permit)) = tokio::time::timeout(SEARCH_DEADLINE, permit).await else {

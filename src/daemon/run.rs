@@ -96,11 +96,13 @@ impl Daemon {
         if Identity::exists(dir) {
             check_folder(dir)?;
         }
+
         let volume = Arc::new(Volume::start(dir, mode, start)?);
         let safety = crate::volume::safety::Assessor::new(&volume).assess();
         for warning in &safety.warnings {
             (start.notify)(&format!("warning: {warning}"));
         }
+
         for conflict in &safety.conflicts {
             (start.notify)(&format!(
                 "CONFLICT {}: another copy of this volume has diverged (last written {}); both \
@@ -108,10 +110,12 @@ impl Daemon {
                 conflict.id, conflict.written
             ));
         }
+
         let stop_signal = StopSignal::default();
         let state = DaemonState::new(&volume, mode.mountpoint.clone(), stop_signal.clone());
         let http = http::start(&state, &volume, http);
         drop(volume);
+
         let http = match http {
             Ok(http) => http,
             Err(failure) => {
@@ -120,6 +124,7 @@ impl Daemon {
                 return Err(daemon.abandon(failure));
             }
         };
+
         let at = mode.mountpoint.as_ref().map(|at| at.display().to_string());
         let at = at.or_else(|| state.url.lock().clone()).unwrap_or_default();
         Ok(Self { state, cluster: None, http, stop_signal, at })
@@ -133,6 +138,7 @@ impl Daemon {
             let socket = volume.dir.join("control.sock");
             failed(format!("cannot create the control socket {}: {error}", socket.display()))
         })?;
+
         volume.events.emit(EventKind::Mount, &self.at, &volume.policy.read().to_string());
         start_workers(volume, self.state.mountpoint.clone())?;
         if volume.follower.is_some() || self.cluster.is_some() {
@@ -166,25 +172,31 @@ impl Daemon {
         let volume = self.last_session()?;
         let Self { state, cluster, http, at, .. } = self;
         volume.registry.activity().end();
+
         // New clients now find no daemon and wait for the lock.
         std::fs::remove_file(volume.dir.join("control.sock")).map_err(failed)?;
         // Reject new commands, then wait for the running ones.
         drop(state.volume.lock().take());
+
         let volume = wait_for_sole_owner(volume);
         volume.schedule_log.flush();
         let drained = volume.drain(Some(STOP_DRAIN_TIMEOUT), &mut |_| {});
         failpoint::reach("daemon.end.drained");
+
         if let Ok(false) = drained {
             let pending = volume.replicator.progress().pending;
             tracing::warn!(pending, "replication is incomplete; the next mount resumes it");
         }
+
         if drained.is_ok() {
             volume.advance_whole_points();
         }
+
         volume.events.emit(EventKind::Unmount, &at, "");
         let closed = volume.close();
         cluster.into_iter().for_each(ClusterService::end);
         failpoint::reach("daemon.end.closed");
+
         // Let in-flight HTTP requests finish, within the server's own timeout.
         if http.is_some_and(|thread| thread.join().is_err()) {
             tracing::error!("the HTTP server thread panicked");
@@ -230,6 +242,7 @@ fn mount(
     if options.threads == 0 {
         options.threads = volume.config.mount.threads as usize;
     }
+
     options.poll = Duration::from_micros(volume.config.mount.poll_us.into());
     match sharing {
         Sharing::Follow(_) if !is_shared => {
@@ -250,10 +263,12 @@ fn mount(
         }
         _ => {}
     }
+
     let is_writer = !options.read_only && matches!(sharing, Sharing::None);
     if is_writer && AdoptedFolder::of_volume(&volume.dir).is_some() {
         volume.namespace.facts.note_adoption().map_err(failed)?;
     }
+
     let mut kept = super::mount_flags::of_volume(&volume, &request.mountpoint)?;
     if daemon.cluster.as_ref().is_some_and(ClusterService::admits_strangers) {
         kept.extend(["nosuid", "nodev"]);
@@ -318,6 +333,7 @@ fn serve_mount(
     } else if host == Host::Program && mode.read_only {
         reach_stores(&request.volume);
     }
+
     let mut daemon = Daemon::open(&request.volume, &mode, &start, request.http)?;
     let session = match mount(&mut daemon, request, &mode, sharing) {
         Ok(session) => session,
@@ -325,6 +341,7 @@ fn serve_mount(
     };
     let volume = daemon.state.volume()?;
     tracing::info!(volume = %volume.identity.id, mountpoint = %daemon.at, "mounted");
+
     let stop_signal = daemon.stop_signal.clone();
     let mountpoint = request.mountpoint.clone();
     let dir = volume.dir.clone();
@@ -339,6 +356,7 @@ fn serve_mount(
         }
     });
     drop(volume);
+
     let started = daemon.start(sharing).and_then(|()| {
         let outcome = daemon.cluster.as_ref().map(ClusterService::start_elections).transpose()?;
         outcome.iter().for_each(|outcome| (start.notify)(outcome));
@@ -347,6 +365,7 @@ fn serve_mount(
         }
         Ok(())
     });
+
     if let Err(failure) = started {
         daemon.stop_signal.begin();
         let detached = fuse::unmount(&request.mountpoint, true).map_err(failed);
@@ -355,18 +374,21 @@ fn serve_mount(
         }
         return Err(daemon.abandon(failure));
     }
+
     if let Some(ready) = &request.ready {
         // The pipe is closed if the parent was killed. The mount continues.
         if let Err(error) = tell(ready, "ok\n") {
             tracing::warn!(%error, "cannot notify the process that started the mount");
         }
     }
+
     manager.ready(&daemon.state, &request.mountpoint);
     if host == Host::Program
         && let Err(error) = desktop::start(&daemon.state, &request.volume, &request.mountpoint)
     {
         tracing::warn!(%error, "cannot show alarms on the desktop");
     }
+
     let is_unmounted = wait_for_end(session, &daemon.stop_signal)?;
     manager.stopping();
     if is_unmounted {
@@ -377,6 +399,7 @@ fn serve_mount(
             "programs still have files open; committing their writes and disconnecting them"
         );
     }
+
     daemon.end()
 }
 
@@ -396,6 +419,7 @@ pub fn run_serve(
     if let Err(failure) = daemon.start(&Sharing::None) {
         return Err(daemon.abandon(failure).into());
     }
+
     ready(&daemon.at);
     daemon.stop_signal.wait();
     Ok(daemon.end()?)
@@ -427,9 +451,11 @@ fn wait_for_sole_owner(mut volume: Arc<Volume>) -> Volume {
             Ok(volume) => return volume,
             Err(shared) => volume = shared,
         }
+
         if start.elapsed() >= STOP_DRAIN_TIMEOUT {
             volume.replicator.stop();
         }
+
         if pause.wait(Duration::from_millis(50)) {
             tracing::trace!("still waiting");
         }
@@ -446,12 +472,14 @@ pub(crate) fn tell(ready: &Path, text: &str) -> std::io::Result<()> {
 /// Runs `stop` on the first SIGTERM or SIGINT.
 fn on_signals(volume: &Volume, stop: impl FnOnce() + Send + 'static) {
     use tokio::signal::unix::{SignalKind, signal};
+
     // Before the caller reports that it is ready, or an early signal would kill the process.
     let install = async { (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) };
     let (Ok(mut terminate), Ok(mut interrupt)) = volume.bridge.block_on(install) else {
         tracing::error!("cannot install signal handlers; use `cairn umount`");
         return;
     };
+
     volume.bridge.spawn(async move {
         tokio::select! {
             _ = terminate.recv() => {}

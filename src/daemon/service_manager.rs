@@ -61,11 +61,13 @@ impl ServiceManager {
                     ))]);
                     reported = text;
                 }
+
                 if stop.wait(STATUS_INTERVAL) {
                     return;
                 }
             }
         });
+
         if let Err(error) = started {
             tracing::warn!(%error, "cannot report the volume's state to the service manager");
         }

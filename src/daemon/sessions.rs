@@ -31,9 +31,11 @@ pub(super) fn start_workers(volume: &Arc<Volume>, mountpoint: Option<PathBuf>) -
         Keeper::start(&volume.replicator, &volume.checkpointer, volume.shutdown.clone())
             .map_err(no_thread)?;
     }
+
     Monitor::start(volume).map_err(no_thread)?;
     super::log_file::start_rotation(volume).map_err(no_thread)?;
     Hooks::start(volume).map_err(no_thread)?;
+
     // Read-only mounts need eviction too, because reads fill the cache.
     eviction::EvictionWorker::new(volume).start().map_err(no_thread)?;
     let is_writer = !volume.vfs.is_read_only() && !volume.vfs.is_frozen();
@@ -43,6 +45,7 @@ pub(super) fn start_workers(volume: &Arc<Volume>, mountpoint: Option<PathBuf>) -
         backend_gc::start(volume).map_err(no_thread)?;
         pack_maintenance::start(volume).map_err(no_thread)?;
         encryption::start(volume).map_err(no_thread)?;
+
         let editor = NameEditor::new(mountpoint.clone());
         let weak = Arc::downgrade(volume);
         let remove = move |file: &ContentName| {
@@ -55,6 +58,7 @@ pub(super) fn start_workers(volume: &Arc<Volume>, mountpoint: Option<PathBuf>) -
             .start(&volume.vfs, mountpoint.clone())
             .map_err(no_thread)?;
     }
+
     // A machine looks after its own backup targets, whichever machine writes.
     if is_writer || volume.follower.is_some() || volume.registry.peers().is_some() {
         LockedTargets::start_renewing(volume).map_err(no_thread)?;
@@ -93,6 +97,7 @@ impl Sessions {
         let active = self.active.lock().clone().ok_or_else(|| failed("the mount has ended"))?;
         let deferred = old.dispensable_backends(options.force);
         old.quiesce();
+
         let intent = if options.epoch.is_some() { Intent::TakeOver } else { Intent::Inspect };
         let node = NodeOptions {
             handover: Some(old.handover()),
@@ -103,6 +108,7 @@ impl Sessions {
         let start = StartOptions { node: Some(node), ..StartOptions::new(intent) };
         let new = Arc::new(Volume::start(&old.dir, &self.mode, &start)?);
         new.registry.set_peers(peers);
+
         let mut current = self.state.volume.lock();
         active.replace(Arc::clone(&new.vfs));
         *current = Some(Arc::clone(&new));
@@ -110,6 +116,7 @@ impl Sessions {
         if let Err(error) = start_workers(&new, self.state.mountpoint.clone()) {
             tracing::error!(%error, "cannot start the workers of the new session");
         }
+
         old.retire();
         if let Some(follower) = old.follower.as_ref().filter(|_| new.follower.is_none())
             && let Err(error) = follower.remove_files()

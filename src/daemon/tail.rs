@@ -74,11 +74,13 @@ pub(super) fn start(state: &Arc<DaemonState>, interval: Option<Duration>) -> std
             let sequence = volume.follower.as_ref().map(|one| one.progress().sequence());
             idleness.note_update(sequence, matches!(updated, Ok(true)));
             drop(volume);
+
             match (std::mem::replace(&mut is_failing, updated.is_err()), &updated) {
                 (false, Err(error)) => tracing::warn!(%error, "cannot follow the writer; retrying"),
                 (true, Ok(_)) => tracing::info!("following the writer again"),
                 _ => {}
             }
+
             let pause = match (state.node(), follower, updated) {
                 (_, None, _) | (Some(_), _, Ok(false)) => Pause::Fixed(MIN_INTERVAL * 2),
                 (Some(node), Some(follower), Ok(true))
@@ -96,6 +98,7 @@ pub(super) fn start(state: &Arc<DaemonState>, interval: Option<Duration>) -> std
                     Pause::Fixed(interval.max(MIN_INTERVAL))
                 }),
             };
+
             let has_stopped = match pause {
                 Pause::Fixed(interval) => stop.wait(interval.saturating_sub(started.elapsed())),
                 Pause::AtLeast(shortest) => idleness.wait(&state, started, shortest),

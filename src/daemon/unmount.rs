@@ -89,6 +89,7 @@ fn unavailable_backends(volume: &Volume) -> Vec<String> {
     if let Some(refusal) = volume.registry.write_refusal() {
         return vec![refusal];
     }
+
     let statuses = volume.registry.statuses().into_iter();
     let unhealthy = statuses.filter(|s| s.state != BackendState::Up || !s.last_error.is_empty());
     unhealthy
@@ -96,6 +97,7 @@ fn unavailable_backends(volume: &Volume) -> Vec<String> {
             if volume.registry.is_unplugged(&s.id) {
                 return format!("{} ({})", s.id, s.last_error);
             }
+
             let state = serde_json::to_value(s.state).unwrap_or_default();
             let state = state.as_str().unwrap_or("down").to_owned();
             let reason = match s.last_error.as_str() {
@@ -129,6 +131,7 @@ fn pending_paths(volume: &Volume) -> Result<Vec<String>> {
                 {
                     return Ok(found);
                 }
+
                 let text = String::from_utf8_lossy(name.as_bytes());
                 let path = format!("{path}/{}", printable(&text));
                 match dentry.kind {
@@ -144,11 +147,13 @@ fn pending_paths(volume: &Volume) -> Result<Vec<String>> {
                     _ => {}
                 }
             }
+
             if page.last {
                 break;
             }
         }
     }
+
     Ok(found)
 }
 
@@ -160,11 +165,13 @@ fn busy(volume: &Volume, mountpoint: &Path, error: &fuse::MountError) -> Error {
     if uses.is_empty() {
         return Error::new(ErrorCode::Busy, error.to_string());
     }
+
     let mut lines = vec![format!("{} is busy:", printable(&mountpoint.to_string_lossy()))];
     lines.extend(uses.iter().take(MAX_LISTED_PROCESSES).map(|one| format!("  {one}")));
     if uses.len() > MAX_LISTED_PROCESSES {
         lines.push(format!("  and {} more", uses.len() - MAX_LISTED_PROCESSES));
     }
+
     lines.push(format!(
         "hint: close those files and leave those directories, then run {}",
         Suggestion::cairn("umount").on(&volume.dir)
@@ -182,6 +189,7 @@ pub(super) fn umount(
 ) -> Result<Unmounted> {
     let start = volume.replicator.progress().pending;
     let deadline = if force { Some(Duration::ZERO) } else { timeout_s.map(Duration::from_secs) };
+
     // The stall timer starts at the first report, after open files have been committed.
     let mut last = None;
     let mut waiting = None;
@@ -195,6 +203,7 @@ pub(super) fn umount(
             }
         };
         last = Some((now.pending, since));
+
         if waiting.is_none() && now.pending > 0 && since.elapsed() >= STALL_REPORT_DELAY {
             waiting = Some(format!(
                 "waiting: {} not replicated yet: {}; --force leaves the work to the next mount",
@@ -202,6 +211,7 @@ pub(super) fn umount(
                 reasons(&unavailable_backends(volume), &queue_errors(volume).unwrap_or_default()),
             ));
         }
+
         let pace = volume.replicator.pace().map_or_else(String::new, |(rate, left)| {
             format!(", {}/s, {} left", ByteSize(rate), format_duration(left))
         });
@@ -209,6 +219,7 @@ pub(super) fn umount(
         let done = start.saturating_sub(now.pending);
         progress(ProgressReport { what, done, total: Some(start.max(now.pending)) });
     });
+
     let is_late = deadline.is_some_and(|limit| started.elapsed() >= limit);
     let pending = if volume.follower.is_some() { Pending::default() } else { Pending::of(volume)? };
     let mut commit_warning = None;
@@ -241,6 +252,7 @@ pub(super) fn umount(
             commit_warning = Some(format!("{files} could not be committed: {}. ", failure.message));
         }
     }
+
     // A failure is tolerable: the metadata is durable, and the next mount writes a checkpoint.
     let written = if force {
         volume.checkpointer.checkpoint_within(false, FORCED_CHECKPOINT)
@@ -250,10 +262,12 @@ pub(super) fn umount(
     if let Err(error) = &written {
         tracing::warn!(%error, "cannot write the final checkpoint; the next mount writes one");
     }
+
     let mountpoint = mountpoint.map(|at| present_path(&volume.dir, at));
     if let Some(mountpoint) = &mountpoint {
         fuse::unmount(mountpoint, force).map_err(|error| busy(volume, mountpoint, &error))?;
     }
+
     let note = (pending.contents > 0).then(|| {
         format!(
             "{} queued, waiting for copies: {}.{} The next mount resumes replication",
@@ -262,10 +276,12 @@ pub(super) fn umount(
             pending.files_suffix(),
         )
     });
+
     let note = match (commit_warning, note) {
         (None, note) => note,
         (Some(text), note) => Some(text + &note.unwrap_or_default()),
     };
+
     Ok(Unmounted {
         mountpoint: mountpoint.map(|path| path.display().to_string()),
         pending: pending.contents,
@@ -289,6 +305,7 @@ pub(super) fn remount(
         let text = "the volume was mounted read-only; unmount it and mount it again to write";
         return Err(usage(text));
     }
+
     let access_times = if read_only { AccessTimes::None } else { access_times };
     volume.vfs.set_access_times(access_times);
     Ok(())

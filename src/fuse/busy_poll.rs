@@ -126,6 +126,7 @@ impl Drop for RequestGuard<'_> {
         if state.streak < MIN_STREAK || busy_poll.poll_time.is_zero() {
             return;
         }
+
         let me = std::thread::current().id();
         if *state.serving.get_or_insert(me) != me {
             busy_poll.park(state);
@@ -179,6 +180,7 @@ mod tests {
         let busy_poll = serving(Duration::from_micros(2));
         let (device, mut kernel) = std::io::pipe().unwrap();
         busy_poll.watch(device.into());
+
         let polls = || {
             let polled = |_: &u32| {
                 let _guard = busy_poll.enter(7);

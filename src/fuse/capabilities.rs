@@ -46,12 +46,15 @@ pub(super) fn negotiate(config: &mut KernelConfig, is_shared: bool, forwards: bo
             tracing::debug!(?wanted, "the kernel lacks a capability");
         }
     }
+
     if let Err(limit) = config.set_max_write(MAX_WRITE) {
         tracing::debug!(limit, "the kernel limits the size of writes");
     }
+
     if let Err(limit) = config.set_max_readahead(MAX_WRITE) {
         tracing::debug!(limit, "the kernel limits readahead");
     }
+
     if let Err(limit) = config.set_max_background(MAX_BACKGROUND) {
         tracing::debug!(limit, "the number of background requests is limited");
     }

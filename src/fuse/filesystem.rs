@@ -154,6 +154,7 @@ impl Filesystem for CairnFs {
             Lookup::Found(entry) => send_entry(reply, owners.shown(entry)),
             Lookup::Absent(lease) => reply.entry(&lease, &NEGATIVE_ENTRY, GENERATION),
         };
+
         let response = self.fs.lookup(Ino(parent.0), wanted.as_bytes());
         match &response {
             Response::Ready(Ok(Lookup::Absent(lease))) => {
@@ -217,6 +218,7 @@ impl Filesystem for CairnFs {
         let atime = set_time(atime);
         let mtime = set_time(mtime);
         let handle = handle.map(|handle| HandleId(handle.0));
+
         // An empty request is a chown that keeps both IDs, which clears the bits like any other.
         let is_empty =
             mode.or(uid).or(gid).is_none() && size.is_none() && atime.or(mtime).is_none();
@@ -404,6 +406,7 @@ impl Filesystem for CairnFs {
         if size >= READ_AHEAD {
             guard.wake_all();
         }
+
         let call = Call::new("read", request);
         let response = self.fs.read(position(ino, handle, offset), size as usize);
         let waits = !matches!(response, Response::Ready(_));
@@ -433,6 +436,7 @@ impl Filesystem for CairnFs {
             // The kernel knows where a file ends, unless other machines write to it.
             appends: (!appends || self.fs.is_shared()).then_some(appends),
         };
+
         let len = data.len() as u32;
         let send = move |reply: ReplyWrite, ()| reply.written(len);
         self.serve("write", request, reply, send, || {
@@ -515,6 +519,7 @@ impl Filesystem for CairnFs {
                 Ok(forwarding.list(Ino(ino.0), offset))
             });
         }
+
         let _guard = self.busy_poll.enter(request.pid());
         let mut add = |entry: DirEntry| is_full(&mut reply, &entry);
         match timed("readdir", || self.active.get().list_until(Ino(ino.0), offset, &mut add)) {
@@ -532,6 +537,7 @@ impl Filesystem for CairnFs {
         mut reply: ReplyDirectoryPlus,
     ) {
         let _guard = self.busy_poll.enter(request.pid());
+
         // An empty reply would end the listing.
         let mut may_end = false;
         let mut referenced = Vec::new();
@@ -542,12 +548,14 @@ impl Filesystem for CairnFs {
             {
                 return true;
             }
+
             let Some(found) = self.active.listed_entry(Ino(ino.0), &entry) else { return false };
             let found = self.owners.shown(found);
             let wanted = OsStr::from_bytes(&entry.name);
             let attr = attributes(&found);
             let ttl = &found.times.entry;
             may_end = offset == 0;
+
             let full =
                 reply.add(INodeNo(entry.ino.0), entry.cookie, wanted, ttl, &attr, GENERATION);
             match (entry.is_dot(), full) {
@@ -557,6 +565,7 @@ impl Filesystem for CairnFs {
             }
             full
         };
+
         match timed("readdirplus", || self.active.get().list_until(Ino(ino.0), offset, &mut add)) {
             Ok(()) => reply.ok(),
             Err(error) => {

@@ -83,6 +83,7 @@ impl Passthrough {
             });
             return None;
         }
+
         backing
     }
 

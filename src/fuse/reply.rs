@@ -53,6 +53,7 @@ pub(super) fn file_type(kind: FileKind) -> FileType {
 /// Returns the file type in a mode. `mknod` without type bits creates a regular file.
 pub(super) fn kind_of_mode(mode: u32) -> Option<FileKind> {
     use rustix::fs::FileType as F;
+
     match F::from_raw_mode(mode) {
         F::RegularFile => Some(FileKind::File),
         F::Fifo => Some(FileKind::Fifo),

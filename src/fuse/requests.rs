@@ -129,9 +129,11 @@ impl Requests {
         if job.watched.is_none() {
             job.watched = self.callers.watch(job.call.tid);
         }
+
         let Some(cancel) = job.watched.as_ref().map(|watched| watched.cancel().clone()) else {
             return (job.reply)(Err(Os::NOMEM.into()));
         };
+
         let this = Arc::clone(self);
         self.bridge.spawn(async move {
             let waited = tokio::select! {
@@ -145,6 +147,7 @@ impl Requests {
                     Err(if is_unknown { Os::IO } else { Os::INTR }.into())
                 }
             };
+
             match waited {
                 Ok(()) => this.begin(job),
                 Err(error) => (job.reply)(Err(error)),

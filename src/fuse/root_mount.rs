@@ -21,6 +21,7 @@ fn flags(options: &MountOptions) -> MountFlags {
     if options.read_only {
         flags |= MountFlags::RDONLY;
     }
+
     for word in &options.kernel_options {
         flags |= match word.as_str() {
             "noatime" => MountFlags::NOATIME,
@@ -34,6 +35,7 @@ fn flags(options: &MountOptions) -> MountFlags {
             _ => MountFlags::empty(),
         };
     }
+
     flags
 }
 
@@ -51,6 +53,7 @@ pub(super) fn mount(mountpoint: &Path, options: &MountOptions) -> io::Result<Own
     if options.allow_other {
         data.push_str(",allow_other");
     }
+
     let data = CString::new(data)?;
     let source = if options.source.is_empty() { "cairn" } else { options.source.as_str() };
     let directory = Directory::open(mountpoint)?;

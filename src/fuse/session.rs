@@ -149,6 +149,7 @@ fn check(mountpoint: &Path) -> Result<(), MountError> {
         Ok(meta) if !meta.is_dir() => return Err(failed(mountpoint, "not a directory")),
         Ok(_) => {}
     }
+
     check_support()
         .map_err(|missing| failed(mountpoint, format!("{}; {}", missing.cause, missing.fix)))
 }
@@ -168,12 +169,14 @@ pub(crate) fn check_support() -> Result<(), MissingSupport> {
             "load the fuse module (modprobe fuse) or pass the device to the container",
         );
     }
+
     if let Err(error) = std::fs::File::options().read(true).write(true).open("/dev/fuse") {
         return missing(
             &format!("cannot open /dev/fuse: {error}"),
             "run `chmod 666 /dev/fuse` as root (the default on most distributions)",
         );
     }
+
     let has_helper = std::env::var_os("PATH").is_some_and(|path| {
         std::env::split_paths(&path).any(|dir| dir.join("fusermount3").exists())
     });
@@ -233,6 +236,7 @@ pub(crate) fn mount_active(
     config.clone_fd = true;
     let requests = Requests::start(vfs.bridge().clone(), forwarding.is_some());
     let requests = requests.map_err(|e| failed(mountpoint, e.to_string()))?;
+
     // On a single CPU, the caller cannot run while a thread polls for its request.
     let several = std::thread::available_parallelism().is_ok_and(|count| count.get() > 1);
     let busy_poll = Arc::new(BusyPoll::new(if several { options.poll } else { Duration::ZERO }));
@@ -240,6 +244,7 @@ pub(crate) fn mount_active(
         Some(fs) => Arc::<ForwardingVfs>::clone(fs),
         None => Arc::<ActiveVfs>::clone(active),
     };
+
     let stale_pages = Arc::new(StalePages::default());
     let filesystem = CairnFs {
         fs: Arc::clone(&fs),
@@ -253,10 +258,12 @@ pub(crate) fn mount_active(
         owners: Owners(owners),
         stale_pages: Arc::clone(&stale_pages),
     };
+
     let spawn = move |session: fuser::Session<CairnFs>| {
         busy_poll.watch(session.as_fd().try_clone_to_owned()?);
         session.spawn()
     };
+
     let refused = |e| failed(mountpoint, format!("the kernel refused the mount: {e}"));
     let background = if rustix::process::geteuid().is_root() {
         let device = super::root_mount::mount(mountpoint, options).map_err(refused)?;
@@ -272,16 +279,19 @@ pub(crate) fn mount_active(
             MountOption::Subtype("cairn".into()),
             MountOption::DefaultPermissions,
         ];
+
         if options.read_only {
             config.mount_options.push(MountOption::RO);
         }
         config.mount_options.extend(options.kernel_options.iter().map(|word| kernel_option(word)));
+
         // `fusermount3` mounts only on a directory that the user can write to.
         let _reopened = Reopened::at(mountpoint).map_err(|e| failed(mountpoint, e.to_string()))?;
         fuser::Session::new(filesystem, mountpoint, &config).and_then(spawn).map_err(refused)?
     };
     stale_pages.connect(background.notifier());
     vfs.set_kernel_cache(Arc::new(Kernel { notifier: background.notifier(), stale_pages }));
+
     // INIT is complete and the threads are serving requests. No call here may wait for a reply from
     // this mount. If the process were killed meanwhile, it could neither reply nor exit, because
     // the kernel waits for requests that were already read.
@@ -309,11 +319,13 @@ pub fn unmount(mountpoint: &Path, lazy: bool) -> Result<(), MountError> {
             _ => failed(mountpoint, error.to_string()),
         });
     }
+
     let mut command = Command::new("fusermount3");
     command.arg("-u");
     if lazy {
         command.arg("-z");
     }
+
     let output = command.arg("--").arg(mountpoint).output();
     match output {
         Ok(output) if output.status.success() => Ok(()),

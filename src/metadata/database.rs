@@ -169,6 +169,7 @@ impl Database {
             released: 0,
             has_requeued: false,
         };
+
         Ok(Arc::new(Self {
             engine,
             commit_state: Mutex::new(commit_state),
@@ -265,6 +266,7 @@ impl Database {
                 return Ok(value);
             }
         }
+
         self.engine.admit()?;
         let mut commit_state = self.lock();
         self.run_locked(&mut commit_state, self.begin()?, body)
@@ -324,10 +326,12 @@ impl Database {
             is_repair: false,
             trusted_since: TrustedSince::new(),
         };
+
         let value = body(&mut tx)?;
         if !tx.is_repair {
             (self.add_derived_rows)(&mut tx, &begun.points)?;
         }
+
         let Tx { delta, charges, marked, journal, .. } = tx;
         Ok((value, SideEffects { delta, charges, marked, journal }))
     }
@@ -344,6 +348,7 @@ impl Database {
         if has_stale_points || self.quotas.is_stale(generation, charges) {
             return Ok(Commit::Conflict);
         }
+
         let mut mark = keys::number(keys::MARK, commit_state.epoch);
         let epoch = commit_state.epoch;
         let ino_in = |key: &Vec<u8>| keys::number_in(key).filter(|_| key[0] == keys::INODE);
@@ -357,6 +362,7 @@ impl Database {
             mark.extend_from_slice(key);
             inner.put(&mark, &[]);
         }
+
         let pending = self.quotas.prepare(charges, &mut |key, row| inner.put(key, row))?;
         // The counters row is written but never read in the transaction, so that updates to it do
         // not conflict.
@@ -364,26 +370,31 @@ impl Database {
         if let Some(stats) = &stats {
             inner.put(keys::STATS, &encode(stats));
         }
+
         if self.journal.lock().is_covered() && journal.changes_files(marked) {
             inner.delete(keys::COVERED);
         }
+
         let commit = inner.commit()?;
         if commit == Commit::Done {
             self.journal.lock().committed(marked, journal);
             for ino in marked.iter().filter_map(ino_in) {
                 commit_state.marked[ino as usize % MARK_CACHE_SLOTS] = (ino, epoch);
             }
+
             if let Some(stats) = stats {
                 commit_state.stats = stats;
                 commit_state.released += delta.released;
                 commit_state.has_requeued |= delta.has_requeued;
                 commit_state.coverage.apply(&delta.coverage, &delta.distrusted);
             }
+
             if let Some(pending) = pending {
                 pending.done(charges);
             }
             self.commits.fetch_add(1, Ordering::Release);
         }
+
         Ok(commit)
     }
 
@@ -414,6 +425,7 @@ impl Database {
             inner.commit()?.require()?;
             *numbers = numbers.end..end;
         }
+
         let number = numbers.start;
         numbers.start += 1;
         Ok(Ino(number))

@@ -99,6 +99,7 @@ impl Namespace {
             let supported = FORMAT_WITH_RESTORE_POINTS;
             return Err(MetadataError::TooNew { found: format, supported });
         }
+
         let epoch = dirty_marks::last_epoch(engine.as_ref())? + 1;
         let db = Database::open(engine, epoch, |tx, points| {
             add_pending_receipt(tx)?;
@@ -108,6 +109,7 @@ impl Namespace {
         let events_sealed = events.event_numbers().start;
         let views = Views::new(&db);
         let tree = Tree::new(&db, &views);
+
         let entries = Entries::new(&db);
         let inodes = InodeEditor::new(&db);
         let notes = Notes::new(&db);
@@ -116,6 +118,7 @@ impl Namespace {
         let catalog = Catalog::new(&db, &inodes, &backends);
         let chains = Chains::new(&db, &tree, &staging);
         let quota = QuotaManager::new(&db);
+
         let versions = Versions::new(&db);
         let deltas = DeltaRows::new(&db, &catalog, &versions);
         let points = RestorePoints::new(&db, &versions);
@@ -158,6 +161,7 @@ impl Namespace {
             snapshots,
             db,
         };
+
         if format == 0 {
             namespace.initialise(now)?;
         } else if format < FORMAT {
@@ -167,20 +171,24 @@ impl Namespace {
             } else {
                 StatsDelta::default()
             };
+
             // Raise the format, so that older versions never encounter rows that they cannot read.
             namespace.db.run(|tx| {
                 if format < 5 {
                     (tx.delta.corrupt, tx.delta.lost) = (counted.corrupt, counted.lost);
                 }
+
                 if format < 7 {
                     tx.delta.adopt_recount(&counted);
                 }
+
                 tx.delta.touched = true;
                 tx.inner.put(keys::FORMAT, &encode(&FORMAT));
                 tx.inner.put(keys::EVENTS_SEALED, &encode(&events_sealed));
                 Ok(())
             })?;
         }
+
         namespace.points.load()?;
         namespace.chains.open_journal()?;
         namespace.quota.open_quotas()?;
@@ -202,6 +210,7 @@ impl Namespace {
                 target: Vec::new(),
                 now,
             });
+
             tx.delta.inode(None, Some(&root));
             tx.put_inode(Ino::ROOT, &root);
             Ok(())

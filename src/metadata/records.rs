@@ -490,6 +490,7 @@ pub(crate) fn decode<T: Stored>(key: &[u8], value: &[u8]) -> Result<T, MetadataE
     if version > T::VERSION {
         return Err(MetadataError::TooNew { found: version.into(), supported: T::VERSION.into() });
     }
+
     let completed;
     let rest = if version == T::VERSION {
         rest
@@ -501,6 +502,7 @@ pub(crate) fn decode<T: Stored>(key: &[u8], value: &[u8]) -> Result<T, MetadataE
         completed = [rest, &missing_fields.concat()].concat();
         &completed
     };
+
     match postcard::take_from_bytes(rest) {
         Ok((record, [])) => Ok(record),
         Ok((_, left)) => Err(damaged(key, format!("{} trailing bytes", left.len()))),

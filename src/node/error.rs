@@ -41,12 +41,14 @@ impl IntoResponse for HttpError {
         if status.is_server_error() {
             tracing::warn!(%error, kind = error.kind.as_str(), "a request failed");
         }
+
         let body = ErrorBody { kind: error.kind.as_str().to_owned(), message: error.message };
         let mut response = (status, Json(body)).into_response();
         let headers = response.headers_mut();
         if status == StatusCode::UNAUTHORIZED {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
+
         if matches!(error.kind, ErrorKind::Throttled) {
             let wait = error.retry_after_ms.map_or(RETRY_AFTER_S, |ms| ms.div_ceil(1000));
             headers.insert(RETRY_AFTER, HeaderValue::from(wait));

@@ -95,6 +95,7 @@ pub(super) async fn trim(
     if names.len() > ASKED_MAX {
         return Err(BackendError::invalid(format!("at most {ASKED_MAX} names in a request")).into());
     }
+
     names.iter().try_for_each(|name| check_name(name))?;
     votes::unless_fenced(Arc::clone(&node), &headers, async move {
         node.journal()?.delete_segments(&names).await

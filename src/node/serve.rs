@@ -68,6 +68,7 @@ impl Serve {
         if self.listen.ip().is_loopback() || self.insecure {
             return Ok(());
         }
+
         let missing = match (&self.tls, &self.tokens) {
             (_, None) => format!("anyone who can connect could {may}; pass --tokens FILE"),
             (None, _) => {
@@ -75,6 +76,7 @@ impl Serve {
             }
             (Some(_), Some(_)) => return Ok(()),
         };
+
         Err(invalid(format!(
             "{} is not a loopback address: {missing} (or --insecure)",
             self.listen
@@ -206,6 +208,7 @@ async fn listen<E: Future<Output = io::Result<()>>>(
         }
         None => None,
     };
+
     let handle = Handle::new();
     let end = end(tls.clone());
     let app = app.into_make_service();
@@ -223,6 +226,7 @@ async fn listen<E: Future<Output = io::Result<()>>>(
         let server = server.handle(handle.clone()).http1_only();
         server.first_request_timeout(FIRST_REQUEST_TIMEOUT).serve(app).into_future().boxed()
     };
+
     ready(address);
     let mut serving = serving;
     let ended = tokio::select! {
@@ -250,6 +254,7 @@ async fn handle_signals(
             _ = interrupt.recv() => break,
         }
     }
+
     tracing::info!("node is shutting down");
     Ok(())
 }
@@ -274,6 +279,7 @@ impl CertificateWatcher {
         if self.changed.is_some() && self.checked_at.elapsed() < CERTIFICATE_CHECK_INTERVAL {
             return;
         }
+
         self.checked_at = Instant::now();
         let (cert, key) = &self.files;
         let changed = async |path: &PathBuf| tokio::fs::metadata(path).await.ok()?.modified().ok();
@@ -312,6 +318,7 @@ async fn reload_secrets(auth: &Authenticator, options: &Serve, tls: Option<&Rust
         Ok(Err(error)) => tracing::error!(%error, "cannot reload tokens; keeping the old ones"),
         Err(error) => tracing::error!(%error, "cannot reload tokens; keeping the old ones"),
     }
+
     if let (Some(config), Some(files)) = (tls, &options.tls) {
         reload_certificates(config, files).await;
     }

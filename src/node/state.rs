@@ -50,6 +50,7 @@ impl Node {
             );
             return Err(BackendError::new(ErrorKind::Unsupported, message));
         };
+
         Ok(Arc::new(Self {
             backend,
             store,

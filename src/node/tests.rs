@@ -113,6 +113,7 @@ async fn token_grants_only_its_role() {
     assert_eq!(reader.get(&one.cid, None).await.unwrap(), one.data);
     assert!(reader.capabilities().read_only && !writer.capabilities().read_only);
     assert!(!writer.capabilities().delete && admin.capabilities().delete);
+
     for refused in [
         reader.put(&two).await,
         reader.put_name("n/b", &two.cid).await,
@@ -121,6 +122,7 @@ async fn token_grants_only_its_role() {
     ] {
         assert_eq!(refused.unwrap_err().kind, ErrorKind::Denied);
     }
+
     let stranger = open("stranger-0123456789").err().unwrap();
     assert_eq!(stranger.kind, ErrorKind::Denied, "{stranger}");
     assert!(!stranger.message.contains("stranger-"), "{stranger}");
@@ -128,6 +130,7 @@ async fn token_grants_only_its_role() {
     admin.delete(&one.cid).await.unwrap();
     let health = served.ask("/health", "", None).await;
     assert_eq!(health.status(), 200);
+
     let nothing = served.ask("/v1/other", ADMIN, None).await;
     assert_eq!(nothing.status(), 404);
 }
@@ -139,14 +142,17 @@ async fn node_rejects_cid_mismatch_and_wrong_store() {
     let wrong = Block { cid: block("one").cid, data: block("two").data };
     let refused = admin.put_many(&[block("three"), wrong.clone()]).await.unwrap_err();
     assert_eq!(refused.kind, ErrorKind::Corrupt, "{refused}");
+
     let there = admin.presence(&[block("three").cid, wrong.cid]).await.unwrap();
     assert_eq!(there, [crate::backends::Presence::Absent; 2]);
+
     // Serve a different store at the same address.
     let port = served.port;
     let place = served.dir.path().join("store/cairn-backend.json");
     let text = std::fs::read_to_string(&place).unwrap();
     assert!(text.contains(&admin.id().unwrap().to_string()), "{text}");
     drop(served);
+
     let dir = tempfile::tempdir().unwrap();
     let other = node_over(&format!("file://{}/store", dir.path().display()));
     let listener = loop {
@@ -157,6 +163,7 @@ async fn node_rejects_cid_mismatch_and_wrong_store() {
     };
     let server = axum_server::from_tcp(listener).unwrap().http1_only();
     let serving = tokio::spawn(async move { server.serve(other.into_make_service()).await });
+
     // Retry until the connections to the old server have closed.
     let mut last_error = String::new();
     for _ in 0..100 {
@@ -174,6 +181,7 @@ async fn node_rejects_cid_mismatch_and_wrong_store() {
 async fn gateway_follows_the_trustless_specification() {
     let served = Served::start("car");
     let admin = tokio::task::block_in_place(|| served.open(ADMIN)).unwrap();
+
     // Build a directory that contains a file with two leaves.
     let leaves = [block("hello "), block("world")];
     let links = |names: [&str; 2], cids: [Cid; 2], sizes: [u64; 2]| -> Vec<u8> {
@@ -188,26 +196,31 @@ async fn gateway_follows_the_trustless_specification() {
             out.extend([0x12, link.len() as u8]);
             out.extend(link);
         }
+
         out
     };
+
     let node = |mut links: Vec<u8>, data: &[u8]| {
         links.extend([0x0a, data.len() as u8]);
         links.extend(data);
         let data = Bytes::from(links);
         Block { cid: cid::v1(cid::DAG_PB, &cid::sha256(&data)), data }
     };
+
     let of_leaves = links(["", ""], [leaves[0].cid, leaves[1].cid], [6, 5]);
     let file = node(of_leaves, &[0x08, 0x02, 0x18, 11, 0x20, 6, 0x20, 5]);
     let other = block("other");
     let folder = node(links(["a", "b"], [file.cid, other.cid], [60, 5]), &[0x08, 0x01]);
     let all = [leaves[0].clone(), leaves[1].clone(), file.clone(), other.clone(), folder.clone()];
     admin.put_many(&all).await.unwrap();
+
     let raw = served.ask(&format!("/ipfs/{}?format=raw", leaves[0].cid), READ, None).await;
     assert_eq!(raw.status(), 200);
     assert_eq!(raw.headers()["content-type"], wire::RAW);
     assert_eq!(raw.headers()["etag"], format!("\"{}.raw\"", leaves[0].cid));
     assert!(raw.headers()["cache-control"].to_str().unwrap().contains("immutable"));
     assert_eq!(raw.bytes().await.unwrap(), leaves[0].data);
+
     let path = format!("/ipfs/{}?format=raw", other.cid);
     let part = served.ask(&path, READ, Some("bytes=1-2")).await;
     assert_eq!(
@@ -216,9 +229,11 @@ async fn gateway_follows_the_trustless_specification() {
     );
     assert_eq!(part.bytes().await.unwrap(), "th");
     assert_eq!(served.ask(&path, READ, Some("bytes=9-")).await.status(), 416);
+
     // Lookup by path, then invalid requests.
     let by_path = served.ask(&format!("/ipfs/{}/b?format=raw", folder.cid), READ, None).await;
     assert_eq!(by_path.bytes().await.unwrap(), other.data);
+
     for (path, status) in [
         (format!("/ipfs/{}/c?format=raw", folder.cid), 404),
         (format!("/ipfs/{}?format=raw", block("absent").cid), 404),
@@ -231,6 +246,7 @@ async fn gateway_follows_the_trustless_specification() {
     ] {
         assert_eq!(served.ask(&path, READ, None).await.status(), status, "{path}");
     }
+
     let cids = |blocks: &[&Block]| blocks.iter().map(|block| block.cid).collect::<Vec<_>>();
     for (path, wanted) in [
         ("", vec![&folder, &file, &leaves[0], &leaves[1], &other]),
@@ -259,15 +275,18 @@ async fn gateway_follows_the_trustless_specification() {
         let path = format!("/ipfs/{}{path}?format=car{more}", folder.cid);
         let car = served.ask(&path, READ, None).await;
         assert!(car.headers()["content-type"].to_str().unwrap().starts_with(wire::CAR));
+
         let bytes = car.bytes().await.unwrap();
         let mut reader = crate::content::car::CarReader::new(&bytes[..]).unwrap();
         assert_eq!(reader.header_of().roots, [end_of_path]);
+
         let mut found = Vec::new();
         while let Some(section) = reader.next_section().unwrap() {
             found.push(section.cid);
         }
         assert_eq!(found, cids(&wanted), "{path}");
     }
+
     // A missing block aborts the connection, so a truncated CAR cannot pass as complete.
     admin.delete(&leaves[1].cid).await.unwrap();
     let cut = served.ask(&format!("/ipfs/{}?format=car", folder.cid), READ, None).await;
@@ -278,6 +297,7 @@ async fn gateway_follows_the_trustless_specification() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn sharded_lookup_reads_only_shards_on_its_path() {
     use crate::content::{DirectoryEntry, Link, Profile, build_directory};
+
     let served = Served::start("file");
     let admin = tokio::task::block_in_place(|| served.open(ADMIN)).unwrap();
     let leaf = block("leaf");
@@ -286,6 +306,7 @@ async fn sharded_lookup_reads_only_shards_on_its_path() {
         link: Link { cid: leaf.cid, size: 4, tsize: 4 },
     };
     let entries: Vec<DirectoryEntry> = (0..4000).map(entry).collect();
+
     let mut shards = Vec::new();
     let root = build_directory(&Profile::UNIXFS_V1_2025, entries, &mut |cid, data| {
         shards.push(Block { cid, data });
@@ -295,6 +316,7 @@ async fn sharded_lookup_reads_only_shards_on_its_path() {
     assert!(shards.len() > 100, "{}", shards.len());
     admin.put_many(&shards).await.unwrap();
     admin.put(&leaf).await.unwrap();
+
     let path = format!("/ipfs/{root}/{}?format=car", entry(1234).name.replace(' ', "%20"));
     let sections = async |path: &str| {
         let car = served.ask(path, READ, None).await;
@@ -309,6 +331,7 @@ async fn sharded_lookup_reads_only_shards_on_its_path() {
     };
     let way = sections(&path).await;
     assert_eq!((way[0], *way.last().unwrap()), (root, leaf.cid));
+
     // The lookup must not need any other shard.
     let others: Vec<Cid> =
         shards.iter().map(|shard| shard.cid).filter(|id| !way.contains(id)).collect();
@@ -316,6 +339,7 @@ async fn sharded_lookup_reads_only_shards_on_its_path() {
     admin.delete_many(&others).await.unwrap();
     assert_eq!(sections(&path).await, way);
     assert_eq!(served.ask(&format!("/ipfs/{root}/x?format=raw"), READ, None).await.status(), 404);
+
     // A block that is linked twice is repeated only with `car-dups=y`.
     let twice = ["one", "two"].map(|name| DirectoryEntry { name: name.into(), ..entry(0) });
     let mut node = Vec::new();
@@ -325,6 +349,7 @@ async fn sharded_lookup_reads_only_shards_on_its_path() {
     });
     let folder = folder.unwrap().cid;
     admin.put_many(&node).await.unwrap();
+
     let path = format!("/ipfs/{folder}?format=car");
     assert_eq!(sections(&path).await, [folder, leaf.cid]);
     assert_eq!(sections(&format!("{path}&car-dups=y")).await, [folder, leaf.cid, leaf.cid]);
@@ -335,6 +360,7 @@ fn node_refuses_store_without_id_and_insecure_listener() {
     let memory = Arc::new(MemoryBackend::new("m"));
     let refused = Node::new(memory).err().unwrap();
     assert_eq!(refused.kind, ErrorKind::Unsupported);
+
     let dir = tempfile::tempdir().unwrap();
     let spec = BackendSpec::parse(&format!("file://{}/s", dir.path().display()), &[]).unwrap();
     let store = open(&spec, true).unwrap();
@@ -343,6 +369,7 @@ fn node_refuses_store_without_id_and_insecure_listener() {
     let error = serve(Arc::clone(&store), &options, |_| panic!("the node should refuse to start"))
         .unwrap_err();
     assert!(error.message.contains("--tokens"), "{error}");
+
     let tokens = Some(dir.path().join("tokens"));
     let error =
         serve(store, &Serve { tokens, ..options }, |_| panic!("the node should refuse to start"))
@@ -364,6 +391,7 @@ async fn journal_segments_are_created_once_and_trimmed_by_admins() {
     assert_eq!(reader.read_segment("a.1", 5).await.unwrap().unwrap(), "first");
     assert_eq!(served.ask("/v1/journal/..%2Fmarker?length=9", ADMIN, None).await.status(), 400);
     assert!(admin.delete_segments(&["../marker".to_owned()]).await.is_err());
+
     let names = ["a.1".to_owned()];
     assert!(writer.delete_segments(&names).await.is_err());
     admin.delete_segments(&names).await.unwrap();

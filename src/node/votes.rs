@@ -48,6 +48,7 @@ async fn load(
     let mut files: Vec<(u64, u64)> =
         store.list_segments().await?.into_iter().filter_map(parse).collect();
     files.sort_unstable_by(|a, b| b.cmp(a));
+
     let numbers: Vec<u64> = files.iter().map(|(number, _)| *number).collect();
     for (number, len) in files {
         let bytes = store.read_segment(&name(volume, number), len).await?.unwrap_or_default();
@@ -55,6 +56,7 @@ async fn load(
             return Ok((vote, numbers));
         }
     }
+
     // Number 0 is the empty state, which is written first and promises nothing.
     match numbers.first() {
         None | Some(0) => Ok((Vote::default(), numbers)),
@@ -111,6 +113,7 @@ impl Votes {
         if known.advanced(term, set).ok_or_else(|| fenced(&known))? == known {
             return Ok(known);
         }
+
         let _alone =
             if known.term == Some(*term) { None } else { Some(self.admitted.write().await) };
         let _files = self.files.lock().await;
@@ -125,11 +128,13 @@ impl Votes {
                     .ok_or_else(|| BackendError::invalid("another process serves this store too"))
             }
         };
+
         if numbers.iter().all(|number| *number == 0) {
             store.delete_segments(&[name(volume, 0)]).await?;
             create(0, &stored).await?;
             numbers = vec![0];
         }
+
         create(numbers.first().map_or(0, |last| last + 1), &vote).await?;
         let vote = self.remember(volume, vote);
         let earlier: Vec<_> = numbers.into_iter().map(|number| name(volume, number)).collect();

@@ -109,6 +109,7 @@ impl Message {
         let Value::Object(fields) = encode(request)? else {
             return Err(failed(format!("the request `{}` is not a struct", R::NAME)));
         };
+
         let open_to_user_tokens = request.is_open_to_user_tokens();
         Ok(Self {
             name: R::NAME.to_owned(),
@@ -129,6 +130,7 @@ impl Message {
             }
             Err(undecodable("expected an object with a `verb`"))
         }
+
         let (mut name, mut fields) = take_verb(Some(value))?;
         if let Some(key) = nesting_key(&name) {
             let (verb, inner) = take_verb(fields.remove(key))?;

@@ -66,6 +66,7 @@ fn is_whole(
     if root.codec() == cid::RAW {
         return there(&[(*root, Some(record.size))]);
     }
+
     let failure = RefCell::new(None);
     let mut met = VisitedBlocks::default();
     let fail = |error: ReplicationError| {
@@ -84,6 +85,7 @@ fn is_whole(
                 }
                 Err(error) => return Err(fail(error)),
             };
+
             let leaves: Vec<(Cid, Option<u64>)> = children(&parse_node(id, &data)?)
                 .into_iter()
                 .filter(|(id, _)| id.codec() == cid::RAW)
@@ -116,6 +118,7 @@ pub fn block_of_folder(folder: &Path, id: &Cid) -> std::io::Result<Option<bytes:
             Err(error) => return Err(error),
         }
     }
+
     Ok(None)
 }
 
@@ -187,12 +190,14 @@ impl Replicator {
         let (backend, down) = shared.registry.get_with_cancel(id).ok_or_else(unreachable)?;
         let calls = shared.calls.until(down);
         rescan(&*backend, &calls)?;
+
         let mut found = Adopted::default();
         let mut after = None;
         loop {
             let page = shared.namespace.contents_page(after.as_ref(), PAGE)?;
             let Some((last, _)) = page.last() else { return Ok(found) };
             after = Some(*last);
+
             let mut wanted: Vec<&(Cid, ContentRecord)> = Vec::new();
             for one in page.iter().filter(|(_, record)| record.refs > 0) {
                 let copy = one.1.copies.iter().find(|copy| copy.backend == *id);
@@ -204,6 +209,7 @@ impl Replicator {
                     Some(_) => found.known += 1,
                 }
             }
+
             let outside = |one: &&&(Cid, ContentRecord)| inline_block(&one.0).is_none();
             let wanted: Vec<&(Cid, ContentRecord)> =
                 wanted.iter().filter(outside).copied().collect();
@@ -218,12 +224,14 @@ impl Replicator {
                         found.incomplete += 1;
                         continue;
                     }
+
                     at_all = has && !dry_run;
                     if has && dry_run {
                         found.adopted += 1;
                         found.bytes += record.size;
                     }
                 }
+
                 if !at_all {
                     continue;
                 }
@@ -231,10 +239,12 @@ impl Replicator {
                     found.incomplete += 1;
                     continue;
                 }
+
                 found.adopted += 1;
                 found.bytes += record.size;
                 outcomes.push((*root, Outcome::Stored(CopyState::Claimed, VerifyMethod::None)));
             }
+
             if !dry_run {
                 shared.record(id, &outcomes)?;
             }
@@ -255,6 +265,7 @@ mod tests {
         let repository = tempfile::tempdir().unwrap();
         let shard = repository.path().join("blocks/X3");
         std::fs::create_dir_all(&shard).unwrap();
+
         let name = "CIQFTFEEHEDF6KLBT32BFAGLXEZL4UWFNWM4LFTLMXQBCERZ6CMLX3Y.data";
         std::fs::write(shard.join(name), data).unwrap();
         for folder in [repository.path(), &repository.path().join("blocks")] {

@@ -148,6 +148,7 @@ impl Loss {
             }
             return;
         }
+
         let kept = ContentRecord {
             copies: record
                 .copies
@@ -160,6 +161,7 @@ impl Loss {
         if kept.copies.len() == record.copies.len() {
             return;
         }
+
         let held = self.after.held(&kept.copies, policy.distinct);
         let certain = kept.copies.iter().any(|copy| {
             copy.state == CopyState::Verified
@@ -178,15 +180,19 @@ impl Loss {
         } else {
             None
         };
+
         if held.len() < min && had >= min {
             self.below_min.add(record);
         }
+
         if held.len() < target && had >= target {
             self.below_target.add(record);
         }
+
         if let Some(harm) = harm {
             self.name(harm, root);
         }
+
         if !held.is_empty() {
             self.heal(root, &kept, policy);
         }
@@ -210,6 +216,7 @@ impl Loss {
         let mut to: Vec<usize> = made.filter_map(|step| self.after.number(&step.place)).collect();
         to.sort_unstable();
         to.dedup();
+
         let lacks = target.saturating_sub(coming.end.copies) as u64;
         if lacks > 0 {
             self.unplaced.copies += lacks;
@@ -219,13 +226,16 @@ impl Loss {
                 *self.passed_over.entry((id, why)).or_default() += 1;
             }
         }
+
         if to.is_empty() {
             return;
         }
+
         if let Some(source) = self.source(kept) {
             // The data is downloaded to the local store once and uploaded from there.
             *self.read_from.entry(source).or_default() += bytes;
         }
+
         for number in to {
             let place = &mut self.after.all[number];
             if let Some((_, free)) = &mut place.space {
@@ -284,9 +294,11 @@ impl Loss {
             once += u128::from(price.request.0) * u128::from(healed.blocks);
             month += u128::from(price.gb_month.0) * u128::from(healed.bytes) / GB;
         }
+
         for (id, bytes) in &self.read_from {
             once += u128::from(price(id).gb_out.0) * u128::from(*bytes) / GB;
         }
+
         let whole = |money: u128| u64::try_from(money).unwrap_or(u64::MAX);
         (whole(once), whole(month))
     }
@@ -347,6 +359,7 @@ mod tests {
             at: Timestamp { seconds: 1, nanoseconds: 0 },
             method: VerifyMethod::ReadBack,
         };
+
         ContentRecord {
             size,
             tsize: size,
@@ -440,6 +453,7 @@ mod tests {
         for (n, tier) in [(1, "ssd"), (2, "ssd"), (3, "disk")] {
             all[n].settings.tier = Some(tier.to_owned());
         }
+
         let policy: Policy = "min=1,target=3,level=PROGRESSIVE,tiers=disk:1/ssd:1".parse().unwrap();
         let places = Locations::new(all);
         let mut loss = Loss::new(&["b1".parse().unwrap()], &moment(&places));
@@ -447,6 +461,7 @@ mod tests {
         for n in 0..40u8 {
             loss.add(&cid::of_raw(&[n]), &record(&held, 10), &policy);
         }
+
         // b4 and b5 have no tier, so the surviving backend of the tier receives everything.
         let to: Vec<(&str, u64)> =
             loss.healed.iter().map(|(id, healed)| (id.as_str(), healed.copies)).collect();
@@ -465,17 +480,20 @@ mod tests {
             prefer: ["b3".parse().unwrap()].into(),
             ..Policy::default()
         };
+
         let places = Locations::new(all);
         let mut loss = Loss::new(&["b1".parse().unwrap()], &moment(&places));
         let held = record(&[(0, CopyState::Verified), (1, CopyState::Verified)], 10);
         for n in 0..2u8 {
             loss.add(&cid::of_raw(&[n]), &held, &policy);
         }
+
         // The preferred backend has space for one replica.
         assert_eq!(loss.healed[&"b3".parse().unwrap()].copies, 1);
         assert_eq!(loss.healed[&"b2".parse().unwrap()].copies, 2);
         assert_eq!((loss.unplaced.copies, loss.below_min.contents, loss.lost.contents), (1, 2, 0));
         assert_eq!(loss.cost().0, 2 * 5);
+
         let healed = Healed { copies: 1, bytes: 1000, blocks: 1 };
         let pace = |measured, limit| Loss::takes(&healed, Pace { measured, limit });
         assert_eq!(pace(None, None), None, "nothing was measured");

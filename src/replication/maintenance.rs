@@ -29,6 +29,7 @@ impl Replicator {
             let opened = calls.bridge.spawn_blocking(progress::inherit(open)).await;
             opened.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?
         };
+
         let opened = calls
             .bridge
             .wait_unless_stalled(spec.open_deadline(OPEN_DEADLINE, false), opening)
@@ -38,6 +39,7 @@ impl Replicator {
                     format!("{late}; check whether the backend's disk is hanging"),
                 ))
             });
+
         let opened = self.shared.registry.admit(&spec.id, opened)?;
         let backend = wrap::for_spec(opened, calls.deadline, spec);
         calls.wait(backend.probe())?;
@@ -90,6 +92,7 @@ impl Replicator {
                 }
             }
         }
+
         self.rescan_all();
         Ok(())
     }
@@ -122,6 +125,7 @@ impl Replicator {
         {
             registry.failed(id, &error);
         }
+
         if registry.get(id).is_none() {
             self.probe_now(id);
             if registry.get(id).is_some() {
@@ -164,6 +168,7 @@ impl Replicator {
                 }
                 Err(_) => return,
             };
+
             if registry.get(id).is_some() {
                 return;
             }

@@ -88,11 +88,13 @@ impl Replicator {
             deadline: options.call_deadline,
             down: None,
         };
+
         let policies = Arc::new(PolicyBook::new(namespace.policy_expressions()?));
         let book = Arc::clone(&policies);
         namespace.keep_strictest_by(Box::new(move |numbers| {
             book.keep_strictest(numbers);
         }));
+
         let fetcher = Arc::new(Fetcher::new(
             store,
             Arc::clone(&registry),
@@ -101,6 +103,7 @@ impl Replicator {
             options.events.clone(),
             options.ahead_bytes,
         ));
+
         let shared =
             Arc::new(Shared::new(namespace, fetcher, registry, calls, clock, options, policies));
         shared.machine.load_moves()?;
@@ -275,15 +278,18 @@ impl Replicator {
         if shared.registry.write_refusal().is_some() {
             return self.progress().pending == 0;
         }
+
         let start = Instant::now();
         // A sweep queues the copies that a newly plugged-in disk lacks.
         let needs_sweep = deadline != Some(Duration::ZERO) && self.probe_removable_disks();
         shared.request_scan(true);
         let mut last = self.progress();
         let mut moved = Instant::now();
+
         // Long enough for two probes and two upload attempts.
         let times = shared.machine.options();
         let patience = times.retry_interval * 2 + times.backoff.0 * 3;
+
         // Do not wait if the user has paused replication.
         let paused = shared.registry.backend_table().read().is_paused();
         let patience = if paused { Duration::ZERO } else { patience };
@@ -292,15 +298,18 @@ impl Replicator {
             let is_all_queued = !needs_sweep || shared.machine.is_swept();
             let now = self.progress();
             progress(now);
+
             // A pending release of a surplus replica puts no data at risk.
             if (now.pending == 0 && is_all_queued)
                 || (shared.is_idle() && self.is_fully_replicated())
             {
                 return true;
             }
+
             if now != last || !shared.is_idle() {
                 (last, moved) = (now, Instant::now());
             }
+
             let over = match deadline {
                 Some(limit) => start.elapsed() >= limit,
                 None => moved.elapsed() >= patience,
@@ -459,6 +468,7 @@ impl Replicator {
                 Err(error) => first = first.and(Err(error)),
             }
         }
+
         self.shared.record(&BackendId::local(), &downloaded)?;
         first.map(|()| count)
     }

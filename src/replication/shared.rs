@@ -82,6 +82,7 @@ impl Shared {
             options.machine.clone(),
             Arc::clone(&policies),
         );
+
         let memory_budget = MemoryBudget::new(options.sending_bytes);
         let scheduler = Notifier::with_activity(registry.activity().clone());
         Self {
@@ -171,6 +172,7 @@ impl Shared {
             let holds = if verified { Holds::Verified } else { Holds::Claimed };
             (copy.backend.clone(), holds)
         });
+
         let strategy = self.policies.of(&record.policies).strategy;
         if self.registry.is_following() && !record.is_elsewhere() {
             return Ok(ReplicaLocations::uploading(*root, strategy));

@@ -84,6 +84,7 @@ impl Activity {
         if !self.is_idle() {
             return false;
         }
+
         let seen = *self.0.wakes.lock();
         if !has_work() {
             let mut wakes = self.0.wakes.lock();
@@ -122,6 +123,7 @@ mod tests {
         activity.enter_idle();
         assert!(!activity.is_idle());
         assert!(activity.take_noted());
+
         activity.enter_idle();
         activity.nudge();
         assert!(activity.is_idle() && activity.sleep_unless(|| true));

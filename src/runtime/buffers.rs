@@ -134,11 +134,13 @@ impl Buffer {
         if len <= MAX_UNPOOLED {
             return Self { memory: Vec::with_capacity(len), class: None, start: 0 };
         }
+
         let class = class_of(len);
         let used = POOL.lock().take(class);
         if used.is_none() {
             trim();
         }
+
         Self {
             memory: used.unwrap_or_else(|| Vec::with_capacity(class)),
             class: Some(class),
@@ -212,17 +214,20 @@ mod tests {
             });
             filled.unwrap()
         };
+
         let leaf = class_of(MIB);
         for len in [0, 1, MAX_UNPOOLED, leaf, MAX_UNPOOLED + 1, leaf + 1] {
             let first = make(len, 1);
             let part = first.slice(len / 3..);
             drop(first);
+
             let second = make(len, 2);
             assert!(part.iter().all(|byte| *byte == 1) && part.len() == len - len / 3);
             assert!(second.iter().all(|byte| *byte == 2) && second.len() == len);
             assert!(len <= MAX_UNPOOLED || second.as_ptr().addr().is_multiple_of(ALIGNMENT));
             drop(second);
             assert!(Buffer::with_capacity(len).is_empty());
+
             let mut aligned = Buffer::aligned(len);
             aligned.extend_from_slice(b"data");
             assert_eq!(aligned.freeze(), "data");
@@ -249,6 +254,7 @@ mod tests {
         for _ in 0..3 {
             assert!(pool.take(30).is_none());
         }
+
         for _ in 0..3 {
             pool.put(30, Vec::with_capacity(30), start);
         }

@@ -79,6 +79,7 @@ impl Signals {
                 _ => {}
             }
         }
+
         signals
     }
 
@@ -89,6 +90,7 @@ impl Signals {
             Some(Exit::Normal) => return Verdict::Exiting,
             None => {}
         }
+
         if self.pending & KILL != 0 || open & !self.caught & !NON_FATAL_SIGNALS != 0 {
             Verdict::Terminating
         } else if open & self.caught & TERMINATION_SIGNALS != 0 {
@@ -117,6 +119,7 @@ impl Exit {
         if flags & EXITING == 0 {
             return None;
         }
+
         let code: u64 = fields.nth(42).and_then(|code| code.parse().ok()).unwrap_or(0);
         // The low seven bits are the signal (wait(2)).
         Some(if code.is_multiple_of(1 << 7) { Self::Normal } else { Self::Killed })
@@ -212,6 +215,7 @@ impl Callers {
         if state.waits.len() >= MAX_WAITS {
             return None;
         }
+
         let now = Instant::now();
         let dying = state.dying.get(&tid).is_some_and(|at| at.elapsed() < DYING_WINDOW);
         let id = state.next;
@@ -219,6 +223,7 @@ impl Callers {
         state
             .waits
             .insert(id, Entry { tid, since: now, signalled_at: None, cancel: cancel.clone() });
+
         // Wake the watcher only if it is idle. This wait is too young to poll, and a caller that
         // blocks repeatedly would pay for every wake-up.
         if std::mem::take(&mut state.idle) {
@@ -247,14 +252,17 @@ impl Shared {
                     state.idle = true;
                     self.wake.wait(&mut state);
                 }
+
                 state.idle = false;
                 #[cfg(test)]
                 {
                     state.wakes += 1;
                 }
+
                 if state.ended {
                     return;
                 }
+
                 let old = |(_, entry): &(&u64, &Entry)| {
                     entry.tid != 0
                         && entry.since.elapsed() >= MIN_WAIT_AGE
@@ -262,10 +270,12 @@ impl Shared {
                 };
                 state.waits.iter().filter(old).map(|(id, entry)| (*id, entry.tid)).collect()
             };
+
             let start = Instant::now();
             for (id, tid) in due {
                 self.apply_verdict(id, tid, probe(tid));
             }
+
             let took = start.elapsed();
             let mut state = self.state.lock();
             state.dying.retain(|_, at| at.elapsed() < DYING_WINDOW);
@@ -290,6 +300,7 @@ impl Shared {
             Verdict::Exiting => entry.since.elapsed() >= EXIT_GRACE,
             Verdict::Terminating => true,
         };
+
         if over {
             entry.cancel.cancel();
             state.dying.insert(tid, Instant::now());
@@ -325,6 +336,7 @@ mod tests {
             (signals(usr1, 0, 0, 0), Verdict::Terminating),
             (signals(chld | stop, 0, 0, 0), Verdict::Wait),
         ];
+
         for (given, wanted) in cases {
             assert_eq!(given.verdict(None), wanted, "{given:?}");
         }
@@ -337,9 +349,11 @@ mod tests {
         let status = "Name:\tcat\nSigPnd:\t0000000000000100\nShdPnd:\t0000000000000002\nSigBlk:\t0000000000000001\nSigIgn:\t0000000000001000\nSigCgt:\t0000000180004002\n";
         let wanted = signals(0x102, 1, 0x1000, 0x1_8000_4002);
         assert_eq!(Signals::parse(status), wanted);
+
         // The current thread is running and has no pending signal.
         let tid = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();
         assert_eq!(probe(tid), Verdict::Wait);
+
         let stat = |flags: u64, code: u64| {
             let rest: Vec<String> = (0..42).map(|n| n.to_string()).collect();
             format!("7 (a) name) D 1 1 1 1 1 {flags} {} {code}\n", rest.join(" "))
@@ -360,6 +374,7 @@ mod tests {
         let mine = callers.watch(child.id()).unwrap();
         let nobody = callers.watch(0).unwrap();
         assert_eq!(callers.waiting(), 2);
+
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
         let bridge = crate::runtime::bridge::Bridge::start(1).unwrap();
         bridge.wait(Duration::from_mins(1), mine.cancel().cancelled()).unwrap();
@@ -379,6 +394,7 @@ mod tests {
             drop(callers.watch(tid).unwrap());
             std::thread::yield_now();
         }
+
         let polls = start.elapsed().as_millis() / POLL_INTERVAL.as_millis();
         let wakes = callers.shared.state.lock().wakes;
         assert!(u128::from(wakes) <= polls + 2, "{wakes} wakeups for {polls} polls");

@@ -209,6 +209,7 @@ mod armed {
         if armed.name != name || armed.hits_left.fetch_sub(1, Ordering::Relaxed) != 1 {
             return;
         }
+
         eprintln!("killed at {name}");
         let killed =
             rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);

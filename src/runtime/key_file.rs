@@ -65,15 +65,18 @@ fn section_lines<'a>(text: &'a str, section: &str) -> Result<Vec<(usize, &'a str
             if matches {
                 wanted.get_or_insert_default();
             }
+
             is_wanted = Some(matches);
             continue;
         }
+
         match (is_wanted, &mut wanted) {
             (None, _) => leading.push((number, line)),
             (Some(true), Some(lines)) => lines.push((number, line)),
             _ => {}
         }
     }
+
     let leading_applies = is_wanted.is_none() || section == DEFAULT_SECTION && !leading.is_empty();
     wanted
         .or(leading_applies.then_some(leading))
@@ -112,6 +115,7 @@ pub(crate) fn value(text: &str) -> Result<&str, &'static str> {
             return is_trailer(rest).then_some(inside).ok_or("text follows the closing quote");
         }
     }
+
     // A password may contain spaces, so there the comment mark must stand alone.
     let is_password = text.to_ascii_lowercase().contains("basic:");
     let comment = text.match_indices(['#', ';']).find(|(at, mark)| {
@@ -147,11 +151,13 @@ pub(super) fn named(text: &str, section: &str) -> Result<BTreeMap<String, Secret
             Err(_) if !is_provider_key(&name) => text.trim(),
             value => value.map_err(fail)?,
         };
+
         let lower = value.to_ascii_lowercase();
         let mut later_words = lower.split([' ', '\t', ';']).skip(1);
         if is_provider_key(&name) && later_words.any(is_provider_key) {
             return Err(fail("write each NAME=VALUE on a line of its own"));
         }
+
         let earlier = if value.is_empty() {
             found.remove(&name)
         } else {
@@ -161,6 +167,7 @@ pub(super) fn named(text: &str, section: &str) -> Result<BTreeMap<String, Secret
             tracing::warn!(line = number, "a key file sets a name twice; the last value applies");
         }
     }
+
     Ok(found)
 }
 
@@ -171,6 +178,7 @@ pub(super) fn token(text: &str) -> Result<Secret, KeyFileError> {
     if only_word.starts_with(['#', ';', '[']) && !only_word.contains(char::is_whitespace) {
         return Ok(Secret::new(only_word.to_owned()));
     }
+
     let (number, line) = match section_lines(text, DEFAULT_SECTION) {
         Ok(lines) => match lines[..] {
             [] => return Err(KeyFileError::NoToken),
@@ -188,6 +196,7 @@ pub(super) fn token(text: &str) -> Result<Secret, KeyFileError> {
         }
         Err(error) => return Err(error),
     };
+
     let fail = |cause| KeyFileError::Line(number, cause);
     let command = without_command(line);
     // Base64 tokens contain `=` too, so only a plausible name makes the line an assignment.
@@ -201,6 +210,7 @@ pub(super) fn token(text: &str) -> Result<Secret, KeyFileError> {
         let after_role = ROLES.iter().find_map(|role| after_word(line, role));
         value(after_role.unwrap_or(line))
     };
+
     let token = token.map_err(fail)?;
     let token = after_word(token, "bearer").unwrap_or(token);
     let is_password = token.to_ascii_lowercase().starts_with("basic:");
@@ -246,6 +256,7 @@ mod tests {
             assert_eq!((found.len(), found["aws_key"].expose()), (1, "a#b="), "{text}");
         }
         assert_eq!(named("AWS_KEY=\"a #b;\"", "default").unwrap()["aws_key"].expose(), "a #b;");
+
         for (text, cause) in [
             ("\nAWS_KEY=\"hidden", "line 2: the closing quote"),
             ("AWS_KEY=\"hidden\"x", "line 1: text follows"),
@@ -273,11 +284,13 @@ mod tests {
         ] {
             assert_eq!(token(text).unwrap().expose(), "a#b==", "{text}");
         }
+
         for text in ["key==", "ab=cd", "#abc", "basic:me:pa#ss #1;", "basic:me:\"ü\"", "bearer:abc"]
         {
             assert_eq!(token(text).unwrap().expose(), text);
         }
         assert_eq!(token("basic:me:a b # mine").unwrap().expose(), "basic:me:a b");
+
         for (text, cause) in [
             ("# no token", "only comments"),
             ("read hidden\nadmin hidden", "line 2: there is already a token on line 1"),

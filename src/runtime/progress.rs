@@ -69,6 +69,7 @@ impl Watch {
         if has_no_transfer && let Some(at) = self.shared.as_ref().and_then(|all| *all.0.lock()) {
             self.restart(at);
         }
+
         let timer = self.timer.lock();
         let now = Instant::now();
         let start = if timer.pauses > 0 { now } else { timer.start };
@@ -111,6 +112,7 @@ pub(crate) fn unless_stalled_blocking<T: Send + 'static>(
         // The receiver is gone after a timeout.
         sender.send(CURRENT.sync_scope(inherited, work)).unwrap_or_default();
     })?;
+
     let mut wait = Some(timeout);
     while let Some(time) = wait {
         match receiver.recv_timeout(time) {
@@ -271,6 +273,7 @@ mod tests {
             assert_eq!(unless_stalled(TIMEOUT, Some(Arc::clone(&shared)), wait).await, None);
             start.elapsed().as_secs()
         };
+
         let busy = unless_stalled(TIMEOUT, Some(Arc::clone(&shared)), download(MIN_STEP_BYTES));
         let ended = tokio::join!(busy, seconds_until_stalled(false), seconds_until_stalled(true));
         assert_eq!(ended, (Some(()), 110, 10));

@@ -115,12 +115,14 @@ fn read_from_file(path: &Path) -> Result<String> {
     if !metadata.is_file() {
         return Err(usage(format!("{shown} is not a file")));
     }
+
     let mode = metadata.permissions().mode() & 0o777;
     if mode & 0o077 != 0 {
         return Err(usage(format!(
             "{shown} has mode {mode:03o}: others can read it; chmod 600 {shown}"
         )));
     }
+
     let owner = metadata.uid();
     if owner != 0 && owner != rustix::process::geteuid().as_raw() {
         return Err(usage(format!(
@@ -128,9 +130,11 @@ fn read_from_file(path: &Path) -> Result<String> {
              owner with chown"
         )));
     }
+
     if metadata.len() > MAX_SECRET_BYTES {
         return Err(usage(format!("{shown} is too large for a key file")));
     }
+
     let mut bytes = Vec::new();
     file.take(MAX_SECRET_BYTES).read_to_end(&mut bytes).map_err(fail)?;
     decode_text(&bytes).map_err(|cause| usage(format!("{shown}: {cause}")))
@@ -140,6 +144,7 @@ fn read_from_command(text: &str) -> Result<String> {
     let fail = |error: std::io::Error| usage(format!("cannot run `{text}`: {error}"));
     let mut command = Command::new("/bin/sh");
     command.args(["-c", text]).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+
     // Use a new process group, so that its children can be killed with it.
     let mut child = command.process_group(0).spawn().map_err(fail)?;
     let group = Pid::from_child(&child);
@@ -153,12 +158,14 @@ fn read_from_command(text: &str) -> Result<String> {
         sender.send(read.map(|_| bytes)).unwrap_or_default();
     };
     Worker::new("cairn-secret").run(run).map_err(fail)?;
+
     let read = receiver.recv_timeout(COMMAND_TIMEOUT);
     if !matches!(&read, Ok(Ok(bytes)) if bytes.len() as u64 <= MAX_SECRET_BYTES)
         && let Err(error) = kill_process_group(group, Signal::KILL)
     {
         tracing::debug!(%error, "cannot kill the secret command; it has already exited");
     }
+
     let status = child.wait().map_err(fail)?;
     let bytes = read
         .map_err(|_| {
@@ -199,12 +206,14 @@ mod tests {
         std::fs::set_permissions(&path, Permissions::from_mode(0o600)).unwrap();
         assert_eq!(read(&file).unwrap(), "hidden");
         assert_eq!(read(&format!("command:cat {}", path.display())).unwrap(), "hidden");
+
         let message = read("command:echo hidden; exit 3").unwrap_err();
         assert!(message.contains("by hand") && !message.contains(" hidden\n"), "{message}");
         assert!(read("command:true").unwrap_err().contains("is empty"));
         assert!(read("command:cat /dev/zero").unwrap_err().contains("too much"));
         assert!(read("env:CAIRN_TEST_NOT_SET").unwrap_err().contains("CAIRN_TEST_NOT_SET"));
         assert!(read("file:/nonexistent/token").unwrap_err().contains("/nonexistent/token"));
+
         for other in ["hidden", "bearer:hidden", "env:", "file:", ""] {
             assert!(SecretSource::parse(other).is_none(), "{other}");
         }
@@ -226,11 +235,13 @@ mod tests {
         let found = keys.read_named("default").unwrap();
         assert_eq!(found["aws_access_key_id"].expose(), "one");
         assert_eq!(found["aws_secret_access_key"].expose(), "t=wo");
+
         let sections = "[default]\naws_access_key_id = a\n[profile other]\naws_access_key_id = b\n";
         let (_dir, keys) = file(sections, 0o400);
         assert_eq!(keys.read_named("default").unwrap()["aws_access_key_id"].expose(), "a");
         assert_eq!(keys.read_named("other").unwrap()["aws_access_key_id"].expose(), "b");
         assert!(keys.read_named("third").unwrap_err().contains("no section [third]"));
+
         let program = SecretSource::parse("command:echo a=b").unwrap();
         assert_eq!(program.read_named("default").unwrap()["a"].expose(), "b");
     }
@@ -254,10 +265,12 @@ mod tests {
             let error = keys.read_named("default").unwrap_err();
             assert!(error.contains("chmod 600") && !error.contains("hidden"), "{error}");
         }
+
         let (dir, keys) = file("hidden", 0o600);
         let error = keys.read_named("default").unwrap_err();
         assert!(error.contains("line 1: write NAME=VALUE") && !error.contains("hidden"), "{error}");
         assert_eq!(keys.read().unwrap().expose(), "hidden");
+
         let folder = SecretSource::File(dir.path().into());
         assert!(folder.read().unwrap_err().contains("not a file"));
         let none = SecretSource::File(dir.path().join("none"));

@@ -87,12 +87,14 @@ impl Spool {
         if bytes.len() as u64 > SLOT_BYTES {
             return Err(io::ErrorKind::InvalidInput.into());
         }
+
         let mut state = self.state.lock();
         let file = if let Some(file) = &state.file {
             Arc::clone(file)
         } else {
             Arc::clone(state.file.insert(Arc::new(unnamed(&self.dir)?)))
         };
+
         let slot = match state.free.pop() {
             Some(slot) => slot,
             None if state.slots == MAX_SLOTS => return Err(io::ErrorKind::StorageFull.into()),
@@ -102,6 +104,7 @@ impl Spool {
             }
         };
         drop(state);
+
         let storage = Storage::File { file: Arc::clone(&file), slot, len: bytes.len() };
         // If the write fails, dropping `held` frees the slot.
         let held = Held { spool: Arc::clone(self), storage };
@@ -173,11 +176,13 @@ mod tests {
         let mut held: Vec<Held> = (0..20).map(hold).collect();
         assert_eq!(spool.held(), (3 << 20, 17));
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "the spool file is unlinked");
+
         for (n, held) in held.iter().enumerate() {
             assert!(held.bytes().unwrap() == piece(u8::try_from(n).unwrap()));
         }
         held.drain(2..12);
         assert_eq!(spool.held(), (2 << 20, 8));
+
         // Memory is used first, then the freed slots.
         held.extend((30..35).map(hold));
         assert_eq!((spool.held(), spool.state.lock().slots), ((3 << 20, 12), 17));

@@ -76,6 +76,7 @@ mod tests {
         bucket.take(50);
         assert!(bucket.is_empty());
         assert_eq!(bucket.time_until(0), Duration::from_secs(3));
+
         bucket.refund(10);
         bucket.refill(Duration::from_secs(2));
         assert_eq!(bucket.time_until(1), Duration::from_millis(100));

@@ -91,6 +91,7 @@ impl WindowSlot {
         let mut state = self.window.state.lock();
         state.shortest = state.shortest.min(took);
         let target = self.window.target.max(state.shortest.saturating_mul(LATENCY_FACTOR));
+
         // The line has moved about the bytes in flight in this time.
         let moved = u128::from(self.in_flight_at_start.max(state.in_flight_bytes));
         let fitting = u64::try_from(moved * target.as_millis() / took.as_millis());
@@ -145,12 +146,14 @@ mod tests {
             let slot = self.window.admit(MIB).await;
             let together = self.transfers.fetch_add(1, Ordering::Relaxed) + 1;
             sleep(self.latency).await;
+
             let mut left = MIB;
             while left > 0 {
                 sleep(STEP).await;
                 let speed = self.bytes_per_step.load(Ordering::Relaxed);
                 left = left.saturating_sub(speed / self.transfers.load(Ordering::Relaxed));
             }
+
             self.transfers.fetch_sub(1, Ordering::Relaxed);
             slot.complete();
             together

@@ -163,6 +163,7 @@ mod tests {
             };
             Worker::new("test-polling").every(schedule, round).unwrap();
             assert_eq!(rounds.iter().take(3).collect::<Vec<_>>(), [1, 2, 3]);
+
             if last != Next::Stop {
                 shutdown.trigger();
             }

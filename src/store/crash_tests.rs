@@ -197,6 +197,7 @@ impl World {
                     self.engine.push(Row::Staged(Ino(*ino), None));
                     old.discard()?;
                 }
+
                 let options = StagingOptions { memory_limit: 1000, leaf_size: LEAF };
                 let disk = self.pooled.clone();
                 let dir = self.store.staging_dir();
@@ -220,6 +221,7 @@ impl World {
                     });
                     batch.push((leaves.collect::<Vec<_>>(), staging));
                 }
+
                 let mut batch: Vec<_> = batch.into_iter().map(|(l, s)| (s, l)).collect();
                 self.store.seal(&mut batch)?;
                 for (_, leaves) in &batch {
@@ -231,6 +233,7 @@ impl World {
                         );
                     }
                 }
+
                 for (ino, staging) in self.staged.drain() {
                     self.engine.push(Row::Staged(Ino(ino), None));
                     staging.discard()?;
@@ -282,6 +285,7 @@ impl World {
                 self.check();
             }
         }
+
         Ok(())
     }
 
@@ -293,6 +297,7 @@ impl World {
                 Block { cid, data: data.expect("an indexed block should be readable") }.is_intact()
             );
         }
+
         let problem = &mut |problem: VerifyProblem| panic!("{}", problem.error);
         self.store.verify(true, problem, &mut |_, _| {}).unwrap();
         let records = self.engine.records();
@@ -320,6 +325,7 @@ fn live(ops: &[Op], cut: Option<u64>, seed: u64) -> u64 {
     if let Some(cut) = cut {
         disk.cut_at(cut);
     }
+
     let engine = Arc::new(Engine::default());
     let mut latest = engine.clone();
     let result = World::open(disk.clone(), engine, open_files).and_then(|mut world| {
@@ -329,10 +335,12 @@ fn live(ops: &[Op], cut: Option<u64>, seed: u64) -> u64 {
             result
         })
     });
+
     let syncs = disk.syncs();
     if let Err(error) = &result {
         assert!(disk.is_off(), "failed without a power cut: {error}");
     }
+
     // A second cut during the recovery from the first.
     for again in [true, false] {
         disk.crash(&mut rng);
@@ -341,20 +349,24 @@ fn live(ops: &[Op], cut: Option<u64>, seed: u64) -> u64 {
         if again {
             disk.cut_at(disk.syncs() + 2);
         }
+
         let Ok(mut world) = World::open(disk.clone(), engine, open_files) else {
             assert!(disk.is_off());
             continue;
         };
         world.check();
+
         // The recovered store accepts writes, and they survive the next crash.
         let on =
             [Op::Append(0, 30), Op::Sync, Op::Stage(9, 20_000, false), Op::Commit, Op::Persist];
         let result = on.iter().try_for_each(|op| world.run(op));
         assert!(result.is_ok() || disk.is_off());
+
         if result.is_ok() {
             world.check();
         }
     }
+
     syncs
 }
 
@@ -384,6 +396,7 @@ fn failed_sync_poisons_store_until_reopen() {
     disk.fail_syncs(false);
     assert!(matches!(world.run(&Op::Sync), Err(StoreError::Poisoned)));
     assert!(matches!(world.run(&Op::Append(9, 1)), Err(StoreError::Poisoned)));
+
     world.run(&Op::Stage(1, 10_000, false)).unwrap();
     assert!(matches!(world.run(&Op::Commit), Err(StoreError::Poisoned)));
     // Blocks that were already durable are still readable.
@@ -400,6 +413,7 @@ fn failed_sync_on_eviction_reaches_all_users() {
     let mut world = World::open(disk.clone(), Arc::new(Engine::default()), 1).unwrap();
     world.run(&Op::Append(0, 3)).unwrap();
     disk.fail_syncs(true);
+
     // The pool closes the pack to open the first file, then that file to open the second.
     world.run(&Op::Stage(1, 10_000, false)).unwrap();
     world.run(&Op::Stage(2, 10_000, false)).unwrap();
@@ -410,15 +424,18 @@ fn failed_sync_on_eviction_reaches_all_users() {
         "the store is poisoned before hashing"
     );
     assert!(matches!(lost.sync(), Err(StoreError::Poisoned)));
+
     let leaf = |n: u64| {
         let bytes = Bytes::copy_from_slice(&file_bytes(n, 10_000)[..LEAF as usize]);
         vec![SealedLeaf { cid: Block::raw(bytes).cid, offset: 0, len: LEAF as u32 }]
     };
     assert!(matches!(world.store.seal(&mut [(lost, leaf(1))]), Err(StoreError::Poisoned)));
+
     // Other files are unaffected.
     let good = world.staged.get_mut(&2).unwrap();
     good.check_poison().unwrap();
     world.store.seal(&mut [(good, leaf(2))]).unwrap();
+
     // The pack's sync failed, so none of its blocks are acknowledged and the store is poisoned.
     assert!(matches!(world.run(&Op::Sync), Err(StoreError::Io { .. })));
     assert!(matches!(world.run(&Op::Append(9, 1)), Err(StoreError::Poisoned)));
@@ -430,6 +447,7 @@ fn staging_survives_index_failure_and_seals_later() {
     let disk = SimDisk::default();
     let mut world = World::open(disk.clone(), Arc::new(Engine::default()), ALL_OPEN).unwrap();
     world.run(&Op::Stage(1, 20_000, true)).unwrap();
+
     let before = disk.names();
     let staging = world.staged.get_mut(&1).unwrap();
     let good = SealedLeaf {
@@ -442,10 +460,12 @@ fn staging_survives_index_failure_and_seals_later() {
     assert_eq!(disk.names(), before);
     world.store.seal(&mut [(&mut *staging, vec![good.clone()])]).unwrap();
     assert!(disk.exists(&world.store.segment_path(staging.id)));
+
     // A write after sealing modifies a copy and leaves the sealed leaf intact.
     let sealed = world.store.locate(&good.cid).unwrap().unwrap().segment;
     staging.write_at(0, &[9; 100], &NoBase).unwrap();
     assert_ne!(staging.id, sealed);
+
     let mut bytes = vec![0; 20_000];
     staging.read_at(0, &mut bytes, &NoBase).unwrap();
     assert_eq!(bytes[..100], [9; 100]);

@@ -160,6 +160,7 @@ impl DiskFile for RealFile {
                 Err(error) => return Err(error),
             }
         }
+
         Ok(done)
     }
 

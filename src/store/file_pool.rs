@@ -101,6 +101,7 @@ impl Slot {
             state.file = Some(file);
             return false;
         }
+
         *self.cached_stat.lock() = file.stat().ok();
         if state.dirty {
             if let Err(error) = file.sync_data() {
@@ -195,6 +196,7 @@ impl PooledFile {
             if let Some(file) = &self.slot.state.lock().file {
                 return Ok(Arc::clone(file));
             }
+
             // Eviction locks other files, so it must run without this file's lock.
             self.disk.pool.evict_idle();
             let mut state = self.slot.state.lock();
@@ -259,6 +261,7 @@ impl DiskFile for PooledFile {
             state.dirty = false;
             file
         };
+
         let synced = file.sync_data();
         if synced.is_err() {
             self.slot.state.lock().failed = true;
@@ -347,6 +350,7 @@ mod tests {
                 assert!(open_files(&disk) <= 16);
             }
         }
+
         for (n, file) in files.iter().enumerate() {
             let mut bytes = [0; 16];
             assert_eq!(file.read_at(0, &mut bytes).unwrap(), 16);
@@ -381,6 +385,7 @@ mod tests {
                 });
             }
         });
+
         // Each thread may exceed the limit by one while all other files are in use.
         assert_eq!(open_files(&disk), 0);
     }
@@ -398,6 +403,7 @@ mod tests {
         let other = create(&disk, &one);
         assert!(!is_open(&file), "the file is evicted from the pool");
         file.sync_data().unwrap();
+
         let mut bytes = [0; 5];
         file.read_at(0, &mut bytes).unwrap();
         assert_eq!(&bytes, b"bytes");
@@ -412,6 +418,7 @@ mod tests {
         let file = create(&disk, path);
         file.write_at(0, b"old").unwrap();
         disk.sync_dir(Path::new("/")).unwrap();
+
         // A sync runs to completion after the writer takes the file and before it writes.
         file.change(|inner| {
             file.sync_data()?;
@@ -420,6 +427,7 @@ mod tests {
         .unwrap();
         drop(evict(&disk, &file));
         file.sync_data().unwrap();
+
         for seed in 0..8 {
             sim.crash(&mut fastrand::Rng::with_seed(seed));
             let mut bytes = [0; 3];
@@ -435,6 +443,7 @@ mod tests {
         let file = create(&disk, Path::new("/one"));
         file.write_at(0, b"bytes").unwrap();
         assert!(!file.is_lost());
+
         sim.fail_syncs(true);
         drop(evict(&disk, &file));
         sim.fail_syncs(false);
@@ -451,6 +460,7 @@ mod tests {
         let disk = PooledDisk::new(Arc::new(sim.clone()), 1);
         let file = create(&disk, Path::new("/one"));
         file.write_at(0, &[1; 5000]).unwrap();
+
         let other = evict(&disk, &file);
         other.write_at(0, &[2; 10]).unwrap();
         let syncs = sim.syncs();
@@ -459,6 +469,7 @@ mod tests {
         }
         assert!(is_open(&other) && !is_open(&file));
         assert_eq!(sim.syncs(), syncs, "no other file is evicted");
+
         file.set_len(6000).unwrap();
         assert_eq!(file.stat().unwrap().len, 6000);
         drop(other);

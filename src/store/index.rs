@@ -147,6 +147,7 @@ impl BlockIndex for MemoryIndex {
                 }
             }
         }
+
         Ok(())
     }
 

@@ -145,6 +145,7 @@ impl LocalStore {
             poisoned.clone(),
         );
         super::recover::recover(disk.as_ref(), &layout, index.as_ref(), &packs)?;
+
         Ok(Self {
             files: OpenSegments::new(
                 disk.clone(),
@@ -231,6 +232,7 @@ impl LocalStore {
         } else {
             self.copy_part(cid, &self.load(cid, location)?, offset, buf)?;
         }
+
         Ok(true)
     }
 
@@ -264,6 +266,7 @@ impl LocalStore {
         if credit.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok() {
             return Ok(true);
         }
+
         let root = self.layout.root();
         let space = self.disk.space(root).map_err(|e| StoreError::io(root, e))?;
         let free = space.available.saturating_sub(RESERVE_BYTES);
@@ -326,10 +329,12 @@ impl LocalStore {
                 bad.push(block);
             }
         }
+
         let mut ticket = PackTicket(0);
         if !bad.is_empty() {
             ticket = self.put(&recent, &bad, true)?;
         }
+
         if !fresh.is_empty() {
             ticket = self.put(&recent, &fresh, false)?.max(ticket);
         }
@@ -343,6 +348,7 @@ impl LocalStore {
         if self.cache.is_verified(&location) {
             return Ok(true);
         }
+
         match self.load(cid, location) {
             Ok(_) => Ok(true),
             Err(
@@ -456,6 +462,7 @@ impl LocalStore {
         for block in blocks {
             recent.touch(&block.cid);
         }
+
         let (locations, ticket) = self.packs.append(blocks, again)?;
         for (block, location) in blocks.iter().zip(&locations) {
             self.cache.set_verified(location, Trust::Stored);
@@ -478,6 +485,7 @@ impl LocalStore {
         if identity(cid).is_some() {
             return Ok(true);
         }
+
         let present = match self.index.get(cid)? {
             Some(location) => self.files.holds(&location)?,
             None => false,
@@ -539,6 +547,7 @@ impl LocalStore {
                 offset: location.offset,
             });
         }
+
         let data = buffers::filled(len, |buf| self.fill(cid, location, buf, check))?;
         self.cache.put(cid, &data);
         Ok(data)
@@ -555,6 +564,7 @@ impl LocalStore {
             Some(checksum) => Checksum::of(buf) == checksum,
             None => is_fast && self.cache.was_read(location),
         };
+
         // After a mismatch the hash decides, because the checksum itself may be the damaged part.
         if !passes {
             let metrics = telemetry::metrics();
@@ -567,6 +577,7 @@ impl LocalStore {
                 return Err(StoreError::Corrupt { cid: *cid, segment, offset });
             }
         }
+
         // Checking a checksum again is cheap, so an upload does not spare the first reader that.
         let trust = if is_fast && checksum.is_none() { Trust::Read } else { Trust::Stored };
         self.cache.set_verified(location, trust);

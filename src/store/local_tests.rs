@@ -28,16 +28,20 @@ fn synced_blocks_survive_and_unsynced_tails_vanish() {
     store.append(&blocks[30..]).unwrap();
     assert_eq!(store.get(&blocks[39].cid).unwrap(), Some(blocks[39].data.clone()));
     drop(store);
+
     let store = open(dir.path(), &index);
     for kept in &blocks[..30] {
         assert_eq!(store.get(&kept.cid).unwrap(), Some(kept.data.clone()));
     }
+
     for lost in &blocks[30..] {
         assert_eq!(store.get(&lost.cid).unwrap(), None);
     }
+
     // The store accepts writes after the tail was truncated.
     let ticket = store.append(&blocks[30..]).unwrap();
     store.sync(ticket).unwrap();
+
     let mut problems = 0;
     store.verify(true, &mut |_| problems += 1, &mut |_, _| {}).unwrap();
     assert_eq!(problems, 0);
@@ -51,11 +55,13 @@ fn rewriting_content_repairs_corrupt_block() {
     let ticket = store.append(&[block(1), block(2)]).unwrap();
     store.sync(ticket).unwrap();
     drop(store);
+
     let [bad, good] = [1, 2].map(|n| index.get(&block(n).cid).unwrap().unwrap());
     let path = dir.path().join("packs").join(format!("{}.car", bad.segment));
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[bad.offset as usize + 5] ^= 1;
     std::fs::write(&path, bytes).unwrap();
+
     let store = open(dir.path(), &index);
     let ticket = store.append(&[block(1), block(2), block(3)]).unwrap();
     store.sync(ticket).unwrap();
@@ -66,6 +72,7 @@ fn rewriting_content_repairs_corrupt_block() {
         "an intact block is not rewritten"
     );
     drop(store);
+
     let store = open(dir.path(), &index);
     for n in 1..=3 {
         assert_eq!(store.get(&block(n).cid).unwrap(), Some(block(n).data));
@@ -80,6 +87,7 @@ fn large_block_halves_share_one_disk_read() {
     let store = open(dir.path(), &index);
     store.sync(store.append(std::slice::from_ref(&block)).unwrap()).unwrap();
     drop(store);
+
     let store = open(dir.path(), &index);
     let path = store.segment_path(index.get(&block.cid).unwrap().unwrap().segment);
     for offset in [0, 150_000] {
@@ -101,6 +109,7 @@ fn a_flipped_byte_is_noticed_at_first_use_and_repaired() {
         let ticket = store.append(std::slice::from_ref(&block)).unwrap();
         store.sync(ticket).unwrap();
         drop(store);
+
         let location = index.get(&block.cid).unwrap().unwrap();
         let path = dir.path().join("packs").join(format!("{}.car", location.segment));
         let mut bytes = std::fs::read(&path).unwrap();
@@ -108,16 +117,19 @@ fn a_flipped_byte_is_noticed_at_first_use_and_repaired() {
         std::fs::write(&path, &bytes).unwrap();
         let store = open(dir.path(), &index);
         assert!(matches!(store.get(&block.cid), Err(StoreError::Corrupt { .. })));
+
         for part in [0..4, 0..block.data.len(), 1..block.data.len()] {
             let read = store.read(&block.cid, part.start as u64, &mut vec![0; part.len()]);
             assert!(matches!(read, Err(StoreError::Corrupt { .. })), "{part:?}");
         }
+
         store.repair(&block).unwrap();
         for part in [0..block.data.len(), 1..block.data.len(), 4..9] {
             let mut buf = vec![0; part.len()];
             assert!(store.read(&block.cid, part.start as u64, &mut buf).unwrap());
             assert_eq!(buf, block.data[part]);
         }
+
         let beyond = store.read(&block.cid, 1, &mut vec![0; block.data.len()]);
         assert!(matches!(beyond, Err(StoreError::Io { .. })), "{beyond:?}");
         assert_eq!(store.get(&block.cid).unwrap(), Some(block.data));
@@ -132,6 +144,7 @@ fn a_staging_file_becomes_a_segment_without_a_copy() {
             Err(StoreError::Poisoned)
         }
     }
+
     let dir = tempfile::tempdir().unwrap();
     let index = Arc::new(MemoryIndex::default());
     let store = open(dir.path(), &index);
@@ -139,6 +152,7 @@ fn a_staging_file_becomes_a_segment_without_a_copy() {
     let mut staging = Staging::empty(&store.staging_dir(), Ino(3), options);
     let bytes: Vec<u8> = (0..20_000u32).map(|i| (i % 251) as u8).collect();
     staging.write_at(0, &bytes, &Nothing).unwrap();
+
     let leaves: Vec<SealedLeaf> = bytes
         .chunks(8192)
         .enumerate()
@@ -151,6 +165,7 @@ fn a_staging_file_becomes_a_segment_without_a_copy() {
     store.seal(&mut [(&mut staging, leaves.clone())]).unwrap();
     assert_eq!(std::fs::read_dir(store.staging_dir()).unwrap().count(), 0);
     drop(store);
+
     let store = open(dir.path(), &index);
     for (leaf, part) in leaves.iter().zip(bytes.chunks(8192)) {
         assert_eq!(store.get(&leaf.cid).unwrap().unwrap(), part);
@@ -165,6 +180,7 @@ fn pack_format_matches_golden_bytes() {
     let small = |text: &str| Block::raw(Bytes::copy_from_slice(text.as_bytes()));
     let ticket = store.append(&[small("one"), small("two"), small("three")]).unwrap();
     store.sync(ticket).unwrap();
+
     let pack = std::fs::read_dir(dir.path().join("packs")).unwrap().next().unwrap().unwrap().path();
     let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/pack-1.car");
     let bytes = std::fs::read(pack).unwrap();
@@ -178,6 +194,7 @@ fn pack_format_matches_golden_bytes() {
 fn threads_share_group_commits() {
     const THREADS: u32 = 8;
     const ROUNDS: u32 = 20;
+
     let disk = super::sim::SimDisk::default();
     let index = Arc::new(MemoryIndex::default());
     let store = LocalStore::open_on(
@@ -187,6 +204,7 @@ fn threads_share_group_commits() {
         &StoreOptions::default(),
     )
     .unwrap();
+
     // The first commit also syncs the name of the pack.
     store.sync(store.append(&[block(9999)]).unwrap()).unwrap();
     let before = disk.syncs();
@@ -206,6 +224,7 @@ fn threads_share_group_commits() {
             }
         });
     }
+
     assert_eq!(disk.syncs() - before, u64::from(ROUNDS), "one sync serves all threads");
     let all: Vec<(Cid, Location)> = index.page(None, 1000).unwrap();
     assert_eq!(all.len(), 1 + (THREADS * ROUNDS) as usize);
@@ -220,9 +239,11 @@ async fn a_pack_is_a_valid_car_when_full_and_after_a_crash() {
     for some in blocks.chunks(7) {
         store.sync(store.append(some).unwrap()).unwrap();
     }
+
     store.append(&(40..45).map(block).collect::<Vec<_>>()).unwrap();
     drop(store);
     drop(open(dir.path(), &index));
+
     let mut found = std::collections::HashSet::new();
     let mut packs = 0;
     for entry in std::fs::read_dir(dir.path().join("packs")).unwrap() {
@@ -237,6 +258,7 @@ async fn a_pack_is_a_valid_car_when_full_and_after_a_crash() {
     }
     assert!(packs > 2);
     assert!(blocks.iter().all(|block| found.contains(&block.cid)));
+
     for mark in index.marks().unwrap() {
         let path = dir.path().join("packs").join(format!("{}.car", mark.segment));
         assert_eq!(
@@ -254,11 +276,13 @@ fn block_with_missing_file_is_not_deduplicated() {
     let store = open(dir.path(), &index);
     store.sync(store.append(&[block(1)]).unwrap()).unwrap();
     drop(store);
+
     let pack = index.get(&block(1).cid).unwrap().unwrap().segment;
     std::fs::remove_file(dir.path().join("packs").join(format!("{pack}.car"))).unwrap();
     let store = open(dir.path(), &index);
     assert!(!store.contains(&block(1).cid).unwrap());
     assert!(matches!(store.get(&block(1).cid), Err(StoreError::SegmentMissing { .. })));
+
     let mut missing = 0;
     store.verify(false, &mut |_| missing += 1, &mut |_, _| {}).unwrap();
     assert_eq!(missing, 1);
@@ -328,6 +352,7 @@ fn blocks_synced_after_a_failed_index_update_survive_a_restart() {
     index.is_full.store(false, Ordering::Release);
     store.sync(store.append(&[block(2)]).unwrap()).unwrap();
     drop(store);
+
     let store = open(dir.path(), &index.memory);
     for kept in [block(1), block(2)] {
         assert_eq!(store.get(&kept.cid).unwrap(), Some(kept.data));

@@ -46,6 +46,7 @@ pub(super) fn recover(
             tracing::error!(pack = %mark.segment, "a pack is missing; its blocks need a replica");
             continue;
         }
+
         let path = layout.file(mark.segment);
         let io = |e| StoreError::io(&path, e);
         let file = disk.open(&path, OpenMode::ReadWrite).map_err(io)?;
@@ -58,10 +59,12 @@ pub(super) fn recover(
             tracing::error!(pack = %mark.segment, len, indexed = mark.len, "a pack is truncated");
             continue;
         }
+
         if newest == Some(mark.segment) {
             packs.resume(mark.segment, file, mark.len);
         }
     }
+
     for id in found {
         let path = layout.file(id);
         let io = |e| StoreError::io(&path, e);
@@ -74,6 +77,7 @@ pub(super) fn recover(
             );
         }
     }
+
     Ok(())
 }
 
@@ -95,5 +99,6 @@ pub(super) fn discard_staging(
             removed += 1;
         }
     }
+
     Ok(removed)
 }

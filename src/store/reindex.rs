@@ -29,6 +29,7 @@ pub(crate) fn reindex(dir: &Path, leaf_bytes: u64, index: &dyn BlockIndex) -> Re
             index_flat(id, &path, leaf_bytes, index)?;
         }
     }
+
     for (id, path) in segments(&layout.packs(), "car")? {
         index_pack(id, &path, index)?;
     }
@@ -45,6 +46,7 @@ pub(crate) fn copy_index(from: &dyn BlockIndex, to: &dyn BlockIndex) -> Result<(
         let changes: Vec<_> = page.into_iter().map(|(id, at)| IndexChange::Put(id, at)).collect();
         to.apply(&changes)?;
     }
+
     let marks = from.marks()?.into_iter().map(|mark| IndexChange::Mark(mark.segment, mark.len));
     to.apply(&marks.collect::<Vec<_>>())
 }
@@ -88,6 +90,7 @@ fn index_flat(
         let len = leaf_bytes.min(size - offset);
         buffer.resize(len as usize, 0);
         file.read_exact_at(&mut buffer, offset).map_err(io)?;
+
         let location = Location { segment, offset, len: len as u32 };
         changes.push(IndexChange::Put(cid::of_raw(&buffer), location));
         if changes.len() == BATCH {
@@ -95,6 +98,7 @@ fn index_flat(
         }
         next = offset + len;
     }
+
     index.apply(&changes)
 }
 
@@ -113,11 +117,14 @@ fn index_pack(segment: SegmentId, path: &Path, index: &dyn BlockIndex) -> Result
                 changes.push(IndexChange::Put(read.section.cid, location));
             }
         }
+
         Ok(())
     });
+
     if let Err(error) = read {
         tracing::warn!(%error, path = %path.display(), "skipping the unreadable end of a pack");
     }
+
     // The mark covers the whole file, so that opening the store truncates nothing.
     changes.push(IndexChange::Mark(segment, size));
     changes.chunks(BATCH).try_for_each(|batch| index.apply(batch))

@@ -215,6 +215,7 @@ impl SimDisk {
             }
             inode.bytes.clone_from(&inode.durable);
         }
+
         for change in std::mem::take(&mut state.pending) {
             match (rng.u8(0..3), &change) {
                 (0, _) => {}
@@ -224,6 +225,7 @@ impl SimDisk {
                 _ => apply_name(&mut state.durable, &change),
             }
         }
+
         state.names.clone_from(&state.durable);
         state.off = false;
         state.cut_at = None;
@@ -255,6 +257,7 @@ impl Disk for SimDisk {
         if state.names.contains_key(to) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
+
         let inode = *state.names.get(from).ok_or(io::ErrorKind::NotFound)?;
         let change = NameChange::Rename(from.to_owned(), to.to_owned(), inode);
         apply_name(&mut state.names, &change);
@@ -385,6 +388,7 @@ impl DiskFile for SimFile {
                 state.inodes.entry(self.inode).or_default().pending.clear();
             }
         }
+
         works?;
         state.end_sync()
     }

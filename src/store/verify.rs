@@ -30,6 +30,7 @@ impl LocalStore {
             let mut page = self.index.page(after.as_ref(), PAGE_ROWS)?;
             let Some((last, _)) = page.last() else { return Ok(()) };
             after = Some(*last);
+
             // Read in disk order instead of hash order.
             page.sort_by_key(|(_, location)| (location.segment, location.offset));
             for (cid, location) in page {
@@ -42,6 +43,7 @@ impl LocalStore {
                     }
                     (_, Err(error)) => Err(error),
                 };
+
                 // Ignore a block that was moved or dropped in the meantime.
                 if let Err(error) = checked
                     && self.index.get(&cid)? == Some(location)
@@ -130,6 +132,7 @@ impl LocalStore {
                 }
             }
         }
+
         Ok(())
     }
 }

@@ -62,12 +62,14 @@ pub(crate) fn parse_log_filter(text: &str) -> Result<String> {
              such as info,cairnfs::backends=debug"
         ))
     };
+
     let level = |word: &str| match word.trim().to_ascii_lowercase().as_str() {
         "warning" => Some("warn".to_owned()),
         "err" => Some("error".to_owned()),
         "none" => Some("off".to_owned()),
         word => (!word.is_empty() && word.parse::<LevelFilter>().is_ok()).then(|| word.to_owned()),
     };
+
     // Span filters have their own commas and equals signs.
     let filter = if text.contains('[') {
         text.to_owned()
@@ -110,6 +112,7 @@ pub fn init_logging_to(filter: &str, format: LogFormat, target: &LogTarget) -> R
     } else {
         filter.clone()
     };
+
     let filter = EnvFilter::try_new(format!("{full},{QUIET}")).map_err(|error| {
         format!("log level `{filter}`: {error}; use error, warn, info, debug or trace")
     })?;
@@ -122,6 +125,7 @@ pub fn init_logging_to(filter: &str, format: LogFormat, target: &LogTarget) -> R
             (BoxMakeWriter::new(Arc::new(file)), false)
         }
     };
+
     let registry = tracing_subscriber::registry().with(filter).with(super::repeats::RepeatFilter);
     let started = match format {
         LogFormat::Text => {
@@ -130,6 +134,7 @@ pub fn init_logging_to(filter: &str, format: LogFormat, target: &LogTarget) -> R
         }
         LogFormat::Json => registry.with(fmt::layer().json().with_writer(writer)).try_init(),
     };
+
     // If a subscriber is already installed, as in tests, keep it.
     started.or(Ok(()))
 }
@@ -147,6 +152,7 @@ mod tests {
         ] {
             assert_eq!(parse_log_filter(typed).unwrap(), filter);
         }
+
         for typed in ["verbose", "inf", "info,degub"] {
             assert!(
                 parse_log_filter(typed).unwrap_err().to_string().contains("not a log level"),

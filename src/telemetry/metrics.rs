@@ -383,6 +383,7 @@ mod tests {
         metrics.backend_call("dir", "put", "ok", Duration::from_millis(3));
         metrics.backend_sent("dir", 7);
         metrics.vfs_dirty_bytes.set(42);
+
         let text = metrics.encode();
         for line in [
             "# HELP cairn_vfs_dirty_bytes Bytes of files that are written and not committed.",
@@ -409,11 +410,13 @@ mod tests {
             "checkpoint",
             "cluster",
         ];
+
         let text = Metrics::new().encode();
         let names: Vec<&str> = text
             .lines()
             .filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next())
             .collect();
+
         // Families with no samples are omitted.
         assert!(names.len() > 15, "{names:?}");
         for name in names {

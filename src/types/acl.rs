@@ -43,6 +43,7 @@ impl Acl {
         if u32::from_le_bytes(*head) != VERSION || rest.len() % ENTRY_BYTES != 0 {
             return None;
         }
+
         let entries = rest.chunks_exact(ENTRY_BYTES).map(|bytes| {
             let [t0, t1, p0, p1, id @ ..] = bytes else { return None };
             let entry = Entry {
@@ -150,11 +151,13 @@ impl Acl {
         if let Some(entry) = self.0.iter().find(|entry| entry.tag == USER && entry.id == uid) {
             return has(masked(entry));
         }
+
         let of_groups = |entry: &&Entry| match entry.tag {
             GROUP_OWNER => groups.contains(&owner.1),
             GROUP => groups.contains(&entry.id),
             _ => false,
         };
+
         let mut of_groups = self.0.iter().filter(of_groups).peekable();
         if of_groups.peek().is_some() {
             // A single group must grant everything; permissions from several are not combined.
@@ -234,6 +237,7 @@ mod tests {
         let good = Acl::of_users(0o750, &[(1, 7), (2, 5)], 7);
         assert!(Acl::parse(&good.to_bytes()).is_some());
         assert!(Acl::parse(&VERSION.to_le_bytes()).unwrap().is_empty());
+
         let broken = |change: &dyn Fn(&mut Vec<Entry>)| {
             let mut entries = good.0.clone();
             change(&mut entries);
@@ -245,6 +249,7 @@ mod tests {
         assert_eq!(broken(&|e| e[1].perm = 8), None, "invalid permission bits");
         assert_eq!(broken(&|e| e[1].id = e[2].id), None, "duplicate user");
         assert_eq!(broken(&|e| e[1].tag = 3), None, "unknown tag");
+
         for value in [&b""[..], b"\x02\0\0", b"\x01\0\0\0", b"\x02\0\0\0\x01"] {
             assert_eq!(Acl::parse(value), None);
         }
@@ -261,9 +266,11 @@ mod tests {
         // The bits for others do not apply to the owner.
         assert!(!Acl::of_mode(0o007).allows(ann, (1, 10), 4));
         assert!(!Acl::of_mode(0o707).allows(bob, (1, 10), 4));
+
         let list = Acl::of_users(0o600, &[(3, 6)], 4);
         assert!(list.allows(eve, (1, 10), 4), "the named user entry applies");
         assert!(!list.allows(eve, (1, 10), 2), "the mask denies write");
+
         let mut two = Acl::of_users(0o600, &[(9, 0)], 7);
         let group = |id, perm| Entry { tag: GROUP, perm, id };
         two.0.splice(3..3, [group(10, 4), group(20, 2)]);

@@ -142,6 +142,7 @@ impl<'de> Deserialize<'de> for BackendId {
                 text.parse().map_err(E::custom)
             }
         }
+
         deserializer.deserialize_str(Text)
     }
 }

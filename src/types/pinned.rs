@@ -51,6 +51,7 @@ pub(super) fn with_named_paths(text: String) -> String {
     if !text.contains(PREFIX) {
         return text;
     }
+
     let mut parts = text.split(PREFIX);
     let mut named = parts.next().unwrap_or_default().to_owned();
     for part in parts {

@@ -96,6 +96,7 @@ pub(crate) fn name_volume(message: &str, volume: &Path) -> String {
         completed.push_str(&command.to_string());
         rest = after;
     }
+
     completed + rest
 }
 
@@ -123,6 +124,7 @@ fn quote(word: &[u8]) -> String {
     {
         return format!("'{}'", text.replace('\'', r#"'"'"'"#));
     }
+
     // A command substitution drops final newlines, which need the `$'...'` of POSIX.1-2024.
     let newlines = word.iter().rev().take_while(|byte| **byte == b'\n').count();
     let escape = |(at, byte): (usize, &u8)| {
@@ -175,6 +177,7 @@ mod tests {
             "`a` failed; run `cairn heal --volume '/my volume'`, or `cairn backend recover a \
              --volume '/my volume'`."
         );
+
         for text in [once.as_str(), "`cairn recover`", "`cairn mount --help`", "`cairn heal"] {
             assert_eq!(named(text), text);
         }

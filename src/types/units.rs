@@ -121,9 +121,11 @@ impl FromStr for ByteSize {
 impl fmt::Display for ByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
+
         if self.0 < 1024 {
             return write!(f, "{} B", self.0);
         }
+
         #[expect(clippy::cast_precision_loss, reason = "printed with one decimal")]
         let mut value = self.0 as f64 / 1024.0;
         let mut unit = 0;

@@ -110,6 +110,7 @@ impl ActiveVfs {
             // The kernel passes a reply that this overtakes on to `stat`, but does not apply it.
             self.get().base.kernel.invalidate_attributes(ino);
         }
+
         let times = self.cache_times(may_keep && !self.hides_change(ino, &record));
         Entry {
             ino,
@@ -125,11 +126,13 @@ impl ActiveVfs {
             // This makes the kernel refuse a shared mapping, through which a program could overwrite.
             return vfs.files.may_only_append(id);
         }
+
         let Ok(ino) = vfs.shared.handles.get(id).map(|handle| handle.node.ino) else { return true };
         if vfs.base.access.refuse_fenced().is_ok() {
             // Here the mapping succeeds, so its pages must be neither read nor stored.
             return vfs.base.inodes.flags(ino).map_or(true, |flags| flags.append_only);
         }
+
         vfs.attributes
             .get(ino)
             .map_or(true, |record| may_grow(ino, &record, vfs.shared.clock.now()))
@@ -202,6 +205,7 @@ impl ActiveVfs {
         } else {
             vfs.orphans.reference(ino).ok()??
         };
+
         Some(self.entry(
             ino,
             record,
@@ -243,6 +247,7 @@ impl Operations for ActiveVfs {
             b".." => vfs.by_number(parent).and_then(|(_, record)| by_number(record.parent)),
             _ => parse_name(name).and_then(|name| vfs.orphans.lookup_referenced(parent, &name)),
         };
+
         let is_cacheable = is_cacheable(parent, name);
         Response::Ready(match found {
             Ok((ino, record)) => {
@@ -375,6 +380,7 @@ impl Operations for ActiveVfs {
         if !vfs.deltas.opens_by_rebuilding(ino) {
             return Response::Ready(vfs.open_file(ino, options).map(|id| self.opened(id)));
         }
+
         let mut open = vfs.files.open_rebuilt_steps(ino, options);
         Response::start(move || {
             Ok(match open()? {
@@ -410,6 +416,7 @@ impl Operations for ActiveVfs {
             }
             appends.note_write(at.ino, at.offset, data.len());
         }
+
         let vfs = Arc::clone(&self.get());
         let fetched = FetchedBlocks::default();
         let attempt = move |vfs: &Vfs, data: &[u8]| {
@@ -424,10 +431,12 @@ impl Operations for ActiveVfs {
                 }
             })
         };
+
         let wait = match attempt(&vfs, data) {
             Ok(Step::Wait(wait)) => wait,
             ended => return Response::Ready(ended.map(drop)),
         };
+
         // `data` borrows the request buffer, so a write that has to wait needs its own copy.
         let buffered = match vfs.base.budget.buffer_write(data) {
             Ok(buffered) => buffered,

@@ -78,10 +78,12 @@ impl EngineIndex {
                         }
                     }
                 }
+
                 Ok(())
             })
             .map_err(of_engine)?;
         }
+
         Ok(())
     }
 }
@@ -141,6 +143,7 @@ impl BlockIndex for EngineIndex {
                 key
             },
         );
+
         let mut rows = Vec::new();
         let snapshot = self.engine.snapshot().map_err(failed)?;
         snapshot
@@ -149,6 +152,7 @@ impl BlockIndex for EngineIndex {
                 if rows.len() == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })
             .map_err(failed)?;
+
         rows.iter()
             .map(|(key, value)| {
                 Ok((Cid::try_from(key.as_slice()).map_err(failed)?, decode(value)?))

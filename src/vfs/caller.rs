@@ -48,6 +48,7 @@ pub(super) fn open_inodes(thread: u32) -> Vec<Ino> {
             .filter(|_| mounts.contains(&field(&text, "mnt_id:")))
             .map(Ino)
     };
+
     read_dir(format!("/proc/{thread}/fdinfo"))
         .into_iter()
         .flatten()

@@ -121,10 +121,12 @@ impl Vfs {
             return Ok(vfs);
         }
         vfs.write.recovery.replay_patches()?;
+
         // A read-only mount must show what a replicated level has acknowledged.
         if !vfs.shared.options.read_only || vfs.shared.namespace.chains.count() > 0 {
             vfs.write.recovery.adopt_staged()?;
         }
+
         if !vfs.shared.options.read_only {
             for ino in vfs.shared.namespace.orphans()? {
                 if !vfs.shared.namespace.clients.is_kept(ino)? {
@@ -132,6 +134,7 @@ impl Vfs {
                 }
             }
         }
+
         vfs.write.committer.start()?;
         vfs.write.hasher.start()?;
         if !vfs.shared.options.read_only {
@@ -221,11 +224,13 @@ impl Vfs {
             self.retire();
             return self.write.flusher.persist();
         }
+
         self.write.interval.stop();
         self.orphans.forget_all();
         if let Err(error) = self.restore_points.close() {
             tracing::warn!(%error, "cannot save the state of the restore points");
         }
+
         let committed = self.write.committer.commit_all();
         self.shared.commit_queue.stop();
         self.base.policies.stop_walks();
@@ -235,6 +240,7 @@ impl Vfs {
         let result = committed
             .and(kept)
             .and(self.write.sealer.release_chains(self.shared.namespace.chains.all(), false));
+
         // No batch limit, so that every pending access time is written.
         let written = self.base.read_times.write_access_times(usize::MAX);
         result.and(written).and(self.base.read_times.write_reads())?;

@@ -156,6 +156,7 @@ impl NodeTable {
         if let Some(node) = self.get(ino) {
             return Ok(node);
         }
+
         let state = NodeState::new(load()?);
         let fresh = Arc::new(Node {
             ino,

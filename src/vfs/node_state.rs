@@ -224,6 +224,7 @@ impl NodeState {
         if row.content != self.record.content {
             self.forget_leaves();
         }
+
         self.stored_size = row.size;
         self.flags = None;
         if self.dirty {

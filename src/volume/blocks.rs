@@ -14,6 +14,7 @@ fn likeliest(volume: &Volume, forms: &[Cid]) -> Result<usize, ReplicationError> 
             return Ok(position);
         }
     }
+
     for (position, form) in forms.iter().enumerate() {
         if volume.namespace.content(form)?.is_some_and(|record| record.refs > 0) {
             return Ok(position);
@@ -27,6 +28,7 @@ pub(crate) fn fetch(volume: &Volume, id: &Cid) -> Result<Bytes, ReplicationError
     if cid::verify(id, b"") == cid::Verdict::Match {
         return Ok(Bytes::new());
     }
+
     let mut forms = cid::stored_forms(id);
     let first = forms.remove(likeliest(volume, &forms)?);
     let mut found = volume.replicator.fetch(&first);
@@ -38,6 +40,7 @@ pub(crate) fn fetch(volume: &Volume, id: &Cid) -> Result<Bytes, ReplicationError
             };
         }
     }
+
     found
 }
 

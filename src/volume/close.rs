@@ -67,10 +67,12 @@ impl Volume {
             &self.registry,
             &mut super::backend::spending::Spending::new(),
         );
+
         super::workers::metrics_history::save(&self.history);
         if let Err(error) = self.namespace.holdings.save_coverage() {
             tracing::warn!(%error, "cannot save the file counters; the next mount recounts them");
         }
+
         let persisted = self.namespace.engine().persist();
         failpoint::reach("daemon.end.persisted");
         self.shutdown.trigger();
@@ -106,10 +108,12 @@ impl Volume {
             follower,
             ..
         } = self;
+
         replicator.stop();
         checkpointer.retire();
         drop((vfs, collector, evictor, replicator, checkpointer, registry, store, events, log));
         drop((paths, follower, whole_points));
+
         // Wait for the background threads to exit, so that the engine's files are released.
         let pause = Shutdown::default();
         for _ in 0..200 {

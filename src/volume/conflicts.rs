@@ -13,6 +13,7 @@ pub(crate) fn find(all: &[Conflict], id: Option<&String>) -> Result<Conflict> {
     if let (None, Some(only), None) = (id, real.next(), real.next()) {
         return Ok(only.clone());
     }
+
     match (all, id) {
         ([], _) => Err(not_found("the volume has no conflict")),
         ([only], None) => Ok(only.clone()),
@@ -32,6 +33,7 @@ pub(crate) fn copy_checkpoint(conflict: &Conflict, to: &Path) -> Result<()> {
             conflict.id
         )));
     }
+
     let patches = conflict.dir.join(PATCH_FILE).exists().then(|| PATCH_FILE.to_owned());
     for name in conflict.head.manifest.files().map(Manifest::local_name).chain(patches) {
         let path = to.join(&name);

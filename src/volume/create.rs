@@ -41,6 +41,7 @@ impl Volume {
         prepare_folder(dir)?;
         let specs = parse_backends(&options.backends, &[])?;
         check_local(&options.local, LocalRole::Replica, specs.len())?;
+
         let bridge = Bridge::start(1).map_err(failed)?;
         let mut distinct: Vec<(BackendSpec, Arc<dyn Backend>)> = Vec::new();
         for spec in specs {
@@ -56,6 +57,7 @@ impl Volume {
                 None => distinct.push((spec.pinned_if_removable(backend.id()), backend)),
             }
         }
+
         let specs: Vec<BackendSpec> = distinct.into_iter().map(|(spec, _)| spec).collect();
         let identity =
             Identity::new(VolumeId::random(), options.profile.name.to_owned(), SystemClock.now());
@@ -73,6 +75,7 @@ pub(crate) fn prepare_folder(dir: &Path) -> Result<()> {
     if Identity::exists(dir) {
         return Err(usage(format!("{} is already a cairn volume", dir.display())));
     }
+
     let io = |e| failed(format!("{}: {e}", dir.display()));
     std::fs::create_dir_all(dir).map_err(io)?;
     let occupied = std::fs::read_dir(dir).map_err(failed)?.filter_map(Result::ok).any(|entry| {
@@ -85,6 +88,7 @@ pub(crate) fn prepare_folder(dir: &Path) -> Result<()> {
             dir.display()
         )));
     }
+
     // The folder holds all file data, regardless of the permissions inside the mount.
     let restricted = std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700));
     let mode = std::fs::metadata(dir).map_err(io)?.permissions().mode();
@@ -99,6 +103,7 @@ pub(crate) fn prepare_folder(dir: &Path) -> Result<()> {
             return Err(failed(format!("cannot make {} private: {error}", dir.display())));
         }
     }
+
     // Only warn: offline commands may still work on this filesystem.
     if let Err(failure) = check_folder(dir) {
         tracing::warn!("this volume will not mount: {failure}");

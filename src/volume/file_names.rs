@@ -71,6 +71,7 @@ pub(crate) fn name_in_alarms(finder: &PathFinder, alarms: &mut [Alarm]) -> Vec<V
             Vec::new()
         })
     };
+
     let roots: Vec<Vec<Cid>> = alarms.iter().map(roots_of).collect();
     let paths = find(finder, roots.iter().flatten().copied());
     let name = |(alarm, roots): (&mut Alarm, Vec<Cid>)| {
@@ -84,6 +85,7 @@ pub(crate) fn name_in_alarms(finder: &PathFinder, alarms: &mut [Alarm]) -> Vec<V
                 format!("{files}: {detail}")
             };
         }
+
         named
     };
     alarms.iter_mut().zip(roots).map(name).collect()

@@ -38,6 +38,7 @@ impl Volume {
             }
             found => found?,
         };
+
         let options = OpenOptions { write: true, truncate: true, ..OpenOptions::default() };
         self.with_file(ino, options, |handle| {
             for (index, chunk) in data.chunks(CHUNK).enumerate() {
@@ -94,6 +95,7 @@ impl Volume {
             FileKind::Directory => return Err(Errno::ISDIR.into()),
             _ => return Err(Errno::INVAL.into()),
         }
+
         let handle = self.vfs.open_file(ino, options)?;
         let result = work(handle);
         let released = self.vfs.release(handle);
@@ -127,9 +129,11 @@ mod tests {
         volume.create_dir("a").unwrap();
         volume.write_file("/a/b", &large).unwrap();
         assert!(volume.read_file("./a/b").unwrap() == large);
+
         volume.write_file("a/b", b"short").unwrap();
         assert_eq!(volume.read_file("a/b").unwrap(), b"short");
         assert_eq!(volume.cid("a/b").unwrap(), of_raw(b"short"));
+
         for (path, errno) in
             [("a", Errno::ISDIR), ("missing/b", Errno::NOENT), ("a/../b", Errno::INVAL)]
         {

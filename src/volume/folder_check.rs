@@ -39,6 +39,7 @@ pub(crate) fn check_folder(volume: &Path) -> Result<()> {
     let Ok(scratch) = parent.private(temporary.path().file_name().unwrap_or_default()) else {
         return Ok(());
     };
+
     let is_full = |error: &io::Error| {
         matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
     };
@@ -56,6 +57,7 @@ fn try_calls(scratch: &Path) -> Result<(), (&'static str, io::Error)> {
     let second = scratch.join("second");
     let dir = File::open(scratch).map_err(of("opening directories"))?;
     UnixListener::bind(scratch.join("socket")).map_err(of("Unix sockets"))?;
+
     let file = File::create_new(&first).map_err(of("creating files"))?;
     rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)
         .map_err(|errno| ("file locks", errno.into()))?;

@@ -75,6 +75,7 @@ impl Identity {
         struct Head {
             format: u32,
         }
+
         let path = Self::path(volume);
         let bytes = fs::read(&path).map_err(|error| match error.kind() {
             std::io::ErrorKind::NotFound | std::io::ErrorKind::NotADirectory => {
@@ -82,6 +83,7 @@ impl Identity {
             }
             _ => Error::new(ErrorCode::Failed, format!("{}: {error}", path.display())),
         })?;
+
         let damaged = |e: serde_json::Error| {
             let text = format!(
                 "{} is damaged: {e}; run `cairn recover` to restore the volume from a backend",
@@ -89,6 +91,7 @@ impl Identity {
             );
             Error::new(ErrorCode::Damaged, text)
         };
+
         let head: Head = serde_json::from_slice(&bytes).map_err(damaged)?;
         if head.format > FORMAT {
             let text = format!(
@@ -98,6 +101,7 @@ impl Identity {
             );
             return Err(Error::new(ErrorCode::Failed, text).into());
         }
+
         Ok(serde_json::from_slice(&bytes).map_err(damaged)?)
     }
 
@@ -185,6 +189,7 @@ impl Lock {
             .custom_flags(libc::O_NOFOLLOW)
             .open(&path)
             .map_err(failed)?;
+
         // Retry, because `is_held` in another process takes the lock briefly.
         let pause = Shutdown::default();
         let start = Instant::now();
@@ -196,6 +201,7 @@ impl Lock {
                 Err(Errno::WOULDBLOCK | Errno::INTR) => {}
                 Err(errno) => return Err(unsupported(volume, "file locks", errno).into()),
             }
+
             let mut holder = String::new();
             file.rewind().and_then(|()| file.read_to_string(&mut holder)).map_err(failed)?;
             let mut words = holder.split_whitespace();
@@ -205,12 +211,14 @@ impl Lock {
                 tracing::info!(volume = %volume.display(), pid, "waiting for the previous mount to shut down");
                 logged = true;
             }
+
             let keep_waiting = number < LOCK_TRIES || (ending && start.elapsed() < CLOSING_TIMEOUT);
             if !keep_waiting || pause.wait(LOCK_PAUSE) {
                 return Err(Self::refusal(volume, pid, ending).into());
             }
             number += 1;
         }
+
         let lock = Self { file };
         lock.write(&format!("{}\n", std::process::id())).map_err(failed)?;
         Ok(lock)

@@ -29,6 +29,7 @@ pub(crate) fn vfs_failure(error: VfsError, what: &str) -> Error {
     if let Some(error) = path_error(&error) {
         return error.at(what);
     }
+
     let code = match &error {
         VfsError::Metadata(MetadataError::NotFound) => ErrorCode::NotFound,
         VfsError::Metadata(MetadataError::NotPermitted(InodeFlags::REASON)) => ErrorCode::Denied,

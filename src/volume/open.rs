@@ -86,6 +86,7 @@ impl Volume {
         let LockedDirectory { lock, bridge } = LockedDirectory::take(dir, start)?;
         let config = Settings::load(dir).map_err(usage)?;
         let memory = MemoryPlan::of_this_process(&config).map_err(usage)?;
+
         // Checked before the volume is taken from another owner.
         config.policy().overridden_by(&mode.policy_override).map_err(usage)?;
         let profile: Profile = identity.profile.parse().map_err(failed)?;
@@ -103,13 +104,16 @@ impl Volume {
             bridge: &bridge,
             registry: &registry,
         };
+
         let Started { namespace, backends, session, slow, follower } = startup.run(&config)?;
         let role = Role::decide(start, follower);
         let mode = &role.restrict(mode.clone());
         let settings = Settings::load(dir).map_err(usage)?;
+
         // Opening the store truncates unindexed data, so the index must be durable first: a crash
         // must not bring back entries for that data.
         namespace.engine().persist().map_err(failed)?;
+
         let log =
             Arc::new(EventLog::open(&dir.join("events"), Arc::clone(&namespace)).map_err(failed)?);
         let activity = registry.activity().clone();
@@ -129,11 +133,13 @@ impl Volume {
             events: &events,
             shutdown: &shutdown,
         };
+
         let store = stages.open_store(start.handover())?;
         let replicator = stages.start_replicator(&store, backends, &reads_shutdown)?;
         let checkpointer = stages.start_checkpointer(session)?;
         let vfs = stages.open_filesystem(profile, &store, &replicator, &checkpointer)?;
         stages.start_event_log(&log)?;
+
         let Settings { config, restore_points, .. } = settings;
         let collector = Arc::new(BackendCollector::new(
             &replicator,
@@ -141,6 +147,7 @@ impl Volume {
             dir.join("collect"),
             identity.id,
         ));
+
         let evictor = Arc::new(Evictor::new(&replicator, Arc::clone(&store)));
         let whole_points =
             Arc::new(WholePoints::new(&replicator, Arc::clone(&checkpointer), Arc::clone(&store)));
@@ -194,6 +201,7 @@ impl Volume {
         if let Role::Writer { promoted: Some(follower) } = role {
             self.complete_promotion(handover.is_none().then_some(&follower))?;
         }
+
         self.checkpointer.await_reconciled(deadline);
         if let Some(reason) = self.registry.fence_reason() {
             if handover.is_some() {
@@ -204,10 +212,12 @@ impl Volume {
             }
             return Err(busy(format!("cannot take ownership of the volume: {reason}")));
         }
+
         if is_writer && !self.vfs.is_read_only() && handover.is_none() {
             RecoveryWorker::new(&self)
                 .attempt(&|file| self.vfs.unlink(file.parent, &file.name).map_err(failed));
         }
+
         if !self.vfs.is_read_only()
             && !is_standby
             && let Err(error) = self.clear_spool()
@@ -229,11 +239,13 @@ impl LockedDirectory {
         if start.intent.writes() {
             Transition::Left.refuse(dir)?;
         }
+
         if let Some(open) = start.handover() {
             open.namespace.db.forget_strictest();
             let lock = Arc::clone(&open.lock);
             return Ok(Self { lock, bridge: open.bridge.clone() });
         }
+
         space_reserve(&dir.join("store")).release_if_full();
         let lock = Arc::new(Lock::take(dir)?);
         rebuild::finish(dir)?;
@@ -258,6 +270,7 @@ fn new_registry(
         (false, Some(_)) => registry.set_passive(),
         (false, None) => registry.forbid_writes(),
     }
+
     if let Some(node) = &start.node {
         registry.voting.learn(node.in_sync.as_ref());
         if let Some(epoch) = node.epoch {

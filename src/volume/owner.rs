@@ -92,6 +92,7 @@ pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
         }
         return Ok(Ownership::Other(owner));
     }
+
     if let Some((name, user)) = entry_owners(&directory).find(|(_, user)| !is_trusted(*user)) {
         return Err(usage(format!(
             "`{name}` in the volume {} belongs to {}, who could make it run any command\n\
@@ -101,6 +102,7 @@ pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
             Suggestion::program("chown -R").arg(caller).path(dir)
         )));
     }
+
     if caller == 0 && found.st_mode & 0o022 != 0 && Identity::exists(&directory.itself()) {
         return Err(usage(format!(
             "other users can write to the volume {}, and could make root run any command\n\

@@ -75,11 +75,13 @@ pub(crate) fn finish(dir: &Path) -> Result<()> {
                 fs::rename(stage.join(name), dir.join(name))?;
             }
         }
+
         rename_if_present(&Config::path(&stage), &Config::path(dir))?;
         if !stage.join(SAME_TREE).try_exists()? {
             // The new tree knows none of the staged files, and would delete them.
             rename_if_present(&dir.join("store/staging"), &old.join("staging"))?;
         }
+
         // Blocks that the old tree marked for deletion get a new grace period.
         remove_all(&dir.join("collect"))?;
         File::open(dir)?.sync_all()?;
@@ -136,6 +138,7 @@ impl Stage {
         for (id, record) in old.backend_records()? {
             new.set_backend_record(&id, Some(&record))?;
         }
+
         let loaded = load_head(head, new, &checkpoints, false)?;
         copy_index(&index_of(old), &index_of(new))?;
         let mut failure = None;
@@ -147,6 +150,7 @@ impl Stage {
             }
             Err(error) => failure = Some(error),
         })?;
+
         failure.map_or(Ok(()), Err)?;
         let (mut recovered, has_undone_acknowledged) = loaded.check(new, survey)?;
         if recovered.unsent.missing.count > 0 {
@@ -154,10 +158,12 @@ impl Stage {
             let is_cached = |root: &Cid| Ok(index.get(root)?.is_some());
             recovered.unsent.missing = remove_unsent(new, is_cached, SystemClock.now())?;
         }
+
         // The new tree has the same unchecked replica records as a recovered one.
         if BlockCheck::is_pending(old)? {
             BlockCheck::begin(new)?;
         }
+
         match survey.backends.first() {
             Some(one) => {
                 let dirs = (checkpoints.as_path(), &*self.dir.join("events"));
@@ -165,10 +171,12 @@ impl Stage {
             }
             None => fs::create_dir(self.dir.join("events"))?,
         }
+
         for (subject, detail) in recovered.unsent.events() {
             let event = EventRecord::new(SystemClock.now(), EventKind::WriteLost, subject);
             new.append_event(&event.detail(detail))?;
         }
+
         whole::hold_if_mixed(new, survey, &recovered.unsent, has_undone_acknowledged)?;
         let mut merged = LocalHistory::of(&head.manifest);
         merged.merge(&history.vector);
@@ -181,6 +189,7 @@ impl Stage {
         if let Some(spending) = old.stored_spending()? {
             new.store_spending(&spending)?;
         }
+
         if let Some(session) = old.notes.read::<String>(&Note::LastSession)? {
             new.notes.write(&Note::LastSession, &session)?;
         }
@@ -203,6 +212,7 @@ impl Stage {
             let text = recovered.definitions.get(name).map(String::as_str);
             Config::set_definition(&self.dir, name, text).map_err(failed)?;
         }
+
         let before = newest_local_head(&volume.join("checkpoints")).map_err(failed)?;
         let had =
             |id: &str| before.as_ref().is_some_and(|old| old.manifest.backends.contains_key(id));
@@ -210,11 +220,13 @@ impl Stage {
         specs.retain(|spec| {
             recovered.manifest.backends.contains_key(spec.id.as_str()) || !had(spec.id.as_str())
         });
+
         for spec in &recovered.backends {
             if specs.iter().all(|known| known.id != spec.id) {
                 specs.push(spec.clone());
             }
         }
+
         Config::set_backends(&self.dir, &specs).map_err(failed)?;
         let mut markers = std::collections::BTreeMap::new();
         for spec in &specs {
@@ -228,6 +240,7 @@ impl Stage {
     fn stranded(&self, old: &Namespace) -> Result<u64, ReplicationError> {
         let mut stranded = 0;
         let mut failure = None;
+
         // The journal has replicated these, so the new tree descends from them.
         let mut journaled = BTreeMap::new();
         for (ino, chain) in old.chains.all() {
@@ -237,6 +250,7 @@ impl Stage {
                 *journaled.entry(root).or_insert(0) += 1;
             }
         }
+
         old.each_content(&mut |root, record| {
             if record.refs > journaled.get(root).copied().unwrap_or(0)
                 && !record.is_elsewhere()
@@ -247,6 +261,7 @@ impl Stage {
                     Err(error) => failure = Some(error),
                 }
             }
+
             if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
         Ok(failure.map_or(Ok(stranded), Err)?)
@@ -279,12 +294,14 @@ pub(crate) fn fast_forward(
             )));
         }
     };
+
     let stranded = stage.stranded(old.0).map_err(failed)?;
     if stranded > 0 {
         let files = crate::types::counted(stranded, "file", "files");
         let reason = format!("it would drop {files} that only this disk has");
         return stage.discard().map(|()| Outcome::Refused(reason));
     }
+
     stage.adopt_settings(dir, old.0, &recovered, survey)?;
     stage.commit(&format!("fast-forwarded to {recovered}"), "")?;
     Ok(Outcome::Staged(recovered.unsent))
@@ -345,6 +362,7 @@ pub(crate) fn note_backends(
         note.store(namespace, &spec.id).map_err(failed)?;
         resume_draining(namespace, &spec.id).map_err(failed)?;
     }
+
     Ok(())
 }
 

@@ -134,6 +134,7 @@ pub(crate) fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSum
             }
         }
     }
+
     Ok(found)
 }
 
@@ -151,6 +152,7 @@ pub(crate) fn recover(
     check_local(&options.local, LocalRole::Replica, 1)?;
     let dir = &super::owner::own_new_volume(dir)?;
     let lock = unfinished::begin(dir)?;
+
     // Anyone who knows a public key can make a keyring that its private key opens.
     let used_private_key = Cell::new(false);
     let ask = || {
@@ -159,12 +161,14 @@ pub(crate) fn recover(
             .update(|used| used || matches!(credential, Some(Credential::Identities(_))));
         Ok(credential)
     };
+
     let (mut recovery, specs, saved) =
         unfinished::resumable(dir, || load(dir, options, wanted, &ask))?;
     let recovered = &recovery.recovered;
     write_settings(dir, &specs, &recovered.policy, &recovered.definitions)?;
     let saved = saved.map(|saved| saved.trusted_if(!used_private_key.get()));
     recovery.settings = SavedSettings::restore(saved.as_ref(), dir)?;
+
     let mut local = saved.map_or(options.local, |saved| {
         saved.local_store(options.local, &recovered.policy, &mut recovery.settings)
     });
@@ -187,6 +191,7 @@ pub(crate) fn complete_folder(
     unfinished::end(dir)?;
     failpoint::reach("recover.identified");
     drop(lock);
+
     let options = StartOptions {
         recovered: Some(Version::of(manifest)),
         ..StartOptions::new(Intent::Inspect)
@@ -249,6 +254,7 @@ impl Discovered {
             let text = wrong_source::explain_directory(&named, dir);
             failed(text.unwrap_or_else(|| error.to_string())).caused_by(error)
         })?;
+
         let bridge = Bridge::start(2).map_err(failed)?;
         let source = RecoverSource { backend, volume: options.volume_id };
         let volume = choose_volume(&source, &bridge).map_err(|error| {
@@ -260,6 +266,7 @@ impl Discovered {
             let backups = is_empty.then(|| wrong_source::explain_backups(&options.from)).flatten();
             not_found(backups.unwrap_or_else(|| error.to_string()))
         })?;
+
         let first = Surveyed::read(named.id.clone(), Arc::clone(&source.backend), volume, &bridge);
         let mut survey = Survey { volume, bridge, backends: vec![first.map_err(cannot_load)?] };
         for tombstone in survey.backends.iter().flat_map(|one| &one.heads.tombstone) {
@@ -269,6 +276,7 @@ impl Discovered {
                 "this backend was removed from the volume; prefer a remaining one"
             );
         }
+
         // Disks that take turns at one path differ only in their markers.
         let pins_disks = (survey.heads().iter())
             .any(|head| head.manifest.backends.iter().any(|(_, url)| pinned_disk(url).is_some()));
@@ -279,6 +287,7 @@ impl Discovered {
         let authenticates = |spec: &BackendSpec| {
             spec.is_encrypted() && StateFile::new(keys.clone(), &spec.url).rejects_plaintext()
         };
+
         // A backend without encryption could name any other as the source of the settings.
         let mut authentic = survey.clone();
         let mut places = addresses.iter();
@@ -310,6 +319,7 @@ impl Discovered {
             let is_source = marker.is_some() && marker == self.source.id();
             is_source.then(|| answers_at(spec).is_some())
         };
+
         let backends = KnownBackends::with_source(url, &self.named, specs, &by_marker)?;
         let renamed = backends.specs.iter().filter_map(|spec| {
             answers_at(spec).map(|one| Surveyed { id: spec.id.clone(), ..one.clone() })
@@ -335,6 +345,7 @@ fn load(
     let Discovered { named, source, saved, .. } = &found;
     let markers = saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();
     backends.forget_dropped(&namespace).map_err(failed)?;
+
     let (files, bytes) = linked_totals(&namespace, &loaded.recovered.manifest).map_err(failed)?;
     let lost_changes = loaded.lost_changes.clone();
     let lost_creations = loaded.lost_creations.clone();
@@ -343,6 +354,7 @@ fn load(
     let (recovered, has_undone_acknowledged) =
         loaded.check_into(&namespace, &survey, &mut losses).map_err(failed)?;
     unfinished::remove_other_downloads(&checkpoints, &recovered.manifest)?;
+
     let lost_changes = lost_changes
         .map(|inodes| lost_in_journal(&namespace, &inodes, &lost_creations, &mut losses));
     let lost_changes = lost_changes.transpose().map_err(failed)?;
@@ -357,6 +369,7 @@ fn load(
     let dirs = (checkpoints.as_path(), &*dir.join("events"));
     recover_events(source, &recovered.manifest, dirs, &namespace, &survey.bridge)
         .map_err(failed)?;
+
     let event = EventRecord::new(SystemClock.now(), EventKind::Recover, named.id.as_str());
     namespace.append_event(&event.detail(recovered.to_string())).map_err(failed)?;
     let reachable: BTreeSet<BackendId> = survey.backends.iter().map(|one| one.id.clone()).collect();
@@ -364,6 +377,7 @@ fn load(
     let awaiting = patches.awaiting_files(&namespace.chains).map_err(failed)?;
     let unreadable = unreadable(&namespace, &reachable, &awaiting, &mut losses).map_err(failed)?;
     losses.finish().map_err(failed)?;
+
     let gaps = Gaps {
         has_undone_changes: recovered.unsent != Unsent::default(),
         has_undone_acknowledged,
@@ -376,12 +390,14 @@ fn load(
     if let Some(error) = has_gaps.then(|| found.archived()).flatten() {
         return Err(error);
     }
+
     let wholeness = whole::examine(&namespace, &reachable, gaps, wanted).map_err(failed)?;
     namespace
         .holdings
         .save_coverage()
         .and_then(|()| namespace.engine().persist())
         .map_err(failed)?;
+
     let mut unreachable = backends.specs.clone();
     unreachable.retain(|spec| !reachable.contains(&spec.id));
     let settings = RestoredSettings::default();
@@ -437,6 +453,7 @@ fn size_with_journal(namespace: &Namespace, mut bytes: u64) -> Result<u64, Metad
             Err(error) => return Err(error),
         }
     }
+
     Ok(bytes)
 }
 
@@ -447,6 +464,7 @@ fn check_blocks(namespace: &Namespace, survey: &Survey) -> Result<u64, MetadataE
     if files > BLOCK_CHECK_FILES {
         return Ok(files);
     }
+
     let backends = survey.opened();
     let check = BlockCheck {
         namespace,
@@ -495,6 +513,7 @@ fn unlock_source(named: BackendSpec, dir: &Path, ask: Ask<'_>) -> Result<Backend
         // If the backend is at fault, the recovery reports it.
         _ => return Ok(named),
     };
+
     if keys::unlock(&files, &KeyStore::of_volume(dir), ask, None)?.is_some() {
         Ok(named.encrypted())
     } else {
@@ -516,6 +535,7 @@ fn unlock_others(specs: &[BackendSpec], keys: &KeyStore, ask: Ask<'_>) -> Result
             }
         }
     }
+
     Ok(())
 }
 
@@ -544,10 +564,12 @@ fn discover(
                 new.push(spec);
             }
         }
+
         if new.is_empty() {
             break;
         }
         unlock_others(&new, &keys, ask)?;
+
         // Pack indexes are cached by id, and an id may be that of the named backend.
         let scratch = dir.join(PACK_INDEX_DIR).join(format!(".{}", tried.len()));
         let opened = open_readers(&new, &scratch, &keys);
@@ -556,6 +578,7 @@ fn discover(
             survey.backends.push(one);
         }
     }
+
     Ok(addresses)
 }
 
@@ -609,6 +632,7 @@ impl KnownBackends {
             );
             specs.push(added);
         }
+
         // The checkpoint may predate the backend's conversion.
         for spec in
             specs.iter_mut().filter(|spec| named.is_encrypted() && spec.is_same_place(named))

@@ -93,6 +93,7 @@ impl ScheduleRecord {
             }
             None => self.due(task, timing, &TimeZone::system()),
         };
+
         // Further ahead than one interval means that the clock was set back.
         let limit = later(now, timing.every + Duration::from_hours(2));
         if next.seconds > limit.seconds { now } else { next }
@@ -131,6 +132,7 @@ impl ScheduleRecord {
             }
             RunResult::Interrupted => {}
         }
+
         self.runs.pop_if(|last| last.result == RunResult::Skipped && run.result == last.result);
         self.runs.push(run);
         self.runs.drain(..self.runs.len().saturating_sub(MAX_RUNS));
@@ -193,6 +195,7 @@ impl ScheduleLog {
         if is_new {
             *record = ScheduleRecord { subject, since: now, ..ScheduleRecord::default() };
         }
+
         let (value, is_changed) = change(record);
         if is_new || is_changed {
             self.store(&records);
@@ -230,6 +233,7 @@ impl ScheduleLog {
                 is_changed = true;
             }
         }
+
         if is_changed {
             self.store(&records);
         }
@@ -320,6 +324,7 @@ mod tests {
             add(&mut record, RunResult::Failed, at);
             assert_eq!(record.next(BACKUP, HOURLY, minute(at)), minute(next));
         }
+
         add(&mut record, RunResult::Interrupted, 165);
         assert_eq!(record.failure().unwrap().started, "105");
         add(&mut record, RunResult::Ok, 170);

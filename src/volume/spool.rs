@@ -91,6 +91,7 @@ impl Volume {
             }
             fs::remove_dir_all(&path).map_err(failed)?;
         }
+
         Ok(())
     }
 
@@ -112,6 +113,7 @@ impl Volume {
         if row.kind != FileKind::Directory {
             return self.vfs.remove_unannounced(parent, name).map_err(fs_error);
         }
+
         let mut stack = vec![(parent, name.clone(), top)];
         while let Some((above, name, ino)) = stack.pop() {
             let page = self.namespace.read_directory(ino, 0, 1024).map_err(failed)?;
@@ -119,6 +121,7 @@ impl Volume {
                 self.vfs.remove_unannounced(above, &name).map_err(fs_error)?;
                 continue;
             }
+
             stack.push((above, name, ino));
             for (child, dentry) in page.entries {
                 if dentry.kind == FileKind::Directory {
@@ -128,6 +131,7 @@ impl Volume {
                 }
             }
         }
+
         Ok(())
     }
 }
@@ -142,6 +146,7 @@ fn read_target(folder: &Path) -> Result<Option<ImportTarget>> {
         Err(error) if error.kind() == io::ErrorKind::NotADirectory => return Ok(None),
         text => text.map_err(failed)?,
     };
+
     match serde_json::from_slice::<ImportTarget>(&text) {
         Ok(target) if target.format <= FORMAT => Ok(Some(target)),
         Ok(target) => Err(failed(format!(
@@ -168,11 +173,13 @@ mod tests {
         spool.record(Ino(7), ".cairn-import-x").unwrap();
         let target = ImportTarget { format: 1, parent: 7, name: ".cairn-import-x".into() };
         assert_eq!(read_target(spool.path()).unwrap(), Some(target));
+
         let file = spool.path().join("place.json");
         assert_eq!(
             fs::read_to_string(&file).unwrap(),
             r#"{"format":1,"parent":7,"name":".cairn-import-x"}"#
         );
+
         fs::write(&file, r#"{"format":1,"par"#).unwrap();
         assert_eq!(read_target(spool.path()).unwrap(), None);
         fs::write(&file, r#"{"format":2,"parent":7,"name":"x"}"#).unwrap();

@@ -169,6 +169,7 @@ impl Startup<'_> {
         if Follower::is_following(&namespace).map_err(|e| metadata_failure(self.dir, &e))? {
             return self.run_follower(config, namespace);
         }
+
         let checkpoints = self.dir.join("checkpoints");
         let history = LocalHistory::load(&namespace, &checkpoints, self.identity.writer).map_err(
             |error| match error {
@@ -177,6 +178,7 @@ impl Startup<'_> {
                 other => failed(other),
             },
         )?;
+
         let mut backends = self.attach_backends(&namespace)?;
         let mut session = self.session(config, &namespace)?;
         let reachable = reachable(&backends);
@@ -187,6 +189,7 @@ impl Startup<'_> {
                 !self.fetch_staged_patches(&namespace, &history, backends.len(), survey)?;
             return Ok(Started { namespace, backends, session, slow: false, follower: None });
         }
+
         let mut survey = self.first_survey(&reachable);
         if self.options.intent.writes()
             && let Some(election) =
@@ -194,6 +197,7 @@ impl Startup<'_> {
         {
             survey = survey.only(&election.sources());
         }
+
         let slow = survey.backends.len() < reachable.len();
         let conflicts =
             Conflicts::open(&Conflicts::folder(&checkpoints), &history).map_err(failed)?;
@@ -214,6 +218,7 @@ impl Startup<'_> {
             }
             None => self.fast_forward(&namespace, &history, &conflicts, &mut survey)?,
         };
+
         if rebuilt {
             drop((namespace, backends, reachable, survey));
             rebuild::finish(self.dir)?;
@@ -225,6 +230,7 @@ impl Startup<'_> {
             session.has_unread_journal =
                 !self.fetch_staged_patches(&namespace, &history, backends.len(), || survey)?;
         }
+
         Ok(Started { namespace, backends, session, slow, follower: None })
     }
 
@@ -258,6 +264,7 @@ impl Startup<'_> {
                 self.dir.display()
             )));
         }
+
         let running = self.options.handover().and_then(|open| open.following.as_ref());
         let running = running.filter(|(follower, _)| !follower.is_finished());
         let follower = if let Some((follower, _)) = running {
@@ -267,6 +274,7 @@ impl Startup<'_> {
             let opened = Follower::open(Arc::clone(&namespace), self.identity.id, &checkpoints);
             Arc::new(opened.map_err(failed)?)
         };
+
         let mut session = self.session(config, &namespace)?;
         let mut backends = self.attach_backends(&namespace)?;
         let start = Instant::now();
@@ -279,6 +287,7 @@ impl Startup<'_> {
         } else {
             self.registry.set_following();
         }
+
         let slow = self.is_elected() && start.elapsed() >= SURVEY_DEADLINE;
         Ok(Started { namespace, backends, session, slow, follower: Some(follower) })
     }
@@ -304,6 +313,7 @@ impl Startup<'_> {
             Poll { backends: &sources, scope, bridge, reader, is_final: true, failed: &|_, _| {} };
         let updated = follower.update(&poll);
         updated.map_err(|error| failed(format!("cannot load the newest changes: {error}")))?;
+
         let head = follower.progress().head.ok_or_else(|| failed("no backend has a checkpoint"))?;
         let ids: Vec<_> = survey.opened().into_iter().map(|(id, _)| id).collect();
         let specs = adopt_settings(self.dir, &head.manifest, &ids)?.backends;
@@ -311,10 +321,12 @@ impl Startup<'_> {
         if specs.len() != backends.len() || !specs.iter().all(is_attached) {
             return Ok(false);
         }
+
         rebuild::note_backends(namespace, &specs, &survey, &head.manifest, &BTreeMap::new())?;
         if let Some(election) = &election {
             election::note_unsurveyed(namespace, &specs, election)?;
         }
+
         // Blocks that this folder marked for deletion in an earlier term get a new grace period.
         rebuild::remove_all(&self.dir.join("collect")).map_err(failed)?;
         let absent = election
@@ -354,6 +366,7 @@ impl Startup<'_> {
             folder: crate::types::named_path(self.dir).display().to_string(),
             settings: SavedSettings::reader(self.dir.to_owned(), Arc::downgrade(self.registry)),
         };
+
         let recheck = Duration::from_secs(config.replication.probe_interval_s.max(1));
         let take_over = self.options.intent == Intent::TakeOver;
         let epoch = self.options.node.as_ref().and_then(|node| node.epoch);
@@ -377,6 +390,7 @@ impl Startup<'_> {
         if self.options.uses_spare_indexes() {
             std::mem::swap(&mut own, &mut other);
         }
+
         if self.options.handover().is_some()
             && let Err(error) = copy_indexes(&other.join(PACK_INDEX_DIR), &own.join(PACK_INDEX_DIR))
         {
@@ -402,6 +416,7 @@ impl Startup<'_> {
                     || (node.handover.is_none() && node_of(&spec.url).is_some())
             })
         };
+
         // Without voters, an election fails if any backend times out.
         let needs_all = self.is_elected() && !self.registry.voting.has_voters();
         let silence = if needs_all { SURVEY_DEADLINE } else { OPEN_DEADLINE };
@@ -411,6 +426,7 @@ impl Startup<'_> {
                 let opened = Err(BackendError::new(ErrorKind::Unavailable, "not opened yet"));
                 return Ok((Attached { spec: spec.clone(), record, opened }, None));
             }
+
             let writes = self.options.intent.writes() && !record.read_only;
             let as_opened = if writes { spec.clone() } else { spec.read_only() };
             let opened = open_backend_within(
@@ -421,16 +437,19 @@ impl Startup<'_> {
                 false,
                 silence,
             )?;
+
             let opened = opened.map(|backend| wrap::for_spec(backend, deadline, spec));
             let expected = BackendNote::load(namespace, &spec.id).map_err(failed)?.marker;
             let marker = opened.as_ref().ok().and_then(|backend| backend.id());
             let as_expected = expected.map(|expected| Some(expected) == marker);
             Ok((Attached { spec: spec.clone(), record, opened }, as_expected))
         };
+
         let mut all: Vec<(Attached, Option<bool>)> =
             in_parallel(&config.backends, attach).into_iter().collect::<Result<_>>()?;
         // When two backends are aliases, the first in this order is kept.
         all.sort_by_key(|(one, expected)| (*expected == Some(false), one.record.draining));
+
         let mut kept: Vec<Attached> = Vec::new();
         for (mut one, as_expected) in all {
             let alias = one.opened.as_ref().ok().and_then(|backend| {
@@ -444,6 +463,7 @@ impl Startup<'_> {
                     (!known_distinct).then(|| (other.spec.id.clone(), same))
                 })
             });
+
             match alias {
                 Some((primary, Some(true))) if as_expected != Some(false) => {
                     let notice = aliases::merge(
@@ -459,6 +479,7 @@ impl Startup<'_> {
                 Some((primary, _)) => one.opened = Err(alias_error(&primary)),
                 None => {}
             }
+
             // A recovery never reaches the nodes' stores, and its report names them.
             let is_expected = self.options.recovered.is_some() && node_of(&one.spec.url).is_some();
             if let Err(error) = &one.opened
@@ -470,6 +491,7 @@ impl Startup<'_> {
             }
             kept.push(one);
         }
+
         let mut records = records()?;
         for one in &mut kept {
             one.record = records.remove(&one.spec.id).unwrap_or_default();
@@ -499,13 +521,16 @@ impl Startup<'_> {
                 node.force,
                 SURVEY_DEADLINE,
             )?;
+
             session.floor = floor_after(survey);
             return Ok(election);
         }
+
         let mut own: Vec<String> = session.previous.iter().cloned().collect();
         for one in &survey.backends {
             own.extend(BackendNote::load(namespace, &one.id).map_err(failed)?.claim);
         }
+
         let once = std::sync::Once::new();
         let waiting = |owner: &OwnerRecord, timeout: Duration| {
             once.call_once(|| {
@@ -516,6 +541,7 @@ impl Startup<'_> {
                 ));
             });
         };
+
         match survey.take_ownership(&session.ownership, &own, &waiting, SURVEY_DEADLINE) {
             Ok(Takeover::Unowned) => Ok(None),
             Ok(Takeover::Taken) => {
@@ -551,6 +577,7 @@ impl Startup<'_> {
         {
             return Ok(());
         }
+
         let journal = survey.read_journal();
         journal.copy.save_patches(&history.vector, &checkpoints)?;
         if journal.failures.is_empty() && survey.backends.len() == configured {
@@ -583,6 +610,7 @@ impl Startup<'_> {
         if checkpoints.join(PATCH_FILE).try_exists().map_err(failed)? {
             return Ok(false);
         }
+
         let mut survey = survey();
         let journal = survey.read_journal();
         if let Err(error) = journal.copy.save_patches(&history.vector, &checkpoints) {
@@ -610,6 +638,7 @@ impl Startup<'_> {
         if survey.is_within(history) {
             return Ok(false);
         }
+
         let journal = survey.read_journal();
         for head in survey.heads() {
             let head = head.with_journal(&journal.copy).map_err(failed)?;
@@ -617,6 +646,7 @@ impl Startup<'_> {
             if relation != Relation::Ahead || conflicts.contain(&head.manifest) {
                 continue;
             }
+
             match rebuild::fast_forward(self.dir, (namespace, history), &head, survey)? {
                 Outcome::Staged(unsent) => {
                     let sequence = head.manifest.sequence;
@@ -634,6 +664,7 @@ impl Startup<'_> {
                 }
             }
         }
+
         Ok(false)
     }
 }

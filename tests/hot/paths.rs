@@ -76,6 +76,7 @@ fn create(engine: Arc<dyn Engine>, dir: Option<TempDir>) -> Work {
         target: Vec::new(),
         now: NOW,
     };
+
     let file = node(FileKind::File);
     let folder = node(FileKind::Directory);
     let mut folders = 0u32;
@@ -123,6 +124,7 @@ fn content(n: u64) -> (Cid, ContentRecord) {
     if n % 10 != 1 {
         copies.push(copy(backend(n + 1 + n / 20 % 19)));
     }
+
     let record = ContentRecord {
         size: 4096 + n % 1000,
         tsize: 4096 + n % 1000,
@@ -160,6 +162,7 @@ fn read_rows() -> Work {
     for (root, record) in (0..2000).map(content) {
         writer.push(&Change::Content(root, Some(record))).unwrap();
     }
+
     writer.finish().unwrap();
     Box::new(move || {
         let _kept = &dir;
@@ -176,6 +179,7 @@ fn plans() -> Work {
         backend_table.add(backend(n), String::new(), settings, row, NOW);
         backend_table.opened(&backend(n), facts, NOW);
     }
+
     let places = backend_table.locations();
     let policy = "min=2,target=3,max=5".parse::<Policy>().unwrap();
     let contents: Vec<_> = (0..5000).map(content).collect();

@@ -58,6 +58,7 @@ fn commit_of(
         created_s: copy.at.seconds,
         accessed_s: 0,
     };
+
     let root = Some(root.parse()?);
     Ok(ContentCommit {
         ino,
@@ -83,6 +84,7 @@ fn main() -> anyhow::Result<()> {
     let create = |parent: Ino, number: usize, kind: FileKind| -> anyhow::Result<_> {
         Ok(namespace.create(parent, &Name::new(number.to_string())?, &new_node(kind, now))?)
     };
+
     let mut lines = std::io::stdin().lock().lines().enumerate().peekable();
     while let Some(&(first, _)) = lines.peek() {
         let directory = create(Ino::ROOT, first / FILES_PER_DIRECTORY, FileKind::Directory)?.ino;
@@ -93,6 +95,7 @@ fn main() -> anyhow::Result<()> {
         }
         ensure!(!namespace.commit_contents(&commits)?.contains(&false), "a commit was refused");
     }
+
     namespace.engine().persist()?;
     Ok(())
 }

@@ -76,6 +76,7 @@ impl World {
             return;
         }
         self.note(format!("{id} is removed{}", if cut { ", and a crash" } else { "" }));
+
         // Count the backend's replicas as lost to faults.
         let known = self.contents.keys().chain(self.removed.keys());
         let good: Vec<Cid> = known.filter(|r| self.places[place].is_good(r)).copied().collect();
@@ -87,6 +88,7 @@ impl World {
         for known in [&mut left.read, &mut left.stored] {
             known.clear();
         }
+
         if cut {
             self.crash();
         } else {
@@ -102,6 +104,7 @@ impl World {
             Some((number, Standing::Good)) => copy.is_proven() && places.all[number].readable,
             _ => false,
         };
+
         self.contents.keys().any(|root| {
             let record = self.content(root).unwrap();
             record.good_copies().any(|copy| copy.backend == *id)
@@ -114,10 +117,12 @@ impl World {
         let id = self.places[place].id.clone();
         self.note(format!("{id} is added"));
         self.clear(&id);
+
         let mut aside = std::mem::take(&mut self.places[place].aside);
         if let Some(random) = &mut self.administrator {
             aside.retain(|_, _| random.u8(0..4) > 0);
         }
+
         let joined = &mut self.places[place];
         (joined.member, joined.truth) = (true, aside);
         // Old replicas count only after they are read back or uploaded again: see `check`.
@@ -182,6 +187,7 @@ impl World {
             backend_table.set_read_only(id, false, now);
             backend_table.set_paused(Some(id), false);
         }
+
         backend_table.set_paused(None, false);
         drop(backend_table);
         self.machine.pauses_changed();

@@ -12,12 +12,14 @@ impl World {
         if !self.cache || self.random.bool() {
             return;
         }
+
         let here: Vec<Cid> = self.places[0].truth.keys().copied().collect();
         for root in here {
             let Some(record) = self.content(&root) else { continue };
             if self.machine.queues().lock().is_busy(&root) || self.random.bool() {
                 continue;
             }
+
             let confirmed = self.confirmed(0, &root);
             let places = self.machine.locations();
             let policy = self.machine.policy_of(&record);
@@ -31,6 +33,7 @@ impl World {
                 if proofs < usize::from(policy.min) {
                     self.fail(&format!("{} is evicted with {proofs} proven copies", short(&root)));
                 }
+
                 self.note(format!("local {} leaves the cache", short(&root)));
                 self.places[0].truth.remove(&root);
                 self.check_above_min(&root);

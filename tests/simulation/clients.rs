@@ -29,9 +29,11 @@ impl World {
             let now_s = self.clock.now().seconds;
             self.namespace.set_contents_read(&[(root, now_s)], 3600).unwrap();
         }
+
         if self.contents.len() >= CONTENTS {
             return;
         }
+
         self.numbers += 1;
         let number = self.numbers;
         let again = self.random.usize(0..3 * REMOVED);
@@ -51,6 +53,7 @@ impl World {
             target: Vec::new(),
             now,
         };
+
         let name = Name::new(format!("file-{number}")).unwrap();
         let created = self.namespace.create(Ino::ROOT, &name, &node).unwrap();
         let local = CopyRecord {
@@ -59,6 +62,7 @@ impl World {
             at: now,
             method: VerifyMethod::Written,
         };
+
         // Half of the files are small, so that they are batched.
         let size = if self.random.bool() { 1 << 12 } else { self.random.u64(1..64 << 20) };
         let below =
@@ -79,6 +83,7 @@ impl World {
             created_s: now.seconds,
             accessed_s: now.seconds,
         };
+
         let commit = ContentCommit {
             ino: created.ino,
             version: created.inode.version,
@@ -90,6 +95,7 @@ impl World {
             mtime: now,
         };
         assert_eq!(self.namespace.commit_contents(&[commit]).unwrap(), [true]);
+
         self.places[0].put(&root, true, usize::MAX);
         let known = TrackedContent {
             file: (name, created.ino),
@@ -102,6 +108,7 @@ impl World {
         if policy.level != Level::LocalDurability {
             self.machine.queues().lock().hurry(&root);
         }
+
         self.machine.ask_for(&[root]);
         self.note(format!("write {} {policy}", short(&root)));
         self.acknowledge();
@@ -138,6 +145,7 @@ impl World {
         let Some(root) = self.random.choice(all) else { return };
         let (number, policy) = policies::any(&mut self.random);
         self.note(format!("policy of {} is {policy}", short(&root)));
+
         let change = &mut |_: &Cid, record: &mut ContentRecord, _: &mut _| {
             record.policies = vec![number];
         };
@@ -147,6 +155,7 @@ impl World {
             // After a policy change, the guarantee is at most the new minimum.
             known.acked = known.acked.map(|acked| acked.min(usize::from(policy.min)));
         }
+
         self.machine.request_sweep();
         self.save();
     }
@@ -163,6 +172,7 @@ impl World {
             record.copies.retain(|copy| !is_aged(copy, age, now));
             let policy = self.machine.policy_of(&record);
             let progress = LevelProgress::of(Some(&record), &policy, &places);
+
             // The daemon does not wait for more replicas than are possible; it reports that.
             let possible = self.possible_copies(&record, &policy, &places);
             let level = Requirement::new(progress.have, progress.want, possible);
@@ -172,9 +182,11 @@ impl World {
                 acked.push((*root, progress.held.min(policy.target.into())));
             }
         }
+
         if acked.is_empty() {
             return;
         }
+
         for (root, have) in acked {
             let well = self.good_domains(&root);
             self.note(format!("acknowledged {} with {have}, {well} good", short(&root)));
@@ -182,6 +194,7 @@ impl World {
                 known.acked = Some(have);
             }
         }
+
         // An acknowledgement makes the metadata durable.
         self.save();
     }
@@ -197,6 +210,7 @@ impl World {
         if policy.level != Level::Tiered {
             return places.configured(&held, policy);
         }
+
         let mut domains = DomainSet::default();
         for (number, place) in places.all.iter().enumerate() {
             let simulated = self.places.iter().find(|known| known.id == place.id);
@@ -207,6 +221,7 @@ impl World {
                 domains.insert(places.domain(number, policy.distinct));
             }
         }
+
         domains.len()
     }
 
@@ -224,6 +239,7 @@ impl World {
             Level::Tiered => policy.tiers[0].copies.into(),
             Level::Progressive => 1,
         };
+
         let tiered = policy.level == Level::Tiered;
         let counts = |place: &&Location| {
             place.is_good(root) && place.member && (!tiered || is_first(place, policy))

@@ -98,6 +98,7 @@ impl World {
         let known = self.contents.keys().chain(self.removed.keys());
         let good: Vec<Cid> = known.filter(|r| self.places[place].is_good(r)).copied().collect();
         change(&mut self.places[place]);
+
         // A cached copy is not part of any guarantee.
         let counts = !self.cache || place > 0;
         for root in good.iter().filter(|_| counts) {
@@ -105,6 +106,7 @@ impl World {
                 self.lost(root);
             }
         }
+
         // Check immediately, while the damage is attributable to this fault alone.
         self.check();
     }
@@ -135,10 +137,12 @@ impl World {
         for place in &mut self.places {
             place.heal();
         }
+
         let ids: Vec<_> = self.places.iter().skip(1).map(|place| place.id.clone()).collect();
         for id in ids {
             self.backend_table.write().set_draining(&id, false);
         }
+
         if self.administrator.is_some() {
             self.release_all();
         }

@@ -33,6 +33,7 @@ impl World {
             if self.places[place].collected_at > self.now {
                 continue;
             }
+
             self.places[place].collected_at = self.now + self.random.u64(HOUR..18 * HOUR);
             let at = &self.places[place];
             if place == 0 {
@@ -66,22 +67,26 @@ impl World {
                 ControlFlow::Continue(())
             })
             .unwrap();
+
         (marks, spared, given_up)
     }
 
     fn collect_at(&mut self, place: usize) {
         let id = self.places[place].id.clone();
         let (mut marks, spared, given_up) = self.mark(&id);
+
         // Write a checkpoint of the marked state before deleting anything.
         self.save();
         let (due, waiting): (Vec<Cid>, Vec<Cid>) =
             given_up.into_iter().partition(|root| self.may_collect(place, root));
         marks.extend(waiting.iter().flat_map(blocks));
+
         for root in due {
             if !self.may_collect(place, &root) {
                 marks.extend(blocks(&root));
                 continue;
             }
+
             self.check_release(place, &root, true);
             self.note(format!("{id} {} deleted", short(&root)));
             let gone: Vec<Block> = blocks(&root).collect();
@@ -94,6 +99,7 @@ impl World {
                     return;
                 }
             }
+
             self.machine.deleted(&[root], &id).unwrap();
             self.check_above_min(&root);
         }
@@ -130,11 +136,13 @@ impl World {
                 keep.insert(block, since);
             }
         }
+
         for block in keep.keys() {
             if let Block::Root(root) = block {
                 marks.extend(blocks(root));
             }
         }
+
         self.namespace
             .each_content(&mut |root, record| {
                 if record.refs == 0 && counts_at(record, id) && !due.contains(&Block::Root(*root)) {
@@ -144,11 +152,13 @@ impl World {
             })
             .unwrap();
         self.places[place].condemned = keep;
+
         // Roots sort before leaves, so they are processed first.
         for block in due {
             if marks.contains(&block) {
                 continue;
             }
+
             if let Block::Root(root) = &block {
                 match self.machine.let_go(root, id).unwrap() {
                     DeletionCheck::Wanted => {
@@ -159,6 +169,7 @@ impl World {
                     DeletionCheck::Gone => {}
                 }
             }
+
             self.places[place].set(block, None);
             if self.random.u8(0..32) == 0 && !self.calm {
                 return;
@@ -190,6 +201,7 @@ impl World {
                 ControlFlow::Continue(())
             })
             .unwrap();
+
         let now_s = self.clock.now().seconds;
         self.namespace.remove_unreferenced(&roots, (now_s, now_s - KEEP_S)).unwrap();
         let here = &mut self.places[0];
@@ -217,6 +229,7 @@ impl World {
                 ControlFlow::Continue(())
             })
             .unwrap();
+
         if let Some(what) = broken {
             self.fail(&format!("{} has a copy by its row, and we deleted {what}", at.id));
         }

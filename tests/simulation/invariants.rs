@@ -44,6 +44,7 @@ impl World {
                 ));
             }
         }
+
         let late = u64::try_from(GRACE.as_millis()).unwrap() + HOUR;
         let known = self.machine.locations();
         for place in self.places.iter().filter(|place| !place.up) {
@@ -52,6 +53,7 @@ impl World {
                 self.fail(&format!("{} is away for long, and copies there count", place.id));
             }
         }
+
         self.check_doubts();
         if self.machine.queues().lock().len() > 8192 * self.places.len() {
             self.fail("the window of the queue has no bound");
@@ -68,6 +70,7 @@ impl World {
                 && place.doubted_at > 0
                 && self.now - place.doubted_at < 12 * HOUR
         };
+
         for place in self.places.iter().filter(lately) {
             let since = |times: &BTreeMap<Cid, u64>, root: &Cid| {
                 times.get(root).is_some_and(|at| *at >= place.doubted_at)
@@ -125,6 +128,7 @@ impl World {
             })
             .map(|(_, other)| &other.domain)
             .collect();
+
         let policy = self.policy(&record);
         let held = if deleted {
             self.possible(&record, &policy)
@@ -174,6 +178,7 @@ impl World {
                 self.check_settled(&root, &record);
             }
         }
+
         let members = (0..self.places.len()).filter(|place| self.places[*place].member);
         members.for_each(|place| self.check_whole(place));
         self.check_copy_counts();
@@ -181,6 +186,7 @@ impl World {
             let backend_table = self.backend_table.read();
             let moving: Vec<Cid> = backend_table.moves().contents().copied().collect();
             drop(backend_table);
+
             let plans = moving.iter().map(|root| {
                 let record = self.content(root);
                 let policy = record.as_ref().map(|record| self.policy(record).to_string());
@@ -189,6 +195,7 @@ impl World {
             let plans = plans.collect::<Vec<_>>().join("\n");
             self.fail(&format!("copies are still to be moved: {left:?}\n{plans}"));
         }
+
         let stats = self.namespace.stats();
         if stats.pins_by_state != by_state {
             self.fail(&format!("{:?} is counted, {by_state:?} is there", stats.pins_by_state));
@@ -209,6 +216,7 @@ impl World {
         let plan = self.plan_of(root);
         let places = self.machine.locations();
         let copies = places.copies(record, &policy);
+
         // A replica that its tier no longer needs is kept while nothing can replace it.
         let stays = matches!(plan, Plan::Stuck(_)) && !policy.tiers.is_empty();
         if good < wanted || (copies > usize::from(policy.max) && !stays) {
@@ -219,15 +227,18 @@ impl World {
                 policy.max
             ));
         }
+
         if record.pin != judge(policy.min, policy.target, policy.max, copies) {
             self.fail(&format!("{} is {:?} with {copies} copies", short(root), record.pin));
         }
+
         for copy in record.copies.iter().filter(|copy| !self.is_cached(copy)) {
             let place = self.places.iter().find(|place| place.id == copy.backend).unwrap();
             if copy.is_proven() && !place.is_good(root) {
                 self.fail(&format!("{} is no good copy of {}", copy.backend, short(root)));
             }
         }
+
         if let Some(row) = self.namespace.queue_row(root).unwrap().filter(|_| !stays) {
             self.fail(&format!("{} is queued: {row:?} {plan:?} {record:?}", short(root)));
         }
@@ -247,12 +258,14 @@ impl World {
                 .filter(|place| place.is_good(root))
                 .map(|place| &place.domain)
                 .collect();
+
             let free = there.clone().find(|place| {
                 places.number(&place.id).is_some_and(|number| {
                     places.all[number].takes(record.stored_bytes())
                         && !held.contains(places.domain(number, policy.distinct))
                 })
             });
+
             let lacks = have.len() < rule.copies.into();
             let all = held.len() >= policy.max.into();
             if let Some(free) = free.filter(|_| lacks && !all) {
@@ -287,6 +300,7 @@ impl World {
         {
             return;
         }
+
         self.counted = Some(now);
         let mut found = CopyCounts::default();
         for root in self.contents.keys() {
@@ -302,6 +316,7 @@ impl World {
                 }
             }
         }
+
         let counted = places.count(&self.namespace.stats());
         if counted != found {
             self.fail(&format!("{counted:?} is counted, {found:?} is there"));
@@ -320,10 +335,12 @@ impl World {
         if policy.tiers.is_empty() {
             return places.configured(&places.held(&record.copies, Domain::Device), policy);
         }
+
         let timely = |place: &&Location| {
             let rules = policy.tiers.iter().filter(|rule| place.tier == Some(rule.tier.as_str()));
             rules.clone().next().is_none() || rules.clone().any(|rule| self.is_wanted(rule, record))
         };
+
         let takes = |place: &&Location| {
             places.get(&place.id).is_some_and(|known| {
                 known.holds_copies()

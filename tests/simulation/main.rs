@@ -75,6 +75,7 @@ fn each_seed(count: u64, world: &(dyn Fn(u64) -> World + Sync)) {
             });
         }
     });
+
     // Write directly to stderr, because the harness shows captured output only for failed tests.
     let ended = ended.into_inner();
     let hours = hours.into_inner();

@@ -43,6 +43,7 @@ static POLICIES: LazyLock<Policies> = LazyLock::new(|| {
             }
         }
     }
+
     Policies { book: Arc::new(PolicyBook::new(kept)), policies }
 });
 

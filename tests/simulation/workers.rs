@@ -43,6 +43,7 @@ impl World {
             };
             outcomes.push((task.root, outcome));
         }
+
         outcomes
     }
 
@@ -67,11 +68,13 @@ impl World {
         if self.is_read_only(place) {
             return self.tell(place, ErrorKind::ReadOnly);
         }
+
         // An upload needs no source if the backend already has every block.
         let there = task.job == Job::Send && self.places[place].has(&root);
         if !there && !self.has_source(&root, place, task.job == Job::Repair) {
             return Outcome::Failed("no good copy in reach".into());
         }
+
         if !self.places[place].lies {
             // An unreliable backend may accept the first blocks and reject the rest.
             let cut = self.random.u8(0..100) < self.places[place].refuses;
@@ -80,14 +83,17 @@ impl World {
                 return self.tell(place, ErrorKind::Throttled);
             }
         }
+
         if self.random.u8(0..100) < self.places[place].applied_then_failed {
             return self.tell(place, ErrorKind::Other);
         }
+
         if !self.places[place].is_good(&root) {
             // A false acknowledgement counts as a lost replica.
             self.places[place].claimed(&root);
             self.lost(&root);
         }
+
         let now = self.now;
         self.places[place].stored.insert(root, now);
         let id = self.places[place].id.clone();
@@ -103,6 +109,7 @@ impl World {
         if self.places[0].is_good(root) {
             return true;
         }
+
         let in_reach = |(n, place): (usize, &crate::location::Location), block| {
             (n == 0 || (n != but && place.up && place.member))
                 && place.block(&block) == Some(BlockState::Good)
@@ -112,6 +119,7 @@ impl World {
             self.places[0].put(root, true, usize::MAX);
             return true;
         }
+
         let stays = |block| mended && self.places[but].block(&block) == Some(BlockState::Good);
         blocks(root).all(|block| reached(block) || stays(block))
     }
@@ -133,6 +141,7 @@ impl World {
             self.backend_table.write().unread(&id, now);
             return None;
         }
+
         if place == 0 && !self.places[0].is_good(root) && !self.has_source(root, 0, false) {
             return Some(Outcome::Bad(CopyState::Corrupt));
         }
@@ -141,6 +150,7 @@ impl World {
             self.places[place].read.insert(*root, now);
             return Some(Outcome::Verified(VerifyMethod::ReadBack));
         }
+
         let whole = self.places[place].has(root);
         Some(Outcome::Bad(if whole { CopyState::Corrupt } else { CopyState::Lost }))
     }

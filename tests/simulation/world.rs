@@ -114,6 +114,7 @@ impl World {
             place.price = random.u64(0..4);
             places.push(place);
         }
+
         let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1_700_000_000, nanoseconds: 0 }));
         let engine = Arc::new(MemoryEngine::default());
         let (namespace, backend_table, machine) = open(&engine, &clock, (&places, cache), seed);
@@ -177,6 +178,7 @@ impl World {
             self.step();
         }
         self.calm_down();
+
         // Allow enough time for the scrub to find silent corruption.
         let end = self.now + 3 * u64::try_from(SCRUB.as_millis()).unwrap() + 2 * HOUR;
         while self.now < end {
@@ -213,6 +215,7 @@ impl World {
             self.clock.advance(Duration::from_millis(step));
             self.now = next;
             self.collect();
+
             if work.is_some_and(|ends| ends <= self.now) {
                 self.finish_one();
             } else if self.now >= until {
@@ -222,6 +225,7 @@ impl World {
             }
             self.pump();
         }
+
         self.probe();
         self.pump();
     }
@@ -264,17 +268,21 @@ impl World {
             if round > 10_000 {
                 self.fail("the scheduler turns for ever");
             }
+
             if round == 0 {
                 self.move_some();
             }
+
             let turn = self.machine.turn().unwrap();
             // This scans all pins, so run it on only a quarter of the ticks.
             if round == 0 && self.now.is_multiple_of(4) {
                 self.check_copy_counts();
             }
+
             for id in &turn.given_up {
                 self.note(format!("given up {id}"));
             }
+
             let started = self.start_work();
             if !started && !turn.more {
                 break;
@@ -302,6 +310,7 @@ impl World {
                 if self.busy.contains_key(&(place, worker)) {
                     continue;
                 }
+
                 let tasks = match self.machine.take(&self.places[place].id, worker) {
                     Taken::Tasks(tasks) => tasks,
                     Taken::Later(until) => {
@@ -310,6 +319,7 @@ impl World {
                     }
                     Taken::Empty => continue,
                 };
+
                 started = true;
                 self.numbers += 1;
                 let slow = self.places[place].slow;
@@ -318,11 +328,13 @@ impl World {
                 let ends = self.now + takes;
                 self.busy.insert((place, worker), number);
                 self.running.push(Reverse(Running { ends, number, place, worker }));
+
                 // Half of the batches take effect even if a crash interrupts them.
                 let early = self.random.bool();
                 self.tasks.insert(number, (tasks, early));
             }
         }
+
         started
     }
 
@@ -344,6 +356,7 @@ impl World {
         let before: Vec<Option<CopyState>> =
             outcomes.iter().map(|(root, _)| self.state_at(root, &id)).collect();
         self.machine.record(&id, &outcomes, &mut |_, _, _| {}).unwrap();
+
         for ((root, outcome), before) in outcomes.iter().zip(before) {
             let after = self.state_at(root, &id);
             self.note(format!("{id} {} {outcome:?}: {before:?} -> {after:?}", short(root)));
@@ -367,6 +380,7 @@ impl World {
         {
             return Some(Rc::clone(record));
         }
+
         let record = Rc::new(self.namespace.content(root).unwrap()?);
         known.insert(*root, (row, Rc::clone(&record)));
         Some(record)
@@ -414,22 +428,26 @@ impl World {
                 early.then_some((running.place, tasks))
             })
             .collect();
+
         for (place, tasks) in running {
             // Apply the effect without recording the outcome.
             let sends: Vec<Task> = tasks.into_iter().filter(|t| t.job != Job::Release).collect();
             self.work(place, &sends);
         }
+
         self.tasks.clear();
         self.busy.clear();
         let known: Vec<(Cid, BackendId)> = self.known_copies();
         self.engine = Arc::new(MemoryEngine::with_state(&self.saved));
         self.counted = None;
+
         // Pins that were not durable may have left blocks at any location.
         let lost = self.contents.extract_if(.., |_, known| !known.durable);
         self.removed.extend(lost.map(|(root, known)| (root, known.losses)));
         let (namespace, backend_table, machine) =
             open(&self.engine, &self.clock, (&self.places, self.cache), self.random.u64(..));
         (self.namespace, self.backend_table, self.machine) = (namespace, backend_table, machine);
+
         // An unrecorded replica counts as lost until it is rediscovered.
         let left: BTreeSet<(Cid, BackendId)> = self.known_copies().into_iter().collect();
         for (root, _) in known.iter().filter(|copy| !left.contains(copy)) {
@@ -487,6 +505,7 @@ fn open(
     for place in places.iter().skip(1).filter(|place| place.member) {
         join(&mut backend_table, place, known.remove(&place.id).unwrap_or_default(), now);
     }
+
     let backend_table = Arc::new(RwLock::new(backend_table));
     let options = MachineOptions {
         proof_age: Duration::from_hours(24),
@@ -498,6 +517,7 @@ fn open(
         seed,
         ..MachineOptions::default()
     };
+
     let clock = Arc::clone(clock) as Arc<dyn Clock>;
     let book = policies::book();
     let names = Arc::clone(&namespace);

@@ -12,9 +12,11 @@ fn full_recovery_from_one_backend() {
     world.run_ok("cp", &["-a", &world.text("tree"), &mount.text("copy")]);
     let status = world.folder("volume").status();
     assert_eq!(status["files"], 54, "{status}");
+
     for key in ["total", "at_target", "below_target", "below_min", "over_max", "unverified"] {
         assert!(status["pins"][key].is_u64(), "{key}: {status}");
     }
+
     world.cairn_ok(&["sync", mount.at.to_str().unwrap()]);
     mount.umount().ok();
     fs::remove_dir_all(world.path("volume")).unwrap();
@@ -26,6 +28,7 @@ fn full_recovery_from_one_backend() {
         "--volume",
         &world.text("again"),
     ]);
+
     let (mount, _) = world.folder("again").mount_apart(&[]);
     world.assert_same_tree(&world.path("tree"), &mount.path("copy"));
     world.cairn_ok(&["fsck", "--volume", &world.text("again"), "--deep"]);
@@ -50,6 +53,7 @@ fn fsynced_file_survives_immediate_disk_loss() {
     std::os::unix::fs::FileExt::write_all_at(&file, b"do not lose", 0).unwrap();
     file.sync_all().unwrap();
     drop(file);
+
     // Skip the unmount and checkpoint, so that recovery relies on fsync alone.
     mount.kill();
     fs::remove_dir_all(world.path("volume")).unwrap();
@@ -66,6 +70,7 @@ fn offline_backend_blocks_nothing_and_catches_up() {
     fs::rename(world.path("c"), world.path("c.away")).unwrap();
     fs::write(mount.path("while"), b"2").unwrap();
     assert_eq!(fs::read(mount.path("while")).unwrap(), b"2");
+
     fs::rename(world.path("c.away"), world.path("c")).unwrap();
     world.cairn_ok(&["umount", mount.at.to_str().unwrap(), "--timeout", "60"]);
     mount.forget();
@@ -88,8 +93,10 @@ fn corrupt_local_block_is_fetched_and_repaired() {
         bytes[at] ^= 1;
         fs::write(&path, bytes).unwrap();
     }
+
     let found = world.cairn_fails(6, &["fsck", "--deep", "--volume", &world.text("volume")]);
     assert!(found.contains("corrupt"), "{found}");
+
     let mount = world.folder("volume").mount();
     assert_eq!(fs::read(mount.path("small")).unwrap(), b"unique small content");
     mount.umount().ok();

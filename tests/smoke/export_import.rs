@@ -31,11 +31,13 @@ fn export_with_metadata_round_trips() {
                 "--metadata",
             ])
             .ok();
+
         world.cairn(&["car", "verify", car]).ok();
         let back = mount.text(&format!("back-{version}"));
         world.cairn(&["import", car, &back]).ok();
         let found = snapshot(back.as_ref());
         assert_eq!(difference(&original, &found), [""; 0], "CARv{version}");
+
         let cids = world.cairn(&["cid", &mount.text("tree"), &back]).ok().stdout;
         let cids: Vec<&str> = cids.lines().filter_map(|line| line.split(' ').next()).collect();
         assert_eq!(cids[0], cids[1]);
@@ -52,12 +54,14 @@ fn import_is_visible_to_concurrent_observers() {
         fs::create_dir(mount.path(&format!("tree/d{n}"))).unwrap();
         fs::write(mount.path(&format!("tree/d{n}/f")), vec![1; n + 1]).unwrap();
     }
+
     let original = snapshot(&mount.path("tree"));
     let car = world.path("tree.car");
     let car = car.to_str().unwrap();
     world.cairn(&["export", &mount.text("tree"), "-o", car, "--metadata"]).ok();
     let inotify = inotify::init(CreateFlags::NONBLOCK).unwrap();
     inotify::add_watch(&inotify, mount.path(""), WatchFlags::CREATE | WatchFlags::MOVE).unwrap();
+
     let ended = AtomicBool::new(false);
     let hidden = std::thread::scope(|scope| {
         let watcher = scope.spawn(|| {
@@ -73,9 +77,11 @@ fn import_is_visible_to_concurrent_observers() {
     });
     assert_eq!(difference(&original, &snapshot(&mount.path("back"))), [""; 0]);
     assert!(!hidden.is_empty(), "the watcher should see the import's temporary paths");
+
     for path in hidden {
         assert!(fs::symlink_metadata(&path).is_err(), "{} should be removed", path.display());
     }
+
     let mut buffer = [std::mem::MaybeUninit::uninit(); 4096];
     assert!(
         inotify::Reader::new(&inotify, &mut buffer).next().is_err(),
@@ -114,6 +120,7 @@ fn plain_export_has_directory_cid_as_only_root() {
     fs::write(mount.path("d/two"), vec![2; 3_000_000]).unwrap();
     let car = world.path("d.car");
     world.cairn(&["export", &mount.text("d"), "-o", car.to_str().unwrap()]).ok();
+
     let verified = world.cairn(&["--json", "car", "verify", car.to_str().unwrap()]).ok().json();
     let cid = world.cairn(&["cid", &mount.text("d")]).ok().stdout;
     assert_eq!(verified["roots"], serde_json::json!([cid.split(' ').next().unwrap()]));
@@ -136,6 +143,7 @@ fn archives_go_through_pipes() {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
+
     let import = Command::new(program)
         .args(["import", "-", &mount.text("copy")])
         .stdin(export.stdout.take().unwrap())
@@ -154,6 +162,7 @@ fn corrupt_archives_report_location_and_roll_back() {
     fs::write(mount.path("d/file"), vec![5; 2_000_000]).unwrap();
     let car = world.path("good.car");
     world.cairn(&["export", &mount.text("d"), "-o", car.to_str().unwrap()]).ok();
+
     let good = fs::read(&car).unwrap();
     let mut flipped = good.clone();
     let middle = flipped.len() / 2;
@@ -173,6 +182,7 @@ fn corrupt_archives_report_location_and_roll_back() {
         names.sort();
         assert_eq!(names, ["d"], "the import of {name} should leave nothing behind");
     }
+
     let said = world.cairn(&["car", "verify", world.path("flipped").to_str().unwrap()]).stderr;
     assert!(said.contains("offset") && said.contains("bafk"), "{said}");
     world.cairn(&["import", "nowhere.car", &mount.text("dest")]).fails(3, &["nowhere.car"]);
@@ -189,6 +199,7 @@ set -eu
 { echo head; "$1" export "$2/file" -o -; } > both
 { read -r line; [ "$line" = head ]; "$1" import - "$2/copy"; } < both
 "#;
+
     let mut bash = world.command("bash");
     bash.args(["-c", script, "bash", env!("CARGO_BIN_EXE_cairn")]).arg(&mount.at);
     crate::support::run(bash, std::time::Duration::from_mins(1)).ok();

@@ -18,6 +18,7 @@ fn sql_works_from_cli_and_http() {
     fs::create_dir(site.mount.path("d")).unwrap();
     fs::write(site.mount.path("d/file"), vec![7; 3000]).unwrap();
     volume.cairn(&["sync"]).ok();
+
     let sql = "SELECT path, size, backend FROM files JOIN copies USING (cid) ORDER BY backend";
     let wanted = json!([["d/file", 3000, "b"], ["d/file", 3000, "local"]]);
     let ask =
@@ -25,11 +26,14 @@ fn sql_works_from_cli_and_http() {
     let found = ask(&admin, json!({ "sql": sql }));
     let typed: answers::Found = serde_json::from_str(&found.body).unwrap();
     assert_eq!((Value::from(typed.rows), typed.more), (wanted.clone(), false));
+
     let at = site.mount.text("");
     assert_eq!(world.cairn(&["--json", "query", sql, &at]).ok().json()["rows"], wanted);
+
     let shown = world.cairn(&["query", sql, &at, "--limit", "1"]).ok();
     assert_eq!(shown.stdout, "path    size  backend\nd/file  3000  b\n");
     assert!(shown.stderr.contains("--limit"), "{}", shown.stderr);
+
     ask(&operator, json!({ "sql": sql })).is(403, "forbidden");
     ask(&admin, json!({ "sql": "DELETE FROM inodes" })).is(400, "usage");
     ask(&admin, json!({ "sql": sql, "limit": 0 })).is(400, "usage");

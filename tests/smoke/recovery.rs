@@ -24,6 +24,7 @@ fn all_file_types_survive_remount_and_disk_loss() {
     mount.umount().ok();
     let mount = volume.mount();
     assert_eq!(difference(&original, &snapshot(&mount.path("tree"))), [""; 0], "after a remount");
+
     let cid = world.cairn(&["cid", &mount.text("tree")]).ok().stdout;
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();
@@ -34,6 +35,7 @@ fn all_file_types_survive_remount_and_disk_loss() {
         if full {
             words.push("--full");
         }
+
         volume.cairn(&words).ok();
         let mount = volume.mount();
         let back = snapshot(&mount.path("tree"));
@@ -72,6 +74,7 @@ fn recovered_volume_is_recoverable_and_writes_new_base() {
         fs::remove_dir_all(&volume.dir).unwrap();
         volume.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
     }
+
     let bases = || {
         let entries = fs::read_dir(volume.dir.join("checkpoints")).unwrap();
         entries
@@ -79,6 +82,7 @@ fn recovered_volume_is_recoverable_and_writes_new_base() {
             .count()
     };
     assert_eq!(bases(), 1);
+
     let settings = volume.dir.join("cairn.toml");
     let text = fs::read_to_string(&settings).unwrap();
     fs::write(settings, text.replace("delta_interval_s = 30", "delta_interval_s = 1")).unwrap();
@@ -92,6 +96,7 @@ fn recovery_refuses_bad_target_or_backend() {
     let world = World::new();
     let volume = world.volume(&["b"], "");
     volume.cairn(&["recover", "--from", &world.backend_url("b")]).fails(2, &["already"]);
+
     let fresh = world.path("fresh");
     let recover =
         |from: &str| world.cairn(&["recover", "--from", from, "--volume", fresh.to_str().unwrap()]);
@@ -148,6 +153,7 @@ fn a_damaged_local_block_is_read_from_a_backend_and_repaired() {
         (0..3_000_000u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     fs::write(mount.path("file"), &data).unwrap();
     mount.umount().ok();
+
     let segments = volume.dir.join("store/segments");
     let mut damaged = 0;
     let folders = fs::read_dir(&segments).unwrap().map(|folder| folder.unwrap().path());
@@ -157,6 +163,7 @@ fn a_damaged_local_block_is_read_from_a_backend_and_repaired() {
         damaged += 1;
     }
     assert!(damaged > 0, "no segment was found to damage");
+
     volume.cairn(&["fsck", "--deep"]).fails(6, &["corrupt"]);
     let mount = volume.mount();
     assert!(fs::read(mount.path("file")).unwrap() == data, "the bad copy is never served");
@@ -172,6 +179,7 @@ fn other_programs_can_read_parquet_tables() {
     fs::write(mount.path("file"), b"x").unwrap();
     volume.cairn(&["checkpoint", "--now", "--base"]).ok();
     mount.umount().ok();
+
     let bases: Vec<_> = fs::read_dir(volume.dir.join("checkpoints"))
         .unwrap()
         .map(|entry| entry.unwrap().path())

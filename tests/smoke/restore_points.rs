@@ -37,6 +37,7 @@ fn changes(volume: &Volume<'_>, from: &str) -> Vec<String> {
 /// Waits until a restore point has the current tree, and returns its name.
 fn settled_point(volume: &Volume<'_>, mount: &Mount<'_>) -> String {
     volume.cairn(&["sync"]).ok();
+
     // A point that is later than this call also has the directories' final times.
     let marker = format!("{}", fastrand::u64(..));
     rustix::fs::setxattr(
@@ -46,6 +47,7 @@ fn settled_point(volume: &Volume<'_>, mount: &Mount<'_>) -> String {
         rustix::fs::XattrFlags::empty(),
     )
     .unwrap();
+
     let mut name = String::new();
     wait_until("a restore point has the current tree", || {
         let versions = json(volume, &["versions"]);
@@ -123,6 +125,7 @@ fn restore_in_place_undoes_ransomware_and_can_be_undone() {
     fs::remove_dir_all(path("thesis/drafts")).unwrap();
     fs::write(path("thesis/drafts"), "now a file").unwrap();
     fs::set_permissions(path("thesis"), fs::Permissions::from_mode(0o711)).unwrap();
+
     let expected = [
         "modified /tree/ledger",
         "attributes /tree/thesis/",
@@ -133,8 +136,10 @@ fn restore_in_place_undoes_ransomware_and_can_be_undone() {
         "removed /tree/thesis/one.tex",
     ];
     assert_eq!(changes(&volume, &before), expected);
+
     // Reading fills the kernel's caches, which the restore must not leave stale.
     let damaged = snapshot(&mount.path("tree"));
+
     // Only the restore point keeps the old contents from this collection.
     volume.cairn(&["sync"]).ok();
     volume.cairn(&["config", "set", "replication.collect_grace_s=0"]).ok();
@@ -164,17 +169,20 @@ fn versions_lists_each_state_once_and_times_select_them() {
         settled_point(&volume, &mount);
         settled_point(&volume, &mount);
     }
+
     fs::remove_file(mount.path("file")).unwrap();
     let mut versions = json(&volume, &["versions", "file"])["versions"].take();
     // A point may fall between the truncation and the write.
     versions.as_array_mut().unwrap().retain(|version| version["size"] != 0);
     assert_eq!(column(&versions, "/kind"), ["file", "file", "deleted"]);
+
     let names = column(&versions, "/at/name");
     let times = column(&versions, "/at/time");
     for (time, text) in times.iter().zip(["1", "22"]) {
         volume.cairn(&["restore", "file", "--at", time, "--to", text]).ok();
         assert_eq!(read(&mount, text), text);
     }
+
     volume
         .cairn(&["restore", "file", "--at", "2001-01-01"])
         .fails(3, &["no restore point from", "the oldest is"]);
@@ -259,6 +267,7 @@ fn trash_restores_by_path_also_after_the_checkpoints_are_gone() {
         fs::write(mount.path(name), name).unwrap();
         fs::set_permissions(mount.path(name), fs::Permissions::from_mode(0o640)).unwrap();
     }
+
     settled_point(&volume, &mount);
     fs::remove_dir_all(mount.path("thesis")).unwrap();
     fs::write(mount.path("ledger.db"), "encrypted").unwrap();
@@ -266,6 +275,7 @@ fn trash_restores_by_path_also_after_the_checkpoints_are_gone() {
         fs::write(mount.path(&format!("later-{round}")), "").unwrap();
         volume.cairn(&["checkpoint", "--base"]).ok();
     }
+
     let trash = json(&volume, &["trash", "ls"]);
     let mut paths = column(&trash["contents"], "/path");
     paths.sort_unstable();
@@ -291,6 +301,7 @@ fn golden_restore_points_are_recovered() {
     volume.cairn(&["fsck"]).ok();
     let expected = ["modified /changed", "removed /dir/", "removed /dir/deleted", "added /new"];
     assert_eq!(changes(&volume, "daily-1"), expected);
+
     volume.cairn(&["restore", "/", "--at", "daily-1", "--to", "old"]).ok();
     let mount = volume.mount();
     assert_eq!(read(&mount, "old/changed") + &read(&mount, "old/dir/deleted"), "first\ndeleted\n");

@@ -18,6 +18,7 @@ fn exports_round_trip_with_and_without_metadata() {
     world.cairn_ok(&["export", &mount.text("copy"), "-o", &full, "--metadata"]);
     assert!(world.cairn_ok(&["car", "verify", &plain, "--json"]).contains("\"version\":1"));
     assert!(world.cairn_ok(&["car", "verify", &full, "--json"]).contains("\"indexed\":true"));
+
     world.cairn_ok(&["import", &full, &mount.text("full")]);
     world.assert_same_tree(&world.path("tree"), &mount.path("full"));
     world.cairn_ok(&["import", &plain, &mount.text("plain")]);
@@ -26,11 +27,13 @@ fn exports_round_trip_with_and_without_metadata() {
         fs::read(world.path("tree/sub/large")).unwrap()
     );
     assert_eq!(fs::read_link(mount.path("plain/link")).unwrap().to_str(), Some("sub/file-1"));
+
     // The import, its source and the tree on disk have the same CID.
     let cid =
         |path: &str| world.cairn_ok(&["cid", path]).split_whitespace().next().unwrap().to_owned();
     assert_eq!(cid(&mount.text("copy")), cid(&mount.text("plain")));
     assert_eq!(cid(&mount.text("copy")), cid(&world.text("tree")));
+
     // An imported file can be changed.
     let mut file = fs::OpenOptions::new().append(true).open(mount.path("plain/sub/large")).unwrap();
     file.write_all(b"more").unwrap();
@@ -52,6 +55,7 @@ fn archives_go_through_pipes() {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
+
     let input = export.stdout.take().unwrap();
     let import = world
         .command(cairn)
@@ -75,6 +79,7 @@ fn a_damaged_archive_leaves_nothing_behind() {
     let whole = fs::read(&archive).unwrap();
     let mut flipped = whole.clone();
     flipped[500_000] ^= 1;
+
     let cut = &whole[..whole.len() - 9];
     for (bytes, word) in
         [(&flipped[..], "does not match its hash"), (cut, "truncated"), (b"nonsense", "not a CAR")]

@@ -29,6 +29,7 @@ pub fn import_cycles(tree: &Tree) -> Vec<String> {
         if cycle.len() <= CYCLE_FILES_MAX || cycle.first() != Some(file) {
             continue;
         }
+
         let mut lines = vec![format!(
             "{file}: an import cycle of {} files, at most {CYCLE_FILES_MAX}: \
              move what they share into a file that imports none of them",
@@ -40,6 +41,7 @@ pub fn import_cycles(tree: &Tree) -> Vec<String> {
         }
         found.push(lines.join("\n"));
     }
+
     found
 }
 
@@ -66,6 +68,7 @@ fn import_graph(tree: &Tree) -> Graph<'_> {
             .filter(|target| *target != file);
         graph.insert(file, imports.collect());
     }
+
     graph
 }
 
@@ -87,6 +90,7 @@ fn deepest_file<'a>(files: &BTreeMap<Segments<'_>, &'a str>, path: &[&str]) -> O
 fn named_paths<'a>(module: &[&'a str], code: &'a str) -> Vec<Segments<'a>> {
     let tokens = tokens(code);
     let mut scope = module.to_vec();
+
     // The brace depth outside each inline module that is open.
     let mut inline_modules = Vec::new();
     let mut depth = 0;
@@ -123,6 +127,7 @@ fn named_paths<'a>(module: &[&'a str], code: &'a str) -> Vec<Segments<'a>> {
                     path.push(segment);
                     rest = after;
                 }
+
                 if path.len() > 1 {
                     found.push(resolve(&scope, &path));
                 }
@@ -131,6 +136,7 @@ fn named_paths<'a>(module: &[&'a str], code: &'a str) -> Vec<Segments<'a>> {
         }
         previous = token;
     }
+
     found
 }
 
@@ -156,6 +162,7 @@ fn read_use_tree<'a>(rest: &mut &[&'a str], prefix: &[&'a str]) -> Vec<Segments<
             }
         }
     }
+
     // Nothing follows a trailing comma.
     if path.len() > prefix.len() { vec![path] } else { Vec::new() }
 }
@@ -173,6 +180,7 @@ fn resolve<'a>(scope: &[&'a str], path: &[&'a str]) -> Segments<'a> {
             name => resolved.push(name),
         }
     }
+
     resolved
 }
 
@@ -204,5 +212,6 @@ fn tokens(code: &str) -> Vec<&str> {
         }
         tokens.push(&code[start..end]);
     }
+
     tokens
 }

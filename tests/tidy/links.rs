@@ -30,6 +30,7 @@ fn links<'t>(page: &'t str, text: &'t str) -> impl Iterator<Item = (String, &'t 
                 }
             }
         }
+
         (parts.join("/"), anchor)
     })
 }
@@ -54,11 +55,13 @@ pub(super) fn broken_links(tree: &Tree) -> Vec<String> {
                 }
                 Some(_) => {}
             }
+
             if target != page {
                 linked.insert(target);
             }
         }
     }
+
     let manual = pages(tree).map(|(page, _)| page).filter(|page| page.starts_with("src/docs/"));
     let unlinked = manual.filter(|page| !linked.contains(*page));
     found.extend(unlinked.map(|page| format!("{page}: no page links to it")));

@@ -69,18 +69,21 @@ pub fn code(text: &str) -> String {
             end += 1;
             keep_ends = true;
         }
+
         let end = end.min(chars.len());
         if end == i {
             out.push(at(i));
             i += 1;
             continue;
         }
+
         for j in i..end {
             let is_end = j == i || j + 1 == end;
             out.push(if keep_ends && is_end { at(j) } else { blank(at(j)) });
         }
         i = end;
     }
+
     out
 }
 
@@ -101,12 +104,14 @@ fn without_tests(code: &str) -> String {
                 ')' | ']' => parens = parens.saturating_sub(1),
                 _ => {}
             }
+
             let ends_item = matches!(c, '}' | ';') && depth == 0 && parens == 0;
             if ends_item {
                 end += offset + 1;
                 break;
             }
         }
+
         let blanked: String =
             out[start..end].chars().map(|c| if c == '\n' { '\n' } else { ' ' }).collect();
         // Blanking preserves the character count, but multi-byte characters change the byte length.
@@ -114,6 +119,7 @@ fn without_tests(code: &str) -> String {
         out.replace_range(start..end, &blanked);
         from = start + length;
     }
+
     out
 }
 
@@ -125,6 +131,7 @@ fn test_files(tree: &Tree) -> BTreeSet<String> {
             Some((folder, "mod.rs" | "lib.rs" | "main.rs")) => folder.to_owned(),
             _ => path.trim_end_matches(".rs").to_owned(),
         };
+
         let mut lines = code.lines().map(str::trim).peekable();
         while let Some(line) = lines.next() {
             if line != "#[cfg(test)]" {
@@ -137,6 +144,7 @@ fn test_files(tree: &Tree) -> BTreeSet<String> {
             files.extend(name.map(|name| format!("{folder}/{name}")));
         }
     }
+
     let below = |path: &String| {
         files.iter().any(|test| {
             path.strip_prefix(test.as_str())

@@ -87,6 +87,7 @@ impl<'a> Aside<'a> {
                 continue;
             };
             let original = fs::symlink_metadata(&aside.path)?;
+
             // A name that has become a file of its own must not stay a link in the volume.
             let mut is_equal = *first_inode.get_or_insert(original.ino()) == original.ino();
             if is_equal && original.is_file() && expected.kind == FileKind::File {
@@ -98,6 +99,7 @@ impl<'a> Aside<'a> {
             }
             verdicts.push(is_equal && expected.matches(Attributes::of_plain(&aside.path)?));
         }
+
         Ok(verdicts)
     }
 

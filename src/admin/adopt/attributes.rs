@@ -118,11 +118,13 @@ impl Attributes {
                 len => drop(xattrs.insert(name, value[..len?].to_vec())),
             }
         }
+
         let target = found.is_symlink().then(|| fs::read_link(path)).transpose()?;
         let time = |seconds, nanoseconds: i64| Timestamp {
             seconds,
             nanoseconds: nanoseconds.cast_unsigned() as u32,
         };
+
         Ok(Self {
             kind,
             mode: found.mode() & 0o7777,
@@ -145,6 +147,7 @@ impl Attributes {
             let value = vfs.get_xattr(ino, &name)?;
             xattrs.insert(name, value);
         }
+
         Ok(Self {
             kind: record.kind,
             mode: record.mode,
@@ -176,9 +179,11 @@ impl Attributes {
         for name in vfs.list_xattrs(ino)?.iter().filter(|name| !self.xattrs.contains_key(*name)) {
             vfs.remove_xattr(ino, name)?;
         }
+
         for (name, value) in &self.xattrs {
             vfs.set_xattr(ino, name, value, (false, false))?;
         }
+
         let set = SetAttr {
             mode: Some(self.mode),
             uid: Some(self.uid),

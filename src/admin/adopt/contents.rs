@@ -121,6 +121,7 @@ impl<'v> VolumeFile<'v> {
             Ok(true)
         };
         all_chunks(self.size, |offset| next_plain_chunk(plain, offset), copy)?;
+
         if end != self.size {
             let set = SetAttr { size: Some(self.size), ..SetAttr::default() };
             self.vfs.set_attributes(self.ino, &set).map_err(io::Error::other)?;
@@ -141,11 +142,13 @@ impl<'v> VolumeFile<'v> {
                     start = index * PAGE + page.len();
                 }
             }
+
             plain.write_all_at(&data[start..], offset + start as u64)?;
             writeback.wrote(plain, offset, data.len());
             copied(data.len() as u64);
             Ok(true)
         };
+
         all_chunks(self.size, |offset| self.next_chunk(offset), copy)?;
         if self.size >= CHUNK {
             Writeback::all(plain);

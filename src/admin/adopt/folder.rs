@@ -105,6 +105,7 @@ impl Folder {
         if let Some(work) = self.existing_work_directory()? {
             return Ok(work);
         }
+
         let work = self.top.private(WORK_DIRECTORY.as_ref())?;
         writeln!(
             File::create_new(work.entry(NOTICE))?,

@@ -324,10 +324,12 @@ impl Ledger {
             if cost > space.min(BATCH_BYTES) && !items.is_empty() {
                 break;
             }
+
             count += item.links.len();
             *cursor = item.first().id;
             items.push(item);
         }
+
         Ok(items)
     }
 

@@ -50,9 +50,11 @@ pub(crate) fn adopt(volume: &Volume, folder: &Path, progress: Progress<'_>) -> R
         Transition::Adopting.begin(&volume.dir, folder)?;
     }
     volume.namespace.facts.note_adoption().map_err(failed)?;
+
     // The directories above a new volume must be durable too.
     Folder::open(&volume.dir).and_then(|dir| dir.sync()).map_err(cannot("sync", &volume.dir))?;
     failpoint::reach("adopt.begun");
+
     let is_replacing = make_way(volume, &opened)?;
     let ledger = Ledger::open(&volume.dir)?;
     let mut adoption =
@@ -63,6 +65,7 @@ pub(crate) fn adopt(volume: &Volume, folder: &Path, progress: Progress<'_>) -> R
         }
         return Err(failure);
     }
+
     let moved = adoption.moved;
     end(volume, &opened, ledger)?;
     Ok(moved)
@@ -143,6 +146,7 @@ impl<'a> Adoption<'a> {
             self.meter.total = self.stages.copied + self.ledger.bytes(State::Found)?;
             self.copy_all()?;
             self.protect()?;
+
             // A program that keeps writing must stop the run while the folder is still complete.
             self.originals.discard_outdated()?;
             self.commit()?;
@@ -154,6 +158,7 @@ impl<'a> Adoption<'a> {
                 }
             }
         }
+
         let mut changing = Findings::default();
         for item in self.ledger.batch(State::Found, &mut 0, u64::MAX)? {
             changing.add_at(&self.originals.folder.path.join(item.first().path()), "changed again");
@@ -165,6 +170,7 @@ impl<'a> Adoption<'a> {
     fn tidy(&self) -> Result<()> {
         self.originals.put_all_back()?;
         self.originals.discard_all(State::Copying)?;
+
         // A deleted file must not return: a stale journal would roll its database back. But its
         // owner may have deleted it in the belief that the volume has it.
         if let missing @ 1.. = self.originals.count_missing()? {
@@ -210,6 +216,7 @@ impl<'a> Adoption<'a> {
                 Err(failure) => return Err(failure),
             }
         };
+
         let ledger = self.ledger;
         let is_merging = match ledger.top()?.filter(|top| top.ino.is_some()) {
             Some(top) => top.is_merged,
@@ -220,6 +227,7 @@ impl<'a> Adoption<'a> {
                     || AdoptedFolder::of_volume(&self.volume.dir).is_some()
             }
         };
+
         ledger.top_down(|row| self.make_directory(&row, is_merging))?;
         self.commit()?;
         Ok(survey)
@@ -233,12 +241,14 @@ impl<'a> Adoption<'a> {
             let unlocked = if row.is_merged { Ok(()) } else { set_inode_flags(vfs, ino, 0) };
             return unlocked.map_err(cannot("copy", &shown));
         }
+
         let attributes =
             match self.originals.in_directory("read", &row.path, Attributes::of_plain)? {
                 Some(found) => Attributes { flags: 0, ..found },
                 // It has just vanished. Its copy is removed at the end.
                 None => Attributes::of_inode(vfs, Ino::ROOT).map_err(failed)?,
             };
+
         let mut ino = Ino::ROOT;
         let mut is_merged = is_merging;
         if let Some((parent, name)) = row.parent.zip(row.path.file_name()) {
@@ -255,6 +265,7 @@ impl<'a> Adoption<'a> {
                 attributes.create(vfs, parent, &name).map_err(cannot("copy", &shown))?
             };
         }
+
         if !is_merged {
             attributes.apply_to_inode(vfs, ino).map_err(cannot("copy", &shown))?;
         }
@@ -274,6 +285,7 @@ impl<'a> Adoption<'a> {
         while !is_usable(&conflict_name(name, number))? {
             number += 1;
         }
+
         let chosen = conflict_name(name, number);
         if number > 0 {
             self.moved.renamed.add_at(shown, format_args!("now {}", chosen.display()));
@@ -292,11 +304,13 @@ impl<'a> Adoption<'a> {
             if items.is_empty() {
                 return Ok(());
             }
+
             if cost > space {
                 self.protect()?;
                 self.remove_originals()?;
                 space = spare()?;
             }
+
             space = space.saturating_sub(cost);
             self.reserve_names(&mut items)?;
             for item in &items {
@@ -328,6 +342,7 @@ impl<'a> Adoption<'a> {
             }
             ledger.update(item, State::Copying)?;
         }
+
         ledger.commit()
     }
 
@@ -343,6 +358,7 @@ impl<'a> Adoption<'a> {
                 has_data.then(|| open_for_reading(&directory.entry(name))).transpose()?,
             ))
         });
+
         let found = if_present(opened)?.filter(|(found, _)| found.kind != FileKind::Directory);
         let Some((attributes, plain)) = found else { return Ok(false) };
         let ino = attributes.create(vfs, *parent, &volume_name(copy_name)?);
@@ -350,6 +366,7 @@ impl<'a> Adoption<'a> {
         for link in &item.links[1..] {
             vfs.link(ino, link.parent, &volume_name(&link.copy_name)?).map_err(io::Error::other)?;
         }
+
         // Closing the copy starts its commit, for which a change of attributes would have to wait.
         let mut copy = None;
         if let Some(plain) = plain {
@@ -371,6 +388,7 @@ impl<'a> Adoption<'a> {
         volume.drain(None, &mut |_| self.report())?;
         self.stages.sent_before = volume.registry.uploaded_bytes();
         self.stages.uploaded = self.stages.copied;
+
         for state in DUPLICATED {
             ledger.each_batch(state, |items| {
                 let mut roots = Vec::new();
@@ -379,12 +397,14 @@ impl<'a> Adoption<'a> {
                         roots.extend(volume.namespace.inode(copy).map_err(failed)?.content);
                     }
                 }
+
                 await_contents(volume, &roots)?;
                 self.stages.verified += items.iter().map(Item::bytes).sum::<u64>();
                 self.report();
                 Ok(())
             })?;
         }
+
         await_names(volume)?;
         failpoint::reach("adopt.protected");
         Ok(())
@@ -401,6 +421,7 @@ impl<'a> Adoption<'a> {
                 Ok(())
             })?;
         }
+
         // An unmounted cache has no eviction thread.
         while self.volume.evictor.pass().map_err(failed)?.is_some_and(|evicted| evicted.more) {}
         Ok(())
@@ -429,6 +450,7 @@ impl<'a> Adoption<'a> {
         {
             return Ok(());
         }
+
         self.ledger.forget_directory(row.id)?;
         self.ledger.commit()?;
         self.volume

@@ -82,10 +82,12 @@ pub(crate) fn prepare(
         })?;
         ledger.each_batch(State::Found, |items| await_contents(volume, &roots(volume, items)?))?;
     }
+
     note_departure(volume, folder)?;
     if !force {
         await_names(volume)?;
     }
+
     ledger.commit()?;
     failpoint::reach("leave.listed");
     Transition::Left.begin(&volume.dir, folder)?;
@@ -143,6 +145,7 @@ fn list(volume: &Volume, ledger: &Ledger) -> Result<Listed> {
                     }
                 }
             }
+
             if page.last {
                 return Ok(());
             }
@@ -170,6 +173,7 @@ fn check_space(volume: &Volume, folder: &Path, bytes: u64, listed: &Listed) -> R
     if needed <= available {
         return Ok(());
     }
+
     Err(failed(format!(
         "the plain files need {} of free space, and the folder's disk has {}",
         ByteSize(needed),
@@ -218,6 +222,7 @@ pub(crate) fn leave(volume: &Volume, folder: &Path, progress: Progress<'_>) -> R
         failed: Findings::default(),
         moved: Moved::default(),
     };
+
     departure.run()?;
     let moved = departure.moved;
     drop(ledger);
@@ -247,6 +252,7 @@ impl<'d> Departure<'d> {
         ledger.top_down(|row| {
             self.make_directory(&row).map_err(cannot("create", &top.join(&row.path)))
         })?;
+
         let mut space = 0;
         let mut cursor = 0;
         loop {
@@ -256,6 +262,7 @@ impl<'d> Departure<'d> {
                 self.drop_blocks()?;
                 space = batch_bytes(&top).map_err(cannot("examine", &top))?;
             }
+
             if items.is_empty() {
                 break;
             }
@@ -343,6 +350,7 @@ impl<'d> Departure<'d> {
             }
             return Ok(());
         }
+
         if if_present(parent.entry(name).symlink_metadata())?.is_some() {
             self.displace(&parent, path)?;
         }
@@ -399,13 +407,16 @@ impl<'d> Departure<'d> {
             failpoint::reach("leave.written");
             result
         };
+
         let mut report = || self.meter.show(done.load(Ordering::Relaxed));
         let results = with_ticks(|| map_files(items, write), &mut report)?;
         report();
+
         let mut written = Vec::new();
         for (item, result) in items.iter().zip(results) {
             written.extend(self.confine(item, result)?.then_some(item));
         }
+
         self.sync()?;
         for (item, verified) in written.iter().zip(map_files(&written, |item| plain.verify(item))) {
             let result = verified.and_then(|()| self.publish(item));
@@ -413,6 +424,7 @@ impl<'d> Departure<'d> {
                 self.ledger.update(item, State::Copied)?;
             }
         }
+
         self.clear_work_directory().map_err(cannot("clean up", &self.folder.path))?;
         self.sync()?;
         failpoint::reach("leave.synced");
@@ -432,6 +444,7 @@ impl<'d> Departure<'d> {
             // An entry that cannot be compared is kept too.
             _ => self.displace(&directory, &link.path())?,
         }
+
         Ok(directory)
     }
 
@@ -449,9 +462,11 @@ impl<'d> Departure<'d> {
             fs::hard_link(&temporary, directory.entry(&link.name))?;
             failpoint::reach("leave.linked");
         }
+
         let directory = self.vacate(first, ino, &attributes)?;
         rename_new(&temporary, &directory.entry(&first.name))?;
         failpoint::reach("leave.named");
+
         if let Some(file) = flagged {
             let set = file.and_then(|file| set_flags_of_file(&file, attributes.flags));
             self.warn_of_flags(&first.path(), set);
@@ -471,6 +486,7 @@ impl<'d> Departure<'d> {
                 discard(std::mem::take(&mut pending))
             }
         })?;
+
         discard(pending)?;
         failpoint::reach("leave.dropped");
         self.ledger.forget_all(State::Copied)?;

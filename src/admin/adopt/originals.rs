@@ -110,6 +110,7 @@ impl Originals<'_> {
                 self.in_directory("read", directory, |at| Attributes::of_plain(&at.join(name)))?;
             Ok(found.is_some_and(|found| expected.matches(found)))
         };
+
         self.ledger.each_batch(State::Copied, |items| {
             for item in items {
                 if !is_current(item)? {
@@ -150,13 +151,16 @@ impl Originals<'_> {
         for id in links.map(|link| link.directory_id).collect::<BTreeSet<_>>() {
             directories.extend(self.ledger.directory(id)?);
         }
+
         directories.iter().try_for_each(|row| self.directory_attributes(row).map(drop))?;
         items.iter().try_for_each(|item| self.ledger.update(item, State::Removing))?;
         self.ledger.commit()?;
         failpoint::reach("adopt.removing");
+
         for row in &directories {
             self.in_directory("change", &row.path, make_writable)?;
         }
+
         let resume = Suggestion::cairn("adopt").path(&self.folder.path).on(&self.volume.dir);
         self.folder.work_directory(&resume).map_err(cannot("write to", &self.folder.path))
     }
@@ -172,6 +176,7 @@ impl Originals<'_> {
                 names.missing.push(link);
             }
         }
+
         Ok(names)
     }
 
@@ -187,6 +192,7 @@ impl Originals<'_> {
             });
             returned = Some(self.at("put back", link, moved)?);
         }
+
         let Some(((directory, name), copy)) = returned.zip(self.copy_of(item)?) else {
             return Ok(());
         };
@@ -242,6 +248,7 @@ impl Originals<'_> {
             }
             self.ledger.forget(one.item)?;
         }
+
         self.volume.vfs.commit_all().map_err(failed)?;
         self.folder.sync().map_err(cannot("sync", &self.folder.path))?;
         failpoint::reach("adopt.removed");
@@ -264,6 +271,7 @@ impl Originals<'_> {
             failpoint::reach("adopt.directory_removed");
             Ok(())
         })?;
+
         let top = &self.folder.path;
         let opened = self.folder.directory(Path::new("")).map_err(cannot("list", top))?;
         for entry in fs::read_dir(opened.itself()).map_err(cannot("list", top))? {

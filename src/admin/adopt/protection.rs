@@ -52,6 +52,7 @@ impl Pending {
             protects(places, &copy.backend)
                 && matches!(places.standing(copy), Some((_, Standing::Good | Standing::Stale)))
         };
+
         let is_verified = |copy: &CopyRecord| {
             copy.is_proven()
                 && Some(copy.at) >= self.absent_at
@@ -60,6 +61,7 @@ impl Pending {
         if record.copies.iter().filter(counts).any(is_verified) {
             return Ok(true);
         }
+
         let latency = |copy: &&CopyRecord| places.get(&copy.backend).map(|one| one.latency);
         if let Some(copy) = record.copies.iter().filter(counts).min_by_key(latency)
             && self.verifications < MAX_VERIFICATIONS
@@ -69,6 +71,7 @@ impl Pending {
             let asked = machine.ask_for_proofs(backends, Job::Verify, (&self.root, &record), false);
             self.verifications += u32::from(asked);
         }
+
         Ok(false)
     }
 }
@@ -85,6 +88,7 @@ pub(super) fn await_contents(volume: &Volume, roots: &[Cid]) -> Result<()> {
         absent_at: (!confirmed.contains(&root)).then_some(now),
         verifications: 0,
     };
+
     let mut pending: Vec<_> = stored.into_iter().map(wait_for).collect();
     let patience = Duration::from_secs(volume.config.replication.level_deadline_s.max(1));
     let machine = volume.replicator.machine();
@@ -99,15 +103,18 @@ pub(super) fn await_contents(volume: &Volume, roots: &[Cid]) -> Result<()> {
                 pending.push(content);
             }
         }
+
         if pending.is_empty() {
             return Ok(());
         }
+
         volume.replicator.flush_batches();
         let is_reachable = places.all.iter().any(|backend| protects(&places, &backend.id));
         let is_working = is_reachable && pending.iter().any(|one| machine.is_busy(&one.root));
         if idle >= patience || volume.shutdown.wait(POLL_INTERVAL.max(start.elapsed() * 4)) {
             return Err(unprotected(volume, "a verified copy of every file"));
         }
+
         if !is_working {
             idle += start.elapsed();
         }

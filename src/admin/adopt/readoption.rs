@@ -120,11 +120,13 @@ fn each_difference(
                     visit(Difference { parent, name, path, is_directory, is_in_folder })?;
                 }
             }
+
             if page.last {
                 break;
             }
         }
     }
+
     Ok(())
 }
 

@@ -69,6 +69,7 @@ impl<'s> Staging<'s> {
                 }
             }
         }
+
         fs::remove_dir(work.entry(NAME))
     }
 }

@@ -61,6 +61,7 @@ impl Survey {
             uses: uses_below(&folder.path),
             survey: Self::default(),
         };
+
         walk.uses.retain(|one| one.kind == UseKind::Writing);
         ledger.add_directory(None, Path::new(""), None)?;
         ledger.top_down(|row| {
@@ -134,6 +135,7 @@ impl Walk<'_> {
             if row.path.as_os_str().is_empty() && stays(&self.folder.path, &name) {
                 continue;
             }
+
             let shown = shown.join(&name);
             let examined = self.examine(&directory, &parent, &name, &shown);
             match self.unless_obstacle(&shown, examined) {
@@ -144,6 +146,7 @@ impl Walk<'_> {
                 None => {}
             }
         }
+
         Ok(())
     }
 
@@ -165,6 +168,7 @@ impl Walk<'_> {
         if self.mounts.iter().any(|point| point == shown) {
             return refuse("another filesystem is mounted here");
         }
+
         let path = directory.entry(name);
         let metadata = fs::symlink_metadata(&path)?;
         if metadata.is_dir() && metadata.dev() != parent.dev() {
@@ -173,6 +177,7 @@ impl Walk<'_> {
         if name.len() > Name::MAX_LEN {
             return refuse("its name is longer than 255 bytes");
         }
+
         let user = rustix::process::geteuid().as_raw();
         if user != 0 && flags_of(&path)? != 0 {
             return refuse("only root can move an immutable or append-only file");
@@ -183,21 +188,26 @@ impl Walk<'_> {
                 return refuse("its directory belongs to another user");
             }
         }
+
         for name in xattr_names(&path)?.iter().filter(|name| !is_storable(name)) {
             self.survey.dropped.add_at(shown, String::from_utf8_lossy(name));
         }
+
         if metadata.is_dir() && self.survey.encrypted.is_none() && has_fscrypt(&path)? {
             self.survey.encrypted = Some(shown.to_owned());
         }
+
         if !metadata.is_file() {
             return Ok(Entry { metadata, bytes: 0 });
         }
+
         let file = open_for_reading(&path)?;
         if let Some(writer) = self.uses.iter().find(|one| one.path == shown) {
             self.survey.writers.add(writer);
         } else if has_writer(&file)? == Some(true) {
             self.survey.writers.add_at(shown, "by another user, or through another path");
         }
+
         let is_dense = metadata.blocks() * 512 >= metadata.len();
         let bytes = if is_dense { metadata.len() } else { stored_bytes(&file, metadata.len())? };
         Ok(Entry { metadata, bytes })
@@ -207,6 +217,7 @@ impl Walk<'_> {
         let Entry { metadata, bytes } = entry;
         let inode = (metadata.nlink() > 1).then(|| link_group(metadata));
         self.ledger.add_link(directory, name, inode, *bytes)?;
+
         let seen = inode.map_or(Ok(1), |inode| self.ledger.link_count(inode))?;
         let survey = &mut self.survey;
         survey.files += 1;
@@ -216,6 +227,7 @@ impl Walk<'_> {
             survey.unfreed_bytes += bytes;
             survey.linked_outside += 1;
         }
+
         if seen == metadata.nlink() {
             let freed = (metadata.blocks() * 512).min(*bytes);
             survey.unfreed_bytes = survey.unfreed_bytes.saturating_sub(freed);

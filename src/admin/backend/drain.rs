@@ -45,6 +45,7 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
     for location in &mut locations.all {
         location.draining |= location.id == *id;
     }
+
     let mut preview = DrainPreview {
         id: id.clone(),
         dry_run: true,
@@ -57,6 +58,7 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
         blocked_reason: String::new(),
         blocked_paths: Vec::new(),
     };
+
     let mut destinations = BTreeMap::new();
     let mut blocked = Vec::new();
     let mut after = None;
@@ -69,9 +71,11 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
             if record.refs == 0 || !record.good_copies().any(|copy| copy.backend == *id) {
                 continue;
             }
+
             preview.files += record.refs;
             preview.copies += 1;
             preview.bytes = preview.bytes.saturating_add(record.size);
+
             let policy = machine.policy_of(record);
             let content = Content { root, record, policy: &policy };
             let outcome = forecast(&content, &machine.moment(&locations));
@@ -85,12 +89,14 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
                     blocked.push(*root);
                 }
             }
+
             for step in outcome.steps.into_iter().filter(|step| step.job == Job::Send) {
                 // Later pins see the space that this one takes.
                 let location = locations.all.iter_mut().find(|one| one.id == step.place);
                 if let Some((_, free)) = location.and_then(|location| location.space.as_mut()) {
                     *free = free.saturating_sub(record.stored_bytes());
                 }
+
                 let totals = destinations.entry(step.place).or_insert_with_key(|id: &BackendId| {
                     BackendTotals { id: id.to_string(), copies: 0, bytes: 0 }
                 });
@@ -98,11 +104,13 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
                 totals.bytes = totals.bytes.saturating_add(record.size);
             }
         }
+
         progress(ProgressReport { what: "copies checked".into(), done: preview.copies, total });
         if volume.shutdown.is_triggered() {
             return Err(busy("the volume is being unmounted"));
         }
     }
+
     preview.destinations = destinations.into_values().collect();
     preview.blocked_paths = volume.paths.paths(blocked).map_err(failed)?.into_values().collect();
     preview.blocked_paths.sort_unstable();
@@ -132,6 +140,7 @@ pub(crate) fn set_draining(
     volume.namespace.set_backend_record(&id, record.as_ref()).map_err(failed)?;
     volume.namespace.facts.note_draining(&id, !stop).map_err(failed)?;
     volume.namespace.engine().persist().map_err(failed)?;
+
     let detail = if stop { "drain stopped; the backend is in use again" } else { "" };
     record_event(volume, EventKind::BackendDraining, id.as_str(), detail);
     if wait && !stop {
@@ -139,6 +148,7 @@ pub(crate) fn set_draining(
         move_versions(volume, &id, progress)?;
         record_event(volume, EventKind::BackendDrained, id.as_str(), "");
     }
+
     let eta = volume.replicator.pace().filter(|_| !stop).map(|(_, left)| left.as_secs());
     Ok(DrainReport { draining: !stop, copies_left: replica_count(volume, &id), eta_s: eta, id })
 }
@@ -186,11 +196,13 @@ fn wait_until_empty(
         if left == 0 {
             return Ok(());
         }
+
         let what = format!("copies moved off {id}{}", pace_suffix(volume.replicator.pace()));
         progress(ProgressReport { what, done: total.saturating_sub(left), total: Some(total) });
         if left != last || !volume.replicator.is_idle() {
             (last, progressed_at) = (left, Instant::now());
         }
+
         Interruption::of_client(volume, client).stop("the wait")?;
         if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(POLL_INTERVAL) {
             let reason = stall_reason(volume, id)?;

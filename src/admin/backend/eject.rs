@@ -32,12 +32,14 @@ impl Operation for EjectBackend {
                 "backend \"{id}\" is not a directory on a disk\nhint: {pause} stops its uploads"
             ))
         })?;
+
         let ejector = Ejector { volume, id, interruption: Interruption::of_client(volume, client) };
         if self.undo || !self.force {
             volume.registry.end_ejection(id);
             volume.replicator.probe_disk(id);
             ejector.require_reachable()?;
         }
+
         if !self.undo {
             let is_writable = volume.registry.spec_of(id).is_some_and(|now| !now.is_read_only());
             if is_writable && !self.force {
@@ -45,6 +47,7 @@ impl Operation for EjectBackend {
             }
             ejector.close(&path, is_writable && !self.force)?;
         }
+
         let backends = Assessor::new(volume).assess().backends;
         let coverage = backends.iter().find(|one| one.id == id.as_str());
         Ok(EjectedBackend {
@@ -64,16 +67,19 @@ fn find_disk(volume: &Volume, name: &str) -> Result<BackendSpec> {
     if let Some(spec) = specs.iter().find(|spec| spec.id.as_str() == name) {
         return Ok(spec.clone());
     }
+
     let mut found: Vec<_> = specs.iter().filter(|spec| spec.is_on_disk(name)).collect();
     if found.is_empty() {
         return Err(unknown_backend(name, specs.iter().map(|spec| spec.id.as_str())));
     }
+
     if found.len() > 1 {
         found.retain(|spec| {
             volume.replicator.probe_disk(&spec.id);
             volume.registry.get(&spec.id).is_some() || volume.registry.ejection(&spec.id).is_some()
         });
     }
+
     let name = printable(name);
     match found.as_slice() {
         [spec] => Ok((*spec).clone()),
@@ -113,6 +119,7 @@ impl Ejector<'_> {
         if self.volume.registry.get(self.id).is_some() {
             return Ok(());
         }
+
         let cause = self.last_error().unwrap_or_else(|| "it is unreachable".to_owned());
         if self.volume.registry.is_unplugged(self.id) {
             return Err(Error::new(
@@ -137,12 +144,14 @@ impl Ejector<'_> {
             let cause = volume.registry.write_refusal().or_else(|| self.last_error());
             return Err(self.incomplete(cause.as_deref().unwrap_or("it does not respond")));
         }
+
         while volume.registry.backend_table().read().returned().contains(id) {
             let what = format!("waiting: backend \"{id}\" is being checked after its absence");
             progress(ProgressReport { what, done: 0, total: None });
             self.require_reachable()?;
             self.pause()?;
         }
+
         for _ in 0..MAX_PASSES {
             let changes = volume.vfs.changes();
             volume.vfs.commit_all().map_err(failed)?;
@@ -153,6 +162,7 @@ impl Ejector<'_> {
                 break;
             }
         }
+
         Ok(())
     }
 
@@ -169,6 +179,7 @@ impl Ejector<'_> {
             } else if progressed_at.elapsed() >= STALL_TIMEOUT {
                 return Err(self.incomplete("its uploads make no progress (see `cairn queue ls`)"));
             }
+
             if pass.is_waiting() {
                 let stats = volume.namespace.stats();
                 let stored = stats.backends.get(id).map_or(0, |(copies, _)| *copies);
@@ -181,9 +192,11 @@ impl Ejector<'_> {
                 self.pause()?;
             }
         }
+
         if pass.failed == 0 {
             return Ok(());
         }
+
         let obstacle = match volume.registry.locations().get(id) {
             Some(backend) if backend.paused => "its uploads are paused",
             Some(backend) if !backend.available => "it accepts no writes",
@@ -223,6 +236,7 @@ impl Ejector<'_> {
                 volume.checkpointer.release_claim(id, backend);
             }
         });
+
         // The path of a disk that has failed cannot be resolved.
         let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
         let start = Instant::now();
@@ -234,6 +248,7 @@ impl Ejector<'_> {
             }
             self.pause()?;
         }
+
         Ok(())
     }
 }

@@ -44,6 +44,7 @@ pub(super) fn start_conversion(volume: &Volume, spec: &BackendSpec) -> Result<()
             )));
         }
     }
+
     keys::start_conversion(spec, &KeyStore::of_volume(&volume.dir)).map_err(keys::key_failure)
 }
 
@@ -66,6 +67,7 @@ pub(super) fn check_replacement(volume: &Volume, old: &BackendId, url: &str) -> 
     if !specs.iter().any(is_encrypted) || new.mentions_encryption() || is_known {
         return Ok(());
     }
+
     Err(usage(format!(
         "`{old}` is encrypted; add encrypt=1 to the new URL, or encrypt=0 to store plaintext there"
     )))
@@ -104,6 +106,7 @@ impl Operation for SyncKeys {
         if let Some(change) = &self.change {
             record_event(volume, EventKind::SettingChanged, "keys", change);
         }
+
         let mut report = Vec::new();
         for spec in volume.registry.specs().into_iter().filter(BackendSpec::is_encrypted) {
             let id = &spec.id;
@@ -117,6 +120,7 @@ impl Operation for SyncKeys {
                     total: None,
                 });
             };
+
             let mut result = volume.collector.reencrypt_step(id).map(drop);
             for round in 0..PASSES {
                 if !self.wait
@@ -129,9 +133,11 @@ impl Operation for SyncKeys {
                 }
                 result = pass(&volume.collector, id, &state, &mut on_step);
             }
+
             RecoveryCheck::new(volume).run(id);
             let (encryption, has_keys) = state.progress();
             let error = result.err();
+
             // The cause of an outage says more than the failure that it leads to.
             let status = volume.registry.statuses().into_iter().find(|one| one.id == *id);
             let outage = status
@@ -146,6 +152,7 @@ impl Operation for SyncKeys {
                 }),
             });
         }
+
         Ok(report)
     }
 }

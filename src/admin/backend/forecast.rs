@@ -36,12 +36,14 @@ fn cost(spec: &BackendSpec, volume_bytes: u64, scrub_days: u64) -> Option<String
     } else {
         (volume_bytes, "the whole volume")
     };
+
     let scrubbed = (bytes.saturating_mul(30) / scrub_days.max(1)).min(budget.unwrap_or(u64::MAX));
     let usage = format!(
         "{} stored ({basis}) and up to {} downloaded by the scrub",
         ByteSize(bytes),
         ByteSize(scrubbed)
     );
+
     if price == Price::default() {
         return budget.map(|_| {
             format!(
@@ -50,6 +52,7 @@ fn cost(spec: &BackendSpec, volume_bytes: u64, scrub_days: u64) -> Option<String
             )
         });
     }
+
     let used = price.of_use(scrubbed, IDLE_REQUESTS_PER_MONTH);
     let cents = price.of_month(bytes).0.saturating_add(used.0).div_ceil(10_000);
     let in_series = price.of_use(0, 1000);
@@ -61,6 +64,7 @@ fn cost(spec: &BackendSpec, volume_bytes: u64, scrub_days: u64) -> Option<String
             grouped(IDLE_REQUESTS_PER_MONTH)
         )
     });
+
     Some(format!(
         "expected cost per month: {}.{:02} for {usage}{}",
         cents / 100,
@@ -76,6 +80,7 @@ fn latency(volume: &Volume, spec: &BackendSpec) -> Option<String> {
     {
         return None;
     }
+
     let backend = volume.registry.get(&spec.id)?;
     // A failed request gives no advice; the backend's health check reports it.
     let request = |_| {

@@ -81,6 +81,7 @@ impl Scope {
                         Self::Surplus => record.pin == PinState::OverMax,
                         Self::All | Self::Below(..) => true,
                     };
+
                     let roots: Vec<Cid> = page
                         .iter()
                         .filter(|(_, record)| record.refs > 0 && within(record))
@@ -105,6 +106,7 @@ impl Scope {
                             return Ok(ControlFlow::Continue(()));
                         }
                     }
+
                     page.push(root);
                     if page.len() == PAGE {
                         visit(&std::mem::take(&mut page))?;
@@ -128,11 +130,13 @@ impl Operation for Heal {
             }
             (None, None) => Scope::All,
         };
+
         crate::backends::forget_rejected_passwords();
         volume.replicator.look_at_space();
         volume.replicator.ask_those_away();
         volume.checkpointer.reconcile_all(RECONCILE_DEADLINE);
         RecoveryCheck::new(volume).run_all();
+
         let settings = volume.runtime_settings.read().replication.clone();
         if !settings.automatic {
             // With automatic maintenance off, nothing else writes off the replicas on
@@ -140,6 +144,7 @@ impl Operation for Heal {
             let grace = Duration::from_secs(settings.grace_s);
             volume.replicator.machine().give_up(grace);
         }
+
         volume.replicator.rescan_all();
         heal_scope(
             volume,
@@ -175,6 +180,7 @@ fn heal_scope(
             format!("{}, {}", counted(first.due, "file", "files"), ByteSize(first.due_bytes));
         record_event(volume, EventKind::HealStarted, &scope.name(), &detail);
     }
+
     if let Some(interruption) = wait.as_ref().filter(|_| first.due > 0) {
         found = wait_until_healed(volume, scope, &first, interruption, progress)?;
         let detail =
@@ -205,6 +211,7 @@ fn response(
             paths: stuck.first.iter().filter_map(|root| paths.get(root).cloned()).collect(),
         })
         .collect();
+
     if below_min > 0 {
         let reasons = blocked.iter().map(|pins| {
             let names = if pins.paths.is_empty() { &pins.first } else { &pins.paths };
@@ -217,6 +224,7 @@ fn response(
         let text = format!("{files} still below the minimum number of copies; {reason}");
         return Err(Error::new(ErrorCode::Degraded, text));
     }
+
     let pace = volume.replicator.pace();
     Ok(HealReport {
         scope: scope.name(),
@@ -253,14 +261,17 @@ fn wait_until_healed(
             done: first.due.saturating_sub(now.due),
             total: Some(first.due),
         });
+
         if now.due == 0 {
             return Ok(now);
         }
+
         interruption.stop("the wait")?;
         let state = (now.clone(), volume.replicator.progress().bytes_sent);
         if state != last {
             (last, progressed_at) = (state, Instant::now());
         }
+
         if progressed_at.elapsed() >= STALL_TIMEOUT
             || volume.shutdown.wait(POLL_INTERVAL.max(start.elapsed() * 10))
         {
@@ -283,6 +294,7 @@ impl Operation for RecoverBackend {
             );
             Error::new(ErrorCode::Degraded, text).caused_by(error)
         })?;
+
         volume.checkpointer.doubt(&id);
         record_event(
             volume,
@@ -290,6 +302,7 @@ impl Operation for RecoverBackend {
             id.as_str(),
             "recovered manually; verifying its copies",
         );
+
         let mut verification = volume.replicator.proven_at(&id).map_err(failed)?;
         let total = verification.waiting;
         let mut progressed_at = Instant::now();
@@ -301,6 +314,7 @@ impl Operation for RecoverBackend {
                 done: total.saturating_sub(verification.waiting),
                 total: Some(total),
             });
+
             let down = backend_state(volume, &id) == Some(BackendState::Down);
             let start = Instant::now();
             let before = verification;
@@ -320,15 +334,18 @@ impl Operation for RecoverBackend {
                 );
                 return Err(Error::new(ErrorCode::Degraded, text));
             }
+
             verification = volume.replicator.proven_at(&id).map_err(failed)?;
             if verification != before {
                 progressed_at = Instant::now();
             }
+
             let rest = start.elapsed().saturating_mul(5).saturating_sub(POLL_INTERVAL);
             if !rest.is_zero() && volume.shutdown.wait(rest) {
                 break;
             }
         }
+
         Ok(RecoveredBackend {
             state: backend_state(volume, &id),
             id,

@@ -36,6 +36,7 @@ impl Operation for SimulateLoss {
             let local = BackendId::local();
             gone.push(if id == local.as_str() { local } else { known_backend(volume, id)? });
         }
+
         gone.sort();
         gone.dedup();
         let machine = volume.replicator.machine();
@@ -51,6 +52,7 @@ impl Operation for SimulateLoss {
             for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
                 files.add(&mut loss, root, record, &machine.policy_of(record));
             }
+
             progress(ProgressReport {
                 what: "files checked".into(),
                 done: loss.contents,
@@ -60,6 +62,7 @@ impl Operation for SimulateLoss {
                 return Err(busy("the volume is being unmounted"));
             }
         }
+
         let affected = loss.affected().map(|(harm, root)| (*root, harm)).collect();
         let (paths, searched_all) = paths(volume, &affected)?;
         let versions = Evacuation::new(&volume.replicator).only_at(&gone).map_err(failed)?;
@@ -99,11 +102,13 @@ pub(super) fn paths(
             found.sort_unstable();
             found.truncate(MAX_LISTED_PATHS);
         }
+
         let have = found.iter().filter(|(harm, _)| *harm == worst).count();
         let done = have >= MAX_LISTED_PATHS || (have >= enough && found.len() >= MAX_LISTED_PATHS);
         let over = searched >= MAX_SEARCHED_FILES;
         Ok(if done || over { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
+
     let mut paths = Vec::new();
     for (harm, ino) in found {
         // The file may have been removed concurrently.
@@ -168,6 +173,7 @@ fn response(
         .iter()
         .copied()
         .try_fold(Duration::ZERO, |longest, time| time.map(|time| longest.max(time)));
+
     let not_measured: Vec<BackendId> = loss
         .healed
         .keys()
@@ -175,6 +181,7 @@ fn response(
         .filter(|(_, time)| time.is_none())
         .map(|(id, _)| id.clone())
         .collect();
+
     let backends = loss
         .healed
         .iter()
@@ -188,6 +195,7 @@ fn response(
             limit: pace(id).limit,
         })
         .collect();
+
     let (once, month) = loss.cost();
     let copies: u64 = loss.healed.values().map(|healed| healed.copies).sum();
     let bytes: u64 = loss.healed.values().map(|healed| healed.bytes).sum();
@@ -201,10 +209,12 @@ fn response(
             times: *times,
         })
         .collect();
+
     let paths = paths
         .iter()
         .map(|(harm, path)| AffectedPath { harm: harm_name(*harm).to_owned(), path: path.clone() })
         .collect();
+
     LossReport {
         gone: gone.to_vec(),
         places_left: loss.left(),

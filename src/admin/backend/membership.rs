@@ -103,6 +103,7 @@ pub(crate) fn add_to_unmounted(dir: &Path, urls: &[&String], start: &StartOption
         }
         Ok(())
     });
+
     if let Some(warning) = shares::warning_since(&volume, &earlier) {
         (start.notify)(&format!("warning: {warning}"));
     }
@@ -147,6 +148,7 @@ fn keep_complete(
     if node_of(&added.url).is_none() && !volume.namespace.facts.is_adopted().map_err(failed)? {
         return Ok(());
     }
+
     let shares = Shares::of(volume);
     for spec in volume.registry.specs() {
         let is_new_share = shares.since(earlier).any(|id| *id == spec.id);
@@ -172,6 +174,7 @@ fn try_add(
     if let Some(same) = same.min_by_key(|spec| volume.registry.get(&spec.id).is_none()) {
         return Ok(Addition::Known(same.id.clone()));
     }
+
     // The id may belong to the same backend that the URL refers to, so a clash is reported later.
     let taken: Vec<BackendId> = known.iter().map(|spec| spec.id.clone()).collect();
     let spec = BackendSpec::parse(url, &taken).map_err(usage);
@@ -184,6 +187,7 @@ fn try_add(
         Ok(opened) => opened,
         Err(error) => return Err(spec.err().unwrap_or_else(|| failed(error))),
     };
+
     let markers = volume.registry.markers();
     let twins = known
         .iter()
@@ -198,6 +202,7 @@ fn try_add(
             return Ok(Addition::Known(twin.id.clone()));
         }
     }
+
     if let Some(twin) = moved {
         drop(opened);
         // Reconciliation compares the addresses, and an earlier release has recorded none.
@@ -206,6 +211,7 @@ fn try_add(
         note.store(&volume.namespace, &twin.id).map_err(failed)?;
         return relocate(volume, &twin.moved_to(&wanted), mountpoint).map(Addition::Done);
     }
+
     let spec = with_completeness(volume, spec?.pinned_if_removable(opened.id()), replaced)?;
     let earlier = Shares::of(volume);
     {
@@ -218,6 +224,7 @@ fn try_add(
             )));
         }
         specs.push(spec.clone());
+
         // An earlier backend with this id may have left rows, through an interrupted removal or a
         // job that finished late.
         clear_backend_records(&volume.namespace, &spec.id)?;
@@ -225,19 +232,23 @@ fn try_add(
         let opened = wrap_backend(volume, opened, &spec);
         volume.registry.add(spec.clone(), BackendRecord::default(), Ok(opened));
     }
+
     if replaced.is_none() {
         keep_complete(volume, &spec, &earlier, mountpoint)?;
     }
     volume.replicator.look_at_space();
+
     // The last checkpoint may need patches that only the journals of the other backends have.
     if volume.namespace.stats().files > 0 && volume.registry.write_refusal().is_none() {
         volume.vfs.journal().request_sealing();
         volume.checkpointer.write_local().map_err(failed)?;
     }
+
     volume.checkpointer.serve_backends();
     volume.checkpointer.await_reconciled(RECONCILE_DEADLINE);
     volume.checkpointer.await_first_checkpoint(&spec.id, RECONCILE_DEADLINE);
     record_event(volume, EventKind::BackendAdded, spec.id.as_str(), &spec.url);
+
     let contents = volume.replicator.replan().map_err(failed)?;
     let twin = shares_domain(volume, &spec.id);
     Ok(Addition::Done(AddedBackend {
@@ -271,6 +282,7 @@ fn relocate(
         Config::set_backends(&volume.dir, &specs).map_err(failed)?;
         volume.registry.change(spec.clone(), Ok(wrap_backend(volume, opened, spec)));
     }
+
     volume.checkpointer.await_reconciled(RECONCILE_DEADLINE);
     record_event(
         volume,
@@ -278,6 +290,7 @@ fn relocate(
         spec.id.as_str(),
         &format!("moved to {}", spec.url),
     );
+
     let contents = volume.replicator.replan().map_err(failed)?;
     Ok(AddedBackend {
         id: spec.id.clone(),
@@ -328,6 +341,7 @@ fn change_settings(
     };
     let changed = spec.with(&values).map_err(usage)?;
     let changed = changed.pinned_if_removable(volume.registry.markers().get(&id).copied());
+
     // Repeating encrypt=1 sets up a backend whose URL was edited by hand.
     let converts = changed.is_encrypted()
         && (!spec.is_encrypted() || values.contains_key("encrypt") && changed == *spec);
@@ -340,6 +354,7 @@ fn change_settings(
             warning: None,
         });
     }
+
     // Opening must not write to a backend that the user made read-only.
     let read_only =
         volume.registry.statuses().iter().any(|other| other.id == id && other.read_only);
@@ -349,32 +364,38 @@ fn change_settings(
     if changes_lock && let Some(lock) = object_lock(&wanted).map_err(failed)? {
         volume.bridge.block_on(lock.test()).map_err(unchanged)?;
     }
+
     if converts && wanted.is_read_only() {
         return Err(usage(format!("backend `{id}` is read-only, so it cannot be encrypted")));
     } else if converts {
         super::encryption::start_conversion(volume, &changed)?;
     }
+
     let unencrypted = volume.registry.get(&id).filter(|_| converts).map(|old| Arc::downgrade(&old));
     let opened = match connect::open_backend(&wanted, &volume.dir, mountpoint, false)? {
         Err(error) if volume.registry.get(&id).is_some() => return Err(unchanged(error)),
         opened => opened.map(|opened| wrap_backend(volume, opened, &changed)),
     };
+
     spec.clone_from(&changed);
     Config::set_backends(&volume.dir, &specs).map_err(failed)?;
     volume.registry.change(changed.clone(), opened);
     if let Some(handle) = &unencrypted {
         super::encryption::await_uploads(volume, handle);
     }
+
     if changes_lock {
         // This starts the renewal.
         volume.replicator.look_at_space();
     }
+
     let keys: Vec<String> = values.into_keys().collect();
     for key in &keys {
         // Record only the key: a value may reveal where a secret is stored, and events are kept
         // for a long time.
         record_event(volume, EventKind::SettingChanged, id.as_str(), key);
     }
+
     let contents = volume.replicator.replan().map_err(failed)?;
     Ok(ChangedBackend {
         id,
@@ -410,6 +431,7 @@ fn shares_domain(volume: &Volume, id: &BackendId) -> Option<BackendId> {
     if !volume.registry.is_local_cache() {
         others.push(BackendId::local());
     }
+
     others
         .into_iter()
         .find(|other| other != id && volume.registry.domain_of(other).as_ref() == Some(&domain))
@@ -425,9 +447,11 @@ impl Operation for RemoveBackend {
                  move to finish, or cancel it with --stop"
             )));
         }
+
         if volume.registry.voting.needs(&id) && !force {
             return Err(busy(format!("cannot remove `{id}`: the other voting stores that are in sync would be no majority")).with_hint("first bring back or remove the store that is not in sync; see `cairn cluster status`"));
         }
+
         if volume.registry.is_local_cache() && volume.registry.specs().len() == 1 && !force {
             return Err(busy(format!(
                 "cannot remove `{id}`: it is the only backend and the local store is a cache, so \
@@ -435,12 +459,14 @@ impl Operation for RemoveBackend {
                  store a replica (`cairn mount --local-role replica`)"
             )));
         }
+
         // Find the pins that have no verified, readable replica elsewhere.
         let locations = volume.replicator.machine().locations();
         let is_verified = |copy: &CopyRecord| match locations.standing(copy) {
             Some((number, Standing::Good)) => copy.is_proven() && locations.all[number].readable,
             _ => false,
         };
+
         let mut after = None;
         let mut last_copies = 0u64;
         let mut lost = HashMap::new();
@@ -460,6 +486,7 @@ impl Operation for RemoveBackend {
                 }
             }
         }
+
         let (paths, _) = super::loss::paths(volume, &lost)?;
         let paths: Vec<String> = paths.into_iter().map(|(_, path)| path).collect();
         if last_copies > 0 && !force {
@@ -513,6 +540,7 @@ impl Operation for ImportBackend {
                 not_found(format!("{}: {error}", folder.display())).caused_by(error)
             })
         });
+
         let archives = archives.transpose()?.unwrap_or_default();
         let source = folder.map(|folder| {
             let archives = &archives;
@@ -521,6 +549,7 @@ impl Operation for ImportBackend {
                 None => archives.block(cid),
             }
         });
+
         let source = source.as_ref().map(|source| source as &BlockSource<'_>);
         let total = volume.namespace.stats().pins;
         let found = volume.replicator.adopt(&id, source, dry_run, &mut |so_far| {
@@ -531,6 +560,7 @@ impl Operation for ImportBackend {
             failed(format!("{error}; copies adopted so far are kept; run the command again"))
                 .caused_by(error)
         })?;
+
         if found.adopted > 0 && !dry_run {
             let detail = format!(
                 "{} adopted, {}",
@@ -539,6 +569,7 @@ impl Operation for ImportBackend {
             );
             record_event(volume, EventKind::CopyPlaced, id.as_str(), &detail);
         }
+
         Ok(AdoptionReport {
             id,
             dry_run,

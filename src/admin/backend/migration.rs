@@ -51,6 +51,7 @@ fn describe(record: &MoveRecord, report: &MoveReport) -> Move {
         MoveKind::Migrate => "migrate",
         MoveKind::Rebalance => "rebalance",
     };
+
     let by_reason = |counts: &BTreeMap<&str, u64>| {
         counts.iter().map(|(reason, count)| ((*reason).to_owned(), *count)).collect()
     };
@@ -78,6 +79,7 @@ impl Operation for Migrate {
         if from == to {
             return Err(usage("FROM and TO are the same backend"));
         }
+
         let below = self.path.map(|path| resolve(volume, &path)).transpose()?.map(|(ino, _)| ino);
         let job = MoveRecord {
             kind: MoveKind::Migrate,
@@ -104,6 +106,7 @@ impl Operation for Rebalance {
             contents: 0,
             bytes: 0,
         };
+
         volume.replicator.look_at_space();
         let locations = volume.replicator.machine().locations();
         let unknown_free_space = locations
@@ -114,6 +117,7 @@ impl Operation for Rebalance {
             })
             .map(|location| location.id.clone())
             .collect();
+
         let migration = execute(volume, job, options, client, progress)?;
         Ok(RebalanceReport { migration, room_not_known: unknown_free_space })
     }
@@ -150,6 +154,7 @@ impl Operation for ReplaceBackend {
                     return Err(usage("OLD and NEW are the same backend"));
                 }
                 failpoint::reach("daemon.replace.added");
+
                 MoveRecord {
                     kind: MoveKind::Replace,
                     from: Some(old),
@@ -181,6 +186,7 @@ fn refuse_overlapping_job(volume: &Volume, ids: &[&BackendId]) -> Result<()> {
             |id: &&BackendId| record.from.as_ref() == Some(*id) || record.to.as_ref() == Some(*id);
         ids.is_empty() || record.kind == MoveKind::Rebalance || ids.iter().any(involved)
     });
+
     other.map_or(Ok(()), |(_, record, _)| {
         Err(busy(format!(
             "`{}` is in progress; wait for it to finish (see `cairn status`), or cancel it with \
@@ -206,6 +212,7 @@ fn execute(
         let report = machine.survey_move(&job).map_err(failed)?;
         return Ok(MigrationReport { dry_run: true, ..describe(&job, &report).into() });
     }
+
     let known = machine.moves().into_iter().find(|(_, record, _)| is_same_job(record, &job));
     if options.stop {
         let Some((number, record, report)) = known else {
@@ -215,6 +222,7 @@ fn execute(
         record_event(volume, EventKind::MoveFinished, &job_name(&record), "stopped manually");
         return Ok(MigrationReport { stopped: true, ..describe(&record, &report).into() });
     }
+
     let number = if let Some((number, ..)) = known {
         number
     } else {
@@ -230,6 +238,7 @@ fn execute(
     if options.wait {
         return wait_until_moved(volume, number, &job, client, progress);
     }
+
     let report = match (job.kind, &job.from) {
         (MoveKind::Replace, Some(from)) => {
             let held = volume.namespace.stats().backends;
@@ -259,12 +268,14 @@ fn wait_until_moved(
         if let Some(worker) = &offline_worker {
             worker.step()?;
         }
+
         let moves = volume.replicator.machine().moves();
         let Some((_, record, report)) = moves.into_iter().find(|(n, ..)| *n == number) else {
             let (record, report) = volume.replicator.machine().ended_move(number).unwrap_or(known);
             let finished = Move { left: 0, left_bytes: 0, ..describe(&record, &report) };
             return Ok(MigrationReport { done: true, ..finished.into() });
         };
+
         let bytes = volume.replicator.progress().bytes_sent;
         most = most.max(report.contents);
         let done = record.contents;
@@ -273,10 +284,12 @@ fn wait_until_moved(
         let what =
             format!("copies moved ({}), {}{pace}", job_name(&record), ByteSize(record.bytes));
         progress(ProgressReport { what, done, total: Some(total.max(done)) });
+
         let state = Some((record.clone(), report.clone(), bytes));
         if state != last {
             (last, progressed_at) = (state, Instant::now());
         }
+
         known = (record, report);
         Interruption::of_client(volume, client).stop("the wait")?;
         if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(STEP_INTERVAL) {
@@ -292,10 +305,12 @@ fn wait_until_moved(
                     )
                 })
                 .collect();
+
             if job.kind == MoveKind::Replace {
                 let left = Evacuation::new(&volume.replicator).only_at(job.from.as_slice());
                 reasons.extend(super::drain::describe_versions(left.map_err(failed)?));
             }
+
             let rows = volume.namespace.queue_page(None, 64).map_err(failed)?;
             let row = rows.into_iter().map(|(_, row)| row.last_error).find(|e| !e.is_empty());
             let text = format!(

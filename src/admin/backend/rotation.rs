@@ -32,6 +32,7 @@ pub(super) fn prepare(
     let Some(path) = wanted.path().filter(|_| !wanted.options().as_is) else {
         return Ok(None);
     };
+
     let _membership_lock = volume.registry.arrange();
     let mut specs = volume.registry.specs();
     let markers = volume.registry.markers();
@@ -43,6 +44,7 @@ pub(super) fn prepare(
         }
         earlier.push(spec.clone());
     }
+
     let model = earlier.iter().find(|spec| Some(&spec.id) == replaced).or(earlier.first());
     let Some(model) = model else { return Ok(None) };
     let is_new = match marker_at(&path).map_err(failed)? {
@@ -53,13 +55,16 @@ pub(super) fn prepare(
     if !is_new || volume.registry.write_refusal().is_some() {
         return Ok(None);
     }
+
     require_mounted_disk(&path, &volume.dir, &model.id)?;
     let taken: Vec<_> = specs.iter().map(|spec| spec.id.clone()).collect();
     BackendSpec::parse(url, &taken).map_err(usage)?;
+
     let mut inherited = model.unpinned().without("read_only");
     if replaced != Some(&model.id) {
         inherited = inherited.without("domain");
     }
+
     let new = inherited.moved_to(&wanted.unpinned());
     if model.is_encrypted() && !new.mentions_encryption() {
         return Err(usage(format!(

@@ -45,6 +45,7 @@ impl Steps {
             }),
             Err(e) => Err(Error::new(ErrorCode::Failed, format!("{name}: {e}")).caused_by(e)),
         };
+
         #[expect(clippy::cast_precision_loss, reason = "printed with three digits")]
         let ms = start.elapsed().as_micros() as f64 / 1000.0;
         let value = result?;
@@ -85,6 +86,7 @@ impl Operation for TestBackend {
         else {
             return self_test(&self.url, self.make);
         };
+
         // A backend of the volume is never initialized again, which would hide an unmounted disk,
         // and a read-only one is not written to.
         let statuses = volume.registry.statuses();
@@ -124,6 +126,7 @@ fn test_opened(backend: &dyn Backend, spec: BackendSpec) -> Result<BackendTestRe
         }
         write_test(backend, &mut steps)?;
     }
+
     let warnings = spec.unaccepted(backend.notices()).iter().map(ToString::to_string).collect();
     Ok(BackendTestReport { url: spec.url, steps: steps.rows, warnings })
 }
@@ -144,6 +147,7 @@ fn write_test(backend: &dyn Backend, steps: &mut Steps) -> Result<()> {
     steps.expect(read == block.data, "the data read back differs from the data written")?;
     let part = steps.step("range", backend.get(&block.cid, Some(100..200)))?;
     steps.expect(part == block.data[100..200], "a range read returned the wrong data")?;
+
     let presence = steps.step("presence", backend.presence(&[block.cid]))?;
     let is_present = presence == [Presence::Present(block.data.len() as u64)];
     steps.expect(is_present, "the backend does not report the block that was just written")?;
@@ -154,6 +158,7 @@ fn write_test(backend: &dyn Backend, steps: &mut Steps) -> Result<()> {
     if let Some(journal) = backend.journal() {
         journal_test(journal, steps)?;
     }
+
     steps.trial("full pack", backend, Trial::FullPack(0))?;
     steps.trial("batch delete", backend, Trial::BatchDelete)?;
     steps.trial("wrong checksum", backend, Trial::WrongChecksum)?;
@@ -168,6 +173,7 @@ fn name_test(backend: &dyn Backend, first: &Cid, steps: &mut Steps) -> Result<()
         let names = backend.names(prefix).await?;
         Ok(names.into_iter().find(|(listed, _)| *listed == name).map(|(_, value)| value))
     };
+
     steps.step("name", backend.put_name(&name, first))?;
     let found = steps.step("names", value(""))?;
     steps.expect(found == Some(*first), "a listing lacks the name that was just written")?;
@@ -177,6 +183,7 @@ fn name_test(backend: &dyn Backend, first: &Cid, steps: &mut Steps) -> Result<()
     };
     let found = steps.step("replace name", replace)?;
     steps.expect(found == Some(second), "a name keeps its old value after it was replaced")?;
+
     let delete = async {
         backend.delete_name(&name).await?;
         value("tests/").await
@@ -197,6 +204,7 @@ fn repair_test(backend: &dyn Backend, steps: &mut Steps) -> Result<()> {
     };
     let read = steps.step("repair", repair)?;
     steps.expect(read == blocks[0].data, "a block that was deleted and written again is wrong")?;
+
     let collect = async {
         backend.delete_many(&cids).await?;
         backend.presence(&cids).await
@@ -218,6 +226,7 @@ fn journal_test(journal: &dyn JournalStore, steps: &mut Steps) -> Result<()> {
             None => Ok(None),
         }
     };
+
     let read = steps.step("journal", write)?;
     let is_exclusive = journal.mode() != JournalMode::Overwrite;
     let overwrote =
@@ -244,6 +253,7 @@ fn read_test(backend: &dyn Backend, steps: &mut Steps) -> Result<()> {
         }
         Ok(page.blocks.into_iter().next())
     };
+
     let first = steps.step("list", list)?;
     if let Some((id, len)) = first {
         let read = steps.step("get", backend.get(&id, None))?;

@@ -71,6 +71,7 @@ fn describe(ids: &[&BackendId], policy: &Policy) -> Option<String> {
             (format!("backends {} do", names.join(", ")), "ID")
         }
     };
+
     let remedy = if ids.iter().all(|id| policy.exclude.contains(id)) {
         "the policy's exclude= overrides complete=1".to_owned()
     } else {

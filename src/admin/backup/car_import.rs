@@ -67,6 +67,7 @@ impl Operation for Import {
         let roots: Result<Vec<WideCid>, _> =
             self.roots.iter().map(|text| parse_cid(text)).collect();
         let roots = roots.map_err(usage)?;
+
         // Fail early, before reading the archives.
         resolve_new_entry(volume, &self.path)?;
         let fds = std::iter::once(&self.fd).chain(&self.more_fds);
@@ -134,6 +135,7 @@ fn scan(
         let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path);
         let file =
             file.map_err(|e| failed(format!("cannot open the client's file: {e}")).caused_by(e))?;
+
         // A duplicate shares the file offset, which shows how much of a regular file has been read.
         let mut duplicate = file.try_clone().map_err(failed)?;
         let size = size_of(path);
@@ -149,6 +151,7 @@ fn scan(
                     }
                 });
             });
+
         before += size.unwrap_or(0);
         if inputs.len() == 1 {
             added.map_err(archive_error)?;
@@ -158,6 +161,7 @@ fn scan(
             return Err(Error::new(archive_error(error).code, text));
         }
     }
+
     Ok(scanner)
 }
 
@@ -331,6 +335,7 @@ impl Builder<'_, '_, '_> {
             }
             Step::Lost { path, reason } => self.damaged.add(&path.to_bytes(), reason),
         }
+
         Ok(0)
     }
 
@@ -339,6 +344,7 @@ impl Builder<'_, '_, '_> {
         if self.job.sender == Sender::Remote {
             disarm(&mut node);
         }
+
         let usual_mode = match node.kind {
             FileKind::Directory => 0o755,
             FileKind::Symlink => 0o777,
@@ -354,6 +360,7 @@ impl Builder<'_, '_, '_> {
             target: node.target,
             now: self.job.volume.clock.now(),
         };
+
         let attributes = SetAttributes {
             mode: node.mode,
             uid: node.uid,

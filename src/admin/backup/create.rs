@@ -44,6 +44,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     if volume.namespace.inode(top).map_err(failed)?.kind != FileKind::Directory {
         return Err(usage(format!("{path} is not a directory; specify its parent directory")));
     }
+
     let path = format!("/{}", path.trim_matches('/'));
     let backend = request.backend.as_deref().map(|id| known_location(volume, id)).transpose()?;
     job.refuse_own_directory(&request.target)?;
@@ -52,6 +53,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
     if matches!(request.target, Location::Directory(_)) && !Repository::exists(&request.target)? {
         log.refuse_missing_disk(&request.target)?;
     }
+
     test_lock(&request.target)?;
     let target = Repository::open(&request.target, &request.credentials, Access::Write)?;
     log.note_target(&request.target);
@@ -66,6 +68,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
         let cut = cut.map_err(|error| BackupError::Failed(error.to_string()))?;
         Ok((cut.view, cut.time))
     };
+
     let replicator = &volume.replicator;
     let prefetch = |id: &Cid, bytes: u64| {
         // The read itself reports any error.
@@ -84,6 +87,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
         load: &mut |id| replicator.fetch(id).map_err(|error| io_error(&error)),
         prefetch: &prefetch,
     };
+
     let mut created =
         job.run("the backup", |progress| create(&target, source, &request.options, progress))?;
     // A run that finds no change writes nothing, so that an unused disk can sleep.
@@ -96,6 +100,7 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
             problems: created.unreadable.count,
         });
     }
+
     // Its idle connections would count against a server's limit.
     drop(target);
     let renewed = LockedTargets::of(&volume.dir).renew_after_backup(&request.target);

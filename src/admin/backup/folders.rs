@@ -27,6 +27,7 @@ impl Operation for AddBackupFolder {
         if !path.is_absolute() || path.components().any(|part| part == Component::ParentDir) {
             return Err(usage("enter an absolute path, like `/mnt/usb/backups`"));
         }
+
         let location = Location::Directory(path.clone());
         job.refuse_own_directory(&location)?;
         if self.must_exist && Repository::encryption_at(&location)?.is_none() {
@@ -34,6 +35,7 @@ impl Operation for AddBackupFolder {
                 "there are no backups in {location}\nhint: check the path, and that its disk is mounted"
             )));
         }
+
         // Parents are never created: they may be the mountpoint of an absent disk.
         if let Err(error) = std::fs::DirBuilder::new().mode(0o700).create(&path)
             && error.kind() != ErrorKind::AlreadyExists
@@ -42,6 +44,7 @@ impl Operation for AddBackupFolder {
                 "cannot create {location}: {error}\nhint: check the path, and that its disk is mounted"
             )));
         }
+
         // Tokens may use everything below a backup folder, so it must hold nothing else.
         let entries = path.read_dir();
         let mut entries =
@@ -51,6 +54,7 @@ impl Operation for AddBackupFolder {
                 "{location} is neither empty nor a backup target\nhint: name a new folder inside it"
             )));
         }
+
         let mut folders = settings(job.volume)?.backup.folders;
         if !folders.iter().any(|known| Path::new(known) == path) {
             folders.push(path.to_string_lossy().into_owned());
@@ -63,6 +67,7 @@ impl Operation for AddBackupFolder {
             );
             job.volume.checkpointer.publish_settings();
         }
+
         Ok(())
     }
 }
@@ -78,6 +83,7 @@ fn nested_targets(folder: &Path) -> std::io::Result<Vec<String>> {
             found.extend(entry.path().to_str().map(str::to_owned));
         }
     }
+
     found.sort();
     Ok(found)
 }
@@ -99,6 +105,7 @@ impl Operation for DescribeTarget {
             is_on_volume_disk: false,
             nested: Vec::new(),
         };
+
         if let Location::Directory(path) = &location {
             let device =
                 |path: &Path| path.ancestors().find_map(|one| Some(one.metadata().ok()?.dev()));
@@ -107,6 +114,7 @@ impl Operation for DescribeTarget {
                 found.nested = nested_targets(path).map_err(failed)?;
             }
         }
+
         Ok(found)
     }
 }

@@ -92,6 +92,7 @@ impl Builder<'_, '_> {
                 .map(|_| *known)
                 .map_err(fail);
         }
+
         let mut xattrs = Vec::new();
         for (name, value) in &entry.xattrs {
             let value = BASE64.decode(value.as_bytes());
@@ -100,6 +101,7 @@ impl Builder<'_, '_> {
                 value.map_err(|e| BackupError::Damaged(e.to_string()))?,
             ));
         }
+
         let node = NewNode {
             kind: entry.kind,
             mode: entry.mode & 0o7777,
@@ -110,11 +112,13 @@ impl Builder<'_, '_> {
             target: unescape_name(&entry.target),
             now: volume.clock.now(),
         };
+
         // A directory gets the others last, because its flags would forbid new entries.
         xattrs.retain(|(name, _)| entry.kind != FileKind::Directory || name == acl::ACCESS);
         let attributes = attributes_of(entry);
         let ino =
             self.making.graft(parent, name, &node, &attributes, &xattrs, None).map_err(fail)?;
+
         // The policy precedes the content, so that no copy goes to a backend that it excludes.
         if !entry.policy.is_empty()
             && let Err(error) = self.making.set_policy(ino, &entry.policy)
@@ -122,6 +126,7 @@ impl Builder<'_, '_> {
             let reason = format!("cannot set the policy `{}`: {error}", printable(&entry.policy));
             self.report.warnings.add(path, reason);
         }
+
         if entry.kind == FileKind::File
             && entry.size > 0
             && let Err(error) = self.copy(ino, entry, Role::Data(attributes), progress)
@@ -152,6 +157,7 @@ impl Builder<'_, '_> {
             let value = BASE64.decode(value.as_bytes()).unwrap_or_default();
             namespace.set_xattr(ino, &unescape_name(name), &value, (false, false), now)?;
         }
+
         if !entry.quota.is_empty() {
             self.quotas.push((path.to_vec(), ino, entry.quota.clone()));
         }
@@ -196,6 +202,7 @@ impl Builder<'_, '_> {
                 }
             }
         }
+
         self.intake.flush().map_err(volume_failure)
     }
 }
@@ -229,6 +236,7 @@ impl Operation for ImportBackup {
                     links: HashMap::new(),
                     quotas: Vec::new(),
                 };
+
                 let walk = Walk::new(&self.path, top);
                 job.run("the restore", |progress| {
                     let (parent, name) = place;
@@ -248,9 +256,11 @@ impl Operation for ImportBackup {
                 report.warnings.add(&path, format_args!("cannot set the quota: {error}"));
             }
         }
+
         if let Some(shortage) = await_copies(volume, &to, &report.damaged, job.progress)? {
             report.warnings.add(&self.path, shortage);
         }
+
         if let Some(id) = backend.filter(|id| !id.is_local()) {
             let placed = replicate_to(
                 volume,
@@ -262,6 +272,7 @@ impl Operation for ImportBackup {
             );
             placed.map_err(|error| error.after(&format!("{} was restored", report.path)))?;
         }
+
         Ok(report)
     }
 }

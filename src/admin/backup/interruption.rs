@@ -50,6 +50,7 @@ impl Interruption {
         if std::fs::read_to_string(&self.lock)?.split_whitespace().nth(1) == Some("ending") {
             return Ok(Some("the volume is being unmounted"));
         }
+
         *next_probe = now + INTERVAL;
         Ok(None)
     }

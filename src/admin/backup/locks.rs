@@ -159,6 +159,7 @@ impl LockedTargets {
             events.raise(AlarmKind::BelowMin, &subject, &detail);
             failing.push(subject);
         }
+
         for alarm in events.alarms() {
             if alarm.subject.starts_with(BACKUP_LOCK_ALARM) && !failing.contains(&alarm.subject) {
                 events.clear(alarm.kind, &alarm.subject);

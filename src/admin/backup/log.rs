@@ -117,6 +117,7 @@ impl BackupLog {
         if !mount_point_of(path).is_ok_and(|now| now != known && known.starts_with(&now)) {
             return Ok(());
         }
+
         Err(not_found(format!(
             "{target} no longer holds backups: no disk is mounted at {}\nhint: mount its disk, \
                  or name another directory",

@@ -46,10 +46,12 @@ impl Operation for ListBackups {
         let job = Job::of(context);
         let (location, credentials) = locate(job.volume, &self.target)?;
         job.refuse_own_directory(&location)?;
+
         let mut listed = ListedBackups { backups: Vec::new() };
         if Repository::exists(&location)? {
             listed = ListedBackups::of(job.open(&location, &credentials)?.heads()?);
         }
+
         if let Some(id) = &self.backend {
             listed.backups.retain(|one| one.damage.is_some() || one.backend.as_ref() == Some(id));
             // A backend that was removed may still have backups.
@@ -70,6 +72,7 @@ impl Operation for BrowseBackup {
         if directory.kind != FileKind::Directory {
             return Err(usage(format!("{} is not a directory", printable_path(&self.path))));
         }
+
         let mut entries = browser.page(&self.path, &directory, &self.after, self.limit + 1)?;
         let more = entries.drain(self.limit.min(entries.len())..).count() > 0;
         let last = entries.last().and_then(|entry| entry.href.rsplit('/').next());
@@ -90,6 +93,7 @@ impl Operation for DownloadBackup {
         if !self.as_tar && top.kind != FileKind::File {
             return Err(usage(format!("/{} is not a regular file", printable_path(&self.path))));
         }
+
         let name = self.path.rsplit(|byte| *byte == b'/').find(|name| !name.is_empty());
         job.run("the download", |progress| {
             let download = Download::new(&mut browser, &mut out, progress)?;
@@ -117,6 +121,7 @@ impl Operation for DrillBackup {
         let target = job.open_named(&self.target)?;
         let manifest = target.select(self.at.as_deref())?;
         job.refuse_in_mount(&scratch)?;
+
         let drilled =
             job.run("the drill", |progress| drill(&target, &manifest, &scratch, progress))?;
         if manifest.volume == job.volume.identity.id.to_string() {
@@ -127,6 +132,7 @@ impl Operation for DrillBackup {
             );
             BackupLog::of(&job.volume.dir).note_drill(&record);
         }
+
         Ok(drilled)
     }
 }

@@ -64,6 +64,7 @@ pub(crate) fn confine(folders: &[String], text: &str) -> Result<PathBuf> {
     let path: PathBuf = Path::new(first).join(text.trim()).components().collect();
     let is_plain =
         !text.contains("://") && path.components().all(|part| part != Component::ParentDir);
+
     // The text is compared first, so that nothing outside the folders is ever accessed.
     let Some(folder) = folders.iter().map(Path::new).find(|one| is_plain && path.starts_with(one))
     else {
@@ -73,6 +74,7 @@ pub(crate) fn confine(folders: &[String], text: &str) -> Result<PathBuf> {
             printable(&folders.join(" or "))
         )));
     };
+
     let shown = printable(&path.to_string_lossy());
     match folder.canonicalize().ok().zip(resolved(&path)) {
         Some((folder, real)) if real.starts_with(&folder) => Ok(path),
@@ -125,6 +127,7 @@ impl<'j> Job<'j> {
                 )));
             }
         }
+
         Ok(())
     }
 
@@ -164,6 +167,7 @@ impl<'j> Job<'j> {
                     "{name} was interrupted because {cause}; run it again to continue"
                 )));
             }
+
             if steps.is_multiple_of(PROGRESS_EVERY) {
                 (self.progress)(ProgressReport { what: what.into(), done, total });
             }
@@ -184,11 +188,13 @@ mod tests {
         for path in [&folder, &sibling] {
             std::fs::create_dir(path).unwrap();
         }
+
         std::os::unix::fs::symlink(&sibling, folder.join("link")).unwrap();
         std::os::unix::fs::symlink(sibling.join("new"), folder.join("dangling")).unwrap();
         let folders = [folder.to_str().unwrap().to_owned()];
         assert_eq!(confine(&folders, "new/").unwrap(), folder.join("new"));
         assert_eq!(confine(&folders, &folders[0]).unwrap(), folder);
+
         for text in ["..", "a/../../x", sibling.to_str().unwrap(), "link", "link/x", "s3://bucket"]
         {
             assert_eq!(confine(&folders, text).unwrap_err().code, ErrorCode::Denied, "{text}");

@@ -90,6 +90,7 @@ impl Operation for Export {
             volume.store.append(&blocks).map_err(failed)?;
             roots.push(root.into());
         }
+
         let _hold = cut.into_hold();
         let mut failed_block = None;
         let written = write(volume, &roots, out, version, &mut failed_block, progress);
@@ -97,6 +98,7 @@ impl Operation for Export {
             Some(id) => name_unreadable_file(volume, ino, &id, error),
             None => error,
         })?;
+
         Ok(ExportedTree {
             path: display_path,
             cid: top.to_string(),
@@ -147,20 +149,24 @@ impl Operation for ExportBackend {
                 {
                     continue;
                 }
+
                 if entries.len() == PINS_PER_DIRECTORY {
                     let name = format!("{:06}", subdirectories.len());
                     let link = directory(volume, std::mem::take(&mut entries))?;
                     subdirectories.push(DirectoryEntry { name, link });
                 }
+
                 contents += 1;
                 let link = Link { cid: root, size: record.size, tsize: record.tsize };
                 entries.push(DirectoryEntry { name: root.to_string(), link });
             }
             progress(ProgressReport { what: "pins found".into(), done: contents, total: None });
         }
+
         if contents == 0 {
             return Err(not_found(format!("nothing to export: {id} holds no good copies")));
         }
+
         let top = if subdirectories.is_empty() {
             directory(volume, entries)?
         } else {
@@ -168,6 +174,7 @@ impl Operation for ExportBackend {
             subdirectories.push(DirectoryEntry { name, link: directory(volume, entries)? });
             directory(volume, subdirectories)?
         };
+
         let report = write(volume, &[top.cid.into()], out, version, &mut None, progress)?;
         Ok(ExportedBackend {
             id: id.to_string(),
@@ -192,6 +199,7 @@ impl Operation for ExportPieces {
             interruption.check()?;
             blocks::fetch(volume, id).map_err(|e| archive::io_error(&e))
         };
+
         let mut prefetch = |id: &Cid, len| blocks::prefetch(volume, id, len);
         let written = write_pieces(
             &dir,
@@ -207,6 +215,7 @@ impl Operation for ExportPieces {
                 });
             },
         );
+
         let pieces = written.map_err(archive_error)?.pieces;
         Ok(ExportedPieces {
             path,
@@ -252,6 +261,7 @@ fn write(
             archive::io_error(&error)
         })
     };
+
     let report = archive::export_measured(
         &mut out,
         version,
@@ -271,6 +281,7 @@ fn write(
         other => archive_error(other),
     })?;
     out.flush().map_err(cannot_write)?;
+
     // Sync a regular file, and ignore the `EINVAL` that a pipe returns.
     match file.sync_all() {
         Err(e) if e.raw_os_error() != Some(rustix::io::Errno::INVAL.raw_os_error()) => {
@@ -306,11 +317,13 @@ fn subtree_rows(
         if !seen.insert(ino) {
             continue;
         }
+
         let mut inode = view.inode(ino)?;
         if inode.has_xattrs {
             let xattrs = view.xattrs(ino)?.into_iter();
             rows.extend(xattrs.map(|(name, value)| Change::Xattr(ino, name, Some(value))));
         }
+
         if inode.kind == FileKind::Directory {
             let mut entries = view.dentries_after(ino, None)?;
             loop {
@@ -318,6 +331,7 @@ fn subtree_rows(
                 let Some(page) = page.transpose()?.filter(|page| !page.is_empty()) else { break };
                 entries.extend(page);
             }
+
             entries.retain(|(_, one)| {
                 one.kind == FileKind::Directory || !unreadable.contains(&one.ino)
             });
@@ -327,12 +341,14 @@ fn subtree_rows(
                 rows.push(Change::Dentry(ino, name, Some(dentry)));
             }
         }
+
         if ino == top {
             // Marks the top of the exported tree.
             inode.parent = ino;
         }
         rows.push(Change::Inode(ino, Some(inode)));
     }
+
     Ok(rows)
 }
 
@@ -366,6 +382,7 @@ pub(crate) fn create_atomically<T>(
     let hidden = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
     spool.record(parent, &hidden).map_err(failed)?;
     failpoint::reach("daemon.import.recorded");
+
     let hidden = Name::new(hidden).map_err(failed)?;
     let builder = volume.vfs.begin_making(parent, &hidden);
     let mut parents = split_path(path)?.0;
@@ -380,6 +397,7 @@ pub(crate) fn create_atomically<T>(
         volume.namespace.engine().persist().map_err(failed)?;
         Ok(made)
     });
+
     if finished.is_err()
         && let Err(left) = volume.remove_import(parent, &hidden)
     {

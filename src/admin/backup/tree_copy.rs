@@ -79,6 +79,7 @@ impl<'c> TreeCopy<'c> {
                 }
             }
         }
+
         intake.flush()
     }
 
@@ -109,6 +110,7 @@ impl<'c> TreeCopy<'c> {
             target: inode.target.clone(),
             now: self.volume.clock.now(),
         };
+
         // A directory gets the others last, because its flags would forbid new entries.
         let mut xattrs = node.xattrs.clone();
         xattrs.retain(|(key, _)| !node.is_directory() || key == acl::ACCESS);
@@ -155,6 +157,7 @@ impl<'c> TreeCopy<'c> {
                     tracing::warn!(%error, "cannot trim the cache of the copy's source");
                 }
             }
+
             let fetched = source.replicator.fetch_of(root, id);
             let block = fetched.map_err(|error| ContentError::Io(std::io::Error::other(error)))?;
             *unevicted += block.len() as u64;

@@ -29,6 +29,7 @@ fn each_content(
         if let Some(root) = &inode.content {
             visit(&path, ino, root)?;
         }
+
         if inode.kind == FileKind::Directory {
             let separator: &[u8] = if path.is_empty() { b"" } else { b"/" };
             let listed = view.each_entry(ino, &mut |name, child| {
@@ -38,6 +39,7 @@ fn each_content(
             listed.map_err(failed)?;
         }
     }
+
     Ok(())
 }
 
@@ -52,15 +54,18 @@ fn each_block<E: From<std::io::Error>>(
         if seen.len() == RECENT_BLOCKS {
             seen.clear();
         }
+
         if !seen.insert(id) {
             continue;
         }
+
         let block = inline_block(&id).map_or_else(|| load(&id), |block| Ok(Some(block)))?;
         if let Some(block) = block.filter(|_| id.codec() == cid::DAG_PB) {
             let node = parse_node(&id, &block).map_err(std::io::Error::other)?;
             stack.extend(node.children().into_iter().rev());
         }
     }
+
     Ok(())
 }
 

@@ -119,6 +119,7 @@ fn check_permissions(
         let Access::User(name) = access else { return failed(why) };
         Error::new(ErrorCode::Denied, format!("{}: {name} {why}", entry.what))
     };
+
     let mut at = Ino::ROOT;
     for name in &entry.parents {
         let record = volume.namespace.inode(at).map_err(failed)?;
@@ -127,11 +128,13 @@ fn check_permissions(
         }
         at = volume.namespace.lookup(at, name).map_err(failed)?.ino;
     }
+
     let above = volume.namespace.inode(entry.parent).map_err(failed)?;
     let wanted = Principal::WRITE | Principal::SEARCH;
     if !who.may(&volume.namespace.tree, entry.parent, &above, wanted).map_err(failed)? {
         return Err(denied("lacks write permission on the parent directory"));
     }
+
     let existing = match volume.vfs.lookup(entry.parent, &entry.name) {
         Err(VfsError::Metadata(MetadataError::NotFound)) => None,
         existing => Some(existing.map_err(failed)?.1),

@@ -47,6 +47,7 @@ impl Operation for SuggestDestination {
             directory = ino;
             path.extend([text.as_str(), "/"]);
         }
+
         let mut attempt = u64::from(is_taken);
         loop {
             let copy = copy_name(&name, attempt);

@@ -35,6 +35,7 @@ pub(crate) fn edit(
             edited.entries = editor.delete_tree(entry, progress)?;
         }
     }
+
     volume.namespace.engine().persist().map_err(failed)?;
     Ok(edited)
 }
@@ -105,6 +106,7 @@ impl Editor<'_> {
             // Moving a directory changes its `..` entry.
             self.require(ino, &record, Principal::WRITE, &from.what)?;
         }
+
         self.names.rename(self.volume, from, to)
     }
 
@@ -141,6 +143,7 @@ impl Editor<'_> {
             if self.volume.shutdown.is_triggered() {
                 return Err(busy("the volume is being unmounted"));
             }
+
             if let Some(entry) = next.take() {
                 let (ino, record) = self.existing(&entry)?;
                 if record.kind == FileKind::Directory {
@@ -151,6 +154,7 @@ impl Editor<'_> {
                     on_delete();
                 }
             }
+
             let Some(directory) = open.last_mut() else { return Ok(()) };
             let page = self.volume.namespace.read_directory(directory.ino, directory.after, 1);
             let Some((name, child)) = page.map_err(failed)?.entries.pop() else {
@@ -160,6 +164,7 @@ impl Editor<'_> {
                 continue;
             };
             directory.after = child.cookie;
+
             // A hidden entry belongs to an upload in progress, which keeps its directory.
             if !name.as_bytes().starts_with(HIDDEN.as_bytes()) {
                 let above = &directory.entry;

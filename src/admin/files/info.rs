@@ -62,6 +62,7 @@ pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
             method: copy.method,
         })
         .collect();
+
     let pin: Vec<_> = info.inode.content.zip(info.content.clone()).into_iter().collect();
     let shown = volume.replicator.show_pins(&pin).map_err(failed)?;
     Ok(Info {
@@ -101,6 +102,7 @@ fn sync_reporting(
             total.store(found, Ordering::Relaxed);
         })
     };
+
     with_ticks(work, || {
         let what = match stored_bytes().saturating_sub(before) {
             0 => "files".to_owned(),
@@ -135,5 +137,6 @@ pub(crate) fn sync(
             return Ok(SyncedPath { path: label, result: reached, waits: Some(text) });
         }
     }
+
     Ok(SyncedPath { path: label, result: reached, waits: None })
 }

@@ -35,6 +35,7 @@ fn list(volume: &Volume, request: &ListFiles) -> Result<FileListing> {
     if kind != FileKind::Directory {
         return Err(usage(format!("{label} is not a directory; use `info` for a file")));
     }
+
     let limit = usize::from(request.limit.max(1));
     let path = path.strip_prefix(b"/").unwrap_or(path);
     let path = path.strip_suffix(b"/").unwrap_or(path);
@@ -50,6 +51,7 @@ fn list(volume: &Volume, request: &ListFiles) -> Result<FileListing> {
                 (rows.collect(), page.next)
             }
         };
+
     Ok(FileListing {
         path: display_path(path),
         entries: describe_entries(volume, rows)?,
@@ -102,6 +104,7 @@ fn search(
             TreeWalk::resume(&volume.namespace, ino, path.to_vec(), &position).map_err(failed)?
         }
     };
+
     let mut rows = Vec::new();
     for _ in 0..MAX_EXAMINED {
         let Some((path, dentry)) = walk.next(&volume.namespace).map_err(failed)? else {
@@ -111,10 +114,12 @@ fn search(
         if String::from_utf8_lossy(own).to_lowercase().contains(&wanted) {
             rows.push((path, dentry.ino));
         }
+
         if rows.len() >= limit {
             break;
         }
     }
+
     let position: Vec<String> = walk.position().iter().map(ToString::to_string).collect();
     Ok((rows, Some(format!("t{}", position.join(".")))))
 }
@@ -134,6 +139,7 @@ fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<ListedEntry>>
         if name.starts_with(HIDDEN.as_bytes()) {
             continue;
         }
+
         let content = content_of(volume, ino)?;
         let has_pin = content.is_some();
         contents.extend(content);
@@ -148,6 +154,7 @@ fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<ListedEntry>>
         };
         entries.push((entry, has_pin));
     }
+
     // Plan all pins of the page in one batch.
     let mut pins = volume.replicator.show_pins(&contents).map_err(failed)?.into_iter();
     let mut all = Vec::with_capacity(entries.len());

@@ -88,6 +88,7 @@ impl EntryPath {
             Err(VfsError::Metadata(MetadataError::NotFound)) => None,
             existing => Some(existing.map_err(|e| vfs_failure(e, what))?),
         };
+
         let changed = |why: &str| Err(Error::new(ErrorCode::Changed, format!("{what} {why}")));
         match (&existing, expected) {
             (None, Expected::Nothing | Expected::Whatever)
@@ -164,6 +165,7 @@ impl NameEditor {
         {
             return Ok(());
         }
+
         // The mount also refuses a protected name, and a directory that is not writable or whose
         // path is too long. Only the watchers lose by that.
         let _making = volume.vfs.begin_making(entry.parent, &entry.name);
@@ -205,6 +207,7 @@ impl NameEditor {
             name: file.name.clone(),
             what: printable_path(file.name.as_bytes()),
         };
+
         match entry.check(volume, &Expected::Whatever)? {
             Some((ino, row)) if ino == file.ino && row.content == Some(file.root) => {
                 self.remove(volume, &entry, file.kind)

@@ -21,6 +21,7 @@ impl Operation for CheckRemoval {
         let Some((ino, record)) = entry.check(volume, &self.expected)? else {
             return Err(not_found(format!("{what} does not exist")));
         };
+
         let busy = |cause: &str| Err(Error::new(ErrorCode::Busy, format!("{what}: {cause}")));
         if ino.is_frozen() {
             return busy("snapshots are read-only");
@@ -28,12 +29,14 @@ impl Operation for CheckRemoval {
         if volume.vfs.is_read_only() || volume.checkpointer.is_fenced() {
             return busy("the volume is mounted read-only");
         }
+
         let directory = record.kind == FileKind::Directory;
         if directory
             && !volume.namespace.read_directory(ino, 0, 1).map_err(failed)?.entries.is_empty()
         {
             return busy("directory not empty; remove its entries first");
         }
+
         let size = if directory { 0 } else { record.size };
         Ok(RemovalPreview { dry_run: true, path: entry.what, directory, size })
     }

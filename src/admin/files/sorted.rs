@@ -83,6 +83,7 @@ fn collate(name: &[u8]) -> Vec<u8> {
             key.extend(run);
         }
     }
+
     key
 }
 
@@ -99,6 +100,7 @@ fn sort_number(volume: &Volume, by: SortBy, ino: Ino, is_file: bool) -> Result<O
     if by == SortBy::Name || (by == SortBy::Size && !is_file) {
         return Ok(Some(0));
     }
+
     let inode = match volume.vfs.attributes(ino) {
         Err(VfsError::Metadata(MetadataError::NotFound)) => return Ok(None),
         inode => inode.map_err(failed)?,
@@ -128,12 +130,14 @@ pub(super) fn sorted_page(
         if volume.shutdown.is_triggered() {
             return Err(busy("the volume is being unmounted"));
         }
+
         let batch = volume.namespace.read_directory(directory, cookie, BATCH).map_err(failed)?;
         for (name, entry) in batch.entries {
             cookie = entry.cookie;
             if name.as_bytes().starts_with(HIDDEN.as_bytes()) {
                 continue;
             }
+
             let is_file = entry.kind != FileKind::Directory;
             let Some(number) = sort_number(volume, order.by, entry.ino, is_file)? else { continue };
             total += 1;
@@ -141,16 +145,19 @@ pub(super) fn sorted_page(
             if after.as_ref().is_some_and(|after| key <= *after) {
                 continue;
             }
+
             first.push((key, entry.ino));
             if first.len() > limit {
                 first.pop();
                 has_more = true;
             }
         }
+
         if batch.last {
             break;
         }
     }
+
     let first = first.into_sorted_vec();
     let next = first.last().filter(|_| has_more).map(|(key, _)| key.to_cursor());
     let entries = first.iter().map(|(key, ino)| (key.fields().name.clone(), *ino)).collect();

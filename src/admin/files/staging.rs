@@ -30,6 +30,7 @@ impl StagingName {
             spool.record(self.directory, &text).map_err(failed)?;
             (Name::new(text).map_err(failed)?, spool)
         };
+
         let done = work(&name);
         if done.is_err()
             && let Err(error) = volume.remove_import(self.directory, &name)
@@ -39,6 +40,7 @@ impl StagingName {
         } else {
             self.hidden = Some((name, spool));
         }
+
         done
     }
 

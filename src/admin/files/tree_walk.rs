@@ -45,6 +45,7 @@ impl TreeWalk {
             if depth + 1 == position.len() {
                 break;
             }
+
             let page = namespace.read_directory(level.directory, cookie.saturating_sub(1), 1)?;
             let inner = page.entries.into_iter().next();
             let inner = inner.filter(|(_, dentry)| dentry.cookie == *cookie);
@@ -54,6 +55,7 @@ impl TreeWalk {
             let path = level.path_of(&name);
             walk.levels.push(Level::at(dentry.ino, path, 0));
         }
+
         Ok(walk)
     }
 
@@ -72,6 +74,7 @@ impl TreeWalk {
                 let page = namespace.read_directory(level.directory, level.cookie, ENTRIES)?;
                 level.ahead = page.entries.into();
             }
+
             let Some((name, dentry)) = level.ahead.pop_front() else {
                 self.levels.pop();
                 continue;
@@ -83,6 +86,7 @@ impl TreeWalk {
             }
             return Ok(Some((path, dentry)));
         }
+
         Ok(None)
     }
 }
@@ -136,6 +140,7 @@ mod tests {
         for n in 0..150 {
             make(&tree, outer, &format!("f{n}"), file);
         }
+
         let deep = make(&tree, outer, "deep", directory);
         make(&tree, deep, "x", file);
         make(&tree, deep, "y", file);
@@ -143,6 +148,7 @@ mod tests {
         let whole = all(&tree, TreeWalk::below(Ino::ROOT, Vec::new()));
         assert_eq!(whole.len(), 155);
         assert_eq!(whole[151..], ["a/deep", "a/deep/x", "a/deep/y", "z"]);
+
         // Resume from every possible position.
         for passed in 0..whole.len() {
             let mut walk = TreeWalk::below(Ino::ROOT, Vec::new());
@@ -152,15 +158,18 @@ mod tests {
             let again = TreeWalk::resume(&tree, Ino::ROOT, Vec::new(), &walk.position()).unwrap();
             assert_eq!(all(&tree, again), whole[passed..], "{passed}");
         }
+
         // Resuming inside a removed directory continues after it.
         let mut walk = TreeWalk::below(Ino::ROOT, Vec::new());
         for _ in 0..153 {
             walk.next(&tree).unwrap();
         }
+
         let position = walk.position();
         for name in ["x", "y"] {
             tree.unlink(deep, &Name::new(name).unwrap(), Timestamp::default()).unwrap();
         }
+
         tree.rmdir(outer, &Name::new("deep").unwrap(), Timestamp::default()).unwrap();
         let again = TreeWalk::resume(&tree, Ino::ROOT, Vec::new(), &position).unwrap();
         assert_eq!(all(&tree, again), ["z"]);

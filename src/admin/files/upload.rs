@@ -71,6 +71,7 @@ impl FileUpload {
                 entry.what
             )));
         }
+
         may_replace(owner, before.as_ref().map(|(_, row)| row), &entry.what)?;
         let parent = entry.parent;
         let what = &entry.what;
@@ -81,12 +82,14 @@ impl FileUpload {
         let making = volume.vfs.begin_making(parent, &entry.name);
         let us = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let owner = owner.unwrap_or_else(us);
+
         // A replacement is private until it has the permissions of its predecessor.
         let mode = if before.is_some() { 0o600 } else { 0o644 };
         let made = volume.vfs.make(parent, &hidden, FileKind::File, (mode, 0), owner, b"");
         let made = made.map_err(|e| vfs_failure(e, what))?;
         let dressed =
             before.as_ref().map_or(Ok(()), |(ino, row)| making.dress(made.ino, (*ino, row)));
+
         let mut sent = Self {
             path: path.to_vec(),
             access: access.clone(),
@@ -100,6 +103,7 @@ impl FileUpload {
             spool: Some(spool),
             volume,
         };
+
         dressed.map_err(|e| vfs_failure(e, &sent.entry.what))?;
         let options = OpenOptions { write: true, ..OpenOptions::default() };
         let handle = sent.volume.vfs.open_file(made.ino, options);
@@ -121,10 +125,12 @@ impl FileUpload {
         self.handle = None;
         vfs.release(handle).map_err(|e| vfs_failure(e, &entry.what))?;
         let lock = self.name_editor.lock();
+
         // The target may have changed during the upload.
         let owner = may_change(&self.volume, &self.access, entry)?;
         let existing = entry.check(&self.volume, &self.expected)?;
         may_replace(owner, existing.as_ref().map(|(_, row)| row), &entry.what)?;
+
         let is_new = existing.is_none();
         if is_new {
             let from = (entry.parent, &self.hidden);
@@ -141,6 +147,7 @@ impl FileUpload {
         drop(lock);
         self.making = None;
         self.spool = None;
+
         // The file must survive a power failure once success is reported.
         self.volume.namespace.engine().persist().map_err(failed)?;
         Ok(is_new)
@@ -163,6 +170,7 @@ pub(crate) fn remove(
     let (_, row) = existing.ok_or_else(none)?;
     name_editor.remove(volume, &entry, row.kind)?;
     drop(lock);
+
     // The removal must survive a power failure once success is reported.
     volume.namespace.engine().persist().map_err(failed)
 }
@@ -240,6 +248,7 @@ impl Drop for FileUpload {
         {
             tracing::warn!(%error, "cannot close a partially uploaded file");
         }
+
         if let Err(left) = self.volume.remove_import(self.entry.parent, &self.hidden) {
             tracing::error!(%left, "cannot remove a partially uploaded file");
             spool.leave();

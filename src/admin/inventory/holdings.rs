@@ -62,6 +62,7 @@ impl Index {
             if index.entries.len() == capacity || index.holdings.len() == MAX_HOLDINGS {
                 return ControlFlow::Break(());
             }
+
             if let Ok(key) = Key::try_from(root) {
                 let position = positions.entry(Holding::of(content, states));
                 let position = *position.or_insert_with_key(|holding| {
@@ -70,6 +71,7 @@ impl Index {
                 });
                 index.entries.push((key, position));
             }
+
             ControlFlow::Continue(())
         };
         catalog.each_content(&mut add).map_err(failed)?;

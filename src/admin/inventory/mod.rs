@@ -122,6 +122,7 @@ impl Lister<'_> {
                 });
             }
         }
+
         self.table.finish().map_err(cannot_write)?;
         Ok(self.rows)
     }
@@ -205,6 +206,7 @@ impl Operation for WriteInventory {
             };
             lister.list(top, &names, &interruption, progress)
         };
+
         let rows = if let Some(state) = &state {
             let (view, top) = state.open(volume, &names)?;
             let missing =

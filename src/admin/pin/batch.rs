@@ -40,6 +40,7 @@ impl Failures {
         if !is_known && self.causes.len() < MAX_LISTED {
             self.causes.push(Cause { text: cause.to_owned(), count: 0, subjects: Vec::new() });
         }
+
         if let Some(known) = self.causes.iter_mut().find(|known| known.text == cause) {
             known.count += 1;
             if known.subjects.len() < MAX_LISTED {
@@ -152,9 +153,11 @@ mod tests {
         for n in 0..1500 {
             failures.add(&format!("/f{n}"), "s3 is unreachable");
         }
+
         for cause in ["b", "", "d", "e"] {
             failures.add("/g", cause);
         }
+
         let expected = "/f0, /f1, /f2 and 1,497 more (s3 is unreachable); /g (b); /g; and 2 more \
                         for other reasons";
         assert_eq!(failures.text(), expected);

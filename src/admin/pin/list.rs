@@ -31,6 +31,7 @@ fn range_of(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>)> {
         let end = [bytes.as_slice(), &[0]].concat();
         return Ok((bytes, end));
     }
+
     let digit = |byte: u8| BASE_32.iter().position(|letter| *letter == byte);
     let digits: Option<Vec<usize>> = match text.strip_prefix('b') {
         Some(rest) if text.len() <= 64 => rest.bytes().map(digit).collect(),
@@ -40,6 +41,7 @@ fn range_of(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>)> {
         let text = printable(text);
         usage(format!("`{text}` is neither a path in the mount nor a CID prefix (b...)"))
     })?;
+
     // Each digit is five bits. The rest of the last byte is 0s for the start and 1s for the end.
     let bytes = |rest: usize| {
         let mut bits: Vec<bool> =
@@ -73,6 +75,7 @@ fn list(volume: &Volume, request: &ListPins) -> Result<PinListing> {
         limit,
         after,
     } = request;
+
     let keyword = |text: &String| text.trim().to_lowercase().replace(['-', ' '], "_");
     let state: Option<PinFilter> =
         state.as_ref().map(|text| keyword(text).parse()).transpose().map_err(usage)?;
@@ -81,6 +84,7 @@ fn list(volume: &Volume, request: &ListPins) -> Result<PinListing> {
         Some(id) => Some(known_backend(volume, id)?),
         None => None,
     };
+
     let mut query = PinQuery {
         state,
         backend,
@@ -92,6 +96,7 @@ fn list(volume: &Volume, request: &ListPins) -> Result<PinListing> {
         limit: usize::from(*limit),
         ..PinQuery::default()
     };
+
     match prefix {
         Some(What::Path(_)) if query.sort.is_some() => {
             let text = "pins below a path are listed in tree order and cannot be sorted; omit \
@@ -102,10 +107,12 @@ fn list(volume: &Volume, request: &ListPins) -> Result<PinListing> {
         Some(What::Cid(text)) => query.cids = Some(range_of(volume, text)?),
         None => {}
     }
+
     query.after = after.as_deref().map(key_of_cursor).transpose()?;
     if query.after.as_ref().is_some_and(|key| !query.has(key)) {
         return Err(cursor_error());
     }
+
     let found = volume.replicator.list_pins(&query).map_err(failed)?;
     Ok(PinListing {
         pins: found.pins.iter().map(|pin| listed_pin(None, pin)).collect(),
@@ -139,6 +146,7 @@ fn list_below(
         }
         return Ok(PinListing { pins, examined: 1, next: None });
     }
+
     let mut walk = match after {
         None => TreeWalk::below(ino, path.to_vec()),
         Some(text) => {
@@ -148,6 +156,7 @@ fn list_below(
             TreeWalk::resume(namespace, ino, path.to_vec(), &position).map_err(failed)?
         }
     };
+
     let locations = volume.registry.backend_table().read().locations();
     let moment = replicator.machine().moment(&locations);
     let mut examined = 0;
@@ -166,17 +175,20 @@ fn list_below(
             if dentry.kind != FileKind::File {
                 continue;
             }
+
             let content = content_of(volume, dentry.ino)?;
             if let Some(content) = content.filter(|(_, record)| query.may_match(record, &moment)) {
                 paths.push(path);
                 found.push(content);
             }
         }
+
         for (pin, path) in replicator.show_pins(&found).map_err(failed)?.iter().zip(&paths) {
             if query.matches(pin) {
                 pins.push(listed_pin(Some(path), pin));
             }
         }
+
         if ended {
             break None;
         }

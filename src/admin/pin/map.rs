@@ -37,6 +37,7 @@ fn column(volume: &Volume, record: &ContentRecord, now: Timestamp) -> usize {
         PinState::BelowTarget => return 1,
         PinState::AtTarget | PinState::OverMax => {}
     }
+
     let min = usize::from(volume.replicator.machine().policy_of(record).min.max(1));
     let mut verified_at: Vec<Timestamp> = record.good_copies().map(|copy| copy.at).collect();
     verified_at.sort_unstable_by(|a, b| b.cmp(a));
@@ -58,6 +59,7 @@ fn map(volume: &Volume, path: &[u8], progress: &mut dyn FnMut(ProgressReport)) -
         if seen.is_multiple_of(PROGRESS_EVERY) {
             progress(ProgressReport { what: "entries".into(), done: seen, total: None });
         }
+
         let first = at.split(|byte| *byte == b'/').next().unwrap_or_default();
         // The walk is depth-first, so each child's subtree is contiguous.
         if last.as_deref() != Some(first) {
@@ -70,16 +72,19 @@ fn map(volume: &Volume, path: &[u8], progress: &mut dyn FnMut(ProgressReport)) -
                 rows.push(PinMapRow { name, directory, files: 0, counts: vec![0; COLUMNS.len()] });
             }
         }
+
         let Some(row) = rows.last_mut() else { continue };
         if dentry.kind != FileKind::File {
             continue;
         }
         row.files += 1;
+
         // An empty file has no replicas to classify.
         if let Some((_, record)) = content_of(volume, dentry.ino)? {
             row.counts[column(volume, &record, now)] += 1;
         }
     }
+
     let files: u64 = rows.iter().map(|row| row.files).sum();
     let columns = COLUMNS.map(str::to_owned).into();
     Ok(PinMap { path: display_path(path), time: rfc3339(now), files, columns, rows })

@@ -75,6 +75,7 @@ fn list(volume: &Volume, limit: u16, after: Option<&str>) -> Result<QueueListing
             "--after is not a valid cursor for the queue; omit it to start from the beginning";
         return Err(usage(text));
     }
+
     let found = volume.replicator.list_queue(limit.into(), after.as_deref()).map_err(failed)?;
     let pending = volume.namespace.stats().queued;
     let mut items: Vec<QueueItem> = found.items.iter().map(queue_item).collect();
@@ -108,6 +109,7 @@ fn pause(volume: &Volume, backend: Option<&str>, pause: bool) -> Result<QueuePau
         Some(id) => volume.namespace.set_backend_record(id, record.as_ref()).map_err(failed)?,
         None => volume.namespace.set_queue_paused(pause).map_err(failed)?,
     }
+
     volume.namespace.engine().persist().map_err(failed)?;
     volume.replicator.pauses_changed();
     let subject = id.as_ref().map_or("volume", |id| id.as_str());
@@ -148,6 +150,7 @@ fn retry(
         })?;
         volume.replicator.retry(&page).map_err(failed)?;
     }
+
     volume.namespace.engine().persist().map_err(failed)?;
     Ok(PinsRetried { contents })
 }
@@ -168,6 +171,7 @@ fn cancel(
         progress(ProgressReport { what: "files checked".into(), done: contents, total: None });
         Ok(())
     })?;
+
     volume.events.flush();
     volume.namespace.engine().persist().map_err(failed)?;
     volume.replicator.wake();

@@ -55,6 +55,7 @@ impl Replication<'_> {
                     page.push(pin);
                     continue;
                 };
+
                 self.meter.finish(pin.size);
                 if cause.is_empty() {
                     self.complete += 1;
@@ -62,11 +63,13 @@ impl Replication<'_> {
                     self.short.add(&pin.label, &cause);
                 }
             }
+
             progress(self.meter.report());
             if !page.is_empty() {
                 sleep_unless_closing(self.volume, self.client)?;
             }
         }
+
         Ok(())
     }
 }
@@ -88,6 +91,7 @@ fn replicate(
         page.push(Requested { label: label.to_owned(), root, size: record.size });
         if page.len() < MAX_IN_FLIGHT { Ok(()) } else { work.run_page(&mut page, progress) }
     })?;
+
     work.run_page(&mut page, progress)?;
     if work.short.count > 0 {
         let text = format!(
@@ -97,6 +101,7 @@ fn replicate(
         );
         return Err(Error::new(ErrorCode::Degraded, text));
     }
+
     Ok(PinsReplicated {
         contents,
         files,
@@ -115,11 +120,13 @@ fn target_shortfall(volume: &Volume, root: &Cid) -> Result<Option<String>> {
     if record.refs == 0 {
         return Ok(Some(String::new()));
     }
+
     let shown = volume.replicator.show_pins(&[(*root, record)]).map_err(failed)?;
     let Some(pin) = shown.into_iter().next() else { return Ok(Some(String::new())) };
     if pin.have >= pin.target {
         return Ok(Some(String::new()));
     }
+
     let under_way = volume.replicator.machine().is_busy(root)
         || pin.copies.iter().any(|copy| {
             matches!(copy.state, CopyStatus::Wanted | CopyStatus::Queued | CopyStatus::Sending)
@@ -127,6 +134,7 @@ fn target_shortfall(volume: &Volume, root: &Cid) -> Result<Option<String>> {
     if under_way {
         return Ok(None);
     }
+
     let blocked = pin.copies.iter().find(|copy| copy.state == CopyStatus::Blocked);
     let cause = blocked.map(|copy| copy.reason.clone()).filter(|cause| !cause.is_empty());
     Ok(Some(cause.unwrap_or(pin.missing)))

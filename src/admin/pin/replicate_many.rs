@@ -43,6 +43,7 @@ impl Operation for ReplicateToBackends {
         for id in ids.iter().filter(|id| *id != LOCAL) {
             known_backend(context.volume, id).map_err(usage)?;
         }
+
         let contents = count_pins(context.volume, &of, ids.iter().any(|id| id == LOCAL))?;
         let mut replicate = |to: Option<&String>| {
             run_step(ReplicatePins { of: of.clone(), to: to.cloned(), wait }, &mut context)
@@ -50,6 +51,7 @@ impl Operation for ReplicateToBackends {
         if ids.is_empty() {
             replicate(None)?;
         }
+
         // A backend that cannot take a replica does not keep the others from getting theirs.
         let mut backends = Vec::new();
         let mut failures = Vec::new();
@@ -60,6 +62,7 @@ impl Operation for ReplicateToBackends {
                 let result = replicate(Some(id));
                 result.map(|result| result.there_before.unwrap_or_default())
             };
+
             match there_before {
                 Ok(there_before) => {
                     backends.push(BackendReplicas { backend: id.clone(), there_before });
@@ -70,9 +73,11 @@ impl Operation for ReplicateToBackends {
                 Err(failure) => return Err(failure),
             }
         }
+
         if !failures.is_empty() {
             return Err(Error::new(ErrorCode::Degraded, failures.join("; ")));
         }
+
         let mut verified = None;
         if verify {
             let scopes = ids.iter().cloned().map(Some).chain(ids.is_empty().then_some(None));
@@ -82,6 +87,7 @@ impl Operation for ReplicateToBackends {
                 *verified.get_or_insert(0) += report.verified + report.repaired;
             }
         }
+
         Ok(ReplicatedToBackends {
             contents,
             complete: wait.then_some(contents),

@@ -83,12 +83,14 @@ impl Placement<'_> {
                 self.meter.skip(record.size);
                 return Ok(());
             }
+
             let ids = std::slice::from_ref(id);
             if volume.replicator.machine().ask_for_proofs(ids, Job::Send, (&root, record), false) {
                 break;
             }
             self.poll(progress)?;
         }
+
         volume.replicator.wake();
         self.window.push(Upload { label: label.to_owned(), root, size: record.size });
         while self.window.len() >= MAX_IN_FLIGHT {
@@ -117,6 +119,7 @@ impl Placement<'_> {
             }
             self.meter.finish(upload.size);
         }
+
         progress(self.meter.report());
         Ok(())
     }
@@ -155,6 +158,7 @@ pub(crate) fn replicate_to(
         present: 0,
         short: Failures::default(),
     };
+
     let mut contents = 0;
     let files = each_pin(volume, of, &mut |label, root, record| {
         contents += 1;
@@ -163,12 +167,14 @@ pub(crate) fn replicate_to(
     while wait && !placement.window.is_empty() {
         placement.poll(progress)?;
     }
+
     let Placement { placed, present, short, .. } = placement;
     if short.count > 0 {
         let count = counted(short.count, "file", "files");
         let text = format!("{count} cannot be copied to {id}: {}", short.text());
         return Err(Error::new(ErrorCode::Degraded, text));
     }
+
     Ok(PinsReplicated {
         contents,
         files,

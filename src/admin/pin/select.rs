@@ -68,6 +68,7 @@ pub(super) fn each_pin(
             by_cid.push(find_pin(volume, text)?.0);
         }
     }
+
     let paths = volume.paths.paths(by_cid).map_err(failed)?;
     let mut seen = HashSet::new();
     let mut files = 0;
@@ -78,14 +79,17 @@ pub(super) fn each_pin(
         if !is_new {
             return Ok(());
         }
+
         if seen.len() < MAX_DEDUPLICATED {
             seen.insert(root);
         }
+
         match paths.get(&root).filter(|_| !is_path) {
             Some(path) => each(&format!("{path} ({root})"), root, record),
             None => each(label, root, record),
         }
     })?;
+
     Ok(files)
 }
 
@@ -98,6 +102,7 @@ pub(crate) fn each_content(
     if of.iter().any(|selector| matches!(selector, What::Path(_))) {
         volume.vfs.commit_all().map_err(failed)?;
     }
+
     for selector in of {
         let path = match selector {
             What::Cid(text) => {
@@ -107,14 +112,17 @@ pub(crate) fn each_content(
             }
             What::Path(path) => path,
         };
+
         let (ino, _) = resolve(volume, path)?;
         if let Some((root, record)) = content_of(volume, ino)? {
             each(&display_path(path), root, record)?;
         }
+
         let kind = volume.namespace.inode(ino).map_err(failed)?.kind;
         if kind != FileKind::Directory {
             continue;
         }
+
         let mut walk = TreeWalk::below(ino, path.clone());
         while let Some((path, dentry)) = walk.next(&volume.namespace).map_err(failed)? {
             if !matches!(dentry.kind, FileKind::File | FileKind::Directory) {
@@ -125,5 +133,6 @@ pub(crate) fn each_content(
             }
         }
     }
+
     Ok(())
 }

@@ -29,6 +29,7 @@ impl Operation for GetPinStatus {
         if self.of.is_empty() {
             return Ok(PinStatus::Totals(totals(volume)));
         }
+
         let mut pins = status(volume, &self.of, progress)?;
         let stored = pins.iter_mut().filter_map(|pin| match pin {
             SelectedPin::Stored(pin) => Some(&mut **pin),
@@ -51,6 +52,7 @@ fn totals(volume: &Volume) -> PinTotals {
         copies,
         bytes,
     });
+
     PinTotals {
         pins: PinsByState {
             total: stats.pins,
@@ -84,12 +86,14 @@ fn directory_totals(
             PinState::AtTarget => &mut totals.at_target,
             PinState::OverMax => &mut totals.over_max,
         } += 1;
+
         let is_damaged = record.has_copy(CopyState::Corrupt) || record.has_copy(CopyState::Lost);
         let is_short = matches!(record.pin, PinState::BelowMin | PinState::BelowTarget);
         totals.damaged += u64::from(is_damaged);
         if (is_damaged || is_short) && totals.affected_paths.len() < MAX_AFFECTED_PATHS {
             totals.affected_paths.push(path.to_owned());
         }
+
         for copy in record.good_copies() {
             let held = backends.entry(copy.backend.clone()).or_insert_with(|| BackendTotals {
                 id: copy.backend.to_string(),
@@ -99,12 +103,14 @@ fn directory_totals(
             held.copies += 1;
             held.bytes = held.bytes.saturating_add(record.size);
         }
+
         if totals.files.is_multiple_of(PROGRESS_EVERY) {
             let what = "files checked".into();
             progress(ProgressReport { what, done: totals.files, total: None });
         }
         Ok(())
     })?;
+
     totals.backends = backends.into_values().collect();
     Ok(totals)
 }
@@ -126,6 +132,7 @@ fn status(volume: &Volume, of: &[What], progress: Progress<'_>) -> Result<Vec<Se
                 (Some(path), info.inode.content.zip(info.content))
             }
         };
+
         let Some(content) = content else {
             // Empty and special files have no blocks to replicate.
             let path = path.map(|path| display_path(path));
@@ -136,5 +143,6 @@ fn status(volume: &Volume, of: &[What], progress: Progress<'_>) -> Result<Vec<Se
             pins.push(SelectedPin::Stored(Box::new(listed_pin(path.map(Vec::as_slice), &pin))));
         }
     }
+
     Ok(pins)
 }

@@ -48,6 +48,7 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
             }
         }
     }
+
     roots.sort_unstable();
     roots.dedup();
     let mut files_by_root =
@@ -61,6 +62,7 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
              unpin their directories instead (`cairn pin unpin PATH`)"
         )));
     }
+
     // The policies in a snapshot cannot change, so its files keep their replicas.
     for (root, inos) in &mut files_by_root {
         if inos.iter().all(|ino| ino.is_frozen()) {
@@ -71,6 +73,7 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
         }
         inos.retain(|ino| !ino.is_frozen());
     }
+
     let mut found = Vec::new();
     for root in &roots {
         let before = found.len();
@@ -83,6 +86,7 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
             return Err(refusal(volume, root, &files_by_root)?);
         }
     }
+
     tops.extend(files_by_root.values().flatten());
     volume.vfs.commit_all().map_err(failed)?;
     let effect = UnpinEffect::predict(volume, &tops, UNPINNED_POLICY, progress)?;
@@ -91,11 +95,13 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
         let What::Path(path) = selector else { continue };
         done.push(unpin_path(volume, path, None, dry_run, progress)?);
     }
+
     let shared = !found.is_empty() && !dry_run;
     for (root, path) in found {
         let path = path.strip_prefix(b"/").unwrap_or(&path);
         done.push(unpin_path(volume, path, Some(root), dry_run, progress)?);
     }
+
     if shared {
         // A walk below one path keeps the policies that a pin has from other files. Only a walk
         // from the root sees all of its files.
@@ -107,6 +113,7 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
             })
             .map_err(failed)?;
     }
+
     Ok(PinsUnpinned {
         dry_run,
         unpinned: done,
@@ -128,6 +135,7 @@ fn files_of(
     if roots.is_empty() {
         return Ok(found);
     }
+
     // Commit first: a file with pending writes may no longer have its recorded CID.
     volume.vfs.commit_all().map_err(failed)?;
     let mut count = 0;
@@ -138,6 +146,7 @@ fn files_of(
             let what = "files scanned".into();
             progress(ProgressReport { what, done: searched, total: None });
         }
+
         if roots.binary_search(&root).is_ok() {
             let inos = found.entry(root).or_default();
             // Count a file with hard links once.
@@ -146,8 +155,10 @@ fn files_of(
                 count += 1;
             }
         }
+
         Ok(if count >= most { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
+
     Ok(found)
 }
 
@@ -160,6 +171,7 @@ fn refusal(volume: &Volume, root: &Cid, files_by_root: &BTreeMap<Cid, Vec<Ino>>)
             named.push(display_path(&path));
         }
     }
+
     if named.is_empty() {
         let text = format!(
             "cannot unpin {root}: its file is deleted but still open, or is being modified; \
@@ -167,6 +179,7 @@ fn refusal(volume: &Volume, root: &Cid, files_by_root: &BTreeMap<Cid, Vec<Ino>>)
         );
         return Ok(busy(text));
     }
+
     let more = refs.saturating_sub(named.len() as u64);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     let have = if refs == 1 { "file has" } else { "files have" };
@@ -195,6 +208,7 @@ fn unpin_path(
         copies += elsewhere.count() as u64;
         contents
     };
+
     let text = display_path(path);
     let (ino, _) = resolve(volume, path)?;
     if let Some(root) = found_by {
@@ -214,11 +228,13 @@ fn unpin_path(
             Ok(())
         })?;
     }
+
     let before = volume.namespace.inode(ino).map_err(failed)?.policy;
     if !dry_run {
         rules::set_path(volume, path, UNPINNED_POLICY, progress)?;
         record_event(volume, EventKind::PinRemoved, &text, "");
     }
+
     let before = if before.is_empty() { "''".to_owned() } else { before };
     Ok(UnpinnedPath {
         path: text,

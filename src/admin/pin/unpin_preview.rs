@@ -68,6 +68,7 @@ impl UnpinEffect {
                 else {
                     return Ok(ControlFlow::Continue(()));
                 };
+
                 effect.files += 1;
                 effect.bytes = effect.bytes.saturating_add(record.size);
                 if let Some(pin) = shared.get_mut(&root) {
@@ -77,6 +78,7 @@ impl UnpinEffect {
                 } else {
                     effect.add(&root, &record, &policy, 1, &moment);
                 }
+
                 if effect.files.is_multiple_of(PROGRESS_EVERY) {
                     let what = "files checked".into();
                     let done = effect.files;
@@ -85,6 +87,7 @@ impl UnpinEffect {
                 Ok(ControlFlow::Continue(()))
             })?;
         }
+
         if !shared.is_empty() {
             each_file_of_all(volume, &mut |ino, root| {
                 if let Some(pin) = shared.get_mut(&root) {
@@ -93,6 +96,7 @@ impl UnpinEffect {
                 Ok(ControlFlow::Continue(()))
             })?;
         }
+
         for (root, pin) in &shared {
             if let Some(record) = volume.namespace.content(root).map_err(failed)? {
                 effect.add(root, &record, &pin.policy, pin.selected_files, &moment);
@@ -112,6 +116,7 @@ impl UnpinEffect {
         if policy.max > 1 {
             self.files_kept += files;
         }
+
         let steps = forecast(&Content { root, record, policy }, moment).steps;
         for step in steps.into_iter().filter(|step| step.job == Job::Release) {
             let totals = self.released.entry(step.place).or_insert_with_key(|id| BackendTotals {
@@ -156,11 +161,13 @@ impl RuleChange<'_> {
             } else if !inode.policy.is_empty() {
                 rules.push(inode.policy);
             }
+
             if at == Ino::ROOT || at == inode.parent {
                 break;
             }
             at = inode.parent;
         }
+
         rules.reverse();
         Ok((self.volume.replicator.policies().resolve(&self.base, &rules).policy, outermost))
     }

@@ -64,6 +64,7 @@ impl VerificationTally {
                 self.bad.text()
             )));
         }
+
         if self.unread.count > 0 {
             let text = format!(
                 "{} could not be read back: {}. No damage is known; `cairn backend list` shows \
@@ -73,6 +74,7 @@ impl VerificationTally {
             );
             return Err(Error::new(ErrorCode::Degraded, text));
         }
+
         Ok(())
     }
 }
@@ -104,6 +106,7 @@ fn verify(
         Some(id) => Some(known_backend(volume, id)?),
         None => None,
     };
+
     let mut window = VecDeque::<PendingVerification>::new();
     let mut tally = VerificationTally::default();
     let machine = volume.replicator.machine();
@@ -117,6 +120,7 @@ fn verify(
                 grouped(MAX_WITHOUT_WAIT)
             )));
         }
+
         let locations = volume.registry.backend_table().read().locations();
         let mut readable = Vec::new();
         for copy in &record.copies {
@@ -125,11 +129,13 @@ fn verify(
             if copy.state == CopyState::Released {
                 continue;
             }
+
             let recent = older.is_some_and(|time| since(copy.at, now) < time);
             if recent && copy.state == CopyState::Verified {
                 tally.recent += 1;
                 continue;
             }
+
             let at = format!("{label} at {}", copy.backend);
             if location.paused {
                 tally.unread.add(&at, "paused; run `cairn queue resume`");
@@ -139,15 +145,18 @@ fn verify(
                 tally.unread.add(&at, "the backend is unreachable");
             }
         }
+
         if readable.is_empty() {
             meter.skip(record.size);
             return Ok(());
         }
+
         while !machine.ask_for_proofs(&readable, job, (&root, &record), wait) {
             // The pin is in flight or a backend's queue is full; earlier requests run first.
             reap_finished(volume, &mut window, &mut tally, &mut meter)?;
             sleep_unless_closing(volume, client)?;
             progress(meter.report());
+
             let locations = volume.registry.backend_table().read().locations();
             let is_available = |id| {
                 locations.get(id).is_some_and(|location| location.readable && !location.paused)
@@ -158,6 +167,7 @@ fn verify(
                 return Ok(());
             }
         }
+
         if wait {
             let replicator = Arc::clone(&volume.replicator);
             let label = label.to_owned();
@@ -167,6 +177,7 @@ fn verify(
         } else {
             meter.skip(record.size);
         }
+
         while window.len() >= MAX_IN_FLIGHT {
             reap_finished(volume, &mut window, &mut tally, &mut meter)?;
             sleep_unless_closing(volume, client)?;
@@ -174,16 +185,19 @@ fn verify(
         progress(meter.report());
         Ok(())
     })?;
+
     while wait && !window.is_empty() {
         reap_finished(volume, &mut window, &mut tally, &mut meter)?;
         progress(meter.report());
         sleep_unless_closing(volume, client)?;
     }
+
     let metadata_repaired = if wait && !audit && of.iter().any(is_whole_volume) {
         verify_metadata(volume, client, only.as_ref(), &mut tally.unread, progress)?
     } else {
         0
     };
+
     tally.check()?;
     let VerificationTally { verified, audited, repaired, recent, contents, .. } = tally;
     Ok(PinsVerified {
@@ -229,6 +243,7 @@ fn verify_metadata(
         }
         progress(ProgressReport { what: label, done: 1, total: Some(1) });
     }
+
     Ok(repaired)
 }
 
@@ -259,6 +274,7 @@ fn reap_finished(
             meter.finish(pending.size);
         }
     }
+
     Ok(())
 }
 
@@ -273,6 +289,7 @@ fn tally_if_finished(
     };
     let row = volume.namespace.queue_row(&pending.root).map_err(failed)?;
     let seen = volume.replicator.machine().seen_of(&pending.root);
+
     // Do not wait for a repair that is deferred or stuck.
     let over = row.as_ref().is_none_or(|row| row.not_before > volume.clock.now())
         || volume.replicator.machine().is_stuck(&pending.root, &record);
@@ -283,6 +300,7 @@ fn tally_if_finished(
     if !over && pending.backends.iter().any(|id| was_bad(id) && !good(id)) {
         return Ok(false);
     }
+
     let cause = row.map(|row| row.last_error).unwrap_or_default();
     for id in &pending.backends {
         let at = format!("{} at {id}", pending.label);
@@ -296,5 +314,6 @@ fn tally_if_finished(
             None => tally.unread.add(&at, "the backend became unavailable during verification"),
         }
     }
+
     Ok(true)
 }

@@ -29,6 +29,7 @@ impl Operation for ExplainPolicy {
             steps
                 .push((volume_rule("options of this mount", volume.policy_override.clone()), base));
         }
+
         let definitions = book.definitions();
         for ((ancestor, text), (policy, problem)) in path_rules.iter().zip(&resolved.steps) {
             let from = volume.namespace.path_of(*ancestor).map_err(failed)?.unwrap_or_default();
@@ -43,6 +44,7 @@ impl Operation for ExplainPolicy {
                 policy.clone(),
             ));
         }
+
         let plan = volume
             .replicator
             .explain(info.inode.content.as_ref().zip(info.content.as_ref()), &resolved.policy)
@@ -58,6 +60,7 @@ impl Operation for ExplainPolicy {
                 pin: record.pin,
             }
         });
+
         Ok(PolicyExplanation {
             path,
             kind: info.inode.kind,
@@ -93,6 +96,7 @@ fn placement(location: replication::ExplainedPlace) -> Placement {
         .steps
         .iter()
         .map(|step| Step { round: step.round as u64, job: step.job.to_owned() });
+
     Placement {
         id: location.id.to_string(),
         steps: steps.collect(),
@@ -124,6 +128,7 @@ fn origins(steps: &[(AppliedRule, Policy)]) -> Vec<Part> {
             }
         }
     }
+
     parts.into()
 }
 

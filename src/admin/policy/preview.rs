@@ -55,6 +55,7 @@ pub(crate) fn preview(
             bytes_to_send += missing.saturating_mul(record.stored_bytes());
             copies_to_give_up += copies(record).saturating_sub(u64::from(wanted.max));
         }
+
         progress(ProgressReport {
             what: "files checked".into(),
             done: contents,
@@ -64,6 +65,7 @@ pub(crate) fn preview(
             return Err(busy("the volume is being unmounted"));
         }
     }
+
     Ok(PolicyPreview {
         dry_run: true,
         policy: policy.to_string(),

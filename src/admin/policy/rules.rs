@@ -71,6 +71,7 @@ impl Operation for ListPolicies {
             text: definition.text,
             policy: definition.policy.to_string(),
         });
+
         let default = volume.policy.read().to_string();
         Ok(Policies {
             volume: default,
@@ -142,6 +143,7 @@ pub(crate) fn changed_policy(
              {name} PATH` (use the mount root for the whole volume)"
         )));
     }
+
     let policy = volume.policy.read().overridden_by_input(text).map_err(usage)?;
     refuse_excluded_voter(volume, &policy)?;
     let definitions = definitions_of(volume);
@@ -168,6 +170,7 @@ pub(crate) fn set_volume(
     volume.vfs.set_policy(mounted);
     let contents =
         volume.vfs.converge(Ino::ROOT, &mut progress_reporter(progress)).map_err(failed)?;
+
     // Replan unreferenced pins too.
     volume.replicator.replan().map_err(failed)?;
     record_applied(volume, &policy)?;
@@ -194,6 +197,7 @@ pub(crate) fn set_path(
     let contents = volume.vfs.set_policy_now(ino, text, &mut progress_reporter(progress));
     let contents = contents.map_err(|e| rule_failure(e, &path))?;
     record_event(volume, EventKind::PolicySet, &path, text);
+
     let unknown_backends = unknown_backends(volume, &policy);
     Ok(PathPolicyChange {
         path,
@@ -218,11 +222,13 @@ fn define(volume: &Volume, name: &str, text: &str) -> Result<DefinedPolicy> {
     let policy = volume.policy.read().clone();
     let checked = check_definition(&policy, name, text).map_err(usage)?;
     refuse_excluded_voter(volume, &checked)?;
+
     let mut definitions = definitions_of(volume);
     let changed = definitions.insert(name.to_owned(), text.trim().to_owned()).is_some();
     Config::set_definition(&volume.dir, name, Some(text.trim())).map_err(failed)?;
     apply_policies(volume, &policy, &definitions).map_err(usage)?;
     volume.vfs.definitions_changed();
+
     let contents = volume.replicator.replan().map_err(failed)?;
     record_applied(volume, &policy)?;
     record_event(volume, EventKind::PolicySet, &format!("[policies] {name}"), text);
@@ -259,6 +265,7 @@ fn remove(volume: &Volume, name: &str) -> Result<()> {
     let before = definitions_of(volume);
     let mut definitions = before.clone();
     definitions.remove(name).ok_or_else(|| not_defined(name, before.keys()))?;
+
     // Withdraw the definition first, so that no path starts using it during the check.
     apply_policies(volume, &policy, &definitions).map_err(usage)?;
     let removed = (|| {
@@ -275,6 +282,7 @@ fn remove(volume: &Volume, name: &str) -> Result<()> {
         apply_policies(volume, &policy, &before).map_err(usage)?;
         return Err(failure);
     }
+
     volume.vfs.definitions_changed();
     record_applied(volume, &policy)?;
     record_event(volume, EventKind::PolicyRemoved, &format!("[policies] {name}"), "");
@@ -292,12 +300,14 @@ fn users(volume: &Volume, name: &str) -> Result<Vec<String>> {
         ControlFlow::Continue(())
     });
     scan.map_err(failed)?;
+
     let mut used = Vec::new();
     for ino in inos {
         let path = volume.namespace.path_of(ino).map_err(failed)?;
         let text = |path: Vec<u8>| printable_path(&path);
         used.push(path.map_or_else(|| format!("inode {ino} (deleted but still open)"), text));
     }
+
     if more > 0 {
         used.push(format!("{more} more"));
     }

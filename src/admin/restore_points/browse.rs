@@ -97,6 +97,7 @@ impl Operation for BrowsePast {
             entries: Vec::new(),
             next: None,
         };
+
         let Some(top) = top.filter(TreeNode::is_directory) else { return Ok(found) };
         found.shown_at = Some(state.browsable_path(&names));
         let limit = usize::from(self.limit.max(1));
@@ -105,6 +106,7 @@ impl Operation for BrowsePast {
             page.pop_last();
             found.next = page.keys().next_back().map(SortKey::to_cursor);
         }
+
         for (name, ino) in page.into_values() {
             let old = TreeNode::load(&view, ino).map_err(failed)?;
             let path: Vec<Name> = names.iter().cloned().chain([name]).collect();

@@ -43,6 +43,7 @@ impl DirectoryNames {
         if found.is_some() {
             return Ok(found);
         }
+
         let mut last = None;
         loop {
             let page = view.dentries_after(parent, last.as_ref())?;
@@ -51,6 +52,7 @@ impl DirectoryNames {
             if self.0.len() >= CACHED_NAMES {
                 self.0.clear();
             }
+
             let directories =
                 page.into_iter().filter(|(_, entry)| entry.kind == FileKind::Directory);
             self.0.extend(directories.map(|(name, entry)| ((point, entry.ino), name)));
@@ -113,10 +115,12 @@ impl Search<'_> {
         if std::mem::replace(&mut self.directory, directory) != directory {
             self.paths.clear();
         }
+
         let unknown = match self.paths.entry(point) {
             Entry::Occupied(known) => return Ok(known.get().clone()),
             Entry::Vacant(unknown) => unknown,
         };
+
         let Some(view) = open(&self.volume.namespace, point)? else { return Ok(None) };
         let mut path = self.names.path_of(&view, point, directory)?;
         if let Some(names) = &path
@@ -141,6 +145,7 @@ impl Search<'_> {
         if is_hidden(&name) || !self.term.as_deref().is_none_or(matches) {
             return Ok(());
         }
+
         let is_full = self.found.len() >= self.capacity;
         if is_full && self.found.keys().next_back().is_some_and(|(oldest, _)| number <= oldest.0) {
             return Ok(());
@@ -149,22 +154,26 @@ impl Search<'_> {
         if self.current.resolve(directory, std::slice::from_ref(&name))?.is_some() {
             return Ok(());
         }
+
         path.push(name);
         if self.points.get(&path).is_some_and(|known| *known >= number)
             || self.current.resolve(Ino::ROOT, &path)?.is_some()
         {
             return Ok(());
         }
+
         let Some(view) = open(&self.volume.namespace, number)? else { return Ok(()) };
         let Some(old) = node_at(&view, &path)? else { return Ok(()) };
         let links = if old.is_directory() { 1 } else { old.inode.nlink };
         if self.current.find_inode(old.ino)?.is_some_and(|moved| moved.nlink >= links) {
             return Ok(());
         }
+
         let entry = describe(self.volume, &self.current, &path, &old)?;
         if let Some(older) = self.points.insert(path.clone(), number) {
             self.found.remove(&(Reverse(older), path.clone()));
         }
+
         let last_seen = rfc3339_rounded_up(point.created);
         self.found.insert((Reverse(number), path), DeletedPath { entry, last_seen });
         if self.found.len() > self.capacity
@@ -189,6 +198,7 @@ impl Operation for ListDeleted {
         } else {
             [None].into()
         };
+
         let limit = usize::from(self.limit);
         let mut search = Search {
             volume,
@@ -201,6 +211,7 @@ impl Operation for ListDeleted {
             found: BTreeMap::new(),
             points: HashMap::new(),
         };
+
         for directory in directories {
             volume
                 .namespace
@@ -210,6 +221,7 @@ impl Operation for ListDeleted {
                 })
                 .map_err(failed)?;
         }
+
         Ok(DeletedPaths {
             has_more: search.found.len() > limit,
             paths: search.found.into_values().take(limit).collect(),

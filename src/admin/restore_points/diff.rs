@@ -43,11 +43,13 @@ impl Operation for CompareTrees {
             let ino = view.resolve(Ino::ROOT, &top).map_err(failed)?;
             Ok((view, ino))
         };
+
         let (old, old_top) = open(&from)?;
         let (new, new_top) = open(&to)?;
         if old_top.or(new_top).is_none() {
             return Err(not_found(format!("{} exists at neither time", path_of(&top))));
         }
+
         let mut found =
             Differences { from: from.moment(), to: to.moment(), ..Differences::default() };
         let mut walk = Comparison::new(&old, old_top, &new, new_top).map_err(failed)?;
@@ -60,6 +62,7 @@ impl Operation for CompareTrees {
                 interruption.stop("the comparison")?;
                 progress(ProgressReport { what: "paths compared".into(), done, total: None });
             }
+
             if let Some(change) = change_of(&pair) {
                 *match change {
                     ChangeKind::Added => &mut found.added,
@@ -67,6 +70,7 @@ impl Operation for CompareTrees {
                     ChangeKind::Modified => &mut found.modified,
                     ChangeKind::Attributes => &mut found.attributes,
                 } += 1;
+
                 if found.changes.len() < self.limit as usize {
                     let old = pair.old.as_ref();
                     let new = pair.new.as_ref();
@@ -79,10 +83,12 @@ impl Operation for CompareTrees {
                     found.changes.push(ChangedPath { change, path, old_size, new_size });
                 }
             }
+
             if pair.old.iter().chain(&pair.new).any(TreeNode::is_directory) {
                 walk.enter(pair);
             }
         }
+
         Ok(found)
     }
 }

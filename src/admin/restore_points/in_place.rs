@@ -104,11 +104,13 @@ impl InPlace<'_, '_> {
                 Compared::Entry(pair) => match (&pair.old, &pair.new) {
                     (Some(old), Some(new)) if old.is_directory() && new.is_directory() => {
                         (self.progress)(self.report.files)?;
+
                         // First, so that the files below it are not replicated by another rule.
                         if old.inode.policy != new.inode.policy && new.flags().is_empty() {
                             let set = volume.vfs.set_policy_at(new.ino, &old.inode.policy);
                             set.map_err(|error| vfs_failure(error, &path_of(names)))?;
                         }
+
                         // Likewise, so that they are never more open than they were.
                         let is_restricted = new.flags().is_empty()
                             && !has_same_attributes(old, new)
@@ -147,11 +149,13 @@ impl InPlace<'_, '_> {
                         let restored = volume.vfs.restore_attributes(new.ino, &old);
                         restored.map_err(|error| vfs_failure(error, &path_of(names)))?;
                     }
+
                     self.restore_flags(&old, &new)?;
                     left.staging.close(volume)?;
                 }
             }
         }
+
         directory.staging.close(volume)?;
         protected.into_result(self.report.undo.as_deref().unwrap_or_default())
     }
@@ -173,9 +177,11 @@ impl InPlace<'_, '_> {
             Err(MetadataError::NotPermitted(_)) => return Ok(true),
             permitted => permitted?,
         }
+
         let Some(top) = new.filter(|new| new.is_directory() && self.deletes) else {
             return Ok(false);
         };
+
         let current = self.volume.namespace.views.now()?;
         let mut walk = Comparison::new(&current, Some(top.ino), &current, None)?;
         while let Some(step) = walk.step()? {
@@ -186,6 +192,7 @@ impl InPlace<'_, '_> {
                 _ => {}
             }
         }
+
         Ok(false)
     }
 
@@ -199,10 +206,12 @@ impl InPlace<'_, '_> {
     ) -> Result<()> {
         let volume = self.volume;
         let what = path_of(&parents);
+
         // A hidden name belongs to an import or upload that was in progress.
         let is_visible = |name: &mut Name| !name.as_bytes().starts_with(HIDDEN.as_bytes());
         let Some(name) = parents.pop_if(is_visible) else { return Ok(()) };
         let entry = EntryPath { parents, parent: directory.staging.directory, name, what };
+
         // A file whose attributes alone differ is as readable afterwards as it is now.
         if let Some(old) = &pair.old
             && !pair.new.as_ref().is_some_and(|new| old.has_content_of(new))
@@ -213,12 +222,14 @@ impl InPlace<'_, '_> {
         {
             return Ok(());
         }
+
         if (pair.old.is_some() || self.deletes)
             && self.is_protected(&entry, pair.new.as_ref()).map_err(failed)?
         {
             protected.add(entry.what);
             return Ok(());
         }
+
         match (&pair.old, &pair.new) {
             (Some(old), None) => {
                 let editor = self.editor;
@@ -236,6 +247,7 @@ impl InPlace<'_, '_> {
                     if old.is_directory() || new.is_directory() {
                         self.editor.remove_all(volume, &entry, new.inode.kind)?;
                     }
+
                     // The mount renames no protected file.
                     let ino = volume.namespace.lookup(entry.parent, staged).map_err(failed)?.ino;
                     volume.vfs.set_inode_flags(ino, InodeFlags::default()).map_err(failed)?;
@@ -256,6 +268,7 @@ impl InPlace<'_, '_> {
                 return Ok(());
             }
         }
+
         directory.is_changed = true;
         Ok(())
     }
@@ -280,6 +293,7 @@ impl InPlace<'_, '_> {
             self.restoration,
             &mut on_page,
         );
+
         let counts = copied.map_err(|error| vfs_failure(error, &entry.what))?;
         self.report.files += counts.files;
         self.report.directories += counts.directories;

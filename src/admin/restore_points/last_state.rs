@@ -45,6 +45,7 @@ fn change_between(
             }
             _ => newer += 1,
         }
+
         if pair.old.iter().chain(&pair.new).any(TreeNode::is_directory) {
             walk.enter(pair);
         }
@@ -86,5 +87,6 @@ pub(super) fn last_state_with(volume: &Volume, names: &[Name]) -> Result<State> 
             Change::Other => break,
         }
     }
+
     Ok(state)
 }

@@ -41,6 +41,7 @@ pub(super) fn effect_of(
     if let Some(new) = new.filter(|new| old.has_content_of(new)) {
         return Ok((!old.has_attributes_of(new)).then_some(Effect::Attributes));
     }
+
     let content = old.inode.content.filter(|_| old.inode.kind == FileKind::File);
     let sources = VolumeSources::as_known(volume);
     let availability = content.map(|root| volume.namespace.deltas.availability(&root, &sources));
@@ -61,6 +62,7 @@ fn count(affected: &mut AffectedPaths, node: &TreeNode, path: impl FnOnce() -> S
         affected.files += 1;
         affected.bytes += if node.inode.kind == FileKind::File { node.inode.size } else { 0 };
     }
+
     if affected.first.len() < LISTED {
         let slash = if node.is_directory() { "/" } else { "" };
         affected.first.push(format!("{}{slash}", path().trim_end_matches('/')));
@@ -76,11 +78,13 @@ impl Operation for PreviewRestore {
         if old_top.is_none() {
             return Err(not_found(format!("{} did not exist at that time", path_of(&top))));
         }
+
         let mut current = volume.namespace.views.now().map_err(failed)?;
         if current.resolve(Ino::ROOT, &top).map_err(failed)?.is_some() {
             // A restore also replaces what has been written to open files.
             current = volume.vfs.cut(Ino::ROOT).map_err(failed)?.view;
         }
+
         let new_top = current.resolve(Ino::ROOT, &top).map_err(failed)?;
         let mut walk = Comparison::new(&earlier, old_top, &current, new_top).map_err(failed)?;
         let mut preview =
@@ -94,6 +98,7 @@ impl Operation for PreviewRestore {
             if walk.names().last().is_some_and(is_hidden) {
                 continue;
             }
+
             let effect = match &pair.old {
                 Some(old) => effect_of(volume, old, pair.new.as_ref()).map_err(failed)?,
                 None => Some(Effect::Newer),
@@ -102,10 +107,12 @@ impl Operation for PreviewRestore {
                 let path = || path_of(top.iter().chain(walk.names()));
                 count(preview.effects.entry(effect).or_default(), node, path);
             }
+
             if pair.old.iter().chain(&pair.new).any(TreeNode::is_directory) {
                 walk.enter(pair);
             }
         }
+
         Ok(preview)
     }
 }

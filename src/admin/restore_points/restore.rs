@@ -54,6 +54,7 @@ fn open_source<'v>(
     if state.is_current() {
         return Err(usage("choose an earlier time than now\nhint: `cairn versions` lists them"));
     }
+
     let (view, top) = state.open(volume, names)?;
     let top = top.ok_or_else(|| {
         not_found(format!(
@@ -107,6 +108,7 @@ pub(in crate::admin) fn report_lost_files(
     report.unreachable_files = restoration.unreachable_files;
     report.unreachable_backends =
         restoration.unreachable_backends.iter().map(ToString::to_string).collect();
+
     for ino in &restoration.first_lost {
         let path = match view.path_below(top, *ino).map_err(failed)? {
             Some(below) => Some([names, &below].concat()),
@@ -115,6 +117,7 @@ pub(in crate::admin) fn report_lost_files(
         };
         report.lost.extend(path.as_ref().map(path_of));
     }
+
     Ok(())
 }
 
@@ -139,6 +142,7 @@ impl Operation for LocateVersion {
                 report.bytes += if node.inode.kind == FileKind::File { node.inode.size } else { 0 };
             }
         }
+
         report_lost_files(&view, top, &names, &restoration, &mut report)?;
         Ok(LocatedVersion { path: state.browsable_path(&names), report })
     }
@@ -176,6 +180,7 @@ fn restore_parents(
             Err(error) => return Err(fail(error)),
         }
     }
+
     Ok(at)
 }
 
@@ -196,6 +201,7 @@ pub(crate) fn create_directory(
         target: Vec::new(),
         now: volume.clock.now(),
     };
+
     let making = volume.vfs.begin_making(parent, name);
     let ino = making.graft(parent, name, &node, &SetAttributes::default(), &[], None)?;
     volume.vfs.restore_attributes(ino, old).map(|()| ino)
@@ -219,6 +225,7 @@ impl Operation for RestorePath {
         if volume.vfs.is_read_only() {
             return Err(usage("cannot restore anything: the volume is mounted read-only"));
         }
+
         // Blocks local garbage collection until the restored files refer to their content.
         let _hold = volume.store.hold();
         let _intended = volume.vfs.bursts().intend_losses();
@@ -229,6 +236,7 @@ impl Operation for RestorePath {
                 list_versions(volume, &names)
             )));
         }
+
         let (state, view, top) = open_source(volume, &names, self.at.as_deref())?;
         let sources: Arc<dyn Sources> = VolumeSources::probing(volume);
         let mut restoration = Restoration::limited_to(Arc::clone(&sources));
@@ -239,10 +247,12 @@ impl Operation for RestorePath {
         let rebuilt =
             volume.vfs.rebuild_deltas_for_restore(&view, top, sources.as_ref(), &is_cancelled);
         rebuilt.map_err(|error| vfs_failure(error, &path_of(&names)))?;
+
         let mut report_files = |done: u64| {
             progress(ProgressReport { what: "files restored".into(), done, total: None });
             interruption.stop("the restore")
         };
+
         let mut report = RestoredPath { from: state.moment(), ..RestoredPath::default() };
         if let Some(to) = &self.to {
             let spool = Spool::new(&volume.dir).map_err(failed)?;
@@ -251,6 +261,7 @@ impl Operation for RestorePath {
                     let saved = volume.vfs.policy_in(&view, top).map_err(failed)?;
                     let rule = volume.vfs.rule_to_keep(&saved, parent, &inode.policy);
                     restoration.top_rule = rule.map_err(failed)?;
+
                     let mut on_page = |counts: &TreeCounts| {
                         report_files(counts.files)
                             .map_err(|error| std::io::Error::other(error).into())
@@ -276,6 +287,7 @@ impl Operation for RestorePath {
                 report: &mut report,
                 progress: &mut report_files,
             };
+
             let restored = in_place.run(top, parent, &names);
             excuse_losses(&volume.namespace).map_err(failed)?;
             restored?;
@@ -284,6 +296,7 @@ impl Operation for RestorePath {
             let undo = report.undo.as_deref().unwrap_or_default();
             record_event(volume, EventKind::SnapshotCreated, undo, &detail);
         }
+
         report_lost_files(&view, top, &names, &restoration, &mut report)?;
         Ok(report)
     }

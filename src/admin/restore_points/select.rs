@@ -60,6 +60,7 @@ impl State {
             let name = String::from_utf8_lossy(name.as_bytes()).into_owned();
             all.push(Self::new(name, note.created, Source::Snapshot(top, note.path)));
         }
+
         all.sort_by_key(|state| state.time.as_nanos());
         let mut next_second = None;
         for state in all.iter_mut().rev() {
@@ -81,6 +82,7 @@ impl State {
         if text.eq_ignore_ascii_case(NOW) {
             return Ok(Self::current(volume));
         }
+
         let not_found = |text: String| Error::new(ErrorCode::NotFound, text);
         let time = parse_time(text, volume.clock.now()).map_err(|reason| {
             not_found(format!(
@@ -89,6 +91,7 @@ impl State {
                 printable(&reason.to_string())
             ))
         })?;
+
         all.retain(|state| !matches!(&state.source, Source::Snapshot(_, path) if path != "/"));
         let hint = match all.first() {
             Some(first) => format!(
@@ -103,6 +106,7 @@ impl State {
                      restore_points.interval_s=5m`"
                 .to_owned(),
         };
+
         let is_earlier = |state: &Self| state.time.as_nanos() <= time.as_nanos();
         all.into_iter().rfind(is_earlier).ok_or_else(|| {
             let time = local_time(&rfc3339(time));
@@ -167,6 +171,7 @@ impl State {
             );
             Error::new(ErrorCode::NotFound, text)
         })?;
+
         let view = match &self.source {
             Source::Point(point) => volume.namespace.views.at(point.number),
             _ => volume.namespace.views.now(),

@@ -59,6 +59,7 @@ impl VolumeSources {
                     absent.extend_from_slice(batch);
                     continue;
                 };
+
                 let answered = batch.iter().zip(answers);
                 let lacking =
                     answered.filter(|(_, answer)| !matches!(answer, Presence::Present(_)));
@@ -66,6 +67,7 @@ impl VolumeSources {
             }
             blocks = absent;
         }
+
         blocks.is_empty()
     }
 

@@ -73,6 +73,7 @@ impl Operation for ListVersions {
         let now = State::current(volume);
         let current = node_in(volume, &now, &names)?;
         states.push((now, current));
+
         let first = states.iter().position(|(_, node)| node.is_some());
         let states = &states[first.ok_or_else(|| never_existed(&names))?..];
         let mut versions = Vec::new();
@@ -82,6 +83,7 @@ impl Operation for ListVersions {
                 versions.push(describe(volume, state, node.as_ref())?);
             }
         }
+
         let interval_s = volume.restore_points.interval().unwrap_or_default().as_secs();
         Ok(Versions { path: path_of(&names), versions, interval_s })
     }

@@ -46,6 +46,7 @@ fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()> {
             confine(&settings.backup.folders, &target).map_err(|error| error.after("target"))?;
         spec.target = Some(path.to_string_lossy().into_owned());
     }
+
     let peers: Vec<_> =
         settings.schedules.iter().filter(|one| one.location() == spec.location()).collect();
     let files: [(&str, fn(&ScheduleSpec) -> &Option<String>); 4] = [
@@ -54,6 +55,7 @@ fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()> {
         ("passphrase_file", |spec| &spec.passphrase_file),
         ("scratch", |spec| &spec.scratch),
     ];
+
     for (key, file) in files {
         if file(spec).is_some() && peers.iter().all(|peer| file(peer) != file(spec)) {
             let text =
@@ -61,10 +63,12 @@ fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()> {
             return Err(Error::new(ErrorCode::Denied, text));
         }
     }
+
     if spec.identity.is_none() && spec.passphrase_file.is_none() {
         spec.identity = peers.iter().find_map(|peer| peer.identity.clone());
         spec.passphrase_file = peers.iter().find_map(|peer| peer.passphrase_file.clone());
     }
+
     if let Some(peer) = peers.first().filter(|_| spec.encrypt_to.is_empty()) {
         spec.encrypt_to.clone_from(&peer.encrypt_to);
     }
@@ -80,6 +84,7 @@ impl Operation for SetSchedule {
         if job.client == 0 {
             restrict(&mut spec, &settings)?;
         }
+
         spec.check().and_then(|()| spec.check_encryption()).map_err(usage)?;
         let exists = settings.schedules.iter().any(|known| known.name == spec.name);
         if exists && !self.replace {
@@ -88,9 +93,11 @@ impl Operation for SetSchedule {
                 spec.name
             )));
         }
+
         if !exists && settings.schedules.len() >= MAX_SCHEDULES {
             return Err(usage(format!("a volume can have at most {MAX_SCHEDULES} schedules")));
         }
+
         if let Ok(target) = spec.location() {
             job.refuse_own_directory(&target).map_err(|error| error.after("target"))?;
             test_lock(&target).map_err(|error| error.after("target"))?;
@@ -99,16 +106,19 @@ impl Operation for SetSchedule {
                 credentials.check_for_new_target()?;
             }
         }
+
         if spec.task == ScheduleTask::Backup {
             let found = resolve(volume, spec.source_path().as_bytes());
             let (ino, path) = found.map_err(|error| error.after("path"))?;
             if volume.namespace.inode(ino).map_err(failed)?.kind != FileKind::Directory {
                 return Err(usage(format!("path: {path} is not a directory")));
             }
+
             spec.exclude_file
                 .as_deref()
                 .map(|file| Patterns::read_file(file.as_ref()))
                 .transpose()?;
+
             // A disk that is missing now stays known.
             let log = BackupLog::of(&volume.dir);
             let target = spec.location().map_err(usage)?;
@@ -116,6 +126,7 @@ impl Operation for SetSchedule {
                 log.note_target(&target);
             }
         }
+
         Config::set_schedule(&volume.dir, &spec.name, Some(&spec)).map_err(failed)?;
         let detail = spec.summary();
         record_event(
@@ -165,6 +176,7 @@ impl Operation for RunSchedule {
                 None => error,
             }
         })?;
+
         let permit = Permit::acquire(volume, spec).map_err(|name| {
             busy(format!(
                 "schedule `{name}` is running\nhint: `cairn schedule ls` shows its progress"

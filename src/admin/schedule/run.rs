@@ -40,6 +40,7 @@ impl Permit {
                 return Err(name.clone());
             }
         }
+
         let progress =
             RunProgress { started: rfc3339(volume.clock.now()), ..RunProgress::default() };
         active.insert(spec.name.clone(), ActiveRun { target, progress });
@@ -63,6 +64,7 @@ impl Permit {
             has_target: record.succeeded.is_some(),
             ..Done::default()
         });
+
         let mut publish = |report: ProgressReport| {
             if let Some(ActiveRun { progress: shown, .. }) = log.active.lock().get_mut(&spec.name) {
                 (shown.what, shown.done, shown.total) =
@@ -70,6 +72,7 @@ impl Permit {
             }
             progress(report);
         };
+
         let mut job = Job { volume, mountpoint, client, progress: &mut publish };
         let performed = perform(&mut job, spec, &mut done);
         let is_interrupted =
@@ -85,6 +88,7 @@ impl Permit {
             Err(_) if is_interrupted() => RunResult::Interrupted,
             Err(_) => RunResult::Failed,
         };
+
         let run = ScheduleRun {
             started: rfc3339(started),
             duration_ms: stopwatch.elapsed().as_millis().try_into().unwrap_or(u64::MAX),
@@ -96,6 +100,7 @@ impl Permit {
                 Err(failure) => failure.one_line(),
             },
         };
+
         log.update(spec, started, |record| {
             let had_failed = record.failure().is_some();
             record.backup = done.backup;
@@ -103,6 +108,7 @@ impl Permit {
             // A daemon saves no skipped run by itself, so that an unused disk can sleep.
             ((), result != RunResult::Skipped || had_failed || !volume.is_served())
         });
+
         if volume.is_served() && !volume.shutdown.is_triggered() {
             update_alarms(volume, spec)?;
         }
@@ -131,6 +137,7 @@ fn problem(
         let text = format!("the {task} schedule \"{}\" failed: {}", spec.name, run.detail);
         return Ok(Some(Problem { kind, text, is_delay: false }));
     }
+
     Ok(record.overdue(spec.task, timing, volume.clock.now()).map(|due| {
         let text = describe_delay(spec.task, &spec.name, due);
         Problem { kind: AlarmKind::BelowMin, text, is_delay: true }

@@ -58,6 +58,7 @@ impl Scheduler {
         if std::mem::replace(&mut self.stamp, stamp) == stamp || stamp.is_none() {
             return;
         }
+
         match Settings::load(&volume.dir) {
             Ok(settings) => self.specs = settings.schedules,
             Err(error) => {
@@ -65,6 +66,7 @@ impl Scheduler {
                 return;
             }
         }
+
         for alarm in volume.events.alarms() {
             let name = alarm.subject.strip_prefix(ALARM_PREFIX);
             let name = name.filter(|name| !name.contains(NODE_SEPARATOR));
@@ -87,6 +89,7 @@ impl Scheduler {
             if !self.may_run(volume, spec) {
                 continue;
             }
+
             let now = volume.clock.now();
             let timing = spec.timing().map_err(usage)?;
             let is_due = || {
@@ -97,10 +100,12 @@ impl Scheduler {
             if !is_due() || Interruption::of_client(volume, 0).cause().map_err(failed)?.is_some() {
                 continue;
             }
+
             // Checked again, because a run may have ended in between.
             let Some(permit) = Permit::acquire(volume, spec).ok().filter(|_| is_due()) else {
                 continue;
             };
+
             let mountpoint = self.mountpoint.clone();
             let name = spec.name.clone();
             let run = move || {
@@ -110,6 +115,7 @@ impl Scheduler {
             };
             Worker::new("cairn-scheduled").run(run).map_err(failed)?;
         }
+
         Ok(())
     }
 }

@@ -54,6 +54,7 @@ fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
     if let Some(reason) = volume.registry.fence_reason() {
         return Err(failed(format!("this mount accepts no changes: {reason}")));
     }
+
     let state = volume.vfs.unchanged_point_state().map_err(failed)?;
     let same = own().pop().filter(|last| Some(last.state) == state);
     done.is_skipped = same.is_some();
@@ -109,6 +110,7 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
     let target = spec.location().map_err(usage)?;
     let path = spec.source_path();
     job.refuse_own_directory(&target)?;
+
     // An empty mountpoint must not silently become a new target on the wrong disk.
     if done.has_target && !Repository::exists(&target)? {
         return Err(not_found(format!(
@@ -116,6 +118,7 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
                  there, run `cairn backup create` once"
         )));
     }
+
     spec.check_encryption().map_err(usage)?;
     require_current_tree(job.volume)?;
     let from_file = spec.exclude_file.as_deref().map(|file| Patterns::read_file(file.as_ref()));
@@ -130,6 +133,7 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
         unless_same_as: done.backup.clone(),
         ..Options::default()
     };
+
     let credentials = credentials_of(spec)?;
     let request = CreateBackup { path: path.into(), target, backend: None, options, credentials };
     let created = create_backup(job, &request).or_else(|error| {
@@ -151,6 +155,7 @@ fn prune_own(job: &mut Job<'_>, spec: &ScheduleSpec, request: &CreateBackup) -> 
     if rules == Retention::default() {
         return Ok(false);
     }
+
     let volume = job.volume.identity.id.to_string();
     let path = spec.source_path();
     let settings = settings(job.volume)?;
@@ -163,6 +168,7 @@ fn prune_own(job: &mut Job<'_>, spec: &ScheduleSpec, request: &CreateBackup) -> 
             others.push((other.name.as_str(), other.retention().map_err(usage)?));
         }
     }
+
     let scope = ScheduleScope { name: &spec.name, series: (&volume, &path, None), others };
     let pruning = Pruning { rules, now: job.volume.clock.now(), schedule: Some(scope) };
     let repository = job.open(&request.target, &request.credentials)?;
@@ -193,6 +199,7 @@ fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
     done.bytes = verified.bytes_read;
     done.detail =
         format!("{} of {}", verified.parts_read, counted(verified.parts, "part", "parts"));
+
     for backup in &verified.backups {
         let rest = format!("of backup {} cannot be restored", printable(&backup.id));
         refuse(&backup.affected, ErrorCode::Damaged, ["path", "paths"], &rest)?;
@@ -211,6 +218,7 @@ fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> 
     if manifests.is_empty() {
         return Err(not_found(format!("the target has no backup of this volume's {path}")));
     }
+
     let scratch = spec.scratch.as_ref().map_or_else(std::env::temp_dir, PathBuf::from);
     job.refuse_in_mount(&scratch)?;
     let location = spec.location().map_err(usage)?;
@@ -223,10 +231,12 @@ fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> 
             &location,
             &drilled,
         ));
+
         ids.push(printable(&manifest.id));
         (done.bytes, done.detail) = (done.bytes + drilled.bytes, ids.join(", "));
         refuse(&drilled.damaged, ErrorCode::Damaged, ["path is", "paths are"], "damaged")?;
         refuse(&drilled.failed, ErrorCode::Failed, ["path", "paths"], "could not be restored")?;
     }
+
     Ok(())
 }

@@ -42,9 +42,11 @@ pub(crate) fn resolve_filter(volume: &Volume, query: &EventQuery) -> Result<Hash
     if query.since.zip(query.until).is_some_and(|(since, until)| since > until) {
         return Err(usage("the time range ends before it begins"));
     }
+
     if let Some(id) = &query.backend {
         check_backend(volume, id)?;
     }
+
     match query.subject.as_deref().filter(|subject| subject.starts_with('/')) {
         Some(path) => file_events::contents_at(volume, path).map_err(failed),
         None => Ok(HashSet::new()),
@@ -58,6 +60,7 @@ fn check_backend(volume: &Volume, id: &str) -> Result<()> {
     if ids.iter().any(|known| known == id) {
         return Ok(());
     }
+
     let kinds = vec![EventKind::BackendRemoved.as_str().to_owned()];
     let removals = EventQuery { kinds, limit: EventQuery::LIMIT_MAX, ..EventQuery::default() };
     let removals = volume.log.query(&removals).map_err(failed)?.events;
@@ -67,6 +70,7 @@ fn check_backend(volume: &Volume, id: &str) -> Result<()> {
     {
         return Ok(());
     }
+
     Err(not_found(format!(
         "there is no backend `{}`; this volume has: {}",
         printable(id),

@@ -26,6 +26,7 @@ pub(super) fn contents_at(volume: &Volume, path: &str) -> Result<HashSet<Cid>, M
             inode => inode?,
         };
         contents.extend(inode.content);
+
         let mut after = 0;
         while inode.kind == FileKind::Directory && budget > 0 {
             let page = match volume.namespace.read_directory(ino, after, budget.min(1024)) {
@@ -40,6 +41,7 @@ pub(super) fn contents_at(volume: &Volume, path: &str) -> Result<HashSet<Cid>, M
             }
         }
     }
+
     Ok(contents)
 }
 
@@ -58,6 +60,7 @@ pub(super) fn query(
         let subject = contents.iter().next().map(Cid::to_string);
         pages.push(log.query(&EventQuery { subject, ..query.clone() })?);
     }
+
     let is_forward = query.after.is_some();
     let mut unfiltered =
         log.query(&EventQuery { subject: None, limit: EventQuery::LIMIT_MAX, ..query.clone() })?;
@@ -85,5 +88,6 @@ fn merge(pages: Vec<EventPage>, is_forward: bool, limit: usize) -> EventPage {
             events.drain(..events.len() - limit);
         }
     }
+
     EventPage { events, next, more }
 }

@@ -20,6 +20,7 @@ impl Operation for GetHistory {
         if from > to {
             return Err(usage("the time range ends before it begins"));
         }
+
         let query = HistoryQuery { from, to, points: usize::from(self.points) };
         let (step_s, series) = volume.history.ask(&metrics, &query);
         let series = series.into_iter().map(|series| Series {

@@ -38,6 +38,7 @@ pub(crate) fn report(volume: &Volume) -> Memory {
         most_bytes,
         used_bytes,
     });
+
     Memory {
         budget_bytes: volume.memory.budget,
         resident_bytes,

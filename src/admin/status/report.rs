@@ -74,12 +74,14 @@ fn build_report(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     {
         safety.warnings.insert(0, format!("{} {}", hidden.problem(), hidden.remedy(&volume.dir)));
     }
+
     if volume.follower.is_some() {
         // Only the writer can heal or replace a backend.
         for alarm in status.alarms.iter_mut().filter(|alarm| alarm.alarm == "backend_down") {
             "reconnect the backend, then wait for the next probe".clone_into(&mut alarm.advice);
         }
     }
+
     let verdict = std::iter::once(&mut status.summary).chain(&mut status.next_step);
     let alarms = status.alarms.iter_mut().flat_map(|alarm| [&mut alarm.detail, &mut alarm.advice]);
     let warnings = status.safety.iter_mut().flat_map(|safety| {
@@ -90,6 +92,7 @@ fn build_report(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
             .chain(&mut safety.warnings)
             .chain(&mut safety.notes)
     });
+
     let errors = status.backends.iter_mut().map(|backend| &mut backend.last_error);
     for text in verdict.chain(alarms).chain(warnings).chain(errors) {
         *text = name_volume(text, &volume.dir);
@@ -140,10 +143,12 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     safety.notes.extend(super::shared_disks::unknown_independence(volume));
     safety.notes.extend(without_whole_state(volume, &safety));
     safety.holds = holds(volume);
+
     // Status must still answer when rows are damaged.
     if let Err(error) = crate::volume::safety::add_backlog(volume, &mut safety) {
         safety.warnings.push(format!("cannot read the replication queue: {error}"));
     }
+
     let stats = volume.namespace.stats();
     let progress = volume.replicator.progress();
     let [below_min, below_target, at_target, over_max] = stats.pins_by_state;
@@ -154,6 +159,7 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
         vec![local_store(volume, &stats, runtime_settings.capacity.local_alarm_bytes.0, cache)];
     let statuses = volume.registry.statuses();
     backends.extend(statuses.iter().map(|status| backend(volume, &stats, status)));
+
     let Verdict { mut state, mut summary, mut next_step, mut awaits_disk } =
         Diagnosis::new(volume, &stats, &statuses)
             .mounted_at(mountpoint)
@@ -169,6 +175,7 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
         awaits_disk = false;
         next_step = Some("Delete some files on that disk; `df -i` counts its inodes.".to_owned());
     }
+
     // Files in the plain folder are not protected, and the usual remedies would be refused.
     for transition in [Transition::Adopting, Transition::Left] {
         match transition.folder(&volume.dir) {
@@ -182,9 +189,11 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
             Err(failure) => safety.warnings.push(failure.to_string()),
         }
     }
+
     let mut alarms = volume.events.alarms();
     let is_readable = safety.conditions.iter().all(|one| !one.kind.needs_operator());
     safety.awaits_disk = awaits_disk && is_readable && alarms.is_empty();
+
     // The stored detail is as old as the monitor's last check, or as the last mount.
     for alarm in alarms.iter_mut().filter(|alarm| alarm.kind == AlarmKind::BackendDown) {
         let Some(status) = statuses.iter().find(|one| one.id.as_str() == alarm.subject) else {
@@ -196,12 +205,14 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
             format!("Backend \"{}\" was unreachable, and is responding again", status.id)
         };
     }
+
     // The usual advice for a full backend frees nothing that its last whole state keeps.
     let stuck = alarms.iter().find(|alarm| alarm.subject.ends_with(WHOLE_POINT_ALARM));
     if let Some((step, alarm)) = next_step.as_mut().zip(stuck) {
         step.push(' ');
         step.push_str(&as_sentence(&format!("if that is not enough, {}", advice(alarm))));
     }
+
     let next_step = next_step.or_else(|| alarms.first().map(|alarm| as_sentence(&advice(alarm))));
     file_names::name_in_alarms(&volume.paths, &mut alarms);
     let checkpoint = volume.checkpointer.status();
@@ -209,6 +220,7 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     if !volume.registry.is_local_cache() {
         domains.push(volume.registry.domain_of(&BackendId::local()));
     }
+
     domains.sort();
     domains.dedup();
     volume.registry.settle_spending();
@@ -216,6 +228,7 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
         let backend_table = volume.registry.backend_table().read();
         (backend_table.costs(), backend_table.used_up())
     };
+
     let policy = volume.policy_in_effect();
     let paused = volume.registry.backend_table().read().is_paused();
     let backups = BackupLog::of(&volume.dir);
@@ -332,6 +345,7 @@ fn backend(volume: &Volume, stats: &Stats, status: &BackendStatus) -> Location {
             .then(|| StateFile::new(KeyStore::of_volume(&volume.dir), &status.url).progress().0),
         public: is_public(&status.url),
     };
+
     Location {
         id: status.id.to_string(),
         kind: status.kind.clone(),

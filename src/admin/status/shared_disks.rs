@@ -73,6 +73,7 @@ fn storages<'p>(volume: &Volume, places: &'p Locations) -> BTreeMap<&'p BackendI
         let Medium { disks, opaque } = medium_of(&place.id, domain, path.as_deref());
         storages.insert(&place.id, Storage { domain, disks, opaque });
     }
+
     storages
 }
 
@@ -82,6 +83,7 @@ fn describe(storages: &BTreeMap<&BackendId, Storage<'_>>) -> Option<(BackendId, 
             let cause = format!("Backend \"{id}\" is in memory, and is lost at a restart.");
             return Some(((*id).clone(), cause));
         }
+
         let mut others = storages.iter().filter(|(_, other)| other.domain != storage.domain);
         others.find_map(|(other_id, other)| {
             let disk = storage.disks.intersection(&other.disks).next()?;

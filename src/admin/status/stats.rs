@@ -41,15 +41,18 @@ fn stats(volume: &Volume) -> String {
     for (part, bound, used) in super::memory::parts(volume) {
         metrics.memory_part(part, number(bound), used.map(number));
     }
+
     for (name, status) in Worker::statuses() {
         metrics.workers(name, "running", status.running);
         metrics.workers(name, "panicked", status.panicked);
     }
+
     let (resident, most) = resident_bytes();
     metrics.daemon_resident_bytes.set(number(resident));
     metrics.daemon_most_resident_bytes.set(number(most));
     metrics.vfs_nodes.set(number(volume.vfs.nodes_held()));
     metrics.vfs_open_files.set(number(volume.vfs.open_handles()));
+
     match volume.store.usage() {
         Ok(usage) => {
             metrics.store_used_bytes.set(number(usage.used_bytes));
@@ -58,6 +61,7 @@ fn stats(volume: &Volume) -> String {
         }
         Err(error) => tracing::warn!(%error, "cannot read the local store's disk usage"),
     }
+
     crate::volume::workers::eviction::update_gauges(volume);
     let stats = volume.namespace.stats();
     let [below_min, below_target, ..] = stats.pins_by_state;
@@ -65,6 +69,7 @@ fn stats(volume: &Volume) -> String {
     metrics.replication_queue_failed.set(number(stats.failed));
     metrics.replication_pins_below_min.set(number(below_min));
     metrics.replication_pins_below_target.set(number(below_target));
+
     let is_writable = |state| matches!(state, BackendState::Up | BackendState::Degraded);
     let statuses = volume.registry.statuses();
     let unavailable = statuses.iter().filter(|status| !is_writable(status.state)).count();
@@ -73,6 +78,7 @@ fn stats(volume: &Volume) -> String {
     let checkpoint = volume.checkpointer.status();
     metrics.checkpoint_age_seconds.set(number(checkpoint.age_s));
     metrics.checkpoint_copies.set(i64::from(checkpoint.copies));
+
     if let Some(follower) = &volume.follower {
         let lag_ms = crate::volume::safety::following(follower).lag_ms;
         metrics
@@ -81,5 +87,6 @@ fn stats(volume: &Volume) -> String {
     } else {
         metrics.follower_lag_seconds.set(0.0);
     }
+
     metrics.encode()
 }

@@ -130,6 +130,7 @@ impl<'a> Diagnosis<'a> {
         let is_writer = safety.following.is_none();
         let [below_min, below_target, ..] =
             self.stats.pins_by_state.map(|n| n * u64::from(is_writer));
+
         // While a disk is unplugged, what matters is which files only this machine has.
         let local_only = (safety.conditions.iter())
             .find(|one| one.kind == ConditionKind::LocalOnlyFiles && !safety.unplugged.is_empty());
@@ -138,6 +139,7 @@ impl<'a> Diagnosis<'a> {
             let shown = local_only.filter(|_| found.kind == ConditionKind::CheckpointNotReplicated);
             Some(self.explain(shown.unwrap_or(found)).verdict(found.kind.state()))
         };
+
         let degraded = |finding: Finding| finding.verdict(VolumeState::Degraded);
         let shortage = |pins: u64, limit: &str, needed: u8| {
             let effect = || match local_only {
@@ -148,6 +150,7 @@ impl<'a> Diagnosis<'a> {
             };
             (pins > 0).then(|| self.shortage_cause(&self.policy, needed.into()).causing(&effect()))
         };
+
         let cache = || {
             let problem = format!("Eviction is blocked: {}.", cache_over_budget?);
             let remedy = format!(
@@ -156,6 +159,7 @@ impl<'a> Diagnosis<'a> {
             );
             Some(Finding::new(problem, remedy))
         };
+
         condition(ConditionKind::needs_operator)
             .or_else(|| {
                 let finding = shortage(below_min, "minimum", self.policy.min)?;
@@ -201,6 +205,7 @@ impl<'a> Diagnosis<'a> {
             .or_else(|| self.unplugged())
             .or_else(|| self.failures())
             .or_else(|| self.read_only());
+
         obstacle.unwrap_or_else(|| {
             if self.stats.queued > 0 && self.volume.is_served() {
                 let remedy = format!("Run {} to wait for them.", self.command("heal --wait"));
@@ -299,6 +304,7 @@ impl<'a> Diagnosis<'a> {
                 .arg(format!("domain={id}"))
                 .on(&self.volume.dir)
         );
+
         let effect = format!("{files} fewer independent copies than the policy's target.");
         Some(Finding::new(shared.cause, remedy).causing(&effect))
     }
@@ -329,6 +335,7 @@ impl<'a> Diagnosis<'a> {
             let others = counted(others, "other backend is", "other backends are");
             problem = format!("{problem} {others} unreachable too.");
         }
+
         let action = if Removable::of(&backend.url).is_some() { "Plug in" } else { "Reconnect" };
         Some(Finding::new(problem, self.recover(backend, action)))
     }
@@ -374,6 +381,7 @@ impl<'a> Diagnosis<'a> {
                 }
             }
         }
+
         Ok(None)
     }
 
@@ -397,6 +405,7 @@ impl<'a> Diagnosis<'a> {
             let remedy = format!("Run {}.", self.command("queue resume"));
             return Some(Finding::new("Replication is paused.", remedy));
         }
+
         let id = &self.backends.iter().find(|backend| backend.paused)?.id;
         Some(Finding::new(
             format!("Replication to backend \"{id}\" is paused."),
@@ -412,6 +421,7 @@ impl<'a> Diagnosis<'a> {
         if available >= needed {
             return None;
         }
+
         // A backend that rejects writes may only need new credentials.
         let rejects = |one: &&BackendStatus| one.state == BackendState::ReadOnly;
         if let Some(backend) = self.backends.iter().find(rejects) {
@@ -424,6 +434,7 @@ impl<'a> Diagnosis<'a> {
             };
             return Some(Finding::new(format!("Backend \"{id}\" is read-only."), remedy));
         }
+
         let domains = counted(available as u64, "failure domain", "failure domains");
         let mut problem = format!(
             "No backend is left for more copies: the volume has {domains} and needs {needed}."
@@ -431,6 +442,7 @@ impl<'a> Diagnosis<'a> {
         if let Some(same_disk) = self.same_disk() {
             problem = format!("{problem} {same_disk}");
         }
+
         let add = self.add_backend();
         let copies = u8::try_from(available).unwrap_or(u8::MAX);
         let accept = self.set_copies(policy.min.min(copies), copies);
@@ -463,6 +475,7 @@ impl<'a> Diagnosis<'a> {
             if let Ok(Some(finding)) = self.too_little_space() {
                 return finding;
             }
+
             Finding::new(
                 format!("The replication of {files} is failing or blocked."),
                 format!(
@@ -496,6 +509,7 @@ impl<'a> Diagnosis<'a> {
                 domains.insert(self.places.domain(number, self.policy.distinct));
             }
         }
+
         HealthySummary {
             files: self.stats.files,
             unverified: self.stats.unverified,
@@ -521,6 +535,7 @@ impl<'a> Diagnosis<'a> {
                 self.command("key unlock")
             );
         }
+
         let cause = match backend.last_error.as_str() {
             "" => String::new(),
             error => format!(" ({})", cause_and_hint(error)),
@@ -531,12 +546,14 @@ impl<'a> Diagnosis<'a> {
                 "{action} \"{id}\"{cause}; {list} shows when this follower has noticed."
             );
         }
+
         if backend.state == BackendState::Down {
             let heal = self.command("heal");
             return format!(
                 "{action} \"{id}\"{cause}, then wait for the next probe or run {heal}."
             );
         }
+
         let recover = Suggestion::cairn("backend recover").arg(id).on(&self.volume.dir);
         format!(
             "{action} \"{id}\"{cause}, then run {recover}, which downloads its copies to verify them."
@@ -582,6 +599,7 @@ impl HealthySummary {
         if self.files == 0 {
             return "There are no files yet.".to_owned();
         }
+
         let all = match self.files {
             1 => "The only file has".to_owned(),
             files => format!("All {} files have", grouped(files)),
@@ -616,6 +634,7 @@ mod tests {
         };
         assert_eq!(sentence(&|_| ()), "All 41,203 files have 3 verified copies.");
         assert_eq!(sentence(&|f| f.files = 0), "There are no files yet.");
+
         let one = |f: &mut HealthySummary| (f.files, f.everywhere, f.target) = (1, 1, 1);
         assert_eq!(sentence(&one), "The only file has 1 verified copy.");
         assert_eq!(

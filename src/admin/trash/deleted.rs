@@ -72,17 +72,20 @@ fn in_restore_points(
         }
         Ok(())
     })?;
+
     // Grouped by point and directory, so that each directory is listed once.
     let mut directories: BTreeMap<_, HashMap<_, _>> = BTreeMap::new();
     for (root, (number, ino, inode)) in newest {
         directories.entry((number, inode.parent)).or_default().insert(ino, (root, inode));
     }
+
     let mut found = HashMap::new();
     for ((number, directory), mut files) in directories {
         let view = match namespace.views.at(number) {
             Err(MetadataError::NotFound) => continue,
             view => view?,
         };
+
         // A file that was unlinked but still open may have outlived its directory.
         files.retain(|_, (_, inode)| inode.nlink > 0);
         let parents = if files.is_empty() { None } else { view.path_of(directory)? };
@@ -95,6 +98,7 @@ fn in_restore_points(
             if files.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
     }
+
     Ok(found)
 }
 
@@ -119,6 +123,7 @@ fn in_checkpoints(dir: &Path, roots: &HashSet<Cid>) -> DeletedFiles {
             _ => {}
         }
     }
+
     DeletedFiles { files: paths_of(&files, inodes), times }
 }
 
@@ -127,6 +132,7 @@ fn paths_of(files: &[PathBuf], inodes: Vec<(Cid, Ino, InodeRecord)>) -> HashMap<
     if inodes.is_empty() {
         return HashMap::new();
     }
+
     let is_wanted: HashSet<Ino> = inodes.iter().map(|(_, ino, _)| *ino).collect();
     let mut entries: HashMap<Ino, (Ino, Name)> = HashMap::new();
     for row in rows_of(files, Table::Dentries) {
@@ -137,6 +143,7 @@ fn paths_of(files: &[PathBuf], inodes: Vec<(Cid, Ino, InodeRecord)>) -> HashMap<
             entries.entry(entry.ino).or_insert((parent, name));
         }
     }
+
     let locate = |(root, ino, inode): (Cid, Ino, InodeRecord)| {
         let (names, is_rooted) = path_of(&entries, ino);
         (!names.is_empty()).then_some((root, DeletedFile { names, is_rooted, inode }))
@@ -158,12 +165,14 @@ pub(super) fn deleted_along(
             _ => None,
         })
     };
+
     let mut directories = HashMap::new();
     for (parent, name, entry) in entries() {
         if entry.kind == FileKind::Directory && directories.len() < MAX_DIRECTORIES {
             directories.entry(entry.ino).or_insert((parent, name));
         }
     }
+
     // Rows come newest first, so each inode gets its last name, and each path its last inode.
     let mut seen = HashSet::new();
     let mut inodes = BTreeMap::new();
@@ -173,13 +182,16 @@ pub(super) fn deleted_along(
         if !is_rooted || names.iter().zip(top).any(|(own, wanted)| own != wanted) {
             continue;
         }
+
         if volume.namespace.tree.linked_inode(entry.ino)?.is_none() {
             inodes.entry(names).or_insert(entry.ino);
         }
+
         if inodes.len() > limit {
             break;
         }
     }
+
     let mut paths: HashMap<_, _> = inodes.into_iter().map(|(names, ino)| (ino, names)).collect();
     let last_state = |row| match row {
         Change::Inode(ino, Some(inode)) => Some((paths.remove(&ino)?, inode)),
@@ -210,10 +222,12 @@ pub(super) fn deleted_since(
                 ControlFlow::Continue(())
             })?;
         }
+
         if volume.namespace.tree.linked_inode(ino)?.is_none() {
             deleted.push((names, inode));
         }
     }
+
     Ok(deleted)
 }
 
@@ -254,6 +268,7 @@ fn rows_of(files: &[PathBuf], table: Table) -> impl Iterator<Item = Change> {
         rows.inspect_err(|error| tracing::debug!(%error, "cannot search a checkpoint for paths"))
             .ok()
     };
+
     files
         .iter()
         .filter_map(open)

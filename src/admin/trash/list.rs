@@ -36,6 +36,7 @@ impl Batch {
             if page.is_empty() {
                 break false;
             }
+
             scanned += page.len();
             for (cid, record) in page {
                 after = Some(cid);
@@ -45,14 +46,17 @@ impl Batch {
                 {
                     contents.push((cid, record));
                 }
+
                 if contents.len() >= limit {
                     break;
                 }
             }
+
             if contents.len() >= limit || scanned >= max_rows {
                 break true;
             }
         };
+
         let roots = contents.iter().map(|(cid, _)| *cid).collect();
         let deleted = find_deleted(volume, &roots).map_err(failed)?;
         Ok(Self { contents, deleted, next: after.filter(|_| more) })

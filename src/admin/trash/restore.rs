@@ -125,6 +125,7 @@ fn create_file(
         blocks: record.blocks,
         profile: if is_own_profile { String::new() } else { record.profile.clone() },
     };
+
     let attributes = attributes_of(old);
     let node = private_node(volume, FileKind::File, old);
     let making = volume.vfs.begin_making(parent, name);
@@ -153,6 +154,7 @@ impl Operation for RestoreTrash {
         if volume.vfs.lookup(parent, &name).is_ok() {
             return Err(usage(format!("{path} already exists; choose a new path")));
         }
+
         let _hold = volume.store.hold();
         volume.replicator.fetch_all(&[root]).map_err(|error| incomplete(root, &path, error))?;
         let spool = Spool::new(&volume.dir).map_err(failed)?;
@@ -183,6 +185,7 @@ fn files_below(volume: &Volume, top: &[Name]) -> Result<BTreeMap<Vec<Name>, Inod
                 found.insert(below.to_vec(), file.inode);
             }
         }
+
         check_count(found.len())?;
         after = batch.next;
         if after.is_none() {
@@ -218,10 +221,12 @@ impl<'v> PathRestore<'v> {
             if view.resolve(Ino::ROOT, path)?.is_some() {
                 views.push(view);
             }
+
             if views.len() == MAX_POINTS {
                 break;
             }
         }
+
         Ok(views)
     }
 
@@ -275,6 +280,7 @@ impl<'v> PathRestore<'v> {
                 Err(VfsError::Metadata(MetadataError::NotFound)) => {}
                 Err(error) => return Err(failed(error)),
             }
+
             let entry = self.enter(at, &names[..=depth])?;
             let saved = self.saved(&names[..=depth], |inode| inode.kind == FileKind::Directory);
             let saved = saved.map_err(failed)?.map(|(_, node)| node);
@@ -291,9 +297,11 @@ impl<'v> PathRestore<'v> {
                 };
                 created.map_err(|error| vfs_failure(error, &entry.what))
             })?;
+
             self.directories.extend(saved.map(|old| (at, old)));
             self.report.directories += 1;
         }
+
         Ok(Some(at))
     }
 
@@ -303,12 +311,14 @@ impl<'v> PathRestore<'v> {
         if old.kind == FileKind::Directory {
             return self.ensure_directory(&names, old).map(drop);
         }
+
         let Some((name, parents)) = names.split_last() else { return Ok(()) };
         let parent = self.ensure_directory(parents, old)?;
         let Some(parent) = parent.filter(|at| volume.vfs.lookup(*at, name).is_err()) else {
             self.report.existing += 1;
             return Ok(());
         };
+
         let entry = self.enter(parent, &names)?;
         let Some(root) = old.content.filter(|_| old.size > 0) else {
             self.staging.create(volume, &self.editor, &entry, |hidden| {
@@ -318,6 +328,7 @@ impl<'v> PathRestore<'v> {
             self.report.files += 1;
             return Ok(());
         };
+
         let record = restorable(volume, &root)?;
         match volume.replicator.fetch_all(&[root]) {
             Err(error @ ReplicationError::NoGoodCopy { .. }) => {
@@ -326,6 +337,7 @@ impl<'v> PathRestore<'v> {
             }
             fetched => fetched.map_err(|error| incomplete(root, &entry.what, error))?,
         };
+
         let saved = self.saved(&names, |inode| inode.content == Some(root)).map_err(failed)?;
         self.staging.create(volume, &self.editor, &entry, |hidden| {
             let Some((position, node)) = saved else {
@@ -340,6 +352,7 @@ impl<'v> PathRestore<'v> {
             });
             copied.map(drop).map_err(|error| vfs_failure(error, &entry.what))
         })?;
+
         self.report.files += 1;
         self.report.bytes += record.size;
         Ok(())
@@ -372,12 +385,14 @@ impl Operation for RestoreTrashPath {
         let _hold = volume.store.hold();
         volume.vfs.finish_restore_point().map_err(failed)?;
         let mut files = files_below(volume, &top)?;
+
         // The trash knows one path of each content, and no entry that lacks content of its own.
         let deleted = deleted_along(volume, &top, MAX_FILES).map_err(failed)?;
         let points = PathRestore::points_with(volume, &top).map_err(failed)?;
         let saved = points.first().map(|newest| deleted_since(volume, newest, &top, MAX_FILES));
         let saved = saved.transpose().map_err(failed)?.unwrap_or_default();
         check_count(deleted.len().max(saved.len()))?;
+
         for (names, old) in saved.iter().map(|(names, old)| (names, old)).chain(&deleted) {
             let Some(below) = names.strip_prefix(top.as_slice()) else { continue };
             let known = files.get(below);
@@ -392,12 +407,14 @@ impl Operation for RestoreTrashPath {
                 files.insert(below.to_vec(), old.clone());
             }
         }
+
         if files.is_empty() {
             return Err(not_found(format!(
                 "the trash has no file whose last known path is at or below {source}\nhint: `cairn \
                  trash ls` lists the trash, and `cairn versions` the restore points"
             )));
         }
+
         let mut restore = PathRestore {
             volume,
             editor: NameEditor::new(mountpoint.map(Into::into)),
@@ -409,6 +426,7 @@ impl Operation for RestoreTrashPath {
             directories: Vec::new(),
             report: RestoredFiles { path, ..RestoredFiles::default() },
         };
+
         let interruption = Interruption::of_client(volume, client);
         let total = Some(files.len() as u64);
         for (done, (below, old)) in (0..).zip(files) {
@@ -416,6 +434,7 @@ impl Operation for RestoreTrashPath {
             progress(ProgressReport { what: "files restored".into(), done, total });
             restore.restore(&below, &old)?;
         }
+
         let report = restore.finish()?;
         if report.files == 0 && report.directories == 0 && report.skipped_files == 0 {
             return Err(usage(format!(

@@ -217,8 +217,10 @@ mod tests {
         assert_eq!(auth.of_token(admin.expose()).unwrap().unwrap().name, "token ann");
         assert_eq!(auth.of_token(&viewer.expose()[1..]).unwrap(), None);
         assert_eq!(auth.of_token("").unwrap(), None);
+
         let text = std::fs::read_to_string(dir.path().join("tokens.json")).unwrap();
         assert!(!text.contains(viewer.expose()) && text.contains("grafana"), "{text}");
+
         // Tokens survive a daemon restart.
         let next = Auth::new(dir.path(), Arc::clone(&clock) as Arc<dyn Clock>);
         assert_eq!(role(next.of_token(admin.expose()).unwrap()), Some(Role::Admin));
@@ -239,14 +241,17 @@ mod tests {
         assert_eq!(auth.of_token(session.expose()).unwrap(), None, "a session is no token");
         auth.sign_out(session.expose());
         assert_eq!(auth.of_session(session.expose()).unwrap(), None);
+
         let late = auth.offer().unwrap();
         clock.advance(SIGN_IN);
         assert!(auth.sign_in(late.expose()).unwrap().is_none(), "it was too late");
+
         let (_, token) = auth.create("ann", Role::Operator, None, None).unwrap();
         let session = auth.sign_in(token.expose()).unwrap().unwrap();
         assert_eq!(role(auth.of_session(session.expose()).unwrap()), Some(Role::Operator));
         auth.revoke("ann").unwrap();
         assert_eq!(auth.of_session(session.expose()).unwrap(), None);
+
         let session = auth.sign_in(auth.offer().unwrap().expose()).unwrap().unwrap();
         clock.advance(SESSION);
         assert_eq!(auth.of_session(session.expose()).unwrap(), None);

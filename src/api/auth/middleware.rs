@@ -130,6 +130,7 @@ async fn authorize(
         let text = format!("host name `{}` is not allowed", server.host());
         return Err(Problem::new(ProblemCode::UnknownHost, text));
     }
+
     let changes =
         !matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE);
     let cross_origin =
@@ -141,6 +142,7 @@ async fn authorize(
         }
         return Ok(next.run(request).await);
     }
+
     let Some((caller, is_browser)) = caller(provider, headers)? else {
         let text = "authentication required: the token or session is missing, invalid or expired";
         return Err(Problem::new(ProblemCode::Unauthenticated, text));
@@ -150,6 +152,7 @@ async fn authorize(
         return Err(Problem::new(ProblemCode::TooMany, text)
             .hint("send fewer requests, or raise http.rate in cairn.toml and remount"));
     }
+
     if !changes {
         check_route(&caller, request.method(), &path)?;
         if wants_latest(headers)? {
@@ -158,9 +161,11 @@ async fn authorize(
         request.extensions_mut().insert(caller);
         return Ok(next.run(request).await);
     }
+
     if is_browser && !is_same_origin(headers, &server) {
         return Err(cross_origin());
     }
+
     // Viewers can never mutate, even if a route omits its own role check.
     caller.need(Role::Operator)?;
     let allowed = check_route(&caller, request.method(), &path);
@@ -169,6 +174,7 @@ async fn authorize(
     let who = caller.name.clone();
     let what = format!("{} {path}{note}", request.method());
     request.extensions_mut().insert(caller);
+
     let provider = Arc::clone(provider);
     // Run in a task so that the request is audited even if the client disconnects.
     let answered = tokio::spawn(async move {
@@ -191,6 +197,7 @@ impl Caller {
         if self.role >= role {
             return Ok(());
         }
+
         let text = format!(
             "{} has role {}, but this requires {}",
             self.name,
@@ -246,6 +253,7 @@ pub(crate) async fn guard(
             }
         }
     };
+
     let mut response = match answer {
         Ok(response) => response,
         Err(problem) if is_page && problem.code == ProblemCode::Unauthenticated => {
@@ -254,6 +262,7 @@ pub(crate) async fn guard(
         Err(problem) if is_pinning => problem.for_pins().into_response(),
         Err(problem) => problem.into_response(),
     };
+
     for (name, value) in SECURITY_HEADERS {
         response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
     }
@@ -287,6 +296,7 @@ mod tests {
         assert!(from("127.0.0.1:7182", Some("http://127.0.0.1:7182")));
         assert!(from("nas.lan", Some("https://nas.lan")), "behind a proxy, too");
         assert!(from("nas.lan:443", Some("https://NAS.lan")));
+
         for (server, origin) in [
             ("127.0.0.1:7182", None),
             ("127.0.0.1:7182", Some("null")),

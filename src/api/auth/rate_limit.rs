@@ -29,20 +29,24 @@ impl RateLimiter {
         if self.per_second == 0 {
             return Ok(());
         }
+
         let filled = |(mut bucket, since): (TokenBucket, Instant)| {
             bucket.refill(now.saturating_duration_since(since));
             bucket
         };
+
         let mut all = self.tokens.lock();
         if all.len() >= MAX_CALLERS && !all.contains_key(caller) {
             all.retain(|_, one| !filled(*one).is_full());
         }
+
         let full = || TokenBucket::new(self.per_second, self.per_second * BURST_S);
         let mut bucket = all.get(caller).map_or_else(full, |one| filled(*one));
         let wait = bucket.time_until(1);
         if !wait.is_zero() {
             return Err(wait);
         }
+
         bucket.take(1);
         all.insert(caller.to_owned(), (bucket, now));
         Ok(())
@@ -65,6 +69,7 @@ mod tests {
         assert_eq!(admitted("b", Duration::ZERO), 50);
         assert_eq!(admitted("a", Duration::from_secs(2)), 10);
         assert_eq!(admitted("a", Duration::from_hours(2)), 50);
+
         let endless = RateLimiter::new(0);
         assert!((0..10_000).all(|_| endless.acquire("a", start).is_ok()));
     }

@@ -65,6 +65,7 @@ pub(super) fn parse_form(url: &str, fields: &mut Fields) -> BTreeMap<String, Str
     let submitted = names().map(|key| (key.to_owned(), fields.one(key).to_owned()));
     let changes: BTreeMap<_, _> =
         submitted.filter(|(key, value)| *value != url_setting(url, key)).collect();
+
     // Settings can depend on each other, so try them one by one only to locate an error.
     if let Ok(spec) = BackendSpec::parse(url, &[])
         && spec.with(&changes).is_err()
@@ -75,6 +76,7 @@ pub(super) fn parse_form(url: &str, fields: &mut Fields) -> BTreeMap<String, Str
             }
         }
     }
+
     changes
 }
 

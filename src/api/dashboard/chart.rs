@@ -45,15 +45,18 @@ impl Frame {
             let y = height - value / most * height;
             let is_contiguous = last.is_some_and(|last| at - last <= 2 * self.step);
             last = Some(*at);
+
             // `h0` makes an isolated point visible as a dot.
             let written = if is_contiguous {
                 write!(path, "L{x:.1} {y:.1}")
             } else {
                 write!(path, "M{x:.1} {y:.1}h0")
             };
+
             // Writing to a `String` cannot fail.
             written.unwrap_or_default();
         }
+
         path
     }
 
@@ -99,6 +102,7 @@ pub(super) fn slope(points: &[(i64, f64)]) -> Option<f64> {
     if last - first < 3600 {
         return None;
     }
+
     let at = |second: i64| share(second - first, 1);
     let count = share(i64::try_from(points.len()).ok()?, 1);
     let mean_at = points.iter().map(|(second, _)| at(*second)).sum::<f64>() / count;

@@ -85,6 +85,7 @@ impl Outages {
                 class = "warn";
             }
         }
+
         html! {
             span class=(class) {
                 @if have > pin.target { (have) " (target " (pin.target) ")" } @else { (have) " of " (pin.target) }

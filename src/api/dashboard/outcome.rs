@@ -85,12 +85,14 @@ pub(super) fn notice(job: &Job) -> Markup {
             } else {
                 "warn"
             };
+
             let warnings = html! {
                 @for warning in &warnings { p { strong { "Warning: " } (words(warning)) } }
             };
             (class, html! { (body) (warnings) })
         }
     };
+
     html! {
         div id={ "job-" (job.id) } class={ "outcome notice " (class) } role="status"
             data-live[job.state == JobState::Running] data-job=(job.id) { (body) }
@@ -246,6 +248,7 @@ fn restored_version(done: &RestoredPath) -> Outcome {
             }
         }
     };
+
     let blocked = format!(
         "{} not restored, because a folder has the name.",
         counted(done.blocked, "file was", "files were")
@@ -350,6 +353,7 @@ fn healed(done: &HealReport) -> Outcome {
             grouped(done.below_min + done.below_target)
         )
     };
+
     let blocked = done.cannot.iter();
     Outcome::from(text).warn(
         blocked.map(|one| format!("{} cannot be repaired: {}.", pins(one.contents), one.reason)),
@@ -376,6 +380,7 @@ fn added(done: &AddedBackend) -> Outcome {
     } else {
         format!("Added the backend {id}. Copies are uploaded in the background.")
     };
+
     let shared = done.same_place_as.as_ref().map(|other| {
         format!(
             "{id} is on the same disk or in the same failure domain as {other}. One failure can \
@@ -414,6 +419,7 @@ fn drained(done: &DrainReport) -> String {
     if done.copies_left == 0 {
         return format!("{id} is empty and can be removed.");
     }
+
     let eta = done.eta_s.filter(|seconds| *seconds > 0);
     let eta = eta.map_or_else(String::new, |eta| format!(", about {}", format_duration(eta)));
     format!("Started draining {id}: {} left to move{eta}.", copies(done.copies_left))
@@ -428,6 +434,7 @@ fn removed(done: &RemovedBackend) -> Outcome {
             done.given_up_paths.join(", ")
         )
     };
+
     let versions = (done.given_up_versions > 0).then(|| {
         let versions = counted(done.given_up_versions, "earlier version", "earlier versions");
         format!("the restore points have lost {versions}.")

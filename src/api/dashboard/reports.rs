@@ -18,12 +18,14 @@ pub(super) fn map(report: &PinMap) -> Markup {
         ("#Within a month", "good"),
         ("#Older", "warn"),
     ];
+
     let strength = |part: u64, all: u64| match part * 10 / all.max(1) {
         _ if part == 0 => "",
         0..=2 => "faint",
         3..=7 => "half",
         _ => "full",
     };
+
     let path = report.path.trim_end_matches('/');
     let head_of: Vec<&str> =
         ["Name", "#Files"].into_iter().chain(COLUMNS.iter().map(|column| column.0)).collect();

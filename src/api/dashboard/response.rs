@@ -46,6 +46,7 @@ impl IntoResponse for ErrorPage {
             ProblemCode::Degraded => "the Backends page shows which backend is unavailable",
             _ => problem.hint.as_str(),
         };
+
         let body = html! {
             h1 { (words(&capital(&problem.detail))) }
             p { (sentence(hint)) }

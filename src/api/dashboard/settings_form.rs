@@ -209,6 +209,7 @@ pub(super) fn form(fields: &Fields) -> Markup {
             }
         }
     };
+
     html! {
         p.quiet { "Enter durations like 90s, 15m or 7d, and sizes like 500 GB or 1.5 TiB." }
         form method="post" action="/policies" {
@@ -236,6 +237,7 @@ pub(super) fn parse_form(fields: &mut Fields, current: &VolumeSettings) -> SetSe
             Err(error) => fields.reject(input.name, error),
         }
     }
+
     SetSettings { values, policy: String::new() }
 }
 
@@ -260,10 +262,12 @@ mod tests {
                 "alarm_bytes": 50_000_000_000_u64, "local_alarm_bytes": 1001, "cost_ceiling": "2.5",
             },
         });
+
         let current: VolumeSettings = serde_json::from_value(stored.clone()).unwrap();
         let mut fields = values(&current);
         assert_eq!(fields.one("replication.grace_s"), "15m");
         assert_eq!(fields.one("capacity.alarm_bytes"), "50GB");
+
         for (input, kind) in settings() {
             let (section, name) = input.name.split_once('.').unwrap();
             let known = &stored[section][name];

@@ -74,6 +74,7 @@ impl FromRequestParts<Arc<Provider>> for View {
             .take(MAX_NOTICES)
             .filter_map(|id| provider.jobs.get_for(&caller, id).ok())
             .collect();
+
         let holder =
             Holder::of(&parts.headers, session_cookie(&parts.headers, &provider.site.cookie));
         Ok(Self { provider: Arc::clone(provider), caller, holder, jobs })

@@ -140,6 +140,7 @@ pub(super) async fn set(
             Some(backend.settings)
         }
     };
+
     let request = match (settings.read_only, settings.paused, values) {
         (Some(read_only), None, None) => SetReadOnly { id, off: !read_only }.into_message()?,
         (None, Some(true), None) => PauseQueue { backend: Some(id) }.into_message()?,

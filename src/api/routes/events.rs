@@ -56,11 +56,13 @@ impl EventsParams {
         if !(1..=EventQuery::LIMIT_MAX).contains(&limit) {
             return Err(usage(format!("limit must be 1 to {}", EventQuery::LIMIT_MAX)));
         }
+
         let severity = self.severity.map(|name| {
             let known = || Severity::ALL.map(Severity::as_str).join(", ");
             Severity::from_name(&name)
                 .ok_or_else(|| usage(format!("invalid severity `{name}`: use one of {}", known())))
         });
+
         Ok(EventQuery {
             after: self.after,
             since: time_parameter("since", self.since.as_deref())?,
@@ -115,6 +117,7 @@ pub(super) async fn follow(
             format!("{MAX_FOLLOWERS} event streams are already open"),
         )
     })?;
+
     query.after = last_event_id(&headers).or(query.after).or(query.since.map(|_| 0));
     if query.after.is_none() {
         let last = EventQuery { limit: 1, ..EventQuery::default() };
@@ -123,12 +126,14 @@ pub(super) async fn follow(
         // Validate the query before the stream starts.
         read_page(&provider, query.clone()).await?;
     }
+
     let (sender, mut receiver) = mpsc::channel::<Result<SseEvent, Infallible>>(BUFFERED_EVENTS);
     tokio::spawn(async move {
         let _permit = permit;
         let mut event_watch = provider.follow();
         loop {
             event_watch.mark_unchanged();
+
             // The volume is being unmounted. The client reconnects to the next daemon.
             let Ok(page) = read_page(&provider, query.clone()).await else { return };
             for event in &page.events {
@@ -141,16 +146,19 @@ pub(super) async fn follow(
                     return;
                 }
             }
+
             query.after = Some(page.next);
             if page.more {
                 continue;
             }
+
             tokio::select! {
                 _ = tokio::time::timeout(POLL_INTERVAL, event_watch.changed()) => {}
                 () = sender.closed() => return,
             }
         }
     });
+
     let events =
         futures_util::stream::poll_fn(move |context| receiver.poll_recv(context)).take(limit);
     let alive = KeepAlive::new().interval(KEEP_ALIVE_INTERVAL);

@@ -94,6 +94,7 @@ async fn problem(response: Response) -> Problem {
         StatusCode::GATEWAY_TIMEOUT => ProblemCode::Timeout,
         _ => ProblemCode::Failed,
     };
+
     let body = to_bytes(response.into_body(), MAX_ERROR_BODY_BYTES).await.unwrap_or_default();
     let message = serde_json::from_slice(&body).ok().map(|body: FileRouterError| body.message);
     let problem = Problem::new(code, message.as_deref().unwrap_or("cannot read the file"));
@@ -130,6 +131,7 @@ impl DownloadParams {
         let format = self.format.as_deref();
         let is_car = served != Served::Info && format == Some("car");
         let is_listing = served == Served::Listing && matches!(format, None | Some("json"));
+
         // A byte range implies `dag-scope=entity`.
         let uses_scope = self.entity_bytes.is_none() || self.dag_scope.as_deref() == Some("entity");
         let uses_dups = matches!(self.car_dups.as_deref(), Some("y" | "n"));
@@ -176,18 +178,22 @@ pub(super) async fn get(
         .parse()
         .map_err(|error| Problem::new(ProblemCode::Usage, format!("{rest}: {error}")))?;
     *request.uri_mut() = uri;
+
     // Request JSON directory listings; `format=` still selects blocks.
     request.headers_mut().insert(ACCEPT, HeaderValue::from_static("application/json"));
+
     // The router is infallible: errors are returned as responses.
     let Ok(response) = files.oneshot(request).await;
     if let Some(path) = info_path.filter(|_| response.status() == StatusCode::NOT_FOUND) {
         let info = provider.call_as(&caller, GetInfo { path }).await?;
         return Ok((Extension(params.unused(Served::Info)), Json(info)).into_response());
     }
+
     let refused = response.status().is_client_error() || response.status().is_server_error();
     if refused && response.status() != StatusCode::RANGE_NOT_SATISFIABLE {
         return Err(problem(response).await);
     }
+
     // Only a file has an entity tag.
     let has_tag = response.headers().contains_key(ETAG);
     let served = if has_tag { Served::Content } else { Served::Listing };
@@ -231,6 +237,7 @@ pub(crate) fn expected(headers: &HeaderMap, or: Expected) -> Result<Expected, Pr
         // Cairn's entity tags never contain a comma.
         tags.extend(value.split(',').map(|tag| tag.trim().to_owned()));
     }
+
     Ok(match tags.as_slice() {
         [] => or,
         [any] if any == "*" => Expected::Something,
@@ -254,17 +261,20 @@ pub(super) async fn put(
     if format.is_some_and(|format| format != "car") {
         return Err(Problem::new(ProblemCode::Usage, "format must be car or omitted"));
     }
+
     let replaced = if replace == Some(true) { Expected::Whatever } else { Expected::Nothing };
     let expected = expected(&headers, replaced)?;
     if is_archive && expected != Expected::Nothing {
         return Err(Problem::new(ProblemCode::Usage, "an import cannot overwrite; use a new path"));
     }
+
     let path = path_of(&uri);
     let handler = provider.handler();
     if is_archive {
         // An archive can set file owners.
         caller.need_all_files()?;
     }
+
     let access = caller.access();
     let written = receive(&provider, body.into_data_stream(), move |pieces| {
         let upload = if is_archive {
@@ -274,6 +284,7 @@ pub(super) async fn put(
         };
         write_all(upload?, pieces)
     });
+
     let written = written.await?;
     let at = HeaderValue::from_str(uri.path()).unwrap_or(HeaderValue::from_static("/api/files/"));
     let status = if written.is_new { StatusCode::CREATED } else { StatusCode::OK };
@@ -352,6 +363,7 @@ pub(super) async fn remove(
         let preview = provider.call(CheckRemoval { path, expected, user: caller.user }).await?;
         return Ok(Json(preview).into_response());
     }
+
     let handler = provider.handler();
     let access = caller.access();
     let removed =

@@ -42,6 +42,7 @@ pub(super) async fn history(
     if !(1..=MAX_POINTS).contains(&points) {
         return Err(Problem::new(ProblemCode::Usage, format!("points must be 1 to {MAX_POINTS}")));
     }
+
     let at =
         |name, text: Option<&str>| time_parameter(name, text).map(|at| at.map(|at| at.seconds));
     let request = GetHistory {

@@ -139,6 +139,7 @@ pub(super) struct ReplicationResult {
 impl ReplicateOptions {
     fn into_request(self, of: Vec<What>) -> Result<(&'static str, Message), Problem> {
         const WHAT: &str = "replicate pins";
+
         let Self { to, target_backends, force, wait, backend_name, action } = self;
         check_action(action.as_deref(), &["replicate"])?;
         let mut backends = match (to, target_backends, backend_name) {
@@ -150,6 +151,7 @@ impl ReplicateOptions {
             (None, Some(several), None) => several,
             _ => return Err(usage("to, target_backends and backend_name are mutually exclusive")),
         };
+
         backends.sort();
         backends.dedup();
         let wait = wait.unwrap_or(true);
@@ -349,6 +351,7 @@ pub(super) async fn register(
     if options.priority.is_some_and(|priority| priority != 1) {
         return Err(usage("priority must be 1: Cairn replicates the pins most at risk first"));
     }
+
     if let Some(wanted) = options.target_replicas {
         let target = target_of(&provider, &cid).await?;
         if wanted != target {
@@ -359,6 +362,7 @@ pub(super) async fn register(
             .hint("PUT /api/policies with a `path` changes the target of a file or directory"));
         }
     }
+
     let respond = |mut added: PinRequests| match added.results.pop() {
         Some(request) => Ok(RegisteredPin { success: true, request }),
         None => Err(Problem::new(ProblemCode::Failed, "the pin request was not stored")),

@@ -77,10 +77,12 @@ impl Filter {
                 "cid accepts up to {MAX_CIDS} CIDs, and limit must be 1 to {MAX_PAGE_SIZE}"
             )));
         }
+
         let mut states: Vec<RequestState> = parse_list(self.status.as_deref(), "status")?;
         if states.is_empty() {
             states.push(RequestState::Pinned);
         }
+
         let time = |text: Option<String>| {
             let Some(text) = text else { return Ok(None) };
             let at = time_of(&text).ok_or_else(|| usage("before and after must be RFC 3339 times"));
@@ -90,6 +92,7 @@ impl Filter {
             self.meta.map(|meta| serde_json::from_str(&meta)).transpose().map_err(|error| {
                 usage(format!("meta must be a JSON object of strings: {error}"))
             })?;
+
         Ok(RequestFilter {
             cids,
             name: self.name,

@@ -33,6 +33,7 @@ pub(super) async fn status(
     if caller.user.is_some() {
         return Ok(Json(provider.call_as(&caller, GetStatus {}).await?).into_response());
     }
+
     let handler = provider.handler();
     let seen = || handler.seen();
     let cached = provider.status.get(&seen, async || {
@@ -91,6 +92,7 @@ pub(super) async fn pins(
         (Some(path), None) => Some(What::Path(path)),
         (None, cid) => cid.map(What::Cid),
     };
+
     let request = ListPins {
         state: params.state,
         backend: params.backend,

@@ -139,18 +139,21 @@ static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     components
         .add_security_scheme("token", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
     components.add_security_scheme("session", SecurityScheme::ApiKey(cookie));
+
     let problem = Ref::from_schema_name(Problem::name());
     let problem = ContentBuilder::new().schema(Some(problem)).build();
     let problem = ResponseBuilder::new()
         .description("What went wrong, and what to do")
         .content("application/problem+json", problem)
         .build();
+
     // `OpenAPI` has no syntax for wildcard path parameters.
     let paths = std::mem::take(&mut document.paths.paths);
     document
         .paths
         .paths
         .extend(paths.into_iter().map(|(path, item)| (path.replace("{*", "{"), item)));
+
     for (path, item) in &mut document.paths.paths {
         let operations = [
             ("get", &mut item.get),
@@ -161,6 +164,7 @@ static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
             ("head", &mut item.head),
             ("options", &mut item.options),
         ];
+
         for (method, operation) in operations {
             let Some(operation) = operation else { continue };
             // Derive the operation ID from the path because handler names are not unique.
@@ -170,9 +174,11 @@ static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
             operation.responses.responses.insert("default".to_owned(), problem.clone().into());
         }
     }
+
     // Strings and numbers always serialize.
     let mut document = serde_json::to_value(document).unwrap_or_default();
     describe_bodies(&mut document);
+
     // The released `Pin` type cannot gain fields, so its schema lacks this one.
     document["components"]["schemas"]["Pin"]["properties"]["paths"] = json!({
         "type": "array",
@@ -195,6 +201,7 @@ fn describe_binary(body: &mut Value) -> bool {
         if media_type == "application/json" || media["schema"]["items"]["type"] != "integer" {
             continue;
         }
+
         let binary = json!({ "type": "string", "format": "binary" });
         media["schema"] = if media_type == "multipart/form-data" {
             json!({ "type": "object", "properties": { "file": binary }, "required": ["file"] })
@@ -203,6 +210,7 @@ fn describe_binary(body: &mut Value) -> bool {
             binary
         };
     }
+
     is_stream
 }
 
@@ -216,6 +224,7 @@ fn describe_bodies(document: &mut Value) {
             schemas[name]["type"] == "object" && schemas[name]["required"].is_null()
         })
     };
+
     for (_, item) in members(document.get_mut("paths")) {
         for (_, operation) in members(Some(item)) {
             for (_, response) in members(operation.get_mut("responses")) {
@@ -256,6 +265,7 @@ mod tests {
         assert!(document["openapi"].as_str().unwrap().starts_with("3.1"));
         let paths = document["paths"].as_object().unwrap();
         assert!(paths.len() > 10);
+
         let mut ids = std::collections::HashSet::new();
         for (path, item) in paths {
             for (method, operation) in item.as_object().unwrap() {

@@ -177,10 +177,12 @@ impl Settings {
         if self.success == Some(false) {
             return Err(usage("`success` is not a setting; omit it"));
         }
+
         let mut patch = SettingsPatch::default();
         for (key, count) in [("min", self.min), ("target", self.target), ("max", self.max)] {
             patch.set(key, key, count)?;
         }
+
         for (key, text) in [
             ("level", self.level),
             ("wait_on", self.wait_on),
@@ -192,6 +194,7 @@ impl Settings {
         ] {
             patch.set(key, key, text)?;
         }
+
         let now = &current.values;
         let values = with_values(now, self.values.unwrap_or_default())?;
         patch.set_policy("values", &values, now)?;
@@ -200,12 +203,14 @@ impl Settings {
             let wanted = now.overridden_by(text).or_else(|_| values.overridden_by(text));
             patch.set_policy("policy", &wanted.map_err(usage)?, now)?;
         }
+
         add_section(&mut patch, "replication", &self.replication, &current.replication)?;
         add_section(&mut patch, "capacity", &self.capacity, &current.capacity)?;
         self.ipfs_kit
             .unwrap_or_default()
             .without_unchanged(current)
             .add_to(&mut patch, backends)?;
+
         let top_level = IpfsKitSettings {
             min_replicas: self.min_replicas,
             target_replicas: self.target_replicas,

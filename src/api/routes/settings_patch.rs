@@ -43,6 +43,7 @@ impl SettingsPatch {
                 printable(&value)
             )));
         }
+
         self.0.insert(key.to_owned(), Assignment { field: field.to_owned(), value });
         Ok(())
     }

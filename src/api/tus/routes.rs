@@ -39,6 +39,7 @@ pub(crate) async fn follow_protocol(mut request: Request, next: Next) -> Respons
     if !rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) {
         return next.run(request).await;
     }
+
     // Only a POST is overridden, so that no safe request can turn into a change.
     if request.method() == Method::POST
         && let Some(method) = request.headers().get("x-http-method-override")
@@ -46,6 +47,7 @@ pub(crate) async fn follow_protocol(mut request: Request, next: Next) -> Respons
     {
         *request.method_mut() = method;
     }
+
     let mut response = next.run(request).await;
     response.headers_mut().insert(RESUMABLE, HeaderValue::from_static(VERSION));
     if response.status() == StatusCode::PRECONDITION_FAILED {
@@ -107,6 +109,7 @@ async fn append(
         while let Some(Some(data)) = pieces.blocking_recv() {
             upload.write(&data)?;
         }
+
         upload.sync()?;
         let received = upload.received();
         if upload.is_complete() {
@@ -115,6 +118,7 @@ async fn append(
         }
         Ok((received, None))
     });
+
     let (received, written) = written.await?;
     if let Some(written) = written {
         let ended =
@@ -126,6 +130,7 @@ async fn append(
         }
         return Ok(response);
     }
+
     let offset = provider.partial.offset(&id)?;
     Ok(tus_response(StatusCode::NO_CONTENT, Some(&offset)))
 }
@@ -165,6 +170,7 @@ pub(crate) async fn begin(
         drop(with.handler().upload(&about.path, about.expected.clone(), &of)?);
         with.partial.begin(&about)
     });
+
     let id = begun.await.map_err(|cut| Problem::new(ProblemCode::Failed, cut.to_string()))??;
     let at = format!("/api/uploads/{id}");
     let has_piece = headers.get(CONTENT_TYPE).is_some_and(|kind| kind == CHUNK_MEDIA_TYPE);
@@ -174,6 +180,7 @@ pub(crate) async fn begin(
     } else {
         tus_response(StatusCode::CREATED, Some(&provider.partial.offset(&id)?))
     };
+
     *response.status_mut() = StatusCode::CREATED;
     if let Ok(at) = at.parse() {
         response.headers_mut().insert(LOCATION, at);
@@ -213,6 +220,7 @@ pub(crate) async fn send(
             format!("Content-Type must be {CHUNK_MEDIA_TYPE}"),
         ));
     }
+
     let from = number(&headers, &UPLOAD_OFFSET)?;
     append(&provider, caller.access(), id, from, body).await
 }

@@ -160,6 +160,7 @@ impl UploadStore {
                 finished.push((state.map(|(_, since)| since), folder));
             }
         }
+
         finished.sort_unstable();
         for (_, folder) in finished.iter().rev().skip(MAX_FINISHED) {
             remove_if_present(folder)?;
@@ -176,14 +177,17 @@ impl UploadStore {
         if self.remove_expired().map_err(failed)? >= MAX_UPLOADS {
             return busy(format!("{MAX_UPLOADS} uploads are in progress; finish or delete one"));
         }
+
         fs::create_dir_all(&self.dir).map_err(failed)?;
         let free = DiskSpace::at(&self.dir).map_err(failed)?.available;
         if about.length > free {
             let length = about.length;
             return busy(format!("the upload needs {length} bytes, but only {free} are available"));
         }
+
         let id = uuid::Uuid::new_v4().to_string();
         let folder = self.dir.join(&id);
+
         // The lock stops a concurrent sweep from removing the half-created directory.
         let _lock = self.lock(id.clone())?;
         let made = || {
@@ -228,11 +232,13 @@ impl UploadStore {
                 format!("wrong offset {offset}: {received} bytes were received; resume from there");
             return Err(Error::new(ErrorCode::Busy, text));
         }
+
         let mut data = File::options().read(true).write(true).open(folder.join("data"));
         if let Ok(data) = &mut data {
             // Discard bytes written after the last recorded sync.
             data.set_len(received).and_then(|()| data.seek(SeekFrom::End(0))).map_err(failed)?;
         }
+
         Ok(ActiveUpload {
             _lock: lock,
             folder,
@@ -288,6 +294,7 @@ impl ActiveUpload<'_> {
                 self.about.length
             )));
         }
+
         self.data.write_all(data).map_err(failed)?;
         self.received = received;
         if self.received - self.synced >= SYNC_EVERY { self.sync() } else { Ok(()) }
@@ -341,6 +348,7 @@ impl ActiveUpload<'_> {
         } else {
             Ok(())
         };
+
         if let Err(error) = removed {
             tracing::warn!(%error, "cannot remove the staged upload; it expires in a day");
         }
@@ -375,13 +383,16 @@ mod tests {
         upload.write(b"abcd").unwrap();
         assert!(first.take(&id, 0).is_err_and(|error| error.code == ErrorCode::Busy));
         upload.sync().unwrap();
+
         // These bytes are never synced, as in a power failure.
         upload.write(b"ef").unwrap();
         drop(upload);
+
         let second = uploads();
         let offset = second.offset(&id).unwrap();
         assert_eq!((offset.received, offset.length), (4, 10));
         assert!(second.take(&id, 6).is_err_and(|error| error.to_string().contains("4 bytes")));
+
         let mut upload = second.take(&id, 4).unwrap();
         assert!(upload.write(b"1234567").is_err_and(|error| error.code == ErrorCode::Usage));
         upload.write(b"123456").unwrap();
@@ -390,6 +401,7 @@ mod tests {
         upload.sync().unwrap();
         let otherwise = id.to_uppercase().replace('-', "");
         assert!(second.take(&otherwise, 9).is_err_and(|error| error.code == ErrorCode::Busy));
+
         // After a crash before the file is created, the offset must not report completion.
         drop(upload);
         assert_eq!(second.offset(&id).unwrap().received, 9);
@@ -403,13 +415,16 @@ mod tests {
         let uploads = UploadStore::new(dir.path().join("uploads"));
         let about = UploadInfo::new(b"a".to_vec(), 1, Expected::Whatever);
         assert!(uploads.offset("../..").is_err_and(|error| error.code == ErrorCode::NotFound));
+
         let ids: Vec<String> = (0..MAX_UPLOADS).map(|_| uploads.begin(&about).unwrap()).collect();
         assert!(uploads.begin(&about).is_err_and(|error| error.code == ErrorCode::Busy));
+
         let old = File::open(uploads.dir.join(&ids[0]).join("synced")).unwrap();
         old.set_modified(SystemTime::now() - EXPIRY * 2).unwrap();
         uploads.begin(&about).unwrap();
         assert!(uploads.offset(&ids[0]).is_err());
         assert!(uploads.offset(&ids[1]).is_ok());
+
         let huge = UploadInfo::new(b"a".to_vec(), u64::MAX, Expected::Whatever);
         uploads.forget(&ids[1]).unwrap();
         assert!(

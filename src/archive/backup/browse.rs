@@ -143,6 +143,7 @@ impl Walk {
         if let Some(top) = self.top.take() {
             return Ok(Some(self.visit(None, top)));
         }
+
         let Some(directory) = self.open.last_mut() else { return Ok(None) };
         self.path.clone_from(&directory.path);
         let next = match &mut directory.listing {
@@ -151,6 +152,7 @@ impl Walk {
             none => (browser.reader.listing(&directory.entry))
                 .and_then(|listing| none.insert(listing).next_entry()),
         };
+
         Ok(match catch_damage(next)? {
             Ok(Some((name, entry))) => {
                 self.path = join(&self.path, name.as_bytes());
@@ -190,6 +192,7 @@ impl<'t> Browser<'t> {
             if entry.kind != FileKind::Directory {
                 return Err(missing());
             }
+
             let mut listing = self.reader.listing(&entry)?;
             entry = loop {
                 let (name, child) = listing.next_entry()?.ok_or_else(missing)?;
@@ -198,6 +201,7 @@ impl<'t> Browser<'t> {
                 }
             };
         }
+
         Ok(entry)
     }
 

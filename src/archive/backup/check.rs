@@ -101,6 +101,7 @@ impl<'r, 't> Marker<'r, 't> {
                     }
                 }
             }
+
             let Some((path, listing)) = stack.last_mut() else { break };
             match catch_damage(listing.next_entry())? {
                 Ok(Some((name, entry))) => next = Some((join(path, name.as_bytes()), entry)),
@@ -112,6 +113,7 @@ impl<'r, 't> Marker<'r, 't> {
                 }
             }
         }
+
         if affected.count + self.lost_nodes.count > 0 {
             self.reader.index.db.execute("DELETE FROM walked WHERE walk = ?", [self.walk])?;
         }
@@ -133,11 +135,13 @@ impl<'r, 't> Marker<'r, 't> {
         if entry.kind == FileKind::File && entry.size > 0 {
             return self.mark_file(entry);
         }
+
         if let Some(file) = entry.data()
             && let Some(reason) = self.mark_file(&file)?
         {
             self.lost_nodes.add(path, reason);
         }
+
         // Cairn restores these from the listing, so only IPFS tools need their nodes.
         let marked = match entry.kind {
             FileKind::Directory => entry.node_cid().and_then(|root| self.mark_directory(&root)),
@@ -176,6 +180,7 @@ impl<'r, 't> Marker<'r, 't> {
             }
             Ok(())
         };
+
         let walked = entry.node_cid().and_then(|id| self.reader.pieces(id, entry.size, &mut visit));
         let damage = catch_damage(walked)?.err();
         self.incomplete |= damage.is_some();
@@ -209,10 +214,12 @@ pub(crate) fn verify(
             target.store.try_delete(&[part.marker()])?;
         }
     }
+
     let repaired_copies = match lock {
         Some(_) => target.repair_config(false)? + target.repair_heads(Some(&heads))?,
         None => 0,
     };
+
     let manifests = heads.iter().filter_map(|head| head.manifest.as_ref().ok());
     let possibly_inconsistent = manifests.filter(|manifest| !manifest.one_moment).count() as u64;
     let mut backups = Vec::new();
@@ -226,12 +233,14 @@ pub(crate) fn verify(
         let lost_nodes = std::mem::take(&mut marker.lost_nodes);
         backups.push(BackupState { id: head.id, affected, lost_nodes });
     }
+
     let mut damaged_parts = Problems::default();
     reader.damaged_parts().for_each(|(name, reason)| damaged_parts.add(name.as_bytes(), reason));
     if !reader.index.parts.is_empty() && target.has_lost_its_heads()? {
         let reason = "there are parts, but no backup: the heads are lost, or the first backup has not finished";
         damaged_parts.add(HEADS.as_bytes(), reason);
     }
+
     Ok(Verified {
         parts: reader.index.parts.len() as u64,
         parts_read: chosen.len() as u64,

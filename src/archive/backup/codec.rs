@@ -106,6 +106,7 @@ impl Frames {
             member.write_all(&self.pending)?;
             member.finish()?;
         }
+
         self.pending.clear();
         self.out.write_all(&self.compressed)
     }
@@ -145,6 +146,7 @@ pub(super) fn encoder(
     if let Some(keys) = keys {
         out = Box::new(age_stream::Writer::new(keys.new_file()?, out)?);
     }
+
     let zstd = match compression {
         Compression::None => return Ok(out),
         Compression::Gzip => None,
@@ -179,6 +181,7 @@ pub(super) fn decoder(
         Some(keys) => Box::new(keys.decrypt(input).map_err(damaged)?),
         None => Box::new(input),
     };
+
     Ok(match Compression::of_name(name) {
         Compression::None => input,
         Compression::Zstd => Box::new(BufReader::new(zstd::Decoder::new(input)?)),

@@ -186,6 +186,7 @@ impl Exclusions {
         else {
             return Ok(false);
         };
+
         let loaded = inline_block(&root).map_or_else(|| load(&root), Ok);
         Ok(loaded.and_then(|data| parse_node(&root, &data)).is_ok_and(|node| {
             matches!(node, Node::Raw(data) | Node::File { data, .. } if data.starts_with(CACHE_SIGNATURE))
@@ -242,6 +243,7 @@ impl Frame {
         let mut listing = self.listing.into_inner().map_err(std::io::IntoInnerError::into_error)?;
         let is_small = listing.stream_position()? <= LISTING_IN_MEMORY as u64;
         listing.rewind()?;
+
         let mut sink = |cid, data| Ok(blocks.add_to_tree(Block { cid, data })?);
         let node = build_directory(profile, self.links, &mut sink)?;
         let listing = if is_small {
@@ -253,6 +255,7 @@ impl Frame {
         } else {
             import_file(&Profile::UNIXFS_V1_2025, &mut listing, &mut sink)?
         };
+
         let cid = Some(cid::text(&node.cid));
         let listed = Some(cid::text(&listing.cid));
         Ok((Entry { cid, listing: listed, ..self.entry }, [node, listing]))
@@ -347,6 +350,7 @@ fn store_tree(
     let (view, created) = (source.freeze)()?;
     let top = view.inode(source.top)?;
     let is_bare = options.without_metadata;
+
     let mut files = 0;
     let mut directories = 0;
     let mut bytes = 0;
@@ -357,6 +361,7 @@ fn store_tree(
         describe(&view, b"", source.top, &top, is_bare)?,
         exclusions.is_cache(&view, source.top, source.load)?,
     );
+
     let mut parents: Vec<Frame> = Vec::new();
     let (root, links) = loop {
         progress("files listed", files, None)?;
@@ -371,6 +376,7 @@ fn store_tree(
             frame.add(&entry, Some(links[0]))?;
             continue;
         };
+
         let inode = view.inode(ino)?;
         let path = join(&frame.path, name.as_bytes());
         if (frame.is_cache && name.as_bytes() != CACHE_TAG)
@@ -379,10 +385,12 @@ fn store_tree(
             excluded += 1;
             continue;
         }
+
         let mut entry = describe(&view, name.as_bytes(), ino, &inode, is_bare)?;
         if entry.name.len() > MAX_NAME_BYTES {
             long_names.add(&path, "its escaped name has more than 255 bytes");
         }
+
         let link = match (inode.kind, inode.content) {
             (FileKind::Directory, _) => {
                 let below =
@@ -411,17 +419,20 @@ fn store_tree(
                     let holders = content.good_copies().map(|copy| copy.backend.to_string());
                     entry.backends = holders.filter(|_| !is_bare).collect();
                 }
+
                 entry.size = content.size;
                 PendingFile::write(pending, &path, &root, entry.size)?;
                 Some(Link { cid: root, size: content.size, tsize: content.tsize })
             }
             _ => store_small_node(&source.profile, blocks, &inode, &path)?,
         };
+
         entry.cid = link.map(|link| cid::text(&link.cid));
         files += 1;
         bytes += entry.size;
         frame.add(&entry, link)?;
     };
+
     let manifest = Manifest {
         format: FORMAT,
         id: new_id(source.volume, created),
@@ -477,9 +488,11 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
             self.done_bytes += size;
             return Ok(true);
         }
+
         if let Some(later) = self.stack.len().checked_sub(LOOKAHEAD) {
             self.announce(later)?;
         }
+
         let inline = inline_block(&id);
         let loaded = inline.clone().map_or_else(|| (self.source.load)(&id), Ok);
         let (node, data) = match loaded.and_then(|data| Ok((parse_node(&id, &data)?, data))) {
@@ -490,6 +503,7 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
                 return Ok(true);
             }
         };
+
         let links = if let Node::File { links, .. } = node { links } else { Vec::new() };
         if links.is_empty() {
             self.done_bytes += size;
@@ -499,9 +513,11 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
             }
             return Ok(true);
         }
+
         if inline.is_none() {
             self.blocks.add_to_tree(Block { cid: id, data })?;
         }
+
         self.stack.extend(links.iter().rev().map(|link| (link.cid, link.size)));
         let next = self.stack.len().saturating_sub(LOOKAHEAD)..self.stack.len();
         next.rev().try_for_each(|position| self.announce(position))?;
@@ -534,6 +550,7 @@ fn trim_cache(cache: &Path, index: &Index) -> std::io::Result<()> {
     const KEPT: Duration = Duration::from_hours(400 * 24);
     /// A file's time says when its part was last seen. It is renewed rarely, so that disks can sleep.
     const RENEWED: Duration = Duration::from_hours(30 * 24);
+
     let now = SystemTime::now();
     let known: HashSet<&str> = index.parts.iter().map(|part| stem(&part.name)).collect();
     for entry in std::fs::read_dir(cache)? {
@@ -546,6 +563,7 @@ fn trim_cache(cache: &Path, index: &Index) -> std::io::Result<()> {
             std::fs::remove_file(entry.path())?;
         }
     }
+
     Ok(())
 }
 
@@ -566,6 +584,7 @@ pub(crate) fn create(
         let prepared = std::fs::create_dir_all(cache).and_then(|()| trim_cache(cache, &index));
         prepared.map_err(BackupError::at(cache))?;
     }
+
     let split = options.split.unwrap_or(DEFAULT_PART_BYTES);
     let writer = |kind| PartWriter::new(target, kind, options.compression, split, cache);
     let mut blocks = Blocks {
@@ -589,6 +608,7 @@ pub(crate) fn create(
         done_bytes: stored_bytes,
         unreadable: Problems::default(),
     };
+
     let read = || {
         let mut batch = Vec::new();
         let mut bytes = 0;
@@ -598,14 +618,17 @@ pub(crate) fn create(
                 leaves.done_bytes.min(manifest.bytes),
                 Some(manifest.bytes),
             )?;
+
             let before = batch.len();
             if !leaves.step(&mut batch)? {
                 break;
             }
             bytes += batch.get(before).map_or(0, |block| size_of::<Block>() + block.data.len());
         }
+
         Ok((!batch.is_empty()).then_some(batch))
     };
+
     let mut data = writer(PartKind::Data);
     let write = |batch: Vec<Block>| batch.iter().try_for_each(|block| data.push(block));
     pipeline(read, write, BackupError::Io)?;
@@ -618,6 +641,7 @@ pub(crate) fn create(
     let is_whole = unreadable.count == 0 && written.iter().all(|written| written.blocks == 0);
     let same =
         options.unless_same_as.as_ref().filter(|(_, known)| is_whole && *known == fingerprint);
+
     let mut head_bytes = 0;
     if let Some((id, _)) = same
         && target.has_head(id)?
@@ -628,6 +652,7 @@ pub(crate) fn create(
         lock.confirm()?;
         head_bytes = target.put_head(&manifest, links, options.compression)?;
     }
+
     Ok(Created {
         id: manifest.id,
         path: manifest.path,

@@ -50,6 +50,7 @@ impl Repository {
             let text = "the top directory has too many extended attributes for a manifest";
             return Err(BackupError::Failed(text.into()));
         }
+
         let size = json.data.len() as u64;
         let links = [
             (MANIFEST, Link { cid: json.cid, size, tsize: size }),
@@ -57,6 +58,7 @@ impl Repository {
             ("listing.jsonl", listing),
         ];
         let entries = links.map(|(name, link)| DirectoryEntry { name: name.into(), link });
+
         let mut blocks = vec![json];
         let root = build_directory(&Profile::UNIXFS_V1_2025, entries.into(), &mut |cid, data| {
             blocks.push(Block { cid, data });
@@ -66,6 +68,7 @@ impl Repository {
         for block in blocks.iter().rev() {
             put_section(&mut car, &block.cid, &block.data)?;
         }
+
         let mut out = self.writer(compression)?;
         out.write_all(&car)?;
         let stored = std::fs::read(out.close()?.path())?;
@@ -100,6 +103,7 @@ impl Repository {
             blocks.insert(block.cid, block.data);
             if blocks.len() > 2 { Err(invalid()) } else { Ok(()) }
         })?;
+
         let root = roots.first().ok_or_else(invalid)?;
         let node = parse_node(root, blocks.get(root).ok_or_else(invalid)?)?;
         let Node::Directory { entries, .. } = node else { return Err(invalid()) };
@@ -192,6 +196,7 @@ impl Repository {
                 "{location} has backups of several directories\n{hint}"
             )));
         }
+
         // A time in whole seconds, as `ls` prints it, includes that second.
         let end_of = |time: Timestamp| {
             if time.nanoseconds == 0 {
@@ -200,6 +205,7 @@ impl Repository {
                 time
             }
         };
+
         let limit = time.map_or(i64::MAX, |time| end_of(time).as_nanos());
         manifests.into_iter().rfind(|manifest| manifest.created.as_nanos() <= limit).ok_or_else(
             || {
@@ -226,6 +232,7 @@ impl Repository {
                 "{id} is held\nhint: run `cairn backup release` first"
             )));
         }
+
         if self.head_objects()?.len() == 1 {
             self.store.put_marker(&format!("{MARKERS}/{EMPTIED}"))?;
         }
@@ -262,6 +269,7 @@ impl Repository {
                 None => !has_both,
             };
             let is_marked = marked.iter().any(|name| name == stem(&object));
+
             // Without the key, only a copy that is missing is known to be bad.
             let is_sound =
                 |data: &[u8]| !self.can_read() || self.decode_head(&object, data.to_vec()).is_ok();
@@ -269,6 +277,7 @@ impl Repository {
                 repaired += u64::from(self.head_object(&object).repair(is_sound)?);
             }
         }
+
         Ok(repaired)
     }
 }

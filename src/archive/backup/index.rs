@@ -105,6 +105,7 @@ impl PartIndex {
             blocks.push((cid::text(&block.cid), block.data.len() as u32));
             Ok(())
         });
+
         let damage = catch_damage(read)?.err();
         let age_header = if target.is_encrypted() && damage.is_none() {
             age_header(&target.store.get(&format!("{PARTS}/{part}"))?)?
@@ -170,6 +171,7 @@ impl Index {
         db.execute_batch(SCHEMA)?;
         db.set_prepared_statement_cache_capacity(32);
         let marked: HashSet<String> = target.store.list(DAMAGED)?.into_iter().collect();
+
         // Indexes are listed first, because a concurrent backup stores a part before its index.
         let mut names = BTreeMap::new();
         for (folder, extension, missing) in [(INDEXES, "json", true), (PARTS, "car", false)] {
@@ -179,6 +181,7 @@ impl Index {
                 names.insert(stem(&name).to_owned(), (name, missing));
             }
         }
+
         let mut parts = Vec::new();
         for (stem, (name, missing)) in names.into_iter().rev() {
             if let Some(kind) = PartKind::of_name(&name) {
@@ -187,6 +190,7 @@ impl Index {
                 parts.push(Part { name, kind, blocks: 0, missing, suspect });
             }
         }
+
         parts.sort_by_key(|part| part.suspect);
         let mut index = Self { db, parts, rebuilt: 0, unknown: 0 };
         for number in 0..index.parts.len() {
@@ -220,6 +224,7 @@ impl Index {
         if !target.can_read() {
             return Ok(cache.and_then(|cache| PartIndex::cached(cache, &part.name)));
         }
+
         match catch_damage(PartIndex::stored(target, &part.name))? {
             Ok(found) => Ok(Some(found)),
             Err(_) if part.missing => Ok(None),
@@ -228,6 +233,7 @@ impl Index {
                 if damage.is_some() && !std::mem::replace(&mut part.suspect, true) {
                     target.store.remember_damage(&part.marker());
                 }
+
                 if repair && damage.is_none() && target.can_write() {
                     match found.save(target, None) {
                         Ok(_) => self.rebuilt += 1,

@@ -65,6 +65,7 @@ impl Credentials {
                 return Err(BackupError::Usage(format!("{path} has no private key")));
             }
         }
+
         let read = |path| read_key_file(path, Passphrase::of_file);
         let passphrase = passphrase_file.map(read).transpose()?;
         let credentials = Self {
@@ -132,6 +133,7 @@ impl Keys {
                 ));
             }
         }
+
         for text in if recipients.is_empty() { &derived[..] } else { recipients } {
             if let Ok(recipient) = text.parse::<age::x25519::Recipient>() {
                 keys.recipients.push((recipient.to_string(), Arc::new(recipient)));
@@ -146,6 +148,7 @@ impl Keys {
                 ));
             }
         }
+
         keys.recipients.sort_by(|a, b| a.0.cmp(&b.0));
         keys.recipients.dedup_by(|a, b| a.0 == b.0);
         if keys.can_encrypt() {
@@ -180,12 +183,14 @@ impl Keys {
                 break;
             }
         }
+
         let reader = opened.map_err(|error| match error {
             age::DecryptError::DecryptionFailed | age::DecryptError::KeyDecryptionFailed => {
                 BackupError::Usage("the passphrase is wrong; nothing was changed".into())
             }
             other => BackupError::Damaged(format!("the target's key file is damaged: {other}")),
         })?;
+
         let mut text = String::new();
         let damaged =
             |error| BackupError::Damaged(format!("the target's key file is damaged: {error}"));

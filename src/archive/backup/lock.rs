@@ -87,6 +87,7 @@ impl<'s> Lock<'s> {
             progress("seconds waited for a prune", step / 2, None)?;
             std::thread::sleep(WAIT_STEP);
         }
+
         Self::shared(store)
     }
 
@@ -122,6 +123,7 @@ impl<'s> Lock<'s> {
             else {
                 continue;
             };
+
             if other_machine == machine && is_stale(other, pid) {
                 release(store, other)?;
             } else if mode == "exclusive" || other_mode == "exclusive" {

@@ -81,6 +81,7 @@ impl<'t> PartWriter<'t> {
         }) {
             self.seal()?;
         }
+
         let mut part = match self.open.take() {
             Some(part) => part,
             None => self.begin(block)?,
@@ -111,6 +112,7 @@ impl<'t> PartWriter<'t> {
         if self.target.is_encrypted() {
             index.age_header = age_header(file.as_file())?.map(|header| BASE64.encode(&header));
         }
+
         self.written.bytes += self.target.commit(&format!("{PARTS}/{}", index.part), file)?;
         failpoint::reach("backup.part.stored");
         self.written.bytes += index.save(self.target, self.cache)?;

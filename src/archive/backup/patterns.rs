@@ -55,6 +55,7 @@ impl SourcePaths {
         if HOME_PREFIXES.iter().any(|prefix| line.starts_with(prefix)) {
             return true;
         }
+
         let Some((first, _)) = line.strip_prefix('/').and_then(|rest| rest.split_once('/')) else {
             return false;
         };
@@ -114,6 +115,7 @@ mod tests {
             assert_eq!(source.anchor(line).as_deref(), Some("/a/*"), "{line}");
         }
         assert_eq!(source.anchor("!/srv/data/a/").as_deref(), Some("!/a/"));
+
         for line in ["/srv/database/a", "/a", "a", "~/other/a", "# /srv/data/a"] {
             assert_eq!(source.anchor(line), None, "{line}");
         }
@@ -127,10 +129,12 @@ mod tests {
         for path in [&b"a.o"[..], b"dir/\xff.o", b"top", b".hidden.o"] {
             assert!(patterns.matches(path, false), "{path:?}");
         }
+
         for path in [&b"keep.o"[..], b"dir/top", b"dir/build", b"# comment"] {
             assert!(!patterns.matches(path, false), "{path:?}");
         }
         assert!(patterns.matches(b"dir/build", true));
+
         let dotted = Patterns::parse(["./logs"]).unwrap();
         assert!(dotted.matches(b"logs", true) && !dotted.matches(b"dir/logs", true));
     }

@@ -94,6 +94,7 @@ impl Pruning<'_> {
         {
             reasons.into_iter().for_each(|reason| keep(*at, reason));
         }
+
         for at in incomplete {
             if complete.last().is_none_or(|newest| *newest < at) || *rules == Retention::default() {
                 keep(at, "incomplete");
@@ -106,6 +107,7 @@ impl Pruning<'_> {
             id: head.id.clone(),
             kept_by: if head.held { vec!["hold".into()] } else { Vec::new() },
         };
+
         let mut decisions: Vec<Decision> = backups.iter().map(undecided).collect();
         let mut keep = |at: usize, reason: &'static str| decisions[at].kept_by.push(reason.into());
         let mut series: BTreeMap<_, Vec<usize>> = BTreeMap::new();
@@ -116,9 +118,11 @@ impl Pruning<'_> {
                 keep(at, "not of this schedule");
             }
         }
+
         for positions in series.into_values() {
             self.apply(&self.rules, backups, positions, &mut keep);
         }
+
         if let Some(scope) = &self.schedule {
             for (name, rules) in &scope.others {
                 let is_theirs = |at: &usize| {
@@ -133,6 +137,7 @@ impl Pruning<'_> {
                 );
             }
         }
+
         decisions
     }
 
@@ -157,6 +162,7 @@ impl Pruning<'_> {
                 reader.read_part(number, &mut |_, _| Ok(()))?;
             }
         }
+
         let mut marker = Marker::new(reader)?;
         let mut has_sound = HashSet::new();
         let mut lacks_blocks = false;
@@ -167,17 +173,20 @@ impl Pruning<'_> {
             if !is_kept && (has_sound.contains(&group) || manifest.unreadable_files > 0) {
                 continue;
             }
+
             let affected = marker.mark(manifest, progress)?;
             // The nodes that an incomplete backup lacks were never stored, so they hide no blocks.
             let is_damaged = affected.count > manifest.unreadable_files;
             if std::mem::take(&mut marker.incomplete) && is_damaged && is_kept {
                 return Err(unknown_references(&head.id, "part of its tree is damaged"));
             }
+
             lacks_blocks |= is_damaged && is_kept;
             if affected.count == 0 && has_sound.insert(group) && !is_kept {
                 decision.kept_by.push("newest sound".into());
             }
         }
+
         Ok(lacks_blocks)
     }
 }
@@ -218,6 +227,7 @@ fn assign_keepers(index: &Index) -> Result<Vec<PartUse>> {
             index.db.prepare_cached("INSERT INTO mirrors VALUES (?)")?.execute([number as u32])?;
         }
     }
+
     index.db.execute_batch(
         "CREATE TABLE keepers (cid BLOB, part INTEGER, is_second INTEGER, PRIMARY KEY (cid, part))
              WITHOUT ROWID;
@@ -226,6 +236,7 @@ fn assign_keepers(index: &Index) -> Result<Vec<PartUse>> {
              WHERE b.part > k.part AND b.part IN mirrors GROUP BY cid;
          CREATE INDEX blocks_by_part ON blocks (part);",
     )?;
+
     let mut select = index.db.prepare(
         "SELECT coalesce(sum(len), 0), coalesce(sum(len) FILTER (WHERE k.part IS NOT NULL), 0),
                 count(k.part), coalesce(max(is_second), 0)
@@ -272,6 +283,7 @@ impl Sweep<'_> {
                 return Ok(false);
             }
         }
+
         Ok(true)
     }
 
@@ -309,6 +321,7 @@ impl Sweep<'_> {
     fn rewrite(&mut self, number: usize, used: PartUse) -> Result<bool> {
         let part = &self.reader.index.parts[number];
         let compression = Compression::of_name(&part.name);
+
         // The new part is smaller than the old one, so the backup's `--split` still holds.
         let limit = u64::MAX;
         let mut writer = PartWriter::new(self.target, part.kind, compression, limit, None)
@@ -323,6 +336,7 @@ impl Sweep<'_> {
             }
             Ok(())
         })?;
+
         self.verified.insert(number, is_whole);
         if copied < used.live_blocks {
             return Ok(false);
@@ -354,6 +368,7 @@ pub(crate) fn prune(
                 .into(),
         ));
     }
+
     let lacks_blocks = pruning.mark_kept(&mut reader, &backups, &mut decisions, progress)?;
     let usage = assign_keepers(&reader.index)?;
     if let Some(lock) = exclusive {
@@ -365,6 +380,7 @@ pub(crate) fn prune(
 
     let mut pruned = Pruned { dry_run, backups: decisions, ..Pruned::default() };
     let mut sweep = Sweep { target, reader, verified: HashMap::new(), obsolete: Vec::new() };
+
     // Unused parts come first, because deleting them makes room to rewrite the others.
     let mut parts: Vec<(usize, PartUse)> = usage.into_iter().enumerate().collect();
     parts.sort_by_key(|(_, used)| used.live_blocks > 0);
@@ -377,6 +393,7 @@ pub(crate) fn prune(
         if is_live && (part.missing || (!part.suspect && unused * REPACK_RATIO <= used.bytes)) {
             continue;
         }
+
         // A damaged part may hold the blocks that a backup lacks.
         if lacks_blocks && part.suspect {
             continue;
@@ -385,6 +402,7 @@ pub(crate) fn prune(
             pruned.skipped_parts += 1;
             continue;
         }
+
         let is_replaced = match exclusive {
             None => true,
             Some(lock) => {
@@ -399,6 +417,7 @@ pub(crate) fn prune(
             pruned.freed_bytes += unused;
         }
     }
+
     if let Some(lock) = exclusive {
         failpoint::reach("backup.prune.rewritten");
         sweep.delete_obsolete(lock)?;

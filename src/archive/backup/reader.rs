@@ -72,6 +72,7 @@ impl Listing {
         if self.lines.by_ref().take(MAX_ENTRY_BYTES).read_until(b'\n', &mut line)? == 0 {
             return Ok(None);
         }
+
         let entry: Entry = serde_json::from_slice(&line)?;
         let name = Name::new(unescape_name(&entry.name)).ok();
         let name = name.filter(|name| name.as_bytes() > self.last.as_slice());
@@ -112,6 +113,7 @@ impl<'t> Reader<'t> {
             intact.insert(cid::bytes(&block.cid));
             visit(index, block)
         });
+
         let reason = match catch_damage(read)? {
             Ok(()) if intact.len() as u64 >= part.blocks => return Ok(true),
             Ok(()) => "the part is truncated".to_owned(),
@@ -120,6 +122,7 @@ impl<'t> Reader<'t> {
         if self.damage.insert(number, reason).is_none() && !part.suspect {
             self.target.store.remember_damage(&part.marker());
         }
+
         let mut select = index.db.prepare_cached("SELECT cid FROM blocks WHERE part = ?")?;
         let listed = select.query_map([number as u32], |row| row.get(0))?;
         for id in listed.collect::<Result<Vec<Vec<u8>>, _>>()? {
@@ -149,6 +152,7 @@ impl<'t> Reader<'t> {
         if let Some(data) = inline_block(id) {
             return Ok(data);
         }
+
         let mut holders = self.index.holders(id)?.into_iter();
         loop {
             let sql = "SELECT data FROM nodes WHERE cid = ?";
@@ -177,13 +181,16 @@ impl<'t> Reader<'t> {
                 walk.0.pop();
                 continue;
             }
+
             if id != root && zeros_for(&root).is_full_subtree(&id) {
                 seen_zeros.push((id, len));
             }
+
             if let Some(piece) = self.next_piece(&mut walk)? {
                 visit(&self.index, piece)?;
             }
         }
+
         Ok(())
     }
 
@@ -201,6 +208,7 @@ impl<'t> Reader<'t> {
         {
             return Ok(Some(Piece::Leaf { cid, offset, len }));
         }
+
         let (data, links, size) = match parse_node(&cid, &self.block(&cid)?)? {
             Node::Raw(data) => (data.clone(), Vec::new(), data.len() as u64),
             Node::File { data, links, size, .. } if depth < MAX_DEPTH => (data, links, size),
@@ -209,6 +217,7 @@ impl<'t> Reader<'t> {
         if size != len {
             return Err(BackupError::Damaged(format!("{cid} has {size} bytes, not {len}")));
         }
+
         let mut end = offset + len;
         for link in links.iter().rev().filter(|link| link.size > 0) {
             end -= link.size;

@@ -138,6 +138,7 @@ impl Repository {
         if access == Access::Write && credentials.is_comment && !Self::exists(location)? {
             credentials.check_for_new_target()?;
         }
+
         let mut target = Self::without_keys(location, access)?;
         target.keys = keys;
         let Some(encryption) = target.stored_encryption(access)? else {
@@ -150,6 +151,7 @@ impl Repository {
             target.initialize(passphrase)?;
             return Ok(target);
         };
+
         target.encryption = encryption;
         target.unlock_keys(passphrase, access)?;
         Ok(target)
@@ -201,11 +203,13 @@ impl Repository {
             return Err(usage("give either a passphrase or age keys, not both".into()));
         }
         self.store.claim()?;
+
         // Two first backups must not generate different keys.
         let _lock = Lock::exclusive(self.store.as_ref())?;
         if has_config(self.store.as_ref(), CONFIG)? {
             return Err(BackupError::Busy("the target was just created; run this again".into()));
         }
+
         if let Some(passphrase) = passphrase {
             let wrapped = Keys::generate_wrapped(passphrase)?;
             self.keys = Keys::unwrap_with(wrapped.as_slice(), passphrase)?;
@@ -216,6 +220,7 @@ impl Repository {
             self.encryption = Encryption::Recipients { fingerprint: self.keys.fingerprint() };
             self.put(KEY_CHECK, Compression::None, KEY_CHECK.as_bytes())?;
         }
+
         self.config_object(CONFIG).put(&Config::encode(&self.encryption)?).map(drop)
     }
 
@@ -264,6 +269,7 @@ impl Repository {
             }
             object.put(&json)?;
         }
+
         if let Some(wrapped) = &self.wrapped_key {
             repaired += u64::from(self.config_object(WRAPPED_KEY).repair(|data| data == wrapped)?);
         }
@@ -300,6 +306,7 @@ impl Repository {
                 self.location
             )));
         }
+
         tracing::warn!(reason, "cannot read config/{CONFIG} of the backup target");
         let is_encrypted = |name: &String| name.rsplit('.').next() == Some("age");
         Ok(if !self.head_objects()?.iter().any(is_encrypted) {
@@ -426,6 +433,7 @@ impl Repository {
                 visit(block).inspect_err(|_| is_refused = true)
             })
         });
+
         let Err(reason) = catch_damage(read)? else { return Ok(()) };
         if !is_refused && let Ok(file) = catch_damage(self.store.get_damaged(&name))? {
             let payload = self.payload_of(part, &file)?;
@@ -435,6 +443,7 @@ impl Repository {
                 })?;
             }
         }
+
         Err(BackupError::Damaged(reason))
     }
 

@@ -40,9 +40,11 @@ pub(crate) fn parse_within(text: &str) -> Result<(Duration, Option<String>)> {
             as_months.push_str("onths");
         }
     }
+
     if as_months == text {
         return Ok((as_minutes, None));
     }
+
     let note = format!(
         "`m` in {} can be minutes or months, so the backups of {} are kept; write `min` for minutes",
         text.trim(),
@@ -98,6 +100,7 @@ impl Retention {
             ("monthly", self.monthly, "%Y %m"),
             ("yearly", self.yearly, "%Y"),
         ];
+
         for (rule, mut left, format) in calendar {
             let mut previous = None;
             for (position, time) in times.iter().enumerate().rev() {
@@ -110,6 +113,7 @@ impl Retention {
                 previous = period;
             }
         }
+
         if let (Some(within), Some(newest)) = (self.within, times.last()) {
             let is_within =
                 |a: &Timestamp, b: &Timestamp| a.seconds.abs_diff(b.seconds) <= within.as_secs();
@@ -125,6 +129,7 @@ impl Retention {
                     .for_each(|kept| kept.push("within, before a gap"));
             }
         }
+
         reasons
     }
 }

@@ -95,6 +95,7 @@ pub(super) fn salvage(
         Compression::Zstd => ZSTD_MAGIC,
         Compression::Gzip => GZIP_MAGIC,
     };
+
     while find(&mut input, magic)? {
         let start = input.stream_position()?;
         let is_whole = if compression == Compression::Zstd {
@@ -106,5 +107,6 @@ pub(super) fn salvage(
             input.seek(SeekFrom::Start(start + 1))?;
         }
     }
+
     Ok(())
 }

@@ -165,6 +165,7 @@ impl ScheduleSpec {
         if !(1..=MAX_INTERVAL_S).contains(&every.as_secs()) {
             return Err(usage("every: use an interval from 1 second to 10 years"));
         }
+
         let Some(text) = &self.at else { return Ok(Timing { every, at: None }) };
         let at = parse_time_of_day(text).ok_or_else(|| {
             usage(format!(
@@ -172,6 +173,7 @@ impl ScheduleSpec {
                 printable(text)
             ))
         })?;
+
         if !every.as_secs().is_multiple_of(DAY_S) {
             return Err(usage(
                 "at: a time of day needs an interval of whole days, such as 1d or 30d",
@@ -190,6 +192,7 @@ impl ScheduleSpec {
             .as_deref()
             .map(|text| parse_within(text).map(|(age, _)| age))
             .transpose();
+
         Ok(Retention {
             last: count("keep_last", self.keep_last)?,
             hourly: count("keep_hourly", self.keep_hourly)?,
@@ -242,6 +245,7 @@ impl ScheduleSpec {
     /// key that it is about.
     pub fn check(&self) -> Result<()> {
         use ScheduleTask::{Backup, Drill, Snapshot, Verify};
+
         let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
         if !(1..=MAX_NAME_BYTES).contains(&self.name.len())
             || !self.name.chars().all(is_plain)
@@ -251,15 +255,18 @@ impl ScheduleSpec {
                 "name: use 1 to {MAX_NAME_BYTES} letters, digits, `-` and `_`"
             )));
         }
+
         if self.name == AUTOMATIC {
             return Err(usage(format!(
                 "name: `{AUTOMATIC}` is reserved for automatic restore points"
             )));
         }
+
         self.timing()?;
         self.fraction()?;
         Patterns::parse(self.exclude.iter().map(String::as_str))
             .map_err(|e| usage(format!("exclude: {e}")))?;
+
         let has_rules = self.retention()? != Retention::default();
         let files = [
             ("identity", &self.identity),
@@ -272,6 +279,7 @@ impl ScheduleSpec {
                 return Err(usage(format!("{key}: use the absolute path of a file or directory")));
             }
         }
+
         let with_target = [Backup, Verify, Drill];
         let uses: [(&str, bool, &[ScheduleTask]); 12] = [
             ("exclude", !self.exclude.is_empty(), &[Backup]),
@@ -293,6 +301,7 @@ impl ScheduleSpec {
                 self.task.as_str()
             )));
         }
+
         if self.task != Snapshot {
             self.location()?;
         }
@@ -304,10 +313,12 @@ impl ScheduleSpec {
             // The text is not repeated, because it may be a private key.
             return Err(usage("encrypt_to: expected an age public key (age1…)"));
         }
+
         let has_public_key = !self.encrypt_to.is_empty();
         if self.passphrase_file.is_some() && (has_public_key || self.identity.is_some()) {
             return Err(usage("passphrase_file: give either a passphrase or age keys, not both"));
         }
+
         let reads = has_rules || self.task != ScheduleTask::Backup;
         if reads && has_public_key && self.identity.is_none() {
             return Err(usage("identity: pruning, verifying and drills need the private key"));

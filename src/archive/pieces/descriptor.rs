@@ -46,6 +46,7 @@ impl Descriptor {
                 Ok(())
             })
         };
+
         let mut entries: Vec<_> =
             subtrees.map(|link| DirectoryEntry { name: cid::text(&link.cid), link }).collect();
         entries.sort_by(|a, b| a.name.cmp(&b.name));
@@ -68,6 +69,7 @@ impl Descriptor {
             if !blocks.insert(id) {
                 continue;
             }
+
             match load(&id)?.map(|data| parse_node(&id, &data)) {
                 Some(Ok(Node::Directory { entries, .. })) if id == *root => {
                     stack.extend(entries.iter().map(|entry| entry.link.cid));
@@ -78,6 +80,7 @@ impl Descriptor {
                 _ => {}
             }
         }
+
         Ok(blocks.into_iter().collect())
     }
 
@@ -91,6 +94,7 @@ impl Descriptor {
         else {
             return Ok(None);
         };
+
         let file = match entries.as_slice() {
             [file, other] if file.name == DESCRIPTOR_NAME && other.name == SUBTREES_NAME => {
                 load(&file.link.cid)?

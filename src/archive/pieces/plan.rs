@@ -57,10 +57,12 @@ impl Planner {
                 ByteSize(len.into())
             )));
         }
+
         if self.used + bytes > self.capacity {
             self.pieces.push(std::mem::take(&mut self.current));
             self.used = FIXED_BYTES;
         }
+
         let piece = self.pieces.len();
         let complete_here = |key: &Key| {
             let (_, at) = self.placed.get(key).filter(|(number, _)| *number == piece)?;
@@ -75,6 +77,7 @@ impl Planner {
                 self.used -= entry_bytes(&child.key.cid());
             }
         }
+
         self.used += bytes;
         let key = Key::of(id);
         let is_complete = positions.is_some();
@@ -104,6 +107,7 @@ pub(super) fn plan(
             }
             continue;
         };
+
         let is_inline = inline.is_some();
         if !is_inline {
             frame.below.push(Key::of(&id));
@@ -117,11 +121,13 @@ pub(super) fn plan(
                 continue;
             }
         }
+
         let data = inline.map_or_else(|| load(&id), Ok)?;
         let len = (!is_inline).then_some(data.len() as u32);
         let pending = children(&id, &data)?.into_iter();
         stack.push(Frame { cid: id, len, pending, below: Vec::new() });
     }
+
     planner.pieces.push(planner.current);
     Ok(planner.pieces)
 }

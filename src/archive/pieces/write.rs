@@ -100,6 +100,7 @@ impl Writer<'_, '_, '_> {
         for block in root_blocks {
             stream.write(&mut out, &block.cid, &block.data)?;
         }
+
         let mut upcoming = blocks.iter();
         for (position, block) in blocks.iter().enumerate() {
             for later in upcoming.by_ref().take(if position == 0 { LOOKAHEAD_BLOCKS } else { 1 }) {
@@ -109,6 +110,7 @@ impl Writer<'_, '_, '_> {
             stream.write(&mut out, &cid_in_piece(block), &data)?;
             (self.progress)(block.len.into());
         }
+
         out.flush()?;
         out.0.get_ref().sync_all()?;
         let commitment = out.1.finish()?;
@@ -142,6 +144,7 @@ pub(crate) fn write_pieces(
         done += bytes;
         progress(done, total);
     };
+
     let mut writer = Writer { dir, load, soon, progress };
     let mut manifest = Manifest { format: 1, root_cid: root.to_string(), pieces: Vec::new() };
     for (number, blocks) in (1..).zip(&planned) {
@@ -153,6 +156,7 @@ pub(crate) fn write_pieces(
             let (payload, root_blocks) = Descriptor { root }.build(number, planned.len(), links)?;
             (payload.into(), root_blocks)
         };
+
         let piece = writer.write(payload, root_blocks, blocks)?;
         if piece.size > piece_size {
             let reason =
@@ -161,6 +165,7 @@ pub(crate) fn write_pieces(
         }
         manifest.pieces.push(piece);
     }
+
     let mut file = create_partial(dir)?;
     file.write_all(&serde_json::to_vec_pretty(&manifest).map_err(io::Error::other)?)?;
     file.sync_all()?;

@@ -83,6 +83,7 @@ impl<'a> DagScan<'a> {
             if let Some(block) = root.long_inline_block() {
                 self.block_table.insert_inline(&root.narrow(), 0, Bytes::copy_from_slice(block));
             }
+
             self.enter(root.narrow(), Edge::Entry)?;
             while let Some(frame) = self.stack.last_mut() {
                 match frame.children.next() {
@@ -91,6 +92,7 @@ impl<'a> DagScan<'a> {
                 }
             }
         }
+
         Ok(self.dag_stats)
     }
 
@@ -112,6 +114,7 @@ impl<'a> DagScan<'a> {
                 }
             }
         }
+
         self.block_table.insert_alias(id);
         if self.block_table.weight() > self.allowance.blocks {
             return Err(self.allowance.too_many_blocks());
@@ -135,6 +138,7 @@ impl<'a> DagScan<'a> {
         if let Some(parent) = self.stack.last().filter(|_| edge == Edge::Entry) {
             names.push(self.name_in(&parent.cid, id)?);
         }
+
         let mut chars = 0;
         for level in (1..self.stack.len()).rev() {
             let parent = &self.stack[level - 1];
@@ -142,6 +146,7 @@ impl<'a> DagScan<'a> {
             if frame.edge != Edge::Entry {
                 continue;
             }
+
             let name =
                 frame.name.clone().map_or_else(|| self.name_in(&parent.cid, &frame.cid), Ok)?;
             chars += name.len() + 1;
@@ -151,6 +156,7 @@ impl<'a> DagScan<'a> {
                 break;
             }
         }
+
         names.reverse();
         Ok(format!("/{}", printable(&names.join("/"))))
     }
@@ -160,6 +166,7 @@ impl<'a> DagScan<'a> {
         if !self.is_unreported(id) {
             return Ok(());
         }
+
         let parent = self.stack.last().map(|frame| (frame.cid, frame.offset));
         let note = match parent {
             None => "is a root".to_owned(),
@@ -175,6 +182,7 @@ impl<'a> DagScan<'a> {
         if inline.is_none() && self.block_table.get(&id).is_none() {
             self.find_elsewhere(&id)?;
         }
+
         self.totals.resize(self.block_table.len() as usize, Totals::default());
         let (block, row, offset) = if let Some(inline) = inline {
             (inline, None, self.stack.last().map_or(0, |parent| parent.offset))
@@ -192,9 +200,11 @@ impl<'a> DagScan<'a> {
         } else {
             return self.report_missing(id, edge);
         };
+
         if !ipld::is_known_codec(id.codec()) {
             self.dag_stats.unknown_codec = Some(id.codec());
         }
+
         let Decoded { children, is_file, totals } = match decode(&id, &block) {
             Ok(decoded) => decoded,
             Err(error) => {
@@ -205,12 +215,14 @@ impl<'a> DagScan<'a> {
                 return Ok(());
             }
         };
+
         let cost = children.len() as u64 + FRAME_COST;
         self.dag_stats.links += children.len() as u64;
         self.pending += cost;
         if self.pending > MAX_PENDING {
             return Err(too_many_pending());
         }
+
         let children = children.into_iter();
         self.stack.push(Frame {
             cid: id,
@@ -271,6 +283,7 @@ fn decode(id: &Cid, block: &Bytes) -> Result<Decoded, ContentError> {
         }
         node => node?,
     };
+
     let children = edges(&node);
     let (is_file, totals) = match node {
         Node::Directory { .. } | Node::Shard { .. } => (false, Totals::directory(block.len())),

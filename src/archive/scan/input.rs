@@ -20,6 +20,7 @@ pub(crate) struct Interruptible<'a> {
 impl Read for Interruptible<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         const PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
+
         loop {
             self.allowance.proceed()?;
             match self.file.read(buf) {

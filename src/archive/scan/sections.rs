@@ -137,6 +137,7 @@ impl Scanner {
             if block_table.len() >= allowance.blocks {
                 return Err(allowance.too_many_blocks());
             }
+
             let len = block.data.len() as u32;
             report.sections += 1;
             if inline_block(&block.cid).is_none()
@@ -174,9 +175,11 @@ impl Scanner {
             let reason = format!("the archives have more than {MAX_ROOTS} roots (root limit)");
             return Err(ArchiveError::Unusable(reason));
         }
+
         self.spool.begin(base, reader.first_section(), file)?;
         self.end += reader.first_section();
         let first_row = self.block_table.len() as usize;
+
         // Offsets of duplicate sections, which an index may refer to.
         let mut repeated = HashSet::new();
         let read = loop {
@@ -206,6 +209,7 @@ impl Scanner {
                 Err(error) => break Err(error),
             }
         };
+
         self.spool.flush()?;
         let read = read.and_then(|()| {
             if header.version == 2 && header.index_offset == 0 {
@@ -217,8 +221,10 @@ impl Scanner {
                     self.report.index = index;
                 }
             }
+
             Ok(())
         });
+
         // A header with too small a data size shows only in the index.
         let has_stopped = read.is_err() || matches!(self.report.index, IndexState::Bad(_));
         match read.map_err(|error| Decompressed::classify(error, self.end - base)) {
@@ -229,6 +235,7 @@ impl Scanner {
             Err(CarError::Io(error)) => return Err(error.into()),
             Err(error) => self.report.fault = Some(Box::new(error.into())),
         }
+
         self.first_header.get_or_insert(header);
         self.archives += 1;
         self.allowance.proceed()?;
@@ -254,6 +261,7 @@ impl Scanner {
         self.end += prefix + body.len() as u64;
         self.report.sections += 1;
         self.spool.append(body)?;
+
         match verdict {
             // An identity CID contains its own block. The reader has replaced a long one.
             cid::Verdict::Match
@@ -274,6 +282,7 @@ impl Scanner {
                 )));
             }
         }
+
         Ok(true)
     }
 
@@ -299,12 +308,14 @@ impl Scanner {
                     block == row.digest && row.code.is_none_or(|code| code == cid::IDENTITY);
                 return if is_right { Ok(()) } else { Err(nothing()) };
             }
+
             let id = id.narrow();
             if id.hash().digest() != row.digest
                 || row.code.is_some_and(|code| code != id.hash().code())
             {
                 return Err(nothing());
             }
+
             // Data inside a block could be mistaken for a section.
             match block_table.find_mut(&id) {
                 Some((_, stored)) if stored.offset == offset || repeated.contains(&offset) => {
@@ -314,6 +325,7 @@ impl Scanner {
                 _ => Err(nothing()),
             }
         };
+
         let read = match reader.index() {
             Ok(input) => car::read_index(input, &mut visit),
             Err(error) => Err(error.to_string()),
@@ -330,6 +342,7 @@ impl Scanner {
         let load = |id: &Cid| self.block_table.load(&self.spool, id);
         let mut roots = Vec::new();
         let mut seen = HashSet::new();
+
         // Splitters and streaming writers name the empty file where they do not know the root. An
         // archive of that file has no block, or a second root with its metadata.
         let may_have_placeholder =
@@ -341,6 +354,7 @@ impl Scanner {
                 roots.push(root);
             }
         }
+
         if roots.is_empty() {
             return Err(ArchiveError::Unusable(
                 "it has no root; add the shard that names the root, or give --root CID".into(),
@@ -356,6 +370,7 @@ impl Scanner {
             Roots::ToImport => self.roots_to_import()?,
             Roots::Given(roots) => roots.to_vec(),
         };
+
         let Self {
             first_header,
             archives,
@@ -367,6 +382,7 @@ impl Scanner {
             tolerance,
             ..
         } = self;
+
         let header =
             first_header.ok_or_else(|| ArchiveError::Unusable("there is no archive".into()))?;
         report.blocks = block_table.len();
@@ -389,10 +405,12 @@ impl Scanner {
                 report.extra.push(stored.key.cid(), Some(stored.offset), "");
             }
         }
+
         if archives > 1 {
             let findings = report.missing.listed.iter_mut().chain(&mut report.extra.listed);
             findings.for_each(|finding| finding.offset = None);
         }
+
         let header = CarHeader { roots: roots.iter().map(WideCid::narrow).collect(), ..header };
         Ok(Scanned {
             header,

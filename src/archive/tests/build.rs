@@ -117,6 +117,7 @@ pub fn header(roots: &[Cid], version: u8) -> Vec<u8> {
         out.push(0);
         out.extend_from_slice(&bytes);
     }
+
     out.push(0x67);
     out.extend_from_slice(b"version");
     out.push(version);
@@ -143,11 +144,13 @@ pub fn car_v2(data: &[u8], index: &[u8], padding: (usize, usize)) -> Vec<u8> {
         [] => 0,
         _ => data_offset + data.len() as u64 + padding.1 as u64,
     };
+
     let mut out = b"\x0a\xa1\x67version\x02".to_vec();
     out.extend_from_slice(&[0; 16]);
     for number in [data_offset, data.len() as u64, index_offset] {
         out.extend_from_slice(&number.to_le_bytes());
     }
+
     out.extend(vec![0; padding.0]);
     out.extend_from_slice(data);
     out.extend(vec![0; padding.1]);

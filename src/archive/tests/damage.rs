@@ -40,6 +40,7 @@ fn bad_length_is_rejected_before_allocation() {
     assert!(error.is_damage());
     refused(&[&car[..], &[0, 0, 1]].concat(), "an empty section");
     assert!(read(&[&car[..], &[0; 100]].concat()).is_ok(), "zeros at the end are padding");
+
     refused(&[&head[..], &[0xaf, 0x00]].concat(), "over-long");
     refused(&[&head[..], &[0xff; 10]].concat(), "over 63 bits");
     let large = vec![0; 2 * 1024 * 1024 + 1];
@@ -62,6 +63,7 @@ fn file_changed_after_check_yields_no_bad_block() {
         let input = std::fs::File::open(&path).unwrap();
         let archive = Archive::read_file(input, &dir.path().join("no spool"), &mut |_| {}).unwrap();
         assert_eq!(archive.load(&file.cid).unwrap(), "a small file");
+
         let at = car.windows(5).position(|bytes| bytes == b"small").unwrap();
         car[at] ^= 1;
         std::fs::write(&path, &car).unwrap();
@@ -114,18 +116,22 @@ fn all_damaged_blocks_are_named_with_their_offsets() {
             (files[2].cid, b"SIX"),
         ],
     );
+
     let first = header(&[root.cid], 1).len() + section(&root.cid, &blocks.get(&root.cid)).len();
     let found = report(&car);
     assert_eq!((found.damaged.count, found.missing.count, found.sections), (2, 0, 4));
     assert_eq!(found.damaged.listed[0].cid, files[0].cid);
     assert_eq!(found.damaged.listed[0].offset, Some(first as u64));
     assert_eq!(found.damaged.listed[1].offset, Some(first as u64 + 2 * 40));
+
     let error = refused(&car, &format!("block {} at offset {first} does not match", files[0].cid));
     assert!(matches!(error, ArchiveError::Faulty(_)) && error.is_damage());
+
     // With truncation too, both defects are reported.
     car.pop();
     let text = report(&car).to_string();
     assert!(text.contains("truncated") && text.contains("does not match its hash"), "{text}");
+
     // The streaming reader stops at the first mismatch.
     let mut reader = CarReader::new(&car[..]).unwrap();
     assert_eq!(reader.next_section().unwrap().unwrap().cid, root.cid);
@@ -140,10 +146,12 @@ fn unverifiable_blocks_are_refused() {
     assert!(refused(&car_v1(&[blake], &[(blake, b"x")]), "does not match its hash").is_damage());
     let md5 = Cid::new_v1(cid::RAW, multihash::Multihash::wrap(0xd5, &[7; 16]).unwrap());
     assert!(!refused(&car_v1(&[md5], &[(md5, b"x")]), "hash function (0xd5)").is_damage());
+
     let pb = cid::of_dag_pb(b"not protobuf");
     refused(&car_v1(&[pb], &[(pb, b"not protobuf")]), "is not valid UnixFS");
     let cbor = cid::v1(cid::DAG_CBOR, &cid::sha256(b"\xa0"));
     assert!(read(&car_v1(&[cbor], &[(cbor, b"\xa0")])).is_ok());
+
     let torn = cid::v1(cid::DAG_CBOR, &cid::sha256(b"\xa1"));
     refused(&car_v1(&[torn], &[(torn, b"\xa1")]), "dag-cbor");
     let (id, _) = one();
@@ -161,10 +169,12 @@ fn harmless_anomalies_are_accepted_and_reported() {
     let archive = read(&twice).unwrap();
     assert_eq!((archive.duplicates, archive.blocks(), archive.cids()), (1, 1, vec![id]));
     assert_eq!(archive.report().duplicates.listed[0].offset, Some(car.len() as u64));
+
     let other = cid::of_raw(b"other");
     let archive = read(&[&car[..], &section(&other, b"other")].concat()).unwrap();
     assert_eq!((archive.extra.clone(), archive.cids()), (vec![other], vec![id]));
     assert_eq!(archive.report().extra.listed[0].offset, Some(car.len() as u64));
+
     // An identity root, without and with a section.
     let inline = identity(b"abc");
     for car in [car_v1(&[inline], &[]), car_v1(&[inline], &[(inline, b"abc")])] {
@@ -174,6 +184,7 @@ fn harmless_anomalies_are_accepted_and_reported() {
         assert_eq!(plan.nodes[0].content.as_ref().unwrap().link.size, 3);
         assert_eq!(&archive.load(&inline).unwrap()[..], b"abc");
     }
+
     let v0 = Blocks::default();
     let root = v0.file(&Profile::UNIXFS_V0_2015, b"hello world").cid;
     assert_eq!(root.to_string(), "Qmf412jQZiuVUtdgnB36FXFX7xg5V6KEbSJ4dpQuhkLyfD");
@@ -185,6 +196,7 @@ fn index(rows: &[(Cid, u64)]) -> Vec<u8> {
     let mut rows: Vec<(Vec<u8>, u64)> =
         rows.iter().map(|(id, offset)| (id.hash().digest().to_vec(), *offset)).collect();
     rows.sort();
+
     let mut out = vec![0x81, 0x08];
     out.extend_from_slice(&1u32.to_le_bytes());
     out.extend_from_slice(&0x12u64.to_le_bytes());
@@ -209,8 +221,10 @@ fn every_carv2_section_is_validated() {
         assert_eq!(archive.header().version, 2);
     }
     assert!(!read(&car_v2(&data, &[], (0, 0))).unwrap().indexed);
+
     let trailing = [&car_v2(&data, &[], (0, 0))[..], b"rest"].concat();
     assert_eq!(read(&trailing).unwrap().report().trailing_bytes, 4);
+
     let car = car_v2(&data, &good, (0, 0));
     let patched = |at: usize, value: u64| {
         let mut car = car.clone();
@@ -224,6 +238,7 @@ fn every_carv2_section_is_validated() {
     refused(&patched(35, data.len() as u64 - 1), "extends past the end of the data");
     refused(&patched(43, 60), "inside the data");
     refused(&patched(43, 1 << 40), "the padding before the index");
+
     let no_index = car_v2(&data, &[], (0, 0));
     let mut beyond = no_index.clone();
     beyond[35..43].copy_from_slice(&(1u64 << 40).to_le_bytes());
@@ -231,6 +246,7 @@ fn every_carv2_section_is_validated() {
     refused(&car[..40], "the CARv2 header");
     // A `CARv2` nested in another, and a non-canonical pragma.
     refused(&car_v2(&car, &[], (0, 0)), "unsupported version 2");
+
     let mut long = b"\x0b\xa1\x67version\x18\x02".to_vec();
     long.extend_from_slice(&car[11..]);
     refused(&long, "not a CAR");
@@ -253,12 +269,15 @@ fn invalid_index_is_detected() {
     wrong(&index(&[(id, at)])[..50], "truncated");
     wrong(&[0x82, 0x08], "unknown index codec");
     wrong(&[0x81, 0x88, 0x00], "over-long");
+
     let mut code = index(&[(id, at)]);
     code[6] = 0x13;
     wrong(&code, "where no block");
+
     let mut width = index(&[(id, at)]);
     width[18] = 39;
     wrong(&width, "rows of 39");
+
     // Unsorted rows would make a binary search miss blocks.
     let a = cid::of_raw(b"a");
     let b = cid::of_raw(b"b");
@@ -266,10 +285,12 @@ fn invalid_index_is_detected() {
     let second = at + section(&a, b"a").len() as u64;
     let mut swapped = index(&[(a, at), (b, second)]);
     assert!(read(&car_v2(&pair, &swapped, (0, 0))).unwrap().indexed);
+
     let rows = swapped.split_off(30);
     swapped.extend_from_slice(&rows[40..]);
     swapped.extend_from_slice(&rows[..40]);
     refused(&car_v2(&pair, &swapped, (0, 0)), "not sorted");
+
     // A row points into a block, at data that resembles a section.
     let fake = [&b"...."[..], &section(&b, b"b")].concat();
     let outer = cid::of_raw(&fake);
@@ -288,6 +309,7 @@ fn legacy_index_and_duplicate_rows_are_read() {
     let whole = index(&[(id, at)]);
     let older = [&[0x80, 0x08], &whole[14..]].concat();
     assert!(read(&car_v2(&data, &older, (0, 0))).unwrap().indexed);
+
     let again = data.len() as u64;
     data.extend(section(&id, b"hello world"));
     for rows in [vec![(id, at), (id, again)], vec![(id, at)], vec![(id, again)]] {

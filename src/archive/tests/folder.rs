@@ -18,11 +18,13 @@ fn damaged_archive_does_not_hide_other_blocks() {
         let car = blocks.car(version, &[roots[n].cid]);
         std::fs::write(dir.path().join(format!("{n}.car")), car).unwrap();
     }
+
     // Truncate the last block.
     let car = blocks.car(1, &[roots[2].cid]);
     std::fs::write(dir.path().join("2.car"), &car[..car.len() - 1]).unwrap();
     std::fs::write(dir.path().join("3.car"), "no archive").unwrap();
     std::fs::write(dir.path().join("4.txt"), "not looked at").unwrap();
+
     let car_folder = CarFolder::open(dir.path(), &mut |_| {}).unwrap();
     assert_eq!(
         (car_folder.archives(), car_folder.damaged().len()),
@@ -31,6 +33,7 @@ fn damaged_archive_does_not_hide_other_blocks() {
         car_folder.damaged()
     );
     assert!(car_folder.damaged()[0].contains("2.car") && car_folder.damaged()[1].contains("3.car"));
+
     let mut missing_count = 0;
     for (id, data) in blocks.0.borrow().iter() {
         match car_folder.block(id).unwrap() {
@@ -40,6 +43,7 @@ fn damaged_archive_does_not_hide_other_blocks() {
     }
     assert_eq!(missing_count, 1, "only the truncated archive's block is missing");
     assert_eq!(car_folder.block(&cid::of_raw(b"other")).unwrap(), None);
+
     // Blocks are read from the files on demand, so later changes are visible.
     std::fs::remove_file(dir.path().join("0.car")).unwrap();
     assert!(car_folder.block(&roots[0].cid).is_err());

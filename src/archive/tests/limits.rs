@@ -72,6 +72,7 @@ fn stored_links_raise_the_expansion_limit() {
         (dag_stats.all, dag_stats.links) = (all, links);
         dag_stats.check()
     };
+
     let folder = repeat(Edge::Entry, Totals::leaf(100), 100_000);
     // A hundred snapshots of 100,000 files, and as many entries from a few links.
     check(repeat(Edge::Entry, folder, 100), 100_100).unwrap();

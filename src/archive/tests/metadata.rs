@@ -79,6 +79,7 @@ impl Sample {
 /// with two names, 6 character device, 7 file with a non-UTF-8 name.
 fn sample() -> Sample {
     use FileKind::{CharDevice, Directory, Fifo, File, Symlink};
+
     let blocks = Blocks::default();
     let file = blocks.file(&V1, b"shared content");
     let other = blocks.file(&V1, b"");
@@ -92,6 +93,7 @@ fn sample() -> Sample {
     for (kind, ino, parent) in inodes.into_iter().chain([(CharDevice, 6, 3), (File, 7, 1)]) {
         sample.inode(kind, ino, parent);
     }
+
     sample.name(1, b"dir", 3, Directory);
     sample.name(1, b"file", 2, File);
     sample.name(1, b"odd\xff", 7, File);
@@ -119,6 +121,7 @@ fn format_1_metadata_is_readable() {
         }
         std::fs::write(&path, sample.blocks.car(2, &[sample.root, second])).unwrap();
     }
+
     let stored = std::fs::read(&path).unwrap();
     let plan = read_in(&spool, &stored).plan_for(&V1).unwrap();
     assert_eq!(paths(&plan).len(), 9);
@@ -144,6 +147,7 @@ fn attributes_links_and_special_files_round_trip() {
     assert_eq!(found["/file"], found["/dir/hard"]);
     assert_eq!(found["/pipe"], found["/dir/pipe2"]);
     assert_eq!(plan.nodes.len(), 7);
+
     for (path, ino) in
         [("", 1), ("/file", 2), ("/dir", 3), ("/dir/link", 4), ("/pipe", 5), ("/odd\\xff", 7)]
     {
@@ -157,11 +161,13 @@ fn attributes_links_and_special_files_round_trip() {
         let times = (node.atime, node.mtime, node.ctime, node.btime);
         assert_eq!(times, (Some(row.atime), Some(row.mtime), Some(row.ctime), Some(row.btime)));
     }
+
     let file = &plan.nodes[found["/file"]];
     assert_eq!(file.xattrs, [(b"user.color".to_vec(), b"blue\0\xff".to_vec())]);
     assert_eq!(file.content.as_ref().unwrap().link.size, 14);
     assert_eq!(plan.nodes[found[""]].xattrs, [(b"user.top".to_vec(), Vec::new())]);
     assert_eq!(plan.nodes[found["/dir/link"]].target, b"file");
+
     let null = &plan.nodes[found["/dir/null"]];
     assert_eq!((null.kind, null.rdev), (FileKind::CharDevice, 0x0103));
     assert!(plan.notes.is_empty(), "{:?}", plan.notes);
@@ -189,6 +195,7 @@ fn tree_wins_over_conflicting_metadata() {
     let found = paths(&plan);
     let names: Vec<&str> = found.keys().map(String::as_str).collect();
     assert_eq!(names, ["", "/dir", "/file", "/new", "/pipe"], "the FIFO comes from the metadata");
+
     let node = |path: &str| &plan.nodes[found[path]];
     assert_eq!((node("/dir").kind, node("/dir").uid), (FileKind::File, None));
     assert_eq!(node("/file").uid, Some(1002));
@@ -217,6 +224,7 @@ fn cyclic_or_rootless_metadata_is_handled() {
     let plan = looped.plan();
     assert_eq!(plan.nodes.len(), 7);
     assert!(plan.notes.iter().any(|note| note.contains("up")), "{:?}", plan.notes);
+
     let mut other = sample();
     other.rows.retain(|row| !matches!(row, Change::Inode(Ino(1), _)));
     let spool = tempfile::tempdir().unwrap();

@@ -50,19 +50,23 @@ fn a_tree_becomes_nodes_and_names() {
             "/sub/zeros",
         ];
         assert_eq!(found.keys().map(String::as_str).collect::<Vec<_>>(), expected);
+
         let node = |path: &str| &plan.nodes[found[path]];
         assert_eq!(node("/link").kind, FileKind::Symlink);
         assert_eq!(node("/link").target, b"sub/a");
         assert_eq!(node("/nothing").kind, FileKind::Directory);
         assert_eq!((node("/empty").kind, &node("/empty").content), (FileKind::File, &None));
+
         let large = node("/large").content.as_ref().unwrap();
         assert_eq!((large.link.size, large.profile.as_str()), (2_500_000, profile.name));
         assert_ne!(found["/sub/a"], found["/again/a"], "identical files are not hard-linked");
+
         // Repeated blocks are counted each time, so that the directory's CID can be reproduced.
         let zeros = node("/sub/zeros").content.as_ref().unwrap();
         let leaf_count = (2 << 20) / u64::from(profile.chunk_size);
         assert_eq!(zeros.blocks, leaf_count + 1);
         assert_eq!(zeros.link, blocks.file(&profile, &vec![0; 2 << 20]));
+
         // The profile name is omitted for a volume with the same profile.
         let own = archive.plan_for(&profile).unwrap();
         assert!(own.nodes.iter().flat_map(|n| &n.content).all(|c| c.profile.is_empty()));
@@ -110,10 +114,12 @@ fn invalid_names_and_symlink_targets_are_rejected() {
         let error = plan(&blocks, root.cid).unwrap_err();
         assert!(matches!(error, ArchiveError::Unusable(_)), "{name:?}: {error}");
     }
+
     for target in [&b""[..], b"nul\0", &[b'a'; 4096]] {
         let root = blocks.symlink(&V1, target);
         assert!(matches!(plan(&blocks, root.cid), Err(ArchiveError::Unusable(_))));
     }
+
     // A directory with a duplicate name, which the builder cannot produce.
     let link =
         [0x0a, 36].iter().copied().chain(file.cid.to_bytes()).chain([0x12, 1, b'n', 0x18, 1]);
@@ -128,11 +134,13 @@ fn mode_and_mtime_of_unixfs_1_5_are_kept() {
     // Type file, 2 bytes inline, mode 0100640, mtime -5 s and 7 ns.
     let mut data = vec![8, 2, 0x12, 2, b'h', b'i', 0x18, 2, 0x38];
     data.extend(varint(0o100_640));
+
     let mut time = vec![8];
     time.extend(varint((-5i64).cast_unsigned()));
     time.extend([0x15, 7, 0, 0, 0]);
     data.push(0x42);
     data.extend(with_length(&time));
+
     let block = [vec![0x0a], with_length(&data)].concat();
     let blocks = Blocks::default();
     let root = blocks.put(cid::of_dag_pb(&block), block);
@@ -140,6 +148,7 @@ fn mode_and_mtime_of_unixfs_1_5_are_kept() {
     let node = &plan.nodes[0];
     assert_eq!((node.mode, node.uid), (Some(0o640), None));
     assert_eq!(node.mtime, Some(Timestamp { seconds: -5, nanoseconds: 7 }));
+
     let content = node.content.as_ref().unwrap();
     assert_eq!((content.link.size, content.profile.as_str()), (2, "foreign"));
 }
@@ -155,6 +164,7 @@ fn wrong_declared_length_is_detected() {
     let car = car_v1(&[root], &[(root, &block), (part, b"12345")]);
     let error = read(&car).unwrap().plan().unwrap_err().to_string();
     assert!(error.contains("actual size is 5"), "{error}");
+
     // An export relies on declared leaf lengths and detects the mismatch too.
     let mut out = Vec::new();
     let done = crate::archive::export(&mut out, 2, &[root], &mut blocks.load(), &mut |_, _| {});
@@ -169,11 +179,13 @@ fn archive_expansion_is_bounded() {
     for _ in 0..30 {
         dir = blocks.directory(&V1, &[("a", dir), ("b", dir), ("c", dir), ("d", dir)]);
     }
+
     let error = plan(&blocks, dir.cid).unwrap_err().to_string();
     assert!(error.contains("expand to more than"), "{error}");
     for _ in 0..2100 {
         dir = blocks.directory(&V1, &[("a", Link { tsize: 1, ..dir })]);
     }
+
     let error = plan(&blocks, dir.cid).unwrap_err().to_string();
     assert!(error.contains("too deep"), "{error}");
 }

@@ -57,6 +57,7 @@ fn shards_are_written_in_link_order() {
     let mut expected = Vec::new();
     depth_first(&blocks, root.cid, &mut expected);
     assert_eq!(order(&blocks.car(1, &[root.cid])), expected);
+
     let archive = read(&blocks.car(2, &[root.cid])).unwrap();
     assert_eq!(archive.plan().unwrap().entries.len(), 6000);
 }
@@ -72,6 +73,7 @@ fn an_archive_reads_back_as_it_was_written() {
             assert_eq!(archive.indexed, version == 2);
             assert_eq!(archive.blocks() as usize, blocks.0.borrow().len());
             assert_eq!((archive.duplicates, archive.extra.len()), (0, 0));
+
             for id in archive.cids() {
                 assert_eq!(archive.load(&id).unwrap(), blocks.get(&id));
             }
@@ -102,6 +104,7 @@ fn carv2_matches_go_car_bytes() {
         at += section(&id, &blocks.get(&id)).len() as u64;
     }
     rows.sort();
+
     // uvarint 0x0401; one code; sha2-256; one bucket; rows of 40; 120 bytes.
     let mut index =
         vec![0x81, 0x08, 1, 0, 0, 0, 0x12, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 40, 0, 0, 0];
@@ -120,6 +123,7 @@ async fn iroh_car_reads_what_we_write() {
     let car = blocks.car(1, &[root.cid]);
     let mut reader = IrohReader::new(&car[..]).await.unwrap();
     assert_eq!(reader.header().roots(), [root.cid]);
+
     let mut count = 0;
     while let Some((id, data)) = reader.next_block().await.unwrap() {
         assert_eq!(blocks.get(&id), data);
@@ -139,9 +143,11 @@ async fn we_read_what_iroh_car_writes() {
     for (id, data) in &all {
         writer.write(*id, data).await.unwrap();
     }
+
     writer.finish().await.unwrap();
     let archive = read(&car).unwrap();
     assert_eq!(archive.blocks() as usize, all.len());
+
     let profile = Profile::UNIXFS_V0_2015;
     assert_eq!(
         archive.plan_for(&profile).unwrap(),
@@ -211,6 +217,7 @@ fn prefetch_hints_have_bounded_lookahead() {
             }
             load(id)
         };
+
         let mut soon = |id: &Cid, _: Option<u64>| {
             hinted.borrow_mut().insert(*id);
         };
@@ -238,12 +245,14 @@ fn a_full_disk_is_an_io_error() {
             Ok(())
         }
     }
+
     let blocks = Blocks::default();
     let root = tree(&blocks, &Profile::UNIXFS_V1_2025);
     for capacity in [0, 30, 100, 1 << 20] {
         let done = export(&mut Full(capacity), 2, &[root.cid], &mut blocks.load(), &mut |_, _| {});
         assert!(matches!(done, Err(ArchiveError::Io(_))));
     }
+
     let small = leaf(&Profile::UNIXFS_V1_2025, b"x").0;
     assert!(
         export(&mut Full(1000), 1, &[small.cid], &mut |_| Ok("x".into()), &mut |_, _| {}).is_ok()

@@ -36,6 +36,7 @@ impl KeyPair {
                 recipient: Arc::new(recipient),
             });
         }
+
         let identity = text.parse::<age::pq::Identity>().ok()?;
         let recipient = identity.to_public();
         Some(Self {

@@ -81,6 +81,7 @@ impl EncryptedBase {
         if oldest_epoch >= key.number {
             return Ok(false);
         }
+
         let _alone = self.names.write().await;
         let mut outdated = Vec::new();
         for (name, value) in session.storage.names("").await? {
@@ -89,6 +90,7 @@ impl EncryptedBase {
                 _ => {}
             }
         }
+
         for (name, target) in outdated.iter().take(NAMES_PER_STEP) {
             session.storage.put_name(name, &names::encrypt(&key, name, target)?).await?;
         }
@@ -105,6 +107,7 @@ impl EncryptedBase {
                 return Ok(true);
             }
         }
+
         Ok(false)
     }
 }
@@ -195,6 +198,7 @@ impl Backend for EncryptedBase {
             }
             *value = target.map_or_else(cid::of_nothing, |(target, _)| target);
         }
+
         self.session.refuse_if_rotated().await?;
         Ok(found)
     }

@@ -38,6 +38,7 @@ impl AuthenticatedStore {
     async fn read_head(&self, known: Option<&Tag>) -> Result<(HeadState, bool)> {
         let session = &self.0;
         session.ready().await?;
+
         // Taken first, so that a concurrent update does not make this read look like a replay.
         let seen = session.generation();
         let oldest_epoch = session.oldest_epoch();
@@ -49,6 +50,7 @@ impl AuthenticatedStore {
             }
             other => return Ok((other, false)),
         };
+
         let keys = session.keys();
         match Signed::decode(&bytes)? {
             Some(signed) if keys.find(&signed.key).is_none() => return Err(session.unknown_key()),
@@ -65,6 +67,7 @@ impl AuthenticatedStore {
             }
             _ => {}
         }
+
         session.report_damage("the pack head is damaged, forged or replayed")?;
         Ok((HeadState::Is(empty_head().map_err(failure)?.into(), tag), false))
     }
@@ -88,6 +91,7 @@ impl AuthenticatedStore {
                 return Ok(());
             }
         }
+
         let text = format!("the pack head in {} keeps changing", self.location());
         Err(BackendError::new(ErrorKind::Other, text))
     }

@@ -67,6 +67,7 @@ impl EnvelopeWriter {
                 .append(records, out)
                 .map(|()| frames::pad(out, start, PADDING_STEP))
         };
+
         let header = prepared.map_or_else(new, |(_, header)| Ok(header));
         header.and_then(|header| header.write(&mut file, fill)).map_err(failure)?;
         let len = u32::try_from(file.len()).map_err(failure)?.to_le_bytes();
@@ -80,6 +81,7 @@ pub(super) fn decrypt(session: &Session, bytes: &[u8]) -> Option<(Vec<u8>, usize
     if keys.find(envelope.key).is_none() {
         session.note_unknown_key();
     }
+
     let key = keys.find(envelope.key).filter(|key| {
         key.number >= session.oldest_epoch() && key.verifies(PURPOSE, envelope.file, envelope.tag)
     })?;

@@ -81,6 +81,7 @@ impl KeyFiles {
                 _ => Ok(None),
             }
         };
+
         let (first, second) = tokio::try_join!(read(NAMES[0]), read(NAMES[1]))?;
         let mut files: Vec<_> =
             first.into_iter().chain(second).filter_map(KeyFile::parse).collect();
@@ -104,6 +105,7 @@ impl KeyFiles {
             let keyring = age_keys::encrypt(recipient.as_ref(), &text)?;
             slots.push(StoredSlot { identity: slot.identity.clone(), keyring });
         }
+
         let current = age_keys::encrypt(keys.newest.recipient(post_quantum).as_ref(), &text)?;
         let id = keyring.id;
         let revision = keyring.revision;
@@ -114,12 +116,14 @@ impl KeyFiles {
             if bytes.len() as u64 > MAX_BYTES {
                 return Err(failure("the key file would exceed 4 MiB; remove a slot"));
             }
+
             store.put(name, bytes.clone()).await?;
             if store.read(name, None).await? != Some(bytes) {
                 let text = format!("{name} in {} differs after it was written", store.location());
                 return Err(BackendError::new(ErrorKind::Other, text));
             }
         }
+
         Ok(())
     }
 
@@ -162,6 +166,7 @@ impl KeyFiles {
                 (opened, "the passphrase is wrong")
             }
         };
+
         opened.ok_or_else(|| {
             BackendError::new(ErrorKind::Denied, format!("{problem}; nothing was changed"))
         })

@@ -149,6 +149,7 @@ impl KeyStore {
                 }
                 (Some(text), _) => self.decode(text)?,
             };
+
             match edit {
                 KeyEdit::Create { .. } | KeyEdit::Add(_) => {}
                 KeyEdit::Remove(id) => keyring.remove(id)?,
@@ -157,6 +158,7 @@ impl KeyStore {
                     keyring.rotate()?;
                 }
             }
+
             let added = edit.added();
             added.iter().try_for_each(|new| keyring.add(new.slot.clone()))?;
             let new: Vec<_> = added.iter().filter_map(|new| new.secret.as_ref()).collect();

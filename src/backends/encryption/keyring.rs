@@ -237,6 +237,7 @@ impl Keyring {
         if self.epochs.len().max(self.epoch() as usize) >= MAX_EPOCHS {
             return Err(invalid(format!("a keyring holds at most {MAX_EPOCHS} epochs")));
         }
+
         self.epochs.push(Epoch {
             number: self.epoch() + 1,
             id: random_hex::<4>()?,
@@ -245,6 +246,7 @@ impl Keyring {
             post_quantum: age_keys::generate(true),
             secret: random_hex::<32>()?,
         });
+
         self.endorsements.clear();
         self.revision += 1;
         Ok(())
@@ -261,6 +263,7 @@ impl Keyring {
         if slot.label.chars().count() > 64 {
             return Err(invalid("a label has at most 64 characters"));
         }
+
         self.slots.push(slot);
         self.revision += 1;
         Ok(())
@@ -278,6 +281,7 @@ impl Keyring {
                  another one first",
             ));
         }
+
         self.slots.remove(position);
         self.rotate()
     }

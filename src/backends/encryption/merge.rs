@@ -48,11 +48,13 @@ pub(super) fn merge(
     if other.id != own.id {
         return Err(invalid("the backend is encrypted with the keys of another volume"));
     }
+
     let is_confirmed = evidence.fingerprint.map(|text| text == other.fingerprint());
     if is_confirmed == Some(false) {
         let text = "its keyring has another fingerprint than --trust; nothing was changed";
         return Err(BackendError::new(ErrorKind::Denied, text));
     }
+
     let mut epochs = own.epochs.clone();
     for epoch in other.epochs.iter().filter(|epoch| !own.epochs.contains(epoch)) {
         if epochs.iter().any(|known| known.id == epoch.id) {
@@ -60,6 +62,7 @@ pub(super) fn merge(
         }
         epochs.push(epoch.clone());
     }
+
     epochs.sort_by(|a, b| (a.number, &a.id).cmp(&(b.number, &b.id)));
     if contains_epochs(other, own) {
         let is_later = !contains_epochs(own, other)
@@ -68,6 +71,7 @@ pub(super) fn merge(
         if !is_later {
             return Ok(Merged::Unchanged);
         }
+
         // A higher revision makes the backends that have ours outdated.
         let revision = other.revision.max(own.revision + u64::from(!evidence.is_from_leader));
         other.clone_into(own);
@@ -75,9 +79,11 @@ pub(super) fn merge(
         own.revision = revision;
         return Ok(Merged::Replaced);
     }
+
     if contains_epochs(own, other) {
         return Ok(Merged::Unchanged);
     }
+
     let is_endorsed = |slot: &SlotSecret| own.has_slot(&slot.recipient) && slot.has_endorsed(other);
     if !evidence.is_from_leader
         && is_confirmed.is_none()
@@ -85,6 +91,7 @@ pub(super) fn merge(
     {
         return Err(unauthenticated());
     }
+
     // A slot that only one copy has may have been removed from the other.
     // The user vouches for the one that has opened a trusted keyring.
     let is_opened =
@@ -95,6 +102,7 @@ pub(super) fn merge(
     if slots.is_empty() {
         slots.clone_from(&own.slots);
     }
+
     let dropped = own.slots.iter().chain(&other.slots).filter(|slot| !slots.contains(slot));
     let dropped = dropped.cloned().collect();
     own.slots = slots;
@@ -183,6 +191,7 @@ mod tests {
         replayed.revision = 1000;
         volume.keys.import(&replayed, opened(&owner)).unwrap();
         assert!(volume.keyring() == before);
+
         for _ in 0..3 {
             theirs.keys.apply(&ROTATE).unwrap();
             volume.assert_refuses(&theirs.keyring(), opened(&owner));
@@ -211,9 +220,11 @@ mod tests {
             let trusting = |text| Evidence { fingerprint: Some(text), ..Evidence::default() };
             volume.assert_refuses(&other, Evidence::default());
             volume.assert_refuses(&other, trusting(&wrong));
+
             let fingerprint = other.fingerprint();
             let evidence = if is_by_fingerprint { trusting(&fingerprint) } else { opened(&owner) };
             assert!(volume.keys.import(&other, evidence).unwrap() == [guest.slot]);
+
             let merged = volume.keyring();
             assert!(merged.slots == [owner.slot] && merged.epochs.len() == 4);
             assert!(contains_epochs(&merged, &other) && merged.revision > other.revision);
@@ -229,6 +240,7 @@ mod tests {
         other.keys.apply(&KeyEdit::Add(new.clone())).unwrap();
         other.keys.apply(&KeyEdit::Remove(owner.slot.id)).unwrap();
         volume.assert_refuses(&other.keyring(), opened(&new));
+
         let fingerprint = other.keyring().fingerprint();
         let evidence = Evidence { fingerprint: Some(&fingerprint), ..opened(&new) };
         volume.keys.import(&other.keyring(), evidence).unwrap();

@@ -36,6 +36,7 @@ pub(super) fn decrypt<'k>(
     if value.hash().code() != cid::IDENTITY {
         return (oldest_epoch == 0).then_some((*value, ""));
     }
+
     let (nonce, ciphertext) = value.hash().digest().split_first_chunk::<NONCE_LEN>()?;
     keys.epochs.iter().rev().filter(|key| key.number >= oldest_epoch).find_map(|key| {
         let nonce = Nonce::assume_unique_for_key(*nonce);

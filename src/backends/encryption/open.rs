@@ -65,6 +65,7 @@ impl Plain {
         if state.load()?.is_none_or(|state| state.backend != id) {
             return Ok(());
         }
+
         let text = format!(
             "{} is encrypted; add encrypt=1 to its URL (if it has been emptied, delete {})",
             self.backend.location(),

@@ -172,6 +172,7 @@ mod tests {
             );
             assert!(text.starts_with(passphrase.forms()[0].expose()));
         }
+
         for text in ["#1 secret\n\n", "secret\n# note\n"] {
             assert!(Passphrase::of_file(text.as_bytes()).unwrap().for_new_key().is_ok(), "{text}");
         }

@@ -44,6 +44,7 @@ impl Session {
             )));
         };
         let keys = Mutex::new((version, Arc::new(Keys::new(keyring)?)));
+
         // Until the key files have been read, nothing is authentic.
         let state = Mutex::new(State { oldest_epoch: u32::MAX, ..State::default() });
         Ok(Self {
@@ -129,6 +130,7 @@ impl Session {
                     self.location()
                 )));
             }
+
             self.learn(&files)?;
             let revision = self.state.lock().revision;
             if files.iter().filter(|file| file.body.revision >= revision).count() < KeyFiles::COPIES
@@ -186,6 +188,7 @@ impl Session {
         if ours.iter().any(|file| keys.find(file.key()).is_none()) {
             return Err(self.unknown_key());
         }
+
         let oldest = self.remembered()?.map_or(0, |state| state.oldest_epoch);
         Ok(ours.into_iter().filter(|file| file.is_authentic(&keys, oldest)).collect())
     }
@@ -202,6 +205,7 @@ impl Session {
         {
             self.file.keys.import(&later, Evidence::default())?;
         }
+
         let number = |id: &str| keys.find(id).map(|key| key.number);
         self.remember(|state| {
             for file in files {
@@ -223,6 +227,7 @@ impl Session {
         let _alone = self.publishing.lock().await;
         let files = self.authentic_key_files().await?;
         self.learn(&files)?;
+
         let keys = self.keys();
         let oldest_epoch = oldest_epoch.max(self.oldest_epoch());
         let wanted = (keys.newest.id.as_str(), keys.keyring.revision, oldest_epoch);
@@ -232,6 +237,7 @@ impl Session {
             KeyFiles::write(&*self.storage.packs, &keys, oldest_epoch, self.uses_post_quantum())
                 .await?;
         }
+
         self.remember(|state| {
             state.key.clone_from(&keys.newest.id);
             state.revision = keys.keyring.revision;
@@ -245,10 +251,12 @@ impl Session {
         if !self.authentic_key_files().await?.is_empty() {
             return self.ready().await;
         }
+
         let refuse = |advice: &str| {
             let text = format!("{} holds unencrypted data; {advice}", self.location());
             Err(BackendError::new(ErrorKind::Invalid, text))
         };
+
         let keys = self.keys();
         let oldest_epoch = match (self.storage.is_empty().await?, convert) {
             (true, _) => keys.newest.number,
@@ -266,6 +274,7 @@ impl Session {
                 );
             }
         };
+
         KeyFiles::write(&*self.storage.packs, &keys, oldest_epoch, self.uses_post_quantum())
             .await?;
         self.remember(|state| {

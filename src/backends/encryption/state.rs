@@ -56,6 +56,7 @@ impl StateFile {
         let of_address = Self { keys, name: format!("{stem}.json") };
         let Some(disk) = pinned_disk(url) else { return of_address };
         let of_disk = Self { name: format!("{stem}-{disk}.json"), ..of_address.clone() };
+
         // A disk keeps the state that it had before its URL was pinned. A read error is reported
         // when the file is used.
         let is_first = !of_disk.path().exists()

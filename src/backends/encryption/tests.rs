@@ -168,6 +168,7 @@ async fn damage_anywhere_in_a_pack_is_never_served() {
     let site = Site::new();
     let all = blocks(0..12, 100_000);
     site.create().await.put_many(&all).await.unwrap();
+
     let pack = site.packs().remove(0);
     let intact = fs::read(&pack).unwrap();
     let mut random = fastrand::Rng::with_seed(crate::runtime::test_seed());
@@ -178,6 +179,7 @@ async fn damage_anywhere_in_a_pack_is_never_served() {
         damaged[at] ^= 1;
         damaged.truncate(if is_cut { at } else { usize::MAX });
         fs::write(&pack, damaged).unwrap();
+
         let backend = site.open();
         let mut lost = 0;
         for block in &all {
@@ -192,6 +194,7 @@ async fn damage_anywhere_in_a_pack_is_never_served() {
                 }
             }
         }
+
         // One chunk can belong to two frames. The header has a copy.
         assert!(is_cut || lost <= 2, "byte {at}: {lost} blocks");
         assert!(lost > 0 || (!is_cut && at < 300), "byte {at}");
@@ -349,6 +352,7 @@ async fn pack_with_a_damaged_header_is_deleted_after_its_repair() {
     let damaged = site.packs().remove(0);
     flip(&damaged, 40);
     assert_eq!(backend.get(&all[0].cid, None).await.unwrap_err().kind, ErrorKind::Corrupt);
+
     backend.delete_many(&all.iter().map(|block| block.cid).collect::<Vec<_>>()).await.unwrap();
     backend.put_many(&all).await.unwrap();
     site.rotate();
@@ -365,6 +369,7 @@ async fn swapped_and_forged_names_are_listed_as_damaged() {
     for name in ["a", "b", "c"] {
         backend.put_name(name, &all[0].cid).await.unwrap();
     }
+
     fs::copy(site.path("names/a"), site.path("names/b")).unwrap();
     fs::write(site.path("names/c"), format!("{}\n", all[1].cid)).unwrap();
     for backend in [backend, site.open_elsewhere().await] {
@@ -383,11 +388,13 @@ async fn journal_envelopes_are_authenticated() {
     for backend in [&backend, &foreign] {
         backend.probe().await.unwrap();
     }
+
     let [cipher, foreign] =
         [&backend, &foreign].map(|one| one.journal().unwrap().cipher().unwrap());
     let envelope = cipher.encrypt(b"records").unwrap();
     assert_eq!(cipher.decrypt(&envelope), Some((b"records".to_vec(), envelope.len())));
     assert!(foreign.decrypt(&envelope).is_none() && !cipher.accepts_plaintext());
+
     for at in 0..envelope.len() {
         let mut flipped = envelope.clone();
         flipped[at] ^= 1;
@@ -402,6 +409,7 @@ async fn bad_heads_and_dead_lists_lose_no_block_and_are_repaired() {
     let backend = site.create().await;
     let head = site.path("packs/head");
     backend.put_many(&all).await.unwrap();
+
     let old = fs::read(&head).unwrap();
     let forged = crate::backends::layout::pack::empty_head().unwrap();
     for (round, bad) in [old.clone(), old[..50].to_vec(), forged].into_iter().enumerate() {
@@ -412,6 +420,7 @@ async fn bad_heads_and_dead_lists_lose_no_block_and_are_repaired() {
         compact(&*backend).await;
         assert!(site.state().progress().1 && fs::read(&head).unwrap() != bad);
     }
+
     backend.delete(&all[0].cid).await.unwrap();
     let lists = files(&site.path("packs")).into_iter();
     lists
@@ -484,6 +493,7 @@ async fn rotation_replaces_the_stored_index() {
     for block in &all {
         backend.put(block).await.unwrap();
     }
+
     backend.maintain().await.unwrap();
     let old = site.keys.load().unwrap().unwrap().epochs[0].id.clone();
     let index = || {
@@ -494,6 +504,7 @@ async fn rotation_replaces_the_stored_index() {
     let stored = fs::read(&index()[0]).unwrap();
     assert!(!stored.windows(32).any(|part| part == all[0].cid.hash().digest()));
     assert_has(&*site.open_elsewhere().await, &all).await;
+
     site.rotate();
     compact(&*backend).await;
     assert!(site.packs().iter().all(|pack| !pack.to_string_lossy().contains(&old)));
@@ -512,6 +523,7 @@ async fn conversion_keeps_every_block_readable_and_resumes() {
     }
     drop(plain);
     site.create().await;
+
     let mut more = true;
     while more {
         assert_eq!(site.state().progress().0, EncryptionState::Converting);
@@ -521,9 +533,11 @@ async fn conversion_keeps_every_block_readable_and_resumes() {
     assert_eq!(site.state().progress(), (EncryptionState::Encrypted, true));
     assert!(files(&site.path("blocks")).is_empty());
     assert!(site.packs().iter().all(|pack| pack.extension().unwrap() == "age"));
+
     let reader = site.open_elsewhere().await;
     assert_has(&*reader, &all[1..]).await;
     assert_eq!(reader.presence(&[all[0].cid]).await.unwrap(), [Presence::Absent]);
+
     let names = reader.names("").await.unwrap();
     assert!(names.iter().map(|(_, cid)| cid).eq(all.iter().map(|block| &block.cid)));
 }

@@ -79,6 +79,7 @@ impl UnixfsStore {
         if let Some(leaves) = self.leaves.get(&root) {
             return Ok(Some(leaves));
         }
+
         let leaves: Leaves = if root.codec() == cid::RAW {
             match self.backend.presence(&[root]).await?.first() {
                 Some(Presence::Present(len)) => [(root, *len)].into(),
@@ -114,6 +115,7 @@ impl UnixfsStore {
             }
             start = start.saturating_add(len);
         }
+
         let parts: Vec<_> = stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
         let (parts, found): (Vec<Bytes>, Vec<bool>) = parts.into_iter().unzip();
         Ok((parts.concat().into(), !found.contains(&false)))
@@ -136,6 +138,7 @@ impl UnixfsStore {
             });
             link.map(|link| (link.cid, blocks))
         };
+
         let split = tokio::task::spawn_blocking(split).await.map_err(failure)?;
         let (root, blocks) = split.map_err(failure)?;
         let old = self.target(stored).await?;
@@ -177,6 +180,7 @@ impl UnixfsStore {
         if let Some(value) = self.values.get(&root) {
             return Ok(Some((name, value)));
         }
+
         let (root, text) = match self.block(root).await? {
             Some(text) => (root, Some(text)),
             // The name may have been replaced or deleted since the listing.
@@ -185,6 +189,7 @@ impl UnixfsStore {
                 None => return Ok(None),
             },
         };
+
         let value = text.map(|text| check::name_value(&text));
         if let Some(value) = value {
             self.values.insert(root, value);
@@ -226,11 +231,13 @@ impl PackStore for UnixfsStore {
                     break;
                 }
             }
+
             let Some((_, current)) = self.find(name).await? else { return Ok(None) };
             if root.replace(current) == Some(current) {
                 break;
             }
         }
+
         if let Some(root) = root.filter(|_| is_pack(name)) {
             self.roots.insert(name.to_owned(), root);
         }

@@ -78,6 +78,7 @@ impl Address {
             Some(Host::Ipv6(ip)) => format!("[{ip}]"),
             _ => return Err(usage(scheme.usage)),
         };
+
         let folder = folder(url.path().trim_matches('/'))
             .map_err(|why| usage(format!("the folder after the port {why}")))?;
         let port = url.port().unwrap_or(if tls { TLS_PORT } else { scheme.port });
@@ -246,6 +247,7 @@ mod tests {
             let address = address(text).unwrap();
             assert_eq!((address.shown().as_str(), address.base().as_str()), (shown, base));
         }
+
         for bad in ["ipfs://", "ipfs:///x", "ipfs:x", "ipfs://h/a/b", "ipfs://h/A", "ipfs://h/%20"]
         {
             assert!(address(bad).is_err(), "{bad}");
@@ -258,16 +260,19 @@ mod tests {
             let message = address(text).unwrap_err();
             assert!(message.contains("auth=file:") && !message.contains("hidden"), "{message}");
         }
+
         let mut plain = address("ipfs://h").unwrap();
         let message = plain.set("auth", "bearer:hidden").unwrap().unwrap_err();
         assert!(
             message.to_string().contains("auth=env:") && !message.to_string().contains("hidden"),
             "{message}"
         );
+
         plain.set("auth", "file:/etc/kubo").unwrap().unwrap();
         assert!(
             plain.set("ca", "/etc/ca.pem").unwrap().unwrap_err().to_string().contains("ipfs+https")
         );
+
         let mut tls = address("ipfs+https://h").unwrap();
         tls.set("ca", "/etc/ca.pem").unwrap().unwrap();
         assert!(tls.set("ca", "ca.pem").unwrap().is_err());

@@ -52,6 +52,7 @@ pub(crate) fn builder_with_identity(
 ) -> Result<ClientBuilder> {
     // The provider is process-wide. An error only means that it is already installed.
     drop(rustls::crypto::ring::default_provider().install_default());
+
     let mut builder = Client::builder()
         .redirect(reqwest::redirect::Policy::none())
         .user_agent(concat!("cairn/", env!("CARGO_PKG_VERSION")))
@@ -60,6 +61,7 @@ pub(crate) fn builder_with_identity(
     if direct {
         builder = builder.no_proxy();
     }
+
     let invalid = "cert= and key= must name a certificate and its key, in PEM form";
     if let Some(path) = ca {
         let trust =
@@ -69,6 +71,7 @@ pub(crate) fn builder_with_identity(
     } else if let Some(pem) = identity {
         builder = builder.identity(Identity::from_pem(pem).map_err(|_| usage(invalid))?);
     }
+
     Ok(builder)
 }
 
@@ -115,6 +118,7 @@ impl TransportFailure {
             tls |= cause.is::<rustls::Error>();
             texts.push(cause.to_string());
         }
+
         texts.dedup();
         let text = texts.join(": ");
         // rustls reports `InvalidContentType` when the first bytes are not a TLS record.
@@ -183,6 +187,7 @@ pub(crate) fn causes<'e>(error: &'e (dyn Error + 'static)) -> Vec<&'e (dyn Error
             None => at.source(),
         };
     }
+
     all
 }
 
@@ -319,6 +324,7 @@ where
             format!("cannot start a thread to open the backend: {error}"),
         )
     };
+
     let work = move || Ok(Bridge::start(1)?.wait_unless_stalled(deadline, probe()));
     // Allow an extra second so that the bridge's own timeout fires first.
     let response =
@@ -373,6 +379,7 @@ mod tests {
         assert_eq!(waits("7"), Some(7_000));
         assert_eq!(waits("soon"), None);
         assert_eq!(waits("Sun, 06 Nov 1994 08:49:37 GMT"), Some(0));
+
         let later = std::time::SystemTime::now() + Duration::from_secs(100);
         let text = humantime::format_rfc3339_seconds(later).to_string();
         let (date, time) = text.trim_end_matches('Z').split_once('T').unwrap();

@@ -60,6 +60,7 @@ pub(crate) fn of_status(
         400..=499 => (ErrorKind::Invalid, "the server rejected the request"),
         _ => (ErrorKind::Other, "it failed"),
     };
+
     let mut error = BackendError::new(kind, format!("{at} answered {status}: {what}"));
     if matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable) {
         error.retry_after_ms = retry_after_ms;
@@ -74,6 +75,7 @@ pub(crate) fn of_transport(words: &ErrorHints, at: &str, error: reqwest::Error) 
     if let Some(ours) = ours {
         return ours.duplicate();
     }
+
     let (cut, text) = TransportFailure::of(error);
     let hint = match cut {
         TransportFailure::Refused => words.refused,

@@ -28,6 +28,7 @@ async fn resend_if_lost<F: Future>(request: Request, send: impl Fn(Request) -> F
         let (unstarted, started) = oneshot::channel();
         let inner = first.body_mut().take().unwrap_or_default();
         *first.body_mut() = Some(Body::wrap(WatchedBody { inner, unstarted: Some(unstarted) }));
+
         let mut response = pin!(send(first));
         tokio::select! {
             biased;
@@ -40,6 +41,7 @@ async fn resend_if_lost<F: Future>(request: Request, send: impl Fn(Request) -> F
         }
         tracing::debug!("the HTTP client has not started a request; resending it");
     }
+
     send(request).await
 }
 
@@ -93,6 +95,7 @@ mod tests {
                     pending::<()>().await;
                 }
                 assert_eq!(body.size_hint().exact(), Some(text.len() as u64));
+
                 let mut received = Bytes::new();
                 if body.is_end_stream() {
                     drop(body);

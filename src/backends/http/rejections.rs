@@ -45,6 +45,7 @@ impl Login {
             Some(last) => LONGEST_PAUSE.min(2 * last.pause),
             None => FIRST_PAUSE,
         };
+
         if all.len() >= MAX_RECORDS {
             all.pop_first();
         }

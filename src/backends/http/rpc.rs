@@ -113,6 +113,7 @@ impl Rpc {
             .map_err(|why| invalid(format!("{at}: {why}")))?;
         let source = address.auth.clone();
         let secret = RwLock::new(secret);
+
         let key_header = address.key_header().map(HeaderName::from_static);
         let words = address.words();
         let refused = AtomicBool::new(false);
@@ -153,6 +154,7 @@ impl Rpc {
         if !self.refused.load(Ordering::Acquire) {
             return Ok(());
         }
+
         let source = source.clone();
         let at = self.at.clone();
         let is_key = self.key_header.is_some();
@@ -239,16 +241,20 @@ impl Rpc {
         if let Some(secret) = secret {
             request = request.header(self.key_header.clone().unwrap_or(AUTHORIZATION), secret);
         }
+
         for (name, value) in headers {
             request = request.header(name, *value);
         }
+
         if let Some((kind, body)) = body {
             request = request.header(CONTENT_TYPE, kind).body(body);
         }
+
         if let Some(timeout) = self.timeout {
             let for_data = Duration::from_secs(bytes as u64 / MIN_BYTES_PER_SECOND);
             request = request.timeout(timeout + for_data);
         }
+
         admit_request().await;
         let response = self
             .queues
@@ -272,9 +278,11 @@ impl Rpc {
         if status.is_success() {
             return Ok(answer);
         }
+
         if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             self.refused.store(true, Ordering::Release);
         }
+
         // Report the status even if the error body cannot be read.
         let body = answer.whole(LINE_MAX).await.unwrap_or_default();
         Err((self.words.answer)(&self.at, status, wait, &body))
@@ -334,6 +342,7 @@ impl Answer {
                     frame.map_err(|cut| error::of_transport(self.words, &self.at, cut))?
                 }
             };
+
             match frame.into_data() {
                 Ok(data) => {
                     admit_download(data.len()).await;
@@ -370,6 +379,7 @@ impl Answer {
             }
             all.extend_from_slice(&piece);
         }
+
         Ok(all.freeze())
     }
 
@@ -411,11 +421,13 @@ impl Answer {
                 }
                 return parse(self.words, &self.at, &line).map(Some);
             }
+
             seen = self.buffer.len();
             if seen > LINE_MAX {
                 let message = format!("{} sent an unterminated response line", self.at);
                 return Err(BackendError::new(ErrorKind::Other, message));
             }
+
             match self.piece().await? {
                 Some(piece) => self.buffer.extend_from_slice(&piece),
                 None if self.buffer.is_empty() => return Ok(None),
@@ -441,9 +453,11 @@ mod tests {
             assert_eq!(value.to_str().unwrap(), wanted);
             assert!(value.is_sensitive());
         }
+
         for bad in ["basic:user", "a\nb"] {
             assert!(header(&Secret::new(bad.into()), false).is_err(), "{bad:?}");
         }
+
         let key = header(&Secret::new("basic:user\n".into()), true).unwrap();
         assert_eq!(key.to_str().unwrap(), "basic:user");
     }

@@ -99,6 +99,7 @@ impl SendQueues {
             samples.sampled = Some(Instant::now());
             samples.queued.keys().copied().collect()
         };
+
         let mut found = HashMap::new();
         for path in SOCKET_TABLES {
             match tokio::fs::read_to_string(path).await {
@@ -155,6 +156,7 @@ fn busy_queues_of(pid: u32) -> std::io::Result<HashMap<Ports, u64>> {
         let inode = row.split_whitespace().nth(INODE_COLUMN).unwrap_or_default();
         targets.contains(Path::new(&format!("socket:[{inode}]")))
     };
+
     let mut queues = HashMap::new();
     for table in SOCKET_TABLES.into_iter().filter_map(|path| std::fs::read_to_string(path).ok()) {
         let rows = table.lines().filter(is_owned).filter_map(parse_row);
@@ -192,6 +194,7 @@ mod tests {
             stream.read_exact(&mut [0; 1000]).await.unwrap();
             stream
         };
+
         let watched = progress::unless_stalled(3 * SAMPLE_INTERVAL, None, upload);
         let (response, _stream) = tokio::join!(watched, server);
         assert!(response.is_none());

@@ -100,6 +100,7 @@ impl ServerCertVerifier for Trust {
             // It checks the name last.
             self.verifier.verify_server_cert(own, others, name, ocsp, now).map(drop)
         };
+
         match verdict {
             Err(Error::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },

@@ -28,6 +28,7 @@ pub(crate) fn archive<'b>(
             pieces.push_back(data.clone());
         }
     }
+
     if !next.is_empty() {
         pieces.push_back(Bytes::from(next));
     }
@@ -66,12 +67,14 @@ pub(crate) fn generations(blocks: &[Block]) -> Vec<Vec<&Block>> {
                 Err(_) => all.len().max(1),
             }
         };
+
         of.entry(id).and_modify(|known| *known = number.max(*known)).or_insert(number);
         if all.len() <= number {
             all.resize_with(number + 1, Vec::new);
         }
         all[number].push(block);
     }
+
     all
 }
 
@@ -97,10 +100,12 @@ mod tests {
                 bytes.extend_from_slice(&piece);
             }
             assert_eq!(bytes.len() as u64, wanted);
+
             let start = bytes.windows(4).position(|four| four == b"\r\n\r\n").unwrap() + 4;
             let end = bytes.len() - format!("\r\n--{BOUNDARY}--\r\n").len();
             let mut reader = iroh_car::CarReader::new(&bytes[start..end]).await.unwrap();
             assert_eq!(reader.header().roots(), roots);
+
             for block in &blocks {
                 let (id, data) = reader.next_block().await.unwrap().unwrap();
                 assert_eq!((id, data), (block.cid, block.data.to_vec()));

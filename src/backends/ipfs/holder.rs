@@ -240,6 +240,7 @@ impl Holders {
         if holder.codec() != self.codec || holder.hash().code() != cid::IDENTITY {
             return None;
         }
+
         let Ok(Ipld::List(list)) = serde_ipld_dagcbor::from_slice(holder.hash().digest()) else {
             return None;
         };
@@ -250,6 +251,7 @@ impl Holders {
         if *found != tag(pin_name) {
             return None;
         }
+
         let number = u64::try_from(*number).ok()?;
         let target = *target;
         Some(NamePin { name: name.to_owned(), number, target, holder: *holder })
@@ -292,6 +294,7 @@ mod tests {
             }
             assert_eq!(here.block_of(&id), None);
         }
+
         let other =
             Cid::new_v1(cid::RAW, Multihash::wrap(0x13, &[digest, digest].concat()).unwrap());
         assert_eq!(here.of(&other, 1).unwrap_err().kind, ErrorKind::Invalid);
@@ -320,11 +323,14 @@ mod tests {
                 let holder = holders.of_name(name, number, &target).unwrap();
                 let pin = holders.pin_name(name);
                 assert_eq!(pin, format!("cairn:photos:{name}"));
+
                 let read = holders.name_of(&pin, &holder).unwrap();
                 assert_eq!((read.name.as_str(), read.number, read.target), (name, number, target));
                 assert!(Holders::new("").name_of(&pin, &holder).is_none());
+
                 let pin = raw.pin_name(name);
                 assert!(holders.name_of(&pin, &holder).is_none());
+
                 let holder = raw.of_name(name, number, &target).unwrap();
                 assert_eq!(holder.codec(), cid::RAW);
                 assert_eq!(raw.name_of(&pin, &holder).unwrap().target, target);

@@ -50,6 +50,7 @@ impl Pin {
         if !self.name.starts_with(prefix) {
             return None;
         }
+
         let holder = self.cid.parse::<Cid>().ok();
         let found = holder.and_then(|holder| holders.name_of(&self.name, &holder));
         if found.is_none() {
@@ -160,6 +161,7 @@ impl Listings {
         let not_one = || check::invalid_cursor(text);
         let last = text.parse::<Cid>().map_err(|_| not_one())?;
         store.holders().block_of(&last).ok_or_else(not_one)?;
+
         let kept = self.0.lock().take().filter(|listing| listing.last == last);
         if let Some(listing) = kept {
             // The stream may have been closed, for example by a Kubo restart.
@@ -193,11 +195,13 @@ impl Listings {
                     );
                     return Err(BackendError::new(ErrorKind::Other, message));
                 }
+
                 before = key;
                 if before <= *wanted {
                     continue;
                 }
             }
+
             page.blocks.push((id, len));
             if page.blocks.len() == limit {
                 page.next = Some(holder.to_string());
@@ -206,6 +210,7 @@ impl Listings {
                 return Ok(page);
             }
         }
+
         Ok(page)
     }
 }

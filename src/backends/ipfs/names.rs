@@ -19,6 +19,7 @@ pub(crate) async fn all(store: &dyn NameStore, prefix: &str) -> Result<Vec<(Stri
             }
         }
     }
+
     Ok(newest.into_iter().map(|(name, pin)| (name, pin.target)).collect())
 }
 
@@ -34,6 +35,7 @@ pub(crate) async fn point(store: &dyn NameStore, name: &str, target: &Cid) -> Re
         Some(newest) => newest.number.saturating_add(1),
         None => 1,
     };
+
     let holder = store.holders().of_name(name, number, target)?;
     let is_listed = newest.as_ref().is_some_and(|newest| newest.holder == holder);
     store.pin_name(&store.holders().pin_name(name), &holder, is_listed).await?;

@@ -18,6 +18,7 @@ pub(crate) const BY_CID: usize = 3;
 pub fn block_paths(folder: &Path, cid: &Cid) -> Vec<PathBuf> {
     let text = cid.to_string();
     let sharded = Path::new(&shard_of(&text)).join(&text);
+
     // Strip the multibase prefix.
     let key = ::cid::multibase::encode(Base::Base32Upper, cid.hash().to_bytes()).split_off(1);
     let shard = key.len().checked_sub(3).and_then(|at| key.get(at..at + 2)).unwrap_or("_");

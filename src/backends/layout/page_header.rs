@@ -43,6 +43,7 @@ impl PageHeader {
             if byte == 0 {
                 return Some(());
             }
+
             field = if byte >> 4 == 0 { number(rest)? } else { field + u64::from(byte >> 4) };
             match (byte & 0xf, depth, field) {
                 (5, 0, 1) => self.kind = Some(number(rest)?),

@@ -86,6 +86,7 @@ pub fn register(kind: &'static BackendKind) -> Result<(), RegisterError> {
             return Err(RegisterError::SchemeTaken(scheme));
         }
     }
+
     if known().any(|other| other.name == kind.name) {
         return Err(RegisterError::NameTaken(kind.name));
     }
@@ -98,6 +99,7 @@ pub(super) fn validate(kind: &BackendKind) -> Result<(), RegisterError> {
     if kind.schemes.is_empty() {
         return Err(RegisterError::NoScheme);
     }
+
     // The URL parser converts schemes to lower case, so any other would never match.
     let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "+-.".contains(c);
     for (scheme, _) in kind.schemes {
@@ -106,6 +108,7 @@ pub(super) fn validate(kind: &BackendKind) -> Result<(), RegisterError> {
             return Err(RegisterError::InvalidScheme(scheme));
         }
     }
+
     for (index, Setting { key, .. }) in kind.settings.iter().enumerate() {
         let is_repeated = kind.settings[..index].iter().any(|earlier| earlier.key == *key);
         if is_repeated || Setting::common(key).is_some() {

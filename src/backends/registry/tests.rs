@@ -42,11 +42,13 @@ fn every_listed_setting_is_accepted_by_its_parser() {
             if common.iter().any(|setting| setting.key == *key) {
                 continue;
             }
+
             let example = example.split(" or ").next().unwrap();
             let result = (kind.parse)(&url).unwrap().set(key, example);
             assert_eq!(result, Some(Ok(())), "{}: {key}={example}", kind.name);
         }
     }
+
     for Setting { key, example, .. } in GENERAL.iter().chain(POLICY) {
         BackendSpec::parse(&format!("file:///x?{key}={example}"), &[]).unwrap();
     }
@@ -59,6 +61,7 @@ fn built_in_access_settings_keep_their_roles() {
         let keys: BTreeSet<_> = settings.filter(|s| s.role == role).map(|s| s.key).collect();
         Vec::from_iter(keys).join(" ")
     };
+
     let credentials =
         "auth config gateway_auth identity known_hosts kubo_auth profile program rpc_auth";
     assert_eq!(keys(SettingRole::Credential), credentials);

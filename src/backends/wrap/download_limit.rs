@@ -80,6 +80,7 @@ mod tests {
                 Ok(())
             })
         };
+
         let start = Instant::now();
         limit.around(Operation::Compact, 0, &download).await.unwrap();
         assert_eq!(start.elapsed().as_secs(), 10);

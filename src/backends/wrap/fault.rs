@@ -68,12 +68,15 @@ impl Around for Fault {
         if self.happens(self.plan.full) {
             return Err(fault(ErrorKind::Full));
         }
+
         if self.happens(self.plan.stalled) {
             tokio::time::sleep(Duration::from_hours(1)).await;
         }
+
         if self.happens(self.plan.slow) {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
+
         let result = attempt().await;
         if self.happens(self.plan.applied_then_failed) {
             return Err(fault(ErrorKind::Other));

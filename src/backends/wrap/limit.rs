@@ -66,11 +66,13 @@ impl Around for Limit {
         if let Some(requests) = &self.requests {
             requests.admit_call().await;
         }
+
         if let Some(rate) = &self.bytes {
             // Reads are charged in `received`, once their size is known.
             let sends = if operation == Operation::Get { 0 } else { bytes };
             rate.turn(sends).await;
         }
+
         let priority = Priority::of(operation);
         let place = async {
             tokio::select! {
@@ -79,6 +81,7 @@ impl Around for Limit {
                 place = self.urgent_places.acquire(), if priority == Priority::Urgent => place,
             }
         };
+
         // The calls that hold the permits have timeouts of their own.
         let _place = progress::paused(place).await.map_err(|error| {
             BackendError::new(ErrorKind::Unavailable, "the backend was closed").caused_by(error)
@@ -120,6 +123,7 @@ mod tests {
                 Ok(began)
             })
         };
+
         let operations = [Operation::Put, Operation::Put, Operation::Put, Operation::PutName];
         let calls = operations.map(|operation| limit.around(operation, 0, &call));
         assert_eq!(futures_util::future::try_join_all(calls).await.unwrap(), [0, 0, 10, 0]);

@@ -49,6 +49,7 @@ impl Metered {
         let metrics = telemetry::metrics();
         metrics.backend_call(self.kind, operation.as_str(), outcome, elapsed);
         metrics.backend_sent(self.kind, sent);
+
         let mut stats = self.stats.lock();
         let entry = stats.entry(operation).or_default();
         match outcome {

@@ -61,6 +61,7 @@ mod tests {
         assert!(backend.capabilities().read_only);
         backend.probe().await.unwrap();
         assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
+
         let other = Block::raw("other".into());
         let refused = [
             backend.put(&other).await,
@@ -70,9 +71,11 @@ mod tests {
             backend.put_name("a", &block.cid).await,
             backend.delete_name("a").await,
         ];
+
         for response in refused {
             assert_eq!(response.unwrap_err().kind, ErrorKind::ReadOnly);
         }
+
         switch.store(false, Ordering::Release);
         assert!(!backend.capabilities().read_only);
         backend.delete(&block.cid).await.unwrap();

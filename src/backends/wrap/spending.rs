@@ -87,6 +87,7 @@ mod tests {
         let blocks = [Block::raw("one".into()), Block::raw("three".into())];
         backend.put_many(&blocks).await.unwrap();
         assert_eq!(meter.take(), (2, 0));
+
         backend.presence(&[blocks[0].cid, blocks[1].cid]).await.unwrap();
         backend.get(&blocks[1].cid, None).await.unwrap();
         backend.get(&blocks[0].cid, Some(1..3)).await.unwrap();

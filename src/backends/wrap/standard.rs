@@ -52,6 +52,7 @@ pub fn standard(
     if let Some(requests) = settings.requests {
         limit = limit.requests_per_second(requests);
     }
+
     let limited = Arc::new(Wrapped::new(checked, limit));
     let retried = Arc::new(Wrapped::new(limited, Retry::default()));
     Arc::new(Wrapped::new(retried, Metered::new(kind)))

@@ -63,6 +63,7 @@ pub(super) fn new_backends(urls: &[String], known: &[BackendSpec]) -> Result<Vec
         if all.iter().any(|other| other.is_same_backend(&alone)) {
             continue;
         }
+
         let taken: Vec<_> = all.iter().map(|other| other.id.clone()).collect();
         let spec = BackendSpec::parse(url, &taken).map_err(usage)?;
         spec.check_parent().map_err(usage)?;
@@ -70,6 +71,7 @@ pub(super) fn new_backends(urls: &[String], known: &[BackendSpec]) -> Result<Vec
         let id = BackendSpec::given_id(url).map_err(usage)?.or(disk).unwrap_or(spec.id);
         all.push(BackendSpec { id, url: spec.url });
     }
+
     Ok(all.split_off(known.len()))
 }
 
@@ -92,12 +94,14 @@ pub(super) fn attainable_policy(
             used.extend(needed);
         }
     }
+
     if independent == 0 {
         return Err(usage(
             "no backend is on another disk or machine than the volume, so nothing would protect the \
              files\nhint: name one with --backend URL; if it is a USB disk, check that it is mounted",
         ));
     }
+
     let usual = Policy::default();
     let target = usual.target.min(independent.saturating_add((role != LocalRole::Cache).into()));
     Ok(Policy { min: usual.min.min(target), target, ..usual })
@@ -112,12 +116,14 @@ pub(super) fn with_defaults(spec: &BackendSpec, alarm_bytes: u64) -> Result<Back
     {
         settings.insert("removable".to_owned(), "1".to_owned());
     }
+
     // A removable disk is complete without that setting.
     let is_removable =
         spec.is_removable() || (!settings.is_empty() && setting(spec, "removable").is_none());
     if !is_removable && !spec.is_read_only() {
         settings.insert("complete".to_owned(), "1".to_owned());
     }
+
     if spec.settings().alarm_bytes < alarm_bytes {
         settings.insert("alarm".to_owned(), alarm_bytes.to_string());
     }

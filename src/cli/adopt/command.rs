@@ -113,6 +113,7 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     if request.autostart {
         check_program()?;
     }
+
     if let Some(volume) = mounted_at(&folder)? {
         output.set_volume(&volume);
         check_mounted(request, &folder, &volume)?;
@@ -123,6 +124,7 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
         }
         return conclude(&extras, &folder, &volume, &Moved::default(), output);
     }
+
     let volume = match &request.volume {
         Some(named) => resolved(&volume_dir(Some(named))?)?,
         None => choose_volume(&folder, &request.backends)?,
@@ -133,6 +135,7 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     if !request.merge && Transition::Adopting.folder(&volume)?.is_none() {
         refuse_other_folders_volume(&folder, &volume, output)?;
     }
+
     // The mountpoint of an earlier adoption may hide files.
     let reopened = Reopened::at(&folder).map_err(failed)?;
     let plan = Plan::new(folder, volume, &request.backends, request.local.change(), output)?;
@@ -140,6 +143,7 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     if !request.allow_plaintext {
         plan.refuse_decryption()?;
     }
+
     rehearse(folder)?;
     confirm(&plan.describe()?, request.yes)?;
     let extras = Extras::choose(request, folder, volume)?;
@@ -147,6 +151,7 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     set_up(&plan, output)?;
     let shell_note = stale_directory_note(folder);
     std::env::set_current_dir("/").map_err(failed)?;
+
     let hint = format!(
         "no file is lost; continue with {}, or undo the adoption with {}",
         Suggestion::cairn("adopt").path(folder).on(volume),
@@ -157,6 +162,7 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
         move_in::adopt(volume, folder, progress).map_err(|failure| failure.with_hint(&hint))
     })?;
     report_exceptions(&moved, output);
+
     if renew(folder).is_err() {
         for user in uses_below(folder).iter().filter(|one| one.kind == UseKind::WorkingDirectory) {
             output.note(&format!(
@@ -212,6 +218,7 @@ fn check_mounted(request: &Adopt, folder: &Path, volume: &Path) -> Result<()> {
     } else if Transition::Adopting.folder(volume)?.is_some() {
         return busy(format!("first run {}", Suggestion::cairn("umount").on(volume)));
     }
+
     let config = Settings::load(volume).map_err(usage)?;
     for url in &request.backends {
         let spec = BackendSpec::parse(url, &[]).map_err(usage)?;
@@ -242,6 +249,7 @@ fn set_up(plan: &Plan, output: &Output) -> Result<()> {
         Config::set_local(dir, &LocalChange { cache_bytes: None, ..local }).map_err(failed)?;
         Transition::begin_return(dir, &plan.folder)?;
     }
+
     ensure_keys(dir, &urls)?;
     if !exists {
         Volume::create(
@@ -251,11 +259,13 @@ fn set_up(plan: &Plan, output: &Output) -> Result<()> {
     } else if !urls.is_empty() {
         add_to_unmounted(dir, &Vec::from_iter(&urls), &StartOptions::new(Intent::Own))?;
     }
+
     let config = Settings::load(dir).map_err(usage)?;
     if exists && local != LocalChange::default() {
         check_local(&local, config.store.role, config.backends.len())?;
         Config::set_local(dir, &local).map_err(failed)?;
     }
+
     if config.policy() != plan.policy {
         Config::set_policy(dir, &plan.policy).map_err(failed)?;
     }
@@ -292,6 +302,7 @@ fn settled_status(volume: &Path, output: &Output) -> Result<VolumeStatus> {
             least_pending = status.queue.pending;
             since = Instant::now();
         }
+
         if status.state == VolumeState::Ok
             || since.elapsed() >= SETTLE_TIME
             || Shutdown::default().wait(STATUS_INTERVAL)
@@ -338,6 +349,7 @@ fn conclude(
     )];
     lines.extend((state == VolumeState::Ok).then(|| format!("Its state is ok. {summary}")));
     let config = Settings::load(volume).map_err(usage)?;
+
     // A disk that is always attached is likely to be lost with the machine.
     let is_attached = |spec: &&BackendSpec| spec.path().is_some() && !spec.is_removable();
     let is_share =
@@ -348,6 +360,7 @@ fn conclude(
         // Without `disk=`, the command also works with a disk that replaces this one.
         lines.extend(recovery_lines(&backend.unpinned().url, folder, volume));
     }
+
     let mountpoint = folder.display().to_string();
     let dir = named_path(volume).display().to_string();
     output.lines(&Adopted { mountpoint, volume: dir, files, bytes, state, moved }, &lines);

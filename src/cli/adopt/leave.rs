@@ -60,6 +60,7 @@ fn volume_of(request: &Leave, folder: &Path, is_mounted: bool) -> Result<Target>
     if request.volume.is_some() {
         return Target::of_volume(request.volume.clone());
     }
+
     let Some(volume) = remembered(folder) else {
         refuse_unknown_move(folder)?;
         return Err(not_found(format!(
@@ -84,6 +85,7 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
             transition.refuse(volume)?;
         }
     }
+
     let status = target.call(&GetStatus {}, output)?;
     let size = format!("{}, {}", counted(status.files, "file", "files"), ByteSize(status.bytes));
     let mut plan = vec![
@@ -104,12 +106,15 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     if is_mounted {
         unmount_volume(volume, folder)?;
     }
+
     if Transition::Left.folder(volume)?.is_none() {
         prepare(request, folder, volume, is_mounted, output)?;
     }
+
     Unit::of(folder)
         .and_then(|unit| unit.disable())
         .map_err(|error| failed(format!("cannot disable the folder's systemd unit: {error}")))?;
+
     let mut moved = Moved::default();
     if move_out::is_unfinished(volume) {
         move_out::become_cache(volume)?;
@@ -120,6 +125,7 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
             failure.with_hint(format!("fix the cause, then continue with {again}"))
         })?;
     }
+
     forget(folder).map_err(cannot_record)?;
     report_exceptions(&moved, output);
     let adopt = Suggestion::cairn("adopt").path(folder).on(volume);
@@ -128,6 +134,7 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
         format!("To protect it again with the same backends, run {adopt}."),
         format!("Delete {} and the backends when you no longer need their copies.", shown(volume)),
     ];
+
     let left = Left {
         folder: folder.display().to_string(),
         volume: named_path(volume).display().to_string(),
@@ -154,9 +161,11 @@ fn prepare(
     if was_mounted && let Err(error) = mount_existing(volume, folder, output) {
         output.note(&format!("cannot mount the volume again: {error}"));
     }
+
     if failure.code != ErrorCode::Degraded {
         return Err(failure);
     }
+
     let forced = Suggestion::cairn("leave --force").path(folder).on(volume);
     Err(failure.with_hint(format!("to go on without the backends, run {forced}")))
 }

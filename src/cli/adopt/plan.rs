@@ -58,6 +58,7 @@ fn can_return(volume: &Path, folder: &Path, urls: &[String]) -> bool {
     if !has_left(volume, folder) || own_volume(volume).is_err() {
         return false;
     }
+
     let known = Settings::load(volume).map(|all| all.config.backends).unwrap_or_default();
     // The user may have deleted the backend, to start over.
     let is_its_backend = |url: &String| {
@@ -93,6 +94,7 @@ pub(super) fn choose_volume(folder: &Path, urls: &[String]) -> Result<PathBuf> {
     if let Some(known) = remembered(folder).filter(is_its_own) {
         return with_same_owner(folder, &known);
     }
+
     let name = folder.file_name().ok_or_else(|| usage("the root directory cannot be adopted"))?;
     let data = base_directory("XDG_DATA_HOME", ".local/share").map_err(failed)?;
     let in_home = data.join("cairn").join(name);
@@ -105,12 +107,14 @@ pub(super) fn choose_volume(folder: &Path, urls: &[String]) -> Result<PathBuf> {
             && !overlaps(path, folder).map_err(failed)?
             && rustix::fs::access(existing(path), rustix::fs::Access::WRITE_OK).is_ok())
     };
+
     let first = match beside {
         Some(beside) if !suits(&in_home)? && suits(&beside)? && check_folder(&beside).is_ok() => {
             beside
         }
         _ => in_home,
     };
+
     let mut unused = first.clone();
     let mut number = 1;
     let mut former = None;
@@ -122,6 +126,7 @@ pub(super) fn choose_volume(folder: &Path, urls: &[String]) -> Result<PathBuf> {
         unused.clone_from(&first);
         unused.as_mut_os_string().push(format!("-{number}"));
     }
+
     Ok(former.unwrap_or(unused))
 }
 
@@ -131,9 +136,11 @@ fn is_resumed(folder: &Path, volume: &Path) -> Result<bool> {
     if !has_left(volume, folder) {
         Transition::Left.refuse(volume)?;
     }
+
     if Transition::Adopting.folder(volume)?.is_some_and(|other| other == folder) {
         return Ok(true);
     }
+
     Transition::Adopting.refuse(volume)?;
     if let Some(other) = remembered(folder).filter(|other| !is_same_directory(other, volume)) {
         Transition::Adopting.refuse(&other)?;
@@ -193,6 +200,7 @@ impl Plan {
             .map_err(|missing| failed(format!("{}; {}", missing.cause, missing.fix)))?;
         check_folder(&volume)?;
         refuse_shared(&volume)?;
+
         let is_resumed = is_resumed(&folder, &volume)?;
         let config = Identity::exists(&volume).then(|| Settings::load(&volume)).transpose();
         let config = config.map_err(usage)?.map(|all| all.config);
@@ -208,13 +216,16 @@ impl Plan {
                 )));
             }
         }
+
         if !is_resumed {
             refuse_own_needs(&folder, &[&backends[..], &added[..]].concat())?;
         }
+
         let is_return = has_left(&volume, &folder);
         if is_return && local.role.is_none() {
             local.role = config.as_ref().map(former_role);
         }
+
         let role = local.role.or(config.as_ref().map(|config| config.store.role));
         let role = role.unwrap_or(LocalRole::Replica);
         let policy = match config.as_ref().map(Config::policy) {
@@ -224,6 +235,7 @@ impl Plan {
         if config.is_none() {
             refuse_used_backends(urls, &folder, &volume)?;
         }
+
         let mut bar = output.progress();
         let survey = Survey::of(&folder, &mut |report| bar.show(&report))?;
         survey.refuse_obstacles()?;
@@ -242,6 +254,7 @@ impl Plan {
         } else {
             survey.bytes
         };
+
         let needed_bytes = duplicated + RESERVE_BYTES;
         let unexamined = |error| failed(format!("{}: {error}", shown(&folder)));
         let mount_flags = crate::fuse::restrictions_of(&folder).map_err(unexamined)?;
@@ -262,6 +275,7 @@ impl Plan {
             backends,
             needed_bytes,
         };
+
         // A resumed adoption has copied some of the files that the survey counts.
         if !is_resumed {
             plan.check_space(role)?;
@@ -275,6 +289,7 @@ impl Plan {
         if encryption_of(existing(&self.volume)).map_err(failed)?.is_some() {
             return Ok(None);
         }
+
         let is_whole = encryption_of(&self.folder).map_err(failed)?.is_some();
         let encrypted =
             self.survey.encrypted.as_ref().filter(|_| !is_whole).unwrap_or(&self.folder);
@@ -309,6 +324,7 @@ impl Plan {
                     .into(),
             );
         }
+
         if !self.mount_flags.is_empty() {
             lines.push(format!("Every mount keeps the folder's {}.", self.mount_flags.join(",")));
         }
@@ -327,6 +343,7 @@ impl Plan {
                 ByteSize(free)
             )));
         }
+
         if let Some(free) = free_inodes(existing(&self.volume)).filter(|free| *free < VOLUME_INODES)
         {
             return Err(failed(format!(
@@ -365,6 +382,7 @@ impl Plan {
             let secrecy = if spec.is_encrypted() { "encrypted" } else { "not encrypted" };
             format!("  backend  {} ({secrecy})", printable(&readable_url(&spec.without_auth().url)))
         }));
+
         let copies = counted(policy.target.into(), "copy", "copies");
         let free = ByteSize(available(volume)?);
         lines.extend([
@@ -388,22 +406,26 @@ impl Plan {
         if self.local.role == Some(LocalRole::Cache) {
             lines.push("The volume is a cache: only the backends keep every file.".into());
         }
+
         if survey.bytes > spare_bytes(existing(volume)).map_err(failed)? {
             lines.push(
                 "To save space they move in batches, so the folder is incomplete meanwhile.".into(),
             );
         }
+
         if device_of(volume)? != device_of(folder)? {
             lines.push(
                 "The volume is on another filesystem, so the files leave their present disk."
                     .into(),
             );
         }
+
         if !rustix::process::geteuid().is_root() {
             lines.push(
                 "Only you can enter the mount; one that root makes is open to other users.".into(),
             );
         }
+
         lines.extend(self.describe_protections()?);
         if survey.linked_outside > 0 {
             let files = counted(survey.linked_outside, "file has", "files have");
@@ -411,9 +433,11 @@ impl Plan {
                 "{files} hard links outside the folder, which become separate files."
             ));
         }
+
         if !survey.dropped.is_empty() {
             lines.push(format!("These extended attributes cannot be kept:{}", survey.dropped));
         }
+
         lines.extend([
             "While it is not mounted, only root can list or write to the folder, and sees it empty."
                 .into(),

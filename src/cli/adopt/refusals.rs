@@ -52,6 +52,7 @@ pub(super) fn refuse_other_folders_volume(
             "another mountpoint".to_owned()
         }
     };
+
     Err(usage(format!(
         "{} is the volume of {owner}, whose files would appear in {}\nhint: leave out --volume, and \
          the folder gets a volume of its own; to join the two, add --merge",
@@ -96,6 +97,7 @@ pub(super) fn refuse_own_needs(folder: &Path, backends: &[BackendSpec]) -> Resul
         let remedy = "move them out of the folder, and name that place in the backend's URL";
         needs.extend(credential_files(spec).into_iter().map(|file| (file, role.clone(), remedy)));
     }
+
     needs.push((
         program_path().map_err(failed)?,
         "program".to_owned(),

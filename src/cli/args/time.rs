@@ -20,6 +20,7 @@ fn compare_readings(text: &str, zone: &TimeZone, now: Timestamp) -> Result<Optio
     if utc_s == local_s {
         return Ok(None);
     }
+
     let here = local_time(&rfc3339(Timestamp { seconds: utc_s, nanoseconds: 0 }));
     let read = format!("{} has no time zone, so it is read as UTC, which is {here}", text.trim());
     let instead = format!("for local time, write '{}'", local.strftime("%F %T %:z"));
@@ -54,6 +55,7 @@ mod tests {
         {
             assert_eq!(compare(text), Ok(None), "{text}");
         }
+
         assert!(
             compare("1970-01-02 09:30").unwrap().unwrap().contains("'1970-01-02 09:30:00 +01:00'")
         );

@@ -60,6 +60,7 @@ pub(crate) fn parse(mut words: Vec<OsString>) -> Result<Arguments, ParseError> {
             matches = matches_of(&words).map_err(ParseError::Clap)?;
         }
     }
+
     Arguments::from_arg_matches_mut(&mut matches).map_err(ParseError::Clap)
 }
 
@@ -107,6 +108,7 @@ fn with_conventions(mut command: Command) -> Command {
             command = command.visible_alias(synonym);
         }
     }
+
     let expanding = |arg: Arg| {
         if is_path(&arg) {
             arg.value_parser(PathBufValueParser::new().try_map(expand_home))

@@ -290,6 +290,7 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
                 warn_of_import_limit(exported.blocks, output);
                 Ok(exported)
             };
+
             let out = OutputFile::open(&file)?;
             let prints_summary = !out.is_stdout();
             let exported = out.write(export)?;
@@ -322,6 +323,7 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
         BackendVerb::Login { url, client } => super::login::login(&url, client, output)?,
         BackendVerb::Test { url, make, volume } => super::test::test(&url, make, volume, output)?,
     }
+
     Ok(())
 }
 
@@ -344,6 +346,7 @@ fn replace(
     let target = Target::of_volume_or_path(mount, at.volume)?;
     request.url = request.url.map(|url| absolute(&url, id)).transpose()?;
     ensure_keys_of(&target, &request.url, output)?;
+
     let report = target.call(&request, output)?;
     print_move_report(&report, output);
     if let Some(versions) = report.unreachable_versions {
@@ -352,6 +355,7 @@ fn replace(
             counted(versions, "earlier version", "earlier versions")
         ));
     }
+
     if request.url.is_some() {
         note_safety_warnings(&target, output)?;
     }
@@ -374,6 +378,7 @@ fn set(id: String, mut words: Vec<String>, volume: Option<PathBuf>, output: &Out
             return Err(usage(format!("`{}` is given twice; keep one value", printable(key))));
         }
     }
+
     let target = Target::of_volume_or_path(mount, volume)?;
     let specs = Settings::load(target.volume()).map(|all| all.config.backends).unwrap_or_default();
     // The volume reports an unknown backend or an invalid setting.
@@ -384,6 +389,7 @@ fn set(id: String, mut words: Vec<String>, volume: Option<PathBuf>, output: &Out
     if converts {
         ensure_keys_of(&target, new.as_ref().map(|spec| &spec.url), output)?;
     }
+
     let response = target.call(&request, output)?;
     output.lines(&response, &[text::changed(&response)]);
     response.warning.iter().for_each(|warning| output.note(&format!("warning: {warning}")));
@@ -418,6 +424,7 @@ fn add(address: &str, id: Option<&BackendId>, target: &Target, output: &Output) 
     ensure_keys_of(target, [&request.url], output)?;
     let added = target.call(&request, output)?;
     print_added(&added, output);
+
     let is_derived = !added.moved && BackendSpec::given_id(&request.url).map_err(usage)?.is_none();
     let base = BackendSpec::parse(&request.url, &[]).map_err(usage)?.id;
     // Derived IDs are released behaviour that scripts rely on, so a poor one is only pointed out.
@@ -442,6 +449,7 @@ fn print_added(added: &AddedBackend, output: &Output) {
              another disk or, if they do fail separately, run `cairn backend set {id} domain=NAME`"
         ));
     }
+
     // At a terminal, the user has just confirmed that warning.
     let is_new = |note: &&String| !is_interactive() || !note.contains("plaintext");
     added.notes.iter().filter(is_new).for_each(|note| output.note(note));

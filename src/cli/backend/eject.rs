@@ -74,6 +74,7 @@ fn folder_with(name: &str) -> Result<Option<Target>> {
             _ => found = Some((target, disk)),
         }
     }
+
     Ok(found.map(|(target, _)| target))
 }
 
@@ -100,12 +101,14 @@ fn eject_from(
         if is_down != request.undo {
             continue;
         }
+
         match folder.target.call(&EjectBackend { id, ..*request }, output) {
             Ok(backend) => ejected.push(backend),
             Err(error) if is_down && error.code == ErrorCode::Degraded => {}
             Err(error) => return Err(output.failure(&error)),
         }
     }
+
     Ok(ejected)
 }
 
@@ -168,6 +171,7 @@ pub(super) fn eject(
             shown(&target.mountpoint().unwrap_or(target.volume().into())),
             lines[0]
         );
+
         lines.extend(
             others
                 .iter()
@@ -177,6 +181,7 @@ pub(super) fn eject(
             (named.ejected && failure.is_none()).then(|| "The disk can be unmounted.".to_owned()),
         );
     }
+
     output.lines(&Ejected { named, others }, &lines);
     failure.map_or(Ok(()), Err)
 }

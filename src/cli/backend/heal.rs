@@ -22,6 +22,7 @@ pub(crate) fn heal(args: Heal, output: &Output) -> Result<()> {
     if let Some(id) = &args.backend {
         scope = format!("{scope} with a copy on {}", printable(id));
     }
+
     let request = heal::Heal { backend: args.backend, path, wait: args.wait };
     let report = target.call(&request, output)?;
     let due = files(report.due);
@@ -46,6 +47,7 @@ pub(crate) fn trim(target: MountOrVolume, wait: bool, output: &Output) -> Result
     if path.is_some() {
         output.note("trimming applies to the whole volume, not only to that path");
     }
+
     let report = target.call(&Trim { wait }, output)?;
     let due = files(report.due);
     let text = match (report.due, wait) {

@@ -30,6 +30,7 @@ pub(super) fn login(url: &str, client: Option<PathBuf>, output: &Output) -> Resu
         None if !login.file().exists() => Some(ask_for_client()?),
         client => client,
     };
+
     output.note(
         "open the link below in a browser on this machine; on a server, connect with `ssh -L \
          53682:127.0.0.1:53682` first",
@@ -38,6 +39,7 @@ pub(super) fn login(url: &str, client: Option<PathBuf>, output: &Output) -> Resu
         ErrorKind::Invalid => usage(error),
         _ => failed(error),
     })?;
+
     let config = login.file().to_owned();
     let lines = [
         format!("Signed in. The token is in {}.", config.display()),

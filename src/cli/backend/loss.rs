@@ -27,6 +27,7 @@ pub(crate) fn simulate(args: SimulateLoss, output: &Output) -> Result<()> {
     if ids.is_empty() {
         return Err(usage("name a backend before the mount: `cairn simulate-loss BACKEND MOUNT`"));
     }
+
     let target = Target::of_volume_or_path(mount.map(PathBuf::from), args.volume)?;
     let report = target.call(&heal::SimulateLoss { ids }, output)?;
     output.lines(&report, &lines(&report));
@@ -65,6 +66,7 @@ fn lines(report: &LossReport) -> Vec<String> {
         (0, _) => format!("Without {gone}, data might be lost."),
         _ => format!("Without {gone}, {} would be lost.", amount(&report.lost)),
     }];
+
     let including = if report.lost.contents > 0 { ", including lost files" } else { "" };
     let below_min = format!("would fall below the minimum number of copies{including}");
     let below_target = format!("would fall below the target{including}");
@@ -78,11 +80,13 @@ fn lines(report: &LossReport) -> Vec<String> {
             lines.push(format!("{} {effect}.", amount(tally)));
         }
     }
+
     if report.lost_versions > 0 {
         let versions = counted(report.lost_versions, "earlier version", "earlier versions");
         let size = ByteSize(report.lost_version_bytes);
         lines.push(format!("The restore points would lose {versions} ({size})."));
     }
+
     lines.extend(heal_lines(report));
     lines.extend(unplaced_lines(&report.heal));
     if !report.paths.is_empty() {
@@ -93,6 +97,7 @@ fn lines(report: &LossReport) -> Vec<String> {
         lines.push(String::new());
         lines.extend(table.lines());
     }
+
     if !report.paths_of_all_files {
         lines.push("The list of paths may be incomplete: not all files were scanned.".into());
     }
@@ -103,6 +108,7 @@ fn heal_lines(LossReport { heal, cost, .. }: &LossReport) -> Vec<String> {
     if heal.copies == 0 {
         return Vec::new();
     }
+
     let count = copies(heal.copies);
     let size = ByteSize(heal.bytes);
     let mut lines = vec![String::new(), format!("Healing would create {count} ({size}):")];
@@ -111,6 +117,7 @@ fn heal_lines(LossReport { heal, cost, .. }: &LossReport) -> Vec<String> {
         copies: share.copies,
         bytes: share.bytes,
     });
+
     lines.extend(totals_lines("BACKEND", &shares.collect::<Vec<_>>()));
     lines.push(match heal.seconds {
         Some(s) => format!("It would take about {}.", format_duration(Duration::from_secs(s))),
@@ -120,6 +127,7 @@ fn heal_lines(LossReport { heal, cost, .. }: &LossReport) -> Vec<String> {
             joined(&heal.not_measured)
         ),
     });
+
     if cost.once != "0" || cost.per_month != "0" {
         lines.push(format!("It would cost {} once and {} a month.", cost.once, cost.per_month));
     }
@@ -130,6 +138,7 @@ fn unplaced_lines(heal: &HealEstimate) -> Vec<String> {
     if heal.unplaced_copies == 0 {
         return Vec::new();
     }
+
     let count = copies(heal.unplaced_copies);
     let size = ByteSize(heal.unplaced_bytes);
     let mut lines = vec![

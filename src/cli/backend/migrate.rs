@@ -21,6 +21,7 @@ fn summary(report: &MigrationReport) -> String {
         (Some(from), Some(to)) => format!("from {from} to {to}"),
         _ => "to emptier backends".to_owned(),
     };
+
     let moved = format!("{} ({})", copies(job.moved), ByteSize(job.moved_bytes));
     let left = format!("{} ({})", copies(job.left), ByteSize(job.left_bytes));
     let replaced = job.from.as_ref().zip(job.to.as_ref()).filter(|_| job.kind == "replace");
@@ -62,10 +63,12 @@ fn note_unmoved(report: &MigrationReport, output: &Output) {
         let count = counted(*count, "copy stays", "copies stay");
         output.note(&format!("{count} in place: {}", plain_reason(reason)));
     }
+
     for (reason, count) in &report.job.waits {
         let count = counted(*count, "copy has", "copies have");
         output.note(&format!("{count} to wait: {}", plain_reason(reason)));
     }
+
     if report.dry_run {
         output.note("this was a dry run: nothing was changed");
     }
@@ -80,6 +83,7 @@ pub(crate) fn migrate(args: Migrate, output: &Output) -> Result<()> {
         }
         (None, mount) => resolve_scope(mount, args.volume)?,
     };
+
     let MoveOptions { wait, dry_run, stop } = args.options;
     let from = args.from;
     let to = args.to;

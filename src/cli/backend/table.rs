@@ -36,9 +36,11 @@ fn remarks(backend: &Location) -> Vec<String> {
     if !backend.last_error.is_empty() {
         remarks.push(printable(&backend.last_error));
     }
+
     if backend.is(|one| one.stopped) {
         remarks.push("reached its stop= threshold and accepts no new copies".into());
     }
+
     if let Some(cache) = backend.cache() {
         remarks.push(format!(
             "limit {}: {} evictable, {} awaiting copies, {} awaiting verification",
@@ -49,6 +51,7 @@ fn remarks(backend: &Location) -> Vec<String> {
         ));
         remarks.extend(cache.above_budget.iter().map(|why| format!("{why}; writes continue")));
     }
+
     if !backend.is_counted() {
         remarks.push("copies on this backend do not count toward the policy".into());
     }
@@ -74,12 +77,14 @@ pub(crate) fn print_table(locations: &[Location]) {
     let is_any_encrypted = locations.iter().any(|location| location.privacy().0.is_some());
     let mut headers = vec!["BACKEND", "KIND", "STATE", "COPIES", "USED", "CAPACITY", "URL"];
     headers.extend(is_any_encrypted.then_some("ENCRYPTION"));
+
     let mut table = Table::new(&headers).right_align(&[3, 4, 5]);
     let mut notes = Vec::new();
     for backend in locations {
         let id = printable(&backend.id);
         let remarks = remarks(backend).into_iter().chain(encryption_remark(backend));
         notes.extend(remarks.map(|remark| format!("{id}: {remark}")));
+
         let mut row = vec![
             id,
             printable(&backend.kind),
@@ -92,6 +97,7 @@ pub(crate) fn print_table(locations: &[Location]) {
         row.extend(is_any_encrypted.then(|| encryption_label(backend)));
         table.row(row);
     }
+
     let gap = (!notes.is_empty()).then(String::new);
     for text in table.lines().into_iter().chain(gap).chain(notes) {
         line(&text);
@@ -118,6 +124,7 @@ pub(super) fn detail_lines(backend: &Location) -> Vec<String> {
         ("Storage cost", storage.map(|cost| format!("{cost} a month"))),
         ("Request cost", requests.map(|s| format!("{s} this month"))),
     ];
+
     let rows = rows.into_iter().filter_map(|(label, value)| Some((label, value?)));
     let notes = remarks(backend).into_iter().map(|remark| ("Note", remark));
     rows.chain(notes).map(|(label, value)| format!("{:16}{value}", format!("{label}:"))).collect()

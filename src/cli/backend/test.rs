@@ -23,10 +23,12 @@ pub(super) fn test(
         Some(report) => report,
         None => self_test(backend, make)?,
     };
+
     let mut table = Table::new(&["STEP", "RESULT", "TIME"]).right_align(&[2]);
     for step in &report.steps {
         table.row(vec![step.step.clone(), "ok".into(), format!("{:.1} ms", step.ms)]);
     }
+
     let mut lines = table.lines();
     lines.push(format!("{} passed all {} steps.", shown_url(&report.url), report.steps.len()));
     output.lines(&report, &lines);
@@ -45,6 +47,7 @@ fn test_by_id(
     if word.parse::<BackendId>().is_err() {
         return Ok(None);
     }
+
     // A bare name can also be a directory, and testing that needs no volume.
     let is_directory = make || Path::new(word).is_dir();
     let is_named = volume.is_some();
@@ -52,6 +55,7 @@ fn test_by_id(
         Err(_) if is_directory && !is_named => return Ok(None),
         target => target?,
     };
+
     let locations = target.call(&ListBackends {}, output)?;
     let backends = || locations.iter().filter(|location| location.id != "local");
     match backends().find(|backend| backend.id == word) {

@@ -45,6 +45,7 @@ pub(super) fn removed(backend: &RemovedBackend) -> Vec<String> {
         let count = files(backend.last_copies_given_up);
         lines.push(format!("It held the last verified copy of {count}."));
     }
+
     if backend.given_up_versions > 0 {
         let count = counted(backend.given_up_versions, "earlier version", "earlier versions");
         lines.push(format!("The restore points have lost {count} that only it held."));
@@ -65,6 +66,7 @@ pub(super) fn ejected(backend: &EjectedBackend, is_disk_free: bool) -> String {
     if !backend.ejected {
         return format!("The backend {id} is in use again.");
     }
+
     let state = match backend.missing_files {
         _ if backend.complete => "It has every file".to_owned(),
         0 => "It lacks the latest changes".to_owned(),
@@ -104,6 +106,7 @@ pub(super) fn drain_preview(preview: &DrainPreview) -> Vec<String> {
     if preview.copies == 0 {
         return vec![format!("The backend {id} holds no copies, so nothing would move.")];
     }
+
     let held = copies(preview.copies);
     let size = ByteSize(preview.bytes);
     let mut lines =
@@ -120,6 +123,7 @@ pub(super) fn drain_preview(preview: &DrainPreview) -> Vec<String> {
             lines.push(format!("Affected files include {}", preview.blocked_paths.join(", ")));
         }
     }
+
     if !preview.destinations.is_empty() {
         lines.push("Draining it would create these copies:".into());
         lines.extend(totals_lines("BACKEND", &preview.destinations));
@@ -142,6 +146,7 @@ pub(super) fn adopted(report: &AdoptionReport) -> Vec<String> {
             grouped(report.incomplete)
         ),
     ];
+
     if report.archives > 0 {
         lines.push(format!("Read {}.", counted(report.archives as u64, "archive", "archives")));
     }

@@ -288,6 +288,7 @@ impl KeepArguments {
         if let Some((_, Some(note))) = &self.keep_within {
             output.note(note);
         }
+
         Retention {
             last: self.keep_last.unwrap_or(0),
             hourly: self.keep_hourly.unwrap_or(0),
@@ -365,10 +366,12 @@ impl KeyArguments {
                 }
                 value => value.ok(),
             };
+
             credentials.is_comment =
                 credentials.passphrase.as_deref().is_some_and(starts_with_comment);
             credentials.check()?;
         }
+
         Ok(credentials)
     }
 }

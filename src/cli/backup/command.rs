@@ -108,11 +108,13 @@ fn renew(from: &str, stop: bool, volume: Option<PathBuf>, output: &Output) -> Re
             Err(error) if was_known => output.note(&format!("warning: {error}")),
             Err(error) => return Err(error),
         }
+
         let sentence =
             format!("The locks of {target} are not renewed until the next backup with lock=.");
         output.sentence(&RenewedLocks { locked_until: None }, &sentence);
         return Ok(());
     }
+
     let renewed = locks::renew(&target)?;
     users.for_each(|one| one.note_renewal(&target, renewed));
     let until = humantime::format_rfc3339_seconds(renewed.until()).to_string();
@@ -132,6 +134,7 @@ fn drill_backups(
     if manifests.is_empty() {
         manifests.push(target.select(at)?);
     }
+
     // A signal ends the drill by an error, so that its files are deleted.
     let terminated = termination_flag()?;
     let mut outcome = Ok(());
@@ -140,6 +143,7 @@ fn drill_backups(
             drill(&target, manifest, scratch, progress)
         })?;
         output.lines(&drilled, &text::drilled(&drilled, target.has_met_archived()));
+
         let is_source = |dir: &PathBuf| {
             Identity::load(dir).is_ok_and(|one| one.id.to_string() == manifest.volume)
         };
@@ -152,6 +156,7 @@ fn drill_backups(
         }
         outcome = outcome.and(restore_outcome(&drilled));
     }
+
     outcome.map_err(|error| target.explain_damage(error))
 }
 
@@ -164,12 +169,14 @@ fn create(arguments: Create, output: &Output) -> Result<()> {
         let remedy = "set CAIRN_BACKUP_PASSPHRASE, or pass --passphrase-file or --encrypt-to";
         warn_of_plaintext_backup(volume.volume(), remedy, output);
     }
+
     if let Location::Backend(url) = &target
         && credentials.is_empty()
         && let Some(warning) = public_warning(&BackendSpec::parse(url, &[]).map_err(usage)?)
     {
         output.note(&warning);
     }
+
     let exclude = arguments.exclusions.patterns(Some(&arguments.path));
     let from_file = arguments.exclusions.patterns_of_file(Some(&arguments.path), output)?;
     let options = create::Options {
@@ -180,11 +187,13 @@ fn create(arguments: Create, output: &Output) -> Result<()> {
         split: arguments.split.map(|size| size.0),
         ..create::Options::default()
     };
+
     let backend = arguments.backend;
     let request = CreateBackup { path, target, backend, options, credentials };
     let created = volume.call(&request, output)?;
     output.lines(&created, &text::created(&created, &request.target));
     warn_of_shared_disk(&request.target, &volume, output);
+
     if created.unreadable.count > 0 {
         return Err(Error::new(
             ErrorCode::Damaged,
@@ -195,6 +204,7 @@ fn create(arguments: Create, output: &Output) -> Result<()> {
             ),
         ));
     }
+
     Ok(())
 }
 
@@ -215,6 +225,7 @@ fn files(target: &Repository, at: Option<&str>, path: &[u8], output: &Output) ->
             _ => {}
         }
     }
+
     if damaged > 0 {
         let text = format!("{} damaged", counted(damaged, "directory is", "directories are"));
         return Err(Error::new(ErrorCode::Damaged, text));
@@ -259,9 +270,11 @@ fn restore(arguments: Restore, output: &Output) -> Result<()> {
         // This explains the refusal, if the mount is another user's.
         own_volume(dir)?;
     }
+
     if let Some(id) = &arguments.backend {
         check_backend(volume.as_ref(), id, output)?;
     }
+
     let inner = |paths: &[PathBuf]| paths.iter().map(|path| path_in_backup(path)).collect();
     let options = restore::Options {
         include: inner(&arguments.include),
@@ -270,6 +283,7 @@ fn restore(arguments: Restore, output: &Output) -> Result<()> {
         into_mount: volume.is_some(),
         ..restore::Options::new(destination)
     };
+
     let mount = volume.as_deref().map(Mount::of).transpose()?;
     let grafter = mount.as_ref().map(|mount| mount as &dyn Grafter);
     let mut restored = with_progress(output, None, |progress| {
@@ -282,11 +296,13 @@ fn restore(arguments: Restore, output: &Output) -> Result<()> {
             restored.warnings.add(shown(&directory).as_bytes(), reason);
         }
     }
+
     let synced = mount.map_or(Ok(()), |mount| mount.await_copies(&options.destination, output));
     output.lines(
         &restored,
         &text::restored(&restored, &manifest, &options.destination, target.has_met_archived()),
     );
+
     if let Some(id) = arguments.backend {
         let (volume, path) = Target::of_path(&options.destination.canonicalize().map_err(failed)?)?;
         let request =
@@ -310,6 +326,7 @@ fn restore_outcome(restored: &Restored) -> Result<()> {
             ),
         ));
     }
+
     if restored.failed.count > 0 {
         return Err(failed(format!("{} could not be restored", paths(restored.failed.count))));
     }
@@ -351,6 +368,7 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<()> {
             if verified.is_sound() {
                 return Ok(());
             }
+
             let hint = if verified.backups.iter().all(check::BackupState::is_whole) {
                 "no backup depends on the damage, and `cairn backup prune` removes it"
             } else {

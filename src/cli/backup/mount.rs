@@ -46,6 +46,7 @@ impl Mount {
                 obstacle: obstacle.into(),
             });
         };
+
         let profile = Identity::load(&dir)?.profile.parse().map_err(failed)?;
         let target = Target::of_volume(Some(volume.to_owned()))?;
         Ok(Self { target: Some(target), profile, obstacle: OnceCell::new() })

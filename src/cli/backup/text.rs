@@ -22,6 +22,7 @@ fn add_problems(lines: &mut Vec<String>, title: &str, problems: &Problems) {
     if problems.count == 0 {
         return;
     }
+
     lines.push(format!("{title} ({}):", grouped(problems.count)));
     let shown = problems.first.iter().take(SHOWN_PATHS);
     lines
@@ -35,6 +36,7 @@ pub(super) fn listed(listed: &ListedBackups) -> Vec<String> {
     if listed.backups.is_empty() {
         return vec!["The target has no backups.".into()];
     }
+
     let mut table =
         Table::new(&["ID", "CREATED", "FILES", "SIZE", "PATH", "NOTE"]).right_align(&[2, 3]);
     for backup in &listed.backups {
@@ -46,6 +48,7 @@ pub(super) fn listed(listed: &ListedBackups) -> Vec<String> {
             unreadable.map(|count| format!("lacks {}", counted(count, "file", "files"))),
             backup.damage.as_ref().map(|reason| format!("damaged: {reason}")),
         ];
+
         table.row(vec![
             printable(&backup.id),
             or_dash(backup.created.as_deref().map(local_time)),
@@ -55,6 +58,7 @@ pub(super) fn listed(listed: &ListedBackups) -> Vec<String> {
             printable(&notes.into_iter().flatten().collect::<Vec<_>>().join(", ")),
         ]);
     }
+
     table.lines()
 }
 
@@ -89,6 +93,7 @@ pub(super) fn created(created: &Created, target: &Location) -> Vec<String> {
             if created.encrypted { "encrypted" } else { "not encrypted" }
         ),
     ];
+
     lines.extend(created.locked_until.as_deref().map(locked));
     if created.unknown_parts > 0 {
         lines.push(format!(
@@ -96,6 +101,7 @@ pub(super) fn created(created: &Created, target: &Location) -> Vec<String> {
             counted(created.unknown_parts, "existing part", "existing parts")
         ));
     }
+
     if created.unavailable_parts > 0 {
         lines.push(format!(
             "{} archived or gone. This backup does not depend on that data; `cairn backup verify` \
@@ -103,9 +109,11 @@ pub(super) fn created(created: &Created, target: &Location) -> Vec<String> {
             counted(created.unavailable_parts, "existing part is", "existing parts are")
         ));
     }
+
     if created.excluded > 0 {
         lines.push(format!("Excluded {}.", counted(created.excluded, "path", "paths")));
     }
+
     add_problems(&mut lines, "Only Cairn can restore these, not `ipfs get`", &created.long_names);
     add_problems(&mut lines, "Not backed up", &created.unreadable);
     lines
@@ -122,10 +130,12 @@ pub(super) fn verified(verified: &Verified, has_archived: bool) -> Vec<String> {
     if verified.rebuilt_indexes > 0 {
         lines.push(format!("Rebuilt {}.", counted(verified.rebuilt_indexes, "index", "indexes")));
     }
+
     if verified.repaired_copies > 0 {
         let copies = counted(verified.repaired_copies, "copy", "copies");
         lines.push(format!("Repaired {copies} of heads, keys and settings."));
     }
+
     if verified.possibly_inconsistent > 0 {
         lines.push(format!(
             "{} by Cairn 0.1.0. If the volume was in use then, files that were being written may be \
@@ -133,6 +143,7 @@ pub(super) fn verified(verified: &Verified, has_archived: bool) -> Vec<String> {
             counted(verified.possibly_inconsistent, "backup was made", "backups were made")
         ));
     }
+
     add_problems(&mut lines, parts_title(has_archived), &verified.damaged_parts);
     for backup in &verified.backups {
         let title = format!("Paths that {} cannot restore", printable(&backup.id));
@@ -140,6 +151,7 @@ pub(super) fn verified(verified: &Verified, has_archived: bool) -> Vec<String> {
         let title = format!("Paths of {} that only Cairn can restore", printable(&backup.id));
         add_problems(&mut lines, &title, &backup.lost_nodes);
     }
+
     let whole = verified.backups.iter().filter(|backup| backup.is_whole()).count();
     let all = counted(verified.backups.len() as u64, "backup", "backups");
     lines.push(match verified.backups.len() - whole {
@@ -185,10 +197,12 @@ pub(super) fn restored(
             counted(restored.unchanged, "file was", "files were")
         ));
     }
+
     if restored.renamed > 0 {
         let names = counted(restored.renamed, "name was", "names were");
         lines.push(format!("{names} taken; the backup's version is beside each as NAME.restored."));
     }
+
     if restored.unapplied_rules > 0 {
         let rules =
             counted(restored.unapplied_rules, "policy or quota was", "policies and quotas were");
@@ -215,6 +229,7 @@ pub(super) fn pruned(pruned: &Pruned) -> Vec<String> {
         let action = if backup.kept_by.is_empty() { "remove" } else { "keep" };
         table.row(vec![printable(&backup.id), action.into(), backup.kept_by.join(", ")]);
     }
+
     let mut lines = table.lines();
     let removed = pruned.backups.iter().filter(|backup| backup.kept_by.is_empty()).count();
     lines.push(format!(
@@ -223,6 +238,7 @@ pub(super) fn pruned(pruned: &Pruned) -> Vec<String> {
         counted(removed as u64, "backup", "backups"),
         ByteSize(pruned.freed_bytes)
     ));
+
     if pruned.skipped_parts > 0 {
         lines.push(format!(
             "{} not rewritten; pass all of the target's --encrypt-to keys to free that space.",

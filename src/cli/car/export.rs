@@ -73,6 +73,7 @@ fn export_pieces(
         }
         opened => opened,
     };
+
     let directory = directory.map_err(|error| failure(dir, error))?;
     if directory.itself().read_dir().map_err(|e| failure(dir, e))?.next().is_some() {
         return Err(usage(format!(
@@ -80,9 +81,11 @@ fn export_pieces(
             shown(dir)
         )));
     }
+
     let opened = File::open(directory.itself()).map_err(|e| failure(dir, e))?;
     let done =
         target.call(&ExportPieces { path: inner, fd: opened.as_raw_fd(), piece_size }, output)?;
+
     // The directory may be new too.
     rustix::fs::syncfs(&opened).map_err(|error| failure(dir, error.into()))?;
     let pieces = counted(done.pieces, "piece", "pieces");
@@ -118,6 +121,7 @@ fn export_car(arguments: ExportArguments, output: &Output) -> Result<()> {
         ];
         output.lines(&exported, &lines);
     }
+
     warn_of_import_limit(exported.blocks, output);
     if !metadata {
         output.note(
@@ -125,6 +129,7 @@ fn export_car(arguments: ExportArguments, output: &Output) -> Result<()> {
              by all; --metadata keeps them, with times, xattrs, hard links and special files",
         );
     }
+
     if exported.unrestored_rules > 0 {
         output.note(&format!(
             "an import does not restore the tree's {}; `cairn backup` keeps them",

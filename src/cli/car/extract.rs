@@ -113,11 +113,13 @@ pub(super) fn extract(arguments: &ExtractArguments, output: &Output) -> Result<(
     if let Some(text) = absent.as_ref().filter(|_| is_worse) {
         output.note(text);
     }
+
     salvage_outcome(
         &done.damaged,
         if done.failed.count > 0 { "intact" } else { "extracted" },
         output,
     )?;
+
     if done.failed.count > 0 {
         return Err(failed(format!(
             "{} not created",
@@ -167,6 +169,7 @@ pub(super) fn list_paths(inputs: &Inputs<'_>, output: &Output) -> Result<()> {
             path,
             size: link.map_or(0, |link| link.size),
         };
+
         if !row.path.is_empty() && !output.printed_json(&row) {
             line(&format!(
                 "{}{}",

@@ -24,6 +24,7 @@ pub(super) fn archives_in(arguments: &[PathBuf]) -> Result<Vec<PathBuf>> {
             archives.push(path.clone());
             continue;
         }
+
         let mut found = Vec::new();
         for entry in path.read_dir().map_err(|e| failure(path, e))? {
             let entry = entry.map_err(|e| failure(path, e))?;
@@ -33,6 +34,7 @@ pub(super) fn archives_in(arguments: &[PathBuf]) -> Result<Vec<PathBuf>> {
                 found.push(entry.path());
             }
         }
+
         if found.is_empty() {
             return Err(not_found(format!(
                 "{} has no files named *.car, *.car.zst or *.car.gz",
@@ -42,6 +44,7 @@ pub(super) fn archives_in(arguments: &[PathBuf]) -> Result<Vec<PathBuf>> {
         found.sort();
         archives.extend(found);
     }
+
     Ok(archives)
 }
 
@@ -55,6 +58,7 @@ pub(super) fn print_problems(title: &str, problems: &Problems, output: &Output) 
     if output.is_json() {
         return;
     }
+
     for problem in &problems.first {
         print_stderr(format_args!(
             "cairn: {title} {}: {}",
@@ -62,6 +66,7 @@ pub(super) fn print_problems(title: &str, problems: &Problems, output: &Output) 
             printable(&problem.reason)
         ));
     }
+
     let unlisted = problems.count - problems.first.len() as u64;
     if unlisted > 0 {
         print_stderr(format_args!("cairn: and {} more", grouped(unlisted)));

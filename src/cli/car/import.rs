@@ -83,6 +83,7 @@ pub(in crate::cli) fn import(arguments: ImportArguments, output: &Output) -> Res
         limit.current = limit.maximum;
         setrlimit(Resource::Nofile, limit).map_err(failed)?;
     }
+
     let inputs =
         files.iter().map(|file| open(file, target.volume())).collect::<Result<Vec<_>, _>>()?;
     let mut fds = inputs.iter().map(AsRawFd::as_raw_fd);

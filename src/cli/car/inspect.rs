@@ -51,10 +51,12 @@ impl Verification {
             lines
                 .push("It names no root, so missing blocks cannot be detected; use --root.".into());
         }
+
         if self.duplicates > 0 {
             let count = counted(self.duplicates, "duplicate block", "duplicate blocks");
             lines.push(format!("It has {count}."));
         }
+
         if let Some(first) = self.extra.first() {
             lines.push(format!("It has blocks that are under no root, such as {first}."));
         }
@@ -78,6 +80,7 @@ fn list(file: &Path, output: &Output) -> Result<()> {
         // Scripts read the listing from a pipe, so only a terminal gets a header.
         add(format_args!("{:59} {:>12} {:>9}\n", "CID", "OFFSET", "BYTES"))?;
     }
+
     while let Some(section) = reader.next_section().map_err(damaged)? {
         let cid = section.cid.to_string();
         let offset = section.offset;
@@ -89,9 +92,11 @@ fn list(file: &Path, output: &Output) -> Result<()> {
             add(format_args!("{cid} {offset:>12} {bytes:>9}\n"))?;
         }
     }
+
     if is_json {
         add(format_args!("]\n"))?;
     }
+
     let mut listing = listing.into_inner().map_err(failed)?;
     listing.rewind().map_err(failed)?;
     match std::io::copy(&mut listing, &mut std::io::stdout().lock()) {

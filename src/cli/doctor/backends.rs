@@ -55,6 +55,7 @@ fn fix_for(spec: &BackendSpec, error: &BackendError) -> String {
     if error.message.contains("RequestTimeTooSkewed") {
         return CLOCK_FIX.to_owned();
     }
+
     match error.kind {
         ErrorKind::Denied | ErrorKind::ReadOnly if is_directory => {
             format!("make the directory writable for this user, {retry}")
@@ -82,6 +83,7 @@ fn check_node_store(name: &str, node: &str, daemon: Option<&Location>) -> Findin
             "mount the volume with --cluster",
         );
     };
+
     let fix = format!(
         "check the mount and the disk of node \"{node}\"; see {}",
         Suggestion::cairn("cluster status")
@@ -111,11 +113,13 @@ fn check_backend(
     if let Some(node) = node_of(&spec.url) {
         return check_node_store(&name, node, daemon);
     }
+
     let probed = match probe(if read_only { spec.read_only() } else { spec.clone() }, keys.clone())
     {
         Ok(probed) => probed,
         Err(error) => return check.error(&error, &fix_for(spec, &error)),
     };
+
     if let Some(daemon) = daemon.filter(|daemon| daemon.state == BackendState::Down) {
         return check.problem(
             format!("reachable from here, but not from the mount: {}", daemon.last_error),
@@ -125,10 +129,12 @@ fn check_backend(
             ),
         );
     }
+
     if !probed.is_writable && !read_only {
         let error = BackendError::new(ErrorKind::ReadOnly, "readable, but not writable");
         return check.error(&error, &fix_for(spec, &error));
     }
+
     let access = if read_only { "readable (set to read-only)" } else { "readable and writable" };
     let Usage { available_bytes, capacity_bytes, .. } = probed.usage;
     let Some(free) = available_bytes else { return check.ok(access) };
@@ -148,6 +154,7 @@ fn shared_domains(locations: &[Location]) -> Vec<Finding> {
             by_domain.entry(domain).or_default().push(&location.id);
         }
     }
+
     let warn = |(domain, ids): (&str, Vec<&str>)| {
         let id = ids.iter().rfind(|id| **id != "local").unwrap_or(&"ID");
         let replace = Suggestion::cairn("backend replace").arg(id).words("URL");
@@ -172,6 +179,7 @@ pub(super) fn all(
         let fix = format!("run {}", Suggestion::cairn("backend add URL"));
         return vec![Check("backends").warning(detail, fix)];
     }
+
     let mut findings = in_parallel(specs, |spec| {
         // A probe would write to a disk that has been ejected.
         let mut unplugged = safety.into_iter().flat_map(|safety| &safety.unplugged);
@@ -181,6 +189,7 @@ pub(super) fn all(
         let known = locations.iter().find(|location| location.id == spec.id.as_str());
         check_backend(spec, known, keys, is_mounted)
     });
+
     findings.extend(shared_domains(locations));
     let fix = "accept it as shown, or remove the backend";
     let public = specs.iter().filter_map(public_warning);

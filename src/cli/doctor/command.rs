@@ -49,6 +49,7 @@ pub(crate) fn doctor(arguments: Doctor, output: &Output) -> Result<()> {
     let target = Target::of_volume_or_path(mountpoint, volume).map(Target::for_monitoring);
     let last_written = target.as_ref().ok().and_then(|target| last_written(target.volume()));
     checks.push(host::clock(SystemClock.now(), last_written, host::is_clock_synchronised()));
+
     match (target, named) {
         (Ok(target), _) => {
             let findings = check_volume(&target, output).into_iter();
@@ -65,6 +66,7 @@ pub(crate) fn doctor(arguments: Doctor, output: &Output) -> Result<()> {
             checks.push(Check("volume").error(failure, &fix));
         }
     }
+
     let count = |outcome| checks.iter().filter(|check| check.outcome == outcome).count() as u64;
     let report =
         Report { problems: count(Outcome::Problem), warnings: count(Outcome::Warning), checks };
@@ -86,6 +88,7 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
     if permissions.outcome == Outcome::Problem {
         return vec![permissions];
     }
+
     let mut checks = vec![
         permissions,
         directory::filesystem(dir),
@@ -99,10 +102,12 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
             return checks;
         }
     };
+
     checks.push(Check("settings").ok("cairn.toml is valid"));
     let is_mounted = Lock::is_held(dir);
     let status = target.call(&GetStatus {}, output);
     let locations = status.as_ref().map_or(&[][..], |status| &status.backends);
+
     // A follower that cannot be elected needs no write access.
     let follows = |status: &VolumeStatus| status.safety.iter().any(|all| all.following.is_some());
     let only_reads = status.as_ref().is_ok_and(follows) && !can_be_elected(target, output);
@@ -114,6 +119,7 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
         &KeyStore::of_volume(dir),
         is_mounted,
     ));
+
     checks.push(match &status {
         Ok(_) if !is_mounted && config.backends.iter().any(|spec| node_of(&spec.url).is_some()) => {
             Check("files")
@@ -123,9 +129,11 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
         Err(failure) => Check("metadata").error(failure, "run `cairn fsck`"),
     });
     checks.extend(cluster(target, is_mounted, output));
+
     // Only a mount that has just responded is entered.
     let responding = target.mountpoint().filter(|_| is_mounted && status.is_ok());
     checks.extend(responding.and_then(|mountpoint| directory::file_owner(dir, &mountpoint)));
+
     // They may be the status's verdict already.
     let is_new = |hidden: &Finding| checks.iter().all(|one| one.detail != hidden.detail);
     let hidden = directory::hidden_files(dir).filter(is_new);
@@ -174,6 +182,7 @@ fn lines(report: &Report) -> Vec<String> {
         lines
             .extend(fix.iter().map(|fix| format!("{:9}{:width$}  fix: {}", "", "", one_line(fix))));
     }
+
     if report.problems == 0 {
         lines.push(match report.warnings {
             0 => "No problems found.".to_owned(),

@@ -28,6 +28,7 @@ pub(super) fn permissions(dir: &Path) -> Finding {
             return check.problem(format!("cannot access {shown}: {error}"), fix);
         }
     };
+
     // A mount by root leaves files that the owner cannot open afterwards.
     let access = Access::READ_OK | Access::WRITE_OK;
     let entries = ["lock", "cairn.toml", "meta", "checkpoints"].map(|name| dir.join(name));
@@ -44,6 +45,7 @@ pub(super) fn permissions(dir: &Path) -> Finding {
         };
         return check.problem(format!("this user cannot write to {}", path.display()), fix);
     }
+
     let mode = found.mode() & 0o777;
     if mode & 0o077 != 0 {
         let detail = format!("{shown} has mode {mode:o}, so other users may read the stored data");
@@ -75,6 +77,7 @@ pub(super) fn free_space(dir: &Path) -> Finding {
         }
         Err(error) => return check.problem(error.to_string(), "check the volume's disk"),
     };
+
     let detail = format!("{} of {} free on the volume's disk", ByteSize(free), ByteSize(total));
     let fix = "free space on that disk, or mount with `--local-role cache --cache-size SIZE`";
     if free < EXHAUSTED_BYTES {
@@ -96,6 +99,7 @@ pub(super) fn mount(dir: &Path) -> Finding {
     if Lock::is_held(dir) {
         return check.ok(format!("mounted at {shown}"));
     }
+
     let log = crate::types::named_path(dir).join("daemon.log");
     check.problem(
         format!("{shown} is mounted, but its daemon has exited; see {}", log.display()),

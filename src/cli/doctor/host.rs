@@ -49,6 +49,7 @@ pub(super) fn clock(
     if now.seconds < EARLIEST_TIME_S {
         return check.problem("the date is before 2026, so the clock is not set", CLOCK_FIX);
     }
+
     if behind_s > CLOCK_TOLERANCE_S {
         let behind = format_duration(Duration::from_secs(behind_s.unsigned_abs()));
         let detail = format!(
@@ -56,6 +57,7 @@ pub(super) fn clock(
         );
         return check.problem(detail, CLOCK_FIX);
     }
+
     match synchronised {
         Some(true) => check.ok("synchronised"),
         Some(false) => check.warning(

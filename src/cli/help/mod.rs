@@ -98,6 +98,7 @@ pub(super) fn grouped(root: Command) -> Command {
             format!("  {literal}{:width$}{literal:#}  {about}", verb.get_name())
         }));
     }
+
     template.push(format!("\n{header}Global options:{header:#}\n{{options}}{{after-help}}"));
     let codes = EXIT_CODES.iter().enumerate().map(|(code, text)| format!("  {code}  {text}"));
     let codes = codes.collect::<Vec<_>>().join("\n");

@@ -62,6 +62,7 @@ fn argument_row(arg: &Arg) -> String {
         let defaults = arg.get_default_values().iter().filter(|value| !value.is_empty());
         parts.extend(defaults.map(|value| format!("[default: {}]", value.to_string_lossy())));
     }
+
     parts.extend(arg.get_env().map(|name| format!("[env: {}]", name.display())));
     let cells = [format!("`{short}{arg}`"), parts.join(" ")].map(|cell| cell.replace('|', "\\|"));
     format!("| {} |", cells.join(" | "))
@@ -101,10 +102,12 @@ fn describe(command: &Command, level: usize, page: &mut Vec<String>) {
         let usage = command.clone().render_usage().to_string();
         page.push(format!("`{}`: {about}", usage.trim_start_matches("Usage: ")));
     }
+
     page.extend(argument_table(command.get_arguments().filter(|arg| !arg.is_global_set())));
     if let Some(text) = command.get_after_help() {
         page.extend(notes(&text.to_string()));
     }
+
     for inner in command.get_subcommands().filter(|inner| inner.get_name() != "help") {
         describe(inner, level + 1, page);
     }
@@ -123,6 +126,7 @@ fn page() -> String {
     page.extend(argument_table(root.get_arguments()));
     page.extend(notes(EXAMPLES).into_iter().take(1));
     page.push("## Exit codes".into());
+
     let codes = EXIT_CODES.iter().enumerate().map(|(code, text)| format!("| {code} | {text} |"));
     page.push(format!("| Code | Meaning |\n|---|---|\n{}", codes.collect::<Vec<_>>().join("\n")));
     for (title, names) in GROUPS {

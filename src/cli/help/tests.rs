@@ -23,6 +23,7 @@ fn leaves() -> Vec<(Vec<String>, Command)> {
             leaves.push((words, command));
         }
     }
+
     leaves
 }
 
@@ -53,18 +54,22 @@ fn every_command_takes_the_volume_in_the_same_ways() {
         if WITHOUT_VOLUME.contains(&words[0].as_str()) {
             continue;
         }
+
         let option = leaf.get_arguments().find(|arg| arg.get_id() == "volume").unwrap();
         assert!(option.is_global_set(), "{words:?} declares its own --volume");
+
         let option = ["--volume".to_owned(), "v".to_owned()];
         for line in [[&option[..], &words[..]].concat(), [&words[..], &option[..]].concat()] {
             let matches = lenient.try_get_matches_from_mut(&line).unwrap();
             let volume = innermost(&matches).get_one::<PathBuf>("volume");
             assert_eq!(volume, Some(&PathBuf::from("v")), "{line:?}");
         }
+
         let names_volume = |arg: &Arg| {
             let text = format!("{arg} {}", arg.get_help().unwrap()).to_lowercase();
             ["mount", "path", "volume"].iter().any(|word| text.contains(word))
         };
+
         // After an optional argument of another kind, a mount would be ambiguous.
         let is_ambiguous = leaf.get_positionals().last().is_some_and(|arg| !arg.is_required_set());
         assert!(leaf.get_positionals().any(names_volume) || is_ambiguous, "{words:?}");

@@ -194,6 +194,7 @@ impl KeyCommand<'_> {
             slots: keyring.slots.iter().map(slot_row).collect(),
             backends,
         };
+
         let mut slots = Table::new(&["SLOT", "KIND", "CREATED", "LABEL"]);
         for SlotRow { id, kind, label, created, recipient } in &listing.slots {
             let kind = match kind {
@@ -201,6 +202,7 @@ impl KeyCommand<'_> {
                 SlotKind::Identity => "age key",
                 SlotKind::Recovery => "recovery key",
             };
+
             let key =
                 recipient.filter(|_| label.is_empty()).map(|key| key.chars().take(62).collect());
             slots.row(vec![
@@ -210,17 +212,20 @@ impl KeyCommand<'_> {
                 key.unwrap_or_else(|| printable(label)),
             ]);
         }
+
         let mut states = Table::new(&["BACKEND", "STATE", "SLOTS"]);
         for backend in backends {
             let slots = if backend.has_keys { "current" } else { "outdated" };
             states.row(vec![backend.id.clone(), backend.encryption.as_str().into(), slots.into()]);
         }
+
         let mut lines: Vec<String> = done.into_iter().chain(slots.lines()).collect();
         lines.push(format!(
             "\nKey epoch {epoch}{}. Fingerprint: {}",
             if post_quantum { ", post-quantum" } else { "" },
             listing.fingerprint
         ));
+
         if backends.is_empty() {
             lines.push("No backend is encrypted yet; add one with encrypt=1 in its URL.".into());
         } else {
@@ -236,6 +241,7 @@ impl KeyCommand<'_> {
         if self.specs.is_empty() {
             return self.print(change, &[]);
         }
+
         let synced = self.target.call(&SyncKeys { wait, change: change.clone() }, self.output);
         let hint =
             "the keyring is saved in the volume, but not on the backends; run `cairn key sync`";
@@ -252,10 +258,12 @@ impl KeyCommand<'_> {
             }),
         }
         };
+
         let problems: Vec<String> = backends.iter().filter_map(problem).collect();
         if problems.is_empty() {
             return Ok(());
         }
+
         let text = format!(
             "{}\nhint: a mount keeps trying; so does `cairn key sync`",
             problems.join("; ")
@@ -272,6 +280,7 @@ impl KeyCommand<'_> {
             }
             Some(_) => {}
         }
+
         let post_quantum = existing.as_ref().map_or(request.post_quantum, |own| own.post_quantum);
         let label = &request.label;
         let slot = match &request.recipient {
@@ -283,6 +292,7 @@ impl KeyCommand<'_> {
                 post_quantum,
             )),
         };
+
         let (edit, recovery) = match (existing, slot.transpose().map_err(key_failure)?) {
             (None, slot) => first_keys(post_quantum, slot).map(|(edit, key)| (edit, Some(key)))?,
             (Some(_), Some(slot)) => (KeyEdit::Add(slot), None),
@@ -291,6 +301,7 @@ impl KeyCommand<'_> {
                 (KeyEdit::Add(slot), Some(key))
             }
         };
+
         let added = edit.added().last().map(|new| format!("Added slot {}.", new.slot.id));
         edit_keys(&self.target, edit, self.output)?;
         recovery.iter().for_each(print_recovery_key);
@@ -305,12 +316,14 @@ impl KeyCommand<'_> {
             line(text.expose().trim_end());
             return Ok(());
         }
+
         let created = std::fs::File::options().write(true).create_new(true).mode(0o600).open(file);
         created
             .and_then(|mut out| {
                 out.write_all(text.expose().as_bytes()).and_then(|()| out.sync_all())
             })
             .map_err(|error| failed(format!("cannot write {}: {error}", shown(file))))?;
+
         let done = format!(
             "Wrote the keys to {}. They open the encrypted backends until the next rotation.",
             shown(file)
@@ -352,6 +365,7 @@ impl KeyCommand<'_> {
                 Err(error) => print_stderr(format_args!("cairn: backend \"{}\": {error}", spec.id)),
             }
         }
+
         match refusal {
             Some((id, failure)) => Err(failure.after(&format!("backend \"{id}\""))),
             None if unlocked => {

@@ -54,6 +54,7 @@ impl PassphraseOptions {
         if let Some(passphrase) = self.configured()? {
             return passphrase.for_new_key().map_err(usage);
         }
+
         let first = prompt("New passphrase for the encrypted backends: ")?.ok_or_else(|| {
             usage(
                 "encryption needs a passphrase\nhint: set CAIRN_PASSPHRASE, CAIRN_PASSPHRASE_FILE \
@@ -66,6 +67,7 @@ impl PassphraseOptions {
                  press Ctrl-C to choose a longer one",
             );
         }
+
         if prompt("Repeat it: ")?.is_none_or(|second| second.given() != first.given()) {
             return Err(usage("the passphrases differ; nothing was changed"));
         }
@@ -91,6 +93,7 @@ impl UnlockOptions {
         if let Some(answer) = self.answer.get() {
             return Ok(answer.clone());
         }
+
         let credential = match (&self.identity, self.passphrase.configured()) {
             (Some(path), _) => Some(Credential::identity_file(path)),
             (None, Ok(None)) => prompt("Passphrase or recovery key: ")?.map(Credential::typed),

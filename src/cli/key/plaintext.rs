@@ -63,6 +63,7 @@ pub(crate) fn warn_of_plaintext_backup(dir: &Path, remedy: &str, output: &Output
         }
         None => return,
     };
+
     output.note(&format!(
         "warning: the backup is not encrypted: {reason}; to encrypt a backup, {remedy}"
     ));

@@ -47,6 +47,7 @@ pub(super) fn edit_keys(target: &Target, edit: KeyEdit, output: &Output) -> Resu
     if !has_joined(dir) && !config.backends.iter().any(BackendSpec::is_encrypted) {
         return KeyStore::of_volume(dir).apply(&edit).map_err(key_failure);
     }
+
     for node in target.call(&EditKeys { edit }, output)?.outdated_nodes {
         output.note(&format!(
             "node \"{node}\" did not respond; it gets the keys once it reaches the leader"
@@ -92,10 +93,12 @@ fn create_if_needed<'u>(
     if specs.is_empty() || keys.exists() {
         return Ok(());
     }
+
     let is_volume = Identity::exists(dir);
     if is_volume {
         refuse_second_keyring(dir)?;
     }
+
     // A new location cannot be opened yet.
     if let Some(spec) =
         specs.iter().find(|spec| key_files(spec).is_ok_and(|files| !files.is_empty()))
@@ -106,10 +109,12 @@ fn create_if_needed<'u>(
              --from {url}`; if it is this volume's, run `cairn key unlock --from {url}`"
         )));
     }
+
     let passphrase = PassphraseOptions::default().new_passphrase()?;
     if !is_volume {
         prepare_folder(dir)?;
     }
+
     let post_quantum = specs.iter().all(|spec| is_public(&spec.url));
     let slot = NewSlot::passphrase(&passphrase, "", post_quantum).map_err(key_failure)?;
     let (edit, recovery) = first_keys(post_quantum, Some(slot))?;

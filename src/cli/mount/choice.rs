@@ -41,6 +41,7 @@ impl Choice {
                 ))),
             };
         }
+
         let usual = volume_dir(named)?;
         let is_named = named.is_some()
             || std::env::var_os("CAIRN_VOLUME").is_some_and(|dir| !dir.is_empty())
@@ -62,6 +63,7 @@ impl Choice {
         let Some(last) = last.filter(|last| !is_named && !is_same_directory(last, &usual)) else {
             return chosen(usual);
         };
+
         // Any other volume would make an adopted folder look empty.
         let is_adopted = AdoptedFolder::of_volume(&last).is_some_and(|one| one.is_at(mountpoint))
             || was_adopted(&last, mountpoint)

@@ -72,11 +72,13 @@ pub(crate) fn mount(
     if request.foreground {
         super::allocator::reexec_with_settings();
     }
+
     let result = mount_with_options(request, level, format, output);
     let is_unit = request.remembered && request.foreground;
     if let Some(failure) = result.as_ref().err().filter(|_| is_unit) {
         report_failure(&request.mountpoint, failure);
     }
+
     if let (Err(failure), Some(ready)) = (&result, &request.ready) {
         // Forward the error for the parent to print; this process's stderr is the log file.
         let text = format!(
@@ -90,6 +92,7 @@ pub(crate) fn mount(
             ));
         }
     }
+
     result
 }
 
@@ -103,6 +106,7 @@ fn mount_with_options(
     if options.remount {
         return remount(request, &options);
     }
+
     let mountpoint = std::path::absolute(&request.mountpoint).map_err(failed)?;
     let mode = VolumeMode {
         read_only: request.read_only || options.read_only || followed(request, &options).is_some(),
@@ -110,20 +114,24 @@ fn mount_with_options(
         policy_override: options.policy.join(","),
         ..VolumeMode::default()
     };
+
     crate::fuse::clear_dead(&mountpoint).map_err(failed)?;
     if request.mkdir {
         Directory::create_all(&mountpoint, 0o777).map_err(cannot("create", &mountpoint))?;
     }
+
     let mut choice = Choice::of(request, &options, &mountpoint)?;
     output.set_volume(&choice.volume);
     check_mountpoint(&choice.volume, &mountpoint)?;
     if request.must_exist && !options.create && !Identity::exists(&choice.volume) {
         return Err(missing_volume(&choice.volume));
     }
+
     if !Identity::exists(&choice.volume) {
         // A refusal must leave no directory behind.
         sharing_of(request, &options)?;
     }
+
     choice.volume = enter_or_reserve(&choice.volume)?;
     let dir = choice.volume.clone();
     recall_cluster(&dir, request, &mut options)?;
@@ -131,9 +139,11 @@ fn mount_with_options(
     if !mode.read_only && Identity::exists(&dir) {
         Transition::Adopting.refuse(&dir)?;
     }
+
     if !mode.read_only && matches!(sharing, Sharing::None) {
         AdoptedFolder::recognize(&dir, &mountpoint);
     }
+
     let intent = match (mode.read_only, request.take_over || options.take_over) {
         (true, _) => Intent::Follow,
         (false, true) => Intent::TakeOver,
@@ -145,6 +155,7 @@ fn mount_with_options(
     if request.ready.is_none() && !options.nonempty {
         warn_if_not_empty(&mountpoint, &dir);
     }
+
     if !request.foreground {
         let store = match &sharing {
             Sharing::Cluster(cluster) => cluster.store.as_ref().and_then(BackendSpec::path),
@@ -154,9 +165,11 @@ fn mount_with_options(
         if sets_log || !mount_through_unit(request, &dir, output) {
             spawn(&dir, &mountpoint, store.as_deref(), request, level, format)?;
         }
+
         if !mode.read_only {
             choice.remember_at(&mountpoint);
         }
+
         let mounted = Mounted {
             mountpoint: mountpoint.display().to_string(),
             volume: named_path(&dir).display().to_string(),
@@ -166,12 +179,15 @@ fn mount_with_options(
             let text = format!("Mounted {}{access} at {}.", shown(&dir), shown(&mountpoint));
             output.sentence(&mounted, &text);
         }
+
         if !mode.read_only && (!request.quiet || !request.backends.is_empty()) {
             warn_of_shared_devices(&dir);
         }
+
         if !request.quiet {
             warn_of_foreign_owner(&mountpoint, &dir, output);
         }
+
         if store.is_some() && !request.quiet {
             warn_of_too_few_stores(&dir, output);
         } else if !mode.read_only && !request.quiet {
@@ -179,15 +195,18 @@ fn mount_with_options(
         }
         return Ok(());
     }
+
     let config = Settings::load(&dir).map_err(usage)?;
     let filter = level.unwrap_or(&config.log.level);
     init_logging(filter, format.unwrap_or(config.log.format)).map_err(usage)?;
     if request.ready.is_none() && !mode.read_only {
         choice.remember_at(&mountpoint);
     }
+
     if let Err(error) = HiddenFiles::record(&dir, &mountpoint, options.nonempty) {
         tracing::warn!(%error, "cannot record the files that the mount hides");
     }
+
     let kernel = MountOptions {
         allow_other: options.allow_other.unwrap_or_else(|| rustix::process::geteuid().is_root()),
         kernel_options: options.kernel,
@@ -210,6 +229,7 @@ pub(crate) fn check_mountpoint(volume: &Path, mountpoint: &Path) -> Result<()> {
             mountpoint.display()
         )));
     }
+
     let reason = match Directory::open(mountpoint) {
         Ok(_) => return Ok(()),
         Err(error) if error.kind() == std::io::ErrorKind::NotADirectory => "not a directory".into(),
@@ -284,6 +304,7 @@ fn remount(request: &Mount, options: &Options) -> Result<()> {
              set`, or unmount and mount again",
         ));
     }
+
     let mountpoint = std::path::absolute(&request.mountpoint).map_err(failed)?;
     let dir = mounted_volume(&mountpoint)?;
     // Only root can remount. Another user's mount always has these flags, and must not lose them.
@@ -294,6 +315,7 @@ fn remount(request: &Mount, options: &Options) -> Result<()> {
         }
         Ownership::Other(_) => (dir, vec!["nosuid", "nodev"]),
     };
+
     let kernel = MountOptions {
         read_only: request.read_only || options.read_only,
         kernel_options: crate::fuse::with_restrictions(&options.kernel, &kept),
@@ -306,11 +328,13 @@ fn remount(request: &Mount, options: &Options) -> Result<()> {
         let gone = || failed(format!("{}: daemon not responding", mountpoint.display()));
         send(&dir, &message, &mut |_| {}, &mut |_| true).ok_or_else(gone)?
     };
+
     // The daemon may refuse to become writable, so it is asked before the kernel. For a read-only
     // remount it is notified afterwards.
     if !kernel.read_only {
         notify_daemon()?;
     }
+
     let start = Instant::now();
     let pause = Shutdown::default();
     loop {
@@ -340,17 +364,20 @@ fn prepare(
     if request.ready.is_some() {
         return Ok(());
     }
+
     let exists = Identity::exists(dir);
     let change = request.local.change();
     if exists && Lock::is_held(Target::of_volume(Some(dir.to_owned()))?.volume()) {
         // Fails unless the lock belongs to a mount that is shutting down and releases it.
         drop(Lock::take(dir)?);
     }
+
     let prepare_own = |backends: &[String], local| prepare_volume(dir, backends, local, start);
     match sharing {
         Sharing::None => prepare_own(&request.backends, change)?,
         _ => prepare_shared(dir, request, options, sharing, start, prepare_own)?,
     }
+
     if exists && change != LocalChange::default() {
         let config = Settings::load(dir).map_err(usage)?;
         check_local(&change, config.store.role, config.backends.len())?;
@@ -375,6 +402,7 @@ fn prepare_volume(
         print_stderr(format_args!("cairn: created a new, empty volume in {}", shown(dir)));
         return Ok(());
     }
+
     let config = Settings::load(dir).map_err(usage)?;
     let mut new = Vec::new();
     for url in backends {
@@ -388,6 +416,7 @@ fn prepare_volume(
             None => new.push(url),
         }
     }
+
     if !new.is_empty() {
         ensure_keys(dir, new.iter().copied())?;
         add_to_unmounted(dir, &new, start)?;
@@ -431,12 +460,15 @@ fn spawn(
     if request.read_only {
         command.arg("--read-only");
     }
+
     if request.take_over {
         command.arg("--take-over");
     }
+
     if request.no_cluster {
         command.arg("--no-cluster");
     }
+
     let sharing = [
         ("--follow", request.follow.clone()),
         ("--poll", request.poll.map(|time| format!("{}ms", time.as_millis()))),
@@ -448,19 +480,24 @@ fn spawn(
     for option in &request.options {
         command.arg("-o").arg(option);
     }
+
     if let Some(store) = store {
         // The path is absolute, because the daemon has another working directory.
         command.arg("--store").arg(store);
     }
+
     if let Some(address) = request.http.http {
         command.arg("--http").arg(address.to_string());
     }
+
     if let Some(level) = level {
         command.arg("--log-level").arg(level);
     }
+
     if let Some(format) = format {
         command.arg("--log-format").arg(if format == LogFormat::Json { "json" } else { "text" });
     }
+
     command
         .envs(super::allocator::settings())
         .env_remove(BACKEND_VARIABLE)
@@ -469,6 +506,7 @@ fn spawn(
         .stdout(Stdio::null())
         .stderr(log)
         .process_group(0);
+
     let mut child = command.spawn().map_err(cannot("start the daemon", &binary))?;
     let (sender, receiver) = std::sync::mpsc::channel();
     let read_status = move || {
@@ -481,15 +519,18 @@ fn spawn(
         }
         Ok(())
     };
+
     Worker::new("cairn-ready")
         .spawn(read_status)
         .map_err(cannot("wait for the daemon", &binary))?;
+
     let mut ended = None;
     loop {
         if let Ok(text) = receiver.recv_timeout(Duration::from_millis(100)) {
             if text == "ok" {
                 return Ok(());
             }
+
             let (code, message) = text.split_once(' ').unwrap_or(("1", &text));
             let code = match code {
                 "2" => ErrorCode::Usage,
@@ -501,6 +542,7 @@ fn spawn(
             };
             return Err(Error::new(code, message));
         }
+
         // The pipe is polled once more after the daemon exits, to receive its last message.
         if let Some(status) = ended {
             if let Err(error) = crate::fuse::clear_dead(mountpoint) {

@@ -49,6 +49,7 @@ impl Call {
                 _ => call.paths.push(word.into()),
             }
         }
+
         Ok(call)
     }
 
@@ -77,6 +78,7 @@ impl Call {
             }
             flags = rest;
         }
+
         Ok(())
     }
 
@@ -90,6 +92,7 @@ impl Call {
             // The type has already selected this helper.
             _ => {}
         }
+
         Ok(())
     }
 }
@@ -127,6 +130,7 @@ pub(crate) fn translate(words: &[OsString]) -> Result<Option<Vec<OsString>>> {
     let [volume, mountpoint] = call.paths.as_slice() else {
         return Err(usage("expected a volume directory and a mountpoint"));
     };
+
     // Entering a namespace changes the working directory.
     let absolute = |path: &Path| std::path::absolute(path).map_err(usage);
     let volume = absolute(volume)?;
@@ -142,10 +146,12 @@ pub(crate) fn translate(words: &[OsString]) -> Result<Option<Vec<OsString>>> {
             supported
         });
     }
+
     let options = Options::parse(&call.options)?;
     if let Some(namespace) = &call.namespace {
         enter_namespace(namespace)?;
     }
+
     if !options.remount && !options.create && !Identity::exists(&volume) {
         if !options.nofail {
             return Err(missing_volume(&volume));
@@ -157,6 +163,7 @@ pub(crate) fn translate(words: &[OsString]) -> Result<Option<Vec<OsString>>> {
         ));
         return Ok(None);
     }
+
     if call.fake {
         check_only(&volume, &mountpoint, &options)?;
         if call.verbose {
@@ -166,6 +173,7 @@ pub(crate) fn translate(words: &[OsString]) -> Result<Option<Vec<OsString>>> {
         }
         return Ok(None);
     }
+
     let mut line = ["cairn", "mount", "--must-exist"].map(OsString::from).to_vec();
     line.extend((!call.verbose).then(|| OsString::from("--quiet")));
     line.extend([mountpoint.into_os_string(), "--volume".into(), volume.into()]);
@@ -178,6 +186,7 @@ fn check_only(volume: &Path, mountpoint: &Path, options: &Options) -> Result<()>
     if options.remount {
         return mounted_volume(mountpoint).map(drop);
     }
+
     check_mountpoint(volume, mountpoint)?;
     if Identity::exists(volume)
         && let Ownership::Own(volume) = &ownership(volume)?
@@ -188,6 +197,7 @@ fn check_only(volume: &Path, mountpoint: &Path, options: &Options) -> Result<()>
         let policy = config.policy().overridden_by(&options.policy.join(","));
         policy.map_err(|e| invalid(e.to_string()))?;
     }
+
     Ok(())
 }
 
@@ -218,6 +228,7 @@ mod tests {
             verbose: true,
             help: false,
         };
+
         for line in [
             "v -s -f -n -v -o ro,noatime -o sync -N 7 -t fuse.cairn -- -m",
             "-sfnvronoatime,sync -N7 -tcairn -- v -m",

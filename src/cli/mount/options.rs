@@ -82,6 +82,7 @@ impl Options {
         if !word.matches('"').count().is_multiple_of(2) {
             return Err(usage(format!("the mount option `{word}` has an unclosed quote")));
         }
+
         let (key, value) =
             word.split_once('=').map_or((word, None), |(key, value)| (key, Some(value)));
         if let Some((flag, opposite)) =
@@ -96,6 +97,7 @@ impl Options {
             }
             return Ok(());
         }
+
         match (key, value) {
             ("level" | "wait_on" | "on_degraded" | "min" | "target" | "max", Some(_)) => {
                 self.policy.push(word.to_owned());
@@ -135,6 +137,7 @@ impl Options {
                 )));
             }
         }
+
         Ok(())
     }
 

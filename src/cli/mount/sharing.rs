@@ -35,6 +35,7 @@ fn store_spec(dir: &Path) -> Result<BackendSpec> {
             "--store takes a directory of this machine; add other storage with --backend URL",
         ));
     }
+
     let path =
         std::path::absolute(expand_home(dir.to_owned())?).map_err(|error| invalid(&error))?;
     if let Some(mount) = mounts().into_iter().find(|mount| path.starts_with(&mount.mountpoint)) {
@@ -43,6 +44,7 @@ fn store_spec(dir: &Path) -> Result<BackendSpec> {
             mount.mountpoint.display()
         )));
     }
+
     let url = Url::from_file_path(path).map_err(|()| invalid(&"not a valid path"))?;
     let spec = BackendSpec::parse(url.as_str(), &[]).map_err(|error| invalid(&error.reason))?;
     spec.check_parent().map_err(|error| invalid(&error.reason))?;
@@ -136,18 +138,21 @@ pub(super) fn prepare_shared(
             refuse_overlap(&store, dir, Some(&request.mountpoint))
                 .map_err(|error| usage(format!("--store: {error}")))?;
         }
+
         // A local copy counts only while its node leads.
         let role = local.role.or((!Identity::exists(dir)).then_some(LocalRole::Cache));
         let joining =
             Joining { dir, options, backends: &request.backends, local, ask: &ask, start };
         let prepared =
             joining.prepare(|backends| prepare_volume(backends, LocalChange { role, ..local }));
+
         // A mistake in the options has its own advice.
         let is_unreachable = |error: &Error| error.code != ErrorCode::Usage && has_joined(dir);
         return prepared.map_err(|error| {
             if is_unreachable(&error) { error.with_hint(ALONE_HINT) } else { error }
         });
     }
+
     let followed = followed(request, options);
     if let Some(from) = followed.filter(|_| !Identity::exists(dir)) {
         let volume_id = request.volume_id.as_deref().map(str::parse).transpose();

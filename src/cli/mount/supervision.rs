@@ -82,6 +82,7 @@ fn check_mount(volume: &Path, output: &Output) -> Result<()> {
             )));
         }
     }
+
     Ok(())
 }
 

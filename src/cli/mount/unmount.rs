@@ -72,6 +72,7 @@ fn volume_to_unmount(path: Option<PathBuf>, volume: Option<PathBuf>) -> Result<P
             }
         }
     }
+
     Ok(Target::of_volume_or_path(path, volume)?.volume().to_owned())
 }
 
@@ -86,6 +87,7 @@ pub(crate) fn umount(
     output.set_volume(&dir);
     // Otherwise this process itself could keep the mount busy.
     std::env::set_current_dir("/").map_err(failed)?;
+
     // Rounded up, because a timeout of 0 does not wait at all.
     let timeout_s =
         timeout.map(|time| time.as_secs().saturating_add((time.subsec_nanos() > 0).into()));
@@ -95,6 +97,7 @@ pub(crate) fn umount(
     let response =
         send_within(&dir, &message, HUNG_DEADLINE, &mut |report| bar.show(&report), &mut |_| true);
     bar.clear();
+
     let outcome = if let Some(response) = response {
         UnmountOutcome::Unmounted(match response {
             Ok(response) => decode(response)?,
@@ -115,6 +118,7 @@ pub(crate) fn umount(
             checkpoint: None,
         }
     };
+
     // The daemon may have been one of an earlier release.
     mountpoint.inspect(|mountpoint| AdoptedFolder::recognize(&dir, mountpoint));
     await_exit(&dir)?;
@@ -160,6 +164,7 @@ fn await_exit(dir: &Path) -> Result<()> {
             ));
         }
     }
+
     Ok(())
 }
 
@@ -176,6 +181,7 @@ pub(crate) fn unmount_volume(dir: &Path, mountpoint: &Path) -> Result<()> {
         );
         return Err(busy(text));
     }
+
     crate::fuse::unmount(mountpoint, false).map_err(|error| {
         let mut users = Findings::default();
         uses_below(mountpoint).iter().for_each(|one| users.add(one));

@@ -22,6 +22,7 @@ pub(super) fn warn_if_not_empty(mountpoint: &Path, volume: &Path) {
     {
         return;
     }
+
     let mut entries = std::fs::read_dir(mountpoint).into_iter().flatten().flatten();
     if entries.any(|entry| entry.file_name() != "lost+found") {
         print_stderr(format_args!(
@@ -73,6 +74,7 @@ pub(super) fn warn_of_shared_devices(dir: &Path) {
     if Settings::load(dir).is_ok_and(|all| all.config.store.role == LocalRole::Cache) {
         locations.retain(|location| location.id != BackendId::local().as_str());
     }
+
     for (index, location) in locations.iter().enumerate() {
         let Some(domain) = &location.domain else { continue };
         let Some(twin) = locations[..index].iter().find(|other| other.domain == location.domain)
@@ -83,6 +85,7 @@ pub(super) fn warn_of_shared_devices(dir: &Path) {
         if is_device && twin.id == BackendId::local().as_str() {
             continue;
         }
+
         let (shared, other) = if is_device {
             ("on the same device", "on another disk")
         } else {

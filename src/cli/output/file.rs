@@ -105,6 +105,7 @@ fn resolve(path: &Path) -> Result<Kind> {
             _ => fail(error),
         })?;
         drop(link_directory.take());
+
         let is_directory =
             || failed(format!("{} is a directory; give -o a file name", shown(path)));
         let name = next.file_name().ok_or_else(is_directory)?.to_owned();
@@ -137,12 +138,14 @@ fn resolve(path: &Path) -> Result<Kind> {
                     found.uid()
                 )));
             }
+
             return File::options()
                 .write(true)
                 .open(descriptor_path(&entry))
                 .map(Kind::Stream)
                 .map_err(fail);
         }
+
         // Such a link stands for an open file, as /dev/stdout does, and its text may name none.
         let filesystem = rustix::fs::fstatfs(&directory).map_err(|error| fail(error.into()))?;
         if filesystem.f_type == rustix::fs::PROC_SUPER_MAGIC {
@@ -158,6 +161,7 @@ fn resolve(path: &Path) -> Result<Kind> {
         link_owners.extend(Some(found.uid()).filter(|uid| !is_trusted(*uid)));
         link_directory = Some(directory);
     }
+
     Err(fail(rustix::io::Errno::LOOP.into()))
 }
 

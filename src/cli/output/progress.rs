@@ -197,6 +197,7 @@ fn describe(report: &ProgressReport, advanced: u64, elapsed: Duration) -> String
         }
         None => format!("{} {label}", amount(done)),
     }];
+
     if let Some(pace) = pace {
         parts.push(pace.to_owned());
     } else if advanced > 0 && elapsed >= SHORTEST_SAMPLE {
@@ -208,11 +209,13 @@ fn describe(report: &ProgressReport, advanced: u64, elapsed: Duration) -> String
             0 => format!(", {}/h", amount(per(3_600_000))),
             rate => format!(", {}/s", amount(rate)),
         });
+
         parts.extend(total.map(|total| {
             let left = u64::try_from(u128::from(total - done) * millis / advanced);
             format!(", {} left", format_duration(Duration::from_millis(left.unwrap_or(u64::MAX))))
         }));
     }
+
     parts.concat()
 }
 

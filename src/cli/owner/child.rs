@@ -72,6 +72,7 @@ fn close_inherited_files() -> io::Result<()> {
     for entry in std::fs::read_dir("/proc/self/fd")? {
         descriptors.extend(entry?.file_name().to_str().and_then(|name| name.parse::<RawFd>().ok()));
     }
+
     for descriptor in descriptors.into_iter().filter(|number| *number > libc::STDERR_FILENO) {
         match nix::unistd::close(descriptor) {
             // That of the listing is closed already.

@@ -208,6 +208,7 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<()> {
             }
         }
     }
+
     Ok(())
 }
 
@@ -233,6 +234,7 @@ fn list(target: &Target, request: ListPins, output: &Output) -> Result<()> {
         let max = ByteSize(max);
         return Err(usage(format!("--min-size ({min}) is larger than --max-size ({max})")));
     }
+
     let listing = fetch_pages(target, request, output)?;
     output.lines(&listing, &text::list_lines(&listing.pins));
     match (listing.examined, &listing.next) {
@@ -243,6 +245,7 @@ fn list(target: &Target, request: ListPins, output: &Output) -> Result<()> {
         (_, None) if listing.pins.is_empty() => output.note("no pins found"),
         (_, None) => {}
     }
+
     Ok(())
 }
 
@@ -255,6 +258,7 @@ fn status(selection: PinSelection, output: &Output) -> Result<()> {
             pins.extend(batch.into_pins());
         }
     };
+
     let status = call_in_batches(&target, all, output, |of| GetPinStatus { of }, merge)?;
     let lines = match &status {
         PinStatus::Totals(totals) => text::totals_lines(totals),

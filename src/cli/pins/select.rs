@@ -71,10 +71,12 @@ pub(super) fn parse_selector(
     if let Some(inner) = path.strip_prefix("./").ok().filter(|_| volume.is_some()) {
         return Ok((None, What::Path(inner.as_os_str().as_bytes().to_vec())));
     }
+
     let is_cid = |text: &&str| is_cid_reference(text) || allow_prefix && !text.contains('/');
     if let Some(cid) = text.to_str().filter(is_cid).filter(|_| path.symlink_metadata().is_err()) {
         return Ok((None, What::Cid(cid.to_owned())));
     }
+
     let (target, inner) = resolve_path(path, volume.cloned())?;
     Ok((Some(target), What::Path(inner)))
 }
@@ -96,6 +98,7 @@ pub(crate) fn resolve_selectors(
         }
         _ => (of, volume),
     };
+
     let mut found: Option<Target> = None;
     let mut all = Vec::with_capacity(of.len());
     for text in of {
@@ -108,6 +111,7 @@ pub(crate) fn resolve_selectors(
         }
         all.push(selector);
     }
+
     // After CIDs, a mount only says where to find them. It does not select every file.
     if let [cids @ .., last] = all.as_slice()
         && is_root(last)
@@ -150,6 +154,7 @@ fn batches(all: Vec<What>) -> Vec<Vec<What>> {
             bytes = 0;
         }
     }
+
     // An empty selection means all pins, so it is sent only if the user selected nothing.
     if !part.is_empty() || parts.is_empty() {
         parts.push(part);

@@ -50,6 +50,7 @@ fn locations(replicas: &[Copy]) -> String {
         let is_verified = copy.state == CopyStatus::Verified;
         Some(if is_verified { id.clone() } else { format!("{id}:{}", copy.state) })
     });
+
     let mut words: Vec<String> = located.collect();
     let unplaced = replicas.len() - words.len();
     if unplaced > 0 {
@@ -62,6 +63,7 @@ pub(super) fn list_lines(pins: &[ListedPin]) -> Vec<String> {
     if pins.is_empty() {
         return Vec::new();
     }
+
     let headers = ["PATH", "SIZE", "COPIES", "STATE", "LOCATIONS", "CID"];
     let mut table = Table::new(&headers).right_align(&[1, 2]);
     for ListedPin { path, details: pin } in pins {
@@ -74,6 +76,7 @@ pub(super) fn list_lines(pins: &[ListedPin]) -> Vec<String> {
             pin.cid.clone(),
         ]);
     }
+
     table.lines()
 }
 
@@ -86,6 +89,7 @@ pub(super) fn status_lines(selected: &SelectedPin) -> Vec<String> {
             return vec![format!("{path} has no data, so there is nothing to replicate.")];
         }
     };
+
     let name = path.as_ref().unwrap_or(&pin.cid);
     let verdict = match pin.pin {
         PinState::BelowMin => "below its minimum",
@@ -93,6 +97,7 @@ pub(super) fn status_lines(selected: &SelectedPin) -> Vec<String> {
         PinState::AtTarget => "at its target",
         PinState::OverMax => "above its maximum",
     };
+
     let mut lines = vec![
         format!("{name} has {} of {} and is {verdict}.", pin.have, copies(pin.target)),
         format!("CID:       {}", pin.cid),
@@ -110,9 +115,11 @@ pub(super) fn status_lines(selected: &SelectedPin) -> Vec<String> {
         let count = counted(pin.files - 1, "other file", "other files");
         lines.push(format!("Identical: {count}{list}"));
     }
+
     if !pin.missing.is_empty() && pin.have < pin.target {
         lines.push(format!("Problem:   {}", printable(&pin.missing)));
     }
+
     if let Some(row) = &pin.queue {
         lines.push(format!(
             "Queued:    since {}; {}, next attempt {}",
@@ -122,6 +129,7 @@ pub(super) fn status_lines(selected: &SelectedPin) -> Vec<String> {
         ));
         lines.push(format!("ETA:       {} ({})", eta(row), printable(&row.waits)));
     }
+
     lines.push(String::new());
     lines.extend(replica_lines(&pin.copies, &pin.missing));
     lines
@@ -131,12 +139,14 @@ fn directory_lines(path: &str, totals: &DirectoryTotals) -> Vec<String> {
     if totals.files == 0 {
         return vec![format!("{path} has no files with data, so there is nothing to replicate.")];
     }
+
     let by_state = nonzero(&[
         (totals.below_min, "below minimum"),
         (totals.below_target, "below target"),
         (totals.at_target, "at target"),
         (totals.over_max, "above maximum"),
     ]);
+
     let count = files(totals.files);
     let size = ByteSize(totals.bytes);
     let mut lines = vec![format!("{path} has {count} ({size}): {by_state}.")];
@@ -144,9 +154,11 @@ fn directory_lines(path: &str, totals: &DirectoryTotals) -> Vec<String> {
         let count = counted(totals.damaged, "file has", "files have");
         lines.push(format!("{count} a corrupt or lost copy; `cairn pin verify` repairs it."));
     }
+
     if !totals.affected_paths.is_empty() {
         lines.push(format!("Affected files include {}", totals.affected_paths.join(", ")));
     }
+
     lines.push(String::new());
     lines.extend(backend_totals_lines("LOCATION", &totals.backends));
     lines
@@ -166,6 +178,7 @@ fn replica_lines(replicas: &[Copy], problem: &str) -> Vec<String> {
             printable(note),
         ]);
     }
+
     table.lines()
 }
 
@@ -181,23 +194,27 @@ pub(super) fn totals_lines(PinTotals { pins, copies, backends, queue }: &PinTota
     if pins.total == 0 {
         return vec!["There are no pins yet: every file with data gets one.".into()];
     }
+
     let by_state = nonzero(&[
         (pins.at_target, "at target"),
         (pins.below_target, "below target"),
         (pins.below_min, "below minimum"),
         (pins.over_max, "above maximum"),
     ]);
+
     let replicas = nonzero(&[
         (copies.verified, "verified"),
         (copies.claimed, "awaiting verification"),
         (copies.stale, "stale"),
         (copies.draining, "draining"),
     ]);
+
     let damage = nonzero(&[(pins.corrupt, "with a corrupt copy"), (pins.lost, "with a lost copy")]);
     let waiting = match queue.pending {
         0 => "empty".to_owned(),
         pending => nonzero(&[(pending, "pending"), (queue.failed, "failed on the last attempt")]),
     };
+
     let mut lines = vec![
         format!("Pins:    {} ({by_state})", grouped(pins.total)),
         format!("Copies:  {replicas}"),
@@ -213,6 +230,7 @@ pub(super) fn map_lines(map: &PinMap) -> Vec<String> {
     if map.rows.is_empty() {
         return Vec::new();
     }
+
     let columns = map.columns.iter().map(|column| column.replace('_', " ").to_uppercase());
     let headers: Vec<String> = ["NAME".into(), "FILES".into()].into_iter().chain(columns).collect();
     let headers: Vec<&str> = headers.iter().map(String::as_str).collect();
@@ -243,10 +261,12 @@ pub(super) fn verified_lines(total: &PinsVerified) -> Vec<String> {
             format!("Checked {read} of {selected}: {results}.")
         }
     }];
+
     if total.left_out > 0 {
         let skipped = counted(total.left_out, "recently verified copy", "recently verified copies");
         lines.push(format!("Skipped {skipped}."));
     }
+
     if total.metadata_repaired > 0 {
         let blocks = counted(total.metadata_repaired, "metadata block", "metadata blocks");
         lines.push(format!("Repaired {blocks}."));
@@ -281,10 +301,12 @@ pub(super) fn unpinned_lines(total: &PinsUnpinned) -> Vec<String> {
         let undo = if total.dry_run { String::new() } else { format!("  (undo: {})", row.undo) };
         lines.push(format!("  {}{cid}{undo}", row.path));
     }
+
     if total.unpinned.len() > MAX_UNPINNED_PATHS {
         let more = total.unpinned.len() - MAX_UNPINNED_PATHS;
         lines.push(format!("  and {more} more; --json lists them all"));
     }
+
     if total.files_kept > 0 {
         lines.push(format!(
             "{} {will} keep several copies, which a more specific policy, a snapshot or an \
@@ -292,6 +314,7 @@ pub(super) fn unpinned_lines(total: &PinsUnpinned) -> Vec<String> {
             files(total.files_kept)
         ));
     }
+
     let released: u64 = total.released.iter().map(|backend| backend.copies).sum();
     if released == 0 {
         lines.push(format!("No copies {will} be released now."));

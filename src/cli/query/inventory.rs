@@ -89,6 +89,7 @@ fn report_gaps(recovery: &Recovery, output: &Output) -> Result<()> {
             spec.id
         ));
     }
+
     let unsent = &recovery.recovered.unsent;
     for (count, what) in [
         (unsent.earlier.count, "listed in an earlier version, because no backend has the latest"),

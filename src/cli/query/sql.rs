@@ -72,6 +72,7 @@ fn table(found: &Found) -> Vec<String> {
         rows.iter().any(|row| row[*at].is_number())
             && rows.iter().all(|row| row[*at].is_number() || row[*at].is_null())
     };
+
     let numbers: Vec<usize> = (0..found.columns.len()).filter(is_number).collect();
     let header: Vec<String> = found.columns.iter().map(|name| printable(name)).collect();
     let header: Vec<&str> = header.iter().map(String::as_str).collect();

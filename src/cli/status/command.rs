@@ -120,6 +120,7 @@ impl Report<'_> {
         } else {
             format!(" ({})", names.join(", "))
         };
+
         let state = if self.verbose { status.state.as_str() } else { state_label(status) };
         self.field("state", &format!("{state}{names}"));
         self.field("", &status.summary);
@@ -143,6 +144,7 @@ impl Report<'_> {
                 Suggestion::cairn("policy define").arg(name).words("TEXT").on(self.dir)
             )
         });
+
         let is_advised = status.next_step.as_ref().is_some_and(|step| step.contains("backend add"));
         let domains = (status.places < status.wanted_places && !is_advised).then(|| {
             format!(
@@ -163,11 +165,13 @@ impl Report<'_> {
         if self.verbose {
             return format!("{kind} {subject} since {since}: {detail}; {advice}");
         }
+
         let heading = format!("{} (since {since})", alarm_title(kind, subject));
         let first_clause = detail.split([';', '(']).next().unwrap_or_default().trim();
         if !self.status.summary.contains(first_clause) {
             return format!("{heading}: {detail}");
         }
+
         let files = detail.find("(most at risk").map_or("", |start| &detail[start..]);
         format!("{heading} {files}").trim_end().to_owned()
     }
@@ -184,6 +188,7 @@ impl Report<'_> {
                 failed.unwrap_or_default()
             )
         };
+
         let VolumeStatus { last_backup, last_drill, .. } = self.status;
         if last_backup.is_some() || last_drill.is_some() || self.verbose {
             self.field(
@@ -263,11 +268,13 @@ impl Report<'_> {
         if self.verbose {
             self.field("policy", policy);
         }
+
         self.print_backups();
         self.print_recovery_check();
         self.print_whole_states();
         let holds = self.safety().into_iter().flat_map(|safety| &safety.holds);
         self.list("held", holds.map(ToString::to_string));
+
         let locks = self.safety().into_iter().flat_map(|safety| &safety.locks);
         self.list(
             "locked",
@@ -287,6 +294,7 @@ impl Report<'_> {
                 format!("{} pending, {} failed", grouped(pending), grouped(failed))
             }
         }];
+
         parts.extend(self.safety().and_then(|safety| safety.backlog).map(|one| one.to_string()));
         parts.extend(queue.paused.then(|| "PAUSED (`cairn queue resume`)".to_owned()));
         parts.extend((!queue.automatic).then(|| "manual healing (`cairn heal`)".to_owned()));
@@ -294,12 +302,15 @@ impl Report<'_> {
         if let Some(safety) = self.safety().filter(|safety| safety.unreplicated.files > 0) {
             self.field("open files", &safety.unreplicated.to_string());
         }
+
         if let Some(ms) = self.safety().map(|safety| safety.lag_ms).filter(|ms| *ms >= 100) {
             self.field("lag", &format!("replication is {} behind", lag_text(ms)));
         }
+
         if let Some(count) = self.safety().map(|safety| safety.journal_files).filter(|n| *n > 0) {
             self.field("journal", &format!("holds changes to {}", counted(count, "file", "files")));
         }
+
         let moves = moves.iter().map(|job| {
             let moved = counted(job.moved, "file", "files");
             let bytes = ByteSize(job.moved_bytes);
@@ -317,14 +328,17 @@ impl Report<'_> {
             let limit = ByteSize(cache.budget_bytes);
             self.field("cache", &format!("limit {limit}{}", excess.unwrap_or_default()));
         }
+
         let omitted = backends.len().saturating_sub(MAX_BACKENDS);
         if omitted > 0 {
             backends.sort_by_key(|backend| backend.state == BackendState::Up);
             backends.truncate(MAX_BACKENDS);
         }
+
         let is_any_encrypted = self.status.backends.iter().any(|one| one.privacy().0.is_some());
         let mut headers = vec!["BACKEND", "STATE", "COPIES", "USED", "RESTORES ALONE"];
         headers.extend(is_any_encrypted.then_some("ENCRYPTION"));
+
         let mut table = Table::new(&headers).right_align(&[2, 3]);
         for backend in &backends {
             let mut coverage = self.safety().into_iter().flat_map(|safety| &safety.backends);
@@ -339,6 +353,7 @@ impl Report<'_> {
             row.extend(location.filter(|_| is_any_encrypted).map(encryption_label));
             table.row(row);
         }
+
         line("");
         table.lines().iter().for_each(|row| line(row));
         if omitted > 0 {
@@ -367,6 +382,7 @@ impl Report<'_> {
         );
         self.field("checkpoint", &text);
         self.list("", checkpoint.refused.iter().cloned());
+
         let text = format!(
             "{} of {}, peak {}",
             ByteSize(memory.resident_bytes),
@@ -374,6 +390,7 @@ impl Report<'_> {
             ByteSize(memory.most_resident_bytes),
         );
         self.field("memory", &text);
+
         let ceiling = capacity.cost_ceiling.as_deref().unwrap_or("none");
         self.field("cost", &format!("{} per month, ceiling {ceiling}", capacity.cost_per_month));
         let coverage = self.safety().into_iter().flat_map(|safety| &safety.backends);
@@ -394,6 +411,7 @@ fn state_of(backend: &Location, is_unplugged: bool) -> String {
         BackendState::ReadOnly => "read_only",
         BackendState::Full => "full",
     };
+
     let modes = [
         (backend.cache().is_some(), "cache"),
         (backend.is(|one| one.draining), "draining"),
@@ -413,6 +431,7 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
         in_command ^= letter == '`';
         letter == ' ' && !in_command
     });
+
     let mut rows: Vec<String> = Vec::new();
     for word in words {
         match rows.last_mut() {
@@ -423,6 +442,7 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
             _ => rows.push(word.to_owned()),
         }
     }
+
     rows
 }
 

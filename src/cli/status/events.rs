@@ -55,6 +55,7 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<()> 
         limit,
         after,
     } = arguments;
+
     let names_file = target.mountpoint.as_ref().is_some_and(|path| path.is_file());
     let (target, subject) = if let Some(path) = path {
         locate(&path, target).map(|(target, subject)| (target, Some(subject)))?
@@ -64,6 +65,7 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<()> 
         }
         (Target::of_volume_or_path(target.mountpoint, target.volume)?, subject)
     };
+
     let kinds = kinds.iter().map(|kind| keyword(kind)).collect();
     let query = EventQuery {
         after,
@@ -75,6 +77,7 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<()> 
         subject,
         limit: limit.into(),
     };
+
     if follow {
         let response = target.subscribe(&ListEvents { query, follow }, &mut |event| {
             print_event(output, &event, BACKEND_WIDTH);
@@ -92,6 +95,7 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<()> 
         }
         return Ok(());
     }
+
     let from_start = query.after.is_some();
     let page = target.call(&ListEvents::page(query), output)?.into_page()?;
     let backends = page.events.iter().filter_map(|event| event.backend.as_ref());
@@ -99,9 +103,11 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<()> 
     for event in &page.events {
         print_event(output, event, width);
     }
+
     if page.events.is_empty() && !page.more {
         output.note("no events match");
     }
+
     if page.more {
         let text = if from_start {
             format!("more events: use --after {}", page.next)
@@ -112,6 +118,7 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<()> 
         };
         output.note(&text);
     }
+
     Ok(())
 }
 
@@ -129,6 +136,7 @@ pub(crate) fn test_hooks(volume: Option<PathBuf>, output: &Output) -> Result<()>
             printable(&test.answer),
         ]);
     }
+
     let config = crate::types::named_path(target.volume()).join("cairn.toml");
     if hooks.is_empty() {
         output.printed_json(&response);
@@ -136,12 +144,14 @@ pub(crate) fn test_hooks(volume: Option<PathBuf>, output: &Output) -> Result<()>
     } else {
         output.lines(&response, &table.lines());
     }
+
     let failed = hooks.iter().filter(|hook| hook.outcome != "ok").count();
     if failed > 0 {
         let all = counted(hooks.len() as u64, "hook", "hooks");
         let text = format!("{failed} of {all} failed; correct {} and retry", config.display());
         return Err(Error::new(ErrorCode::Failed, text));
     }
+
     if response.needs_remount {
         output.note("the hooks have changed since the volume was mounted; remount to use them");
     }
@@ -213,6 +223,7 @@ fn print_event(output: &Output, event: &Event, backend_width: usize) {
     if output.printed_json(event) {
         return;
     }
+
     line(&format!(
         "{:<6} {} {:7} {:18} {:backend_width$} {}",
         event.number,
@@ -232,6 +243,7 @@ fn describe(event: &Event) -> String {
         let help = EventKind::from_name(&event.kind).map_or("", EventKind::help);
         return if detail.is_empty() { help.to_owned() } else { detail.clone() };
     }
+
     match (is_cid, detail.is_empty()) {
         (_, true) => subject.clone(),
         (true, _) if detail.contains(subject.as_str()) => detail.clone(),

@@ -45,6 +45,7 @@ impl Row {
             let mount = Suggestion::cairn("mount NEW_PATH").on(volume);
             format!("It is not there. Mount its disk, or if it was renamed, run {mount}.")
         };
+
         let unmounted = Self {
             folder: shown(&folder.path),
             volume: named_path(volume).display().to_string(),
@@ -114,6 +115,7 @@ pub(crate) fn status_of_all(check: bool, output: &Output) -> Result<()> {
         let step = row.next_step.as_deref().map(printable_once);
         steps.extend(step.map(|step| format!("{}: {step}", row.folder)));
     }
+
     output.lines(&all, &table.lines());
     steps.iter().for_each(|step| output.note(step));
 

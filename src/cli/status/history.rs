@@ -70,6 +70,7 @@ pub(crate) fn history(arguments: HistoryArguments, output: &Output) -> Result<()
         output.note("no samples in this period; a mounted volume is sampled every minute");
         return Ok(());
     }
+
     let headers = ["METRIC", "BACKEND", "FIRST", "LATEST", "MIN", "MAX"];
     let mut table = Table::new(&headers).right_align(&[2, 3, 4, 5]);
     history.series.iter().for_each(|series| table.row(row(series)));

@@ -38,12 +38,14 @@ fn describe(info: &Info, from_root: &Path, volume: &Path) -> Vec<String> {
     } else {
         format!("{} in {}", ByteSize(info.size), counted(info.blocks, "block", "blocks"))
     };
+
     let path = printable_once(info.path.trim_start_matches('/'));
     let mut lines = vec![
         format!("/{path}: {}, {size}", printable(&info.kind)),
         format!("cid     {}", printable(&info.cid)),
         format!("policy  {}", printable(&info.policy)),
     ];
+
     let about = |verb| Suggestion::cairn(verb).path(from_root).on(volume);
     let copies = match info.pin {
         Some(PinState::BelowMin) => {
@@ -59,10 +61,12 @@ fn describe(info: &Info, from_root: &Path, volume: &Path) -> Vec<String> {
         None if info.kind == "directory" => format!("kept per file ({})", about("pin ls")),
         None => "none needed: it is stored in the metadata checkpoints".to_owned(),
     };
+
     lines.push(format!("copies  {copies}"));
     if info.copies.is_empty() {
         return lines;
     }
+
     let mut table = Table::new(&["BACKEND", "STATE", "SINCE", "METHOD"]);
     for copy in &info.copies {
         table.row(vec![
@@ -72,6 +76,7 @@ fn describe(info: &Info, from_root: &Path, volume: &Path) -> Vec<String> {
             describe_method(copy.method).to_owned(),
         ]);
     }
+
     lines.push(String::new());
     lines.extend(table.lines());
     lines

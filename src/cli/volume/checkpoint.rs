@@ -22,6 +22,7 @@ pub(crate) fn checkpoint(
         status.sequence,
         locations.join(", ")
     )];
+
     lines.extend(status.cid.as_ref().map(|cid| format!("CID: {cid}")));
     output.lines(&status, &lines);
     for reason in &status.refused {

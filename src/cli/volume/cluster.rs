@@ -145,6 +145,7 @@ fn first_problem(status: &ClusterStatus) -> Option<String> {
         let state = node.health.map_or(node.state.as_str(), VolumeState::as_str);
         format!("node \"{}\" is {state}", printable(&node.id))
     });
+
     let leaderless = status.leader.is_none().then(|| "the cluster has no leader".to_owned());
     let unable = status.nodes.iter().find_map(|node| {
         Some(printable(&format!("node \"{}\" cannot lead: {}", node.id, node.obstacle.as_ref()?)))
@@ -168,11 +169,13 @@ fn describe(status: &ClusterStatus) -> Vec<String> {
         }
         None => format!("Cluster \"{name}\" has no leader, so no node can write."),
     }];
+
     lines.extend(
         status.etcd_error.iter().map(|error| format!("This node holds no lease: {error}.")),
     );
     lines.extend(status.stores_sentence().map(|text| printable(&text)));
     lines.extend(status.failover_sentence().map(|text| printable(&text)));
+
     let mut table =
         Table::new(&["NODE", "ROLE", "STATE", "HEALTH", "LAG", "EPOCH", "ADDRESS", "CAN LEAD"])
             .right_align(&[4, 5]);
@@ -189,12 +192,14 @@ fn describe(status: &ClusterStatus) -> Vec<String> {
             or_dash(node.can_lead_text()),
         ]);
     }
+
     lines.push(String::new());
     lines.extend(table.lines());
     let problems = status
         .nodes
         .iter()
         .flat_map(|node| node.remarks().map(|remark| printable(&format!("{}: {remark}", node.id))));
+
     let warnings = status.warnings.iter().map(|warning| format!("warning: {}", printable(warning)));
     let problems: Vec<String> = problems.chain(warnings).collect();
     lines.extend((!problems.is_empty()).then(String::new));

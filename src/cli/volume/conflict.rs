@@ -118,6 +118,7 @@ pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<()> {
                     )));
                 }
             };
+
             let kept = match keep {
                 Side::Mine => "kept this volume's files",
                 Side::Theirs => "replaced this volume's files with the other side's",
@@ -125,6 +126,7 @@ pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<()> {
             output.sentence(&resolution, &format!("Resolved conflict {}: {kept}.", resolution.id));
         }
     }
+
     Ok(())
 }
 
@@ -144,6 +146,7 @@ fn table(conflicts: &[ConflictSummary]) -> Vec<String> {
             if conflict.readable { "readable" } else { "damaged" }.to_owned(),
         ]);
     }
+
     table.lines()
 }
 
@@ -166,6 +169,7 @@ fn differences(comparison: &Comparison) -> Vec<String> {
         Difference::Content => "content",
         Difference::Attributes => "attributes",
     };
+
     let listed = comparison.differences.iter();
     let mut lines: Vec<String> =
         listed.map(|one| format!("{:12} {}", word(one.difference), one.path)).collect();

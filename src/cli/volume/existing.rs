@@ -27,6 +27,7 @@ pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], ask: bool) -> Re
                 .line(),
         ));
     }
+
     if existing.is_empty()
         || !ask
         || !is_interactive()

@@ -43,6 +43,7 @@ fn describe(report: &FsckReport, target: &Target, may_lack_files: bool) -> Vec<S
     if report.details.len() > SHOWN_PROBLEMS {
         lines.push(format!("  (only the first {SHOWN_PROBLEMS} are shown)"));
     }
+
     lines.extend(report.reclaimable_bytes.filter(|bytes| *bytes > 0).map(|bytes| {
         if may_lack_files {
             return format!(
@@ -62,6 +63,7 @@ fn rebuild_if_damaged(target: &Target, output: &Output) -> Result<Option<Rebuilt
     if Lock::is_held(target.volume()) {
         return Ok(None);
     }
+
     let rebuilt = match check_tables(target.volume())? {
         Tables::Repaired(description) => Rebuilt { description, may_lack_files: false },
         Tables::Damaged => repair_metadata(target.volume())?,

@@ -110,6 +110,7 @@ fn describe(pass: &GcPass, run: bool) -> String {
                 more: local.more,
                 ..Collected::default()
             };
+
             let text = describe_counts(&local.backend, &counts, run);
             if run && local.deleted_blocks < local.due_blocks {
                 format!("{text}; {}", local.retention_note)
@@ -130,18 +131,22 @@ fn describe_counts(id: &str, counts: &Collected, run: bool) -> String {
     } else if !run && counts.due_blocks > 0 {
         parts.push(format!("{} can be deleted now", ByteSize(counts.due_bytes)));
     }
+
     let copies = |count| counted(count, "released copy", "released copies");
     match counts.released_copies {
         0 => {}
         count if run => parts.push(format!("removed {}", copies(count))),
         count => parts.push(format!("{} can be removed", copies(count))),
     }
+
     if let count @ 1.. = counts.waiting_copies {
         parts.push(format!("keeping {} until other copies are verified again", copies(count)));
     }
+
     if let Some(seconds) = counts.next_due_s.filter(|at| *at > SystemClock.now().seconds) {
         parts.push(format!("the next grace period ends at {}", format_time(seconds)));
     }
+
     if counts.more {
         parts.push("there is more than one pass can handle, so run it again".into());
     }
@@ -155,6 +160,7 @@ pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<()> {
     let report = target.call(&request, output)?;
     let lines: Vec<String> = report.locations.iter().map(|pass| describe(pass, run)).collect();
     output.lines(&report, &lines);
+
     if abandon_whole {
         output.note(if no_grace {
             "the backend has no whole state until it has caught up"
@@ -163,6 +169,7 @@ pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<()> {
              grace period, or at once with --no-grace"
         });
     }
+
     for (id, bytes) in &report.kept_for_whole_state {
         output.note(&format!(
             "\"{id}\" is behind, so it keeps {} of earlier versions for its last whole state; \
@@ -170,16 +177,19 @@ pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<()> {
             ByteSize(*bytes)
         ));
     }
+
     for name in &report.kept_holds {
         output.note(&format!(
             "the held restore point {name} stays, with the data that only this backend has; \
              `cairn snapshot rm {name}` gives it up"
         ));
     }
+
     if report.removed_restore_points > 0 {
         let points = counted(report.removed_restore_points, "restore point", "restore points");
         output.note(&format!("removed {points}"));
     }
+
     let has_deleted = |pass: &GcPass| matches!(pass, GcPass::Backend { collected, .. } if collected.deleted_blocks > 0);
     if report.locations.iter().any(has_deleted) {
         output.note(match request.auth {
@@ -187,11 +197,13 @@ pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<()> {
             None => "a mount frees the space of replaced packs after an hour",
         });
     }
+
     if !run && report.locations.iter().any(has_garbage) {
         output.note(
             "this was a dry run; `cairn gc --run` starts the grace period, and deletes what is due",
         );
     }
+
     if report.locations.iter().all(|pass| matches!(pass, GcPass::Failed { .. })) {
         return Err(failed("no location could be scanned"));
     }
@@ -210,6 +222,7 @@ fn trash_table(page: &TrashPage) -> Table {
             entry.path.as_deref().map_or_else(|| "-".into(), printable_once),
         ]);
     }
+
     table
 }
 
@@ -236,10 +249,12 @@ fn restore_path(
         let directories = counted(done.directories, "directory", "directories");
         lines.push(format!("Created {directories}."));
     }
+
     if done.existing > 0 {
         let files = counted(done.existing, "file exists and was", "files exist and were");
         lines.push(format!("{files} not replaced."));
     }
+
     output.lines(&done, &lines);
     if done.directories > 0 {
         output.note("the trash may lack the latest changes, and has files that were deleted earlier, such as \
@@ -260,6 +275,7 @@ pub(crate) fn trash(verb: TrashVerb, output: &Output) -> Result<()> {
             let lines =
                 if page.contents.is_empty() { Vec::new() } else { trash_table(&page).lines() };
             output.lines(&page, &lines);
+
             match &page.next {
                 Some(next) => {
                     output.note(&format!("there may be more results: use --after {next}"));
@@ -275,6 +291,7 @@ pub(crate) fn trash(verb: TrashVerb, output: &Output) -> Result<()> {
             let Some(cid) = as_cid(&source, path.is_some()) else {
                 return restore_path(&source, path.as_deref(), volume, output);
             };
+
             let path =
                 path.ok_or_else(|| usage("a CID has no name, so add the new file's path"))?;
             let (target, path) = Target::of_destination(&path, volume)?;
@@ -287,5 +304,6 @@ pub(crate) fn trash(verb: TrashVerb, output: &Output) -> Result<()> {
             output.lines(&restored, &[text]);
         }
     }
+
     Ok(())
 }

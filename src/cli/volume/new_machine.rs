@@ -133,6 +133,7 @@ pub(super) fn choose_folders(
             listing.push(format!("    to recover it, run {}", command.on(volume_for(held)?)));
         }
     }
+
     let top = BackendSpec::parse(&request.from, &[]).ok().and_then(|spec| spec.path());
     listing.extend(top.as_deref().and_then(unreadable_below));
     if !converses(output) {
@@ -151,16 +152,19 @@ pub(super) fn choose_folders(
         if !propose(&format!("\nRecover {}?", describe(held)?)).map_err(failed)? {
             continue;
         }
+
         let recovered = recover(held, &volume_for(held)?);
         if request.names_volume() {
             return recovered;
         }
+
         let recovered = recovered.map_err(|error| {
             print_stderr(format_args!("cairn: {error}"));
             Error::new(error.code, "not every folder is back; see above")
         });
         outcome = Some(outcome.unwrap_or(Ok(())).and(recovered));
     }
+
     outcome.unwrap_or_else(|| Err(failed("nothing was recovered")))
 }
 
@@ -196,6 +200,7 @@ fn obstacle(folder: &Path, dir: &Path) -> Option<&'static str> {
     {
         return Some("belongs to another volume");
     }
+
     let found = folder.metadata().ok()?;
     let is_empty = || folder.read_dir().is_ok_and(|mut entries| entries.next().is_none());
     (!found.is_dir() || !is_closed(&found) && !is_empty()).then_some("is not empty")
@@ -221,6 +226,7 @@ fn choose_mountpoint(mut folder: PathBuf, dir: &Path) -> Result<Option<PathBuf>>
             }
             None => format!("Mount it at {}? [Y/n, or another path]", shown(&folder)),
         };
+
         let Some(answer) = ask_for_text(&question).map_err(failed)? else { return Ok(None) };
         is_chosen = match answer.to_lowercase().as_str() {
             "" | "y" | "yes" if problem.is_none() => true,
@@ -257,6 +263,7 @@ fn offer_schedules(target: &Target, output: &Output) -> Result<()> {
     } else if wants_snapshots(target.volume())? {
         schedule_snapshots(target.volume(), output)?;
     }
+
     Ok(())
 }
 

@@ -124,6 +124,7 @@ fn recover_into(
     let recovery = crate::volume::recovery::recover(&dir, options, request.wanted(), &ask)?;
     drop(progress);
     print_repeats();
+
     if recovery.recovered.backends.iter().any(BackendSpec::is_encrypted) {
         // Authentication cannot reveal that the newest objects were removed.
         let written =
@@ -132,6 +133,7 @@ fn recover_into(
             "the recovered state was written at {written}; check that it is the latest"
         ));
     }
+
     let Recovery { recovered, unreadable, settings, .. } = &recovery;
     let Unsent { earlier, missing } = &recovered.unsent;
     let readable = recovery.files.saturating_sub(unreadable.files + recovery.removed_files);
@@ -142,6 +144,7 @@ fn recover_into(
     if let Some(undo) = whole.and(restored.as_ref()).and_then(|done| done.undo.as_deref()) {
         whole_state::keep_newest_state(&dir, undo)?;
     }
+
     let fetched = request
         .full
         .then(|| Target::of_volume(Some(dir.clone()))?.call(&FetchAll {}, output))
@@ -171,6 +174,7 @@ fn recover_into(
             whole: recovery.wholeness.whole.as_ref().map(WholeReport::of),
             restored: restored.as_ref(),
         };
+
         let text = format!(
             "Recovered {} ({}) into {} from checkpoint {}.",
             counted(whole.map_or(summary.files, |state| state.files), "file", "files"),
@@ -181,6 +185,7 @@ fn recover_into(
         let changes = restored.iter().flat_map(restored_lines);
         output.lines(&summary, &std::iter::once(text).chain(changes).collect::<Vec<_>>());
     }
+
     report(&recovery, &dir);
     let is_verified = matches!(fetched, Ok(Some(_)));
     match whole {
@@ -198,6 +203,7 @@ fn recover_into(
             error.after("the volume was recovered, but not all of its files were downloaded");
         error.with_hint(format!("to use the files that are readable, run {mount}"))
     })?;
+
     let outcome = outcome_of(request, &recovery, restored.as_ref(), &dir, output);
     let folder = recovery.folder.as_deref();
     // After damage, the user should read the report before anything else happens.
@@ -227,9 +233,11 @@ fn outcome_of(
     if let Some(state) = recovery.wholeness.whole.as_ref().filter(|_| request.whole) {
         return whole_state::outcome_of_whole(state);
     }
+
     if request.at.is_none() {
         whole_state::outcome_of_newest(&recovery.wholeness, request.wanted(), dir, output)?;
     }
+
     if recovery.has_lost_data() {
         let text = "the volume was recovered and can be mounted, but the backends have lost or \
                     damaged some of its data\nhint: restore what is missing from a backup";
@@ -258,6 +266,7 @@ fn report(recovery: &Recovery, dir: &Path) {
     for skipped in &recovered.skipped {
         print_stderr(format_args!("cairn: skipped an incomplete checkpoint: {skipped}"));
     }
+
     for spec in unreachable {
         print_stderr(format_args!(
             "cairn: backend \"{}\" is unreachable and may have newer changes: {}",
@@ -265,23 +274,28 @@ fn report(recovery: &Recovery, dir: &Path) {
             printable(&readable_url(&spec.url))
         ));
     }
+
     if let Some(notice) = &recovery.space_notice {
         print_stderr(format_args!("cairn: {notice}"));
     }
+
     let mut chosen = settings.restored.clone();
     chosen.retain(|setting| !RestorePointsConfig::is_initial(setting));
     if !chosen.is_empty() {
         print_stderr(format_args!("cairn: restored settings: {}", chosen.join(", ")));
     }
+
     for item in &settings.not_restored {
         print_stderr(format_args!("cairn: not restored: {item}"));
     }
+
     if settings.disabled > 0 {
         print_stderr(format_args!(
             "cairn: to review and enable them, run {}",
             Suggestion::cairn("config confirm").on(dir)
         ));
     }
+
     if let Some(NamedFiles { count, paths }) = &recovery.lost_changes {
         print_stderr(format_args!(
             "cairn: the journal is damaged, and the changes after {} are lost; files that they \
@@ -290,12 +304,14 @@ fn report(recovery: &Recovery, dir: &Path) {
         ));
         list(paths.iter().map(|path| printable(path)), *count, dir);
     }
+
     if recovery.has_lost_checkpoint {
         print_stderr(format_args!(
             "cairn: a newer checkpoint is damaged, so the changes after {} are missing",
             humantime::format_rfc3339_seconds(recovered.manifest.created.to_system())
         ));
     }
+
     if recovery.has_unreadable_names {
         print_stderr(format_args!(
             "cairn: the backend has objects that it does not serve, so changes after {} may be \
@@ -303,6 +319,7 @@ fn report(recovery: &Recovery, dir: &Path) {
             humantime::format_rfc3339_seconds(recovered.manifest.created.to_system())
         ));
     }
+
     if *conflicts > 0 {
         let count = counted(*conflicts as u64, "conflict", "conflicts");
         print_stderr(format_args!(
@@ -338,11 +355,13 @@ fn report_files(recovery: &Recovery, dir: &Path, readable: u64, is_verified: boo
         ));
         list(paths.iter().map(|path| printable(path)), *count, dir);
     }
+
     let NamedFiles { count, paths } = &recovered.unsent.missing;
     if *count > 0 {
         print_stderr(format_args!("cairn: files lost (their data is on no backend): {count}"));
         list(paths.iter().map(|path| printable(path)), *count, dir);
     }
+
     if unreadable.files > 0 {
         let count = counted(unreadable.files, "file", "files");
         print_stderr(format_args!("cairn: {count} cannot be read from the reachable backends:"));
@@ -355,6 +374,7 @@ fn report_files(recovery: &Recovery, dir: &Path, readable: u64, is_verified: boo
             };
             format!("{}  (on {holders})", file.path)
         });
+
         list(lines, unreadable.files, dir);
         for (id, files) in &unreadable.by_backend {
             print_stderr(format_args!(
@@ -362,6 +382,7 @@ fn report_files(recovery: &Recovery, dir: &Path, readable: u64, is_verified: boo
                 grouped(*files)
             ));
         }
+
         for spec in unreachable {
             print_stderr(format_args!(
                 "cairn: if backend \"{}\" is lost, run {}; files that only it had then return in \
@@ -371,6 +392,7 @@ fn report_files(recovery: &Recovery, dir: &Path, readable: u64, is_verified: boo
             ));
         }
     }
+
     if recovery.unchecked_files > 0 {
         print_stderr(format_args!(
             "cairn: for {}, only the first block was looked for; the mount checks the others, and \

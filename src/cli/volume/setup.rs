@@ -123,16 +123,19 @@ pub(crate) fn init(request: &Init, output: &Output) -> Result<()> {
         crate::cli::key::plaintext::warn_of_plaintext(&dir, &request.backends)?;
         crate::cli::key::setup::ensure_keys(&dir, &request.backends)?;
     }
+
     let identity = Volume::create(&dir, &options)?;
     let config = Settings::load(&dir).map_err(usage)?;
     for warning in config.backends.iter().filter_map(public_warning) {
         output.note(&format!("warning: {warning}"));
     }
+
     let created = CreatedVolume {
         volume: identity.id,
         dir: named_path(&dir).display().to_string(),
         profile: identity.profile,
     };
+
     let ids: Vec<&str> = config.backends.iter().map(|backend| backend.id.as_str()).collect();
     let backends = match ids.len() {
         0 => "no backends".to_owned(),
@@ -144,6 +147,7 @@ pub(crate) fn init(request: &Init, output: &Output) -> Result<()> {
         format!("  cairn mount MOUNTPOINT --volume {}", shell_word(&created.dir)),
     ];
     output.lines(&created, &lines);
+
     let min = usize::from(options.policy.min);
     let backends = options.backends.len();
     if local.role == Some(LocalRole::Cache) && backends < min {
@@ -184,6 +188,7 @@ fn config_set(given: &[String], volume: Option<PathBuf>, output: &Output) -> Res
         }
         _ => (None, given),
     };
+
     let mut values = BTreeMap::new();
     for text in given {
         let (key, value) = text.split_once('=').ok_or_else(|| {
@@ -193,6 +198,7 @@ fn config_set(given: &[String], volume: Option<PathBuf>, output: &Output) -> Res
             return Err(usage(format!("`{}` is set twice; give each setting once", key.trim())));
         }
     }
+
     let request = SetSettings { values, policy: String::new() };
     let changed = Target::of_volume_or_path(mountpoint, volume)?.call(&request, output)?;
     let line = |(key, value): (&String, &String)| {
@@ -225,6 +231,7 @@ fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<()> {
         lines.push(format!("{key} = {value}  # {origin}"));
         rows.push(Setting { key: key.clone(), value, origin: *origin });
     }
+
     let mut from_file = |line: &str, key: String, value: Value| {
         lines.push(format!("{line}  # file"));
         rows.push(Setting { key, value, origin: Origin::File });
@@ -236,6 +243,7 @@ fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<()> {
             text.as_str().into(),
         );
     }
+
     for (number, hook) in (1..).zip(&config.hooks) {
         let name = hook_name(hook);
         let on = &hook.on;
@@ -249,10 +257,12 @@ fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<()> {
         let line = format!("hook {number} = {name}, on {}", alarms.join(", "));
         from_file(&line, format!("hooks.{number}"), value);
     }
+
     for spec in &settings.schedules {
         let line = format!("schedule {} = {}", spec.name, spec.summary());
         from_file(&line, format!("schedules.{}", spec.name), encode(spec)?);
     }
+
     for backend in &config.backends {
         let line = format!("backend {} = \"{}\"", backend.id, readable_url(&backend.url));
         from_file(&line, format!("backends.{}", backend.id), backend.url.as_str().into());

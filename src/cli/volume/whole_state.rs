@@ -65,6 +65,7 @@ fn how_to_go_back(state: &WholeState, dir: &Path) -> String {
         0 => String::new(),
         count => format!(" (it has since lost {} too)", counted(count, "file", "files")),
     };
+
     format!(
         "the last whole state, as of {}, is the restore point {}{lost}; return one folder to it with {}, \
          or everything with {} (which is what `cairn recover --whole` does)",

@@ -71,6 +71,7 @@ impl AccessConfig {
                 printable(word)
             )));
         }
+
         match self.http_sources.iter().find(|pattern| *pattern != "*" && !pattern.contains('=')) {
             Some(pattern) => Err(usage(format!(
                 "{SECTION}.http_sources: `{}` lacks the name of its setting; write it as in a URL, \

@@ -58,6 +58,7 @@ impl Config {
                 }
                 Err(_) => return Err(invalid(volume, &"start each entry with [[schedules]]")),
             };
+
             let has_name =
                 |table: &toml_edit::Table| table.get("name").and_then(Item::as_str) == Some(name);
             if let Some(new) = &new {
@@ -72,6 +73,7 @@ impl Config {
             } else {
                 tables.retain(|table| !has_name(table));
             }
+
             if !tables.is_empty() {
                 document[SECTION] = Item::ArrayOfTables(tables);
             }

@@ -55,6 +55,7 @@ impl IndexBuilder {
             len += bytes.len() as u64;
             out.write_all(bytes)
         };
+
         let mut buffer = unsigned_varint::encode::u64_buffer();
         put(unsigned_varint::encode::u64(MULTIHASH_INDEX_SORTED, &mut buffer))?;
         put(&(self.0.len() as u32).to_le_bytes())?;
@@ -69,6 +70,7 @@ impl IndexBuilder {
                 rows.into_iter().try_for_each(&mut put)?;
             }
         }
+
         Ok(len)
     }
 }
@@ -110,6 +112,7 @@ pub fn read_index(
         MULTIHASH_INDEX_SORTED => u32::from_le_bytes(array(input)?),
         _ => return Err(format!("unknown index codec 0x{codec:x}")),
     };
+
     for _ in 0..hash_count {
         let code = match codec {
             INDEX_SORTED => None,
@@ -119,6 +122,7 @@ pub fn read_index(
             bucket(input, code, visit)?;
         }
     }
+
     let is_padding = skip_zeros(input).map_err(|e| e.to_string())?;
     if is_padding { Ok(()) } else { Err("it has trailing bytes".into()) }
 }
@@ -148,6 +152,7 @@ fn bucket(
     if !(9..=MAX_WIDTH).contains(&width) || !bytes.is_multiple_of(u64::from(width)) {
         return Err(format!("a bucket of {bytes} bytes in rows of {width}"));
     }
+
     let mut row = vec![0; width as usize];
     let mut last = Vec::new();
     for _ in 0..bytes / u64::from(width) {
@@ -159,9 +164,11 @@ fn bucket(
         if digest < &last[..] {
             return Err("its rows are not sorted".into());
         }
+
         visit(&IndexRow { code, digest, offset: u64::from_le_bytes(*offset) })?;
         last.clear();
         last.extend_from_slice(digest);
     }
+
     Ok(())
 }

@@ -86,6 +86,7 @@ impl<R: Read> Counted<R> {
                 Err(e) => return Err(e.into()),
             }
         }
+
         Ok(())
     }
 
@@ -134,12 +135,14 @@ impl<R: Read> Counted<R> {
         if len == 0 || len > MAX_HEADER {
             return Err(CarError::NotACar(format!("a header of {len} bytes at offset {start}")));
         }
+
         // Check for a map (dag-cbor major type 5) before waiting for the rest of the header.
         let mut first = [0];
         self.exact(&mut first, "the header")?;
         if first[0] >> 5 != 5 {
             return Err(CarError::NotACar(format!("no valid header at offset {start}")));
         }
+
         let body = [&first[..], &self.bytes(len - 1, "the header")?].concat();
         serde_ipld_dagcbor::from_slice(&body)
             .map_err(|e| CarError::NotACar(format!("its header at offset {start}: {e}")))
@@ -168,10 +171,12 @@ impl<R: Read> CarReader<R> {
         if input.at_end()? {
             return Err(CarError::NotACar("it is empty".into()));
         }
+
         let first = input.header_map()?;
         if first.version == 2 && first.roots.is_none() {
             return Self::version_2(input);
         }
+
         let roots = roots_of(first)?;
         let header = CarHeader {
             version: 1,
@@ -190,6 +195,7 @@ impl<R: Read> CarReader<R> {
         if input.offset != at {
             return Err(CarError::NotACar("invalid CARv2 pragma".into()));
         }
+
         let fields = input.bytes(V2_HEADER, "the CARv2 header")?;
         let number = |at: usize| {
             let bytes = fields[at..at + 8].iter().rev();
@@ -201,6 +207,7 @@ impl<R: Read> CarReader<R> {
         let end = data_offset
             .checked_add(data_size)
             .ok_or_else(|| bad("the data size overflows".into()))?;
+
         if data_offset < V2_DATA_OFFSET {
             return Err(bad(format!("the data offset {data_offset} is inside the header")));
         }
@@ -209,6 +216,7 @@ impl<R: Read> CarReader<R> {
                 "the index offset {index_offset} is inside the data, which ends at {end}"
             )));
         }
+
         input.skip(data_offset - V2_DATA_OFFSET, "the padding before the data")?;
         let roots = roots_of(input.header_map()?)?;
         if input.offset > end {
@@ -216,6 +224,7 @@ impl<R: Read> CarReader<R> {
                 "the data size {data_size} is shorter than the data's header"
             )));
         }
+
         let header = CarHeader {
             version: 2,
             roots: roots.iter().map(WideCid::narrow).collect(),
@@ -284,6 +293,7 @@ impl<R: Read> CarReader<R> {
             None if self.input.at_end()? => return Ok(None),
             _ => {}
         }
+
         let bad = |reason: String| CarError::Malformed { offset: start, reason };
         let len = self.input.varint()?;
         if len == 0 {
@@ -294,15 +304,18 @@ impl<R: Read> CarReader<R> {
             }
             return Err(bad("an empty section".into()));
         }
+
         if len > Block::MAX_LEN as u64 + MAX_CID {
             return Err(bad(format!(
                 "a section of {len} bytes; blocks have at most {}",
                 Block::MAX_LEN
             )));
         }
+
         if self.end.is_some_and(|end| self.input.offset + len > end) {
             return Err(bad(format!("a section of {len} bytes extends past the end of the data")));
         }
+
         let body = buffers::filled(len as usize, |buf| self.input.exact(buf, "a section"))?;
         let mut rest = &body[..];
         let id = WideCid::read(&mut rest).map_err(|e| bad(format!("invalid CID: {e}")))?.narrow();

@@ -82,8 +82,10 @@ pub(crate) fn find_sections<E>(
                 Verdict::UnknownHash => {}
             }
         }
+
         at += 1;
         skipped += 1;
     }
+
     Ok(false)
 }

@@ -53,6 +53,7 @@ impl CarStream {
         let buffer = Buffer::default();
         let mut stream = Self { writer: CarWriter::new(header, buffer.clone()), buffer };
         run(stream.writer.write_header())?;
+
         // `iroh-car` has no type for such a root.
         if roots.iter().any(|root| root.long_inline_block().is_some()) {
             *stream.buffer.0.lock() = encode_wide_header(roots)?;

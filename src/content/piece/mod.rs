@@ -83,6 +83,7 @@ impl CommP {
         if !self.partial.is_empty() || self.len == 0 {
             self.push_quad();
         }
+
         let mut zeros = (0, [0; 32]);
         while let [.., _, (height, _)] = self.peaks[..] {
             while zeros.0 < height {
@@ -90,6 +91,7 @@ impl CommP {
             }
             self.push(height, zeros.1);
         }
+
         let (height, root) = self.peaks.pop().unwrap_or_default();
         let piece_size = 32 << height;
         let mut buffer = unsigned_varint::encode::u64_buffer();
@@ -133,6 +135,7 @@ mod tests {
         let vectors = include_str!("../../../tests/fixtures/commp.json");
         let vectors: Vec<Value> = serde_json::from_str(vectors).unwrap();
         assert_eq!(vectors.len(), 10);
+
         for vector in vectors {
             let data: Vec<u8> =
                 (0..vector["size"].as_u64().unwrap()).map(|n| (n % 251) as u8).collect();

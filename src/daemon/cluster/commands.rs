@@ -40,6 +40,7 @@ impl Node {
         let view = self.view();
         let mut roles = view.nodes.clone();
         roles.insert(self.id.clone(), self.options.role);
+
         let mut nodes =
             self.bridge.block_on(join_all(roles.iter().map(|(id, role)| self.describe(id, *role))));
         let has_lease = self.valid_lease().is_some();
@@ -48,6 +49,7 @@ impl Node {
             NodeState::Unreachable => has_lease && view.is_led_by(&node.id),
             _ => false,
         };
+
         let leader = nodes.iter().find(is_leader).map(|node| node.id.clone());
         let mut stores = Vec::new();
         for node in &mut nodes {
@@ -56,6 +58,7 @@ impl Node {
                 stores = seen;
             }
         }
+
         ClusterStatus {
             stores,
             warnings: self.warnings(),
@@ -106,6 +109,7 @@ impl Node {
         if view.nodes.contains_key(&id) {
             return Ok((view, id));
         }
+
         let known: Vec<&str> = view.nodes.keys().map(String::as_str).collect();
         Err(not_found(format!(
             "the cluster has no node `{}`; its nodes: {}",
@@ -123,6 +127,7 @@ impl Node {
                 "node \"{id}\" is a leecher and cannot lead; mount it with --role worker"
             )));
         }
+
         if !view.is_led_by(&id) {
             let check = PeerRequest::CheckCandidate { force: request.force };
             let checked = self.bridge.block_on(peer.call::<()>(&check, CANDIDATE_TIMEOUT));
@@ -134,6 +139,7 @@ impl Node {
                 self.send_to_leader(&PeerRequest::HandOver(successor))?;
             }
         }
+
         self.await_leader(&peer)
     }
 
@@ -145,6 +151,7 @@ impl Node {
             if let (NodeState::Leader, Some(epoch)) = (node.state, node.epoch) {
                 return Ok(Promoted { leader: node.id, epoch });
             }
+
             let is_taking_over = self.valid_lease().is_some()
                 && self.view().is_led_by(&peer.id)
                 && node.state != NodeState::Unreachable;
@@ -166,6 +173,7 @@ impl Node {
         if let Some(peer) = &peer {
             self.bridge.block_on(peer.call::<()>(&PeerRequest::Leave, LEAVE_TIMEOUT))?;
         }
+
         if !self.bridge.block_on(self.directory.forget(&id))? {
             return Err(busy(format!("node \"{id}\" has joined again")));
         }

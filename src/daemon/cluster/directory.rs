@@ -136,6 +136,7 @@ impl View {
                 )
                 .ok()
         }
+
         self.versions.insert(entry.key.clone(), (entry.revision, entry.lease));
         match entry.key.split_once('/').unwrap_or((&entry.key, "")) {
             ("volume", _) => self.volume = parse(entry),

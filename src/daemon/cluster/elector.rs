@@ -128,6 +128,7 @@ impl Elector {
             if progress.is_stopped {
                 return;
             }
+
             let problem = self.step(&mut progress).err().map(|failure| failure.to_string());
             pause = if problem.is_some() { RETRY_DELAY } else { TICK };
             let before = std::mem::replace(&mut *self.problem.lock(), problem.clone());
@@ -163,13 +164,16 @@ impl Elector {
         if node.leading_epoch().is_some() {
             return self.lead(progress, &volume);
         }
+
         if node.term.lock().take().is_some() {
             progress.frozen = Some(Instant::now());
             volume.quiesce();
         }
+
         if volume.shutdown.is_triggered() {
             return self.switch(&volume, NodeOptions::default()).map(drop);
         }
+
         let view = node.view();
         registered_backends(&view, &volume).map_or(Ok(()), |list| volume.learn_backends(list))?;
         volume.registry.voting.learn(view.in_sync.as_ref());
@@ -178,6 +182,7 @@ impl Elector {
             Some((epoch, since)) if epoch == view.epoch => (epoch, since),
             _ => (view.epoch, Instant::now()),
         });
+
         let is_turn = progress.vacant.is_some_and(|(_, since)| self.is_turn(&view, &volume, since));
         if volume.follower.is_none()
             && (is_turn || progress.is_check_due())
@@ -185,12 +190,14 @@ impl Elector {
         {
             return self.follow(progress, &volume, conflict);
         }
+
         if !is_turn {
             return Ok(());
         }
         if progress.failed.is_some_and(|at| at.elapsed() < ABSTENTION) && view.successor.is_none() {
             return self.problem().map_or(Ok(()), |problem| Err(failed(problem)));
         }
+
         let result = self.campaign(progress, &view, &volume);
         if result.is_err() {
             self.resign(None)?;
@@ -209,13 +216,16 @@ impl Elector {
         {
             return false;
         }
+
         if let Some(successor) = &view.successor {
             return successor.node == node.id;
         }
+
         // It still leads if no other node does, so that the user can remove the obstacle.
         if !node.candidates().is_empty() && volume.disk_obstacle().is_some() {
             return since.elapsed() >= WORKER_DELAY * 2;
         }
+
         // A standby may have changes that are on no backend, which another leader would make a conflict.
         let has_master = view.members.values().any(|member| member.role == ClusterRole::Master);
         let is_preferred = role == ClusterRole::Master || !has_master || volume.follower.is_none();
@@ -237,6 +247,7 @@ impl Elector {
         if force && newer.is_some_and(|one| !one.backends.keys().any(is_reachable)) {
             return Err(cannot_lead(failed(Tombstone::ONLY_REMOVED)));
         }
+
         let Some(lease) = node.valid_lease() else { return Ok(()) };
         let epoch = view.epoch.max(highest) + 1;
         let leader = Leader { node: node.id.clone(), epoch };
@@ -244,6 +255,7 @@ impl Elector {
         let Some(revision) = won else {
             return Ok(node.bridge.block_on(node.refresh()).map(drop)?);
         };
+
         tracing::info!(epoch, "elected; taking over the backends");
         let switched = self
             .switch(volume, NodeOptions { epoch: Some(epoch), force, ..NodeOptions::default() });
@@ -253,6 +265,7 @@ impl Elector {
         if !node.options.forwards {
             volume.vfs.forget_clients().map_err(failed)?;
         }
+
         let checkpointer = Arc::downgrade(&volume.checkpointer);
         *node.term.lock() = Some(Term { epoch, lease, revision, checkpointer });
         progress.in_minority = None;
@@ -260,6 +273,7 @@ impl Elector {
         tracing::info!(epoch, "this node is the leader");
         let detail = format!("leader of cluster {} in epoch {epoch}", node.options.url.name);
         record_event(&volume, EventKind::Mount, &node.id, &detail);
+
         // The other nodes follow a leader from its first checkpoint.
         if let Err(error) = volume.checkpointer.checkpoint_within(false, Duration::ZERO) {
             tracing::warn!(%error, "cannot write the first checkpoint as the leader");
@@ -289,6 +303,7 @@ impl Elector {
             );
             *self.node.conflict.lock() = conflict;
         }
+
         // The kernel may still have the names that it was given while this node led.
         let frozen = progress.frozen.map_or(SHARED_TTL, |at| at.elapsed());
         self.node.pause(SHARED_TTL.saturating_sub(frozen))?;
@@ -304,6 +319,7 @@ impl Elector {
         if !progress.is_check_due() {
             return Ok(());
         }
+
         let node = &self.node;
         let view = self.node.view();
         update_marker(volume, false);
@@ -312,10 +328,12 @@ impl Elector {
         if !announced.is_subset(&progress.conflicts) {
             volume.checkpointer.reconcile_all(Duration::ZERO);
         }
+
         progress.conflicts = announced;
         if view.volume.as_ref().is_none_or(|known| !known.describes(volume)) {
             node.bridge.block_on(node.directory.set_volume(&view, &VolumeRecord::of(volume)?))?;
         }
+
         let minority = volume.possible_election(None).and_then(|election| election.obstacle());
         progress.in_minority = minority.as_ref().and(progress.in_minority.or(Some(Instant::now())));
         if let Some(cause) = minority {
@@ -326,6 +344,7 @@ impl Elector {
             }
             return Ok(());
         }
+
         // With a lease but without its backends, a leader blocks all writes.
         let is_stalled = volume.vfs.journal().lag() > node.options.url.lease
             || volume.registry.reachable().is_empty();
@@ -340,6 +359,7 @@ impl Elector {
                 &Successor { node: peer.id.clone(), force: false },
             );
         }
+
         self.yield_if_blocked(progress, volume)
     }
 
@@ -352,12 +372,14 @@ impl Elector {
         if progress.blocked.get_or_insert_with(Instant::now).elapsed() < BLOCKED_PATIENCE {
             return Ok(());
         }
+
         progress.blocked = None;
         let is_refused = volume.is_refused_by_backends();
         // A disk that is full of pending uploads empties by itself, and only it has that data.
         if !is_refused && volume.local_only_files() > 0 {
             return Ok(());
         }
+
         let Some(peer) =
             self.find_candidate(if is_refused { &PeerRequest::CheckWrites } else { &CHECK })
         else {
@@ -402,6 +424,7 @@ impl Elector {
         if successor.node == self.node.id {
             return Ok(());
         }
+
         let volume = self.state.volume()?;
         announce(&self.node);
         let mount = self.mount.upgrade();
@@ -412,8 +435,10 @@ impl Elector {
                 refusal_to_hand_over("writes are still waiting for the backends")
             })??;
         }
+
         let _drained = mount.as_ref().map(|mount| mount.host.drain(&self.node.id));
         volume.flush_for_successor()?;
+
         // Without its monitor, the session raises no alarm for being fenced.
         volume.quiesce();
         tracing::info!(successor = successor.node, "handing over");
@@ -432,10 +457,12 @@ impl Elector {
             self.hand_over(&Successor { node: peer.id.clone(), force: false })?;
             node.await_leader(&peer)?;
         }
+
         let _progress = self.progress.lock();
         if node.term.lock().is_some() {
             return Err(busy("the node has just been elected; try again"));
         }
+
         node.set_left();
         tracing::info!("this node has left its cluster");
         node.bridge.block_on(node.release_lease())
@@ -485,6 +512,7 @@ impl Elector {
                 .or_else(|| self.duties.credential_obstacle(&volume))
                 .or_else(|| self.duties.etcd_obstacle()),
         };
+
         // An election fails for the reason that the obstacle gives.
         let problem = self.problem().filter(|_| {
             state == NodeState::Leader
@@ -492,6 +520,7 @@ impl Elector {
                     .possible_election(None)
                     .is_none_or(|election| election.obstacle().is_none())
         });
+
         Ok(ClusterNode {
             stores: stores::describe(&volume),
             can_lead: Some(is_electable && obstacle.is_none()),

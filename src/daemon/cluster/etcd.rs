@@ -141,6 +141,7 @@ impl Etcd {
             }}),
             Change::Delete(key) => json!({ "request_delete_range": { "key": encode(key) } }),
         };
+
         let read = |change: &Change| json!({ "key": encode(change.key()) });
         let read_back = |change| json!({ "request_range": read(change) });
         let body = json!({
@@ -148,6 +149,7 @@ impl Etcd {
             "success": changes.iter().map(request).collect::<Vec<_>>(),
             "failure": changes.iter().map(read_back).collect::<Vec<_>>(),
         });
+
         let probe = changes.first().map(read).unwrap_or_default();
         let Reply { value, is_repeated } = self.members.transact(&body, &probe).await?;
         // An attempt whose response was lost may have applied the changes.
@@ -183,6 +185,7 @@ impl Etcd {
         create["start_revision"] = (revision + 1).to_string().into();
         let mut response =
             self.members.stream("watch", &json!({ "create_request": create })).await?;
+
         // Each message is a line, and the first only confirms the watch.
         let mut is_confirmed = false;
         while let Some(chunk) = response.chunk().await? {
@@ -193,6 +196,7 @@ impl Etcd {
                 is_confirmed = line.ends_with(b"\n");
             }
         }
+
         Ok(())
     }
 }

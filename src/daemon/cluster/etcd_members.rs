@@ -109,6 +109,7 @@ async fn send(request: RequestBuilder) -> Result<Value, EtcdError> {
             _ => failure.hint().to_owned(),
         })
     };
+
     let response = request.send().await.map_err(unreachable)?;
     let status = response.status();
     let body = response.bytes().await.map_err(unreachable)?;
@@ -116,10 +117,12 @@ async fn send(request: RequestBuilder) -> Result<Value, EtcdError> {
     if status.is_success() && value.is_object() && value.get("error").is_none() {
         return Ok(value);
     }
+
     let message = value["message"].as_str().or(value["error"]["message"].as_str());
     if message.is_none() && status == StatusCode::NOT_FOUND {
         return Err(EtcdError::Unreachable(NO_GATEWAY.to_owned()));
     }
+
     let text = http_client::said(message.unwrap_or(&String::from_utf8_lossy(&body)));
     // Some versions report an outdated token as a server error.
     let is_refusal = (status.is_client_error() && status != StatusCode::REQUEST_TIMEOUT)
@@ -175,6 +178,7 @@ impl Members {
                 Err(error) => tracing::warn!(%error, "cannot load the new certificates for etcd"),
             }
         }
+
         let request = connection.client.post(format!("{member}v3/{path}"));
         // Without this, a member that is cut off from the others makes a request wait.
         request.header("grpc-metadata-hasleader", "true").body(body.to_string())
@@ -225,6 +229,7 @@ impl Members {
                 other => return other,
             }
         }
+
         match self.sign_in(member).await {
             Err(EtcdError::Refused(_)) => {
                 self.reload_credentials()
@@ -234,6 +239,7 @@ impl Members {
             }
             other => other?,
         }
+
         attempt().await
     }
 
@@ -250,12 +256,14 @@ impl Members {
         if known.get_or_insert_with(|| id.to_owned()) == id {
             return Ok(());
         }
+
         strangers.insert(member.clone(), id.to_owned());
         let given = &self.url.endpoints;
         let votes = given.iter().filter_map(|one| strangers.get(one)).filter(|one| *one == id);
         if votes.count() <= given.len() / 2 {
             return Err(EtcdError::Unreachable("it belongs to another etcd cluster".to_owned()));
         }
+
         tracing::warn!(cluster_id = id, "the etcd cluster has been replaced");
         *known = Some(id.to_owned());
         Ok(())
@@ -271,6 +279,7 @@ impl Members {
             (index, self.call_member(&endpoints[index], TIMEOUT, path, body).await)
         };
         let start = Instant::now();
+
         let mut pending = FuturesUnordered::new();
         let mut strangers = HashMap::new();
         let mut cause = String::new();
@@ -284,6 +293,7 @@ impl Members {
                 pending.push(attempt((first + sent) % count));
                 sent += 1;
             }
+
             let next = tokio::time::timeout(ROUND / count as u32, pending.next()).await;
             is_overdue = next.is_err();
             let Ok(next) = next else { continue };
@@ -323,6 +333,7 @@ impl Members {
                 Err(error) if retries == 0 => return Err(error),
                 Err(_) => retries -= 1,
             }
+
             is_repeated = true;
             self.preferred.fetch_add(1, Ordering::Relaxed);
         }

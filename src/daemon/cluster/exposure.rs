@@ -159,6 +159,7 @@ impl Exposure {
                 ));
             }
         }
+
         warnings
     }
 }

@@ -107,6 +107,7 @@ impl Node {
             let sent = leader.upload(&target, reqwest::Body::wrap(ChunkBody(receiver)));
             leader.accept(node.await_reply(&leader, sent).await?.map_err(unknown_outcome)?)
         });
+
         Ok(Box::new(ForwardedUpload {
             node: Arc::clone(self),
             chunks,
@@ -150,6 +151,7 @@ impl Node {
                 _ => break,
             }
         }
+
         true
     }
 

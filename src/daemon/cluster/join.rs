@@ -93,6 +93,7 @@ impl Joining<'_> {
                 }
                 view => view?,
             };
+
             if let Some(volume) = &view.volume {
                 if !Identity::exists(dir) {
                     self.load(volume)?;
@@ -102,11 +103,13 @@ impl Joining<'_> {
                 self.add_missed_backends(volume)?;
                 return set_credentials(dir, self.backends);
             }
+
             if was_member {
                 // etcd has lost its data. The next leader registers the volume again.
                 self.convert_store()?;
                 return set_credentials(dir, self.backends);
             }
+
             // A leader that has just been elected is about to register its volume.
             if view.leader.is_some()
                 && start.elapsed() < REGISTRATION_WAIT
@@ -114,6 +117,7 @@ impl Joining<'_> {
             {
                 continue;
             }
+
             if self.options.role == ClusterRole::Leecher
                 || (self.backends.is_empty()
                     && self.options.store.is_none()
@@ -124,6 +128,7 @@ impl Joining<'_> {
                  hint: check the name, or start the cluster on a master with its --backend URLs or --store"
                 )));
             }
+
             if self.options.store.is_some() && !view.nodes.is_empty() && !Identity::exists(dir) {
                 return Err(busy(format!(
                     "cluster \"{name}\" has nodes, but no leader has registered its volume"
@@ -132,6 +137,7 @@ impl Joining<'_> {
                     "mount again once `cairn cluster status` shows a leader on one of them",
                 ));
             }
+
             if let Some(lease) = bridge.block_on(directory.reserve_founding(&view))? {
                 break (view, lease);
             }
@@ -141,6 +147,7 @@ impl Joining<'_> {
                 )));
             }
         };
+
         let result = self.found(&directory, &bridge, &view, prepare_volume);
         set_route(&self.options.url.node_name()?, None);
         if let Err(error) = bridge.block_on(directory.etcd.revoke(reservation)) {
@@ -228,6 +235,7 @@ impl Joining<'_> {
                 Config::set_backends(self.dir, &specs).map_err(failed)?;
             }
         }
+
         Ok(())
     }
 
@@ -237,6 +245,7 @@ impl Joining<'_> {
         if Identity::exists(self.dir) {
             return Ok(());
         }
+
         let is_encrypted = |url: &&String| {
             BackendSpec::parse(url, &[])
                 .is_ok_and(|spec| key_files(&spec).is_ok_and(|files| !files.is_empty()))
@@ -247,6 +256,7 @@ impl Joining<'_> {
         let Some(url) = plain.as_ref().or_else(|| self.backends.iter().find(is_encrypted)) else {
             return Ok(());
         };
+
         let name = &self.options.url.name;
         let recover = Suggestion::cairn("recover --from").arg(url).on(self.dir);
         let problem =
@@ -265,6 +275,7 @@ impl Joining<'_> {
                 "a cluster needs a backend that all of its nodes reach; add --backend URL",
             ));
         }
+
         let intent =
             if self.start.intent == Intent::TakeOver { Intent::TakeOver } else { Intent::Own };
         let start = StartOptions { intent, ..self.start.clone() };
@@ -284,12 +295,14 @@ impl Joining<'_> {
                 self.ask,
             )
         };
+
         let stores: Vec<_> = listed_backends(&volume.list.backends)
             .filter(|spec| node_of(&spec.url).is_some())
             .collect();
         if !stores.is_empty() {
             return as_guest(&self.options.url, &stores, |store| create(store.url.clone()));
         }
+
         let mut urls = self.backends.to_vec();
         let given: Vec<_> = urls.iter().flat_map(|url| BackendSpec::parse(url, &[])).collect();
         for spec in listed_backends(&volume.list.backends) {
@@ -297,6 +310,7 @@ impl Joining<'_> {
                 urls.push(spec.url);
             }
         }
+
         let mut first_failure = None;
         for from in urls {
             match create(from) {
@@ -304,6 +318,7 @@ impl Joining<'_> {
                 Err(failure) => first_failure = first_failure.or(Some(failure)),
             }
         }
+
         let error = first_failure.unwrap_or_else(|| failed("it has no backend"));
         let hint = "etcd holds no credentials; pass this node's with --backend URL";
         Err(error.after("cannot load the cluster's volume").with_hint(hint))

@@ -33,6 +33,7 @@ impl Node {
                 id.clone()
             })
         };
+
         let view = self.view();
         let others = view.nodes.keys().filter(|id| **id != self.id);
         self.bridge.block_on(join_all(others.map(announce))).into_iter().flatten().collect()
@@ -71,6 +72,7 @@ impl Elector {
         let Some(keyring) = found else { return Ok(()) };
         let evidence = Evidence { is_from_leader, ..Evidence::default() };
         keys.import(&keyring, evidence).map_err(key_failure)?;
+
         if fingerprint()? != known {
             tracing::info!(node = peer.id, epoch = keyring.epoch(), "received the keys");
             self.state.volume()?.registry.activity().note();

@@ -45,6 +45,7 @@ pub(super) fn check_volume(
          otherwise join with a new folder (--volume)"
             .to_owned()
     };
+
     let problem = format!(
         "cluster \"{cluster}\" serves volume {}, but this folder holds volume {volume}",
         theirs.id
@@ -74,10 +75,12 @@ impl Node {
                     self.id, other.address
                 )));
             }
+
             // This process holds the folder's lock, so the one that had that lease has ended.
             directory.etcd.revoke(lease).await?;
             view = self.refresh().await?;
         }
+
         let requested = Instant::now();
         let lease = directory.etcd.grant(self.options.url.lease).await?;
         if !directory.set_member(&view, &self.id, &member, lease).await? {
@@ -97,12 +100,14 @@ impl Node {
         let requested = Instant::now();
         let Some(lease) = lease else { return self.register().await };
         let is_alive = self.directory.etcd.keep_alive(lease).await?;
+
         // A term ends at the first lapse, even if etcd has extended the lease meanwhile.
         self.leading_epoch();
         *self.lease.lock() = is_alive.then(|| self.lease_from(lease, requested));
         if !is_alive {
             return Err(busy("the lease has expired"));
         }
+
         let view = self.view();
         let member = self.member()?;
         if view.members.get(&self.id) != Some(&member) && !self.has_left() {
@@ -135,6 +140,7 @@ impl Node {
                 sleep(if renewed.is_ok() { interval } else { RETRY_DELAY }).await;
             }
         });
+
         let node = Arc::clone(self);
         self.bridge.spawn(async move {
             let mut discovered: Option<Instant> = None;
@@ -157,6 +163,7 @@ impl Node {
                 sleep(pause).await;
             }
         });
+
         let node = Arc::clone(self);
         self.bridge.spawn(async move {
             while node.is_running() {

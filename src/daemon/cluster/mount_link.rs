@@ -48,6 +48,7 @@ impl MountLink {
             own_tree(&host, node)?,
             (node.options.url.lease + FAILOVER_WAIT) * 2,
         );
+
         let bridge = active.get().bridge().clone();
         Ok(Arc::new(Self {
             node: Arc::clone(node),
@@ -130,6 +131,7 @@ impl MountLink {
         if target.leader == self.node.id {
             return self.admit(&target.leader, true).map(Link::Local);
         }
+
         let peer = self.node.peer(&target.leader).filter(|peer| peer.member.forwards);
         let peer = peer.ok_or_else(|| {
             failed(format!(
@@ -137,6 +139,7 @@ impl MountLink {
                 target.leader
             ))
         })?;
+
         // The lease's runtime must not carry file data.
         self.bridge.block_on(peer.connect_mount(&self.node.access.authorization)).map(Link::Remote)
     }
@@ -160,6 +163,7 @@ impl MountLink {
                 }
                 self.fs.current_link().ended().cancel();
             }
+
             let connected = target.as_ref().map(|target| self.connect(target)).transpose();
             *self.problem.lock() = connected.as_ref().err().map(ToString::to_string);
             let is_overdue = self.node.has_left()

@@ -146,6 +146,7 @@ impl Node {
         {
             checkpointer.fence("etcd was restored to a time before this election".to_owned());
         }
+
         let mut peers = self.peers.lock();
         // A concurrent read may have been later. Otherwise a lower revision means a restored etcd.
         let now = self.view().revision;
@@ -165,6 +166,7 @@ impl Node {
             self.access.update(&view, &self.id);
             self.view.send_replace(Arc::clone(&view));
         }
+
         Ok(view)
     }
 
@@ -249,6 +251,7 @@ impl Node {
             let cause = cause.as_deref().unwrap_or("etcd has not renewed it");
             return Some(format!("This node has no lease, and knows of no leader: {cause}"));
         }
+
         let problem = "The cluster has no leader, so no node accepts writes";
         self.view().leader.is_none().then(|| problem.to_owned())
     }

@@ -50,6 +50,7 @@ fn address_towards(url: &ClusterUrl) -> Result<SocketAddr> {
         let socket = UdpSocket::bind((any, 0)).ok()?;
         socket.connect(member).and_then(|()| socket.local_addr()).ok()
     };
+
     let members = url.endpoints.iter().flat_map(|one| one.socket_addrs(|| None)).flatten();
     let own = members.filter_map(route).min_by_key(|address| address.ip().is_loopback());
     own.map(|address| SocketAddr::new(address.ip(), 0)).ok_or_else(|| {
@@ -71,6 +72,7 @@ fn serve_peers(elector: &Arc<Elector>, dir: &Path) -> Result<(SocketAddr, String
         .and_then(|()| replace_file(&files.0, certificate.as_bytes(), 0o600))
         .and_then(|()| replace_file(&files.1, made.signing_key.serialize_pem().as_bytes(), 0o600))
         .map_err(|error| failed(format!("{}: {error}", folder.display())))?;
+
     let options = Serve { listen, tls: Some(files), tokens: None, insecure: false };
     let store = node.options.store.as_ref().map(stores::serve).transpose()?;
     let app = router(Arc::clone(elector), store);
@@ -84,6 +86,7 @@ fn serve_peers(elector: &Arc<Elector>, dir: &Path) -> Result<(SocketAddr, String
             report(Err(error.message));
         }
     };
+
     Worker::new("cairn-peers").run(serve).map_err(failed)?;
     let address = receiver.recv().map_err(failed)?;
     let hint = "hint: choose another address with peer=IP:PORT in the cluster's URL";
@@ -131,6 +134,7 @@ impl ClusterService {
             let is_linked = move || mount.upgrade().is_none_or(|mount| mount.is_linked());
             node.is_mount_linked.get_or_init(|| Box::new(is_linked));
         }
+
         let weak = mount.as_ref().map(Arc::downgrade).unwrap_or_default();
         let elector = Arc::new(Elector::new(Arc::clone(&node), Arc::clone(state), sessions, weak));
         let service = Self { elector, mount: Mutex::new(mount) };
@@ -147,6 +151,7 @@ impl ClusterService {
                 forwards: options.forwards,
                 resumes: true,
             })?;
+
             let registered = register_after_namesake(&node, address);
             node.note_lease_result(&registered);
             if let Some(leader) =
@@ -160,6 +165,7 @@ impl ClusterService {
                     "unmount every master and worker, then mount each with the option",
                 ));
             }
+
             registered.or_else(
                 |failure| if failure.code == ErrorCode::Busy { Ok(()) } else { Err(failure) },
             )
@@ -169,15 +175,18 @@ impl ClusterService {
             service.end();
             return Err(failure);
         }
+
         volume.registry.voting.learn(node.view().in_sync.as_ref());
         volume.registry.set_peers(Workers::new(&node));
         node.keep_lease();
+
         // Without a lease, etcd is unreachable, and a periodic task does this later.
         if node.valid_lease().is_some()
             && let Err(error) = probe_etcd(&service.elector)
         {
             tracing::warn!(%error, "cannot find out whether etcd is open; retrying");
         }
+
         volume.open_node_stores();
         state.node.get_or_init(|| node);
         Ok(service)
@@ -227,6 +236,7 @@ impl ClusterService {
             }
             return Ok(());
         }
+
         let retry = move || while !node.stop.wait(PEER_INTERVAL) && !attempt(&node) {};
         Worker::new("cairn-enlist").run(retry).map_err(failed)
     }
@@ -239,6 +249,7 @@ impl ClusterService {
         if let Err(error) = elector.fetch_settings() {
             tracing::warn!(%error, "cannot load the settings of the cluster; retrying");
         }
+
         self.repeat("cairn-settings", Elector::fetch_settings)?;
         self.repeat("cairn-exposure", probe_etcd)?;
         self.repeat("cairn-leftovers", Elector::expire_leftovers)?;
@@ -247,10 +258,12 @@ impl ClusterService {
             elector.node.check_successors();
             Ok(())
         })?;
+
         Worker::new("cairn-elect").run(move || elector.run()).map_err(failed)?;
         let mount = self.mount.lock().clone();
         mount.iter().try_for_each(MountLink::start)?;
         self.enlist_store()?;
+
         let start = Instant::now();
         let role = node.options.role;
         let outcome = loop {
@@ -266,6 +279,7 @@ impl ClusterService {
                     } else {
                         "is read-only while it does"
                     };
+
                     let obstacle =
                         self.elector.state.volume()?.policy_obstacle().filter(|_| {
                             role != ClusterRole::Leecher && node.options.store.is_none()
@@ -286,6 +300,7 @@ impl ClusterService {
                 _ => node.pause(POLL_INTERVAL)?,
             }
         };
+
         mount.inspect(|mount| mount.fs.end_startup());
         let role = role.as_str();
         let cluster = &node.options.url.name;

@@ -71,6 +71,7 @@ impl SettingsExchange {
         for name in held.names() {
             record_event(volume, EventKind::SettingChanged, &name, Unconfirmed::EVENT);
         }
+
         let applied = shared
             .apply(dir, &|key, text| change(volume, &[(key.to_owned(), text)].into()).map(drop));
         self.note(applied.as_ref().err());
@@ -82,6 +83,7 @@ impl SettingsExchange {
             offers.iter().for_each(|offer| volume.schedule_log.merge(offer.runs.clone()));
             volume.hooks.set(settings.config.hooks);
         }
+
         if shared != before {
             shared.store(dir)?;
             volume.registry.activity().note();
@@ -118,6 +120,7 @@ impl SettingsExchange {
             state.volume()?.schedule_log.update_remote(BTreeMap::clear);
             return Ok(());
         }
+
         // Whether an offer is held is decided once, so etcd must have been examined.
         let peers = if node.exposure.is_known() { node.candidates() } else { Vec::new() };
         let mut merged = self.merged.lock().clone();
@@ -126,6 +129,7 @@ impl SettingsExchange {
             let request = PeerRequest::Settings { known: merged.get(&peer.id).cloned() };
             peer.call::<Option<Offer>>(&request, FETCH_TIMEOUT).await
         };
+
         let replies = node.bridge.block_on(join_all(peers.iter().map(fetch)));
         let volume = state.volume()?;
         let mut offers = Vec::new();
@@ -140,8 +144,10 @@ impl SettingsExchange {
                 Err(error) => tracing::debug!(%error, "cannot fetch the settings of a node"),
             }
         }
+
         forget_departed_nodes(node, &volume);
         self.update(node, &volume, &offers).inspect_err(|error| self.note(Some(error)))?;
+
         // The session that replaces this one may have read the files already.
         if !volume.shutdown.is_triggered() {
             *self.merged.lock() = merged;

@@ -65,6 +65,7 @@ pub(super) fn describe(volume: &Volume) -> Vec<ClusterStore> {
             Some(store) if set.members.contains(store) => StoreState::InSync,
             _ => StoreState::Behind,
         };
+
         let problem = (filling.get(&status.id).cloned().flatten())
             .or(status.paused.then(|| "it is paused".to_owned()))
             .or(status.stopped.then(|| "it is above its stop= threshold".to_owned()))
@@ -75,5 +76,6 @@ pub(super) fn describe(volume: &Volume) -> Vec<ClusterStore> {
             problem: problem.filter(|_| state != StoreState::InSync),
         });
     }
+
     stores
 }

@@ -88,6 +88,7 @@ fn lease(value: &str) -> Result<Duration> {
     if LEASE_SECONDS.contains(&seconds) {
         return Ok(Duration::from_secs(seconds));
     }
+
     Err(usage(format!(
         "lease= must be {} to {} seconds",
         LEASE_SECONDS.start(),
@@ -109,6 +110,7 @@ impl FromStr for ClusterUrl {
         if rest.contains('@') {
             return Err(http_client::secret_in_url_error(CREDENTIALS));
         }
+
         let unnamed = || format!("the cluster has no name; {FORM}");
         let (hosts, name) = rest.trim_end_matches('/').split_once('/').ok_or_else(unnamed)?;
         let endpoints = hosts.split(',').map(|host| endpoint(scheme, host.trim()));
@@ -123,6 +125,7 @@ impl FromStr for ClusterUrl {
             peer: None,
             lease: DEFAULT_LEASE,
         };
+
         let mut cert = None;
         let mut key = None;
         for (name, value) in url::form_urlencoded::parse(query.as_bytes()) {
@@ -141,9 +144,11 @@ impl FromStr for ClusterUrl {
                 }
             }
         }
+
         if cert.is_some() != key.is_some() {
             return Err("cert= and key= must be given together".to_owned());
         }
+
         url.identity = cert.zip(key);
         if scheme == "http" && (url.ca.is_some() || url.identity.is_some()) {
             return Err("ca=, cert= and key= need TLS; use etcd+https://".to_owned());

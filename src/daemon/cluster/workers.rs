@@ -58,6 +58,7 @@ impl Peers for Workers {
         if peers.is_empty() {
             return None;
         }
+
         let reads = peers.iter().map(|peer| Box::pin(peer.block(id, BLOCK_TIMEOUT)));
         select_ok(reads).await.ok().map(|(data, _)| data)
     }
@@ -71,6 +72,7 @@ impl Peers for Workers {
         if by_record.len() >= COUNTED_RECORDS {
             by_record.pop_first();
         }
+
         for peer in self.node.candidates() {
             let Ok(permit) = Arc::clone(&peer.record_permits).try_acquire_owned() else { continue };
             let is_expected = !peer.is_failing.load(Ordering::Acquire);
@@ -85,6 +87,7 @@ impl Peers for Workers {
                 {
                     tracing::info!(node = peer.id, %error, "a worker is not storing journal records");
                 }
+
                 if let Some(count) = copies.by_record.lock().get_mut(&sequence).filter(|_| is_expected) {
                     match stored {
                         Ok(()) => count.stored += 1,

@@ -101,11 +101,13 @@ impl Model {
             profile: Profile::UNIXFS_V1_2025,
             local: LocalChange::default(),
         };
+
         let dir = site.new_volume_folder();
         Volume::create(&dir, &options).unwrap();
         let settings = std::fs::read_to_string(Config::path(&dir)).unwrap();
         let settings = settings.replace("level_deadline_s = 60", "level_deadline_s = 2");
         std::fs::write(Config::path(&dir), settings).unwrap();
+
         let mut model = Self {
             folders: vec![Folder::new(dir)],
             site,
@@ -121,6 +123,7 @@ impl Model {
         for action in [Self::mount, Self::write, Self::unmount, Self::mount] {
             action(&mut model, 0);
         }
+
         for backend in 0..BACKENDS {
             let backup = model.site.back_up(&model.site.location(backend));
             model.backend_backups.insert(backend, (backup, 0));
@@ -151,6 +154,7 @@ impl Model {
         let took = start.elapsed();
         self.trace.push(format!("{step:2}. folder {folder}: {done} ({took:.0?})"));
         self.violation.take().map_or(Ok(()), Err)?;
+
         for folder in 0..self.folders.len() {
             // Probe only sometimes, so that the next action may run on a mount with stale
             // knowledge.
@@ -158,6 +162,7 @@ impl Model {
                 self.probe(folder);
             }
         }
+
         if let Some(file) = self.ledger.protected().find(|file| !self.site.has_bytes_of(*file)) {
             return Err(format!("acknowledged file {file} was deleted from its last backend"));
         }
@@ -190,19 +195,23 @@ impl Model {
             }
             sources.push(backend);
         }
+
         let line =
             format!("    folder {folder} has {tree:?}: {:.70}", status["summary"].to_string());
         if let Some(last) = self.trace.last_mut() {
             last.extend(["\n", &line]);
         }
+
         if status["state"] != "ok" {
             return Ok(());
         }
+
         let mut expected: BTreeSet<u64> =
             tree.into_iter().filter(|file| self.ledger.is_acknowledged(*file)).collect();
         if self.site.revoked.is_empty() {
             expected.extend(self.ledger.protected());
         }
+
         let violation = |what: String| format!("the status of folder {folder} is ok, but {what}");
         let source = self
             .random
@@ -243,6 +252,7 @@ impl Model {
         if self.folders[folder].volume.is_some() {
             return "is mounted".into();
         }
+
         let options = StartOptions::new(intent);
         match Volume::start(&self.folders[folder].dir, &VolumeMode::default(), &options) {
             Ok(volume) => {
@@ -296,6 +306,7 @@ impl Model {
             }
             format!("write {file}: {result:?}")
         });
+
         if self.folders[folder].replaced && self.ledger.is_acknowledged(file) {
             self.violation = Some(format!("a replaced owner acknowledged file {file}"));
         }
@@ -319,6 +330,7 @@ impl Model {
                 abandon_whole: false,
                 auth: None,
             };
+
             let report = gc::gc(volume, &request, &mut |_| {}).unwrap();
             let deleted_blocks = |pass: &GcPass| match pass {
                 GcPass::Failed { .. } => None,
@@ -398,12 +410,15 @@ impl Model {
         let backend = self.random.usize(..BACKENDS);
         let (backup, step) = self.backend_backups[&backend].clone();
         self.folders.iter().filter_map(|folder| folder.volume.as_ref()).for_each(settle);
+
         // Only a scrub would detect the loss of data written after a backend's newest checkpoint.
         if site::newest_manifest(&backup) == site::newest_manifest(&self.site.location(backend)) {
             return format!("b{backend} has no checkpoint after its backup");
         }
+
         let uploaded = self.ledger.uploaded(&self.site);
         self.site.restore(backend, &backup);
+
         // The backup contains an old ownership record.
         self.folders.iter_mut().for_each(|folder| folder.replaced = false);
         self.ledger.roll_back(&self.site, backend, step, &uploaded);
@@ -458,6 +473,7 @@ impl Model {
                 membership::add(volume, &url, None).is_ok()
             );
         }
+
         let known = Config::load(dir).unwrap().0.backends;
         Config::set_backends(dir, &parse_backends(&[url], &known).unwrap()).unwrap();
         format!("alias of b{backend} configured")
@@ -475,6 +491,7 @@ impl Model {
             Ok(comparison) => comparison,
             Err(failure) => return format!("cannot compare: {failure}"),
         };
+
         let (loser, result) = if self.random.bool() {
             (Difference::OnlyTheirs, conflict::keep_mine(volume, id.as_ref()))
         } else {

@@ -37,6 +37,7 @@ fn run_seeds(seeds: u64, is_encrypted: bool) {
     let count = variable("CAIRN_SEEDS", seeds);
     let next = AtomicU64::new(first);
     let drills = AtomicU64::new(0);
+
     // A seed mostly waits for its volumes' threads.
     let workers = variable("CAIRN_WORKERS", 2);
     std::thread::scope(|scope| {
@@ -47,6 +48,7 @@ fn run_seeds(seeds: u64, is_encrypted: bool) {
                     if seed >= first + count {
                         return;
                     }
+
                     let mut model = Model::new(seed, is_encrypted);
                     if let Err(violation) = (0..STEPS).try_for_each(|_| model.step()) {
                         next.store(first + count, Ordering::Relaxed);
@@ -57,6 +59,7 @@ fn run_seeds(seeds: u64, is_encrypted: bool) {
             });
         }
     });
+
     let drills = drills.into_inner();
     eprintln!("{count} seeds of {STEPS} steps, {drills} recoveries checked");
     assert!(drills >= count, "the status was almost never ok");

@@ -118,10 +118,12 @@ impl Site {
             return (0..BACKENDS)
                 .any(|one| has_encrypted(&self.location(one), keyring, &wanted, form));
         }
+
         let is_block = |path: &PathBuf| {
             fs::metadata(path).is_ok_and(|found| found.len() == FILE_BYTES as u64)
                 && fs::read(path).is_ok_and(|found| found == wanted)
         };
+
         let has_patch = |path: &PathBuf| {
             fs::read(path).is_ok_and(|found| found.windows(FILE_BYTES).any(|part| part == wanted))
         };
@@ -138,10 +140,12 @@ impl Site {
 /// Searches an encrypted backend as a machine that has never seen it would.
 fn has_encrypted(dir: &Path, keyring: &Keyring, wanted: &[u8], form: Form) -> bool {
     static BRIDGE: LazyLock<Bridge> = LazyLock::new(|| Bridge::start(1).unwrap());
+
     let scratch = tempfile::tempdir().unwrap();
     let bridge = &*BRIDGE;
     let keys = KeyStore::of_volume(scratch.path());
     keys.import(keyring, Evidence::default()).unwrap();
+
     let spec =
         BackendSpec::parse(&format!("{}?encrypt=1&read_only=1", dir.display()), &[]).unwrap();
     let backend = open_with_keys(&spec, false, None, Some(keys)).unwrap();
@@ -159,6 +163,7 @@ fn has_encrypted(dir: &Path, keyring: &Keyring, wanted: &[u8], form: Form) -> bo
         });
         envelopes.any(|records| records.windows(FILE_BYTES).any(|part| part == wanted))
     };
+
     match form {
         Form::Block => has_block(),
         Form::Patch => {
@@ -198,6 +203,7 @@ fn copy_tree(from: &Path, to: &Path) -> std::io::Result<()> {
         };
         copied.or_else(|e| if e.kind() == ErrorKind::NotFound { Ok(()) } else { Err(e) })?;
     }
+
     Ok(())
 }
 
@@ -223,6 +229,7 @@ pub fn write(volume: &Volume, file: u64) -> Result<(), VfsError> {
         target: Vec::new(),
         now: Timestamp::default(),
     };
+
     let vfs = volume.vfs();
     let ino = vfs.create(Ino::ROOT, &name(file), &node)?.ino;
     let handle = vfs.open_file(ino, OpenOptions { write: true, ..OpenOptions::default() })?;

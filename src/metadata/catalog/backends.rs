@@ -109,6 +109,7 @@ impl BackendRows {
                 tx.delta.distrusted.push(id.clone());
                 tx.delta.touched = true;
             }
+
             if let Some(record) = record {
                 tx.inner.put(&key(id), &encode(record));
             } else {
@@ -117,6 +118,7 @@ impl BackendRows {
                 tx.inner.delete(&key(id));
                 tx.inner.delete(&Note::Backend(id).key());
             }
+
             Ok(())
         })
     }

@@ -71,6 +71,7 @@ impl Catalog {
             if let Some(root) = inode.content.take() {
                 release_content(tx, &root, inode.ctime.seconds)?;
             }
+
             if let Some(commit @ ContentCommit { root: Some(root), .. }) = commit {
                 take_content(tx, root, commit, true)?;
                 inode.content = Some(*root);
@@ -131,9 +132,11 @@ impl Catalog {
                     let row: Option<QueueRecord> = tx.get(&keys::of_cid(keys::QUEUE, root))?;
                     update_content(tx, root, &before, row.as_ref(), change)?;
                 }
+
                 Ok(())
             })?;
         }
+
         Ok(())
     }
 
@@ -187,9 +190,11 @@ impl Catalog {
                         put_content(tx, root, Some(&record), &after)?;
                     }
                 }
+
                 Ok(count)
             })?;
         }
+
         Ok(removed)
     }
 
@@ -208,6 +213,7 @@ impl Catalog {
                     tx.inner.put(&key, &encode(&record));
                 }
             }
+
             Ok(())
         })
     }

@@ -80,6 +80,7 @@ impl Coverage {
             }
             return;
         };
+
         row.files += change.files;
         row.pins += change.pins;
         row.hole_bytes += change.hole_bytes;
@@ -98,6 +99,7 @@ impl Coverage {
                 self.add(&holders, tally);
             }
         }
+
         for (holders, tally) in &change.0 {
             self.add(holders, *tally);
         }

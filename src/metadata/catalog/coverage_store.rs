@@ -54,6 +54,7 @@ impl Holdings {
                 }
             }
         }
+
         stored
     }
 
@@ -103,6 +104,7 @@ impl Holdings {
                 coverage.count(&record, &since, 1);
             }
         })?;
+
         Ok(coverage)
     }
 

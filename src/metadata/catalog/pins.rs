@@ -229,6 +229,7 @@ impl<'r> IndexEntry<'r> {
         if record.refs == 0 {
             return Vec::new();
         }
+
         let mut entries = Vec::with_capacity(4 + record.copies.len());
         entries.extend([Self::by_size(record), Self::by_age(record)]);
         let at_risk = |waits, state| Self::AtRisk(waits, state, Risk::of(record, row));
@@ -237,6 +238,7 @@ impl<'r> IndexEntry<'r> {
         } else if record.pin != PinState::AtTarget {
             entries.push(at_risk(NOT_QUEUED, Some(record.pin)));
         }
+
         for copy in &record.copies {
             if matches!(copy.state, CopyState::Corrupt | CopyState::Lost) {
                 entries.push(Self::Damaged(copy.state, &copy.backend));
@@ -245,6 +247,7 @@ impl<'r> IndexEntry<'r> {
                 entries.push(Self::Held(&copy.backend));
             }
         }
+
         entries
     }
 
@@ -348,13 +351,16 @@ impl PinIndexes {
             }
             Ok(())
         };
+
         for (mut start, end) in order.ranges() {
             if let Some(after) = after.filter(|after| **after >= *start) {
                 start = [after, &[0]].concat();
             }
+
             if start >= end {
                 continue;
             }
+
             reader.try_scan::<MetadataError>(&start, &end, |key, value| {
                 if page.pins.len() >= limit || page.examined >= max_examined {
                     // More rows remain. Resume after the last examined row.
@@ -364,10 +370,12 @@ impl PinIndexes {
                 last = Some(key.to_vec());
                 examine(&mut page, key, value).map(ControlFlow::Continue)
             })?;
+
             if page.next.is_some() {
                 break;
             }
         }
+
         Ok(page)
     }
 
@@ -391,6 +399,7 @@ impl PinIndexes {
                 start = [last.as_slice(), &[0]].concat();
             }
         }
+
         let mut start = vec![keys::CONTENT];
         let mut counted = StatsDelta::default();
         loop {
@@ -406,6 +415,7 @@ impl PinIndexes {
                     index_pin(tx, &root, (None, None), (Some(&record), row.as_ref()));
                     records.push(record);
                 }
+
                 Ok(records)
             })?;
             records.iter().for_each(|record| counted.content(None, Some(record), &since));

@@ -102,6 +102,7 @@ pub(crate) fn release_content(tx: &mut Tx<'_>, root: &Cid, at_s: i64) -> Result<
         // The period in which the content can be restored starts here.
         after.accessed_s = after.accessed_s.max(at_s);
     }
+
     put_content(tx, root, Some(&before), &after)?;
     if after.refs == 0 {
         let row: Option<QueueRecord> = tx.get(&keys::of_cid(keys::QUEUE, root))?;
@@ -133,6 +134,7 @@ pub(crate) fn share_content(
         let after = ContentRecord { refs: record.refs + 1, ..record.clone() };
         return put_content(tx, root, before.as_ref(), &after);
     }
+
     // The last reference was dropped after the snapshot. Queue the content so that its replicas
     // are checked again.
     let record = match &before {
@@ -147,6 +149,7 @@ pub(crate) fn share_content(
             }
         },
     };
+
     let after = ContentRecord { refs: 1, ..record };
     let row = QueueRecord::new(now);
     put_content(tx, root, before.as_ref(), &after)?;
@@ -168,6 +171,7 @@ pub(crate) fn retain_content(tx: &mut Tx<'_>, root: &Cid, now: Option<Timestamp>
     if now.is_some() && before.refs == 0 && before.good_copies().next().is_none() {
         return Ok(false);
     }
+
     let after = ContentRecord { refs: before.refs + 1, ..before.clone() };
     put_content(tx, root, Some(&before), &after)?;
     if before.refs == 0 {
@@ -179,6 +183,7 @@ pub(crate) fn retain_content(tx: &mut Tx<'_>, root: &Cid, now: Option<Timestamp>
         tx.delta.has_requeued |= now.is_some();
         index_pin(tx, root, (Some(&before), None), (Some(&after), row.as_ref()));
     }
+
     Ok(true)
 }
 
@@ -196,6 +201,7 @@ pub(crate) fn take_content(
         before.clone().unwrap_or_else(|| ContentRecord { refs: 0, ..commit.record.clone() });
     after.refs += u64::from(new);
     merge_copies(&mut after.copies, &commit.record.copies);
+
     // Unreferenced content carries no policy requirements from other files.
     let was_unreferenced = before.as_ref().is_some_and(|record| record.refs == 0);
     let raised =
@@ -211,15 +217,18 @@ pub(crate) fn take_content(
         after.target = after.target.max(commit.record.target);
         after.max = after.max.max(commit.record.max);
     }
+
     after.holes = after.holes.max(commit.record.holes);
     if raised {
         // This state ignores backend replicas, so at worst it is too low. The replication queue
         // re-evaluates it.
         after.pin = commit.record.pin;
     }
+
     if before.as_ref() != Some(&after) {
         put_content(tx, root, before.as_ref(), &after)?;
     }
+
     let row: Option<QueueRecord> = match before {
         Some(_) => tx.get(&keys::of_cid(keys::QUEUE, root))?,
         // Content that is new to the volume has no queue row.
@@ -228,6 +237,7 @@ pub(crate) fn take_content(
     let short = matches!(after.pin, PinState::BelowMin | PinState::BelowTarget);
     // Writing a file requeues a cancelled replication.
     let needs_enqueue = row.as_ref().is_none_or(|row| row.cancelled);
+
     // Prefer the commit time, because users can set a file's mtime to anything.
     let since = match commit.record.created_s {
         0 => commit.mtime,
@@ -269,9 +279,11 @@ pub(crate) fn update_content(
     if after.refs == 0 {
         new_row = None;
     }
+
     if after != *before {
         put_content(tx, root, Some(before), &after)?;
     }
+
     set_queue(tx, root, row, new_row.as_ref());
     index_pin(tx, root, (Some(before), row), (Some(&after), new_row.as_ref()));
     Ok(())
@@ -293,11 +305,13 @@ pub(super) fn commit_content(tx: &mut Tx<'_>, commit: &ContentCommit) -> Result<
         }
         take_content(tx, root, commit, changed)?;
     }
+
     let is_all =
         |chain: Chain| !chain.is_sealed(&before) && chain.ends_at(commit.size, commit.mtime);
     if chain_of(tx, commit.ino)?.is_some_and(is_all) {
         tx.journal.unchanged.insert(commit.ino.0);
     }
+
     let mut inode = commit.applied_to(&before);
     if let Some(root) = before.content.as_ref().filter(|_| changed)
         && release_content(tx, root, inode.ctime.seconds)?
@@ -305,6 +319,7 @@ pub(super) fn commit_content(tx: &mut Tx<'_>, commit: &ContentCommit) -> Result<
         keep_displaced(tx, commit.ino, root, commit.ino, &before)?;
         inode.former = Some(*root);
     }
+
     tx.delta.inode(Some(&before), Some(&inode));
     charge_resize(tx, commit.ino, &before, &inode)?;
     tx.put_inode(commit.ino, &inode);

@@ -47,6 +47,7 @@ impl StagedRows {
                 old.extend(tx.below(&header)?);
                 old.remove(&header);
             }
+
             tx.inner.put(&header, &encode(staged));
             for (leaf, pages) in &staged.pages {
                 let key = leaf_key(ino, *leaf);
@@ -75,6 +76,7 @@ impl StagedRows {
                     tx.inner.put(&key, pages);
                 }
             }
+
             Ok(())
         })
     }
@@ -115,6 +117,7 @@ impl StagedRows {
                 (Some(_), _) => {}
                 (None, _) => records.push((ino, decode(key, value)?)),
             }
+
             Ok(())
         })?;
         Ok(records)

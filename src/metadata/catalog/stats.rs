@@ -114,6 +114,7 @@ impl StatsDelta {
         {
             self.released += before.tsize;
         }
+
         for (record, sign) in [(before, -1), (after, 1)] {
             let Some(record) = record.filter(|record| record.refs > 0) else { continue };
             self.touched = true;
@@ -123,6 +124,7 @@ impl StatsDelta {
             self.unverified += sign * i64::from(record.is_unverified());
             self.corrupt += sign * i64::from(record.has_copy(CopyState::Corrupt));
             self.lost += sign * i64::from(record.has_copy(CopyState::Lost));
+
             for copy in record.good_copies() {
                 let (copies, bytes) = self.backends.entry(copy.backend.clone()).or_default();
                 *copies += sign;
@@ -132,6 +134,7 @@ impl StatsDelta {
                     let is_verified = copy.state == CopyState::Verified;
                     *if is_verified { verified } else { claimed } += sign;
                 }
+
                 let newest = self.newest.entry(copy.backend.clone()).or_default();
                 *newest = copy.at.max(*newest);
             }
@@ -188,6 +191,7 @@ impl Stats {
         for (value, by) in sum.pins_by_state.iter_mut().zip(delta.pins_by_state) {
             add(value, by);
         }
+
         add(&mut sum.unverified, delta.unverified);
         add(&mut sum.queued, delta.queued);
         add(&mut sum.failed, delta.failed);
@@ -198,15 +202,18 @@ impl Stats {
             add(&mut entry.0, *copies);
             add(&mut entry.1, *bytes);
         }
+
         sum.backends.retain(|_, (copies, bytes)| *copies > 0 || *bytes > 0);
         for id in &delta.distrusted {
             sum.trusted.remove(id);
         }
+
         for (id, (verified, claimed)) in &delta.trusted {
             let entry = sum.trusted.entry(id.clone()).or_default();
             add(&mut entry.0, *verified);
             add(&mut entry.1, *claimed);
         }
+
         sum.trusted.retain(|_, (verified, claimed)| *verified > 0 || *claimed > 0);
         for id in &delta.forgotten {
             sum.newest.remove(id);

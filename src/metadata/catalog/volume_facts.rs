@@ -72,6 +72,7 @@ impl VolumeFacts {
         if self.departure()? == record {
             return Ok(());
         }
+
         let values = record.map(|record| [record.folder, record.last_change_ns, record.writer]);
         self.db.run(|tx| {
             for (index, key) in DEPARTURE.into_iter().enumerate() {
@@ -94,6 +95,7 @@ impl VolumeFacts {
         if self.is_draining(id)? == is_draining {
             return Ok(());
         }
+
         self.db.run(|tx| {
             if is_draining {
                 tx.put(draining_key(id), &1u64);

@@ -165,12 +165,14 @@ impl RowWriter<'_, '_> {
             self.tx.delta.inode(old.as_ref(), new);
             self.highest_ino = self.highest_ino.max(ino.0);
         }
+
         let is_linked = |row: &InodeRecord| row.kind != FileKind::Directory && row.nlink > 1;
         self.changes_links |= old.iter().chain(new).any(is_linked);
         if old.iter().chain(new).any(|row| row.nlink == 0) {
             let orphan = new.filter(|row| row.nlink == 0).map(|_| &[1u8][..]);
             self.set(&keys::number(keys::ORPHAN, ino.0), orphan);
         }
+
         self.set(key, new.map(encode).as_deref());
         (self.changing)(ino);
         Ok(())
@@ -189,6 +191,7 @@ impl RowWriter<'_, '_> {
         {
             self.set(&position(old.cookie), None);
         }
+
         if let Some(new) = new {
             let row = OrderRecord { name: name.clone(), ino: new.ino, kind: new.kind };
             self.set(&position(new.cookie), Some(&encode(&row)));
@@ -208,6 +211,7 @@ impl RowWriter<'_, '_> {
         } else {
             (self.changing)(ino);
         }
+
         self.set(key, new);
         Ok(())
     }
@@ -222,6 +226,7 @@ impl RowWriter<'_, '_> {
             self.tx.delta.queue(queued.as_ref(), None);
             self.set(&queue_key, None);
         }
+
         count_content(self.tx, old.as_ref(), new.as_ref())?;
         index_pin(self.tx, root, (old.as_ref(), queued.as_ref()), (new.as_ref(), None));
         self.set(key, new.as_ref().map(encode).as_deref());
@@ -251,6 +256,7 @@ impl RowWriter<'_, '_> {
                         let text = format!("{} is not in key order", base.display());
                         return Err(MetadataError::Checkpoint(text));
                     }
+
                     let value = ours.filter(|(own, _)| *own == key).map(|(_, value)| value);
                     is_matched |= value.is_some();
                     let is_same = value.map(|value| self.has(&key, value, &change)).transpose()?;
@@ -259,6 +265,7 @@ impl RowWriter<'_, '_> {
                     }
                     last = key;
                 }
+
                 match ours.filter(|(key, _)| !is_matched && !newer.rows.contains_key(*key)) {
                     Some((key, _)) => change_of(key, None)?.map_or(Ok(()), |c| self.write(key, &c)),
                     None => Ok(()),
@@ -267,6 +274,7 @@ impl RowWriter<'_, '_> {
             scan_in_batches(engine, &[prefix], &mut |key, value| merge(Some((key, value))))?;
             merge(None)?;
         }
+
         Ok(())
     }
 
@@ -274,16 +282,19 @@ impl RowWriter<'_, '_> {
         if let Some(base) = update.base {
             self.match_base(base, &update.rows)?;
         }
+
         for (key, (change, is_dirty)) in &update.rows.rows {
             self.write(key, change)?;
             if *is_dirty {
                 self.tx.marked.push(key.clone());
             }
         }
+
         let stale_links = self.changes_links.then(|| (Note::StaleLinks, b"true".to_vec()));
         for (note, json) in update.notes.iter().chain(&stale_links) {
             self.set(&note.key(), Some(&encode(&NoteRecord { json: json.clone() })));
         }
+
         if self.tx.get::<u64>(keys::NEXT_INO)?.unwrap_or(0) <= self.highest_ino {
             self.set(keys::NEXT_INO, Some(&encode(&(self.highest_ino + 1))));
         }
@@ -351,6 +362,7 @@ impl TreeUpdater {
             self.delete_parent_rows()?;
             self.loader.count_links()?;
         }
+
         self.quota.recount_quotas()?;
         let points = self.db.restore_points();
         let next = self.db.run(|tx| {
@@ -361,6 +373,7 @@ impl TreeUpdater {
             if points.last_number > 0 {
                 tx.inner.put(keys::FORMAT, &encode(&FORMAT_WITH_RESTORE_POINTS));
             }
+
             for key in [keys::POLICIES, keys::UNCHANGED_SINCE, &Note::StaleLinks.key()] {
                 tx.inner.delete(key);
             }

@@ -46,6 +46,7 @@ pub(in crate::metadata) fn change_of(key: &[u8], value: Option<&[u8]>) -> Result
     fn row<T: Stored>(key: &[u8], value: Option<&[u8]>) -> Result<Option<T>> {
         value.map(|value| decode(key, value)).transpose()
     }
+
     let short = || damaged(key, "the key is too short");
     let ino = || keys::number_in(key).map(Ino).ok_or_else(short);
     let rest = || keys::rest_of(key).ok_or_else(short);
@@ -107,14 +108,17 @@ fn visit_marked(
                     mark.extend_from_slice(key);
                     reader.get(&mark).map(|found| found.is_some())
                 };
+
                 let mut again = false;
                 for epoch in later {
                     again |= marked(epoch)?;
                 }
+
                 if !again && let Some(change) = change_of(key, reader.get(key)?.as_deref())? {
                     visit(change)?;
                 }
             }
+
             match page.pop() {
                 Some(last) if page.len() + 1 == PAGE => start = last,
                 _ => break,
@@ -122,6 +126,7 @@ fn visit_marked(
             start.push(0);
         }
     }
+
     Ok(())
 }
 
@@ -166,6 +171,7 @@ impl DirtyMarks {
                 kinds.push(kind);
             }
         }
+
         let snapshot = self.db.snapshot()?;
         let mut proceed = true;
         for kind in kinds {
@@ -180,6 +186,7 @@ impl DirtyMarks {
                 break;
             }
         }
+
         Ok(())
     }
 
@@ -239,6 +246,7 @@ impl DirtyMarks {
             };
             (self.db.snapshot()?, token)
         };
+
         let mut rows = 0;
         let mut count = |change| {
             rows += 1;
@@ -255,6 +263,7 @@ impl DirtyMarks {
             })?;
             snapshot = self.db.snapshot()?;
         }
+
         let reader = snapshot.as_ref();
         crate::metadata::events::unsealed::between(
             reader,
@@ -262,6 +271,7 @@ impl DirtyMarks {
             token.events,
             &mut |number, event| count(Change::Event(number, event)),
         )?;
+
         token.rows = rows;
         drop(snapshot);
         self.db.persist()?;
@@ -313,11 +323,13 @@ impl DirtyMarks {
         if !self.db.engine().expire(&[keys::MARK], &end) {
             self.delete_marks(keys::number(keys::MARK, taken), &end)?;
         }
+
         self.db.run(|tx| {
             tx.inner.put(keys::MARKS_TAKEN, &encode(&token.epoch));
             tx.inner.put(keys::EVENTS_TAKEN, &encode(&token.events));
             Ok(())
         })?;
+
         let mut taken = self.taken.lock();
         taken.epoch = taken.epoch.max(token.epoch);
         taken.events = taken.events.max(token.events);
@@ -332,6 +344,7 @@ impl DirtyMarks {
                 page.iter().for_each(|mark| tx.inner.delete(mark));
                 Ok(())
             })?;
+
             match page.pop() {
                 Some(last) if page.len() + 1 == PAGE => start = last,
                 _ => return Ok(()),
@@ -359,6 +372,7 @@ impl DirtyMarks {
             if until.is_some_and(|token| epoch >= token.epoch) {
                 break;
             }
+
             for table in [keys::INODE, keys::DENTRY, keys::XATTR] {
                 let marks = keys::number(keys::MARK, epoch);
                 let start = [marks.as_slice(), &keys::number(table, OWNER.0 + 1)].concat();
@@ -367,6 +381,7 @@ impl DirtyMarks {
                 }
             }
         }
+
         Ok(false)
     }
 

@@ -49,6 +49,7 @@ fn of_version(version: u64, mut rows: Vec<Change>) -> Vec<Change> {
             _ => {}
         }
     }
+
     rows
 }
 
@@ -135,6 +136,7 @@ fn event(number: u64) -> Change {
 /// Returns the rows of the base in key order, as the database yields them, with events last.
 fn base_rows() -> Vec<Change> {
     use FileKind::{BlockDevice, CharDevice, Directory, Fifo, File, Socket, Symlink};
+
     let kinds = [File, Symlink, Fifo, File, Socket, CharDevice, BlockDevice];
     let mut rows = vec![inode(1, Directory)];
     rows.extend((10..).zip(kinds).map(|(ino, kind)| inode(ino, kind)));
@@ -142,6 +144,7 @@ fn base_rows() -> Vec<Change> {
         let name = [b"a\xffb".as_slice(), b"b\n", b"c", "d\u{fffd}é".as_bytes(), b"e", b"f", b"g"];
         dentry(name[usize::try_from(ino - 10).unwrap()], Some((ino, kind)))
     }));
+
     rows.push(dentry(b"second link", Some((10, File))));
     rows.push(xattr(b"user.empty", Some(b"")));
     rows.push(xattr(b"user.\xfe", Some(b"\0\xff value")));
@@ -151,6 +154,7 @@ fn base_rows() -> Vec<Change> {
         copy("local", CopyState::Verified, VerifyMethod::Written),
         copy("old", CopyState::Lost, VerifyMethod::ReadBack),
     ];
+
     let mut contents = vec![
         content(10, PinState::BelowTarget, copies),
         content(20, PinState::BelowMin, Vec::new()),
@@ -161,6 +165,7 @@ fn base_rows() -> Vec<Change> {
             vec![copy("local", CopyState::Verified, VerifyMethod::ReadBack)],
         ),
     ];
+
     contents.sort_by_key(|change| match change {
         Change::Content(root, _) => root.to_bytes(),
         _ => Vec::new(),
@@ -202,6 +207,7 @@ fn entry(file: &WrittenFile, sequence: u64) -> FileEntry {
         import_file(&Profile::UNIXFS_V1_2025, &mut File::open(&file.path).unwrap(), &mut |_, _| {
             Ok(())
         });
+
     FileEntry {
         table: file.table.clone(),
         cid: link.unwrap().cid.to_string(),
@@ -217,6 +223,7 @@ fn write(dir: &Path) -> Manifest {
     fs::create_dir_all(&base).unwrap();
     let mut writer = BaseWriter::create(&base, BASE).unwrap();
     base_rows().iter().for_each(|change| writer.push(change).unwrap());
+
     let files = writer.finish().unwrap().iter().map(|file| entry(file, BASE)).collect();
     let mut deltas = Vec::new();
     for (sequence, rows) in DELTAS.into_iter().zip(delta_rows()) {
@@ -225,6 +232,7 @@ fn write(dir: &Path) -> Manifest {
         rows.iter().for_each(|change| writer.push(change).unwrap());
         deltas.push(entry(&writer.finish().unwrap(), sequence));
     }
+
     let manifest = Manifest {
         format: 1,
         volume: "6f3b2a1c-0d4e-4f5a-8b6c-7d8e9fa0b1c2".parse().unwrap(),
@@ -242,6 +250,7 @@ fn write(dir: &Path) -> Manifest {
         files: 2,
         bytes: 5 << 40,
     };
+
     let path = dir.join("manifest-000000000044.json");
     fs::write(path, manifest.encode().unwrap()).unwrap();
     manifest
@@ -296,12 +305,14 @@ fn reads_as_it_was_written(version: u64) {
         };
         assert_eq!(&entry(&written, file.sequence), file);
     }
+
     let base = dir.join(format!("base-{BASE:012}"));
     let mut rows = Vec::new();
     for table in [Table::Inodes, Table::Dentries, Table::Xattrs, Table::Contents, Table::Events] {
         rows.extend(read_table(&base, table).unwrap().map(Result::unwrap));
     }
     assert_eq!(rows, of_version(version, base_rows()));
+
     for (sequence, rows) in DELTAS.into_iter().zip(delta_rows()) {
         let path = dir.join(format!("delta-{sequence:012}.parquet"));
         assert_eq!(read_delta(&path).unwrap(), of_version(version, rows), "delta {sequence}");
@@ -328,6 +339,7 @@ fn deltas_merge_to_latest_row_versions() {
     );
     assert!(rows.contains(&xattr(b"user.empty", Some(b"again"))));
     assert!(rows.contains(&xattr(b"user.new", Some(b"1"))));
+
     let copies = |seed: u64| {
         let wanted: Cid = cid::of_raw(&seed.to_le_bytes());
         rows.iter().find_map(|row| match row {
@@ -347,6 +359,7 @@ fn merged_delta_has_each_latest_row_once_and_all_events_in_order() {
     let create = |sequence: u64| {
         DeltaWriter::create(dir.path().join(sequence.to_string()), sequence).unwrap()
     };
+
     let mut rng = fastrand::Rng::with_seed(1);
     let mut events = Vec::new();
     let mut latest = BTreeMap::new();
@@ -367,14 +380,17 @@ fn merged_delta_has_each_latest_row_once_and_all_events_in_order() {
             }
             rows.push(row);
         }
+
         rows
     };
+
     let mut merged = MergedDeltas::default();
     for sequence in 0..4 {
         let mut writer = create(sequence);
         next_rows().iter().try_for_each(|row| writer.push(row)).unwrap();
         merged.add(&writer.finish().unwrap().path).unwrap();
     }
+
     let mut writer = create(4);
     merged.write_with(&mut writer, |push| next_rows().into_iter().try_for_each(push)).unwrap();
     let mut read = read_delta(&writer.finish().unwrap().path).unwrap();
@@ -408,10 +424,12 @@ fn reads_golden_manifest_with_policies() {
         ..Manifest::decode(&old).unwrap()
     };
     assert_eq!(manifest.format, 2);
+
     if std::env::var_os("CAIRN_WRITE_GOLDEN").is_some() && !path.exists() {
         fs::create_dir_all(&folder).unwrap();
         fs::write(&path, manifest.encode().unwrap()).unwrap();
     }
+
     let stored = fs::read(&path).unwrap();
     assert_eq!(Manifest::decode(&stored).unwrap(), manifest);
     assert_eq!(manifest.encode().unwrap(), stored);
@@ -427,11 +445,13 @@ fn newer_manifest_is_not_reported_as_corrupt() {
     let text = fs::read_to_string(golden(1).join("manifest-000000000044.json")).unwrap();
     let newer = text.replacen("\"format\": 1", "\"format\": 5, \"unknown\": 3", 1);
     assert_ne!(newer, text);
+
     let error = Manifest::decode(newer.as_bytes()).unwrap_err();
     assert!(
         matches!(error, super::super::MetadataError::TooNew { found: 5, supported: 4 }),
         "{error}"
     );
+
     let cut = Manifest::decode(&text.as_bytes()[..text.len() - 2]).unwrap_err().to_string();
     assert!(cut.contains("cannot decode the manifest"), "{cut}");
 }

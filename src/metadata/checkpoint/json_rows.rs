@@ -32,6 +32,7 @@ fn write_line(
     let name = table.name();
     let op = if put { "put" } else { "delete" };
     write!(out, r#"{{"table":"{name}","op":"{op}","{name}":"#)?;
+
     let mut separator = '{';
     for ((column, _), cell) in table.columns().iter().zip(cells) {
         write!(out, r#"{separator}"{column}":"#)?;
@@ -46,6 +47,7 @@ fn write_line(
             Cell::Null => write!(out, "null")?,
         }
     }
+
     out.write_all(b"}}\n")
 }
 
@@ -67,12 +69,14 @@ pub(crate) fn decode_rows(lines: &[u8]) -> Result<Vec<Change>, MetadataError> {
             changes.push(change_of(table, line["op"] == "put", row)?);
             continue;
         }
+
         let (root, copy) = copy_of(row)?;
         match changes.last_mut() {
             Some(Change::Content(of, Some(record))) if *of == root => record.copies.push(copy),
             _ => return Err(invalid("a copy row has no content row")),
         }
     }
+
     Ok(changes)
 }
 

@@ -108,6 +108,7 @@ impl Manifest {
         struct Head {
             format: u32,
         }
+
         let bad = |e: serde_json::Error| {
             MetadataError::Checkpoint(format!("cannot decode the manifest: {e}"))
         };

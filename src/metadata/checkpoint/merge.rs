@@ -41,6 +41,7 @@ impl MergedDeltas {
         for path in &self.paths {
             visit_delta(path, &[Table::Events], &mut |event| writer.push(&event))?;
         }
+
         let result = newer(&mut |change| {
             if !self.occurrences.is_empty()
                 && let Some(key) = key_of(&change)
@@ -49,6 +50,7 @@ impl MergedDeltas {
             }
             writer.push(&change)
         })?;
+
         for path in &self.paths {
             visit_delta(path, &Table::ALL, &mut |change| {
                 let left = key_of(&change).and_then(|key| self.occurrences.get_mut(&*key));
@@ -57,6 +59,7 @@ impl MergedDeltas {
                 if *left == 0 { writer.push(&change) } else { Ok(()) }
             })?;
         }
+
         Ok(result)
     }
 }

@@ -48,6 +48,7 @@ fn cell(array: &ArrayRef, kind: Kind, row: usize) -> Option<Cell<'_>> {
     if array.is_null(row) {
         return Some(Cell::Null);
     }
+
     Some(match kind {
         Kind::U64 => Cell::U64(array.as_primitive_opt::<UInt64Type>()?.value(row)),
         Kind::U32 => Cell::U32(array.as_primitive_opt::<UInt32Type>()?.value(row)),
@@ -116,6 +117,7 @@ pub fn read_table(dir: &Path, table: Table) -> Result<Rows> {
     if table != Table::Contents {
         return Ok(Box::new(rows));
     }
+
     // Both files are sorted by CID, so a merge join holds only one record in memory.
     let path = dir.join("copies.parquet");
     let mut copies = table_rows(&path, Table::Copies, BATCH_ROWS, copy_of)?.peekable();
@@ -125,6 +127,7 @@ pub fn read_table(dir: &Path, table: Table) -> Result<Rows> {
             let left = copies.next()?;
             return Some(left.and_then(|_| Err(damaged(&path, "a copy row has no content row"))));
         };
+
         let joined = row.and_then(|change| {
             let Change::Content(root, Some(mut record)) = change else { return Ok(change) };
             while let Some(next) = copies.next_if(|row| !matches!(row, Ok((of, _)) if *of != root))
@@ -172,6 +175,7 @@ pub(super) fn visit_delta(
 ) -> Result<()> {
     let wants =
         |table| tables.contains(&if table == Table::Copies { Table::Contents } else { table });
+
     // A row is held back until the next begins, because a content's copies follow it.
     let mut last = None;
     for batch in open(path, &|column| Table::from_name(column).is_none_or(wants), BATCH_ROWS)? {
@@ -181,6 +185,7 @@ pub(super) fn visit_delta(
         let (Some(tables), Some(ops)) = (text("table"), text("op")) else {
             return Err(damaged(path, "column `table` or `op` is missing"));
         };
+
         let parts = Table::ALL.map(|table| {
             let part = batch.column_by_name(table.name())?.as_struct_opt()?;
             Some(columns_of(table, |name| part.column_by_name(name)))
@@ -191,6 +196,7 @@ pub(super) fn visit_delta(
             if !wants(table) {
                 continue;
             }
+
             let columns = parts[table as usize].as_ref();
             let columns = columns.ok_or_else(|| damaged(path, "a table's column is missing"))?;
             let row = row_of(table, columns, index)
@@ -205,12 +211,14 @@ pub(super) fn visit_delta(
                 }
                 continue;
             }
+
             if let Some(complete) = last.replace(change_of(table, ops.value(index) == "put", row)?)
             {
                 visit(complete)?;
             }
         }
     }
+
     last.map_or(Ok(()), visit)
 }
 
@@ -272,6 +280,7 @@ pub fn load_tables(base: &Path, deltas: &[PathBuf], tables: &[Table]) -> Result<
         let changes = read_delta_of(path, tables)?.into_iter();
         newer.extend(changes.filter_map(|change| Some((key_of(&change)?, change))));
     }
+
     let tables = tables.iter().map(|table| read_table(base, *table));
     let tables = tables.collect::<Result<Vec<_>, _>>()?;
     // Delta rows replace base rows in place. The remaining delta rows follow at the end, inodes
@@ -283,6 +292,7 @@ pub fn load_tables(base: &Path, deltas: &[PathBuf], tables: &[Table]) -> Result<
             if let Some(rest) = &mut rest {
                 return rest.next().map(Ok);
             }
+
             match stream.next() {
                 Some(Ok(change)) if newer.is_empty() => return Some(Ok(change)),
                 Some(Ok(change)) => {

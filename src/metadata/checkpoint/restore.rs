@@ -58,6 +58,7 @@ impl Loader {
                 }
             }
         }))?;
+
         self.points.load()?;
         self.chains.open_journal()?;
         let points = self.db.restore_points();
@@ -71,6 +72,7 @@ impl Loader {
             tx.inner.put(keys::NEXT_INO, &encode(&next));
             Ok(())
         })?;
+
         self.db.restart_numbers(next);
         if linked {
             self.count_links()?;
@@ -124,6 +126,7 @@ impl Loader {
                 for (key, value) in &page {
                     let dentry: DentryRecord = decode(key, value)?;
                     let Some(parent) = keys::number_in(key) else { continue };
+
                     // A dangling entry must not abort the recovery; `check` reports it.
                     let inode: Option<InodeRecord> = match dentry.kind {
                         FileKind::Directory => None,
@@ -135,8 +138,10 @@ impl Loader {
                         tx.inner.put(&key, &encode(&(count + 1)));
                     }
                 }
+
                 Ok(())
             })?;
+
             let Some((last, _)) = page.pop() else { return Ok(()) };
             start = last;
             start.push(0);
@@ -174,5 +179,6 @@ fn load(tx: &mut Tx<'_>, change: &Change) -> Result<()> {
         // The reader resolves deletions, and `load_events` handles events.
         _ => {}
     }
+
     Ok(())
 }

@@ -193,14 +193,17 @@ fn database(is_over: &IsOver) -> Result<Connection, SqlError> {
         (Limit::SQLITE_LIMIT_VARIABLE_NUMBER, 100),
         (Limit::SQLITE_LIMIT_WORKER_THREADS, 0),
     ];
+
     for (limit, maximum) in limits {
         database.set_limit(limit, maximum)?;
     }
+
     // The database does not need to survive a crash.
     let pragmas = format!(
         "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA temp_store = FILE; \
          PRAGMA cache_size = -{CACHE_KIB}; PRAGMA max_page_count = {MAX_PAGES};"
     );
+
     let schema = TABLES.map(|table| {
         let columns: Vec<String> = table
             .columns()
@@ -216,6 +219,7 @@ fn database(is_over: &IsOver) -> Result<Connection, SqlError> {
             .collect();
         format!("CREATE TABLE {}({});", table.name(), columns.join(", "))
     });
+
     let views = DERIVED.map(|view| format!("CREATE VIEW {} AS {};", view.name, view.select));
     database
         .execute_batch(&(pragmas + &schema.concat() + &views.concat()))
@@ -246,6 +250,7 @@ fn columns_of(database: &mut Connection, query: &str) -> Result<Columns, SqlErro
         }
         authorize_read_only(&context)
     };
+
     database.authorizer(Some(note))?;
     let statement = database.prepare(query)?;
     if statement.column_count() == 0 {
@@ -288,6 +293,7 @@ fn fill(
         let insert = format!("INSERT INTO {table}({}) VALUES ({marks})", names.join(", "));
         inserts.insert(*table, (columns, database.prepare(&insert)?));
     }
+
     let mut put = |table: Table, row: &[Cell<'_>]| -> Result<(), SqlError> {
         let Some((columns, insert)) = inserts.get_mut(table.name()) else { return Ok(()) };
         let cells = columns.iter().map(|at| row.get(*at).unwrap_or(&Cell::Null));
@@ -296,6 +302,7 @@ fn fill(
     };
     let tables: Vec<Table> = wanted.keys().filter_map(|name| Table::from_name(name)).collect();
     database.execute_batch("BEGIN")?;
+
     let mut count = 0;
     let mut outcome = Ok(());
     namespace.each_row(&tables, &mut |change| {
@@ -307,6 +314,7 @@ fn fill(
             if outcome.is_err() {
                 return;
             }
+
             outcome = match (table == Table::Copies).then(|| copies.next()).flatten() {
                 Some(copy) => {
                     let mut row = row.to_vec();
@@ -316,12 +324,14 @@ fn fill(
                 None => put(table, row),
             };
         });
+
         count += 1;
         if outcome.is_ok() && count % STEPS_PER_CANCEL_CHECK == 0 && is_over() {
             outcome = Err(SqlError::TooLong);
         }
         if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     })?;
+
     outcome?;
     Ok(database.execute_batch("COMMIT")?)
 }
@@ -411,6 +421,7 @@ impl<'q> LoadedQuery<'q> {
                 answer.more = true;
                 break;
             }
+
             let mut cells = Vec::with_capacity(answer.columns.len());
             for at in 0..answer.columns.len() {
                 let cell = value(row.get_ref(at)?);
@@ -419,6 +430,7 @@ impl<'q> LoadedQuery<'q> {
             }
             answer.rows.push(cells);
         }
+
         Ok(answer)
     }
 }

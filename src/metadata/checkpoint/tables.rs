@@ -200,6 +200,7 @@ fn escaped(bytes: &[u8]) -> Cell<'_> {
 /// cells.
 pub(super) fn each_row(change: &Change, each: &mut dyn FnMut(Table, bool, &[Cell<'_>])) {
     use Cell::{Null, U32, U64};
+
     match change {
         Change::Inode(ino, None) => each(Table::Inodes, false, &[U64(ino.0)]),
         Change::Inode(ino, Some(inode)) => inode_row(*ino, inode, each),
@@ -222,6 +223,7 @@ pub(super) fn each_row(change: &Change, each: &mut dyn FnMut(Table, bool, &[Cell
                 return each(Table::Contents, false, &[text(&root)]);
             };
             content_row(&root, record, each);
+
             for copy in &record.copies {
                 let row = [
                     text(&root),
@@ -253,6 +255,7 @@ pub(super) fn each_row(change: &Change, each: &mut dyn FnMut(Table, bool, &[Cell
 
 fn inode_row(ino: Ino, inode: &InodeRecord, each: &mut dyn FnMut(Table, bool, &[Cell<'_>])) {
     use Cell::{I64, U32, U64};
+
     let root =
         |root: Option<Cid>| root.map_or(Cell::Null, |root| Cell::Text(cid::text(&root).into()));
     let row = [
@@ -289,6 +292,7 @@ fn inode_row(ino: Ino, inode: &InodeRecord, each: &mut dyn FnMut(Table, bool, &[
 
 fn content_row(root: &str, record: &ContentRecord, each: &mut dyn FnMut(Table, bool, &[Cell<'_>])) {
     use Cell::{I64, U32, U64};
+
     let row = [
         text(root),
         U64(record.size),

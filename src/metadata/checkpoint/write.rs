@@ -206,6 +206,7 @@ fn properties(table: Option<Table>, sequence: u64) -> WriterProperties {
     if let Some(table) = table {
         return tuned(properties, table, "").build();
     }
+
     // In a small delta, the statistics of 60 columns would be larger than the rows.
     let properties =
         properties.set_statistics_enabled(EnabledStatistics::None).set_offset_index_disabled(true);
@@ -244,6 +245,7 @@ impl OutputFile {
         let bytes = file.metadata()?.len();
         std::fs::rename(&self.temporary, &self.path)?;
         failpoint::reach("checkpoint.table.named");
+
         if let Some(dir) = self.path.parent() {
             File::open(dir)?.sync_all()?;
         }
@@ -427,9 +429,11 @@ impl DeltaWriter {
             self.buffered += 1;
             self.rows += 1;
         });
+
         if self.buffered < BATCH_ROWS {
             return Ok(());
         }
+
         // Most deltas are too small to justify a thread, so start it only now.
         if let Some(target) = self.target.take() {
             self.encoder = Some(Encoder::start(vec![target])?);
@@ -447,6 +451,7 @@ impl DeltaWriter {
                 StructArray::try_new(fields(buffered.table), buffered.take(), known.finish());
             arrays.push(Arc::new(array.map_err(failed)?));
         }
+
         self.buffered = 0;
         let batch = RecordBatch::try_new(Arc::new(delta_schema()), arrays).map_err(failed)?;
         match (&mut self.encoder, &mut self.target) {

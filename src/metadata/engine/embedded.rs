@@ -113,6 +113,7 @@ impl EmbeddedEngine {
             .max_cached_files(Some(descriptor_share(8, CACHED_FILES)))
             .open()
             .map_err(|e| open_error(&e))?;
+
         let memtable_bytes = memtable_bytes.clamp(MIN_MEMTABLE_BYTES, MAX_MEMTABLE_BYTES);
         let levels = Leveled::default()
             .with_l0_threshold(L0_COMPACTION_THRESHOLD)
@@ -127,6 +128,7 @@ impl EmbeddedEngine {
         let rows = database.keyspace("rows", options).map_err(|e| open_error(&e))?;
         let blocks = database.keyspace("blocks", options).map_err(|e| open_error(&e))?;
         legacy_journal::fold(dir, &database, [&rows, &blocks]).map_err(|e| storage_error(&e))?;
+
         let tree = Arc::new(LsmTree::open(dir, database, [rows, blocks], memtable_bytes)?);
         let shared = Arc::clone(&tree);
         let flusher = Worker::new("cairn-tables").spawn(move || shared.run_flusher())?;
@@ -168,10 +170,12 @@ impl Drop for EmbeddedEngine {
                 "cannot close the metadata engine cleanly; the next open will replay its log"
             );
         }
+
         self.tree.stop();
         if self.flusher.take().is_some_and(|flusher| flusher.join().is_err()) {
             tracing::error!("the metadata flush thread panicked");
         }
+
         // A single compaction may cover all bulk-loaded data. Abort it: the next open restarts it
         // in the background.
         if *self.loaded.get_mut() {
@@ -272,6 +276,7 @@ impl Transaction for EmbeddedTransaction<'_> {
         if writes.len() == 0 {
             return Ok(Commit::Done);
         }
+
         engine.space.admit(writes.iter().any(|(_, value)| value.is_none()))?;
         let write = |writes: &VersionedRows| engine.tree.commit(writes);
         if running.commit(&reads.into_inner(), writes, write)?.is_none() {

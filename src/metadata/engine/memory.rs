@@ -133,6 +133,7 @@ impl Reader for MemoryTransaction<'_> {
                 None => merged.remove(key.as_slice()),
             };
         }
+
         for (key, value) in merged {
             if visit(key, value).is_break() {
                 break;
@@ -168,6 +169,7 @@ impl Transaction for MemoryTransaction<'_> {
         if self.writes.is_empty() {
             return Ok(Commit::Done);
         }
+
         self.engine.commits.fetch_add(1, Ordering::Relaxed);
         let map = Arc::make_mut(&mut rows);
         for (key, value) in self.writes {

@@ -70,13 +70,16 @@ pub(crate) fn scan_in_batches(
                     part.push((key, Some(value)));
                     ControlFlow::Continue(())
                 })?;
+
                 if sender.send(part).is_err() {
                     return Ok(());
                 }
             }
         }
+
         Ok(())
     };
+
     let take = move || {
         for part in parts {
             rows_in(&part.0).try_for_each(|(key, value)| visit(key, value.unwrap_or_default()))?;

@@ -127,6 +127,7 @@ fn batch_of(events: &[NumberedEvent]) -> Result<RecordBatch> {
         events.iter().for_each(|numbered| column.append_value(of(&numbered.event)));
         Arc::new(column.finish())
     };
+
     let mut numbers = UInt64Builder::new();
     let mut times = TimestampMicrosecondBuilder::new().with_timezone("UTC");
     let mut counts = UInt64Builder::new();
@@ -137,6 +138,7 @@ fn batch_of(events: &[NumberedEvent]) -> Result<RecordBatch> {
         counts.append_value(event.count);
         backends.append_option(Some(&event.backend).filter(|backend| !backend.is_empty()));
     }
+
     let columns: Vec<ArrayRef> = vec![
         Arc::new(numbers.finish()),
         Arc::new(times.finish()),
@@ -170,6 +172,7 @@ pub(super) fn write(dir: &Path, events: &[NumberedEvent]) -> Result<Option<Event
             pair("cairn.latest_us", micros(summary.latest).to_string()),
         ]))
         .build();
+
     let path = dir.join(file.name());
     replace_file_with(&path, 0o666, |out| {
         let mut writer = ArrowWriter::try_new(out, schema(), Some(properties)).map_err(failed)?;
@@ -194,6 +197,7 @@ pub(super) fn summary(path: &Path) -> Result<Summary> {
     if format > FORMAT {
         return Err(MetadataError::TooNew { found: format, supported: FORMAT });
     }
+
     let set = |text: String| text.split(',').map(str::to_owned).collect();
     let time = |key| value(key)?.parse().map(time_of).map_err(|e| damaged(path, e));
     Ok(Summary {
@@ -248,6 +252,7 @@ fn decode(path: &Path, batch: &RecordBatch) -> Result<Vec<NumberedEvent>> {
     let (Some(numbers), Some(counts), Some(times)) = (numbers, counts, times) else {
         return Err(missing());
     };
+
     let kinds = column("kind")?;
     let severities = column("severity")?;
     let subjects = column("subject")?;
@@ -280,10 +285,12 @@ pub(super) fn read(path: &Path, query: &EventQuery) -> Result<Vec<NumberedEvent>
                 text(&batch, "subject").ok_or_else(|| damaged(path, "a column is missing"))?;
             found |= subjects.iter().flatten().any(|subject| query.matches_subject(subject));
         }
+
         if !found {
             return Ok(Vec::new());
         }
     }
+
     let mut events = Vec::new();
     for batch in batches(path, None)? {
         let all = decode(path, &batch?)?;

@@ -66,10 +66,12 @@ impl EventLog {
                 fs::remove_file(path)?;
             }
         }
+
         let all: Vec<EventFile> = file::list(dir)?.into_iter().map(|(file, _)| file).collect();
         if let Some(last) = all.last() {
             namespace.events_sealed(last.last.saturating_add(1))?;
         }
+
         let files = Mutex::new(Files { all, summaries: HashMap::new() });
         Ok(Self { dir: dir.to_owned(), namespace, files, sealing: Mutex::new(()) })
     }
@@ -102,6 +104,7 @@ impl EventLog {
             })?;
             due = oldest.is_some_and(|at| is_older(at, now, SEAL_AGE));
         }
+
         if due { self.seal() } else { Ok(false) }
     }
 
@@ -124,6 +127,7 @@ impl EventLog {
                 }
             },
         )?;
+
         let Some(sealed) = file::write(&self.dir, &events)? else { return Ok(false) };
         let end = sealed.last.saturating_add(1);
         self.files.lock().all.push(sealed);
@@ -148,13 +152,16 @@ impl EventLog {
             if !old && bytes <= keep.bytes {
                 break;
             }
+
             if_exists(fs::remove_file(self.dir.join(file.name())))?;
             bytes -= file.bytes;
             removed += 1;
+
             let mut files = self.files.lock();
             files.all.retain(|kept| kept.first != file.first);
             files.summaries.remove(&file.first);
         }
+
         Ok(removed)
     }
 
@@ -180,6 +187,7 @@ impl EventLog {
         let sealed = files.last().map(|file| file.last);
         let rows: Vec<_> =
             rows.into_iter().filter(|row| sealed.is_none_or(|last| row.number > last)).collect();
+
         let mut page = PageBuilder::new(query);
         let wanted = files.iter().filter(|file| query.after.is_none_or(|after| file.last > after));
         if query.after.is_some() {
@@ -203,6 +211,7 @@ impl EventLog {
                 page.add(self.of_file(file, query)?);
             }
         }
+
         let end = next.checked_sub(1).max(query.after).unwrap_or(0);
         let more = page.more;
         let events: Vec<NumberedEvent> = page.events.into();
@@ -242,6 +251,7 @@ impl EventLog {
             Some(after) => (after.saturating_add(1), true),
             None => (numbers.start, false),
         };
+
         let mut visited = numbers.end;
         self.namespace.visit_events(start, &mut |number, event| {
             visited = visited.max(number.saturating_add(1));
@@ -254,6 +264,7 @@ impl EventLog {
                 }
                 found.pop_front();
             }
+
             found.push_back(NumberedEvent { number, event });
             ControlFlow::Continue(())
         })?;

@@ -111,6 +111,7 @@ impl PageBuilder {
             }
             return;
         }
+
         for event in run.into_iter().rev() {
             if self.is_full() {
                 self.more = true;

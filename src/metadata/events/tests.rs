@@ -45,10 +45,12 @@ fn kind_and_severity_names_are_stable_and_unique() {
     let names: std::collections::BTreeSet<&str> =
         EventKind::ALL.iter().map(|kind| kind.as_str()).collect();
     assert_eq!(names.len(), EventKind::ALL.len());
+
     for kind in EventKind::ALL {
         assert_eq!(EventKind::from_name(kind.as_str()), Some(*kind));
         assert!(kind.as_str().bytes().all(|b| b.is_ascii_lowercase() || b == b'_'), "{kind:?}");
     }
+
     for severity in Severity::ALL {
         assert_eq!(Severity::from_name(severity.as_str()), Some(severity));
         assert_eq!(serde_json::to_value(severity).unwrap(), severity.as_str());
@@ -60,6 +62,7 @@ fn sealing_moves_events_from_rows_to_file() {
     let dir = tempfile::tempdir().unwrap();
     let (namespace, log) = log_in(dir.path());
     append(&namespace, 0..100);
+
     let query = EventQuery { limit: 1000, ..EventQuery::default() };
     let before = log.query(&query).unwrap();
     assert_eq!((before.events.len(), before.more, before.next), (100, false, 100));
@@ -84,6 +87,7 @@ fn crash_while_sealing_duplicates_nothing() {
         let log = EventLog::open(dir.path(), other).unwrap();
         log.seal().unwrap();
     }
+
     fs::write(dir.path().join("events-x.parquet.tmp"), b"half").unwrap();
     let namespace = tree(&engine);
     let log = EventLog::open(dir.path(), Arc::clone(&namespace)).unwrap();
@@ -92,6 +96,7 @@ fn crash_while_sealing_duplicates_nothing() {
     let all = log.query(&EventQuery { limit: 99, ..EventQuery::default() }).unwrap();
     assert_eq!(numbers(&all), (1..=51).collect::<Vec<u64>>());
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "the unfinished file is gone");
+
     // A tree that lost all its rows continues numbering after the sealed files.
     let namespace = tree(&Arc::default());
     EventLog::open(dir.path(), Arc::clone(&namespace)).unwrap();
@@ -106,6 +111,7 @@ fn events_are_sealed_by_count_or_age() {
     append(&namespace, 0..10);
     assert!(!log.seal_if_due(at(86_400)).unwrap());
     assert!(log.seal_if_due(at(86_401)).unwrap());
+
     append(&namespace, 0..8191);
     assert!(!log.seal_if_due(at(0)).unwrap());
     append(&namespace, 0..1);
@@ -124,17 +130,20 @@ fn retention_by_age_and_size_keeps_newest_file() {
         append(&namespace, file * 100..file * 100 + 100);
         log.seal().unwrap();
     }
+
     let day = 86_400;
     let keep = |days, bytes| Retention { days, bytes };
     let first = |log: &EventLog| log.files()[0].first;
     assert_eq!(log.retain(keep(1, u64::MAX), at(day)).unwrap(), 0);
     assert_eq!(log.retain(keep(1, u64::MAX), at(day + 300)).unwrap(), 3);
     assert_eq!(first(&log), 301);
+
     let all: u64 = log.files().iter().map(|file| file.bytes).sum();
     assert_eq!(log.retain(keep(1, all - 1), at(0)).unwrap(), 1);
     assert_eq!(log.retain(keep(0, 0), at(i64::MAX / 2_000_000_000)).unwrap(), 5);
     assert_eq!(first(&log), 901);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+
     let page = log.query(&EventQuery { limit: 5, after: Some(0), ..EventQuery::default() });
     assert_eq!(numbers(&page.unwrap()), [901, 902, 903, 904, 905]);
 }
@@ -147,11 +156,13 @@ fn corrupt_event_file_is_skipped_and_reported() {
         append(&namespace, file * 10..file * 10 + 10);
         log.seal().unwrap();
     }
+
     let path = dir.path().join(log.files()[1].name());
     check_event_file(&path).unwrap();
     let bytes = fs::read(&path).unwrap();
     fs::write(&path, &bytes[..bytes.len() / 2]).unwrap();
     assert!(check_event_file(&path).unwrap_err().to_string().contains("is damaged"));
+
     let all = log.query(&EventQuery { limit: 99, ..EventQuery::default() }).unwrap();
     assert_eq!(numbers(&all), (1..=10).chain(21..=30).collect::<Vec<u64>>());
     fs::write(dir.path().join(format!("events-{:020}-{:020}.parquet", 7, 9)), &bytes).unwrap();
@@ -201,6 +212,7 @@ fn some_query() -> impl Strategy<Value = EventQuery> {
         prop::option::of(prop::sample::select(vec!["bafy", "bafy003", "x"])),
         1..40usize,
     );
+
     parts.prop_map(|(after, since, until, kinds, severity, backend, subject, limit)| EventQuery {
         after,
         since: since.map(at),
@@ -264,15 +276,19 @@ fn first_page_reads_one_file() {
         append(&namespace, file * 8192..file * 8192 + 8192);
         log.seal().unwrap();
     }
+
     let files = log.files();
     let (last, older) = files.split_last().unwrap();
     assert_eq!((files.len() as u64, last.last), (count, newest));
+
     // Corrupt all files but the last, so that a page that needed them would be short.
     for file in older {
         fs::write(dir.path().join(file.name()), b"").unwrap();
     }
+
     let page = log.query(&EventQuery { limit: 100, ..EventQuery::default() }).unwrap();
     assert_eq!((page.events.len(), page.events[99].number, page.more), (100, newest, true));
+
     let after = Some(newest - 50);
     let page = log.query(&EventQuery { limit: 100, after, ..EventQuery::default() }).unwrap();
     assert_eq!((page.events.len(), page.next), (50, newest));
@@ -294,17 +310,20 @@ fn reads_golden_event_file() {
             count: number * 100,
         },
     };
+
     let events = [
         record(1, "copy_placed", Severity::Info, "b-2.eu"),
         record(2, "policy_set", Severity::Notice, ""),
         record(3, "of_a_newer_version", Severity::Alarm, "b-2.eu"),
     ];
+
     // Golden files are generated once for a new format and never overwritten.
     if std::env::var_os("CAIRN_WRITE_GOLDEN").is_some() && !dir.exists() {
         fs::create_dir_all(&dir).unwrap();
         file::write(&dir, &events).unwrap();
     }
     assert_eq!(file::read(&dir.join(name), &EventQuery::default()).unwrap(), events);
+
     check_event_file(&dir.join(name)).unwrap();
     let written = tempfile::tempdir().unwrap();
     file::write(written.path(), &events).unwrap();

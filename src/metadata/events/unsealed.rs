@@ -73,6 +73,7 @@ impl EventRows {
             rows += 1;
             ControlFlow::Continue(())
         })?;
+
         let numbers = Mutex::new(Numbers { next, sealed, rows });
         Ok(Arc::new(Self { numbers, db: Arc::clone(db) }))
     }
@@ -85,6 +86,7 @@ impl EventRows {
     /// within the limit.
     pub fn append_events(&self, events: &[EventRecord]) -> Result<u64> {
         self.db.engine().admit()?;
+
         // Number and commit under one lock, so that a checkpoint's snapshot contains every event
         // below the number that it records.
         let mut numbers = self.numbers.lock();
@@ -95,15 +97,18 @@ impl EventRows {
             inner.put(&keys::number(keys::EVENT, next), &encode(event));
             next += 1;
         }
+
         let rows = numbers.rows + events.len() as u64;
         let excess = rows.saturating_sub(MAX_UNSEALED).min(numbers.rows);
         let dropped = oldest(self.db.snapshot()?.as_ref(), numbers.sealed, excess)?;
         dropped.iter().for_each(|key| inner.delete(key));
+
         let mut sealed = numbers.sealed;
         if let Some(last) = dropped.last().and_then(|key| keys::number_in(key)) {
             sealed = last.saturating_add(1);
             inner.put(keys::EVENTS_SEALED, &encode(&sealed));
         }
+
         inner.commit()?.require()?;
         let dropped = dropped.len() as u64;
         numbers.next = next;
@@ -144,6 +149,7 @@ impl EventRows {
             numbers.sealed = start.max(end);
             start
         };
+
         let [first, last] = [start, end].map(|number| keys::number(keys::EVENT, number));
         let page = self.db.snapshot()?.key_page(&first, &last, usize::MAX)?;
         for keys in page.chunks(PAGE as usize) {
@@ -154,6 +160,7 @@ impl EventRows {
             let mut numbers = self.numbers.lock();
             numbers.rows = numbers.rows.saturating_sub(keys.len() as u64);
         }
+
         if start < end {
             self.db.run(|tx| {
                 tx.inner.put(keys::EVENTS_SEALED, &encode(&end));
@@ -179,6 +186,7 @@ impl EventRows {
             if page.is_empty() {
                 break;
             }
+
             let of_rows = || page.iter().filter(|(number, _)| *number >= sealed);
             self.db.run(|tx| {
                 for (number, event) in of_rows() {
@@ -189,12 +197,14 @@ impl EventRows {
             next = of_rows().fold(next, |next, (number, _)| next.max(number.saturating_add(1)));
             count += of_rows().count() as u64;
         }
+
         let next = next.saturating_add(RECOVERY_NUMBER_GAP);
         // The next number is persisted by the first event that uses it; see `open`.
         self.db.run(|tx| {
             tx.inner.put(keys::EVENTS_SEALED, &encode(&sealed));
             Ok(())
         })?;
+
         let mut numbers = self.numbers.lock();
         numbers.sealed = sealed;
         numbers.next = numbers.next.max(next);

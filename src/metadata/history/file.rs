@@ -60,6 +60,7 @@ fn batch((metric, backend): &SeriesKey, step: i64, points: &[Point]) -> Result<R
         values.append_value(point.mean());
         samples.append_value(point.count);
     }
+
     let columns: Vec<ArrayRef> = vec![
         Arc::new(metrics.finish()),
         Arc::new(backends.finish()),
@@ -78,6 +79,7 @@ pub(super) fn write(path: &Path, all: &BTreeMap<SeriesKey, Series>) -> Result<()
         .set_compression(Compression::ZSTD(ZstdLevel::default()))
         .set_key_value_metadata(Some(vec![format]))
         .build();
+
     replace_file_with(path, 0o666, |out| {
         let mut writer = ArrowWriter::try_new(out, schema(), Some(properties)).map_err(failed)?;
         for (name, series) in all {
@@ -103,6 +105,7 @@ pub(super) fn read(path: &Path) -> Result<BTreeMap<SeriesKey, Series>> {
     if format > FORMAT {
         return Err(MetadataError::TooNew { found: format, supported: FORMAT });
     }
+
     let mut all = BTreeMap::new();
     for batch in builder.build().map_err(failed)? {
         take(&batch.map_err(failed)?, &mut all).ok_or_else(|| failed("a column is missing"))?;
@@ -122,6 +125,7 @@ fn take(batch: &RecordBatch, all: &mut BTreeMap<SeriesKey, Series>) -> Option<()
         let (Some(metric), Some(step)) = (Metric::from_name(metrics.value(row)), step) else {
             continue;
         };
+
         let backend = if backends.is_null(row) { "" } else { backends.value(row) };
         let count = samples.value(row);
         let sum = values.value(row) * f64::from(count);
@@ -129,5 +133,6 @@ fn take(batch: &RecordBatch, all: &mut BTreeMap<SeriesKey, Series>) -> Option<()
         let series: &mut Series = all.entry((metric, backend.to_owned())).or_default();
         series[step].push_back(Point { start, sum, count });
     }
+
     Some(())
 }

@@ -52,6 +52,7 @@ fn add(points: &mut VecDeque<Point>, (step, max_points): (i64, usize), at: i64, 
     while points.back().is_some_and(|last| last.start > start) {
         points.pop_back();
     }
+
     match points.back_mut().filter(|last| last.start == start) {
         Some(last) => {
             last.sum += value;
@@ -59,6 +60,7 @@ fn add(points: &mut VecDeque<Point>, (step, max_points): (i64, usize), at: i64, 
         }
         None => points.push_back(Point { start, sum: value, count: 1 }),
     }
+
     while points.len() > max_points {
         points.pop_front();
     }
@@ -146,6 +148,7 @@ impl History {
             RESOLUTIONS.iter().position(|step| reaches(*step)).unwrap_or(RESOLUTIONS.len() - 1);
         let (step, _) = RESOLUTIONS[at];
         let max_points = i64::try_from(max_points.max(1)).unwrap_or(i64::MAX);
+
         // Measure the span from the first sample, so that a young volume is not downsampled
         // needlessly.
         let first = all.values().filter_map(|series| series[at].front()).map(|p| p.start).min();
@@ -168,6 +171,7 @@ impl History {
                         None => points.push(Point { start, ..*point }),
                     }
                 }
+
                 let points = points.iter().map(|point| (point.start, point.mean())).collect();
                 let newest = series[0].back().map_or(0.0, Point::mean);
                 HistorySeries { metric: *metric, backend: backend.clone(), newest, points }
@@ -198,6 +202,7 @@ mod tests {
         std::fs::copy(golden, dir.path().join("history.parquet")).unwrap();
         let (step, series) = History::open(dir.path()).ask(&[], &query(0, 180));
         assert_eq!(step, 60);
+
         let shown: Vec<(Metric, &str, Vec<f64>)> = series
             .iter()
             .map(|one| (one.metric, &*one.backend, one.points.iter().map(|p| p.1).collect()))
@@ -211,27 +216,33 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let history = History::open(dir.path());
         let end = 1000 * DAY;
+
         // One sample every 15 minutes for 1,000 days.
         for quarter in 0..=1000 * 96 {
             let value = f64::from(quarter);
             history.add(at(i64::from(quarter) * 900), &[(Metric::Files, "", value)]);
         }
+
         let ask = |days: i64| {
             let (step, series) = history.ask(&[], &query(end - days * DAY, end));
             (step, series[0].points.clone())
         };
         assert_eq!(ask(1).0, 60);
+
         let (step, points) = ask(10);
         assert_eq!((step, points.len()), (900, 961));
         assert_eq!(*points.last().unwrap(), (end, 96_000.0));
+
         let (step, points) = ask(700);
         assert_eq!((step, points.len()), (43_200, 1401));
         // The mean of 48 quarter-hour samples.
         assert!((points[0].1 - (300.0 * 96.0 + 23.5)).abs() < 1e-6, "{:?}", points[0]);
+
         let (few, series) = history.ask(&[], &HistoryQuery { points: 10, ..query(0, end) });
         assert!(few % 43_200 == 0 && series[0].points.len() <= 11, "{few}");
         assert!((series[0].newest - 96_000.0).abs() < 1e-6, "{}", series[0].newest);
         assert!(history.ask(&[Metric::Queue], &query(0, end)).1.is_empty());
+
         let kept: usize = history.series.lock().values().flatten().map(VecDeque::len).sum();
         assert!(kept <= RESOLUTIONS.iter().map(|step| step.1).sum());
     }
@@ -245,9 +256,11 @@ mod tests {
             let measured = [(Metric::Files, "", value), (Metric::BackendBytes, "b", 7.5)];
             history.add(at(second.into()), &measured);
         }
+
         history.save().unwrap();
         let again = History::open(dir.path());
         assert_eq!(*again.series.lock(), *history.series.lock());
+
         // New samples continue the interval that was saved.
         again.add(at(62), &[(Metric::Files, "", 63.0)]);
         let (_, series) = again.ask(&[Metric::Files], &query(0, 100));

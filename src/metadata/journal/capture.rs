@@ -73,6 +73,7 @@ impl RecordSource {
         if sequence == previous {
             return Ok(capture);
         }
+
         // From here on, a failure leaves a gap in the stream, which readers and writers detect.
         let version = serde_json::json!({ "writer": journal.stream(), "sequence": sequence });
         let note = encode(&NoteRecord { json: version.to_string().into_bytes() });
@@ -83,6 +84,7 @@ impl RecordSource {
         journal.note_covered();
         let snapshot = self.db.snapshot()?;
         drop((journal, commit_state));
+
         for key in &keys {
             if let Some(change) = change_of(key, snapshot.get(key)?.as_deref())? {
                 encode_row(&change, &mut capture.rows)?;
@@ -92,6 +94,7 @@ impl RecordSource {
                 return Ok(Capture { anchor: sequence, rows: Vec::new(), ..capture });
             }
         }
+
         Ok(capture)
     }
 

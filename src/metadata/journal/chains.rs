@@ -37,6 +37,7 @@ impl Chains {
                 Chain::ino_of(key).map(|ino| Chain::decode(key, value).map(|row| (ino, row))),
             );
         })?;
+
         let chains = rows.into_iter().collect::<Result<_, _>>()?;
         let is_covered = self.db.engine().get(&Note::Covered.key())?.is_some();
         self.db.journal().load(chains, is_covered);
@@ -74,6 +75,7 @@ impl Chains {
                 found.insert(ino, chain);
             }
         }
+
         Ok(found)
     }
 
@@ -83,6 +85,7 @@ impl Chains {
         if self.count() == 0 {
             return Ok(found);
         }
+
         for (ino, staged) in self.staging.staged()? {
             if let Some(chain) = self.get(ino).filter(|one| one.ends_at(staged.size, staged.mtime))
                 && self.tree.linked_inode(ino)?.is_some_and(|inode| !chain.is_sealed(&inode))
@@ -120,6 +123,7 @@ impl Chains {
         if chains.is_empty() {
             return Ok(());
         }
+
         self.db.run(|tx| {
             for (ino, chain) in chains {
                 if chain_of(tx, *ino)?.as_ref() == Some(chain) {

@@ -122,6 +122,7 @@ impl Tracker {
                 return NextRecord { sequence: previous, previous, anchor, keys: Vec::new() };
             }
         }
+
         self.position = sequence;
         self.last_snapshot = sequence;
         let keys = self.keys.replace([].into()).unwrap_or_default().into_keys().collect();
@@ -140,13 +141,16 @@ impl Tracker {
                 None => self.end_chain(*ino),
             }
         }
+
         if let Some(keys) = &mut self.keys {
             keys.extend(marked.iter().map(|key| (key.clone(), self.checkpoint)));
         }
+
         self.keys.take_if(|keys| keys.len() > MAX_KEYS);
         if !effects.changes_files(marked) {
             return;
         }
+
         self.is_covered = false;
         let is_full = self.change_times.len() == MAX_CHANGE_TIMES;
         match self.change_times.back_mut() {

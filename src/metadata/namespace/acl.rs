@@ -41,6 +41,7 @@ pub(super) fn inherit(
         put(tx, ino, acl::ACCESS, &access);
         inode.has_xattrs = true;
     }
+
     if inode.kind == FileKind::Directory {
         put(tx, ino, acl::DEFAULT, &default);
         inode.has_xattrs = true;

@@ -145,6 +145,7 @@ impl<'v> Comparison<'v> {
         if let Some(first) = self.first.take() {
             return Ok(Some(Compared::Entry(first)));
         }
+
         self.names.truncate(self.open.len().saturating_sub(1));
         let Some(directory) = self.open.last_mut() else { return Ok(None) };
         let order = match (directory.old.peek(self.old)?, directory.new.peek(self.new)?) {
@@ -153,6 +154,7 @@ impl<'v> Comparison<'v> {
             (None, Some(_)) => Ordering::Greater,
             (Some(old), Some(new)) => old.as_bytes().cmp(new.as_bytes()),
         };
+
         let old = directory.old.page.pop_if(|_| order.is_le());
         let new = directory.new.page.pop_if(|_| order.is_ge());
         let pair = Pair {

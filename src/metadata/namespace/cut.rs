@@ -45,6 +45,7 @@ impl TreeView<'_> {
                 }
             }
         }
+
         Ok(Self { rows: Box::new(Overlay { rows: self.rows, replaced }) })
     }
 }

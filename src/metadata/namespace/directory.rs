@@ -54,6 +54,7 @@ pub(super) fn page(
         }
         Ok(continue_if(page.last))
     })?;
+
     Ok(page)
 }
 
@@ -83,6 +84,7 @@ impl Tree {
         if inode.kind == FileKind::Directory || inode.nlink <= 1 || ino.is_in_restore_points() {
             return Ok(vec![inode.parent]);
         }
+
         let prefix = keys::number(keys::PARENT, ino.0);
         let mut parents = vec![];
         self.db.snapshot()?.each(&prefix, |key, _| {
@@ -103,6 +105,7 @@ impl Tree {
         if ino.is_in_restore_points() {
             return Ok(None);
         }
+
         let snapshot = self.db.snapshot()?;
         let mut at = ino;
         let mut parts = Vec::new();
@@ -115,10 +118,12 @@ impl Tree {
                 parts.push(super::limits::SNAPSHOTS_FOLDER.to_vec());
                 break;
             }
+
             let inode = self.inode(at)?;
             if inode.nlink == 0 {
                 return Ok(None);
             }
+
             let prefix = keys::number(keys::DENTRY, inode.parent.0);
             let mut found = None;
             snapshot.scan(&prefix, &keys::end_of(&prefix), &mut |key, value| {
@@ -130,10 +135,12 @@ impl Tree {
                 left = left.saturating_sub(1);
                 continue_if(has_budget)
             })?;
+
             let Some(name) = found else { return Ok(None) };
             parts.push(name);
             at = inode.parent;
         }
+
         let mut path = Vec::new();
         for part in parts.iter().rev() {
             path.push(b'/');
@@ -161,6 +168,7 @@ impl Tree {
             }
             _ => return Ok(true),
         }
+
         self.each_name(top, &mut |_, _, dentry| {
             if dentry.kind == FileKind::Directory {
                 return Ok(ControlFlow::Continue(()));
@@ -182,6 +190,7 @@ impl Tree {
                     other => other?,
                 };
                 after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
+
                 for (name, dentry) in &page.entries {
                     if dentry.kind == FileKind::Directory {
                         stack.push(dentry.ino);
@@ -190,11 +199,13 @@ impl Tree {
                         return Ok(false);
                     }
                 }
+
                 if page.last {
                     break;
                 }
             }
         }
+
         Ok(true)
     }
 

@@ -105,6 +105,7 @@ pub(super) fn inherit(
         inode.gid = directory.gid;
         inode.mode |= if node.kind == FileKind::Directory { SETGID } else { 0 };
     }
+
     if let Some(umask) = node.umask.filter(|_| node.kind != FileKind::Symlink) {
         super::acl::inherit(tx, parent, directory, ino, &mut inode, umask)?;
     }
@@ -209,6 +210,7 @@ pub(super) fn unlink_inode(
             }
         }
     }
+
     if inode.parent != stored.parent && tx.db.has_quotas() {
         // The links can be under different quotas if they predate those quotas.
         let chain = quotas_in(tx, inode.parent)?;
@@ -238,6 +240,7 @@ impl Entries {
             if is_directory && directory.nlink >= MAX_LINKS {
                 return Err(MetadataError::TooManyLinks(parent));
             }
+
             let inode = inherit(tx, parent, &directory, ino, node)?;
             add_entry(tx, parent, &mut directory, name, ino, node.kind, node.now);
             charge_new(tx, parent, &inode)?;
@@ -267,12 +270,14 @@ impl Entries {
             if inode.kind == FileKind::Directory {
                 return Err(MetadataError::NotPermitted("cannot hard-link a directory"));
             }
+
             let mut directory = directory_without(tx, parent, name)?;
             flags_of(tx, parent, &directory)?.permit_addition()?;
             flags_of(tx, ino, &inode)?.permit_change()?;
             if inode.nlink >= MAX_LINKS {
                 return Err(MetadataError::TooManyLinks(ino));
             }
+
             if tx.db.has_quotas() {
                 let chain = quotas_in(tx, parent)?;
                 if inode.nlink == 0 {
@@ -281,6 +286,7 @@ impl Entries {
                     return Err(MetadataError::CrossesQuota(ino));
                 }
             }
+
             if inode.nlink == 0 {
                 tx.inner.delete(&keys::number(keys::ORPHAN, ino.0));
                 inode.parent = parent;
@@ -290,6 +296,7 @@ impl Entries {
                 }
                 count_link(tx, ino, parent, 1)?;
             }
+
             inode.nlink += 1;
             inode.ctime = now;
             add_entry(tx, parent, &mut directory, name, ino, inode.kind, now);
@@ -327,6 +334,7 @@ impl Entries {
             if dentry.kind == FileKind::Directory {
                 return Err(MetadataError::IsADirectory(dentry.ino));
             }
+
             remove_entry(tx, parent, &mut directory, name, &dentry, now);
             tx.put_inode(parent, &directory);
             let removed = unlink_inode(tx, dentry.ino, parent, now)?;
@@ -350,6 +358,7 @@ impl Entries {
             if inode.entries > 0 {
                 return Err(MetadataError::NotEmpty(dentry.ino));
             }
+
             remove_entry(tx, parent, &mut directory, name, &dentry, now);
             tx.put_inode(parent, &directory);
             unlink_inode(tx, dentry.ino, parent, now)
@@ -382,6 +391,7 @@ impl Entries {
         if !self.db.has_quotas() {
             return Ok(());
         }
+
         self.db.run(|tx| {
             let inode = match tx.inode(ino) {
                 Ok(inode) if inode.nlink == 0 => inode,
@@ -391,6 +401,7 @@ impl Entries {
             let key = keys::number(keys::ORPHAN, ino.0);
             // Read, so that a concurrent change of the charge conflicts with this one.
             tx.inner.get(&key)?;
+
             let chain = match charged.then(|| tx.inode(inode.parent)) {
                 None => QuotaChain::default(),
                 Some(Ok(parent)) if parent.kind == FileKind::Directory && parent.nlink > 0 => {

@@ -106,12 +106,15 @@ pub(super) fn reap(tx: &mut Tx<'_>, ino: Ino, inode: &InodeRecord) -> Result<()>
             tx.remove(key);
         }
     }
+
     if let Some(root) = &inode.content {
         release_content(tx, root, inode.ctime.seconds)?;
     }
+
     if inode.kind == FileKind::File {
         remove_staged(tx, ino)?;
     }
+
     tx.delta.inode(Some(inode), None);
     charge_reap(tx, ino, inode)?;
     tx.inner.delete(&keys::number(keys::ORPHAN, ino.0));

@@ -65,9 +65,11 @@ impl PathFinder {
                 _ => {}
             }
         }
+
         for (directory, files) in self.scan(wanted, SCAN_LIMIT)? {
             entries.extend(self.names_in(directory, files)?);
         }
+
         let mut directories = HashMap::new();
         let mut paths = HashMap::new();
         for (root, (directory, name)) in entries {
@@ -83,6 +85,7 @@ impl PathFinder {
             }
             self.cache.insert(root, Cached::Found((directory, name)));
         }
+
         Ok(paths)
     }
 
@@ -112,6 +115,7 @@ impl PathFinder {
                 }
             }
         }
+
         let in_snapshot =
             |path: &str| path.split('/').nth(1).map(str::as_bytes) == Some(SNAPSHOTS_FOLDER);
         for known in paths.values_mut() {
@@ -148,6 +152,7 @@ impl PathFinder {
         if wanted.is_empty() {
             return Ok(found);
         }
+
         self.namespace.each_row(&[Table::Inodes], &mut |row| {
             if let Change::Inode(ino, Some(inode)) = row
                 && let Some(root) = inode.content
@@ -160,6 +165,7 @@ impl PathFinder {
                 }
                 found.entry(inode.parent).or_default().insert(ino, root);
             }
+
             scanned += 1;
             if wanted.is_empty() || scanned == limit {
                 ControlFlow::Break(())
@@ -185,6 +191,7 @@ impl PathFinder {
                 break;
             }
         }
+
         Ok(found)
     }
 }

@@ -70,12 +70,14 @@ impl TreeCheck {
         if matches!(principal, Principal::Owner) {
             return Ok(Some(true));
         }
+
         for ino in self.unchecked.drain(..) {
             let record = match tree.inode(ino) {
                 // Removed since it was listed.
                 Err(MetadataError::NotFound) => continue,
                 record => record?,
             };
+
             let wanted = match record.kind {
                 FileKind::Directory => Principal::READ | Principal::SEARCH,
                 FileKind::File => Principal::READ,
@@ -85,10 +87,12 @@ impl TreeCheck {
             if !principal.may(tree, ino, &record, wanted)? {
                 return Ok(Some(false));
             }
+
             if record.kind == FileKind::Directory {
                 self.unlisted.push((ino, 0));
             }
         }
+
         let Some((directory, after)) = self.unlisted.pop() else { return Ok(Some(true)) };
         let page = tree.read_directory(directory, after, PAGE)?;
         if let Some((_, last)) = page.entries.last().filter(|_| !page.last) {
@@ -132,6 +136,7 @@ impl Tree {
                 }
                 return Ok(());
             }
+
             let ancestor = self.inode(at)?;
             let list = self.access_list(at, &ancestor)?;
             if !list.allows_anyone(Principal::SEARCH) {
@@ -147,6 +152,7 @@ impl Tree {
             }
             at = ancestor.parent;
         }
+
         Err(damaged(&keys::inode(top), "its parents form a cycle"))
     }
 }

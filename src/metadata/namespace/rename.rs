@@ -81,6 +81,7 @@ impl Renamer {
             }
             _ => None,
         };
+
         self.db.run(|tx| {
             let source: DentryRecord =
                 tx.get(&dentry_key(from.0, from.1))?.ok_or(MetadataError::NotFound)?;
@@ -90,6 +91,7 @@ impl Renamer {
             if new.nlink == 0 {
                 return Err(MetadataError::NotFound);
             }
+
             match (&target, mode) {
                 (Some(_), RenameMode::NoReplace) => return Err(MetadataError::Exists),
                 (None, RenameMode::Exchange) => return Err(MetadataError::NotFound),
@@ -97,11 +99,13 @@ impl Renamer {
                 (Some(existing), _) if existing.ino == source.ino => return Ok(None),
                 _ => {}
             }
+
             flags_of(tx, from.0, &old)?.permit_change()?;
             match target {
                 Some(_) => flags_of(tx, to.0, &new)?.permit_change()?,
                 None => flags_of(tx, to.0, &new)?.permit_addition()?,
             }
+
             if from.0 != to.0 {
                 let directory = |kind| kind == FileKind::Directory;
                 if directory(source.kind) {
@@ -113,6 +117,7 @@ impl Renamer {
                     refuse_loop(tx, existing.ino, from.0)?;
                 }
             }
+
             if let Some(existing) = target.filter(|_| mode.replaces()) {
                 match (source.kind == FileKind::Directory, existing.kind == FileKind::Directory) {
                     (true, false) => return Err(MetadataError::NotADirectory(existing.ino)),
@@ -123,6 +128,7 @@ impl Renamer {
                     _ => {}
                 }
             }
+
             let same = from.0 == to.0;
             if !same && tx.db.has_quotas() {
                 charge_rename(tx, from.0, source.ino, to.0)?;
@@ -130,6 +136,7 @@ impl Renamer {
                     charge_rename(tx, to.0, existing.ino, from.0)?;
                 }
             }
+
             let more = |kind, replaced: Option<FileKind>| {
                 kind == FileKind::Directory && replaced != Some(FileKind::Directory) && !same
             };
@@ -142,13 +149,16 @@ impl Renamer {
             {
                 return Err(MetadataError::TooManyLinks(from.0));
             }
+
             remove_entry(tx, from.0, &mut old, from.1, &source, now);
             if same {
                 new = old.clone();
             }
+
             if let Some(existing) = &target {
                 remove_entry(tx, to.0, &mut new, to.1, existing, now);
             }
+
             // A replaced name, or an inode that stays in its directory, keeps its cookie. A
             // concurrent readdir then sees each once, and a loop that renames the entries it reads
             // terminates.
@@ -158,9 +168,11 @@ impl Renamer {
                 }
                 None => add_entry(tx, to.0, &mut new, to.1, source.ino, source.kind, now),
             }
+
             if same {
                 old = new.clone();
             }
+
             let mut removed = None;
             match (&target, mode) {
                 (Some(existing), RenameMode::Exchange) => {
@@ -174,6 +186,7 @@ impl Renamer {
                 (Some(existing), _) => removed = Some(unlink_inode(tx, existing.ino, to.0, now)?),
                 (None, _) => {}
             }
+
             if let Some((ino, node)) = &whiteout {
                 let gid = if old.mode & SETGID == 0 { node.gid } else { old.gid };
                 let inode = InodeRecord { parent: from.0, gid, ..new_inode(node) };
@@ -182,10 +195,12 @@ impl Renamer {
                 tx.put_inode(*ino, &inode);
                 tx.delta.inode(None, Some(&inode));
             }
+
             tx.put_inode(from.0, &old);
             if !same {
                 tx.put_inode(to.0, &new);
             }
+
             let former = match &removed {
                 Some(Removed { ino, inode, .. }) if inode.nlink == 0 => {
                     inherit_chain(tx, source.ino, *ino)?;
@@ -197,6 +212,7 @@ impl Renamer {
                 }
                 _ => None,
             };
+
             move_inode(tx, source.ino, from.0, to.0, now, former)?;
             if walk {
                 request_walk(tx, source.ino);
@@ -227,6 +243,7 @@ fn refuse_loop(tx: &Tx<'_>, moved: Ino, into: Ino) -> Result<()> {
         }
         at = tx.inode(at)?.parent;
     }
+
     Err(damaged(&keys::inode(into), "its parents form a cycle"))
 }
 
@@ -237,6 +254,7 @@ fn charge_rename(tx: &mut Tx<'_>, from: Ino, ino: Ino, to: Ino) -> Result<()> {
     if old == new {
         return Ok(());
     }
+
     let inode = tx.inode(ino)?;
     if inode.kind == FileKind::Directory || inode.nlink > 1 {
         return Err(MetadataError::CrossesQuota(ino));
@@ -268,6 +286,7 @@ fn move_inode(
             }
         }
     }
+
     tx.put_inode(ino, &inode);
     Ok(())
 }

@@ -68,6 +68,7 @@ impl SnapshotNote {
         struct Head {
             format: u32,
         }
+
         let bad = |error: serde_json::Error| damaged(NOTE_XATTR, error.to_string());
         let head: Head = serde_json::from_slice(bytes).map_err(bad)?;
         if head.format > FORMAT {
@@ -92,6 +93,7 @@ fn rename(tx: &mut Tx<'_>, from: &Name, to: &Name, now: Timestamp) -> Result<()>
     (directory.mtime, directory.ctime) = (now, now);
     tx.remove(dentry_key(folder, from));
     tx.put(dentry_key(folder, to), &dentry);
+
     let order = OrderRecord { name: to.clone(), ino: dentry.ino, kind: dentry.kind };
     tx.inner.put(&order_key(folder, dentry.cookie), &encode(&order));
     tx.put_inode(folder, &directory);
@@ -132,6 +134,7 @@ impl SnapshotTrees {
             let value = self.db.engine().get(&key)?.unwrap_or_default();
             found.push((name, dentry.ino, SnapshotNote::decode(&value)?));
         }
+
         Ok(found)
     }
 
@@ -163,6 +166,7 @@ impl SnapshotTrees {
         if name.as_bytes().starts_with(b".") {
             return Err(MetadataError::Invalid("a snapshot name cannot start with a dot"));
         }
+
         let _one = self.lock();
         self.clear_unfinished()?;
         if self.tree.lookup(Ino::SNAPSHOTS, name).is_ok() {
@@ -171,6 +175,7 @@ impl SnapshotTrees {
         if self.tree.inode(top)?.kind != FileKind::Directory {
             return Err(MetadataError::NotADirectory(top));
         }
+
         let hidden = hidden(name)?;
         let number = self.reserve_snapshot(now)?;
         let numbers = InodeNumbering::Snapshot(number);
@@ -191,8 +196,10 @@ impl SnapshotTrees {
                 tx.put_inode(copied, &InodeRecord { has_xattrs: true, ..inode });
                 rename(tx, &hidden, name, now)
             })?;
+
             Ok(note)
         });
+
         if made.is_err()
             && let Err(error) = self.clear_unfinished()
         {
@@ -201,6 +208,7 @@ impl SnapshotTrees {
                 "cannot clean up a failed snapshot; retrying before the next one is created"
             );
         }
+
         made
     }
 
@@ -250,6 +258,7 @@ impl SnapshotTrees {
             tx.put_inode(parent, &directory);
             Ok(cookie)
         })?;
+
         let numbers = InodeNumbering::Live(parent, restoration);
         let slot = EntrySlot { parent, name: name.clone(), cookie };
         TreeCopier::new(self.copy_rows(), view, numbers, now, progress).copy(top, slot)
@@ -277,10 +286,12 @@ impl SnapshotTrees {
                     now,
                 })
             });
+
             let number = directory.next_cookie.max(FIRST_COOKIE);
             if directory.nlink >= MAX_LINKS || number >= MAX_SNAPSHOTS {
                 return Err(MetadataError::TooManyLinks(Ino::SNAPSHOTS));
             }
+
             directory.next_cookie = number + 1;
             tx.put_inode(Ino::SNAPSHOTS, &directory);
             Ok(number)
@@ -298,6 +309,7 @@ impl SnapshotTrees {
         if !self.tree.has_snapshots()? {
             return Ok(());
         }
+
         let now = self.tree.inode(Ino::SNAPSHOTS)?.ctime;
         for (name, dentry) in
             self.tree.read_directory(Ino::SNAPSHOTS, 0, MAX_LINKS as usize)?.entries
@@ -307,6 +319,7 @@ impl SnapshotTrees {
                 for table in [keys::ORDER, keys::PARENT, keys::DENTRY, keys::XATTR, keys::INODE] {
                     self.clear_rows(table, dentry.cookie, now)?;
                 }
+
                 self.db.run(|tx| {
                     let mut directory = tx.directory(Ino::SNAPSHOTS)?;
                     remove_entry(tx, Ino::SNAPSHOTS, &mut directory, &name, &dentry, now);
@@ -315,6 +328,7 @@ impl SnapshotTrees {
                 })?;
             }
         }
+
         Ok(())
     }
 
@@ -333,14 +347,17 @@ impl SnapshotTrees {
                     {
                         release_content(tx, &root, now.seconds)?;
                     }
+
                     if keys::is_recorded(key) {
                         tx.remove(key.clone());
                     } else {
                         tx.inner.delete(key);
                     }
                 }
+
                 Ok(())
             })?;
+
             match page.pop() {
                 Some((last, _)) if page.len() + 1 == PAGE => start = last,
                 _ => return Ok(()),

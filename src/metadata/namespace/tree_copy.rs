@@ -151,12 +151,14 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
         {
             self.rows.tree.restrict_to_ancestors(top, &mut entry.inode, &mut entry.xattrs)?;
         }
+
         if let (InodeNumbering::Live(_, restoration), Some(entry)) =
             (&mut self.numbers, self.entries.first_mut())
             && let Some(rule) = restoration.top_rule.take()
         {
             entry.inode.policy = rule;
         }
+
         while let Some((from, to)) = self.stack.pop() {
             let mut page = self.from.dentries_after(from, None)?;
             while let Some(last) = page.last().map(|(name, _)| name.clone()) {
@@ -172,6 +174,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
                 page = self.from.dentries_after(from, Some(&last))?;
             }
         }
+
         self.write()?;
         Ok((copied, self.counts))
     }
@@ -202,6 +205,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
             let origin = self.from.rows.get(&keys::under(keys::XATTR, ino, ORIGIN))?;
             xattrs.extend(origin.map(|value| (ORIGIN.to_vec(), value)));
         }
+
         let mut row = row;
         if let Some(root) = row.content.filter(|_| is_directory)
             && !self.rows.deltas.is_stored(&root)?
@@ -210,6 +214,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
             row.content = None;
             xattrs.retain(|(name, _)| name != ORIGIN);
         }
+
         let mut inode = InodeRecord {
             parent: slot.parent,
             nlink: if is_directory { 2 } else { 1 },
@@ -220,9 +225,11 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
             (inode.entries, inode.size, inode.next_cookie) = (0, 0, FIRST_COOKIE);
             self.stack.push((ino, new));
         }
+
         if matches!(self.numbers, InodeNumbering::Live(..)) {
             inode.ctime = self.now;
         }
+
         self.entries.push(Entry { slot, ino: new, linked, inode, xattrs });
         if self.entries.len() == PAGE {
             self.write()?;
@@ -236,6 +243,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
             InodeNumbering::Snapshot(_) => None,
             InodeNumbering::Live(below, _) => Some(below),
         };
+
         let from = self.from.rows.as_ref();
         let now = self.now;
         let made = self.rows.db.run(|tx| put_all(tx, &entries, from, now, below))?;
@@ -266,15 +274,18 @@ fn put_all(
             }
             last = Some((parent, tx.directory(parent)?));
         }
+
         if let Some((_, directory)) = &mut last {
             put_name(tx, directory, entry);
         }
+
         let known = if entry.linked { tx.get(&keys::inode(entry.ino))? } else { None };
         match known {
             Some(known) => put_link(tx, entry, known)?,
             None => put_node(tx, entry, from, now, below, &mut counts)?,
         }
     }
+
     if let Some((ino, row)) = last {
         tx.put_inode(ino, &row);
     }
@@ -318,17 +329,21 @@ fn put_node(
         FileKind::Directory => counts.directories += 1,
         _ => counts.files += 1,
     }
+
     if inode.kind == FileKind::File {
         counts.bytes += inode.size;
     }
+
     if let Some(root) = &inode.content {
         share_content(tx, root, from, now)?;
     }
+
     for (name, value) in &entry.xattrs {
         let key = keys::under(keys::XATTR, entry.ino, name);
         tx.inner.put(&key, value);
         tx.marked.push(key);
     }
+
     if let Some(below) = below {
         tx.delta.inode(None, Some(inode));
         // Quotas are not copied, so every inode has the chain of `below`.

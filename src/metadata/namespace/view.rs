@@ -72,6 +72,7 @@ impl<'n> TreeView<'n> {
             names.push(name);
             ino = parent;
         }
+
         names.reverse();
         Ok((ino == top).then_some(names))
     }
@@ -101,6 +102,7 @@ impl<'n> TreeView<'n> {
             }
             directory = self.inode(directory)?.parent;
         }
+
         // Too deep to tell, and a file too many does no harm.
         Ok(true)
     }

@@ -53,6 +53,7 @@ impl XattrEditor {
         if is_internal(name) {
             return Err(MetadataError::NotPermitted("this attribute is reserved for internal use"));
         }
+
         self.db.run(|tx| {
             let mut inode = tx.inode(ino)?;
             let key = keys::under(keys::XATTR, ino, name);
@@ -61,6 +62,7 @@ impl XattrEditor {
                 None if replace => return Err(MetadataError::NoAttribute),
                 _ => {}
             }
+
             inode.has_xattrs = true;
             inode.ctime = now;
             tx.inner.put(&key, value);
@@ -74,12 +76,14 @@ impl XattrEditor {
         if is_internal(name) {
             return Err(MetadataError::NoAttribute);
         }
+
         self.db.run(|tx| {
             let mut inode = tx.inode(ino)?;
             let key = keys::under(keys::XATTR, ino, name);
             if tx.inner.get(&key)?.is_none() {
                 return Err(MetadataError::NoAttribute);
             }
+
             tx.remove(key);
             inode.has_xattrs =
                 tx.first_key_with_prefix(&keys::number(keys::XATTR, ino.0))?.is_some();
@@ -111,6 +115,7 @@ impl XattrEditor {
                     inode.mode &= !SETGID;
                 }
             }
+
             if list.is_empty() || (access && list.is_minimal()) {
                 let key = keys::under(keys::XATTR, ino, name);
                 if tx.inner.get(&key)?.is_some() {
@@ -119,6 +124,7 @@ impl XattrEditor {
             } else {
                 super::acl::put(tx, ino, name, list);
             }
+
             inode.has_xattrs =
                 tx.first_key_with_prefix(&keys::number(keys::XATTR, ino.0))?.is_some();
             inode.ctime = now;

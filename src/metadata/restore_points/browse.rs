@@ -102,6 +102,7 @@ impl Reader for BrowsingReader<'_> {
                 _ => None,
             });
         }
+
         let Some((slot, folder, point)) = self.point_of(ino) else { return Ok(None) };
         let live = with_ino(key, ino.in_snapshot(0));
         point.get(&live)?.map(|value| translated(&live, &value, slot, folder)).transpose()
@@ -121,6 +122,7 @@ impl Reader for BrowsingReader<'_> {
         let Some((slot, folder, point)) = self.point_of(ino) else {
             return if ino.lists_points() { Ok(()) } else { Err(MetadataError::NotFound) };
         };
+
         let live = ino.in_snapshot(0);
         let end = keys::end_of(&keys::number(start[0], live.0));
         point.try_scan(&with_ino(start, live), &end, |key, value| {
@@ -186,6 +188,7 @@ impl Views {
             target: Vec::new(),
             now: newest.map_or_else(|| self.now()?.inode(Ino::ROOT).map(|root| root.ctime), Ok)?,
         });
+
         let parent = if ino == Ino::POINTS_BY_TIME { Ino::RESTORE_POINTS } else { Ino::ROOT };
         // A link count of 1 tells `find` that the number of subdirectories is unknown.
         Ok(InodeRecord { parent, nlink: 1, ..folder })
@@ -205,6 +208,7 @@ impl Views {
                 cookie: 0,
             });
         }
+
         let points = self.db.restore_points();
         let point = points.all.iter().find(|point| name_in(folder, point).as_bytes() == name)?;
         Some(self.entry_at(folder, point.number, &points))
@@ -232,10 +236,12 @@ impl Views {
         if ino.lists_points() {
             return Ok(self.page_of_points(ino, after, limit));
         }
+
         let (mut cookie, mut name) = match self.browsing.lock().cursor_before(ino, after) {
             Some((cookie, name)) => (cookie, Some(name)),
             None => (FIRST_COOKIE, None),
         };
+
         let view = self.now()?;
         let mut page = DirectoryPage { entries: Vec::new(), last: true };
         while page.last {
@@ -244,6 +250,7 @@ impl Views {
             if name.is_none() {
                 break;
             }
+
             for (name, dentry) in read {
                 cookie += 1;
                 if cookie > after && page.entries.len() < limit {
@@ -253,6 +260,7 @@ impl Views {
                 }
             }
         }
+
         if let Some((name, dentry)) = page.entries.first().filter(|_| !page.last) {
             self.browsing.lock().add_cursor(ino, dentry.cookie, name.clone());
         }

@@ -21,26 +21,31 @@ pub(crate) fn capture_versions(tx: &mut Tx<'_>, points: &Points) -> Result<(), M
     let mut rows: Vec<Vec<u8>> = tx.marked.iter().filter(is_old).cloned().collect();
     rows.sort_unstable();
     rows.dedup();
+
     for row in &rows {
         let key = VersionKey { row, number: points.last_number };
         let encoded = key.encode();
         if tx.inner.get(&encoded)?.is_some() {
             continue;
         }
+
         let before = tx.db.engine().get(row)?;
         if before == tx.inner.get(row)? {
             continue;
         }
+
         let mut version = Version { row: before.as_deref(), has_reference: false };
         if let Some(root) = version.content(row)
             && is_pinned(tx, points, key)?
         {
             version.has_reference = retain_content(tx, &root, None)?;
         }
+
         tx.inner.put(&encoded, &version.encode());
         tx.marked.push(encoded);
         tx.inner.delete(keys::UNCHANGED_SINCE);
     }
+
     Ok(())
 }
 
@@ -93,6 +98,7 @@ pub(super) fn replace_version(
             old.has_reference = false;
         }
     }
+
     if is_kept {
         put_version(tx, earlier, old);
     }

@@ -98,8 +98,10 @@ impl PointCensus {
                 let seeing = points.seeing(present, last.map_or(0, |key| key.number));
                 seeing.for_each(|point| add(&mut unreadable, point));
             }
+
             Ok(ControlFlow::Continue(()))
         })?;
+
         Ok(unreadable)
     }
 }

@@ -132,6 +132,7 @@ impl DeltaRows {
             next = delta.previous;
             chain.push(delta);
         }
+
         chain.reverse();
         Ok(Some(chain))
     }
@@ -176,6 +177,7 @@ impl DeltaRows {
             {
                 return Ok(false);
             }
+
             take_content(tx, &delta.data, data, true)?;
             tx.put(
                 key_of(root),
@@ -201,17 +203,20 @@ impl DeltaRows {
         if deltas.is_empty() || before.unfinished.is_some() {
             return Ok(deltas.is_empty());
         }
+
         let needed = self.needed_deltas(&deltas)?;
         let is_elsewhere = |root: &Cid| {
             Ok::<_, MetadataError>(
                 self.catalog.content(root)?.is_some_and(|record| record.is_elsewhere()),
             )
         };
+
         for (root, delta) in &deltas {
             let mut is_kept = needed.by_any.contains(root);
             for content in delta.references() {
                 is_kept &= is_elsewhere(&content)? || is_local(&content)?;
             }
+
             let wants_base = match delta.base.filter(|_| delta.previous.is_none()) {
                 Some(base) => needed.by_pinned.contains(root) || !is_elsewhere(&base)?,
                 None => false,
@@ -219,12 +224,14 @@ impl DeltaRows {
             if is_kept && wants_base == delta.has_base_reference {
                 continue;
             }
+
             self.db.run(|tx| match is_kept {
                 _ if self.db.restore_points().last_number != before.last_number => Ok(()),
                 true => toggle_base_reference(tx, root, delta, now),
                 false => remove_delta(tx, root, delta, now),
             })?;
         }
+
         Ok(self.db.restore_points().last_number == before.last_number)
     }
 
@@ -238,6 +245,7 @@ impl DeltaRows {
                 next = delta.previous.filter(|_| is_new);
             }
         };
+
         let rows = self.db.snapshot()?;
         each_inode_version::<MetadataError>(rows.as_ref(), &mut |key, version| {
             let seeing = points.seeing(key, predecessor.advance(key));

@@ -84,6 +84,7 @@ impl RestorePoints {
         if numbers.is_empty() {
             return Ok(0);
         }
+
         let removed = self.db.edit_points(|tx, points, _| {
             let chosen = |point: &mut RestorePoint| !point.held && numbers.contains(&point.number);
             let removed: Vec<RestorePoint> = points.all.extract_if(.., chosen).collect();
@@ -103,6 +104,7 @@ impl RestorePoints {
                     tx.remove(point_key(point.number));
                 }
             }
+
             Ok(count)
         })?;
         self.versions.request_sweep();
@@ -210,6 +212,7 @@ impl RestorePoints {
                     "the volume has 20,000 restore points and scheduled snapshots; keep fewer",
                 ));
             }
+
             at_cut();
             let number = points.last_number + 1;
             let point = RestorePoint {
@@ -226,6 +229,7 @@ impl RestorePoints {
                 is_unlisted: matches!(kind, PointKind::Unlisted),
                 ..RestorePoint::default()
             };
+
             tx.put(LAST_NUMBER.to_vec(), &number);
             tx.inner.put(keys::UNCHANGED_SINCE, &encode(&number));
             tx.inner.put(keys::FORMAT, &encode(&FORMAT_WITH_RESTORE_POINTS));
@@ -254,6 +258,7 @@ impl RestorePoints {
             point.state = point.number;
             self.versions.request_sweep();
         }
+
         self.db.edit_points(|tx, points, _| {
             let begun = points.unfinished.take_if(|one| one.number == point.number);
             point.is_incomplete = begun.ok_or(MetadataError::NotFound)?.is_incomplete;
@@ -263,6 +268,7 @@ impl RestorePoints {
                 previous.end_at(&point);
                 put_point(tx, previous)?;
             }
+
             points.insert(point.clone());
             remove_unused(tx, points);
             put_point(tx, &point)

@@ -43,9 +43,11 @@ fn needs_of<'p>(seeing: &[&'p RestorePoint], now_s: u64) -> Vec<Need<'p>> {
     if seeing.iter().any(|point| !point.is_unlisted) {
         needs.push(Need::Listed);
     }
+
     if seeing.iter().any(|point| point.is_held(now_s)) {
         needs.push(Need::Held);
     }
+
     for point in seeing {
         needs.extend(point.whole_on.iter().map(|mark| Need::Whole(&mark.backend)));
         needs.extend(point.goal_of.iter().map(Need::Goal));

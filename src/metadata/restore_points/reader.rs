@@ -62,6 +62,7 @@ impl<'n, R: Deref<Target = dyn Reader + 'n>> Reader for PointReader<R> {
         if !matches!(start.first(), Some(&(keys::DENTRY | keys::XATTR))) {
             return Err(MetadataError::Invalid("this table has no earlier versions"));
         }
+
         let mut start = start.to_vec();
         loop {
             let page = self.earlier(&start, end)?;
@@ -82,6 +83,7 @@ impl<'n, R: Deref<Target = dyn Reader + 'n>> Reader for PointReader<R> {
                 is_stopped = false;
                 ControlFlow::Continue(())
             })?;
+
             if is_stopped
                 || earlier.any(|(row, value)| emit(row, value.as_deref()).is_break())
                 || last.is_none()

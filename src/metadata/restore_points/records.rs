@@ -171,9 +171,11 @@ impl Points {
         reader.each(POINTS, |key, value| {
             all.push(serde_json::from_slice(value).map_err(|e| damaged(key, e.to_string())));
         })?;
+
         let mut all: Vec<RestorePoint> = all.into_iter().collect::<Result<_, _>>()?;
         let newest_mounted_s = all.last().map(|point| point.mounted_s);
         let unlisted = all.extract_if(.., |point| point.is_unlisted).collect();
+
         // Release 00105881 records no ends.
         for position in 1..all.len() {
             if let ([.., point], [next, ..]) = all.split_at_mut(position)
@@ -182,6 +184,7 @@ impl Points {
                 point.end_at(next);
             }
         }
+
         // A recovered volume has no such row, so its clock resumes at the newest point.
         let key = keys::MOUNTED_SECONDS;
         let saved: Option<u64> = reader.get(key)?.map(|value| decode(key, &value)).transpose()?;

@@ -68,6 +68,7 @@ fn settle(tx: &mut Tx<'_>, key: &[u8], seen: SeenBy, now: Timestamp) -> Result<(
         }
         _ => {}
     }
+
     if seen == SeenBy::None {
         tx.remove(key.to_vec());
     } else if version.encode() != value {
@@ -131,14 +132,17 @@ impl Versions {
                     unsettled.push((encoded, seen));
                 }
             }
+
             if !unsettled.is_empty() {
                 self.db.run(|tx| {
                     unsettled.iter().try_for_each(|(key, seen)| settle(tx, key, *seen, now))
                 })?;
             }
+
             let Some((last, _)) = page.last() else { return Ok(true) };
             start = [last.as_slice(), &[0]].concat();
         }
+
         Ok(false)
     }
 
@@ -207,6 +211,7 @@ impl Versions {
                     visit(point, Ino(parent), name)?;
                 }
             }
+
             let Some((last, _)) = page.pop() else { return Ok(()) };
             start = last;
             start.push(0);

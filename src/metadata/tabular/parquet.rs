@@ -77,6 +77,7 @@ impl Column {
             (Self::Copies(column), Field::Null) => column.append_null(),
             _ => return None,
         }
+
         Some(())
     }
 

@@ -22,6 +22,7 @@ fn sample(tree: &Namespace) -> Sample {
     let directory = make(Ino::ROOT, "d", FileKind::Directory);
     let linked = make(directory, "one", FileKind::File);
     tree.link(linked, Ino::ROOT, &name("two"), at(2)).unwrap();
+
     let plain = make(directory, "plain", FileKind::File);
     tree.set_xattr(plain, b"user.x", b"v", (false, false), at(2)).unwrap();
     let root = cid::of_raw(b"plain");
@@ -41,6 +42,7 @@ fn sample(tree: &Namespace) -> Sample {
         created_s: 0,
         accessed_s: 0,
     };
+
     let commit = ContentCommit {
         shared: false,
         ino: plain,
@@ -175,6 +177,7 @@ fn stale_rows_are_removed() {
             set(tree, &keys::under(table, Ino(12_345), b""), Some(&[1]));
         });
     }
+
     repaired("stale", |tree, _| {
         let row = QueueRecord::new(at(1));
         set(tree, &keys::of_cid(keys::QUEUE, &cid::of_raw(b"none")), Some(&encode(&row)));
@@ -207,12 +210,14 @@ fn unrepairable_problems_are_only_reported() {
         set(tree, &content, Some(b"\x01\xff"));
         let queue = keys::of_cid(keys::QUEUE, &sample.root);
         set(tree, &queue, None);
+
         let mut said = Vec::new();
         tree.check(true, &mut |problem| said.push(problem)).unwrap();
         assert!(said.iter().any(|problem| !problem.is_repairable()), "{said:?}");
         assert_eq!(tree.engine().get(&content).unwrap().unwrap(), b"\x01\xff");
         assert_eq!(tree.inode(sample.plain).unwrap().content, Some(sample.root));
     });
+
     on_both(|tree| {
         let sample = sample(tree);
         let inner = tree.create(sample.directory, &name("in"), &node(FileKind::Directory)).unwrap();

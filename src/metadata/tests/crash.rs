@@ -34,6 +34,7 @@ fn prefix(dir: &Path) -> usize {
             ControlFlow::Continue(())
         })
         .unwrap();
+
     for (index, (number, value)) in seen.iter().enumerate() {
         assert_eq!(*number as usize, index, "a commit is missing before a later one");
         let twin = snapshot.get(&[b"B".as_slice(), &number.to_be_bytes()].concat()).unwrap();
@@ -55,6 +56,7 @@ fn truncated_wal_keeps_persisted_prefix() {
     let dir = tempfile::tempdir().unwrap();
     let live = dir.path().join("live");
     let engine = EmbeddedEngine::open(&live, 1 << 20).unwrap();
+
     // Log length and transaction count at each persist.
     let mut persisted = vec![(0, 0)];
     for number in 0..60u32 {
@@ -64,12 +66,14 @@ fn truncated_wal_keeps_persisted_prefix() {
             persisted.push((written(&log(&live)), number as usize + 1));
         }
     }
+
     let still = dir.path().join("still");
     copy_folder(&live, &still);
     let length = written(&log(&still));
     let first = persisted[1].0;
     let seed = crate::runtime::test_seed();
     println!("seed {seed}");
+
     let mut random = fastrand::Rng::with_seed(seed);
     for round in 0..crate::runtime::test_size(12, 40) {
         let crashed = dir.path().join(format!("crash{round}"));
@@ -82,9 +86,11 @@ fn truncated_wal_keeps_persisted_prefix() {
             file.set_len(64 << 20).unwrap();
         }
         drop(file);
+
         let kept = prefix(&crashed);
         let due = persisted.iter().rfind(|(at, _)| *at <= cut).unwrap().1;
         assert!(kept >= due, "cut at {cut} of {length}: {kept} of {due} persisted");
+
         // Commits made after the crash survive too.
         let engine = EmbeddedEngine::open(&crashed, 1 << 20).unwrap();
         write(&engine, kept as u32);
@@ -105,18 +111,22 @@ fn killed_namespace_keeps_every_commit() {
         if n % 3 == 0 {
             tree.link(ino, Ino::ROOT, &name(&format!("l{n}")), at(2)).unwrap();
         }
+
         if n % 5 == 0 {
             tree.unlink(Ino::ROOT, &text, at(3)).unwrap();
         }
+
         if n % 40 == 7 {
             // Simulate a process crash, without a close or a persist.
             let killed = dir.path().join(format!("killed{n}"));
             copy_folder(&live, &killed);
             let found = tree_over(embedded(&killed));
             assert_eq!(found.stats(), tree.stats());
+
             let entries = found.inode(Ino::ROOT).unwrap().entries;
             assert_eq!(entries, tree.inode(Ino::ROOT).unwrap().entries);
             assert_sound(&found);
+
             let made = found.create(Ino::ROOT, &name("new"), &node(FileKind::File)).unwrap();
             assert!(made.ino > ino, "an inode number was reused");
         }
@@ -140,6 +150,7 @@ fn truncated_wal_leaves_consistent_namespace() {
             tree.rmdir(Ino::ROOT, &name(&format!("f{n}")), at(2)).unwrap();
         }
     }
+
     let length = written(&log(&live));
     for round in 0..16 {
         let cut = first + (length - first) * round / 16 + round;
@@ -162,11 +173,13 @@ fn torn_last_commit_is_dropped() {
     }
     engine.persist().unwrap();
     let first = written(&log(&live));
+
     // One large commit spans many pages, some of which never reach the disk.
     let mut tx = engine.begin().unwrap();
     for number in 0..200u32 {
         tx.put(&[b"z".as_slice(), &number.to_be_bytes()].concat(), &[7; 300]);
     }
+
     tx.commit().unwrap();
     let length = written(&log(&live));
     for (round, hole) in (first..length - 4096).step_by(4096).enumerate() {
@@ -195,6 +208,7 @@ fn live_with_persists(live: &Path, random: &mut fastrand::Rng) -> Vec<(u64, usiz
             persisted.push((written(&log(dir.path())), number as usize + 1));
         }
     }
+
     copy_folder(dir.path(), live);
     persisted
 }
@@ -207,6 +221,7 @@ fn corruption_is_distinguished_from_torn_tail() {
     let dir = tempfile::tempdir().unwrap();
     let live = dir.path().join("live");
     let persisted = live_with_persists(&live, &mut random);
+
     // A later commit records that this persist completed.
     let known = persisted[persisted.len() - 2].0;
     let before = fs::read(log(&live)).unwrap();
@@ -233,6 +248,7 @@ fn corrupt_last_commit_is_detected_after_clean_close() {
     let path = log(dir.path());
     let last = written(&path) as usize - 1;
     drop(engine);
+
     let mut bytes = fs::read(&path).unwrap();
     bytes[last] ^= 1;
     fs::write(&path, bytes).unwrap();
@@ -253,6 +269,7 @@ fn partial_unsynced_writes_keep_persisted_data() {
     for round in 0..24 {
         let crashed = dir.path().join(format!("crashed{round}"));
         copy_folder(&live, &crashed);
+
         // Power fails between this persist and the end of the next. Later sectors may be present in
         // any order, or torn.
         let index = random.usize(0..persisted.len());
@@ -261,6 +278,7 @@ fn partial_unsynced_writes_keep_persisted_data() {
         let stop = random.usize(durable as usize..=stop);
         let mut bytes = whole.clone();
         bytes[stop..].fill(0);
+
         let sector = if random.bool() { 512 } else { 4096 };
         let mut at = durable as usize;
         while at < stop {
@@ -272,9 +290,11 @@ fn partial_unsynced_writes_keep_persisted_data() {
             }
             at = next;
         }
+
         fs::write(log(&crashed), &bytes).unwrap();
         let kept = prefix(&crashed);
         assert!(kept >= due, "only {kept} of {due} persisted commits survived");
+
         let engine = EmbeddedEngine::open(&crashed, 1 << 20).unwrap();
         write(&engine, kept as u32);
         engine.persist().unwrap();

@@ -42,6 +42,7 @@ fn uncommitted_writes_are_isolated() {
         tx.delete(b"c");
         assert_eq!(tx.get(b"b").unwrap().unwrap(), b"2");
         assert_eq!(tx.get(b"c").unwrap(), None);
+
         let seen = rows(tx.as_ref(), b"a", b"z");
         assert_eq!(seen, [(b"a".to_vec(), b"1".to_vec()), (b"b".to_vec(), b"2".to_vec())]);
         assert_eq!(engine.get(b"b").unwrap(), None);
@@ -73,6 +74,7 @@ fn bulk_commit_is_atomic_and_last_write_wins() {
                     model.insert(key, value);
                 }
             }
+
             assert!(now() == before, "{count} rows");
             assert_eq!(tx.commit().unwrap(), Commit::Done);
             assert!(now() == Vec::from_iter(model.clone()), "{count} rows");
@@ -115,6 +117,7 @@ fn scan_is_ordered_half_open_and_stoppable() {
         assert_eq!(keys(b"a\x00", b"a\xff"), [b"a\x00".to_vec()]);
         assert!(keys(b"b", b"a").is_empty());
         assert!(keys(b"a", b"a").is_empty());
+
         let mut visits = 0;
         let stop = &mut |_: &[u8], _: &[u8]| {
             visits += 1;
@@ -166,6 +169,7 @@ fn phantom_in_read_range_conflicts() {
         };
         assert_eq!(attempt(&|| put(engine, &[(b"d3", b"")])), Commit::Conflict);
         assert_eq!(attempt(&|| put(engine, &[(b"e", b"2")])), Commit::Done);
+
         let remove = || {
             let mut tx = engine.begin().unwrap();
             tx.delete(b"d5");
@@ -201,6 +205,7 @@ fn block_index_keys_coexist_with_other_keys() {
 fn concurrent_increments_are_not_lost() {
     const THREADS: u64 = 4;
     const EACH: u64 = 100;
+
     engines(|engine| {
         thread::scope(|scope| {
             for _ in 0..THREADS {
@@ -213,6 +218,7 @@ fn concurrent_increments_are_not_lost() {
                             tx.put(b"n", &(old + 1).to_be_bytes());
                             Ok(())
                         };
+
                         // Retry until the transaction commits.
                         while let Err(error) = transact(engine, increment) {
                             assert!(matches!(error, MetadataError::Contended), "{error}");
@@ -221,6 +227,7 @@ fn concurrent_increments_are_not_lost() {
                 });
             }
         });
+
         let total = engine.get(b"n").unwrap().unwrap();
         assert_eq!(u64::from_be_bytes(total.try_into().unwrap()), THREADS * EACH);
     });
@@ -329,11 +336,13 @@ fn agrees_with_a_map(engine: &dyn Engine, transactions: &[(Vec<Step>, bool)]) {
                 }
             }
         }
+
         if *commits {
             assert_eq!(tx.commit().unwrap(), Commit::Done, "a lone writer cannot conflict");
             model = view;
         }
     }
+
     let all: Vec<_> = model.into_iter().collect();
     assert_eq!(rows(engine.snapshot().unwrap().as_ref(), b"k", b"l"), all);
 }

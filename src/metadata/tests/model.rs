@@ -177,11 +177,13 @@ impl Model {
             (Some(existing), _) if existing == source => return Ok(false),
             _ => {}
         }
+
         let swallowed = mode == RenameMode::Exchange
             && target.is_some_and(|existing| self.is_below(from.0, existing));
         if self.is_below(to.0, source) || swallowed {
             return Err(MetadataError::Invalid(""));
         }
+
         let replaces = matches!(mode, RenameMode::Replace | RenameMode::Whiteout { .. });
         if let Some(existing) = target.filter(|_| replaces) {
             match (self.is_directory(source), self.is_directory(existing)) {
@@ -193,6 +195,7 @@ impl Model {
                 _ => {}
             }
         }
+
         Ok(true)
     }
 
@@ -242,6 +245,7 @@ impl Model {
                 *sum = (sum.0 + bytes, sum.1 + inodes);
             }
         }
+
         for (quota, (bytes, inodes)) in sums {
             let Some(limits) = self.quotas.get(&quota) else { continue };
             let used = self.usage(tree, quota, true);
@@ -252,6 +256,7 @@ impl Model {
                 return Err(MetadataError::QuotaExceeded(quota));
             }
         }
+
         Ok(())
     }
 
@@ -273,9 +278,11 @@ impl Model {
             if self.is_directory(*ino) || self.links(*ino) > 1 {
                 return Err(MetadataError::CrossesQuota(*ino));
             }
+
             let bytes = self.nodes[ino].size.cast_signed() + self.nodes[ino].staged;
             added.extend([(old, -bytes, -1), (new, bytes, 1)]);
         }
+
         self.allows(tree, &added)
     }
 
@@ -308,6 +315,7 @@ fn record(n: u8) -> ContentRecord {
         at: at(3),
         method: VerifyMethod::Written,
     };
+
     ContentRecord {
         size: u64::from(n),
         tsize: 1,
@@ -368,6 +376,7 @@ impl Rows {
             .dentries
             .iter()
             .map(|((dir, name), row)| Change::Dentry(*dir, name.clone(), Some(*row)));
+
         let xattrs = self
             .xattrs
             .iter()
@@ -398,12 +407,15 @@ fn run(tree: &Namespace, ops: &[Op]) {
     recovered.load_rows(&mut whole.changes().into_iter().map(Ok)).unwrap();
     compare(&recovered, &model, false);
     assert_sound(&recovered);
+
     let mut again = Rows::default();
     again.take(&recovered, false);
     assert_eq!(again, whole);
+
     let mut lost = tree.stats();
     let mut found = recovered.stats();
     (lost.queued, found.queued) = (0, 0);
+
     // `newest` still includes the check times of deleted replicas.
     let known = std::mem::take(&mut lost.newest);
     for (id, at) in std::mem::take(&mut found.newest) {
@@ -448,6 +460,7 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
                     if model.find(dir, &text).is_some() {
                         return Err(MetadataError::Exists);
                     }
+
                     let old = model.counted_by(tree, ino);
                     let new = model.chain(dir);
                     let bytes = node.size.cast_signed() + node.staged;
@@ -458,6 +471,7 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
                     }
                 }),
             };
+
             if let Some((row, ())) = same(tree.link(ino, dir, &text, now), said, op) {
                 model.entries(dir).insert(text, ino);
                 assert_eq!((row.nlink, row.ctime), (model.links(ino), now));
@@ -473,6 +487,7 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
                 }
                 Some(existing) => Ok(existing),
             });
+
             let charged = model.find(dir, &text).map(|existing| model.counted_by(tree, existing));
             if let Some((removed, existing)) = same(tree.unlink(dir, &text, now), said, op) {
                 model.entries(dir).remove(&text);
@@ -493,6 +508,7 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
                 }
                 Some(existing) => Ok(existing),
             });
+
             let charged = model.find(dir, &text).map(|existing| model.counted_by(tree, existing));
             if let Some((removed, existing)) = same(tree.rmdir(dir, &text, now), said, op) {
                 model.entries(dir).remove(&text);
@@ -519,6 +535,7 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
                 }
                 Ok(moves)
             });
+
             let charged = target.map(|existing| model.counted_by(tree, existing));
             let got = tree.rename((from, &old), (to, &new), mode, now);
             if let Some((removed, true)) = same(got, said, op) {
@@ -527,6 +544,7 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
                 if let (Some(existing), Some(charged)) = (target, charged) {
                     model.nodes.get_mut(&existing).unwrap().charged = charged;
                 }
+
                 if mode == RenameMode::Exchange {
                     model.entries(from).insert(old.clone(), target.unwrap());
                     assert!(removed.is_none());
@@ -535,6 +553,7 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
                     let links = removed.map(|r| r.inode.nlink);
                     assert_eq!(links, target.map(|existing| model.links(existing)));
                 }
+
                 if mode == whiteout {
                     let left = tree.lookup(from, &old).unwrap().ino;
                     let row = tree.inode(left).unwrap();
@@ -543,6 +562,7 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
                     model.add(left, FileKind::CharDevice);
                     model.entries(from).insert(old, left);
                 }
+
                 assert_eq!(tree.inode(source).unwrap().ctime, now);
                 assert_eq!(tree.inode(to).unwrap().mtime, now);
                 assert_eq!(tree.inode(from).unwrap().mtime, now);
@@ -581,6 +601,7 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
                     model.allows(tree, &[(model.counted_by(tree, ino), more, 0)])
                 }
             };
+
             let node = model.nodes.get_mut(&ino).unwrap();
             let commit = ContentCommit {
                 shared: false,
@@ -592,9 +613,11 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
                 size: u64::from(n),
                 mtime: now,
             };
+
             let got = tree.commit_contents(std::slice::from_ref(&commit));
             let Some((flags, ())) = same(got, said, op) else { return };
             assert_eq!(flags, [!late]);
+
             if !late {
                 node.staged = 0;
                 (node.content, node.size) = (commit.root, commit.size);
@@ -639,6 +662,7 @@ fn apply(tree: &Namespace, model: &mut Model, replica: &mut Rows, op: &Op, step:
             let Some(node) = model.nodes.get(&ino).filter(|n| n.kind == FileKind::File) else {
                 return;
             };
+
             // A file's size cannot become negative.
             let growth = i64::from(growth).max(-node.size.cast_signed());
             let chain = model.counted_by(tree, ino);
@@ -672,6 +696,7 @@ fn compare(tree: &Namespace, model: &Model, live: bool) {
         let found = (held.limits, held.bytes.cast_signed(), held.inodes.cast_signed());
         assert_eq!(found, (*limits, bytes.max(0), inodes), "quota of {ino}");
     }
+
     let mut refs: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
     for ino in &model.known {
         let Some(node) = model.nodes.get(ino) else {
@@ -681,19 +706,24 @@ fn compare(tree: &Namespace, model: &Model, live: bool) {
         let row = tree.inode(*ino).unwrap();
         assert_eq!((row.kind, row.nlink), (node.kind, model.links(*ino)), "inode {ino}");
         assert_eq!((row.content, row.version), (node.content, node.version));
+
         if let Some(root) = node.content {
             *refs.entry(root.to_bytes()).or_default() += 1;
         }
+
         let xattrs: Vec<Vec<u8>> = node.xattrs.keys().cloned().collect();
         assert_eq!(tree.list_xattrs(*ino).unwrap(), xattrs);
         assert_eq!(row.has_xattrs, !xattrs.is_empty() || model.quotas.contains_key(ino));
+
         for (key, value) in &node.xattrs {
             assert_eq!(&tree.get_xattr(*ino, key).unwrap(), value);
         }
+
         if node.kind == FileKind::Directory {
             assert_eq!(row.entries, node.entries.len() as u64);
             assert_eq!(listing(tree, *ino, 2), node.entries);
         }
+
         if row.nlink > 0 && *ino != Ino::ROOT {
             let parents: BTreeSet<Ino> = tree.parents(*ino).unwrap().into_iter().collect();
             assert_eq!(
@@ -703,6 +733,7 @@ fn compare(tree: &Namespace, model: &Model, live: bool) {
             );
         }
     }
+
     let orphans: Vec<Ino> = model.nodes.keys().copied().filter(|i| model.is_gone(*i)).collect();
     assert_eq!(tree.orphans().unwrap(), orphans);
     for n in 1..4u8 {
@@ -710,6 +741,7 @@ fn compare(tree: &Namespace, model: &Model, live: bool) {
         let held = tree.content(&root).unwrap().map_or(0, |record| record.refs);
         assert_eq!(held, refs.get(&root.to_bytes()).copied().unwrap_or(0), "refs of content {n}");
     }
+
     let files = model.nodes.values().filter(|node| node.kind == FileKind::File);
     let bytes: u64 = files.clone().map(|node| node.size).sum();
     let stats = tree.stats();
@@ -730,6 +762,7 @@ fn change_beneath_a_base(tree: &Namespace, ops: &[Op]) {
         }
     };
     apply_next(ops.len() / 3);
+
     let base = tree.snapshot_rows(false, &mut |change| {
         whole.apply(change);
         apply_next(1);
@@ -743,6 +776,7 @@ fn change_beneath_a_base(tree: &Namespace, ops: &[Op]) {
     let end = tree.rows_since(&base, &mut add).unwrap();
     tree.clear_marks(&end).unwrap();
     assert!(!tree.has_marks().unwrap());
+
     let mut now = Rows::default();
     now.take(tree, false);
     assert_eq!(whole, now);
@@ -765,6 +799,7 @@ fn listing(tree: &Namespace, ino: Ino, limit: usize) -> BTreeMap<Name, Ino> {
             assert_eq!(tree.lookup(ino, &name).unwrap(), dentry);
             assert!(found.insert(name, dentry.ino).is_none(), "duplicate directory entry");
         }
+
         if page.last {
             return found;
         }

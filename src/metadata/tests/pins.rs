@@ -57,6 +57,7 @@ fn add(tree: &Namespace, text: &str, record: ContentRecord, enqueue: bool) -> (I
 /// Creates pins of every kind: in each state, queued or not, with bad replicas, and unlinked.
 fn sample(tree: &Namespace) {
     use CopyState::{Claimed, Corrupt, Lost, Verified};
+
     let local = || copy("local", Verified);
     add(tree, "new", record(PinState::BelowMin, vec![local()]), true);
     add(tree, "alone", record(PinState::BelowMin, vec![local()]), false);
@@ -64,6 +65,7 @@ fn sample(tree: &Namespace) {
     add(tree, "short", record(PinState::BelowTarget, two), true);
     let bad = vec![local(), copy("b", Corrupt), copy("c", Lost), copy("d", Verified)];
     add(tree, "damaged", record(PinState::AtTarget, bad), false);
+
     let many = vec![local(), copy("b", Verified), copy("c", Verified), copy("d", Verified)];
     let (_, root) = add(tree, "many", record(PinState::OverMax, many.clone()), false);
     tree.update_contents(&[root], &mut |_, _, row| {
@@ -75,6 +77,7 @@ fn sample(tree: &Namespace) {
         });
     })
     .unwrap();
+
     add(tree, "good", record(PinState::AtTarget, many), false);
     add(tree, "gone", record(PinState::BelowMin, vec![copy("b", Lost)]), true);
     tree.unlink(Ino::ROOT, &name("gone"), at(31)).unwrap();
@@ -91,6 +94,7 @@ fn of_format_4() -> Arc<dyn Engine> {
         rest = more;
         Some(part)
     };
+
     let engine = MemoryEngine::default();
     let mut tx = engine.begin().unwrap();
     while let Some(key) = part() {
@@ -120,6 +124,7 @@ fn put(tree: &Namespace, key: &[u8], value: &[u8]) {
 fn format_4_upgrade_builds_indexes() {
     let fresh = tree_over(Arc::new(MemoryEngine::default()));
     sample(&fresh);
+
     // In format 4, a queue row's `since` was the file's mtime.
     fresh
         .update_all_contents(&mut |_, _, row| {
@@ -128,16 +133,19 @@ fn format_4_upgrade_builds_indexes() {
             }
         })
         .unwrap();
+
     let tree = tree_over(of_format_4());
     assert_sound(&tree);
     assert_eq!(tree.stats(), fresh.stats());
     assert_eq!((tree.stats().corrupt, tree.stats().lost), (1, 2));
+
     let trusted = |id: &str| tree.stats().trusted.get(&id.parse().unwrap()).copied();
     assert_eq!((trusted("b"), trusted("c")), (Some((2, 1)), Some((2, 0))));
     for table in [keys::AT_RISK, keys::DAMAGED, keys::HELD, keys::SORTED] {
         assert!(!keys_of(&tree, table).is_empty());
         assert_eq!(keys_of(&tree, table), keys_of(&fresh, table));
     }
+
     let format = tree.engine().get(keys::FORMAT).unwrap().unwrap();
     assert_eq!(decode::<u32>(keys::FORMAT, &format).unwrap(), 12);
 }
@@ -152,6 +160,7 @@ fn format_9_upgrade_adds_missing_data() {
     wanted.iter().for_each(|key| tx.delete(key));
     tx.put(keys::FORMAT, &encode(&9u32));
     assert_eq!(tx.commit().unwrap(), Commit::Done);
+
     let tree = tree_over(Arc::clone(tree.engine()));
     assert_eq!((keys_of(&tree, keys::SORTED), tree.stats()), (wanted, stats));
     assert_sound(&tree);
@@ -172,6 +181,7 @@ fn interrupted_upgrade_restarts() {
         keys_of(&tree, keys::AT_RISK).iter().for_each(|key| tx.put(key, &[]));
         assert_eq!(tx.commit().unwrap(), Commit::Done);
     }
+
     let tree = tree_over(Arc::clone(&engine));
     assert_eq!(keys_of(&tree, keys::AT_RISK), wanted);
     assert_sound(&tree);
@@ -214,6 +224,7 @@ fn listing_is_independent_of_page_size() {
         };
         let all = of(&PinOrder::all());
         assert_eq!(all.len() as u64, tree.stats().pins);
+
         let below_min = of(&PinOrder::InState(PinState::BelowMin));
         // At equal risk the older pin sorts first. Without a queue row, its age is that of its
         // content.
@@ -221,10 +232,12 @@ fn listing_is_independent_of_page_size() {
         assert_eq!(of(&PinOrder::InState(PinState::BelowTarget)), [root("short")]);
         assert_eq!(of(&PinOrder::InState(PinState::AtTarget)), []);
         let waiting = of(&PinOrder::Waiting);
+
         // Ordered by verified replicas, then by age. Fully replicated pins sort last.
         let mut alike = [root("new"), root("short")];
         alike.sort_by_key(Cid::to_bytes);
         assert_eq!(waiting, [root("gone"), alike[0], alike[1], root("many")]);
+
         let mut after = None;
         let mut worked_on = Vec::new();
         while let Some((key, _)) = tree.waiting_page(after.as_deref()).unwrap().first().cloned() {
@@ -233,9 +246,11 @@ fn listing_is_independent_of_page_size() {
             after = Some(key);
         }
         assert_eq!(worked_on.len(), waiting.len());
+
         let page = tree.waiting_page(None).unwrap();
         assert_eq!(page.iter().map(|(_, root)| *root).collect::<Vec<_>>(), waiting);
         assert_eq!(of(&PinOrder::ByRisk), [waiting, vec![root("alone")]].concat());
+
         let damaged = |state, id: Option<&str>| {
             of(&PinOrder::Damaged(state, id.map(|id| id.parse().unwrap())))
         };
@@ -243,9 +258,11 @@ fn listing_is_independent_of_page_size() {
         assert_eq!(damaged(CopyState::Corrupt, Some("b")), [root("damaged")]);
         assert_eq!(damaged(CopyState::Corrupt, Some("c")), []);
         assert_eq!(damaged(CopyState::Lost, None), [root("gone"), root("damaged")]);
+
         // Includes good and bad replicas, but not released ones.
         let mut at_d = [root("damaged"), root("many"), root("good")];
         at_d.sort_by_key(Cid::to_bytes);
+
         // All pins have the same size and age.
         let mut alike = all.clone();
         alike.sort_by_key(Cid::to_bytes);
@@ -254,6 +271,7 @@ fn listing_is_independent_of_page_size() {
         assert_eq!(by(5..=5, 40..=40), (alike.clone(), alike));
         assert_eq!(by(6..=9, 41..=99), (vec![], vec![]));
         assert_eq!(by(0..=4, -40..=39), (vec![], vec![]));
+
         let held = || of(&PinOrder::At("d".parse().unwrap()));
         assert_eq!(held(), at_d);
         tree.update_contents(&at_d[..1], &mut |_, record, _| {
@@ -270,6 +288,7 @@ fn listing_is_independent_of_page_size() {
 fn queue_is_ordered_by_verified_copies_then_age() {
     on_both(|tree| {
         use CopyState::{Claimed, Verified};
+
         let mut roots = Vec::new();
         for (n, verified) in [(1, 2), (2, 1), (3, 1), (4, 0)] {
             let mut copies = vec![copy("local", Claimed), copy("b", Claimed), copy("c", Claimed)];
@@ -281,10 +300,12 @@ fn queue_is_ordered_by_verified_copies_then_age() {
             };
             roots.push(add(tree, &n.to_string(), record, true).1);
         }
+
         let waiting = |tree: &Namespace| listed(tree, &PinOrder::Waiting, 9, 9, &mut |_, _| true);
         // `since` is the commit time, not the file's mtime.
         assert_eq!(tree.queue_row(&roots[0]).unwrap().unwrap().since.seconds, 99);
         assert_eq!(waiting(tree), [roots[3], roots[2], roots[1], roots[0]]);
+
         // The replication layer supplies the count of valid verified replicas.
         tree.update_contents(&roots[..1], &mut |_, _, row| {
             if let Some(row) = row {
@@ -313,6 +334,7 @@ fn copy_counts_match_full_scan() {
             CopyState::Lost,
             CopyState::Released,
         ];
+
         let one = |random: &mut fastrand::Rng, now: i64| {
             let state = states[random.usize(..states.len())];
             CopyRecord { at: at(now), ..copy(&format!("b{}", random.u8(0..3)), state) }
@@ -352,6 +374,7 @@ fn copy_counts_match_full_scan() {
                 }
             }
         }
+
         let mut found: BTreeMap<BackendId, (u64, u64)> = BTreeMap::new();
         tree.each_content(&mut |_, record| {
             for copy in record.good_copies().filter(|_| record.refs > 0) {
@@ -366,6 +389,7 @@ fn copy_counts_match_full_scan() {
         .unwrap();
         assert_eq!(tree.stats().trusted, found, "seed {seed}");
         assert_sound(tree);
+
         let again = Namespace::open(Arc::clone(tree.engine()), at(now)).unwrap();
         assert_eq!(again.stats(), tree.stats());
     });
@@ -378,8 +402,10 @@ fn page_respects_scan_limit() {
         for n in 0..300u32 {
             add(tree, &n.to_string(), good(), false);
         }
+
         let copies = vec![copy("b", CopyState::Verified)];
         let (_, rare) = add(tree, "rare", record(PinState::BelowMin, copies), false);
+
         // An indexed query finds one pin among 301 by examining one row. Other filters examine up
         // to the page limit.
         let page = |order: &PinOrder, wanted: &mut dyn FnMut(&Cid, &ContentRecord) -> bool| {
@@ -387,13 +413,17 @@ fn page_respects_scan_limit() {
         };
         let found = page(&PinOrder::InState(PinState::BelowMin), &mut |_, _| true);
         assert_eq!((found.pins[0].root, found.examined, found.next), (rare, 1, None));
+
         let found = page(&PinOrder::At("b".parse().unwrap()), &mut |_, _| true);
         assert_eq!((found.pins[0].root, found.examined, found.next), (rare, 1, None));
+
         let found = page(&PinOrder::all(), &mut |_, record| record.size == 0);
         assert_eq!((found.pins.len(), found.examined), (0, 50));
         assert!(found.next.is_some());
+
         let mut wanted = |root: &Cid, _: &ContentRecord| *root == rare;
         assert_eq!(listed(tree, &PinOrder::all(), 100, 50, &mut wanted), [rare]);
+
         // A CID range examines only the rows in that range.
         let bytes = rare.to_bytes();
         let order = PinOrder::ByCid(bytes[..6].to_vec(), keys::end_of(&bytes[..6]));
@@ -434,6 +464,7 @@ fn fsck_repairs_pin_indexes() {
         },
         |tree: &Namespace| put(tree, &[keys::DAMAGED, 2, b'x'], &[]),
     ];
+
     for damage in damages {
         let tree = tree_over(Arc::new(MemoryEngine::default()));
         sample(&tree);
@@ -446,6 +477,7 @@ fn fsck_repairs_pin_indexes() {
 #[test]
 fn loaded_contents_are_evaluated_once_and_stay_clean() {
     const COUNT: u64 = 41_000;
+
     let dir = tempfile::tempdir().unwrap();
     let tree = tree_over(embedded(dir.path()));
     let marks = tree.mark_count().unwrap();
@@ -455,6 +487,7 @@ fn loaded_contents_are_evaluated_once_and_stay_clean() {
     tree.load_rows(&mut rows).unwrap();
     let early: Vec<Cid> = (0..500).map(root).collect();
     tree.update_contents(&early, &mut |_, _, row| *row = Some(QueueRecord::new(at(1)))).unwrap();
+
     let mut judged = 0;
     let mut waited = 0;
     let count = tree.update_loaded_contents(&mut |_, record, row| {
@@ -464,6 +497,7 @@ fn loaded_contents_are_evaluated_once_and_stay_clean() {
     });
     assert_eq!((count.unwrap(), judged, waited), (COUNT, COUNT, early.len()));
     drop(tree);
+
     let tree = tree_over(embedded(dir.path()));
     assert_eq!((tree.stats().queued, tree.stats().pins_by_state), (COUNT, [COUNT, 0, 0, 0]));
     assert_eq!(tree.queue_page(None, usize::MAX).unwrap().len() as u64, COUNT);

@@ -14,6 +14,7 @@ fn setting_policy_schedules_walk_atomically() {
         tree.set_policy(dir, "archive,min=3").unwrap();
         let due = tree.walks_due().unwrap();
         assert_eq!(due.iter().map(|(ino, _)| *ino).collect::<Vec<_>>(), [dir]);
+
         // A request made during a walk keeps it pending.
         tree.request_walk(dir).unwrap();
         tree.walk_done(dir, due[0].1).unwrap();
@@ -21,6 +22,7 @@ fn setting_policy_schedules_walk_atomically() {
         assert!(again.len() == 1 && again[0].1 != due[0].1, "{again:?}");
         tree.walk_done(dir, again[0].1).unwrap();
         assert_eq!(tree.walks_due().unwrap(), []);
+
         let mut seen = Vec::new();
         tree.each_policy(&mut |ino, text| {
             seen.push((ino, text.to_owned()));
@@ -43,6 +45,7 @@ fn only_cross_policy_rename_leaves_walk_after_crash() {
         let to = make("to");
         let one = make("one");
         let other = make("other");
+
         let into = |text: &str, walk| {
             let from = name(text);
             let to = (to, name(text));
@@ -52,11 +55,13 @@ fn only_cross_policy_rename_leaves_walk_after_crash() {
         into("one", true);
         into("other", false);
         assert_ne!(one, other);
+
         tree.keep_policy(7, "archive").unwrap();
         tree.note_policies(99).unwrap();
         engine.persist().unwrap();
         one
     };
+
     let tree = tree_over(embedded(dir.path()));
     let due: Vec<Ino> = tree.walks_due().unwrap().into_iter().map(|(ino, _)| ino).collect();
     assert_eq!(due, [moved]);

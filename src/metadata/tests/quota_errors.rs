@@ -40,6 +40,7 @@ fn failed_quota_count_is_rolled_back_or_retried() {
                 2 => Fails::Read(keys::inode(inner)),
                 _ => Fails::Commit(1),
             };
+
             // These bytes were written before the quota was set.
             let set = |limit| {
                 let mut stage = || tree.stage_growth(file, 5, true);
@@ -48,15 +49,18 @@ fn failed_quota_count_is_rolled_back_or_retried() {
             engine.fail(fails.clone(), permanent);
             let failed = set(3).unwrap_err();
             assert!(matches!(failed, MetadataError::Storage(_)), "{fails:?}: {failed}");
+
             engine.heal();
             let left = tree.quotas_below(Ino::ROOT).unwrap().len();
             let stuck = permanent && fails == Fails::Commit(1);
             assert_eq!(left, usize::from(stuck), "{fails:?}, permanent: {permanent}");
+
             for n in 0..2 {
                 make(&tree, inner, &format!("between{n}"), FileKind::File);
             }
             set(3).unwrap();
             assert_eq!(used(&tree, top), (5, 4), "{fails:?}, permanent: {permanent}");
+
             let refused = tree.create(inner, &name("more"), &node(FileKind::File)).unwrap_err();
             assert!(matches!(refused, MetadataError::QuotaExceeded(full) if full == top));
             tree.stage_growth(file, 0, true).unwrap();
@@ -89,6 +93,7 @@ fn missing_parent_reports_corruption_without_hanging() {
             let failed = tree.stage_growth(file, 5, forced).unwrap_err();
             assert!(matches!(failed, MetadataError::Damaged { .. }), "{failed}");
         }
+
         let failed = tree.commit_contents(&[commit(file, 0, 1)]).unwrap_err();
         assert!(matches!(failed, MetadataError::Damaged { .. }), "{failed}");
         assert_eq!(used(tree, top).0, 0);
@@ -101,6 +106,7 @@ fn rejected_file_commit_reports_cause_and_rolls_back() {
         let (top, _, file) = small_tree(tree);
         let bytes = QuotaLimits { bytes: Some(9), inodes: None };
         tree.set_quota(top, bytes, at(1), &mut || Ok(())).unwrap();
+
         let stats = tree.stats();
         let row = tree.inode(file).unwrap();
         let refused = tree.commit_contents(&[commit(file, 0, 1)]).unwrap_err();
@@ -110,6 +116,7 @@ fn rejected_file_commit_reports_cause_and_rolls_back() {
         assert!(tree.contents_page(None, 9).unwrap().is_empty());
         assert!(tree.queue_page(None, 9).unwrap().is_empty());
         assert_sound(tree);
+
         tree.set_quota(top, QuotaLimits::default(), at(1), &mut || Ok(())).unwrap();
         assert_eq!(tree.commit_contents(&[commit(file, 0, 1)]).unwrap(), [true]);
         assert_eq!(used(tree, top), (10, 2));
@@ -128,10 +135,12 @@ fn waiting_for_engine_holds_no_lock() {
         scope.spawn(|| tree.unlink(inner, &name("file"), at(2)).unwrap());
         scope.spawn(|| tree.remove_quota(inner, at(2)).unwrap_err());
         engine.wait_for_waiting(3);
+
         // Operations that need the commit, quota or inode number lock are not blocked.
         assert_eq!(tree.stats().files, 1);
         tree.stage_growth(file, 5, false).unwrap();
         assert_eq!(used(&tree, top), (5, 2));
+
         let mut rows = 0;
         tree.snapshot_rows(true, &mut |_| {
             rows += 1;
@@ -141,6 +150,7 @@ fn waiting_for_engine_holds_no_lock() {
         assert!(rows > 0);
         engine.behind(false);
     });
+
     tree.stage_growth(file, 0, true).unwrap();
     assert_eq!(used(&tree, top), (0, 3));
     assert_sound(&tree);

@@ -62,12 +62,14 @@ fn concurrent_threads_fill_quota_exactly() {
                             }
                             Err(error) => panic!("{error}"),
                         }
+
                         let (bytes, inodes) = used(tree, top);
                         assert!(bytes <= 1000 && inodes <= 104, "{bytes} {inodes}");
                     }
                 });
             }
         });
+
         assert_eq!(used(tree, top), (1000 / 17 * 17, 104));
         assert!(used(tree, dirs[0]).1 <= 10);
         assert_sound(tree);
@@ -82,6 +84,7 @@ fn quota_set_during_changes_counts_exactly() {
         for i in 0..300 {
             make(tree, inner, &format!("old{i}"), FileKind::File);
         }
+
         std::thread::scope(|scope| {
             for n in 0..3 {
                 scope.spawn(move || {
@@ -94,6 +97,7 @@ fn quota_set_during_changes_counts_exactly() {
                     }
                 });
             }
+
             scope.spawn(move || {
                 for round in 0..5 {
                     set(tree, top, limits(0, 5000));
@@ -120,6 +124,7 @@ fn interrupted_quota_count_resumes_at_open() {
             make(&tree, top, &format!("f{i}"), FileKind::File);
         }
         set(&tree, top, limits(0, 21));
+
         // Write the usage row as it is during the initial count.
         let mut tx = tree.engine().begin().unwrap();
         let row = UsageRecord { bytes: 0, inodes: 0, counted: false };
@@ -128,6 +133,7 @@ fn interrupted_quota_count_resumes_at_open() {
         tree.engine().persist().unwrap();
         (top, used(&tree, top))
     };
+
     let tree = tree_over(embedded(dir.path()));
     assert_eq!(used(&tree, top), used_before);
     make(&tree, top, "last", FileKind::File);
@@ -149,6 +155,7 @@ fn usage_survives_reopen_and_reaping_frees_it() {
     let gone = tree.rmdir(top, &name("inner"), at(2)).unwrap().ino;
     tree.reap(gone).unwrap();
     drop(tree);
+
     let tree = tree_over(engine);
     assert_eq!(
         (used(&tree, Ino::ROOT).1, used(&tree, top).1),
@@ -173,6 +180,7 @@ fn fsck_recounts_wrong_quota_usage() {
         tx.put(&key, &encode(&UsageRecord { bytes: 9, inodes: 7, counted: true }));
         tx.put(&lone, &encode(&UsageRecord { bytes: 9, inodes: 7, counted: true }));
         tx.commit().unwrap();
+
         let mut messages = Vec::new();
         assert_eq!(tree.check(true, &mut |problem| messages.push(problem.to_string())).unwrap(), 2);
         assert!(messages[0].contains("is 0 bytes and 1 inodes"), "{messages:?}");
@@ -189,10 +197,12 @@ fn quota_is_hidden_and_removed_with_directory() {
         let top = make(tree, Ino::ROOT, "top", FileKind::Directory);
         set(tree, top, limits(5, 0));
         assert!(tree.list_xattrs(top).unwrap().is_empty());
+
         let quota = b"system.cairn.quota";
         assert!(tree.get_xattr(top, quota).is_err());
         assert!(tree.set_xattr(top, quota, b"bytes=9", (false, false), at(2)).is_err());
         assert!(tree.remove_xattr(top, quota, at(2)).is_err());
+
         let file = make(tree, Ino::ROOT, "file", FileKind::File);
         let refused = tree.set_quota(file, limits(5, 0), at(2), &mut || Ok(())).unwrap_err();
         assert!(matches!(refused, MetadataError::NotADirectory(_)), "{refused}");
@@ -212,6 +222,7 @@ fn recreated_quota_counts_orphans() {
         tree.stage_growth(file, 5, false).unwrap();
         tree.unlink(top, &name("file"), at(2)).unwrap();
         assert_eq!(used(tree, top), (5, 1));
+
         tree.remove_quota(top, at(3)).unwrap();
         set(tree, top, limits(0, 0));
         assert_eq!(used(tree, top), (5, 1));
@@ -233,6 +244,7 @@ fn recreated_quota_counts_interim_writes() {
         tree.stage_growth(file, 5, false).unwrap();
         set(tree, top, limits(0, 0));
         assert_eq!(used(tree, top), (5, 1));
+
         tree.stage_growth(file, 7, true).unwrap();
         assert_eq!(used(tree, top), (7, 1));
         tree.stage_growth(file, 0, true).unwrap();

@@ -69,6 +69,7 @@ fn content() -> ContentRecord {
         at: at(1_700_000_000),
         method,
     };
+
     ContentRecord {
         size: 5 << 40,
         tsize: (5 << 40) + 4096,
@@ -105,6 +106,7 @@ fn record_encodings_are_stable() {
         ..inode.clone()
     };
     pinned("inode-directory", &directory);
+
     let link = InodeRecord {
         kind: FileKind::Symlink,
         content: None,
@@ -112,6 +114,7 @@ fn record_encodings_are_stable() {
         ..inode.clone()
     };
     pinned("inode-symlink", &link);
+
     let device = InodeRecord { kind: FileKind::BlockDevice, rdev: 0x0803, content: None, ..inode };
     pinned("inode-device", &device);
     pinned("dentry", &DentryRecord { ino: Ino(1 << 40), kind: FileKind::Fifo, cookie: 16 });
@@ -131,12 +134,14 @@ fn record_encodings_are_stable() {
             error: "no route to host".into(),
         }],
     };
+
     pinned("policy", &PolicyRecord { expression: "@target=4;archive,min=3".into() });
     pinned("queue", &queue);
     let older =
         QueueRecord { verified: QueueRecord::NOT_COUNTED, tries: Vec::new(), ..queue.clone() };
     reads(2, "queue", &older);
     reads(1, "queue", &QueueRecord { cancelled: false, ..older });
+
     let staged = StagedRecord {
         size: 3 << 20,
         base: Some(cid::of_dag_pb(b"base")),
@@ -145,6 +150,7 @@ fn record_encodings_are_stable() {
         pages: Vec::new(),
     };
     pinned("staged", &staged);
+
     let event = EventRecord {
         at: at(11),
         kind: "copy_corrupt".into(),
@@ -154,6 +160,7 @@ fn record_encodings_are_stable() {
         backend: "b-2.eu".into(),
         count: 300,
     };
+
     pinned("event", &event);
     pinned("alarms", &NoteRecord { json: b"[]".to_vec() });
     let stats = Stats {
@@ -171,12 +178,14 @@ fn record_encodings_are_stable() {
         trusted: [("local".parse().unwrap(), (16, 300))].into(),
         newest: [("local".parse().unwrap(), at(17))].into(),
     };
+
     pinned("stats", &stats);
     let older = Stats { trusted: [].into(), newest: [].into(), ..stats };
     reads(2, "stats", &older);
     reads(1, "stats", &Stats { corrupt: 0, lost: 0, ..older });
     pinned("number", &u64::MAX);
     pinned("usage", &UsageRecord { bytes: 5 << 40, inodes: 1_000_000, counted: true });
+
     let moves = MoveRecord {
         kind: MoveKind::Migrate,
         from: Some("b-2.eu".parse().unwrap()),
@@ -186,6 +195,7 @@ fn record_encodings_are_stable() {
         contents: 3,
         bytes: 1 << 40,
     };
+
     pinned("move", &moves);
     let backend = BackendRecord {
         away_since: Some(at(1_700_000_000)),
@@ -196,6 +206,7 @@ fn record_encodings_are_stable() {
         paused: true,
         domain: "device:8:1".into(),
     };
+
     pinned("backend", &backend);
     let before = BackendRecord { domain: String::new(), ..backend };
     reads(2, "backend", &before);
@@ -225,6 +236,7 @@ fn old_record_versions_default_new_fields() {
     let device = InodeRecord { kind: FileKind::BlockDevice, rdev: 0x0803, content: None, ..inode };
     reads(1, "inode-device", &device);
     reads(1, "content", &content_before(0));
+
     let event = EventRecord {
         at: at(11),
         kind: "copy_corrupt".into(),

@@ -29,6 +29,7 @@ fn listing(view: &TreeView<'_>, top: Ino) -> Listing {
         }
         all.insert(names.join("/"), (node.inode.mode, node.inode.content, node.xattrs));
     }
+
     all
 }
 
@@ -104,6 +105,7 @@ fn change(tree: &Namespace, rng: &mut fastrand::Rng) {
         }
         (parent, text)
     };
+
     let (parent, text) = place();
     let (other, other_text) = place();
     let entry = name(text);
@@ -115,6 +117,7 @@ fn change(tree: &Namespace, rng: &mut fastrand::Rng) {
         }
         return;
     };
+
     let done = match rng.u8(..8) {
         0 | 1 => remove(tree, parent, text),
         2 => {
@@ -163,6 +166,7 @@ fn every_point_keeps_its_tree_through_random_changes() {
             (0..rng.u8(..12)).for_each(|_| change(&tree, &mut rng));
             let is_unchanged = tree.points.unchanged_state().unwrap().is_some();
             assert!(!is_unchanged || expected.values().last() == Some(&current(&tree)));
+
             match (rng.u8(..10), rng.choice(expected.keys().copied().collect::<Vec<u64>>())) {
                 (0..=2, Some(number)) => {
                     if tree.points.remove(&[number]).unwrap() == 1 {
@@ -176,19 +180,23 @@ fn every_point_keeps_its_tree_through_random_changes() {
                     expected.insert(point(&tree, (kind == 6).then_some("s")), current(&tree));
                 }
             }
+
             if rng.bool() {
                 sweep(&tree);
                 assert_references(&tree, &expected);
             }
+
             for (number, listing) in &expected {
                 assert_eq!(earlier(&tree, *number), *listing, "point {number}");
             }
             assert_sound(&tree);
         }
+
         for number in expected.into_keys() {
             tree.points.hold(number, false).unwrap();
             tree.points.remove(&[number]).unwrap();
         }
+
         sweep(&tree);
         assert_eq!(versions(&tree), 0);
         assert_references(&tree, &BTreeMap::new());
@@ -204,6 +212,7 @@ fn points_cost_only_what_changed() {
             (0..3).for_each(|n| write(tree, *ino, 2 + n));
         }
         assert_eq!(versions(tree), 20, "one per changed file and point");
+
         let directory =
             tree.create(Ino::ROOT, &name("new"), &node(FileKind::Directory)).unwrap().ino;
         for n in 0..50 {
@@ -238,6 +247,7 @@ fn large_directory_is_restored_in_order_without_lost_files() {
         for n in 0..1500 {
             file(tree, directory, &n.to_string(), u8::from(n == 3));
         }
+
         let names = |ino| -> Vec<_> {
             tree.read_directory(ino, 0, 2000)
                 .unwrap()
@@ -246,6 +256,7 @@ fn large_directory_is_restored_in_order_without_lost_files() {
                 .map(|entry| entry.0)
                 .collect()
         };
+
         let number = point(tree, None);
         let before = current(tree);
         let mut order = names(directory);
@@ -268,6 +279,7 @@ fn large_directory_is_restored_in_order_without_lost_files() {
             at(9),
             &mut |_| Ok(()),
         );
+
         let lost = view.path_of(restoration.first_lost[0]).unwrap().unwrap();
         assert_eq!((restoration.lost_files, lost), (1, vec![name("d"), order.remove(3)]));
         assert_eq!(names(copied.unwrap().0), order);
@@ -282,6 +294,7 @@ fn points_are_consistent_and_stable_during_concurrent_changes() {
         for n in 0..3 {
             file(tree, directory, &format!("{n}-0"), n);
         }
+
         let is_done = AtomicBool::new(false);
         let seen: Vec<(u64, Listing)> = std::thread::scope(|scope| {
             for n in 0..3 {
@@ -301,11 +314,13 @@ fn points_are_consistent_and_stable_during_concurrent_changes() {
                     }
                 });
             }
+
             let numbers = (0..crate::runtime::test_size(30, 100)).map(|_| point(tree, None));
             let seen = numbers.map(|number| (number, earlier(tree, number))).collect();
             is_done.store(true, Ordering::Relaxed);
             seen
         });
+
         for (number, listing) in seen {
             assert_eq!(listing.len(), 5, "each file has exactly one name: {listing:?}");
             assert_eq!(earlier(tree, number), listing);

@@ -41,6 +41,7 @@ pub(super) fn commit(ino: Ino, version: u64, n: u8) -> ContentCommit {
         created_s: 0,
         accessed_s: 0,
     };
+
     let root = Some(cid::of_raw(&[n]));
     ContentCommit {
         shared: false,
@@ -78,14 +79,17 @@ fn content_commit_enqueues_replication_atomically() {
         let a = file(tree, "a");
         let b = file(tree, "b");
         assert_eq!(tree.commit_contents(&[commit(a, 0, 1), commit(b, 0, 1)]).unwrap(), [true; 2]);
+
         let root = cid::of_raw(&[1]);
         assert_eq!(tree.content(&root).unwrap().unwrap().refs, 2);
         assert_eq!(tree.queue_page(None, 9).unwrap().len(), 1);
+
         let stats = tree.stats();
         assert_eq!((stats.pins, stats.queued, stats.bytes), (1, 1, 20));
         assert_eq!(stats.backends[&BackendId::local()], (1, 10));
         tree.commit_contents(&[commit(a, 1, 2), commit(b, 1, 2)]).unwrap();
         assert_eq!(tree.content(&root).unwrap().unwrap().refs, 0, "the row stays until GC");
+
         let queued = tree.queue_page(None, 9).unwrap();
         assert_eq!(queued.iter().map(|(root, _)| *root).collect::<Vec<_>>(), [cid::of_raw(&[2])]);
         assert_eq!((tree.stats().pins, tree.stats().queued), (1, 1));
@@ -105,6 +109,7 @@ fn rewriting_content_restores_lost_local_copy() {
         };
         tree.update_contents(&[root], lose).unwrap();
         tree.commit_contents(&[commit(b, 0, 1)]).unwrap();
+
         let copies = tree.content(&root).unwrap().unwrap().copies;
         let wanted = [copy("local", CopyState::Verified), copy("far", CopyState::Claimed)];
         assert_eq!(copies, wanted);
@@ -123,6 +128,7 @@ fn raised_policy_applies_to_unchanged_content() {
             *row = None;
         };
         tree.update_contents(&[root], settle).unwrap();
+
         let mut again = commit(a, 1, 1);
         (again.record.target, again.record.max) = (4, 6);
         tree.commit_contents(&[again]).unwrap();
@@ -158,11 +164,13 @@ fn staged_pages_are_updated_and_cleared_on_commit() {
         tree.put_staged_pages(a, &staged(&[(300, 3), (2, 4)])).unwrap();
         let wanted = (a, staged(&[(0, 1), (2, 4), (300, 3)]));
         assert_eq!(tree.staged().unwrap(), [wanted, (b, staged(&[(7, 7)]))]);
+
         tree.put_staged(a, &staged(&[(2, 4)])).unwrap();
         assert_eq!(tree.staged().unwrap()[0], (a, staged(&[(2, 4)])));
         tree.commit_contents(&[commit(a, 0, 1)]).unwrap();
         tree.delete_staged(b).unwrap();
         assert!(tree.staged().unwrap().is_empty());
+
         let gone = tree.put_staged(Ino(99), &staged(&[]));
         assert!(matches!(gone, Err(MetadataError::NotFound)));
         assert_sound(tree);
@@ -218,12 +226,14 @@ fn dirty_marks_survive_restart_and_clock_change() {
     let tree = tree_over(embedded(dir.path()));
     file(&tree, "a");
     drop(tree);
+
     let early = Namespace::open(embedded(dir.path()), at(-1_000_000)).unwrap();
     file(&early, "b");
     let (rows, _, token) = delta(&early);
     assert_eq!(rows.len(), 5);
     early.clear_marks(&token).unwrap();
     drop(early);
+
     let late = tree_over(embedded(dir.path()));
     assert!(!late.has_marks().unwrap());
     file(&late, "c");
@@ -273,6 +283,7 @@ fn writes_cannot_starve_mark_clearing() {
                     n += 1;
                 }
             });
+
             for _ in 0..10 {
                 let (_, _, token) = delta(tree);
                 tree.clear_marks(&token).unwrap();

@@ -69,6 +69,7 @@ fn replay(map: &mut Map, steps: &[Step]) -> Result<(), String> {
             return Err(format!("{step:?} of {steps:?}, but there is {map:?}"));
         }
     }
+
     Ok(())
 }
 
@@ -134,14 +135,17 @@ fn interleave(engine: &dyn Engine, seed: u64, exact: bool) -> (usize, usize) {
             let base = model.clone();
             open.push(Open { tx, base, began: commits.len(), steps: Vec::new() });
         }
+
         if open.is_empty() {
             continue;
         }
+
         let at = random.usize(..open.len());
         if random.u8(..6) > 0 {
             open[at].step(&mut random, value);
             continue;
         }
+
         let done = open.swap_remove(at);
         replay(&mut done.base.clone(), &done.steps).unwrap_or_else(|e| {
             panic!("seed {seed}: reads differ from the starting snapshot: {e}")
@@ -149,6 +153,7 @@ fn interleave(engine: &dyn Engine, seed: u64, exact: bool) -> (usize, usize) {
         if random.u8(..8) == 0 {
             continue;
         }
+
         let writes = done.writes();
         let changed = commits[done.began..].iter().flatten().any(|key| done.has_read(*key));
         match done.tx.commit().unwrap() {
@@ -165,6 +170,7 @@ fn interleave(engine: &dyn Engine, seed: u64, exact: bool) -> (usize, usize) {
         }
     }
     drop(open);
+
     for prefix in PREFIXES {
         let rows = scan(engine.snapshot().unwrap().as_ref(), [prefix, 0], [prefix, 255], 255);
         let expected = model.iter().filter(|(key, _)| key[0] == prefix);
@@ -184,6 +190,7 @@ fn interleaved_transactions_serialize_in_commit_order() {
             );
         };
         embedded(clear);
+
         // The memory engine compares values, so a key that was changed back does not conflict.
         interleave(&MemoryEngine::default(), seed, false);
     }
@@ -238,10 +245,12 @@ fn append(engine: &dyn Engine, first: u32, random: &mut fastrand::Rng) -> Vec<(u
             }
             thread::yield_now();
         }
+
         if tx.commit().unwrap() == Commit::Done {
             done.push((id, seen));
         }
     }
+
     done
 }
 
@@ -251,6 +260,7 @@ fn order(done: &[(u32, Seen)], last: &HashMap<Key, Vec<u32>>) -> Vec<(u32, u32)>
     for ids in last.values() {
         edges.extend(ids.windows(2).map(|pair| (pair[0], pair[1])));
     }
+
     for (id, seen) in done {
         for (key, read) in &seen.lists {
             let whole = last.get(key).map_or(&[][..], Vec::as_slice);
@@ -259,6 +269,7 @@ fn order(done: &[(u32, Seen)], last: &HashMap<Key, Vec<u32>>) -> Vec<(u32, u32)>
             edges.extend(whole.get(read.len()).map(|after| (*id, *after)));
         }
     }
+
     edges.retain(|(one, other)| one != other);
     edges
 }
@@ -270,6 +281,7 @@ fn on_cycles(done: &[(u32, Seen)], edges: &[(u32, u32)]) -> usize {
         after.entry(*one).or_default().push(*other);
         *waits.entry(*other).or_default() += 1;
     }
+
     let mut free: Vec<u32> =
         done.iter().map(|(id, _)| *id).filter(|id| !waits.contains_key(id)).collect();
     let mut ordered = 0;
@@ -283,6 +295,7 @@ fn on_cycles(done: &[(u32, Seen)], edges: &[(u32, u32)]) -> usize {
             }
         }
     }
+
     done.len() - ordered
 }
 
@@ -298,6 +311,7 @@ fn concurrent_transactions_are_serializable() {
                 let threads: Vec<_> = (0..4).map(|me| scope.spawn(move || work(me))).collect();
                 threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
             });
+
             let keys = PREFIXES.iter().flat_map(|p| (0..NUMBERS).map(|number| [*p, number]));
             let last: HashMap<Key, Vec<u32>> = keys
                 .map(|key| (key, list(&engine.get(&key).unwrap().unwrap_or_default())))
@@ -311,6 +325,7 @@ fn concurrent_transactions_are_serializable() {
                 expected.sort_unstable();
                 assert_eq!(found, expected, "seed {seed}: each commit appears exactly once");
             }
+
             assert!(done.len() > 100, "seed {seed}: {}", done.len());
             assert_eq!(on_cycles(&done, &order(&done, &last)), 0, "seed {seed}");
         });
@@ -320,6 +335,7 @@ fn concurrent_transactions_are_serializable() {
 #[test]
 fn commits_stay_atomic_during_flush_and_compaction() {
     const ROWS: u16 = 4000;
+
     let dir = tempfile::tempdir().unwrap();
     let engine = EmbeddedEngine::open_sized(dir.path(), 1 << 20, 1 << 20).unwrap();
     let key = |n: u16| [&b"k"[..], &n.to_be_bytes()].concat();
@@ -330,6 +346,7 @@ fn commits_stay_atomic_during_flush_and_compaction() {
     };
     put_all(0);
     let ended = AtomicBool::new(false);
+
     // Read a commit's last row before its first, to detect a partially visible commit.
     let is_whole = |reader: &dyn Reader| {
         let last = reader.get(&key(ROWS - 1)).unwrap();

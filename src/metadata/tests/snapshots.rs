@@ -65,9 +65,11 @@ fn snapshot_holds_contents_until_removed() {
         tree.reap(removed.ino).unwrap();
         assert!(tree.commit_contents(&[commit(plain, 1, 3)]).unwrap()[0]);
         assert_eq!((refs(tree, 1), refs(tree, 2)), (1, 3));
+
         let all = tree.snapshots().unwrap();
         let [(called, top, note)] = all.as_slice() else { panic!("{all:?}") };
         assert_eq!((called, note), (&name("s"), &made));
+
         let walk = |path: &[&str]| {
             path.iter().fold(*top, |at, part| tree.lookup(at, &name(part)).unwrap().ino)
         };
@@ -75,9 +77,11 @@ fn snapshot_holds_contents_until_removed() {
         assert_eq!((kept.nlink, kept.content), (2, Some(cid::of_raw(&[1]))));
         assert_eq!(walk(&["two"]), walk(&["d", "one"]));
         assert_eq!(tree.get_xattr(walk(&["d", "deep", "plain"]), b"user.x").unwrap(), b"v");
+
         let folder = tree.lookup(Ino::ROOT, &name(".snapshots")).unwrap().ino;
         assert_eq!(folder, Ino::SNAPSHOTS);
         assert_eq!(tree.path_of(walk(&["d", "deep"])).unwrap().unwrap(), b"/.snapshots/s/d/deep",);
+
         let listed = tree.read_directory(Ino::ROOT, 0, 100).unwrap().entries;
         assert_eq!(listed.len(), 2, "the root lists no snapshots: {listed:?}");
         assert_sound(tree);
@@ -104,6 +108,7 @@ fn partial_snapshot_restore_is_charged_to_quotas() {
         let top = tree.snapshots().unwrap()[0].1;
         let limits: QuotaLimits = "bytes=60".parse().unwrap();
         tree.set_quota(directory, limits, at(5), &mut || Ok(())).unwrap();
+
         let files = tree.stats().files;
         let back = |text| tree.copy_tree(top, (directory, &name(text)), at(6), &mut { GO_ON });
         let (copied, counts) = back("back").unwrap();
@@ -113,6 +118,7 @@ fn partial_snapshot_restore_is_charged_to_quotas() {
         assert_eq!(tree.quotas_at(directory).unwrap()[0].bytes, 40);
         assert!(matches!(back("back"), Err(MetadataError::Exists)));
         assert_sound(tree);
+
         back("more").unwrap();
         assert!(matches!(back("too much"), Err(MetadataError::QuotaExceeded(_))));
         assert_sound(tree);
@@ -127,6 +133,7 @@ fn recovery_restores_snapshots_and_drops_partial_ones() {
         tree.create(Ino::ROOT, &name(&format!("f{n}")), &node(FileKind::File)).unwrap();
     }
     tree.create_snapshot(&name("whole"), (Ino::ROOT, "/"), at(4), &mut { GO_ON }).unwrap();
+
     // Take checkpoints while a second snapshot is being created, and after it is aborted.
     let mut moments = Vec::new();
     let cut = tree.create_snapshot(&name("half"), (Ino::ROOT, "/"), at(5), &mut |_| {
@@ -134,6 +141,7 @@ fn recovery_restores_snapshots_and_drops_partial_ones() {
         if moments.len() < 2 { Ok(()) } else { Err(MetadataError::NoSpace) }
     });
     assert!(matches!(cut, Err(MetadataError::NoSpace)));
+
     moments.push(rows(&tree));
     for rows in moments {
         let again = loaded(rows);
@@ -141,6 +149,7 @@ fn recovery_restores_snapshots_and_drops_partial_ones() {
         assert_eq!(again.snapshots().unwrap(), tree.snapshots().unwrap());
         assert_eq!((refs(&again, 1), refs(&again, 2)), (2, 4));
         assert_eq!(again.stats().files, tree.stats().files);
+
         let new = again.create(Ino::ROOT, &name("new"), &node(FileKind::File)).unwrap().ino;
         assert!(!new.is_frozen(), "{new}");
         again.remove_snapshot(&name("whole"), at(6)).unwrap();
@@ -156,8 +165,10 @@ fn content_unlinked_during_snapshot_is_kept() {
     for n in 0..600 {
         make(&format!("f{n}"));
     }
+
     let late = make("late");
     assert!(tree.commit_contents(&[commit(late, 0, 9)]).unwrap()[0]);
+
     let root = cid::of_raw(&[9]);
     let mut removed = false;
     tree.create_snapshot(&name("s"), (Ino::ROOT, "/"), at(4), &mut |_| {
@@ -170,6 +181,7 @@ fn content_unlinked_during_snapshot_is_kept() {
         Ok(())
     })
     .unwrap();
+
     assert_eq!(refs(&tree, 9), 1);
     assert!(tree.queue_row(&root).unwrap().is_some());
     assert_sound(&tree);

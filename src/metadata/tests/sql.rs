@@ -37,6 +37,7 @@ fn sample(tree: &Namespace) {
         at: at(5),
         method: VerifyMethod::ReadBack,
     };
+
     for (parent, text) in [(e, "file"), (d, "copy")] {
         let ino = make(parent, name(text), FileKind::File);
         tree.set_xattr(ino, b"user.x", b"v\0", (false, false), at(2)).unwrap();
@@ -56,6 +57,7 @@ fn sample(tree: &Namespace) {
             created_s: 0,
             accessed_s: 0,
         };
+
         let commit = ContentCommit {
             shared: false,
             ino,
@@ -83,6 +85,7 @@ fn queries_return_namespace_rows() {
         assert_eq!(rows(tree, "SELECT count(*) FROM paths"), json!([[5]]));
         assert_eq!(rows(tree, "SELECT count(*), refs FROM contents"), json!([[1, 2]]));
         assert_eq!(rows(tree, "SELECT count(*) FROM copies"), json!([[2]]));
+
         let joined = "SELECT f.path, group_concat(c.backend) FROM files f JOIN copies c USING (cid) \
                       WHERE f.path LIKE '%file' GROUP BY 1";
         assert_eq!(rows(tree, joined), json!([["d/e/file", "b1,b2"]]));
@@ -91,6 +94,7 @@ fn queries_return_namespace_rows() {
             json!([["user.x", "v\0"]])
         );
         assert_eq!(rows(tree, "SELECT 1.5, NULL, x'ff'"), json!([[1.5, null, "\\xff"]]));
+
         let some = answer(tree, "SELECT ino FROM inodes", 2, &within(Duration::from_mins(1)));
         let some = some.unwrap();
         assert_eq!((some.rows.len(), some.more, some.columns), (2, true, vec!["ino".to_owned()]));
@@ -124,6 +128,7 @@ fn invalid_and_writing_queries_are_rejected() {
             other => panic!("{sql}: {other:?}"),
         }
     }
+
     assert!(matches!(
         ask(&tree, &" ".repeat(QUESTION_BYTES as usize + 1)),
         Err(SqlError::Question(_))

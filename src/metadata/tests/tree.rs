@@ -62,14 +62,17 @@ fn cookies_are_unique_and_stable_across_rename() {
         tree.unlink(Ino::ROOT, &name("b"), at(2)).unwrap();
         make(tree, Ino::ROOT, "c", FILE);
         assert_eq!(tree.lookup(Ino::ROOT, &name("c")).unwrap().cookie, 18);
+
         let old = name("a");
         let new = name("z");
         tree.rename((Ino::ROOT, &old), (Ino::ROOT, &new), RenameMode::Replace, at(3)).unwrap();
         assert_eq!(tree.lookup(Ino::ROOT, &new).unwrap().cookie, 16);
+
         // Renaming over an existing name keeps that name's cookie.
         let over = name("c");
         tree.rename((Ino::ROOT, &new), (Ino::ROOT, &over), RenameMode::Replace, at(4)).unwrap();
         assert_eq!(tree.lookup(Ino::ROOT, &over).unwrap().cookie, 18);
+
         // An exchange keeps both cookies.
         let dir = make(tree, Ino::ROOT, "d", DIRECTORY);
         make(tree, dir, "other", FILE);
@@ -77,6 +80,7 @@ fn cookies_are_unique_and_stable_across_rename() {
         tree.rename((Ino::ROOT, &over), (dir, &other), RenameMode::Exchange, at(5)).unwrap();
         assert_eq!(tree.lookup(Ino::ROOT, &over).unwrap().cookie, 18);
         assert_eq!(tree.lookup(dir, &other).unwrap().cookie, 16);
+
         // Moving into another directory appends the entry.
         let moved = name("moved");
         tree.rename((Ino::ROOT, &over), (dir, &moved), RenameMode::Replace, at(6)).unwrap();
@@ -92,6 +96,7 @@ fn listing_returns_stable_entries_once() {
             make(tree, Ino::ROOT, &format!("stays{n}"), FILE);
             make(tree, Ino::ROOT, &format!("goes{n}"), FILE);
         }
+
         let mut after = 0;
         let mut stayed = Vec::new();
         let mut page = 0;
@@ -103,13 +108,16 @@ fn listing_returns_stable_entries_once() {
                     stayed.push(name.clone());
                 }
             }
+
             if listed.last || page == 19 {
                 break;
             }
+
             tree.unlink(Ino::ROOT, &name(&format!("goes{page}")), at(2)).unwrap();
             make(tree, Ino::ROOT, &format!("comes{page}"), FILE);
             page += 1;
         }
+
         let unique: std::collections::BTreeSet<_> = stayed.iter().cloned().collect();
         assert_eq!((stayed.len(), unique.len()), (20, 20));
     });
@@ -141,8 +149,10 @@ fn links_and_subdirectories_are_limited_to_65000() {
             };
             tree.update_inode(ino, fill).unwrap();
         }
+
         let linked = tree.link(file, Ino::ROOT, &name("g"), at(2));
         assert!(matches!(linked, Err(MetadataError::TooManyLinks(ino)) if ino == file));
+
         let made = tree.create(full, &name("sub"), &node(DIRECTORY));
         assert!(matches!(made, Err(MetadataError::TooManyLinks(ino)) if ino == full));
         make(tree, Ino::ROOT, "moved", DIRECTORY);
@@ -177,6 +187,7 @@ fn file_sizes_are_counted_and_unset_attributes_kept() {
         };
         tree.update_inode(file, grow).unwrap();
         assert_eq!(tree.stats().bytes, 123);
+
         let set =
             SetAttributes { mode: Some(0o10_4711), mtime: Some(at(-5)), ..Default::default() };
         let row = tree.set_attributes(file, &set).unwrap();

@@ -100,10 +100,12 @@ async fn guard(
             HttpError::new(StatusCode::UNAUTHORIZED, ErrorKind::Denied, message).into_response()
         }
     };
+
     // `public` would let a shared cache pass the response on to clients without a token.
     if has_tokens && response.headers().get(CACHE_CONTROL) == Some(&CACHE_IMMUTABLE) {
         response.headers_mut().insert(CACHE_CONTROL, CACHE_IMMUTABLE_PRIVATE);
     }
+
     let store = auth.store.map(|store| HeaderValue::from_str(&store.to_string()));
     if let Some(Ok(store)) = store {
         response.headers_mut().insert(STORE, store);

@@ -78,6 +78,7 @@ fn socket_owner(source: SocketAddr, destination: SocketAddr) -> io::Result<Optio
     if !from.is_loopback() && from != to {
         return Ok(None);
     }
+
     let family = if from.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let mut request = Vec::new();
     request.extend(REQUEST_LEN.to_ne_bytes());
@@ -88,6 +89,7 @@ fn socket_owner(source: SocketAddr, destination: SocketAddr) -> io::Result<Optio
     request.extend([0xff; 4]); // any state
     request.extend(source.port().to_be_bytes());
     request.extend(destination.port().to_be_bytes());
+
     for address in [from, to] {
         match address {
             IpAddr::V4(address) => request.extend(address.octets().into_iter().chain([0; 12])),
@@ -134,6 +136,7 @@ mod tests {
             let client = TcpStream::connect(server).unwrap();
             let (_accepted, source) = listener.accept().unwrap();
             assert_eq!(socket_owner(source, server).unwrap(), Some(own));
+
             let unconnected = SocketAddr::new(server.ip(), 1);
             assert_eq!(
                 socket_owner(server, unconnected).unwrap(),
@@ -141,6 +144,7 @@ mod tests {
                 "a listening socket has no owner"
             );
             drop(client);
+
             // A child that another test is starting may hold the descriptor for a moment.
             assert!((0..1_000_000).any(|_| socket_owner(source, server).unwrap().is_none()));
         }

@@ -31,6 +31,7 @@ impl Tokens {
                         "line {number}: expected a role (read, write or admin) and a token"
                     ))
                 })?;
+
             let token =
                 key_file::value(rest).map_err(|cause| usage(format!("line {number}: {cause}")))?;
             if token.is_empty() || token.starts_with('#') || token.contains(char::is_whitespace) {
@@ -38,6 +39,7 @@ impl Tokens {
                     "line {number}: expected exactly one token after the role"
                 )));
             }
+
             if token.len() < MIN_TOKEN_CHARS {
                 return Err(usage(format!(
                     "line {number}: a token needs at least {MIN_TOKEN_CHARS} characters; generate one with `openssl rand -hex 32`"
@@ -47,6 +49,7 @@ impl Tokens {
                 return Err(usage(format!("line {number}: duplicate token")));
             }
         }
+
         if tokens.is_empty() {
             return Err(usage("the file contains no tokens; add a line `admin TOKEN`"));
         }
@@ -71,9 +74,11 @@ mod tests {
         assert_eq!(tokens.role_of("fedcba9876543210"), Some(Role::Admin));
         assert_eq!(tokens.role_of("0123456789abcdeg"), None);
         assert_eq!(tokens.role_of(""), None);
+
         let tokens = Tokens::parse("Write \"0123456789abcdef\";\nread 0123456789abcdef#1").unwrap();
         assert_eq!(tokens.role_of("0123456789abcdef"), Some(Role::Write));
         assert_eq!(tokens.role_of("0123456789abcdef#1"), Some(Role::Read));
+
         for (bad, hint) in [
             ("", "no token"),
             ("# nothing", "no token"),

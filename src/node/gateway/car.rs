@@ -45,6 +45,7 @@ pub(super) fn car(
             drop(send.send(Err(error)).await);
         }
     });
+
     body_of(receive).into_response()
 }
 
@@ -71,10 +72,12 @@ async fn write(
         }
     }
     send.send(Ok(out.into())).await.map_err(|_| gone())?;
+
     // Stack for a depth-first walk in link order. An entry carries its file offset if only part of
     // it is requested.
     let mut next = vec![(Child::from(root), bytes.as_ref().map(|_| 0u64))];
     let mut top = Some(path.data);
+
     // Nodes that were sent without all of their children.
     let mut partial = HashSet::new();
     while let Some((Child { cid: id, inline, .. }, at)) = next.pop() {
@@ -83,11 +86,13 @@ async fn write(
         }
         check_pending(next.len())?;
         let was_sent = inline.is_some() || (!dups && seen.contains(&id));
+
         // A node that recurs at another file offset may need different children.
         let leads_on = id.codec() != cid::RAW && (inline.is_some() || partial.remove(&id));
         if was_sent && !leads_on {
             continue;
         }
+
         let data = match top.take().or(inline) {
             Some(data) => data,
             None => block(source, &id).await?,
@@ -100,9 +105,11 @@ async fn write(
                 seen.insert(id);
             }
         }
+
         if scope == Scope::Block {
             continue;
         }
+
         let mut below = children(&id, &data).map_err(failed)?;
         match parse_node(&id, &data) {
             Ok(Node::File { data, .. }) if let (Some(bytes), Some(at)) = (&bytes, at) => {
@@ -117,6 +124,7 @@ async fn write(
                     }
                     at = end;
                 }
+
                 next.extend(wanted.into_iter().rev());
                 continue;
             }
@@ -129,5 +137,6 @@ async fn write(
         }
         next.extend(below.into_iter().rev().map(|child| (child, None)));
     }
+
     Ok(())
 }

@@ -34,6 +34,7 @@ pub(super) fn respond(
         response.headers_mut().insert(ETAG, header_value(&format!("\"DagIndex-1_CID-{id}\""))?);
         return Ok(response);
     }
+
     let own = ENCODINGS.into_iter().find(|one| one.codecs.first() == Some(&id.codec()));
     let Some(encoding) = requested.or(own).filter(|one| one.codecs.contains(&id.codec())) else {
         let message =
@@ -44,6 +45,7 @@ pub(super) fn respond(
     if is_not_modified(headers, &tag, None) {
         return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
     }
+
     let mut response = ranged_response(headers, data.len() as u64, &tag, |range| {
         Body::from(data.slice(range.start as usize..range.end as usize))
     });
@@ -55,5 +57,6 @@ pub(super) fn respond(
             .headers_mut()
             .insert(CONTENT_DISPOSITION, disposition(extension != "json", &file)?);
     }
+
     Ok(response)
 }

@@ -56,6 +56,7 @@ pub(super) async fn resolve(
         Some(inline) => Bytes::copy_from_slice(inline),
         None => block(source, &cid).await?,
     };
+
     let mut path = Resolved { cid, data, parents: Vec::new(), roots: vec![cid] };
     while let Some(name) = names.first() {
         path.parents.push((path.cid, path.data.clone()));
@@ -65,6 +66,7 @@ pub(super) async fn resolve(
         } else {
             ipld::follow(&path.cid, &path.data, names)
         };
+
         let (found, used) = match end {
             PathEnd::Link(found, used) => (found, used),
             PathEnd::Missing => return Err(not_found(name)),
@@ -76,6 +78,7 @@ pub(super) async fn resolve(
         (path.cid, path.data, names) = (found, block(source, &found).await?, &names[used..]);
         path.roots.push(found);
     }
+
     Ok(path)
 }
 
@@ -107,11 +110,13 @@ pub(super) async fn entry(
         if let Some(found) = entries.into_iter().find(|entry| entry.name == name) {
             return Ok(Some(found.link.cid));
         }
+
         let Some(shard) = shard else { break };
         id = shard;
         data = block(source, &id).await?;
         chain.push((id, data.clone()));
     }
+
     chain.truncate(length);
     Ok(None)
 }

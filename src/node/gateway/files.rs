@@ -59,6 +59,7 @@ async fn find(
     {
         return Ok(found);
     }
+
     let at = path.to_vec();
     let all = Arc::clone(tree);
     run_blocking(move || {
@@ -95,6 +96,7 @@ pub(super) async fn get(
         Some("json") => ResponseFormat::Plain,
         _ => form(&query, &headers, true)?,
     };
+
     let is_plain =
         form == ResponseFormat::Plain && PARTIAL.iter().all(|name| !headers.contains_key(name));
     let (found, small) = find(&tree, &path, is_plain).await?;
@@ -113,12 +115,14 @@ pub(super) async fn get(
         )
         .await;
         drop(hold);
+
         return response.map(|(mut response, _)| {
             // The content at a path is mutable, unlike a CID.
             response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
             response
         });
     }
+
     if found.is_directory {
         let is_json =
             wants_json(&headers) || query.get("format").is_some_and(|form| form == "json");
@@ -126,6 +130,7 @@ pub(super) async fn get(
             // Relative links in the listing need the trailing slash.
             return Ok(redirect(&format!("/files/{}/", path_in_url(&path))));
         }
+
         let after = match query.get("after").map(|text| text.parse()) {
             None => 0,
             Some(Ok(after)) => after,
@@ -135,12 +140,15 @@ pub(super) async fn get(
         };
         return directory(tree, path, after, is_json).await;
     }
+
     let tag = found.tag();
     if is_not_modified(&headers, &tag, Some(found.modified)) {
         return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
     }
+
     let len = found.size;
     let modified = found.modified;
+
     // The file may have changed between the lookup and the read.
     let small = small.filter(|data| data.len() as u64 == len);
     let mut response = if let Some(data) = small {
@@ -149,6 +157,7 @@ pub(super) async fn get(
         let opened = run_blocking(move || tree.open(&found)).await?;
         ranged_response(&headers, len, &tag, |range| body_of(pieces(opened, range)))
     };
+
     if response.status().is_success() {
         let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
         set_file_headers(&mut response, name, &tag, Some(modified));
@@ -181,6 +190,7 @@ fn read_some(
             Err(error) => return (pieces, Some(error)),
         }
     }
+
     (pieces, None)
 }
 
@@ -199,6 +209,7 @@ fn pieces(file: Arc<dyn Opened>, range: Range<u64>) -> mpsc::Receiver<Result<Byt
             let read = run_blocking(move || Ok(read_some(&*file, at..end, many))).await;
             let (read, failed) = read.unwrap_or_else(|error| (Vec::new(), Some(error)));
             at += read.iter().map(|piece| piece.len() as u64).sum::<u64>();
+
             let is_last = failed.is_some();
             let results = read.into_iter().map(Ok).chain(failed.map(Err));
             permits.zip(results).for_each(|(permits, piece)| permits.send(piece));
@@ -226,6 +237,7 @@ async fn directory(tree: Arc<dyn Tree>, path: Vec<u8>, after: u64, is_json: bool
             cid: None,
         })
     });
+
     let shown = format!("/files/{}", String::from_utf8_lossy(&path));
     let next = next.map(|cookie| format!("after={cookie}"));
     let page = Page { path: &shown, cid: None, lines: lines.collect(), next };

@@ -49,6 +49,7 @@ fn escaped(text: &str) -> String {
             c => out.push(c),
         }
     }
+
     out
 }
 
@@ -87,20 +88,24 @@ pub(super) fn html(page: &Page<'_>) -> Response {
          td:nth-child(n+2),th:nth-child(n+2){{text-align:right;white-space:nowrap}}\
          </style><h1>Index of {title}</h1>"
     );
+
     if let Some(cid) = &page.cid {
         out.extend(["<p><code>", &escaped(cid), "</code></p>"]);
     }
+
     out.push_str("<table><thead><tr><th scope=\"col\">Name<th scope=\"col\">Size<th scope=\"col\">Modified (UTC)<tbody>");
     if page.path.trim_matches('/').contains('/')
         || page.path.starts_with("/files/") && page.path != "/files/"
     {
         out.push_str("<tr><td><a href=\"../\">../</a><td><td>");
     }
+
     for line in &page.lines {
         let name = match &line.cid {
             Some(cid) if line.name.is_empty() => cid.clone(),
             _ => escaped(&String::from_utf8_lossy(&line.name)),
         };
+
         let slash = if line.is_directory { "/" } else { "" };
         let size = line.size.map(|bytes| ByteSize(bytes).to_string()).unwrap_or_default();
         let time = line.modified.as_deref().unwrap_or_default();
@@ -117,13 +122,16 @@ pub(super) fn html(page: &Page<'_>) -> Response {
             time,
         ]);
     }
+
     out.push_str("</table>");
     if page.lines.is_empty() {
         out.push_str("<p>This directory is empty.</p>");
     }
+
     if let Some(next) = &page.next {
         out.extend(["<p><a href=\"?", &escaped(next), "\">More</a></p>"]);
     }
+
     out.push_str("</html>");
     let kind = HeaderValue::from_static("text/html; charset=utf-8");
     let policy = HeaderValue::from_static("default-src 'none'; style-src 'unsafe-inline'");

@@ -57,8 +57,10 @@ pub(super) fn is_not_modified(
     if let Some(known) = text(headers, IF_NONE_MATCH) {
         return known.trim() == "*" || known.split(',').any(|one| plain(one) == plain(tag));
     }
+
     let since =
         text(headers, IF_MODIFIED_SINCE).and_then(|text| httpdate::parse_http_date(text).ok());
+
     // HTTP dates have a resolution of one second.
     let second =
         |time: SystemTime| time.duration_since(SystemTime::UNIX_EPOCH).map(|d| d.as_secs());
@@ -116,11 +118,13 @@ mod tests {
         ] {
             assert_eq!(known(&with(IF_NONE_MATCH, text)), wanted, "{text}");
         }
+
         for (seconds, wanted) in [(999, false), (1000, true), (1001, true)] {
             let date =
                 httpdate::fmt_http_date(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds));
             assert_eq!(known(&with(IF_MODIFIED_SINCE, &date)), wanted, "{seconds}");
         }
+
         // The entity tag takes precedence over the date.
         let mut both = with(IF_NONE_MATCH, "\"b\"");
         let later = httpdate::fmt_http_date(modified + Duration::from_hours(1));

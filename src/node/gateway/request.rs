@@ -50,6 +50,7 @@ impl EntityBytes {
         if from >= end.max(1) || (last < 0 && len > 0) {
             return None;
         }
+
         let inside = |n: i128| u64::try_from(n.clamp(0, end)).unwrap_or(len);
         let from = inside(from);
         let to = inside(last + 1);
@@ -138,6 +139,7 @@ pub(super) fn form(
         None if is_plain_too => return Ok(ResponseFormat::Plain),
         Some(_) | None => {}
     }
+
     let message =
         format!("unsupported response format; request ?format=raw or ?format=car ({RAW}, {CAR})");
     Err(HttpError::new(StatusCode::NOT_ACCEPTABLE, ErrorKind::Unsupported, message))
@@ -153,6 +155,7 @@ pub(super) fn scope(
         })?;
         return Ok((Scope::Entity, Some(part)));
     }
+
     let scope = match query.get("dag-scope").map(String::as_str) {
         None | Some("all") => Scope::All,
         Some("entity") => Scope::Entity,

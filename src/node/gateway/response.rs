@@ -81,6 +81,7 @@ pub(super) fn requested_range(
     if !if_range_matches(headers, tag) {
         return Ok(None);
     }
+
     range_of(headers, len).map_err(|()| {
         let message = format!("range not satisfiable: the size is {len} bytes");
         let status = StatusCode::RANGE_NOT_SATISFIABLE;
@@ -107,6 +108,7 @@ pub(super) fn ranged_response(
     };
     let of = format!("bytes {}-{}/{len}", range.start, range.end.saturating_sub(1));
     let many = range.end - range.start;
+
     let mut response = (status, body(range)).into_response();
     let response_headers = response.headers_mut();
     response_headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
@@ -142,6 +144,7 @@ pub(super) fn set_file_headers(
     if let Ok(tag) = HeaderValue::from_str(tag) {
         headers.insert(ETAG, tag);
     }
+
     if let Some(time) = modified
         && let Ok(date) = HeaderValue::from_str(&httpdate::fmt_http_date(time))
     {

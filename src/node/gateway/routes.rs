@@ -53,6 +53,7 @@ async fn by_cid(
     let text = names.next().unwrap_or_default();
     let root = WideCid::parse(text)
         .ok_or_else(|| invalid(format!("`{}` is not a valid CID", text.escape_debug())))?;
+
     let names: Vec<&str> = names.collect();
     let form = form_by_cid(&query, &headers, gateway.tree.is_some())?;
     let filename = query.get("filename").map(String::as_str).filter(|name| !name.is_empty());
@@ -65,6 +66,7 @@ async fn by_cid(
             let dups = wants_dups(&query, &headers);
             return dag(&source, root, &names, form, scope(&query)?, dups, &headers).await;
         }
+
         let resolved = resolve(&*source, root, &names).await?;
         let roots = resolved.roots.clone();
         let is_unixfs = ipld::is_unixfs(&resolved.cid, &resolved.data);
@@ -79,6 +81,7 @@ async fn by_cid(
         };
         Ok((response?, roots))
     };
+
     let (mut response, roots) = respond.await.map_err(|error| unless_cached(error, &headers))?;
     let is_success = response.status().is_success();
     let sent = response.headers_mut();
@@ -90,12 +93,14 @@ async fn by_cid(
         let name = filename.or(names.last().copied()).unwrap_or(text);
         sent.insert(CONTENT_DISPOSITION, disposition(is_download || is_attachment, name)?);
     }
+
     let path = format!("/ipfs/{}", path_in_url(path.as_bytes()));
     // Tells caches that ignore `Vary` the URL of the format that `Accept` selected.
     if let Some(format) = form.name().filter(|_| is_success && !query.contains_key("format")) {
         let rest = uri.query().map(|query| format!("{query}&")).unwrap_or_default();
         sent.insert(CONTENT_LOCATION, header_value(&format!("{path}?{rest}format={format}"))?);
     }
+
     let roots: Vec<String> = roots.iter().map(ToString::to_string).collect();
     sent.insert(HeaderName::from_static("x-ipfs-roots"), header_value(&roots.join(","))?);
     sent.insert(HeaderName::from_static("x-ipfs-path"), header_value(&path)?);

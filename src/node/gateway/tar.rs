@@ -50,12 +50,14 @@ fn children(node: &Node, path: &Path) -> Result<Vec<Pending>, BackendError> {
     if path.as_os_str().len() > MAX_PATH_BYTES {
         return Err(unsupported("a path is too long"));
     }
+
     let mut found = Vec::new();
     for entry in entries {
         let name = Name::new(unescape_name(&entry.name)).map_err(unsupported)?;
         let path = path.join(OsStr::from_bytes(name.as_bytes()));
         found.push(Pending { cid: entry.link.cid, path, is_shard: false });
     }
+
     found.extend(shards.iter().map(|link| Pending {
         cid: link.cid,
         path: path.into(),
@@ -72,6 +74,7 @@ fn header_of(node: &Node, path: &Path) -> std::io::Result<(Bytes, u64)> {
         Node::Symlink { .. } => (EntryType::Symlink, 0o777, 0),
         Node::Directory { .. } | Node::Shard { .. } => (EntryType::Directory, 0o755, 0),
     };
+
     let mut header = Header::new_gnu();
     let metadata = node.metadata();
     let mut records = Builder::new(Vec::new());
@@ -111,11 +114,13 @@ async fn write(
             send.send(zeros(0)).await.map_err(gone)?;
             continue;
         }
+
         let (header, len) = header_of(&found, &path).map_err(unsupported)?;
         send.send(Ok(header)).await.map_err(gone)?;
         read(source, found, 0..len, send).await?;
         send.send(zeros(len.wrapping_neg() % RECORD_BYTES)).await.map_err(gone)?;
     }
+
     send.send(zeros(2 * RECORD_BYTES)).await.map_err(gone)
 }
 
@@ -130,6 +135,7 @@ pub(super) fn respond(
     if is_not_modified(headers, &tag, None) {
         return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
     }
+
     // Errors further down can only abort the response.
     children(&node(&id, &path.data)?, "".as_ref())?;
     let (send, receive) = mpsc::channel(BUFFERED_CHUNKS);
@@ -141,6 +147,7 @@ pub(super) fn respond(
             drop(send.send(Err(error)).await);
         }
     });
+
     let mut response = body_of(receive).into_response();
     set_block_headers(&mut response, &format!("{id}.tar"), TAR, &tag)?;
     Ok(response)

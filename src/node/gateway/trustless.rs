@@ -42,10 +42,12 @@ pub(super) async fn dag(
         if is_not_modified(headers, &tag, None) {
             return Ok((not_modified(&tag), roots));
         }
+
         let mut response = raw(&**source, &id, headers, &tag).await?;
         set_block_headers(&mut response, &format!("{id}.bin"), RAW, &tag)?;
         return Ok((response, roots));
     }
+
     // The entity tag is weak because different CARs can encode the same DAG.
     let of_part = part.map_or_else(String::new, |part| {
         format!(".{}:{}", part.from, part.to.map_or("*".to_owned(), |to| to.to_string()))
@@ -58,6 +60,7 @@ pub(super) async fn dag(
     if is_not_modified(headers, &tag, None) {
         return Ok((not_modified(&tag), vec![root.narrow()]));
     }
+
     let path = resolve(&**source, root, names).await?;
     let id = path.cid;
     let roots = path.roots.clone();
@@ -65,12 +68,14 @@ pub(super) async fn dag(
     if bytes.as_ref().is_some_and(Range::is_empty) {
         scope = Scope::Block;
     }
+
     let mut response = super::car::car(
         source,
         if names.is_empty() { root } else { id.into() },
         path,
         (scope, bytes, dups),
     );
+
     let kind = if dups {
         "application/vnd.ipld.car; version=1; order=dfs; dups=y"
     } else {
@@ -101,6 +106,7 @@ async fn raw(source: &dyn Source, id: &Cid, headers: &HeaderMap, tag: &str) -> H
         response.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
         return Ok(response);
     }
+
     let len = source.len(id).await?;
     let part = match requested_range(headers, len, tag) {
         Ok(Some(range)) => source.part(id, range).await?,

@@ -45,6 +45,7 @@ pub(super) async fn respond(
             // Relative links in the listing need the trailing slash.
             return Ok(redirect(&format!("/ipfs/{}/", path_in_url(path.as_bytes()))));
         }
+
         let Some(index) = entry(&**source, id, data, INDEX, &mut Vec::new()).await? else {
             let form = if wants_json(headers) { "json" } else { "html" };
             let tag = format!("\"DirIndex-{form}1_CID-{id}\"");
@@ -56,19 +57,23 @@ pub(super) async fn respond(
         };
         (name, top) = (INDEX, node(&index, &block(&**source, &index).await?)?);
     }
+
     if !name.contains('.') && is_json(&top) {
         name = "file.json";
     }
+
     let tag = format!("\"{id}\"");
     if is_not_modified(headers, &tag, None) {
         return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
     }
+
     let len = match &top {
         Node::Raw(data) => data.len() as u64,
         Node::File { size, .. } => *size,
         Node::Symlink { target, .. } => target.len() as u64,
         Node::Directory { .. } | Node::Shard { .. } => return Err(HttpError::from(nothing())),
     };
+
     let source = Arc::clone(source);
     let mut response = ranged_response(headers, len, &tag, |range| {
         let (send, receive) = mpsc::channel(BUFFERED_CHUNKS);
@@ -82,6 +87,7 @@ pub(super) async fn respond(
         });
         body_of(receive)
     });
+
     if response.status().is_success() {
         set_file_headers(&mut response, name.as_bytes(), &tag, None);
         response.headers_mut().insert(CACHE_CONTROL, CACHE_IMMUTABLE);
@@ -117,6 +123,7 @@ pub(super) async fn read(
 ) -> Result<(), BackendError> {
     let gone = || BackendError::new(ErrorKind::Unavailable, "the client disconnected");
     let mut left = range.end - range.start;
+
     // `at` is the file offset of the next node, which is on top of the `next` stack.
     let mut at = 0;
     let mut next = Vec::new();
@@ -132,6 +139,7 @@ pub(super) async fn read(
                 at += size;
                 continue;
             }
+
             let part = node(&id, &block(source, &id).await?)?;
             match &part {
                 Node::Raw(data) if data.len() as u64 == size => part,
@@ -144,6 +152,7 @@ pub(super) async fn read(
                 }
             }
         };
+
         let data = match here {
             Node::Raw(data) | Node::Symlink { target: data, .. } => data,
             Node::File { data, links, .. } => {
@@ -153,6 +162,7 @@ pub(super) async fn read(
             }
             Node::Directory { .. } | Node::Shard { .. } => return Err(nothing()),
         };
+
         let end = at + data.len() as u64;
         let from = range.start.clamp(at, end);
         let to = range.end.clamp(from, end);
@@ -163,9 +173,11 @@ pub(super) async fn read(
         }
         at = end;
     }
+
     if left == 0 {
         return Ok(());
     }
+
     let message = format!("the file is {left} bytes shorter than its node declares");
     Err(BackendError::new(ErrorKind::Corrupt, message))
 }
@@ -190,6 +202,7 @@ async fn entries_of(
             }
             node(&id, &block(source, &id).await?)?
         };
+
         match here {
             Node::Directory { entries, .. } => all.extend(entries),
             Node::Shard { entries, shards, .. } => {
@@ -200,6 +213,7 @@ async fn entries_of(
             _ => return Err(nothing()),
         }
     }
+
     let more = all.len() > MAX_LISTED_ENTRIES;
     all.sort_by(|a, b| a.name.cmp(&b.name));
     all.truncate(MAX_LISTED_ENTRIES);
@@ -221,11 +235,13 @@ fn listing(
         modified: None,
         cid: Some(entry.link.cid.to_string()),
     });
+
     let mut lines: Vec<Line> = lines.collect();
     if more {
         let name = b"(listing truncated; request a CAR for all entries)".to_vec();
         lines.push(Line { name, is_directory: false, size: None, modified: None, cid: None });
     }
+
     let path = format!("/ipfs/{path}");
     let page = Page { path: &path, cid: Some(id.to_string()), lines, next: None };
     if wants_json(headers) { listing::json(&page) } else { listing::html(&page) }

@@ -615,6 +615,7 @@ mod tests {
         let wire = json!({ "pins": [stored, empty] });
         let status: PinStatus = decode(wire.clone()).unwrap();
         assert_eq!(encode(&status).unwrap(), wire);
+
         let pins: Vec<Pin> = status.into_pins().into_iter().map(Pin::from).collect();
         assert_eq!(pins, decode::<PinsOf>(wire).unwrap().pins);
     }

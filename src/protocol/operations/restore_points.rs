@@ -210,6 +210,7 @@ impl RestoredPath {
         if gone > 0 {
             clauses.push(format!("the content of {} is no longer stored", files(gone)));
         }
+
         if self.unreachable_files > 0 {
             clauses.push(format!(
                 "the content of {} is on an unreachable backend ({})",

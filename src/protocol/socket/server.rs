@@ -36,6 +36,7 @@ pub fn serve(volume: &Path, handler: Arc<dyn Handler>) -> std::io::Result<()> {
     let (_dir, path) = short_path(volume)?;
     let listener = UnixListener::bind(&path)?;
     std::fs::set_permissions(&socket, std::fs::Permissions::from_mode(0o600))?;
+
     let open = Arc::new(AtomicUsize::new(0));
     Worker::new("cairn-control").run(move || {
         for stream in listener.incoming() {
@@ -44,6 +45,7 @@ pub fn serve(volume: &Path, handler: Arc<dyn Handler>) -> std::io::Result<()> {
                 open.fetch_sub(1, Ordering::AcqRel);
                 continue;
             }
+
             let handler = Arc::clone(&handler);
             let open = Arc::clone(&open);
             let counted = Arc::clone(&open);
@@ -78,6 +80,7 @@ pub(super) fn serve_connection(stream: &UnixStream, handler: &dyn Handler) -> st
             return send(stream, &Response::Error(failure));
         }
     };
+
     if request.version != VERSION {
         let text = format!(
             "protocol mismatch: the daemon uses version {VERSION} and the client uses {}; use \
@@ -86,6 +89,7 @@ pub(super) fn serve_connection(stream: &UnixStream, handler: &dyn Handler) -> st
         );
         return send(stream, &Response::Error(usage(text)));
     }
+
     let message = match Message::from_wire(request.request) {
         Ok(message) => message,
         Err(failure) => return send(stream, &Response::Error(failure)),
@@ -99,6 +103,7 @@ pub(super) fn serve_connection(stream: &UnixStream, handler: &dyn Handler) -> st
         Some(Err(failure)) => return send(stream, &Response::Error(failure)),
         None => {}
     }
+
     let client = rustix::net::sockopt::socket_peercred(stream)
         .map_or(0, |peer| peer.pid.as_raw_nonzero().get());
     let mut last = std::time::Instant::now();
@@ -111,6 +116,7 @@ pub(super) fn serve_connection(stream: &UnixStream, handler: &dyn Handler) -> st
             }
         }
     });
+
     match result {
         Ok(value) => send(stream, &Response::Ok(value)),
         Err(failure) => send(stream, &Response::Error(failure)),

@@ -143,6 +143,7 @@ impl Alarms {
             detail.clone_into(&mut alarm.detail);
             return None;
         }
+
         if self.count(kind) >= MAX_SUBJECTS && subject != OTHERS {
             let detail = format!(
                 "more than {MAX_SUBJECTS} alarms of this kind; the first one not listed: {detail}"
@@ -150,6 +151,7 @@ impl Alarms {
             let known = self.active.contains_key(&(kind, OTHERS.to_owned()));
             return if known { None } else { self.raise(kind, OTHERS, &detail, now) };
         }
+
         let alarm = Alarm {
             kind,
             subject: subject.to_owned(),
@@ -254,6 +256,7 @@ impl RateLimit {
             }
             return Some(Notice { fire: fire.clone(), held_back: 0 });
         }
+
         self.forget(now);
         if let Some(told) = self.told.get_mut(&key) {
             told.at = told.at.min(now);
@@ -263,6 +266,7 @@ impl RateLimit {
                 return None;
             }
         }
+
         let before =
             self.told.insert(key, Delivery { at: now, held_back: 0, waiting: None, holds: true });
         let held_back = before.map_or(0, |told| told.held_back);
@@ -388,6 +392,7 @@ mod tests {
         assert_eq!(raised.count(), MAX_SUBJECTS + 1);
         assert!(alarms.active().iter().any(|alarm| alarm.subject == OTHERS));
         assert_eq!(alarms.clear_others(AlarmKind::Corrupt), None);
+
         for n in 0..1000 {
             alarms.clear(AlarmKind::Corrupt, &n.to_string());
         }
@@ -424,6 +429,7 @@ mod tests {
         let told = |notice: Option<Notice>| notice.map(|n| (n.fire.cleared, n.held_back));
         assert_eq!(told(limit.offer(&fire("b", false), at(0))), Some((false, 0)));
         assert_eq!(told(limit.offer(&fire("b", true), at(60))), Some((true, 0)));
+
         for n in 2..5 {
             assert_eq!(told(limit.offer(&fire("b", false), at(n * 60))), None);
             assert_eq!(
@@ -432,6 +438,7 @@ mod tests {
                 "a suppressed alarm sends no clear notice"
             );
         }
+
         assert_eq!(
             told(limit.offer(&fire("c", false), at(300))),
             Some((false, 0)),
@@ -460,6 +467,7 @@ mod tests {
         limit.offer(&fire("b", false), at(0));
         limit.failed(&fire("b", false));
         assert!(limit.due(at(3599)).is_empty());
+
         let due = limit.due(at(3600));
         assert_eq!((due.len(), due[0].held_back), (1, 0));
         limit.failed(&due[0].fire);
@@ -468,6 +476,7 @@ mod tests {
             None,
             "an undelivered alarm sends no clear notice"
         );
+
         limit.failed(&fire("b", false));
         assert!(limit.due(at(9999)).is_empty());
     }
@@ -479,6 +488,7 @@ mod tests {
             limit.offer(&fire(&n.to_string(), false), at(n));
         }
         assert!(limit.told.len() <= MAX_TRACKED_ALARMS);
+
         for n in 0..5000 {
             limit.offer(&fire(&n.to_string(), true), at(5000));
         }

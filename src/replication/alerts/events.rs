@@ -84,6 +84,7 @@ impl EventGroup {
         if self.count as usize <= self.first.len() {
             return self.first.iter().map(|root| event(root.to_string())).collect();
         }
+
         let names: Vec<String> = self.first.iter().map(Cid::to_string).collect();
         let mut one = event(names.first().cloned().unwrap_or_default());
         one.count = self.count;
@@ -100,6 +101,7 @@ impl PendingEvents {
         for ((kind, backend), many) in std::mem::take(&mut self.many) {
             events.extend(many.into_events(kind, &backend));
         }
+
         events.sort_by_key(|event| event.at);
         if self.dropped > 0 {
             let mut overflow = EventRecord::new(now, EventKind::EventsDropped, "")
@@ -128,10 +130,12 @@ impl Inner {
                 telemetry::metrics().metadata_events_dropped.inc();
                 return;
             }
+
             waiting.urgent |= event.severity >= Severity::Notice;
             waiting.single.push(event);
             full
         };
+
         if full {
             // Alarms are not dropped; flush to make room.
             self.flush();
@@ -149,6 +153,7 @@ impl Inner {
             }
             waiting.take(self.clock.now())
         };
+
         match self.namespace.append_events(&events) {
             Ok(dropped) => {
                 self.failing.store(false, Ordering::Relaxed);
@@ -164,6 +169,7 @@ impl Inner {
         if !self.failing.swap(true, Ordering::Relaxed) {
             tracing::error!(%error, "cannot write the event log; retrying every second");
         }
+
         let mut waiting = self.waiting.lock();
         let later = std::mem::take(&mut waiting.single);
         for event in events.into_iter().chain(later) {
@@ -192,6 +198,7 @@ impl Inner {
             telemetry::metrics().alarm(label);
             EventKind::AlarmRaised
         };
+
         let now = self.clock.now();
         let mut event = EventRecord::new(now, event, subject).detail(format!("{label}: {detail}"));
         if matches!(kind, AlarmKind::BackendDown | AlarmKind::Capacity) {
@@ -324,6 +331,7 @@ impl Events {
         if cids.peek().is_none() {
             return;
         }
+
         inner.activity.note();
         let mut waiting = inner.waiting.lock();
         let many = waiting.many.entry((kind, backend.clone())).or_insert_with(|| EventGroup {
@@ -332,6 +340,7 @@ impl Events {
             first: Vec::new(),
             detail: detail.to_owned(),
         });
+
         for root in cids {
             many.count += 1;
             if many.first.len() < MAX_LISTED_CIDS {
@@ -450,6 +459,7 @@ impl OutcomeEvents<'_> {
         if self.events.0.is_none() {
             return;
         }
+
         let after = state_at(record, self.backend);
         let kind = match (before, after) {
             (
@@ -467,6 +477,7 @@ impl OutcomeEvents<'_> {
             (_, Some(CopyState::Lost)) if before != after => Some(EventKind::CopyLost),
             _ => None,
         };
+
         let was_good = matches!(before, Some(CopyState::Claimed | CopyState::Verified));
         let bad = matches!(kind, Some(EventKind::CopyCorrupt | EventKind::CopyLost));
         let last = bad && was_good && record.refs > 0 && record.good_copies().next().is_none();
@@ -481,14 +492,17 @@ impl OutcomeEvents<'_> {
                 by_kind.entry(*kind).or_default().push(root);
             }
         }
+
         for (kind, roots) in by_kind {
             self.events.emit_many(kind, self.backend, roots, "");
         }
+
         for (root, outcome) in outcomes {
             if let Outcome::Failed(reason) = outcome {
                 self.events.emit_many(EventKind::RoundFailed, self.backend, [root], reason);
             }
         }
+
         for (root, _) in self.seen.iter().filter(|(_, (_, last))| *last) {
             self.events.at_risk(root, self.backend);
         }

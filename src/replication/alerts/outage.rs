@@ -42,6 +42,7 @@ impl OutageContext<'_> {
             holders.copies.iter().any(|copy| copy.id == backend.id)
                 && self.reachable_domains(holders).len() == reachable
         };
+
         let worst = (0..self.places.all.len())
             .map(|reachable| (reachable, coverage.files(|holders| is_affected(holders, reachable))))
             .find(|(_, files)| *files > 0);
@@ -52,6 +53,7 @@ impl OutageContext<'_> {
         if reachable == 0 {
             return format!("{lead}; {files} no reachable copy.");
         }
+
         let replaceable =
             coverage.files(|holders| is_affected(holders, reachable) && self.has_spare(holders));
         let outlook = if reachable >= usize::from(self.policy.target) {
@@ -67,6 +69,7 @@ impl OutageContext<'_> {
         } else {
             "new copies wait for `cairn heal`".to_owned()
         };
+
         let copies = counted(reachable as u64, "reachable copy", "reachable copies");
         let only = if reachable < usize::from(self.policy.target) { "only " } else { "" };
         format!("{lead}; {files} {only}{copies}; {outlook}.")

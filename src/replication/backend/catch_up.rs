@@ -74,6 +74,7 @@ impl<'c> CatchUp<'c> {
             let used = page.iter().filter(|(_, record)| record.refs > 0);
             self.window.extend(used.map(|(root, _)| (*root, None)));
         }
+
         let places = shared.registry.locations();
         for (root, earlier) in std::mem::take(&mut self.window) {
             match self.advance(&root, earlier, &places)? {
@@ -81,6 +82,7 @@ impl<'c> CatchUp<'c> {
                 None => self.done += 1,
             }
         }
+
         self.replicator.flush_batches();
         shared.wake_workers();
         Ok(())
@@ -100,6 +102,7 @@ impl<'c> CatchUp<'c> {
         if matches!(need, Need::Nothing) {
             return Ok(None);
         }
+
         let row = shared.namespace.queue_row(root)?;
         let attempts =
             row.as_ref().and_then(|row| row.tried(self.id)).map_or(0, |one| one.attempts);
@@ -111,6 +114,7 @@ impl<'c> CatchUp<'c> {
             }
             return Ok(None);
         }
+
         if matches!(need, Need::ReadBack) {
             let ids = std::slice::from_ref(self.id);
             // If the content is busy or the queue is full, the next step asks again.
@@ -134,6 +138,7 @@ impl<'c> CatchUp<'c> {
             let is_due = is_read && copy.state == CopyState::Claimed;
             return if is_due { Need::ReadBack } else { Need::Nothing };
         }
+
         let is_wanted = (places.complete.contains(&number) || matches!(plan, Plan::Stuck(_)))
             && !backend.draining
             && !machine.policy_of(record).exclude.contains(self.id);

@@ -143,9 +143,11 @@ impl Entry {
         {
             voter.bind(*term);
         }
+
         let closed = Arc::clone(&self.closed);
         self.confirms_slowly =
             kind_named(backend.kind()).is_some_and(|kind| !kind.confirmation_time.is_zero());
+
         // Three quarters of the calls that the backend's limiter admits.
         let prefetches = backend.capabilities().parallel_puts.max(1) * 3 / 2;
         self.prefetch_permits = Arc::new(Semaphore::new(prefetches));

@@ -94,6 +94,7 @@ impl LocalBackend {
                 return Err(BackendError::new(ErrorKind::Invalid, message));
             }
         };
+
         let limit = limit.clamp(1, PAGE_MAX);
         let blocks = self.store.list(after.as_ref(), limit).map_err(of_store)?;
         let next = (blocks.len() == limit).then(|| blocks.last().map(|(cid, _)| cid.to_string()));
@@ -130,6 +131,7 @@ impl LocalBackend {
             let bytes = std::fs::read(entry.path()).map_err(fail)?;
             found.push((name, check::name_value(&bytes)));
         }
+
         found.sort();
         Ok(found)
     }

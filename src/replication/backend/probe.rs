@@ -32,6 +32,7 @@ pub(crate) fn start(shared: &Arc<Shared>, shutdown: Shutdown) -> Result<(), Repl
             if shared.registry.follow_timetables() {
                 shared.scheduler.notify();
             }
+
             let all =
                 last_probe.is_none_or(|at| at.elapsed() >= shared.machine.options().probe_interval);
             let resting = shared.registry.activity().is_idle()
@@ -42,6 +43,7 @@ pub(crate) fn start(shared: &Arc<Shared>, shutdown: Shutdown) -> Result<(), Repl
                     fully_probed = shared.clock.now();
                 }
             }
+
             for (spec, backend) in shared.registry.to_probe(all) {
                 let light = resting && allows_light_probe(&shared, &spec.id);
                 if (all || !light) && under_way.lock().insert(spec.id.clone()) {
@@ -56,6 +58,7 @@ pub(crate) fn start(shared: &Arc<Shared>, shutdown: Shutdown) -> Result<(), Repl
                     });
                 }
             }
+
             if wait_for_next_round(&shared, &shutdown) {
                 shared.stop();
                 return;
@@ -111,6 +114,7 @@ async fn probe(
     {
         return shared.registry.set_usage(&spec.id, usage);
     }
+
     let start = Instant::now();
     match backend.probe().await {
         Ok(()) => {

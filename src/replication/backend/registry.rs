@@ -385,6 +385,7 @@ impl Registry {
                 downloads: Arc::clone(&entry.downloads),
                 busy: Arc::clone(&entry.busy),
             };
+
             let facts = (
                 health.trust(now),
                 holds.unwrap_or(Holds::Claimed),
@@ -394,6 +395,7 @@ impl Registry {
             );
             (health.state != BackendState::Down).then_some((place, facts))
         };
+
         let mut open: Vec<_> = entries.iter().filter_map(source).collect();
         drop((entries, backend_table));
         let mut sources: Vec<Source<'_>> = open
@@ -408,6 +410,7 @@ impl Registry {
                 price: *price,
             })
             .collect();
+
         order(&mut sources, bytes, by_cost);
         let places: BTreeMap<BackendId, usize> =
             sources.iter().enumerate().map(|(n, source)| (source.id.clone(), n)).collect();
@@ -621,13 +624,16 @@ impl Registry {
             }
             backend_table.reached(id, now)
         };
+
         let after = backend_table.get(id).map(|member| member.health.state);
         if after != before {
             self.activity.note();
         }
+
         if after != Some(BackendState::Down) && entry.down.is_cancelled() {
             entry.down = Cancel::default();
         }
+
         if back {
             tracing::info!(backend = %id, "backend is back");
         }
@@ -698,6 +704,7 @@ impl Registry {
             self.clock.now(),
         );
         drop(entries);
+
         self.activity.note();
         if let Some(backend) = backend {
             last_use(&backend);
@@ -769,20 +776,24 @@ impl Registry {
             if !is_absent && backend_table.get(id).is_some_and(Member::is_absent) {
                 return;
             }
+
             backend_table.failed(id, error, now);
             if is_absent {
                 entry.note_cause(error, &mut backend_table, now);
             }
+
             if unread {
                 backend_table.unread(id, now);
             }
         }
+
         let after = self.state(id);
         if after == Some(BackendState::Down) {
             entry.down.cancel();
         } else if entry.down.is_cancelled() {
             entry.down = Cancel::default();
         }
+
         if after != before {
             self.activity.note();
             tracing::warn!(backend = %id, state = ?after, error = %error, "backend changed state");

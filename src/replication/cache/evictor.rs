@@ -228,6 +228,7 @@ impl Evictor {
             self.settle(CacheState { stuck: false, ..self.state() });
             return Ok(Some(Evicted::default()));
         }
+
         let done = self.evict_among(None, wanted)?;
         self.settle(done.map_or(CacheState { stuck: true, ..self.state() }, |(_, state)| state));
         Ok(done.map(|(evicted, _)| evicted))
@@ -269,6 +270,7 @@ impl Evictor {
         if roots.is_empty() || !shared.registry.is_local_cache() {
             return Ok(());
         }
+
         let _exclusive = self.suspended.lock();
         self.store.sync_kept()?;
         let mut left = Vec::from_iter(self.on_backends(roots)?);
@@ -289,11 +291,13 @@ impl Evictor {
                 victims
                     .extend(held.nodes.iter().map(|(_, id)| *id).filter(|id| !kept.contains(id)));
             }
+
             let report = self.collect(collection, &|id| !victims.contains(id))?;
             if !report.more && (left.is_empty() || report.blocks_removed == 0) {
                 break;
             }
         }
+
         Ok(())
     }
 
@@ -341,20 +345,24 @@ impl Evictor {
                 .into_iter()
                 .try_for_each(|result| result.map(drop))?;
             self.store.sync_kept()?;
+
             let mut missing = 0;
             for root in std::mem::take(&mut left) {
                 let held = self.held(&root)?;
                 missing += held.missing.len();
                 left.extend((!held.missing.is_empty()).then_some(root));
             }
+
             if left.is_empty() {
                 return Ok(());
             }
             attempts = if missing < least_missing { 0 } else { attempts + 1 };
             least_missing = least_missing.min(missing);
+
             // A volume that is not mounted has no eviction thread.
             self.pass()?;
         }
+
         Err(StoreError::NoSpace.into())
     }
 
@@ -366,15 +374,18 @@ impl Evictor {
         wanted: u64,
     ) -> Result<Option<(Evicted, CacheState)>> {
         self.store.sync_kept()?;
+
         // The collection's guard protects everything written from here on.
         let Some(collection) = self.store.begin_collection() else { return Ok(None) };
         failpoint::reach("replication.evict.begun");
         let survey = self.survey(only)?;
+
         // A user's request and a writer that is short of disk come before any readahead.
         let is_urgent = only.is_some() || self.store.has_waiting_writer();
         let spared = (!is_urgent).then(|| self.store.upcoming_leaves());
         let mut chosen = self.choose(&survey, spared.as_ref(), wanted)?;
         let mut report = CollectReport::default();
+
         // A follower has no data of its own, and no other collector for the blocks of deleted files.
         let is_following = self.shared.registry.is_following();
         if !chosen.victims.is_empty() || is_following {
@@ -386,18 +397,21 @@ impl Evictor {
                     self.mark_content(&mut mark, refused, true)?;
                 }
             }
+
             chosen.victims.retain(|id| !mark.contains(id));
             let is_kept = |id: &Cid| {
                 if is_following { mark.contains(id) } else { !chosen.victims.contains(id) }
             };
             report = self.collect(collection, &is_kept)?;
         }
+
         telemetry::metrics().store_cache_evicted_bytes.inc_by(report.bytes_removed);
         *self.whole.lock() = chosen.partly && report.bytes_removed < chosen.bytes / 2;
         let left = wanted.saturating_sub(report.bytes_freed);
         if left > 0 {
             self.ask_for_proofs(&[chosen.unproven, survey.unproven].concat(), left)?;
         }
+
         let gone = report.blocks_removed > 0 || report.segments_removed > 0;
         let evicted = Evicted {
             wanted,
@@ -421,6 +435,7 @@ impl Evictor {
         let mut busy: HashSet<Cid> = machine.queues().lock().all_in_hand().into_iter().collect();
         let staged = self.shared.namespace.staged()?;
         busy.extend(staged.into_iter().filter_map(|(_, staged)| staged.base));
+
         let mut clean = LruHeap::new(ROOTS_MAX);
         let mut unproven = LruHeap::new(VERIFICATIONS_MAX);
         let mut state = CacheState { at_s: moment.now.seconds, ..CacheState::default() };
@@ -429,12 +444,14 @@ impl Evictor {
             only.is_some_and(|only| !only.contains(root))
                 || kept.as_ref().is_some_and(|kept| kept.contains(root))
         };
+
         let mut downloaded = HashSet::new();
         let mut outcome = Ok(());
         self.shared.namespace.each_content(&mut |root, record| {
             if record.refs == 0 || inline_block(root).is_some() || is_spared(root) {
                 return ControlFlow::Continue(());
             }
+
             let last_used_us = match self.store.last_used(root) {
                 Ok(Some(last)) => last,
                 Ok(None) => return ControlFlow::Continue(()),
@@ -443,6 +460,7 @@ impl Evictor {
                     return ControlFlow::Break(());
                 }
             };
+
             let policy = machine.policy_of(record);
             let aged = LruEntry { last_used_us, root: *root };
             let bytes = record.stored_bytes();
@@ -469,6 +487,7 @@ impl Evictor {
                     unproven.offer(aged);
                 }
             }
+
             if self.shared.is_stopped() {
                 outcome = Err(ReplicationError::ShuttingDown);
                 return ControlFlow::Break(());
@@ -526,6 +545,7 @@ impl Evictor {
                 chosen.victims.extend(held.leaves.iter().chain(&held.nodes).map(|(_, id)| *id));
                 continue;
             }
+
             held.leaves.sort_by_key(|(place, _)| (place.segment, place.offset));
             for (place, id) in held.leaves.into_iter().take(room) {
                 if chosen.bytes >= wanted {
@@ -537,6 +557,7 @@ impl Evictor {
             chosen.partly = true;
             break;
         }
+
         Ok(chosen)
     }
 
@@ -569,6 +590,7 @@ impl Evictor {
                 held.leaves.push((place, id));
             }
         }
+
         Ok(held)
     }
 
@@ -582,6 +604,7 @@ impl Evictor {
                 self.mark_content(&mut mark, &base, true)?;
             }
         }
+
         let is_writer = !self.shared.registry.is_following();
         let mut outcome = Ok(());
         namespace.each_content(&mut |root, record| {
@@ -594,11 +617,13 @@ impl Evictor {
                 // Local garbage collection keeps such a content if a restore point needs it.
                 outcome = self.mark_local_blocks(&mut mark, root);
             }
+
             if outcome.is_ok() && self.shared.is_stopped() {
                 outcome = Err(ReplicationError::ShuttingDown);
             }
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
+
         outcome?;
         Ok(mark)
     }
@@ -651,6 +676,7 @@ impl Evictor {
             }
             confirmed.insert(*root, Vec::new());
         }
+
         for (id, asked) in witnesses {
             let Some((backend, down)) = shared.registry.get_with_cancel(&id) else { continue };
             let calls = shared.calls.until(down);
@@ -666,6 +692,7 @@ impl Evictor {
                     }
                     Err(_) => break,
                 };
+
                 for (root, answer) in some.iter().zip(answers) {
                     if let (Presence::Present(_), Some(by)) = (answer, confirmed.get_mut(root)) {
                         by.push(id.clone());
@@ -673,6 +700,7 @@ impl Evictor {
                 }
             }
         }
+
         Ok(confirmed)
     }
 
@@ -684,6 +712,7 @@ impl Evictor {
             if bytes >= wanted {
                 break;
             }
+
             let Some(record) = shared.namespace.content(root)?.filter(|record| record.refs > 0)
             else {
                 continue;
@@ -693,6 +722,7 @@ impl Evictor {
                 shared.machine.verify_for_eviction(root, &record);
             }
         }
+
         shared.wake_workers();
         Ok(())
     }

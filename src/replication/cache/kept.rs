@@ -37,6 +37,7 @@ impl KeptPaths {
         if self.0.is_empty() {
             return Ok(None);
         }
+
         let roots =
             MarkSet::new(namespace.stats().pins.saturating_mul(FILTER_FACTOR), FILTER_BYTES);
         for top in &self.0 {

@@ -190,6 +190,7 @@ impl Checkpointer {
             recovered: None,
             events: Events::default(),
         };
+
         Self::start_session(
             namespace,
             registry,
@@ -226,22 +227,27 @@ impl Checkpointer {
             suspended: registry.is_following(),
             ..State::default()
         };
+
         if let Some((manifest, id)) = newest_local(&options.dir)? {
             state.manifest = Some(Arc::new(manifest));
             state.manifest_cid = Some(id);
         }
+
         for spec in registry.specs() {
             let note = BackendNote::load(&namespace, &spec.id)?;
             registry.expect_marker(&spec.id, note.marker);
             state.peers.insert(spec.id, Peer { note, ..Peer::default() });
         }
+
         if registry.access() == BackendAccess::Write {
             namespace.marks.anchor_log()?;
         }
+
         if registry.access() == BackendAccess::Write && !registry.is_empty() {
             namespace.notes.write(&Note::LastSession, &session.ownership.session())?;
             namespace.engine().persist()?;
         }
+
         namespace.journal.start_journal(options.writer.stream(), state.floor);
         registry.set_ownership(Arc::clone(&session.ownership));
         let checkpointer = Arc::new(Self {
@@ -263,6 +269,7 @@ impl Checkpointer {
         if checkpointer.registry.is_passive() {
             return Ok(checkpointer);
         }
+
         let ticker = Arc::clone(&checkpointer);
         Worker::new("cairn-checkpoint").run(move || ticker.tick())?;
         checkpointer.serve_backends();
@@ -299,6 +306,7 @@ impl Checkpointer {
                 self.notify();
                 return;
             }
+
             self.serve_backends();
             let base = {
                 let mut state = self.state.lock();
@@ -307,6 +315,7 @@ impl Checkpointer {
                 state.required = state.required.max(changed);
                 state.inherited
             };
+
             let synced =
                 self.local_syncs.load(Ordering::Acquire) > self.state.lock().local_syncs_written;
             match self.has_changes().map(|marks| marks || base || synced) {
@@ -449,6 +458,7 @@ impl Checkpointer {
         self.namespace.engine().persist()?;
         let sequence = self.write_shared(base)?;
         self.note_awaited(sequence);
+
         let start = Instant::now();
         let mut state = self.state.lock();
         while start.elapsed() < most && self.registry.access() == BackendAccess::Write {
@@ -545,6 +555,7 @@ impl Checkpointer {
             BackendAccess::Read => peer.note.covers >= manifest.sequence,
             BackendAccess::Fenced => false,
         });
+
         let places: Vec<_> = here.into_iter().chain(holders.map(|(id, _)| id.clone())).collect();
         CheckpointStatus {
             sequence: manifest.sequence,
@@ -580,6 +591,7 @@ impl Checkpointer {
                 self.changed.wait(&mut state);
                 continue;
             }
+
             state.running = true;
             state.begun += 1;
             let number = state.begun;
@@ -591,6 +603,7 @@ impl Checkpointer {
             let sequence = newest.max(state.floor) + 1;
             let local_syncs = self.local_syncs.load(Ordering::Acquire);
             drop(state);
+
             let result = self.write(previous.as_deref(), need_base, sequence, policy, definitions);
             state = self.state.lock();
             state.running = false;
@@ -603,6 +616,7 @@ impl Checkpointer {
                         state.required = state.required.max(change.map_or(0, |last| last.sequence));
                         state.local_syncs_written = local_syncs;
                     }
+
                     if let Some((manifest, id)) = written {
                         if manifest.base.sequence == manifest.sequence {
                             (state.base_written, state.inherited) = (Some(Instant::now()), false);

@@ -36,6 +36,7 @@ impl EarlierDeltas {
             }
             merged.add(&path)?;
         }
+
         Ok(Self { kept: kept.to_vec(), merged })
     }
 }
@@ -63,6 +64,7 @@ mod tests {
     fn a_day_of_small_changes_needs_few_files_and_bytes() {
         const OVERHEAD: u64 = 16_000;
         const ROW: u64 = 100;
+
         let mut deltas: Vec<FileEntry> = Vec::new();
         let mut uploaded = 0;
         for sequence in 0..2880 {

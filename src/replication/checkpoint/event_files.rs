@@ -73,6 +73,7 @@ impl EventFiles {
         if self.registry.write_refusal().is_some() {
             return;
         }
+
         let files = log.files();
         let ids: Vec<BackendId> = self.registry.specs().into_iter().map(|spec| spec.id).collect();
         self.state.lock().retain(|id, _| ids.contains(id));
@@ -86,6 +87,7 @@ impl EventFiles {
             if backend.capabilities().read_only || self.shutdown.is_triggered() {
                 continue;
             }
+
             let tracker = self.registry.tracker(&id);
             let _upload = tracker.as_ref().map(|tracker| tracker.upload());
             let known = match self.upload_to(&backend, log.dir(), &files) {
@@ -118,15 +120,18 @@ impl EventFiles {
             if self.shutdown.is_triggered() {
                 return Err(ReplicationError::ShuttingDown);
             }
+
             let path = dir.join(file.name());
             if let Err(error) = check_event_file(&path) {
                 // The file has just expired, or it is damaged and must not be replicated.
                 tracing::warn!(%error, "cannot read an event file; skipping its upload");
                 continue;
             }
+
             let root = upload(&self.bridge, backend, &path)?;
             self.call(backend.put_name(&name, &root))?;
         }
+
         // Files older than the oldest local one have expired by age or size.
         let Some(first) = files.first().map(|file| file.first) else { return Ok(()) };
         let old = |name: &str| file_of(&self.volume, name).is_some_and(|file| file.last < first);
@@ -158,6 +163,7 @@ pub fn recover_events(
         tracing::warn!(%error, "cannot list the backend's event files; recovering without them");
         Vec::new()
     });
+
     for (name, root) in names {
         let Some(file) = file_of(&manifest.volume, &name) else { continue };
         match download(&source, &root, dir, &file) {
@@ -167,6 +173,7 @@ pub fn recover_events(
             }
         }
     }
+
     load_checkpoint_events(manifest, checkpoints, sealed, namespace)
 }
 
@@ -217,6 +224,7 @@ pub fn repair_event_file(
             Err(error) => last = Some(error),
         }
     }
+
     Err(last.unwrap_or_else(|| missing(file)))
 }
 
@@ -234,6 +242,7 @@ fn download(source: &Source<'_>, root: &Cid, dir: &Path, file: &EventFile) -> Re
         return Err(error.into());
     }
     fs::rename(&temporary, &path)?;
+
     // Sync the directory to make the rename durable.
     fs::File::open(dir)?.sync_all()?;
     Ok(())

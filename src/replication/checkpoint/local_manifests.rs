@@ -30,6 +30,7 @@ pub(crate) fn newest_local(dir: &Path) -> Result<Option<(Manifest, Cid)>> {
                 if whole {
                     return Ok(Some((manifest, cid::of_raw(&bytes))));
                 }
+
                 tracing::warn!(path = %path.display(), "a local checkpoint is incomplete; the next one will be a full base");
                 let hollow = Manifest {
                     sequence: manifest.sequence.max(damaged.unwrap_or(0)),
@@ -46,6 +47,7 @@ pub(crate) fn newest_local(dir: &Path) -> Result<Option<(Manifest, Cid)>> {
             }
         }
     }
+
     Ok(None)
 }
 
@@ -128,6 +130,7 @@ pub(crate) fn remove_before(dir: &Path, sequence: u64) {
         if number_of(&path).is_none_or(|number| number >= sequence) {
             continue;
         }
+
         let removed =
             if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         if let Err(error) = removed {
@@ -148,6 +151,7 @@ pub(super) fn remove_merged(dir: &Path, newest: &Manifest) {
         .filter_map(|path| Some((number_of(&path)?, path)))
         .collect();
     files.sort_unstable();
+
     for (_, path) in files.iter().rev().skip(KEPT_FILES) {
         if let Err(error) = fs::remove_file(path) {
             tracing::warn!(%error, path = %path.display(), "cannot remove an old checkpoint");

@@ -78,6 +78,7 @@ impl RemoteChecks {
         if !asks {
             return false;
         }
+
         let source = Source { backend: &backend, bridge };
         let whole = has(&source, manifest, manifest_cid).and_then(|there| {
             Ok(there && (!reads || read_back(&source, manifest, manifest_cid)? == 0))
@@ -91,6 +92,7 @@ impl RemoteChecks {
                             plus(now, if whole { READ_BACK_INTERVAL } else { READ_BACK_RETRY });
                     }
                 }
+
                 if !whole {
                     tracing::warn!(backend = %id, "the backend's checkpoint is incomplete; uploading it again");
                 }
@@ -206,5 +208,6 @@ pub(crate) fn read_back(
             Err(error) => return Err(error),
         }
     }
+
     Ok(bad)
 }

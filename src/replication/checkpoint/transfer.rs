@@ -36,6 +36,7 @@ pub(crate) fn upload_missing(
     if path.metadata()?.len() <= u64::from(Profile::UNIXFS_V1_2025.chunk_size) {
         return upload(bridge, backend, path);
     }
+
     upload_with(bridge, path, async |batch| {
         let cids: Vec<Cid> = batch.iter().map(|block| block.cid).collect();
         let found = backend.presence_for_upload(&cids).await?;
@@ -63,6 +64,7 @@ pub(crate) fn upload_second_copies(
             due.push(block.clone());
         }
     };
+
     let put = async |least_bytes: usize| {
         let bytes: usize = due.lock().iter().map(|block| block.data.len()).sum();
         if bytes < least_bytes {
@@ -112,6 +114,7 @@ fn upload_with(
             ContentError::Io(std::io::Error::other("stopped"))
         })
     };
+
     let profile = &Profile::UNIXFS_V1_2025;
     let walked = import_file(profile, &mut File::open(path)?, &mut |id, data| {
         if id.codec() == cid::DAG_PB && !batch.is_empty() {
@@ -126,6 +129,7 @@ fn upload_with(
         }
         Ok(link.cid)
     });
+
     match (failure, walked) {
         (Some(error), _) => Err(error.into()),
         (None, Ok(root)) => Ok(root),
@@ -213,6 +217,7 @@ impl Source<'_> {
                 answer => return answer,
             }
         }
+
         match self.read(id) {
             Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Corrupt => {
                 self.other_copy(id)?.ok_or_else(|| error.into())
@@ -250,6 +255,7 @@ impl Source<'_> {
                 ContentError::Missing(*id)
             })
         };
+
         let mut out = File::create(to)?;
         let copied = leaves(&link, 0..size, &mut |id| block(id), &mut |leaf| {
             out.write_all(&block(&leaf.cid)?).map_err(ContentError::Io)

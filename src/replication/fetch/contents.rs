@@ -27,6 +27,7 @@ pub(crate) fn fetch_each(shared: &Arc<Shared>, roots: &[Cid], cancel: &Cancel) -
         next: AtomicUsize::new(0),
         cancel: cancel.clone(),
     });
+
     let mut threads = Vec::new();
     for _ in 1..roots.len().min(MAX_CONCURRENT_CONTENTS) {
         let batch = Arc::clone(&batch);
@@ -38,6 +39,7 @@ pub(crate) fn fetch_each(shared: &Arc<Shared>, roots: &[Cid], cancel: &Cancel) -
             }
         }
     }
+
     let mut results = batch.fetch_remaining(shared);
     // Join all threads before propagating the panic of one.
     let joined: Vec<_> = threads.into_iter().map(JoinHandle::join).collect();
@@ -102,9 +104,11 @@ fn fetch_all(shared: &Shared, root: &Cid, cancel: &Cancel) -> Result<u64> {
             Ok(())
         },
     );
+
     if is_stopped() {
         return Err(ReplicationError::ShuttingDown);
     }
+
     match (failure, walked) {
         (Some(error), _) => Err(error),
         (None, Err(error)) => Err(ReplicationError::Io(std::io::Error::other(error))),

@@ -291,6 +291,7 @@ impl Fetcher {
         if self.flights.lock().contains_key(&wanted.cid) {
             return true;
         }
+
         let mut permits = Vec::with_capacity(2);
         let most = permits_for(Block::MAX_LEN as u64);
         for from in
@@ -300,10 +301,12 @@ impl Fetcher {
             let Ok(turn) = Arc::clone(from).try_acquire_many_owned(count) else { return false };
             permits.push(turn);
         }
+
         // A block that cannot be stored would be downloaded twice.
         if self.calls.stop.is_cancelled() || !self.store.has_room(wanted.bytes) {
             return false;
         }
+
         self.run_flight(wanted.clone(), permits, false);
         telemetry::metrics().replication_blocks_ahead.inc();
         true
@@ -337,6 +340,7 @@ impl Fetcher {
                     answer: Err("the read was interrupted".to_owned()),
                     permits,
                 };
+
                 let flight = none.insert(Flight { landed, early, urgent }).clone();
                 self.calls.bridge.spawn(run_flight(guard, told));
                 flight
@@ -355,6 +359,7 @@ impl Fetcher {
         if inline_block(root).is_none() && !self.store.contains(root)? {
             return Ok((false, 0));
         }
+
         let mut bytes = 0;
         let mut failure = None;
         let mut met = VisitedBlocks::default();
@@ -371,6 +376,7 @@ impl Fetcher {
                     Ok(None) => self.replace(id),
                     Err(error) => Err(error),
                 };
+
                 match data {
                     Ok(data) => {
                         bytes += data.len() as u64;
@@ -384,9 +390,11 @@ impl Fetcher {
             },
             &mut |_, _| Ok(()),
         );
+
         if self.calls.stop.is_cancelled() {
             return Err(ReplicationError::ShuttingDown);
         }
+
         match (failure, walked) {
             (Some(error), _) => Err(error),
             (None, Ok(())) => self.local_writer.settle().map(|()| (true, bytes)),
@@ -410,6 +418,7 @@ impl Fetcher {
     ) -> FetchResult {
         let wanted = &flight.wanted;
         let is_prefetch = !flight.permits.is_empty();
+
         // An earlier download may have completed since the caller's local lookup. Only then is a
         // thread needed; otherwise neighbouring leaves stay together, and share a request.
         let mut rotten = false;
@@ -424,6 +433,7 @@ impl Fetcher {
                 _ => {}
             }
         }
+
         let outcome = tokio::select! {
             biased;
             () = self.calls.stop.cancelled() => return Err("the volume is being unmounted".to_owned()),
@@ -432,6 +442,7 @@ impl Fetcher {
         let ReadOutcome { answer, wrong, memory } = outcome;
         let data = answer?;
         telemetry::metrics().replication_blocks_fetched.inc();
+
         // A reader waits for the repair of a corrupt copy, and for memory that no budget covers.
         if !rotten
             && (is_prefetch || memory.is_some())
@@ -440,9 +451,11 @@ impl Fetcher {
         {
             flight.early.send_replace(Some(data.clone()));
         }
+
         let block = Block { cid: wanted.cid, data: data.clone() };
         self.local_writer.store_verified(block.clone()).await;
         drop(memory);
+
         if rotten {
             let store = Arc::clone(&self.store);
             let events = self.events.clone();
@@ -459,6 +472,7 @@ impl Fetcher {
                 }
             });
         }
+
         for place in wrong {
             let repairing = self.repair(place, block.clone());
             self.calls.bridge.spawn(repairing);
@@ -492,6 +506,7 @@ impl Fetcher {
             let mut places =
                 self.registry.sources(wanted.bytes, whereabouts, strategy == Strategy::Cost);
             prefer_own_store(&self.registry, &mut places);
+
             let mut outcome =
                 HedgedRead::new(self, wanted, is_prefetch, urgent.clone()).run(places).await;
             // A failover rolls back data that is on no backend, so no peer may show it.
@@ -503,6 +518,7 @@ impl Fetcher {
             {
                 outcome.answer = Ok(data);
             }
+
             let may_arrive = whereabouts.is_uploading() && *urgent.borrow();
             if outcome.answer.is_ok() || !may_arrive {
                 return outcome;
@@ -589,6 +605,7 @@ async fn replace(
         Err(error) if matches!(error.kind, ErrorKind::Corrupt | ErrorKind::NotFound) => {}
         Err(error) => return Err(error.into()),
     }
+
     let Some(fence) = fence else { return Ok(RepairOutcome::NotOurs) };
     let with = bridge.clone();
     let id = id.clone();
@@ -598,6 +615,7 @@ async fn replace(
     if !claim.await.map_err(|error| ReplicationError::Io(std::io::Error::other(error)))?? {
         return Ok(RepairOutcome::NotOurs);
     }
+
     discard_damaged(&**backend, &block.cid).await?;
     backend.put(block).await?;
     Ok(RepairOutcome::Replaced)

@@ -79,6 +79,7 @@ async fn request(
     let answer = source.backend.get_with_neighbours(&wanted.cid).await;
     let took = start.elapsed();
     drop(busy);
+
     if answer.is_ok() {
         slot.complete();
     }
@@ -121,6 +122,7 @@ impl<'r> HedgedRead<'r> {
         let mut urgent = self.urgent.clone();
         let budget = (!self.is_prefetch).then_some(&self.fetcher.demand_budget);
         self.fetcher.hedges.earn();
+
         loop {
             if outstanding.is_empty() {
                 let Some(source) = waiting.next() else { break };
@@ -132,6 +134,7 @@ impl<'r> HedgedRead<'r> {
                 }
                 outstanding.push(request(self.note_request(source), self.wanted, slot, budget));
             }
+
             let Some(last) = self.pending.last() else { break };
             let late_at = last.since + last.source.hedge_after;
             let hangs_at = last.since + last.source.patience;
@@ -162,9 +165,11 @@ impl<'r> HedgedRead<'r> {
                     continue;
                 }
             };
+
             let Response { source, answer, took, memory } = answered;
             // The backend can serve the next prefetch while this one is verified.
             drop(permit.take());
+
             let earlier = self.answered(&source);
             if let Some(data) = self.check_response(source, answer, took).await {
                 if hedges > 0 && earlier {
@@ -177,9 +182,11 @@ impl<'r> HedgedRead<'r> {
                 return ReadOutcome { answer: Ok(data), wrong: self.wrong, memory };
             }
         }
+
         if self.tried.is_empty() {
             self.tried.push_str("no other backend is reachable");
         }
+
         let tried = self.tried.trim_end_matches("; ").to_owned();
         ReadOutcome { answer: Err(tried), wrong: self.wrong, memory: None }
     }
@@ -242,6 +249,7 @@ impl<'r> HedgedRead<'r> {
                 (error.message, error.kind == ErrorKind::Corrupt)
             }
         };
+
         // Writing to a String cannot fail.
         write!(self.tried, "{}: {reason}; ", source.id).unwrap_or_default();
         if wrong {

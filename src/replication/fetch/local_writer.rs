@@ -96,6 +96,7 @@ impl LocalWriter {
                 }
                 state.newest
             };
+
             if let Err(error) = self.store.sync(newest) {
                 tracing::warn!(%error, "cannot flush downloaded blocks; the backends still hold them");
             }

@@ -16,6 +16,7 @@ pub(super) fn fetch_neighbours(shared: &Shared, root: &Cid) -> Result<(), Replic
     if fetcher.is_here(root)? {
         return Ok(());
     }
+
     let whereabouts = shared.replica_locations(root)?;
     let by_cost = whereabouts.strategy() == Some(Strategy::Cost);
     let sources = shared.registry.sources(TYPICAL_BYTES, &whereabouts, by_cost);
@@ -27,6 +28,7 @@ pub(super) fn fetch_neighbours(shared: &Shared, root: &Cid) -> Result<(), Replic
     if fetcher.is_here(root)? || !fetcher.has_room(TYPICAL_BYTES) {
         return Ok(());
     }
+
     // The download of each file reports an index that cannot be read.
     let is_missing = |block: &Cid| fetcher.is_here(block).is_ok_and(|is_here| !is_here);
     let blocks = shared.calls.until(down).wait(async {
@@ -37,6 +39,7 @@ pub(super) fn fetch_neighbours(shared: &Shared, root: &Cid) -> Result<(), Replic
     if let Err(ReplicationError::Backend(error)) = &blocks {
         shared.registry.failed(id, error);
     }
+
     for block in blocks?.iter().filter(|block| fetcher.local_writer.store_if_intact(block)) {
         telemetry::metrics().replication_blocks_fetched.inc();
         shared.registry.count_read(id, block.data.len() as u64);

@@ -51,6 +51,7 @@ impl<'f> DagPrefetcher<'f> {
                 self.nodes.pop();
                 continue;
             };
+
             if !self.sent.contains(&id) && !self.fetcher.is_here(&id)? {
                 let mut wanted = self.wanted(&id);
                 wanted.bytes = len.unwrap_or(wanted.bytes);
@@ -60,10 +61,12 @@ impl<'f> DagPrefetcher<'f> {
                 }
                 self.sent.insert(id);
             }
+
             if let Some(children) = self.nodes.last_mut() {
                 children.next();
             }
         }
+
         Ok(())
     }
 }

@@ -54,6 +54,7 @@ impl Verifier {
         } else {
             self.enqueue(request, in_flight, batch_len);
         }
+
         verdict.await.unwrap_or_else(|error| {
             tracing::warn!(%error, %cid, "cannot verify a downloaded block; discarding it");
             false
@@ -85,11 +86,13 @@ impl Verifier {
             state.threads -= 1;
             return None;
         }
+
         let deadline = Instant::now() + BATCH_DELAY;
         state.is_gathering = true;
         while state.queue.len() < batch_len.min(state.in_flight)
             && !self.arrived.wait_until(&mut state, deadline).timed_out()
         {}
+
         state.is_gathering = false;
         let len = state.queue.len().min(batch_len);
         Some(state.queue.drain(..len).collect())
@@ -121,6 +124,7 @@ mod tests {
             let cid = cid::of_raw(&data[usize::from(is_damaged(n))..]);
             Block { cid, data: data.into() }
         };
+
         // The last batch never fills, because fewer blocks arrive than are in flight.
         let verdicts =
             bridge.block_on(join_all((0..90).map(|n| verifier.is_intact(block(n), 100))));

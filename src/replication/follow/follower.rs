@@ -163,6 +163,7 @@ impl Follower {
             }
             None => namespace.notes.remove(&[Note::FollowedManifest])?,
         }
+
         let record = loaded.map_or(0, |head| position_of(&head.manifest));
         namespace.notes.write(&Note::Following, &record)?;
         namespace.engine().persist()
@@ -181,6 +182,7 @@ impl Follower {
             problem: Some("no backend has been read yet".to_owned()),
             current_at: None,
         };
+
         let spool = RecordSpool::open(&folder(checkpoints).join("records"))?;
         let files = patched_files(&namespace, &spool, &PatchedFiles::new())?;
         Ok(Self {
@@ -259,6 +261,7 @@ impl Follower {
         {
             return Ok(true);
         }
+
         let started = Instant::now();
         let outcome = self.update_locked(&mut tail, poll);
         let mut progress = self.progress.lock();
@@ -266,6 +269,7 @@ impl Follower {
             Ok(problem) => problem.map(str::to_owned),
             Err(error) => Some(error.to_string()),
         };
+
         if progress.problem.is_none() {
             progress.current_at = Some(started);
         }
@@ -298,12 +302,14 @@ impl Follower {
         if tail.is_finished {
             return Ok(Some("this node is becoming the writer"));
         }
+
         let sources = self.read_backends(tail, poll)?;
         if poll.is_final {
             for record in self.received.lock().all() {
                 self.spool.lock().insert(&record.read()?, false)?;
             }
         }
+
         let now = self.progress();
         let newer = tail.next_head(now.head.as_ref(), poll);
         let watermark = poll.scope.watermark();
@@ -315,6 +321,7 @@ impl Follower {
         if !is_same_writer {
             tail.owners = Owners::default();
         }
+
         let is_replaced = match watermark {
             Some(mark) => mark.checkpoint == 0 || mark.stream != head.manifest.writer.stream(),
             None => tail.is_writer_replaced(),
@@ -324,6 +331,7 @@ impl Follower {
                 "the writer was replaced, and its successor has published nothing yet",
             ));
         }
+
         let from = if newer.is_some() { position_of(&head.manifest) } else { now.record };
         let shown = if is_same_writer { now.record } else { 0 };
         let last = watermark.map_or(u64::MAX, |mark| mark.record.max(shown));
@@ -332,6 +340,7 @@ impl Follower {
         if loses_records && !poll.is_final {
             return Ok(Some("journal records are missing"));
         }
+
         if newer.is_some() || record != now.record || lacks_patches(&tail.files) {
             let mut update = TreeUpdate { base: None, rows: RowSet::default(), notes: Vec::new() };
             let base = self.checkpoints.join(format!("base-{:012}", head.manifest.base.sequence));
@@ -350,23 +359,27 @@ impl Follower {
                     );
                     tail.prefetch.finish();
                 }
+
                 update.base = known.is_none().then_some(&base);
                 self.read_checkpoint(&head.manifest, known, &sources, &mut update.rows)?;
                 let text = String::from_utf8_lossy(&head.bytes);
                 update.notes.push((Note::FollowedManifest, json(&text)?));
             }
+
             for rows in journaled {
                 update.rows.add_journaled(decode_rows(&rows)?);
             }
             update.notes.push((Note::Following, json(&record)?));
             self.apply(tail, poll.reader, &update, newer.as_ref(), record)?;
         }
+
         let stream = head.manifest.writer.stream();
         let checkpoint = head.manifest.sequence;
         let is_short = match watermark {
             Some(mark) => checkpoint < mark.checkpoint || record.max(checkpoint) < mark.record,
             None => self.spool.lock().after(stream, record).next().is_some(),
         };
+
         Ok(if is_short {
             Some("the next journal record needs an earlier record or a checkpoint")
         } else {
@@ -379,6 +392,7 @@ impl Follower {
         for (id, _) in poll.backends {
             tail.cursors.entry(id.clone()).or_default();
         }
+
         let source = |backend| Source { backend, bridge: poll.bridge };
         let cursors = &tail.cursors;
         let bridge = poll.bridge;
@@ -386,6 +400,7 @@ impl Follower {
         let read = |(id, backend): &(BackendId, Arc<dyn Backend>)| {
             cursors[id].lock().poll(&Source { backend, bridge }, self.volume, &self.spool, last)
         };
+
         let mut sources = Vec::new();
         let mut failure = None;
         let mut has_current = false;
@@ -401,6 +416,7 @@ impl Follower {
                 }
             }
         }
+
         let none = || BackendError::new(ErrorKind::Unavailable, "no backend is reachable").into();
         match failure {
             Some(error) if poll.is_final || sources.is_empty() => Err(error),
@@ -434,6 +450,7 @@ impl Follower {
             rows.push(Bytes::copy_from_slice(&record.read()?.rows));
             position = record.header.sequence;
         }
+
         Ok((rows, position))
     }
 
@@ -494,12 +511,14 @@ impl Follower {
                         tail.files = patched_files(namespace, &self.spool.lock(), &tail.files)?;
                         Ok(tail.files.clone())
                     };
+
                     match reader {
                         Some(reader) => reader.publish(&mut commit),
                         None => commit().map(drop),
                     }
                 },
             );
+
         reader.inspect(|reader| reader.set_updating(false));
         published?;
         failpoint::reach("follow.applied");
@@ -558,6 +577,7 @@ impl Tail {
                 is_replaced |= !owners.sessions.contains(&owner);
             }
         }
+
         owners.replaced_at = is_replaced.then(|| owners.replaced_at.unwrap_or_else(Instant::now));
         is_replaced
     }

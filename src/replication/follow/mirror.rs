@@ -29,6 +29,7 @@ pub(super) fn fetch(
     if is_intact(&path, file) {
         return Ok(path);
     }
+
     fs::create_dir_all(path.parent().unwrap_or(dir))?;
     let root = file.cid.parse().map_err(std::io::Error::other)?;
     let mut failure = BackendError::new(ErrorKind::Unavailable, "no backend is reachable").into();
@@ -53,6 +54,7 @@ pub(super) fn prune(dir: &Path, manifest: &Manifest) -> std::io::Result<()> {
             _ => fs::remove_file(entry.path())?,
         }
     }
+
     Ok(())
 }
 
@@ -82,6 +84,7 @@ impl Prefetch {
         if self.0.as_ref().is_some_and(|thread| !thread.is_finished()) {
             return Ok(());
         }
+
         let dir = dir.to_owned();
         let files = manifest.base.files.clone();
         let owned: Vec<_> =

@@ -56,6 +56,7 @@ impl PatchedFile {
                 offset += range.end - range.start;
             }
         }
+
         file
     }
 
@@ -71,6 +72,7 @@ impl PatchedFile {
                 let offset = extent.offset + (end - from);
                 self.extents.insert(end, Extent { offset, ..extent.clone() });
             }
+
             if from < start {
                 self.extents.insert(from, Extent { end: start, ..extent });
             }
@@ -91,6 +93,7 @@ impl PatchedFile {
             .chain(ends)
             .flat_map(|bytes| bytes.start / leaf_size..bytes.end.div_ceil(leaf_size))
             .collect();
+
         let mut zeros = Vec::new();
         let mut start = self.kept.div_ceil(leaf_size);
         for end in data.range(start..).copied().chain([size / leaf_size]) {
@@ -114,6 +117,7 @@ impl PatchedFile {
             let part = &mut buf[(from - offset) as usize..(to - offset) as usize];
             extent.record.read_at(extent.offset + (from - start), part)?;
         }
+
         Ok(())
     }
 }
@@ -144,6 +148,7 @@ pub(super) fn patched_files(
         } else {
             inode.size
         };
+
         let known = before.get(&ino).filter(|old| old.chain == chain && old.is_sealed == is_sealed);
         let file = match known {
             Some(old) if old.missing_since.is_none() => Arc::clone(old),
@@ -156,6 +161,7 @@ pub(super) fn patched_files(
             files.insert(ino, file);
         }
     }
+
     Ok(files)
 }
 
@@ -179,6 +185,7 @@ mod tests {
                 let keep = if rng.bool() { model.len() } else { rng.usize(..=model.len()) };
                 model.truncate(keep);
                 model.resize(keep + rng.usize(..40), 0);
+
                 let mut cuts: Vec<usize> = (0..4).map(|_| rng.usize(..=model.len())).collect();
                 cuts.sort_unstable();
                 let mut ranges = Vec::new();
@@ -188,6 +195,7 @@ mod tests {
                     data.extend_from_slice(&model[cut[0]..cut[1]]);
                     ranges.push(cut[0] as u64..cut[1] as u64);
                 }
+
                 let edit = Edit { keep: keep as u64, size: model.len() as u64, ranges };
                 let header = Header {
                     stream,
@@ -202,6 +210,7 @@ mod tests {
                 let record = Record::decode(&header.encode(b"", &data).unwrap()).unwrap().unwrap();
                 spool.insert(&record, false).unwrap();
             }
+
             let size = model.len() as u64;
             let mtime = Timestamp::default();
             let chain =
@@ -210,10 +219,12 @@ mod tests {
             let file = PatchedFile::new(chain.clone(), false, base.len() as u64, &spool);
             let mut read = base[..file.kept as usize].to_vec();
             read.resize(model.len(), 0);
+
             let middle = rng.usize(..=model.len());
             file.overlay(0, &mut read[..middle]).unwrap();
             file.overlay(middle as u64, &mut read[middle..]).unwrap();
             assert_eq!(read, model, "seed {seed}");
+
             let all = rng.bool();
             let leaves = file.changed_leaves(8, all);
             for index in 0..size.div_ceil(8) + 2 {
@@ -228,6 +239,7 @@ mod tests {
                 };
                 assert!(is_right, "seed {seed}, leaf {index}");
             }
+
             let longer = Chain { patches: patches + 1, ..chain };
             assert!(PatchedFile::new(longer, false, 0, &spool).missing_since.is_some());
         }

@@ -59,6 +59,7 @@ impl BackendCursor {
                 None => Ok(Vec::new()),
             }
         };
+
         let listed = source
             .bridge
             .wait_unless_stalled(LIST_DEADLINE, try_join(journal, backend.names(&prefix)));
@@ -66,6 +67,7 @@ impl BackendCursor {
             listed.map_err(|late| BackendError::new(ErrorKind::Timeout, late.to_string()))??;
         self.read_segments(source, parse_listing(segments, volume), spool)?;
         self.tombstone = Tombstone::read(source, &volume, &names)?;
+
         let named = manifest_names(&volume, &names)
             .into_iter()
             .rfind(|(sequence, _)| *sequence <= last_checkpoint)
@@ -79,6 +81,7 @@ impl BackendCursor {
             };
             self.named = self.head.as_ref().map(|head| head.cid);
         }
+
         if self.owner_is_stale {
             let claims = Claims::read(source, &volume)?;
             self.owner = claims.highest().map(|claim| claim.session.clone());
@@ -107,6 +110,7 @@ impl BackendCursor {
                 wanted.push(*segment);
             }
         }
+
         let mut rest = wanted.as_slice();
         let mut has_successor = has_successor.into_iter();
         while !rest.is_empty() {
@@ -124,11 +128,13 @@ impl BackendCursor {
                         progress.last_record = record.header.sequence;
                     }
                 }
+
                 // Only an object store's segments appear whole and never grow.
                 let is_whole = store.mode() == JournalMode::Exclusive && !decoded.is_torn;
                 progress.is_final = is_whole || is_closed;
             }
         }
+
         Ok(())
     }
 }

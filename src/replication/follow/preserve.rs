@@ -40,8 +40,10 @@ fn stranded_pins(namespace: &Namespace, survey: &Survey) -> Result<Vec<Cid>> {
             namespace.tree.linked_inode(ino)?.filter(|one| chain.ends_at(one.size, one.mtime));
         journaled.extend(inode.and_then(|inode| inode.content));
     }
+
     let mut pins = unsettled_pins(namespace)?;
     pins.retain(|(root, _)| !journaled.contains(root));
+
     // A successor rolls back what only a minority of the voters had.
     let (on_minority, unsent): (Vec<_>, Vec<_>) =
         pins.into_iter().partition(|(_, record)| record.is_elsewhere());
@@ -54,6 +56,7 @@ fn stranded_pins(namespace: &Namespace, survey: &Survey) -> Result<Vec<Cid>> {
         let mut present = present.into_iter();
         roots.retain(|_| !matches!(present.next(), Some(Presence::Present(_))));
     }
+
     roots.extend(on_minority.into_iter().map(|(root, _)| root));
     Ok(roots)
 }
@@ -70,6 +73,7 @@ pub(crate) fn standing(
         // A crash has lost changes here that the journal has.
         head = head.with_journal(&survey.read_journal().copy)?;
     }
+
     match history.relation_to(&head.manifest, namespace)? {
         Relation::Ahead if !stranded_pins(namespace, survey)?.is_empty() => Ok(Relation::Diverged),
         relation => Ok(relation),
@@ -86,6 +90,7 @@ pub(crate) fn preserve(
 ) -> Result<String> {
     let unavailable = |text: String| BackendError::new(ErrorKind::Unavailable, text);
     let writable = || survey.backends.iter().filter(|one| !one.backend.capabilities().read_only);
+
     // A new base is in nobody's history, and names no file of the previous owner's.
     checkpointer.checkpoint(true)?;
     let newest = checkpointer.newest().filter(|_| writable().next().is_some());
@@ -96,16 +101,19 @@ pub(crate) fn preserve(
         if !replicator.is_here(&root)? {
             continue;
         }
+
         let policy = replicator.machine().policy_of(&record);
         let allowed: Vec<_> = writable().filter(|one| !policy.exclude.contains(&one.id)).collect();
         if allowed.is_empty() {
             let text = format!("the policy of {root} excludes every reachable backend");
             return Err(unavailable(text).into());
         }
+
         for one in allowed {
             upload_content(replicator, &survey.source(one), &root)?;
         }
     }
+
     let id = conflict_id(&head);
     for source in writable().map(|one| survey.source(one)) {
         for file in manifest.files() {
@@ -116,6 +124,7 @@ pub(crate) fn preserve(
         let name = Conflict::name(&survey.volume, &id, is_leftover);
         source.call(source.backend.put_name(&name, &head.cid))?;
     }
+
     Ok(id)
 }
 
@@ -126,6 +135,7 @@ fn upload_content(replicator: &Replicator, source: &Source<'_>, root: &Cid) -> R
         let blocks = std::mem::take(batch);
         if blocks.is_empty() { Ok(()) } else { source.call(source.backend.put_many(&blocks)) }
     };
+
     let mut batch: Vec<Block> = Vec::new();
     walk_post_order(
         root,

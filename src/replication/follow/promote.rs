@@ -52,10 +52,12 @@ impl Follower {
         })?;
         let manifest = head.manifest.as_ref();
         tail.prefetch.finish();
+
         let sources = survey.sources_of(&head);
         for file in manifest.files() {
             mirror::fetch(&self.checkpoints, file, &sources)?;
         }
+
         tail.is_finished = true;
         namespace.notes.remove(&[Note::FollowedManifest])?;
         mirror::prune(&self.checkpoints, manifest)?;
@@ -71,11 +73,13 @@ impl Follower {
                 tip = Version { writer: stream, sequence: progress.record };
             }
         }
+
         absent_voters.map_or(Ok(()), |absent| forget_minority_copies(namespace, absent))?;
         let checked = find_unrecorded_copies(namespace, survey, SystemClock.now())?;
         if absent_voters.is_some() && !checked.is_conclusive {
             return Err(ReplicationError::WentDown);
         }
+
         let patches = self.save_patches(&history)?;
         let has_whole_journal = is_complete || absent_voters.is_some();
         let incomplete = rewind_to_chains(namespace, &patches, survey, has_whole_journal)?;
@@ -134,6 +138,7 @@ fn forget_minority_copies(namespace: &Namespace, absent: &[BackendId]) -> Result
     if absent.is_empty() {
         return Ok(());
     }
+
     let mut roots = Vec::new();
     namespace.each_content(&mut |root, record| {
         if record.refs > 0
@@ -144,6 +149,7 @@ fn forget_minority_copies(namespace: &Namespace, absent: &[BackendId]) -> Result
         }
         ControlFlow::Continue(())
     })?;
+
     for page in roots.chunks(PAGE) {
         namespace.update_contents(page, &mut |_, record, _| record.copies.clear())?;
     }

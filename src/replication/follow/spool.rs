@@ -79,6 +79,7 @@ impl RecordSpool {
         if self.records.contains_key(&(stream, sequence)) {
             return Ok(());
         }
+
         let path = self.dir.join(format!("{stream}.{sequence:012}"));
         let mut file = File::create(&path)?;
         file.write_all(&record.encoded)?;
@@ -100,6 +101,7 @@ impl RecordSpool {
             self.chains.entry(patch.chain).or_default().insert(patch.index, indexed);
             offset += patch.edit.bytes();
         }
+
         self.bytes += len;
         self.records.insert((header.stream, header.sequence), spooled);
     }
@@ -133,6 +135,7 @@ impl RecordSpool {
                 && patches.iter().all(|patch| !live.contains(&patch.chain))
                 && Arc::strong_count(record) <= 1 + patches.len()
         };
+
         let unused: Vec<_> = self.records.extract_if(.., is_unused).collect();
         for (_, record) in &unused {
             self.bytes -= record.len;

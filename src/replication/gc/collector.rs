@@ -186,6 +186,7 @@ impl BackendCollector {
             volume: self.volume,
             setting,
         };
+
         // A backend that was just added has to be reconciled first.
         self.checkpointer.serve_backends();
         pass.refuse(mode)?;
@@ -194,6 +195,7 @@ impl BackendCollector {
             pass.delete_old_names()?;
             pass.end_old_whole_points()?;
         }
+
         let _watch = tracker.watch().ok_or_else(|| no("another GC pass is running there"))?;
         // Force senders to query every block that they rely on, so that the tracker sees it.
         shared.complete_nodes.forget(id);
@@ -201,6 +203,7 @@ impl BackendCollector {
         failpoint::reach("collect.begun");
         let (mut mark, spared, released) = pass.mark()?;
         failpoint::reach("collect.marked");
+
         let mut report = Collected::default();
         let grace = match mode {
             CollectMode::Delete(grace) => grace,
@@ -210,9 +213,11 @@ impl BackendCollector {
                 return Ok(report);
             }
         };
+
         pass.check_ownership()?;
         pass.write_checkpoint()?;
         failpoint::reach("collect.checkpointed");
+
         let mut sweep = Sweep { pass: &pass, mark: &mut mark, spared: &spared };
         sweep.released(&released, &mut report)?;
         let known = self.known(id);
@@ -220,16 +225,19 @@ impl BackendCollector {
         pass.keep_unlisted(&mut mark, &due)?;
         failpoint::reach("collect.listed");
         let now_s = shared.clock.now().seconds;
+
         // Persist the list before deleting, so that a crash does not restart the grace periods.
         let mut all = due.clone();
         all.append(&mut keep.clone());
         super::condemned::store(&self.dir, id, &all, now_s)?;
         failpoint::reach("collect.condemned");
+
         let mut sweep = Sweep { pass: &pass, mark: &mut mark, spared: &spared };
         // A replica must stay complete as long as its root exists.
         for node in keep.iter().filter(|block| block.cid.codec() == cid::DAG_PB) {
             sweep.keep(&node.cid)?;
         }
+
         let left = sweep.delete(due, &Owners::new(), &mut report)?;
         keep.extend(left);
         super::condemned::store(&self.dir, id, &keep, now_s)?;
@@ -238,6 +246,7 @@ impl BackendCollector {
         if report.deleted_blocks > 0 {
             pass.update_usage();
         }
+
         if mark.is_full() {
             tracing::warn!(backend = %id, "the GC mark set is saturated; some garbage is not collected");
         }
@@ -309,6 +318,7 @@ impl Pass<'_> {
         if !can.list || !can.delete {
             return Err(self.refusal("it cannot list or delete blocks"));
         }
+
         let set_so = {
             let backend_table = self.shared.registry.backend_table().read();
             backend_table.get(self.id).is_some_and(|member| member.record.read_only)
@@ -364,6 +374,7 @@ impl Pass<'_> {
             }
             self.shared.calls.pause(POLL_INTERVAL);
         }
+
         Ok(())
     }
 
@@ -384,6 +395,7 @@ impl Pass<'_> {
             places.get(self.id).is_some_and(|place| place.state == BackendState::Full)
                 && !self.checkpointer.is_using_reserve(self.id)
         };
+
         while self.checkpointer.held_by(self.id) < sequence && !has_no_room() {
             self.check_running()?;
             if let Some(why) = self.shared.registry.write_refusal() {
@@ -399,6 +411,7 @@ impl Pass<'_> {
             }
             self.shared.calls.pause(POLL_INTERVAL);
         }
+
         Ok(())
     }
 
@@ -462,6 +475,7 @@ impl Pass<'_> {
         let stats = namespace.stats();
         let blocks = stats.blocks_estimate();
         let mut mark = Mark::new(blocks);
+
         // An undersized filter only spares more blocks than necessary.
         let mut spared = Mark::new(blocks / 8);
         self.mark_names(&mut mark)?;
@@ -471,15 +485,18 @@ impl Pass<'_> {
         for root in &in_hand {
             self.mark_unless_lost(&mut mark, root, namespace.content(root)?.as_ref(), &mut lost)?;
         }
+
         let unqueued = self.shared.unqueued_uploads.lock().clone();
         for root in &unqueued {
             self.keep_part(&mut mark, root)?;
         }
+
         for (_, staged) in namespace.staged()? {
             if let Some(base) = staged.base {
                 self.mark_content(&mut mark, &base)?;
             }
         }
+
         let mut released = Vec::new();
         let mut outcome = Ok(());
         namespace.each_content(&mut |root, record| {
@@ -493,11 +510,13 @@ impl Pass<'_> {
             } else {
                 outcome = self.mark_unless_lost(&mut mark, root, Some(record), &mut lost);
             }
+
             if outcome.is_ok() && self.shared.is_stopped() {
                 outcome = Err(ReplicationError::ShuttingDown);
             }
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
+
         outcome?;
         if let Some(reason) = lost_files::objection(namespace, &lost)? {
             return Err(self.refusal(reason));
@@ -564,6 +583,7 @@ impl Pass<'_> {
             }
             return Ok(true);
         }
+
         if !mark.contains(id) {
             return Ok(false);
         }
@@ -623,6 +643,7 @@ impl Pass<'_> {
             }
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
+
         outcome
     }
 
@@ -636,6 +657,7 @@ impl Pass<'_> {
         let (claims, names) =
             source.names_of_both(&claim_prefix(&self.volume), &manifest_prefix(&self.volume))?;
         claims.iter().for_each(|(_, record)| mark.block(record));
+
         let intact = |(_, id): &(u64, Cid)| *id != cid::of_nothing();
         for (sequence, id) in manifest_names(&self.volume, &names).into_iter().filter(intact) {
             let name = format!("{}{sequence:020}", manifest_prefix(&self.volume));
@@ -646,6 +668,7 @@ impl Pass<'_> {
                 files.insert(root, name.clone());
             }
         }
+
         // The files of the newest checkpoint are not uploaded twice, so protect them even if the
         // listing omitted its name.
         if let Some((manifest, id)) = self.checkpointer.newest() {
@@ -656,6 +679,7 @@ impl Pass<'_> {
                 self.keep_part(mark, &root)?;
             }
         }
+
         if self.shared.registry.peers().is_some() || !self.checkpointer.diverged_heads().is_empty()
         {
             // Leftovers, and what a former leader has uploaded since the backend was reconciled.
@@ -664,6 +688,7 @@ impl Pass<'_> {
                 head.manifest.roots()?.iter().try_for_each(|root| self.keep_part(mark, root))?;
             }
         }
+
         let events = source.call(self.backend.names(&event_files::prefix(&self.volume)))?;
         files.extend(events.into_iter().map(|(name, id)| (id, name)));
         for (root, name) in files {
@@ -691,6 +716,7 @@ impl Pass<'_> {
                 report.waiting_copies += 1;
             }
         }
+
         Ok(())
     }
 
@@ -719,6 +745,7 @@ impl Pass<'_> {
                 }
                 report.dead_blocks += 1;
                 report.dead_bytes += bytes;
+
                 // A future timestamp means that the clock was set back.
                 let since =
                     known.get(&super::condemned::key(&cid)).copied().filter(|at| *at <= now_s);
@@ -736,6 +763,7 @@ impl Pass<'_> {
                     self.keep(mark, &cid)?;
                 }
             }
+
             (self.progress)(report);
             match page.next {
                 None => return Ok((due, keep)),
@@ -765,6 +793,7 @@ impl Pass<'_> {
                 }
             }
         }
+
         Ok(all)
     }
 }

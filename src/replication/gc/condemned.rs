@@ -67,6 +67,7 @@ pub fn load(dir: &Path, id: &BackendId) -> std::io::Result<Vec<Condemned>> {
     if head.format != FORMAT {
         return Err(invalid(format!("unknown format {}", head.format)));
     }
+
     let mut all = Vec::new();
     for line in lines {
         let line = line?;
@@ -79,6 +80,7 @@ pub fn load(dir: &Path, id: &BackendId) -> std::io::Result<Vec<Condemned>> {
         }
         all.push(parse(&line).ok_or_else(|| invalid(format!("`{}`", line.escape_debug())))?);
     }
+
     Err(invalid("it is truncated"))
 }
 
@@ -98,6 +100,7 @@ fn parse(line: &str) -> Option<Condemned> {
     if words.next().is_some() {
         return None;
     }
+
     Some(Condemned {
         cid: cid.parse().ok()?,
         bytes: bytes.parse().ok()?,
@@ -160,10 +163,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let id: BackendId = "b".parse().unwrap();
         assert_eq!(load(dir.path(), &id).unwrap(), []);
+
         for cut in 0..GOLDEN.len() - 1 {
             fs::write(path(dir.path(), &id), &GOLDEN[..cut]).unwrap();
             assert!(load(dir.path(), &id).is_err(), "cut at {cut}");
         }
+
         for (from, to) in [(":1,", ":2,"), (" 1 ", " x "), (" 1 ", " 1 1 "), ("bafk", "!afk")] {
             fs::write(path(dir.path(), &id), GOLDEN.replacen(from, to, 1)).unwrap();
             assert!(load(dir.path(), &id).is_err(), "{from} to {to}");

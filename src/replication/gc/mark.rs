@@ -52,6 +52,7 @@ impl Mark {
             if id.codec() != cid::DAG_PB {
                 continue;
             }
+
             // An inline node is not remembered, because its digest is no hash.
             let block = match inline_block(&id) {
                 Some(block) => Some(block),
@@ -62,6 +63,7 @@ impl Mark {
                 stack.extend(parse_node(&id, &block)?.children());
             }
         }
+
         Ok(())
     }
 

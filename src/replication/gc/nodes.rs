@@ -49,6 +49,7 @@ pub(super) fn fetch_missing_roots(shared: &Shared) -> Result<(), ReplicationErro
         let page = shared.namespace.contents_page(after.as_ref(), PAGE)?;
         let Some((last, _)) = page.last() else { return Ok(()) };
         after = Some(*last);
+
         let mut missing = Vec::new();
         for (root, record) in &page {
             let may_lack = root.codec() == cid::DAG_PB && record.refs > 0 && !record.is_here();
@@ -56,6 +57,7 @@ pub(super) fn fetch_missing_roots(shared: &Shared) -> Result<(), ReplicationErro
                 missing.push(*root);
             }
         }
+
         if !missing.is_empty() && !fetch(shared, missing) {
             return Ok(());
         }
@@ -79,5 +81,6 @@ fn fetch(shared: &Shared, roots: Vec<Cid>) -> bool {
             }
         }
     });
+
     left.into_inner().is_some()
 }

@@ -50,6 +50,7 @@ impl Sweep<'_> {
             pass.shared.machine.verify_others(root, record);
             report.waiting_copies += 1;
         }
+
         // Group small replicas, since a request costs the same for one block or many.
         let mut blocks = Vec::new();
         let mut owners = Owners::new();
@@ -62,6 +63,7 @@ impl Sweep<'_> {
                 }
                 of.push(*root);
             }
+
             group.push(*root);
             if blocks.len() >= GROUP {
                 let blocks = std::mem::take(&mut blocks);
@@ -69,6 +71,7 @@ impl Sweep<'_> {
                 group.clear();
             }
         }
+
         self.release(blocks, &owners, &group, report)
     }
 
@@ -108,11 +111,13 @@ impl Sweep<'_> {
             {
                 continue;
             }
+
             if leaf {
                 // A leaf has no children, so its cumulative size is its own.
                 leaves.push(Condemned { cid: id, bytes: tsize, since_s: 0 });
                 continue;
             }
+
             let data = self.pass.shared.fetcher.block(&id)?;
             nodes.push(Condemned { cid: id, bytes: data.len() as u64, since_s: 0 });
             match parse_node(&id, &data)? {
@@ -122,6 +127,7 @@ impl Sweep<'_> {
                 node => stack.extend(node.children().into_iter().map(|child| (child, 0))),
             }
         }
+
         nodes.extend(leaves);
         Ok(nodes)
     }
@@ -142,6 +148,7 @@ impl Sweep<'_> {
             Layout::Blocks => BATCH,
             Layout::Packs | Layout::Batches => BATCH_OF_PACKS,
         };
+
         for generation in order.iter().map(Vec::as_slice).chain(std::iter::once(&leaves[..])) {
             for batch in generation.chunks(most) {
                 left.extend(self.batch(batch, owners, report)?);
@@ -172,6 +179,7 @@ impl Sweep<'_> {
                 children.insert(node.cid, below);
             }
         }
+
         let mut rest: HashMap<Cid, Condemned> =
             nodes.into_iter().map(|node| (node.cid, node)).collect();
         let mut next: Vec<Cid> =
@@ -189,9 +197,11 @@ impl Sweep<'_> {
                     }
                 }
             }
+
             order.push(next.iter().filter_map(|id| rest.remove(id)).collect());
             next = after;
         }
+
         // A hash-linked graph has no cycles, so `rest` is empty.
         Ok(order)
     }
@@ -204,12 +214,14 @@ impl Sweep<'_> {
     ) -> Result<Vec<Condemned>> {
         let pass = self.pass;
         pass.check_ownership()?;
+
         // Keep blocks that other pins need, and all blocks of a replica whose release is no longer
         // confirmed.
         let of = |id: &Cid| owners.get(id).map_or(&[][..], Vec::as_slice);
         let candidates: HashSet<Cid> =
             batch.iter().flat_map(|block| of(&block.cid)).copied().collect();
         let proven = pass.collectable(&candidates.into_iter().collect::<Vec<_>>())?;
+
         let mut due = Vec::new();
         let mut changed = false;
         for block in batch {
@@ -221,11 +233,13 @@ impl Sweep<'_> {
                 due.push(block.cid);
             }
         }
+
         if changed {
             // Persist first, so that a crash cannot restore the record of a deleted replica.
             pass.shared.namespace.engine().persist()?;
         }
         failpoint::reach("collect.rows");
+
         let gone: HashSet<Cid> = if due.is_empty() {
             HashSet::new()
         } else {
@@ -233,6 +247,7 @@ impl Sweep<'_> {
             pass.shared.calls.wait(deleted)?.into_iter().collect()
         };
         failpoint::reach("collect.deleted");
+
         let mut left = Vec::new();
         let mut of_others = 0;
         for block in batch {
@@ -246,6 +261,7 @@ impl Sweep<'_> {
                 left.push(*block);
             }
         }
+
         tracing::debug!(backend = %pass.id, gone = gone.len(), left = left.len(), of_others, "collected");
         Ok(left)
     }

@@ -119,10 +119,12 @@ impl Tracker {
         if due.is_empty() {
             return Ok(due);
         }
+
         // Record this before the call, which may take effect even if this future is dropped.
         let until = Instant::now() + UNCONFIRMED_DELETE_WINDOW;
         self.record_unconfirmed_deletes(&due, until);
         backend.delete_many(&due).await?;
+
         let mut state = self.state.lock();
         for cid in &due {
             state.unconfirmed_deletes.remove(cid);
@@ -145,6 +147,7 @@ impl Tracker {
         if let Some(touched) = &state.touched {
             cids.iter().for_each(|cid| touched.insert(cid));
         }
+
         let now = Instant::now();
         let gone =
             |cid: &&Cid| state.unconfirmed_deletes.get(cid).is_some_and(|until| *until > now);
@@ -194,18 +197,21 @@ mod tests {
         let [queried, put, known, dead] = [1, 2, 3, 4].map(block);
         let all = [queried.clone(), put.clone(), known.clone(), dead.clone()];
         place.put_many(&all).await.unwrap();
+
         let cids = all.each_ref().map(|block| block.cid);
         assert_eq!(
             tracker.delete(&*place, &cids).await.unwrap(),
             [],
             "nothing is deleted without a watch"
         );
+
         let watch = tracker.watch().unwrap();
         assert!(tracker.watch().is_none(), "only one watch at a time");
         place.presence(&[queried.cid]).await.unwrap();
         place.put(&put).await.unwrap();
         place.put_many(std::slice::from_ref(&known)).await.unwrap();
         assert_eq!(tracker.delete(&*place, &cids).await.unwrap(), [dead.cid]);
+
         let left = [true, true, true, false];
         assert_eq!(cids.map(|cid| inner.contains(&cid)), left);
         drop(watch);
@@ -223,12 +229,14 @@ mod tests {
         let watch = tracker.watch().unwrap();
         inner.fail(Operation::DeleteMany, ErrorKind::Timeout);
         assert!(tracker.delete(&*place, &[late.cid]).await.is_err());
+
         inner.heal();
         drop(watch);
         assert!(place.put(&late).await.is_err(), "the delete may still be in flight");
         assert!(place.presence(&[late.cid]).await.is_err());
         place.put(&other).await.unwrap();
         assert_eq!(place.presence(&[other.cid]).await.unwrap(), [Presence::Present(10)]);
+
         // A later, confirmed deletion removes the uncertainty.
         let _watch = tracker.watch().unwrap();
         assert_eq!(tracker.delete(&*place, &[late.cid]).await.unwrap(), [late.cid]);

@@ -80,6 +80,7 @@ impl Conflicts {
             if !entry.file_type()?.is_dir() {
                 continue;
             }
+
             let head = match fs::read(entry.path().join(MANIFEST)) {
                 Err(error) if error.kind() == ErrorKind::NotFound => None,
                 bytes => Head::decode(bytes?.into()).ok(),
@@ -94,6 +95,7 @@ impl Conflicts {
                 None => fs::remove_dir_all(entry.path())?,
             }
         }
+
         all.sort_by_key(|conflict| conflict.head.manifest.created);
         Ok(Self { dir: dir.to_owned(), all: Mutex::new(all), changing: Mutex::default() })
     }
@@ -139,6 +141,7 @@ impl Conflicts {
         }) {
             return Ok(false);
         }
+
         let id = id_of(head);
         let conflict = Conflict { dir: self.dir.join(&id), id, head: head.clone(), is_leftover };
         fs::create_dir_all(&conflict.dir)?;
@@ -149,9 +152,11 @@ impl Conflicts {
             }
             result => result?,
         }
+
         if is_leftover {
             replace_file(&conflict.dir.join(LEFTOVER), b"", 0o600)?;
         }
+
         replace_file(&conflict.dir.join(MANIFEST), &head.bytes, 0o600)?;
         self.all.lock().push(conflict.clone());
         if conflict.is_complete() {

@@ -126,12 +126,14 @@ impl Head {
             None => (self.read_journal(sources)?, None),
         };
         copy.save_patches(&self.manifest.versions, dir)?;
+
         for file in self.manifest.files() {
             let path = dir.join(Manifest::local_name(file));
             if let Some(delta) = delta.filter(|_| file.sequence == self.manifest.sequence) {
                 replace_file(&path, delta, 0o644)?;
                 continue;
             }
+
             fs::create_dir_all(path.parent().unwrap_or(dir))?;
             let root = file.cid.parse().map_err(std::io::Error::other)?;
             if has_content(&path, &root) {
@@ -139,6 +141,7 @@ impl Head {
                 fs::File::open(&path)?.sync_all()?;
                 continue;
             }
+
             let mut result =
                 Err(BackendError::new(ErrorKind::NotFound, "no backend has it").into());
             for source in sources {
@@ -163,6 +166,7 @@ impl Head {
                 result => result?,
             }
         }
+
         Ok(())
     }
 }
@@ -194,6 +198,7 @@ impl Heads {
                 break;
             }
         }
+
         for (name, id) in conflicts {
             heads.conflicts.extend(Head::read_if_intact(source, &id)?.map(|head| (name, head)));
         }

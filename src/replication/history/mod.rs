@@ -125,6 +125,7 @@ impl LocalHistory {
             let location = checkpoints.display().to_string();
             return Err(ReplicationError::Behind { known, found, location });
         }
+
         let mut history = Self {
             vector: namespace.notes.read(&Note::Lineage)?.unwrap_or_default(),
             last_change: namespace.notes.read(&Note::LastChange)?.flatten(),
@@ -133,9 +134,11 @@ impl LocalHistory {
         if let Some(Version { writer, sequence }) = namespace.notes.read(&Note::LastRecord)? {
             history.merge(&[(writer, sequence)].into());
         }
+
         if is_current {
             return Ok(history);
         }
+
         let newest = newest_local(checkpoints)?.map(|(manifest, _)| manifest);
         let version = newest
             .as_ref()
@@ -147,6 +150,7 @@ impl LocalHistory {
                 note.store(namespace, &id)?;
             }
         }
+
         history.merge(&[(version.writer.clone(), known)].into());
         history.last_change = Some(version);
         history.store(namespace)?;
@@ -207,6 +211,7 @@ impl LocalHistory {
         {
             return Ok(relation);
         }
+
         let all_journaled = namespace.staged()?.iter().all(|(ino, staged)| {
             namespace.chains.get(*ino).is_some_and(|chain| chain.ends_at(staged.size, staged.mtime))
         });
@@ -237,6 +242,7 @@ impl LocalHistory {
         if excess == 0 {
             return;
         }
+
         let last_change = self.last_change.as_ref().map(|version| &version.writer);
         let mut sessions: Vec<(u64, String)> = self
             .vector

@@ -54,6 +54,7 @@ impl Tombstone {
         if manifest_names(volume, names).last().is_some_and(|(newest, _)| *newest >= sequence) {
             return Ok(None);
         }
+
         // The name alone says that the backend is out of date.
         let mut stored = match source.block(&id) {
             Err(error) if is_damage(&error) => Self::default(),

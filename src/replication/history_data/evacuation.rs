@@ -99,6 +99,7 @@ impl<'e> Evacuation<'e> {
         if !destination.is_local() {
             return upload(self.shared, destination, roots);
         }
+
         match self.replicator.fetch_all(roots) {
             Ok(_) => Ok(roots.len()),
             Err(error @ ReplicationError::NoGoodCopy { .. }) => {

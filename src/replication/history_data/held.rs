@@ -91,6 +91,7 @@ fn plan(shared: &Shared) -> Result<Round, MetadataError> {
         let Some(record) = shared.namespace.content(root)?.filter(|record| record.refs == 0) else {
             return Ok(());
         };
+
         // A cache has no replica records. If its index cannot be read, the upload reports that.
         let is_cached = || shared.fetcher.is_here(root).unwrap_or(true);
         let has_source = || record.good_copies().any(|copy| is_readable(&copy.backend));
@@ -129,6 +130,7 @@ fn destinations(
     for number in holders.iter().chain(&chosen).copied().chain(places.local_replica()) {
         covered.insert(places.domain(number, policy.distinct));
     }
+
     let wanted = Wanted {
         root,
         bytes,

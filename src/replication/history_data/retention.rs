@@ -134,6 +134,7 @@ impl<'r> Retention<'r> {
                 return Ok(true);
             }
         }
+
         Ok(false)
     }
 

@@ -121,6 +121,7 @@ fn plan(shared: &Shared) -> Result<Round, MetadataError> {
         {
             round.add(&places.all[number].id, root);
         }
+
         Ok::<(), MetadataError>(())
     })?;
     Ok(round)

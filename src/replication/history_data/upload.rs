@@ -63,6 +63,7 @@ pub(super) fn upload(shared: &Shared, id: &BackendId, roots: &[Cid]) -> Result<u
             }
         }
     }
+
     Ok(stored)
 }
 
@@ -83,5 +84,6 @@ fn tasks_for(shared: &Shared, id: &BackendId, roots: &[Cid]) -> Result<Vec<Task>
         let job = if is_suspect { Job::Repair } else { Job::Send };
         tasks.push(Task { root: *root, bytes, job });
     }
+
     Ok(tasks)
 }

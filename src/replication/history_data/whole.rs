@@ -182,6 +182,7 @@ impl WholePoints {
                 has_upload_failed: false,
                 backlog: BacklogTrend::default(),
             });
+
             let mut step =
                 Step { whole: self, places: &places, place, points: &points, interval, pursuit };
             match step.run(newest, is_ready) {
@@ -191,6 +192,7 @@ impl WholePoints {
                 Err(error) => return Err(error),
             }
         }
+
         Ok(())
     }
 
@@ -255,15 +257,18 @@ impl WholePoints {
             if is_there(root)? || missing.roots.contains(root) {
                 return Ok(());
             }
+
             match namespace.content(root)?.filter(|record| self.is_stored(root, record)) {
                 Some(record) => missing.bytes = missing.bytes.saturating_add(record.stored_bytes()),
                 None => missing.is_lost = true,
             }
+
             if missing.roots.len() < MAX_UPLOADED {
                 missing.roots.insert(*root);
             }
             Ok(())
         })?;
+
         Ok(missing)
     }
 
@@ -499,6 +504,7 @@ impl Step<'_> {
         if superseded == 0 || self.lacking_bytes()? > free.saturating_add(superseded) {
             return Ok(None);
         }
+
         Ok(Some(format!(
             "Backend \"{}\" has no room for the present files beside its last whole state, which \
              keeps {} of earlier versions",

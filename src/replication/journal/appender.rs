@@ -80,6 +80,7 @@ impl Appender {
         if open.is_none() && !checkpointer.await_backend(&self.id) {
             return Err(ReplicationError::WentDown);
         }
+
         let verify =
             || checkpointer.verify_claim(&self.id, &Source { backend, bridge: &calls.bridge });
         let refused = |id: SegmentId| {
@@ -88,6 +89,7 @@ impl Appender {
                 format!("{} already has the journal segment {}", backend.location(), id.name());
             Err(BackendError::new(ErrorKind::Invalid, text).into())
         };
+
         let mut data = batch.records.concat();
         if let Some(cipher) = store.cipher() {
             if open.is_none() {
@@ -96,10 +98,12 @@ impl Appender {
             }
             data = cipher.encrypt(&data)?;
         }
+
         let used = data.len() as u64;
         if used > super::segments::MAX_SEGMENT_BYTES {
             return Err(std::io::Error::other("the journal segment would be too long").into());
         }
+
         if let Some(open) = open.as_ref().filter(|open| open.used + used <= open.segment.len) {
             let id = open.segment.id;
             let next = open.segment.id.plus(1);
@@ -114,10 +118,12 @@ impl Appender {
             }
             return Ok(OpenSegment { used: open.used + used, ..*open });
         }
+
         if store.mode() == JournalMode::Append {
             let len = open.as_ref().map_or(0, |open| open.segment.len * 2);
             data.resize(len.clamp(PREALLOCATE_MIN, PREALLOCATE_MAX).max(used) as usize, 0);
         }
+
         // A segment's number never exceeds its last record's, so a new run cannot reuse one.
         let first = checkpointer.segment_id(batch.run.stored);
         let id = open.as_ref().map_or(first, |open| open.segment.id.plus(1));
@@ -128,9 +134,11 @@ impl Appender {
         if !create(&calls, store, &id.name(), &data)? {
             return refused(id);
         }
+
         if store.mode() != JournalMode::Append {
             checkpointer.streams().write_times.note(&self.id, used, start.elapsed(), start);
         }
+
         let is_exclusive = store.mode() == JournalMode::Exclusive
             && match &open {
                 Some(open) => open.is_exclusive,

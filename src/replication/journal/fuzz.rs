@@ -20,6 +20,7 @@ pub fn fuzz_journal(input: &[u8]) {
             drop(decode_rows(&record.rows));
             let bytes: u64 = record.header.patches.iter().map(|patch| patch.edit.bytes()).sum();
             assert_eq!(bytes, record.data.len() as u64);
+
             let again = record.header.encode(&record.rows, &record.data).ok();
             let again = again.and_then(|encoded| Decoded::of(encoded).ok());
             assert!(

@@ -39,6 +39,7 @@ impl SavedPatches {
                 "{path} is damaged; delete it, and the next mount downloads it again"
             ))
         };
+
         let mut at = 0;
         let end = file.metadata()?.len();
         while at < end {
@@ -48,6 +49,7 @@ impl SavedPatches {
             bytes.resize(len.filter(|len| *len as u64 <= end - at).ok_or_else(damaged)?, 0);
             file.read_exact_at(&mut bytes, at)?;
             at += bytes.len() as u64;
+
             let record = Record::decode(&bytes.into())?.ok_or_else(damaged)?;
             let mut offset = at - record.data.len() as u64;
             for patch in record.header.patches {
@@ -59,6 +61,7 @@ impl SavedPatches {
                 offset += len;
             }
         }
+
         Ok(saved)
     }
 

@@ -58,6 +58,7 @@ impl JournalCopy {
         let Some(store) = source.backend.journal() else { return Ok(()) };
         let mut listed = segments::list(source, volume)?;
         listed.retain(|segment| !segment.is_fence());
+
         let mut rest = listed.as_slice();
         let mut last = BTreeMap::new();
         while !rest.is_empty() {
@@ -73,15 +74,18 @@ impl JournalCopy {
                     *last = record.header.sequence;
                     self.insert(record)?;
                 }
+
                 for record in decoded.records_after_damage(store.cipher()) {
                     let key = (record.header.stream, record.header.sequence);
                     self.after_damage.insert(key, Changed::by(&record));
                 }
+
                 if decoded.is_torn {
                     self.torn_after.entry(stream).or_default().insert(*last);
                 }
             }
         }
+
         Ok(())
     }
 
@@ -129,13 +133,16 @@ impl JournalCopy {
             } else if header.anchor > manifest.sequence {
                 problem = Some("needs a checkpoint that is missing");
             }
+
             if problem.is_some() {
                 break;
             }
+
             position = header.sequence;
             usable.push(at);
             last = Some(header);
         }
+
         let is_torn = self.torn_after.get(&stream).and_then(BTreeSet::last) >= Some(&position);
         tail.damage = problem.or(is_torn.then_some("is incomplete")).map(|problem| {
             format!("the journal after record {position}: the next record {problem}")
@@ -147,6 +154,7 @@ impl JournalCopy {
         for at in usable {
             decode_rows(&self.read(at)?.rows)?.iter().try_for_each(|row| delta.push(row))?;
         }
+
         let delta = delta.finish()?;
         let mut applied = Manifest {
             // The records may have added the first snapshot or restore point.
@@ -158,6 +166,7 @@ impl JournalCopy {
             bytes: last.bytes,
             ..manifest.clone()
         };
+
         applied.versions.insert(stream.to_string(), position);
         applied.deltas.push(entry(&delta, position)?);
         tail.applied = Some((applied, std::fs::read(&delta.path)?.into()));
@@ -172,6 +181,7 @@ impl JournalCopy {
         for (_, changed) in self.after_damage.range(later.clone()) {
             lost.get_or_insert_default().add(changed);
         }
+
         if self.torn_after.contains_key(&stream) {
             for (index, (_, at)) in self.records.range(later).enumerate() {
                 let record = self.read(at)?;
@@ -182,6 +192,7 @@ impl JournalCopy {
                 lost.get_or_insert_default().add(&Changed::by(&record));
             }
         }
+
         Ok(lost)
     }
 
@@ -210,6 +221,7 @@ impl JournalCopy {
         if self.records.is_empty() {
             return Ok(());
         }
+
         let mut file = tempfile::NamedTempFile::new_in(dir)?;
         for ((stream, sequence), at) in &self.records {
             if versions.get(&stream.to_string()) >= Some(sequence) {
@@ -219,6 +231,7 @@ impl JournalCopy {
                 }
             }
         }
+
         file.as_file().sync_all()?;
         file.persist(dir.join(PATCH_FILE)).map_err(|failed| failed.error)?;
         Ok(File::open(dir)?.sync_all()?)
@@ -248,6 +261,7 @@ impl Changed {
             }
             _ => None,
         };
+
         let rows = decode_rows(&record.rows).unwrap_or_default();
         Self {
             names: rows.iter().filter_map(name).collect(),
@@ -280,6 +294,7 @@ impl Changed {
                 parts.push(name.as_bytes());
                 top = *above;
             }
+
             let is_known = namespace.tree.linked_inode(top)?.is_some();
             let start = if is_known { namespace.path_of(top)? } else { None };
             let start = start.unwrap_or_else(|| b"...".to_vec());
@@ -287,6 +302,7 @@ impl Changed {
             parts.reverse();
             paths.push(parts.join(&b'/'));
         }
+
         Ok(paths)
     }
 

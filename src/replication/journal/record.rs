@@ -124,6 +124,7 @@ impl Record {
         if prefix.format > FORMAT {
             return Err(MetadataError::TooNew { found: prefix.format, supported: FORMAT });
         }
+
         let mut body = encoded.slice(PREFIX_LEN..);
         let [header, rows, data] = prefix.lengths.map(|len| body.split_to(len));
         let header = serde_json::from_slice::<Header>(&header).ok();
@@ -194,6 +195,7 @@ impl Decoded {
             found.extend(records);
             rest.advance(len);
         }
+
         found
     }
 }
@@ -223,6 +225,7 @@ mod tests {
         let decode = |tail: &[u8]| Decoded::of([&first, tail, &[0; 500]].concat().into()).unwrap();
         let whole = decode(&second);
         assert!(!whole.is_torn && whole.records.iter().map(|record| &record.header).eq(&headers));
+
         for at in 1..second.len() {
             let mut flipped = second.to_vec();
             flipped[at] ^= 4;

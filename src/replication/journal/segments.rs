@@ -84,6 +84,7 @@ impl Segment {
                 intact => return Ok(intact),
             }
         }
+
         Ok(Ok(best))
     }
 }
@@ -135,6 +136,7 @@ pub(crate) fn fence_others(
         if open.is_empty() {
             return Ok(listed);
         }
+
         verify()?;
         for end in open {
             let names: Vec<_> = (1..=1 + round * FENCE_SPAN).map(|n| end.plus(n).name()).collect();
@@ -144,6 +146,7 @@ pub(crate) fn fence_others(
             failpoint::reach("journal.fenced");
         }
     }
+
     let text = format!("the previous owner keeps writing to {}", source.backend.location());
     Err(BackendError::new(ErrorKind::Other, text).into())
 }

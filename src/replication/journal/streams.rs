@@ -203,11 +203,13 @@ impl Streams {
             start()?;
             stream.has_appender = true;
         }
+
         self.end_if(stream, |active| {
             !active.continues_at(target)
                 || active.queued.stored != header.previous
                 || active.queue.iter().map(Bytes::len).sum::<usize>() > MAX_QUEUED_BYTES
         });
+
         let active = stream.active.get_or_insert_with(|| {
             let run = Run { after: header.previous, stored: 0, anchor: 0 };
             let backend = Arc::downgrade(&target.backend);
@@ -252,6 +254,7 @@ impl Streams {
                 stream.has_appender = false;
                 return None;
             };
+
             let pause = active.pause(self.needed.load(Ordering::Acquire));
             if !active.queue.is_empty() && pause.is_none() {
                 active.last_write = Some(Instant::now());
@@ -268,6 +271,7 @@ impl Streams {
                 });
             }
             drop(backend);
+
             match pause {
                 Some(pause) => drop(self.queued.wait_for(&mut all, pause)),
                 None => self.queued.wait(&mut all),
@@ -311,6 +315,7 @@ impl Streams {
         let mut all = self.all.lock();
         let stream = all.entry(id.clone()).or_default();
         stream.foreign = others.iter().filter(|one| !one.is_fence()).map(|one| one.id).collect();
+
         let is_lost = stream.written.iter().any(|Written { segment, last_record }| {
             run.is_some_and(|run| (run.after + 1..=run.stored).contains(last_record))
                 && !found.contains(&(segment.id.number, segment.len))
@@ -334,11 +339,13 @@ impl Streams {
             let foreign = stream.foreign.iter().copied().filter(|_| trim.foreign);
             foreign.chain(own.map(|one| one.segment.id)).collect()
         });
+
         for batch in obsolete.chunks(DELETE_BATCH) {
             let names: Vec<String> = batch.iter().map(SegmentId::name).collect();
             failpoint::reach("journal.trim.begun");
             source.call(store.delete_segments(&names))?;
             failpoint::reach("journal.trim.deleted");
+
             if let Some(stream) = self.all.lock().get_mut(id) {
                 stream.foreign.retain(|segment| !batch.contains(segment));
                 stream.written.retain(|one| !batch.contains(&one.segment.id));
@@ -346,6 +353,7 @@ impl Streams {
                     stream.written.iter().map(|one| one.segment.len.max(MIN_SEGMENT_WEIGHT)).sum();
             }
         }
+
         Ok(())
     }
 }

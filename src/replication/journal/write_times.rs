@@ -50,10 +50,12 @@ impl WriteTimes {
         if bytes <= SMALL_BYTES {
             return;
         }
+
         if !line.is_slow(transfer_time) || now.duration_since(line.measured_at) > VALIDITY {
             line.slow_bytes = 0;
             line.slow_time = Duration::ZERO;
         }
+
         if line.is_slow(transfer_time) {
             line.slow_bytes += bytes;
             line.slow_time += transfer_time;
@@ -87,6 +89,7 @@ mod tests {
         write(1_000_000, 40);
         write(1_000_000, 1500);
         assert!(!times.is_slow_for(&id, 1_000_000, now), "single delays are no evidence");
+
         write(1_000_000, 560);
         assert!(times.is_slow_for(&id, 60_000, now) && !times.is_slow_for(&id, 40_000, now));
         assert!(!times.is_slow_for(&id, 1_000_000, now + 2 * VALIDITY));

@@ -133,6 +133,7 @@ impl Journal {
         {
             return Vec::new();
         }
+
         let target = |place: &Candidate| {
             let (backend, down) = registry.get_with_cancel(&place.id)?;
             let backend = registry.paced_if_limited(&place.id).unwrap_or(backend);
@@ -173,6 +174,7 @@ impl Journal {
             let have = domains_of(&places, held, kind).len();
             Requirement::new(have, want, domains_of(&places, all, kind).len())
         };
+
         let mut all = vec![requirement(quorum.policy.distinct, quorum.level_copies(&places))];
         if quorum.with_metadata {
             all.push(requirement(Domain::Device, self.checkpointer.quorum(&quorum.policy)));
@@ -276,6 +278,7 @@ impl Journal {
                 || times.is_slow_for(&place.id, bytes, Instant::now());
             !place.available || !is_slow || bytes * 2 < leaf_bytes
         };
+
         let places = self.shared.registry.locations();
         let total = self.bytes() + bytes;
         let mut backends = places.all.iter().filter(|place| !place.id.is_local());
@@ -297,6 +300,7 @@ impl Journal {
             let places = shared.registry.locations();
             let progress = LevelProgress::of_write(&record, policy, &places);
             let awaited = shared.registry.voting.awaited();
+
             // A dead member stays in the set until another store is filled, which waits for the chains.
             let is_pending = |id: &BackendId| {
                 shared.registry.get(id).is_some() && !has_good_copy(&record, id, &places)
@@ -332,6 +336,7 @@ impl Journal {
                 0,
             ),
         };
+
         let chain = Chain {
             id,
             stream: self.checkpointer.segment_id(0).stream,
@@ -342,6 +347,7 @@ impl Journal {
             size: edit.size,
             mtime: inode.mtime,
         };
+
         namespace.chains.put(ino, &chain)?;
         pending.patches.push(Patch { chain: id, index, edit });
         pending.data.extend_from_slice(data);
@@ -358,6 +364,7 @@ impl Journal {
         if built.capture <= begun {
             *built = self.build(&targets).inspect_err(|_| streams.end_all())?;
         }
+
         let ticket = Ticket { patches_after: chain.map(|chain| chain.after), ..built.ticket };
         drop(built);
         let gaps =
@@ -375,6 +382,7 @@ impl Journal {
         let held = targets.iter().map(|target| self.checkpointer.held_by(&target.id)).min();
         let mut pending = self.pending.lock();
         pending.captures += 1;
+
         let capture =
             namespace.journal.capture_record(held.unwrap_or(0), !pending.patches.is_empty())?;
         let patches = std::mem::take(&mut pending.patches);
@@ -384,11 +392,13 @@ impl Journal {
         let built = Built { capture: pending.captures, ticket };
         drop(pending);
         failpoint::reach("journal.record.captured");
+
         namespace.engine().persist()?;
         if capture.sequence == capture.previous {
             return Ok(built);
         }
         failpoint::reach("journal.record.persisted");
+
         let stats = namespace.stats();
         let header = Header {
             stream: self.checkpointer.segment_id(0).stream,
@@ -400,11 +410,13 @@ impl Journal {
             bytes: stats.bytes,
             patches,
         };
+
         let record = header.encode(&capture.rows, &data)?;
         self.shared.registry.activity().note();
         for target in targets {
             streams.push(target, &header, &record, || self.start_appender(&target.id))?;
         }
+
         streams.notify();
         if let Some(peers) = self.workers().filter(|_| !targets.is_empty()) {
             peers.send_record(header.sequence, &record);
@@ -451,10 +463,12 @@ impl Journal {
                     return Ok(Receipt::Refused);
                 }
             }
+
             let mut requirements = self.requirements(&stored, &expected, quorum);
             if !requirements.iter().copied().all(Requirement::is_attainable) {
                 return Ok(Receipt::Refused);
             }
+
             requirements.extend(self.worker_quorum(&stored, ticket, quorum));
             if expected.iter().any(|target| !target.pace.is_zero()) {
                 expected.retain(|target| target.pace.is_zero());
@@ -463,6 +477,7 @@ impl Journal {
                     streams.hurry(ticket.record);
                 }
             }
+
             let is_late = start.elapsed() >= self.shared.options.level_deadline;
             let waiter = self.shared.registry.waiter(&quorum.policy, !stored.is_empty(), is_late);
             let is_in_sync = voters.is_met(|id| stored.iter().any(|one| one.id == *id), is_late)?;
@@ -479,6 +494,7 @@ impl Journal {
                     return Err(ReplicationError::BelowLevel { have, want, reason });
                 }
             }
+
             tokio::select! {
                 _ = records.changed() => {}
                 _ = checkpoints.changed() => {}
@@ -487,6 +503,7 @@ impl Journal {
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
         };
+
         self.acknowledged_anchor.fetch_max(ticket.anchor, Ordering::AcqRel);
         self.acknowledged.fetch_max(ticket.record, Ordering::AcqRel);
         failpoint::reach("journal.record.acknowledged");

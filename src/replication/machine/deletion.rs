@@ -27,6 +27,7 @@ impl Machine {
         if record.refs > 0 {
             return Ok(DeletionCheck::Wanted);
         }
+
         let mut found = DeletionCheck::Gone;
         let held =
             |copy: &&mut CopyRecord| copy.backend == *id && copy.state != CopyState::Released;
@@ -39,6 +40,7 @@ impl Machine {
                 found = DeletionCheck::Changed;
             }
         })?;
+
         Ok(found)
     }
 

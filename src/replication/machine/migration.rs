@@ -42,6 +42,7 @@ fn levels(places: &Locations, held: &BTreeMap<BackendId, (u64, u64)>) -> Vec<Fil
             of_tier.push((&place.id, ours.into(), room.into()));
         }
     }
+
     let mut levels = Vec::new();
     for of_tier in tiers.into_values() {
         let ours: u128 = of_tier.iter().map(|(_, ours, _)| ours).sum();
@@ -52,6 +53,7 @@ fn levels(places: &Locations, held: &BTreeMap<BackendId, (u64, u64)>) -> Vec<Fil
         if !uneven {
             continue;
         }
+
         for (id, ours, room) in of_tier {
             let bytes = |n: u128| u64::try_from(n).unwrap_or(u64::MAX);
             levels.push(FillLevel {
@@ -61,6 +63,7 @@ fn levels(places: &Locations, held: &BTreeMap<BackendId, (u64, u64)>) -> Vec<Fil
             });
         }
     }
+
     levels
 }
 
@@ -142,9 +145,11 @@ impl Machine {
                 kept.pop_first();
             }
         }
+
         if ended.record.kind == MoveKind::Replace {
             return Ok(());
         }
+
         let dropped: Vec<Cid> = self.backend_table.read().moves().contents().copied().collect();
         self.backend_table
             .write()
@@ -184,6 +189,7 @@ impl Machine {
                 MoveKind::Replace => self.replace_some(&mut one)?,
                 MoveKind::Migrate | MoveKind::Rebalance => self.fill(&mut one)?,
             }
+
             reports.push((number, one.record.clone(), one.last.clone()));
             let mut migrations = self.migrations.lock();
             let Some(known) = migrations.get_mut(&number) else { continue };
@@ -192,6 +198,7 @@ impl Machine {
             }
             *known = one;
         }
+
         Ok(reports)
     }
 
@@ -215,6 +222,7 @@ impl Machine {
                         false
                     }
                 };
+
                 if go_on && !self.is_stopped() {
                     std::ops::ControlFlow::Continue(())
                 } else {
@@ -223,22 +231,26 @@ impl Machine {
             })?;
             return failure.map_or(Ok(whole), Err);
         }
+
         for _ in 0..pages {
             let page = self.namespace.contents_page(after.as_ref(), PAGE)?;
             if page.is_empty() {
                 *after = None;
                 return Ok(true);
             }
+
             for (root, content) in &page {
                 if content.refs > 0 && !visit(root, content) {
                     return Ok(false);
                 }
                 *after = Some(*root);
             }
+
             if self.is_stopped() {
                 return Ok(false);
             }
         }
+
         Ok(false)
     }
 
@@ -256,6 +268,7 @@ impl Machine {
             (Some(from), Some(to)) => ((from.clone(), to.clone()), content.stage(from, to, moment)),
             _ => balance(&mut one.levels, &content, moment)?,
         };
+
         match stage {
             Stage::Done => return None,
             Stage::Stays(why) => {
@@ -268,6 +281,7 @@ impl Machine {
             }
             Stage::Send | Stage::Leave => {}
         }
+
         one.now.contents += 1;
         one.now.bytes = one.now.bytes.saturating_add(record.size);
         Some(way)
@@ -285,6 +299,7 @@ impl Machine {
             (one.after, one.added, one.now) = (None, 0, MoveReport::default());
             one.levels = levels(&places, &self.namespace.stats().backends);
         }
+
         if one.running && moves.len() < WINDOW / 2 {
             let mut after = one.after;
             let mut added = Vec::new();
@@ -293,6 +308,7 @@ impl Machine {
                 if moves.of(root).is_some() {
                     return true;
                 }
+
                 let Some((from, to)) = self.consider(one, root, content, &moment) else {
                     return true;
                 };
@@ -302,9 +318,11 @@ impl Machine {
                 added.push(*root);
                 true
             })?;
+
             one.after = after;
             one.added += added.len() as u64;
             changed.extend(added);
+
             // A tree walk cannot resume; it restarts from the top.
             if whole || record.below.is_some() {
                 one.running = false;
@@ -314,6 +332,7 @@ impl Machine {
             }
             one.last = one.now.clone();
         }
+
         if !changed.is_empty() {
             self.backend_table.write().change_moves(|kept| *kept = moves);
             self.settle_all(&changed)?;
@@ -338,6 +357,7 @@ impl Machine {
                 let policy = self.policy_of(record);
                 Content { root: &root, record, policy: &policy }.stage(from, to, moment)
             });
+
             match (stage, record) {
                 (Some(Stage::Send | Stage::Leave), _) => continue,
                 (Some(Stage::Done), Some(record)) => {
@@ -346,9 +366,11 @@ impl Machine {
                 }
                 _ => {}
             }
+
             moves.drop(&root);
             dropped.push(root);
         }
+
         Ok(dropped)
     }
 
@@ -361,12 +383,14 @@ impl Machine {
             self.namespace.stats().backends.get(&from).copied().unwrap_or_default();
         let mut report = MoveReport { contents: copies, bytes, ..MoveReport::default() };
         report.finished = copies == 0;
+
         let source_lost = places.get(&from).is_none_or(|place| place.given_up);
         let now = self.clock.now();
         let rests = one.stalled_at.is_some_and(|at| at <= now && since(at, now) < RETRY_PAUSE);
         if copies > 0 && source_lost && rests {
             return Ok(());
         }
+
         if copies > 0 && source_lost {
             one.stalled_at = Some(now);
             (report.contents, report.bytes) = self.count_dependent_on(&from, &places)?;
@@ -375,6 +399,7 @@ impl Machine {
                 report.waits.insert("others do not have enough proven copies yet", report.contents);
             }
         }
+
         one.record.contents += one.last.contents.saturating_sub(report.contents);
         one.record.bytes =
             one.record.bytes.saturating_add(one.last.bytes.saturating_sub(report.bytes));
@@ -400,6 +425,7 @@ impl Machine {
                 if !record.good_copies().any(|copy| copy.backend == *gone) {
                     continue;
                 }
+
                 let policy = self.policy_of(record);
                 let mut proven = super::planning::locations::DomainSet::default();
                 for copy in record.copies.iter().filter(|copy| copy.backend != *gone) {
@@ -409,6 +435,7 @@ impl Machine {
                         proven.insert(places.domain(number, policy.distinct));
                     }
                 }
+
                 let possible = places.configured(&proven, &policy);
                 if proven.len() < usize::from(policy.target).min(possible)
                     || record.pin == PinState::BelowMin
@@ -417,6 +444,7 @@ impl Machine {
                     bytes += record.size;
                 }
             }
+
             if self.is_stopped() {
                 return Ok((contents.max(1), bytes));
             }
@@ -437,12 +465,14 @@ fn balance(
     let mut to: Vec<usize> = (0..levels.len()).filter(|n| levels[*n].deficit >= bytes).collect();
     // Prefer a destination that already has a replica, which needs no upload.
     to.sort_by_key(|n| (!held(&levels[*n].id), std::cmp::Reverse(levels[*n].deficit)));
+
     for number in to {
         let source = &levels[from].id;
         let sink = &levels[number].id;
         if tier(source) != tier(sink) {
             continue;
         }
+
         let way = (source.clone(), sink.clone());
         match content.stage(source, sink, moment) {
             stage @ (Stage::Send | Stage::Leave) => {
@@ -455,6 +485,7 @@ fn balance(
             Stage::Done | Stage::Stays(_) | Stage::Waits(_) => {}
         }
     }
+
     None
 }
 

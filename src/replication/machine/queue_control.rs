@@ -53,6 +53,7 @@ impl Machine {
                 self.settle(root, record, row, &moment, None);
             })?;
         }
+
         self.queues.lock().submit(roots);
         Ok(())
     }
@@ -94,6 +95,7 @@ impl Machine {
                 }
             })?;
         }
+
         if cancelled {
             self.queues.lock().withdraw(root);
         }
@@ -115,12 +117,14 @@ impl Machine {
         if ids.iter().any(|id| places.get(id).is_none_or(|place| place.paused)) {
             return false;
         }
+
         let task = Task { root: *root, bytes: record.stored_bytes(), job };
         let tasks: Vec<(BackendId, Task)> = ids.iter().map(|id| (id.clone(), task)).collect();
         let mut queues = self.queues.lock();
         if queues.is_busy(root) || self.watched.lock().contains_key(root) {
             return false;
         }
+
         queues.assign(Risk::of(record, None), &tasks);
         let taken = queues.in_hand(root) > 0;
         if taken && watch {
@@ -146,6 +150,7 @@ impl Machine {
         if watched.is_empty() {
             return;
         }
+
         for (root, outcome) in outcomes {
             let Some(seen) = watched.get_mut(root) else { continue };
             match seen.iter_mut().find(|(place, _)| place == id) {

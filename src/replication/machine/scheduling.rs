@@ -90,6 +90,7 @@ impl Machine {
         if roots.is_empty() {
             return Ok(());
         }
+
         let places = self.locations();
         let mut settled = Vec::new();
         for root in roots {
@@ -109,10 +110,12 @@ impl Machine {
         if record.refs == 0 {
             return Ok(true);
         }
+
         let row = self.namespace.queue_row(root)?;
         if row.as_ref().is_some_and(|row| is_cancelled(row, self.clock.now())) {
             return Ok(true);
         }
+
         let moment = self.moment(places);
         let plan = self.plan(root, &record, &moment).plan;
         Ok(self.enqueue_planned(root, (&record, row.as_ref()), plan, (places, &moment), hurry))
@@ -137,6 +140,7 @@ impl Machine {
         {
             self.queues.lock().due_at(later);
         }
+
         if asked {
             let policy = self.policy_of(record);
             let content = Content { root, record, policy: &policy };
@@ -146,6 +150,7 @@ impl Machine {
                 }
             }
         }
+
         if !jobs.is_empty() {
             self.assign(root, record, Risk::of(record, row), jobs, places);
         }
@@ -227,6 +232,7 @@ impl Machine {
                 may.remove(root);
             }
         })?;
+
         Ok(may)
     }
 
@@ -277,6 +283,7 @@ impl Machine {
             let page = self.namespace.waiting_page(after.as_deref())?;
             let Some((last, _)) = page.last() else { return Ok(scanned) };
             after = Some(last.clone());
+
             let mut settled = Vec::new();
             let before = scanned;
             for (_, root) in &page {
@@ -290,12 +297,14 @@ impl Machine {
                     scanned.incomplete = true;
                     break;
                 }
+
                 let Some(row) = self.namespace.queue_row(root)? else { continue };
                 scanned.looked += 1;
                 if (!hurry && row.not_before > now) || is_cancelled(&row, now) {
                     self.queues.lock().due_at(row.not_before);
                     continue;
                 }
+
                 let Some(record) = self.namespace.content(root)? else { continue };
                 let verdict = self.plan(root, &record, &moment);
                 match &verdict.plan {
@@ -310,10 +319,12 @@ impl Machine {
                     }
                 }
             }
+
             self.settle_all(&settled)?;
             if !whole && scanned.looked > before.looked && scanned.taken == before.taken {
                 (scanned.incomplete, scanned.cut) = (true, true);
             }
+
             if scanned.incomplete {
                 return Ok(scanned);
             }
@@ -337,8 +348,10 @@ impl Machine {
                 sweep.running = true;
                 sweep.after = None;
             }
+
             sweep.after
         };
+
         let page = self.namespace.contents_page(after.as_ref(), PAGE)?;
         let places = self.locations();
         let moment = self.moment(&places);
@@ -350,18 +363,22 @@ impl Machine {
                 let at = newest.entry(&copy.backend).or_insert(copy.at);
                 *at = copy.at.max(*at);
             }
+
             if record.refs == 0 {
                 continue;
             }
+
             self.queue_verifications(root, record, &places);
             if self.queues.lock().is_busy(root) {
                 continue;
             }
+
             let verdict = self.plan(root, record, &moment);
             if verdict.pin == record.pin && verdict.plan == Plan::Satisfied {
                 continue;
             }
             due |= matches!(verdict.plan, Plan::Act(_));
+
             // Skip writes that change nothing. While a backend is unreachable, this applies to
             // every content stored on it.
             let row = self.namespace.queue_row(root)?;
@@ -372,16 +389,19 @@ impl Machine {
                 changed.push(*root);
             }
         }
+
         {
             let mut backend_table = self.backend_table.write();
             newest.iter().for_each(|(id, at)| backend_table.proven(id, *at));
         }
         self.settle_all(&changed)?;
+
         // The scan handles both existing and newly written rows.
         due |= !changed.is_empty();
         if due {
             self.queues.lock().request_scan(false);
         }
+
         let mut sweep = self.sweep.lock();
         sweep.after = page.last().filter(|_| page.len() == PAGE).map(|(root, _)| *root);
         if sweep.after.is_none() {
@@ -408,9 +428,11 @@ impl Machine {
         if outcomes.is_empty() {
             return Ok(());
         }
+
         let by_root: HashMap<&Cid, &Outcome> = outcomes.iter().map(|(root, o)| (root, o)).collect();
         let roots: Vec<Cid> = outcomes.iter().map(|(root, _)| *root).collect();
         let places = self.locations();
+
         // Verifications count from their backend's `trusted_since`, so persist that first.
         self.save_backends()?;
         let moment = self.moment(&places);
@@ -426,6 +448,7 @@ impl Machine {
                 let policy = self.policy_of(record);
                 let held = |copy: &&CopyRecord| copy.backend == *id;
                 let before = record.copies.iter().find(held).map(|copy| copy.state);
+
                 // A recent full verification is stronger evidence than an audit.
                 let less = **outcome == Outcome::Audited
                     && record.copies.iter().find(held).is_some_and(|copy| {
@@ -439,11 +462,13 @@ impl Machine {
                 } else {
                     outproved.remove(root);
                 }
+
                 let mut refused = false;
                 if known && !less {
                     let applied = apply(root, record, &policy, (id, outcome), &moment);
                     refused = !applied && matches!(outcome, Outcome::Released(_));
                 }
+
                 let error = match outcome {
                     Outcome::Failed(reason) => Some(format!("{id}: {reason}")),
                     Outcome::Bad(_) => Some(format!("{id}: the copy failed verification")),
@@ -455,6 +480,7 @@ impl Machine {
                     | Outcome::Audited
                     | Outcome::Released(_) => None,
                 };
+
                 // Recheck a replica that is still bad with increasing backoff.
                 let still_bad = matches!(outcome, Outcome::Bad(_))
                     && matches!(before, Some(CopyState::Corrupt | CopyState::Lost));
@@ -462,18 +488,21 @@ impl Machine {
                 let proven = matches!(outcome, Outcome::Verified(_));
                 self.settle(root, record, row, &moment, Some(Attempt { id, error, pause, proven }));
                 seen(root, before, record);
+
                 let waits = row.as_ref().map(|row| row.not_before).filter(|at| *at > moment.now);
                 if let Some(until) = waits {
                     first_due = Some(first_due.map_or(until, |first| first.min(until)));
                 }
                 due.insert(*root, row.is_some() && waits.is_none());
             })?;
+
             // Schedule follow-up work, such as the next tier or a release, immediately.
             let mut queues = self.queues.lock();
             for (root, _) in outcomes {
                 queues.follows(root, due.get(root).copied().unwrap_or(false));
             }
         }
+
         self.notify_watchers(id, outcomes);
         {
             let mut backend_table = self.backend_table.write();
@@ -485,6 +514,7 @@ impl Machine {
                 backend_table.read(id);
             }
         }
+
         let audits = places.get(id).is_some_and(|place| place.settings.scrub == Scrub::Audit);
         let mut verifications = self.verifications.lock();
         for (root, outcome) in outcomes {
@@ -495,6 +525,7 @@ impl Machine {
             }
         }
         drop(verifications);
+
         let mut queues = self.queues.lock();
         if let Some(due) = first_due {
             queues.due_at(due);
@@ -537,6 +568,7 @@ impl Machine {
             Plan::Stuck(reason) => (Vec::new(), Some(reason)),
             Plan::Act(jobs) => (jobs, None),
         };
+
         let now = moment.now;
         let row = row.get_or_insert_with(|| QueueRecord::new(now));
         let verified = u8::try_from(moment.places.verified(record, &policy));
@@ -545,12 +577,14 @@ impl Machine {
         if is_cancelled(row, now) {
             return;
         }
+
         row.cancelled = false;
         row.tries.retain(|one| moment.places.get(&one.backend).is_some());
         let paused = tried.and_then(|tried| self.note(row, tried, &jobs, now));
         if let Some(reason) = stuck.filter(|_| paused.is_none()) {
             row.last_error = reason;
         }
+
         if jobs.is_empty() {
             row.not_before = paused.unwrap_or(row.not_before);
         } else {
@@ -579,9 +613,11 @@ impl Machine {
             let left = row.tries.iter().max_by_key(|one| one.not_before);
             row.last_error = left.map(|one| one.error.clone()).unwrap_or_default();
         }
+
         if !pause && !again {
             return None;
         }
+
         row.attempts = row.attempts.saturating_add(1);
         let known = known.unwrap_or_else(|| {
             if row.tries.len() >= QueueRecord::TRIES
@@ -589,6 +625,7 @@ impl Machine {
             {
                 row.tries.remove(first);
             }
+
             row.tries.push(TryRecord {
                 backend: id.clone(),
                 attempts: 0,
@@ -597,6 +634,7 @@ impl Machine {
             });
             row.tries.len() - 1
         });
+
         let one = row.tries.get_mut(known)?;
         one.attempts = one.attempts.saturating_add(1);
         one.not_before = plus(now, self.backoff(one.attempts));

@@ -130,6 +130,7 @@ impl Machine {
             backend_table.set_held(&namespace.holdings.stored_per_backend());
             (backend_table.epoch(), backend_table.losses())
         };
+
         let mut queues = BackendQueues::default();
         queues.request_scan(true);
         Self {
@@ -183,6 +184,7 @@ impl Machine {
             backend_table.set_grace(grace);
             backend_table.set_ceiling(options.cost_ceiling);
         }
+
         *self.options.write() = Arc::new(options);
         self.request_sweep();
         self.queues.lock().request_scan(false);
@@ -252,22 +254,27 @@ impl Machine {
             let given_up = backend_table.tick(now);
             (given_up, backend_table.epoch(), backend_table.losses())
         };
+
         self.save_backends()?;
         let places = self.locations();
         let known = |id: &BackendId| id.is_local() || places.number(id).is_some();
         self.queues.lock().forget_all_but(known);
+
         let mut turn = Tick { given_up, ..Tick::default() };
         let (seen_epoch, seen_losses) = std::mem::replace(&mut *self.seen.lock(), (epoch, losses));
         if seen_epoch != epoch {
             turn.back = true;
             self.queues.lock().request_scan(true);
         }
+
         if seen_losses != losses || seen_epoch != epoch {
             self.request_sweep();
         }
+
         if self.namespace.catalog.take_requeued() {
             self.queues.lock().request_scan(false);
         }
+
         let done = self.plan_due();
         self.queues.lock().planned();
         done?;

@@ -86,6 +86,7 @@ impl SurveyCounts {
             }
             Plan::Satisfied => return,
         };
+
         let known = self.stuck.contains_key(reason) || self.stuck.len() < MAX_REASONS;
         let stuck = self.stuck.entry(if known { reason } else { OTHER }.to_owned()).or_default();
         stuck.contents += 1;
@@ -123,6 +124,7 @@ impl Machine {
                 unwell.push(*root);
             }
         }
+
         Ok(unwell)
     }
 
@@ -138,6 +140,7 @@ impl Machine {
         if unwell.is_empty() {
             return Ok(());
         }
+
         let _one = self.recording.lock();
         self.namespace.update_contents(&unwell, &mut |root, record, row| {
             if let Some(row) = row {

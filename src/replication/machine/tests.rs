@@ -231,6 +231,7 @@ fn contents_spread_in_proportion_to_free_space() {
         place("b1", "d1", BackendState::Up, 900),
         place("b2", "d2", BackendState::Up, 300),
     ];
+
     let places = Locations::new(all);
     let mut first = 0;
     for n in 0..4000u32 {
@@ -251,11 +252,13 @@ fn placement_prefers_damaged_copy_and_gives_reasons() {
         place("b2", "d2", BackendState::Degraded, 900),
         place("b3", "d3", BackendState::Down, 900),
     ]);
+
     let root = cid::of_raw(b"root");
     let policy = Policy::default();
     let wanted = one_copy(&root, &policy);
     let choice = choose(&wanted, &DomainSet::default(), &[2], &places);
     assert_eq!(choice.selected, [2]);
+
     let reasons: Vec<&str> = choice.passed_over.iter().map(|(_, why)| *why).collect();
     assert_eq!(reasons, ["not needed", "down"]);
 }
@@ -301,6 +304,7 @@ fn returned_copy_counts_after_verification() {
     let held = record(&[("local", Verified), ("a", Verified), ("b", Verified)]);
     let verdict = planned(&held, &policy(2, 3, 5), all.clone());
     assert_eq!((jobs(&verdict), verdict.copies), (vec!["Verify a".to_owned()], 2));
+
     let root = cid::of_raw(b"root");
     let places = Locations::new(all);
     let moment = Moment { places: &places, now: NOW, proof_age: DAY };
@@ -320,12 +324,14 @@ fn surplus_bad_copy_is_repaired_or_released() {
     };
     assert_eq!(jobs(&bad(4)), ["Repair c"]);
     assert_eq!(jobs(&bad(3)), ["Release c"]);
+
     let mut one = all.clone();
     one[3].domains = one[2].domains.clone();
     let held = record(&[("local", Verified), ("a", Verified), ("b", Verified), ("c", Lost)]);
     assert_eq!(jobs(&planned(&held, &policy(2, 3, 5), one.clone())), ["Release c"]);
     (one[3].readable, one[3].available) = (false, false);
     assert_eq!(planned(&held, &policy(2, 3, 5), one).plan, Plan::Satisfied, "it is offline");
+
     let only = record(&[("local", Verified), ("c", Corrupt)]);
     assert_eq!(jobs(&planned(&only, &policy(1, 1, 1), all.clone())), ["Release c"]);
     assert_eq!(jobs(&planned(&only, &policy(1, 1, 2), all)), ["Repair c"]);
@@ -342,22 +348,27 @@ fn audit_keeps_state_and_permits_no_release() {
         let moment = Moment { places: &places, now: NOW, proof_age: DAY };
         apply(&root, record, &policy, (&id.parse().unwrap(), &Outcome::Audited), &moment)
     };
+
     let state =
         |record: &ContentRecord, n: usize| (record.copies[n].state, record.copies[n].method);
     let mut held = record(&[("a", Verified), ("b", Corrupt), ("c", Released)]);
     for id in ["a", "b", "c"] {
         assert!(!apply_at(&all, &mut held, id), "{id} does not count");
     }
+
     all[1].settings.scrub = Scrub::Audit;
     assert!(apply_at(&all, &mut held, "a"), "an audit suffices under an audit-only policy");
     assert_eq!(state(&held, 2), (Claimed, VerifyMethod::Audit));
+
     let stale = record(&[("local", Verified), ("a", Verified)]);
     assert_eq!(jobs(&planned(&stale, &policy, all.clone())), ["Audit a"]);
     all[1].trusted_since = Timestamp::default();
+
     let mut held = record(&[("local", Verified), ("a", Verified), ("b", Verified)]);
     assert_eq!(jobs(&planned(&held, &policy, all.clone())), ["Release b"]);
     assert!(apply_at(&all, &mut held, "a"));
     assert_eq!(state(&held, 2), (Verified, VerifyMethod::Audit));
+
     let mut one = all.clone();
     one[2].draining = true;
     assert_eq!(jobs(&planned(&held, &policy, one)), ["Verify a"], "full verification comes first");
@@ -369,6 +380,7 @@ fn only_long_unchecked_copies_are_aged() {
     for copy in &mut held.copies {
         copy.at.seconds -= 8 * 24 * 3600;
     }
+
     held.copies[2].at = NOW;
     let mut all = places(&["a", "b", "c", "d"]);
     let aged = |held: &ContentRecord, all: &[Candidate]| {
@@ -394,11 +406,13 @@ fn trim_to_max_releases_worst_placed_first() {
         ("c", Verified),
         ("d", Verified),
     ]);
+
     let mut rules = policy(1, 2, 3);
     rules.prefer = BTreeSet::from(["b".parse().unwrap()]);
     all[4].state = BackendState::Degraded;
     let verdict = planned(&full, &rules, all);
     assert_eq!(verdict.pin, PinState::OverMax);
+
     let jobs = jobs(&verdict);
     assert_eq!(jobs.len(), 2, "{jobs:?}");
     assert!(jobs.contains(&"Release d".to_owned()), "d has errors: {jobs:?}");
@@ -411,10 +425,12 @@ fn release_needs_enough_fresh_verifications() {
     let claimed = record(&[("local", Verified), ("a", Claimed), ("b", Verified), ("c", Verified)]);
     let mut rules = policy(2, 2, 2);
     rules.prefer = ["a", "b"].map(|id| id.parse().unwrap()).into();
+
     let mut trimmed = claimed.clone();
     trimmed.copies.retain(|copy| copy.backend.as_str() != "b");
     // `c` is surplus. `local` and `a` remain, but `a` is unverified.
     assert_eq!(jobs(&planned(&trimmed, &rules, all())), ["Verify a"]);
+
     let mut old = trimmed.clone();
     old.copies[1].state = Verified;
     assert_eq!(jobs(&planned(&old, &rules, all())), ["Release c"]);
@@ -437,6 +453,7 @@ fn release_needs_enough_confirmations() {
     assert_eq!(witnesses.len(), 3);
     assert!(content.may_release(gone, &witnesses, &moment));
     assert!(!content.may_release(gone, &witnesses[1..], &moment));
+
     let mut record = full.clone();
     let refused = Outcome::Released(witnesses[1..].to_vec());
     assert!(!apply(&root, &mut record, &policy, (gone, &refused), &moment));
@@ -449,11 +466,13 @@ fn drain_releases_copies_after_replacement() {
     all[1].draining = true;
     let held = record(&[("local", Verified), ("a", Verified), ("b", Verified)]);
     assert_eq!(jobs(&planned(&held, &policy(2, 3, 5), all.clone())), ["Send c"]);
+
     let mut moved = held.clone();
     moved.copies.push(copy("c", Claimed));
     assert_eq!(jobs(&planned(&moved, &policy(2, 3, 5), all.clone())), ["Verify c"]);
     moved.copies[3].state = Verified;
     assert_eq!(jobs(&planned(&moved, &policy(2, 3, 5), all.clone())), ["Release a"]);
+
     // With no other backend the replica stays, and the plan gives the reason.
     all.truncate(2);
     let last = record(&[("local", Verified), ("a", Verified)]);
@@ -467,10 +486,12 @@ fn domains_can_be_hosts_sites_or_providers() {
     for (n, host) in ["h1", "h1", "h2"].into_iter().enumerate() {
         all[n + 1].domains[1] = host.into();
     }
+
     let rules = Policy { distinct: Domain::Host, ..policy(2, 3, 5) };
     let verdict = planned(&record(&[("local", Verified)]), &rules, all.clone());
     let sent = jobs(&verdict);
     assert!(sent.len() == 2 && sent.contains(&"Send c".to_owned()), "{sent:?}");
+
     let two = record(&[("local", Verified), ("a", Verified), ("b", Verified)]);
     assert_eq!(planned(&two, &rules, all).copies, 2);
 }
@@ -493,6 +514,7 @@ fn each_strategy_chooses_by_its_own_measure() {
         all[3].latency = Duration::from_millis(40);
     });
     assert_eq!(quick, "Send b");
+
     // Throughput dominates for a large content.
     let moving = |bytes| {
         chosen(Strategy::Performance, bytes, |all| {
@@ -503,6 +525,7 @@ fn each_strategy_chooses_by_its_own_measure() {
         })
     };
     assert_eq!((moving(1).as_str(), moving(64 << 20).as_str()), ("Send b", "Send c"));
+
     let cheap = chosen(Strategy::Cost, 1 << 20, |all| {
         let price = |month, request| Price {
             gb_month: Micros(month),
@@ -514,8 +537,10 @@ fn each_strategy_chooses_by_its_own_measure() {
         all[3].settings.price = price(9_000, 0);
     });
     assert_eq!(cheap, "Send c", "cost includes request fees");
+
     let first = chosen(Strategy::Priority, 1, |all| all[3].settings.priority = 1);
     assert_eq!(first, "Send c");
+
     let roomy = |all: &mut [Candidate]| {
         all[1].space = Some((1 << 40, 1 << 39));
         all[1].latency = Duration::from_millis(90);
@@ -536,6 +561,7 @@ fn tiers() -> Policy {
         until: until.map(|days| Duration::from_hours(24 * days)),
         by: TierClock::Age,
     };
+
     Policy {
         level: Level::Tiered,
         tiers: vec![
@@ -564,12 +590,15 @@ fn tiers_follow_one_another_in_order_and_by_age() {
     let policy = tiers();
     let new = aged(0, &[("local", Verified)]);
     assert_eq!(jobs(&planned(&new, &policy, tiered())), ["Send s"], "tier order applies");
+
     let then = aged(0, &[("local", Verified), ("s", Verified)]);
     assert_eq!(jobs(&planned(&then, &policy, tiered())), ["Send d"]);
+
     let both = &[("local", Verified), ("s", Verified), ("d", Verified)];
     assert_eq!(planned(&aged(29, both), &policy, tiered()).plan, Plan::Satisfied);
     assert_eq!(jobs(&planned(&aged(30, both), &policy, tiered())), ["Release s"]);
     assert_eq!(jobs(&planned(&aged(90, both), &policy, tiered())), ["Send r"]);
+
     let old = aged(90, &[("local", Verified), ("s", Verified), ("d", Verified), ("r", Verified)]);
     assert_eq!(jobs(&planned(&old, &policy, tiered())), ["Release s"]);
 }
@@ -581,6 +610,7 @@ fn target_skips_tiers_outside_their_age_range() {
             created_s: NOW.seconds - days * 86_400,
             ..record(&[("local", Verified)])
         };
+
         let policy = Policy { target: 4, ..tiers() };
         let places = Locations::new(tiered());
         let moment = Moment { places: &places, now: NOW, proof_age: DAY };
@@ -590,6 +620,7 @@ fn target_skips_tiers_outside_their_age_range() {
             coming.steps.iter().map(|step| format!("{:?} {}", step.job, step.place)).collect();
         let wanted: Vec<&str> = wanted.into_iter().filter(|step| !step.is_empty()).collect();
         assert_eq!(steps, wanted, "{days} days old");
+
         let Plan::Stuck(reason) = coming.end.plan else { panic!("{:?}", coming.end) };
         assert!(reason.contains("r: its tier does not hold files of this age"), "{reason}");
     }
@@ -612,12 +643,15 @@ fn tier_copies_beyond_max_are_not_created() {
     let rules: Policy = "min=2,target=2,max=2,tiers=ssd:1/disk:1".parse().unwrap();
     let new = record(&[("local", Verified)]);
     assert_eq!(jobs(&planned(&new, &rules, tiered())), ["Send s"]);
+
     let full = record(&[("local", Verified), ("s", Verified)]);
     let Plan::Stuck(reason) = planned(&full, &rules, tiered()).plan else { panic!() };
     assert!(reason.contains("tier disk has 0 of 1 copies: max=2 allows no more"), "{reason}");
+
     // A replica that no tier needs does not block a tier's replica.
     let other = record(&[("local", Verified), ("r", Verified)]);
     assert_eq!(jobs(&planned(&other, &rules, tiered())), ["Send s"]);
+
     // That replica is then released, whatever its rank.
     let three = record(&[("local", Verified), ("r", Verified), ("s", Verified)]);
     for prefer in ["r", "s"] {
@@ -653,6 +687,7 @@ fn migration_copies_verifies_then_releases() {
     let mut held = record(&[("local", Verified), ("a", Verified), ("b", Verified)]);
     let (stage, verdict) = moving(&held, &rules, all(), way);
     assert_eq!((stage, jobs(&verdict)), (Stage::Send, vec!["Send c".to_owned()]));
+
     held.copies.push(copy("c", Claimed));
     let (stage, verdict) = moving(&held, &rules, all(), way);
     assert_eq!((stage, jobs(&verdict)), (Stage::Leave, vec!["Verify c".to_owned()]));
@@ -670,10 +705,12 @@ fn migration_ends_when_max_blocks_a_tier() {
     for (n, tier) in ["ssd", "ssd", "disk"].into_iter().enumerate() {
         all[n + 1].settings.tier = Some(tier.into());
     }
+
     let rules: Policy = "min=1,target=2,max=2,tiers=ssd:1/disk:1".parse().unwrap();
     let held = record(&[("local", Verified), ("s", Verified), ("t", Verified)]);
     let (stage, verdict) = moving(&held, &rules, all.clone(), ("s", "t"));
     assert_eq!((stage, jobs(&verdict)), (Stage::Leave, vec!["Release s".to_owned()]));
+
     // If the tier's backend is merely unreachable, releases wait for its replica.
     let rules: Policy = "min=1,target=2,max=3,tiers=ssd:1/disk:1".parse().unwrap();
     all[3].state = BackendState::Down;
@@ -694,18 +731,22 @@ fn migration_obeys_policy_and_waits_for_backend() {
         }
         stage
     };
+
     let plain = policy(2, 3, 5);
     assert_eq!(stage(&plain, &|_| {}), Stage::Send);
     let excluding = Policy { exclude: ["c".parse().unwrap()].into(), ..plain.clone() };
     assert_eq!(stage(&excluding, &|_| {}), Stage::Stays("its policy wants no copy there"));
+
     let both = Stage::Stays("without both it would have fewer copies than its target");
     assert_eq!(stage(&plain, &|all| all[3].domains[0] = "b".into()), both);
     assert_eq!(stage(&policy(2, 4, 5), &|_| {}), both);
+
     let waits = stage(&plain, &|all| {
         all[3].state = BackendState::Down;
         (all[3].readable, all[3].available) = (false, false);
     });
     assert_eq!(waits, Stage::Waits("the place it goes to is down"));
+
     let small = stage(&plain, &|all| all[3].space = Some((1000, 5)));
     assert_eq!(small, Stage::Waits("the place it goes to has too little space"));
 }
@@ -738,8 +779,10 @@ fn placement_honors_stop_threshold_and_cost_ceiling() {
         Policy { prefer: ["a", "b"].map(|id| id.parse().unwrap()).into(), ..policy(1, 2, 3) };
     let new = record(&[("local", Verified)]);
     assert_eq!(jobs(&planned(&new, &rules, all.clone())), ["Send b"]);
+
     let held = record(&[("local", Verified), ("a", Verified)]);
     assert_eq!(planned(&held, &rules, all.clone()).plan, Plan::Satisfied, "replicas are kept");
+
     let only = policy(2, 4, 4);
     let Plan::Stuck(reason) = planned(
         &record(&[("local", Verified), ("b", Verified), ("c", Verified)]),
@@ -751,10 +794,12 @@ fn placement_honors_stop_threshold_and_cost_ceiling() {
         panic!()
     };
     assert!(reason.contains("a: above its stop threshold"), "{reason}");
+
     all[1].stopped = false;
     for (n, price) in [(1, 9), (2, 5), (3, 1)] {
         all[n].settings.price.gb_month = Micros(price);
     }
+
     let root = cid::of_raw(b"root");
     for (thrifty, target, wanted) in [
         (false, 2, vec!["Send a"]),
@@ -782,6 +827,7 @@ fn recently_read_content_stays_in_access_tier() {
         all[2].settings.tier = Some("far".into());
         all
     };
+
     let mut content = record(&[("local", Verified), ("a", Verified)]);
     let days = |days: u64| i64::try_from(DAY.as_secs() * days).unwrap();
     (content.created_s, content.accessed_s) = (NOW.seconds - days(90), NOW.seconds - days(90));

@@ -75,11 +75,13 @@ impl Machine {
             }
             verifications.after
         };
+
         let page = self.namespace.contents_page(after.as_ref(), SEARCH_PAGE)?;
         let places = self.locations();
         for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
             self.queue_verifications(root, record, &places);
         }
+
         let mut verifications = self.verifications.lock();
         verifications.after = page.last().map(|(root, _)| *root);
         verifications.searching = verifications.after.is_some();
@@ -124,6 +126,7 @@ impl Machine {
         if self.options().sample_contents == 0 || !self.samples.lock().is_check_due(now) {
             return Ok(());
         }
+
         let places = self.locations();
         let due: Vec<BackendId> = {
             let samples = &mut self.samples.lock().next;
@@ -144,6 +147,7 @@ impl Machine {
                 .map(|place| place.id.clone())
                 .collect()
         };
+
         for id in due {
             let most = self.options().sample_contents.div_ceil(2);
             for codec in [cid::RAW, cid::DAG_PB] {
@@ -152,6 +156,7 @@ impl Machine {
                 self.sample_from(&id, &cid::v1(codec, &from), most, &places)?;
             }
         }
+
         Ok(())
     }
 
@@ -182,6 +187,7 @@ impl Machine {
                 break;
             }
         }
+
         Ok(())
     }
 }

@@ -53,12 +53,14 @@ impl Claims {
             if !session.bytes().all(|byte| byte.is_ascii_hexdigit()) {
                 continue;
             }
+
             if epoch == "ping" {
                 claims.pings.push(name);
             } else if let Ok(epoch) = epoch.parse() {
                 claims.all.push(Claim { epoch, session: session.to_owned(), record });
             }
         }
+
         claims.all.sort();
         claims
     }

@@ -236,6 +236,7 @@ impl Ownership {
             let location = source.backend.location();
             return Err(ReplicationError::Fenced { location, epoch: claim.epoch });
         }
+
         self.publish(id, source, renewed.or(self.elected).unwrap_or_else(next), false)?;
         listed.all.iter().for_each(|claim| self.supersede(claim));
         let claims = self.claims(id, source)?;
@@ -316,6 +317,7 @@ impl Ownership {
                 released,
                 settings: settings.clone(),
             };
+
             let block =
                 Block::raw(serde_json::to_vec(&record).map_err(std::io::Error::other)?.into());
             match source.call(source.backend.put(&block)) {
@@ -325,6 +327,7 @@ impl Ownership {
                 Err(error) => return Err(error),
             }
         }
+
         let name = claim_name(&self.volume, epoch, &self.session);
         source.call(source.backend.put_name(&name, &value))?;
         self.held
@@ -351,22 +354,26 @@ impl Ownership {
         {
             return Ok(None);
         }
+
         let Some(mut record) = OwnerRecord::read(source, claim)?.filter(|record| !record.released)
         else {
             return Ok(None);
         };
+
         let description = self.description.as_ref();
         let host = description.map_or_else(Host::current, |description| description.host.clone());
         if let Some(running) = host.sees_running(&record.host, &claim.session) {
             record.updated = Timestamp::from_system(SystemTime::now());
             return Ok(running.then_some(record));
         }
+
         // This session holds the lock of the folder that the other one ran in.
         let same_folder =
             description.is_some_and(|description| description.folder == record.folder);
         if same_folder && own_sessions.contains(&claim.session) {
             return Ok(None);
         }
+
         // A failed poll is retried soon, so there is no need to wait for a second long interval.
         let poll = Duration::from_millis(record.poll_ms).min(MAX_POLL);
         let patience = poll + poll.min(ACTIVE_POLL) + PING_SLACK;
@@ -395,6 +402,7 @@ impl Ownership {
                 return Ok(OwnerRecord::read(source, claim)?.filter(|record| !record.released));
             }
         }
+
         Ok(None)
     }
 }

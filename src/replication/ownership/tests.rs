@@ -63,6 +63,7 @@ fn later_session_fences_the_earlier() {
     {
         assert!(matches!(refused, Err(ReplicationError::Fenced { epoch: 2, .. })), "{refused:?}");
     }
+
     let other_volume = Ownership::anonymous(VolumeId::random());
     other_volume.acquire(&fixture.id, &fixture.source(), &Claims::default()).unwrap();
     second.verify(&fixture.id, &fixture.source()).unwrap();
@@ -88,6 +89,7 @@ fn vanished_claim_is_renewed_at_its_epoch() {
     fixture.acquire(&session).unwrap();
     let before = fixture.claims().all;
     assert_eq!(before.len(), 1, "superseded claims are removed");
+
     let name = claim_name(&fixture.volume, 2, session.session());
     fixture.source().call(fixture.backend.delete_name(&name)).unwrap();
     assert_eq!(session.state(&fixture.id, &fixture.claims()), ClaimState::Missing);
@@ -116,6 +118,7 @@ fn remote_owner_is_alive_if_it_responds() {
     let contender = fixture.session(Host::current(), "/b");
     fixture.acquire(&owner).unwrap();
     assert_eq!(fixture.owner(&contender, &[], &|| ()), None, "an unresponsive owner is not alive");
+
     let done = Shutdown::default();
     let found = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -141,6 +144,7 @@ fn released_and_own_claims_are_not_waited_for() {
         fixture.owner(&restarted, &[owner.session().into()], &|| panic!("no ping expected")),
         None
     );
+
     owner.release(&fixture.id, &fixture.source()).unwrap();
     let contender = fixture.session(Host::current(), "/b");
     assert_eq!(fixture.owner(&contender, &[], &|| panic!("no ping expected")), None);
@@ -156,6 +160,7 @@ fn unlisted_claim_fences_only_if_it_is_open() {
         if released {
             earlier.release(&fixture.id, &fixture.source()).unwrap();
         }
+
         let error = later.acquire(&fixture.id, &fixture.source(), &Claims::default()).unwrap_err();
         assert_eq!(matches!(error, ReplicationError::Fenced { .. }), !released, "{error}");
         assert_eq!(fixture.acquire(&later).is_ok(), released);

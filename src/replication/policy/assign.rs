@@ -52,6 +52,7 @@ impl Replicator {
             if record.refs > 1 {
                 shared_roots.push(*root);
             }
+
             if *whole || record.refs <= 1 {
                 record.policies.clone_from(numbers);
             } else {
@@ -60,6 +61,7 @@ impl Replicator {
             shared.policies.keep_strictest(&mut record.policies);
             shared.machine.settle(root, record, row, &moment, None);
         })?;
+
         shared.submit(&roots);
         shared.waiters.notify(&roots);
         Ok(shared_roots)

@@ -103,6 +103,7 @@ pub fn check_name(name: &str) -> Result<(), InvalidPolicy> {
     if starts && name.len() <= MAX_NAME_BYTES && name.bytes().all(allowed) {
         return Ok(());
     }
+
     Err(InvalidPolicy {
         text: printable(name),
         reason: format!(
@@ -137,12 +138,14 @@ fn normalize_rule(rule: &str) -> String {
 pub fn expression(mount: &str, rules: &[String]) -> String {
     let mount =
         Some(normalize_rule(mount)).filter(|rule| !rule.is_empty()).map(|rule| format!("@{rule}"));
+
     // A valid rule never contains a separator.
     let rules =
         rules.iter().filter(|rule| !rule.contains([';', '@'])).map(|rule| normalize_rule(rule));
     let mut all: Vec<String> =
         mount.into_iter().chain(rules.filter(|rule| !rule.is_empty())).collect();
     all.dedup();
+
     let length = |all: &[String]| all.iter().map(|rule| rule.len() + 1).sum::<usize>();
     if length(&all) > MAX_EXPRESSION_BYTES
         && let Some(reset) = all.iter().rposition(|rule| split_rule(rule).0.is_some())
@@ -150,6 +153,7 @@ pub fn expression(mount: &str, rules: &[String]) -> String {
         let first = usize::from(all[0].starts_with('@')).min(reset);
         all.drain(first..reset);
     }
+
     while length(&all) > MAX_EXPRESSION_BYTES && all.len() > 1 {
         // Merge the last two rules; the later one wins for keys that both set.
         let last = all.pop().unwrap_or_default();
@@ -188,6 +192,7 @@ impl Inner {
                 Err(error) => (inherited.clone(), Some(error.to_string())),
             },
         };
+
         match start.overridden_by(parts) {
             Ok(policy) => (policy, problem),
             Err(error) => {
@@ -234,6 +239,7 @@ impl Inner {
             merged.exclude.retain(|id| policy.exclude.contains(id));
             merged.prefer.extend(policy.prefer.iter().cloned());
         }
+
         let Policy { prefer, exclude, .. } = &mut merged;
         prefer.retain(|id| !exclude.contains(id));
         Arc::new(merged)
@@ -270,6 +276,7 @@ impl PolicyBook {
             let reason = format!("{} definitions; at most {MAX_DEFINITIONS}", definitions.len());
             return Err(InvalidPolicy { text: "[policies]".into(), reason });
         }
+
         let mut checked = BTreeMap::new();
         for (name, text) in definitions {
             let text = canonical_rule(text);
@@ -279,11 +286,13 @@ impl PolicyBook {
             })?;
             checked.insert(name.clone(), Definition { text, policy });
         }
+
         let mut inner = self.inner.write();
         inner.base = Arc::new(base.clone());
         inner.definitions = checked;
         inner.merged.clear();
         inner.by_access = counts_access(base);
+
         let expressions: Vec<(u32, String)> =
             inner.entries.iter().map(|(n, entry)| (*n, entry.expression.clone())).collect();
         for (number, expression) in expressions {
@@ -366,10 +375,12 @@ impl PolicyBook {
             }
             _ => {}
         }
+
         if let Some(merged) = inner.merged.get(numbers) {
             return Arc::clone(merged);
         }
         drop(inner);
+
         let mut inner = self.inner.write();
         let merged = inner.merge(numbers);
         if inner.merged.len() >= MAX_MERGED {
@@ -407,14 +418,17 @@ impl PolicyBook {
         if expression.is_empty() {
             return Ok(0);
         }
+
         let known = || self.inner.read().numbers.get(expression).copied();
         if let Some(number) = known() {
             return Ok(number);
         }
+
         let _one = self.adding.lock();
         if let Some(number) = known() {
             return Ok(number);
         }
+
         let number = {
             let inner = self.inner.read();
             let full = inner.entries.len() >= MAX_EXPRESSIONS
@@ -427,6 +441,7 @@ impl PolicyBook {
             inner.entries.last_key_value().map_or(1, |(last, _)| last + 1)
         };
         keep(number, expression)?;
+
         let mut inner = self.inner.write();
         let policy = Arc::new(inner.resolve(expression));
         inner.by_access |= counts_access(&policy);
@@ -463,6 +478,7 @@ impl PolicyBook {
             policy = next.clone();
             steps.push((next, problem));
         }
+
         Resolved { policy, steps }
     }
 
@@ -488,6 +504,7 @@ impl PolicyBook {
             let reason = format!("{} bytes; at most {MAX_TEXT_BYTES}", rule.len());
             return Err(InvalidPolicy { text: "...".into(), reason });
         }
+
         let inner = self.inner.read();
         let (name, parts) = split_rule(rule);
         let name = name.map(str::to_ascii_lowercase);
@@ -501,6 +518,7 @@ impl PolicyBook {
             );
             return Err(InvalidPolicy { text: text(), reason });
         }
+
         let start = match name.and_then(|name| inner.definitions.get(name)) {
             Some(definition) => base.overridden_by(&definition.text)?,
             None => inherited.clone(),

@@ -45,12 +45,14 @@ pub(super) fn pairs(text: &str) -> Result<Vec<Pair>> {
                 )));
             }
         }
+
         for range in bounds.windows(2) {
             let (key, value) = segment[range[0]..range[1]].split_once('=').unwrap_or_default();
             let key = keyword(key);
             pairs.push(Pair { value: canonical_value(&key, unquoted(value)), key });
         }
     }
+
     Ok(pairs)
 }
 
@@ -104,6 +106,7 @@ pub(super) fn refuse_duplicates(text: &str) -> Result<()> {
             )));
         }
     }
+
     Ok(())
 }
 

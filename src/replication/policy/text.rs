@@ -111,6 +111,7 @@ fn weights(value: &str) -> Result<BTreeMap<BackendId, u32>> {
             return Err(usage(format!("weights: `{id}` is listed twice")));
         }
     }
+
     match weights.len() {
         n if n > MAX_BACKENDS => {
             Err(usage(format!("weights: {n} backends; at most {MAX_BACKENDS}")))
@@ -151,6 +152,7 @@ fn tier(text: &str) -> Result<TierRule> {
             "tiers: `{text}` does not begin with the name of a tier, as in ssd:1:until=30d/disk:2"
         )));
     }
+
     let copies = count(&format!("tiers: {name}"), copies)?;
     let mut rule = TierRule {
         tier: name.to_owned(),
@@ -159,6 +161,7 @@ fn tier(text: &str) -> Result<TierRule> {
         until: None,
         by: TierClock::Age,
     };
+
     for part in parts {
         let of_tier = |reason: Error| usage(format!("tiers: {name}: {reason}"));
         let option = part.split_once('=').map(|(key, value)| (keyword(key), value));
@@ -173,6 +176,7 @@ fn tier(text: &str) -> Result<TierRule> {
             }
         }
     }
+
     Ok(rule)
 }
 
@@ -196,9 +200,11 @@ impl fmt::Display for TierRule {
         if !after.is_zero() {
             write!(f, ":after={}", age_text(*after))?;
         }
+
         if let Some(until) = until {
             write!(f, ":until={}", age_text(*until))?;
         }
+
         match by {
             TierClock::Age => Ok(()),
             TierClock::Access => write!(f, ":by={}", word_of(*by, CLOCKS)),
@@ -234,11 +240,13 @@ impl Policy {
             let reason = format!("{} bytes; at most {MAX_TEXT_BYTES}", text.len());
             return Err(InvalidPolicy { text: "...".into(), reason });
         }
+
         let mut policy = self.clone();
         let given = pairs(text).map_err(|error| invalid(error.into()))?;
         for Pair { key, value } in &given {
             policy.set(key, value).map_err(|error| invalid(error.into()))?;
         }
+
         let problem = policy.unordered_counts(&given).or_else(|| policy.inconsistency());
         problem.map_or(Ok(policy), |reason| Err(invalid(reason)))
     }
@@ -274,6 +282,7 @@ impl Policy {
                 return Err(usage(format!("`{key}` is not a policy key{guess}: use {KEYS}")));
             }
         }
+
         Ok(())
     }
 
@@ -281,10 +290,12 @@ impl Policy {
     /// policy that keeps the given ones.
     fn unordered_counts(&self, given: &[Pair]) -> Option<String> {
         const NAMES: [&str; 3] = ["min", "target", "max"];
+
         let counts = [self.min, self.target, self.max];
         if counts.is_sorted() {
             return None;
         }
+
         let is_given = NAMES.map(|name| given.iter().any(|pair| pair.key == name));
         let mut fixed = counts;
         for anchor in (0..3).filter(|index| is_given[*index]) {
@@ -293,10 +304,12 @@ impl Policy {
                 fixed[other] = bound(fixed[other], counts[anchor]);
             }
         }
+
         let shown = [0, 1, 2].map(|index| {
             let origin = if is_given[index] { "" } else { " (inherited)" };
             format!("{}={}{origin}", NAMES[index], counts[index])
         });
+
         let remedy = if fixed.is_sorted() {
             let needed = (0..3).filter(|index| is_given[*index] || fixed[*index] != counts[*index]);
             let parts: Vec<String> =
@@ -316,6 +329,7 @@ impl Policy {
         if self.exclude.iter().any(BackendId::is_local) {
             return Some("exclude=local: every write lands in the local store first".into());
         }
+
         if !self.weights.is_empty() && self.strategy != Strategy::Custom {
             return Some("weights require strategy=custom; weights= clears them".into());
         }
@@ -333,12 +347,14 @@ impl Policy {
                 return Some(format!("tiers: {rule}: until= must be later than after="));
             }
         }
+
         let first = self.tiers.first()?;
         if self.level == Level::Tiered && !first.after.is_zero() {
             return Some(format!(
                 "level=TIERED waits for the first tier, and {first} does not apply to new files"
             ));
         }
+
         let times: BTreeSet<Duration> =
             self.tiers.iter().flat_map(|rule| [Some(rule.after), rule.until]).flatten().collect();
         let times: Vec<Duration> = std::iter::once(Duration::ZERO)
@@ -364,6 +380,7 @@ impl Policy {
                 }
             }
         }
+
         None
     }
 

@@ -81,6 +81,7 @@ fn check_pins(
         };
         after = Some(*last);
         page.retain(|(root, record)| is_wanted(record) && inline_block(root).is_none());
+
         let mut found = HashSet::new();
         let mut changes = HashMap::<_, Vec<_>>::new();
         for recorded in [true, false] {
@@ -93,10 +94,12 @@ fn check_pins(
                         _ => false,
                     }
                 };
+
                 let roots: Vec<Cid> = page.iter().filter(wanted).map(|(root, _)| *root).collect();
                 if roots.is_empty() {
                     continue;
                 }
+
                 let answers = presence(survey, one, &roots, &mut failed);
                 for (root, answer) in roots.into_iter().zip(answers) {
                     let state = match (answer, recorded) {
@@ -107,6 +110,7 @@ fn check_pins(
                     if answer != Presence::Absent {
                         found.insert(root);
                     }
+
                     if let Some(state) = state {
                         let backend = one.id.clone();
                         let method = VerifyMethod::None;
@@ -116,6 +120,7 @@ fn check_pins(
                 }
             }
         }
+
         let never_sent = page.iter().filter(|(root, record)| {
             record.refs > 0 && !found.contains(root) && record.good_copies().next().is_none()
         });
@@ -147,6 +152,7 @@ fn presence<'s>(
         }
         failed.insert(&one.id);
     }
+
     vec![Presence::Unknown; roots.len()]
 }
 
@@ -165,6 +171,7 @@ pub(crate) fn unreadable(
     if lacking == 0 && awaiting.is_empty() {
         return Ok(report);
     }
+
     let mut linked = HashSet::new();
     namespace.each_name(Ino::ROOT, &mut |parent, name, entry| {
         let inode = namespace.inode(entry.ino)?;
@@ -179,11 +186,13 @@ pub(crate) fn unreadable(
         if backends.iter().any(is_reachable) || (inode.nlink > 1 && !linked.insert(entry.ino)) {
             return Ok(ControlFlow::Continue(()));
         }
+
         report.files += 1;
         losses.add(Loss::Unreadable, namespace, parent, name)?;
         for id in &backends {
             *report.by_backend.entry(id.clone()).or_default() += 1;
         }
+
         if report.first.len() < MAX_LISTED_PATHS {
             let path = printable_path(&path_of_entry(namespace, parent, name)?);
             report.first.push(UnreadableFile { path, backends });

@@ -55,6 +55,7 @@ impl BlockCheck<'_> {
         if !Self::is_pending(namespace)? {
             return Ok(0);
         }
+
         let mut after = Self::position(namespace)?;
         let mut files = 0;
         loop {
@@ -79,20 +80,24 @@ impl BlockCheck<'_> {
             };
             after = Some(*last);
             page.retain(needs_check);
+
             for (number, batch) in page.chunks(CONCURRENCY).enumerate() {
                 if number > 0 && start.elapsed() >= time {
                     return Ok(changed);
                 }
+
                 let found = in_parallel(batch, |(root, record)| self.bad_copies(root, record));
                 for ((root, _), bad) in batch.iter().zip(found) {
                     if self.record(root, &bad?)? {
                         changed.push(*root);
                     }
                 }
+
                 if let Some((root, _)) = batch.last() {
                     self.namespace.notes.write(&Note::BlockCheck, &root.to_string())?;
                 }
             }
+
             if page.len() >= CONCURRENCY && start.elapsed() >= time {
                 return Ok(changed);
             }
@@ -111,6 +116,7 @@ impl BlockCheck<'_> {
             deadline: CALL_DEADLINE,
             down: None,
         };
+
         let mut bad = Vec::new();
         for (id, backend) in self.backends {
             if record.good_copies().all(|copy| copy.backend != *id) {
@@ -122,6 +128,7 @@ impl BlockCheck<'_> {
                 Found::Missing => bad.push((id.clone(), CopyState::Lost)),
             }
         }
+
         Ok(bad)
     }
 
@@ -129,6 +136,7 @@ impl BlockCheck<'_> {
         if bad.is_empty() {
             return Ok(false);
         }
+
         self.namespace.update_contents(&[*root], &mut |_, record, _| {
             for copy in &mut record.copies {
                 if let Some((_, state)) = bad.iter().find(|(id, _)| *id == copy.backend) {

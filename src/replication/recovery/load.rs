@@ -106,6 +106,7 @@ pub(crate) fn choose_volume(source: &RecoverSource, bridge: &Bridge) -> Result<V
     if let Some(volume) = source.volume {
         return Ok(volume);
     }
+
     let reason = match volumes_on_backend(&source.backend, bridge)?.as_slice() {
         [only] => return Ok(only.id),
         [] => "no volume has written its metadata there".to_owned(),
@@ -219,6 +220,7 @@ pub(crate) fn load_newest(
         }
         unread.push(format!("the journal of backend \"{id}\": {error}"));
     }
+
     let name = |sequence: u64| manifest_name(&survey.volume, sequence);
     let mut heads = Vec::<Head>::new();
     let mut failures = Vec::new();
@@ -239,6 +241,7 @@ pub(crate) fn load_newest(
             }
         }
     }
+
     let describe = |failures: &[(u64, ReplicationError)], after: u64| -> Vec<String> {
         let newer = failures.iter().filter(|(sequence, _)| *sequence > after);
         newer.map(|(sequence, error)| format!("{}: {error}", name(*sequence))).collect()
@@ -271,6 +274,7 @@ pub(crate) fn load_newest(
             }
         }
     }
+
     let reason = match describe(&failures, 0) {
         none if none.is_empty() => format!("none found for volume {}", survey.volume),
         all => all.join("; "),
@@ -295,11 +299,13 @@ pub(crate) fn load_head(
     let manifest = Manifest::clone(&head.manifest);
     let path = checkpoints.join(format!("manifest-{:012}.json", manifest.sequence));
     replace_file(&path, &head.bytes, 0o644)?;
+
     // Creating the empty tree marked its root as changed.
     namespace.clear_marks(&namespace.snapshot_rows(true, &mut |_| Ok(()))?)?;
     if !own {
         fs::write(checkpoints.join(INHERITED), "")?;
     }
+
     let base = checkpoints.join(format!("base-{:012}", manifest.base.sequence));
     let deltas: Vec<_> =
         manifest.deltas.iter().map(|file| checkpoints.join(Manifest::local_name(file))).collect();
@@ -310,6 +316,7 @@ pub(crate) fn load_head(
             ruled |= matches!(row, Ok(Change::Inode(_, Some(inode))) if !inode.policy.is_empty());
         }))
     };
+
     let contents = || {
         let rows = load_tables(&base, &deltas, &[Table::Contents])?;
         namespace.load_in_bulk(&mut rows.map(|mut row| {
@@ -319,11 +326,13 @@ pub(crate) fn load_head(
             row
         }))
     };
+
     let loaded = side_by_side(tree, contents)?;
     let count = loaded.0? + loaded.1?;
     failpoint::reach("recover.loaded");
     LocalHistory::of(&manifest).store(namespace)?;
     namespace.note_checkpoint(manifest.sequence)?;
+
     let policy =
         manifest.policy.parse().map_err(|e| ReplicationError::Io(std::io::Error::other(e)))?;
     let backends = manifest
@@ -332,6 +341,7 @@ pub(crate) fn load_head(
         .filter_map(|(id, url)| Some(BackendSpec { id: id.parse().ok()?, url: url.clone() }))
         .map(|spec| spec.without_auth())
         .collect();
+
     let definitions = manifest.policies.clone();
     let recovered = Recovered {
         cid: head.cid,
@@ -344,6 +354,7 @@ pub(crate) fn load_head(
         manifest,
         unsent: Unsent::default(),
     };
+
     Ok(Loaded {
         recovered,
         checkpoints: checkpoints.to_owned(),

@@ -91,6 +91,7 @@ pub(crate) fn rewind_to_chains(
             }
         }
     }
+
     Ok(incomplete)
 }
 
@@ -148,6 +149,7 @@ pub(crate) fn roll_back(
     if lost.is_empty() && incomplete.is_empty() {
         return Ok(done);
     }
+
     let RolledBack { unsent, has_undone_acknowledged } = &mut done;
     let mut seen = HashSet::new();
     namespace.each_name(Ino::ROOT, &mut |parent, name, dentry| {
@@ -173,6 +175,7 @@ pub(crate) fn roll_back(
             unsent.earlier.add(namespace, parent, name)?;
             losses.add(Loss::RolledBack, namespace, parent, name)?;
         }
+
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(done)
@@ -194,6 +197,7 @@ pub(crate) fn roll_back_open_files(namespace: &Namespace, lost: &HashSet<Cid>) -
             restore_content(&namespace.catalog, ino, &inode, cid::of_nothing())?;
         }
     }
+
     Ok(())
 }
 
@@ -215,6 +219,7 @@ pub(crate) fn names_of_contents(
     if roots.is_empty() {
         return Ok(names);
     }
+
     namespace.each_name(Ino::ROOT, &mut |parent, name, entry| {
         let content = namespace.tree.linked_inode(entry.ino)?.and_then(|inode| inode.content);
         if let Some(root) = content.filter(|root| roots.contains(root)) {
@@ -226,6 +231,7 @@ pub(crate) fn names_of_contents(
                 root,
             });
         }
+
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(names)
@@ -249,6 +255,7 @@ pub(crate) fn remove_unsent(
             removed.add(namespace, file.parent, &file.name)?;
         }
     }
+
     Ok(removed)
 }
 
@@ -296,6 +303,7 @@ fn restore_content(
         }
         (None, None) => None,
     };
+
     let Some(record) = known else { return Ok(false) };
     let commit = ContentCommit {
         ino,
@@ -307,6 +315,7 @@ fn restore_content(
         enqueue: true,
         mtime: inode.mtime,
     };
+
     match catalog.commit_contents(&[commit]) {
         Ok(done) => Ok(done == [true]),
         // The previous content is larger and exceeds the quota.

@@ -256,12 +256,14 @@ impl Survey {
                 }
                 copy.download(&source, self.volume)
             };
+
             if let Err(error) = read() {
                 tracing::warn!(%error, backend = %one.id, "cannot read the journal");
                 copy.mark_partial();
                 failures.push((one.id.clone(), error));
             }
         }
+
         SurveyedJournal { copy: Arc::new(copy), failures }
     }
 
@@ -304,6 +306,7 @@ impl Survey {
                 waiting,
             )
         };
+
         let mut dead = Vec::new();
         for ((one, claim), owner) in claims.iter().zip(in_parallel(&claims, check)) {
             match owner {
@@ -313,6 +316,7 @@ impl Survey {
                 Err(error) => tracing::warn!(%error, backend = %one.id, "cannot check the owner"),
             }
         }
+
         dead.iter().for_each(|(_, claim)| ownership.supersede(claim));
         let abandoned = |(one, claim): &(&Surveyed, &Claim)| {
             // A session whose record cannot be read may not have ended, so it is fenced too.
@@ -324,6 +328,7 @@ impl Survey {
         if dead.is_empty() {
             return Ok(Takeover::Unowned);
         }
+
         let acquire = |(one, _): &(&Surveyed, &Claim)| self.claim_and_fence(ownership, one);
         for ((one, _), result) in dead.iter().zip(in_parallel(&dead, acquire)) {
             match result {
@@ -334,6 +339,7 @@ impl Survey {
                 Ok(()) => {}
             }
         }
+
         *self = Self::run(self.volume, &self.opened(), &self.bridge, deadline);
         Ok(Takeover::Taken)
     }
@@ -414,5 +420,6 @@ pub(crate) fn ranked(mut heads: Vec<Head>) -> Vec<Head> {
         // The head with the highest sequence is always a tip.
         ordered.push(heads.remove(heads.iter().rposition(is_tip).unwrap_or(0)));
     }
+
     ordered
 }

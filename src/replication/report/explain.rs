@@ -111,12 +111,14 @@ impl Replicator {
             Some((root, _)) => shared.namespace.queue_row(root)?,
             None => None,
         };
+
         let copies = record.map_or(&[][..], |record| &record.copies);
         let copy_at = |id: &BackendId| copies.iter().find(|copy| copy.backend == *id).cloned();
         let distinct = record.map(|_| places.held(copies, policy.distinct).len());
         let root = content.map(|(root, _)| *root).unwrap_or_default();
         let target = usize::from(policy.target);
         let moment = shared.machine.moment(&places);
+
         // The effective policy also covers other files that share this content.
         let holds = record.map(|record| shared.machine.policy_of(record));
         let holds = holds.as_deref().unwrap_or(policy);
@@ -141,6 +143,7 @@ impl Replicator {
                 None if place.id.is_local() => "no good copy can be read now".to_owned(),
                 None => String::new(),
             };
+
             ExplainedPlace {
                 id: place.id.clone(),
                 state: (!place.id.is_local()).then_some(place.state),
@@ -154,6 +157,7 @@ impl Replicator {
                 copy,
             }
         });
+
         let explained = explained.collect();
         let cost = self.cost_of(&coming, &places);
         let named = policy.prefer.iter().chain(&policy.exclude).chain(policy.weights.keys());
@@ -190,6 +194,7 @@ impl Replicator {
             let blocks = if sent { coming.record.blocks } else { 0 };
             once = once.saturating_add(price.of_use(0, blocks).0);
         }
+
         let registry = &self.shared.registry;
         let ceiling = registry.backend_table().read().costs().1;
         ExplainedCost {
@@ -210,6 +215,7 @@ fn written(policy: &Policy, places: &Locations, now: Timestamp) -> ContentRecord
         at: now,
         method: VerifyMethod::Written,
     });
+
     ContentRecord {
         size: 0,
         tsize: 0,
@@ -250,6 +256,7 @@ fn wait(progress: &LevelProgress, policy: &Policy, content: bool, cache: bool) -
         _ if cache => format!("{want} distinct {copies}{of} at backends"),
         _ => format!("{want} distinct {copies}{of}, including the local one"),
     };
+
     let short = if progress.reachable < *want {
         format!("; only {} can be reached now", progress.reachable)
     } else {

@@ -60,6 +60,7 @@ impl Replicator {
         if matches!(found, PinOrder::At(_)) || found == PinOrder::all() {
             return Ok(None);
         }
+
         let mut first: BTreeMap<Vec<u8>, PinRow> = BTreeMap::new();
         let mut wanted = |_: &_, record: &ContentRecord| query.may_match(record, moment);
         let namespace = &self.shared.namespace;
@@ -72,12 +73,14 @@ impl Replicator {
         if page.next.is_some() {
             return Ok(None);
         }
+
         for pin in page.pins {
             let Some(key) = by.key_of(&pin.root, &pin.record) else { continue };
             if query.after.as_ref().is_none_or(|after| key > *after) {
                 first.insert(key, pin);
             }
         }
+
         let mut list = ShownPins { examined: page.examined, ..ShownPins::default() };
         let mut rows = first.into_iter();
         while list.pins.len() < limit {
@@ -87,6 +90,7 @@ impl Replicator {
             let part: Vec<_> = part.into_iter().map(|(_, pin)| (pin.root, pin.record)).collect();
             list.pins.extend(self.show_pins(&part)?.into_iter().filter(|pin| query.matches(pin)));
         }
+
         if rows.len() == 0 {
             list.next = None;
         }

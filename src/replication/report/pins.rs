@@ -228,6 +228,7 @@ pub(crate) fn copy_statuses(
         Plan::Stuck(reason) => (&[][..], reason.as_str()),
         Plan::Satisfied => (&[][..], ""),
     };
+
     let target = usize::from(content.policy.target);
     let mut shown = Vec::new();
     for place in &moment.places.all {
@@ -243,6 +244,7 @@ pub(crate) fn copy_statuses(
             },
             Some((copy, standing)) => recorded_status(copy, standing, job, place.draining, stuck),
         };
+
         let known = standing.filter(|(_, standing)| *standing != Standing::Released);
         shown.push(ShownCopy {
             backend: Some(place.id.clone()),
@@ -252,6 +254,7 @@ pub(crate) fn copy_statuses(
             reason,
         });
     }
+
     // No backend is available for the remaining replicas.
     let missing = if jobs.is_empty() { target.saturating_sub(verdict.copies) } else { 0 };
     for _ in 0..missing {
@@ -268,6 +271,7 @@ pub(crate) fn copy_statuses(
             reason,
         });
     }
+
     shown
 }
 
@@ -283,13 +287,16 @@ fn planned_status(
         Some(_) => return (CopyStatus::Queued, String::new()),
         None => {}
     }
+
     if place.paused {
         return (CopyStatus::Blocked, "paused (`cairn queue resume`)".into());
     }
+
     let failed = row.and_then(|row| row.tried(&place.id)).filter(|one| one.not_before > now);
     if let Some(one) = failed.filter(|_| row.is_some_and(|row| !row.cancelled)) {
         return (CopyStatus::Blocked, one.error.clone());
     }
+
     match row.filter(|row| row.not_before > now) {
         Some(row) if row.cancelled => {
             (CopyStatus::Blocked, format!("{CANCELLED} (`cairn queue retry`)"))
@@ -314,6 +321,7 @@ pub(super) fn recorded_status(
         Some(Job::Release) => "release pending",
         None => "",
     };
+
     match (standing, copy.state) {
         (Standing::Stale, _) => {
             let text = "its backend was unreachable for too long; it counts again once verified";
@@ -343,9 +351,11 @@ impl PinQuery {
     /// Returns the most selective index range for the filter.
     pub(crate) fn found_by(&self) -> PinOrder {
         use CopyStatus as Copy;
+
         if let Some((from, to)) = &self.cids {
             return PinOrder::ByCid(from.clone(), to.clone());
         }
+
         let backend = self.backend.clone().filter(|id| !id.is_local());
         let all = || backend.map_or_else(PinOrder::all, PinOrder::At);
         match self.state {
@@ -382,6 +392,7 @@ impl PinQuery {
         if !size || !age {
             return false;
         }
+
         let at = |id: &BackendId| self.backend.as_ref().is_none_or(|wanted| wanted == id);
         let mut copies = record.copies.iter().filter(|copy| at(&copy.backend));
         let stands = |copy: &CopyRecord| moment.places.standing(copy);
@@ -447,6 +458,7 @@ impl Replicator {
             let queues = shared.machine.queues().lock();
             (queues.work(&roots), queues.paces())
         };
+
         let mut shown = Vec::with_capacity(pins.len());
         for (root, record) in pins {
             let row = shared.namespace.queue_row(root)?;
@@ -477,6 +489,7 @@ impl Replicator {
                         moment: &moment,
                         cancelled,
                     };
+
                     let outlook = seen.estimate();
                     ShownRow {
                         since: row.since,
@@ -491,6 +504,7 @@ impl Replicator {
                 }),
             });
         }
+
         Ok(shown)
     }
 
@@ -505,6 +519,7 @@ impl Replicator {
         if self.has_none(query) {
             return Ok(list);
         }
+
         let places = shared.registry.locations();
         let moment = shared.machine.moment(&places);
         let order = query.order();
@@ -516,6 +531,7 @@ impl Replicator {
         {
             return Ok(few);
         }
+
         loop {
             let room = (limit - list.pins.len()).min(MAX_PLANNED_PINS - planned);
             let bounds = (room, MAX_EXAMINED_ROWS - list.examined);
@@ -525,6 +541,7 @@ impl Replicator {
             let page = shared.namespace.pins_page(&order, after.as_deref(), bounds, &mut wanted)?;
             list.examined += page.examined;
             planned += page.pins.len();
+
             let pins: Vec<(Cid, ContentRecord)> = page
                 .pins
                 .into_iter()
@@ -533,6 +550,7 @@ impl Replicator {
                 .collect();
             list.pins.extend(self.show_pins(&pins)?.into_iter().filter(|pin| query.matches(pin)));
             list.next = page.next;
+
             if list.next.is_none()
                 || list.pins.len() >= limit
                 || list.examined >= MAX_EXAMINED_ROWS
@@ -560,6 +578,7 @@ impl Replicator {
         if counted.is_some_and(|id| at_backend(id) == 0) && stats.corrupt + stats.lost == 0 {
             return true;
         }
+
         let counts = || self.shared.registry.locations().count(&stats);
         match query.state {
             Some(PinFilter::Pin(state)) => stats.pins_by_state[state as usize] == 0,

@@ -96,6 +96,7 @@ impl Replicator {
         if shared.namespace.stats().queued == 0 {
             return Ok(list);
         }
+
         let order = PinOrder::Waiting;
         let bounds = (limit, MAX_EXAMINED_ROWS);
         let page = shared.namespace.pins_page(&order, after, bounds, &mut |_, _| true)?;
@@ -110,6 +111,7 @@ impl Replicator {
             let eta_s = pin.queue.as_ref().and_then(|row| row.eta_s);
             list.items.push(ShownItem { pin, work: of_item, eta_s });
         }
+
         list.next = page.next;
         Ok(list)
     }

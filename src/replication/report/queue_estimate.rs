@@ -56,6 +56,7 @@ fn unavailable_reason(place: &Candidate, bytes: u64) -> Option<&'static str> {
     if place.draining || !place.durable || place.state == BackendState::ReadOnly {
         return None;
     }
+
     match place.state {
         _ if place.paused => Some("paused, `cairn queue resume`"),
         BackendState::Down => Some("down"),
@@ -111,6 +112,7 @@ impl EstimateInput<'_> {
         if let Some(one) = self.row.tried(id).filter(|one| one.not_before > now) {
             return self.of_failed(job, one);
         }
+
         let pause = time_until(now, self.row.not_before);
         let eta = self.behind(id).map(|behind| behind + pause);
         let measured = if eta.is_none() { ", no throughput measured yet" } else { "" };
@@ -126,6 +128,7 @@ impl EstimateInput<'_> {
         if enough && !matches!(self.verdict.plan, Plan::Stuck(_)) {
             return Vec::new();
         }
+
         let held = places.held(&self.content.record.copies, policy.distinct);
         let mut awaited = Vec::new();
         for (number, place) in places.all.iter().enumerate() {
@@ -140,6 +143,7 @@ impl EstimateInput<'_> {
                 awaited.push((place.id.clone(), why));
             }
         }
+
         awaited
     }
 
@@ -149,16 +153,19 @@ impl EstimateInput<'_> {
             let waits = format!("{CANCELLED} (`cairn queue retry`)");
             return QueueEstimate { waits, ..QueueEstimate::default() };
         }
+
         let jobs = match &self.verdict.plan {
             Plan::Act(jobs) => jobs.as_slice(),
             Plan::Satisfied | Plan::Stuck(_) => &[],
         };
+
         let mut pieces: Vec<JobEstimate> = self.work.iter().map(Self::of_work).collect();
         for (id, job) in jobs {
             if self.work.iter().all(|work| work.place != *id) {
                 pieces.push(self.of_job(id, *job));
             }
         }
+
         let awaited = self.awaited(jobs);
         if !awaited.is_empty() {
             let named: Vec<String> =
@@ -168,12 +175,14 @@ impl EstimateInput<'_> {
         } else if let Plan::Stuck(reason) = &self.verdict.plan {
             pieces.push((None, reason.clone()));
         }
+
         if pieces.is_empty() {
             // The next scan will remove the row.
             let eta = Some(time_until(self.moment.now, self.row.not_before));
             let waits = "no work remains".to_owned();
             return QueueEstimate { eta, waits, ..QueueEstimate::default() };
         }
+
         let known = pieces.iter().all(|(eta, _)| eta.is_some());
         let eta = pieces.iter().filter_map(|(eta, _)| *eta).max().filter(|_| known);
         let texts: Vec<String> = pieces.into_iter().map(|(_, text)| text).collect();

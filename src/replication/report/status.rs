@@ -34,6 +34,7 @@ impl ReplicationStatus {
         if record.copies.iter().any(|copy| copy.state == CopyState::Corrupt) {
             return Self::Conflict;
         }
+
         let tried = row.is_none_or(|row| row.attempts > 0 || !row.last_error.is_empty());
         match record.pin {
             PinState::AtTarget | PinState::OverMax if row.is_none() => Self::Complete,
@@ -59,6 +60,7 @@ mod tests {
             at: Timestamp::default(),
             method: VerifyMethod::None,
         };
+
         ContentRecord {
             size: 1,
             tsize: 1,
@@ -85,6 +87,7 @@ mod tests {
     #[test]
     fn status_follows_from_copies_and_queues() {
         use ReplicationStatus as S;
+
         let fresh = row(0, "");
         let failed = row(2, "b: no route");
         let stuck = row(0, "b: down");
@@ -108,6 +111,7 @@ mod tests {
             let json = serde_json::to_string(&status).unwrap();
             assert_eq!(json, format!("\"{}\"", status.as_str()));
         }
+
         let corrupt = [CopyState::Verified, CopyState::Corrupt];
         assert_eq!(S::of(&record(PinState::AtTarget, &corrupt), None, true), S::Conflict);
         let lost = [CopyState::Verified, CopyState::Lost];

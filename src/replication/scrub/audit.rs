@@ -60,11 +60,13 @@ pub(crate) fn audit_sample(
     {
         return Ok((Found::Sound, 0));
     }
+
     let failure = RefCell::new(None);
     let fail = |error| {
         *failure.borrow_mut() = Some(error);
         stopped()
     };
+
     let bytes = RefCell::new(0);
     let read = |id: &Cid| match calls.wait(backend.get(id, None)) {
         Ok(data) if cid::verify(id, &data) == cid::Verdict::Match => {
@@ -80,6 +82,7 @@ pub(crate) fn audit_sample(
         }
         Err(error) => Err(fail(error)),
     };
+
     let mut met = VisitedBlocks::default();
     let mut sample = Sample { leaves: Vec::new(), met: 0, size: leaves };
     let mut walk = || -> Result<(), ContentError> {
@@ -108,12 +111,14 @@ pub(crate) fn audit_sample(
                         sample.add(*leaf, random);
                     }
                 }
+
                 Ok(data)
             },
             &mut |_, _| Ok(()),
         )?;
         sample.leaves.iter().try_for_each(|leaf| read(leaf).map(drop))
     };
+
     let looked = walk();
     let all = sample.met <= leaves;
     let bytes = bytes.into_inner();

@@ -47,6 +47,7 @@ pub(super) fn depth(
     let Some(monthly) = registry.spec_of(id).and_then(|spec| spec.scrub_budget()) else {
         return Ok(Depth::Sample(SAMPLE_LEAVES));
     };
+
     registry.settle_spending();
     let spent = registry.backend_table().read().spent().get(id).map_or(0, |spent| spent.bytes_out);
     let stored = shared.namespace.stats().backends.get(id).map_or(0, |(_, bytes)| *bytes);
@@ -63,6 +64,7 @@ mod tests {
         let mut random = fastrand::Rng::with_seed(1);
         let mut budget = Budget { monthly: 1000 << 20, spent: 0, stored: 10_000 << 20 };
         assert_eq!(budget.depth(2000 << 20, &mut random), Depth::Sample(SAMPLE_LEAVES));
+
         let mut halves = [0, 0];
         for replica in 0..10_000 {
             if budget.depth(1 << 20, &mut random) == Depth::Full {
@@ -74,6 +76,7 @@ mod tests {
             budget.spent <= budget.monthly && halves.iter().all(|read| *read > 400),
             "{halves:?}"
         );
+
         budget.spent = budget.monthly;
         assert_eq!(budget.depth(2000 << 20, &mut random), Depth::Sample(0));
     }

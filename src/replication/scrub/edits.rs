@@ -46,6 +46,7 @@ fn verified_ancestor(shared: &Shared, root: &Cid, copy: &CopyRecord) -> Result<O
     if !is_new || !counts(copy) || spec.is_none_or(|spec| spec.reads_everything_back()) {
         return Ok(None);
     }
+
     let options = shared.machine.options();
     for ancestor in shared.evidence.ancestors(root) {
         let copies = shared.namespace.content(&ancestor)?.map(|record| record.copies);
@@ -55,10 +56,12 @@ fn verified_ancestor(shared: &Shared, root: &Cid, copy: &CopyRecord) -> Result<O
         if old.state != CopyState::Verified {
             continue;
         }
+
         let age = apart(old.at, shared.clock.now());
         let is_recent = age <= options.proof_age && !is_scrub_due(shared, root, &old);
         return Ok((counts(&old) && is_recent).then_some(ancestor));
     }
+
     Ok(None)
 }
 
@@ -75,6 +78,7 @@ fn blocks_along_changes(shared: &Shared, old: Cid, new: Cid) -> Result<HashSet<C
         }
         Ok::<_, ReplicationError>(next)
     };
+
     let mut found = HashSet::new();
     let mut old = HashSet::from([old]);
     let mut new = HashSet::from([new]);

@@ -99,6 +99,7 @@ pub(in crate::replication) fn read_back(
         },
         &mut |_, _| Ok(()),
     );
+
     match (failure.into_inner(), walked) {
         (Some(error), _) => Err(error),
         (None, Ok(()) | Err(ContentError::Missing(_))) if !leaves.hash()? => {

@@ -70,6 +70,7 @@ pub(super) fn check_returned(shared: &Shared) -> Result<()> {
         }
         shared.scheduler.notify();
     }
+
     Ok(())
 }
 
@@ -111,10 +112,12 @@ impl ReturnCheck<'_> {
         if !self.backend.capabilities().list {
             return Ok(Some("it was unreachable for a long time, and cannot be listed"));
         }
+
         let listed = self.list()?;
         if self.has_incomplete_content(&listed)? {
             return Ok(Some("it has lost blocks while it was unreachable"));
         }
+
         Ok(self
             .has_corrupt_sample()?
             .then_some("some of its blocks were damaged while it was unreachable"))
@@ -173,6 +176,7 @@ impl ReturnCheck<'_> {
             if !visited.first(&block) {
                 continue;
             }
+
             let len = if let Some(len) = len {
                 len
             } else {
@@ -188,6 +192,7 @@ impl ReturnCheck<'_> {
             }
             self.sample.offer(root, block, len);
         }
+
         Ok(ControlFlow::Continue(()))
     }
 
@@ -221,10 +226,12 @@ impl ReturnCheck<'_> {
                 Ok(_) | Err(ReplicationError::Backend(_)) => {}
                 Err(error) => return Err(error),
             }
+
             if left == 0 {
                 break;
             }
         }
+
         Ok(false)
     }
 }

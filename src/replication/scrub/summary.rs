@@ -44,6 +44,7 @@ impl ScrubSummary {
         if now.duration_since(self.reported_at) < REPORT_INTERVAL {
             return Vec::new();
         }
+
         self.reported_at = now;
         let tallies = std::mem::take(&mut self.tallies).into_iter();
         let some = tallies.filter(|(_, tally)| tally.good + tally.bad > 0);
@@ -70,6 +71,7 @@ mod tests {
         scrubbed.add(&id, &[good.clone(), good.clone()], 1 << 20);
         scrubbed.add(&id, &[(root, Outcome::Bad(CopyState::Lost))], 1 << 20);
         assert!(scrubbed.due(start + REPORT_INTERVAL / 2).is_empty());
+
         let reported_at = scrubbed.due(start + REPORT_INTERVAL);
         assert_eq!(
             reported_at,
@@ -79,6 +81,7 @@ mod tests {
             scrubbed.due(start + REPORT_INTERVAL * 2).is_empty(),
             "no summary without new activity"
         );
+
         scrubbed.add(&id, &[good], 0);
         assert!(scrubbed.due(start + REPORT_INTERVAL * 2).is_empty());
         assert_eq!(scrubbed.due(start + REPORT_INTERVAL * 3).len(), 1);

@@ -84,6 +84,7 @@ impl SuspectReplicas {
             state.last = turn.last().filter(|_| turn.len() == MAX_PER_TICK).cloned();
             turn
         };
+
         for one in turn {
             if settle(&one.0, &one.1) {
                 self.0.lock().suspect.remove(&one);
@@ -105,6 +106,7 @@ mod tests {
             suspects.add(cid::of_raw(&n.to_le_bytes()), &id);
             suspects.add(cid::of_raw(&n.to_le_bytes()), &id);
         }
+
         let mut looked = BTreeSet::new();
         for _ in 0..MAX_SUSPECTS / MAX_PER_TICK {
             suspects.settle(|root, _| {
@@ -113,6 +115,7 @@ mod tests {
             });
         }
         assert_eq!(looked.len(), MAX_SUSPECTS, "each suspect is checked once per round");
+
         let mut left = 0;
         for _ in 0..=MAX_SUSPECTS / MAX_PER_TICK / 2 {
             suspects.settle(|_, _| {

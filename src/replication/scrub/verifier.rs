@@ -77,6 +77,7 @@ fn run(shared: &Shared) {
         for (id, text) in summary.due(Instant::now()) {
             shared.options.events.emit(EventKind::ScrubFinished, id.as_str(), &text);
         }
+
         rest = match looked {
             Ok((0, _)) if pacing.deferred => LONG_PAUSE,
             Ok((0, _)) if shared.registry.activity().sleep() => Duration::ZERO,
@@ -122,6 +123,7 @@ fn verify_slice(
     pacing.deferred = false;
     let mut batch = shared.machine.take_proofs(BATCH);
     batch.sort_by(|a, b| a.0.cmp(&b.0));
+
     let mut count = 0;
     let mut all = 0;
     let mut left = Vec::new();
@@ -131,6 +133,7 @@ fn verify_slice(
             // The next full scan finds these replicas again.
             continue;
         }
+
         let mut outcomes = Vec::new();
         let mut bytes = 0;
         for (n, (_, root)) in of_one.iter().enumerate() {
@@ -138,6 +141,7 @@ fn verify_slice(
                 left.extend_from_slice(&of_one[n..]);
                 break;
             }
+
             if !shared.is_idle() {
                 let size =
                     shared.namespace.content(root)?.map_or(0, |record| record.stored_bytes());
@@ -147,6 +151,7 @@ fn verify_slice(
                     continue;
                 }
             }
+
             let looked = if id.is_local() {
                 verify_local_copy(shared, &[*root])?
             } else {
@@ -163,10 +168,12 @@ fn verify_slice(
             if looked.1 > LARGE_BYTES {
                 pacing.since = Instant::now();
             }
+
             count += 1;
             outcomes.extend(looked.0);
             bytes += looked.1;
         }
+
         all += bytes;
         shared.record(&id, &outcomes)?;
         summary.add(&id, &outcomes, bytes);
@@ -174,6 +181,7 @@ fn verify_slice(
         let bad: Vec<&Cid> = bad.map(|(root, _)| root).collect();
         shared.options.events.emit_many(EventKind::ScrubMismatch, &id, bad, "");
     }
+
     shared.machine.put_back_proofs(left);
     Ok((count, all))
 }
@@ -197,6 +205,7 @@ fn verify_remote(
             audit_sample(backend, &shared.calls, root, leaves, &mut fastrand::Rng::new())
         }
     };
+
     match looked {
         Ok((found, bytes)) => {
             let same = current_copy(shared, id, root)?.as_ref() == Some(&before);
@@ -231,6 +240,7 @@ pub(crate) fn verify_local_copy(
             }
             Ok((false, bytes)) => {
                 all += bytes;
+
                 // Unless the record still counts and the root is absent, the replica was just
                 // removed or is being written.
                 let copy = current_copy(shared, &BackendId::local(), root)?;
@@ -251,6 +261,7 @@ pub(crate) fn verify_local_copy(
             }
         }
     }
+
     Ok((outcomes, all))
 }
 

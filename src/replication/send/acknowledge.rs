@@ -56,6 +56,7 @@ pub(crate) async fn wait(
         LevelDeadline::new(patience.under(&shared.registry.voting), shared.options.level_deadline);
     let space_deadline = LevelDeadline::new(Patience::WhileUploading, SPACE_PATIENCE);
     let mut lateness = Lateness { deadline, space_deadline, earlier_tries: None };
+
     // Subscribe before checking, so that no change is missed.
     let mut changes = shared.waiters.of(&root).watch();
     let mut polls = 1u32;
@@ -69,11 +70,13 @@ pub(crate) async fn wait(
             // The file was unlinked or replaced, so there is nothing to wait for.
             return Ok(WriteResult::TargetAchieved);
         };
+
         // A replica that has not been verified for a long time counts only after an audit.
         let age = shared.machine.options().dedup_proof;
         let now = shared.clock.now();
         let all = record.copies.len();
         record.copies.retain(|copy| !is_aged(copy, age, now));
+
         let aged = record.copies.len() < all;
         let is_late = lateness.is_late(&shared, &root, &record)?;
         let needs_all = {
@@ -87,9 +90,11 @@ pub(crate) async fn wait(
             if matches!(decision, Decision::Degrade | Decision::Fail(_)) {
                 shared.registry.refuse_if_fenced()?;
             }
+
             if decision == Decision::Degrade {
                 shared.note_unreplicated_acknowledgement()?;
             }
+
             match decision {
                 Decision::Wait => {}
                 Decision::Succeed if progress.held >= usize::from(policy.target) => {
@@ -100,8 +105,10 @@ pub(crate) async fn wait(
                 Decision::Degrade => return Ok(WriteResult::NoReplication),
                 Decision::Fail(level) => return Err(failure(&shared, level, &places)),
             }
+
             level.want > prompt_places(&places) || start.elapsed() >= PROMPT_PATIENCE
         };
+
         blocked.get_or_insert_with(|| BlockedCaller::new(&shared, root));
         let is_widened = needs_all && !std::mem::replace(&mut has_asked_all, true);
         if is_widened || polls.is_power_of_two() && (aged || polls == 1) {
@@ -168,6 +175,7 @@ fn failure(shared: &Shared, level: Requirement, places: &Locations) -> Replicati
     if shared.is_stopped() {
         return ReplicationError::ShuttingDown;
     }
+
     let reason = if level.is_attainable() {
         "the backends are too slow".to_owned()
     } else {
@@ -191,5 +199,6 @@ fn describe_unavailable(shared: &Shared, places: &Locations) -> String {
             error => format!("{}: {error}", status.id),
         });
     }
+
     reasons.join("; ")
 }

@@ -61,15 +61,18 @@ impl BackendNodes<'_> {
         if nodes.is_empty() {
             return;
         }
+
         let mut all = self.whole.0.lock();
         let known = all.entry(self.id.clone()).or_default();
         if !known.is_of(self.backend) {
             *known =
                 NodeCache { handle: Some(Arc::downgrade(self.backend)), ..NodeCache::default() };
         }
+
         if known.nodes.len() + nodes.len() > MAX_NODES {
             known.nodes.clear();
         }
+
         let now = Instant::now();
         known.nodes.extend(nodes.iter().take(MAX_NODES).map(|node| (*node, now)));
     }

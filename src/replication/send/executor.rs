@@ -90,6 +90,7 @@ fn next(shared: &Shared, slot: &Slot, notifier: &Notifier) -> Vec<Task> {
         Taken::Empty if shared.registry.activity().is_idle() => IDLE_POLL_INTERVAL,
         Taken::Empty => POLL_INTERVAL,
     };
+
     if !shared.is_stopped() {
         notifier.wait(generation, most);
     }
@@ -118,6 +119,7 @@ pub(super) fn work(shared: &Arc<Shared>, slot: &Slot) {
                 None => Vec::new(),
             },
         };
+
         if !is_express && !matches!(first.job, Job::Release | Job::Audit) {
             let bytes = done_bytes(&tasks, &outcomes);
             if bytes > 0 {
@@ -125,6 +127,7 @@ pub(super) fn work(shared: &Arc<Shared>, slot: &Slot) {
             }
         }
         failpoint::reach("replication.send.sent");
+
         if let Err(error) = shared.record(id, &outcomes) {
             tracing::error!(%error, backend = %id, "cannot record replication results; the work will be repeated");
             shared.request_scan(false);
@@ -187,6 +190,7 @@ fn verify(
                 &verified_blocks(shared, &task.root, &before),
             )
         };
+
         let outcome = match looked {
             Ok((found, _)) => match verifier::current_copy(shared, id, &task.root) {
                 Ok(now) if now.as_ref() == Some(&before) => {
@@ -202,6 +206,7 @@ fn verify(
                 Outcome::Failed(format!("the copy could not be read back: {error}"))
             }
         };
+
         let takes =
             || shared.registry.locations().get(id).is_some_and(|place| place.takes(task.bytes));
         if matches!(outcome, Outcome::Bad(_))
@@ -217,6 +222,7 @@ fn verify(
         }
         outcomes.push((task.root, outcome));
     }
+
     outcomes
 }
 
@@ -258,6 +264,7 @@ pub(crate) fn confirm(
             }
         }
     }
+
     let mut confirmed: HashMap<Cid, Vec<BackendId>> = HashMap::new();
     for (witness, roots) in to_confirm {
         let mut there = Vec::new();
@@ -270,10 +277,12 @@ pub(crate) fn confirm(
             let answer = shared.calls.until(down).wait(backend.presence(&roots));
             there.extend(answer.iter().flatten().map(|p| matches!(p, Presence::Present(_))));
         }
+
         for (root, _) in roots.iter().zip(there).filter(|(_, there)| *there) {
             confirmed.entry(*root).or_default().push(witness.clone());
         }
     }
+
     Ok(confirmed)
 }
 
@@ -296,6 +305,7 @@ fn verify_local(shared: &Arc<Shared>, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
             Err(error) => outcomes.push((task.root, Outcome::Failed(error.to_string()))),
         }
     }
+
     outcomes
 }
 
@@ -314,6 +324,7 @@ fn fetch_local(shared: &Arc<Shared>, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
         };
         outcomes.push((*root, outcome));
     }
+
     outcomes
 }
 
@@ -348,6 +359,7 @@ fn are_skipped_verified(
     if skipped.is_empty() {
         return Ok(true);
     }
+
     let locations = shared.registry.locations();
     for ancestor in shared.evidence.ancestors(root) {
         let copies = shared.namespace.content(&ancestor)?.map(|record| record.copies);
@@ -360,6 +372,7 @@ fn are_skipped_verified(
                 && shared.evidence.covers(id, &ancestor, skipped, load));
         }
     }
+
     Ok(false)
 }
 
@@ -374,6 +387,7 @@ pub(in crate::replication) fn send(
     if is_express {
         backend = Arc::new(Wrapped::new(backend, Express));
     }
+
     let calls = shared.calls.until(down);
     let gate = shared.voter_space.gate(id);
     let results = send_batch(shared, id, &backend, &calls, gate.clone(), tasks);
@@ -385,6 +399,7 @@ pub(in crate::replication) fn send(
             // Without an answer, the replica is read back.
             || (has_checksums && are_skipped_verified(shared, id, root, skipped).unwrap_or(false))
     };
+
     let mut outcomes = Vec::new();
     let mut sent = Vec::new();
     let mut blamed = false;
@@ -415,6 +430,7 @@ pub(in crate::replication) fn send(
         };
         outcomes.push((task.root, outcome));
     }
+
     if !blamed && !sent.is_empty() {
         shared.registry.succeeded(id, None);
     }
@@ -438,6 +454,7 @@ fn send_batch(
     let lent = shared.worker_memory(large);
     let share = lent.bytes;
     let in_flight = (share / BATCH_BYTES).saturating_sub(1).clamp(1, most);
+
     // A backend that keeps a record per batch prefers larger batches, if memory allows.
     let batches = backend.capabilities().layout == Layout::Batches;
     let full = if batches { 4 * BATCH_BYTES } else { BATCH_BYTES };
@@ -450,11 +467,13 @@ fn send_batch(
         evidence: &shared.evidence,
         age,
     };
+
     // The cache in `below` belongs to one handle, so only the sender gets the wrapped one.
     let gated: Arc<dyn Backend> = match gate {
         Some(gate) => Arc::new(Wrapped::new(Arc::clone(backend), gate)),
         None => Arc::clone(backend),
     };
+
     let sender = || Sender::new(&gated, calls, &shared.fetcher, &below, in_flight, batch_bytes);
     let alone = |task: &Task| -> Result<Skipped, Failure> {
         let mut sender = sender();
@@ -472,6 +491,7 @@ fn send_batch(
     if tasks.len() == 1 || tasks.iter().any(|task| task.job == Job::Repair) {
         return tasks.iter().map(alone).collect();
     }
+
     let mut together = sender();
     let mut results = Vec::new();
     let mut failed = None;
@@ -491,6 +511,7 @@ fn send_batch(
             Err(error) => results.push(Err(error.into())),
         }
     }
+
     match failed.or_else(|| together.finish().err()) {
         None => results,
         Some(ReplicationError::Backend(error)) if may_be_content_specific(error.kind) => {

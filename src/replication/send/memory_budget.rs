@@ -57,14 +57,17 @@ mod tests {
         let mut shares: Vec<Share<'_>> = (0..12).map(|_| room.share(3, 4, true)).collect();
         let all: usize = shares.iter().map(|share| share.bytes).sum();
         assert_eq!(all, 48 << 20);
+
         let large: Vec<usize> = shares.iter().map(|share| share.bytes >> 20).collect();
         assert_eq!(large, [14, 14, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2]);
         shares.remove(0);
         assert_eq!(room.share(3, 4, false).bytes, 2 << 20, "small uploads do not borrow");
+
         let again = room.share(3, 4, true);
         assert_eq!(again.bytes, 14 << 20);
         drop((again, shares));
         assert_eq!(room.free.load(Ordering::Acquire), MAX_LOANS);
+
         let shares = [room.share(1, 4, true), room.share(1, 4, true)];
         assert_eq!(
             shares.map(|share| share.bytes >> 20),

@@ -45,6 +45,7 @@ fn schedule(shared: &Arc<Shared>) {
                 false
             }
         };
+
         shared.wake_workers();
         if !more {
             shared.scheduler.wait(generation, TICK);
@@ -63,6 +64,7 @@ fn verify_suspects(shared: &Shared) {
             Some(place) if place.paused || !place.readable => return false,
             Some(_) => {}
         }
+
         match shared.namespace.content(root) {
             Ok(Some(record))
                 if record.refs > 0 && record.good_copies().any(|c| c.backend == *id) =>
@@ -93,6 +95,7 @@ fn start_workers(shared: &Arc<Shared>, slots: &Arc<WorkerSlots>) {
             let express = (!id.is_local()).then_some(EXPRESS_WORKER);
             (0..workers).chain(express).filter(|n| running.insert(*n)).collect()
         };
+
         for n in missing {
             let slot = Slot { id: id.clone(), n, slots: Arc::clone(slots) };
             let shared = Arc::clone(shared);

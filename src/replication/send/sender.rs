@@ -112,6 +112,7 @@ impl<'s> Sender<'s> {
             Layout::Blocks => 16,
             Layout::Packs | Layout::Batches => 1024,
         };
+
         Self {
             backend,
             calls,
@@ -164,10 +165,12 @@ impl<'s> Sender<'s> {
             *failure.borrow_mut() = Some(error);
             stopped()
         };
+
         // Presence results for the children of nodes on the current path, and the children still to
         // query.
         let there: RefCell<HashMap<Cid, bool>> = RefCell::default();
         let ahead: RefCell<VecDeque<(Cid, Option<u64>)>> = RefCell::default();
+
         // Leaves that will be read as they are uploaded.
         let lazy_leaves: RefCell<HashMap<Cid, u64>> = RefCell::default();
         let late_from = backend.leaves_from().unwrap_or(u64::MAX);
@@ -178,6 +181,7 @@ impl<'s> Sender<'s> {
             let cids: Vec<Cid> = wanted.iter().map(|(id, _)| *id).collect();
             let is_late = |len: &Option<u64>| len.is_some_and(|len| len >= late_from);
             let ask = |cids: &[Cid]| calls.wait(backend.presence_for_upload(cids)).map_err(fail);
+
             // Leaves are uploaded in order, so if both ends of a run are missing, assume that all
             // of it is.
             let found = match cids.as_slice() {
@@ -189,6 +193,7 @@ impl<'s> Sender<'s> {
                 }
                 all => ask(all)?,
             };
+
             let mut there = there.borrow_mut();
             for ((id, len), presence) in wanted.iter().zip(found) {
                 let held =
@@ -200,12 +205,15 @@ impl<'s> Sender<'s> {
                     lazy_leaves.borrow_mut().insert(*id, len);
                 }
             }
+
             Ok::<(), ContentError>(())
         };
+
         let holds = |id: &Cid| {
             if let Some(held) = there.borrow_mut().remove(id) {
                 return Ok(held);
             }
+
             let mut wanted: Vec<_> = {
                 let mut ahead = ahead.borrow_mut();
                 let many = ahead.len().min(PRESENCE_BATCH);
@@ -217,6 +225,7 @@ impl<'s> Sender<'s> {
             look(&wanted)?;
             Ok::<bool, ContentError>(there.borrow_mut().remove(id).unwrap_or(false))
         };
+
         let sender = RefCell::new(self);
         let mut skipped = Skipped::default();
         let walked = walk_post_order(
@@ -233,6 +242,7 @@ impl<'s> Sender<'s> {
                     // This session may have uploaded the node without all of its descendants.
                     below.evidence.note_skipped_subtree(below.id, id, &mut skipped);
                 }
+
                 if descends {
                     held_nodes.borrow_mut().insert(*id);
                 }
@@ -242,6 +252,7 @@ impl<'s> Sender<'s> {
                 if lazy_leaves.borrow().contains_key(id) {
                     return Ok(Bytes::new());
                 }
+
                 let data = fetcher.block(id).map_err(fail)?;
                 if id.codec() == cid::DAG_PB {
                     let mut ahead = ahead.borrow_mut();
@@ -255,6 +266,7 @@ impl<'s> Sender<'s> {
                 if let Some(len) = lazy_leaves.borrow_mut().remove(id) {
                     return sender.push_lazy(*id, len).map_err(fail);
                 }
+
                 let held = held_nodes.borrow_mut().remove(id);
                 // Some profiles encode leaves as nodes.
                 if !held && (id.codec() == cid::RAW || parse_node(id, data)?.children().is_empty())
@@ -272,6 +284,7 @@ impl<'s> Sender<'s> {
         if data.is_some() && !self.pushed.insert(*id) {
             return Ok(());
         }
+
         self.waiting_bytes += data.as_ref().map_or(0, Bytes::len);
         self.waiting.push_back(PendingNode { below: self.number, cid: *id, data });
         self.release()?;
@@ -300,6 +313,7 @@ impl<'s> Sender<'s> {
                 self.gather(Block { cid: next.cid, data })?;
             }
         }
+
         self.settle();
         Ok(())
     }
@@ -328,6 +342,7 @@ impl<'s> Sender<'s> {
         if !self.is_new(&id) {
             return Ok(());
         }
+
         self.lazy_leaves.push((id, len));
         let bytes: u64 = self.lazy_leaves.iter().map(|(_, len)| len).sum();
         if self.lazy_leaves.len() >= LAZY_LEAVES || bytes >= LAZY_BYTES {
@@ -347,6 +362,7 @@ impl<'s> Sender<'s> {
         let batch = std::mem::take(&mut self.batch);
         let lazy_leaves = std::mem::take(&mut self.lazy_leaves);
         self.bytes = 0;
+
         let source = Arc::clone(&self.source);
         let backend = Arc::clone(self.backend);
         let lazy_leaves = Leaves::new(lazy_leaves, source).with_trailer(batch);
@@ -381,6 +397,7 @@ impl<'s> Sender<'s> {
         if self.is_empty() {
             return Ok(());
         }
+
         let most = if self.lazy_leaves.is_empty() { self.max_in_flight } else { MAX_LAZY_PUTS };
         let put = self.put();
         let number = self.number;
@@ -389,6 +406,7 @@ impl<'s> Sender<'s> {
             // Waiting nodes may link to a node in this batch.
             self.waiting.iter_mut().for_each(|next| next.below = next.below.max(number));
         }
+
         let in_flight = &mut self.in_flight;
         let in_flight_batches = &mut self.in_flight_batches;
         self.calls.wait(async move {
@@ -426,11 +444,13 @@ impl<'s> Sender<'s> {
             self.flush()?;
             self.drain()?;
         }
+
         self.released = false;
         if !self.is_empty() {
             let put = self.put();
             self.calls.wait(put)?;
         }
+
         let nodes: Vec<Cid> = self.walked.drain(..).map(|(_, id)| id).collect();
         self.below.note(&nodes);
         Ok(())
@@ -458,6 +478,7 @@ impl<'s> Sender<'s> {
                     }
                     Found::Missing => {}
                 }
+
                 let block = Block { cid: *id, data: data.clone() };
                 self.calls.wait(self.backend.put(&block)).map_err(fail)
             },

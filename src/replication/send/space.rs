@@ -185,6 +185,7 @@ impl VoterSpace {
                         0
                     }
                 };
+
                 this.change_uploads(&id, |uploads| {
                     uploads.ended -= included;
                     uploads.is_asking = false;

@@ -61,11 +61,13 @@ fn begin(shared: &Shared, id: &BackendId, run: &Arc<Leaves>) -> Option<()> {
     let backend = shared.registry.paced(id)?;
     let (_, down) = shared.registry.get_with_cancel(id)?;
     let from = backend.leaves_from()?;
+
     // On such a backend a put creates a pin, which announces data that may never become a file.
     let pins = backend.capabilities().layout == Layout::Batches;
     if pins || run.rows().iter().any(|(_, len)| *len < from) {
         return None;
     }
+
     let BackendPermits { queued, in_flight } =
         shared.streaming_uploads.0.lock().entry(id.clone()).or_default().clone();
     let queued = queued.try_acquire_owned().ok()?;
@@ -90,6 +92,7 @@ fn begin(shared: &Shared, id: &BackendId, run: &Arc<Leaves>) -> Option<()> {
             }
         }
     });
+
     Some(())
 }
 

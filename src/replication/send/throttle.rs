@@ -47,6 +47,7 @@ impl Throttle {
     ) -> Self {
         limit.set(spec.timetable());
         let window = Window { in_flight: 0, since: Instant::now(), bytes: 0 };
+
         // Three quarters of the calls that `wrap::standard` admits (twice `parallel_puts`).
         let most = backend.capabilities().parallel_puts.max(1) * 3 / 2;
         Self {
@@ -83,6 +84,7 @@ impl Drop for PutGuard<'_> {
         if window.in_flight > 0 && window.bytes < REPORT_BYTES {
             return;
         }
+
         let bytes = window.bytes;
         let took = window.since.elapsed();
         (window.bytes, window.since) = (0, Instant::now());
@@ -107,14 +109,17 @@ impl Around for Throttle {
         if operation == Operation::PutName || is_put && is_express() {
             self.limit.admit_urgent(bytes).await;
         }
+
         if !is_put || is_express() {
             return attempt().await;
         }
+
         self.limit.admit(bytes).await;
         let _turn = match &self.puts {
             Some(puts) => puts.acquire().await.ok(),
             None => None,
         };
+
         let mut put = self.begin();
         let result = attempt().await;
         if result.is_ok() {
@@ -177,6 +182,7 @@ mod tests {
         first.and(second).unwrap();
         assert!((100..110).contains(&read), "{read}");
         assert!((1_000..1_010).contains(&start.elapsed().as_millis()), "{:?}", start.elapsed());
+
         let backend_table = backend_table.read();
         let told = backend_table.statuses().into_iter().find(|status| status.id == id).unwrap();
         assert!(told.send_mebibyte.is_some(), "the upload is measured");

@@ -20,6 +20,7 @@ fn quorum_is_acknowledged_while_third_backend_hangs() {
     }
     assert_eq!(world.namespace.stats().queued, 300);
     assert!(places[2].is_empty());
+
     // Hung requests do not block shutdown.
     world.stop();
 }
@@ -31,6 +32,7 @@ fn total_outage_queues_write_and_catches_up() {
     let policy = policy("");
     let root = world.commit(&bytes(1, 500), &policy);
     assert_eq!(world.acknowledge(&root, &policy).unwrap(), WriteResult::NoReplication);
+
     eventually("the queue row records the error", || {
         world.row(&root).is_some_and(|row| row.last_error.contains("down"))
     });
@@ -55,6 +57,7 @@ fn upload_fails_over_when_backend_goes_down() {
         let idle = places[1].calls(Operation::PutMany) > 0 && roots.iter().any(stored);
         idle && places[0].calls(Operation::Presence) > 0
     });
+
     let id = "a".parse().unwrap();
     world.registry.failed(&id, &BackendError::new(ErrorKind::Unavailable, "gone"));
     for root in &roots {
@@ -72,6 +75,7 @@ fn non_durable_backend_is_neither_counted_nor_used() {
     let kept = world.add_memory("kept");
     let lost = world.add_memory("lost");
     lost.set_durable(false);
+
     // Durability is read when the backend is opened, so add it again.
     world.add("lost", lost.clone());
     world.disable_deadlines();
@@ -82,6 +86,7 @@ fn non_durable_backend_is_neither_counted_nor_used() {
     world.until_drained();
     assert!(!kept.is_empty() && lost.is_empty());
     assert_ne!(world.record(&root).pin, PinState::AtTarget, "only two of three backends count");
+
     // With the durable backend down, the other one still does not count.
     kept.fail_all(ErrorKind::Unavailable);
     let second = world.commit(&bytes(2, 500), &policy);
@@ -108,6 +113,7 @@ fn levels_wait_for_copies_in_distinct_domains() {
     for name in ["a", "b"] {
         world.registry.remove(&name.parse().unwrap());
     }
+
     world.add("a", a.clone());
     world.add("b", b.clone());
     world.start();
@@ -115,6 +121,7 @@ fn levels_wait_for_copies_in_distinct_domains() {
     let quorum = policy("min=3,target=3,max=5");
     let root = world.commit(b"on two places of one host", &quorum);
     assert_eq!(replicator.wait(&root, &quorum).unwrap(), WriteResult::BelowQuorum);
+
     let record = world.record(&root);
     assert_eq!((record.pin, record.copies.len()), (PinState::BelowMin, 2));
     assert!(a.is_empty() != b.is_empty(), "two copies in one failure domain");
@@ -172,6 +179,7 @@ fn tiered_and_progressive_wait_for_first_stage() {
         let explained = world.replicator().explain(Some((&root, &world.record(&root))), &policy);
         assert_eq!(explained.unwrap().wait.copies, 1, "{text}");
     }
+
     // The tier requires two replicas but has only one location.
     let policy = policy("min=2,target=2,level=TIERED,tiers=ssd:2,on_degraded=fail");
     let root = world.commit(&bytes(7, 200), &policy);

@@ -21,6 +21,7 @@ fn world(urls: &[(&str, &str)]) -> (World, Vec<Arc<MemoryBackend>>, Arc<ManualCl
     let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1_000_000, nanoseconds: 0 }));
     world.clock = Arc::clone(&clock) as Arc<dyn Clock>;
     world.options.machine.sample_contents = 0;
+
     let places = urls.iter().map(|(name, parameters)| {
         let place = Arc::new(MemoryBackend::new(name));
         place.set_durable(true);
@@ -58,12 +59,14 @@ fn rewritten_content_is_audited_before_copies_count() {
     clock.advance(DAY * 6);
     places[1].fail(Operation::Get, ErrorKind::Other);
     world.commit(&data, &wishes);
+
     let reached = world.replicator().wait(&root, &wishes).unwrap();
     assert_eq!(reached, WriteResult::TargetAchieved, "recently checked replicas count");
     clock.advance(DAY * 2);
     world.commit(&data, &wishes);
     let reached = world.replicator().wait(&root, &wishes).unwrap();
     assert_eq!(reached, WriteResult::BelowQuorum, "stale replicas do not count until audited");
+
     places[1].heal();
     let lost = leaf(&world, &root);
     assert!(places[1].lose(&lost));
@@ -72,6 +75,7 @@ fn rewritten_content_is_audited_before_copies_count() {
     assert_eq!(reached, WriteResult::TargetAchieved);
     assert!(places[1].contains(&lost), "the lost block is restored");
     assert_eq!(copy_at(&world, &root, "a").2, clock.now().seconds);
+
     // An audit is not a full verification, so one follows at the lowest priority.
     eventually("both replicas are verified", || {
         ["a", "b"].iter().all(|place| copy_at(&world, &root, place).1 == VerifyMethod::ReadBack)
@@ -91,17 +95,20 @@ fn metered_audit_samples_leaves_and_finds_loss() {
         CopyState::Claimed,
         "an audit is not a full verification"
     );
+
     let (all, nodes) = {
         let all = blocks(&world, &root);
         (all.len(), all.iter().filter(|id| id.codec() != cid::RAW).count())
     };
     let read = places[0].calls(Operation::Get);
     assert!(read >= nodes as u64 + 16 && read < all as u64, "{read} of {all} blocks read");
+
     let lost = leaf(&world, &root);
     assert!(places[0].lose(&lost));
     clock.advance(DAY * 31);
     world.replicator().rescan_all();
     eventually("the missing block is restored", || places[0].contains(&lost));
+
     // For a small content, the audit reads every block.
     let small = world.commit(&bytes(3, 100), &policy(""));
     world.until_verified(&small, "a");
@@ -130,6 +137,7 @@ fn random_sample_is_reverified_daily() {
     roots.iter().for_each(|root| world.until_verified(root, "a"));
     let rotten = |root: &&Cid| places[0].corrupt(root);
     assert_eq!(roots.iter().filter(rotten).count(), roots.len());
+
     let start = clock.now().seconds;
     let seen = |world: &World| {
         let looked = |root: &&Cid| copy_at(world, root, "a").2 > start;
@@ -139,6 +147,7 @@ fn random_sample_is_reverified_daily() {
     eventually("a sample is verified", || seen(&world) >= 2);
     finish_sample(&mut world, 100);
     assert!(seen(&world) <= 8, "{}", seen(&world));
+
     let mut all = BTreeSet::new();
     for seed in 101..107 {
         clock.advance(DAY);
@@ -166,13 +175,16 @@ fn lost_blocks_under_existing_node_are_resent() {
     world.registry.remove(&"a".parse().unwrap());
     world.add("a", places[0].clone());
     world.start();
+
     // A longer file shares DAG nodes with the damaged one.
     let lost = leaf(&world, &root);
     assert!(places[0].lose(&lost));
+
     let longer = world.commit(&[data.clone(), bytes(5, 320)].concat(), &policy(""));
     assert!(blocks(&world, &longer).contains(&lost));
     eventually("the longer file is replicated", || world.state_at(&longer, "a").is_some());
     assert!(places[0].contains(&lost));
+
     // Subtrees already checked in this session are not queried again.
     world.until_drained();
     let requests = places[0].calls(Operation::Presence);
@@ -187,6 +199,7 @@ fn audit_finds_missing_short_and_corrupt_blocks() {
     world.start();
     let root = world.commit(&bytes(7, 40 * 32), &policy(""));
     world.until_verified(&root, "a");
+
     let all = blocks(&world, &root);
     let place = Arc::clone(&places[0]);
     world.stop();
@@ -196,18 +209,21 @@ fn audit_finds_missing_short_and_corrupt_blocks() {
         deadline: Duration::from_secs(5),
         down: None,
     };
+
     let backend = Arc::clone(&place) as Arc<dyn Backend>;
     let look = |seed| {
         let mut random = fastrand::Rng::with_seed(seed);
         audit(&backend, &calls, &root, &mut random).unwrap().0
     };
     assert_eq!(look(1), Found::Sound);
+
     let put = |id: &Cid| {
         let data = world.store.get(id).unwrap().unwrap();
         let block = crate::types::Block { cid: *id, data };
         place.lose(id);
         world.bridge.wait(Duration::from_secs(5), place.put(&block)).unwrap().unwrap();
     };
+
     for id in &all {
         place.lose(id);
         assert_eq!(look(2), Found::Missing, "{id}");
@@ -216,12 +232,15 @@ fn audit_finds_missing_short_and_corrupt_blocks() {
         assert_eq!(look(3), Found::Wrong, "{id}");
         put(id);
     }
+
     let rotten = leaf(&world, &root);
     assert!(place.corrupt(&rotten));
+
     let found = (0..40).filter(|seed| look(*seed) == Found::Wrong).count();
     assert!((8..=28).contains(&found), "16 of 40 leaves are read: {found} of 40");
     put(&rotten);
     place.fail(Operation::Presence, ErrorKind::Unavailable);
+
     let mut random = fastrand::Rng::with_seed(1);
     assert!(
         audit(&backend, &calls, &root, &mut random).is_err(),

@@ -106,12 +106,14 @@ fn base_is_complete_despite_concurrent_writer() {
                 }
             }
         });
+
         for n in 1..100 {
             world.commit(n.to_string().as_bytes(), &policy(""));
             written.store(n, Ordering::Release);
         }
         last.join().unwrap()
     });
+
     let found = recovered(&world, &places[0]);
     assert!(found.len() >= before, "expected at least {before} files: {found:?}");
     session.end(&world);
@@ -127,6 +129,7 @@ fn damaged_manifest_forces_new_base() {
     assert_eq!(session.checkpointer.checkpoint(false).unwrap().sequence, 1);
     world.commit(b"2", &policy(""));
     assert_eq!(session.checkpointer.checkpoint(false).unwrap().sequence, 2);
+
     session.end(&world);
     let path = folder(&world).join("manifest-000000000002.json");
     fs::write(&path, b"{ \"format\": 1, \"vol").unwrap();
@@ -151,6 +154,7 @@ fn merged_deltas_keep_changes_and_deletions() {
             let name = Name::new(format!("file-{}", expected.remove(expected.len() / 2))).unwrap();
             world.namespace.unlink(Ino::ROOT, &name, world.clock.now()).unwrap();
         }
+
         session.checkpointer.checkpoint(false).unwrap();
         let (manifest, _) = session.checkpointer.newest().unwrap();
         assert!(manifest.base.sequence == 1 && manifest.deltas.len() <= 10, "{manifest:?}");
@@ -173,6 +177,7 @@ fn damaged_delta_is_not_merged() {
             fs::copy(delta(2), delta(3)).unwrap();
         }
     }
+
     assert_eq!(recovered(&world, &places[0]).len(), 12);
     session.end(&world);
 }
@@ -186,6 +191,7 @@ fn damaged_delta_is_never_treated_as_complete() {
     session.checkpointer.checkpoint(false).unwrap();
     world.commit(b"2", &policy(""));
     session.checkpointer.checkpoint(false).unwrap();
+
     let path = folder(&world).join("delta-000000000002.parquet");
     let length = fs::metadata(&path).unwrap().len();
     fs::write(&path, bytes(1, usize::try_from(length).unwrap())).unwrap();
@@ -206,6 +212,7 @@ fn sequence_resumes_from_backends_after_local_loss() {
         world.commit(&bytes(n, 10), &policy(""));
         session.checkpointer.checkpoint(false).unwrap();
     }
+
     let before = newest_name(&world, &places[0]);
     assert!(before.ends_with("00003"), "{before}");
     session.end(&world);
@@ -229,11 +236,13 @@ fn rolled_back_metadata_hides_no_newer_checkpoint() {
     world.commit(b"2", &policy(""));
     session.checkpointer.checkpoint(false).unwrap();
     session.end(&world);
+
     // Lose the metadata and replace it with an empty tree.
     let engine = Arc::new(MemoryEngine::default()) as Arc<dyn Engine>;
     world.namespace = Arc::new(Namespace::open(engine, Timestamp::default()).unwrap());
     let error = try_start(&world, volume).err().unwrap();
     assert!(matches!(error, ReplicationError::Behind { known: 0, found: 2, .. }), "{error}");
+
     // The remote checkpoints are also protected when the local ones are gone.
     fs::remove_dir_all(folder(&world)).unwrap();
     let session = start(&world, volume);
@@ -256,14 +265,17 @@ fn lost_remote_checkpoint_is_uploaded_again() {
         world.commit(&bytes(n, 10), &policy(""));
         session.checkpointer.checkpoint(false).unwrap();
     }
+
     let place = &places[0];
     let id = "a".parse().unwrap();
     let whole = || !newest_name(&world, place).is_empty() && recovered(&world, place) == ["1", "2"];
     assert!(whole());
+
     // The disk is replaced, and the checkpointer is notified.
     place.lose_all();
     session.checkpointer.doubt(&id);
     eventually("the checkpoint is uploaded again", whole);
+
     // Only the checkpoint's files are lost, without notice. The next periodic check detects it.
     let names = world.bridge.wait(Duration::from_secs(5), place.names("volumes/")).unwrap();
     let (_, manifest) = names.unwrap().into_iter().next_back().unwrap();
@@ -271,6 +283,7 @@ fn lost_remote_checkpoint_is_uploaded_again() {
     for block in place.stored().into_iter().filter(|block| *block != manifest) {
         place.lose(&block);
     }
+
     clock.advance(Duration::from_hours(2));
     eventually("the checkpoint's files are restored", || place.len() >= all);
     assert!(whole());
@@ -283,6 +296,7 @@ fn corrupt_remote_checkpoint_is_repaired_within_a_day() {
     world.stop();
     let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1_700_000_000, nanoseconds: 0 }));
     world.clock = Arc::clone(&clock) as Arc<dyn Clock>;
+
     let session = start(&world, VolumeId::random());
     world.commit(b"1", &policy(""));
     session.checkpointer.checkpoint(false).unwrap();
@@ -292,6 +306,7 @@ fn corrupt_remote_checkpoint_is_repaired_within_a_day() {
         let read = world.bridge.wait(Duration::from_secs(5), place.get(block, None)).unwrap();
         read.is_ok_and(|data| cid::verify(block, &data) == cid::Verdict::Match)
     };
+
     let stored = place.stored();
     let harm = || stored.iter().for_each(|block| assert!(place.corrupt(block)));
     harm();
@@ -300,6 +315,7 @@ fn corrupt_remote_checkpoint_is_repaired_within_a_day() {
     assert_eq!(session.checkpointer.prove(&id).unwrap(), stored.len() as u64);
     assert!(stored.iter().all(is_good));
     harm();
+
     // The check interval starts only once the checkpoint has been uploaded.
     eventually("the checkpoint is repaired", || {
         clock.advance(Duration::from_hours(1));
@@ -322,12 +338,14 @@ fn recovery_rolls_back_unreplicated_content() {
             world.until_verified(root, "a");
         }
         session.checkpointer.checkpoint(false).unwrap();
+
         // Pausing stops content uploads but not checkpoint uploads.
         world.registry.backend_table().write().set_paused(Some(&"a".parse().unwrap()), true);
         let name = |n: u32| Name::new(format!("file-{n}")).unwrap();
         let ino = |tree: &Namespace, n| tree.lookup(Ino::ROOT, &name(n)).unwrap().ino;
         world.write(ino(&world.namespace, 1), b"new 1", &wishes);
         world.commit(b"new 2", &wishes);
+
         let from = (Ino::ROOT, &name(4));
         let to = (Ino::ROOT, &name(2));
         let now = world.clock.now();
@@ -339,6 +357,7 @@ fn recovery_rolls_back_unreplicated_content() {
         let root = |n| tree.inode(ino(&tree, n)).unwrap().content.unwrap();
         assert_eq!([root(1), root(2), root(3), root(5)], [changed, replaced, same, unseen]);
         assert_eq!(tree.inode(ino(&tree, 1)).unwrap().size, 5);
+
         let Unsent { mut earlier, missing } = recovered.unsent;
         earlier.paths.sort();
         assert_eq!((earlier.count, earlier.paths), (2, vec!["/file-1".into(), "/file-2".into()]));
@@ -356,6 +375,7 @@ fn recovery_undoes_unacknowledged_truncation() {
     let old = [b"old 1", b"old 2"].map(|data| world.commit(data, &wishes));
     old.iter().for_each(|root| world.until_verified(root, "a"));
     world.registry.backend_table().write().set_paused(Some(&"a".parse().unwrap()), true);
+
     let ino = |tree: &Namespace, n: usize| {
         tree.lookup(Ino::ROOT, &Name::new(format!("file-{n}")).unwrap()).unwrap().ino
     };
@@ -372,11 +392,13 @@ fn recovery_undoes_unacknowledged_truncation() {
             mtime: world.clock.now(),
         };
         assert_eq!(world.namespace.commit_contents(&[emptied]).unwrap(), [true]);
+
         if n == 2 {
             world.namespace.settle_empty(ino).unwrap();
         }
         world.write(ino, b"new", &wishes);
     }
+
     session.checkpointer.checkpoint(false).unwrap();
     let (tree, recovered) = recovered_tree(&world, &places[0]);
     let found = [1, 2].map(|n| tree.inode(ino(&tree, n)).unwrap());
@@ -396,6 +418,7 @@ fn block_corrupted_in_transit_is_kept_and_used() {
     places[0].fail_times(Operation::Get, ErrorKind::Corrupt, 2);
     assert_eq!(session.checkpointer.prove(&"a".parse().unwrap()).unwrap(), 0);
     assert_eq!(places[0].calls(Operation::Delete), 0);
+
     places[0].fail_times(Operation::Get, ErrorKind::Corrupt, 2);
     assert_eq!(recovered_tree(&world, &places[0]).1.skipped, [""; 0]);
     session.end(&world);

@@ -17,6 +17,7 @@ fn write_reaches_target_and_is_verified() {
     let roots = [0, 1, 31, 32, 33, 128, 5000].map(|len| world.commit(&bytes(7, len), &policy));
     world.until_drained();
     eventually("all replicas are verified", || world.namespace.stats().unverified == 0);
+
     for root in roots {
         let record = world.record(&root);
         assert_eq!((record.pin, record.copies.len()), (PinState::AtTarget, 3));
@@ -40,6 +41,7 @@ fn queue_resumes_after_crash() {
     world.crash();
     places.iter().for_each(|place| place.heal());
     assert_eq!(world.namespace.stats().queued, 50);
+
     world.start();
     world.until_drained();
     for root in &roots {
@@ -76,6 +78,7 @@ fn verification_finds_and_replaces_corrupt_copy() {
         })
         .unwrap();
     assert!(places[0].corrupt(&block.cid));
+
     let root = world.commit(&data, &policy(""));
     assert_eq!(root, block.cid);
     world.until_verified(&root, "a");
@@ -92,6 +95,7 @@ fn copy_with_missing_leaf_is_completed() {
     let all = blocks(&world, &first);
     let leaf = all[all.len() / 2];
     assert!(places[0].lose(&leaf));
+
     // Forget the remote replica, as if another file shared this content. The upload then stops at
     // the nodes that the backend appears to hold.
     world
@@ -100,6 +104,7 @@ fn copy_with_missing_leaf_is_completed() {
             record.copies.retain(|copy| copy.backend.is_local());
         })
         .unwrap();
+
     world.replicator().replan().unwrap();
     world.until_verified(&first, "a");
     world.until_drained();
@@ -112,6 +117,7 @@ fn failed_round_is_retried_after_backoff() {
     let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1_000_000, nanoseconds: 0 }));
     world.clock = Arc::clone(&clock) as Arc<dyn Clock>;
     world.options.machine.backoff = (Duration::from_mins(10), Duration::from_hours(1));
+
     let place = world.add_memory("a");
     world.start();
     place.fail(Operation::PutMany, ErrorKind::Denied);
@@ -120,9 +126,11 @@ fn failed_round_is_retried_after_backoff() {
     eventually("the first attempt fails", || world.row(&root).is_some_and(|row| row.attempts == 1));
     let row = world.row(&root).unwrap();
     assert!(row.last_error.starts_with("a: "), "{}", row.last_error);
+
     let pause = row.not_before.as_nanos() - clock.now().as_nanos();
     assert!((300_000_000_000..=600_000_000_000).contains(&pause), "{pause} ns");
     let calls = place.calls(Operation::PutMany);
+
     // The scheduler rests between scans for a time that depends on the length of the last one.
     // The clock therefore moves in small steps, and until no scan is pending.
     let scan = || {
@@ -148,17 +156,20 @@ fn failing_backend_does_not_block_others() {
     world.add_memory("b");
     world.start();
     a.fail(Operation::PutMany, ErrorKind::Invalid);
+
     let root = world.commit(b"one of two", &policy("min=1,target=3,max=3"));
     let place = "a".parse().unwrap();
     let failed = |world: &World| world.row(&root).and_then(|row| row.tried(&place).cloned());
     eventually("the upload to a fails", || failed(&world).is_some());
     eventually("b has a replica", || world.state_at(&root, "b").is_some());
     eventually("the replicator is idle", || world.replicator().is_idle());
+
     // No other backend has work, so the row is delayed as long as this backend is.
     let tried = failed(&world).unwrap();
     let row = world.row(&root).unwrap();
     assert_eq!((tried.attempts, row.not_before), (1, tried.not_before));
     assert!(tried.not_before > clock.now() && tried.error.starts_with("a: "), "{tried:?}");
+
     // A repair on another backend runs immediately, without the clock advancing.
     let b = "b".parse().unwrap();
     let bad = Outcome::Bad(CopyState::Corrupt);
@@ -168,6 +179,7 @@ fn failing_backend_does_not_block_others() {
     });
     assert_eq!(failed(&world), Some(tried));
     assert_eq!(world.row(&root).unwrap().not_before, row.not_before);
+
     // An explicit retry ignores the backoff.
     a.heal();
     world.replicator().retry(&[root]).unwrap();
@@ -217,6 +229,7 @@ fn remote_only_content_is_downloaded() {
             record.copies.retain(|copy| !copy.backend.is_local());
         })
         .unwrap();
+
     world.start();
     world.replicator().replan().unwrap();
     world.until_verified(&root, "local");

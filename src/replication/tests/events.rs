@@ -49,14 +49,17 @@ fn bursts_of_copy_events_are_coalesced() {
     for batch in roots.chunks(500) {
         events.emit_many(EventKind::CopyPlaced, &b, batch, "");
     }
+
     eprintln!("100,000 copies are events after {:?}", start.elapsed());
     events.emit_many(EventKind::CopyVerified, &b, &roots[..3], "");
     events.flush();
     let all = rows(&tree);
     assert_eq!(all.len(), 4);
+
     let many = all.iter().find(|(_, event)| event.kind == "copy_placed").unwrap();
     assert_eq!((many.1.count, many.1.backend.as_str()), (100_000, "b"));
     assert!(many.1.detail.contains(&roots[15].to_string()), "{}", many.1.detail);
+
     let single: Vec<&str> =
         all.iter().filter(|(_, e)| e.kind == "copy_verified").map(|(_, e)| &*e.subject).collect();
     assert_eq!(single, roots[..3].iter().map(ToString::to_string).collect::<Vec<_>>());
@@ -69,9 +72,11 @@ fn event_overflow_is_counted_and_keeps_alarms() {
     for n in 0..5000 {
         events.emit(EventKind::PolicySet, &n.to_string(), "");
     }
+
     for n in 0..5000 {
         events.emit(EventKind::ContentAtRisk, &n.to_string(), "");
     }
+
     events.flush();
     let all = rows(&tree);
     let count = |kind: &str| -> u64 {
@@ -93,6 +98,7 @@ fn metadata_write_failure_loses_no_event() {
         events.flush();
     }
     assert_eq!(kinds(&tree), [""; 0], "the writes failed");
+
     engine.heal();
     events.emit(EventKind::PolicySet, "third", "");
     events.flush();
@@ -125,6 +131,7 @@ fn alarm_is_raised_and_cleared_once_across_restarts() {
         assert_eq!(events.take_fires().len(), 1);
         assert_eq!(events.alarms().len(), 1);
     }
+
     let events = open_events();
     assert_eq!(events.alarms()[0].subject, "b");
     events.observe(AlarmKind::BackendDown, "b", Some("no answer"), minute);
@@ -133,6 +140,7 @@ fn alarm_is_raised_and_cleared_once_across_restarts() {
     events.observe(AlarmKind::BackendDown, "b", None, minute);
     let fires = events.take_fires();
     assert!(fires.len() == 1 && fires[0].cleared);
+
     events.flush();
     let all = rows(&tree);
     let told: Vec<(&str, &str, Severity)> =
@@ -155,6 +163,7 @@ fn each_copy_transition_emits_an_event() {
     eventually("the replica is verified", || {
         world.state_at(&root, "a") == Some(CopyState::Verified)
     });
+
     // The record is updated before the events are emitted.
     eventually("both events are emitted", || {
         events.flush();
@@ -175,12 +184,14 @@ fn losing_last_good_copy_raises_alarm_and_events() {
     let core = Arc::clone(world.replicator().shared_for_tests());
     // The outcomes below are fabricated, so pause the queue to keep workers from checking them.
     core.machine.queues().lock().pause(&local, true);
+
     let record = |outcome| {
         core.record(&local, &[(root, outcome)]).unwrap();
         events.flush();
         let count = |kind: &str| kinds(&world.namespace).iter().filter(|k| *k == kind).count();
         ["copy_lost", "copy_corrupt", "content_at_risk", "alarm_raised", "copy_repaired"].map(count)
     };
+
     let stored = || Outcome::Stored(CopyState::Verified, VerifyMethod::ReadBack);
     assert_eq!(record(Outcome::Bad(CopyState::Lost)), [1, 0, 1, 1, 0]);
     assert_eq!(events.alarms()[0].subject, root.to_string());
@@ -229,6 +240,7 @@ fn sealed_events_are_uploaded_and_recovered() {
             world.namespace.append_event(&event).unwrap();
         }
     };
+
     add(100);
     log.seal().unwrap();
     places[1].set_read_only(true);
@@ -237,25 +249,30 @@ fn sealed_events_are_uploaded_and_recovered() {
     log.seal().unwrap();
     places[1].set_read_only(false);
     files.synchronize(&log);
+
     let names = |place: &Arc<MemoryBackend>| {
         let names = world.bridge.block_on(place.names(&format!("volumes/{volume}/events-")));
         names.unwrap().len()
     };
     assert_eq!(places.each_ref().map(names), [2, 2], "the offline backend catches up");
+
     // Recover from a checkpoint whose rows overlap the sealed events.
     let checkpoints = dir.join("checkpoints");
     let base = checkpoints.join("base-000000000001");
     std::fs::create_dir_all(&base).unwrap();
+
     let mut writer = crate::metadata::checkpoint::BaseWriter::create(&base, 1).unwrap();
     for number in 110..=130 {
         let event = EventRecord::new(Timestamp::default(), EventKind::Mount, "row");
         writer.push(&crate::metadata::Change::Event(number, event)).unwrap();
     }
+
     writer.finish().unwrap();
     let again = tree();
     let place = Arc::clone(&places[0]) as Arc<dyn Backend>;
     let paths = (checkpoints.as_path(), &*dir.join("again"));
     recover_events(&place, &manifest(volume), paths, &again, &world.bridge).unwrap();
+
     let log = EventLog::open(&dir.join("again"), Arc::clone(&again)).unwrap();
     let page = log.query(&EventQuery { limit: 1000, ..EventQuery::default() }).unwrap();
     let numbers: Vec<u64> = page.events.iter().map(|numbered| numbered.number).collect();
@@ -264,6 +281,7 @@ fn sealed_events_are_uploaded_and_recovered() {
         page.events[119].event.kind, "copy_placed",
         "the event is read from the sealed file"
     );
+
     let before = again.event_numbers().end;
     assert!(before > 1 << 20, "event numbers are not reused after recovery: {before}");
 }

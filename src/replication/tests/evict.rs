@@ -68,13 +68,16 @@ fn cached_content_does_not_count_as_a_copy() {
     eventually("b is down", || world.registry.places_now() == 1);
     let waited = world.replicator().wait(&root, &two).unwrap();
     assert_eq!(waited, WriteResult::BelowQuorum);
+
     let fails = policy("min=2,target=2,level=QUORUM,on_degraded=fail");
     let error = world.replicator().wait(&root, &fails).unwrap_err().to_string();
     assert!(error.contains("local: a cache, not counted as a copy"), "{error}");
+
     let explained = world.replicator().explain(Some((&root, &record)), &two).unwrap();
     assert_eq!(explained.copies, Some((1, 2)));
     assert_eq!(explained.places[0].why_not, "a cache does not count as a copy");
     assert!(explained.wait.text.contains("2 distinct copies at backends"), "{explained:?}");
+
     // Fetching the content into the cache does not add a replica.
     world.replicator().fetch_all(&[root]).unwrap();
     assert_eq!(world.record(&root).copies.len(), 1);
@@ -97,6 +100,7 @@ fn cache_levels_wait_for_backends_only() {
         let explained = world.replicator().explain(Some((&root, &record)), &policy).unwrap();
         assert_eq!((explained.wait.copies, explained.wait.have), (wanted, Some(3)), "{level}");
     }
+
     // Even a target of one needs a backend, because the cache is not a replica.
     assert!(world.replicator().wants_copies(&policy("min=1,target=1")));
 }
@@ -113,8 +117,10 @@ fn verified_content_is_evicted_lru_and_refetched() {
     assert!(used(&world) <= 8 * MIB, "{}", used(&world));
     assert!(is_here(&world, &roots[0]), "the most recently read content stays");
     assert!(is_here(&world, &roots[47]) && !is_here(&world, &roots[1]));
+
     let state = evictor.state();
     assert!(state.evictable_bytes > 6 * MIB && state.waits_for_proof_bytes == 0, "{state:?}");
+
     // Reading everything in order downloads evicted contents and evicts others.
     let gets = |places: &[Arc<MemoryBackend>]| -> u64 {
         places.iter().map(|place| place.calls(Operation::Get)).sum()
@@ -127,6 +133,7 @@ fn verified_content_is_evicted_lru_and_refetched() {
         assert!(used(&world) <= 9 * MIB, "{}", used(&world));
     }
     assert!(gets(&places) > before);
+
     let again = gets(&places);
     assert!(whole(&world, &roots[47]) == bytes(47, SIZE));
     assert_eq!(gets(&places), again, "the repeated read hits the cache");
@@ -158,8 +165,10 @@ fn eviction_waits_for_verification() {
     for root in &roots {
         world.until_verified(root, "a");
     }
+
     let evictor = evictor(&world);
     assert_eq!(drain(&world, &evictor), 0);
+
     let state = evictor.state();
     assert!(state.stuck && state.waits_for_copies_bytes >= 8 * MIB, "{state:?}");
     assert!(roots.iter().all(|root| is_here(&world, root)));
@@ -183,6 +192,7 @@ fn stale_verifications_are_renewed_immediately() {
             record.copies.iter_mut().for_each(|copy| copy.at = long_ago);
         })
         .unwrap();
+
     let evictor = evictor(&world);
     assert_eq!(drain(&world, &evictor), 0, "nothing is evicted on stale verifications");
     assert!(evictor.state().waits_for_proof_bytes >= 8 * MIB);
@@ -277,6 +287,7 @@ fn oversized_content_is_partly_evicted() {
     let evictor = evictor(&world);
     drain(&world, &evictor);
     assert!(used(&world) <= 8 * MIB);
+
     let here = all.iter().filter(|id| is_here(&world, id)).count();
     assert!(here > all.len() / 4, "{here} of {} blocks are cached", all.len());
     assert!(is_here(&world, &root), "interior nodes are evicted last");
@@ -312,6 +323,7 @@ fn removal_from_cache_is_remembered() {
     let root = world.commit(&bytes(1, SIZE), &policy("min=1,target=1"));
     world.until_verified(&root, "a");
     assert_eq!(world.record(&root).accessed_s, 0, "a write sets no access time");
+
     let now = world.clock.now();
     let name = Name::new("file-1").unwrap();
     let removed = world.namespace.unlink(Ino::ROOT, &name, now).unwrap();
@@ -333,6 +345,7 @@ fn random_copy(random: &mut fastrand::Rng, id: &str, now: Timestamp) -> Option<C
         8 => CopyState::Released,
         _ => return None,
     };
+
     let age = if random.u8(0..4) == 0 { 90_000 } else { random.i64(0..80_000) };
     let at = Timestamp { seconds: now.seconds - age, nanoseconds: 0 };
     Some(CopyRecord { backend: id.parse().unwrap(), state, at, method: VerifyMethod::ReadBack })
@@ -375,6 +388,7 @@ fn one_round(seed: u64) {
     let (mut world, places) = World::with_cache(2 * MIB, &names);
     // Pause uploads and verifications so that the test controls the records.
     world.registry.backend_table().write().set_paused(None, true);
+
     let mut leaves: Vec<Vec<u8>> = Vec::new();
     let mut known: BTreeMap<Cid, (usize, usize)> = BTreeMap::new();
     for n in 0..24u64 {
@@ -389,6 +403,7 @@ fn one_round(seed: u64) {
                 leaves.push(leaf);
             }
         }
+
         let min = random.usize(1..=3);
         let target = random.usize(min..=4);
         let policy = policy(&format!("min={min},target={target},max=5"));
@@ -397,8 +412,10 @@ fn one_round(seed: u64) {
         let limits = known.entry(root).or_insert((0, 0));
         *limits = (limits.0.max(min), limits.1.max(target));
     }
+
     let of_root: HashMap<Cid, Vec<Cid>> =
         known.keys().map(|root| (*root, blocks(&world, root))).collect();
+
     // Some backends have silently lost contents.
     let now = world.clock.now();
     let mut lacking: HashMap<Cid, HashSet<BackendId>> = HashMap::new();
@@ -408,6 +425,7 @@ fn one_round(seed: u64) {
                 lacking.entry(*root).or_default().insert(name.parse().unwrap());
                 continue;
             }
+
             let all: Vec<Block> = all
                 .iter()
                 .map(|id| Block { cid: *id, data: world.store.get(id).unwrap().unwrap() })
@@ -415,6 +433,7 @@ fn one_round(seed: u64) {
             let put = async { place.put_many(&all).await };
             world.bridge.wait(Duration::from_secs(5), put).unwrap().unwrap();
         }
+
         world
             .namespace
             .update_contents(&[*root], &mut |_, record, _| {
@@ -423,6 +442,7 @@ fn one_round(seed: u64) {
             })
             .unwrap();
     }
+
     // A root may also be a leaf of another content, in which case the backend does hold it.
     for (root, absent) in &mut lacking {
         absent.retain(|id| {
@@ -430,6 +450,7 @@ fn one_round(seed: u64) {
             !place.contains(root)
         });
     }
+
     let mut silent: HashSet<BackendId> = HashSet::new();
     for (name, place) in names.iter().zip(&places) {
         if random.u8(0..5) == 0 {
@@ -437,6 +458,7 @@ fn one_round(seed: u64) {
             silent.insert(name.parse().unwrap());
         }
     }
+
     let none = HashSet::new();
     let judged: HashMap<Cid, bool> = known
         .iter()
@@ -446,6 +468,7 @@ fn one_round(seed: u64) {
             (*root, may_delete(&record.copies, *min, *target, &silent, lacking, now))
         })
         .collect();
+
     let evictor = evictor(&world);
     drain(&world, &evictor);
     for (root, all) in &of_root {
@@ -458,6 +481,7 @@ fn one_round(seed: u64) {
         );
         assert!(record.copies.iter().all(|copy| !copy.backend.is_local()));
     }
+
     // The rest must be evicted; otherwise the test would pass vacuously.
     let own: u64 = of_root
         .iter()
@@ -468,6 +492,7 @@ fn one_round(seed: u64) {
             is_here(&world, id) && !others.into_iter().any(|(_, all)| all.contains(id))
         })
         .count() as u64;
+
     let left = used(&world);
     assert!(
         left <= 2 * MIB || own == 0 || own * (16 << 10) <= 2 * MIB,
@@ -493,6 +518,7 @@ fn bad_copies_repair_each_other() {
     until_proven(&world, &[root], &["a", "b"]);
     let leaves: Vec<Cid> = blocks(&world, &root).into_iter().filter(|id| *id != root).collect();
     assert!(places[0].corrupt(&leaves[0]) && places[1].lose(&leaves[1]));
+
     for id in blocks(&world, &root) {
         world.store.apply(&[IndexChange::Remove(id)]).unwrap();
     }
@@ -506,6 +532,7 @@ fn unreadable_block_marks_copy_bad() {
     let root = commit_many(&mut world, 1, "min=2,target=2")[0];
     until_proven(&world, &[root], &["a", "b"]);
     places[0].fail(Operation::Get, ErrorKind::Corrupt);
+
     let machine = world.replicator().machine();
     let a = [BackendId::from_str("a").unwrap()];
     eventually("verification is requested", || {

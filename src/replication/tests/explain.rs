@@ -66,6 +66,7 @@ fn explain_matches_actual_placement() {
                 });
             }
         }
+
         let archive = if kind == "young" { "40000d" } else { "30d" };
         for text in [
             format!(
@@ -90,6 +91,7 @@ fn explain_matches_actual_placement() {
                 eventually(&format!("seed {seed} is settled by {text}"), || {
                     is_settled(&world, &root)
                 });
+
                 let mut begun = world.record(&root);
                 let copies = good(&begun);
                 begun.copies.retain(|copy| copy.backend.is_local());
@@ -97,6 +99,7 @@ fn explain_matches_actual_placement() {
                 let chosen = told.places.iter().filter(|place| place.chosen);
                 let chosen: BTreeSet<BackendId> = chosen.map(|place| place.id.clone()).collect();
                 assert_eq!(chosen, copies, "seed {seed}, {kind}, {text}: {told:#?}");
+
                 for place in &told.places {
                     assert_eq!(place.chosen, place.why_not.is_empty(), "{place:?}");
                     assert_eq!(
@@ -105,6 +108,7 @@ fn explain_matches_actual_placement() {
                         "{place:?}"
                     );
                 }
+
                 // Once replication is complete, the explanation lists no steps.
                 let record = world.record(&root);
                 let told = world.replicator().explain(Some((&root, &record)), &policy).unwrap();

@@ -24,6 +24,7 @@ fn order_holds(world: &World, stored: &[Cid]) -> Result<(), String> {
         }
         seen.insert(*id);
     }
+
     Ok(())
 }
 
@@ -42,6 +43,7 @@ fn records_hold(
             return Err(format!("a copy of {root} at {name} is recorded, without {block}"));
         }
     }
+
     Ok(())
 }
 
@@ -98,6 +100,7 @@ fn put_falsely_reported_failed_yields_one_copy() {
     let plan = FaultPlan { applied_then_failed: 60, ..FaultPlan::default() };
     world.add("a", Arc::new(Wrapped::new(place.clone(), Fault::new(plan, 42))));
     world.start();
+
     let roots: Vec<Cid> = (0..20).map(|n| world.commit(&bytes(n, 30), &policy(""))).collect();
     world.until_drained();
     for root in roots {
@@ -121,6 +124,7 @@ fn unreadable_content_does_not_fail_its_batch() {
         &[crate::store::IndexChange::Remove(lost)],
     )
     .unwrap();
+
     world.crash();
     places[0].heal();
     world.start();
@@ -129,6 +133,7 @@ fn unreadable_content_does_not_fail_its_batch() {
         assert!(places[0].contains(&root));
     }
     assert!(!places[0].contains(&lost));
+
     eventually("the queue row records the error", || {
         world.row(&lost).is_some_and(|row| row.last_error.contains("cannot be read"))
     });
@@ -140,11 +145,13 @@ fn unreadable_source_leaf_is_not_a_backend_fault() {
     let (mut world, places) = World::with(&["ab"]);
     places[0].set_leaves_from(Some(16));
     places[0].fail_all(crate::backends::ErrorKind::Unavailable);
+
     let mut roots: Vec<Cid> = (0..6).map(|n| world.commit(&bytes(n, 900), &policy(""))).collect();
     let broken = roots.remove(2);
     eventually("all contents are queued", || world.namespace.stats().queued == 6);
     let lost = blocks(&world, &broken)[7];
     assert_eq!(lost.codec(), crate::types::cid::RAW);
+
     world.stop();
     let change = crate::store::IndexChange::Remove(lost);
     crate::store::BlockIndex::apply(world.index.as_ref(), &[change]).unwrap();
@@ -154,6 +161,7 @@ fn unreadable_source_leaf_is_not_a_backend_fault() {
     eventually("the other contents are uploaded", || world.namespace.stats().queued == 1);
     assert!(roots.iter().all(|root| places[0].contains(root)));
     assert!(!places[0].contains(&broken) && !places[0].contains(&lost));
+
     eventually("the queue row records the error", || {
         world.row(&broken).is_some_and(|row| row.last_error.contains("cannot be read"))
     });
@@ -172,12 +180,14 @@ fn failed_uploads_are_always_retried() {
             backend.set_durable(true);
             world.add(name, Arc::new(Wrapped::new(backend, Fault::new(plan, seed))));
         }
+
         world.start();
         for (content, len) in [(3, 1303), (2, 995), (3, 2508), (1, 239)] {
             world.commit(&bytes(content, len), &policy(""));
         }
         world.until_drained();
     };
+
     std::thread::scope(|scope| {
         for thread in 0..6 {
             scope.spawn(move || (0..10).for_each(|round| run(thread * 10 + round)));

@@ -151,6 +151,7 @@ fn is_closed(place: &MemoryBackend, world: &World) -> Result<(), String> {
             }
         }
     }
+
     Ok(())
 }
 
@@ -166,6 +167,7 @@ fn gc_deletes_only_garbage_marked_twice_after_grace() {
     let kept = volume.write(&shared, rules);
     let mut longer = shared.clone();
     longer.extend(bytes(2, 1500));
+
     let gone = volume.write(&longer, rules);
     volume.settle();
     let kept = blocks(&volume.world, &volume.files[&kept]);
@@ -175,12 +177,14 @@ fn gc_deletes_only_garbage_marked_twice_after_grace() {
         all.into_iter().filter(|id| !alive.contains(id)).collect()
     };
     assert!(dead.len() > 50, "the files share only some blocks");
+
     let root = volume.remove(gone);
     let first = volume.pass("a", DAY).unwrap();
     assert_eq!(
         (first.dead_blocks, first.due_blocks, first.deleted_blocks),
         (dead.len() as u64, 0, 0)
     );
+
     volume.clock.advance(Duration::from_secs(24 * 3600 - 1));
     assert_eq!(
         volume.pass("a", DAY).unwrap().deleted_blocks,
@@ -188,6 +192,7 @@ fn gc_deletes_only_garbage_marked_twice_after_grace() {
         "the grace period has one second left"
     );
     volume.clock.advance(Duration::from_secs(1));
+
     // Checkpoints written in the meantime have dead blocks of their own.
     let second = volume.pass("a", DAY).unwrap();
     assert_eq!(second.deleted_blocks, dead.len() as u64);
@@ -207,6 +212,7 @@ fn offline_backend_is_collected_on_return() {
     places[0].fail_all(ErrorKind::Unavailable);
     volume.remove(gone);
     assert!(volume.pass("a", Duration::ZERO).is_err());
+
     places[0].heal();
     eventually("the backend is back online", || {
         volume.world.registry.get(&"a".parse().unwrap()).is_some()
@@ -227,6 +233,7 @@ fn rereferenced_content_survives_gc() {
     let all = blocks(&volume.world, &volume.files[&file]);
     volume.remove(file);
     volume.pass("a", DAY).unwrap();
+
     let again = volume.write(&data, rules);
     volume.clock.advance(DAY * 2);
     let report = volume.pass("a", DAY).unwrap();
@@ -234,6 +241,7 @@ fn rereferenced_content_survives_gc() {
     volume.settle();
     let root = volume.files[&again];
     assert_eq!(volume.world.state_at(&root, "a"), Some(CopyState::Verified));
+
     // When the content becomes garbage again, its grace period restarts.
     volume.remove(again);
     volume.pass("a", DAY).unwrap();
@@ -247,6 +255,7 @@ fn listing_or_read_error_aborts_gc_before_deletion() {
     let live_file = volume.write(&bytes(1, 4000), rules);
     let gone = volume.write(&bytes(2, 4000), rules);
     volume.settle();
+
     let root = volume.files[&live_file];
     let dead = blocks(&volume.world, &volume.files[&gone]);
     volume.remove(gone);
@@ -255,6 +264,7 @@ fn listing_or_read_error_aborts_gc_before_deletion() {
     assert!(volume.pass("a", Duration::ZERO).is_err());
     assert!(has_all(&places[0], &dead));
     places[0].heal();
+
     // No location has a good copy of a live node.
     volume.world.store.apply(&[crate::store::IndexChange::Remove(root)]).unwrap();
     places[0].corrupt(&root);
@@ -273,6 +283,7 @@ fn interrupted_gc_leaves_no_dangling_links() {
         let cuts = Cuts(Mutex::new(fastrand::Rng::with_seed(seed)));
         let faulty = Arc::new(Wrapped::new(inner, cuts));
         world.registry.add(spec("a"), BackendRecord::default(), Ok(faulty));
+
         let mut volume = Volume::of(world, Arc::default(), VolumeId::random());
         volume.start();
         let rules = "min=1,target=2,max=2";
@@ -282,6 +293,7 @@ fn interrupted_gc_leaves_no_dangling_links() {
         let live_file = blocks(&volume.world, &volume.files[&live_file]);
         let dead = blocks(&volume.world, &volume.files[&gone]);
         volume.remove(gone);
+
         let mut cut = 0;
         eventually("a GC pass completes", || {
             match volume.pass("a", Duration::ZERO) {
@@ -303,6 +315,7 @@ fn released_copy_is_deleted_after_others_are_verified() {
     let file = volume.write(&bytes(1, 3000), "min=1,target=3,max=3");
     volume.settle();
     places.push(volume.world.add_memory("c"));
+
     let root = volume.files[&file];
     let all = blocks(&volume.world, &root);
     let a: BackendId = "a".parse().unwrap();
@@ -313,6 +326,7 @@ fn released_copy_is_deleted_after_others_are_verified() {
         volume.clock.advance(Duration::from_millis(50));
         volume.world.state_at(&root, "a") == Some(CopyState::Released)
     });
+
     // One of the replicas that justified the release is no longer verified, so the released blocks
     // may be needed to repair it. The released replica may count again until then. Pause that work
     // for now.
@@ -322,6 +336,7 @@ fn released_copy_is_deleted_after_others_are_verified() {
     let report = volume.pass("a", DAY).unwrap();
     assert_eq!(report.released_copies, 0, "{report:?}");
     assert!(has_all(&places[0], &all));
+
     volume.world.registry.backend_table().write().set_paused(None, false);
     eventually("the lost replica is repaired and all are reverified", || {
         // If the replica is released again, the full grace period restarts.
@@ -364,11 +379,13 @@ fn released_small_copies_are_deleted_in_batches() {
     let counted = Arc::new(Wrapped::new(inner, Counts(Arc::clone(&calls))));
     world.registry.add(spec("a"), BackendRecord::default(), Ok(counted));
     world.add_memory("b");
+
     let mut volume = Volume::of(world, clock, VolumeId::random());
     volume.start();
     for seed in 0..200 {
         volume.write(&bytes(seed, 100), "min=1,target=3,max=3");
     }
+
     volume.settle();
     volume.world.add_memory("c");
     let a: BackendId = "a".parse().unwrap();
@@ -380,10 +397,12 @@ fn released_small_copies_are_deleted_in_batches() {
         let is_released = |root| volume.world.state_at(root, "a") == Some(CopyState::Released);
         roots.iter().all(is_released)
     });
+
     let before = calls.load(Ordering::Relaxed);
     let report = volume.pass("a", DAY).unwrap();
     assert_eq!(report.released_copies, 200);
     assert!(report.deleted_bytes >= 200, "released replicas count their bytes: {report:?}");
+
     let calls = calls.load(Ordering::Relaxed) - before;
     assert!(roots.iter().all(|root| !place.contains(root)));
     assert!(calls < 100, "{calls} requests for 200 contents");
@@ -401,6 +420,7 @@ fn gc_refuses_backend_with_another_volume_or_session() {
     let other = format!("volumes/{}/manifest-1", VolumeId::random());
     let id = dead[0];
     bridge.block_on(places[0].put_name(&other, &id)).unwrap();
+
     let refused = volume.pass("a", Duration::ZERO).unwrap_err();
     assert!(refused.to_string().contains("also stores data there"), "{refused}");
     bridge.block_on(places[0].delete_name(&other)).unwrap();
@@ -418,18 +438,21 @@ fn stale_listing_deletes_no_live_block() {
     place.set_durable(true);
     let old = Old::default();
     world.add("a", Arc::new(Wrapped::new(Arc::clone(&place) as _, old.clone())));
+
     let mut volume = Volume::of(world, Arc::default(), VolumeId::random());
     volume.start();
     let rules = "min=1,target=2,max=2";
     let data = bytes(1, 4000);
     let file = volume.write(&data, rules);
     volume.settle();
+
     let all = blocks(&volume.world, &volume.files[&file]);
     let twice = |volume: &Volume| {
         for _ in 0..2 {
             volume.pass("a", Duration::ZERO).unwrap();
         }
     };
+
     // Listed blocks are deleted and then rewritten. New blocks are missing from the stale listing.
     old.stands.store(true, Ordering::Release);
     volume.remove(file);
@@ -439,6 +462,7 @@ fn stale_listing_deletes_no_live_block() {
     let new = volume.write(&bytes(2, 3000), rules);
     volume.settle();
     twice(&volume);
+
     let late = blocks(&volume.world, &volume.files[&new]);
     assert!(has_all(&place, &all) && has_all(&place, &late));
     volume.remove(new);
@@ -455,10 +479,12 @@ fn gc_refuses_backend_shared_with_other_writers() {
     let world = World::new();
     let place = Arc::new(MemoryBackend::new("a"));
     place.set_durable(true);
+
     let mut shared = spec("a");
     shared.url.push_str("&collect=0");
     let backend = Arc::clone(&place) as Arc<dyn Backend>;
     world.registry.add(shared, BackendRecord::default(), Ok(backend));
+
     let mut volume = Volume::of(world, Arc::default(), VolumeId::random());
     volume.start();
     let gone = volume.write(&bytes(1, 3000), "min=1,target=2,max=2");
@@ -480,6 +506,7 @@ fn release_keeps_blocks_of_rewritable_content() {
     let [live_file, gone] =
         [2, 3].map(|n| volume.write(&[shared.clone(), bytes(n, 1000)].concat(), rules));
     volume.settle();
+
     let live_file = volume.files[&live_file];
     let gone = volume.remove(gone);
     places.push(volume.world.add_memory("c"));
@@ -511,6 +538,7 @@ fn incomplete_listing_loses_no_copy_or_checkpoint() {
         volume.write(&bytes(seed + 1000, 2000), rules);
         volume.settle();
         places[0].leave_out(seed);
+
         let contents = [1, 2, 3, 4].map(|n| bytes(seed * 10 + n, 1500));
         for round in 0..5 {
             let files = contents.each_ref().map(|data| volume.write(data, rules));
@@ -521,6 +549,7 @@ fn incomplete_listing_loses_no_copy_or_checkpoint() {
                 // An older checkpoint may block the pass, in which case nothing is deleted.
                 deleted += volume.pass("a", DAY).map_or(0, |report| report.deleted_blocks);
             }
+
             for root in roots {
                 let state = volume.world.state_at(&root, "a");
                 let counts = matches!(state, Some(CopyState::Verified | CopyState::Claimed));
@@ -529,6 +558,7 @@ fn incomplete_listing_loses_no_copy_or_checkpoint() {
             }
             assert!(has_all(&places[0], &blocks(&volume.world, &volume.files[&1])), "seed {seed}");
         }
+
         places[0].heal();
         volume.settle();
         assert_eq!(checkpoints::recovered(&volume.world, &places[0]), ["1"], "seed {seed}");
@@ -544,11 +574,13 @@ fn recovery_works_after_old_checkpoints_are_collected() {
         let base = n % 10 == 0;
         volume.session.as_ref().unwrap().checkpointer.checkpoint(base).unwrap();
     }
+
     volume.settle();
     let before = there(&places[0]).len();
     for _ in 0..3 {
         volume.pass("a", Duration::ZERO).unwrap();
     }
+
     let after = there(&places[0]).len();
     assert!(after + 15 < before, "{before} blocks before GC, {after} after");
     assert_eq!(checkpoints::recovered(&volume.world, &places[0]).len(), 30);
@@ -564,6 +596,7 @@ fn gc_keeps_counted_copies_under_concurrent_writes() {
     let places = ["a", "b"].map(|name| world.add_memory(name));
     let time = Arc::clone(&world.clock);
     world.options.events = Events::new(Arc::clone(&world.namespace), time).unwrap();
+
     let mut volume = Volume::of(world, Arc::default(), VolumeId::random());
     volume.start();
     let collectors = [volume.collector(), volume.collector()];
@@ -587,10 +620,12 @@ fn gc_keeps_counted_copies_under_concurrent_writes() {
                 })
             })
             .collect();
+
         for round in 0..100_000 {
             if round >= 400 && deleted.load(Ordering::Relaxed) >= 1000 {
                 break;
             }
+
             let files: Vec<u32> = volume.files.keys().copied().collect();
             if files.len() > 6 || (round % 3 == 2 && !files.is_empty()) {
                 let file = *random.choice(&files).unwrap();
@@ -601,15 +636,18 @@ fn gc_keeps_counted_copies_under_concurrent_writes() {
                 data.extend(bytes(random.u64(0..3), random.usize(0..3) * 700));
                 volume.write(&data, "min=1,target=3,max=3");
             }
+
             if random.u8(0..4) == 0 {
                 volume.world.until_drained();
             }
         }
+
         volume.world.until_drained();
         done.store(true, Ordering::Relaxed);
         workers.into_iter().for_each(|worker| worker.join().unwrap());
     });
     assert!(deleted.into_inner() >= 1000, "GC deleted too few blocks");
+
     let roots: HashSet<Cid> = volume.files.values().copied().collect();
     for root in roots {
         for (id, place) in ["a", "b"].iter().zip(&places) {
@@ -624,11 +662,13 @@ fn gc_keeps_counted_copies_under_concurrent_writes() {
             }
         }
     }
+
     // No replica was damaged and repaired before the check above, either.
     volume.world.options.events.flush();
     let kinds = super::events::kinds(&volume.world.namespace);
     assert!(!kinds.iter().any(|kind| kind == "copy_lost" || kind == "copy_corrupt"), "seed {seed}");
     assert!(kinds.iter().any(|kind| kind == "copy_verified"));
+
     for place in &places {
         is_closed(place, &volume.world).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
     }

@@ -202,6 +202,7 @@ impl World {
             target: Vec::new(),
             now: self.clock.now(),
         };
+
         let name = Name::new(format!("file-{}", self.files)).unwrap();
         let created = self.namespace.create(Ino::ROOT, &name, &node).unwrap();
         self.write(created.ino, data, policy)
@@ -215,6 +216,7 @@ impl World {
             Ok(())
         })
         .unwrap();
+
         let ticket = self.store.append(&blocks).unwrap();
         self.store.sync(ticket).unwrap();
         let now = self.clock.now();
@@ -224,6 +226,7 @@ impl World {
             at: now,
             method: VerifyMethod::Written,
         };
+
         let copies = if self.budget.is_some() { Vec::new() } else { vec![local] };
         let replicator = self.replicator.as_ref();
         let pin =
@@ -244,6 +247,7 @@ impl World {
             created_s: 0,
             accessed_s: 0,
         };
+
         let commit = ContentCommit {
             shared: false,
             ino,
@@ -255,6 +259,7 @@ impl World {
             mtime: now,
         };
         assert_eq!(self.namespace.commit_contents(&[commit]).unwrap(), [true]);
+
         if let Some(replicator) = replicator {
             replicator.submit(&[link.cid]);
         }
@@ -267,10 +272,12 @@ impl World {
         if let Some(replicator) = &self.replicator {
             return vec![replicator.policy_number(&text).unwrap()];
         }
+
         let known = self.namespace.policy_expressions().unwrap();
         if let Some((number, _)) = known.iter().find(|(_, known)| *known == text) {
             return vec![*number];
         }
+
         let number = u32::try_from(known.len()).unwrap() + 1;
         self.namespace.keep_policy(number, &text).unwrap();
         vec![number]

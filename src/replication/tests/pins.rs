@@ -43,6 +43,7 @@ fn pause(world: &World, name: Option<&str>, paused: bool) {
 #[test]
 fn paused_backend_gets_no_work_and_blocks_none() {
     use CopyStatus::{Blocked, Verified};
+
     let (mut world, places) = World::without_deadlines(&["a", "b"]);
     pause(&world, Some("a"), true);
     let policy = policy("level=ALL");
@@ -51,9 +52,11 @@ fn paused_backend_gets_no_work_and_blocks_none() {
     assert_eq!(world.acknowledge(&root, &policy).unwrap(), WriteResult::BelowQuorum);
     world.until_verified(&root, "b");
     assert!(places[0].is_empty());
+
     let pin = show(&world, &root);
     assert_eq!(copies(&pin), of(&[("local", Verified), ("b", Verified), ("-", Blocked)]));
     assert!(pin.copies[2].reason.contains("a: paused"), "{pin:?}");
+
     // With `on_degraded=fail`, the error names the remedy.
     let fails = "level=ALL,on_degraded=fail".parse().unwrap();
     let error = world.acknowledge(&root, &fails).unwrap_err().to_string();
@@ -70,11 +73,13 @@ fn global_pause_holds_queued_work_without_spinning() {
     let policy = policy("");
     let roots: Vec<Cid> = (0..300).map(|n| world.commit(&bytes(n, 300), &policy)).collect();
     pause(&world, None, true);
+
     // Running uploads finish, and no new ones start.
     eventually("the replicator is idle", || world.replicator().is_idle());
     let stored = places.iter().map(|place| place.len()).sum::<usize>();
     let last = world.commit(b"later", &policy);
     assert_eq!(world.replicator().wait(&last, &policy).unwrap(), WriteResult::NoReplication);
+
     world.replicator().hurry();
     world.replicator().machine().request_sweep();
     eventually("the replicator is idle", || world.replicator().is_idle());
@@ -88,12 +93,14 @@ fn global_pause_holds_queued_work_without_spinning() {
 #[test]
 fn cancelled_work_stays_cancelled_until_retried() {
     use CopyStatus::{Blocked, Verified};
+
     let (mut world, places) = World::with(&["a"]);
     places[0].fail(Operation::PutMany, ErrorKind::Other);
     let policy = policy("min=1,target=2,max=2,level=ALL");
     let root = world.commit(&bytes(1, 300), &policy);
     eventually("an upload attempt fails", || world.row(&root).is_some_and(|row| row.attempts > 0));
     assert!(world.replicator().machine().cancel(&root).unwrap());
+
     // An upload that is already running is not cancelled, and would succeed after the repair.
     eventually("no upload is running", || world.replicator().is_idle());
     places[0].heal();
@@ -102,16 +109,19 @@ fn cancelled_work_stays_cancelled_until_retried() {
         replicator.machine().request_sweep();
         replicator.hurry();
         replicator.submit(&[root]);
+
         // A waiter returns immediately.
         let told = replicator.wait(&root, &policy).unwrap();
         assert_eq!(told, WriteResult::NoReplication);
         eventually("the replicator is idle", || replicator.is_idle());
         assert!(!places[0].contains(&root));
+
         let pin = show(world, &root);
         assert_eq!(copies(&pin), of(&[("local", Verified), ("a", Blocked)]));
         assert!(pin.copies[1].reason.contains("cancelled by the user"), "{pin:?}");
         assert!(pin.queue.unwrap().cancelled);
     };
+
     untouched(&world);
     world.crash();
     world.registry.remove(&id("a"));
@@ -131,6 +141,7 @@ fn rewrite_requeues_cancelled_work() {
     let root = world.commit(&bytes(1, 300), &policy);
     eventually("an upload attempt fails", || world.row(&root).is_some_and(|row| row.attempts > 0));
     assert!(world.replicator().machine().cancel(&root).unwrap());
+
     // An upload that is already running is not cancelled, and would succeed after the repair.
     eventually("no upload is running", || world.replicator().is_idle());
     places[0].heal();
@@ -151,6 +162,7 @@ fn requested_verification_repairs_bad_copy() {
     };
     let before = ["local", "a", "b"].map(|name| proven(&world, name));
     assert!(places[0].corrupt(&root));
+
     let machine = world.replicator().machine();
     let record = world.record(&root);
     let request_count = || {
@@ -158,10 +170,12 @@ fn requested_verification_repairs_bad_copy() {
     };
     eventually("the request is accepted", request_count);
     assert!(!request_count(), "a request is already pending");
+
     eventually("all replicas are reverified", || {
         let now = ["local", "a", "b"].map(|name| proven(&world, name));
         now.iter().zip(&before).all(|(now, before)| now > before)
     });
+
     world.until_verified(&root, "a");
     let seen = machine.seen_of(&root);
     let at = |name: &str| seen.iter().find(|(place, _)| *place == id(name)).unwrap().1.clone();
@@ -169,6 +183,7 @@ fn requested_verification_repairs_bad_copy() {
     assert_eq!(at("local"), Outcome::Verified(VerifyMethod::ReadBack));
     machine.unwatch(&root);
     assert!(machine.seen_of(&root).is_empty());
+
     let whole = world.store.get(&root).unwrap().unwrap();
     assert_eq!(
         world
@@ -203,6 +218,7 @@ fn pins_filter_by_pin_and_copy_state() {
     world.until_drained();
     eventually("all replicas are verified", || world.namespace.stats().unverified == 0);
     let here = world.commit(b"here only", &policy("min=1,target=1,max=1"));
+
     // Only the local store accepts writes from here on.
     places[1].set_read_only(true);
     places[0].fail(Operation::PutMany, ErrorKind::Other);
@@ -213,6 +229,7 @@ fn pins_filter_by_pin_and_copy_state() {
         .namespace
         .update_contents(&whole[..2], &mut |_, record, _| record.copies[1].state = copy)
         .unwrap();
+
     let sorted = |mut roots: Vec<Cid>| {
         roots.sort_by_key(Cid::to_bytes);
         roots
@@ -222,15 +239,18 @@ fn pins_filter_by_pin_and_copy_state() {
         let query = PinQuery { state, backend: backend.map(id), limit: 3, ..PinQuery::default() };
         sorted(listed(&world, &query))
     };
+
     let every = sorted([whole.clone(), vec![here, stuck]].concat());
     assert_eq!(find(None, None), every);
     assert_eq!(find(Some("below_min"), None), [stuck]);
     assert_eq!(find(Some("below_min"), Some("a")), []);
+
     // The replica is blocked only between attempts.
     eventually("the pin is blocked", || find(Some("blocked"), None) == [stuck]);
     assert_eq!(find(Some("verified"), Some("local")), every);
     assert_eq!(find(None, Some("b")), sorted(whole.clone()));
     assert_eq!(find(Some("claimed"), None), []);
+
     let corrupt_at = |root: &Cid| {
         world.record(root).copies.iter().find(|c| c.state == copy).map(|c| c.backend.clone())
     };
@@ -239,8 +259,10 @@ fn pins_filter_by_pin_and_copy_state() {
             assert!(find(Some("corrupt"), Some(place.as_str())).contains(root));
         }
     }
+
     let by_size = PinQuery { min_size: Some(101), limit: 2, ..PinQuery::default() };
     assert_eq!(listed(&world, &by_size), [stuck]);
+
     let by_size = PinQuery { max_size: Some(99), limit: 2, ..PinQuery::default() };
     assert_eq!(listed(&world, &by_size), [here]);
     let error = "tired".parse::<PinFilter>().unwrap_err();
@@ -254,6 +276,7 @@ fn pin_order_is_independent_of_index() {
         world.add_memory(name);
     }
     world.registry.backend_table().write().set_paused(None, true);
+
     // Two states have more pins than the in-memory sort limit, and one has fewer.
     let now = 1_700_000_000;
     let records: Vec<(Cid, ContentRecord)> = (0i64..)
@@ -272,9 +295,11 @@ fn pin_order_is_independent_of_index() {
             row => panic!("{row:?}"),
         })
         .collect();
+
     let mut changes = records.iter().map(|(root, r)| Ok(Change::Content(*root, Some(r.clone()))));
     world.namespace.load_rows(&mut changes).unwrap();
     world.start();
+
     let prefix = records[0].0.to_bytes()[..5].to_vec();
     let all = || PinQuery { limit: 700, ..PinQuery::default() };
     let pin = |state| Some(PinFilter::Pin(state));
@@ -288,6 +313,7 @@ fn pin_order_is_independent_of_index() {
         PinQuery { since_s: Some(now - 10), until_s: Some(now + 10), ..all() },
         PinQuery { min_size: Some(5000), since_s: Some(now), ..all() },
     ];
+
     for (query, sort) in queries.iter().flat_map(|q| [(q, PinSort::Size), (q, PinSort::Age)]) {
         let between = |n: i64, from: Option<i64>, to: Option<i64>| {
             from.is_none_or(|from| n >= from) && to.is_none_or(|to| n <= to)
@@ -304,11 +330,13 @@ fn pin_order_is_independent_of_index() {
                 && between(record.size.cast_signed(), size(query.min_size), size(query.max_size))
                 && between(record.created_s, query.since_s, query.until_s)
         });
+
         let mut wanted: Vec<&(Cid, ContentRecord)> = wanted.collect();
         wanted.sort_by_key(|(root, record)| match sort {
             PinSort::Size => (-record.size.cast_signed(), root.to_bytes()),
             PinSort::Age => (record.created_s, root.to_bytes()),
         });
+
         let wanted: Vec<Cid> = wanted.into_iter().map(|(root, _)| *root).collect();
         let query = PinQuery { sort: Some(sort), ..query.clone() };
         assert!(!wanted.is_empty() && listed(&world, &query) == wanted, "{query:?}");
@@ -322,6 +350,7 @@ fn the_queue_is_listed_riskiest_first_with_its_work() {
     let one_more = world.commit(&bytes(1, 100), &policy("min=1,target=3,max=3"));
     world.until_verified(&one_more, "a");
     places[0].fail(Operation::PutMany, ErrorKind::Other);
+
     let risky = world.commit(&bytes(2, 100), &policy("min=3,target=3,max=3"));
     let fresh = world.commit(&bytes(3, 100), &policy("min=1,target=3,max=3"));
     for root in [risky, fresh] {
@@ -329,6 +358,7 @@ fn the_queue_is_listed_riskiest_first_with_its_work() {
             world.row(&root).is_some_and(|row| row.attempts > 0)
         });
     }
+
     let mut order = Vec::new();
     let mut after = None;
     loop {
@@ -339,11 +369,13 @@ fn the_queue_is_listed_riskiest_first_with_its_work() {
             assert!(!row.reason.is_empty() && !row.waits.is_empty(), "{item:?}");
             assert_eq!(item.eta_s, row.eta_s);
         }
+
         after = page.next;
         if after.is_none() {
             break;
         }
     }
+
     // Fewest verified replicas first, then the oldest.
     let mut alike = [risky, fresh];
     alike.sort_by_key(|root| (world.row(root).unwrap().since.seconds, root.to_bytes()));
@@ -358,6 +390,7 @@ fn queue_items_report_eta_or_blocker() {
     world.options.machine.backoff = (Duration::from_mins(10), Duration::from_hours(1));
     let [a, b] = ["a", "b"].map(|name| world.add_memory(name));
     world.start();
+
     let item = |world: &World, root: &Cid| {
         let page = world.replicator().list_queue(9, None).unwrap();
         let item = page.items.into_iter().find(|item| item.pin.cid == *root).unwrap();
@@ -369,6 +402,7 @@ fn queue_items_report_eta_or_blocker() {
     // Let the queues measure their throughput first.
     world.commit(&bytes(1, 100_000), &both);
     world.until_drained();
+
     // Between attempts, the estimate is the backoff plus the queue's backlog.
     a.fail(Operation::PutMany, ErrorKind::Invalid);
     let failed = world.commit(&bytes(2, 300), &both);
@@ -377,10 +411,12 @@ fn queue_items_report_eta_or_blocker() {
             && world.state_at(&failed, "b").is_some()
             && world.replicator().is_idle()
     });
+
     let (eta, waits, waits_for) = item(&world, &failed);
     assert!(eta.is_some_and(|eta| (300..=601).contains(&eta)), "{eta:?}");
     assert!(waits.contains("the copy at a failed once; retrying in"), "{waits}");
     assert_eq!(waits_for, []);
+
     // With a paused backend, no estimate is possible.
     world.registry.backend_table().write().set_paused(Some(&id("b")), true);
     world.replicator().pauses_changed();
@@ -390,6 +426,7 @@ fn queue_items_report_eta_or_blocker() {
     assert_eq!((eta, waits_for), (None, vec![id("b")]));
     assert!(waits.contains("waits for backend b (paused"), "{waits}");
     assert!(world.replicator().machine().cancel(&held).unwrap());
+
     let (eta, waits, _) = item(&world, &held);
     assert_eq!(eta, None);
     assert!(waits.contains("cancelled by the user"), "{waits}");
@@ -410,6 +447,7 @@ fn rows(count: u64) -> impl Iterator<Item = Result<Change, crate::metadata::Meta
         at: now,
         method: VerifyMethod::ReadBack,
     };
+
     (0..count).map(move |n| {
         let mut copies = vec![copy("local", CopyState::Verified), copy("a", CopyState::Verified)];
         let short = n % 10_000 == 1;
@@ -417,6 +455,7 @@ fn rows(count: u64) -> impl Iterator<Item = Result<Change, crate::metadata::Meta
         if !short {
             copies.push(copy("b", if bad { CopyState::Corrupt } else { CopyState::Verified }));
         }
+
         let record = ContentRecord {
             size: 4096 + n % 1000,
             tsize: 4096 + n % 1000,
@@ -446,14 +485,17 @@ fn pin_page_examines_few_rows() {
     for name in ["a", "b"] {
         world.add_memory(name);
     }
+
     let engine = Arc::new(EmbeddedEngine::open(dir.path(), 32 << 20).unwrap());
     world.namespace = Arc::new(Namespace::open(engine, Timestamp::default()).unwrap());
+
     // Pause replication; the test needs only the rows.
     world.registry.backend_table().write().set_paused(None, true);
     let start = Instant::now();
     world.namespace.load_rows(&mut rows(count)).unwrap();
     println!("{count} pins: filled in {:.1} s", start.elapsed().as_secs_f64());
     world.start();
+
     let time = |what: &str, run: &mut dyn FnMut() -> usize| {
         for round in ["first", "again"] {
             let start = Instant::now();
@@ -462,11 +504,13 @@ fn pin_page_examines_few_rows() {
             println!("{what:44} {round} {took:9.3} ms, {examined} rows looked at");
         }
     };
+
     time("pin status (counters)", &mut || {
         let stats = world.namespace.stats();
         assert_eq!((stats.pins, stats.corrupt), (count, count / 10_000));
         0
     });
+
     let short = usize::try_from(count / 10_000).unwrap();
     for (state, backend, few) in [
         (None, None, 100),
@@ -488,6 +532,7 @@ fn pin_page_examines_few_rows() {
         time(&what, &mut || {
             let page = world.replicator().list_pins(&query).unwrap();
             assert!(page.examined <= few, "{what}: {} rows", page.examined);
+
             let bad = page
                 .pins
                 .iter()
@@ -498,12 +543,14 @@ fn pin_page_examines_few_rows() {
             page.examined
         });
     }
+
     time("pin ls --min-size, which few have", &mut || {
         let query = PinQuery { min_size: Some(1 << 40), limit: 100, ..PinQuery::default() };
         let page = world.replicator().list_pins(&query).unwrap();
         assert!(page.pins.is_empty() && page.examined <= 8192 && page.next.is_some());
         page.examined
     });
+
     for sort in [PinSort::Size, PinSort::Age] {
         for state in [None, Some("at_target"), Some("corrupt")] {
             let state = state.map(|text| text.parse().unwrap());
@@ -526,6 +573,7 @@ fn copy_status_reflects_work_and_backend_state() {
     world.registry = Arc::new(registry);
     let place = world.add_memory("a");
     world.start();
+
     let first = |world: &World, state: &str| {
         let state = Some(state.parse().unwrap());
         let query = PinQuery { state, backend: Some(id("a")), limit: 1, ..PinQuery::default() };
@@ -535,6 +583,7 @@ fn copy_status_reflects_work_and_backend_state() {
         let copy = pin.copies.iter().find(|copy| copy.backend == Some(id("a"))).unwrap();
         copy.reason.clone()
     };
+
     // Write more contents than the backend's workers can take at once.
     place.set_delay(Some(Duration::from_millis(300)));
     let policy = policy("min=1,target=2,max=2");
@@ -547,6 +596,7 @@ fn copy_status_reflects_work_and_backend_state() {
     for state in ["sending", "queued", "draining", "stale", "blocked", "wanted"] {
         assert!(first(&world, state).is_none(), "{state}");
     }
+
     world.registry.backend_table().write().set_draining(&id("a"), true);
     world.replicator().wake();
     eventually("the replica is draining", || {
@@ -554,6 +604,7 @@ fn copy_status_reflects_work_and_backend_state() {
         found.is_some_and(|pin| reason(&pin).contains("add a backend or lower the target"))
     });
     world.registry.backend_table().write().set_draining(&id("a"), false);
+
     // The grace period expires as soon as the outage is detected.
     place.fail_all(ErrorKind::Unavailable);
     world.commit(b"who notices", &policy);

@@ -28,10 +28,12 @@ fn record(n: u64, short_in: u64) -> ContentRecord {
         at: NOW,
         method: VerifyMethod::ReadBack,
     };
+
     let mut copies = vec![copy(BackendId::local()), copy(id(n))];
     if !short {
         copies.push(copy(id(n + 1 + n / BACKENDS % (BACKENDS - 1))));
     }
+
     ContentRecord {
         size: 4096 + n % 1000,
         tsize: 4096 + n % 1000,
@@ -71,6 +73,7 @@ fn machine_in(dir: &std::path::Path) -> (Arc<Namespace>, Machine) {
         backend_table.add(id(n), String::new(), settings, row, NOW);
         backend_table.opened(&id(n), facts, NOW);
     }
+
     let backend_table = Arc::new(parking_lot::RwLock::new(backend_table));
     let policies = Arc::new(PolicyBook::new(Vec::new()));
     let machine = Machine::new(
@@ -86,12 +89,14 @@ fn machine_in(dir: &std::path::Path) -> (Arc<Namespace>, Machine) {
 #[test]
 fn verification_overflow_is_covered_by_another_pass() {
     const COUNT: u64 = 40_000;
+
     let dir = tempfile::tempdir().unwrap();
     let (namespace, machine) = machine_in(dir.path());
     let mut claimed = record(0, 10);
     claimed.copies[1].state = CopyState::Claimed;
     let change = |n| Ok(Change::Content(cid::of_raw(&u64::to_le_bytes(n)), Some(claimed.clone())));
     namespace.load_rows(&mut (0..COUNT).map(change)).unwrap();
+
     // Nothing is verified here, so a search that restarted would keep finding the same replicas.
     let mut found = std::collections::HashSet::new();
     for _ in 0..2 * COUNT / 1000 {
@@ -108,6 +113,7 @@ fn full_survey_queues_under_replicated_pins() {
         std::env::var("CAIRN_PLANNED").ok().and_then(|n| n.parse().ok()).unwrap_or(20_000);
     let dir = tempfile::tempdir().unwrap();
     let (namespace, machine) = machine_in(dir.path());
+
     // Measure planning alone. One content in ten needs another replica.
     let mut took = Duration::ZERO;
     let mut short = 0;
@@ -129,9 +135,11 @@ fn full_survey_queues_under_replicated_pins() {
         }
         took += begun.elapsed();
     }
+
     assert_eq!(short, count.div_ceil(10));
     let rate = |took: Duration| count as f64 / took.as_secs_f64();
     println!("{count} pins, {BACKENDS} backends, one in ten short: {:.0} plans/s", rate(took));
+
     // Measure a full sweep, which queues every under-replicated content.
     let change =
         |n| Ok(Change::Content(cid::of_raw(&u64::to_le_bytes(n)), Some(record(n, 10_000))));
@@ -143,6 +151,7 @@ fn full_survey_queues_under_replicated_pins() {
     while !machine.is_swept() {
         machine.turn().unwrap();
     }
+
     let took = begun.elapsed();
     let grown = crate::telemetry::resident_bytes().0.saturating_sub(resident);
     assert_eq!(namespace.stats().queued, (count + 9_998) / 10_000);

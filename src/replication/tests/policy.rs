@@ -40,6 +40,7 @@ fn policies() -> impl Generator<Value = Policy> {
         Just(Level::Tiered),
         Just(Level::Progressive),
     ];
+
     let wait_on = prop_oneof![Just(WaitOn::Close), Just(WaitOn::Fsync)];
     let on_degraded = prop_oneof![Just(OnDegraded::Queue), Just(OnDegraded::Fail)];
     let counts = prop::array::uniform3(1u8..=100);
@@ -49,6 +50,7 @@ fn policies() -> impl Generator<Value = Policy> {
         Just(Domain::Site),
         Just(Domain::Provider)
     ];
+
     let strategy = prop_oneof![
         Just(Strategy::Balanced),
         Just(Strategy::Performance),
@@ -57,6 +59,7 @@ fn policies() -> impl Generator<Value = Policy> {
         Just(Strategy::Size),
         Just(Strategy::Custom),
     ];
+
     let weights = prop::collection::btree_map(
         "[a-z]{1,3}".prop_map(|id| id.parse::<BackendId>().unwrap()),
         0u32..1000,
@@ -71,6 +74,7 @@ fn policies() -> impl Generator<Value = Policy> {
             if strategy != Strategy::Custom {
                 weights.clear();
             }
+
             exclude.retain(|id| !prefer.contains(id));
             if level == Level::Tiered || !tiers.is_empty() {
                 // Require one replica at every age. All tiers together need at most 10.
@@ -81,6 +85,7 @@ fn policies() -> impl Generator<Value = Policy> {
                 tiers.insert(0, always);
                 (min, max) = (1, max.max(10));
             }
+
             Policy {
                 min,
                 target,
@@ -178,6 +183,7 @@ fn policy_errors_suggest_a_fix() {
         let error = text.parse::<Policy>().unwrap_err().to_string();
         assert!(error.contains(hint), "{text}: {error}");
     }
+
     let long = format!("prefer={}", "a/".repeat(2000));
     assert!(long.parse::<Policy>().unwrap_err().to_string().contains("at most 2048"));
 }
@@ -189,11 +195,14 @@ fn all_keys_parse_and_empty_lists_clear() {
         tiers=ssd:1:until=30d/disk:2/archive:1:after=90d:by=access";
     let policy: Policy = text.parse().unwrap();
     assert_eq!(policy.to_string(), text);
+
     let ages: Vec<_> = policy.tiers.iter().map(|t| (t.after.as_secs(), t.until)).collect();
     let days = |n: u64| Duration::from_secs(n * 86_400);
     assert_eq!(ages, [(0, Some(days(30))), (0, None), (90 * 86_400, None)]);
+
     let json = serde_json::to_value(&policy).unwrap();
     assert_eq!(json["tiers"][0]["until"], "30d");
+
     let clear = "level=QUORUM,distinct=device,strategy=balanced,weights=,prefer=,exclude=,tiers=";
     assert_eq!(policy.overridden_by(clear).unwrap(), Policy::default());
     assert_eq!(

@@ -38,10 +38,12 @@ fn a_name_resets_and_parts_after_it_override() {
     book.define(&base, &definitions(&[("archive", "min=3,level=ALL")])).unwrap();
     let policy = |of: &[&str]| book.resolve(&base, &rules(of)).policy;
     assert_eq!(policy(&[]), base);
+
     let archive = Policy { min: 3, level: Level::All, ..base.clone() };
     assert_eq!(policy(&["wait_on=fsync", "archive"]), archive, "a name resets earlier settings");
     assert_eq!(policy(&["archive,target=5"]).target, 5);
     assert_eq!(policy(&["archive", "target=5"]).min, 3);
+
     let unknown = book.resolve(&base, &rules(&["max=7", "gone,target=6"]));
     assert_eq!(
         (unknown.policy.max, unknown.policy.target),
@@ -49,8 +51,10 @@ fn a_name_resets_and_parts_after_it_override() {
         "settings override inherited values"
     );
     assert!(unknown.steps[1].1.as_deref().unwrap().contains("`gone` is not defined"));
+
     let bad = book.resolve(&base, &rules(&["min=9", "max=7"]));
     assert_eq!((bad.policy.min, bad.policy.max), (2, 7), "an invalid rule is skipped");
+
     let error = book.check_rule(&base, &base, "gone,min=1").unwrap_err().to_string();
     assert!(error.contains("archive are defined"), "{error}");
     assert!(
@@ -77,6 +81,7 @@ fn redefinition_updates_existing_policy_ids() {
     assert_eq!(number(&book, &mut kept, &["archive"]), archive);
     assert_eq!(kept, [(1, "archive".to_owned()), (2, "archive;max=9".to_owned())]);
     assert_eq!((book.of(&[archive]).min, book.of(&[below]).max), (3, 9));
+
     book.define(&Policy { max: 8, ..base.clone() }, &definitions(&[("archive", "min=1")])).unwrap();
     assert_eq!((book.of(&[archive]).min, book.of(&[archive]).max), (1, 8));
     assert_eq!(book.of(&[]).max, 8);
@@ -84,6 +89,7 @@ fn redefinition_updates_existing_policy_ids() {
     assert_eq!(*book.of(&[archive]), base, "the policy inherits from the base");
     assert_eq!(book.of(&[below]).max, 9);
     assert_eq!(book.undefined().into_iter().collect::<Vec<_>>(), ["archive"]);
+
     let again = PolicyBook::new(kept);
     again.define(&base, &definitions(&[("archive", "min=2,target=2")])).unwrap();
     assert_eq!(again.of(&[archive]).target, 2);
@@ -101,16 +107,20 @@ fn merged_policy_satisfies_every_input() {
     let wide = number(&book, &mut kept, &["target=4,max=9,distinct=site,exclude=y/z,prefer=x"]);
     let own = number(&book, &mut kept, &[]);
     assert_eq!(own, 0);
+
     let merged = book.of(&[strict, wide]);
     let wanted: Policy =
         "min=2,target=4,max=9,level=ALL,distinct=site,exclude=y,prefer=p/x".parse().unwrap();
     assert_eq!(*merged, wanted);
+
     let with_own = book.of(&[0, strict]);
     assert_eq!((with_own.min, with_own.target, with_own.max), (2, 3, 4));
     assert!(with_own.exclude.is_empty(), "the volume policy excludes nothing");
     assert_eq!(with_own.distinct, Domain::Device);
+
     let equal = number(&book, &mut kept, &["min=2,target=2,level=SINGLE"]);
     assert_eq!(book.of(&[strict, equal]).level, Level::All, "the lowest ID wins a tie");
+
     let many: Vec<u32> = (1..=40)
         .map(|n| number(&book, &mut kept, &[&format!("target=40,max=40,min={n}")]))
         .collect();
@@ -126,15 +136,19 @@ fn names_override_mount_options_and_long_rules_are_cut() {
     book.define(&base, &definitions(&[("archive", "min=3")])).unwrap();
     let text = expression("target=4", &rules(&["archive"]));
     assert_eq!(text, "@target=4;archive");
+
     let keep = |_: u32, _: &str| Ok::<_, MetadataError>(());
     let policy = book.of(&[book.number_of(&text, keep).unwrap()]);
     assert_eq!((policy.min, policy.target), (3, 4));
+
     let many: Vec<String> = (0..2000).map(|n| format!("min=1,target={}", n % 5 + 1)).collect();
     let cut = expression("", &many);
     assert!(cut.len() <= 8192 && cut.ends_with("target=5"), "{}", cut.len());
+
     let mut named = many.clone();
     named.push("archive,max=7".into());
     assert_eq!(expression("", &named), "archive,max=7");
+
     // Once the book is full, only an expression equivalent to an existing one gets a number.
     let mut last = Ok(0);
     for n in 0..20_000u32 {

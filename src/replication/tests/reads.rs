@@ -40,6 +40,7 @@ fn corrupt_local_block_is_refetched_and_repaired() {
     let root = world.commit(&data, &policy(""));
     world.until_verified(&root, "a");
     world.stop();
+
     let mut flipped = 0;
     let mut folders = vec![world.dir.path().to_owned()];
     while let Some(folder) = folders.pop() {
@@ -49,6 +50,7 @@ fn corrupt_local_block_is_refetched_and_repaired() {
                 folders.push(path);
                 continue;
             }
+
             let mut file = std::fs::read(&path).unwrap();
             if let Some(at) = file.windows(data.len()).position(|window| window == data) {
                 file[at] ^= 1;
@@ -57,6 +59,7 @@ fn corrupt_local_block_is_refetched_and_repaired() {
             }
         }
     }
+
     assert_eq!(flipped, 1);
     world.crash();
     let clock = Arc::clone(&world.clock);
@@ -65,6 +68,7 @@ fn corrupt_local_block_is_refetched_and_repaired() {
     assert!(world.store.get(&root).is_err());
     assert_eq!(world.replicator().fetch(&root).unwrap(), data);
     assert_eq!(world.store.get(&root).unwrap().unwrap(), data);
+
     // The event log records the repair exactly once.
     let told = || {
         world.options.events.flush();
@@ -99,6 +103,7 @@ fn untracked_corrupt_block_stays_without_ownership() {
         world.stop();
         world.options.events = Events::new(Arc::clone(&world.namespace), clock).unwrap();
         world.start();
+
         let fence = Arc::new(Ownership::anonymous(volume));
         let id = "a".parse().unwrap();
         let backend = Arc::clone(&places[0]) as Arc<dyn Backend>;
@@ -106,6 +111,7 @@ fn untracked_corrupt_block_stays_without_ownership() {
         if claimed {
             fence.acquire(&id, &source, &Claims::read(&source, &volume).unwrap()).unwrap();
         }
+
         if taken_over {
             Ownership::anonymous(volume)
                 .acquire(&id, &source, &Claims::read(&source, &volume).unwrap())
@@ -113,9 +119,11 @@ fn untracked_corrupt_block_stays_without_ownership() {
         }
         world.registry.set_ownership(fence);
         assert!(places[0].corrupt(&root));
+
         // Delay `b` so that `a` is read, either first or by a hedged request.
         places[1].set_delay(Some(Duration::from_secs(3)));
         assert_eq!(world.replicator().fetch(&root).unwrap(), data);
+
         let good = || {
             let got = world.bridge.wait(Duration::from_secs(5), backend.get(&root, None));
             got.unwrap().is_ok_and(|got| got == data)
@@ -128,12 +136,14 @@ fn untracked_corrupt_block_stays_without_ownership() {
             });
             continue;
         }
+
         // Wait for the second read and the ownership check, which precede any deletion.
         eventually("the block is read again", || places[0].calls(Operation::Get) >= 2);
         world.options.events.flush();
         world.options.events = Events::default();
         world.stop();
         assert_eq!(places[0].calls(Operation::Delete), 0);
+
         let got = world.bridge.wait(Duration::from_secs(5), backend.get(&root, None));
         assert!(got.unwrap().is_ok_and(|got| got != data), "the corrupt block should remain");
         assert!(repairs(&world).is_empty());
@@ -153,6 +163,7 @@ fn corrupt_blocks_are_replaced_and_never_served() {
     assert!(places[0].corrupt(&root) && places[1].contains(&root));
     // Either backend may be read first. The repair must target only `a`.
     assert_eq!(world.replicator().fetch(&root).unwrap(), data);
+
     let block = Block::raw(data.into());
     let good = || {
         let got = world.bridge.wait(Duration::from_secs(5), async {
@@ -188,6 +199,7 @@ fn readers_of_one_block_share_one_fetch() {
             scope.spawn(|| assert_eq!(world.replicator().fetch(&root).unwrap(), data));
         }
     });
+
     let after: u64 = places.iter().map(|place| place.calls(Operation::Get)).sum();
     assert_eq!(after - before, 1);
 }

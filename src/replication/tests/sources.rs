@@ -55,6 +55,7 @@ fn elsewhere(
         world.add(["a", "b", "c"][n], backend.unwrap_or(plain));
     }
     world.start();
+
     // One local replica plus one per backend, so that a backend added later gets none.
     let all = places.len() + 1;
     let wishes = policy(&format!("min=1,target={all},max={all}"));
@@ -62,6 +63,7 @@ fn elsewhere(
     for n in 0..places.len() {
         world.until_verified(&root, ["a", "b", "c"][n]);
     }
+
     let all = blocks(&world, &root);
     world.stop();
     world.lose_local_blocks();
@@ -115,6 +117,7 @@ fn cost_strategy_reads_from_cheapest_backend() {
         url: "file:///nonexistent/a?packs=0&price_gb_out=0.09".to_owned(),
     };
     world.registry.add(dear, BackendRecord::default(), Ok(Arc::clone(&a) as Arc<dyn Backend>));
+
     let requests = |by_cost| {
         let places = world.registry.sources(1 << 20, &ReplicaLocations::default(), by_cost);
         places.into_iter().map(|place| place.id.to_string()).collect::<Vec<_>>()
@@ -147,10 +150,12 @@ fn corrupt_or_missing_block_demotes_backend() {
         for id in &all {
             assert!(if lost { a.lose(id) } else { a.corrupt(id) });
         }
+
         // Pause the backend so that suspect replicas are not verified during the test.
         world.registry.backend_table().write().set_paused(Some(&"a".parse().unwrap()), true);
         let before = gets(&a);
         read_all(&world, &root, &all);
+
         // Each corrupt response causes one more read before the block is replaced.
         let requests = gets(&a) - before;
         assert!(requests <= 4, "lost {lost}: {requests} requests");
@@ -175,6 +180,7 @@ fn hung_backend_is_not_tried_for_every_block() {
 #[test]
 fn read_survives_any_fault_of_first_backend() {
     type Fail = fn(&MemoryBackend, &Cid);
+
     let faults: [(&str, Fail); 7] = [
         ("refused", |place, _| place.fail_all(ErrorKind::Unavailable)),
         ("denied", |place, _| place.fail(Operation::Get, ErrorKind::Denied)),
@@ -184,6 +190,7 @@ fn read_survives_any_fault_of_first_backend() {
         ("lost", |place, id| assert!(place.lose(id))),
         ("stalled", |place, _| place.set_delay(Some(Duration::from_hours(1)))),
     ];
+
     for (name, fail) in faults {
         let a = memory("a");
         let b = memory("b");
@@ -219,6 +226,7 @@ fn reads_are_correct_under_random_faults() {
             standard(Arc::new(faulty), Duration::from_secs(5), &PlaceSettings::default())
         })
         .collect();
+
     let (world, root, all) = elsewhere(&places.iter().collect::<Vec<_>>(), &wrapped);
     begun.store(true, Ordering::SeqCst);
     read_all(&world, &root, &all);
@@ -234,6 +242,7 @@ fn content_download_is_parallel_and_bounded() {
     *watch.delay.lock() = Duration::from_millis(10);
     watch.most.store(0, Ordering::SeqCst);
     assert_eq!(world.replicator().fetch_all(&[root]).unwrap(), all.len() as u64);
+
     let most = watch.most.load(Ordering::SeqCst);
     assert!((4..=17).contains(&most), "{most} concurrent requests");
     for id in &all {
@@ -254,11 +263,13 @@ fn prefetch_yields_to_demand_and_never_blocks() {
     world.start();
     *watch.delay.lock() = Duration::from_hours(1);
     let replicator = world.replicator();
+
     // The transfer window would hold back large blocks before the slots are taken.
     let small = |id: &Cid| Wanted { bytes: 64 << 10, ..wanted(&world, &root, id) };
     let ahead = |id: &Cid| replicator.ahead(&small(id), false);
     let (last, others) = all[1..].split_last().unwrap();
     assert!(others.iter().filter(|id| ahead(id)).count() > 20, "prefetch calls do not block");
+
     // Prefetches occupy twelve of the backend's 16 request slots, leaving slots free for readers.
     eventually("prefetch reaches its concurrency limit", || watch.now.load(Ordering::SeqCst) == 12);
     // Prefetch this block only now, so that it cannot be among the first twelve.
@@ -280,6 +291,7 @@ fn prefetch_is_bounded_in_bytes() {
     world.options.ahead_bytes = 4 << 20;
     world.start();
     *watch.delay.lock() = Duration::from_hours(1);
+
     let large = |id: &Cid| Wanted { bytes: 1 << 20, ..wanted(&world, &root, id) };
     let sent = |whole| all.iter().filter(|id| world.replicator().ahead(&large(id), whole)).count();
     assert_eq!(sent(true), 2, "whole-file prefetch uses half the budget");

@@ -22,10 +22,12 @@ fn chosen(domains: &[&str], policy: &str, bytes: u64) -> Option<String> {
             now,
         );
     }
+
     let mut all = backend_table.locations().all.clone();
     for place in &mut all {
         place.space = Some((2000, 1000));
     }
+
     let places = Locations::new(all);
     let policy = policy.parse::<Policy>().unwrap();
     let mut ids: Vec<&str> =

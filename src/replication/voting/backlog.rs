@@ -24,5 +24,6 @@ pub(crate) fn await_backlog(replicator: &Replicator) -> Result<()> {
             }
         }
     }
+
     Ok(())
 }

@@ -48,6 +48,7 @@ impl Ballot {
             let sent = request(one.backend.as_ref())?;
             Some(async move { (one, in_time(sent).await) })
         };
+
         let mut ballot = Self::default();
         for (one, response) in
             survey.bridge.block_on(join_all(survey.backends.iter().filter_map(call)))
@@ -61,6 +62,7 @@ impl Ballot {
                 Err(error) => tracing::warn!(%error, backend = %one.id, "a store does not vote"),
             }
         }
+
         ballot.newest = voting.known();
         ballot.highest_epoch =
             ballot.newest.iter().map(|set| set.epoch).fold(ballot.highest_epoch, u64::max);

@@ -42,6 +42,7 @@ impl Fill {
         } else {
             self.check_records()?;
         }
+
         self.checkpointer.serve_backends();
         self.await_checkpoint()?;
         self.replicator.rescan_all();
@@ -62,6 +63,7 @@ impl Fill {
                 break;
             }
         }
+
         Err(ReplicationError::WentDown)
     }
 
@@ -80,6 +82,7 @@ impl Fill {
             page.retain(|(root, record)| {
                 !is_self_contained(root) && record.good_copies().any(|copy| copy.backend == self.id)
             });
+
             let mut roots: Vec<_> = page.into_iter().map(|(root, _)| root).collect();
             let mut found = calls.wait(backend.presence(&roots))?.into_iter();
             roots.retain(|_| found.next() == Some(Presence::Absent));
@@ -87,6 +90,7 @@ impl Fill {
                 record.copies.retain(|copy| copy.backend != self.id);
             })?;
         }
+
         Ok(())
     }
 
@@ -120,6 +124,7 @@ impl Fill {
         {
             return Ok(false);
         }
+
         let is_excluded = self.replicator.machine().policy_of(record).exclude.contains(&self.id);
         if is_excluded && !self.is_voter {
             let text = format!(
@@ -137,6 +142,7 @@ impl Fill {
             let mut page = shared.namespace.contents_page(after.as_ref(), PAGE)?;
             let Some((last, _)) = page.last() else { return Ok(()) };
             after = Some(*last);
+
             let mut is_requested = false;
             self.wait_until(|| {
                 for (root, record) in std::mem::take(&mut page) {

@@ -36,15 +36,18 @@ impl Heartbeat {
             if !registry.contains(&self.id) {
                 return registry.voting.liveness.forget(&self.id);
             }
+
             if registry.get(&self.id).is_none() {
                 replicator.probe_now(&self.id);
             }
+
             if measured.elapsed() >= SPACE_INTERVAL
                 && registry.voting.filling().contains_key(&self.id)
             {
                 measured = Instant::now();
                 self.refresh_space(&replicator);
             }
+
             let is_up = self.beat(&replicator).is_some();
             pause = if is_up && registry.voting.has_voters() { INTERVAL } else { SLOW_INTERVAL };
         }
@@ -68,6 +71,7 @@ impl Heartbeat {
         let request = voter_of(backend.as_ref())?.read_vote(self.volume);
         let sent = Instant::now();
         voting.liveness.sent(&self.id, sent);
+
         let vote = match replicator.shared.calls.until(down).wait(in_time(request)) {
             Ok(vote) => vote,
             Err(ReplicationError::Backend(error)) => {
@@ -81,6 +85,7 @@ impl Heartbeat {
             }
             Err(_) => return None,
         };
+
         voting.liveness.answered(&self.id, sent);
         voting.learn(vote.in_sync.as_ref());
         if voting.roster().is_some_and(|roster| !vote.admits(&roster.term)) {
@@ -93,6 +98,7 @@ impl Heartbeat {
                 tracing::error!(reason, "this mount is fenced and accepts no more writes");
             }
         }
+
         Some(())
     }
 }

@@ -137,6 +137,7 @@ impl Keeper {
                 self.heartbeats.insert(id.clone(), thread);
             }
         }
+
         Ok(())
     }
 
@@ -157,6 +158,7 @@ impl Keeper {
         if is_first && nodes.len() < MIN_VOTERS {
             return Stores::new();
         }
+
         let mut policies = if is_first { self.replicator.policies().all() } else { Vec::new() };
         policies.push(Arc::new(self.checkpointer.policy()));
         let rivals = if is_first { self.registry.specs().len() } else { nodes.len() };
@@ -192,11 +194,13 @@ impl Keeper {
                 roster.set.voters.len()
             )
         });
+
         let mut stragglers = voting.stragglers.lock();
         stragglers.retain(|_, since| since.elapsed() < COOLDOWN);
         let is_prompt = |(store, id): &(&Uuid, &BackendId)| {
             !voting.liveness.is_silent(id) && !stragglers.contains_key(store)
         };
+
         // A fill saturates a slow line, which must not end it.
         let is_loading = |(store, _): &(&Uuid, &BackendId)| {
             self.fills.contains_key(store) && roster.awaited().all(|(other, _)| other != *store)
@@ -212,10 +216,12 @@ impl Keeper {
         for (store, id) in wanted {
             let is_voter = roster.set.voters.contains_key(store);
             let replaces = !is_voter && roster.set.voters.values().any(|other| other == id);
+
             // The records of a wiped store stay until a majority is in sync without it.
             if self.fills.contains_key(store) || roster.in_sync.values().any(|other| other == id) {
                 continue;
             }
+
             let cancel = Shutdown::default();
             let fill = Fill {
                 replicator: Arc::clone(&self.replicator),
@@ -227,10 +233,12 @@ impl Keeper {
                     && self.replacements.insert(id.clone(), *store) != Some(*store),
                 cancel: cancel.clone(),
             };
+
             voting.filling.lock().entry(id.clone()).or_default();
             let thread = Some(Worker::new("cairn-fill").spawn(move || fill.run())?);
             self.fills.insert(*store, RunningFill { id: id.clone(), cancel, thread });
         }
+
         self.fills.retain(|store, fill| {
             let error =
                 match fill.thread.take_if(|thread| thread.is_finished()).map(JoinHandle::join) {
@@ -243,6 +251,7 @@ impl Keeper {
             voting.stragglers.lock().insert(*store, Instant::now());
             false
         });
+
         let filled = self.fills.iter().filter(|(_, fill)| fill.thread.is_none());
         Ok(filled.map(|(store, fill)| (*store, fill.id.clone())).collect())
     }
@@ -256,6 +265,7 @@ impl Keeper {
             let voter = backend.as_deref().and_then(writable_voter).ok_or_else(silence)?;
             in_time(voter.advance(Some(set))).await
         };
+
         self.replicator.shared.calls.wait(try_join_all(members().map(store)))?;
         registry.voting.learn(Some(set));
         registry.voting.change(Roster::commit);
@@ -265,6 +275,7 @@ impl Keeper {
                 registry.failed(id, &silence());
             }
         }
+
         self.replicator.shared.waiters.notify_all();
         let names: BTreeSet<_> = members().map(|(_, id)| id.as_str()).collect();
         tracing::info!(members = ?names, voters = set.voters.len(), "the in-sync set has changed");

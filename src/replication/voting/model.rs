@@ -77,6 +77,7 @@ impl Model {
             vote: Vote { term: None, in_sync: set.clone() },
             writes: Writes::new(),
         };
+
         Self {
             random: Rng::with_seed(seed),
             bug,
@@ -99,12 +100,14 @@ impl Model {
         let epoch = epochs.chain(self.etcd.leader.map(|term| term.epoch)).max().unwrap_or(0) + 1;
         let term = Term { volume: self.volume, epoch, session: WriterId::random() };
         self.etcd.leader = Some(term);
+
         let mut fenced = self.reachable();
         fenced.retain(|at| self.stores[*at].advance(&term, None));
         let mut newest = self.etcd.set.clone();
         for set in fenced.iter().flat_map(|at| &self.stores[*at].vote.in_sync) {
             set.update(&mut newest);
         }
+
         let newest = newest?;
         let identify = |at: &usize| {
             let store = &self.stores[*at];
@@ -112,6 +115,7 @@ impl Model {
             let namesake = namesake.filter(|_| self.bug == Some(Bug::WipedStoreVotes));
             (namesake.map_or(store.id, |(id, _)| *id), store.name.clone())
         };
+
         let election = Election::new(&newest, &fenced.iter().map(identify).collect())
             .filter(|one| one.obstacle().is_none())?;
         let roster = Roster::new(term, Some(&newest));
@@ -121,6 +125,7 @@ impl Model {
                 return None;
             }
         }
+
         let source = match self.bug {
             Some(Bug::LoadsFromOutsider) => self.random.choice(election.present.into_values()),
             _ => self.random.choice(election.sources()),
@@ -141,6 +146,7 @@ impl Model {
         let roster = &mut leader.roster;
         roster.joining.retain(|store, _| usable.contains(store));
         leader.filled.retain(|store, _| roster.joining.contains_key(store));
+
         let voters = roster.set.voters.keys().copied();
         let leaving =
             voters.filter(|_| roster.set.voters.len() > 2 && self.random.u8(..12) == 0).collect();
@@ -167,6 +173,7 @@ impl Model {
             }
             _ => false,
         };
+
         if !has_succeeded || self.random.u8(..16) == 0 {
             leader.requests.clear();
         } else if leader.requests.is_empty() {
@@ -192,6 +199,7 @@ impl Model {
             }
             _ => {}
         }
+
         let is_acknowledged = |write: &&usize| {
             leader.roster.may_acknowledge(|store, _| {
                 leader.stored.get(store).is_some_and(|all| all.contains(write))
@@ -225,11 +233,13 @@ impl Model {
                 }
                 _ => {}
             }
+
             let newest = self.leaders.iter().max_by_key(|leader| leader.roster.term.epoch);
             if newest.is_some_and(|leader| !self.acknowledged.is_subset(&leader.writes)) {
                 return false;
             }
         }
+
         true
     }
 }

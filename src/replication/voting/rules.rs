@@ -142,6 +142,7 @@ impl Roster {
                 .set_for(seen.filled.clone(), seen)
                 .filter(|set| set.members.len() >= MIN_VOTERS);
         }
+
         let mut new = seen.filled.iter().filter(|(store, _)| !voters.contains_key(store));
         for (store, id) in voters {
             let mut rest = voters.clone();
@@ -153,6 +154,7 @@ impl Roster {
                 return Some(set);
             }
         }
+
         let (store, id) = new.find(|(_, id)| voters.values().all(|taken| taken != *id))?;
         let mut more = voters.clone();
         more.insert(*store, id.clone());
@@ -166,6 +168,7 @@ impl Roster {
         if next == self.set && self.is_committed {
             return None;
         }
+
         self.set = InSyncSet { version: next.version + 1, ..next };
         self.note_stream();
         self.in_sync.extend(members_of(&self.set));

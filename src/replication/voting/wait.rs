@@ -61,12 +61,14 @@ impl<'w> VoterWait<'w> {
         else {
             return Ok(true);
         };
+
         let holds = |store: &Uuid, id: &BackendId| {
             holds(id) && self.registry.get(id).is_some_and(|backend| backend.id() == Some(*store))
         };
         if roster.may_acknowledge(holds) {
             return Ok(true);
         }
+
         let have = roster.in_sync.iter().filter(|(store, id)| holds(store, id)).count();
         let now = Instant::now();
         let is_on_majority = have >= roster.set.majority();
@@ -77,6 +79,7 @@ impl<'w> VoterWait<'w> {
                 roster.awaited().filter(|(store, id)| !holds(store, id)).collect();
             voting.stragglers.lock().extend(lacking.into_iter().map(|(store, _)| (*store, now)));
         }
+
         let obstacle = voting.obstacle();
         self.blocked = obstacle.as_ref().and(self.blocked.or(Some(now)));
         if is_late || self.blocked.is_some_and(|since| since.elapsed() >= OBSTACLE_PATIENCE) {
@@ -88,6 +91,7 @@ impl<'w> VoterWait<'w> {
                 reason,
             });
         }
+
         Ok(false)
     }
 }

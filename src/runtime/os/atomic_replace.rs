@@ -39,6 +39,7 @@ pub(crate) fn replace_file_with<T, E: From<io::Error>>(
     if let Some(old) = &old {
         copy_access(path, old, &file)?;
     }
+
     let written = write(&mut file)?;
     file.sync_all()?;
     fs::rename(&temporary, path)?;
@@ -69,6 +70,7 @@ fn copy_access(path: &Path, old: &Metadata, file: &File) -> io::Result<()> {
         Err(Errno::NODATA) => fremovexattr(file, ACL),
         Err(error) => Err(error),
     };
+
     let has_acl = matches!(copied, Ok(()) | Err(Errno::NODATA | Errno::OPNOTSUPP));
     let mode = old.mode() & if has_group && has_acl { 0o777 } else { 0o707 };
     // A filesystem without modes gives every file the same one, and refuses a change.
@@ -88,9 +90,11 @@ mod tests {
         let path = dir.path().join("file");
         replace_file(&path, b"first", 0o600).unwrap();
         assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
+
         if rustix::process::geteuid().is_root() {
             std::os::unix::fs::chown(&path, Some(1234), Some(5678)).unwrap();
         }
+
         let access = || path.metadata().map(|file| (file.mode(), file.uid(), file.gid())).unwrap();
         for mode in [0o400, 0o640, 0o666] {
             fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();

@@ -130,9 +130,11 @@ impl SavedAttributes {
             let set = rustix::fs::setxattr(path, &name[..], value, XattrFlags::empty());
             check(&printable_path(name), set.map_err(Into::into));
         }
+
         if found.is_dir() && self.xattrs.iter().all(|(name, _)| name != acl::DEFAULT) {
             check("the default ACL", remove_acl(path, acl::DEFAULT));
         }
+
         if !found.is_symlink() {
             let acl = if is_restricted { self.replace_acl(path, mode) } else { Ok(()) };
             if !check("the ACL", acl) || !is_restricted {

@@ -18,6 +18,7 @@ pub(crate) fn write_direct(file: &File, data: &[u8]) -> io::Result<()> {
     if data.len() < MIN_BYTES || !data.as_ptr().addr().is_multiple_of(ALIGNMENT) {
         return file.write_all_at(data, 0);
     }
+
     let flags = fcntl_getfl(file)?;
     if fcntl_setfl(file, flags | OFlags::DIRECT).is_ok() {
         let written = file.write_all_at(pages, 0);
@@ -27,6 +28,7 @@ pub(crate) fn write_direct(file: &File, data: &[u8]) -> io::Result<()> {
             return written.and_then(|()| file.write_all_at(tail, pages.len() as u64));
         }
     }
+
     file.write_all_at(data, 0)
 }
 

@@ -165,6 +165,7 @@ impl Walk {
                 opened => opened?,
             };
         }
+
         Ok(directory)
     }
 

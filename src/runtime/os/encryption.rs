@@ -73,6 +73,7 @@ mod tests {
         };
         add("home", "LVM-1");
         assert!(!has_dm_crypt(&sysfs.path().join("home")));
+
         add("home/slaves/first", "CRYPT-LUKS2-1-first");
         assert!(has_dm_crypt(&sysfs.path().join("home")));
         add("home/slaves/second", "CRYPT-INTEGRITY-second");

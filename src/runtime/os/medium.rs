@@ -188,12 +188,14 @@ mod tests {
         for folder in ["dev/block", "class/block"] {
             fs::create_dir_all(sysfs.join(folder)).unwrap();
         }
+
         let add = |place: &str, number: &str, members: &[&str]| {
             let entry = sysfs.join("devices").join(place);
             fs::create_dir_all(entry.join("slaves")).unwrap();
             if place.contains('/') {
                 fs::write(entry.join("partition"), "1").unwrap();
             }
+
             symlink(&entry, sysfs.join("dev/block").join(number)).unwrap();
             symlink(&entry, sysfs.join("class/block").join(entry.file_name().unwrap())).unwrap();
             for name in members {
@@ -201,6 +203,7 @@ mod tests {
                     .unwrap();
             }
         };
+
         add("xa/xa1", "908:1", &[]);
         add("xa/xa2", "908:2", &[]);
         add("xb", "908:16", &[]);
@@ -222,6 +225,7 @@ mod tests {
             fs::create_dir(&folder).unwrap();
             fs::write(folder.join("backing_file"), format!("{}\n", image.display())).unwrap();
         }
+
         fs::create_dir_all(sysfs.join("fs/btrfs/one/devices")).unwrap();
         for name in ["xc", "xd"] {
             symlink(
@@ -243,6 +247,7 @@ mod tests {
              9 0 0:980 / /cloud rw - fuse.rclone remote: rw",
             sysfs.display().to_string().replace(' ', "\\040")
         ));
+
         let search = Search { sysfs, mounts: &mounts, depth: 0 };
         for (device, path, disks, opaque) in [
             ("908:1", "/", &["xa"][..], None),

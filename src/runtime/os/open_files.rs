@@ -84,6 +84,7 @@ impl Process {
                 uses.push(self.using(kind(access & 0o200 != 0), path));
             }
         }
+
         for line in self.text("maps").lines() {
             let path = Path::new(line.find('/').map_or("", |at| &line[at..]));
             if path.starts_with(top) {
@@ -92,6 +93,7 @@ impl Process {
                 uses.push(self.using(kind(writes), path.to_owned()));
             }
         }
+
         let directory = fs::read_link(self.dir.join("cwd")).ok().filter(|at| at.starts_with(top));
         uses.extend(directory.map(|path| self.using(UseKind::WorkingDirectory, path)));
         uses

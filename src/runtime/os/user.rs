@@ -35,11 +35,13 @@ impl User {
     /// Fails if the user does not exist or the lookup fails.
     pub fn find(name: &str) -> Result<Arc<Self>, String> {
         static CACHE: Mutex<Option<HashMap<String, (Instant, Arc<User>)>>> = Mutex::new(None);
+
         if let Some((since, user)) = CACHE.lock().get_or_insert_default().get(name)
             && since.elapsed() < CACHE_TTL
         {
             return Ok(Arc::clone(user));
         }
+
         let user = Arc::new(Self::look_up(name)?);
         let mut known = CACHE.lock();
         let known = known.get_or_insert_default();

@@ -59,6 +59,7 @@ impl LocalStore {
             }
             return self.put_replacement(block).map(Kept::Repaired);
         };
+
         if self.find(&block.cid)?.is_some() {
             // Another reader may have missed the same block and stored it first.
             if matches!(self.get(&block.cid), Ok(Some(_))) {
@@ -66,6 +67,7 @@ impl LocalStore {
             }
             return self.put_replacement(block).map(Kept::Repaired);
         }
+
         let len = block.data.len() as u64;
         // Interior nodes are few, and no part of a file can be located without them, so they may
         // exceed the budget by an eighth and never wait for eviction.
@@ -77,6 +79,7 @@ impl LocalStore {
             telemetry::metrics().store_cache_passed.inc();
             return Ok(Kept::PassedBy);
         }
+
         let ticket = {
             let recent = self.gate.read();
             self.put(&recent, &[block], false)?
@@ -86,6 +89,7 @@ impl LocalStore {
         if budget.add_unsynced(len) {
             self.sync(ticket)?;
         }
+
         telemetry::metrics().store_cache_filled_bytes.inc_by(len);
         Ok(Kept::Cached)
     }
@@ -274,11 +278,13 @@ mod tests {
         assert_eq!(kept[cached..], vec![Kept::PassedBy; 24 - cached]);
         assert!(store.usage().unwrap().used_bytes <= 16 << 20);
         assert!(store.excess().unwrap() >= 1 << 20, "a skipped download requests eviction");
+
         // Interior nodes and local writes are admitted even over budget.
         let node = Block { cid: cid::of_dag_pb(b"node"), data: Bytes::from_static(b"node") };
         assert_eq!(store.keep(&node).unwrap(), Kept::Cached);
         store.sync(store.append(&[block(99, 1 << 20)]).unwrap()).unwrap();
         assert!(store.get(&block(99, 1 << 20).cid).unwrap().is_some());
+
         let old: Vec<Cid> = (0..8).map(|n| block(n, 1 << 20).cid).collect();
         while store.excess().unwrap() > 0 {
             assert!(evict(&store, &|cid| old.contains(cid)) > 0);
@@ -320,6 +326,7 @@ mod tests {
         let index = Arc::new(MemoryIndex::default());
         let store = open(dir.path(), &index, 16 << 20);
         store.sync(store.append(&[block(1, 4096)]).unwrap()).unwrap();
+
         let location = store.locate(&block(1, 4096).cid).unwrap();
         assert_eq!(store.keep(&block(1, 4096)).unwrap(), Kept::Cached);
         assert_eq!(
@@ -330,6 +337,7 @@ mod tests {
         assert_eq!(store.keep(&block(2, 4096)).unwrap(), Kept::Cached);
         assert_eq!(store.get(&block(2, 4096).cid).unwrap(), Some(block(2, 4096).data));
         drop(store);
+
         let location = location.unwrap();
         let mut damaged = 0;
         for pack in std::fs::read_dir(dir.path().join("packs")).unwrap() {
@@ -340,6 +348,7 @@ mod tests {
             damaged += 1;
         }
         assert_eq!(damaged, 1);
+
         let store = open(dir.path(), &index, 16 << 20);
         assert!(!store.contains(&block(2, 4096).cid).unwrap());
         assert!(store.get(&block(1, 4096).cid).is_err());
@@ -366,6 +375,7 @@ mod tests {
         for n in 0..3 {
             assert_eq!(store.keep(&block(n, 2 << 20)).unwrap(), Kept::Cached);
         }
+
         store.sync_kept().unwrap();
         store.note_read(&roots[0]);
         let used = |store: &LocalStore| -> Vec<u64> {

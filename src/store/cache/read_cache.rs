@@ -107,6 +107,7 @@ impl ReadCache {
         if Self::is_cacheable(location.len as usize) || self.was_read(location) {
             return None;
         }
+
         let slot = Slot::default();
         streamed.truncate(STREAM_SLOTS - 1);
         streamed.push_front((*cid, Arc::clone(&slot)));

@@ -44,9 +44,11 @@ pub(super) fn compact(
         locations
             .extend(page.into_iter().filter(|(_, location)| chosen.contains(&location.segment)));
     }
+
     locations.sort_by_key(|(_, location)| (location.segment, location.offset));
     // Wait for readers that looked up a location before its index entry changed.
     drop(store.gate.write());
+
     let mut packed = Vec::new();
     for segment in locations.chunk_by(|(_, a), (_, b)| a.segment == b.segment) {
         let id = segment[0].1.segment;
@@ -57,6 +59,7 @@ pub(super) fn compact(
             SegmentKind::Pack => packed.extend_from_slice(segment),
         }
     }
+
     match relocate(store, &packed, live) {
         Ok(bytes) => {
             report.bytes_moved += bytes;
@@ -65,6 +68,7 @@ pub(super) fn compact(
         Err(StoreError::NoSpace) => tracing::debug!("not enough free space to compact packs"),
         Err(error) => return Err(error),
     }
+
     Ok(())
 }
 
@@ -89,6 +93,7 @@ fn choose(
             found.push((garbage, *id, *usage));
         }
     }
+
     found.sort_by_key(|(garbage, id, _)| (std::cmp::Reverse(*garbage), *id));
     let mut entries = 0;
     let mut moved = 0;
@@ -101,6 +106,7 @@ fn choose(
         }
         fits
     });
+
     Ok(found.into_iter().map(|(_, id, _)| id).collect())
 }
 
@@ -119,9 +125,11 @@ fn trim(store: &LocalStore, id: SegmentId, locations: &[(Cid, Location)]) -> Res
         }
         at = at.max(location.offset + u64::from(location.len));
     }
+
     if at < before.len {
         punch_pages(file.as_ref(), at, before.len, before.len).map_err(io)?;
     }
+
     let after = file.stat().map_err(io)?;
     Ok(before.allocated.saturating_sub(after.allocated))
 }
@@ -151,6 +159,7 @@ fn relocate(
             }
             drop(gate);
         }
+
         if bytes >= BATCH_BYTES || at + 1 == locations.len() {
             let ticket = {
                 let recent = store.gate.read();
@@ -165,5 +174,6 @@ fn relocate(
             bytes = 0;
         }
     }
+
     Ok(moved)
 }

@@ -55,6 +55,7 @@ impl MarkSet {
             }
             u64::from_le_bytes(bytes)
         };
+
         let first = word(0);
         let step = word(8) | 1;
         let bits = self.words.len() as u64 * 64;

@@ -130,12 +130,14 @@ impl LocalStore {
         if self.holds.load(Ordering::Acquire) > 0 {
             return None;
         }
+
         let running = |generation: usize| self.commits[generation % 2].load(Ordering::Acquire) > 0;
         // The previous and the next generation share a counter.
         if !running(recent.generation() + 1) {
             recent.rotate(running);
         }
         drop(recent);
+
         Some(Collection {
             store: self,
             _exclusive: exclusive,
@@ -183,6 +185,7 @@ impl Collection<'_> {
         let store = self.store;
         let live = &|cid: &Cid| live(cid) || store.retained.contains(cid);
         let mut report = CollectReport::default();
+
         // Read the file list, then the unfinished segments, then the index. A segment finished in
         // between is then in the index, and one started in between is not in the list.
         let files = self.old_files()?;
@@ -201,6 +204,7 @@ impl Collection<'_> {
             for (_, location) in kept.iter().filter(|(cid, _)| !live(cid)) {
                 segment_usage.entry(location.segment).or_default().dead += u64::from(location.len);
             }
+
             let mut kept: Vec<Location> = kept.into_iter().map(|(_, location)| location).collect();
             let before = dead.len();
             report.more = !self.drop_entries(&candidates, &mut kept, &mut dead)?;
@@ -210,6 +214,7 @@ impl Collection<'_> {
                 usage.blocks += 1;
                 usage.bytes += u64::from(location.len);
             }
+
             report.blocks_removed += (dead.len() - before) as u64;
             report.bytes_removed += dead[before..].iter().map(|p| u64::from(p.len)).sum::<u64>();
             if report.more {
@@ -217,17 +222,20 @@ impl Collection<'_> {
                 unused.clear();
                 break;
             }
+
             if dead.len() >= DEAD_MAX {
                 persist()?;
                 report.bytes_freed += self.punch_dead(&mut dead, &HashSet::new())?;
             }
         }
+
         if !unused.is_empty() {
             // Call this after listing and before persisting. A file is retired only once, and the
             // record that no longer refers to it must be durable before the file is removed.
             let named = named()?;
             unused.retain(|id| !named.contains(id));
         }
+
         if !dead.is_empty() || !unused.is_empty() {
             let packs = unused.iter().filter(|id| layout::kind(**id) == SegmentKind::Pack);
             store.index.apply(&packs.map(|id| IndexChange::Mark(*id, 0)).collect::<Vec<_>>())?;
@@ -240,6 +248,7 @@ impl Collection<'_> {
                 report.segments_removed += 1;
             }
         }
+
         if !report.more {
             for (id, usage) in segment_usage.iter().filter(|(id, _)| busy.contains(id)) {
                 if usage.dead >= super::compact::MIN_GARBAGE_BYTES && usage.dead > usage.bytes / 2 {
@@ -250,6 +259,7 @@ impl Collection<'_> {
             let rest: HashSet<_> = files.difference(&unused).copied().collect();
             super::compact::compact(store, &rest, &busy, &segment_usage, live, &mut report)?;
         }
+
         store.used.subtract(report.bytes_freed);
         Ok(report)
     }
@@ -267,6 +277,7 @@ impl Collection<'_> {
         if store.holds.load(Ordering::Acquire) > 0 {
             return Ok(false);
         }
+
         let mut changes = Vec::new();
         for (cid, location) in candidates {
             let is_needed = recent.contains(cid) || store.retained.contains(cid);
@@ -278,6 +289,7 @@ impl Collection<'_> {
                 dead.push(*location);
             }
         }
+
         if !changes.is_empty() {
             store.index.apply(&changes)?;
             failpoint::reach("store.collect.dropped");
@@ -302,6 +314,7 @@ impl Collection<'_> {
         if self.store.is_passed_through(id) {
             return Ok(0);
         }
+
         let path = self.store.layout.file(id);
         let io = |e| StoreError::io(&path, e);
         let file = match self.store.files.open_for_writing(id) {
@@ -311,6 +324,7 @@ impl Collection<'_> {
             }
             Err(error) => return Err(error),
         };
+
         let before = file.stat().map_err(io)?;
         let end_of = |location: &Location| location.offset + u64::from(location.len);
         for run in locations.chunk_by(|a, b| end_of(a) == b.offset) {
@@ -319,6 +333,7 @@ impl Collection<'_> {
             punch_pages(file.as_ref(), first.offset, end_of(last), before.len).map_err(io)?;
             failpoint::reach("store.collect.punched");
         }
+
         let after = file.stat().map_err(io)?;
         Ok(before.allocated.saturating_sub(after.allocated))
     }

@@ -56,29 +56,36 @@ fn gc_keeps_recent_blocks_and_removes_garbage() {
     let store = open(dir.path(), &index);
     let commit = store.begin_commit();
     let file = seal(&store, 1, 16);
+
     // The blocks of an unfinished commit survive any number of GC passes.
     for _ in 0..3 {
         assert_eq!(collect(&store, &|_| false), CollectReport::default());
     }
+
     let later = store.begin_commit();
     assert_eq!(collect(&store, &|_| false), CollectReport::default());
     assert!(file.iter().all(|cid| store.contains(cid).unwrap()));
     drop(commit);
+
     let segment = store.locate(&file[0]).unwrap().unwrap().segment;
     let path = store.segment_path(segment);
     let before = std::fs::metadata(&path).unwrap().blocks();
     let live: Vec<Cid> = file.iter().step_by(2).copied().collect();
+
     // The later commit looked the blocks up, so it protects them too.
     assert_eq!(collect(&store, &|_| false), CollectReport::default());
     drop(later);
+
     let report = collect(&store, &|cid| live.contains(cid));
     assert_eq!((report.blocks_removed, report.segments_removed), (8, 0));
     // The filesystem may allocate a block for the extent tree.
     assert!(report.bytes_freed >= 7 * LEAF, "{report:?}");
     assert!(std::fs::metadata(&path).unwrap().blocks() < before);
+
     for cid in &file {
         assert_eq!(store.get(cid).unwrap().is_some(), live.contains(cid));
     }
+
     let report = collect(&store, &|_| false);
     assert_eq!((report.blocks_removed, report.segments_removed), (8, 1));
     assert!(!path.exists());
@@ -92,6 +99,7 @@ fn block_deduplicated_during_mark_is_kept() {
     let file = seal(&store, 1, 4);
     let collection = store.begin_collection().unwrap();
     assert!(store.contains(&file[1]).unwrap());
+
     let ticket = store.append(&[block(1002, LEAF as usize)]).unwrap();
     store.sync(ticket).unwrap();
     let report = collection.run(&|_| false, &|| Ok(HashSet::new()), &mut || Ok(())).unwrap();
@@ -105,6 +113,7 @@ fn hold_prevents_collection() {
     let index = Arc::new(MemoryIndex::default());
     let store = open(dir.path(), &index);
     let file = seal(&store, 1, 2);
+
     // A hold also stops a pass that has already started.
     let collection = store.begin_collection().unwrap();
     let hold = store.hold();
@@ -127,6 +136,7 @@ fn live_blocks_move_out_of_a_pack_that_is_mostly_dead() {
     for n in 0..9000 {
         store.append(&[block(n, 1024)]).unwrap();
     }
+
     let ticket = store.append(&[block(9000, 1024)]).unwrap();
     store.sync(ticket).unwrap();
     let live: Vec<Cid> = (0..9000).step_by(10).map(|n| block(n, 1024).cid).collect();
@@ -139,10 +149,12 @@ fn live_blocks_move_out_of_a_pack_that_is_mostly_dead() {
     let counted = used();
     let report = collect(&store, &|cid| live.contains(cid));
     assert!(report.bytes_moved > 400 * 1024, "{report:?}");
+
     let report = collect(&store, &|cid| live.contains(cid));
     assert_eq!(report.segments_removed, 2, "{report:?}");
     assert!(on_disk() + (7 << 20) < before, "{before} bytes before GC, {} after", on_disk());
     assert!(used() + (7 << 20) < counted);
+
     for n in (0..9000).step_by(10) {
         assert_eq!(store.get(&block(n, 1024).cid).unwrap(), Some(block(n, 1024).data));
     }
@@ -164,6 +176,7 @@ fn mostly_dead_open_pack_is_rotated() {
     for n in 0..3000 {
         store.append(&[block(n, 1024)]).unwrap();
     }
+
     let ticket = store.append(&[block(3000, 1024)]).unwrap();
     store.sync(ticket).unwrap();
     let live = block(17, 1024);
@@ -182,6 +195,7 @@ fn resealed_bytes_are_reclaimed() {
     let first = seal(&store, 1, 64);
     let path = store.segment_path(store.locate(&first[0]).unwrap().unwrap().segment);
     let before = std::fs::metadata(&path).unwrap().blocks();
+
     // Seal a new file with all but one leaf in common. The index then points to the new copies.
     let options = StagingOptions { memory_limit: 0, leaf_size: LEAF };
     let mut again = Staging::empty(&store.staging_dir(), Ino(2), options);
@@ -191,6 +205,7 @@ fn resealed_bytes_are_reclaimed() {
         again.write_at(u64::from(i) * LEAF, &leaf.data, &NoBase).unwrap();
         leaves.push(SealedLeaf { cid: leaf.cid, offset: u64::from(i) * LEAF, len: LEAF as u32 });
     }
+
     store.seal(&mut [(&mut again, leaves)]).unwrap();
     drop(again);
     let report = collect(&store, &|_| true);
@@ -212,6 +227,7 @@ fn staging_file_survives_failed_commit() {
     let leaf = SealedLeaf { cid: data.cid, offset: 0, len: LEAF as u32 };
     store.seal(&mut [(&mut staging, vec![leaf.clone()])]).unwrap();
     assert_eq!(collect(&store, &|_| false), CollectReport::default());
+
     // The retry succeeds and commits its row.
     store.seal(&mut [(&mut staging, vec![leaf])]).unwrap();
     drop(staging);
@@ -230,6 +246,7 @@ fn gc_persists_index_first_and_stops_on_error() {
     let result = collection
         .run(&|_| false, &|| Ok(HashSet::new()), &mut || Err(StoreError::Index("no".into())));
     assert!(matches!(result, Err(StoreError::Index(_))));
+
     let bytes = std::fs::read(&path).unwrap();
     assert_eq!(bytes[..LEAF as usize], block(1000, LEAF as usize).data);
 }
@@ -243,14 +260,17 @@ fn dead_full_packs_are_removed_but_not_open_pack() {
         let ticket = store.append(&[block(n, 4096)]).unwrap();
         store.sync(ticket).unwrap();
     }
+
     let packs = || std::fs::read_dir(dir.path().join("packs")).unwrap().count();
     let before = packs();
     assert!(before > 4);
+
     let report = collect(&store, &|_| false);
     assert_eq!(report.segments_removed as usize, before - 1);
     assert_eq!(packs(), 1);
     assert!(!report.more);
     drop(store);
+
     let store = open(dir.path(), &index);
     store.verify(true, &mut |p| panic!("{}", p.error), &mut |_, _| {}).unwrap();
     let left = index.page(None, 1000).unwrap();
@@ -264,6 +284,7 @@ fn reads_during_gc_never_see_partial_blocks() {
     let store = open(dir.path(), &index);
     let done = AtomicBool::new(false);
     let files: Vec<Vec<Cid>> = (1..6).map(|ino| seal(&store, ino, 8)).collect();
+
     let mut removed = Vec::new();
     std::thread::scope(|scope| {
         for reader in 0..2 {
@@ -286,6 +307,7 @@ fn reads_during_gc_never_see_partial_blocks() {
                 }
             });
         }
+
         for step in 0..8 {
             let dead: Vec<Cid> = files.iter().map(|file| file[step]).collect();
             let gone: Vec<Cid> = files.iter().flat_map(|file| file[..step].to_vec()).collect();
@@ -333,6 +355,7 @@ fn passthrough_segment_is_not_punched_until_reboot() {
     let cids = seal(&store, 1, 32);
     let file = lend(&store, &cids, &(0..32).collect::<Vec<_>>(), 32).unwrap();
     drop(store);
+
     let store = open(dir.path(), &index);
     let dead_leaf = || {
         (0..3).for_each(|_| _ = collect(&store, &|cid| *cid == cids[0]));
@@ -342,6 +365,7 @@ fn passthrough_segment_is_not_punched_until_reboot() {
         u32::from_le_bytes(word)
     };
     assert_eq!(dead_leaf(), 1001);
+
     rustix::fs::fsetxattr(&file, PASSTHROUGH_XATTR, b"earlier", rustix::fs::XattrFlags::REPLACE)
         .unwrap();
     assert_eq!(dead_leaf(), 0);

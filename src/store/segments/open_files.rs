@@ -68,6 +68,7 @@ impl OpenSegments {
         if let Some(segment) = self.open.get(&id) {
             return Ok(Some(segment));
         }
+
         let path = self.layout.file(id);
         let file = match self.disk.open(&path, OpenMode::Read) {
             Ok(file) => file,

@@ -46,6 +46,7 @@ pub(crate) fn prefix() -> Vec<u8> {
     header.push(0x67);
     header.extend(b"version");
     header.push(0x01);
+
     let mut out = Vec::with_capacity(PREFIX_LEN as usize);
     begin_section(&mut out, &[], header.len());
     out.extend(header);
@@ -169,6 +170,7 @@ impl PackWriter {
         if blocks.iter().any(|block| block.data.len() > Block::MAX_LEN) {
             return Err(StoreError::TooLarge);
         }
+
         let large = blocks.iter().filter(|block| Checksum::is_kept_for(block.data.len()));
         let checksums: Vec<_> =
             large.map(|block| (block.cid, RangeChecksums::of(&block.data))).collect();
@@ -179,15 +181,18 @@ impl PackWriter {
             self.sync(ticket)?;
             state = self.state.lock();
         }
+
         if self.poisoned.load(Ordering::Acquire) {
             return Err(StoreError::Poisoned);
         }
+
         let mut locations = Vec::with_capacity(blocks.len());
         let mut rest = blocks;
         while !rest.is_empty() {
             let count = self.append_run(&mut state, rest, again, &mut locations)?;
             rest = &rest[count..];
         }
+
         let wholes = checksums.iter().map(|(cid, ranges)| (*cid, ranges.whole()));
         self.pending_checksums.lock().extend(wholes);
         state.checksums.extend(checksums);
@@ -215,11 +220,13 @@ impl PackWriter {
                 begun
             }
         };
+
         let mut buf = std::mem::take(&mut state.frames);
         buf.clear();
         let mut fresh: HashMap<Cid, Location> = HashMap::new();
         let mut order = Vec::new();
         let mut count = 0;
+
         // The data of a last, large block, which is written from its own memory.
         let mut uncopied: &[u8] = &[];
         for block in blocks {
@@ -230,6 +237,7 @@ impl PackWriter {
             {
                 break;
             }
+
             let known = fresh.get(&block.cid).copied().or_else(|| self.pending(&block.cid));
             let location = match known {
                 Some(location) if !again => location,
@@ -241,6 +249,7 @@ impl PackWriter {
                     } else {
                         buf.extend_from_slice(&block.data);
                     }
+
                     let len = block.data.len() as u32;
                     let location = Location { segment: pack.id, offset: pack.len + at, len };
                     fresh.insert(block.cid, location);
@@ -251,11 +260,13 @@ impl PackWriter {
             locations.push(location);
             count += 1;
         }
+
         let written = self.write(&mut pack, &buf, uncopied);
         failpoint::reach("store.pack.appended");
         state.open = Some(pack);
         written?;
         self.pending.lock().extend(fresh);
+
         let metrics = telemetry::metrics();
         metrics.store_packs_appended.inc_by(order.len() as u64);
         let bytes = (buf.len() + uncopied.len()) as u64;
@@ -284,6 +295,7 @@ impl PackWriter {
                 }
             }
         }
+
         pack.file.write_at(pack.len, buf).map_err(|e| StoreError::io(&pack.path, e))?;
         if !rest.is_empty() {
             pack.file.write_at(middle, rest).map_err(|e| StoreError::io(&pack.path, e))?;
@@ -328,6 +340,7 @@ impl PackWriter {
             }
             self.group_done.wait(&mut state);
         }
+
         let group = Group::take(&mut state);
         drop(state);
         let result = self.commit(&group);
@@ -342,11 +355,13 @@ impl PackWriter {
             telemetry::metrics().store_syncs.inc();
         }
         failpoint::reach("store.pack.synced");
+
         if group.unnamed {
             let packs = self.layout.packs();
             self.disk.sync_dir(&packs).map_err(|e| self.poison(StoreError::io(&packs, e)))?;
             failpoint::reach("store.pack.named");
         }
+
         self.index.apply_with_range_checksums(&group.changes, &group.checksums)?;
         failpoint::reach("store.pack.indexed");
         Ok(())
@@ -375,6 +390,7 @@ impl PackWriter {
                     pending.remove(cid);
                 }
             }
+
             if let Some(pack) = &mut state.open {
                 pack.named |= group.open == Some(pack.id);
             }
@@ -391,6 +407,7 @@ impl PackWriter {
             self.group_done.notify_all();
             return;
         }
+
         self.group_done.notify_all();
         drop(state);
         group.full.iter().for_each(release_reservation);
@@ -424,6 +441,7 @@ impl Group {
         let order = std::mem::take(&mut state.order);
         let checksums = std::mem::take(&mut state.checksums);
         let packs = || full.iter().chain(&state.open);
+
         // Marks come first, so that even if the index applies only a prefix of the changes, no
         // indexed block is beyond its pack's mark.
         let marks = packs().map(|pack| IndexChange::Mark(pack.id, pack.len));

@@ -55,12 +55,14 @@ impl LocalStore {
             }
             offset += u64::from(leaf.len);
         }
+
         let path = self.layout.file(segment);
         let io = |e| StoreError::io(&path, e);
         let file = File::open(&path).map_err(io)?;
         if offset != size || file.metadata().map_err(io)?.len() != size {
             return Ok(None);
         }
+
         let accepted = accept(&file).map_err(io)?;
         let mark = |id: Vec<u8>| Ok(fsetxattr(&file, PASSTHROUGH_XATTR, &id, XattrFlags::empty())?);
         boot_id().and_then(mark).map_err(io)?;

@@ -49,6 +49,7 @@ impl LocalStore {
         for (staging, leaves) in sealed.iter() {
             check_leaves(staging, leaves)?;
         }
+
         let mut sealing = self.sealing.lock();
         sealing.retain(|(_, file)| file.strong_count() > 0);
         for (staging, _) in sealed.iter() {
@@ -84,6 +85,7 @@ impl LocalStore {
                 flat.push(item);
             }
         }
+
         self.sync_files(&mut flat)?;
         self.rename_and_index(&mut flat, checksums)?;
         for (staging, _) in flat {
@@ -105,6 +107,7 @@ impl LocalStore {
             }
             recent.touch(&leaf.cid);
         }
+
         Ok(true)
     }
 
@@ -114,6 +117,7 @@ impl LocalStore {
         for item in items.iter() {
             item.0.check_poison()?;
         }
+
         let files: Vec<_> = items
             .iter()
             .enumerate()
@@ -123,6 +127,7 @@ impl LocalStore {
                 Body::Nothing | Body::Memory(_) => None,
             })
             .collect();
+
         let queue = Mutex::new(files.into_iter());
         let failed = Mutex::new(Vec::new());
         let work = || {
@@ -135,11 +140,13 @@ impl LocalStore {
             }
         };
         crate::runtime::on_threads(items.len().min(PARALLEL_SYNCS), work);
+
         let mut outcome = Ok(());
         for (at, error) in failed.into_inner() {
             items[at].0.poisoned = true;
             outcome = Err(self.packs.poison(error));
         }
+
         outcome?;
         if !items.is_empty() {
             failpoint::reach("store.seal.synced");
@@ -169,6 +176,7 @@ impl LocalStore {
             }
             return Err(error);
         }
+
         Ok(())
     }
 
@@ -184,6 +192,7 @@ impl LocalStore {
             if staging.sealed {
                 continue;
             }
+
             let folder = self.layout.folder(staging.id);
             let target = self.layout.file(staging.id);
             self.disk.make_dir(&folder).map_err(|e| StoreError::io(&folder, e))?;
@@ -193,9 +202,11 @@ impl LocalStore {
                 renamed.push((at, std::mem::replace(path, target)));
                 failpoint::reach("store.seal.renamed");
             }
+
             shards.insert(folder);
             has_records |= staging.recorded;
         }
+
         if shards.is_empty() {
             return Ok(());
         }
@@ -240,9 +251,11 @@ impl LocalStore {
                 bytes += u64::from(leaf.len);
             }
         }
+
         if changes.is_empty() {
             return Ok(());
         }
+
         self.index.apply_with_range_checksums(&changes, checksums)?;
         failpoint::reach("store.seal.indexed");
         for item in items {
@@ -251,6 +264,7 @@ impl LocalStore {
                 self.cache.set_verified(&location_of(staging, leaf), Trust::Stored);
             }
         }
+
         telemetry::metrics().store_bytes_written.inc_by(bytes);
         self.note_used(bytes);
         Ok(())
@@ -277,6 +291,7 @@ fn memory_blocks(staging: &Staging, leaves: &[SealedLeaf]) -> Result<Vec<Block>>
     let Body::Memory(bytes) = &staging.body else {
         return Err(StoreError::invalid(&staging.dir, "a leaf was sealed that was never written"));
     };
+
     let block = |cid: Cid, data: &[u8]| Block { cid, data: Bytes::copy_from_slice(data) };
     Ok(leaves
         .iter()

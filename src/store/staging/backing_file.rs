@@ -65,11 +65,13 @@ impl Staging {
                 || StoreError::invalid(dir, "a staged record's length does not match its data");
             return bytes.map(|_| staging).ok_or_else(refuse);
         }
+
         let (id, original_size) = match header_of(pages) {
             Some(header) => parse_header(header)
                 .ok_or_else(|| StoreError::invalid(dir, "a staged record has a bad header"))?,
             None => (only_file_of(disk.as_ref(), dir, ino)?, original_size),
         };
+
         let mut staging = Self::on(disk, dir, ino, base_size, options);
         staging.recorded = true;
         staging.original_size = original_size.max(base_size);
@@ -78,6 +80,7 @@ impl Staging {
                 return Err(StoreError::invalid(dir, "a staged bitmap does not fit the leaf size"));
             }
         }
+
         let path = dir.join(layout::staging_name(ino, id));
         staging.adopt_file(id, path, pages)?;
         staging.replay(pages)?;
@@ -113,6 +116,7 @@ impl Staging {
             }
             Err(e) => return Err(StoreError::io(&path, e)),
         };
+
         let stat = file.stat().map_err(|e| StoreError::io(&found, e))?;
         (self.record.checksums, self.record.damage) = Checksums::verify(file.as_ref(), pages);
         if found != sealed && stat.links < 2 {
@@ -177,6 +181,7 @@ impl Staging {
                 "staging file was truncated after its last sync"
             );
         }
+
         self.len = found.min(size);
         self.base_size = self.base_size.min(self.len);
         self.valid.clear_from(self.base_size.div_ceil(PAGE));
@@ -193,6 +198,7 @@ impl Staging {
             Body::Memory(bytes) => bytes.as_slice(),
             Body::Nothing => &[],
         };
+
         let spilled_bytes = bytes.len() as u64;
         let path = self.own_path();
         let file = create(self.disk.as_ref(), &path)?;
@@ -204,10 +210,12 @@ impl Staging {
             return Err(StoreError::io(&path, error));
         }
         failpoint::reach("store.staging.spilled");
+
         if matches!(self.body, Body::Memory(_)) {
             // The in-memory body included the whole base, so every page is valid.
             self.valid.set(0, self.base_size.div_ceil(PAGE));
         }
+
         self.body = Body::File { path, file };
         self.record.checksums.filled(spilled_bytes);
         Ok(())
@@ -229,6 +237,7 @@ impl Staging {
             self.named = true;
             failpoint::reach("store.staging.named");
         }
+
         self.recorded = true;
         Ok(())
     }
@@ -282,6 +291,7 @@ impl Staging {
             row.extend_from_slice(bytes);
             return vec![(Self::BYTES_LEAF, row)];
         }
+
         let header = encode_header(self.id, self.original_size);
         let mut pages = self.valid.export();
         pages.push((Self::HEADER_LEAF, header));
@@ -314,6 +324,7 @@ impl Staging {
         if self.sealed || allocated <= needed.saturating_add(self.options.leaf_size) {
             return Ok(());
         }
+
         let mut at = 0;
         for range in data.chain(std::iter::once(self.len..self.len)) {
             if at < range.start {
@@ -321,6 +332,7 @@ impl Staging {
             }
             at = range.end;
         }
+
         // Truncate to free KEEP_SIZE preallocation, because ext4 does not punch past the end.
         file.set_len(self.len).map_err(io)
     }
@@ -348,6 +360,7 @@ impl Staging {
         if self.sealed {
             return Ok(());
         }
+
         self.frozen.before_removal();
         let gone = if self.recorded {
             self.retire_file(path, file.as_ref())
@@ -393,6 +406,7 @@ impl Staging {
         let range = offset..offset + data.len() as u64;
         self.frozen.before_write(&range);
         self.record.checksums.before_change(file.as_ref(), &range);
+
         let written = file.write_at(offset, data).or_else(|error| {
             if offset + data.len() as u64 > self.len {
                 file.set_len(self.len)?;
@@ -447,5 +461,6 @@ fn copy_sparse(from: &dyn DiskFile, to: &dyn DiskFile) -> std::io::Result<()> {
             at += got as u64;
         }
     }
+
     Ok(())
 }

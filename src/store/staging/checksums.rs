@@ -60,6 +60,7 @@ impl Checksums {
         if !stale.is_empty() && !std::mem::replace(&mut self.is_overwritten, true) {
             set_tag(file, self.generation);
         }
+
         for chunk in &stale {
             self.chunks.remove(chunk);
         }
@@ -84,6 +85,7 @@ impl Checksums {
             self.generation = file.tag().unwrap_or(0) + 1;
             set_tag(file, self.generation - 1);
         }
+
         self.generation += u64::from(std::mem::take(&mut self.is_overwritten));
         let mut buffer = vec![0; CHUNK as usize];
         for chunk in std::mem::take(&mut self.changed) {
@@ -106,6 +108,7 @@ impl Checksums {
             page.extend(sum.len.to_le_bytes());
             page.extend(sum.hash.to_le_bytes());
         }
+
         if !pages.is_empty() {
             pages.insert(GENERATION_LEAF, self.generation.to_le_bytes().to_vec());
         }
@@ -143,6 +146,7 @@ impl Checksums {
                 }
             }
         }
+
         (sound, damage)
     }
 }

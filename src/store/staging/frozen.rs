@@ -36,6 +36,7 @@ impl PinPermit {
     fn acquire() -> io::Result<Self> {
         let limit = descriptor_share(2, usize::MAX);
         let earlier = PINNED_FILES.fetch_add(1, Ordering::Relaxed);
+
         // Dropping the permit undoes the count, also after a refusal.
         let permit = Self;
         if earlier >= limit {
@@ -165,6 +166,7 @@ impl FrozenFile {
             }
             page = stop;
         }
+
         Ok(())
     }
 
@@ -202,6 +204,7 @@ impl DiskFile for FrozenFile {
         self.with_live(|live| read_padded(live, offset, &mut buf[..count as usize]))?;
         let saved = self.saved.lock();
         saved.check()?;
+
         let mut at = offset;
         let end = offset + count;
         while let Some(file) = saved.file.as_ref().filter(|_| at < end) {
@@ -213,6 +216,7 @@ impl DiskFile for FrozenFile {
             }
             at = stop;
         }
+
         Ok(count as usize)
     }
 
@@ -325,11 +329,13 @@ impl Staging {
                         failure: None,
                     }),
                 });
+
                 self.frozen.0.retain(|reader| reader.strong_count() > 0);
                 self.frozen.0.push(Arc::downgrade(&frozen));
                 Body::File { path: path.clone(), file: frozen }
             }
         };
+
         let disk = Arc::clone(&self.disk);
         FrozenStaging(Self {
             id: self.id,
@@ -375,6 +381,7 @@ mod tests {
         for run in zeros {
             bytes[run.start as usize * size..run.end as usize * size].fill(0);
         }
+
         for leaf in data {
             let read = frozen.read_leaf(leaf, base).unwrap();
             bytes[leaf as usize * size..][..read.len()].copy_from_slice(&read);
@@ -415,6 +422,7 @@ mod tests {
                     }
                 }
             }
+
             staging.discard().unwrap();
             assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "seed {seed}");
             for (frozen, expected) in frozen {

@@ -279,6 +279,7 @@ impl Staging {
                 }
             }
         }
+
         Ok(count as usize)
     }
 
@@ -292,6 +293,7 @@ impl Staging {
         if data.is_empty() {
             return Ok(());
         }
+
         let end = Self::end_of(offset, data.len() as u64)?;
         self.touch(offset.min(self.len), end);
         self.materialize(end, base)?;
@@ -304,6 +306,7 @@ impl Staging {
             self.complete_edges(offset..end, base)?;
             self.write_file(offset, data)?;
         }
+
         self.mark_valid(offset..end);
         self.len = self.len.max(end);
         Ok(())
@@ -322,15 +325,18 @@ impl Staging {
         if len == self.len {
             return Ok(());
         }
+
         if len == 0 && (self.recorded || !self.frozen.is_empty()) {
             self.restart_empty()?;
         }
         self.copy_if_sealed()?;
+
         // Spill now, so that the filesystem rejects an unsupported length here instead of at
         // commit.
         if len > self.len && len > self.options.memory_limit {
             self.spill()?;
         }
+
         self.generations.touch_from(self.len.min(len) / self.options.leaf_size);
         self.mark_unsynced();
         match &mut self.body {
@@ -344,6 +350,7 @@ impl Staging {
                 file.set_len(len).map_err(|e| StoreError::io(path, e))?;
             }
         }
+
         if len < self.base_size {
             self.base_size = len;
             self.valid.clear_from(len.div_ceil(PAGE));
@@ -367,11 +374,13 @@ impl Staging {
         if end > self.len && !keep_size {
             self.resize(end)?;
         }
+
         let range = range.start..end.min(self.len);
         let nothing_below = matches!(self.body, Body::Nothing) && range.start >= self.base_size;
         if range.is_empty() || nothing_below {
             return Ok(());
         }
+
         self.touch(range.start, range.end);
         self.materialize(self.len, base)?;
         if let Body::Memory(bytes) = &mut self.body {
@@ -386,6 +395,7 @@ impl Staging {
                     .map_err(|e| StoreError::io(path, e))?;
             }
         }
+
         self.mark_valid(range);
         Ok(())
     }
@@ -405,6 +415,7 @@ impl Staging {
         if range.is_empty() {
             return Ok(());
         }
+
         self.copy_if_sealed()?;
         self.spill()?;
         self.mark_unsynced();
@@ -442,6 +453,7 @@ impl Staging {
             }
             at = stop;
         }
+
         Ok((hole && offset < self.len).then_some(self.len))
     }
 
@@ -478,6 +490,7 @@ impl Staging {
     pub fn dirty_runs(&self) -> Vec<Range<u64>> {
         let size = self.options.leaf_size;
         let count = self.len.div_ceil(size);
+
         // Resizing affected everything from this offset. Below it, only written leaves differ.
         let changed_from = if self.base_size < self.original_size {
             self.base_size
@@ -486,12 +499,14 @@ impl Staging {
         } else {
             self.len
         };
+
         // A leaf that ends exactly at the truncation point is unchanged.
         let tail = if self.len == changed_from && changed_from == self.original_size {
             count
         } else {
             (changed_from / size).min(count)
         };
+
         let mut runs = self.valid.leaf_runs(tail);
         match runs.last_mut() {
             Some(last) if last.end == tail => last.end = count,
@@ -522,12 +537,14 @@ impl Staging {
                     Some(last) if last.end == leaf => last.end = full,
                     _ => found.zeros.push(leaf..full),
                 }
+
                 if full < run.end {
                     found.data.push(full);
                 }
                 leaf = full + 1;
             }
         }
+
         Ok(found)
     }
 
@@ -544,6 +561,7 @@ impl Staging {
             }
             at = stop;
         }
+
         Ok(None)
     }
 
@@ -561,6 +579,7 @@ impl Staging {
                 self.materialize(self.len, base)?;
                 continue;
             }
+
             if !own {
                 self.copy_if_sealed()?;
                 let bytes =
@@ -570,6 +589,7 @@ impl Staging {
             }
             at = stop;
         }
+
         Ok(())
     }
 
@@ -659,6 +679,7 @@ impl Staging {
         if start >= end || self.valid.is_set(page) {
             return Ok(());
         }
+
         let before = start..written.start.clamp(start, end);
         let after = written.end.clamp(start, end)..end;
         for part in [before, after] {

@@ -36,11 +36,13 @@ impl PageMap {
         if start >= end {
             return;
         }
+
         let first = start.div_ceil(self.per_leaf);
         let last = end / self.per_leaf;
         if first >= last {
             return self.set_bits(start, end);
         }
+
         self.set_bits(start, first * self.per_leaf);
         self.set_whole(first, last);
         self.set_bits(last * self.per_leaf, end);
@@ -53,6 +55,7 @@ impl PageMap {
             if self.run_of(leaf).is_some() {
                 continue;
             }
+
             let bits = self.leaves.entry(leaf).or_insert_with(|| vec![0; bytes]);
             let at = page % self.per_leaf;
             let byte = &mut bits[(at / 8) as usize];
@@ -68,6 +71,7 @@ impl PageMap {
             let bits = self.leaves.remove(&leaf).unwrap_or_default();
             self.pages -= ones(&bits);
         }
+
         // Merge overlapping and adjacent runs.
         while let Some((&start, &end)) = self.whole.range(..=last).next_back() {
             if end < first {
@@ -96,6 +100,7 @@ impl PageMap {
             self.set_bits(leaf * self.per_leaf, start);
         }
         drop(self.whole.split_off(&leaf));
+
         let mut rest = self.leaves.split_off(&leaf);
         if let Some(mut bits) = rest.remove(&leaf) {
             for at in start % self.per_leaf..self.per_leaf {
@@ -146,6 +151,7 @@ impl PageMap {
                 break;
             }
         }
+
         (first, at.min(end))
     }
 
@@ -203,6 +209,7 @@ impl PageMap {
             }
             return true;
         }
+
         let Some((&RUN, end)) = bits.split_first() else { return false };
         let end = end.try_into().map_or(0, u64::from_le_bytes);
         let fits = bits.len() == RUN_BYTES && end > leaf;
@@ -273,6 +280,7 @@ mod tests {
         assert_eq!(map.run(6, 5000), (false, 1000));
         assert_eq!(map.run(1001, 5000), (false, 5000));
         assert_eq!((map.pages, map.missing_bytes()), (5, 7 * PAGE));
+
         map.set(2, 4);
         assert_eq!(map.pages, 5);
         map.clear_from(3);
@@ -292,6 +300,7 @@ mod tests {
             random ^= random << 17;
             random % below
         };
+
         for _ in 0..400 {
             let mut map = PageMap::new(4 * PAGE);
             let mut pages = [false; 80];
@@ -305,6 +314,7 @@ mod tests {
                     map.set(start, end);
                     pages[start as usize..end as usize].fill(true);
                 }
+
                 let mut copy = PageMap::new(4 * PAGE);
                 assert!(map.export().iter().all(|(leaf, bits)| copy.import(*leaf, bits)));
                 for map in [&map, &copy] {
@@ -314,6 +324,7 @@ mod tests {
                         assert_eq!(map.run(page as u64, 80), (set, stop as u64), "{page} {map:?}");
                     }
                 }
+
                 let runs = map.leaf_runs(u64::MAX);
                 for leaf in 0..20u64 {
                     let any = pages[leaf as usize * 4..][..4].contains(&true);
@@ -345,6 +356,7 @@ mod tests {
         assert_eq!(g.of(3), three);
         g.touch_from(2);
         assert!(g.of(3) > three && g.of(2) > 0 && g.of(1) == 0);
+
         let three = g.of(3);
         g.touch(3, 3);
         assert!(g.of(3) > three);

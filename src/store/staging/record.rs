@@ -118,6 +118,7 @@ impl Staging {
                 self.record.checksums.update(file.as_ref());
                 new.append(&mut self.record.checksums.pages());
             }
+
             let old = &self.record.pages;
             let other = new.iter().filter(|(leaf, page)| old.get(leaf) != Some(page));
             let mut pages: Vec<_> = other.map(|(leaf, page)| (*leaf, page.clone())).collect();
@@ -131,6 +132,7 @@ impl Staging {
             new.entry(Self::BYTES_LEAF).and_modify(|bytes| *bytes = Vec::new());
             self.record.pages = new;
         }
+
         let tail = Tail { leaf: next, offset: self.len, bytes: Vec::new() };
         self.record.tail = (!self.is_in_memory()).then_some(tail);
         Ok(())
@@ -149,6 +151,7 @@ impl Staging {
                 file.write_at(offset, bytes).map_err(io)?;
             }
         }
+
         Ok(())
     }
 }

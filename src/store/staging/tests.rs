@@ -153,6 +153,7 @@ fn record_finds_data_after_sealing() {
     let sizes = (40_000, 40_000, 40_000);
     let pages = staging.pages();
     staging.complete_leaf(1, &base).unwrap();
+
     let mut leaf = Vec::new();
     staging.read_leaf(1, &mut leaf).unwrap();
     let cid = crate::types::cid::of_raw(&leaf);
@@ -179,6 +180,7 @@ fn truncated_leaf_stays_dirty_after_crash() {
     let mut staging = Staging::over(dir.path(), Ino(7), 30_000, options);
     staging.set_len(10_000, &base).unwrap();
     assert_eq!(staging.dirty_runs().as_slice(), std::slice::from_ref(&(1..2)));
+
     staging.sync().unwrap();
     let sizes = (staging.len(), staging.base_size(), staging.original_size());
     let again = Staging::adopt(dir.path(), Ino(7), sizes, &staging.pages(), options).unwrap();

@@ -13,6 +13,7 @@ pub(crate) fn parse_listen_address(text: &str) -> Result<SocketAddr> {
         Some(port) => format!("127.0.0.1:{port}"),
         None => address.to_owned(),
     };
+
     address.parse().map_err(|_| {
         usage(format!(
             "`{}` is not a listen address: use ADDRESS:PORT with an IP address or localhost, such \

@@ -15,11 +15,13 @@ fn split(text: &str) -> Option<(WideCid, String)> {
         let (id, path) = text.split_once('/').unwrap_or((text, ""));
         Some((bare(id)?, path.trim_matches('/').to_owned()))
     };
+
     let subdomain = || {
         let url = Url::parse(text).or_else(|_| Url::parse(&format!("https://{text}"))).ok()?;
         let (id, _) = url.host_str()?.split_once(".ipfs.")?;
         Some((bare(id)?, url.path().trim_matches('/').to_owned()))
     };
+
     let after_prefix = ["ipfs://ipfs/", "ipfs://", "IPFS://", "ipfs:", "ipfs/"]
         .iter()
         .find_map(|prefix| text.strip_prefix(prefix))
@@ -73,6 +75,7 @@ mod tests {
             "dweb:/ipfs/@",
             "https://gateway.example/ipfs/@/?filename=a#b",
         ];
+
         let mut all: Vec<String> =
             bare.iter().flat_map(|id| forms.map(|form| form.replace('@', id))).collect();
         all.extend([format!("https://{v1}.ipfs.gateway.example/"), format!("{v1}.ipfs.localhost")]);

@@ -19,6 +19,7 @@ pub(crate) fn parse_seconds(text: &str) -> Result<Duration> {
     if text.contains(char::is_alphabetic) || text.trim().is_empty() {
         return parse_duration(text);
     }
+
     parse_count(text).map(Duration::from_secs).or_else(|error| {
         // `1.5` has one reading, but `1.500` has two.
         let is_plain = text.trim().split_once('.').is_some_and(|(_, places)| places.len() < 3);
@@ -37,6 +38,7 @@ pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
     if text == "0" {
         return Ok(Duration::ZERO);
     }
+
     let terms = terms(text)?;
     let joined = |unit_of: fn(&str) -> String| -> String {
         terms.iter().flat_map(|(number, unit)| [number.clone(), unit_of(unit)]).collect()
@@ -44,6 +46,7 @@ pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
     if let Ok(duration) = humantime::parse_duration(&joined(str::to_owned)) {
         return Ok(duration);
     }
+
     // In `1H30M`, the neighbouring unit shows that `M` is minutes. In `1Y2M`, nothing does.
     let has_clock_unit = terms.iter().any(|(_, unit)| unit.starts_with(['h', 'H', 's', 'S']));
     match humantime::parse_duration(&joined(str::to_lowercase)) {
@@ -68,14 +71,17 @@ fn terms(text: &str) -> Result<Vec<(String, &str)>, &'static str> {
         if number.contains(',') {
             return Err(AMBIGUOUS_COMMA);
         }
+
         // `humantime` would read `1 5h` as 15 hours.
         if number.is_empty() || unit.is_empty() || number.contains(char::is_whitespace) {
             return Err(SYNTAX);
         }
+
         terms.push((format!("0{number}"), unit));
         rest = tail.trim_start_matches(|c: char| c == ',' || c.is_whitespace());
         rest = rest.strip_prefix("and ").unwrap_or(rest);
     }
+
     Ok(terms)
 }
 

@@ -17,6 +17,7 @@ pub(crate) fn decode_text(bytes: &[u8]) -> Result<String> {
     if text.contains('\0') {
         return Err(usage("it contains NUL bytes; save the file as UTF-8 text"));
     }
+
     // Concatenated files have a byte order mark at the start of a later line.
     let text = text.replace("\r\n", "\n").replace('\r', "\n").replace("\n\u{feff}", "\n");
     Ok(text.trim_start_matches('\u{feff}').to_owned())

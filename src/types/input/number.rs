@@ -26,6 +26,7 @@ impl Decimal {
         if text.starts_with(['-', '\u{2212}']) {
             return Err("it cannot be negative");
         }
+
         let text = text.strip_prefix('+').unwrap_or(text);
         let (whole, decimals) = text.split_once('.').unwrap_or((text, ""));
         let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
@@ -37,6 +38,7 @@ impl Decimal {
         if !is_digits(decimals) {
             return Err(if decimals.contains(',') { AMBIGUOUS_COMMA } else { NOT_A_NUMBER });
         }
+
         if let [first, rest @ ..] = groups.as_slice()
             && !rest.is_empty()
         {
@@ -51,12 +53,14 @@ impl Decimal {
                 return Err(NOT_A_NUMBER);
             }
         }
+
         if !fractional && decimals.len() == 3 {
             return Err(AMBIGUOUS_POINT);
         }
         if !fractional && decimals.bytes().any(|digit| digit != b'0') {
             return Err("expected a whole number");
         }
+
         let whole = format!("0{}", groups.concat()).parse().map_err(|_| TOO_LARGE)?;
         let (numerator, denominator) = decimals
             .bytes()
@@ -96,6 +100,7 @@ pub(crate) fn parse_amount(text: &str) -> Result<u64> {
         let is_exact = (number.numerator * 1_000_000).is_multiple_of(number.denominator);
         if is_exact { number.times(1_000_000) } else { Err("it has more than six decimal places") }
     });
+
     parsed
         .map_err(|cause| match cause {
             NOT_A_NUMBER => format!("`{text}` is not an amount such as 12.50, without a currency"),

@@ -15,6 +15,7 @@ pub(super) fn parse_path_from(text: &str, home: Option<&Path>) -> Result<PathBuf
     if text.is_empty() {
         return Err(usage("the path is empty"));
     }
+
     let Some(rest) = text.strip_prefix('~') else { return Ok(text.into()) };
     if !rest.is_empty() && !rest.starts_with('/') {
         return Err(usage(format!(
@@ -22,6 +23,7 @@ pub(super) fn parse_path_from(text: &str, home: Option<&Path>) -> Result<PathBuf
              starts with ~"
         )));
     }
+
     let home = home.filter(|home| home.is_absolute()).ok_or_else(|| {
         usage(format!("`{text}`: the home directory is unknown; write the full path"))
     })?;

@@ -15,10 +15,12 @@ fn unit_bytes(unit: &str) -> Option<u64> {
         ("t", "tera", "tebi"),
         ("p", "peta", "pebi"),
     ];
+
     let word = unit.strip_suffix("bytes").or_else(|| unit.strip_suffix("byte"));
     if matches!(unit, "" | "b") || word == Some("") {
         return Some(1);
     }
+
     (1..).zip(PREFIXES).find_map(|(power, (letter, decimal, binary))| {
         let rest = unit.strip_prefix(letter);
         if matches!(rest, Some("" | "i" | "ib")) || word == Some(binary) {
@@ -52,6 +54,7 @@ pub(crate) fn parse_rate(text: &str) -> Result<u64> {
     } else {
         size_in_bytes(size)
     };
+
     bytes
         .map_err(|cause| {
             let cause =

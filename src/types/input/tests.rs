@@ -40,6 +40,7 @@ fn sizes_are_read_as_typed() {
     ] {
         assert_eq!(text.parse(), Ok(ByteSize(bytes)), "{text}");
     }
+
     for (text, cause) in [
         ("1,5GB", "comma is ambiguous"),
         ("1,500GB", "comma is ambiguous"),
@@ -86,6 +87,7 @@ fn durations_are_read_as_typed() {
     ] {
         assert_eq!(parse_duration(text), Ok(Duration::from_secs(seconds)), "{text}");
     }
+
     for (text, cause) in [
         ("1,5h", "comma is ambiguous"),
         ("1D2M", "min or months"),
@@ -98,10 +100,12 @@ fn durations_are_read_as_typed() {
         let error = parse_duration(text).unwrap_err();
         assert!(error.to_string().contains(cause), "{error}");
     }
+
     for (text, millis) in [("900", 900_000), ("86,400", 86_400_000), ("1.5", 1500), ("1m", 60_000)]
     {
         assert_eq!(parse_seconds(text), Ok(Duration::from_millis(millis)), "{text}");
     }
+
     for text in ["1,5", "1.500", "-1", ""] {
         assert!(parse_seconds(text).is_err(), "{text}");
     }
@@ -129,6 +133,7 @@ fn times_are_read_as_typed() {
         assert_eq!(parse_time(text, NOW).map(|time| NOW.seconds - time.seconds), Ok(age), "{text}");
     }
     assert!(parse_time("9999-12-31T23:59:59Z", NOW).is_ok());
+
     for (text, cause) in [
         ("01/02/2026", "day and month"),
         ("1,5h", "comma"),
@@ -172,9 +177,11 @@ fn words_and_amounts_are_read_as_typed() {
     assert_eq!(["TRUE", " yes", "Off"].map(parse_bool), [Ok(true), Ok(true), Ok(false)]);
     assert!(parse_bool("maybe").is_err());
     assert_eq!(parse_amount("12.50"), Ok(12_500_000));
+
     for text in ["12,50", "$12", "0.1234567"] {
         assert!(parse_amount(text).is_err(), "{text}");
     }
+
     let keys = ["rate", "grace_s", "collect_grace_s", "threads"];
     for (word, meant) in [("grace", "grace_s"), ("grace_secs", "grace_s"), ("Thraeds", "threads")] {
         assert_eq!(closest(word, keys), Some(meant), "{word}");

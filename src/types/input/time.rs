@@ -23,11 +23,13 @@ pub(crate) fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp> {
         "yesterday" => return Ok(Timestamp { seconds: midnight - DAY_SECONDS, nanoseconds: 0 }),
         _ => {}
     }
+
     let age = duration(lower.strip_suffix(" ago").map_or(text, |age| &text[..age.len()]).trim());
     if let Ok(age) = age {
         let time = now.to_system().checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH);
         return Ok(Timestamp::from_system(time));
     }
+
     if let Some(since_epoch) = absolute(text) {
         let nanos = since_epoch.subsec_nanos();
         return Ok(Timestamp {
@@ -35,6 +37,7 @@ pub(crate) fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp> {
             nanoseconds: nanos.rem_euclid(1_000_000_000).unsigned_abs(),
         });
     }
+
     let date: Vec<&str> = text.split(' ').next().unwrap_or(text).split(['/', '.', '-']).collect();
     let cause = match (date.as_slice(), age) {
         ([first, _, _], _) if first.len() <= 2 => {
@@ -57,15 +60,18 @@ fn absolute(text: &str) -> Option<SignedDuration> {
             return Some(time.duration_since(EPOCH));
         }
     }
+
     if text.contains('[') {
         return text.parse::<jiff::Zoned>().ok().map(|time| time.timestamp().as_duration());
     }
+
     let text = text.to_ascii_uppercase().replace('/', "-");
     let mut words: Vec<&str> = text.split_whitespace().collect();
     // The zone is then UTC, which is also the default.
     if matches!(words.last(), Some(&("UTC" | "GMT"))) {
         words.pop();
     }
+
     let text = match words.as_slice() {
         [whole] => (*whole).to_owned(),
         [time, offset] if offset.starts_with(['+', '-', 'Z']) => format!("{time}{offset}"),
@@ -78,6 +84,7 @@ fn absolute(text: &str) -> Option<SignedDuration> {
     if let Ok(time) = text.parse::<jiff::Timestamp>() {
         return Some(time.as_duration());
     }
+
     // A civil time ignores an offset, so it is only used for text without one.
     let clock = text.split_once('T').map_or("", |(_, clock)| clock);
     let civil = text.strip_suffix('Z').unwrap_or(&text).parse::<DateTime>().ok();

@@ -60,12 +60,14 @@ fn rate(text: &str, needs_unit: bool) -> Result<Option<u64>> {
     if text.is_empty() {
         return Err(usage("a rate is missing; write `off` for no limit, as in 1MiB:off"));
     }
+
     // rclone reads a bare number as KiB per second, and Cairn as bytes.
     if needs_unit && !text.contains(char::is_alphabetic) {
         return Err(usage(format!(
             "`{text}` needs a unit; write a rate, UP:DOWN or a timetable {EXAMPLE}"
         )));
     }
+
     match parse_rate(text)? {
         0 => Err(usage("a rate of 0 would block all requests; `off` removes the limit")),
         rate => Ok(Some(rate)),
@@ -87,6 +89,7 @@ fn start(text: &str) -> Option<(Option<u32>, u32)> {
         }
         None => (None, text),
     };
+
     let (hour, minute) = time.split_once(':')?;
     let hour = hour.parse::<u32>().ok().filter(|hour| *hour < 24)?;
     let minute = minute.parse::<u32>().ok().filter(|minute| *minute < 60)?;
@@ -105,6 +108,7 @@ impl FromStr for Timetable {
         if !text.contains(',') || !hour.bytes().all(|byte| byte.is_ascii_digit()) {
             return Ok(bandwidth(text).map(constant)?);
         }
+
         let mut changes = Vec::new();
         let mut starts = HashSet::new();
         for entry in text.split_whitespace() {
@@ -118,6 +122,7 @@ impl FromStr for Timetable {
             let days = day.map_or(0..=6, |day| day..=day);
             changes.extend(days.map(|one| (one * MINUTES_PER_DAY + minute, day.is_some(), limits)));
         }
+
         // At the same time, an entry that names the day wins.
         changes.sort_by_key(|(start, names_day, _)| (*start, *names_day));
         Ok(Self {

@@ -20,6 +20,7 @@ const fn root_fractions<const N: usize>(degree: u32) -> [u32; N] {
         while !candidate.is_multiple_of(divisor) {
             divisor += 1;
         }
+
         if divisor == candidate {
             let mut root: u128 = 0;
             let mut bit = 1 << 36;
@@ -34,6 +35,7 @@ const fn root_fractions<const N: usize>(degree: u32) -> [u32; N] {
         }
         candidate += 1;
     }
+
     fractions
 }
 
@@ -408,6 +410,7 @@ mod avx2 {
                 words[8 * half + n + 4] = _mm256_permute2x128_si256::<0x31>(first[n], second[n]);
             }
         }
+
         words
     }
 
@@ -479,6 +482,7 @@ mod avx512 {
     fn load(lanes: &[&[super::Chunk]; LANES], index: usize) -> [__m512i; 16] {
         const EVEN: i32 = 0x88;
         const ODD: i32 = 0xdd;
+
         let swap: __m512i = transmute!([super::BYTE_SWAP; 4]);
         let row = |lane: usize| _mm512_shuffle_epi8(transmute!(lanes[lane][index]), swap);
         let first = transpose_words!([row(0), row(1), row(2), row(3)]);
@@ -496,6 +500,7 @@ mod avx512 {
             words[n + 4] = shuffle_parts::<EVEN>(low, high);
             words[n + 12] = shuffle_parts::<ODD>(low, high);
         }
+
         words
     }
 
@@ -576,6 +581,7 @@ mod avx512_narrow {
             let transposed = transpose_words!([row(0), row(1), row(2), row(3)]);
             words[4 * quarter..][..4].copy_from_slice(&transposed);
         }
+
         words
     }
 

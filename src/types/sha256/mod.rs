@@ -81,6 +81,7 @@ impl Strategy {
         if matches!(name, "" | "auto") {
             return Ok(Self::detect());
         }
+
         let Some(kernel) = Kernel::named(name) else {
             let names = kernels::NAMES.into_iter().filter(|name| Kernel::named(name).is_some());
             let names = names.collect::<Vec<_>>().join(", ");
@@ -146,6 +147,7 @@ pub(crate) fn of_zeros(len: usize) -> [u8; 32] {
     static STEP: [u8; 2048] = [0; 2048];
     /// The state after each number of steps.
     static STATES: Mutex<Vec<Context>> = Mutex::new(Vec::new());
+
     let steps = (len / STEP.len()).min(MAX_STEPS);
     let mut states = STATES.lock();
     while states.len() <= steps {
@@ -153,11 +155,13 @@ pub(crate) fn of_zeros(len: usize) -> [u8; 32] {
         next.iter_mut().for_each(|state| state.update(&STEP));
         states.push(next.unwrap_or_else(|| Context::new(&SHA256)));
     }
+
     let mut state = states[steps].clone();
     drop(states);
     for done in (steps * STEP.len()..len).step_by(STEP.len()) {
         state.update(&STEP[..STEP.len().min(len - done)]);
     }
+
     let mut digest = [0; 32];
     digest.copy_from_slice(state.finish().as_ref());
     digest

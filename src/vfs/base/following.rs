@@ -163,6 +163,7 @@ impl FollowedTree {
                 node.state.write().apply_stored_record(record);
             }
         }
+
         Ok(changed)
     }
 }
@@ -199,6 +200,7 @@ impl TreeReader for FollowedTree {
         let committed = commit();
         self.inode_cache.invalidate_all();
         self.directory_cids.invalidate_all();
+
         let mut files = committed?;
         let changed = self.reload_open_files(&mut files)?;
         self.note_deletions(following)?;

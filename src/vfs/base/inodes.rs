@@ -71,6 +71,7 @@ impl Inodes {
         if let Some(node) = self.nodes.get(ino) {
             return Ok(node);
         }
+
         loop {
             let seen = self.inode_cache.version(ino);
             let record = self.record(ino)?;
@@ -90,6 +91,7 @@ impl Inodes {
         if let Some(record) = self.inode_cache.get(ino) {
             return Ok(record);
         }
+
         let seen = self.inode_cache.version(ino);
         let record = self.following.stored_record(ino)?;
         self.inode_cache.insert(ino, record.clone(), seen);
@@ -111,6 +113,7 @@ impl Inodes {
                 }
             }
         }
+
         Ok(())
     }
 

@@ -187,6 +187,7 @@ impl Policies {
                 rules.push((at, inode.policy));
             }
         }
+
         rules.reverse();
         Ok(rules)
     }
@@ -199,6 +200,7 @@ impl Policies {
             },
             None => Vec::new(),
         };
+
         let mut rules: Vec<String> = above.into_iter().map(|(_, rule)| rule).collect();
         if !text.is_empty() {
             rules.push(text.to_owned());
@@ -239,6 +241,7 @@ impl Policies {
         if self.options.mount_rule.is_empty() && !self.has_rules() {
             return Ok(Vec::new());
         }
+
         let above = |directory| Self::rules_in(view, directory);
         match self.numbers_by(ino, record, above) {
             // Only the current tree knows all directories of a file with several names.
@@ -276,6 +279,7 @@ impl Policies {
         if changed.iter().all(|part| with_own.parts().contains(part)) {
             return Ok(None);
         }
+
         // The limits are only valid together.
         let is_limit = |key: &str| matches!(key, "min" | "target" | "max");
         let has_limit = changed.iter().any(|(key, _)| is_limit(key));
@@ -285,6 +289,7 @@ impl Policies {
         });
         let rule =
             needed.map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",");
+
         // Registering a number turns on rule lookups for all inodes.
         self.replicator.policy_number(&expression("", &self.rules(Some(directory), &rule)?))?;
         Ok(Some(rule))
@@ -301,12 +306,14 @@ impl Policies {
             links if links <= 1 || record.kind == FileKind::Directory => vec![record.parent],
             _ => self.tree.parents(ino)?,
         };
+
         let mut numbers: Option<Vec<u32>> = None;
         for parent in parents {
             let mut rules = above(parent)?;
             if !record.policy.is_empty() {
                 rules.push(record.policy.clone());
             }
+
             let number = self.number_of(&self.options.mount_rule, &rules)?;
             let one = if number == 0 { Vec::new() } else { vec![number] };
             match &mut numbers {
@@ -314,6 +321,7 @@ impl Policies {
                 None => numbers = Some(one),
             }
         }
+
         Ok(numbers.unwrap_or_default())
     }
 
@@ -341,6 +349,7 @@ impl Policies {
                 self.policy_rows.request_walk(*ino)?;
             }
         }
+
         self.policy_changed();
         self.policy_walker.wake();
         Ok(())
@@ -368,6 +377,7 @@ impl Policies {
         self.check_rule(ino, rule)?;
         let rule = &canonical_rule(rule);
         self.locks.refuse_busy(ino)?;
+
         let inode = self.inodes.record(ino)?;
         let rules = self.rules((ino != Ino::ROOT).then_some(inode.parent), rule)?;
         // Registering a number turns on rule lookups for all inodes.
@@ -385,6 +395,7 @@ impl Policies {
         if ruled {
             self.walk_due()?;
         }
+
         self.policy_walker.stop();
         let _exclusive = self.policy_walker.lock_walks();
         self.replicator.plan_recovered()?;
@@ -405,6 +416,7 @@ impl Policies {
                 self.walk(ino, &mut |_| {})?;
             }
         }
+
         self.find_undefined_policies()
     }
 
@@ -422,6 +434,7 @@ impl Policies {
                 }
             })?;
         }
+
         for name in &used {
             tracing::warn!(name, "files use an undefined policy; their inherited policy applies");
         }
@@ -448,6 +461,7 @@ impl Policies {
             Err(MetadataError::NotFound) => {}
             Err(error) => return Err(error.into()),
         }
+
         walk.write()?;
         if let Some(token) = token {
             self.policy_rows.walk_done(top, token)?;
@@ -470,20 +484,24 @@ impl Policies {
                     other => other?,
                 };
                 after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
+
                 for (_, dentry) in &page.entries {
                     let inode = match self.tree.inode(dentry.ino) {
                         Err(MetadataError::NotFound) => continue,
                         other => other?,
                     };
+
                     let mut below = Arc::clone(&rules);
                     if !inode.policy.is_empty() {
                         Arc::make_mut(&mut below).push(inode.policy.clone());
                     }
+
                     self.walk_file(walk, dentry.ino, &inode, Some(&below))?;
                     if inode.kind == FileKind::Directory {
                         stack.push((dentry.ino, below));
                     }
                 }
+
                 progress(walk.contents);
                 if self.policy_walker.is_stopped() {
                     return Err(Errno::SHUTDOWN.into());
@@ -493,6 +511,7 @@ impl Policies {
                 }
             }
         }
+
         Ok(())
     }
 

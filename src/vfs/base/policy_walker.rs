@@ -87,15 +87,18 @@ impl PolicyWalker {
                             None => shared.changed.wait(&mut wake),
                         }
                     }
+
                     if wake.stopped {
                         return;
                     }
                     wake.requested = false;
                 }
+
                 let Some(walked) = walk() else { return };
                 if shared.wake.lock().stopped {
                     return;
                 }
+
                 pause = walked.err().map(|error| {
                     tracing::warn!(%error, "cannot apply policy changes to existing files; retrying");
                     RETRY_DELAY

@@ -78,11 +78,13 @@ impl ReadTimes {
         {
             return false;
         }
+
         let now = self.clock.now();
         let pending = self.pending_atimes.get(ino).filter(|access| access.stored == record.atime);
         if !needs_update(pending.map_or(record.atime, |access| access.now), record, now) {
             return false;
         }
+
         let pending = self.pending_atimes.put(ino, PendingAtime { stored: record.atime, now });
         if pending >= MAX_PENDING_ATIMES
             && let Err(error) = self.write_access_times(1)
@@ -109,6 +111,7 @@ impl ReadTimes {
             if page.is_empty() {
                 return Ok(());
             }
+
             let rows: Vec<_> = page.iter().map(|(ino, a)| (*ino, a.stored, a.now)).collect();
             self.inode_editor.set_access_times(&rows)?;
             let mut done = Vec::with_capacity(page.len());
@@ -121,11 +124,13 @@ impl ReadTimes {
                 }
                 done.push((ino, access));
             }
+
             if done.is_empty() {
                 return Ok(());
             }
             self.pending_atimes.remove_written(&done);
         }
+
         Ok(())
     }
 
@@ -165,6 +170,7 @@ impl ReadTimes {
             self.catalog.set_contents_read(&page, READ_RESOLUTION_S)?;
             self.pending_reads.remove_written(&page);
         }
+
         Ok(())
     }
 

@@ -86,6 +86,7 @@ impl DirectoryCidCache {
         if !self.note_change() {
             return Ok(());
         }
+
         let mut at = directory;
         loop {
             self.links.remove(&at);

@@ -74,6 +74,7 @@ mod tests {
         assert_eq!(negative_dentries.miss(Ino::ROOT, b"a", now), None);
         assert_eq!(negative_dentries.left(Ino::ROOT, b"a", now), Duration::ZERO);
         assert_eq!(negative_dentries.miss(Ino::ROOT, b"a", now), Some(LEASE));
+
         // Other names collide with its slot.
         for other in 0..20 * SLOTS {
             assert_eq!(negative_dentries.miss(Ino::ROOT, &other.to_le_bytes(), now), None);

@@ -72,6 +72,7 @@ impl References {
         if counts[index] > 0 {
             return false;
         }
+
         if counts.iter().all(|count| *count == 0) {
             shard.counts.remove(&group);
             let wanted = (shard.counts.len() * 2).max(MIN_CAPACITY);
@@ -117,6 +118,7 @@ mod tests {
         let ino = Ino(16);
         let neighbour = Ino(17);
         assert!(!table.retain_orphan(ino));
+
         for referenced in [ino, ino, ino, neighbour] {
             table.add(referenced);
         }

@@ -61,6 +61,7 @@ impl Captures {
         if self.count.load(Ordering::SeqCst) == 0 {
             return;
         }
+
         for files in self.active.read().iter() {
             let mut files = files.lock();
             if ino.0 < files.first_new

@@ -52,10 +52,12 @@ impl FollowerCuts {
             let view = self.views.now()?;
             let patched = self.following.patched_files();
             drop(stable);
+
             let mut files = Vec::new();
             for (ino, file) in patched {
                 files.extend(record_below(&view, ino, top)?.map(|row| (ino, row, file)));
             }
+
             let Some((ino, ..)) = files.iter().find(|(.., file)| file.missing_since.is_some())
             else {
                 break (view, files);
@@ -69,6 +71,7 @@ impl FollowerCuts {
             }
             self.locks.await_commit(updated)?;
         };
+
         let time = self.clock.now();
         let mut sealed = Vec::new();
         for (ino, row, file) in files {
@@ -81,12 +84,14 @@ impl FollowerCuts {
                 sealed.push(commit);
             }
         }
+
         Ok(Cut { view: view.with_contents(&sealed)?, time, sealed, hold })
     }
 
     fn seal(&self, ino: Ino, row: &InodeRecord, file: &PatchedFile) -> Result<ContentCommit> {
         let leaf_size = u64::from(self.options.profile.chunk_size);
         let size = file.chain.size;
+
         // The leaves of another profile cannot be reused.
         let base = file.base().map_or(Ok(None), |root| self.catalog.content(&root))?;
         let base = base.filter(|base| base.profile.is_empty());
@@ -98,6 +103,7 @@ impl FollowerCuts {
             self.reader.read_patched_file(file, offset, &mut bytes)?;
             changes.leaves.insert(index, self.builder.store_leaf(bytes)?);
         }
+
         let record = InodeRecord {
             content: file.base().filter(|_| base.is_some()),
             profile: String::new(),
@@ -112,6 +118,7 @@ impl FollowerCuts {
             size,
             changes: &changes,
         };
+
         // The content is never recorded, so it needs no policy.
         self.builder.store_nodes(&rebuild, Vec::new())
     }

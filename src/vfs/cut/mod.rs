@@ -54,6 +54,7 @@ impl Cut<'_> {
                 inode = self.view.inode(inode.parent)?;
             }
         }
+
         Ok(Some(directories))
     }
 }

@@ -184,6 +184,7 @@ impl PointMaker {
                 offset = offset.saturating_add(link.size);
             }
         }
+
         true
     }
 
@@ -253,6 +254,7 @@ impl PointMaker {
             Ok(point)
         });
         drop(hold);
+
         let Ok(point) = finished else {
             self.points.abandon()?;
             return finished;
@@ -300,6 +302,7 @@ impl PointMaker {
                 Err(error) => return Err(error),
             });
         }
+
         tips.extend(deltas.into_tips());
         Ok(sealed)
     }

@@ -105,10 +105,12 @@ impl Cuts {
             [only] => vec![store(only)],
             parts => crate::runtime::in_parallel(parts, store),
         };
+
         let mut changes = Changed { leaves: BTreeMap::new(), zeros };
         for part in stored {
             changes.leaves.extend(part?);
         }
+
         let FrozenData { record, staging, .. } = data;
         let id = staging.id();
         let original_size = staging.original_size();
@@ -138,6 +140,7 @@ impl Cuts {
                 }
             }
         }
+
         let rebuild = Rebuild { ino, record: &record, original_size, size, changes: &changes };
         let commit = self.builder.store_nodes(&rebuild, numbers)?;
         let edit = SealedEdit { base: record, base_size: original_size, changes };
@@ -175,6 +178,7 @@ impl Cuts {
         if let Some(follower) = self.follower.as_ref().filter(|_| !top.is_in_restore_points()) {
             return follower.cut(top);
         }
+
         self.stranded.refuse_held(None)?;
         let hold = self.store.hold();
         let capture = Capture::new(&self.captures);
@@ -183,6 +187,7 @@ impl Cuts {
             capture.begin(self.db.numbers_from());
             time = self.clock.now();
         })?;
+
         let mut sealed = Vec::new();
         for (ino, file) in self.end_capture(capture) {
             if let Some(record) = record_below(&view, ino, top)? {
@@ -193,6 +198,7 @@ impl Cuts {
                 sealed.push(file.commit);
             }
         }
+
         if top.is_in_restore_points() {
             sealed.extend(self.deltas.rebuild_below(&view, top, &|| false)?);
         }

@@ -139,6 +139,7 @@ impl Client {
             } else {
                 Err(Fault::NotRun)
             };
+
             match outcome {
                 Ok(value) => return Ok(value),
                 Err(Fault::Failed(errno)) => {
@@ -311,6 +312,7 @@ impl Client {
             if matches!(outcome, Ok(_) | Err(Fault::Unknown)) {
                 self.files.note_change(file, thread);
             }
+
             if !link.resumes() {
                 log.abandon_pending();
                 return outcome.inspect(|_| log.note_unlogged(serial));
@@ -442,6 +444,7 @@ impl Client {
         if let Some(data) = self.windows.get(at, len, generation) {
             return Ok(data);
         }
+
         let may_cache = !file.options.write && matches!(**self.link.read(), Link::Remote(_));
         let asked = Instant::now();
         let ask = |accepts_cid| {
@@ -454,6 +457,7 @@ impl Client {
                 0,
             )
         };
+
         let data = |answer| {
             let data = Ok(answer).and_then(extract!(Answer::Data(data) => data.0))?;
             let wanted = data.slice(..len.min(data.len()));
@@ -463,6 +467,7 @@ impl Client {
             }
             Ok(wanted)
         };
+
         let mut content = file.sealed.current(generation);
         if content.is_none() && may_cache {
             let answer = ask(true).await?;
@@ -476,6 +481,7 @@ impl Client {
             content = Some(Sealed { cid, size, generation, asked, is_reachable });
             *file.sealed.content.lock() = content;
         }
+
         if let Some(content) =
             content.filter(|content| content.is_reachable && at.offset < content.size)
         {
@@ -490,9 +496,11 @@ impl Client {
                     tracing::warn!(%error, "cannot read from the stores; asking the leader");
                 }
             }
+
             *file.sealed.content.lock() =
                 Some(Sealed { is_reachable: false, asked: Instant::now(), ..content });
         }
+
         ask(false).await.and_then(data)
     }
 }

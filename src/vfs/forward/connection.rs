@@ -64,6 +64,7 @@ impl Connection {
             heard: Instant::now(),
             is_drained: false,
         };
+
         let connection = Self {
             state: Mutex::new(state),
             weight: Arc::new(Semaphore::new(MAX_WEIGHT)),
@@ -89,6 +90,7 @@ impl Connection {
         {
             return Err(Fault::NotRun);
         }
+
         let id = self.last_id.fetch_add(1, Ordering::Relaxed);
         let message = match number {
             Some(number) => ToLeader::Numbered(id, number, Box::new(call)),
@@ -105,6 +107,7 @@ impl Connection {
                 .ok_or(Fault::NotRun)?;
             state.pending.insert(id, (sender, weight));
         }
+
         let _guard = CallGuard(self, id);
         answer
             .await
@@ -120,6 +123,7 @@ impl Connection {
             () = self.ended.cancelled() => {}
         }
         self.ended.cancel();
+
         let mut state = self.state.lock();
         state.frames = None;
         state.pending.clear();
@@ -137,6 +141,7 @@ impl Connection {
                     self.state.lock().is_drained = true;
                     return Ok(());
                 };
+
                 let (caller, _) = self
                     .state
                     .lock()
@@ -147,6 +152,7 @@ impl Connection {
                 drop(caller.send(outcome));
             }
         }
+
         Ok(())
     }
 }

@@ -188,6 +188,7 @@ impl Executor {
                     .or_else(|error| if is_writing(id) { Err(error) } else { Ok(()) })?;
             }
         }
+
         resolve(self.fs.sync_directory(Ino::ROOT)).await
     }
 
@@ -195,9 +196,11 @@ impl Executor {
         for id in call.handles() {
             *id = self.handles.lock().get(id).ok_or(Errno::BADF)?.0;
         }
+
         if call.changed().is_some() {
             self.vfs().base.access.refuse_fenced()?;
         }
+
         let subject = subject(&call);
         let is_gone = |ino| !self.vfs().attributes(ino).is_ok_and(|record| record.nlink > 0);
         match self.dispatch(call).await {
@@ -248,6 +251,7 @@ impl Executor {
             Call::CancelLock(ticket) => self.term.locks.lock().cancel(self.lock_owner(), ticket),
             Call::Reclaim(_) => return Err(Errno::INVAL.into()),
         }
+
         Ok(Answer::Done)
     }
 
@@ -273,8 +277,10 @@ impl Executor {
                 );
                 return Err(Errno::AGAIN.into());
             }
+
             locks.set(owner, lock, ticket)?
         };
+
         if let Some(granted) = wait {
             granted.await.map_err(|_| Errno::INTR)?;
         }
@@ -387,6 +393,7 @@ impl Executor {
             }
             Ok(answer)
         };
+
         // Any other errno would say that nothing has changed.
         sync.await
             .map_err(|error: VfsError| io_error(&format!("cannot replicate a change: {error}")))
@@ -405,6 +412,7 @@ impl Executor {
                 Err(error) if is(&error, Errno::EXIST) && !is_exclusive => {}
                 made => return Ok((self.referenced(made?).ino, true)),
             }
+
             let found = match self.lookup(parent, name.as_bytes()).await {
                 Err(error) if is(&error, Errno::NOENT) => continue,
                 found => found?,
@@ -418,6 +426,7 @@ impl Executor {
             }
             break;
         }
+
         // The kernel starts again, and checks the permissions of the file that it then finds.
         Err(Errno::STALE.into())
     }
@@ -426,6 +435,7 @@ impl Executor {
         if self.handles.lock().len() >= MAX_HANDLES {
             return Err(Errno::NFILE.into());
         }
+
         let fs = &self.fs;
         let creates = matches!(target, OpenTarget::New { .. });
         let mut is_new = creates;

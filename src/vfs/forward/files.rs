@@ -30,6 +30,7 @@ impl Drop for Binding {
         if self.is_released || self.link.ended().is_cancelled() {
             return;
         }
+
         let link = Arc::clone(&self.link);
         let call = Call::Release(self.id);
         // A session that cannot be reached releases its handles by itself.
@@ -150,6 +151,7 @@ impl OpenFiles {
         if self.open.write().remove(&file.id).is_some() {
             self.logs.close(file.ino);
         }
+
         let mut writers = self.writers.lock();
         if let Some(handles) = writers.get_mut(&file.ino) {
             handles.remove(&file.id);
@@ -195,6 +197,7 @@ impl OpenFiles {
         if let Some(id) = file.state.lock().id_in(link)? {
             return Ok(id);
         }
+
         let binding = self.new_binding(link, bridge);
         let options = OpenOptions {
             truncate: false,
@@ -208,6 +211,7 @@ impl OpenFiles {
             Err(Fault::Unknown) => return Err(Fault::NotRun),
             opened => drop(opened?),
         }
+
         let mut state = file.state.lock();
         if state.id_in(link)?.is_none() {
             state.binding = binding;

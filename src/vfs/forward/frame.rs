@@ -131,6 +131,7 @@ impl Decoder {
                 self.partial = Some(frame);
                 return Ok(None);
             }
+
             self.header.clear();
             if len > 0 {
                 return decode(&frame.freeze()).map(Some);
@@ -175,6 +176,7 @@ impl Body for Outgoing {
                 Ok(Frame::data(frame.head))
             }));
         }
+
         self.heartbeat
             .poll_tick(context)
             .map(|_| Some(Ok(Frame::data(Bytes::from_static(&[0; HEADER_BYTES])))))

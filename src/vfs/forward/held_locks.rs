@@ -131,6 +131,7 @@ impl HeldLocks {
             if !is_own || held.mode == wanted.mode {
                 continue;
             }
+
             if wanted.mode == LockMode::Shared {
                 let first = held.first.max(wanted.first);
                 let last = held.last.min(wanted.last);
@@ -211,6 +212,7 @@ impl HeldLocks {
         if lost.is_empty() {
             return false;
         }
+
         let family = ancestry(thread);
         let open = open_inodes(thread);
         let has_locked =

@@ -165,9 +165,11 @@ impl Host {
                 session.disconnected.cancelled().await;
             }
         };
+
         if let Err(error) = bridge.wait(DRAIN_TIMEOUT, join_all(sessions.iter().map(drain))) {
             tracing::warn!(%error, "cannot end every node's session in order");
         }
+
         for session in sessions {
             session.ended.cancel();
         }

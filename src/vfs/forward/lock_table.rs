@@ -150,6 +150,7 @@ impl LockTable {
                 after.extend(head.into_iter().chain(tail).map(|lock| Claim::new(session, lock)));
             }
         }
+
         after.extend((lock.mode != LockMode::Unlocked).then_some(Claim::new(session, merged)));
         let count = self.counts.entry(session).or_default();
         *count = *count + after.len() - before.len();
@@ -184,6 +185,7 @@ impl LockTable {
                 );
             }
         }
+
         reached.contains(&wanted.owner())
     }
 
@@ -198,6 +200,7 @@ impl LockTable {
         if !lock.is_valid() {
             return Err(Errno::INVAL);
         }
+
         let claim = Claim::new(session, lock);
         let is_split = |held: &Claim| {
             held.owner() == claim.owner()
@@ -210,23 +213,27 @@ impl LockTable {
         {
             return Err(Errno::NOLCK);
         }
+
         if self.blockers(claim).next().is_none() {
             self.apply(claim);
             self.grant_waiters();
             return Ok(None);
         }
+
         let ticket = ticket.ok_or(Errno::AGAIN)?;
         if self.waiters.iter().filter(|waiter| waiter.claim.session == session).count()
             >= MAX_WAITERS
         {
             return Err(Errno::NOLCK);
         }
+
         if lock.is_flock {
             // As flock(2) describes, a conversion gives up the old lock.
             self.apply(Claim::new(session, lock.release()));
         } else if self.would_deadlock(claim) {
             return Err(Errno::DEADLK);
         }
+
         let (granted, wait) = oneshot::channel();
         self.waiters.push(Waiter { claim, ticket, granted });
         self.grant_waiters();
@@ -317,6 +324,7 @@ mod tests {
                 let result =
                     table.set(session as u64, range(mode, first as u64, last as u64), None);
                 assert_eq!(result.is_ok(), is_free, "seed {seed}");
+
                 if is_free {
                     model[session][first..=last].fill(mode);
                     let runs =
@@ -334,9 +342,11 @@ mod tests {
         for ino in 0..MAX_LOCKS as u64 {
             table.set(1, Lock { ino: Ino(ino), ..whole }, None).unwrap();
         }
+
         for further in [range(Shared, 20, 20), range(Unlocked, 5, 5)] {
             assert_eq!(table.set(1, further, None).unwrap_err(), Errno::NOLCK);
         }
+
         let waits: Vec<_> = (0..2 * MAX_WAITERS as u64)
             .map_while(|ticket| table.set(2, whole, Some(ticket)).ok())
             .collect();

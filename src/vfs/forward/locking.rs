@@ -45,10 +45,12 @@ impl LockRequest {
                     flushed = flushed.and(synced);
                 }
             }
+
             if *lock == lock.release() {
                 return flushed.and(release(client, held).await);
             }
         }
+
         flushed.and(client.retry(true, |link, _| self.attempt(link)).await)
     }
 

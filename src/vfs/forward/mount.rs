@@ -108,6 +108,7 @@ impl ForwardingVfs {
             Call::Query(_) | Call::Write { .. } => false,
             _ => true,
         };
+
         let budget = call.changed().map(|_| Arc::clone(&self.log_budget));
         self.run(may_sync, |client, thread| async move {
             if let Some(budget) = budget {
@@ -373,10 +374,12 @@ impl Operations for ForwardingVfs {
         if ino == Ino::ROOT && name.strip_prefix(VIRTUAL_PREFIX) == Some(b"volume") {
             return self.client.own.get_xattr(ino, name, caller);
         }
+
         let is_virtual = name.starts_with(VIRTUAL_PREFIX);
         if !is_virtual && self.client.xattrs.has_none(ino) {
             return Response::Ready(Err(Errno::NODATA.into()));
         }
+
         let caller = if is_virtual { caller.resolved() } else { caller };
         self.query(
             Query::GetXattr { ino, name: name.to_vec(), caller },

@@ -125,6 +125,7 @@ impl SealedReader {
         {
             return Ok(list.spans.clone());
         }
+
         let spans = vfs.base.reader.list_leaves(content.cid, content.size, 0)?;
         *known = Some(LeafList {
             root: content.cid,
@@ -142,6 +143,7 @@ impl SealedReader {
         let leaves = self.leaves(vfs, content)?;
         let leaves = leaves.as_deref().map(Vec::as_slice);
         vfs.shared.store.note_read(&cid);
+
         let result = buffers::filled(len as usize, |buffer| {
             reader.read_content(&Link { cid, size, tsize: 0 }, leaves, offset, buffer)
         });

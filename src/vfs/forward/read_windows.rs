@@ -61,6 +61,7 @@ impl ReadWindows {
         else {
             return len;
         };
+
         let limit = (at.offset as usize + len).next_multiple_of(WINDOW_BYTES) - at.offset as usize;
         // A read that a window covers only in part is requested again.
         (last.next_len() / len * len).clamp(len, limit)
@@ -99,6 +100,7 @@ mod tests {
                 let len = windows.request_len(at(offset), 4096);
                 let transfer = Duration::from_secs(len as u64) / bytes_per_second;
                 assert!(transfer < SHARED_TTL, "{len} bytes at {bytes_per_second} bytes/s");
+
                 let asked = Instant::now().checked_sub(transfer).unwrap();
                 let data = vec![0; len].into();
                 windows.insert(

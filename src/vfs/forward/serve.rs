@@ -37,6 +37,7 @@ pub(crate) fn serve(
         running: HashMap::new(),
         tasks: JoinSet::new(),
     };
+
     tokio::spawn(async move {
         if let Err(error) = server.run(input).await {
             tracing::warn!(%error, node = server.session.node, "closing the connection of a node's mount");
@@ -57,9 +58,11 @@ impl Server {
             result = self.receive(&mut input) => return result,
             () = session.ended.cancelled() => {}
         }
+
         while let Some(finished) = self.tasks.join_next().await {
             finished??;
         }
+
         if session.is_drained() && self.frames.send((encode(FromLeader::Drained)?, None)).is_ok() {
             // Closing with unread input would reset the connection, and could discard that frame.
             while matches!(Decoder::default().fill(&mut input).await, Ok(true)) {}
@@ -77,6 +80,7 @@ impl Server {
                 while let Some(finished) = self.tasks.try_join_next() {
                     self.running.remove(&finished??);
                 }
+
                 match decoder.take()? {
                     Some(ToLeader::Call(id, call)) => self.start(id, Request::from(*call)).await?,
                     Some(ToLeader::Numbered(id, number, call)) => {
@@ -87,6 +91,7 @@ impl Server {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -108,6 +113,7 @@ impl Server {
         if self.running.insert(id, cancel.clone()).is_some() {
             return Err(malformed("two calls have one number"));
         }
+
         let session = Arc::clone(&self.session);
         let work = off_runtime(
             session.bridge.clone(),
@@ -119,6 +125,7 @@ impl Server {
                 }
             }),
         );
+
         let frames = self.frames.clone();
         self.tasks.spawn(async move {
             let outcome = work.await.unwrap_or(Err(Fault::Unknown));

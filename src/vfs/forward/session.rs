@@ -141,6 +141,7 @@ impl Session {
                 return Poll::Ready(Err(fault));
             }
             fault = Fault::Unknown;
+
             // A step that outlasts the term may have synced a follower's tree, which always succeeds.
             work.as_mut().poll(context).map(|result| {
                 let is_doubtful = result.is_ok() || self.client().is_some();

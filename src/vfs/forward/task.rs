@@ -42,6 +42,7 @@ pub(super) fn steps_of<T>(
             is_woken: AtomicBool::new(false),
             woken: Notify::new(),
         });
+
         let waker = Waker::from(Arc::clone(&signal));
         let start = Instant::now();
         let _runtime = bridge.enter();
@@ -49,6 +50,7 @@ pub(super) fn steps_of<T>(
             if let Poll::Ready(result) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
                 return result.map(Step::Done);
             }
+
             while !signal.is_woken.swap(false, Ordering::AcqRel) {
                 let Some(left) = patience.checked_sub(start.elapsed()) else {
                     return Ok(Step::wait(async move {

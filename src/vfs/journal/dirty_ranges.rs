@@ -25,6 +25,7 @@ impl DirtyRanges {
             Some(last) if last.end == range.start => last.end = range.end,
             _ => self.ranges.push(range),
         }
+
         if self.ranges.len() == MAX_RANGES {
             merge(&mut self.ranges);
             if self.ranges.len() > MAX_RANGES / 2 {

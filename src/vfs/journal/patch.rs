@@ -70,6 +70,7 @@ impl Patcher {
         if node.is_busy() {
             return Ok(Patched::Busy);
         }
+
         let state = &mut *node.state.write();
         let staging = state.staging().filter(|staging| !staging.is_empty());
         // A file with several names has several policies.
@@ -77,6 +78,7 @@ impl Patcher {
         else {
             return Ok(Patched::Unsuitable);
         };
+
         let edit = state.unjournaled().edit(staging.len(), staging.base_size());
         let Some(edit) =
             edit.filter(|edit| self.is_suitable(edit, quorum, state.chain().is_some()))
@@ -91,6 +93,7 @@ impl Patcher {
         if let Some(chain) = state.chain().filter(|_| node.pending.is_journaled()) {
             return Ok(Patched::Added(chain.clone()));
         }
+
         let base = self.reader.base_of(state.record(), staging.original_size());
         let mut data = vec![0; edit.bytes() as usize];
         let mut rest = data.as_mut_slice();
@@ -99,13 +102,16 @@ impl Patcher {
             (part, rest) = rest.split_at_mut((range.end - range.start) as usize);
             staging.read_at(range.start, part, &base)?;
         }
+
         state.staging_mut().into_iter().for_each(Staging::allow_large_row);
         if !state.staging().is_some_and(Staging::fits_record) {
             sync(state)?;
         }
+
         self.flusher.record_staged(node, state)?;
         self.budget.account_dirty_bytes(state);
         failpoint::reach("journal.patch.staged");
+
         let chain = self.journal.add_patch(
             node.ino,
             state.record(),
@@ -124,6 +130,7 @@ impl Patcher {
         if bytes > SCATTERED_PATCH_BYTES {
             return false;
         }
+
         let mut leaves: Vec<u64> =
             edit.ranges.iter().flat_map(|at| at.start / leaf..at.end.div_ceil(leaf)).collect();
         leaves.dedup();
@@ -142,21 +149,25 @@ impl Patcher {
         if is_old || changes.closed.is_some() {
             return Ok(false);
         }
+
         let quorum = Quorum { policy: self.policies.policy_of(node.ino)?, with_metadata: false };
         if !self.journal.serves(&quorum) {
             return Ok(false);
         }
+
         let Some(state) = node.state.try_read_for(LOCK_WAIT) else { return Ok(true) };
         let Some(staging) = state.staging() else { return Ok(false) };
         let leaves =
             staging.leaves_to_commit(!state.record().profile.is_empty())?.data.len() as u64;
         drop(state);
         let leaf_bytes = leaves * u64::from(self.options.profile.chunk_size);
+
         // After a commit, the file's next `fsync` waits until the new content has been uploaded.
         let would_block = self.chains.get(node.ino).is_some() && self.replicator.is_backlogged();
         if !would_block && !is_costly_to_upload(leaf_bytes, changes.written) {
             return Ok(false);
         }
+
         let patched =
             self.patch_node(node, &quorum, |state| self.flusher.sync_staging(node, state))?;
         let Patched::Added(chain) = patched else { return Ok(matches!(patched, Patched::Busy)) };

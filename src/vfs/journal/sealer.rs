@@ -88,15 +88,18 @@ impl Sealer {
                 node.pending.get().is_some_and(|one| one.closed.is_some() && !one.commit_queued)
             });
         }
+
         if seal_all || is_batch_due(&nodes) {
             for node in &nodes {
                 node.pending.update(|changes| changes.commit_queued = true);
                 self.committer.commit_later(node);
             }
         }
+
         if chains.is_empty() {
             self.sealing_is_slow.store(false, Ordering::Relaxed);
         }
+
         self.release_chains(chains, false)?;
         let fills_gap = checkpointed.elapsed() >= CHECKPOINT_INTERVAL
             && self.is_checkpoint_due.swap(false, Ordering::Relaxed);
@@ -104,6 +107,7 @@ impl Sealer {
             *checkpointed = Instant::now();
             self.checkpointer.write_local()?;
         }
+
         // Also drops the change times that have been replicated.
         self.journal.lag();
         if let Some((age, delay)) =
@@ -115,6 +119,7 @@ impl Sealer {
                 self.record_in_background()?;
             }
         }
+
         Ok(())
     }
 
@@ -123,6 +128,7 @@ impl Sealer {
     fn record_in_background(&self) -> Result<()> {
         let mut nodes = self.nodes.all();
         nodes.retain(|node| node.queued.load(Ordering::Acquire) && !node.pending.is_journaled());
+
         // The committer evicts a node only if nothing else holds it.
         let nodes: Vec<_> = nodes.into_iter().map(|node| Arc::downgrade(&node)).collect();
         let are_committed =
@@ -151,6 +157,7 @@ impl Sealer {
                 released.insert(ino, chain);
             }
         }
+
         if let Some(oldest) = released.values().min_by_key(|chain| chain.after) {
             self.chains.release(&released)?;
             if self.journal.has_gap_in(oldest) {
@@ -182,6 +189,7 @@ impl Sealer {
         {
             return;
         }
+
         let chains = self.chains.all();
         let nodes = chains.keys().filter_map(|ino| self.nodes.get(*ino));
         let closed =
@@ -197,8 +205,10 @@ impl Sealer {
                         .await?;
                 }
             }
+
             self.release_chains(chains, false)
         };
+
         match self.replicator.bridge().wait(SETTLE_DEADLINE, settle) {
             Ok(Ok(())) => {}
             // The file keeps the failure, and the status reports missing replicas.

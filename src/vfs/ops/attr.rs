@@ -156,6 +156,7 @@ impl Attributes {
             overlay_atime(waiting, &mut record);
             return Ok(record);
         }
+
         let mut record = self.inodes.record(ino)?;
         overlay_atime(waiting, &mut record);
         Ok(record)
@@ -171,6 +172,7 @@ impl Attributes {
         } else {
             flags.permit_change()?;
         }
+
         if let Some(size) = set.size {
             let node = self.inodes.node(ino)?;
             match node.row().kind {
@@ -178,14 +180,17 @@ impl Attributes {
                 FileKind::Directory => return Err(rustix::io::Errno::ISDIR.into()),
                 _ => return Err(rustix::io::Errno::INVAL.into()),
             }
+
             self.writer.truncate_node(&node, size, None)?;
             if let Some(id) = set.handle {
                 self.handles.get(id)?.note_write();
             }
+
             if node.opens.load(Ordering::Acquire) == 0 {
                 self.committer.commit_later(&node);
             }
         }
+
         let now = self.clock.now();
         let time = |time: Option<Option<Timestamp>>| time.map(|time| time.unwrap_or(now));
         let atime = time(set.atime);
@@ -199,6 +204,7 @@ impl Attributes {
         if !rows {
             return self.get(ino);
         }
+
         // Hold the state lock. A concurrent commit would overwrite this mtime, and its content
         // would be missing from the record applied below.
         let node = self.nodes.get(ino);
@@ -206,22 +212,26 @@ impl Attributes {
         if atime.is_some() {
             self.read_times.forget_atime(ino);
         }
+
         let row = self.inode_editor.update_inode(ino, &mut |inode| {
             if let Some(mode) = set.mode {
                 inode.mode = mode & 0o7777;
             }
             inode.uid = set.uid.unwrap_or(inode.uid);
             inode.gid = set.gid.unwrap_or(inode.gid);
+
             // Linux clears the bits even for root (chown(2)).
             let revoked = set.no_privileges || (owner_changes && set.mode.is_none());
             if revoked && inode.kind == FileKind::File {
                 inode.mode &= !privileges(inode.mode);
             }
+
             inode.atime = atime.unwrap_or(inode.atime);
             inode.mtime = mtime.unwrap_or(inode.mtime);
             inode.ctime = now;
             Ok(())
         })?;
+
         self.inode_cache.invalidate(ino);
         if let (Some(node), Some(mut state)) = (&node, state.take()) {
             state.apply_stored_record(row);
@@ -238,6 +248,7 @@ impl Attributes {
             // It may have been opened meanwhile.
             self.inodes.reload(&[ino])?;
         }
+
         self.get(ino)
     }
 
@@ -266,6 +277,7 @@ impl Attributes {
     pub fn stat_fs(&self, ino: Ino) -> Result<StatFs> {
         let usage = self.store.usage()?;
         let stats = self.db.stats();
+
         // Dirty data in memory will need disk space too.
         let owed = self.budget.owed_bytes();
         let available = usage.available_bytes.saturating_sub(owed);
@@ -275,12 +287,14 @@ impl Attributes {
         } else {
             None
         };
+
         let on_voters = self.replicator.voter_space().room();
         let limit = on_voters.filter(|room| *room < behind_cache.unwrap_or(available));
         let (capacity, available) = match limit.or(behind_cache) {
             Some(free) => (stats.bytes.saturating_add(free), free),
             None => (usage.capacity_bytes, available),
         };
+
         let mut stat = StatFs {
             capacity,
             free: available,
@@ -288,6 +302,7 @@ impl Attributes {
             inodes: stats.files + stats.directories,
             free_inodes: u64::from(u32::MAX),
         };
+
         let quotas = match self.quota_meter.quotas_at(ino) {
             Err(MetadataError::NotFound) => Vec::new(),
             other => other?,
@@ -300,11 +315,13 @@ impl Attributes {
                     (stat.capacity, stat.free) = (limit, left);
                 }
             }
+
             if let Some(limit) = quota.limits.inodes {
                 stat.inodes = quota.inodes;
                 stat.free_inodes = stat.free_inodes.min(limit.saturating_sub(quota.inodes));
             }
         }
+
         Ok(stat)
     }
 
@@ -313,6 +330,7 @@ impl Attributes {
         if self.inodes.flags(ino)? == flags {
             return Ok(());
         }
+
         self.access.refuse_read_only(&[ino])?;
         self.locks.refuse_busy(ino)?;
         let name = InodeFlags::ATTRIBUTE.as_bytes();
@@ -327,6 +345,7 @@ impl Attributes {
                 self.clock.now(),
             )?;
         }
+
         self.inodes.invalidate_attributes(ino)
     }
 
@@ -344,6 +363,7 @@ impl Attributes {
             }
             Ok(())
         })?;
+
         self.inodes.reload(&[ino])?;
         let quotas = self.quota_meter.quotas_at(ino)?;
         let own = quotas.into_iter().find(|quota| quota.ino == ino);
@@ -407,9 +427,11 @@ impl Attributes {
                 self.xattr_editor.remove_xattr(ino, &name, now)?;
             }
         }
+
         for (name, value) in &old.without_flags().xattrs {
             self.xattr_editor.set_xattr(ino, name, value, (false, false), now)?;
         }
+
         let attributes = SetAttributes {
             mode: Some(old.inode.mode),
             mtime: Some(old.inode.mtime),

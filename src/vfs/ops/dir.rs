@@ -131,6 +131,7 @@ impl Directories {
             // Cache the record, because an open usually follows.
             self.inode_cache.insert(ino, created.inode.clone(), child_seen);
         }
+
         match &created.directory {
             // The kernel requests the directory's attributes next.
             Some(row) if self.nodes.get(parent).is_none() => {
@@ -193,6 +194,7 @@ impl Directories {
         let other = self.inodes.record(ino)?.parent;
         self.entries.link(ino, parent, name, self.clock.now())?;
         self.inodes.reload(&[ino, parent])?;
+
         // A file from `O_TMPFILE` that was closed without a name has not been committed.
         if let Some(node) = self.nodes.get(ino)
             && node.linkable.swap(false, Ordering::AcqRel)
@@ -200,6 +202,7 @@ impl Directories {
         {
             self.committer.commit_later(&node);
         }
+
         self.policies.reapply_policy_after_move(&[ino], (other, parent), false)?;
         self.inodes.invalidate_directory_cids(parent)?;
         self.attributes.get(ino)
@@ -211,6 +214,7 @@ impl Directories {
         self.orphans.release_reserve_if_full();
         self.restore_points.before_unlink(parent, name);
         let _stripe = self.inodes.stripe(parent);
+
         // Hold the version lock, so that a concurrent open sees the change and reloads the record.
         let mut held = None;
         let unused = &mut |ino| {
@@ -222,6 +226,7 @@ impl Directories {
         if let (Some(mut guard), Ok((removed, _))) = (held, &unlinked) {
             guard.invalidate(removed.ino);
         }
+
         let (removed, reaped) = unlinked?;
         self.inodes.reload(&[parent])?;
         self.inodes.invalidate_directory_cids(parent)?;
@@ -251,6 +256,7 @@ impl Directories {
             self.commit_replacement(from, to)?;
             self.restore_points.before_unlink(to.0, to.1);
         }
+
         let _stripes = self.inodes.two_stripes(from.0, to.0);
         let walk = self.policies.have_different_rules(from.0, to.0)?;
         let removed = self.renamer.rename_and_walk(from, to, mode, self.clock.now(), walk)?;
@@ -261,6 +267,7 @@ impl Directories {
                 dentry => changed.push(dentry?.ino),
             }
         }
+
         self.inodes.reload(&changed)?;
         self.policies.reapply_policy_after_move(&changed[2..], (from.0, to.0), walk)?;
         self.inodes.invalidate_directory_cids(from.0)?;
@@ -285,6 +292,7 @@ impl Directories {
         if node.pending.get().is_none_or(|changes| changes.journaled) {
             return Ok(());
         }
+
         match ino(to)? {
             Some(target) if self.inodes.record(target)?.size > 0 => {
                 self.replicator.block_on(self.committer.begin_commit(&node))
@@ -317,11 +325,13 @@ impl Directories {
             if record.kind != FileKind::Directory {
                 return Err(rustix::io::Errno::NOTDIR.into());
             }
+
             self.read_times.note_access(ino, &record);
             let kind = FileKind::Directory;
             if cookie < DOT {
                 entries.push(DirEntry { name: b".".to_vec(), ino, kind, cookie: DOT });
             }
+
             entries.push(DirEntry {
                 name: b"..".to_vec(),
                 ino: record.parent,
@@ -329,6 +339,7 @@ impl Directories {
                 cookie: DOT_DOT,
             });
         }
+
         let page = self.tree.read_directory(ino, cookie.max(DOT_DOT), limit)?;
         entries.extend(page.entries.into_iter().map(
             |(name, DentryRecord { ino, kind, cookie })| DirEntry {

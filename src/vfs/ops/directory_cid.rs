@@ -100,12 +100,14 @@ impl CidCalculator {
             if let Some(link) = walked.lock().take() {
                 return Ok(Step::Done(link));
             }
+
             if cids.inodes.record(ino)?.kind == FileKind::Directory {
                 if let Some(link) = cids.directory_cids.get(ino)
                     && cids.nodes.dirty_count() == 0
                 {
                     return Ok(Step::Done(link));
                 }
+
                 let walk = cids.walk_on_thread(ino);
                 let walked = Arc::clone(&walked);
                 return Ok(Step::wait(async move {
@@ -114,11 +116,13 @@ impl CidCalculator {
                     Ok(())
                 }));
             }
+
             if !std::mem::replace(&mut is_committed, true)
                 && let Some(node) = cids.nodes.get(ino)
             {
                 return Ok(Step::wait(cids.committer.begin_commit(&node)));
             }
+
             if cids.following.patched(ino).is_some_and(|file| !file.is_sealed) {
                 let text = "the writer has not computed the CID of a changed file yet; try again";
                 return Err(VfsError::Latched(
@@ -126,6 +130,7 @@ impl CidCalculator {
                     text.to_owned(),
                 ));
             }
+
             let view = cids.views.now()?;
             let record = view.find_inode(ino)?.map_or_else(|| cids.inodes.record(ino), Ok)?;
             let link = cids.leaf_link(&view, ino, &record)?;
@@ -158,6 +163,7 @@ impl CidCalculator {
         self.committer.commit_closed_files();
         let version = self.directory_cids.version();
         let cut = self.cuts.cut_now(ino)?;
+
         // A change before the cut may not have invalidated its directories yet.
         self.inodes.await_directory_changes();
         let scope = cut.uncommitted_directories()?.map(|excluded| CacheScope { version, excluded });
@@ -224,6 +230,7 @@ impl CidCalculator {
         if let Some(link) = self.imported_link(view, ino, record, state)? {
             return Ok(Some(link));
         }
+
         let profile = &self.options.profile;
         Ok(match (record.kind, &record.content) {
             (FileKind::File, Some(root)) => {
@@ -282,6 +289,7 @@ impl CidCalculator {
         if has_original_nodes && let Some(link) = self.imported_link(view, ino, &record, state)? {
             return Ok(link);
         }
+
         let mut nodes = Vec::new();
         let link = build_directory(&self.options.profile, entries, &mut |cid, data| {
             nodes.push(Block { cid, data });
@@ -307,6 +315,7 @@ impl CidCalculator {
         if let Some(link) = cached(top) {
             return Ok(link);
         }
+
         let mut frame = Frame::new(top, String::new());
         let mut ancestors = Vec::new();
         while !is_cancelled() {
@@ -316,12 +325,14 @@ impl CidCalculator {
                 if let Some(version) = version_for(frame.ino) {
                     self.directory_cids.insert(frame.ino, link, version);
                 }
+
                 let entry = DirectoryEntry { name: frame.name, link };
                 let Some(parent) = ancestors.pop() else { return Ok(link) };
                 frame = parent;
                 frame.built.push(entry);
                 continue;
             };
+
             let name = escape_name(name.as_bytes());
             if kind != FileKind::Directory {
                 if unreadable.contains(&ino) {
@@ -335,6 +346,7 @@ impl CidCalculator {
                 ancestors.push(std::mem::replace(&mut frame, Frame::new(ino, name)));
             }
         }
+
         Err(Errno::INTR.into())
     }
 }

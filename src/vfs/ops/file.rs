@@ -89,6 +89,7 @@ impl OpenFiles {
                 flags.permit_change()?;
             }
         }
+
         self.open_retaining(ino, options, self.deltas.rebuild_browsed(ino, &|| false)?)
     }
 
@@ -107,10 +108,12 @@ impl OpenFiles {
             let record = node.row();
             self.restore_points.before_overwrite(&record);
         }
+
         if options.write && self.db.has_quotas() && node.row().nlink == 0 {
             // The orphan was released from its quotas while no handle was open.
             self.entries.charge_orphan(ino, true)?;
         }
+
         node.opens.fetch_add(1, Ordering::AcqRel);
         let mut handle = Handle::new(node, options);
         handle.rebuilt = rebuilt;
@@ -124,6 +127,7 @@ impl OpenFiles {
             cut?;
             handle.changed();
         }
+
         // Reads from the page cache never reach the daemon, so the open counts as a read. The
         // kernel must then be notified that its cached atime is stale.
         if !options.write && !options.no_access_time {
@@ -132,6 +136,7 @@ impl OpenFiles {
                 self.kernel.invalidate_attributes(ino);
             }
         }
+
         if !options.write
             && let Ok(state) = handle.node.read_or_snapshot()
         {
@@ -149,10 +154,12 @@ impl OpenFiles {
         {
             return Ok(len);
         }
+
         let state = self.locks.read_node(&handle.node)?;
         if !handle.options.no_access_time {
             self.read_times.note_access(handle.node.ino, state.record());
         }
+
         self.read_times.note_content_read(&handle.read_throttle, &state);
         if state.may_list() {
             let record = state.record().clone();
@@ -189,6 +196,7 @@ impl OpenFiles {
             let found = (offset < size).then_some(if hole { size } else { offset });
             return found.ok_or_else(|| Errno::NXIO.into());
         }
+
         let state = self.locks.read_node(&handle.node)?;
         let size = state.record().size;
         let found = match state.staging() {
@@ -223,6 +231,7 @@ impl OpenFiles {
         if !target.options.write || target.options.append {
             return Err(Errno::BADF.into());
         }
+
         // Limit the length up front, so that a copy within one file does not copy its own output.
         let size = source.node.state.read().record().size;
         let len = len.min(size.saturating_sub(from_offset));
@@ -234,6 +243,7 @@ impl OpenFiles {
             target.changed();
             return Ok(copied);
         }
+
         let len = len.min(MAX_COPY_BYTES);
         let mut buffer =
             vec![0; COPY_BUFFER_BYTES.min(usize::try_from(len).unwrap_or(COPY_BUFFER_BYTES))];
@@ -246,6 +256,7 @@ impl OpenFiles {
                 }
                 Ok(n as u64)
             });
+
             match copied {
                 Ok(0) => break,
                 Ok(n) => done += n,
@@ -255,6 +266,7 @@ impl OpenFiles {
                 Err(error) => return Err(error),
             }
         }
+
         Ok(done)
     }
 
@@ -262,10 +274,12 @@ impl OpenFiles {
         let Some(handle) = self.handles.remove(id) else { return Ok(()) };
         let node = Arc::clone(&handle.node);
         drop(handle);
+
         let last = node.opens.fetch_sub(1, Ordering::AcqRel) == 1;
         if !last {
             return Ok(());
         }
+
         let (gone, dirty) = match node.read_or_snapshot() {
             Ok(state) => (state.record().nlink == 0, state.is_dirty()),
             // The file is busy. The committer retires it once no work is left.
@@ -274,6 +288,7 @@ impl OpenFiles {
         if gone && !self.following.is_following() {
             return self.orphans.release_orphan(node.ino);
         }
+
         if dirty {
             self.committer.commit_closed(&node);
         } else {
@@ -295,6 +310,7 @@ impl OpenFiles {
             }
             record => Ok(record?),
         };
+
         let node = self.nodes.get_or_load(ino, load)?;
         node.opens.fetch_add(1, Ordering::AcqRel);
         let is_intact = (handle.options.write || handle.may_resume)
@@ -302,6 +318,7 @@ impl OpenFiles {
             && node.row().nlink > 0
             && !handle.node.state.read().is_dirty()
             && !handle.node.failures.lock().is_unreported();
+
         let write = is_intact && !self.access.is_frozen();
         let mut reopened = Handle::new(node, OpenOptions { write, ..handle.options });
         reopened.is_revoked = !write && (handle.options.write || handle.is_revoked);
@@ -324,9 +341,11 @@ impl OpenFiles {
             if let Some(retained) = rebuilt.lock().take() {
                 return files.open_retaining(ino, options, retained).map(Step::Done);
             }
+
             if options.write || options.truncate {
                 files.access.refuse_read_only(&[ino])?;
             }
+
             let (done, ended) = oneshot::channel();
             let files = Arc::clone(&files);
             let rebuild = move || {
@@ -336,6 +355,7 @@ impl OpenFiles {
                 drop(done.send(retained));
             };
             Worker::new("cairn-rebuild").run(rebuild).map_err(|e| VfsError::Content(e.into()))?;
+
             let rebuilt = Arc::clone(&rebuilt);
             Ok(Step::wait(async move {
                 let retained = ended.await.map_err(|_| Errno::IO)??;

@@ -62,6 +62,7 @@ impl Making {
     ) -> Result<Ino> {
         let grafts = &self.grafts;
         grafts.access.refuse_read_only(&[parent])?;
+
         // Until it has its ACL and its group, the mode would let in the wrong users. The ACL
         // brings the rest of the mode.
         let has_acl = xattrs.iter().any(|(key, _)| key == acl::ACCESS);
@@ -77,6 +78,7 @@ impl Making {
             grafts.inodes.reload(&[parent, created.ino])?;
             return Err(error);
         }
+
         grafts.inode_editor.set_attributes(created.ino, times)?;
         // A concurrent lookup may have cached the inode without its content.
         grafts.inodes.reload(&[parent, created.ino])?;
@@ -104,6 +106,7 @@ impl Making {
             grafts.catalog.set_directory_blocks(ino, Some(&commit))?;
             grafts.replicator.submit(&[blocks.link.cid]);
         }
+
         grafts.xattr_editor.set_origin(ino, origin)?;
         grafts.inodes.reload(&[ino])?;
         let inode = grafts.tree.inode(ino)?;
@@ -163,6 +166,7 @@ impl Making {
         {
             grafts.xattr_editor.remove_xattr(new, acl::ACCESS, now)?;
         }
+
         names.retain(|name| name != acl::CAPABILITIES.as_bytes());
         for name in names {
             let value = grafts.tree.get_xattr(old, &name)?;
@@ -220,9 +224,11 @@ impl Grafts {
             let group = SetAttributes { gid: group, ..SetAttributes::default() };
             self.inode_editor.set_attributes(created.ino, &group)?;
         }
+
         for (key, value) in xattrs {
             self.xattr_editor.set_xattr(created.ino, key, value, (false, false), node.now)?;
         }
+
         if let Some(content) = content.filter(|content| content.link.size > 0) {
             let commit =
                 self.builder.content_commit(created.ino, &created.inode, &content, node.now)?;

@@ -123,12 +123,14 @@ impl Orphans {
         if self.clients.is_kept(ino)? {
             return Ok(());
         }
+
         if let Some(node) = &node {
             let mut state = node.state.write();
             if state.record().nlink > 0 {
                 // An `O_TMPFILE` file that was linked after it had been retained.
                 return Ok(());
             }
+
             self.captures.before_change(ino, &mut state);
             if let Some(staging) = state.take_staging() {
                 self.budget.account_dirty_bytes(&mut state);
@@ -137,6 +139,7 @@ impl Orphans {
             state.mark_clean(None);
             node.pending.clear();
         }
+
         self.release_reserve_if_full();
         self.inode_editor.reap(ino)?;
         self.inode_cache.invalidate(ino);

@@ -57,6 +57,7 @@ impl Snapshots {
             self.snapshot_trees.create_snapshot_of(&cut.view, name, top, &path, cut.time, progress);
         self.replicator.submit(&roots);
         self.snapshots_changed();
+
         let made = made?;
         self.db.persist()?;
         Ok(made)
@@ -69,6 +70,7 @@ impl Snapshots {
         if self.handles.has_inode(in_snapshot) {
             return Err(Errno::BUSY.into());
         }
+
         let removed = self.snapshot_trees.remove_snapshot(name, self.clock.now());
         self.inode_cache.remove_matching(in_snapshot);
         self.directory_cids.remove_matching(in_snapshot);

@@ -181,6 +181,7 @@ impl Syncs {
             if let Some(error) = failures.remove(&at) {
                 return Err(self.committer.naming_file(at, error));
             }
+
             let inode = self.inodes.record(at)?;
             if inode.kind == FileKind::Directory {
                 let mut after = 0;
@@ -193,6 +194,7 @@ impl Syncs {
                     }
                 }
             }
+
             if let Some(root) = &inode.content {
                 let level =
                     self.replicator.level_with(root, &self.policies.policy_of(at)?, patience);
@@ -201,6 +203,7 @@ impl Syncs {
             done += 1;
             progress(done, done + stack.len() as u64);
         }
+
         self.sealer.release_chains(self.chains.all(), true)?;
         before_metadata();
         Ok(worst.max(self.checkpointer.acknowledge_with(&self.policies.policy_of(ino)?, patience)?))
@@ -263,6 +266,7 @@ impl Syncs {
             self.flusher.sync_bytes_of(handle, &mut state)?;
             failpoint::reach("vfs.fsync.staged");
         }
+
         self.flusher.record_staged(node, &mut state)?;
         node.pending.update(|changes| changes.acknowledged = true);
         failpoint::reach("vfs.fsync.recorded");
@@ -306,6 +310,7 @@ impl SyncRequest {
                 return Err(Errno::INTR.into());
             }
         }
+
         let next = self.replicate()?;
         if let (Step::Done(()), Stage::Journaled(_)) = (&next, &self.stage) {
             self.handle.node.pending.update(|changes| changes.closed = Some(Instant::now()));
@@ -322,15 +327,18 @@ impl SyncRequest {
                 self.syncs.flusher.persist()?;
                 return Ok(Step::Done(()));
             }
+
             if self.is_local() && self.handle.options.write {
                 self.syncs.facts.note_unreplicated_acknowledgement(self.syncs.clock.now())?;
             }
+
             if self.is_local() && self.syncs.sync_staged(&self.handle)? {
                 self.syncs.flusher.persist()?;
                 self.syncs.checkpointer.note_local_sync();
                 return self.synced();
             }
         }
+
         match self.replicate()? {
             Step::Done(()) => self.synced(),
             wait @ Step::Wait(_) => Ok(wait),
@@ -366,9 +374,11 @@ impl SyncRequest {
                     if let Some(wait) = self.copies()? {
                         return Ok(wait);
                     }
+
                     self.syncs
                         .sealer
                         .release_chains(self.syncs.chains.get(ino).map(|one| (ino, one)), true)?;
+
                     // Without a journal, a checkpoint for each `close` would cost too much.
                     if !self.quorum.with_metadata && !self.syncs.journal.serves(&self.quorum) {
                         if self.is_local() {
@@ -376,6 +386,7 @@ impl SyncRequest {
                         }
                         return Ok(Step::Done(()));
                     }
+
                     if self.copied.is_none() && self.quorum.with_metadata && !self.is_local() {
                         self.syncs.catalog.settle_empty(ino)?;
                     }
@@ -393,6 +404,7 @@ impl SyncRequest {
         if self.is_local() || !self.syncs.journal.serves(&self.quorum) {
             return Ok(self.commit());
         }
+
         let mut ended = self.syncs.locks.watch_commits();
         match self.syncs.patcher.patch(&self.handle, &self.quorum)? {
             Patched::Added(chain) => {
@@ -462,6 +474,7 @@ impl SyncRequest {
         if !self.is_replaced() {
             return Ok(None);
         }
+
         self.copied = self.content();
         let Some(root) = self.copied else { return Ok(None) };
         self.rounds += 1;
@@ -473,6 +486,7 @@ impl SyncRequest {
             }
             return Err(ReplicationError::Io(std::io::Error::other(text)).into());
         }
+
         let level = self.syncs.replicator.level_of_write(&root, &self.quorum.policy);
         let row = self.handle.node.row();
         let explain = self.syncs.explainer(&self.quorum, row.size.saturating_sub(row.holes));

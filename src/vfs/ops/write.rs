@@ -83,9 +83,11 @@ impl FileWriter {
         let handle = self.handles.get(id)?;
         handle.deliver()?;
         self.access.refuse_fenced()?;
+
         let mut state = self.locks.write_node(&handle.node)?;
         let flags = self.inodes.flags_of_locked(&handle.node, &mut state)?;
         flags.permit_addition()?;
+
         // The kernel does not know that a file is append-only, so it lets `fcntl` end append mode.
         let must_append = handle.options.append && flags.append_only;
         let at = if must_append || appends.unwrap_or(handle.options.append) {
@@ -140,16 +142,19 @@ impl FileWriter {
         if state.record().kind != FileKind::File {
             return Err(Errno::INVAL.into());
         }
+
         self.bursts.note_write();
         let record = state.record().clone();
         let resized = len != record.size;
         if resized {
             self.budget.count_growth(node.ino, state, len, false)?;
         }
+
         let fresh = state.staging().is_none();
         let staging = state
             .staging_or(|| self.store.stage(node.ino, record.size, self.budget.staging_options()));
         let base = self.reader.base_of(&record, staging.original_size());
+
         // Spill first: a failure after the change would leave it partly applied.
         let in_memory = self.budget.memory_bytes() + self.hash_queue.retained.bytes();
         let over = in_memory > self.options.dirty_bytes;
@@ -166,12 +171,14 @@ impl FileWriter {
                     node.pending.changed();
                 }
             }
+
             if resized {
                 self.budget.count_growth(node.ino, state, state.record().size, true)?;
             }
             self.budget.account_dirty_bytes(state);
             return Err(error.into());
         }
+
         self.budget.account_dirty_bytes(state);
         state.changed(Some(self.clock.now()));
         node.pending.changed();
@@ -229,14 +236,17 @@ impl FileWriter {
 
     pub fn fallocate(&self, id: HandleId, range: Range<u64>, mode: i32) -> Result<()> {
         use rustix::fs::FallocateFlags as F;
+
         let flags = F::from_bits_retain(mode.cast_unsigned());
         let handle = self.handles.get(id)?;
         if !handle.options.write {
             return Err(Errno::BADF.into());
         }
+
         self.access.refuse_fenced()?;
         let keep = flags.contains(F::KEEP_SIZE);
         handle.deliver()?;
+
         let mut state = self.locks.write_node(&handle.node)?;
         let protection = self.inodes.flags_of_locked(&handle.node, &mut state)?;
         if (flags - F::KEEP_SIZE).is_empty() {
@@ -246,6 +256,7 @@ impl FileWriter {
         } else {
             protection.permit_change()?;
         }
+
         let size = state.record().size;
         let len = if keep || range.is_empty() { size } else { size.max(range.end) };
         let node = &handle.node;
@@ -261,6 +272,7 @@ impl FileWriter {
             }
             _ => Err(Errno::OPNOTSUPP.into()),
         };
+
         if changed.is_ok() && !(flags - F::KEEP_SIZE).is_empty() {
             // A patch cannot describe a hole.
             state.unjournaled_mut().invalidate();
@@ -285,11 +297,13 @@ impl FileWriter {
         let Some(root) = record.content else { return Ok(None) };
         let Some(content) = self.catalog.content(&root)? else { return Ok(None) };
         self.access.refuse_fenced()?;
+
         let mut state = self.locks.write_node(target)?;
         self.inodes.flags_of_locked(target, &mut state)?.permit_addition()?;
         if state.is_dirty() || state.staging().is_some() || state.record().size > 0 {
             return Ok(None);
         }
+
         // The replica limits come from the destination's policy.
         let policy = self.policies.policy_of_locked(state.record())?;
         let pin = self.replicator.judge(&policy, &content.copies);
@@ -306,10 +320,12 @@ impl FileWriter {
             size: record.size,
             mtime: self.clock.now(),
         };
+
         let enqueued = commit.enqueue;
         if self.catalog.commit_contents(&[commit])? != [true] {
             return Ok(None);
         }
+
         state.apply_stored_record(self.tree.inode(target.ino)?);
         drop(state);
         self.inode_cache.invalidate(target.ino);

@@ -85,6 +85,7 @@ impl Xattrs {
             if !content {
                 return xattrs.virtual_xattr(ino, &name).map(Step::Done);
             }
+
             match link()? {
                 Step::Wait(wait) => Ok(Step::Wait(wait)),
                 Step::Done(link) if name == b"cid" => {
@@ -129,6 +130,7 @@ impl Xattrs {
                     }
                 }
             }
+
             steps()
         }
     }
@@ -165,6 +167,7 @@ impl Xattrs {
                 () => "clean",
             }
         });
+
         let Some(root) = self.inodes.record(ino)?.content else { return Ok(local.to_owned()) };
         let Some(content) = self.catalog.content(&root)? else { return Ok(local.to_owned()) };
         let pin = match content.pin {
@@ -173,6 +176,7 @@ impl Xattrs {
             PinState::AtTarget => "at_target",
             PinState::OverMax => "over_max",
         };
+
         let shown = self.replicator.show_pins(&[(root, content)])?;
         let status = shown.first().map_or("", |shown| shown.status.as_str());
         Ok(format!("{local} {pin} {status}"))
@@ -197,6 +201,7 @@ impl Xattrs {
             let list = Acl::parse(value).ok_or(Errno::INVAL)?;
             return self.set_acl(ino, name, &list, false);
         }
+
         // Other `system.` attributes belong to the kernel or are undefined.
         if !NAMESPACES.iter().any(|space| name.starts_with(space)) {
             return Err(Errno::OPNOTSUPP.into());
@@ -207,6 +212,7 @@ impl Xattrs {
         if name.starts_with(VIRTUAL_PREFIX) {
             return Err(Errno::PERM.into());
         }
+
         self.locks.refuse_busy(ino)?;
         self.xattr_editor.set_xattr(ino, name, value, (create, replace), self.clock.now())?;
         self.inodes.reload(&[ino])
@@ -232,6 +238,7 @@ impl Xattrs {
         if name.starts_with(VIRTUAL_PREFIX) {
             return Err(Errno::PERM.into());
         }
+
         self.locks.refuse_busy(ino)?;
         self.xattr_editor.remove_xattr(ino, name, self.clock.now())?;
         self.inodes.reload(&[ino])
@@ -248,6 +255,7 @@ impl Xattrs {
             _ if name == acl::DEFAULT && !list.is_empty() => return Err(Errno::ACCESS.into()),
             _ => {}
         }
+
         self.locks.refuse_busy(ino)?;
         self.xattr_editor.set_acl(ino, name, list, drop_setgid, self.clock.now())?;
         self.inodes.reload(&[ino])

@@ -136,6 +136,7 @@ impl ContentReader {
         if root.cid.codec() == cid::RAW {
             return self.read_leaf(&root.cid, offset, buf);
         }
+
         let end = offset + buf.len() as u64;
         if let Some(listed) = listed {
             let first = listed.partition_point(|span| span.offset + span.len <= offset);
@@ -147,6 +148,7 @@ impl ContentReader {
             if covered < end - offset {
                 buf.fill(0);
             }
+
             let mut missing = Ok(());
             // Read backwards, because the preceding request may still be verifying the first leaf.
             for span in listed().rev() {
@@ -159,6 +161,7 @@ impl ContentReader {
             }
             return missing;
         }
+
         let mut failure = None;
         let mut missing = Ok(());
         let zeros = Some(&*self.zeros);
@@ -174,6 +177,7 @@ impl ContentReader {
                         Ok(())
                     }
                 };
+
                 match read {
                     Ok(()) => Ok(ControlFlow::Continue(())),
                     Err(error) if DemandFetch::can_collect_more(&error) => {
@@ -186,6 +190,7 @@ impl ContentReader {
                     }
                 }
             });
+
         match failure {
             Some(error) => Err(error),
             None => Ok(walked?).and(missing),
@@ -216,10 +221,12 @@ impl ContentReader {
                 Err(error) => tracing::warn!(%error, "cannot read a local block; trying a replica"),
             }
         }
+
         let block = self.fetch.load(id)?;
         let (DagNode::Raw(data) | DagNode::File { data, .. }) = parse_node(id, &block)? else {
             return Err(rustix::io::Errno::IO.into());
         };
+
         let start = offset as usize;
         match data.get(start..start + buf.len()) {
             Some(part) => {
@@ -248,6 +255,7 @@ impl ContentReader {
         if root.codec() == cid::RAW || leaves > MAX_LISTED_LEAVES {
             return Ok(None);
         }
+
         let link = Link { cid: root, size, tsize: 0 };
         let mut list = Vec::new();
         let zeros = Some(&*self.zeros);
@@ -259,6 +267,7 @@ impl ContentReader {
             absent |= here.is_none();
             here.ok_or(ContentError::Missing(*id))
         };
+
         let mut holes = 0;
         let mut too_many = false;
         let walked = runs(&link, from_ref(&all), zeros, load, &mut |run| {
@@ -270,6 +279,7 @@ impl ContentReader {
             too_many = list.len() as u64 > MAX_LISTED_LEAVES + 1 || holes > MAX_LISTED_HOLES;
             Ok(if too_many { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         });
+
         match walked {
             Err(_) if absent => Ok(None),
             Ok(()) if too_many => Ok(None),
@@ -288,6 +298,7 @@ impl ContentReader {
         if !self.options.read_only && !ino.is_frozen() {
             return Ok(None);
         }
+
         let record = self.inodes.record(ino)?;
         let Some(spans) = self.leaves_of(&record)? else { return Ok(None) };
         let leaf = |span: &LeafSpan| {
@@ -306,6 +317,7 @@ impl ContentReader {
             let base = self.base_of(state.record(), staging.original_size());
             return Ok(staging.read_at(offset, buf, &base)?);
         }
+
         let want = state.record().size.saturating_sub(offset).min(buf.len() as u64) as usize;
         let buf = &mut buf[..want];
         match &state.record().content {
@@ -317,6 +329,7 @@ impl ContentReader {
             }
             None => buf.fill(0),
         }
+
         Ok(want)
     }
 
@@ -364,6 +377,7 @@ impl ContentReader {
             sent = true;
             self.replicator.ahead(&wanted, false)
         };
+
         let wanted =
             |cid: Cid| Wanted { whereabouts: replica_locations.clone(), ..Wanted::new(cid) };
         let mut until = batch.end;
@@ -376,6 +390,7 @@ impl ContentReader {
             until = span.offset;
             ControlFlow::Break(())
         };
+
         if let Some(leaves) = source.leaves.filter(|_| !self.needs_nodes_for_downloads()) {
             let first = leaves.partition_point(|span| span.offset < batch.start);
             for leaf in leaves[first..].iter().take_while(|span| span.offset < batch.end) {
@@ -385,6 +400,7 @@ impl ContentReader {
             }
             return (until, sent);
         }
+
         let link = Link { cid: source.root, size: source.size, tsize: 0 };
         let mut node = None;
         let mut load = |id: &Cid| {
@@ -394,6 +410,7 @@ impl ContentReader {
             node = Some(*id);
             Err(ContentError::Missing(*id))
         };
+
         let walked = runs(&link, from_ref(batch), Some(&self.zeros), &mut load, &mut |run| {
             Ok(match run {
                 Run::Leaf(leaf) => span(&leaf),
@@ -447,6 +464,7 @@ impl ContentReader {
             self.store.note_read(&cid);
             self.read_content(&base, None, offset, &mut buf[..kept as usize])?;
         }
+
         file.overlay(offset, buf).map_err(ReplicationError::from)?;
         Ok(len)
     }

@@ -93,6 +93,7 @@ impl DemandFetch {
         let result = work();
         let missing = SCOPE.with_borrow_mut(|scope| scope.as_mut().and_then(|s| s.missing.take()));
         drop(guard);
+
         let missing_blocks = match (result, missing) {
             (Ok(value), _) => return Ok(Step::Done(value)),
             (Err(error), None) => return Err(error),
@@ -111,10 +112,12 @@ impl DemandFetch {
                 }));
             }
         };
+
         let again = fetched.note_missing(&missing_blocks);
         if again && fetched.has_permit() {
             return Err(StoreError::NoSpace.into());
         }
+
         let replicator = Arc::clone(&self.replicator);
         let store = Arc::clone(&self.store);
         let permits = Arc::clone(&self.keep_blocks_permit);
@@ -128,19 +131,23 @@ impl DemandFetch {
                         .iter()
                         .map(|wanted| replicator.await_readable(wanted.clone()));
                     try_join_all(fetches).await?;
+
                     let mut kept = true;
                     for wanted in &missing_blocks {
                         let id = &wanted.cid;
                         kept =
                             kept && (replicator.downloaded(id).is_some() || store.contains(id)?);
                     }
+
                     if kept {
                         return Ok(());
                     }
                 }
+
                 let permit = permits.acquire_owned().await.map_err(|_| Errno::SHUTDOWN)?;
                 fetched.set_permit(permit);
             }
+
             for wanted in missing_blocks {
                 let id = wanted.cid;
                 fetched.put(id, replicator.fetch_block(wanted).await?);
@@ -159,12 +166,14 @@ impl DemandFetch {
             Some(Some(data)) => return Ok(data),
             Some(None) => {}
         }
+
         if let Some(data) = self.replicator.downloaded(id) {
             return Ok(data);
         }
         if let Some(data) = self.replicator.here(id).map_err(failed)? {
             return Ok(data);
         }
+
         SCOPE.with_borrow_mut(|scope| {
             if let Some(scope) = scope {
                 scope.add_missing(*id);

@@ -129,10 +129,12 @@ impl SequentialStream {
             *self = Self { started: true, cold: self.cold, next: at.end, ..Self::default() };
             return None;
         }
+
         // This also covers a retry of the same read.
         if at.end <= self.next {
             return None;
         }
+
         self.next = at.end;
         if !self.cold || self.next < self.mark {
             return None;
@@ -251,9 +253,11 @@ mod tests {
                 "a repeated read prefetches nothing"
             );
         }
+
         let mut stream = SequentialStream::default();
         assert_eq!(read_on(&mut stream, 0, LEAF, 8).len(), 5);
         assert_eq!(stream.read(&(100 * LEAF..101 * LEAF), SIZE, LEAF, true), None);
+
         let again = stream.read(&(101 * LEAF..102 * LEAF), SIZE, LEAF, false);
         assert_eq!(again, Some(102 * LEAF..103 * LEAF), "the window is reset");
     }
@@ -275,6 +279,7 @@ mod tests {
         for n in 0..100 {
             assert_eq!(stream.read(&(n * LEAF..(n + 1) * LEAF), SIZE, LEAF, false), None);
         }
+
         // One block was missing. Readahead stops again once the following batches turn out to be
         // local.
         let mut probes = 0;

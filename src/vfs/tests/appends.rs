@@ -90,6 +90,7 @@ fn synced_appends_survive_power_cut() {
             (0..random.u8(1..4)).for_each(|_| log.change(&mut random));
             log.sync();
         }
+
         let synced = log.bytes.clone();
         log.write(synced.len(), b"not acknowledged");
         if random.bool() {
@@ -97,6 +98,7 @@ fn synced_appends_survive_power_cut() {
             disk.cut_at(disk.syncs() + random.u64(..6));
             drop(log.world.vfs().commit_all());
         }
+
         for _ in 0..2 {
             log.world.cut_power(&mut random);
             let found = contents(log.world.vfs(), log.ino);

@@ -41,6 +41,7 @@ fn repeated_sync_and_truncate_uses_bounded_space() {
         let files = world.store_files().len();
         assert!(files <= 3, "{files} files after {byte} rounds");
     }
+
     world.vfs().release(id).unwrap();
     world.vfs().commit_all().unwrap();
     assert_eq!(world.store_files(), Vec::<u64>::new());
@@ -71,6 +72,7 @@ fn recorded_staging_file_survives_other_syncs() {
     for byte in 0..3 {
         write_synced(&world, other, byte);
     }
+
     world.vfs().write(id, 0, &vec![8; SIZE]).unwrap();
     world.kill();
     let id = world.vfs().open_file(ino, WRITE).unwrap();
@@ -85,6 +87,7 @@ fn recorded_staging_file_survives_gc() {
     let (ino, id) = make(&world, "file");
     write_synced(&world, id, 7);
     cut(&world, ino);
+
     let vfs = world.vfs();
     let namespace = world.namespace();
     let named = || crate::replication::staged_files(namespace);
@@ -119,16 +122,20 @@ fn missing_staging_file_affects_only_its_file() {
     std::fs::create_dir(&staging).unwrap();
     let (other, id) = make(&world, "other");
     write_synced(&world, id, 8);
+
     let mut found = vec![0; SIZE];
     world.kill();
     assert_eq!(world.vfs().attributes(ino).unwrap().size, 0);
+
     let id = world.vfs().open_file(other, WRITE).unwrap();
     assert_eq!(world.vfs().read(id, 0, &mut found).unwrap(), SIZE);
+
     // Once the staging file is restored, the next mount adopts it.
     for file in std::fs::read_dir(&moved).unwrap() {
         let file = file.unwrap();
         std::fs::rename(file.path(), staging.join(file.file_name())).unwrap();
     }
+
     world.kill();
     let id = world.vfs().open_file(ino, WRITE).unwrap();
     assert_eq!(world.vfs().read(id, 0, &mut found).unwrap(), SIZE);

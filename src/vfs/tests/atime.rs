@@ -56,21 +56,26 @@ fn reads_follow_relatime_rules() {
     assert_eq!(shown(&world, ino), made, "O_NOATIME");
     read(&world, ino, false);
     assert_at(shown(&world, ino), first);
+
     let first = shown(&world, ino);
     pass(&world, 24 * 60 * 60 - 1);
     read(&world, ino, false);
     assert_eq!(shown(&world, ino), first, "atime is less than a day old");
+
     let later = pass(&world, 1);
     read(&world, ino, false);
     assert_at(shown(&world, ino), later);
     let later = shown(&world, ino);
+
     // A later attribute change still reports the time of the read.
     pass(&world, 5);
     let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
     assert_eq!(world.vfs().set_attributes(ino, &set).unwrap().atime, later);
+
     let again = pass(&world, 5);
     read(&world, ino, false);
     assert_at(shown(&world, ino), again);
+
     // An explicitly set time wins, even if it equals the stored one.
     let was = stored(&world, ino).atime;
     let set = SetAttr { atime: Some(Some(was)), ..SetAttr::default() };
@@ -88,10 +93,12 @@ fn atimes_are_deferred_and_survive_clean_shutdown() {
     read(&world, one, false);
     let was = stored(&world, one).atime;
     assert!(was < at, "a read commits no transaction");
+
     world.vfs().base.read_times.write_access_times(1).unwrap();
     assert_at(shown(&world, one), at);
     assert_eq!(stored(&world, one).atime, shown(&world, one));
     assert_eq!(world.namespace().mark_count().unwrap(), token, "no row is marked dirty");
+
     // An open file's in-memory record picks up the pending time when it is written.
     let id = world.vfs().open_file(two, OpenOptions { write: true, ..OpenOptions::default() });
     let id = id.unwrap();
@@ -100,6 +107,7 @@ fn atimes_are_deferred_and_survive_clean_shutdown() {
     read(&world, two, false);
     world.vfs().base.read_times.write_access_times(1).unwrap();
     assert_at(shown(&world, two), at);
+
     world.vfs().flush(id).unwrap();
     world.vfs().release(id).unwrap();
     assert_at(shown(&world, two), at);
@@ -121,6 +129,7 @@ fn pending_atimes_are_bounded_and_skip_deleted_files() {
     for ino in &inos {
         read(&world, *ino, false);
     }
+
     world.vfs().unlink(Ino::ROOT, &Name::new("f7").unwrap()).unwrap();
     world.vfs().base.read_times.write_access_times(2).unwrap();
     let stored_now = || inos.iter().filter(|ino| row_time(&world, **ino) >= Some(at)).count();
@@ -146,6 +155,7 @@ fn link_limit_is_65000() {
     let file = make(&world, "file");
     let directory = directory(world.clock.now());
     let dir = vfs.create(Ino::ROOT, &name("dir"), &directory).unwrap().ino;
+
     // Set the count directly instead of making 64,998 calls.
     for (ino, links) in [(file, 64_999), (dir, 64_999)] {
         let set = &mut |inode: &mut InodeRecord| {
@@ -156,10 +166,12 @@ fn link_limit_is_65000() {
         vfs.base.inodes.reload(&[ino]).unwrap();
     }
     assert_eq!(vfs.link(file, Ino::ROOT, &name("last")).unwrap().nlink, 65_000);
+
     let emlink = rustix::io::Errno::MLINK.raw_os_error();
     assert_eq!(vfs.link(file, Ino::ROOT, &name("more")).unwrap_err().errno().0, emlink);
     vfs.create(dir, &name("last"), &directory).unwrap();
     assert_eq!(vfs.create(dir, &name("more"), &directory).unwrap_err().errno().0, emlink);
+
     let other = vfs.create(Ino::ROOT, &name("other"), &directory).unwrap();
     let into = (dir, &name("moved"));
     let moved = vfs.rename((Ino::ROOT, &name("other")), into, crate::metadata::RenameMode::Replace);
@@ -170,6 +182,7 @@ fn link_limit_is_65000() {
 #[test]
 fn reported_times_never_go_backwards() {
     const ROUNDS: i64 = 20_000;
+
     let world = world();
     let ino = make(&world, "file");
     let last_reported = AtomicI64::new(0);
@@ -179,6 +192,7 @@ fn reported_times_never_go_backwards() {
         assert!(seen >= before || before == 0, "{seen} after {before}");
         before < ROUNDS
     };
+
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for n in 1..=ROUNDS {
@@ -188,6 +202,7 @@ fn reported_times_never_go_backwards() {
                 last_reported.store(n, Ordering::SeqCst);
             }
         });
+
         let observe = &observe;
         let world = &world;
         for opens in [false, false, true] {

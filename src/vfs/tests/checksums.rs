@@ -20,6 +20,7 @@ fn large_blocks(world: &TestVolume) -> [Cid; 3] {
     let vfs = world.vfs();
     let mut bytes = vec![0; MIB + MIB / 2];
     fastrand::Rng::with_seed(1).fill(&mut bytes);
+
     let name = Name::new("file").unwrap();
     let ino = vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino;
     let id = vfs.open_file(ino, OpenOptions { write: true, ..OpenOptions::default() }).unwrap();
@@ -165,6 +166,7 @@ fn read_trusts_the_checksum_and_scrub_hashes() {
     let store = &world.vfs().shared.store;
     assert_eq!(store.get(&forged.cid).unwrap(), Some(forged.data));
     assert!(matches!(store.reread(&forged.cid), Err(StoreError::Corrupt { .. })));
+
     let mut problems = Vec::new();
     store.verify(true, &mut |problem| problems.push(problem.cid), &mut |_, _| {}).unwrap();
     assert_eq!(problems, [forged.cid]);

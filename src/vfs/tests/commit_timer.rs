@@ -65,14 +65,17 @@ fn open_files_survive_a_power_cut_without_being_hashed() {
                     model.resize(model.len().max(at + data.len()), 0);
                     model[at..][..data.len()].copy_from_slice(&data);
                 }
+
                 if random.bool() {
                     tick_when_due(vfs);
                 }
             }
+
             tick_when_due(vfs);
             assert_eq!(vfs.hashed_bytes(), hashed, "seed {seed}");
             world.cut_power(&mut random);
             assert!(read(world.vfs(), ino) == model, "seed {seed}");
+
             let write = OpenOptions { write: true, ..OpenOptions::default() };
             id = world.vfs().open_file(ino, write).unwrap();
         }
@@ -91,6 +94,7 @@ fn a_rename_and_a_new_mtime_survive_a_power_cut() {
         let mtime = Timestamp { seconds: 1234, nanoseconds: 5 };
         vfs.set_attributes(ino, &SetAttr { mtime: Some(Some(mtime)), ..SetAttr::default() })
             .unwrap();
+
         let from = name("part");
         let to = name("done");
         vfs.rename((Ino::ROOT, &from), (Ino::ROOT, &to), RenameMode::Replace).unwrap();
@@ -113,6 +117,7 @@ fn young_and_unchanged_files_are_not_flushed() {
     assert_eq!(world.namespace().staged().unwrap().len(), 1);
     assert!(!vfs.write.interval.uncommitted().acknowledged);
     let syncs = world.disk().unwrap().syncs();
+
     // Without a backend, the replication interval commits nothing either.
     tick_after(vfs, INTERVALS.replication * 3);
     assert_eq!(world.disk().unwrap().syncs(), syncs + 1, "only the simulated log is flushed");
@@ -133,6 +138,7 @@ fn replicating_an_open_file_hashes_only_what_changed() {
     let hashed_by_timed_commit = || {
         let late = Instant::now() + INTERVALS.replication * 3;
         assert_eq!(vfs.write.interval.uncommitted_at(late, Some(&INTERVALS)).overdue, 1);
+
         let before = vfs.hashed_bytes();
         let mut commits = vfs.base.locks.watch_commits();
         tick_after(vfs, INTERVALS.replication);
@@ -142,6 +148,7 @@ fn replicating_an_open_file_hashes_only_what_changed() {
         }
         vfs.hashed_bytes() - before
     };
+
     vfs.write(id, 0, &bytes).unwrap();
     hashed_by_timed_commit();
     vfs.write(id, 1 << 20, b"one more line").unwrap();

@@ -44,11 +44,13 @@ fn each_open_handle_reports_failure_once() {
     world.disk().unwrap().fill(true);
     assert!(vfs.fsync(first).is_err());
     world.disk().unwrap().fill(false);
+
     // A handle opened after the failure was reported does not see it.
     let third = open(&world, ino);
     vfs.fsync(third).unwrap();
     let reported = vfs.fsync(second).unwrap_err();
     assert!(reported.to_string().contains("an earlier write failed"), "{reported}");
+
     for handle in [first, second, third] {
         vfs.fsync(handle).unwrap();
     }
@@ -63,6 +65,7 @@ fn unreported_failure_goes_to_next_open() {
     let first = open(&world, ino);
     vfs.write(first, 0, b"small").unwrap();
     world.disk().unwrap().fill(true);
+
     // The flush does not wait for the commit.
     vfs.flush(first).unwrap();
     vfs.release(first).unwrap();
@@ -71,6 +74,7 @@ fn unreported_failure_goes_to_next_open() {
     while vfs.get_xattr(ino, state).unwrap() != b"error" {
         assert!(!pause.wait(Duration::from_millis(1)));
     }
+
     let second = open(&world, ino);
     let third = open(&world, ino);
     world.disk().unwrap().fill(false);
@@ -102,6 +106,7 @@ fn failed_sync_is_sticky_for_all_handles() {
         vfs.write(first, 0, &vec![2; 60_000]).unwrap();
         world.disk().unwrap().fail_syncs(true);
         assert!(vfs.fsync(first).is_err());
+
         world.disk().unwrap().fail_syncs(false);
         vfs.set_policy(format!("level={then}").parse().unwrap());
         for handle in [first, second, first, second, open(&world, ino)] {
@@ -111,6 +116,7 @@ fn failed_sync_is_sticky_for_all_handles() {
         world.cut_power(&mut fastrand::Rng::with_seed(7));
         let found = contents(&world, ino);
         assert!(found.len() == 5000 || found.len() == 60_000, "{}", found.len());
+
         let third = open(&world, ino);
         world.vfs().write(third, 0, &vec![3; 60_000]).unwrap();
         world.vfs().fsync(third).unwrap();
@@ -129,6 +135,7 @@ fn mmap_writeback_is_kept_and_defers_error() {
     vfs.write(first, 0, b"small").unwrap();
     world.disk().unwrap().fill(true);
     assert!(vfs.fsync(first).is_err());
+
     world.disk().unwrap().fill(false);
     vfs.write_mapped(mapped, 0, b"S").unwrap();
     assert!(vfs.fsync(mapped).is_err());
@@ -146,12 +153,14 @@ fn failed_commit_is_retried() {
     world.disk().unwrap().fill(true);
     vfs.flush(id).unwrap();
     vfs.release(id).unwrap();
+
     let state = b"user.cairn.state";
     let pause = Shutdown::default();
     while vfs.get_xattr(ino, state).unwrap() != b"error" {
         assert!(!pause.wait(Duration::from_millis(1)));
     }
     world.disk().unwrap().fill(false);
+
     // The retry needs no open, sync or close.
     while world.namespace().inode(ino).unwrap().content.is_none() {
         assert!(!pause.wait(Duration::from_millis(1)));
@@ -167,6 +176,7 @@ fn shutdown_keeps_uncommitted_data_for_next_mount() {
     world.vfs().write(id, 0, &bytes).unwrap();
     world.disk().unwrap().fill(true);
     assert!(world.vfs().close().is_err());
+
     world.disk().unwrap().fill(false);
     world.kill();
     assert_eq!(contents(&world, ino), bytes);
@@ -183,6 +193,7 @@ fn failed_change_keeps_reported_size() {
     vfs.write(id, 0, &vec![7; 5_001]).unwrap();
     vfs.fsync(id).unwrap();
     vfs.write(id, 0, b"changed").unwrap();
+
     // Zeroing from the middle of a page has to write the page's base data.
     world.disk().unwrap().fill(true);
     let zero = rustix::fs::FallocateFlags::ZERO_RANGE.bits().cast_signed();
@@ -221,11 +232,13 @@ fn one_damaged_row_fails_no_other_file() {
         vfs.write(id, 0, format!("bytes of {n}").as_bytes()).unwrap();
         files.push(ino);
     }
+
     let row = replace_row(&world, files[3], b"\x02");
     assert!(vfs.commit_all().is_err());
     for ino in files.iter().filter(|ino| **ino != files[3]) {
         assert!(world.namespace().inode(*ino).unwrap().content.is_some(), "{ino}");
     }
+
     replace_row(&world, files[3], &row);
     vfs.commit_all().unwrap();
     assert!(world.namespace().inode(files[3]).unwrap().content.is_some());
@@ -239,6 +252,7 @@ fn synced_data_survives_remounts_with_corrupt_inode() {
     let bytes = vec![7; 50_000];
     world.vfs().write(id, 0, &bytes).unwrap();
     world.vfs().fsync(id).unwrap();
+
     let row = replace_row(&world, ino, b"\x02");
     world.kill();
     world.kill();

@@ -15,6 +15,7 @@ fn kernel_caching_is_suspended_during_graft() {
     };
     let before = made(&name("before"));
     assert_eq!(vfs.attributes(Ino::ROOT).unwrap().nlink, 2);
+
     let seen_before = vfs.seen();
     let first = vfs.begin_making(Ino::ROOT, &name("new"));
     let second = vfs.begin_making(before, &name("new"));
@@ -22,6 +23,7 @@ fn kernel_caching_is_suspended_during_graft() {
     let ino =
         first.graft(Ino::ROOT, &name("new"), &node, &SetAttributes::default(), &[], None).unwrap();
     assert_eq!(vfs.attributes(Ino::ROOT).unwrap().nlink, 3, "the old row is still visible");
+
     let seen = vfs.seen();
     assert!(!vfs.may_keep(ino, seen) && !vfs.may_keep(Ino::ROOT, seen));
     drop(second);
@@ -29,11 +31,13 @@ fn kernel_caching_is_suspended_during_graft() {
         !vfs.may_keep(ino, seen) && !vfs.may_keep(before, seen),
         "requested before the graft ended"
     );
+
     let seen = vfs.seen();
     assert!(!vfs.may_keep(ino, seen) && vfs.may_keep(before, seen));
     drop(first);
     assert!(!vfs.may_keep(ino, seen), "requested before the graft ended");
     assert!(!vfs.may_keep(before, seen_before), "the request spans both grafts");
+
     let seen = vfs.seen();
     assert!(vfs.may_keep(ino, seen) && vfs.may_keep(Ino::ROOT, seen));
 }

@@ -55,6 +55,7 @@ fn hashed_stream_leaves_cache_unless_backend_needs_it() {
             }
         });
         assert!(hashed < 202 * leaf, "each leaf is hashed once: {hashed}");
+
         let expected: Vec<u64> = expected.map(|n| n * leaf).collect();
         assert_eq!(world.disk().unwrap().uncached(), expected);
     }
@@ -66,12 +67,14 @@ fn commit_lets_write_behind_finish_so_that_no_leaf_is_hashed_twice() {
         TestVolume::with_profile(Profile { chunk_size: 128 << 10, ..SMALL }, "level=QUORUM");
     world.options.commit_bytes = 32 * MIB;
     world.reopen();
+
     let mut bytes = vec![0; 25 * MIB as usize + 5];
     fastrand::Rng::with_seed(1).fill(&mut bytes);
     let (ino, id) = make(&world, "stream");
     // One write queues 200 leaves at once.
     let hashed = cost(&world, ino, || assert!(world.vfs().write(id, 0, &bytes).is_ok()));
     assert!((25 * MIB..25 * MIB + (64 << 10)).contains(&hashed), "{hashed}");
+
     let expected =
         import_file(&world.options.profile, &mut &bytes[..], &mut |_, _| Ok(())).unwrap();
     assert_eq!(world.vfs().link_of(ino).unwrap().cid, expected.cid);
@@ -118,6 +121,7 @@ fn only_changed_ranges_are_rehashed() {
         wait_for_hashes(&world, 24 * MIB);
     });
     assert!((size..=size + NODES).contains(&first), "{first} of {size}");
+
     let appended = cost(&world, ino, || assert!(vfs.write(id, size, &[1; 4096]).is_ok()));
     assert!(appended <= 77 + 4096 + NODES, "{appended}");
     let middle = cost(&world, ino, || assert!(vfs.write(id, 7 * MIB, &[2; 4096]).is_ok()));
@@ -186,6 +190,7 @@ fn wait_for_eviction_outlasts_a_commit_that_starts_late() {
     let (ino, handle) = make(&world, "file");
     let vfs = world.vfs();
     vfs.write(handle, 0, b"data").unwrap();
+
     let node = vfs.shared.nodes.get(ino).unwrap();
     let delay = node.state.read();
     for _ in 0..100 {

@@ -46,11 +46,13 @@ fn read_updates_last_read_time() {
     world.vfs().base.read_times.write_reads().unwrap();
     let first = recorded(&world, ino);
     assert!((180 * 60..180 * 60 + 60).contains(&(first - written)), "{first} after {written}");
+
     // The time is updated at most once an hour, across all readers.
     pass(&world, 50);
     read(&world, ino);
     world.vfs().base.read_times.write_reads().unwrap();
     assert_eq!(recorded(&world, ino), first);
+
     // A handle that stays open reports again, and shutdown writes the pending time.
     let id = world.vfs().open_file(ino, OpenOptions::default()).unwrap();
     pass(&world, 600);
@@ -77,8 +79,10 @@ fn pending_reads_use_bounded_memory() {
         waiting.put(crate::types::cid::of_raw(&n.to_le_bytes()), 1000);
     }
     assert_eq!(waiting.next_batch().len(), 512);
+
     let now = |seconds| crate::types::Timestamp { seconds, nanoseconds: 0 };
     assert!(waiting.is_due(now(1001)), "the pending set is full");
+
     let mut pages = 0;
     while !waiting.next_batch().is_empty() {
         waiting.remove_written(&waiting.next_batch());

@@ -12,6 +12,7 @@ fn reference_survives_unlink_not_removal_or_unmount() {
         vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap();
         vfs.orphans.lookup_referenced(Ino::ROOT, &name).unwrap().0
     };
+
     let unlinked = referenced();
     vfs.unlink(Ino::ROOT, &name).unwrap();
     referenced();

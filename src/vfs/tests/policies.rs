@@ -59,6 +59,7 @@ fn interrupted_walk_resumes_at_next_mount() {
     }
     vfs.commit_all().unwrap();
     assert_eq!(requested_policy(vfs, files[0]), (1, vec![]));
+
     // Simulate a crash right after the transaction.
     vfs.namespace().set_policy(dir, "target=3").unwrap();
     vfs.namespace().engine().persist().unwrap();
@@ -81,6 +82,7 @@ fn walk_during_rule_change_uses_stored_rules() {
     }
     vfs.commit_all().unwrap();
     assert_eq!(vfs.policy_of(dir).unwrap().target, 1, "the cached policy is updated");
+
     // The state right after the transaction, before the caches are invalidated.
     vfs.namespace().set_policy(dir, "target=3").unwrap();
     vfs.converge(files[0], &mut |_| {}).unwrap();
@@ -111,6 +113,7 @@ fn concurrent_commits_get_latest_policy() {
             over.store(true, Ordering::Release);
             files
         });
+
         let mut n = 0;
         while !over.load(Ordering::Acquire) {
             n += 1;
@@ -123,9 +126,11 @@ fn concurrent_commits_get_latest_policy() {
                 vfs.rename(from, to, RenameMode::NoReplace).unwrap_or(());
             }
         }
+
         vfs.set_policy_at(dir, "target=5").unwrap();
         writer.join().unwrap()
     });
+
     vfs.commit_all().unwrap();
     until_walked(vfs);
     for file in files {
@@ -149,6 +154,7 @@ fn only_root_walk_lowers_shared_content_policy() {
     for file in [one, two] {
         write(vfs, file, b"the same in both");
     }
+
     vfs.commit_all().unwrap();
     let both = vec!["target=4".to_owned(), "min=2,target=2".to_owned()];
     assert_eq!(requested_policy(vfs, one), (4, both.clone()));
@@ -156,6 +162,7 @@ fn only_root_walk_lowers_shared_content_policy() {
     assert_eq!(requested_policy(vfs, one).0, 4, "content shared with b keeps its target");
     vfs.converge(Ino::ROOT, &mut |_| {}).unwrap();
     assert_eq!(requested_policy(vfs, one), (2, vec![String::new(), both[1].clone()]));
+
     // A pin used by a single file gets its exact policy immediately.
     vfs.unlink(a, &name("f")).unwrap();
     vfs.set_policy_now(b, "target=3", &mut |_| {}).unwrap();

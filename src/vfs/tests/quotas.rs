@@ -51,6 +51,7 @@ fn uncommitted_writes_count_against_quota() {
     assert_eq!(errno(vfs.write(id, 60_000, &vec![1; 40_001])), Errno::DQUOT);
     assert_eq!(errno(vfs.write(id, 1 << 30, &[1])), Errno::DQUOT, "holes count toward the quota");
     assert_eq!(errno(vfs.fallocate(id, 0..100_001, 0)), Errno::DQUOT);
+
     vfs.fallocate(id, 0..100_001, FALLOC_KEEP).unwrap();
     vfs.write(id, 0, &vec![2; 60_000]).unwrap();
     assert_eq!(used(vfs, top), 60_000, "overwrites are allowed");
@@ -58,12 +59,14 @@ fn uncommitted_writes_count_against_quota() {
     assert_eq!(used(vfs, top), 60_000, "committed bytes count");
     vfs.write(id, 60_000, &vec![1; 40_000]).unwrap();
     vfs.release(id).unwrap();
+
     // A file can be rewritten at the limit.
     let id = open(vfs, file, true);
     assert_eq!(used(vfs, top), 0);
     vfs.write(id, 0, &vec![3; 100_000]).unwrap();
     assert_eq!(errno(vfs.write(id, 100_000, &[1])), Errno::DQUOT);
     vfs.release(id).unwrap();
+
     // A copy that shares content uses no disk space, but its length counts against the quota.
     let second = make(vfs, top, "second", FileKind::File);
     let from = open(vfs, file, false);
@@ -71,6 +74,7 @@ fn uncommitted_writes_count_against_quota() {
     let to = open(vfs, second, false);
     assert_eq!(errno(vfs.copy_range((from, 0), (to, 0), 100_000)), Errno::DQUOT);
     vfs.release(from).unwrap();
+
     // An unlinked file counts until it is closed.
     vfs.unlink(top, &name("file")).unwrap();
     assert_eq!(used(vfs, top), 0);
@@ -90,6 +94,7 @@ fn quota_charge_moves_with_dirty_file() {
     let large = make(vfs, Ino::ROOT, "large", FileKind::Directory);
     vfs.set_quota(small, bytes(10_000)).unwrap();
     vfs.set_quota(large, bytes(50_000)).unwrap();
+
     let file = make(vfs, large, "file", FileKind::File);
     let id = open(vfs, file, false);
     vfs.write(id, 0, &[1; 9_000]).unwrap();
@@ -99,12 +104,14 @@ fn quota_charge_moves_with_dirty_file() {
     rename(large, small, "file").unwrap();
     assert_eq!((used(vfs, small), used(vfs, large)), (9_000, 0));
     assert_eq!(errno(vfs.write(id, 9_000, &[1; 1_001])), Errno::DQUOT);
+
     vfs.commit_all().unwrap();
     rename(small, large, "file").unwrap();
     vfs.write(id, 9_000, &[1; 3_000]).unwrap();
     assert_eq!(errno(rename(large, small, "file")), Errno::DQUOT);
     assert_eq!((used(vfs, small), used(vfs, large)), (0, 12_000));
     assert_eq!(errno(vfs.link(file, small, &name("link"))), Errno::XDEV);
+
     make(vfs, large, "dir", FileKind::Directory);
     assert_eq!(errno(rename(large, small, "dir")), Errno::XDEV);
     vfs.release(id).unwrap();
@@ -121,10 +128,12 @@ fn new_quota_counts_dirty_data_across_restart() {
     let file = make(&vfs, top, "file", FileKind::File);
     let id = open(&vfs, file, false);
     vfs.write(id, 0, &vec![1; 40_000]).unwrap();
+
     // Usage is twice the new limit; only growth is rejected.
     let set = vfs.set_quota(top, bytes(20_000)).unwrap();
     assert_eq!(set.bytes, 40_000);
     assert_eq!(errno(vfs.write(id, 40_000, &[1])), Errno::DQUOT);
+
     vfs.write(id, 0, &vec![2; 40_000]).unwrap();
     vfs.fsync(id).unwrap();
     vfs.write(id, 0, &[3; 100]).unwrap();
@@ -132,14 +141,17 @@ fn new_quota_counts_dirty_data_across_restart() {
     world.kill();
     let vfs = world.vfs();
     assert_eq!(used(vfs, top), 40_000, "synced bytes count after a restart");
+
     vfs.commit_all().unwrap();
     assert_eq!(used(vfs, top), 40_000);
     vfs.set_quota(Ino::ROOT, bytes(41_000)).unwrap();
     let other = make(vfs, Ino::ROOT, "other", FileKind::File);
     let id = open(vfs, other, false);
     assert_eq!(errno(vfs.write(id, 0, &[1; 1_001])), Errno::NOSPC, "the volume quota gives ENOSPC");
+
     let stat = vfs.stat_fs(Ino::ROOT).unwrap();
     assert_eq!((stat.capacity, stat.free, stat.available), (41_000, 1_000, 1_000));
+
     let stat = vfs.stat_fs(file).unwrap();
     assert_eq!((stat.capacity, stat.free, stat.available), (20_000, 0, 0));
     vfs.write(id, 0, &[1; 1_000]).unwrap();
@@ -154,8 +166,10 @@ fn lookups_hold_no_inodes_in_memory() {
     for n in 0..2_000 {
         make(vfs, Ino::ROOT, &format!("f{n}"), FileKind::File);
     }
+
     let open = open(vfs, vfs.lookup(Ino::ROOT, &name("f7")).unwrap().0, false);
     assert_eq!(vfs.nodes_held(), 1);
+
     for n in 0..2_000 {
         let (ino, _) = vfs.lookup(Ino::ROOT, &name(&format!("f{n}"))).unwrap();
         vfs.attributes(ino).unwrap();
@@ -189,10 +203,12 @@ fn concurrent_writers_fill_quota_exactly() {
                             }
                         }
                         assert!(used(vfs, top) <= 300_000);
+
                         if at % 7_000 == 0 {
                             vfs.fsync(id).unwrap();
                         }
                     }
+
                     vfs.release(id).unwrap();
                     at
                 })
@@ -201,6 +217,7 @@ fn concurrent_writers_fill_quota_exactly() {
         writers.into_iter().map(|writer| writer.join().unwrap()).sum()
     });
     assert_eq!((written, used(vfs, top)), (300_000, 300_000));
+
     vfs.commit_all().unwrap();
     assert_eq!(used(vfs, top), 300_000);
     assert_eq!(world.namespace().check(false, &mut |p| panic!("{p}")).unwrap(), 0);

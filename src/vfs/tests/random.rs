@@ -71,6 +71,7 @@ impl Run {
         let memory = [0, 6000, 16_384, 1 << 20][random.usize(0..4)];
         let dirty = [1, 40_000, 1 << 30][random.usize(0..3)];
         let power = storage == Storage::Simulated && random.u8(0..4) > 0;
+
         let policy = format!("level={level},wait_on={wait}");
         let mut run = Self {
             world: TestVolume::new(storage, &policy, memory, dirty),
@@ -250,9 +251,11 @@ impl Run {
             97 => self.content_id(),
             _ => self.restart(),
         }
+
         for walk in &mut self.walks {
             walk.see(&self.model);
         }
+
         let open: Vec<Ino> = self.handles.iter().map(|handle| handle.ino).collect();
         self.model.nodes.retain(|ino, node| node.nlink > 0 || open.contains(ino));
         self.states.push(self.model.clone());
@@ -269,6 +272,7 @@ impl Run {
             4 => FileKind::Fifo,
             _ => FileKind::File,
         };
+
         let target: &[u8] = if kind == FileKind::Symlink { b"to\xffwhere" } else { b"" };
         let mode = self.random.u32(0..0o7777) & !0o2000;
         let made = self.world.vfs().make(parent, &name, kind, (mode, 0), (3, 4), target);
@@ -283,6 +287,7 @@ impl Run {
                 node.owner.1 = above.owner.1;
                 node.mode |= if kind == FileKind::Directory { 0o2000 } else { 0 };
             }
+
             node.data = Arc::new(target.to_vec());
             self.model.add(parent, &name, made.ino, node);
             if kind == FileKind::File && self.random.bool() {
@@ -324,6 +329,7 @@ impl Run {
         if offset + bytes.len() as u64 > LONGEST {
             return;
         }
+
         let before = self.world.clock.now();
         let got = self.world.vfs().write(id, requested, &bytes);
         self.model.write(ino, offset, &bytes);
@@ -367,6 +373,7 @@ impl Run {
         if self.random.bool() {
             size = size.min(self.model.of(ino).data.len() as u64);
         }
+
         let set = SetAttr { size: Some(size), ..SetAttr::default() };
         let before = self.world.clock.now();
         let got = self.world.vfs().set_attributes(ino, &set);
@@ -380,6 +387,7 @@ impl Run {
 
     fn fallocate(&mut self) {
         use FallocateFlags as F;
+
         let Some(at) = self.open_handle(false) else { return };
         let Handle { id, ino, options, .. } = self.handles[at];
         let start = self.number(LONGEST - 40_000);
@@ -392,6 +400,7 @@ impl Run {
             4 => F::ZERO_RANGE | F::KEEP_SIZE,
             _ => F::COLLAPSE_RANGE,
         };
+
         let got = self.world.vfs().fallocate(id, range.clone(), mode.bits().cast_signed());
         let keep = mode.contains(F::KEEP_SIZE);
         let expected = match mode {
@@ -399,6 +408,7 @@ impl Run {
             F::COLLAPSE_RANGE => Err(Errno::OPNOTSUPP),
             _ => Ok(()),
         };
+
         if expected.is_ok() {
             if mode.intersects(F::PUNCH_HOLE | F::ZERO_RANGE) {
                 self.model.zero(ino, range.clone(), keep);
@@ -430,6 +440,7 @@ impl Run {
         if source == target && offset.abs_diff(to_offset) < len || to_offset + count > LONGEST {
             return;
         }
+
         let options = self.handles[to].options;
         let expected = if options.write && !options.append { Ok(()) } else { Err(Errno::BADF) };
         let got = self.world.vfs().copy_range((id, offset), (to_id, to_offset), len);
@@ -438,6 +449,7 @@ impl Run {
             self.changed(target);
             self.handles[to].wrote = true;
         }
+
         let what = format!("copy {source} {offset}+{len} to {target} {to_offset}");
         if let Some(copied) = self.agree(what, got, expected) {
             assert_eq!(copied, count);
@@ -453,6 +465,7 @@ impl Run {
         let size = data.len() as u64;
         let found = self.world.vfs().seek(id, offset, hole);
         self.note(format!("seek {ino} {offset} hole={hole} {found:?}"));
+
         let zero = |from: u64, to: u64| data[from as usize..to as usize].iter().all(|b| *b == 0);
         match found {
             Ok(found) if hole => {
@@ -565,6 +578,7 @@ impl Run {
         let seconds = some(u32::MAX).map(i64::from);
         let at = seconds.map(|s| Timestamp { seconds: s - (1 << 31), nanoseconds: 123_456_789 });
         set.mtime = at.map(Some);
+
         let kind = self.model.of(ino).kind;
         let mut expected = Ok(());
         if self.random.u8(0..4) == 0 {
@@ -575,21 +589,25 @@ impl Run {
                 _ => Err(Errno::INVAL),
             };
         }
+
         let got = self.world.vfs().set_attributes(ino, &set);
         if expected.is_ok() {
             if let Some(size) = set.size {
                 self.model.change(ino, |data| data.resize(size as usize, 0));
                 self.changed(ino);
             }
+
             let node = self.model.node(ino);
             if kind == FileKind::File && (set.uid, set.gid) != (None, None) {
                 // chown(2) clears setuid, and setgid unless it marks mandatory locking.
                 node.mode &= if node.mode & 0o010 == 0 { !0o4000 } else { !0o6000 };
             }
+
             node.mode = set.mode.unwrap_or(node.mode);
             node.owner = (set.uid.unwrap_or(node.owner.0), set.gid.unwrap_or(node.owner.1));
             node.mtime = at.or(node.mtime).filter(|_| kind == FileKind::File);
         }
+
         if let Some(row) = self.agree(format!("setattr {ino} {set:?}"), got, expected) {
             let requested = set.mode.is_some() || set.uid.is_some() || set.gid.is_some();
             assert!(!requested || row.ctime > now);
@@ -622,6 +640,7 @@ impl Run {
                     (None, (_, true)) => missing,
                     _ => Ok(()),
                 };
+
                 let value = self.bytes();
                 let (_, after) =
                     self.after(|model| model.node(ino).xattrs.insert(name.to_vec(), value.clone()));
@@ -637,12 +656,14 @@ impl Run {
             let directory = self.directory();
             self.walks.push(Walk::begin(directory, &self.model));
         }
+
         let at = self.random.usize(0..self.walks.len());
         let limit = self.random.usize(1..5);
         let mut walk = self.walks.swap_remove(at);
         if !self.model.nodes.contains_key(&walk.directory) {
             return;
         }
+
         let page = self.world.vfs().read_directory(walk.directory, walk.cookie, limit);
         if let Some(page) = self.agree(format!("readdir {}", walk.directory), page, Ok(())) {
             if page.is_empty() {
@@ -683,9 +704,11 @@ impl Run {
         if self.random.u8(0..3) > 0 {
             return self.crash();
         }
+
         if let Some(disk) = self.world.disk() {
             disk.disarm();
         }
+
         self.note("reopen");
         self.check();
         if self.random.bool() {
@@ -693,6 +716,7 @@ impl Run {
                 self.world.vfs().release(handle.id).unwrap();
             }
         }
+
         self.world.reopen();
         self.forget();
         self.all_durable();

@@ -41,6 +41,7 @@ impl Cold {
         let wrapped = standard(watched, Duration::from_mins(1), &PlaceSettings::default());
         let world =
             TestVolume::with_backend_and_profile(wrapped, "min=1,target=2,level=SINGLE", profile);
+
         let mut random = fastrand::Rng::with_seed(3);
         let data: Vec<u8> = std::iter::repeat_with(|| random.u8(..)).take(leaves * LEAF).collect();
         let vfs = world.vfs();
@@ -51,6 +52,7 @@ impl Cold {
         for (n, part) in data.chunks(1 << 20).enumerate() {
             vfs.write(id, (n << 20) as u64, part).unwrap();
         }
+
         vfs.fsync(id).unwrap();
         vfs.release(id).unwrap();
         let root = vfs.info(made.ino).unwrap().link.cid;
@@ -61,6 +63,7 @@ impl Cold {
             let verified = |copy: &CopyRecord| copy.state == CopyState::Verified;
             record.good_copies().any(|copy| !copy.backend.is_local() && verified(copy))
         };
+
         while !(copied() && world.vfs().shared.replicator.is_idle()) {
             assert!(
                 start.elapsed() < super::support::volume::TIMEOUT,
@@ -68,10 +71,12 @@ impl Cold {
             );
             assert!(!pace.wait(Duration::from_millis(2)));
         }
+
         let blocks = lose(&world, &root);
         let mut cold = Self { world, backend, watch, data, ino: made.ino, blocks };
         // Reopen to drop cached blocks too.
         cold.world.reopen();
+
         // Opening reads the backend's manifest.
         cold.world.vfs().shared.checkpointer.await_reconciled(super::support::volume::TIMEOUT);
         cold.watch.all.store(0, Ordering::SeqCst);
@@ -111,6 +116,7 @@ impl Cold {
                 Ok(Step::Wait(wait)) => vfs.bridge().block_on(wait),
                 Err(error) => return (Err(error), waits),
             };
+
             waits += 1;
             if let Err(error) = waited {
                 return (Err(error), waits);
@@ -138,6 +144,7 @@ fn lose(world: &TestVolume, root: &Cid) -> (usize, usize) {
         },
     )
     .unwrap();
+
     let gone: Vec<_> = nodes.iter().chain(&leaves).map(|id| IndexChange::Remove(*id)).collect();
     store.apply(&gone).unwrap();
     (nodes.len(), leaves.len())
@@ -152,11 +159,13 @@ fn sequential_cold_read_fetches_in_parallel() {
         for at in (0..cold.data.len()).step_by(by) {
             waits += cold.read(id, at, by.min(cold.data.len() - at));
         }
+
         let (nodes, leaves) = cold.blocks;
         let most = cold.watch.most.load(Ordering::SeqCst);
         println!("{nodes} nodes, {leaves} leaves by {by}: {waits} waits, {most} at a time");
         assert_eq!(cold.gets(), nodes + leaves, "each block is fetched once");
         assert!((3..=16).contains(&most), "{most} concurrent requests");
+
         // With a fan-out of four, a node's children are unknown until the node is fetched.
         let bound = if nodes == 1 { leaves / 2 } else { (nodes + leaves) * 4 / 5 };
         assert!(waits < bound, "{waits} waits for {nodes} nodes, {leaves} leaves");
@@ -219,6 +228,7 @@ fn seek_and_close_cancel_readahead() {
     for n in 0..4 {
         cold.read(id, n * LEAF, LEAF);
     }
+
     cold.world.vfs().release(id).unwrap();
     let pace = Shutdown::default();
     let wait_for_prefetch = || {
@@ -229,6 +239,7 @@ fn seek_and_close_cancel_readahead() {
     wait_for_prefetch();
     let before = cold.gets();
     assert!(before < 40, "{before} of 96 leaves");
+
     // A new handle starts without readahead.
     let other = cold.open();
     cold.read(other, 80 * LEAF, 100);
@@ -243,9 +254,11 @@ fn failed_prefetch_fails_only_dependent_read() {
     cold.read(id, 0, LEAF);
     let bad = cid::of_raw(&cold.data[9 * LEAF..10 * LEAF]);
     assert!(cold.backend.lose(&bad));
+
     for n in (1..24).filter(|n| *n != 9) {
         cold.read(id, n * LEAF, LEAF);
     }
+
     let (read, _) = cold.try_read(id, 9 * LEAF, LEAF);
     assert!(read.unwrap_err().to_string().contains("b: "));
     cold.backend.fail_times(Operation::Get, ErrorKind::Other, 2);

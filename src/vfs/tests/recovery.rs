@@ -61,6 +61,7 @@ fn listing(vfs: &Arc<Vfs>) -> Listing {
                 }
             }
         }
+
         let names = vfs.list_xattrs(ino).unwrap();
         let entry = Entry {
             ino,
@@ -76,6 +77,7 @@ fn listing(vfs: &Arc<Vfs>) -> Listing {
         };
         listing.insert(path, entry);
     }
+
     listing
 }
 
@@ -88,6 +90,7 @@ fn difference(found: &Listing, wanted: &Listing) -> String {
         }
         None => "nothing".into(),
     };
+
     let mut lines = Vec::new();
     for path in found.keys().chain(wanted.keys()) {
         if found.get(path) != wanted.get(path) {
@@ -120,14 +123,17 @@ impl Run {
         if let Some(disk) = self.world.disk() {
             disk.disarm();
         }
+
         if self.world.is_off() {
             return;
         }
+
         self.note("check");
         let vfs = Arc::clone(self.world.vfs());
         let found = listing(&vfs);
         let wanted = self.model.listing();
         assert!(found == wanted, "the tree differs:{}", difference(&found, &wanted));
+
         for ino in self.model.inos(FileKind::File) {
             let node = self.model.of(ino);
             let row = vfs.attributes(ino).unwrap();
@@ -148,9 +154,11 @@ impl Run {
             self.note("kill");
             self.world.kill();
         }
+
         self.forget();
         let vfs = Arc::clone(self.world.vfs());
         let found = listing(&vfs);
+
         // Writes handed to the operating system survive a kill.
         let possible =
             if self.power { &self.states[..] } else { &self.states[self.states.len() - 1..] };
@@ -162,6 +170,7 @@ impl Run {
                 "the tree matches no past state; diff against the last:{last:?}\nthe durable:{first:?}"
             );
         };
+
         self.model = state.clone();
         self.model.drop_orphans();
         for ino in self.model.inos(FileKind::File) {
@@ -176,12 +185,14 @@ impl Run {
                 data.len(),
                 history.in_place
             );
+
             let node = self.model.node(ino);
             node.data = Arc::new(data);
             node.mtime = None;
             let states = vec![Arc::clone(&self.model.of(ino).data)];
             self.histories.insert(ino, History { states, in_place: true });
         }
+
         self.states = vec![self.model.clone()];
         self.check_deep();
         self.arm();
@@ -191,9 +202,11 @@ impl Run {
     fn check_deep(&mut self) {
         let namespace = Arc::clone(self.world.namespace());
         assert_eq!(namespace.orphans().unwrap(), [], "orphans remain");
+
         let mut problems = Vec::new();
         namespace.check(false, &mut |problem| problems.push(problem.to_string())).unwrap();
         assert!(problems.is_empty(), "{problems:?}");
+
         if self.random.u8(0..3) == 0 {
             let link = self.world.vfs().link_of(Ino::ROOT).unwrap();
             assert_eq!(Some(link), self.model.link_of(Ino::ROOT), "CID of the root");

@@ -147,6 +147,7 @@ fn retained_leaves_are_uploaded_from_memory_within_the_budget() {
     fixture.stream(file.1, 0, 0..2 * ONE);
     // The staging itself takes a little of that memory.
     assert!(((ONE - 1) * LEAF..=ONE * LEAF).contains(&retained()), "{}", retained());
+
     // Only the memory still has the old bytes.
     fixture.world.vfs().write(file.1, 20 * LEAF + 7, b"changed").unwrap();
     fixture.backend.around().open.send_replace(true);
@@ -164,6 +165,7 @@ fn changed_leaf_is_not_uploaded_under_old_cid() {
     fixture.world.options.dirty_bytes = LEAF;
     fixture.world.reopen();
     fixture.backend.around().open.send_replace(false);
+
     let file = fixture.make("stream");
     fixture.stream(file.1, 0, 0..ONE);
     wait_until(|| fixture.received() == ONE);
@@ -187,6 +189,7 @@ fn stuck_backend_does_not_block_streaming_writer() {
     fixture.backend.around().open.send_replace(true);
     fixture.wait_for_uploads(5 * ONE);
     assert!((0..5 * ONE).any(|n| !fixture.inner_backend.contains(&cid_of(n))));
+
     fixture.close(file);
     assert!((0..5 * ONE).all(|n| fixture.inner_backend.contains(&cid_of(n))));
     fixture.assert_nothing_is_wrong_there();
@@ -198,12 +201,14 @@ fn rewritten_and_unlinked_files_are_not_streamed() {
     let (_, again) = fixture.make("again");
     fixture.stream(again, 0, 0..2 * ONE);
     fixture.wait_for_uploads(2 * ONE);
+
     // A write that seeks backwards is not part of a stream yet.
     fixture.world.vfs().write(again, 0, &leaf(99)).unwrap();
     fixture.stream(again, 1, 100..100 + ONE);
     let (_, scratch) = fixture.make("scratch");
     fixture.world.vfs().unlink(Ino::ROOT, &Name::new("scratch").unwrap()).unwrap();
     fixture.stream(scratch, 0, 200..200 + ONE);
+
     // Runs are uploaded in order, so this one completes after any that might have been sent.
     let last = fixture.make("last");
     fixture.stream(last.1, 0, 300..300 + ONE);

@@ -53,6 +53,7 @@ fn writes_during_close_belong_to_next_close() {
     world.vfs().write(id, 0, b"one").unwrap();
     let mut first = world.vfs().flush_steps(id);
     let Step::Wait(wait) = first().unwrap() else { panic!("the close should have to wait") };
+
     // A write by another process that shares the descriptor.
     world.vfs().write(id, 3, b"two").unwrap();
     world.vfs().bridge().block_on(wait).unwrap();
@@ -65,6 +66,7 @@ fn concurrent_closes_of_one_descriptor_both_wait() {
     let world = world();
     let (_, id) = make(&world);
     world.vfs().write(id, 0, b"bytes").unwrap();
+
     // The close by a child between `fork` and `exec`.
     let mut first = world.vfs().flush_steps(id);
     let Step::Wait(wait) = first().unwrap() else { panic!("the close should have to wait") };
@@ -111,6 +113,7 @@ fn close_after_retried_fsync_does_not_report_signal() {
         libc_eintr(),
         "close keeps reporting EINTR"
     );
+
     world.vfs().fsync(id).unwrap();
     world.vfs().flush(id).unwrap();
 }
@@ -129,9 +132,11 @@ fn stat_does_not_block_during_commit() {
     let state = node.state.write();
     vfs.base.locks.mark_busy(&node, &state);
     assert_eq!(vfs.attributes(ino).unwrap().size, 5);
+
     let name = Name::new("file").unwrap();
     let other = Name::new("other").unwrap();
     assert_eq!(vfs.lookup(Ino::ROOT, &name).unwrap().1.size, 5);
+
     let fetched = FetchedBlocks::default();
     let mut read = [0; 9];
     let wait = |work: &mut dyn FnMut() -> Result<usize, VfsError>| {
@@ -140,6 +145,7 @@ fn stat_does_not_block_during_commit() {
         };
         wait
     };
+
     let waits = [
         wait(&mut || vfs.read(id, 0, &mut [0; 9])),
         wait(&mut || vfs.write(id, 0, b"B").map(|size| size as usize)),
@@ -162,6 +168,7 @@ fn stat_does_not_block_during_commit() {
         }),
         wait(&mut || vfs.set_xattr(ino, b"user.a", b"b", (false, false)).map(|()| 0)),
     ];
+
     // An open and a close do not block meanwhile.
     let again = vfs.open_file(ino, OpenOptions::default()).unwrap();
     vfs.release(again).unwrap();
@@ -201,15 +208,18 @@ fn replicated_fsync_waits_for_names_and_contents() {
     let policy = "min=2,target=2,level=ALL,wait_on=fsync,on_degraded=fail";
     let world = TestVolume::with_backend(backend.clone(), policy);
     let (ino, id) = make(&world);
+
     // Distinct leaves, uploaded in one call.
     let mut bytes = vec![0; 100_000];
     fastrand::Rng::with_seed(7).fill(&mut bytes);
     world.vfs().write(id, 0, &bytes).unwrap();
     let refused = world.vfs().fsync(id).unwrap_err();
     assert!(matches!(refused, VfsError::Replication(ReplicationError::BelowLevel { .. })));
+
     let root = world.vfs().shared.nodes.get(ino).unwrap().row().content.unwrap();
     assert!(!below.contains(&root));
     backend.around().0.store(false, Ordering::SeqCst);
+
     let start = Instant::now();
     let pace = Shutdown::default();
     while let Err(error) = world.vfs().fsync(id) {
@@ -219,6 +229,7 @@ fn replicated_fsync_waits_for_names_and_contents() {
         assert!(!pace.wait(Duration::from_millis(1)));
     }
     assert!(below.contains(&root));
+
     // The truncation is acknowledged too, so recovery must not roll back to the old content.
     let set = SetAttr { size: Some(0), handle: Some(id), ..SetAttr::default() };
     world.vfs().set_attributes(ino, &set).unwrap();
@@ -240,6 +251,7 @@ fn released_node_is_evicted_by_next_sweep() {
     vfs.shared.nodes.sweep();
     assert_eq!(vfs.shared.nodes.count(), 1, "the node is in use");
     drop(node);
+
     // The committer may still hold a reference.
     let pause = Shutdown::default();
     while vfs.shared.nodes.count() > 0 {

@@ -98,6 +98,7 @@ impl Backpressure {
             }
             return Ok(false);
         }
+
         self.is_waiting.store(true, Ordering::Relaxed);
         let mut state = self.state.lock();
         let bytes_sent = self.replicator.progress().bytes_sent;
@@ -106,6 +107,7 @@ impl Backpressure {
         if state.stall.as_ref().is_some_and(persists) {
             return Ok(false);
         }
+
         let passes = self.store.request_eviction();
         let used = self.store.usage()?.used_bytes;
         let queues = self.replicator.machine().queues();
@@ -116,6 +118,7 @@ impl Backpressure {
             let queues = queues.lock();
             while round.queued.pop_if(|root| !queues.is_busy(root)).is_some() {}
             drop(queues);
+
             // A failure is latched in its file.
             round.commits.retain_mut(|commit| commit.try_recv() == Err(TryRecvError::Empty));
             if !round.commits.is_empty() || !round.queued.is_empty() || self.locks.has_busy_files()
@@ -123,16 +126,19 @@ impl Backpressure {
                 round.busy_at = Instant::now();
                 round.passes = passes;
             }
+
             // The first of two passes may have begun while the work was running.
             if passes < round.passes + 2 && round.busy_at.elapsed() < EVICTOR_DEADLINE {
                 return Ok(true);
             }
+
             if used >= round.least_used {
                 number = round.number + 1;
                 least_used = round.least_used;
                 shrank_at = round.shrank_at;
             }
         }
+
         // After an outage, the uploads must also be verified before anything is evicted.
         let has_awaited_backend = number > MAX_ROUNDS + 1;
         let awaits_backend = || {
@@ -145,6 +151,7 @@ impl Backpressure {
             *state = State { round: None, stall: Some(Stall { at: Instant::now(), bytes_sent }) };
             return Ok(false);
         }
+
         let queued = queues.lock().all_in_hand();
         let commits = self.commit_dirty_files();
         state.round = Some(Round {

@@ -158,6 +158,7 @@ impl Committer {
             self.commit_queue.push(node, Some(done));
             ended
         });
+
         async move {
             let Some(ended) = begun else { return Ok(()) };
             match ended.await {
@@ -211,14 +212,18 @@ impl Committer {
                 Entry::Vacant(entry) => drop(entry.insert(request)),
             }
         }
+
         for request in nodes.values() {
             Self::start_writeback(request);
         }
+
         // Write-behind keeps uploading while it hashes, and does not block the files' writers.
         self.hash_queue.finish(self.hasher.hash_batch_len(), |node| nodes.contains_key(&node));
         let policies = self.policies.policy_changes();
+
         // Protects the blocks from garbage collection until their records are written.
         let commit = self.store.begin_commit();
+
         // Lock in inode order, so that two batches cannot deadlock.
         let batch: Vec<Arc<Node>> = nodes.values().map(|r| Arc::clone(&r.node)).collect();
         let mut locked: Vec<(&Arc<Node>, RwLockWriteGuard<'_, NodeState>)> =
@@ -226,6 +231,7 @@ impl Committer {
         for (node, state) in &locked {
             self.locks.mark_busy(node, state);
         }
+
         let mut failures: BTreeMap<Ino, VfsError> = BTreeMap::new();
         let mut hashed: BTreeMap<Ino, HashedFile> = BTreeMap::new();
         let mut waits = Vec::new();
@@ -236,6 +242,7 @@ impl Committer {
             if !state.is_dirty() || (state.record().nlink == 0 && !wanted) {
                 continue;
             }
+
             match self.fetch.with_fetched(&request.fetched, || self.hash(node, state)) {
                 Ok(Step::Done(result)) => match Self::sync_unsealed(state, &result) {
                     Ok(()) => drop(hashed.insert(node.ino, result)),
@@ -245,12 +252,14 @@ impl Committer {
                 Err(error) => drop(failures.insert(node.ino, error)),
             }
         }
+
         for (ino, wait) in waits {
             if let Some(request) = nodes.remove(&ino) {
                 self.commit_after_fetch(wait, request);
             }
         }
         failpoint::reach("vfs.commit.hashed");
+
         let committed = self.make_durable(&mut locked, &hashed);
         let mut roots = Vec::new();
         match committed {
@@ -273,12 +282,15 @@ impl Committer {
                         failures.insert(*ino, rustix::io::Errno::IO.into());
                         continue;
                     }
+
                     if let Err(error) = self.finish_commit(state, &result.commit, kept) {
                         failures.insert(*ino, error);
                     }
+
                     if !state.is_dirty() {
                         node.pending.clear();
                     }
+
                     if kept && result.commit.enqueue {
                         roots.extend(result.commit.root);
                     }
@@ -292,6 +304,7 @@ impl Committer {
                 }
             }
         }
+
         for (node, state) in &locked {
             if let Some(error) = failures.get(&node.ino) {
                 self.commit_failed(node, error);
@@ -299,6 +312,7 @@ impl Committer {
                 self.retries.ended(node.ino);
             }
         }
+
         // Invalidate directory CIDs before other threads can see the files as clean.
         for ino in hashed.keys() {
             if let Err(error) = self.inodes.content_changed(*ino) {
@@ -306,6 +320,7 @@ impl Committer {
                 self.directory_cids.clear();
             }
         }
+
         for (node, _) in &locked {
             self.locks.clear_busy(node);
         }
@@ -316,10 +331,12 @@ impl Committer {
         if self.policies.policy_changes() != policies {
             self.policies.follow_policies(hashed.keys().copied());
         }
+
         self.replicator.submit(&roots);
         for request in nodes.values() {
             self.correct_holes(&request.node);
         }
+
         for (ino, CommitRequest { node, waiters, .. }) in nodes {
             let outcome = failures.get(&ino).map_or(Ok(()), |e| Err((e.errno(), e.to_string())));
             notify_waiters(waiters, &outcome);
@@ -364,6 +381,7 @@ impl Committer {
         let hashed_ahead = hashed.values().map(|result| result.appended).max().unwrap_or_default();
         let ticket = self.store.append(&blocks)?.max(hashed_ahead);
         failpoint::reach("vfs.commit.appended");
+
         let mut sealed: Vec<(&mut Staging, Vec<SealedLeaf>)> = Vec::new();
         for (node, state) in locked.iter_mut() {
             if let (Some(result), Some(staging)) = (hashed.get(&node.ino), state.staging_mut())
@@ -372,12 +390,14 @@ impl Committer {
                 sealed.push((staging, result.sealed.clone()));
             }
         }
+
         let checksums: HashMap<Cid, RangeChecksums> =
             hashed.values().flat_map(|result| result.checksums.iter().cloned()).collect();
         self.store.seal_with_checksums(&mut sealed, &checksums)?;
         failpoint::reach("vfs.commit.sealed");
         self.store.sync(ticket)?;
         failpoint::reach("vfs.commit.durable");
+
         let commits: Vec<ContentCommit> =
             hashed.values().map(|result| result.commit.clone()).collect();
         let flags = match self.catalog.commit_contents(&commits) {
@@ -419,6 +439,7 @@ impl Committer {
         }
         failpoint::reach("vfs.commit.settled");
         telemetry::metrics().vfs_commits.inc();
+
         let before = state.record().content;
         state.mark_clean(kept.then_some(commit));
         self.inode_cache.invalidate(commit.ino);
@@ -455,6 +476,7 @@ impl Committer {
                 Some(root) => self.catalog.content(root)?,
                 None => None,
             };
+
             let link =
                 Link { cid: record.content.unwrap_or_default(), size: record.size, tsize: 0 };
             let fallback = self.builder.new_record(numbers, &link, 1, true, &record.profile);
@@ -468,6 +490,7 @@ impl Committer {
                 size: record.size,
                 mtime: record.mtime,
             };
+
             return Ok(HashedFile {
                 commit,
                 blocks: Vec::new(),
@@ -476,6 +499,7 @@ impl Committer {
                 appended: PackTicket::default(),
             });
         };
+
         let profile = self.options.profile;
         let mut blocks = Vec::new();
         let mut sealed = Vec::new();
@@ -483,15 +507,18 @@ impl Committer {
         let base = self.reader.base_of(&record, staging.original_size());
         let foreign = !record.profile.is_empty();
         let leaf_size = u64::from(profile.chunk_size);
+
         // After a failed sync, the data read back may differ from the data written.
         staging.check_poison()?;
         let StagedLeaves { data: dirty, zeros } = staging.leaves_to_commit(foreign)?;
         if staging.len() > leaf_size && staging.is_in_memory() && !dirty.is_empty() {
             staging.spill()?;
         }
+
         for index in &dirty {
             staging.complete_leaf(*index, &base)?;
         }
+
         let known = hashes.of(staging.id());
         let in_file = !staging.is_in_memory() && profile.raw_leaves;
         let mut changes = Changed { leaves: BTreeMap::new(), zeros };
@@ -500,8 +527,10 @@ impl Committer {
         {
             blocks.push(Block { cid: link.cid, data: self.zeros.leaf_block() });
         }
+
         let mut seen = std::collections::HashSet::new();
         let mut appended = PackTicket::default();
+
         // Leaves that do not stay in the staging file are appended to the pack in chunks, which
         // bounds memory use for a file of any size.
         let leaves_per_append =
@@ -511,6 +540,7 @@ impl Committer {
             if !blocks.is_empty() {
                 appended = self.store.append(&std::mem::take(&mut blocks))?.max(appended);
             }
+
             for HashedLeaf { index, hash, block } in
                 self.hasher.hash_leaves(staging, part, known)?
             {
@@ -537,6 +567,7 @@ impl Committer {
                 changes.leaves.insert(index, link);
             }
         }
+
         self.punch_zero_leaves(staging, &changes)?;
         let original_size = staging.original_size();
         let size = staging.len();
@@ -616,6 +647,7 @@ impl Committer {
         if !self.blocked_commits.register(ino, &mut request.waiters) {
             return;
         }
+
         let committer = Arc::downgrade(self);
         let permits = self.blocked_commits.permits();
         self.replicator.bridge().spawn(async move {
@@ -643,6 +675,7 @@ impl Committer {
         let waits: Vec<_> =
             nodes.iter().filter(is_closed).map(|node| self.begin_commit(node)).collect();
         drop(nodes);
+
         for wait in waits {
             if let Err(error) = self.replicator.block_on(wait) {
                 tracing::debug!(%error, "cannot commit a closed file before a cut");

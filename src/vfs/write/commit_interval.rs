@@ -92,6 +92,7 @@ impl IntervalFlush {
             if changes.unflushed_since.is_some_and(|since| now - since >= flush_age) {
                 self.flush_timed(&node, &changes);
             }
+
             if changes.age(now) >= intervals.replication
                 && !changes.commit_queued
                 && self.policies.needs_copies(&node)
@@ -100,12 +101,14 @@ impl IntervalFlush {
                 node.pending.update(|changes| changes.commit_queued = true);
                 self.committer.commit_later(&node);
             }
+
             // Thousands of open files must not delay the metadata.
             if persisted.elapsed() >= intervals.local / TICKS {
                 self.flusher.persist()?;
                 persisted = Instant::now();
             }
         }
+
         self.flusher.persist()
     }
 
@@ -134,6 +137,7 @@ impl IntervalFlush {
         if !state.is_dirty() || state.record().nlink == 0 {
             return;
         }
+
         let needs_sync = state.staging().is_some_and(|staging| !staging.fits_record());
         let synced = if needs_sync { self.flusher.sync_staging(node, &mut state) } else { Ok(()) };
         let recorded = synced.and_then(|()| self.flusher.record_staged(node, &mut state));
@@ -166,6 +170,7 @@ impl IntervalFlush {
             total.overdue +=
                 u64::from(changes.age(now) > limit && self.policies.needs_copies(&node));
         }
+
         total
     }
 }

@@ -120,9 +120,11 @@ impl CommitQueue {
         if waiter.is_none() && node.queued.swap(true, Ordering::AcqRel) {
             return;
         }
+
         if waiter.is_none() {
             self.wait_for_capacity();
         }
+
         let waiters = waiter.into_iter().collect();
         self.push_request(CommitRequest {
             node: Arc::clone(node),
@@ -151,6 +153,7 @@ impl CommitQueue {
         queue.urgent |= !request.waiters.is_empty();
         queue.delay.note(Instant::now(), is_small);
         queue.waiting.push_back(request);
+
         // A thread in the batching delay wakes on its own timeout.
         if queue.waiting.len() == 1 || queue.delay().is_none() {
             self.wake.notify_one();
@@ -171,11 +174,13 @@ impl CommitQueue {
         if queue.waiting.is_empty() && !queue.stopped {
             self.wake.wait_for(&mut queue, Duration::from_millis(500));
         }
+
         while !queue.waiting.is_empty()
             && let Some(left) = queue.delay()
         {
             self.wake.wait_for(&mut queue, left);
         }
+
         let mut batch: Vec<CommitRequest> = Vec::new();
         let mut bytes: u64 = 0;
         while let Some(request) = queue.waiting.pop_front() {
@@ -186,11 +191,13 @@ impl CommitQueue {
                 queue.waiting.push_front(request);
                 break;
             }
+
             batch.push(request);
             if large || batch.len() == BATCH_FILES {
                 break;
             }
         }
+
         if queue.waiting.is_empty() {
             (queue.delay, queue.urgent) = (BatchDelay::default(), false);
         } else {

@@ -43,6 +43,7 @@ impl CommitTimer {
         if self.intervals.set(intervals).is_err() {
             return Ok(());
         }
+
         let stop = Arc::clone(&self.stop);
         let run = move || {
             let mut stopped = stop.requested.lock();

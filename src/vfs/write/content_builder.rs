@@ -112,6 +112,7 @@ impl ContentBuilder {
             }
             _ => None,
         };
+
         // The unchanged parts are local only if the base content was.
         let whole = base.as_ref().is_none_or(|(_, base)| base.is_here());
         let base_verified_at = base.as_ref().and_then(|(_, base)| {
@@ -121,6 +122,7 @@ impl ContentBuilder {
             base.map(|(root, base)| Link { cid: root, size: original_size, tsize: base.tsize });
         let metrics = telemetry::metrics();
         metrics.vfs_leaves_hashed.inc_by(changes.leaves.len() as u64);
+
         let mut nodes = Vec::new();
         let (root, count, holes) = if size == 0 {
             (None, 0, 0)
@@ -177,6 +179,7 @@ impl ContentBuilder {
             policies: numbers,
             ..commit.record
         };
+
         ContentCommit {
             record,
             enqueue: commit.enqueue || self.replicator.wants_copies(&policy),
@@ -201,6 +204,7 @@ impl ContentBuilder {
         let mut leaves: Vec<Range<u64>> = changes.leaves.keys().map(|at| *at..at + 1).collect();
         leaves.extend(changes.zeros.iter().cloned());
         leaves.sort_by_key(|run| run.start);
+
         let mut ranges: Vec<Range<u64>> = Vec::new();
         let cut = size.min(old.size)..old.size;
         for range in leaves.iter().map(|run| run.start * chunk..run.end * chunk).chain([cut]) {
@@ -209,6 +213,7 @@ impl ContentBuilder {
                 _ => ranges.push(range),
             }
         }
+
         let gone = holes(old, &ranges, &self.zeros, &mut |id| self.fetch.load(id))?;
         Ok(before.saturating_sub(gone) + new)
     }
@@ -233,6 +238,7 @@ impl ContentBuilder {
             at: now,
             method: VerifyMethod::Written,
         };
+
         // Data in a local cache does not count as a replica.
         let counts = whole && !self.replicator.registry().is_local_cache();
         let copies = if counts { vec![local] } else { Vec::new() };
@@ -272,6 +278,7 @@ impl ContentBuilder {
             }
             self.fetch.load(id)
         };
+
         let all = 0..content.link.size;
         let holes = holes(&content.link, &[all], &self.zeros, &mut load).unwrap_or_default();
         let enqueue = self.wants_copies(&numbers);

@@ -83,6 +83,7 @@ impl CrashRecovery {
                 failpoint::reach("journal.replay.staged");
             }
         }
+
         for (ino, chain, staged) in staged_chains {
             if self.can_rebuild(ino, &chain, &staged, &patches)?
                 && let Err(error) = self.rebuild_staged(ino, &chain, &staged, &patches)
@@ -90,6 +91,7 @@ impl CrashRecovery {
                 tracing::warn!(%error, %ino, "cannot rebuild a synced file from the journal; keeping the local copy");
             }
         }
+
         if !patches.is_empty() {
             self.db.persist()?;
             failpoint::reach("journal.replay.persisted");
@@ -110,16 +112,19 @@ impl CrashRecovery {
                 } else if !is_final {
                     continue;
                 }
+
                 for (_, staged) in self.staged_rows.staged()?.iter().filter(|(one, _)| *one == ino)
                 {
                     self.adopt_record(ino, staged, false)?;
                 }
+
                 self.db.persist()?;
                 self.inodes.content_changed(ino)?;
                 self.kernel.invalidate_attributes(ino);
             }
             self.stranded.release(ino);
         }
+
         Ok(())
     }
 
@@ -139,6 +144,7 @@ impl CrashRecovery {
             }
             self.awaited.end(ino);
         }
+
         Ok(rolled_back)
     }
 
@@ -208,6 +214,7 @@ impl CrashRecovery {
         if saved >= chain.patches {
             return Ok(saved == chain.patches);
         }
+
         let sizes = (staged.size, staged.base_size, self.tree.inode(ino)?.size);
         let local = self.store.adopt(ino, sizes, &staged.pages, self.budget.staging_options());
         Ok(!local.is_ok_and(|staging| staging.damage().is_none()))
@@ -228,6 +235,7 @@ impl CrashRecovery {
             Ok(false) => Some("was damaged, or had later writes that were never synced".to_owned()),
             Err(error) => Some(format!("was unreadable ({error})")),
         };
+
         self.record_replayed(ino, chain, &replayed)?;
         if let Some(difference) = difference {
             let detail =
@@ -238,6 +246,7 @@ impl CrashRecovery {
                 &detail,
             );
         }
+
         Ok(())
     }
 
@@ -255,6 +264,7 @@ impl CrashRecovery {
         if local.damage().is_some() {
             return Ok(false);
         }
+
         let base = self.reader.base_of(&inode, inode.size);
         let read = |staging: &Staging, range: &Range<u64>| {
             let mut bytes = vec![0; (range.end - range.start) as usize];
@@ -276,6 +286,7 @@ impl CrashRecovery {
             // A staging in memory would read its base.
             staging.spill()?;
         }
+
         for saved in patches.of(chain.id) {
             staging.set_len(saved.edit.keep.min(staging.len()), &base)?;
             staging.set_len(saved.edit.size, &base)?;
@@ -287,6 +298,7 @@ impl CrashRecovery {
                 staging.write_at(range.start, part, &base)?;
             }
         }
+
         if !staging.is_row() {
             staging.sync()?;
         }
@@ -336,6 +348,7 @@ impl CrashRecovery {
         } else {
             Rollback::NoFallback
         };
+
         let inode = self.tree.inode(ino)?;
         self.replicator.submit(inode.content.as_slice());
         self.inode_cache.invalidate(ino);
@@ -404,10 +417,12 @@ impl CrashRecovery {
         if self.checkpointer.has_unread_journal() {
             repairable.extend(self.chains.staged_chains()?.into_iter().map(|(ino, ..)| ino));
         }
+
         let mut kept = Vec::new();
         for (ino, staged) in self.staged_rows.staged()? {
             kept.extend(self.adopt_record(ino, &staged, repairable.contains(&ino))?);
         }
+
         if !kept.is_empty() {
             self.db.persist()?;
             failpoint::reach("vfs.adopt.persisted");
@@ -441,6 +456,7 @@ impl CrashRecovery {
             }
             Err(error) => return Err(error.into()),
         };
+
         let sizes = (staged.size, staged.base_size, record.size);
         let found = self.store.adopt(ino, sizes, &staged.pages, self.budget.staging_options());
         if is_repairable && !found.as_ref().is_ok_and(|staging| staging.damage().is_none()) {
@@ -454,6 +470,7 @@ impl CrashRecovery {
             );
             return Ok(id);
         }
+
         let mut staging = match found {
             // A missing staging file must not make other files unreadable. Keep the record, so
             // that the next mount adopts the file if it is restored.
@@ -468,6 +485,7 @@ impl CrashRecovery {
             }
             found => found?,
         };
+
         if let Some(Range { start, end }) = staging.damage() {
             let detail = format!(
                 "bytes {start} to {end} differ from what was synced, and no journal has them; the \
@@ -479,12 +497,14 @@ impl CrashRecovery {
                 &detail,
             );
         }
+
         let mut kept = None;
         if !staging.is_in_memory() {
             // The adopted file may be a new copy of one that was sealed as a segment.
             staging.sync()?;
             kept = Some(staging.id());
         }
+
         let node = self.inodes.node(ino)?;
         self.adopt_staging(&node, &mut node.state.write(), staging, staged.mtime)?;
         self.committer.commit_later(&node);
@@ -506,6 +526,7 @@ impl CrashRecovery {
             (changes.acknowledged, changes.written) = (true, size);
         });
         self.budget.count_growth(node.ino, state, state.record().size, true)?;
+
         // Record the adopted state, so that it survives another crash.
         match self.flusher.record_staged(node, state) {
             // The old record can be adopted again, and the file must be readable now.

@@ -87,9 +87,11 @@ impl Queue {
                 }
                 range.leaves.end = end;
             }
+
             room -= end - range.leaves.start;
             batch.push(range);
         }
+
         self.next_batch += 1;
         self.running.insert(self.next_batch, batch.iter().map(|range| range.ino).collect());
         Job::Hash(self.next_batch, batch)
@@ -114,6 +116,7 @@ impl Shared {
             if let Some(file) = queue.unlinked.take() {
                 return Some(Job::Free(file));
             }
+
             match queue.due(batch_len) {
                 Some(due) if due <= Instant::now() => {
                     let job = queue.take_batch(batch_len);
@@ -161,6 +164,7 @@ impl HashQueue {
                 && range.leaves.end == leaves.start
                 && !range.is_awaited
         };
+
         if let Some(range) = queue.ranges.iter_mut().find(precedes) {
             range.leaves.end = leaves.end;
         } else if queue.ranges.len() < MAX_QUEUED_RANGES {
@@ -188,6 +192,7 @@ impl HashQueue {
         for range in &mut queue.ranges {
             range.is_awaited |= is_chosen(range.ino);
         }
+
         queue.ranges.make_contiguous().sort_by_key(|range| !range.is_awaited);
         let mut last_batch = None;
         loop {
@@ -200,6 +205,7 @@ impl HashQueue {
                     return;
                 }
             }
+
             if self.shared.batch_ended.wait_for(&mut queue, MAX_STALL).timed_out() {
                 return;
             }
@@ -230,6 +236,7 @@ impl HashQueue {
             };
             Worker::new("cairn-hash").run(work)?;
         }
+
         Ok(())
     }
 }

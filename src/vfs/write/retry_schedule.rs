@@ -47,6 +47,7 @@ impl RetrySchedule {
         if self.count.load(Ordering::Acquire) == 0 {
             return Vec::new();
         }
+
         let now = Instant::now();
         let mut files = self.files.lock();
         let due = files.iter_mut().filter(|(_, retry)| retry.due <= now);

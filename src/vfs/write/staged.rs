@@ -71,12 +71,14 @@ impl Flusher {
                 _ => self.store.keep_aside(aside),
             }
         }
+
         let result = persist();
         for aside in unnamed {
             if result.is_err() {
                 self.store.keep_aside(aside);
                 continue;
             }
+
             match self.store.remove_aside(aside) {
                 Ok(unlinked) => {
                     failpoint::reach("store.staging.aside_removed");
@@ -89,6 +91,7 @@ impl Flusher {
                 }
             }
         }
+
         result
     }
 
@@ -105,6 +108,7 @@ impl Flusher {
             StagedPages::All(pages) => self.staged_rows.put_staged(ino, &with(pages)),
             StagedPages::Changed(pages) => self.staged_rows.put_staged_pages(ino, &with(pages)),
         })?;
+
         state.note_recorded();
         node.pending.update(|changes| changes.unflushed_since = None);
         Ok(())

@@ -76,6 +76,7 @@ impl Source for LeafRun {
         if let Some(retained) = &leaf.retained {
             return Ok(retained.data.clone());
         }
+
         let bytes = leaf.reader.read().map_err(|error| invalid(error.to_string()))?;
         let same = Checksum::of(&bytes) == leaf.checksum;
         same.then_some(bytes).ok_or_else(|| invalid("the block changed after it was hashed".into()))
@@ -113,6 +114,7 @@ impl StreamingUpload {
             let leaves = Arc::new(Leaves::new(run.rows(), Arc::clone(&run) as _));
             self.submitted.push(SubmittedRun { to_all: send(&leaves), leaves, run });
         }
+
         let mut uncacheable = Vec::new();
         for ended in
             self.submitted.extract_if(.., |submitted| Arc::weak_count(&submitted.leaves) == 0)

@@ -101,6 +101,7 @@ impl LeafHasher {
         if !sequential || !staged || filled.is_empty() || !self.options.profile.raw_leaves {
             return;
         }
+
         let waits = self.policies.policy_of_locked(state.record()).is_ok_and(|policy| {
             policy.level != Level::LocalDurability || policy.wait_on == WaitOn::Close
         });
@@ -116,6 +117,7 @@ impl LeafHasher {
             let Some(node) = range.node.upgrade() else { continue };
             leaves.extend(range.leaves.clone().filter_map(|index| self.read_written(&node, index)));
         }
+
         let data: Vec<&[u8]> = leaves.iter().map(|leaf| &*leaf.bytes).collect();
         let links = encode_leaves(&self.options.profile, &data);
         for (leaf, (link, _)) in leaves.into_iter().zip(links) {
@@ -131,8 +133,10 @@ impl LeafHasher {
         if state.hashes().has(staging, index, reader.generation()) {
             return None;
         }
+
         let awaited = self.awaits_copies(&state);
         drop(state);
+
         // The commit reports read errors.
         let bytes = reader.read().ok()?;
         // The leaf is still in the processor's cache, which a whole batch does not fit.
@@ -155,6 +159,7 @@ impl LeafHasher {
         let mut state = node.state.write();
         let same =
             state.staging().is_some_and(|s| s.id() == id && s.generation(index) == generation);
+
         let mut uncacheable = Vec::new();
         if same {
             let checksum = checksums.whole();
@@ -172,6 +177,7 @@ impl LeafHasher {
                 uncacheable = state.hashes_mut().upload.add(leaf, send);
             }
         }
+
         uncacheable.extend(
             index.checked_sub(STREAM_LEAVES).and_then(|old| self.uncacheable_leaf(&mut state, old)),
         );
@@ -215,11 +221,13 @@ impl LeafHasher {
                 None => unknown.push(index),
             }
         }
+
         let batch_len = self.hash_batch_len();
         let hash_part = |indexes: &&[u64]| {
             let batches = indexes.chunks(batch_len).map(|batch| self.hash_batch(staging, batch));
             batches.collect::<Result<Vec<_>, _>>()
         };
+
         let part_len = unknown.len().div_ceil(self.options.hash_threads.max(1));
         let parts: Vec<_> = unknown.chunks(part_len.max(4).next_multiple_of(batch_len)).collect();
         let hashed = match parts.as_slice() {
@@ -229,6 +237,7 @@ impl LeafHasher {
         for part in hashed {
             all.extend(part?.into_iter().flatten());
         }
+
         all.sort_by_key(|leaf| leaf.index);
         Ok(all)
     }
@@ -244,6 +253,7 @@ impl LeafHasher {
             self.builder.count_hashed(len);
             buffers.push(buffer);
         }
+
         let data: Vec<&[u8]> = buffers.iter().map(AsRef::as_ref).collect();
         let encoded = encode_leaves(profile, &data);
         let in_memory = staging.is_in_memory();

@@ -35,6 +35,7 @@ pub(crate) fn is_alias(a: Opened<'_>, b: Opened<'_>, bridge: &Bridge) -> Option<
     if a.1.id().is_none() {
         return Some(false);
     }
+
     let (writer, reader) =
         [(a.1, b.1), (b.1, a.1)].into_iter().find(|(one, _)| !one.capabilities().read_only)?;
     match bridge.wait_unless_stalled(PROBE_DEADLINE, shows_writes_of(writer, reader)) {
@@ -82,6 +83,7 @@ pub(crate) fn merge(
         Namespace::merge_copies(&mut record.copies, copy.as_slice());
     });
     moved.map_err(failed)?;
+
     let records = namespace.backend_records().map_err(failed)?;
     let record = records.into_iter().find(|(id, _)| id == keeper).map(|(_, record)| record);
     let newest = namespace.stats().newest.get(keeper).copied().unwrap_or_default();
@@ -89,6 +91,7 @@ pub(crate) fn merge(
     let record = BackendRecord { trusted_since, ..record.unwrap_or_default() };
     namespace.set_backend_record(keeper, Some(&record)).map_err(failed)?;
     namespace.set_backend_record(duplicate, None).map_err(failed)?;
+
     let notice = format!(
         "backends \"{keeper}\" and \"{duplicate}\" are the same storage and were merged into \
          \"{keeper}\"; nothing was deleted, and its copies will be verified"
@@ -96,6 +99,7 @@ pub(crate) fn merge(
     let event = EventRecord::new(now, EventKind::BackendRemoved, duplicate.as_str());
     namespace.append_event(&event.detail(&notice)).map_err(failed)?;
     namespace.engine().persist().map_err(failed)?;
+
     let mut config = Settings::load(dir).map_err(failed)?.config;
     config.backends.retain(|spec| spec.id != *duplicate);
     Config::set_backends(dir, &config.backends).map_err(failed)?;

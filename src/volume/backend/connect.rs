@@ -91,6 +91,7 @@ pub(crate) fn open_backend_within(
         if create {
             wanted.check_parent().map_err(usage)?;
         }
+
         if let Some(path) = wanted.path() {
             match refuse_overlap(&path, &volume, mountpoint.as_deref()) {
                 // A failed disk is no evidence of an overlap and must not block the other backends.
@@ -100,11 +101,13 @@ pub(crate) fn open_backend_within(
                 refused => refused.map_err(usage)?,
             }
         }
+
         if stores_keys && let Err(error) = super::keys::set_up(&wanted, &keys) {
             return Ok(Err(error));
         }
         Ok(open_with_keys(&wanted, create, Some(&volume.join(PACK_INDEX_DIR)), Some(keys)))
     };
+
     unless_stalled_blocking(deadline, work).map_err(failed)?.unwrap_or_else(|| {
         let text = format!("no response within {deadline:?}; check whether its disk is hung");
         Ok(Err(BackendError::new(ErrorKind::Timeout, text)))

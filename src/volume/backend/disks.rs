@@ -68,6 +68,7 @@ impl DiskWatcher {
         {
             all.push(Location { id, domain, path: Some(self.dir.clone()) });
         }
+
         let specs = self.registry.specs();
         for status in self.registry.statuses() {
             let Some(spec) = specs.iter().find(|spec| spec.id == status.id) else { continue };
@@ -77,6 +78,7 @@ impl DiskWatcher {
                 all.push(Location { id: status.id, domain: status.domain, path });
             }
         }
+
         all
     }
 }
@@ -90,6 +92,7 @@ fn merge(locations: &[(&str, BTreeSet<String>)], target: usize) -> SharedDisks {
             shared.volatile.insert((*domain).to_owned());
             continue;
         }
+
         match groups.iter_mut().find(|(first, all)| first == domain || !all.is_disjoint(disks)) {
             Some((first, all)) => {
                 all.extend(disks.iter().cloned());
@@ -100,6 +103,7 @@ fn merge(locations: &[(&str, BTreeSet<String>)], target: usize) -> SharedDisks {
             None => groups.push((domain, disks.clone())),
         }
     }
+
     if groups.len() >= target { shared } else { SharedDisks::default() }
 }
 

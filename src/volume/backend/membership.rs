@@ -53,6 +53,7 @@ impl Membership {
         else {
             return Ok(());
         };
+
         let mut backends = public_urls(&self.registry.specs());
         let url = backends.remove(id.as_str()).unwrap_or_default();
         let sequence = self.checkpointer.newest().map_or(0, |(manifest, _)| manifest.sequence) + 1;
@@ -70,6 +71,7 @@ impl Membership {
         if let Err(error) = self.write_tombstone(id) {
             tracing::warn!(%error, backend = %id, "cannot mark the backend as removed");
         }
+
         let _alone = self.registry.arrange();
         let mut specs = self.registry.specs();
         specs.retain(|spec| spec.id != *id);

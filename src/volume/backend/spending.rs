@@ -31,6 +31,7 @@ pub(crate) fn save_if_changed(namespace: &Namespace, registry: &Registry, saved:
     if spent == *saved {
         return;
     }
+
     let stored = serde_json::to_vec(&spent).map_err(|error| error.to_string());
     match stored.and_then(|text| namespace.store_spending(&text).map_err(|e| e.to_string())) {
         Ok(()) => *saved = spent,

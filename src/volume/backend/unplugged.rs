@@ -33,6 +33,7 @@ fn describe(
     } else {
         String::new()
     };
+
     let (state, remedy) = if registry.ejection(id).is_some() {
         let undo = Suggestion::cairn("backend eject").arg(id).words("--undo");
         ("ejected", format!("Unplug disk \"{id}\" and plug it in again, or run {undo}."))
@@ -40,6 +41,7 @@ fn describe(
         let path = printable(&spec.path()?.to_string_lossy());
         ("unplugged", format!("Plug in disk \"{id}\" ({path}); a mounted volume then updates it."))
     };
+
     let detail = format!("Disk \"{id}\" has been {state} for {}{lacks}.", rough(away));
     Some(UnpluggedDisk {
         id: id.to_string(),

@@ -24,6 +24,7 @@ pub(crate) fn create_follower(dir: &Path, options: &RecoverOptions, ask: Ask<'_>
         LocalChange { role: options.local.role.or(Some(LocalRole::Cache)), ..options.local };
     check_local(&local, LocalRole::Replica, 1)?;
     prepare_folder(dir)?;
+
     let _lock = Lock::take(dir)?;
     let identity = empty_on_failure(dir, || {
         let found = Discovered::from(dir, options, ask)?;
@@ -33,15 +34,18 @@ pub(crate) fn create_follower(dir: &Path, options: &RecoverOptions, ask: Ask<'_>
                 found.survey.volume
             )));
         };
+
         let namespace = new_namespace(dir)?;
         let checkpoints = dir.join("checkpoints");
         head.download(&found.survey.sources_of(&head), &checkpoints).map_err(failed)?;
         let loaded = load_head(&head, &namespace, &checkpoints, false).map_err(failed)?.recovered;
+
         // A follower reads patches from its own copy of the journal.
         if_exists(std::fs::remove_file(checkpoints.join(PATCH_FILE))).map_err(failed)?;
         namespace.note_cache(local.role == Some(LocalRole::Cache)).map_err(failed)?;
         namespace.holdings.save_coverage().map_err(failed)?;
         Follower::begin(&namespace, Some(&head)).map_err(failed)?;
+
         let (backends, _) = found.identify(&options.from, loaded.backends)?;
         write_settings(dir, &backends.specs, &loaded.policy, &loaded.definitions)?;
         if let Some(saved) = &found.saved {
@@ -86,5 +90,6 @@ pub(crate) fn set_credentials<'u>(
             }
         }
     }
+
     if specs == before { Ok(()) } else { Config::set_backends(dir, &specs).map_err(failed) }
 }

@@ -61,6 +61,7 @@ pub(crate) fn seize(
     if ballot.highest_epoch > term.epoch {
         return Err(busy("another node has been elected since"));
     }
+
     let rejects_writes = |spec: &&BackendSpec| {
         let found = survey.backends.iter().find(|one| one.id == spec.id);
         !spec.is_read_only() && found.is_some_and(|one| one.backend.capabilities().read_only)
@@ -71,6 +72,7 @@ pub(crate) fn seize(
     } else if let Some(spec) = specs.iter().find(rejects_writes).filter(|_| !force) {
         return Err(failed(format!("backend \"{}\" rejects this node's writes", spec.id)));
     }
+
     survey.seize(ownership, deadline).map_err(busy)?;
     let ballot = ballot.begin(survey, &registry.voting, term);
     require_quorum(&ballot, survey, specs, force && election.is_none())

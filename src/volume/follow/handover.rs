@@ -77,6 +77,7 @@ impl Volume {
         if self.registry.voting.has_voters() {
             self.registry.voting.liveness.impatient(&mut backends);
         }
+
         let mut survey = Survey::run_until_silent(
             self.identity.id,
             &backends,
@@ -87,6 +88,7 @@ impl Volume {
         for one in survey.backends.iter().filter(|_| self.registry.is_passive()) {
             one.heads.tombstone.iter().try_for_each(|found| self.leave_removed(&one.id, found))?;
         }
+
         // An id that has moved meanwhile was surveyed at its old address.
         let moved: Vec<_> =
             self.registry.specs().into_iter().filter(|now| !specs.contains(now)).collect();
@@ -123,10 +125,12 @@ impl Volume {
             survey = survey.only(&election.sources());
             self.namespace.db.set_voters(election.set.voters.into_values().collect());
         }
+
         require_backends(&survey, &self.registry.specs(), true)?;
         if survey.is_within(&self.checkpointer.history()) {
             return Ok(Standing::Current);
         }
+
         self.vfs.commit_all().map_err(failed)?;
         let history = self.checkpointer.history();
         match standing(&self.namespace, &history, &mut survey).map_err(failed)? {
@@ -141,6 +145,7 @@ impl Volume {
                         one.backend = self.open_for_writing(spec)?;
                     }
                 }
+
                 let id = preserve(&self.checkpointer, &self.replicator, &survey, is_leftover)
                     .map_err(|error| {
                         failed(format!(
@@ -189,6 +194,7 @@ impl Volume {
         if !self.wait_until(UPLOAD_DEADLINE, || self.replication_lag() < HANDOVER_LAG) {
             return Err(refusal_to_hand_over("its uploads are too far behind"));
         }
+
         self.vfs.set_frozen(true);
         let flush = || {
             self.vfs.commit_all().map_err(failed)?;
@@ -198,6 +204,7 @@ impl Volume {
                 return Err(refusal_to_hand_over(&format!("{files} on no backend")));
             }
             self.events.flush();
+
             // A later checkpoint, which only records copies, may be written during the wait.
             let sequence = self.checkpointer.write_local().map_err(failed)?;
             self.checkpointer.checkpoint_within(false, UPLOAD_DEADLINE).map_err(failed)?;
@@ -217,6 +224,7 @@ impl Volume {
         if self.shutdown.is_triggered() {
             return;
         }
+
         if self.follower.is_none() {
             // The next session recovers what is left, as after a crash.
             if let Err(error) = self.vfs.commit_all() {
@@ -224,6 +232,7 @@ impl Volume {
             }
             self.vfs.retire();
         }
+
         self.events.flush();
         self.schedule_log.flush();
         self.shutdown.trigger();

@@ -60,6 +60,7 @@ pub(crate) fn update_marker(volume: &Volume, is_fresh: bool) -> Result<()> {
     if !policies(volume)?.iter().all(is_replicated) {
         return remove_marker(&volume.dir);
     }
+
     let path = volume.dir.join(MARKER);
     let has_caught_up = || {
         let metadata = volume.checkpointer.metadata_state();
@@ -69,6 +70,7 @@ pub(crate) fn update_marker(volume: &Volume, is_fresh: bool) -> Result<()> {
             && (volume.registry.voting.has_voters()
                 || (volume.vfs.uncommitted().files == 0 && volume.vfs.journal().lag().is_zero()))
     };
+
     if !path.exists() && (is_fresh || has_caught_up()) {
         fs::write(path, "").map_err(failed)?;
     }

@@ -63,6 +63,7 @@ impl Volume {
                 policy.min
             ));
         }
+
         None
     }
 
@@ -74,6 +75,7 @@ impl Volume {
             .markers()
             .into_iter()
             .filter(|(id, _)| !absent.contains(id) && Some(id) != lost);
+
         Election::new(
             &self.registry.voting.known()?,
             &present.map(|(id, store)| (store, id)).collect(),
@@ -90,6 +92,7 @@ impl Volume {
             .statuses()
             .into_iter()
             .find(|one| one.state == BackendState::Down && is_member(&one.id))?;
+
         Some(format!(
             "store \"{}\" is in sync, but unreachable from it ({}); if it lacks the token, \
              mount it again with --backend URL",
@@ -107,11 +110,13 @@ impl Volume {
                 },
             );
         }
+
         if lost.is_some() {
             return Some(format!(
                 "the leader's store is needed until {MIN_VOTERS} stores are in sync"
             ));
         }
+
         let mut statuses = self.registry.statuses().into_iter();
         let down =
             statuses.find(|one| one.state == BackendState::Down && self.may_write_to(&one.id))?;

@@ -24,17 +24,20 @@ pub(crate) fn adopt_settings(
     if config.policy() != policy {
         Config::set_policy(dir, &policy).map_err(failed)?;
     }
+
     for name in config.policies.keys().chain(manifest.policies.keys()) {
         let text = manifest.policies.get(name);
         if config.policies.get(name) != text {
             Config::set_definition(dir, name, text.map(String::as_str)).map_err(failed)?;
         }
     }
+
     let is_listed = |id: &BackendId| manifest.backends.contains_key(id.as_str());
     let mut specs = config.backends.clone();
     if reachable.iter().any(is_listed) {
         specs.retain(|spec| is_listed(&spec.id));
     }
+
     for listed in listed_backends(&manifest.backends) {
         match specs.iter_mut().find(|known| known.id == listed.id || known.is_same_backend(&listed))
         {
@@ -43,6 +46,7 @@ pub(crate) fn adopt_settings(
             None => specs.push(listed),
         }
     }
+
     if specs != config.backends {
         Config::set_backends(dir, &specs).map_err(failed)?;
     }

@@ -53,6 +53,7 @@ impl Volume {
 
         let mut backends = self.registry.reachable();
         self.registry.voting.liveness.impatient(&mut backends);
+
         // The watermark is the tree's own position, because a newer one may be unacknowledged.
         let progress = follower.progress();
         let restored = progress.head.map_or(Ok(()), |head| {
@@ -62,6 +63,7 @@ impl Volume {
                 record: progress.record,
                 stores: Vec::new(),
             };
+
             follower.restore_patches(&Poll {
                 backends: &backends,
                 scope: Scope::UpTo(&shown),
@@ -71,6 +73,7 @@ impl Volume {
                 failed: &|id, error| tracing::debug!(%error, backend = %id, "cannot read the journal"),
             })
         });
+
         if let Err(error) = restored {
             tracing::debug!(%error, "cannot download the missing patches; retrying");
         }
@@ -87,16 +90,19 @@ impl Volume {
         else {
             return Ok(false);
         };
+
         let report = |id: &BackendId, error: &ReplicationError| {
             if let ReplicationError::Backend(error) = error {
                 self.registry.failed(id, error);
             }
         };
+
         let mut backends = self.registry.reachable();
         if let Some(mark) = &watermark {
             backends.retain(|(id, _)| mark.stores.contains(id));
             self.registry.voting.liveness.impatient(&mut backends);
         }
+
         let updated = follower.update(&Poll {
             backends: &backends,
             scope: watermark.as_ref().map_or(Scope::Newer, Scope::UpTo),
@@ -105,12 +111,14 @@ impl Volume {
             is_final: false,
             failed: &report,
         });
+
         self.vfs.wake_readers();
         let shown = self.checkpointer.newest().map(|(_, id)| id);
         if let Some(head) = follower.progress().head.filter(|head| Some(head.cid) != shown) {
             let reachable: Vec<_> = backends.into_iter().map(|(id, _)| id).collect();
             self.adopt(&head, &reachable)?;
         }
+
         for (id, tombstone) in follower.take_tombstones() {
             self.leave_removed(&id, &tombstone)?;
         }
@@ -127,6 +135,7 @@ impl Volume {
         for gone in known.iter().filter(|old| config.backends.iter().all(|new| new.id != old.id)) {
             self.registry.remove(&gone.id);
         }
+
         self.checkpointer.show(head);
         for spec in config.backends {
             let old = known.iter().find(|old| old.id == spec.id);
@@ -146,6 +155,7 @@ impl Volume {
             .into_iter()
             .filter_map(|spec| Some((spec.id.clone(), self.registry.get(&spec.id)?)))
             .collect();
+
         // While etcd is down, only the stores can tell that there are voters.
         Ballot::read(
             &Survey::run(self.identity.id, &open, &self.bridge, SURVEY_DEADLINE),
@@ -161,11 +171,13 @@ impl Volume {
             // A change would keep the handle of the old address until the new one opens.
             self.registry.remove(&id);
         }
+
         if self.registry.contains(&id) {
             self.registry.change(spec, closed);
         } else {
             self.registry.add(spec, BackendRecord::default(), closed);
         }
+
         let replicator = Arc::clone(&self.replicator);
         if let Err(error) = Worker::new("cairn-attach").run(move || replicator.probe_now(&id)) {
             tracing::debug!(%error, "the next probe opens the new backend");
@@ -184,11 +196,13 @@ impl Volume {
         if self.newest_backend_list.fetch_max(list.sequence, Ordering::Relaxed) > list.sequence {
             return Ok(());
         }
+
         let is_newer = self.is_before(list.sequence);
         let is_current = self
             .checkpointer
             .newest()
             .is_some_and(|(manifest, _)| manifest.backends == list.backends);
+
         let markers = self.registry.markers();
         for listed in listed_backends(&list.backends).filter(|_| is_newer || is_current) {
             let both = markers.get(&listed.id).zip(list.markers.get(&listed.id));
@@ -202,6 +216,7 @@ impl Volume {
                 self.attach(listed);
             }
         }
+
         Ok(())
     }
 
@@ -210,6 +225,7 @@ impl Volume {
         if self.is_before(tombstone.remaining.sequence) {
             return self.learn_backends(&tombstone.remaining);
         }
+
         // The writer may have given the id to another backend.
         let _alone = self.registry.arrange();
         let Some((manifest, _)) = self.checkpointer.newest() else { return Ok(()) };
@@ -224,6 +240,7 @@ impl Volume {
             Config::set_backends(&self.dir, &specs).map_err(failed)?;
             self.attach(listed);
         }
+
         Ok(())
     }
 }

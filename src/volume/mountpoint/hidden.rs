@@ -99,6 +99,7 @@ impl HiddenFiles {
                     self.is_partial = true;
                     return;
                 }
+
                 match entry.metadata() {
                     Ok(found) if found.is_dir() => directories.push(entry.path()),
                     Ok(found) if found.is_file() && found.len() > 0 => {

@@ -63,6 +63,7 @@ impl Stages<'_> {
             budget: evicts.then_some(config.store.cache_bytes.0),
             ..StoreOptions::default()
         };
+
         let index = Arc::new(EngineIndex { engine: Arc::clone(self.namespace.engine()) });
         let store = match handover {
             Some(open) => Arc::clone(&open.store),
@@ -88,6 +89,7 @@ impl Stages<'_> {
         let runtime_settings = config.runtime_settings();
         let mut machine = MachineOptions { seed: fastrand::u64(..), ..MachineOptions::default() };
         settings::apply_to_machine(&runtime_settings, &mut machine).map_err(usage)?;
+
         let paused = self.namespace.is_queue_paused().map_err(failed)?;
         self.registry.backend_table().write().set_paused(None, paused);
         self.registry.backend_table().write().set_local_cache(cache);
@@ -95,12 +97,14 @@ impl Stages<'_> {
         if !self.registry.is_passive() {
             self.registry.backend_table().write().enable_return_checks();
         }
+
         let new_role =
             self.sets_store_role() && apply_store_role(self.namespace, cache, self.events)?;
         let call_deadline = Duration::from_secs(config.replication.call_deadline_s);
         for Attached { spec, record, opened } in backends {
             self.registry.add(spec, record, opened);
         }
+
         DiskWatcher::new(self.dir, self.registry).update(policy.target.into());
         crate::runtime::buffers::set_limit(self.memory.pooled());
         let definitions = config.policies.clone();
@@ -124,6 +128,7 @@ impl Stages<'_> {
             },
         )
         .map_err(failed)?;
+
         replicator.policies().define(&policy, &definitions).map_err(usage)?;
         replicator.start_threads(reads_shutdown.clone()).map_err(failed)?;
         if new_role {
@@ -136,6 +141,7 @@ impl Stages<'_> {
             }
             self.namespace.note_cache(cache).map_err(failed)?;
         }
+
         let fingerprint = policy_fingerprint(&policy, &definitions);
         if !self.mode.read_only
             && self.namespace.noted_policies().map_err(failed)? != Some(fingerprint)
@@ -207,6 +213,7 @@ impl Stages<'_> {
             },
         })
         .map_err(failed)?;
+
         vfs.set_frozen(self.role.is_standby());
         let is_elected = replicator.registry().term().get().is_some();
         if self.role.is_writer() && !is_elected && !self.mode.read_only {
@@ -249,9 +256,11 @@ fn apply_store_role(namespace: &Namespace, cache: bool, events: &Events) -> Resu
     if namespace.is_cache_noted().map_err(failed)? == cache {
         return Ok(false);
     }
+
     if cache {
         namespace.forget_backend(&BackendId::local()).map_err(failed)?;
     }
+
     let detail = if cache {
         "now a cache; local data no longer counts as a copy"
     } else {

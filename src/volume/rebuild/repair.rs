@@ -118,6 +118,7 @@ fn describe(manifest: &Manifest, redone: Redone, kept: &Path) -> String {
         }
         Redone::Nothing => "; any changes after that time are lost unless a backend has them",
     };
+
     format!(
         "rebuilt the metadata from checkpoint {} of {}{outcome}, and the damaged files are in {}",
         manifest.sequence,

@@ -33,6 +33,7 @@ pub(super) fn fit_to_disk(
     if needed <= free || local.role == Some(LocalRole::Cache) {
         return Ok(None);
     }
+
     let cause = format!(
         "the files need {}, and this disk has room for {}",
         ByteSize(needed),
@@ -43,6 +44,7 @@ pub(super) fn fit_to_disk(
             "{cause}; downloads stop when it is full (mount with --local-role cache to avoid that)"
         )));
     }
+
     let half = (free / 2) >> 20 << 20;
     let size = ByteSize(half.clamp(LEAST_CACHE, Config::default().store.cache_bytes.0));
     *local = LocalChange { role: Some(LocalRole::Cache), cache_bytes: Some(size) };

@@ -49,6 +49,7 @@ async fn backends_in(top: &dyn PlainFolder) -> Result<Vec<Vec<String>>, BackendE
             queue.extend(below.into_iter().map(|name| [&names[..], &[name]].concat()));
         }
     }
+
     Ok(found)
 }
 
@@ -99,6 +100,7 @@ fn folders_on(url: &str, scratch: &Path, bridge: &Bridge) -> Result<Vec<HeldFold
             contents: volume.contents(),
         });
     }
+
     Ok(folders)
 }
 

@@ -25,6 +25,7 @@ pub(super) fn begin(dir: &Path) -> Result<Lock> {
         keep_only_downloads(dir).map_err(failed)?;
         return Ok(lock);
     }
+
     if Identity::exists(dir) {
         return Err(usage(format!(
             "{} is already a cairn volume\nhint: if an earlier recovery has created it, mount it, \
@@ -32,6 +33,7 @@ pub(super) fn begin(dir: &Path) -> Result<Lock> {
             dir.display()
         )));
     }
+
     prepare_folder(dir)?;
     let lock = Lock::take(dir)?;
     fs::write(dir.join(RECOVERY_MARKER), "").map_err(failed)?;
@@ -49,6 +51,7 @@ pub(super) fn resumable<T>(dir: &Path, load: impl FnOnce() -> Result<T>) -> Resu
         Err(failure) => failure,
         loaded => return loaded,
     };
+
     let downloads = downloads(&dir.join("checkpoints")).map_err(failed)?;
     let has_data = |path: &PathBuf| fs::metadata(path).is_ok_and(|file| file.len() >= 1 << 20);
     if error.code == ErrorCode::Usage || !downloads.iter().any(has_data) {
@@ -93,6 +96,7 @@ fn files_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
             files.push(entry.path());
         }
     }
+
     Ok(files)
 }
 

@@ -28,6 +28,7 @@ pub(super) fn explain_directory(source: &BackendSpec, volume: &Path) -> Option<S
     if let Some(text) = path.to_str().and_then(explain_backups) {
         return Some(text);
     }
+
     let suggest = |dir: PathBuf| {
         if holds_backups(&Location::Directory(dir.clone())) {
             let restore = Suggestion::cairn("backup restore --from").path(dir).words("--to DIR");
@@ -36,6 +37,7 @@ pub(super) fn explain_directory(source: &BackendSpec, volume: &Path) -> Option<S
         let recover = Suggestion::cairn("recover --from").path(&dir).on(volume);
         has_marker(&dir).then(|| format!("hint: there is a backend nearby; run {recover}"))
     };
+
     let above = path.ancestors().skip(1).take(MAX_DEPTH).map(Path::to_owned);
     let nearby = above.chain(directories_below(&path));
     let mut hints: Vec<String> = nearby.filter_map(suggest).take(MAX_SUGGESTIONS).collect();
@@ -43,6 +45,7 @@ pub(super) fn explain_directory(source: &BackendSpec, volume: &Path) -> Option<S
     if hints.is_empty() {
         hints.push("hint: mount its disk, or name the directory that has this file".to_owned());
     }
+
     let shown = printable(&path.to_string_lossy());
     Some(format!("{shown} is not a backend: it has no {MARKER}\n{}", hints.join("\n")))
 }
@@ -93,6 +96,7 @@ pub(super) fn directories_below(top: &Path) -> Vec<PathBuf> {
             }
         }
     }
+
     found.sort();
     found
 }

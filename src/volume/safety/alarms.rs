@@ -70,6 +70,7 @@ pub(crate) fn alarm_title(kind: &str, subject: &str) -> String {
             None => format!("Schedule \"{name}\" needs attention"),
         };
     }
+
     let title = match (kind, subject) {
         ("backend_down", id) => return format!("Backend \"{id}\" is unreachable"),
         _ if subject.starts_with(crate::replication::MASS_CHANGE) => MASS_CHANGE_TITLE,
@@ -101,6 +102,7 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
     if alarm.kind == AlarmKind::BackendDown {
         return alarm.kind.advice().replace(" ID", &format!(" {}", alarm.subject));
     }
+
     if let Some(name) = alarm.subject.strip_prefix(ALARM_PREFIX) {
         if let Some((_, node)) = name.split_once(NODE_SEPARATOR) {
             return format!(
@@ -111,6 +113,7 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
         }
         return format!("fix the cause, then run {}", Suggestion::cairn("schedule run").arg(name));
     }
+
     if alarm.subject.starts_with(crate::replication::MASS_CHANGE) {
         return "if the change was not intended, stop its cause and run that command".to_owned();
     }
@@ -121,6 +124,7 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
     if [NO_LEADER, NO_SUCCESSOR].contains(&alarm.subject.as_str()) {
         return format!("{} shows the state of each node", Suggestion::cairn("cluster status"));
     }
+
     if let Some(id) = alarm.subject.strip_suffix(WHOLE_POINT_ALARM) {
         let abandon =
             Suggestion::cairn("gc --run --no-grace --backend").arg(id).words("--abandon-whole");
@@ -129,12 +133,14 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
              trash and the restore points that are not held with {abandon}"
         );
     }
+
     if let Some((id, topic)) = notice_of(alarm) {
         return topic.advice().replace(" ID", &format!(" {id}"));
     }
     if alarm.kind == AlarmKind::Capacity {
         return capacity_advice(&alarm.subject);
     }
+
     let condition = ALARMS
         .iter()
         .find(|(condition, kind, ..)| *kind == alarm.kind && condition.as_str() == alarm.subject);
@@ -197,6 +203,7 @@ fn observe_notices(registry: &Registry, events: &Events) {
         let (kind, subject) = alarm_for(id, notice.topic);
         events.raise(kind, &subject, &format!("Backend \"{id}\": {}", notice.text));
     }
+
     for alarm in events.alarms() {
         let Some((id, topic)) = notice_of(&alarm) else { continue };
         // An unreachable backend has observed nothing, so its alarms stay.

@@ -46,6 +46,7 @@ pub(crate) fn add_backlog(volume: &Volume, safety: &mut Safety) -> Result<(), Me
     if queued == 0 || volume.follower.is_some() {
         return Ok(());
     }
+
     let limits = (BACKLOG_SAMPLE, BACKLOG_SAMPLE);
     let page = namespace.pins_page(&PinOrder::Waiting, None, limits, &mut |_, _| true)?;
     let mut backlog = Backlog { bytes: 0, oldest_s: 0, partial: queued > BACKLOG_SAMPLE as u64 };
@@ -60,6 +61,7 @@ pub(crate) fn add_backlog(volume: &Volume, safety: &mut Safety) -> Result<(), Me
             safety.lag_ms = safety.lag_ms.max(age_s.saturating_mul(1000));
         }
     }
+
     safety.backlog = Some(backlog);
     Ok(())
 }
@@ -97,6 +99,7 @@ impl Assessor {
             let backends = self.registry.backend_table().read();
             (backends.locations(), backends.is_paused())
         };
+
         let settings = self.runtime_settings.read().replication.clone();
         describe(&OutageContext {
             namespace: &self.namespace,
@@ -267,6 +270,7 @@ impl Assessor {
         let places = backends.locations();
         let mut unchecked = backends.returned();
         drop(backends);
+
         let records = self.namespace.backend_records().unwrap_or_else(|error| {
             tracing::error!(%error, "cannot read the records of the backends");
             Vec::new()

@@ -24,6 +24,7 @@ fn facts_with(change: Change) -> SafetyFacts {
         recovery_problem: None,
         whole_as_of: Some(Timestamp::default()),
     };
+
     let mut facts = SafetyFacts {
         backends: vec![backend],
         has_content: true,
@@ -78,6 +79,7 @@ fn each_fact_that_denies_ok_has_its_condition() {
         ),
         (|facts| facts.is_block_check_pending = true, "recovery_unverified", "blocks"),
     ];
+
     for (row, (change, kind, words)) in table.into_iter().enumerate() {
         let found = conditions(&facts_with(change));
         let kinds: Vec<&str> = found.iter().map(|one| one.kind.as_str()).collect();
@@ -129,6 +131,7 @@ fn backend_is_complete_or_whole_only_if_a_recovery_would_work() {
             None,
         ),
     ];
+
     for (row, (change, files, waiting)) in table.into_iter().enumerate() {
         let facts = facts_with(change);
         let found = coverage(&facts, &facts.backends[0]);

@@ -154,6 +154,7 @@ fn local_only_files(facts: &SafetyFacts) -> Option<String> {
             format!("{} no trusted copy outside this disk.", files_have(count))
         });
     }
+
     let is_alone = !has_remote_backend(facts) && facts.has_content && facts.following.is_none();
     is_alone.then(|| "The volume has no backend outside this disk.".to_owned())
 }
@@ -187,6 +188,7 @@ fn behind_the_journal(facts: &SafetyFacts) -> Option<String> {
     if let Some(error) = &facts.journal_error {
         return Some(format!("Cannot check the journal: {error}."));
     }
+
     (facts.unreplayed_files > 0).then(|| {
         let files = files_have(facts.unreplayed_files);
         format!(

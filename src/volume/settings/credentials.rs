@@ -75,6 +75,7 @@ pub(crate) fn adopt(volume: &Volume, own: &BackendSpec, allowed: &[BackendSpec])
             return Ok(true);
         }
     }
+
     Ok(false)
 }
 

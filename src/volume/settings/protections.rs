@@ -151,6 +151,7 @@ impl Protections {
         if !counts.is_empty() {
             parts.push(format!("disabled since the recovery: {}", counts.join(", ")));
         }
+
         if !disabled.omitted.is_empty() {
             let count = counted(disabled.omitted.len() as u64, "hook or token", "hooks or tokens");
             parts.push(format!("not restored by the recovery: {count}"));
@@ -175,10 +176,12 @@ impl Protections {
                 added.omitted.push(format!("schedule {} ({reason})", spec.name));
                 continue;
             }
+
             Config::set_schedule(dir, &spec.name, Some(&spec)).map_err(failed)?;
             settings.schedules.push(spec.clone());
             added.schedules.push(spec);
         }
+
         for hook in self.hooks {
             if let Err(reason) = hook.check() {
                 added.omitted.push(format!("{} ({reason})", describe_hook(&hook)));
@@ -188,6 +191,7 @@ impl Protections {
                 added.hooks.push(hook);
             }
         }
+
         let file = TokenFile::new(dir);
         for token in self.tokens {
             match file.add(token.clone()) {

@@ -92,10 +92,12 @@ impl SavedSettings {
                 Ok(read) => *last = Self { markers: std::mem::take(&mut last.markers), ..read },
                 Err(error) => tracing::debug!(%error, "cannot read the settings"),
             }
+
             let registry = Weak::upgrade(&registry);
             if let Some(registry) = &registry {
                 last.markers = registry.markers();
             }
+
             if registry
                 .is_none_or(|registry| !registry.specs().iter().all(BackendSpec::is_encrypted))
             {
@@ -116,23 +118,27 @@ impl SavedSettings {
             folder: AdoptedFolder::of_volume(dir).and_then(|folder| folder.portable_path()),
             ..Self::default()
         };
+
         let config = settings.config;
         if !config.backends.iter().all(BackendSpec::is_encrypted) {
             saved.protections.omit_secrets();
             saved.disabled.omit_secrets();
         }
+
         for all in [&mut saved.protections, &mut saved.disabled] {
             if serde_json::to_vec(all).map_err(failed)?.len() > MAX_PROTECTION_BYTES / 2 {
                 let omitted = vec!["schedules, hooks and tokens (they are too large)".to_owned()];
                 *all = Protections { omitted, ..Protections::default() };
             }
         }
+
         for (name, _) in origins.iter().filter(|(_, origin)| **origin == Origin::File) {
             let Some((section, key)) = name.split_once('.') else { continue };
             let value = &current[section][key];
             if *value == defaults[section][key] {
                 continue;
             }
+
             if is_restorable(name) {
                 let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
                 saved.values.insert(name.clone(), text);
@@ -140,6 +146,7 @@ impl SavedSettings {
                 saved.omitted.push(format!("setting {name}"));
             }
         }
+
         if config.store.role == LocalRole::Cache {
             let size = config.store.cache_bytes;
             saved.cache_bytes = Some(size.0);
@@ -176,6 +183,7 @@ impl SavedSettings {
                 ..RestoredSettings::default()
             });
         };
+
         let mut report = saved.restore_values(dir);
         let mut disabled = saved.disabled.clone();
         if saved.is_authentic {
@@ -185,6 +193,7 @@ impl SavedSettings {
         } else {
             disabled.append(saved.protections.clone());
         }
+
         let reason = "(disabled, because nothing authenticates it)";
         report.not_restored.extend(disabled.names().iter().map(|name| format!("{name} {reason}")));
         report.not_restored.extend(disabled.omitted.iter().map(|text| printable(text)));
@@ -209,6 +218,7 @@ impl SavedSettings {
             local = LocalChange { role: Some(LocalRole::Cache), cache_bytes: Some(size) };
             report.restored.push(format!("store.role = cache, store.cache_bytes = {size}"));
         }
+
         if local.role == Some(LocalRole::Cache) {
             report.not_restored.retain(|item| *item != describe_cache(size));
         }
@@ -220,6 +230,7 @@ impl SavedSettings {
         let mut report = RestoredSettings::default();
         let mut values = self.values.clone();
         values.retain(|key, _| is_restorable(key));
+
         // Some values are only valid together, such as the parts of the memory budget.
         let all_at_once = Config::set(dir, &values).is_ok();
         for (key, value) in values {

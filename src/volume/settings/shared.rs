@@ -80,6 +80,7 @@ fn read_files(dir: &Path) -> Result<BTreeMap<String, Value>> {
         // An editor is replacing the file, which deletes nothing.
         return Err(failed("cairn.toml lists no backend"));
     }
+
     let defaults = values_of(&Settings::default());
     let changed =
         values_of(&settings).into_iter().filter(|(key, value)| defaults.get(key) != Some(value));
@@ -88,9 +89,11 @@ fn read_files(dir: &Path) -> Result<BTreeMap<String, Value>> {
     for spec in settings.schedules.iter().filter(|spec| is_shared(spec)) {
         all.insert(format!("schedule/{}", spec.name), json!(spec));
     }
+
     for hook in &settings.config.hooks {
         all.insert(format!("hook/{}", hook_digest(hook)), json!(hook));
     }
+
     for token in TokenFile::new(dir).all()? {
         all.insert(format!("token/{}", token.sha256), json!(token));
     }
@@ -175,6 +178,7 @@ impl SharedSettings {
         } else {
             is_master.into()
         };
+
         let before = self.local.take().unwrap_or_default();
         for key in
             before.keys().chain(files.keys()).filter(|key| before.get(*key) != files.get(*key))
@@ -197,6 +201,7 @@ impl SharedSettings {
                 self.registers.insert(key, new);
             }
         }
+
         let deletions = self.registers.values().filter(|one| one.value.is_null());
         let mut versions: Vec<u64> = deletions.map(|one| one.version).collect();
         versions.sort_unstable();
@@ -220,6 +225,7 @@ impl SharedSettings {
                 Err(error) => result = Err(error.after(key)),
             }
         }
+
         result
     }
 }

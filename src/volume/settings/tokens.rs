@@ -92,11 +92,13 @@ impl TokenFile {
         struct Head {
             format: u32,
         }
+
         match fs::symlink_metadata(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(self.failed(error)),
             Ok(_) => {}
         }
+
         let text = SecretSource::File(self.path.clone()).read();
         let text = text.map_err(failed)?;
         let damaged = |error: serde_json::Error| {
@@ -106,12 +108,14 @@ impl TokenFile {
             );
             Error::new(ErrorCode::Damaged, text)
         };
+
         let head: Head = serde_json::from_str(text.expose()).map_err(damaged)?;
         if head.format > FORMAT {
             let text =
                 format!("has format {}, newer than {FORMAT}: use a newer cairn", head.format);
             return Err(self.failed(text));
         }
+
         let tokens: Tokens = serde_json::from_str(text.expose()).map_err(damaged)?;
         Ok(tokens.tokens)
     }
@@ -154,9 +158,11 @@ impl TokenFile {
                     token.name
                 )));
             }
+
             if tokens.len() >= MAX_TOKENS {
                 return Err(usage(format!("the limit is {MAX_TOKENS} tokens; revoke one first")));
             }
+
             let mut next = tokens.clone();
             next.push(token);
             next.sort_by(|a, b| a.name.cmp(&b.name));
@@ -188,6 +194,7 @@ impl TokenFile {
                     "token `{name}` not found; `cairn token ls` lists the tokens"
                 )));
             }
+
             self.write(&next)?;
             *tokens = next;
             Ok(())
@@ -220,12 +227,15 @@ mod tests {
         file.add(token("a")).unwrap();
         let mode = || fs::metadata(&file.path).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode(), 0o600);
+
         let names: Vec<String> = file.all().unwrap().into_iter().map(|token| token.name).collect();
         assert_eq!(names, ["a", "b"]);
         assert!(file.add(token("a")).unwrap_err().to_string().contains("revoke a"));
+
         for bad in ["", "a b", "a\nb", &"a".repeat(65)] {
             assert_eq!(file.add(token(bad)).unwrap_err().code, ErrorCode::Usage, "{bad}");
         }
+
         fs::set_permissions(&file.path, fs::Permissions::from_mode(0o644)).unwrap();
         let error = TokenFile::new(dir.path()).all().unwrap_err();
         assert!(error.to_string().contains("chmod 600"), "{error}");
@@ -243,13 +253,16 @@ mod tests {
             fs::set_permissions(&file.path, fs::Permissions::from_mode(0o600)).unwrap();
             file.all()
         };
+
         let tokens = read(&text).unwrap();
         let shown: Vec<_> =
             tokens.iter().map(|token| (token.name.as_str(), token.role, token.expires)).collect();
         let expires = Some(Timestamp { seconds: 1_800_000_000, nanoseconds: 0 });
         assert_eq!(shown, [("ann", Role::Admin, None), ("grafana", Role::Viewer, expires)]);
+
         let users: Vec<_> = read(&golden(2)).unwrap().into_iter().map(|token| token.user).collect();
         assert_eq!(users, [Some("ann".to_owned()), None]);
+
         let newer = text.replace("\"format\": 1", "\"format\": 3");
         assert!(read(&newer).unwrap_err().to_string().contains("use a newer cairn"));
         assert_eq!(read(&text[..40]).unwrap_err().code, ErrorCode::Damaged);

@@ -100,6 +100,7 @@ impl Unconfirmed {
             if known.iter().any(|list| list.contains(spec)) {
                 continue;
             }
+
             if is_trusted {
                 allowed.push(spec.clone());
             } else if all.credentials.len() < MAX_ITEMS && is_small(spec) {
@@ -108,6 +109,7 @@ impl Unconfirmed {
                 on_held(spec);
             }
         }
+
         Ok(allowed)
     }
 
@@ -203,11 +205,13 @@ impl Unconfirmed {
         let changes = all.backend_changes.len() as u64;
         let mut counts = all.protections().counts();
         counts.extend((changes > 0).then(|| counted(changes, "backend change", "backend changes")));
+
         let sources = all.credentials.len() as u64;
         counts.extend(
             (sources > 0)
                 .then(|| counted(sources, "source of credentials", "sources of credentials")),
         );
+
         (!counts.is_empty()).then(|| {
             format!(
                 "sent by other nodes through an open etcd, and not enabled: {}; run `cairn config \
@@ -259,6 +263,7 @@ impl Unconfirmed {
             shared.store(dir)?;
         }
         rest.store(dir)?;
+
         // The node keeps trying, and its status has the cause.
         if let Err(error) = applied {
             tracing::warn!(%error, "cannot apply a confirmed setting yet");

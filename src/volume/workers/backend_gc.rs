@@ -77,6 +77,7 @@ impl BackendGcWorker {
                 due.clear();
                 before = interval;
             }
+
             let specs = self.registry.specs().into_iter();
             let ids: Vec<BackendId> =
                 specs.filter(|spec| spec.settings().collect).map(|spec| spec.id).collect();
@@ -88,6 +89,7 @@ impl BackendGcWorker {
                 {
                     continue;
                 }
+
                 let rest = match self.collector.collect(&id, CollectMode::Delete(grace)) {
                     Ok(report) => {
                         last_errors.remove(&id);
@@ -106,12 +108,14 @@ impl BackendGcWorker {
                                 &why,
                             );
                         }
+
                         RETRY_DELAY.min(interval)
                     }
                 };
                 self.check.run(&id);
                 due.insert(id, Instant::now() + rest);
             }
+
             Next::Continue
         })
     }

@@ -83,6 +83,7 @@ pub(super) async fn with_retries<F: Future<Output = Attempt>>(
                 return HookResult::timeout(after(format!("no response within {deadline:?}")));
             }
         };
+
         let pause = RETRY_DELAYS.get(attempts - 1).copied();
         match pause.filter(|pause| Instant::now() + *pause < end) {
             Some(pause) => tokio::time::sleep(pause).await,

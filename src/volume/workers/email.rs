@@ -40,6 +40,7 @@ pub(super) async fn send(config: EmailConfig, alert: &Payload, deadline: Duratio
         Ok(message) => message.formatted(),
         Err(error) => return HookResult::failed(format!("cannot compose the e-mail: {error}")),
     };
+
     let is_test = alert.alarm == AlarmKind::Test;
     let end = Instant::now() + deadline;
     let submission =
@@ -60,6 +61,7 @@ pub(super) async fn send(config: EmailConfig, alert: &Payload, deadline: Duratio
     if is_test || result.outcome == "ok" || submission.sent.lock().is_empty() {
         return result;
     }
+
     // A failure would be repeated for those who have the alarm.
     tracing::error!(
         server = submission.config.server(),
@@ -82,6 +84,7 @@ fn compose(
 ) -> Result<Message, lettre::error::Error> {
     let nanos = Timestamp::from_system(SystemTime::now()).as_nanos();
     let id = format!("<{nanos}.{}@{}>", alert.volume, config.from.email.domain());
+
     // RFC 3834: suppresses automatic replies.
     let automatic = HeaderName::new_from_ascii_str("Auto-Submitted");
     let builder = Message::builder()
@@ -103,6 +106,7 @@ fn subject(alert: &Payload, host: &str) -> String {
     let detail = printable_once(&alert.detail);
     let clause = detail.split_once("; ").map_or(detail.as_str(), |(clause, _)| clause);
     let headline: String = clause.chars().take(MAX_HEADLINE_CHARS).collect();
+
     // These details give only a figure, and not what it measures.
     let about = match alert.alarm {
         AlarmKind::Capacity | AlarmKind::Cost => format!("{}: ", printable_once(&alert.subject)),
@@ -123,11 +127,13 @@ fn body(alert: &Payload, host: &str) -> String {
         format!("  {}", alert.detail),
         String::new(),
     ];
+
     if !alert.paths.is_empty() {
         lines.push("Files:".into());
         lines.extend(alert.paths.iter().map(|path| format!("  {path}")));
         lines.push(String::new());
     }
+
     let advice = if is_cleared {
         format!("none; {} shows the state", Suggestion::cairn("status").on(&alert.volume_dir))
     } else {
@@ -140,6 +146,7 @@ fn body(alert: &Payload, host: &str) -> String {
         format!("Since:   {}", local_time(&alert.since)),
         format!("Volume:  {} ({})", alert.volume_dir, alert.volume),
     ]);
+
     if alert.held_back > 0 {
         let times = counted(alert.held_back, "more time", "more times");
         lines.push(format!("Repeats: raised {times} since the last e-mail"));
@@ -167,6 +174,7 @@ impl Submission {
             Ok(password) => password,
             Err(reason) => return Attempt::Rejected(format!("cannot read the password: {reason}")),
         };
+
         let mut attempt = self.submit(password.as_ref()).unwrap_or_else(|failure| failure);
         let (Attempt::Delivered(text) | Attempt::Rejected(text) | Attempt::Transient(text)) =
             &mut attempt;
@@ -186,10 +194,12 @@ impl Submission {
             })
             .map_err(|failure| with_hint(failure, "check `user` and `password`"))?;
         }
+
         let sender = &self.config.from.email;
         self.step(&mut connection, &format!("cannot send from {sender}"), |connection| {
             connection.command(Mail::new(Some(sender.clone()), Vec::new()))
         })?;
+
         // One wrong address or busy mailbox must not keep an alarm from the other recipients.
         let mut accepted = Vec::new();
         let mut rejections = Vec::new();
@@ -211,6 +221,7 @@ impl Submission {
                 }
             }
         }
+
         if !accepted.is_empty() {
             let action = "cannot send the message";
             self.step(&mut connection, action, |connection| connection.command(Data))?;
@@ -218,10 +229,12 @@ impl Submission {
             sent.append(&mut accepted);
             self.sent.lock().clone_from(&sent);
         }
+
         // The outcome is known, so do not wait long for the server's goodbye.
         if connection.set_timeout(Some(Duration::from_millis(200))).is_ok() {
             connection.abort();
         }
+
         let names: Vec<String> = sent.iter().map(ToString::to_string).collect();
         let success = (!sent.is_empty()).then(|| format!("sent to {}", names.join(", ")));
         let answer = success.iter().chain(&rejections).cloned().collect::<Vec<_>>().join("; ");
@@ -232,6 +245,7 @@ impl Submission {
         } else if self.is_test || sent.is_empty() {
             return Err(Attempt::Rejected(answer));
         }
+
         tracing::error!(server = self.config.server(), "the SMTP server rejected a recipient");
         Ok(Attempt::Delivered(answer))
     }
@@ -255,6 +269,7 @@ impl Submission {
             None,
         )
         .map_err(|error| failure(&format!("cannot connect to {}", config.server()), &error))?;
+
         let action = format!("cannot start TLS with {}", config.server());
         if let Some(tls) = tls.filter(|_| config.tls == SmtpTls::StartTls) {
             if !connection.can_starttls() {
@@ -266,6 +281,7 @@ impl Submission {
             }
             self.step(&mut connection, &action, |connection| connection.starttls(&tls, &hello))?;
         }
+
         if let Some(ca) = ca {
             let chain = connection.certificate_chain().map_err(|error| failure(&action, &error))?;
             let verified = ca.verify_chain(&config.host, chain);
@@ -281,6 +297,7 @@ impl Submission {
         if self.host.trim_matches('.').contains('.') {
             return ClientId::Domain(self.host.clone());
         }
+
         // Connecting a UDP socket selects the address, and sends nothing.
         let own_address = || {
             let server =

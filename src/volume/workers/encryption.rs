@@ -50,6 +50,7 @@ pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
     let keys = KeyStore::of_volume(&volume.dir);
     let schedule =
         Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), registry.activity().clone());
+
     let mut retries: HashMap<BackendId, (Instant, Backoff)> = HashMap::new();
     let check = RecoveryCheck::new(volume);
     Worker::new("cairn-encrypt").every(schedule, move || {
@@ -58,14 +59,17 @@ pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
         let state_of = |spec: &BackendSpec| StateFile::new(keys.clone(), &spec.url);
         specs.retain(|spec| registry.get(&spec.id).is_some() && needs_pass(&state_of(spec)));
         retries.retain(|id, _| specs.iter().any(|spec| spec.id == *id));
+
         for spec in specs {
             let (due, delay) = retries.entry(spec.id.clone()).or_insert((Instant::now(), DELAYS));
             if delay.delay() < MAX_DELAY {
                 registry.activity().note();
             }
+
             if *due > Instant::now() {
                 continue;
             }
+
             // `backend set encrypt=1` holds this lock until the unencrypted uploads have ended.
             drop(registry.arrange());
             match pass(&collector, &spec.id, &state_of(&spec), &mut || ()) {
@@ -78,6 +82,7 @@ pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
             delay.advance();
             *due = Instant::now() + delay.delay();
         }
+
         Next::Continue
     })
 }

@@ -47,9 +47,11 @@ impl EventLogWorker {
                 if !activity.sleep() {
                     events.wait_for_urgent(FLUSH_INTERVAL);
                 }
+
                 if shutdown.wait(URGENT_BATCH_DELAY) {
                     break;
                 }
+
                 events.flush();
                 if last_retention.is_none_or(|at| at.elapsed() >= RETENTION_INTERVAL) {
                     last_retention = Some(Instant::now());

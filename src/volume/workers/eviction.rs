@@ -68,6 +68,7 @@ impl EvictionWorker {
                         }
                         shown = Some((Instant::now(), start.elapsed()));
                     }
+
                     if !self.activity.sleep() {
                         self.store.wait_for_excess(POLL_INTERVAL);
                     }
@@ -80,6 +81,7 @@ impl EvictionWorker {
                         bytes = done.bytes,
                         "evicted"
                     );
+
                     if done.blocks > 0 || done.more {
                         stuck = STALL_BACKOFF;
                         start.elapsed().clamp(PASS_PAUSE.0, PASS_PAUSE.1)
@@ -121,6 +123,7 @@ pub(crate) fn over_budget_reason(used: u64, budget: u64, state: &CacheState) -> 
     if used <= budget || !state.stuck {
         return None;
     }
+
     let mut why = Vec::new();
     for (bytes, what) in [
         (state.waits_for_copies_bytes, "with too few copies to be evicted"),
@@ -130,9 +133,11 @@ pub(crate) fn over_budget_reason(used: u64, budget: u64, state: &CacheState) -> 
             why.push(format!("{} {what}", ByteSize(bytes)));
         }
     }
+
     if why.is_empty() {
         why.push("the rest is in use or kept (`cairn cache ls`)".to_owned());
     }
+
     let used = ByteSize(used);
     let budget = ByteSize(budget);
     Some(format!("the cache uses {used}, over its budget of {budget}: {}", why.join(", ")))

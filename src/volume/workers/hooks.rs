@@ -133,6 +133,7 @@ async fn run_command(
     for name in INHERITED_VARIABLES {
         command.envs(std::env::var_os(name).map(|value| (name, value)));
     }
+
     command.env("CAIRN_ALARM", message.alarm.as_str()).env("CAIRN_ALARM_STATE", message.state);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = match command.spawn() {
@@ -144,6 +145,7 @@ async fn run_command(
     let stdin = child.stdin.take();
     let stdout = child.stdout.take();
     let stderr = child.stderr.take();
+
     // A command that does not read its input can still succeed.
     let input = tokio::spawn(async move {
         if let Some(mut stdin) = stdin
@@ -152,6 +154,7 @@ async fn run_command(
             tracing::debug!(%error, "the hook did not read its input");
         }
     });
+
     let output = tokio::spawn(async move { tokio::join!(output_of(stdout), output_of(stderr)) });
     let abort = (input.abort_handle(), output.abort_handle());
     let result = match tokio::time::timeout(deadline, child.wait()).await {
@@ -172,6 +175,7 @@ async fn run_command(
             }
         }
     };
+
     let captured = tokio::time::timeout(OUTPUT_DEADLINE, output).await;
     abort.0.abort();
     abort.1.abort();
@@ -230,6 +234,7 @@ impl Hooks {
             running: Arc::new(Semaphore::new(MAX_CONCURRENT_HOOKS)),
             deliveries: channel(),
         };
+
         let shutdown: Shutdown = volume.shutdown.clone();
         let activity = volume.registry.activity().clone();
         Worker::new("cairn-hooks").run(move || {
@@ -249,6 +254,7 @@ impl Hooks {
                 limit.resume(alarm);
             }
         }
+
         let rest: Vec<Fire> =
             rest.into_iter().map(|alarm| Fire { alarm, cleared: false }).collect();
         self.offer(&rest, 0);
@@ -266,11 +272,13 @@ impl Hooks {
             let detail = format!("{}: {}: {}", alarm.kind.as_str(), result.outcome, result.answer);
             self.events.emit(EventKind::HookFailed, &hook_name(config), &detail);
         }
+
         let mut added = self.active.list();
         // A removed hook keeps its index for the deliveries in progress.
         for (hook, _) in self.all.iter_mut().filter(|(hook, _)| !added.contains(hook)) {
             Arc::make_mut(hook).on.clear();
         }
+
         added.retain(|hook| self.all.iter().all(|(known, _)| **known != *hook));
         let fires = self.events.take_fires();
         self.offer(&fires, 0);
@@ -293,6 +301,7 @@ impl Hooks {
                 notices.extend(limit.offer(fire, now).map(|notice| (index, notice)));
             }
         }
+
         for (index, notice) in notices {
             self.deliver(index, notice);
         }
@@ -318,6 +327,7 @@ impl Hooks {
             } else {
                 tracing::error!(hook = name, alarm, took_ms, answer, "cannot deliver an alarm");
             }
+
             // The volume may be closed already.
             drop(sender.send(Delivery { hook: index, fire: notice.fire, result }));
         });
@@ -335,6 +345,7 @@ pub(crate) fn test(volume: &Volume) -> Result<HookTests, ConfigError> {
         since: Timestamp { nanoseconds: 0, ..volume.clock.now() },
         told: false,
     };
+
     let notice = Notice { fire: Fire { alarm, cleared: false }, held_back: 0 };
     let message = message(
         &volume.identity.id,
@@ -342,6 +353,7 @@ pub(crate) fn test(volume: &Volume) -> Result<HookTests, ConfigError> {
         &notice,
         &volume.paths,
     );
+
     let hooks = configured
         .iter()
         .map(|hook| {

@@ -46,6 +46,7 @@ impl IdleDetector {
         if std::mem::replace(&mut self.writes, writes) != writes {
             activity.note();
         }
+
         // Checkpoints and periodic scans cause these too, so they must not count as activity.
         let commits = self.namespace.commits();
         if std::mem::replace(&mut self.commits, commits) != commits
@@ -90,6 +91,7 @@ mod tests {
             activity.is_idle()
         };
         assert!(!idle_after(IDLE_AFTER / 2));
+
         activity.note();
         assert!(!idle_after(IDLE_AFTER / 2));
         assert!(!idle_after(IDLE_AFTER / 2));

@@ -57,6 +57,7 @@ impl MetricsSampler {
         if since.is_some_and(|since| since < SAMPLE_INTERVAL) {
             return;
         }
+
         self.last_sample = Some(Instant::now());
         let stats = namespace.stats();
         let [below_min, below_target, ..] = stats.pins_by_state;
@@ -67,16 +68,19 @@ impl MetricsSampler {
             (Metric::BelowTarget, "", to_f64(below_target)),
             (Metric::Queue, "", to_f64(stats.queued)),
         ];
+
         let costs = registry.backend_table().read().costs().0;
         if costs.0 > 0 {
             all.push((Metric::Cost, "", to_f64(costs.0) / 1e6));
         }
+
         if let Some(space) = local() {
             all.extend(space.used_bytes.map(|n| (Metric::BackendBytes, "local", to_f64(n))));
             all.extend(
                 space.available_bytes.map(|n| (Metric::BackendFreeBytes, "local", to_f64(n))),
             );
         }
+
         for status in statuses {
             let id = status.id.as_str();
             all.push((Metric::BackendBytes, id, to_f64(status.used)));
@@ -85,6 +89,7 @@ impl MetricsSampler {
             if !status.latency.is_zero() {
                 all.push((Metric::BackendReadMs, id, status.latency.as_secs_f64() * 1e3));
             }
+
             let failed = status.errors.values().sum::<u64>();
             let before = self.failed.insert(status.id.clone(), failed);
             if let (Some(before), Some(since)) = (before, since) {
@@ -93,6 +98,7 @@ impl MetricsSampler {
                 all.push((Metric::BackendErrors, id, more / minutes));
             }
         }
+
         self.history.add(self.clock.now(), &all);
         if self.saved.elapsed()
             >= if registry.activity().is_idle() { IDLE_SAVE_INTERVAL } else { SAVE_INTERVAL }

@@ -135,6 +135,7 @@ impl MigrationWorker {
             if !report.finished {
                 continue;
             }
+
             let stays: u64 = report.stays.values().sum();
             let mut detail = match record.kind {
                 MoveKind::Replace => "no file depends on the old backend any more".to_owned(),
@@ -143,6 +144,7 @@ impl MigrationWorker {
             if stays > 0 {
                 detail = format!("{detail}; {stays} not moved");
             }
+
             if let (MoveKind::Replace, Some(from), Some(to)) =
                 (record.kind, &record.from, &record.to)
             {
@@ -167,11 +169,13 @@ impl MigrationWorker {
             } else {
                 self.replicator.end_move(number, &record).map_err(failed)?;
             }
+
             self.membership.namespace.engine().persist().map_err(failed)?;
             self.membership.events.emit(EventKind::MoveFinished, &job_name(&record), &detail);
             self.membership.events.flush();
             self.replicator.replan().map_err(failed)?;
         }
+
         Ok(())
     }
 }

@@ -66,9 +66,11 @@ pub(crate) struct Monitor {
 /// Returns the event for a backend's state transition. A healthy initial state produces none.
 fn event_of(before: Option<BackendState>, now: BackendState) -> Option<EventKind> {
     use BackendState::{Degraded, Down, Full, ReadOnly, Up};
+
     if before == Some(now) {
         return None;
     }
+
     match (before, now) {
         (None, Up | ReadOnly) => None,
         (_, Down) => Some(EventKind::BackendDown),
@@ -133,6 +135,7 @@ fn capacity_condition(
             format!("{bytes} used and stop= is {}; it accepts no new copies", ByteSize(stop))
         })
     });
+
     let alarmed = threshold_condition(used, alarm, || {
         format!("{bytes} used; the alarm threshold is {}", ByteSize(alarm))
     });
@@ -181,6 +184,7 @@ impl Monitor {
             policies: Arc::clone(volume.replicator.policies()),
             reserve: (!volume.vfs.is_read_only()).then(|| space_reserve(volume.store.root())),
         };
+
         let shutdown: Shutdown = volume.shutdown.clone();
         let mut detector = IdleDetector::new(volume);
         let activity = volume.registry.activity().clone();
@@ -210,10 +214,12 @@ impl Monitor {
             self.spending_saved = Instant::now();
             spending::save_if_changed(&self.namespace, &self.registry, &mut self.spent);
         }
+
         let statuses = self.registry.statuses();
         self.check_backends(&statuses);
         self.check_below_min();
         self.assessor.observe(&self.events, Duration::from_secs(self.config.alarm_after_s));
+
         let local = || local_space(&self.store);
         self.sampler.sample_if_due(&self.namespace, &self.registry, &statuses, local);
         if self.last_slow_check.is_none_or(|at| at.elapsed() >= SLOW_CHECK_INTERVAL) {
@@ -223,6 +229,7 @@ impl Monitor {
             self.reserve.iter().for_each(SpaceReserve::claim);
             self.clear_repaired_alarms();
         }
+
         let active = self.events.alarms().len();
         metrics().replication_alarms_active.set(i64::try_from(active).unwrap_or(i64::MAX));
     }
@@ -235,6 +242,7 @@ impl Monitor {
             if let Some(kind) = event_of(before, status.state) {
                 self.events.emit_at(kind, &status.id, status.id.as_str(), &status.last_error);
             }
+
             let id = status.id.as_str();
             let cause = (status.state == BackendState::Down
                 && !self.registry.is_unplugged(&status.id))
@@ -248,6 +256,7 @@ impl Monitor {
             }
             self.events.observe(AlarmKind::BackendDown, id, cause.as_deref(), after);
         }
+
         // Clear the alarms of removed backends.
         let gone: Vec<BackendId> = self
             .states
@@ -303,12 +312,14 @@ impl Monitor {
             if self.store.budget().is_some() {
                 space.available_bytes = space.available_bytes.map(|free| free.saturating_add(used));
             }
+
             let limits = (capacity.local_alarm_bytes.0, None);
             let cause = match inode_shortage(self.store.root()) {
                 Some(shortage) => AlarmCondition::Present(shortage),
                 None => capacity_condition(&space, used, limits, max_percent),
             };
             self.update_alarm(AlarmKind::Capacity, BackendId::local().as_str(), &cause);
+
             if let Some(budget) = self.store.budget() {
                 let why = eviction::over_budget_reason(used, budget, &self.evictor.state());
                 let why = why.map(|why| format!("{why}; writes continue"));
@@ -318,11 +329,13 @@ impl Monitor {
                 self.events.clear(AlarmKind::Capacity, "cache");
             }
         }
+
         for status in statuses {
             let limits = (status.settings.alarm_bytes, status.settings.stop_bytes);
             let cause = capacity_condition(&status.usage, status.used, limits, max_percent);
             self.update_alarm(AlarmKind::Capacity, status.id.as_str(), &cause);
         }
+
         let bytes = self.namespace.holdings.bytes_without_holes();
         let limit = capacity.alarm_bytes.0;
         let message = || {
@@ -335,10 +348,12 @@ impl Monitor {
             "volume",
             &threshold_condition(bytes, limit, message),
         );
+
         let ((costs, ceiling), used_up) = {
             let backend_table = self.registry.backend_table().read();
             (backend_table.costs(), backend_table.used_up())
         };
+
         let forecast = self.registry.cost_forecast();
         let cause = ceiling.map_or(AlarmCondition::Absent, |ceiling| {
             let message = || {
@@ -374,6 +389,7 @@ mod tests {
     #[test]
     fn state_changes_and_bad_start_emit_events() {
         use BackendState::{Degraded, Down, Full, ReadOnly, Up};
+
         for (before, now, wanted) in [
             (None, Up, None),
             (None, ReadOnly, None),
@@ -415,6 +431,7 @@ mod tests {
             |available, used, stop| capacity_condition(&disk(available), used, (100, stop), 90);
         assert_eq!(cause(500, 94, None), AlarmCondition::Absent);
         assert_eq!(cause(500, 95, None), AlarmCondition::NearLimit);
+
         let message = |cause| match cause {
             AlarmCondition::Present(message) => message,
             other => panic!("{other:?}"),

@@ -31,6 +31,7 @@ pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
                 _ => true,
             });
         }
+
         Next::Continue
     })
 }

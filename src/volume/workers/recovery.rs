@@ -67,6 +67,7 @@ impl RecoveryWorker {
         if !worker.awaits_backends() && !worker.awaits_block_check() {
             return Ok(());
         }
+
         let activity = volume.registry.activity().clone();
         let schedule = Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), activity);
         let mut attempts = Attempts::default();
@@ -77,9 +78,11 @@ impl RecoveryWorker {
             if std::mem::replace(&mut reachable, now) != reachable {
                 attempts = Attempts::default();
             }
+
             if worker.awaits_backends() {
                 attempts.run(|| worker.attempt(&remove));
             }
+
             if worker.awaits_block_check() {
                 block_checks.run(|| worker.check_blocks());
             } else if !worker.awaits_backends() {
@@ -183,6 +186,7 @@ impl RecoveryWorker {
         if backends.is_empty() {
             return false;
         }
+
         self.registry.activity().note();
         let bridge = self.replicator.bridge();
         let now = self.clock.now();
@@ -215,6 +219,7 @@ impl RecoveryWorker {
             if restored.contains(&file.ino) {
                 continue;
             }
+
             let outcome = self.vfs.roll_back(file.ino, &file.root, &patches);
             match outcome.map_err(failed)? {
                 Rollback::Restored => {
@@ -234,10 +239,12 @@ impl RecoveryWorker {
                 Rollback::Rebuilt | Rollback::NotNeeded => {}
             }
         }
+
         let advice = "its data is on no backend; delete it, or restore it from a backup";
         for (subject, detail) in unreadable.events(advice) {
             self.events.emit(EventKind::WriteLost, subject, &detail);
         }
+
         self.report(&unsent)?;
         pending.end(&self.namespace).map_err(failed)?;
         self.namespace.engine().persist().map_err(failed)?;
@@ -257,6 +264,7 @@ impl RecoveryWorker {
             }
             journal.copy.save_patches(&self.checkpointer.history().vector, dir).map_err(failed)?;
         }
+
         SavedPatches::open(dir).map(Some).map_err(failed)
     }
 
@@ -266,10 +274,12 @@ impl RecoveryWorker {
         if !reaches_all || self.registry.write_refusal().is_some() {
             return Ok(None);
         }
+
         let survey = self.survey();
         if survey.backends.len() < self.registry.specs().len() || !self.is_tree_current(&survey) {
             return Ok(None);
         }
+
         let found = PendingRollback::find_lost(&self.namespace, &survey, self.clock.now());
         let Some(absent) = found.map_err(failed)? else { return Ok(None) };
         let mut lost = HashSet::new();
@@ -281,6 +291,7 @@ impl RecoveryWorker {
                 lost.insert(root);
             }
         }
+
         Ok(Some(lost))
     }
 

@@ -165,6 +165,7 @@ impl RecoveryCheck {
             }
             outcome = self.read_patiently(spec, &own);
         }
+
         let url = spec.without_auth().url;
         let previous = CheckRecord::load(&self.namespace, id)
             .unwrap_or_else(|error| CheckRecord::unreadable(&error));
@@ -199,6 +200,7 @@ impl RecoveryCheck {
         if is_transient(error) {
             return false;
         }
+
         match self.bridge.wait_unless_stalled(CALL_DEADLINE, own.probe()) {
             Ok(Err(error)) if error.kind != ErrorKind::Full => {
                 self.registry.failed(id, &error);
@@ -225,6 +227,7 @@ impl RecoveryCheck {
         if spec.is_encrypted() && !keys::key_files(spec)?.is_complete() {
             return Err(damaged("a key file is missing or damaged"));
         }
+
         let scratch = tempfile::tempdir()?;
         let fresh = if opens_by_listing_everything(&spec.url) {
             Arc::clone(own)
@@ -232,6 +235,7 @@ impl RecoveryCheck {
             let opened = open_reader(spec, scratch.path(), KeyStore::of_volume(&self.dir));
             opened.map_err(|failure| std::io::Error::other(failure.to_string()))??
         };
+
         let look_for = |backend: &Arc<dyn Backend>, cid: Cid| -> Result<(), ReplicationError> {
             let found = self.bridge.wait_unless_stalled(CALL_DEADLINE, backend.presence(&[cid]));
             found.map_err(std::io::Error::other)??;
@@ -247,10 +251,12 @@ impl RecoveryCheck {
             }
             Ok(())
         };
+
         let head = read_newest_manifest(&fresh, &self.volume, &self.bridge, index_its_pack)?;
         let head = head.ok_or_else(|| damaged("it has no checkpoint"))?;
         // A manifest outside the packs is read without the pack head.
         look_for(&fresh, head.cid)?;
+
         // Only the volume's own index knows the packs of these files.
         if !self.checkpointer.has_files_of(&head, own)? {
             return Err(damaged("a file of its newest checkpoint is missing"));
@@ -266,9 +272,11 @@ impl RecoveryCheck {
                 .wait_unless_stalled(CALL_DEADLINE, own.repair_head())
                 .map_err(std::io::Error::other)??;
         }
+
         if self.read(spec, own).is_ok() {
             return Ok(());
         }
+
         self.checkpointer.doubt(&spec.id);
         self.checkpointer.reconcile_all(CALL_DEADLINE);
         self.checkpointer.prove(&spec.id).map(drop)

@@ -45,6 +45,7 @@ fn prepare(hook: &HookConfig) -> Result<(Client, Url, reqwest::header::HeaderMap
     if !matches!(url.scheme(), "http" | "https") {
         return Err(usage(format!("a webhook must use http or https, not {}", url.scheme())));
     }
+
     let mut headers = reqwest::header::HeaderMap::new();
     for (name, value) in &hook.headers {
         let bad = |what: &str| usage(format!("the header {name} has a bad {what}"));
@@ -54,6 +55,7 @@ fn prepare(hook: &HookConfig) -> Result<(Client, Url, reqwest::header::HeaderMap
         value.set_sensitive(true);
         headers.insert(key, value);
     }
+
     // The provider is process-wide. An error means that it is already installed.
     drop(rustls::crypto::ring::default_provider().install_default());
     let client = Client::builder()
@@ -92,6 +94,7 @@ pub(super) async fn post(hook: &HookConfig, message: &Value, deadline: Duration)
         Ok(prepared) => prepared,
         Err(reason) => return HookResult::failed(reason),
     };
+
     let body = message.to_string();
     with_retries(deadline, || {
         let sent = client
@@ -100,6 +103,7 @@ pub(super) async fn post(hook: &HookConfig, message: &Value, deadline: Duration)
             .header(reqwest::header::CONTENT_TYPE, "application/json")
             .body(body.clone())
             .send();
+
         async move {
             match sent.await.map(|response| response.status()) {
                 Ok(status) if status.is_success() => Attempt::Delivered(status.to_string()),
@@ -138,6 +142,7 @@ mod tests {
         let text = format!("file:{}", path.display());
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
         assert!(value_of(&text).unwrap_err().to_string().contains("chmod 600"));
+
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         assert_eq!(value_of(&text).unwrap().expose(), "Bearer x");
         assert!(

@@ -55,11 +55,13 @@ fn assert_one_moment(dir: &Path, filler: &[u8], saved: u64, what: &str) {
         generations.push(number(&large[offset..offset + 8]));
         large[offset..offset + 8].fill(0);
     }
+
     assert!(large == filler, "{what}: the rest of the large file differs");
     assert!(
         (1..).zip(log.chunks(8)).all(|(n, entry)| number(entry) == n),
         "{what}: the log has a gap"
     );
+
     generations.extend([number(&read("small")), log.len() as u64 / 8, number(&read("document"))]);
     let first = generations[0];
     let last = generations[generations.len() - 1];
@@ -81,6 +83,7 @@ fn every_kind_of_cut_is_one_moment() {
     volume
         .cairn(&["config", "set", "restore_points.interval_s=1", "restore_points.quiet_s=1"])
         .ok();
+
     let mount = volume.mount();
     let mut random = Random::new(seed());
     let dir = mount.path("dir");
@@ -92,6 +95,7 @@ fn every_kind_of_cut_is_one_moment() {
     {
         fs::write(mount.path("new").join(name), data).unwrap();
     }
+
     fs::rename(mount.path("new"), &dir).unwrap();
     volume.cairn(&["schedule", "add", "point", "snapshot", "--every", "1d", "--at", "03:00"]).ok();
 
@@ -118,6 +122,7 @@ fn every_kind_of_cut_is_one_moment() {
                     .ok();
                 world.path(&name)
             });
+
             take(&|| {
                 volume.cairn(&["snapshot", "create", &name, "--path", "dir"]).ok();
                 mount.path(".snapshots").join(&name)
@@ -134,13 +139,16 @@ fn every_kind_of_cut_is_one_moment() {
             });
         }
     });
+
     for (dir, saved) in &states {
         assert_one_moment(dir, &filler, *saved, &dir.to_string_lossy());
     }
+
     // Blocks that only a cut references must survive a collection and a crash.
     volume.cairn(&["gc", "--run"]).ok();
     volume.cairn(&["sync"]).ok();
     mount.kill();
+
     let mount = volume.mount();
     let points = fs::read_dir(mount.path(".restore-points")).unwrap();
     let points = points.map(|point| point.unwrap().path().join("dir"));
@@ -161,6 +169,7 @@ fn directory_cid_is_of_one_moment() {
     for name in ["a", "filler", "z"] {
         fs::create_dir(mount.path(name)).unwrap();
     }
+
     (0..200).for_each(|n| fs::write(mount.path(&format!("filler/{n}")), "x").unwrap());
     fs::write(mount.path("a/token"), "token").unwrap();
     let [first, second] = ["a/open", "z/open"].map(|name| File::create(mount.path(name)).unwrap());
@@ -172,6 +181,7 @@ fn directory_cid_is_of_one_moment() {
         4 => second.write_all_at(b"2", 0),
         _ => fs::rename(mount.path("z/token"), mount.path("a/token")),
     };
+
     let cid = || {
         let mut value = [0; 128];
         let len = rustix::fs::getxattr(&mount.at, "user.cairn.cid", &mut value[..]).unwrap();

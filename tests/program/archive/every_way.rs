@@ -164,6 +164,7 @@ fn awkward_tree_takes_every_way_in_and_out() {
                         == fs::read(world.path("plain.car")).unwrap()
                 );
             }
+
             if keeps.quota {
                 let quotas = world.cairn_ok(&["--json", "quota", "ls", to]);
                 assert!(quotas.contains("\"limit_inodes\":99"), "{to}: {quotas}");

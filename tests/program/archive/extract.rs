@@ -103,6 +103,7 @@ fn paths_are_listed_and_selected_from_shards_and_streams() {
         "b/",
     ]);
     assert_eq!(intact_files(&world.path("some")), [1, 2, 3, 5, 7, 9, 11]);
+
     for name in ["a/f0", "b/again"] {
         world.cairn_ok(&["car", "extract", "--to", "links", "linked.car", name]);
         assert!(fs::read(world.path("links").join(name)).unwrap() == content_of(0));

@@ -42,6 +42,7 @@ fn shards_import_as_one_in_any_order() {
     let mut reader = CarReader::new(fs::File::open(world.path("whole.car")).unwrap()).unwrap();
     let sections: Vec<_> = std::iter::from_fn(|| reader.next_section().unwrap()).collect();
     world.make_dir("shards");
+
     // The root, `a` with its leaves, and `sub`; then `b`; then the leaves of `b`, and `c`.
     write_car(&world, "shards/0.car", &[root.parse().unwrap()], &sections[..6]);
     write_car(&world, "rootless.car", &[], &sections[..6]);
@@ -51,6 +52,7 @@ fn shards_import_as_one_in_any_order() {
     let [first, second, third] = ["shards/0.car", "shards/1.car.zst", "shards/2.car"];
     assert_imports(&world, &mount, &[third, first, second, third], &root);
     assert_imports(&world, &mount, &["shards"], &root);
+
     let url = format!("ipfs://{root}");
     assert_imports(&world, &mount, &["--root", &url, second, "rootless.car", third], &root);
 
@@ -68,6 +70,7 @@ fn compressed_and_padded_archives_import() {
     let mount = world.mount_new_volume(&[]);
     let root = export_set(&world, &mount);
     world.cairn_ok(&["export", &mount.text("set"), "-o", "indexed.car"]);
+
     let resize = |name: &str, len| {
         fs::File::options().write(true).open(world.path(name)).unwrap().set_len(len).unwrap();
     };
@@ -79,10 +82,12 @@ fn compressed_and_padded_archives_import() {
             assert_imports(&world, &mount, &[&format!("{name}{suffix}")], &root);
         }
     }
+
     for name in ["whole.car.zst", "whole.car.gz"] {
         resize(name, 3_000_000);
         world.cairn(&["import", name, &mount.text("copy")]).fails(6, &["decompress"]);
     }
+
     let mut padded = fs::read(world.path("whole.car")).unwrap();
     padded.push(1);
     fs::write(world.path("whole.car"), padded).unwrap();
@@ -101,11 +106,13 @@ fn pieces_are_whole_archives_that_combine_to_the_tree() {
     };
     export("pieces", "3MiB").fails(2, &["power of two"]);
     export("pieces", "1MiB").fails(1, &["--piece-size"]);
+
     for (dir, size, count) in [("pieces", 2 << 20, 3), ("one", 8 << 20, 1)] {
         export(dir, &size.to_string()).ok();
         let manifest = fs::read(world.path(dir).join("manifest.json")).unwrap();
         let manifest: serde_json::Value = serde_json::from_slice(&manifest).unwrap();
         assert_eq!(manifest["root_cid"], root);
+
         let pieces = manifest["pieces"].as_array().unwrap();
         assert_eq!(pieces.len(), count);
         kubo.empty();
@@ -119,6 +126,7 @@ fn pieces_are_whole_archives_that_combine_to_the_tree() {
             assert_eq!(verified["extra"], serde_json::json!([]));
             kubo.run(&["dag", "import", &car]).ok();
         }
+
         kubo.run(&["pin", "add", &root]).ok();
         assert_imports(&world, &mount, &[dir], &root);
     }

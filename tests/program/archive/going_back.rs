@@ -33,6 +33,7 @@ fn tree_that_is_deleted_at_once_returns_whole() {
     let mount = volume.mount();
     make_tree(&world.path("source"));
     world.run_ok("cp", &["-aT", &world.text("source"), &mount.text("tree")]);
+
     let mut open = fs::File::create(mount.path("tree/open")).unwrap();
     open.write_all(b"never synced").unwrap();
     let expected = snapshot(&mount.path("tree"));
@@ -49,6 +50,7 @@ fn new_files_return_although_another_deletion_came_first() {
     let volume = world.volume(&[], "min=1,target=1");
     // No pause of the test then counts as a quiet time.
     volume.cairn(&["config", "set", "restore_points.quiet_s=1h"]).ok();
+
     let mount = volume.mount();
     write_numbered(&mount, "tree/old", 4);
     fs::remove_file(mount.path("tree/old/0")).unwrap();
@@ -78,6 +80,7 @@ fn each_mass_change_is_reported_and_no_restore() {
     let volume = world.volume(&[], "min=1,target=1");
     // A point in the middle of a change would get a warning of its own.
     volume.disable_burst_points();
+
     let mount = volume.mount();
     let warnings = || volume.cairn(&["events", "--kind", "mass_change"]).ok().stdout;
     for dir in ["first", "second"] {
@@ -99,9 +102,11 @@ fn each_printed_time_selects_its_own_point() {
         fs::write(mount.path("file"), version.to_string()).unwrap();
         point(&volume);
     }
+
     let listed = volume.cairn(&["versions", "file"]).ok().stdout;
     let lines: Vec<&str> = listed.lines().filter(|line| line.starts_with("point-")).collect();
     assert_eq!(lines.len(), 5, "the last version is listed as the current one:\n{listed}");
+
     for (version, line) in lines.into_iter().enumerate() {
         let time = line.split_whitespace().skip(1).take(3).collect::<Vec<_>>().join(" ");
         let copy = format!("copy-{version}");
@@ -149,6 +154,7 @@ fn mass_change_is_reported_with_the_command_that_undoes_it() {
     let volume = world.volume(&[], "min=1,target=1");
     let mount = volume.mount();
     write_numbered(&mount, "docs", 40);
+
     // The volume's coming to rest is enough for a point.
     wait_until("a point has all files", || {
         let points = fs::read_dir(mount.path(".restore-points")).into_iter().flatten();
@@ -156,11 +162,13 @@ fn mass_change_is_reported_with_the_command_that_undoes_it() {
             .flatten()
             .any(|point| fs::read(point.path().join("docs/39")).is_ok_and(|data| data == b"39"))
     });
+
     let expected = snapshot(&mount.path("docs"));
     for n in 0..40 {
         let file = fs::File::options().write(true).open(mount.path(&format!("docs/{n}")));
         file.unwrap().write_all(b"encrypted").unwrap();
     }
+
     let mut command = None;
     wait_until("the change is reported", || {
         let events = volume.cairn(&["events", "--kind", "mass_change"]).ok().stdout;
@@ -168,6 +176,7 @@ fn mass_change_is_reported_with_the_command_that_undoes_it() {
         command = line.and_then(|line| Some(line.split_once("run: cairn ")?.1.to_owned()));
         command.is_some()
     });
+
     world.cairn(&command.unwrap().split_whitespace().collect::<Vec<_>>()).ok();
     assert_eq!(difference(&expected, &snapshot(&mount.path("docs"))), [""; 0]);
     volume.cairn(&["gc", "--run", "--no-grace"]).ok();
@@ -243,6 +252,7 @@ fn restored_files_keep_their_policy_and_attributes() {
     let volume = world.volume(&["b", "open"], "min=2,target=3");
     // One file is to be known only to the trash.
     volume.disable_burst_points();
+
     let mount = volume.mount();
     let policy = |path: &str| {
         world.run_ok("getfattr", &["--only-values", "-n", "user.cairn.policy", &mount.text(path)])
@@ -252,6 +262,7 @@ fn restored_files_keep_their_policy_and_attributes() {
         fs::set_permissions(mount.path(dir), fs::Permissions::from_mode(0o751)).unwrap();
         world.cairn(&["policy", "set", "target=2,exclude=open", &mount.text(dir)]).ok();
     }
+
     fs::write(mount.path("saved/file"), "PRIVATE saved").unwrap();
     world.run_ok("setfattr", &["-n", "user.note", "-v", "kept", &mount.text("saved/file")]);
     let name = point(&volume);
@@ -263,6 +274,7 @@ fn restored_files_keep_their_policy_and_attributes() {
 
     // Content pinned by a snapshot is not in the trash. The restore has left an automatic point.
     volume.cairn(&["snapshot", "rm", &name]).ok();
+
     // No restore point knows this one.
     fs::create_dir(mount.path("brief/below")).unwrap();
     fs::write(mount.path("brief/below/file"), "PRIVATE brief").unwrap();
@@ -270,6 +282,7 @@ fn restored_files_keep_their_policy_and_attributes() {
     for dir in ["saved", "brief"] {
         fs::remove_dir_all(mount.path(dir)).unwrap();
     }
+
     volume.cairn(&["trash", "restore", "saved"]).ok();
     volume.cairn(&["trash", "restore", "brief/below/file", "from-trash"]).ok();
     assert_eq!(difference(&expected, &snapshot(&mount.path("saved"))), [""; 0]);
@@ -278,6 +291,7 @@ fn restored_files_keep_their_policy_and_attributes() {
         policy("saved/file").contains("exclude=open")
             && policy("from-trash").contains("exclude=open")
     );
+
     volume.cairn(&["restore", "saved/file", "--at", &point(&volume), "--to", "moved"]).ok();
     assert!(policy("moved").contains("exclude=open"));
     volume.cairn(&["sync"]).ok();

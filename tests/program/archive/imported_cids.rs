@@ -56,6 +56,7 @@ fn random_options(round: usize, random: &mut Random) -> Vec<String> {
         pick(&["--max-hamt-fanout=8", "--max-hamt-fanout=256"]),
         pick(&["--preserve-mtime=false", "--preserve-mode=false", "--max-file-links=7"]),
     ];
+
     if round % 2 == 1 {
         options.extend(["--inline".to_owned(), pick(&["--inline-limit=32", "--inline-limit=128"])]);
     }
@@ -98,6 +99,7 @@ fn trees_keep_their_cid_under_random_kubo_options() {
         assert_eq!(cid_of(&world, &mount, &name), root);
         roots.push((name, root));
     }
+
     volume.cairn(&["sync"]).ok();
     (0..2).for_each(|_| drop(volume.cairn(&["gc", "--run", "--no-grace"]).ok()));
     let mount = lose_disk(&volume, mount, &world.backend_url("b"));
@@ -122,11 +124,13 @@ fn data_below_an_inline_root_is_uploaded() {
     let options = ["--trickle", "--raw-leaves=false", "--inline", "--inline-limit=128"];
     let root = add(&kubo, &world.text("file"), &options);
     assert!(root.starts_with("bafyaa"), "{root} is not inline");
+
     world.cairn(&["import", &kubo.export(&root, "in.car"), &mount.text("file")]).ok();
     volume.cairn(&["sync"]).ok();
     volume.cairn(&["pin", "verify", &mount.text("file"), "--wait"]).ok();
     let log = fs::read_to_string(volume.dir.join("daemon.log")).unwrap();
     assert!(!log.contains("replica is missing"), "only a repair uploaded it:\n{log}");
+
     let mount = lose_disk(&volume, mount, &world.backend_url("b"));
     same(&world, &world.text("file"), &mount.text("file"));
 }
@@ -143,6 +147,7 @@ fn only_the_changed_path_gets_new_nodes() {
         &["--cid-version=0", "--raw-leaves=false"],
     );
     world.cairn(&["import", &kubo.export(&root, "in.car"), &mount.text("set")]).ok();
+
     let cid = |name: &str| cid_of(&world, &mount, name);
     let unchanged = ["set/empty", "set/note", "set/other", "set/sub/many"];
     let before = unchanged.map(cid);
@@ -180,11 +185,13 @@ fn dags_without_files_and_inline_roots_are_kept() {
         fs::write(world.path("node.json"), json).unwrap();
         first_word(kubo.run(&[&["dag", "put", &world.text("node.json")], options].concat()))
     };
+
     let tree = add(&kubo, &plant(&world, "tree", &mut Random::new(1)), &[]);
     let json = put(&format!(r#"{{"tree":{{"/":"{tree}"}}}}"#), &["--store-codec=dag-json"]);
     let cbor = put(&format!(r#"{{"a":[1,{{"/":"{json}"}}]}}"#), &["--hash=blake2b-256"]);
     fs::write(world.path("short"), [7; 100]).unwrap();
     fs::write(world.path("nothing"), "").unwrap();
+
     let inline = add(&kubo, &world.text("short"), &["--inline", "--inline-limit=128"]);
     let empty = add(&kubo, &world.text("nothing"), &["--cid-version=0", "--raw-leaves=false"]);
     let roots = [("cbor", &cbor), ("inline", &inline), ("empty", &empty)];
@@ -193,9 +200,11 @@ fn dags_without_files_and_inline_roots_are_kept() {
         world.cairn(&["car", "verify", &car]).ok();
         world.cairn(&["import", &car, &mount.text(name)]).ok();
     }
+
     let mount = lose_disk(&volume, mount, &world.backend_url("b"));
     let gateway = Gateway::start(&world, &volume, &[]);
     assert_eq!(gateway.get(&format!("/ipfs/{cbor}/a/1/tree/note")).2, b"note");
+
     let (status, headers, _) = gateway.get(&format!("/ipfs/{json}"));
     assert_eq!(
         (status, &headers["content-type"]),
@@ -203,10 +212,12 @@ fn dags_without_files_and_inline_roots_are_kept() {
     );
     assert_eq!(gateway.get(&format!("/ipfs/{json}?format=dag-cbor")).0, 406);
     assert_eq!(gateway.get(&format!("/ipfs/{json}/tree?format=dag-json")).0, 406);
+
     for (name, root) in roots {
         assert_eq!(cid_of(&world, &mount, name), *root);
         assert_exports(&world, &kubo, &mount.text(name), root);
     }
+
     // The file itself is an archive of the DAG.
     let verified = world.cairn(&["--json", "car", "verify", &mount.text("cbor")]).ok().json();
     assert_eq!(verified["roots"][0], cbor);
@@ -226,6 +237,7 @@ fn other_hashes_are_recovered_from_s3_and_kubo() {
     for (name, root) in &roots {
         world.cairn(&["import", &kubo.export(root, "in.car"), &mount.text(name)]).ok();
     }
+
     wait_until("all replicas are verified", || volume.is_settled());
     // A Kubo backend serves the tree under its original CID.
     assert_eq!(daemon.ipfs(&["cat", &format!("{}/note", roots[0].1)]).ok().stdout, "note");
@@ -260,6 +272,7 @@ fn gateway_and_commands_accept_every_spelling() {
     let tree = plant(&world, "tree", &mut Random::new(1));
     let root = add(&kubo, &tree, &["--cid-version=0", "--raw-leaves=false"]);
     world.cairn(&["import", &kubo.export(&root, "in.car"), &mount.text("set")]).ok();
+
     let spell =
         |cid: &str, base: &str| first_word(kubo.run(&["cid", "format", "-v1", "-b", base, cid]));
     let gateway = Gateway::start(&world, &volume, &[]);

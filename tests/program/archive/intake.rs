@@ -178,6 +178,7 @@ fn exclude_file_takes_full_paths() {
             "excludes",
         ])
         .ok();
+
     wait_until("the schedule has run", || {
         world.cairn(&["backup", "ls", "--from", "nas"]).stdout.contains("schedule daily")
     });

@@ -12,6 +12,7 @@ fn archives_interoperate_with_ipfs_car() {
     if Command::new("ipfs-car").arg("--version").output().is_err() {
         cannot_run("ipfs-car is not installed (npm install -g ipfs-car@3.1.0)");
     }
+
     let tree = world.make_dir("tree");
     fs::create_dir(tree.join("deep")).unwrap();
     let big: Vec<u8> =
@@ -19,6 +20,7 @@ fn archives_interoperate_with_ipfs_car() {
     fs::write(tree.join("deep/several leaves"), big).unwrap();
     fs::write(tree.join("small"), b"hello\n").unwrap();
     fs::write(tree.join("empty"), b"").unwrap();
+
     let same = |a: &str, b: &str| {
         let mut diff = world.command("diff");
         diff.args(["-r", a, b]);
@@ -29,6 +31,7 @@ fn archives_interoperate_with_ipfs_car() {
         command.args(words);
         run(command, Duration::from_mins(1)).ok()
     };
+
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let text = tree.to_str().unwrap();
@@ -38,9 +41,11 @@ fn archives_interoperate_with_ipfs_car() {
     world.cairn(&["car", "verify", car]).ok();
     world.cairn(&["import", car, &mount.text("in")]).ok();
     same(text, &mount.text("in"));
+
     // ipfs-car builds files and flat directories the same way as the default profile.
     let cid = world.cairn(&["cid", &mount.text("in")]).ok().stdout;
     assert_eq!(cid.split_whitespace().next(), Some(root.as_str()));
+
     for version in ["1", "2"] {
         let ours = world.path(&format!("ours-{version}.car"));
         let ours = ours.to_str().unwrap();

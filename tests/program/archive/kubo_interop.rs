@@ -51,6 +51,7 @@ fn plant(world: &World) -> String {
     fs::create_dir_all(top.join("sub/many")).unwrap();
     fs::write(top.join("small"), b"hello\n").unwrap();
     fs::write(top.join("empty"), b"").unwrap();
+
     let large: Vec<u8> =
         (0..5_000_000u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 11) as u8).collect();
     fs::write(top.join("sub/large"), large).unwrap();
@@ -95,6 +96,7 @@ fn archives_interoperate_with_kubo() {
     let mut copy = world.command("cp");
     copy.args(["-a", &tree]).arg(&mount.at);
     run(copy, Duration::from_mins(2)).ok();
+
     let cid = first_word(world.cairn(&["cid", &mount.text("tree")]));
     for version in ["1", "2"] {
         let car = world.path(&format!("ours-{version}.car"));
@@ -107,6 +109,7 @@ fn archives_interoperate_with_kubo() {
         kubo.run(&["get", "-o", out, &cid]).ok();
         same(&world, &tree, out);
     }
+
     // Kubo's export of the same tree imports with the same CID.
     let car = &kubo.export(&cid, "theirs.car");
     world.cairn(&["car", "verify", car]).ok();
@@ -160,10 +163,12 @@ pub(super) fn plant_random(at: &Path, number: usize, random: &mut Random) {
             }
         }
     }
+
     if number.is_multiple_of(20) {
         let len = CHUNK * (1 + random.below(2)) + random.below(3) - 1;
         fs::write(at.join("chunks"), random.bytes(len)).unwrap();
     }
+
     if number + 1 == TREES {
         // More than 256 KiB of names forces a HAMT.
         let long = "long ".repeat(45);
@@ -177,23 +182,27 @@ fn random_tree_cids_match_kubo() {
     let kubo = Kubo::new(&world);
     let seed = crate::support::seed();
     println!("seed {seed}");
+
     let mut random = Random::new(seed);
     let top = world.make_dir("trees");
     for number in 0..TREES {
         plant_random(&top.join(format!("t{number:03}")), number, &mut random);
     }
+
     let tree = top.to_str().unwrap();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let mut copy = world.command("cp");
     copy.args(["-a", tree]).arg(&mount.at);
     run(copy, Duration::from_mins(2)).ok();
+
     // The output has a line like "added CID trees/t000" for each entry.
     let added = kubo.run(&["add", "-r", "--hidden", "--progress=false", tree]).ok().stdout;
     let theirs = |name: &str| {
         let line = added.lines().find(|line| line.ends_with(&format!(" {name}")));
         line.unwrap_or_else(|| panic!("{name} was not added")).split(' ').nth(1).unwrap()
     };
+
     let names: Vec<String> = (0..TREES).map(|number| format!("trees/t{number:03}")).collect();
     let mut words = vec!["cid".to_owned(), mount.text("trees")];
     words.extend(names.iter().map(|name| mount.text(name)));
@@ -201,9 +210,11 @@ fn random_tree_cids_match_kubo() {
     let ours: Vec<&str> = ours.lines().map(|line| line.split(' ').next().unwrap()).collect();
     assert_eq!(ours[0], theirs("trees"), "the root CID should match Kubo's");
     assert_eq!(ours.len(), TREES + 1);
+
     for (name, ours) in names.iter().zip(&ours[1..]) {
         assert_eq!(*ours, theirs(name), "{name}");
     }
+
     // Import into a fresh repository that has none of the blocks.
     let car = world.path("trees.car");
     let car = car.to_str().unwrap();
@@ -231,6 +242,7 @@ fn mode_and_time_of_unixfs_1_5_are_kept() {
         let time = std::time::UNIX_EPOCH + Duration::new(seconds, 123_456_789);
         fs::File::options().write(true).open(&path).unwrap().set_modified(time).unwrap();
     }
+
     fs::set_permissions(&top, fs::Permissions::from_mode(0o1777)).unwrap();
     let tree = world.path("tree");
     let added = kubo
@@ -244,6 +256,7 @@ fn mode_and_time_of_unixfs_1_5_are_kept() {
             tree.to_str().unwrap(),
         ])
         .ok();
+
     let car = kubo.export(added.stdout.trim(), "kept.car");
     world.cairn(&["import", &car, &mount.text("back")]).ok();
     for name in ["run", "sub", "sub/secret"] {

@@ -65,6 +65,7 @@ fn archives_past_a_limit_are_refused() {
         let nothing = tower(dag, b"", 16, 12);
         dag.file(&[(nothing, 0), (x, 1)])
     };
+
     let large_files = |dag: &mut Dag, _| {
         let file = tower(dag, &vec![1; 1 << 16], 1024, 2);
         nest(dag, file, 1000, 2)
@@ -89,9 +90,11 @@ fn archives_past_a_limit_are_refused() {
         world.cairn(&["import", &path, &mount.text("to")]).fails(1, &[&limit]);
         assert!(is_clean(&mount), "{name}");
     }
+
     let status = volume.status();
     let memory = |key: &str| status["memory"][key].as_u64().unwrap();
     assert!(memory("most_resident_bytes") < memory("budget_bytes"), "{status}");
+
     // A listing does not follow links.
     let listed = world.cairn(&["--json", "car", "ls", "hamt"]).ok().json();
     assert_eq!(listed.as_array().unwrap().len(), 8);
@@ -107,10 +110,12 @@ fn malformed_archives_are_refused() {
         let both = [dag.symlink(b".."), dag.directory([("f".into(), x)])];
         dag.directory(both.map(|id| ("a".into(), id)))
     };
+
     let in_two_shards = |dag: &mut Dag, x| {
         let below = dag.shard(&[("a".into(), x)]);
         dag.shard(&[("a".into(), x), (String::new(), below)])
     };
+
     let huge = [varint(1 << 60), b"abc".to_vec()].concat();
     let bad_names = ["..", ".", "../../escaped", "a\0b", "", &"a".repeat(300)].map(named);
     for (code, cause, car) in bad_names.map(|car| (1, "the name", car)).into_iter().chain([
@@ -140,10 +145,12 @@ fn deep_sparse_and_repetitive_trees_are_imported() {
     assert_eq!(import("repeated", &car(|dag, x| nest(dag, x, 10, 3))), 1111);
     assert_eq!(fs::read(mount.path("repeated/9/0/5")).unwrap(), b"x");
     assert_eq!(import("sparse", &car(|dag, _| tower(dag, &vec![0; 1 << 20], 1024, 3))), 1);
+
     let sparse = fs::File::open(mount.path("sparse")).unwrap();
     let mut end = [1; 8];
     sparse.read_exact_at(&mut end, (1 << 50) - 8).unwrap();
     assert_eq!((sparse.metadata().unwrap().len(), end), (1 << 50, [0; 8]));
+
     // Millions of entries are within the limits. Only verify, because importing takes minutes.
     write(&world, "many", &car(|dag, x| nest(dag, x, 2000, 2)));
     world.cairn(&["car", "verify", "many"]).ok();

@@ -46,6 +46,7 @@ impl Image {
             let offset = self.random.below(MIB - PAGE);
             self.write(leaf * MIB + offset);
         }
+
         let mut newest = String::new();
         wait_until("a restore point has the writes", || {
             let points = fs::read_dir(mount.path(".restore-points")).into_iter().flatten();
@@ -72,6 +73,7 @@ fn points_cost_what_was_written(settings: &str, policy: &str, mount_options: &[&
     let volume = &site.volume;
     volume.cairn(&["policy", "set", policy]).ok();
     volume.set(&["commit.replicate_open_s=3600"]);
+
     let mount = volume.mount_with(mount_options);
     let mut image = Image::create(&site, &mount);
     let mut points = vec![image.scatter(&mount, 24)];
@@ -102,6 +104,7 @@ fn points_cost_what_was_written(settings: &str, policy: &str, mount_options: &[&
     let mount = volume.mount_with(mount_options);
     let (name, data) = &points[2];
     volume.cairn(&["restore", "/image", "--at", name]).ok();
+
     let backup = world.text("backup");
     let copy = world.text("copy");
     let source = mount.text(&format!(".restore-points/{}", points[1].0));
@@ -109,6 +112,7 @@ fn points_cost_what_was_written(settings: &str, policy: &str, mount_options: &[&
     world.cairn_ok(&["backup", "restore", "--from", &backup, "--to", &copy]);
     assert!(fs::read(world.path("copy/image")).unwrap() == points[1].1);
     assert_browsable(&mount, &points);
+
     site.sync();
     volume.cairn(&["gc", "--run", "--no-grace"]).ok();
     volume.cairn(&["fsck"]).ok();
@@ -137,6 +141,7 @@ fn held_point_outlives_the_collection_of_its_chain_and_base() {
     let mount = site.mount();
     let mut image = Image::create(&site, &mount);
     image.scatter(&mount, 24);
+
     let held = image.scatter(&mount, 12);
     image.scatter(&mount, 1);
     volume.cairn(&["snapshot", "hold", &held.0]).ok();
@@ -145,6 +150,7 @@ fn held_point_outlives_the_collection_of_its_chain_and_base() {
     site.sync();
     let reader = File::open(mount.path(&format!(".restore-points/{}/image", held.0))).unwrap();
     volume.cairn(&["gc", "--run", "--no-grace"]).ok();
+
     let mut found = vec![0; held.1.len()];
     reader.read_exact_at(&mut found, 0).unwrap();
     assert!(found == held.1);

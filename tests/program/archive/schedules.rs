@@ -56,11 +56,13 @@ fn scheduled_snapshots_expire_and_survive_gc_and_disk_loss() {
     add(&volume, "hourly snapshot --every 1h --keep-last 2").ok();
     wait_for_result(&volume, "hourly", "ok");
     assert_eq!(run(&volume, "hourly"), ("skipped".into(), "hourly-1".into()));
+
     volume.cairn(&["snapshot", "hold", "hourly-1"]).ok();
     for text in ["1", "2", "3", "4"] {
         fs::write(mount.path("file"), text).unwrap();
         assert_eq!(run(&volume, "hourly").0, "ok");
     }
+
     let listed = volume.cairn(&["--json", "snapshot", "ls"]).ok().json();
     assert_eq!(names(&listed["snapshots"], "name"), ["hourly-1", "hourly-4", "hourly-5"]);
     assert_eq!(
@@ -76,12 +78,14 @@ fn scheduled_snapshots_expire_and_survive_gc_and_disk_loss() {
     for lost in [volume.dir.clone(), world.path("b")] {
         fs::remove_dir_all(lost).unwrap();
     }
+
     let recovered =
         volume.cairn(&["--json", "recover", "--from", &world.backend_url("c")]).ok().json();
     assert!(
         recovered["settings"]["not_restored"].to_string().contains("schedule hourly"),
         "{recovered}"
     );
+
     let mount = volume.mount();
     for (name, text) in [("hourly-1", "0"), ("hourly-4", "3"), ("hourly-5", "4")] {
         volume.cairn(&["restore", "file", "--at", name]).ok();
@@ -103,6 +107,7 @@ fn scheduled_backups_skip_prune_and_catch_up() {
         )
     };
     fs::create_dir(mount.path("thesis")).unwrap();
+
     // Another directory's backup in the same target is not the schedule's to prune.
     (0..2).for_each(|_| drop(volume.cairn(&["backup", "create", "/", "--to", &target]).ok()));
     let mut expected = backups();
@@ -111,9 +116,11 @@ fn scheduled_backups_skip_prune_and_catch_up() {
     wait_for_result(&volume, "nightly", "ok");
     fs::write(mount.path("elsewhere"), "not in the backup").unwrap();
     assert_eq!(run(&volume, "nightly").0, "skipped");
+
     fs::write(mount.path("thesis/one"), "1").unwrap();
     expected.push(run(&volume, "nightly").1);
     assert_eq!(backups(), expected);
+
     // An unchanged tree is backed up again once its backup is gone.
     world.cairn(&["backup", "rm", &expected[2], "--from", &target]).ok();
     assert_eq!(run(&volume, "nightly").0, "ok");
@@ -185,6 +192,7 @@ fn schedules_follow_edits_of_the_file() {
     let write =
         |entry: &str| fs::write(&file, format!("{template}\n[[schedules]]\n{entry}")).unwrap();
     write("name = \"often\"\ntask = \"Snapshot\"\n# mine\nevery = \"1s\"\nkeep_last = \"3\"\n");
+
     wait_for_result(&volume, "often", "skipped");
     fs::write(mount.path("file"), "text").unwrap();
     wait_until("the change is in a snapshot", || {
@@ -207,12 +215,14 @@ fn schedules_follow_edits_of_the_file() {
     ] {
         add(&volume, words).fails(2, &[cause]);
     }
+
     let mut with_variable = world.command(env!("CARGO_BIN_EXE_cairn"));
     with_variable.args(["schedule", "add", "x", "backup", "--every", "1d", "--to", "/unused"]);
     with_variable.arg(&mount.at).env("CAIRN_BACKUP_PASSPHRASE", "secret");
     crate::support::run(with_variable, std::time::Duration::from_mins(1))
         .fails(2, &["not be encrypted"]);
     assert_eq!(fs::read_to_string(&file).unwrap(), text);
+
     let line = template.lines().count() + 5;
     write("name = \"x\"\ntask = \"snapshot\"\nevery = 5\n");
     volume.cairn(&["schedule", "ls"]).fails(2, &[&format!("line {line}"), "every"]);

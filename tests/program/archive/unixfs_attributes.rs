@@ -38,6 +38,7 @@ fn attributes(mode: Option<u32>, mtime: Option<(i64, Option<u32>)>) -> Vec<u8> {
         }
         out.extend(field(8, &time));
     }
+
     out
 }
 
@@ -60,6 +61,7 @@ impl Builder {
                 [field(1, &id.to_bytes()), field(2, name.as_bytes()), number(3, *size)].concat();
             block.extend(field(2, &link));
         }
+
         block.extend(field(1, unixfs));
         let id = cid::of_dag_pb(&block);
         self.0.push((id, block));
@@ -76,6 +78,7 @@ impl Builder {
         header.push(0x67);
         header.extend(b"version");
         header.push(1);
+
         let mut out = [varint(header.len() as u64), header].concat();
         for (id, data) in &self.0 {
             let section = [id.to_bytes(), data.clone()].concat();
@@ -112,6 +115,7 @@ fn unixfs_mode_and_mtime_are_imported_and_persist() {
         number(3, 2),
         attributes(Some(0o100_4711), Some((-5, Some(7)))),
     ];
+
     let inline = builder.node(&[], &inline.concat());
     let linked = two_leaves(&mut builder, &attributes(Some(0o600), Some((5_000_000_000, None))));
     let bare = two_leaves(&mut builder, &[]);
@@ -120,6 +124,7 @@ fn unixfs_mode_and_mtime_are_imported_and_persist() {
         field(2, b"inline"),
         attributes(Some(0o777), Some((99, Some(999_999_999)))),
     ];
+
     let link = builder.node(&[], &link.concat());
     let sub = [number(1, DIRECTORY), attributes(Some(0o40_1777), Some((86_400, Some(1))))];
     let sub = builder.node(&[("bare", bare, 60)], &sub.concat());
@@ -129,6 +134,7 @@ fn unixfs_mode_and_mtime_are_imported_and_persist() {
     let top = builder.node(&links, &top);
     let car = world.path("theirs.car");
     fs::write(&car, builder.car(top)).unwrap();
+
     let car = car.to_str().unwrap();
     world.cairn(&["car", "verify", car]).ok();
     world.cairn(&["import", car, &mount.text("in")]).ok();
@@ -148,23 +154,27 @@ fn unixfs_mode_and_mtime_are_imported_and_persist() {
             }
         }
     };
+
     check(&mount);
     mount.umount().ok();
     let mount = volume.mount();
     check(&mount);
     assert_eq!(fs::read(mount.path("in/inline")).unwrap(), b"hi");
     assert_eq!(fs::read(mount.path("in/linked")).unwrap(), b"1234567");
+
     // An unmodified file keeps its blocks, including their attributes, and therefore its CID.
     let first = |words: &[&str]| {
         world.cairn(words).ok().stdout.split_whitespace().next().unwrap().to_owned()
     };
     assert_eq!(first(&["cid", &mount.text("in/linked")]), linked.to_string());
+
     let out = world.path("ours.car");
     let out = out.to_str().unwrap();
     world.cairn(&["export", &mount.text("in"), "-o", out]).ok();
     world.cairn(&["import", out, &mount.text("again")]).ok();
     let again = fs::metadata(mount.path("again/inline")).unwrap();
     assert_eq!((again.mode() & 0o7777, again.mtime(), again.mtime_nsec()), (0o4711, -5, 7));
+
     // With --metadata, the inode's attributes take precedence over the block's.
     let mut chmod = world.command("chmod");
     chmod.arg("640").arg(mount.path("in/inline"));
@@ -172,6 +182,7 @@ fn unixfs_mode_and_mtime_are_imported_and_persist() {
     world.cairn(&["export", &mount.text("in"), "-o", out, "--metadata"]).ok();
     world.cairn(&["import", out, &mount.text("rows")]).ok();
     assert_eq!(fs::metadata(mount.path("rows/inline")).unwrap().mode() & 0o7777, 0o640);
+
     // A modified file is rebuilt without embedded attributes.
     let file = fs::File::options().write(true).open(mount.path("in/linked")).unwrap();
     file.write_all_at(b"8", 7).unwrap();
@@ -188,6 +199,7 @@ fn a_sharded_directorys_own_mode_is_kept() {
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let mut builder = Builder::default();
+
     // An empty shard is enough: no bits, no links.
     let shard = [
         number(1, SHARD),

@@ -79,6 +79,7 @@ fn cloud_paginates_concurrent_list_count_and_delete() {
         let place = opened(&cloud.url("many", "&packs=0&capacity=30kB"), true);
         let blocks: Vec<Block> = (0..500).map(|n| block(n, 40)).collect();
         wait(bridge, place.put_many(&blocks)).unwrap();
+
         let page = |from: Option<&str>| wait(bridge, place.list(from, 150)).unwrap();
         let mut seen: Vec<Cid> = Vec::new();
         let mut from = None::<String>;
@@ -93,9 +94,11 @@ fn cloud_paginates_concurrent_list_count_and_delete() {
                 break;
             }
         }
+
         let distinct: std::collections::BTreeSet<_> = seen.iter().copied().collect();
         assert_eq!((seen.len(), distinct.len()), (500, 500));
         assert_eq!(wait(bridge, place.usage()).unwrap().used_bytes, Some(20_000));
+
         let error = wait(bridge, place.put(&block(9999, 12_000))).unwrap_err();
         assert_eq!(error.kind, ErrorKind::Full, "{error}");
         wait(bridge, place.delete_many(&seen)).unwrap();
@@ -143,6 +146,7 @@ fn azure_errors_are_reported_without_secrets() {
     drop(opened(&url, true));
     let run = world.cairn(&["backend", "test", &url]).ok();
     assert!(run.stdout.contains("presence"), "{run:?}");
+
     let wrong = CLOUD_KEY.replace('N', "M");
     fs::write(world.path("cloud-key"), format!("AZURE_STORAGE_ACCOUNT_KEY={wrong}\n")).unwrap();
     let run =
@@ -192,6 +196,7 @@ fn volume_survives_cloud_outage_and_recovers_from_it() {
         let policy = "min=1,target=2,max=2,level=QUORUM";
         world.cairn(&["init", "--volume", &text, "--policy", policy, "--backend", &url]).ok();
         volume.probe_often();
+
         let mount = volume.mount();
         write_files(&mount.at, 0..8);
         wait_until("all replicas are verified", || {
@@ -200,6 +205,7 @@ fn volume_survives_cloud_outage_and_recovers_from_it() {
         cloud.down();
         write_files(&mount.at, 8..12);
         assert_eq!(volume.copies_at("cloud"), 8);
+
         cloud.up();
         volume.cairn(&["backend", "recover", "cloud"]).ok();
         wait_until("the backend catches up", || {
@@ -209,6 +215,7 @@ fn volume_survives_cloud_outage_and_recovers_from_it() {
         mount.umount().ok();
         fs::remove_dir_all(&volume.dir).unwrap();
         world.cairn(&["recover", "--from", &url, "--volume", &text]).ok();
+
         let mount = volume.mount();
         all_read(&mount.at, 12);
         mount.umount().ok();

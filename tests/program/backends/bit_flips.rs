@@ -24,6 +24,7 @@ fn serves_no_wrong_byte(world: &World, url: &str, proxies: &[Proxy]) {
     mount.umount().ok();
     fs::remove_dir_all(&volume.dir).unwrap();
     flip(true);
+
     // A corrupted manifest is rejected, so recovery may fall back to an older one.
     wait_until("recovery succeeds", || {
         drop(fs::remove_dir_all(&volume.dir));
@@ -31,6 +32,7 @@ fn serves_no_wrong_byte(world: &World, url: &str, proxies: &[Proxy]) {
             && volume.cairn(&["--json", "fsck"]).code == 0
             && volume.status()["pins"]["total"] == FILES
     });
+
     let mount = volume.mount();
     for n in 0..FILES {
         let mut errors = 0;
@@ -47,12 +49,14 @@ fn serves_no_wrong_byte(world: &World, url: &str, proxies: &[Proxy]) {
             }
         });
     }
+
     // Verification must not mistake corruption in transit for a lost replica.
     drop(world.cairn(&["pin", "verify", &mount.text(""), "--wait"]));
     wait_until("all replicas are verified", || volume.is_settled());
     let harmed: usize = proxies.iter().map(Proxy::harmed).sum();
     assert!(harmed > 5, "too few faults injected: {harmed}");
     mount.umount().ok();
+
     // Without bit flips, everything is recovered.
     flip(false);
     fs::remove_dir_all(&volume.dir).unwrap();

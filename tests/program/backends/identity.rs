@@ -25,6 +25,7 @@ fn bind_mount_is_same_backend_but_copy_is_not() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "");
     write_files(&volume.mount().at, 0..1);
+
     // bindfs has its own device and inode numbers, like a network share of the same directory.
     let bound = world.make_dir("bound");
     match world.command("bindfs").args(["--no-allow-other", "b", "bound"]).status() {
@@ -33,6 +34,7 @@ fn bind_mount_is_same_backend_but_copy_is_not() {
             crate::support::cannot_run(&format!("bindfs: {error}"));
         }
     }
+
     let added = volume.cairn(&["backend", "add", &world.backend_url("bound")]);
     crate::support::detach(&bound);
     added.fails(2, &["already"]);
@@ -54,6 +56,7 @@ fn restored_or_replaced_backend_is_refilled() {
         } else {
             world.copy("b", "backup");
         }
+
         write_files(&volume.mount().at, 1..4);
         world.restore("b", "backup");
         let _mount = volume.mount();
@@ -73,11 +76,13 @@ fn revoked_keys_trigger_replication_elsewhere() {
         "replication.probe_interval_s=1",
         "events.alarm_after_s=1",
     ]);
+
     let mount = volume.mount();
     write_files(&mount.at, 0..3);
     wait_until("every copy is verified", || volume.is_settled());
     volume.cairn(&["backend", "add", &world.backend_url("spare")]).ok();
     mount.umount().ok();
+
     let keys = fs::read_to_string(store.keys()).unwrap();
     fs::write(store.keys(), keys.replace(SECRET, "a-revoked-secret")).unwrap();
     let _mount = volume.mount();
@@ -101,6 +106,7 @@ fn same_disk_backends_get_copies_but_do_not_count() {
         ["a", "b"].iter().all(|id| volume.copies_at(id) == 3)
     });
     assert_eq!(volume.status()["places"], 1);
+
     volume.cairn(&["status", "--check"]).fails(4, &[]);
     mount.umount().ok();
     fs::remove_dir_all(&volume.dir).unwrap();

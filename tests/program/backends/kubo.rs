@@ -34,6 +34,7 @@ fn content(seed: u8) -> Vec<Block> {
         },
     )
     .unwrap();
+
     blocks
 }
 
@@ -77,6 +78,7 @@ fn kubo_gc_removes_only_deleted_blocks() {
     let place = backend(&kubo, "");
     let kept = content(1);
     let gone = content(2);
+
     // Put children before parents, with a GC run after each put.
     for part in kept.chunks(2) {
         wait(&bridge, place.put_many(part)).unwrap();
@@ -84,6 +86,7 @@ fn kubo_gc_removes_only_deleted_blocks() {
     }
     wait(&bridge, place.put_many(&gone)).unwrap();
     wait(&bridge, place.put_name("volumes/v/x", &kept[0].cid)).unwrap();
+
     // Also run GC concurrently with a large put.
     let many: Vec<Block> =
         (0..200u32).map(|n| Block::raw(n.to_le_bytes().repeat(300).into())).collect();
@@ -94,12 +97,14 @@ fn kubo_gc_removes_only_deleted_blocks() {
         }
         collector.join().unwrap();
     });
+
     // Two folders pin the same block independently.
     let other = backend(&kubo, "other");
     wait(&bridge, other.put(&gone[0])).unwrap();
     let cids = |blocks: &[Block]| blocks.iter().map(|block| block.cid).collect::<Vec<Cid>>();
     wait(&bridge, place.delete_many(&cids(&gone))).unwrap();
     kubo.gc();
+
     // Pins survive a daemon crash.
     kubo.kill();
     kubo.up();
@@ -108,15 +113,18 @@ fn kubo_gc_removes_only_deleted_blocks() {
         let data = wait(&bridge, place.get(&block.cid, None)).unwrap();
         assert_eq!(data, block.data, "{}", block.cid);
     }
+
     let there = wait(&bridge, place.presence(&cids(&kept))).unwrap();
     assert!(there.iter().all(|found| matches!(found, Presence::Present(_))), "{there:?}");
     let lost = wait(&bridge, place.presence(&cids(&gone))).unwrap();
     assert!(lost.iter().all(|found| *found == Presence::Absent), "{lost:?}");
+
     let here = wait(&bridge, other.presence(&cids(&gone[..1]))).unwrap();
     assert!(matches!(here[0], Presence::Present(_)), "{here:?}");
     for block in &gone[1..] {
         assert!(!kubo.has(&block.cid.to_string()), "{} should be deleted", block.cid);
     }
+
     let names = wait(&bridge, place.names("volumes/")).unwrap();
     assert_eq!(names, [("volumes/v/x".to_owned(), kept[0].cid)]);
 }
@@ -138,11 +146,13 @@ fn blocks_sharing_a_pin_are_deleted_individually() {
     let before = pins(&kubo);
     wait(&bridge, one.put_many(&blocks)).unwrap();
     assert_eq!(pins(&kubo) - before, 3);
+
     // Both instances load the current pins.
     for place in [&one, &two] {
         let found = wait(&bridge, place.presence(&cids)).unwrap();
         assert!(found.iter().all(|found| *found == Presence::Present(40)));
     }
+
     // The second instance deletes from a list that the first has already replaced.
     wait(&bridge, one.delete_many(&cids[..10])).unwrap();
     wait(&bridge, two.delete_many(&cids[5..20])).unwrap();
@@ -153,6 +163,7 @@ fn blocks_sharing_a_pin_are_deleted_individually() {
     kubo.gc();
     kubo.kill();
     kubo.up();
+
     let anew = backend(&kubo, "shared");
     for place in [&one, &two, &anew] {
         let found = wait(&bridge, place.presence(&cids)).unwrap();
@@ -162,6 +173,7 @@ fn blocks_sharing_a_pin_are_deleted_individually() {
             assert_eq!(found, wanted, "block {n}");
         }
     }
+
     let mut listed = 0;
     let mut from = None::<String>;
     loop {
@@ -172,6 +184,7 @@ fn blocks_sharing_a_pin_are_deleted_individually() {
             break;
         }
     }
+
     assert_eq!(listed, 300 - 18);
     wait(&bridge, anew.delete_many(&cids)).unwrap();
     assert_eq!(pins(&kubo), before, "no pins should be left behind");
@@ -186,6 +199,7 @@ fn published_name_is_stable_until_unpublished() {
     let volume = volume(&world, &[kubo.url("")], "min=1,target=1,max=2");
     let mount = volume.mount();
     fs::create_dir_all(mount.path("site/sub")).unwrap();
+
     let data = write(&mount, "site/sub/large", 2_500_000, 1);
     fs::write(mount.path("site/index.html"), "first").unwrap();
     let site = mount.text("site");
@@ -194,6 +208,7 @@ fn published_name_is_stable_until_unpublished() {
         let told = world.cairn(&[&["--json"][..], &words].concat()).ok().stdout;
         serde_json::from_str::<serde_json::Value>(&told).unwrap()
     };
+
     let text = |path: &str| kubo.ipfs(&["cat", path]).ok().stdout;
     let first = published();
     let name = first["ipns"].as_str().unwrap().to_owned();
@@ -202,9 +217,11 @@ fn published_name_is_stable_until_unpublished() {
     kubo.gc();
     assert_eq!(text(&format!("{name}/index.html")), "first");
     assert_eq!(kubo.ipfs(&["files", "read", "/www/site/index.html"]).ok().stdout, "first");
+
     let got = world.path("got");
     kubo.ipfs(&["get", "-o", got.to_str().unwrap(), first["ipfs"].as_str().unwrap()]).ok();
     assert_eq!(fs::read(got.join("sub/large")).unwrap(), data);
+
     // A new publication replaces the previous one under the same names.
     fs::write(mount.path("site/index.html"), "second").unwrap();
     let second = published();
@@ -213,6 +230,7 @@ fn published_name_is_stable_until_unpublished() {
     assert_eq!(kubo.ipfs(&["files", "read", "/www/site/index.html"]).ok().stdout, "second");
     kubo.gc();
     assert!(!kubo.has(first["cid"].as_str().unwrap()), "the first version should be collected");
+
     // An MFS path that Cairn does not own is left alone.
     kubo.ipfs(&["files", "mkdir", "/theirs"]).ok();
     let there = ["publish", &site, "--to", "kubo", "--mfs", "/theirs"];
@@ -238,23 +256,27 @@ fn user_pins_and_cairn_pins_are_independent() {
         kubo.gc();
         kubo.ipfs(&["--offline", "cat", &text]).code == 0
     };
+
     // Removing the user's pin leaves Cairn's pin intact.
     wait(&bridge, place.put_many(&blocks)).unwrap();
     kubo.ipfs(&["pin", "add", "--name", "mine", &text]).ok();
     kubo.ipfs(&["pin", "rm", &text]).ok();
     assert!(whole(), "another user's unpin should not remove our blocks");
     assert!(matches!(wait(&bridge, place.presence(&cids)).unwrap()[0], Presence::Present(_)));
+
     // Removing Cairn's pin leaves the user's pin and MFS files intact.
     kubo.ipfs(&["pin", "add", "--name", "mine", &text]).ok();
     let leaf = blocks[0].cid.to_string();
     kubo.ipfs(&["files", "cp", &format!("/ipfs/{leaf}"), "/leaf"]).ok();
     wait(&bridge, place.delete_many(&cids)).unwrap();
     assert!(whole(), "our delete should keep blocks pinned by others");
+
     let names = kubo.ipfs(&["pin", "ls", "--names", "--type=recursive"]).ok().stdout;
     assert!(names.contains(&format!("{text} recursive mine")), "{names}");
     kubo.ipfs(&["pin", "rm", &text]).ok();
     assert!(!whole(), "unpinned content should be collected");
     assert!(kubo.has(&leaf), "our delete should keep files in Kubo's MFS");
+
     // A block that Kubo holds for someone else counts as present only after Cairn puts it.
     let found = wait(&bridge, place.presence(&[blocks[0].cid])).unwrap();
     assert_eq!(found, [Presence::Absent]);
@@ -275,6 +297,7 @@ fn kubo_repo_corruption_is_detected_and_repaired() {
     for block in all {
         wait(&bridge, place.put(block)).unwrap();
     }
+
     // The user also pins the last block.
     kubo.ipfs(&["pin", "add", &theirs.cid.to_string()]).ok();
     fs::write(kubo.file_of(&rotten), [9; 5000]).unwrap();
@@ -284,18 +307,22 @@ fn kubo_repo_corruption_is_detected_and_repaired() {
     let found = |block: &Block| wait(&bridge, place.presence(&[block.cid])).unwrap()[0];
     assert_eq!(found(&short), Presence::Absent);
     assert_eq!(found(&lost), Presence::Absent);
+
     let wrong = wait(&bridge, place.get(&rotten.cid, None)).unwrap();
     assert_eq!(cid::verify(&rotten.cid, &wrong), cid::Verdict::Mismatch);
+
     // Mimic a repair: delete the corrupt blocks, then put all of them.
     for block in [&rotten, &theirs] {
         wait(&bridge, place.delete(&block.cid)).unwrap();
     }
+
     for block in all {
         wait(&bridge, place.put(block)).unwrap();
         assert_eq!(wait(&bridge, place.get(&block.cid, None)).unwrap(), block.data);
         assert_eq!(found(block), Presence::Present(5000));
     }
     kubo.gc();
+
     // Deleting a block whose data is missing still removes its pin.
     fs::remove_file(kubo.file_of(&lost)).unwrap();
     wait(&bridge, place.delete_many(&all.map(|block| block.cid))).unwrap();
@@ -315,6 +342,7 @@ fn listing_continues_after_kubo_restart() {
     let all = wait(&bridge, place.list(None, 1000)).unwrap().blocks;
     assert_eq!(all.len(), 60);
     let first = wait(&bridge, place.list(None, 25)).unwrap();
+
     // The cursor survives a lost connection and works in another process.
     kubo.kill();
     kubo.up();
@@ -324,6 +352,7 @@ fn listing_continues_after_kubo_restart() {
     let pages: Vec<_> = [first.blocks, next.blocks, last.blocks].concat();
     assert_eq!(pages, all);
     assert_eq!(last.next, None);
+
     let bad = wait(&bridge, place.list(Some("x"), 1)).unwrap_err();
     assert_eq!(bad.kind, ErrorKind::Invalid);
 }
@@ -331,6 +360,7 @@ fn listing_continues_after_kubo_restart() {
 #[test]
 fn kubo_token_comes_from_file_and_stays_secret() {
     use std::os::unix::fs::PermissionsExt;
+
     let world = World::new();
     let mut kubo = KuboDaemon::start(&world);
     kubo.kill();
@@ -340,6 +370,7 @@ fn kubo_token_comes_from_file_and_stays_secret() {
     kubo.up();
     let bare = kubo.url("");
     world.cairn(&["backend", "test", &bare]).fails(1, &["403", "auth=file:", "API.Authorizations"]);
+
     let path = world.path("token");
     fs::write(&path, "bearer:hidden-token\n").unwrap();
     let url = format!("{bare}?auth=file:{}", path.display());
@@ -348,11 +379,13 @@ fn kubo_token_comes_from_file_and_stays_secret() {
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
     let run = world.cairn(&["backend", "test", &url]).ok();
     assert!(run.stdout.contains("presence"), "{run:?}");
+
     let volume = world.path("volume");
     let volume = volume.to_str().unwrap();
     world.cairn(&["init", "--volume", volume, "--backend", &url]).ok();
     let shown = world.cairn(&["config", "show", "--volume", volume]).ok().stdout;
     assert!(shown.contains("auth=file") && !shown.contains("hidden"), "{shown}");
+
     let given = bare.replace("ipfs://", "ipfs://cairn:hidden@");
     let refused = world.cairn(&["backend", "test", &given]).fails(2, &["auth=file:", "***"]);
     assert!(!refused.stderr.contains("hidden"), "{refused:?}");
@@ -387,6 +420,7 @@ fn volume_survives_kubo_outage_and_recovers_from_it() {
     let mount = volume.mount();
     let first = write(&mount, "first", 2_500_000, 1);
     assert_eq!(volume.copies_at("kubo"), 1, "fsync should wait for the replica");
+
     // The CID that the mount reports resolves in IPFS.
     let cid = world.cairn(&["cid", &mount.text("first")]).ok().stdout;
     let cid = cid.split_whitespace().next().unwrap().to_owned();
@@ -394,12 +428,14 @@ fn volume_survives_kubo_outage_and_recovers_from_it() {
     kubo.gc();
     kubo.ipfs(&["--offline", "get", "-o", got.to_str().unwrap(), &cid]).ok();
     assert_eq!(fs::read(&got).unwrap(), first, "Kubo should return the file");
+
     // Writes continue while Kubo is down.
     kubo.kill();
     let second = write(&mount, "second", 300_000, 2);
     let small: Vec<Vec<u8>> =
         (0..20).map(|n| write(&mount, &format!("small-{n}"), 3000 + n, n as u8)).collect();
     assert_eq!(fs::read(mount.path("first")).unwrap(), first);
+
     wait_until("the backend is reported down", || {
         volume.status()["backends"].to_string().contains("\"down\"")
     });
@@ -407,12 +443,14 @@ fn volume_survives_kubo_outage_and_recovers_from_it() {
     wait_until("all files are replicated", || volume.copies_at("kubo") == 22);
     kubo.gc();
     mount.umount().ok();
+
     // Lose the local disk, then recover data and metadata from Kubo alone.
     fs::remove_dir_all(&volume.dir).unwrap();
     volume.cairn(&["recover", "--from", &url]).ok();
     let mount = volume.mount();
     assert_eq!(fs::read(mount.path("first")).unwrap(), first);
     assert_eq!(fs::read(mount.path("second")).unwrap(), second);
+
     for (n, wanted) in small.iter().enumerate() {
         assert_eq!(fs::read(mount.path(&format!("small-{n}"))).unwrap(), *wanted, "small-{n}");
     }
@@ -421,6 +459,7 @@ fn volume_survives_kubo_outage_and_recovers_from_it() {
         22,
         "the replicas should be recorded under the backend ID"
     );
+
     // Verification detects the loss of the repository, and the replicas are repaired.
     kubo.lose_repo();
     let look = ["pin", "verify", &mount.text(""), "--backend", "kubo", "--wait"];
@@ -429,6 +468,7 @@ fn volume_survives_kubo_outage_and_recovers_from_it() {
         let status = volume.status();
         status["pins"]["at_target"] == 22 && status["queue"]["pending"] == 0
     });
+
     kubo.gc();
     kubo.ipfs(&["--offline", "get", "-o", got.to_str().unwrap(), &cid]).ok();
     assert_eq!(fs::read(&got).unwrap(), first);

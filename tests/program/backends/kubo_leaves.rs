@@ -90,12 +90,15 @@ fn gc_during_leaf_upload_removes_no_leaves() {
         leave.send(()).unwrap();
         put.join().unwrap().unwrap();
     });
+
     kubo.gc();
     let found = wait(&bridge, place.presence(&cids(&blocks))).unwrap();
     assert_eq!(found, vec![Presence::Present(LEN); COUNT]);
+
     for block in &blocks {
         assert_eq!(wait(&bridge, place.get(&block.cid, None)).unwrap(), block.data);
     }
+
     // A new instance finds the blocks through their pins and can unpin them.
     let again = backend(&kubo.url(""));
     assert_eq!(wait(&bridge, again.list(None, 1000)).unwrap().blocks.len(), COUNT);
@@ -112,10 +115,12 @@ fn aborted_leaf_upload_does_not_block_gc() {
     let blocks = blocks();
     let (leaves, stopped, leave) = stopping(&blocks);
     drop(leave);
+
     let error = wait(&bridge, place.put_leaves(&leaves)).unwrap_err();
     assert!(error.kind == ErrorKind::Invalid && error.message.contains("disk is gone"), "{error}");
     stopped.recv().unwrap();
     assert_eq!(pins(&kubo), 1, "only the completed upload should stay pinned");
+
     // This time, cancel the call before it can remove the pin.
     let (leaves, stopped, leave) = stopping(&blocks);
     wait(&bridge, async {
@@ -127,10 +132,12 @@ fn aborted_leaf_upload_does_not_block_gc() {
     });
     drop(leave);
     assert_eq!(pins(&kubo), 3, "the cancelled upload should leave a pin");
+
     kubo.gc();
     let found = wait(&bridge, place.presence(&cids(&blocks))).unwrap();
     assert_eq!(found[..128], vec![Presence::Present(LEN); 128]);
     assert_eq!(found[128..], vec![Presence::Absent; COUNT - 128]);
+
     // Delete and then upload some of the leaves that never arrived, then all of them.
     wait(&bridge, place.delete_many(&cids(&blocks[140..160]))).unwrap();
     wait(&bridge, place.put_many(&blocks[150..170])).unwrap();
@@ -155,6 +162,7 @@ fn import_only_token_is_sufficient() {
     );
     kubo.ipfs(&["config", "--json", "API.Authorizations", &allowed]).ok();
     kubo.up();
+
     let path = world.path("token");
     fs::write(&path, "bearer:token\n").unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
@@ -164,6 +172,7 @@ fn import_only_token_is_sufficient() {
     let (leaves, _stopped, leave) = stopping(&blocks);
     leave.send(()).unwrap();
     assert!(place.leaves_from().is_some());
+
     wait(&bridge, place.put_leaves(&leaves)).unwrap();
     let found = wait(&bridge, place.presence(&cids(&blocks))).unwrap();
     assert_eq!(found, vec![Presence::Present(LEN); COUNT]);

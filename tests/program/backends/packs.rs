@@ -35,11 +35,13 @@ fn archives(folder: &Path, form: &str) -> Vec<PathBuf> {
 #[ignore = "long; run by `scripts/soak long`"]
 fn ten_thousand_small_files_cost_a_hundred_puts_at_most() {
     const FILES: u32 = 10_000;
+
     let world = World::mountable();
     let store = S3Server::start(&world);
     let proxy = Proxy::counting(store.port());
     // Use a long batching window in case this machine writes slowly.
     let url = store.url_by(proxy.port(), "many", "&id=s3&gather=5s");
+
     // Do not wait for replication, which would cost one request per file.
     let policy = "min=1,target=2,max=2,level=LOCAL_DURABILITY";
     let volume = world.volume_on(&[url], policy);
@@ -47,17 +49,20 @@ fn ten_thousand_small_files_cost_a_hundred_puts_at_most() {
     for folder in 0..10 {
         fs::create_dir(mount.path(&folder.to_string())).unwrap();
     }
+
     for n in 0..FILES {
         fs::write(mount.path(&format!("{}/{n}", n % 10)), content(n, 4096)).unwrap();
     }
     volume.cairn(&["sync"]).ok();
     wait_until("all files are replicated", || copies_at(&volume, "s3") == u64::from(FILES));
+
     // In steps, so that only a stall times out.
     for left in (0..FILES).step_by(1000).rev().map(u64::from) {
         wait_until("more copies are verified", || {
             volume.status()["pins"]["unverified"].as_u64().unwrap() <= left
         });
     }
+
     wait_until("all copies are verified", || settled(&volume));
     let methods = proxy.methods();
     eprintln!("{FILES} files of 4 KiB: {methods:?}");
@@ -75,6 +80,7 @@ fn car_packs_open_in_other_tools_and_recover_volume() {
     if Command::new("ipfs-car").arg("--version").output().is_err() {
         cannot_run("ipfs-car is not installed (npm install -g ipfs-car@3.1.0)");
     }
+
     let mut kubo = KuboDaemon::start(&world);
     // Kubo 0.40 imports version 2 archives only when no daemon runs.
     kubo.kill();
@@ -86,6 +92,7 @@ fn car_packs_open_in_other_tools_and_recover_volume() {
     for n in 0..40 {
         fs::write(mount.path(&format!("deep/{n}")), content(n, 100 << (n % 8))).unwrap();
     }
+
     fs::write(mount.path("large"), content(77, 5_000_001)).unwrap();
     let cid = world.cairn(&["cid", &mount.text("large")]).ok().stdout;
     let cid = cid.split_whitespace().next().unwrap().to_owned();
@@ -97,6 +104,7 @@ fn car_packs_open_in_other_tools_and_recover_volume() {
     let folder = world.path("archives/packs");
     let all = archives(&folder, "car");
     assert!(!all.is_empty() && all.len() < 70, "{}", all.len());
+
     for car in &all {
         let text = car.to_str().unwrap();
         world.cairn(&["car", "verify", text]).ok();
@@ -107,13 +115,16 @@ fn car_packs_open_in_other_tools_and_recover_volume() {
         // The root has no links, so pinning it fetches nothing.
         kubo.ipfs(&["dag", "import", "--pin-roots=true", text]).ok();
     }
+
     let mut cat = world.command("ipfs");
     cat.env("IPFS_PATH", kubo.repo()).args(["cat", &cid]);
     let read = cat.output().unwrap();
     assert!(read.stdout == content(77, 5_000_001), "{} bytes", read.stdout.len());
+
     let before = snapshot(&mount.at);
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();
+
     // Lose everything except the CAR packs.
     fs::remove_dir_all(&volume.dir).unwrap();
     world.cairn(&["recover", "--from", &url, "--volume", &volume.text()]).ok();
@@ -133,6 +144,7 @@ fn volume_recovers_from_compressed_parquet_packs() {
     for n in 0..40 {
         fs::write(mount.path(&format!("deep/{n}")), content(n, 100 << (n % 8))).unwrap();
     }
+
     // Files with 1 MiB leaves, one compressible and one not.
     fs::write(mount.path("text"), content(77, 8_000_001)).unwrap();
     fs::write(mount.path("noise"), Random::new(7).bytes(3_000_000)).unwrap();
@@ -144,18 +156,22 @@ fn volume_recovers_from_compressed_parquet_packs() {
     volume.cairn(&["checkpoint", "--now"]).ok();
     let folder = world.path("tables/packs");
     assert!(archives(&folder, "car").is_empty());
+
     let all = archives(&folder, "parquet");
     let bytes: u64 = all.iter().map(|path| fs::metadata(path).unwrap().len()).sum();
     assert!((3_000_000..5_000_000).contains(&bytes), "{bytes}");
+
     let before = snapshot(&mount.at);
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();
+
     // Lose everything except the Parquet packs.
     fs::remove_dir_all(&volume.dir).unwrap();
     world.cairn(&["recover", "--from", &url, "--volume", &volume.text()]).ok();
     let mount = volume.mount();
     let after = snapshot(&mount.at);
     assert_eq!(crate::support::difference(&before, &after), Vec::<String>::new());
+
     // Compression is internal to the backend, so CIDs are unchanged.
     for (name, id) in ["text", "noise"].iter().zip(ids) {
         assert_eq!(world.cairn(&["cid", &mount.text(name)]).ok().stdout, id);
@@ -176,6 +192,7 @@ fn corrupt_parquet_pack_is_repaired_from_replica() {
 fn damage_is_mended(form: &str) {
     let world = World::mountable();
     let url = world.archives_url(form, "archives");
+
     // Incompressible data appears verbatim in both formats.
     let content = |n: u32, len: usize| Random::new(u64::from(n) + 1).bytes(len);
     let volume = world.volume_on(&[url], "min=2,target=2,max=2");
@@ -183,11 +200,13 @@ fn damage_is_mended(form: &str) {
     for n in 0..30 {
         fs::write(mount.path(&n.to_string()), content(n, 10_000)).unwrap();
     }
+
     volume.cairn(&["sync"]).ok();
     wait_until("all replicas are verified", || {
         settled(&volume) && copies_at(&volume, "archives") == 30
     });
     let folder = world.path("archives/packs");
+
     // Corrupt one byte of one file, where a normal read would not notice.
     let wanted = content(7, 10_000);
     let (path, at) = archives(&folder, form)
@@ -198,6 +217,7 @@ fn damage_is_mended(form: &str) {
             Some((path, at))
         })
         .unwrap();
+
     let file = fs::File::options().write(true).open(&path).unwrap();
     let other = [wanted[5000] ^ 1];
     std::os::unix::fs::FileExt::write_all_at(&file, &other, at as u64 + 5000).unwrap();
@@ -205,20 +225,24 @@ fn damage_is_mended(form: &str) {
     let found = verify();
     eprintln!("{}{}", found.stdout, found.stderr);
     wait_until("the pack is repaired", || verify().code == 0 && settled(&volume));
+
     // The repaired block is in a different pack.
     let good = archives(&folder, form)
         .into_iter()
         .filter(|other| *other != path)
         .any(|path| fs::read(path).unwrap().windows(wanted.len()).any(|part| part == wanted));
     assert!(good, "another pack should hold the repaired block");
+
     let largest = || {
         let all = archives(&folder, form).into_iter();
         all.max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap()
     };
+
     // Truncate a pack, which destroys the trailer that other tools rely on.
     let file = fs::File::options().write(true).open(largest()).unwrap();
     file.set_len(file.metadata().unwrap().len() - 40).unwrap();
     wait_until("the truncated pack passes verification", || verify().code == 0 && settled(&volume));
+
     // Delete a whole pack.
     fs::remove_file(largest()).unwrap();
     let found = verify();

@@ -77,27 +77,33 @@ fn small_blocks_are_packed_and_public_by_cid() {
     assert_eq!((fake.files(), fake.uploaded().1), (2, 2));
     assert!(is_public(&fake.kubo, &text.cid, &text.data));
     assert_eq!(wait(&bridge, place.get(&text.cid, None)).unwrap(), text.data);
+
     // Another machine finds the blocks using only the account.
     let other = backend(&fake.url(&world, "s"));
     let asked: Vec<_> = all.iter().map(|block| block.cid).collect();
     let found = wait(&bridge, other.presence(&asked)).unwrap();
     assert!(found.iter().all(|one| matches!(one, Presence::Present(_))));
     assert_eq!(wait(&bridge, other.get(&all[700].cid, Some(3..9))).unwrap(), all[700].data[3..9]);
+
     // Deleting blocks uploads nothing. Compaction then rewrites the live blocks once.
     wait(&bridge, other.delete_many(&asked[..300])).unwrap();
     assert_eq!((fake.files(), fake.uploaded().1), (2, 2));
     while wait(&bridge, other.compact()).unwrap() {}
     assert_eq!((fake.files(), fake.uploaded().1), (2, 3));
+
     let listed = wait(&bridge, place.list(None, 10_000)).unwrap();
     assert_eq!(listed.blocks.len(), 701);
     wait(&bridge, place.delete_many(&asked)).unwrap();
     assert_eq!(fake.files(), 0);
+
     // A third party deletes the account's files.
     wait(&bridge, place.put_many(&all[..9])).unwrap();
     fake.lose_files();
     assert_eq!(wait(&bridge, place.presence(&asked[..1])).unwrap(), [Presence::Absent]);
+
     let lost = wait(&bridge, place.get(&asked[1], None)).unwrap_err();
     assert_eq!(lost.kind, ErrorKind::NotFound, "{lost}");
+
     let url = format!("{}&capacity=10kB", fake.url(&world, "small"));
     let small = backend(&url);
     wait(&bridge, small.put_many(&all[..2])).unwrap();
@@ -113,6 +119,7 @@ fn large_archive_upload_is_chunked_and_resumable() {
     let place = backend(&fake.url(&world, "l"));
     let all: Vec<Block> = (0..110).map(|n| block(n, 1 << 20)).collect();
     let bytes = 110 << 20;
+
     // A chunk that was stored but got an error response is not uploaded again.
     fake.set_behaviour(Behaviour { breaks: 1, pending_polls: 1, ..Behaviour::default() });
     wait(&bridge, place.put_many(&all)).unwrap();
@@ -121,14 +128,17 @@ fn large_archive_upload_is_chunked_and_resumable() {
         sent > bytes && sent < bytes + 100_000 && begun == 1,
         "{sent} bytes sent in {begun} uploads"
     );
+
     for block in [&all[0], &all[109]] {
         assert_eq!(wait(&bridge, place.get(&block.cid, None)).unwrap(), block.data);
     }
     wait(&bridge, place.delete_many(&all.iter().map(|b| b.cid).collect::<Vec<_>>())).unwrap();
+
     // The next call resumes an upload that failed.
     fake.set_behaviour(Behaviour { pieces: Some(1), ..Behaviour::default() });
     let error = wait(&bridge, place.put_many(&all)).unwrap_err();
     assert!(error.message.contains("no more pieces"), "{error}");
+
     fake.set_behaviour(Behaviour::default());
     wait(&bridge, place.put_many(&all)).unwrap();
     let (again, begun) = fake.uploaded();
@@ -160,6 +170,7 @@ fn rejected_or_altered_archive_is_not_a_copy() {
         let found = wait(&bridge, place.presence(&[block(1, 100).cid])).unwrap();
         assert_eq!((found, fake.files()), (vec![Presence::Absent], 0));
     }
+
     fake.set_behaviour(Behaviour::default());
     wait(&bridge, place.put(&block(1, 100))).unwrap();
     assert_eq!(wait(&bridge, place.get(&block(1, 100).cid, None)).unwrap(), block(1, 100).data);
@@ -177,6 +188,7 @@ fn pinata_keys_come_from_files_and_stay_secret() {
     let url = format!("{bare}&auth=file:{}", path.display());
     let run = world.cairn(&["backend", "test", &url]).fails(1, &["401", "auth=file:"]);
     assert!(!run.stderr.contains("not-the-key"), "{run:?}");
+
     let url = fake.url(&world, "k");
     let run = world.cairn(&["backend", "test", &url]).ok();
     assert!(run.stdout.contains("presence") && !run.stdout.contains(JWT), "{run:?}");
@@ -197,11 +209,13 @@ fn volume_recovers_from_fake_pinata() {
     let text = volume.text();
     world.cairn(&["init", "--volume", &text, "--policy", policy, "--backend", &url]).ok();
     volume.probe_often();
+
     let mount = volume.mount();
     write_files(&mount.at, 0..30);
     wait_until("all replicas are verified", || {
         volume.copies_at("pinata") == 30 && volume.is_settled()
     });
+
     // The gateway key is temporarily invalid.
     fake.set_behaviour(Behaviour { key: Some("another"), ..Behaviour::default() });
     write_files(&mount.at, 30..34);
@@ -210,6 +224,7 @@ fn volume_recovers_from_fake_pinata() {
     wait_until("the backend catches up", || {
         volume.copies_at("pinata") == 34 && volume.is_settled()
     });
+
     fs::remove_file(mount.at.join("f33")).unwrap();
     volume.cairn(&["checkpoint", "--now"]).ok();
     mount.umount().ok();

@@ -99,22 +99,28 @@ fn service_is_probed_through_its_gateway_not_kubo() {
     let two = block(2, 300_000);
     wait(&bridge, place.put(&one)).unwrap();
     wait(&bridge, keeps.put(&two)).unwrap();
+
     // Blocks that the service has pinned need not remain in the client's Kubo.
     service.ours.gc();
     let ours = |service: &Service<'_>, block: &Block| service.ours.has(&block.cid.to_string());
     assert_eq!((ours(&service, &one), ours(&service, &two)), (false, true));
+
     // Without the client's Kubo, everything works except new uploads.
     service.ours.kill();
     assert_eq!(wait(&bridge, place.get(&one.cid, None)).unwrap(), one.data);
+
     let asked = [one.cid, block(9, 5).cid];
     let found = wait(&bridge, place.presence(&asked)).unwrap();
     assert_eq!(found, [Presence::Present(300_000), Presence::Absent]);
+
     let refused = wait(&bridge, place.put(&block(3, 100))).unwrap_err();
     assert_eq!(refused.kind, ErrorKind::Unavailable, "{refused}");
     assert!(refused.message.contains("kubo="), "{refused}");
+
     let reads = open(&BackendSpec::parse(&service.url("g"), &[]).unwrap(), false).unwrap();
     assert_eq!(wait(&bridge, reads.get(&one.cid, Some(5..9))).unwrap(), one.data[5..9]);
     service.ours.up();
+
     // A block that the service lost is missing, even if the client's Kubo has it.
     let file = service.peer.kubo.file_of(&two);
     service.peer.kubo.kill();
@@ -124,6 +130,7 @@ fn service_is_probed_through_its_gateway_not_kubo() {
     assert_eq!(lost.kind, ErrorKind::Unavailable, "{lost}");
     assert!(lost.message.contains("gateway="), "{lost}");
     assert!(ours(&service, &two));
+
     wait(&bridge, keeps.delete(&two.cid)).unwrap();
     wait(&bridge, keeps.put(&two)).unwrap();
     assert_eq!(wait(&bridge, keeps.get(&two.cid, None)).unwrap(), two.data);
@@ -141,12 +148,14 @@ fn service_token_comes_from_file_and_stays_secret() {
     let service = Service { peer, ours };
     let bare = service.url("t");
     world.cairn(&["backend", "test", &bare]).fails(1, &["401", "auth=file:"]);
+
     let path = world.path("secret");
     fs::write(&path, "basic:cairn:hidden").unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
     let url = format!("{bare}&auth=file:{}", path.display());
     let run = world.cairn(&["backend", "test", &url]).ok();
     assert!(run.stdout.contains("presence") && !run.stdout.contains("hidden"), "{run:?}");
+
     let given = bare.replace("127.0.0.1:", "cairn:hidden@127.0.0.1:");
     let refused = world.cairn(&["backend", "test", &given]).fails(2, &["auth=file:", "***"]);
     assert!(!refused.stderr.contains("hidden"), "{refused:?}");
@@ -163,15 +172,18 @@ fn volume_recovers_from_pinning_service() {
     let text = volume.text();
     world.cairn(&["init", "--volume", &text, "--policy", policy, "--backend", &url]).ok();
     volume.probe_often();
+
     let mount = volume.mount();
     write_files(&mount.at, 0..8);
     wait_until("all replicas are verified", || {
         volume.copies_at("service") == 8 && volume.is_settled()
     });
+
     // Uploads stay queued until the client's Kubo can provide the blocks again.
     service.ours.kill();
     write_files(&mount.at, 8..12);
     assert_eq!(volume.copies_at("service"), 8);
+
     service.ours.up();
     volume.cairn(&["heal", "--backend", "service"]).ok();
     wait_until("the backend catches up", || {
@@ -182,6 +194,7 @@ fn volume_recovers_from_pinning_service() {
     fs::remove_dir_all(&volume.dir).unwrap();
     service.ours.lose_repo();
     world.cairn(&["recover", "--from", &url, "--volume", &text]).ok();
+
     let mount = volume.mount();
     all_read(&mount.at, 12);
     mount.umount().ok();

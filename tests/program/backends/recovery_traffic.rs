@@ -25,6 +25,7 @@ impl Site<'_> {
 #[test]
 fn recovery_reads_no_label_of_an_indexed_pack() {
     const FILES: usize = 600;
+
     // With a bandwidth limit the journal takes no new file, so each close writes a pack.
     for settings in ["&bandwidth=1GiB", "&bandwidth=1GiB&encrypt=1"] {
         let world = World::mountable();
@@ -37,9 +38,11 @@ fn recovery_reads_no_label_of_an_indexed_pack() {
             let packs: u64 = objects.iter().map(|one| one["packs"].as_u64().unwrap()).sum();
             packs + 256 > FILES as u64
         });
+
         mount.umount().ok();
         let traffic = site.proxy.measure(|| site.recover());
         assert!(traffic.requests < 256 + 200, "{settings}");
+
         let mount = site.volume.mount();
         (0..FILES)
             .for_each(|n| assert!(fs::read(mount.path(&n.to_string())).unwrap() == small_file(n)));
@@ -49,6 +52,7 @@ fn recovery_reads_no_label_of_an_indexed_pack() {
 #[test]
 fn refill_downloads_each_pack_once() {
     const FILES: usize = 1500;
+
     for settings in ["", "&encrypt=1"] {
         let world = World::mountable();
         let site = Site::start(&world, settings);
@@ -60,6 +64,7 @@ fn refill_downloads_each_pack_once() {
         site.sync();
         mount.umount().ok();
         site.recover();
+
         let mut mount = None;
         let traffic = site.proxy.measure(|| {
             mount = Some(site.volume.mount());
@@ -68,6 +73,7 @@ fn refill_downloads_each_pack_once() {
             });
         });
         assert!(traffic.down * 10 <= (FILES * 20_000 + large.len()) * 11, "{settings}");
+
         let mount = mount.unwrap();
         assert!(fs::read(mount.path("large")).unwrap() == large);
         (0..FILES)
@@ -86,6 +92,7 @@ fn fsync_does_not_wait_for_the_refill() {
     mount.umount().ok();
     site.recover();
     site.volume.cairn(&["backend", "set", "s3", "bandwidth=off:1MiB"]).ok();
+
     let change = 100 * MIB..100 * MIB + 4096;
     data[change.clone()].fill(7);
     let traffic = site.proxy.measure(|| {
@@ -97,6 +104,7 @@ fn fsync_does_not_wait_for_the_refill() {
         mount.kill();
     });
     assert!(traffic.down < 96 * MIB);
+
     site.recover();
     site.volume.cairn(&["backend", "set", "s3", "bandwidth="]).ok();
     assert!(fs::read(site.volume.mount().path("database")).unwrap() == data);

@@ -59,6 +59,7 @@ fn s3_stores_pass_conformance() {
                     wrap::standard(opened(&url, true), Duration::from_secs(30), &settings)
                 }
             };
+
             if let Err(violation) =
                 wait(conformance::run_with_names_up_to(store.software().longest_name(), make))
             {
@@ -80,6 +81,7 @@ fn s3_passes_conformance_on_bad_network() {
             let spec = BackendSpec::parse(&store.url_by(proxy.port(), &prefix, ""), &[]).unwrap();
             async move { open_with_retries(&spec) }
         };
+
         if let Err(violation) =
             wait(conformance::run_with_names_up_to(store.software().longest_name(), make))
         {
@@ -96,6 +98,7 @@ fn s3_paginates_list_count_and_delete() {
             let place = opened(&store.url("many", "&packs=0&capacity=100kB"), true);
             let blocks: Vec<Block> = (0..1100).map(|n| block(n, 40)).collect();
             place.put_many(&blocks).await.unwrap();
+
             let mut seen = 0;
             let mut from = None::<String>;
             loop {
@@ -108,6 +111,7 @@ fn s3_paginates_list_count_and_delete() {
             }
             assert_eq!(seen, blocks.len());
             assert_eq!(place.usage().await.unwrap().used_bytes, Some(44_000));
+
             let error = place.put(&block(9999, 60_000)).await.unwrap_err();
             assert_eq!(error.kind, ErrorKind::Full, "{error}");
             place.put_many(&blocks).await.unwrap();
@@ -116,6 +120,7 @@ fn s3_paginates_list_count_and_delete() {
             assert_eq!(place.list(None, 10).await.unwrap().blocks, []);
             assert_eq!(place.usage().await.unwrap().used_bytes, Some(0));
             place.put(&block(9999, 60_000)).await.unwrap();
+
             // A newly opened instance counts existing objects towards the capacity.
             let again = opened(&store.url("many", "&packs=0&capacity=100kB"), false);
             let error = again.put(&block(9998, 60_000)).await.unwrap_err();
@@ -139,6 +144,7 @@ fn repacking_keeps_live_blocks_readable() {
             let before = packs();
             assert_eq!(before.len(), 3, "{before:?}");
             assert!(before.iter().any(|len| *len > 8_000_000), "{before:?}");
+
             let dead: Vec<Cid> = (0..240).filter(|n| n % 3 > 0).map(|n| blocks[n].cid).collect();
             place.delete_many(&dead).await.unwrap();
             while place.compact().await.unwrap() {}
@@ -147,6 +153,7 @@ fn repacking_keeps_live_blocks_readable() {
                 "old packs should be kept for the grace period: {:?}",
                 packs()
             );
+
             // A newly opened instance finds the live blocks in the new packs.
             let again = opened(&store.url("packs", ""), false);
             for (n, block) in blocks.iter().enumerate() {
@@ -172,6 +179,7 @@ fn bad_copy_is_overwritten_and_name_races_are_detected() {
             let whole = block(1, 1000);
             let other = block(2, 10);
             one.put(&whole).await.unwrap();
+
             let text = whole.cid.to_string();
             let (key, _) =
                 store.objects("p").into_iter().find(|(key, _)| key.ends_with(&text)).unwrap();
@@ -180,19 +188,23 @@ fn bad_copy_is_overwritten_and_name_races_are_detected() {
             assert_eq!(two.presence(&[whole.cid]).await.unwrap(), [Presence::Present(5)]);
             two.put(&whole).await.unwrap();
             assert_eq!(one.get(&whole.cid, None).await.unwrap(), whole.data);
+
             for n in 0..4u32 {
                 let a = block(10 + n, 1).cid;
                 let b = block(20 + n, 1).cid;
                 let (first, second) =
                     tokio::join!(one.put_name("n/x", &a), two.put_name("n/x", &b));
                 assert!(first.is_ok() || second.is_ok(), "{first:?} {second:?}");
+
                 let names = one.names("n/").await.unwrap();
                 assert_eq!(names, two.names("n/").await.unwrap());
                 assert!(names[0].1 == a || names[0].1 == b);
+
                 if let (Err(error), _) | (_, Err(error)) = (first, second) {
                     assert!(error.is_temporary(), "{error}");
                 }
             }
+
             one.put_name("n/x", &other.cid).await.unwrap();
             assert_eq!(two.names("n/x").await.unwrap(), [("n/x".to_owned(), other.cid)]);
         });
@@ -207,6 +219,7 @@ fn wiped_bucket_is_not_trusted_for_absence() {
             let error = open(&BackendSpec::parse(&url, &[]).unwrap(), false).err().unwrap();
             assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
             assert!(error.message.contains("cairn backend add"), "{error}");
+
             let place = opened(&url, true);
             let cid = block(1, 10).cid;
             assert_eq!(place.presence(&[cid]).await.unwrap(), [Presence::Absent]);
@@ -215,6 +228,7 @@ fn wiped_bucket_is_not_trusted_for_absence() {
                 assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
                 assert!(error.message.contains("was it"), "{error}");
             };
+
             for anew in [false, true] {
                 if anew {
                     opened(&url, true);
@@ -225,6 +239,7 @@ fn wiped_bucket_is_not_trusted_for_absence() {
                 lost(place.names("").await.unwrap_err());
                 lost(place.probe().await.unwrap_err());
             }
+
             // A prefix with unrelated objects is neither opened nor initialized as a backend.
             let other = opened(&store.url("q/inner", ""), true);
             other.put(&block(1, 10)).await.unwrap();
@@ -232,6 +247,7 @@ fn wiped_bucket_is_not_trusted_for_absence() {
             let error = error.err().unwrap();
             assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
             assert!(error.message.contains("an unused prefix"), "{error}");
+
             let missing = url.replace("s3://bucket/", "s3://no-such-bucket/");
             let error = open(&BackendSpec::parse(&missing, &[]).unwrap(), true).err().unwrap();
             assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
@@ -248,6 +264,7 @@ fn backend_test_reports_failures_without_secrets() {
         for step in ["probe", "put", "range", "presence", "list", "names", "delete", "usage"] {
             assert!(told.contains(step), "{told}");
         }
+
         let wrong = world.path("wrong");
         fs::copy(store.keys(), &wrong).unwrap();
         let text = fs::read_to_string(&wrong).unwrap().replace(SECRET, "another-secret");
@@ -258,12 +275,14 @@ fn backend_test_reports_failures_without_secrets() {
         let refused = world.cairn(&["backend", "test", &by(&wrong)]);
         refused.clone().fails(1, &["secret key is wrong"]);
         assert!(!format!("{refused:?}").contains("another-secret"), "{refused:?}");
+
         // An unknown access key is not reported as a missing backend.
         let unknown = fs::read_to_string(store.keys()).unwrap().replace("-test-key", "-no-key");
         fs::write(&wrong, unknown).unwrap();
         world.cairn(&["backend", "test", &by(&wrong)]).fails(1, &["access key"]);
         let none = world.path("none");
         world.cairn(&["backend", "test", &by(&none)]).fails(1, &["none: "]);
+
         // Credentials from the environment and from a profile.
         let bare = format!("s3://bucket/t?endpoint={}", store.endpoint());
         let run = |url: &str, set: &dyn Fn(&mut Command)| {
@@ -275,11 +294,13 @@ fn backend_test_reports_failures_without_secrets() {
             set(&mut command);
             crate::support::run(command, Duration::from_mins(2))
         };
+
         run(&bare, &|command| {
             command.env("AWS_ACCESS_KEY_ID", "cairn-test-key");
             command.env("AWS_SECRET_ACCESS_KEY", SECRET);
         })
         .ok();
+
         let shared = world.path("credentials");
         let keys = fs::read_to_string(store.keys()).unwrap().to_lowercase();
         fs::copy(store.keys(), &shared).unwrap();
@@ -288,12 +309,14 @@ fn backend_test_reports_failures_without_secrets() {
             format!("[default]\naws_access_key_id = x\naws_secret_access_key = y\n[work]\n{keys}"),
         )
         .unwrap();
+
         run(&format!("{bare}&profile=work"), &|command| {
             command.env("AWS_SHARED_CREDENTIALS_FILE", &shared);
             // The URL takes precedence over the environment.
             command.env("AWS_PROFILE", "default");
         })
         .ok();
+
         let secret = format!("s3://{SECRET}@bucket/t");
         let refused = world.cairn(&["backend", "test", &secret]);
         refused.clone().fails(2, &["auth=file:/path"]);
@@ -323,6 +346,7 @@ fn volume_survives_s3_outage_and_recovers_from_it() {
         let url = store.url("volumes", "&id=s3");
         let volume = world.volume(&[], "min=2,target=2,max=3");
         volume.cairn(&["backend", "add", &url]).ok();
+
         // The signing library logs its keys at trace level.
         let mount = volume.mount_with(&["--log-level", "debug,reqsign_core=trace"]);
         write_files(&mount.at, 0..FILES);
@@ -333,6 +357,7 @@ fn volume_survives_s3_outage_and_recovers_from_it() {
         all_read(&mount.at, 2 * FILES);
         let status = volume.status();
         assert_ne!(status["queue"]["pending"], 0, "{status}");
+
         store.restart();
         wait_until("the missing replicas are restored", || {
             volume.copies_at("s3") == 2 * FILES as u64 && volume.is_settled()
@@ -340,6 +365,7 @@ fn volume_survives_s3_outage_and_recovers_from_it() {
         volume.cairn(&["checkpoint", "--now"]).ok();
         let shown = volume.cairn(&["config", "show"]).ok().stdout;
         assert!(shown.contains("s3://bucket/volumes") && !shown.contains(SECRET), "{shown}");
+
         mount.umount().ok();
         volume.cairn(&["fsck"]).ok();
         assert_eq!(
@@ -349,6 +375,7 @@ fn volume_survives_s3_outage_and_recovers_from_it() {
         );
         assert_eq!(has_secret(&world.path("mnt")), None);
         fs::remove_dir_all(&volume.dir).unwrap();
+
         // Simulate another machine, where the key file has a different path.
         let moved = world.path("other-keys");
         fs::rename(store.keys(), &moved).unwrap();
@@ -356,6 +383,7 @@ fn volume_survives_s3_outage_and_recovers_from_it() {
         world.cairn(&["recover", "--from", &from, "--volume", &volume.text()]).ok();
         let backends = volume.cairn(&["--json", "backend", "list"]).ok().stdout;
         assert_eq!(backends.matches("s3://").count(), 1, "{backends}");
+
         let mount = volume.mount();
         all_read(&mount.at, 2 * FILES);
         write_files(&mount.at, 2 * FILES..3 * FILES);
@@ -381,6 +409,7 @@ fn stale_listing_causes_no_loss_or_false_copy() {
                 volume.cairn(&["gc", "--run", "--no-grace"]).ok();
             }
         };
+
         let remove = |files: std::ops::Range<usize>| {
             files.for_each(|n| fs::remove_file(mount.path(&format!("f{n}"))).unwrap());
         };
@@ -388,6 +417,7 @@ fn stale_listing_causes_no_loss_or_false_copy() {
         wait_until("all replicas are verified", || volume.is_settled());
         let old = store.start_copy();
         proxy.list_from(Some(old.port()));
+
         // The stale listing shows deleted objects, some of which are recreated, and omits new ones.
         remove(0..16);
         collect();
@@ -398,6 +428,7 @@ fn stale_listing_causes_no_loss_or_false_copy() {
         collect();
         assert_eq!(volume.copies_at("s3"), 20);
         assert!(proxy.listed() > 4, "too few stale listings: {}", proxy.listed());
+
         volume.cairn(&["checkpoint", "--now"]).ok();
         proxy.list_from(None);
         mount.umount().ok();
@@ -419,6 +450,7 @@ fn copied_bucket_works_as_directory_backend() {
             let blocks = [block(1, 10), block(2, 5000), Block::raw(Bytes::new())];
             place.put_many(&blocks).await.unwrap();
             place.put_name("volumes/x/manifest-1", &blocks[0].cid).await.unwrap();
+
             let folder = store.download("p");
             let disk = opened(folder.to_str().unwrap(), false);
             for block in &blocks {
@@ -441,6 +473,7 @@ pub fn certificates(dir: &Path) -> Option<(PathBuf, PathBuf, PathBuf)> {
     let key = at("cert.key");
     let extensions = at("extensions");
     fs::write(&extensions, "subjectAltName=IP:127.0.0.1\nbasicConstraints=CA:FALSE\n").unwrap();
+
     let new = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes"];
     let authority = ["-x509", "-subj", "/CN=test-authority", "-days", "2"];
     let runs: [Vec<&str>; 3] = [
@@ -464,6 +497,7 @@ pub fn certificates(dir: &Path) -> Option<(PathBuf, PathBuf, PathBuf)> {
             &cert,
         ],
     ];
+
     for words in runs {
         let ended = Command::new("openssl").args(&words).output().ok()?;
         assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
@@ -495,6 +529,7 @@ fn foreign_bucket_is_adopted_in_place() {
         let mount = volume.mount();
         write_files(&mount.at, 0..FILES);
         volume.cairn(&["sync"]).ok();
+
         // Add an archive of the whole tree, and a block named as Kubo names it in a bucket.
         let archive = world.make_dir("theirs/archives").join("all.car");
         world.cairn(&["export", &mount.text(""), "-o", archive.to_str().unwrap()]).ok();
@@ -505,6 +540,7 @@ fn foreign_bucket_is_adopted_in_place() {
         let name = block_paths(Path::new(""), &late).pop().unwrap();
         fs::write(world.path("theirs").join(name), "a block of its own").unwrap();
         store.upload(&world.path("theirs"), "theirs");
+
         let before = store.objects("");
         let url = store.url("theirs", "&as_is=1&id=theirs");
         let tested = world.cairn(&["backend", "test", &url]).ok().stdout;
@@ -514,6 +550,7 @@ fn foreign_bucket_is_adopted_in_place() {
         assert_eq!((&done["adopted"], &done["incomplete"]), (&(FILES + 1).into(), &0.into()));
         wait_until("all replicas are verified", || volume.is_settled());
         assert_eq!(volume.copies_at("theirs"), FILES as u64 + 1);
+
         // Lose all other replicas.
         volume.cairn(&["backend", "remove", "b", "--force"]).ok();
         mount.umount().ok();

@@ -71,6 +71,7 @@ impl FaultyProxy {
                 }
                 let Ok(upstream) = TcpStream::connect(("127.0.0.1", server)) else { continue };
                 let most = BYTES_BEFORE_HARM[number % BYTES_BEFORE_HARM.len()];
+
                 // Keep these two faults rare, since each can cost a timeout: a corrupt packet
                 // length also hangs.
                 let harm = match number {
@@ -78,6 +79,7 @@ impl FaultyProxy {
                     2 | 9 | 12 => Fault::Flipped,
                     _ => Fault::Ended,
                 };
+
                 let left = Arc::new(AtomicUsize::new(most));
                 for (mut from, mut to) in [
                     (client.try_clone().unwrap(), upstream.try_clone().unwrap()),
@@ -95,6 +97,7 @@ impl FaultyProxy {
                 }
             }
         });
+
         Self { port, harmed, ended }
     }
 }
@@ -126,6 +129,7 @@ fn carry(
                 }
             }
         }
+
         if to.write_all(&part[..len]).is_err() {
             return;
         }
@@ -174,12 +178,14 @@ fn sftp_layout_matches_directory_backend() {
     let path = world.path("place");
     let near = backend(path.to_str().unwrap());
     assert_eq!(far.id(), near.id());
+
     // Include blocks larger than a packet, and several in the same shard.
     let step = |n: u32| {
         if n.is_multiple_of(37) || n == 299 { 3000 } else { crate::support::sized(30, 3000) }
     };
     let blocks: Vec<Block> = (0..300).map(|n| block(n, 1 + n as usize * step(n))).collect();
     wait(&bridge, far.put_many(&blocks)).unwrap();
+
     let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
     let there: Vec<_> = blocks.iter().map(|b| Presence::Present(b.data.len() as u64)).collect();
     for place in [&near, &far] {
@@ -190,9 +196,11 @@ fn sftp_layout_matches_directory_backend() {
         let page = wait(&bridge, place.list(None, 1000)).unwrap();
         assert_eq!((page.blocks.len(), page.next), (300, None));
     }
+
     let last = &blocks[299];
     let part = wait(&bridge, far.get(&last.cid, Some(300_000..700_001))).unwrap();
     assert_eq!(part, last.data[300_000..700_001]);
+
     // Small blocks packed on the server can be read, deleted and repacked over SFTP.
     let small: Vec<Block> = (500..600).map(|n| block(n, 1000)).collect();
     wait(&bridge, near.put_many(&small)).unwrap();
@@ -203,6 +211,7 @@ fn sftp_layout_matches_directory_backend() {
     };
     assert_eq!(packs().count(), 1);
     assert_eq!(wait(&bridge, far.get(&small[7].cid, None)).unwrap(), small[7].data);
+
     wait(&bridge, far.delete_many(&[small[7].cid, small[8].cid])).unwrap();
     wait(&bridge, far.put(&small[8])).unwrap();
     let asked: Vec<Cid> = small[7..10].iter().map(|block| block.cid).collect();
@@ -213,10 +222,12 @@ fn sftp_layout_matches_directory_backend() {
     assert_eq!(packs().count(), 1);
     // No temporary files remain, and files are private to their owner.
     assert_eq!(fs::read_dir(path.join("tmp")).unwrap().count(), 0);
+
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode(&path), mode(&path.join("cairn-backend.json"))), (0o700, 0o600));
     wait(&bridge, near.put_name("a/b", &cids[0])).unwrap();
     assert_eq!(wait(&bridge, far.names("a")).unwrap(), [("a/b".to_owned(), cids[0])]);
+
     // With a capacity limit, usage is tracked and the limit is enforced.
     let capacity = 65_000_000 + blocks.iter().map(|block| block.data.len()).sum::<usize>();
     let small = backend(&format!("{}&capacity={capacity}", server.url("place")));
@@ -228,6 +239,7 @@ fn sftp_layout_matches_directory_backend() {
     assert_eq!((count, error.kind), (32, ErrorKind::Full), "{error}");
     wait(&bridge, small.delete_many(&[block(1000, 2_000_000).cid])).unwrap();
     wait(&bridge, small.put(&large)).unwrap();
+
     // A missing directory is an error and must not be reported as absent blocks.
     fs::rename(&path, world.path("away")).unwrap();
     for error in [
@@ -239,6 +251,7 @@ fn sftp_layout_matches_directory_backend() {
     ] {
         assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
     }
+
     assert!(opened(&server.url("place"), false).is_err());
     fs::rename(world.path("away"), &path).unwrap();
     assert_eq!(wait(&bridge, far.presence(&cids)).unwrap(), there);
@@ -260,6 +273,7 @@ fn login_failure_reports_cause() {
         format!("test-host {other}")
     })
     .unwrap();
+
     says(&server.url_with(port, "x", "key", "others"), "ssh-keygen -R");
     fs::create_dir_all(world.path("full/of")).unwrap();
     let Err(error) = opened(&server.url("full"), true) else {
@@ -268,9 +282,11 @@ fn login_failure_reports_cause() {
     assert_eq!(error.kind, ErrorKind::Invalid, "{error}");
     assert!(error.message.contains("not empty (it contains `of`)"), "{error}");
     drop(backend(&server.url("tried")));
+
     let run = world.cairn(&["backend", "test", &server.url("tried")]).ok();
     assert!(run.stdout.contains("presence"), "{run:?}");
     drop(server);
+
     let other = Sshd::start_with(&world, "other /bin/false");
     says(&other.url("x"), "Subsystem sftp");
     let other = Sshd::start_with(&world, "sftp /bin/cat");
@@ -302,18 +318,22 @@ fn full_and_read_only_remote_disks_are_distinguished() {
     if !disk.mount("size=6m") {
         cannot_run("a tmpfs cannot be mounted");
     }
+
     let bridge = Bridge::start(2).unwrap();
     let place = backend(&server.url("disk"));
     let found = (0..10u32)
         .find_map(|n| wait(&bridge, place.put(&block(n, 2_000_000))).err())
         .expect("the disk should fill up");
     assert_eq!(found.kind, ErrorKind::Full, "{found}");
+
     let usage = wait(&bridge, place.usage()).unwrap();
     assert_eq!(usage.capacity_bytes, Some(6 << 20), "{usage:?}");
+
     // The remount succeeds once the server closes the file that did not fit.
     wait_until("the disk is remounted read-only", || disk.mount("remount,ro"));
     let refused = wait(&bridge, place.put(&block(77, 100))).unwrap_err();
     assert_eq!(refused.kind, ErrorKind::ReadOnly, "{refused}");
+
     let first = block(0, 2_000_000);
     assert_eq!(wait(&bridge, place.get(&first.cid, None)).unwrap(), first.data);
 }
@@ -328,12 +348,14 @@ fn volume_survives_sftp_outage_and_recovers_from_it() {
     let policy = "min=1,target=2,max=2,level=QUORUM";
     world.cairn(&["init", "--volume", &text, "--policy", policy, "--backend", &url]).ok();
     volume.probe_often();
+
     let mount = volume.mount();
     write_files(&mount.at, 0..8);
     wait_until("all replicas are verified", || volume.copies_at("nas") == 8 && volume.is_settled());
     server.kill();
     write_files(&mount.at, 8..12);
     assert_eq!(volume.copies_at("nas"), 8);
+
     server.up();
     volume.cairn(&["backend", "recover", "nas"]).ok();
     wait_until("the backend catches up", || volume.copies_at("nas") == 12 && volume.is_settled());
@@ -345,6 +367,7 @@ fn volume_survives_sftp_outage_and_recovers_from_it() {
     all_read(&mount.at, 12);
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();
+
     // The ssh process exits with the daemon.
     let alias = format!("-p {}", server.port());
     wait_until("all ssh processes have exited", || {

@@ -40,6 +40,7 @@ impl SlowLine {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         // What the proxy has buffered would look delivered.
         rustix::net::sockopt::set_socket_recv_buffer_size(&listener, 16 << 10).unwrap();
+
         let line = Self { port: listener.local_addr().unwrap().port(), state: Arc::default() };
         let state = Arc::clone(&line.state);
         thread::spawn(move || {
@@ -120,6 +121,7 @@ fn volume_is_recovered_through_a_slow_login() {
     let mount = volume.mount();
     mount.try_write(1).unwrap();
     mount.umount().ok();
+
     let ssh = world.make_dir("bin").join("ssh");
     let wait = "case \" $* \" in *\" -G \"*) ;; *) sleep 6 ;; esac";
     fs::write(&ssh, format!("#!/bin/sh\n{wait}\nPATH=${{PATH#*:}} exec ssh \"$@\"\n")).unwrap();
@@ -179,6 +181,7 @@ fn sync_outlasts_the_level_deadline_also_after_failures() {
     site.line.set_fast(false);
     let data = Random::new(1).bytes(BLOCK_BYTES + 1);
     fs::write(mount.path("video"), &data).unwrap();
+
     for _ in 0..2 {
         let before = site.line.carried_bytes();
         wait_until("the upload runs", || site.line.carried_bytes() > before + 100_000);
@@ -188,6 +191,7 @@ fn sync_outlasts_the_level_deadline_also_after_failures() {
         site.server.restart();
         wait_until("the backend is up", || state() == "up");
     }
+
     site.volume.cairn(&["sync"]).ok();
     assert!(fs::read(site.recover(mount).path("video")).unwrap() == data);
 }
@@ -200,6 +204,7 @@ fn fsync_of_a_small_file_passes_the_uploads_in_flight() {
     site.begin_backlog(&mount);
     let data = Random::new(1).bytes(20_000);
     fs::write(mount.path("log"), &data[..10_000]).unwrap();
+
     // This commits the file, so the journal cannot take its next change until it is uploaded.
     site.volume.cairn(&["cid", &mount.path("log").to_string_lossy()]).ok();
     let mut log = File::options().append(true).open(mount.path("log")).unwrap();
@@ -217,6 +222,7 @@ fn database_stays_in_the_journal_during_a_backlog() {
     let mut data = Random::new(1).bytes(2 * BLOCK_BYTES);
     fs::write(mount.path("database"), &data).unwrap();
     site.begin_backlog(&mount);
+
     let file = File::options().write(true).open(mount.path("database")).unwrap();
     for page in 0..8 {
         let range = page * 4096..(page + 1) * 4096;
@@ -238,6 +244,7 @@ fn upload_limit_holds_up_no_fsync_and_can_be_lifted_within_a_file() {
     fs::write(mount.path("video"), Random::new(1).bytes(12 << 20)).unwrap();
     let stored_bytes = || volume.status()["backends"][1]["used_bytes"].as_u64().unwrap();
     wait_until("the limit is overdrawn", || stored_bytes() >= 1 << 20);
+
     let mut log = File::create(mount.path("log")).unwrap();
     log.write_all(&Random::new(2).bytes(4096)).unwrap();
     log.sync_all().unwrap();
@@ -259,9 +266,11 @@ fn read_does_not_share_the_line_with_a_whole_refill() {
     fs::remove_dir_all(&site.volume.dir).unwrap();
     site.volume.cairn(&["recover", "--from", &site.url]).ok();
     site.line.set_fast(false);
+
     let before = site.line.carried_bytes();
     let mount = site.volume.mount();
     wait_until("the refill has begun", || site.line.carried_bytes() > before + 300_000);
+
     let before = site.line.carried_bytes();
     let mut page = [0; 4096];
     let offset = 39 * BLOCK_BYTES;
@@ -280,6 +289,7 @@ fn sync_shows_the_bytes_of_a_long_upload() {
     let volume = world.volume_on(&[url], "min=2,target=2,wait_on=fsync");
     let mount = volume.mount();
     fs::write(mount.path("video"), Random::new(1).bytes(64 << 20)).unwrap();
+
     let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
     command.args(["sync", &mount.text("")]).stdout(Stdio::null()).stderr(Stdio::piped());
     let mut sync = command.spawn().unwrap();

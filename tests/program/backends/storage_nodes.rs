@@ -62,6 +62,7 @@ impl<'w> Node<'w> {
         if let Some((cert, key, _)) = &self.tls {
             command.arg("--cert").arg(cert).arg("--key").arg(key);
         }
+
         let log = self.world.path(&format!("{}.log", self.name));
         let log = fs::File::options().append(true).create(true).open(log).unwrap();
         let mut child = command.stdout(Stdio::piped()).stderr(log).spawn().unwrap();
@@ -117,6 +118,7 @@ fn three_nodes_replicate_and_dead_node_rejoins() {
     let volume = world.volume_on(&urls, "min=2,target=4,max=4");
     let mount = volume.mount();
     write_files(&mount.at, 0..8);
+
     let there = |count: u64| ["n1", "n2", "n3"].iter().all(|id| volume.copies_at(id) == count);
     wait_until("every node has every file", || there(8));
     nodes[2].kill();
@@ -127,10 +129,12 @@ fn three_nodes_replicate_and_dead_node_rejoins() {
     let since = Instant::now();
     wait_until("the node catches up", || there(16));
     eprintln!("caught up after {:.1} s", since.elapsed().as_secs_f64());
+
     // Repeat, triggering the catch-up manually.
     nodes[2].kill();
     write_files(&mount.at, 16..24);
     nodes[2].up();
+
     let since = Instant::now();
     volume.cairn(&["backend", "recover", "n3"]).ok();
     wait_until("the node catches up", || there(24));
@@ -139,6 +143,7 @@ fn three_nodes_replicate_and_dead_node_rejoins() {
     volume.cairn(&["checkpoint", "--now"]).ok();
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();
+
     // Each node has everything needed for recovery, including metadata.
     let [_, archives, _] = &nodes;
     let from = archives.url();
@@ -168,6 +173,7 @@ fn node_passes_conformance_on_bad_network() {
             nodes.push((node, proxy));
             async move { tokio::task::block_in_place(|| open_with_retries(&spec)) }
         };
+
         if let Err(violation) = runtime.block_on(conformance::run(made)) {
             panic!("{violation}");
         }
@@ -186,15 +192,18 @@ fn node_uses_tls_and_rejects_unknown_clients() {
     let test = |url: &str| -> Run { world.cairn(&["backend", "test", url]) };
     let url = node.url();
     test(&url).ok();
+
     // The certificate is trusted only with its CA.
     let strange = url.split("&ca=").next().unwrap();
     test(strange).fails(1, &["ca="]);
     secret(&world.path("token"), "another-token-of-a-test");
     let refused = test(&url).fails(1, &["token"]);
     assert!(!format!("{}{}", refused.stdout, refused.stderr).contains("another-token"));
+
     // Reject tokens that others could read or guess.
     let tokens = world.path("tokens");
     fs::set_permissions(&tokens, fs::Permissions::from_mode(0o644)).unwrap();
+
     let store = world.path("other");
     let serve = |more: &[&str]| {
         let words = ["serve", "--store", store.to_str().unwrap(), "--listen"];
@@ -212,11 +221,13 @@ fn node_car_opens_in_other_tools() {
     if Command::new("ipfs-car").arg("--version").output().is_err() {
         cannot_run("ipfs-car is not installed (npm install -g ipfs-car@3.1.0)");
     }
+
     let node = Node::start(&world, "n2");
     let volume = world.volume_on(&[node.url()], "min=2,target=2,max=2");
     let mount = volume.mount();
     write_files(&mount.at, 0..8);
     wait_until("all files are replicated", || volume.copies_at("n2") == 8);
+
     let cid = world.cairn(&["cid", &mount.text("f7")]).ok().stdout;
     let cid = cid.split_whitespace().next().unwrap().to_owned();
     let url = format!("http://127.0.0.1:{}/ipfs/{cid}?format=car", node.port);
@@ -226,10 +237,12 @@ fn node_car_opens_in_other_tools() {
         let answer = client.get(url).bearer_auth(TOKEN).send().await.unwrap();
         answer.error_for_status().unwrap().bytes().await.unwrap()
     });
+
     let file = world.path("f7.car");
     let out = world.path("f7.out");
     fs::write(&file, &car).unwrap();
     world.cairn(&["car", "verify", file.to_str().unwrap()]).ok();
+
     let mut unpack = world.command("ipfs-car");
     unpack.args(["unpack", file.to_str().unwrap(), "--output", out.to_str().unwrap()]);
     run(unpack, Duration::from_mins(1)).ok();
@@ -248,6 +261,7 @@ fn nodes_are_listed_queried_and_recovered_over_http() {
     let ask = |method: Method, path: &str| site.by(&operator, method, path, "");
     let listed = ask(Method::GET, "/api/nodes").json();
     assert_eq!((listed.as_array().unwrap().len(), &listed[0]["id"]), (1, &"n1".into()));
+
     let check = || ask(Method::GET, "/api/nodes/check").json()[0].clone();
     assert_eq!(check()["answers"], true);
     node.kill();
@@ -263,6 +277,7 @@ fn nodes_are_listed_queried_and_recovered_over_http() {
 #[test]
 fn node_refuses_an_earlier_leader_after_a_restart() {
     const CID: &str = "bafkreihdwdcefgh4dqkjv67uzcmw7ojee6xedzdetojuzjevtenxquvyku";
+
     let world = World::new();
     let mut node = Node::start(&world, "n");
     let port = node.port;
@@ -278,6 +293,7 @@ fn node_refuses_an_earlier_leader_after_a_restart() {
         runtime.block_on(async { request.send().await }).unwrap().status()
     };
     assert!(send(2, "POST", "votes", "null").is_success());
+
     node.kill();
     node.up();
     for (method, path, body) in [

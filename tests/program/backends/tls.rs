@@ -21,6 +21,7 @@ fn is_trusted_by_its_authority_only(url: &str, ca: &Path, other: &Path) {
         assert_eq!(refused.kind, ErrorKind::Unavailable, "{who}: {refused}");
         assert!(refused.message.contains("ca="), "{who}: {refused}");
     }
+
     let place = by(&format!("&ca={}", ca.display())).unwrap();
     let wait = |block: &Block, place: &dyn Backend| {
         let all = async {
@@ -59,6 +60,7 @@ fn self_signed_certificate_is_trusted_as_curl_trusts_it() {
         world.run_ok("openssl", &words.split(' ').collect::<Vec<_>>());
         (world.path(&format!("{name}.pem")), world.path(&format!("{name}.key")))
     };
+
     let (stranger, _) = make("stranger", "/CN=127.0.0.1");
     for (name, subject, is_trusted) in [
         ("named", "/CN=nas -addext subjectAltName=IP:127.0.0.1", true),
@@ -92,6 +94,7 @@ fn cluster_tls_requires_its_ca() {
     let [Some((cert, key, ca)), Some((_, _, other))] = made else {
         cannot_run("openssl cannot be run");
     };
+
     let peers = ClusterPeer::start(&world, 1);
     let front = |port: u16| TlsFront::start(&world, port, &cert, &key);
     let by_kubo = front(peers[0].kubo.port());

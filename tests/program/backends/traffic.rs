@@ -30,6 +30,7 @@ impl<'w> Site<'w> {
             Some(plain) => drop(world.encrypted_volume(&[plain.to_owned()], "min=2,target=2")),
             None => drop(volume.cairn(&["init", "--backend", &url]).ok()),
         }
+
         // The number of periodic checkpoints would depend on the machine's speed.
         volume.set(&["checkpoint.delta_interval_s=3600"]);
         Self { volume, proxy, url, server }
@@ -118,6 +119,7 @@ fn small_files_cost_a_request_each_and_are_read_together() {
         site.sync();
     });
     assert!((1000..=1050).contains(&written.requests) && written.down < MIB);
+
     let mount = site.remount_empty(mount);
     let read = site.proxy.measure(|| {
         (0..1000)
@@ -140,6 +142,7 @@ fn stream_is_uploaded_once_in_packs_and_not_read_back() {
         site.sync();
     });
     assert!(written.requests <= 100 && written.up < 514 * MIB && written.down < MIB);
+
     let mount = site.remount_empty(mount);
     let read = site.proxy.measure(|| {
         let mut file = File::open(mount.path("large")).unwrap();
@@ -164,6 +167,7 @@ fn photo_is_one_pack() {
         let before = objects();
         (0..20).for_each(|n| fs::write(mount.path(&n.to_string()), photo(n)).unwrap());
         site.sync();
+
         // Some more hold checkpoints. A second object per photo would make 40.
         assert!(objects() - before < 38, "{settings}: {}", objects() - before);
         mount.kill();
@@ -179,6 +183,7 @@ fn root_is_read_without_the_leaves_beside_it() {
     let site = Site::start(&world, "");
     let mount = site.mount();
     fs::write(mount.path("photo"), Random::new(1).bytes(1_900_000)).unwrap();
+
     let info = world.cairn(&["--json", "info", &mount.text("photo")]).ok().json();
     let root = info["cid"].as_str().unwrap().parse().unwrap();
     site.sync();
@@ -200,12 +205,14 @@ fn status_shows_the_bytes_in_the_bucket() {
             let stored: u64 = site.server.objects("p").iter().map(|(_, len)| len).sum();
             assert!(used.abs_diff(stored) < 500_000, "{settings}: {used} of {stored}");
         };
+
         let mount = site.mount();
         for seed in 1..=4 {
             fs::write(mount.path("image"), Random::new(seed).bytes(3 * MIB)).unwrap();
             site.sync();
         }
         assert_status_is_true();
+
         mount.umount().ok();
         let _mount = site.mount();
         assert_status_is_true();
@@ -225,6 +232,7 @@ fn month_counts_the_requests_that_were_sent() {
     let traffic = site.proxy.measure(|| {
         fs::write(mount.path("large"), Random::new(1).bytes(64 * MIB)).unwrap();
         site.sync();
+
         // Most of each pack dies, so that compaction downloads it.
         let file = File::options().write(true).open(mount.path("large")).unwrap();
         for leaf in (0..64).filter(|leaf| leaf % 4 != 0) {
@@ -235,6 +243,7 @@ fn month_counts_the_requests_that_were_sent() {
         site.sync();
         site.volume.cairn(&["gc", "--run", "--no-grace"]).ok();
     });
+
     let requests = month("requests") - requests_before;
     assert!(requests * 2 > traffic.requests && requests < traffic.requests * 2, "{requests}");
     let bytes = usize::try_from(month("read_bytes") - bytes_before).unwrap();
@@ -249,6 +258,7 @@ fn upload_limit_keeps_small_edits_in_the_journal() {
     let mut image = Random::new(1).bytes(16 * MIB);
     fs::write(mount.path("image"), &image).unwrap();
     site.sync();
+
     let file = File::options().write(true).open(mount.path("image")).unwrap();
     let traffic = site.proxy.measure(|| {
         for start in (0..16).map(|leaf| leaf * MIB) {
@@ -258,6 +268,7 @@ fn upload_limit_keeps_small_edits_in_the_journal() {
         }
     });
     assert!(traffic.up <= 10 * 16 * 4096);
+
     mount.kill();
     drop(file);
     site.recover();
@@ -269,6 +280,7 @@ fn concurrent_syncs_of_an_image_stay_in_the_journal() {
     const PAGE: usize = 4096;
     const THREADS: usize = 4;
     const ROUNDS: usize = 64;
+
     let world = World::mountable();
     let site = Site::start(&world, "");
     site.volume.set(&["commit.replicate_open_s=3600"]);
@@ -276,6 +288,7 @@ fn concurrent_syncs_of_an_image_stay_in_the_journal() {
     let mut image = Random::new(1).bytes(ROUNDS * MIB);
     fs::write(mount.path("image"), &image).unwrap();
     site.sync();
+
     let file = File::options().write(true).open(mount.path("image")).unwrap();
     let starts = |thread: usize| (0..ROUNDS).map(move |leaf| leaf * MIB + thread * 2 * PAGE);
     (0..THREADS).flat_map(starts).for_each(|start| image[start..start + PAGE].fill(7));
@@ -285,6 +298,7 @@ fn concurrent_syncs_of_an_image_stay_in_the_journal() {
             file.sync_data().unwrap();
         }
     };
+
     let traffic = site.proxy.measure(|| {
         std::thread::scope(|scope| {
             for thread in 0..THREADS {
@@ -293,6 +307,7 @@ fn concurrent_syncs_of_an_image_stay_in_the_journal() {
         });
     });
     assert!(traffic.up <= 10 * THREADS * ROUNDS * PAGE);
+
     mount.kill();
     drop(file);
     site.recover();
@@ -307,6 +322,7 @@ fn dead_packs_are_deleted_unread() {
     fs::write(mount.path("large"), Random::new(1).bytes(32 * MIB)).unwrap();
     site.sync();
     fs::remove_file(mount.path("large")).unwrap();
+
     let traffic = site.proxy.measure(|| {
         site.volume.cairn(&["gc", "--run", "--no-grace"]).ok();
     });
@@ -328,6 +344,7 @@ fn small_changes_upload_no_base_checkpoint() {
     for (n, data) in files.iter().enumerate() {
         fs::write(mount.path(&n.to_string()), data).unwrap();
     }
+
     site.sync();
     site.volume.cairn(&["checkpoint", "--now", "--base"]).ok();
     let traffic = site.proxy.measure(|| {
@@ -338,8 +355,10 @@ fn small_changes_upload_no_base_checkpoint() {
             assert!(!Shutdown::default().wait(Duration::from_millis(100)));
         }
     });
+
     // Each checkpoint is stored twice.
     assert!(traffic.up < 2 * MIB);
+
     let mount = site.remount_empty(mount);
     for (n, data) in files.iter().enumerate() {
         assert!(fs::read(mount.path(&n.to_string())).unwrap() == *data, "{n}");
@@ -358,11 +377,13 @@ fn mount_does_not_upload_the_base_checkpoint_again() {
             fs::write(&path, "").unwrap();
             setxattr(&path, "user.value", &value(n), XattrFlags::empty()).unwrap();
         }
+
         site.volume.cairn(&["checkpoint", "--now", "--base"]).ok();
         site.sync();
         mount.umount().ok();
         let traffic = site.proxy.measure(|| drop(site.mount().umount().ok()));
         assert!(traffic.up + traffic.down < 2 * MIB, "{settings}: {traffic:?}");
+
         site.recover();
         let mount = site.volume.mount();
         let mut found = vec![0; 60_000];
@@ -376,6 +397,7 @@ fn mount_does_not_upload_the_base_checkpoint_again() {
 #[test]
 fn scattered_writes_stay_in_the_journal() {
     const PAGE: usize = 4096;
+
     let world = World::mountable();
     let site = Site::start(&world, "");
     site.volume.set(&["commit.interval_s=1", "commit.replicate_open_s=1"]);
@@ -384,6 +406,7 @@ fn scattered_writes_stay_in_the_journal() {
     let mut image = random.bytes(48 * MIB);
     fs::write(mount.path("image"), &image).unwrap();
     site.sync();
+
     let follow = ["--follow", &site.server.url("p", ""), "--poll", "100ms"];
     let (copy, _) = world.folder("follower").mount_apart(&follow);
     let file = File::options().write(true).open(mount.path("image")).unwrap();
@@ -398,9 +421,11 @@ fn scattered_writes_stay_in_the_journal() {
                 file.write_all_at(&image[last.clone()], start as u64).unwrap();
                 written += PAGE;
             }
+
             if round == 0 {
                 file.sync_all().unwrap();
             }
+
             // Without an fsync, the changes are sent after `replicate_open_s`.
             wait_until("the follower has the write", || {
                 let mut page = [0; PAGE];
@@ -410,6 +435,7 @@ fn scattered_writes_stay_in_the_journal() {
             });
         }
     });
+
     assert!(traffic.up <= 10 * written);
     drop(copy);
     mount.kill();

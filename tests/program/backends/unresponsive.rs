@@ -21,6 +21,7 @@ impl HangingDirectory {
         if Command::new("bindfs").arg("--version").output().is_err() {
             cannot_run("bindfs is not installed");
         }
+
         let below = world.make_dir("below");
         let at = world.make_dir("hanging");
         let mut command = Command::new("bindfs");
@@ -69,6 +70,7 @@ fn volume<'w>(world: &'w World, policy: &str, probe: u32) -> Volume<'w> {
         };
         text.lines().map(line).collect::<Vec<_>>().join("\n") + "\n"
     };
+
     let text = set(text, "call_deadline_s", 300);
     let text = set(set(text, "level_deadline_s", 300), "probe_interval_s", probe);
     let text = set(text, "retry_interval_s", probe);
@@ -153,6 +155,7 @@ fn signal_interrupts_stuck_wait_and_keeps_data() {
         (0..200_000u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 7) as u8).collect();
     fs::write(&source, &bytes).unwrap();
     hanging.hang();
+
     let mut made = Vec::new();
     for signal in [Signal::INT, Signal::TERM, Signal::KILL] {
         let from = source.to_str().unwrap();
@@ -167,6 +170,7 @@ fn signal_interrupts_stuck_wait_and_keeps_data() {
                 "cp" => &["cp", from, text],
                 _ => &["dd", &input, &output, "bs=64k", "conv=fsync"],
             };
+
             // Use different content each time, so that each program has to wait for replication.
             fs::write(&source, [text.as_bytes(), &bytes[text.len()..]].concat()).unwrap();
             let mut child = start(&world, words);
@@ -177,6 +181,7 @@ fn signal_interrupts_stuck_wait_and_keeps_data() {
                 ends_within(&mut child, Duration::from_millis(300)).is_none(),
                 "the child should block"
             );
+
             kill_process(Pid::from_child(&child), signal).unwrap();
             let status = ends_within(&mut child, PATIENCE)
                 .unwrap_or_else(|| panic!("{words:?} should exit on {signal:?}"));
@@ -184,6 +189,7 @@ fn signal_interrupts_stuck_wait_and_keeps_data() {
             made.push((to, fs::read(&source).unwrap()));
         }
     }
+
     // A caller in a child PID namespace has a PID that is visible to the daemon.
     if rustix::process::geteuid().is_root() {
         let to = mount.path("container");
@@ -193,18 +199,21 @@ fn signal_interrupts_stuck_wait_and_keeps_data() {
             words.into_iter().chain([source.to_str().unwrap(), to.to_str().unwrap()]).collect();
         let mut child = start(&world, &words);
         wait_until("the child has written its data", || has_len(&to, 200_000));
+
         let shell = only_child(Pid::from_child(&child)).unwrap();
         let copying = only_child(shell).unwrap();
         assert!(
             ends_within(&mut child, Duration::from_millis(300)).is_none(),
             "the child should block"
         );
+
         kill_process(copying, Signal::INT).unwrap();
         assert!(ends_within(&mut child, PATIENCE).is_some(), "the child should exit on SIGINT");
         made.push((to, fs::read(&source).unwrap()));
     } else {
         cannot_run("a pid namespace needs root");
     }
+
     // An interrupted caller gets EINTR.
     let script = "import ctypes, errno, os, signal, sys\n\
         signal.signal(signal.SIGTERM, lambda *_: None)\n\
@@ -213,6 +222,7 @@ fn signal_interrupts_stuck_wait_and_keeps_data() {
         os.write(f, b'x' * 200000)\n\
         r = fsync(f)\n\
         sys.exit(7 if r == -1 and ctypes.get_errno() == errno.EINTR else 1)\n";
+
     let to = mount.path("told");
     let mut child = start(&world, &["python3", "-c", script, to.to_str().unwrap()]);
     wait_until("the child has written its data", || has_len(&to, 200_000) && sleeps(&child));
@@ -220,10 +230,12 @@ fn signal_interrupts_stuck_wait_and_keeps_data() {
     kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
     let status = ends_within(&mut child, PATIENCE).unwrap();
     assert_eq!(status.code(), Some(7), "fsync should fail with EINTR");
+
     // The written data is readable, and is replicated once the disk responds again.
     for (path, bytes) in &made {
         assert!(fs::read(path).unwrap() == *bytes, "{}", path.display());
     }
+
     hanging.go_on();
     wait_until("the replication queue is empty", || volume.status()["queue"]["pending"] == 0);
     mount.umount().ok();
@@ -238,6 +250,7 @@ fn signal_interrupts_stuck_wait_and_keeps_data() {
 #[test]
 fn blocked_closes_do_not_stall_other_calls() {
     const CLOSES: usize = 300;
+
     let world = World::mountable();
     let hanging = HangingDirectory::new(&world);
     let volume = volume(&world, "min=1,target=2,max=2", 3600);
@@ -246,6 +259,7 @@ fn blocked_closes_do_not_stall_other_calls() {
     let journaled = || volume.status()["safety"]["journal_files"].clone();
     wait_until("the first file is sealed", || journaled() == 0);
     hanging.hang();
+
     // Use another process, because every child of this one would close its inherited descriptors.
     let script = "import os, sys, threading\n\
         os.chdir(sys.argv[1])\n\
@@ -253,6 +267,7 @@ fn blocked_closes_do_not_stall_other_calls() {
         files = [os.open(str(i), os.O_WRONLY | os.O_CREAT) for i in range(n)]\n\
         for i in range(n): os.write(files[i], b'bytes of %d' % i)\n\
         for f in files: threading.Thread(target=os.close, args=(f,)).start()\n";
+
     let count = CLOSES.to_string();
     let words = ["python3", "-c", script, mount.at.to_str().unwrap(), &count];
     let mut closer = start(&world, &words);
@@ -262,10 +277,12 @@ fn blocked_closes_do_not_stall_other_calls() {
     }
     assert_eq!(fs::read(mount.path("warm")).unwrap(), b"cached");
     assert_eq!(fs::read_dir(&mount.at).unwrap().count(), CLOSES + 1);
+
     let output = format!("of={}", mount.text("another"));
     let writer = start(&world, &["dd", "if=/dev/zero", &output, "bs=1000000", "count=1"]);
     wait_until("another file is written", || has_len(&mount.path("another"), 1_000_000));
     assert!(closer.try_wait().unwrap().is_none(), "the close calls should still block");
+
     let threads = fs::read_dir(format!("/proc/{}/task", mount.pid().as_raw_nonzero())).unwrap();
     assert!(threads.count() < 150, "blocked requests should not hold threads");
     hanging.go_on();
@@ -288,10 +305,12 @@ fn stuck_read_is_interruptible_and_blocks_no_others() {
         fs::write(mount.path(name), [name.as_bytes(), &bytes].concat()).unwrap();
     }
     mount.umount().ok();
+
     // Delete the local replicas, so that every read needs the backend.
     for shard in fs::read_dir(lost.dir.join("store/segments")).unwrap() {
         fs::remove_dir_all(shard.unwrap().path()).unwrap();
     }
+
     let mount = lost.mount_with(&["-o", "wait_on=fsync"]);
     hanging.hang();
     let mut readers: Vec<Child> = (0..40)
@@ -300,6 +319,7 @@ fn stuck_read_is_interruptible_and_blocks_no_others() {
     assert!(
         readers.iter_mut().all(|child| ends_within(child, Duration::from_millis(20)).is_none())
     );
+
     // A write in the middle needs the base content, but blocks only its own file.
     let changed = mount.text("changed");
     let output = format!("of={changed}");
@@ -309,20 +329,24 @@ fn stuck_read_is_interruptible_and_blocks_no_others() {
     for name in ["one", "two", "changed"] {
         assert_eq!(fs::metadata(mount.path(name)).unwrap().len(), 3_000_000 + name.len() as u64);
     }
+
     assert_eq!(fs::read(mount.path("new")).unwrap(), b"new");
     assert!(
         readers.iter_mut().all(|child| child.try_wait().unwrap().is_none()),
         "the readers should still block"
     );
+
     for child in readers.iter_mut().skip(2).chain([&mut writer]) {
         kill_process(Pid::from_child(child), Signal::INT).unwrap();
         let ended = ends_within(child, PATIENCE);
         assert!(ended.is_some(), "a blocked read or write should end on SIGINT");
     }
+
     hanging.go_on();
     for child in readers.iter_mut().take(2) {
         assert!(ends_within(child, PATIENCE).unwrap().success());
     }
+
     for name in ["one", "two"] {
         assert!(fs::read(mount.path(name)).unwrap() == [name.as_bytes(), &bytes].concat());
     }
@@ -366,6 +390,7 @@ fn stuck_directory_cid_is_interruptible_and_isolated() {
     let lost = volume(&world, "min=1,target=2,max=2", 3600);
     let mount = lost.mount();
     fs::create_dir_all(mount.path("a/b")).unwrap();
+
     let bytes: Vec<u8> =
         (0..3_000_000u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 9) as u8).collect();
     fs::write(mount.path("a/b/base"), &bytes).unwrap();
@@ -373,6 +398,7 @@ fn stuck_directory_cid_is_interruptible_and_isolated() {
     for shard in fs::read_dir(lost.dir.join("store/segments")).unwrap() {
         fs::remove_dir_all(shard.unwrap().path()).unwrap();
     }
+
     let mount = lost.mount_with(&["-o", "level=LOCAL_DURABILITY,wait_on=fsync"]);
     // Keep the volume busy, so that there is always something to commit.
     let writes = "import os, sys\n\
@@ -381,6 +407,7 @@ fn stuck_directory_cid_is_interruptible_and_isolated() {
         while True:\n\
         \x20   n += 1\n\
         \x20   with open('busy%d' % (n % 100), 'wb') as f: f.write(b'%d' % n)\n";
+
     let writer = start(&world, &["python3", "-c", writes, mount.at.to_str().unwrap()]);
     let asks = "import os, sys, threading\n\
         os.chdir(sys.argv[1])\n\
@@ -391,17 +418,20 @@ fn stuck_directory_cid_is_interruptible_and_isolated() {
         \x20       os.write(told, b'.')\n\
         for n in range(120):\n\
         \x20   threading.Thread(target=ask, args=(('.', 'a', 'a/b')[n % 3],)).start()\n";
+
     let told = world.path("told");
     let words = ["python3", "-c", asks, mount.at.to_str().unwrap(), told.to_str().unwrap()];
     let mut busy = KillOnDrop([writer, start(&world, &words)]);
     let answers = || fs::metadata(&told).map_or(0, |meta| meta.len());
     wait_until("the requests are being served", || answers() > 300);
     hanging.hang();
+
     // Overwrite a page of a remote leaf. The commit has to fetch the rest of the leaf.
     let change = "import os, sys\n\
         os.pwrite(os.open(sys.argv[1], os.O_WRONLY), b'x' * 4096, 1052672)\n";
     let mut changer = start(&world, &["python3", "-c", change, &mount.text("a/b/base")]);
     assert!(ends_within(&mut changer, PATIENCE).unwrap().success());
+
     let mut last = 0;
     let mut same = 0;
     wait_until("all requests block", || {
@@ -409,6 +439,7 @@ fn stuck_directory_cid_is_interruptible_and_isolated() {
         last = answers();
         same == 50
     });
+
     let output = format!("of={}", mount.text("synced"));
     let words = ["dd", "if=/dev/zero", &output, "bs=100000", "count=1", "conv=fsync"];
     let mut syncer = start(&world, &words);
@@ -417,10 +448,12 @@ fn stuck_directory_cid_is_interruptible_and_isolated() {
         ended.is_some_and(|status| status.success()),
         "fsync should not wait for pending CID requests"
     );
+
     for child in &mut busy.0 {
         kill_process(Pid::from_child(child), Signal::TERM).unwrap();
         assert!(ends_within(child, PATIENCE).is_some(), "the child should exit on SIGTERM");
     }
+
     hanging.go_on();
     let cid = world
         .command("python3")
@@ -431,6 +464,7 @@ fn stuck_directory_cid_is_interruptible_and_isolated() {
         ])
         .status();
     assert!(cid.unwrap().success());
+
     let now = fs::read(mount.path("a/b/base")).unwrap();
     assert!(now[1_052_672..1_056_768] == [b'x'; 4096] && now[..1_052_672] == bytes[..1_052_672]);
     mount.umount().ok();
@@ -440,6 +474,7 @@ fn stuck_directory_cid_is_interruptible_and_isolated() {
 fn blocked_writes_stay_within_memory_budget() {
     const WRITES: usize = 300;
     const BUDGET: u64 = 128 << 20;
+
     let world = World::mountable();
     let hanging = HangingDirectory::new(&world);
     let lost = volume(&world, "min=1,target=2,max=2", 3600);
@@ -447,6 +482,7 @@ fn blocked_writes_stay_within_memory_budget() {
     let text = fs::read_to_string(&config).unwrap();
     fs::write(&config, text.replace("memory_bytes = \"512MiB\"", "memory_bytes = \"128MiB\""))
         .unwrap();
+
     let mount = lost.mount();
     let old = |n: usize| format!("{n:05}").repeat(1_000);
     for n in 0..WRITES {
@@ -454,12 +490,15 @@ fn blocked_writes_stay_within_memory_budget() {
     }
     wait_until("the replication queue is empty", || lost.status()["queue"]["pending"] == 0);
     mount.umount().ok();
+
     // All blocks are in packs, so deleting them loses every local replica.
     for pack in fs::read_dir(lost.dir.join("store/packs")).unwrap() {
         fs::remove_file(pack.unwrap().path()).unwrap();
     }
+
     let mount = lost.mount_with(&["-o", "level=LOCAL_DURABILITY,wait_on=fsync"]);
     hanging.hang();
+
     // Each write needs the preceding bytes of its page. All files are opened first, because a full
     // budget holds back every request.
     let script = "import os, sys, threading\n\
@@ -473,12 +512,14 @@ fn blocked_writes_stay_within_memory_budget() {
         \x20   os.close(f)\n\
         \x20   os.write(told, b'.')\n\
         for n in range(int(sys.argv[3])): threading.Thread(target=write, args=(n,)).start()\n";
+
     let told = world.path("told");
     let count = WRITES.to_string();
     let words =
         ["python3", "-c", script, mount.at.to_str().unwrap(), told.to_str().unwrap(), &count];
     let mut busy = KillOnDrop([start(&world, &words)]);
     wait_until("all writes have started", || has_len(&told, WRITES as u64));
+
     let memory = || lost.status()["memory"].clone();
     let mut last = 0;
     let mut same = 0;
@@ -488,6 +529,7 @@ fn blocked_writes_stay_within_memory_budget() {
         last = now;
         same == 5
     });
+
     let memory = memory();
     let part = memory["parts"].as_array().unwrap().iter().find(|p| p["part"] == "requests");
     let used = part.unwrap()["used_bytes"].as_u64().unwrap();
@@ -498,6 +540,7 @@ fn blocked_writes_stay_within_memory_budget() {
     let ended = ends_within(&mut busy.0[0], PATIENCE);
     assert!(ended.is_some_and(|status| status.success()));
     assert!(has_len(&told, 2 * WRITES as u64));
+
     for n in 0..WRITES {
         let byte = u8::try_from(n % 251 + 1).unwrap();
         let now = fs::read(mount.path(&n.to_string())).unwrap();
@@ -517,6 +560,7 @@ fn volume_works_with_stuck_backend_and_reports_it() {
     fs::write(mount.path("first"), b"first").unwrap();
     mount.umount().ok();
     hanging.hang();
+
     let mount = volume.mount();
     let state = || {
         let status = volume.status();
@@ -525,10 +569,12 @@ fn volume_works_with_stuck_backend_and_reports_it() {
         (b["state"].to_string(), b["last_error"].to_string())
     };
     assert!(state().0.contains("down") && state().1.contains("disk is hung"), "{:?}", state());
+
     // The other backend receives the replicas.
     fs::write(mount.path("second"), b"second").unwrap();
     wait_until("the replication queue is empty", || volume.status()["queue"]["pending"] == 0);
     mount.umount().ok();
+
     // Stop the daemon after the disk starts hanging during a mount.
     hanging.go_on();
     let mount = volume.mount();
@@ -537,6 +583,7 @@ fn volume_works_with_stuck_backend_and_reports_it() {
     fs::write(mount.path("third"), b"third").unwrap();
     kill_process(mount.pid(), Signal::TERM).unwrap();
     mount.forget();
+
     // The kernel waits for a request that the hung filesystem has accepted, so the process remains
     // a zombie until it responds. Check only that the volume is released.
     let lock = fs::File::open(volume.dir.join("lock")).unwrap();
@@ -548,6 +595,7 @@ fn volume_works_with_stuck_backend_and_reports_it() {
     for name in ["first", "second", "third"] {
         assert_eq!(fs::read(mount.path(name)).unwrap(), name.as_bytes());
     }
+
     wait_until("the backend is up and caught up", || {
         state().0.contains("up") && volume.status()["queue"]["pending"] == 0
     });
@@ -565,6 +613,7 @@ fn recovery_and_mount_tolerate_dead_backend_mount() {
     volume.cairn(&["sync"]).ok();
     mount.umount().ok();
     fs::remove_dir_all(&volume.dir).unwrap();
+
     // Kill bindfs, so that every call on its mount fails with ENOTCONN.
     hanging.send(Signal::KILL);
     wait_until("the backend fails with ENOTCONN", || {
@@ -573,6 +622,7 @@ fn recovery_and_mount_tolerate_dead_backend_mount() {
     volume.cairn(&["recover", "--from", &world.backend_url("c")]).ok();
     let mount = volume.mount();
     assert_eq!(fs::read(mount.path("precious")).unwrap(), b"on all");
+
     fs::write(mount.path("new"), b"on one").unwrap();
     let status = volume.status();
     let states: Vec<&str> = status["backends"]
@@ -594,15 +644,18 @@ fn stuck_readahead_does_not_block_local_reads() {
     for name in &names {
         fs::write(mount.path(name), name.repeat(30_000)).unwrap();
     }
+
     mount.umount().ok();
     for shard in fs::read_dir(lost.dir.join("store/segments")).unwrap() {
         fs::remove_dir_all(shard.unwrap().path()).unwrap();
     }
+
     let mount = lost.mount_with(&["-o", "wait_on=fsync"]);
     fs::write(mount.path("local"), vec![1; 5 << 20]).unwrap();
     let local = fs::File::open(mount.path("local")).unwrap();
     rustix::fs::fadvise(&local, 0, None, rustix::fs::Advice::DontNeed).unwrap();
     hanging.hang();
+
     let mut readers: Vec<Child> =
         names.iter().map(|name| start(&world, &["cat", &mount.text(name)])).collect();
     let is_reading = |child: &Child| {
@@ -610,6 +663,7 @@ fn stuck_readahead_does_not_block_local_reads() {
         input.is_ok_and(|path| path.starts_with(&mount.at)) && sleeps(child)
     };
     wait_until("all readers block", || readers.iter().all(is_reading));
+
     let mut reader = KillOnDrop([start(&world, &["cat", &mount.text("local")])]);
     wait_until("the local file is read", || reader.0[0].try_wait().unwrap().is_some());
     assert!(reader.0[0].wait().unwrap().success());

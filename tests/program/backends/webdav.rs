@@ -80,6 +80,7 @@ fn refused_upload_hides_nothing_from_a_listing() {
     if !rustix::process::geteuid().is_root() {
         cannot_run("it needs root");
     }
+
     let world = World::new();
     let _disk = Mounted::new(&world, "dav", &["-t", "tmpfs", "-o", "size=1m", "tmpfs"]);
     let server = DavServer::start(&world, DavKind::Rclone);
@@ -91,6 +92,7 @@ fn refused_upload_hides_nothing_from_a_listing() {
     fs::write(server.dir().join("filler"), vec![0; 2 << 20]).unwrap_err();
     wait(&bridge, backend.put_name("folder/refused", &cid)).unwrap_err();
     assert_eq!(wait(&bridge, backend.names("folder/")).unwrap(), stored);
+
     // A client that was killed leaves the remains there. Whether they abort a listing depends on
     // rclone's version.
     let remains = format!("http://127.0.0.1:{}/p/names/folder/NEW-0", server.port());
@@ -113,6 +115,7 @@ fn webdav_delete_survives_server_crash() {
         for id in &ids[..3] {
             wait(bridge, place.delete(id)).unwrap();
         }
+
         // Servers delete an overwritten file before renaming its replacement. Simulate a crash in
         // between.
         let head = format!("http://127.0.0.1:{}/p/packs/head", server.port());
@@ -121,6 +124,7 @@ fn webdav_delete_survives_server_crash() {
         let found = wait(bridge, opened(&url, false).presence(&ids)).unwrap();
         let wanted = |n| if n < 3 { Presence::Absent } else { Presence::Present(50) };
         assert_eq!(found, (0..12).map(wanted).collect::<Vec<_>>());
+
         wait(bridge, place.delete(&ids[3])).unwrap();
         let found = wait(bridge, opened(&url, false).presence(&ids[3..5])).unwrap();
         assert_eq!(found, [Presence::Absent, Presence::Present(50)]);
@@ -133,6 +137,7 @@ fn webdav_first_writer_wins_and_space_is_reported() {
         let one = opened(&server.url("n", ""), true);
         let two = opened(&server.url("n", ""), true);
         assert_eq!(one.id(), two.id());
+
         for n in 0..10 {
             let a = block(n, 9).cid;
             let b = block(n, 8).cid;
@@ -143,10 +148,12 @@ fn webdav_first_writer_wins_and_space_is_reported() {
             let of = |ended: bool, id: Cid| ended && found == [(name.clone(), id)];
             assert!(of(ended.0.is_ok(), a) || of(ended.1.is_ok(), b), "{ended:?} {found:?}");
         }
+
         // Of the three servers, only Sabre reports free space (RFC 4331).
         let usage = wait(bridge, one.usage()).unwrap();
         let tells = fs::read_to_string(server.dir().join("../sabre.php")).is_ok();
         assert_eq!(usage.available_bytes.is_some_and(|bytes| bytes > 1 << 20), tells, "{usage:?}");
+
         let small = opened(&server.url("n", "&capacity=1kB"), false);
         let error = wait(bridge, small.put(&block(1, 2000))).unwrap_err();
         assert_eq!(error.kind, ErrorKind::Full, "{error}");
@@ -164,6 +171,7 @@ fn volume_survives_webdav_outage_and_recovers_from_it() {
     };
     says(&url, "create a new backend there with `cairn backend add URL`");
     says(url.split("&auth=").next().unwrap(), "check the auth= credentials");
+
     let volume = Volume { world: &world, dir: world.path("volume") };
     let text = volume.text();
     let init = |url: &str| {
@@ -174,6 +182,7 @@ fn volume_survives_webdav_outage_and_recovers_from_it() {
     init(&url).ok();
     let told = world.cairn(&["backend", "test", &url]).ok().stdout;
     assert!(told.contains("range") && told.contains("delete"), "{told}");
+
     volume.probe_often();
     let mount = volume.mount();
     write_files(&mount.at, 0..8);
@@ -188,6 +197,7 @@ fn volume_survives_webdav_outage_and_recovers_from_it() {
     mount.umount().ok();
     fs::remove_dir_all(&volume.dir).unwrap();
     world.cairn(&["recover", "--from", &url, "--volume", &text]).ok();
+
     let mount = volume.mount();
     all_read(&mount.at, 12);
     mount.umount().ok();

@@ -225,6 +225,7 @@ fn capacity_alarms() {
     for setting in settings {
         site.volume.cairn(&format!("{setting}=1").split(' ').collect::<Vec<_>>()).ok();
     }
+
     for setting in settings {
         paste(&world, &site.alarm(setting).replacen("=SIZE", "=1TB", 1)).ok();
     }
@@ -240,11 +241,13 @@ fn failed_schedule() {
     site.volume.cairn(&["schedule", "add", "usb", "backup", "--every", "1d", "--to", &target]).ok();
     wait_until("a run succeeds", || site.volume.cairn(&["schedule", "run", "usb"]).code == 0);
     assert!(site.volume.cairn(&["status"]).ok().stdout.contains("last backup"));
+
     fs::rename(&target, world.path("unplugged")).unwrap();
     wait_until("a run fails", || {
         site.volume.cairn(&["schedule", "run", "usb"]).may_fail();
         site.volume.alarm("schedule:usb").is_some()
     });
+
     let again = site.next_step("schedule run");
     fs::rename(world.path("unplugged"), &target).unwrap();
     site.cured_by(&again);
@@ -385,6 +388,7 @@ fn unreadable_files() {
     let (mount, _) = site.volume.mount_apart(&[]);
     let heal = site.suggested(&["status"], "Reconnect", "heal");
     assert!(site.volume.conditions().contains(&"unreadable_files".to_owned()));
+
     fs::rename(world.path("unplugged"), world.path("b")).unwrap();
     site.cured_by(&heal);
     mount.assert_files(&[0]);

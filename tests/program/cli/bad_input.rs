@@ -29,9 +29,11 @@ fn unknown_values_list_valid_choices() {
     let message = world.cairn_fails(2, &["init", "--volume", &volume, "--backend", "gopher://x"]);
     let kinds = ["file:///path", "s3://", "ipfs://"];
     assert!(kinds.iter().all(|kind| message.contains(kind)), "{message}");
+
     let message =
         world.cairn_fails(2, &["init", "--volume", &volume, "--policy", "min=4,target=2"]);
     assert!(message.contains("min <= target <= max"), "{message}");
+
     world.cairn_ok(&["init", "--volume", &volume]);
     let config = world.path("v/cairn.toml");
     let text = fs::read_to_string(&config).unwrap().replace("threads = 4", "thread = 4");
@@ -67,6 +69,7 @@ fn nested_locations_are_refused() {
         &["mount", &world.text("mnt"), "--volume", &world.text("volume"), "--backend", &inside],
     );
     assert!(message.contains("lie inside each other"), "{message}");
+
     let message =
         world.cairn_fails(2, &["mount", &world.text("mnt"), "--volume", &world.text("mnt/volume")]);
     assert!(message.contains("lie inside each other"), "{message}");
@@ -77,6 +80,7 @@ fn read_only_backend_is_reported_and_others_continue() {
     let world = World::mountable();
     let b = world.backend_url("b");
     let c = format!("{}&read_only=1", world.backend_url("c"));
+
     // Initialize the backend from a volume that has write access.
     world.cairn_ok(&[
         "init",
@@ -85,6 +89,7 @@ fn read_only_backend_is_reported_and_others_continue() {
         "--backend",
         &world.backend_url("c"),
     ]);
+
     let mount = world.folder("volume").mount_with(&["--backend", &b, "--backend", &c]);
     fs::write(mount.path("file"), b"x").unwrap();
     let status = world.folder("volume").status();
@@ -121,6 +126,7 @@ fn backends_and_policies_change_while_mounted() {
             .contains("domain:c")
     );
     assert!(world.cairn_ok(&["backend", "test", &world.backend_url("c")]).contains("range"));
+
     world.cairn_fails(3, &["backend", "show", "zebra", "--volume", &world.text("volume")]);
     world.cairn_ok(&["backend", "remove", "b", "--volume", &world.text("volume")]);
     world.cairn_ok(&["policy", "set", "min=1,target=2", &mount.text("file")]);
@@ -130,6 +136,7 @@ fn backends_and_policies_change_while_mounted() {
             .cairn_ok(&["stats", "--volume", &world.text("volume")])
             .contains("cairn_fuse_requests")
     );
+
     world.cairn_ok(&["checkpoint", "--now", "--volume", &world.text("volume")]);
     mount.umount().ok();
 }

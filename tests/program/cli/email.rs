@@ -37,13 +37,16 @@ impl SmtpServer {
         else {
             cannot_run("aiosmtpd or openssl is missing (apt-get install python3-aiosmtpd openssl)");
         };
+
         let mailbox = world.path("mailbox");
         let secret = world.path("password");
         fs::write(&secret, format!("{PASSWORD}\n")).unwrap();
         fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).unwrap();
+
         let mut command = world.command(PYTHON);
         command.args(["-c", include_str!("smtp_server.py")]).args([&mailbox, &cert, &key]);
         command.arg(PASSWORD).stdout(Stdio::piped()).stderr(Stdio::null());
+
         let mut child = command.spawn().unwrap();
         let mut ports = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut ports).unwrap();
@@ -107,9 +110,11 @@ fn test_alert_needs_tls_a_trusted_certificate_and_the_password() {
         (&one, &[&plain.replace("smtp:", "smtps:"), ca], "failed", "use smtp://"),
         (&one, &[&silent], "timeout", "no response"),
     ];
+
     for (to, keys, ..) in cases {
         add_hook(&volume, to, keys);
     }
+
     let run = volume.cairn(&["--json", "hooks", "test"]).fails(1, &["8 of 11 hooks failed"]);
     let results = run.json();
     for (number, (.., outcome, answer)) in cases.into_iter().enumerate() {
@@ -117,6 +122,7 @@ fn test_alert_needs_tls_a_trusted_certificate_and_the_password() {
         assert_eq!(result["outcome"], outcome, "{result}");
         assert!(result["answer"].as_str().unwrap().contains(answer), "{result}");
     }
+
     let printed = format!("{run:?}");
     assert!(!printed.contains(PASSWORD) && !printed.contains("wrong-secret"), "{printed}");
 
@@ -150,12 +156,14 @@ fn busy_mailbox_delays_only_its_own_message() {
             &[smtp, &format!("ca = '{}'", other.display()), &server.login],
         );
     }
+
     let run = volume.cairn(&["hooks", "test"]).fails(1, &["3 of 3 hooks failed"]);
     assert!(
         run.stdout.contains("sent to a@example.org, busy@example.org; cannot send to full@"),
         "{run:?}"
     );
     assert_eq!(run.stdout.matches("invalid peer certificate").count(), 2, "{run:?}");
+
     let messages = server.messages();
     let received: Vec<&Value> = messages.iter().map(|one| &one["to"]).collect();
     assert_eq!(received, [&json!(["a@example.org"]), &json!(["busy@example.org"])]);
@@ -172,6 +180,7 @@ fn alarm_arrives_with_paths_that_add_no_header() {
     let mount = volume.mount();
     fs::rename(world.path("b"), world.path("unplugged")).unwrap();
     fs::write(mount.path("é\r\nBcc: x@example.org\r\n.\r\n"), "text").unwrap();
+
     let with_subject = |wanted: &str| {
         let matches = |one: &Value| one["headers"]["subject"].as_str().unwrap().contains(wanted);
         wait_until(&format!("`{wanted}` arrives"), || server.messages().iter().any(matches));
@@ -181,6 +190,7 @@ fn alarm_arrives_with_paths_that_add_no_header() {
     let body = outage["body"].as_str().unwrap();
     let heal = format!("`cairn heal --volume {}`", volume.text());
     assert!(body.contains("Next step: ") && body.contains(&heal), "{body}");
+
     let shortage = with_subject("1 file has fewer copies");
     let escaped = r"/é\r\nBcc: x@example.org\r\n.\r\n";
     assert!(shortage["body"].as_str().unwrap().contains(escaped), "{shortage}");

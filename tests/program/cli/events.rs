@@ -33,6 +33,7 @@ fn events_are_listed_filtered_and_paged() {
     let all = events(&volume, &[]);
     let wanted = ["policy_set", "backend_added", "backend_removed"];
     assert_eq!(kinds(&all), wanted, "{all:#?}");
+
     let numbers: Vec<u64> = all.iter().map(|event| event["number"].as_u64().unwrap()).collect();
     assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
     assert!(all[0]["detail"].as_str().unwrap().contains("target=3"));
@@ -45,8 +46,10 @@ fn events_are_listed_filtered_and_paged() {
     assert_eq!(kinds(&events(&volume, &["--severity", "alarm"])), [""; 0]);
     assert_eq!(kinds(&events(&volume, &["--until", "1h"])), [""; 0]);
     assert_eq!(kinds(&events(&volume, &["--since", "1h"])), wanted);
+
     let after = numbers[0].to_string();
     assert_eq!(kinds(&events(&volume, &["--after", &after])), wanted[1..]);
+
     let page = volume.cairn(&["events", "--after", "0", "--limit", "2"]).ok();
     assert!(page.stderr.contains(&format!("--after {}", numbers[1])), "{page:#?}");
     assert!(page.stdout.contains("policy_set"));
@@ -61,17 +64,20 @@ fn copy_events_are_coalesced_per_second() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2,level=LOCAL_DURABILITY");
     let mount = volume.mount();
+
     // The pause makes the copies one burst, however slowly the files are written.
     volume.cairn(&["queue", "pause"]).ok();
     for n in 0..300 {
         fs::write(mount.path(&format!("f{n}")), format!("{n}")).unwrap();
     }
+
     mount.world.cairn(&["sync", mount.text("").as_str()]).ok();
     volume.cairn(&["queue", "resume"]).ok();
     let placed = || {
         let all = events(&volume, &["--kind", "copy_placed", "--backend", "b"]);
         all.iter().map(|event| event["count"].as_u64().unwrap()).sum::<u64>()
     };
+
     wait_until("each copy is counted", || placed() == 300);
     wait_until("each copy is verified", || {
         let all = events(&volume, &["--kind", "copy_verified", "--backend", "b"]);
@@ -80,6 +86,7 @@ fn copy_events_are_coalesced_per_second() {
     assert!(events(&volume, &[]).len() < 200, "events should be aggregated");
     mount.umount().ok();
     assert_eq!(placed(), 300, "the count should survive the unmount");
+
     let all = events(&volume, &[]);
     assert!(kinds(&all).contains(&"mount") && kinds(&all).last() == Some(&"unmount"), "{all:#?}");
 }
@@ -94,15 +101,18 @@ fn events_survive_kill_and_disk_loss() {
     let mount = volume.mount();
     let before = events(&volume, &[]);
     assert_eq!(kinds(&before), ["mount", "policy_set", "mount"]);
+
     mount.umount().ok();
     let before = events(&volume, &[]);
     fs::remove_dir_all(&volume.dir).unwrap();
     let again = Volume { world: &world, dir: world.path("again") };
     again.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
     let after = events(&again, &[]);
+
     // The last checkpoint was written before the unmount event.
     let known: Vec<&Value> = before.iter().filter(|event| event["kind"] != "unmount").collect();
     assert!(after.iter().take(known.len()).eq(known), "{after:#?}");
+
     let recover = after.iter().find(|event| event["kind"] == "recover").unwrap();
     assert!(recover["number"].as_u64() > before.last().unwrap()["number"].as_u64());
 }
@@ -114,6 +124,7 @@ fn follow_streams_events_until_unmount() {
     let mount = volume.mount();
     let mut command: Command = world.command(env!("CARGO_BIN_EXE_cairn"));
     command.args(["--json", "events", "--follow", "--volume", &volume.text()]);
+
     let mut follower = command.stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(follower.stdout.take().unwrap()).lines();
     let mut next = || -> Value { serde_json::from_str(&lines.next().unwrap().unwrap()).unwrap() };
@@ -154,11 +165,13 @@ fn offline_backend_alarm_notifies_once_and_clears() {
     let text = "#!/bin/sh\ncat >> \"$1\"\nenv >> \"$1.env\"\n";
     fs::write(&script, text).unwrap();
     make_executable(&script);
+
     let command = format!("[{:?}, {:?}]", script.display().to_string(), told.display().to_string());
     configure(
         &volume,
         &format!("[[hooks]]\non = [\"backend_down\", \"below_min\"]\ncommand = {command}\n"),
     );
+
     let mount = volume.mount();
     fs::write(mount.path("a"), b"a").unwrap();
     volume.cairn(&["sync"]).ok();
@@ -166,6 +179,7 @@ fn offline_backend_alarm_notifies_once_and_clears() {
         let text = fs::read_to_string(&told).unwrap_or_default();
         text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     };
+
     let states = || -> Vec<String> {
         lines().iter().map(|line| line["state"].as_str().unwrap().to_owned()).collect()
     };
@@ -175,17 +189,20 @@ fn offline_backend_alarm_notifies_once_and_clears() {
     let alarm = lines().remove(0);
     assert_eq!((&alarm["alarm"], &alarm["subject"]), (&"backend_down".into(), &"b".into()));
     assert_eq!((&alarm["held_back"], &alarm["version"]), (&0.into(), &1.into()));
+
     let status = volume.cairn(&["status"]).ok().stdout;
     assert!(status.contains("ALARM") && status.contains("\"b\" is unreachable (since"), "{status}");
     switch(&world, "b", true);
     wait_until("the hook reports the cleared alarm", || states() == ["raised", "cleared"]);
     assert_eq!(alarms(), 0);
+
     // A repeat within the hour is recorded as an event but does not trigger the hook.
     switch(&world, "b", false);
     wait_until("the alarm is raised again", || alarms() == 1);
     switch(&world, "b", true);
     wait_until("the alarm is cleared again", || alarms() == 0);
     assert_eq!(states(), ["raised", "cleared"]);
+
     let all = events(&volume, &["--backend", "b"]);
     let seen: Vec<&str> =
         kinds(&all).into_iter().filter(|kind| !kind.starts_with("copy_")).collect();
@@ -193,9 +210,11 @@ fn offline_backend_alarm_notifies_once_and_clears() {
     let twice: Vec<&str> = once.iter().chain(&once).copied().collect();
     let without_noise: Vec<&str> = seen.into_iter().filter(|kind| once.contains(kind)).collect();
     assert_eq!(sorted(&without_noise), sorted(&twice), "{all:#?}");
+
     let environment = fs::read_to_string(world.path("told.env")).unwrap();
     assert!(environment.contains("CAIRN_ALARM=backend_down"), "{environment}");
     assert!(!environment.contains("CARGO"), "the environment is cleaned: {environment}");
+
     let stats = volume.cairn(&["stats"]).ok().stdout;
     assert!(stats.contains("cairn_replication_alarms_total{alarm=\"backend_down\"} 2"), "{stats}");
     assert!(
@@ -222,12 +241,14 @@ fn hook_test_reports_responses() {
     let volume = world.volume(&[], "min=1,target=1");
     let none = volume.cairn(&["hooks", "test"]).ok();
     assert!(none.stderr.contains("[[hooks]]"), "{none:#?}");
+
     let answers = ["HTTP/1.1 503 Busy\r\n", "HTTP/1.1 204 No Content\r\n", "HTTP/1.1 401 No\r\n"];
     let server = Server::start(&answers);
     let token = world.path("token");
     let left = world.path("left");
     fs::write(&token, "Bearer s3cret\n").unwrap();
     fs::set_permissions(&token, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
+
     let slow = format!("sleep 60 & echo $! > {}; sleep 60", left.display());
     let hooks = [
         "on = [\"corrupt\"]\ncommand = [\"/bin/sh\", \"-c\", \"cat; echo to-stderr >&2; exit 3\"]"
@@ -241,6 +262,7 @@ fn hook_test_reports_responses() {
         format!("on = [\"capacity\"]\nwebhook = \"{}/again\"", server.url),
         "on = [\"capacity\"]\ncommand = [\"/bin/true\"]".to_owned(),
     ];
+
     configure(&volume, &format!("[[hooks]]\n{}\n", hooks.join("\n[[hooks]]\n")));
     let run = volume.cairn(&["--json", "hooks", "test"]).fails(1, &["3 of 5 hooks failed"]);
     let answer = run.json();
@@ -255,6 +277,7 @@ fn hook_test_reports_responses() {
         hook(0, "answer")
     );
     assert_eq!(hook(1, "outcome"), "timeout");
+
     let pid: i32 = fs::read_to_string(&left).unwrap().trim().parse().unwrap();
     let pid = rustix::process::Pid::from_raw(pid).unwrap();
     wait_until("the hook's child process is killed", || {
@@ -266,6 +289,7 @@ fn hook_test_reports_responses() {
     assert_eq!((hook(3, "outcome"), hook(4, "outcome")), ("failed".into(), "ok".into()));
     assert!(hook(3, "answer").contains("401"), "{answer:#}");
     assert!(!run.stdout.contains("s3cret"), "{run:#?}");
+
     let requests = server.requests();
     assert_eq!(requests.len(), 3, "a 401 should not be retried: {requests:#?}");
     for request in &requests[..2] {
@@ -274,6 +298,7 @@ fn hook_test_reports_responses() {
         let body: Value = serde_json::from_str(request.split("\r\n\r\n").nth(1).unwrap()).unwrap();
         assert_eq!((&body["alarm"], &body["state"]), (&"test".into(), &"raised".into()));
     }
+
     fs::set_permissions(&token, std::os::unix::fs::PermissionsExt::from_mode(0o644)).unwrap();
     let run = volume.cairn(&["hooks", "test"]).fails(1, &["hooks failed"]);
     assert!(run.stdout.contains("chmod 600"), "{run:#?}");
@@ -286,6 +311,7 @@ fn webhook_receives_alarm_and_failure_is_logged() {
     let server = Server::start(&["HTTP/1.1 200 OK\r\n", "HTTP/1.1 403 No\r\n"]);
     let hooks = format!("[[hooks]]\non = [\"below_min\"]\nwebhook = \"{}/\"\n", server.url);
     configure(&volume, &hooks);
+
     let mount = volume.mount();
     switch(&world, "b", false);
     fs::write(mount.path("a"), b"a").unwrap();
@@ -295,6 +321,7 @@ fn webhook_receives_alarm_and_failure_is_logged() {
     switch(&world, "b", true);
     wait_until("the webhook is called again", || server.requests().len() == 2);
     assert!(server.requests()[1].contains("cleared"));
+
     let failed = || events(&volume, &["--kind", "hook_failed"]);
     wait_until("the rejection is logged as an event", || failed().len() == 1);
     assert!(failed()[0]["detail"].as_str().unwrap().contains("403"), "{:#?}", failed());
@@ -310,6 +337,7 @@ struct Server {
 impl Server {
     fn start(answers: &[&str]) -> Self {
         use std::io::{Read, Write};
+
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let requests = std::sync::Arc::<std::sync::Mutex<Vec<String>>>::default();
@@ -332,12 +360,14 @@ impl Server {
                         break;
                     }
                 }
+
                 // Record the request first, so that it is visible once the client has a response.
                 seen.lock().unwrap().push(String::from_utf8_lossy(&bytes).into_owned());
                 let rest = "content-length: 0\r\nconnection: close\r\n\r\n";
                 stream.write_all(format!("{answer}{rest}").as_bytes()).unwrap();
             }
         });
+
         Self { url, requests }
     }
 

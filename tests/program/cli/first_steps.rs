@@ -69,6 +69,7 @@ fn status_counts_each_file_once() {
     write_files(&mount.at, 0..3);
     fs::write(mount.path("empty"), "").unwrap();
     volume.cairn(&["sync"]).ok();
+
     shows("4 files have fewer copies");
     volume.cairn(&["heal", "--wait"]).ok();
     volume.cairn(&["queue", "pause"]).ok();
@@ -90,12 +91,14 @@ fn trash_undoes_rm_rf_before_the_first_restore_point() {
         |script: &str| world.run_ok("sh", &["-ec", &format!("cd {}; {script}", mount.text(""))]);
     sh("mkdir -p code/src code/none; chmod 751 code/src; seq 900 | tee code/a > code/src/twin
         seq 700 | tee kept > code/shared; ln -s a code/link; echo x > code/old");
+
     let save = || [&["sync"][..], &["checkpoint", "--now"]].map(|words| volume.cairn(words).ok());
     save();
     sh("mv code/old code/renamed");
     save();
     let list = "find code -printf '%p %y %m %l\\n' -type f -exec cksum {} + | sort";
     let before = sh(list);
+
     // The checkpoint has this file without its data.
     sh(": > code/late");
     save();
@@ -110,6 +113,7 @@ fn trash_takes_what_it_lacks_from_the_newest_restore_point() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2");
     volume.set(&["restore_points.interval_s=1"]);
+
     let mount = volume.mount();
     world.run_ok(
         "sh",
@@ -120,6 +124,7 @@ fn trash_takes_what_it_lacks_from_the_newest_restore_point() {
         let newest = "diff -r --no-dereference code $(ls -dv mnt/.restore-points/* | tail -1)/code";
         paste(&world, newest).code == 0
     });
+
     fs::remove_dir_all(mount.path("code")).unwrap();
     volume.cairn(&["trash", "restore", "code"]).fails(0, &["cairn versions"]);
     world.run_ok("diff", &["-r", "--no-dereference", "code", &mount.text("code")]);

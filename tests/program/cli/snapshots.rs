@@ -43,6 +43,7 @@ fn snapshot_survives_removal_gc_and_disk_loss() {
         let errno = refused.unwrap_err().raw_os_error();
         assert_eq!(errno, Some(Errno::ROFS.raw_os_error()));
     }
+
     let names: Vec<_> = fs::read_dir(&mount.at).unwrap().map(|e| e.unwrap().file_name()).collect();
     assert_eq!(names, ["tree"]);
     same(&kept);

@@ -19,11 +19,13 @@ fn verdict_names_the_cause_and_its_next_step_works() {
     fs::write(mount.path("one"), "text").unwrap();
     fs::write(mount.path("same"), "text").unwrap();
     assert!(volume.cairn(&["sync"]).ok().stdout.starts_with("Synced the volume"));
+
     let [state, summary, next_step] = verdict(&volume);
     assert_eq!(state, "degraded");
     assert!(summary.starts_with("2 files have fewer copies than the policy's target"), "{summary}");
     assert!(summary.contains("No backend is left"), "{summary}");
     assert!(next_step.contains("`cairn policy set min=2,target=2 --volume "), "{next_step}");
+
     let text = volume.cairn(&["status"]).ok().stdout;
     assert!(text.starts_with("state       degraded\n") && text.contains("8 MiB steps"), "{text}");
     assert!(text.lines().count() <= 14 && !text.contains("memory"), "{text}");
@@ -37,6 +39,7 @@ fn verdict_names_the_cause_and_its_next_step_works() {
     wait_until("the alarm is raised", || volume.alarm("b").is_some());
     let [state, summary, next_step] = verdict(&volume);
     assert_ne!(state, "ok");
+
     let effect = "2 files have only 1 reachable copy; new copies start in 1";
     assert!(
         summary.contains("\"b\" has been unreachable") && summary.contains(effect),
@@ -46,6 +49,7 @@ fn verdict_names_the_cause_and_its_next_step_works() {
         next_step.ends_with(&format!("run `cairn heal --volume {}`.", volume.text())),
         "{next_step}"
     );
+
     let detail = volume.alarm("b").unwrap()["detail"].as_str().unwrap().to_owned();
     assert!(detail.starts_with("Backend \"b\" has been unreachable for "), "{detail}");
     assert!(detail.contains(effect) && !detail.contains("os error"), "{detail}");
@@ -71,6 +75,7 @@ fn same_disk_backend_is_not_reported_as_queued() {
         .cairn(&["sync"])
         .fails(4, &["The volume is saved", "same disk", "cairn backend add"]);
     assert!(!refused.stderr.contains("queued"), "{refused:?}");
+
     let [state, summary, next_step] = verdict(&volume);
     assert_eq!(state, "at_risk");
     assert!(summary.contains("Backend \"b\" is on the same disk"), "{summary}");
@@ -98,11 +103,13 @@ fn events_info_and_trash_name_files() {
     let all = placed(&["--path", &mount.text("thesis")]);
     assert!(all.contains(r" /thesis/esc\u{1b} (baf") && all.contains("/thesis/two"), "{all}");
     assert!(!all.contains("/other"), "{all}");
+
     for filter in [["--path", &mount.text("other")], ["--subject", "/other"]] {
         let one = placed(&filter);
         assert!(one.lines().count() == 1 && one.contains("/other"), "{one}");
     }
     assert_eq!(placed(&["--path", "/thesis", "--after", "0", "--limit", "1"]).lines().count(), 1);
+
     let none = volume.cairn(&["events", "--severity", "WARN"]).ok();
     assert!(none.stdout.is_empty() && none.stderr.contains("no events"), "{none:?}");
     volume.cairn(&["events", "--backend", "gone"]).fails(3, &["`gone`", "local, b"]);
@@ -117,6 +124,7 @@ fn events_info_and_trash_name_files() {
     let before = now();
     fs::remove_dir_all(mount.path("thesis")).unwrap();
     volume.cairn(&["checkpoint", "--now"]).ok();
+
     let trash = || volume.cairn(&["trash", "ls"]).ok().stdout;
     wait_until("both files are in the trash", || trash().lines().count() == 3);
     assert!(
@@ -124,12 +132,14 @@ fn events_info_and_trash_name_files() {
         "{}",
         trash()
     );
+
     let deleted = || {
         let page = volume.cairn(&["--json", "trash", "ls"]).ok().json();
         page["contents"][0]["deleted_s"].as_u64().unwrap()
     };
     let first = deleted();
     assert!((before..=now()).contains(&first), "{before} {first}");
+
     wait_until("the clock advances", || now() > first);
     volume.cairn(&["gc", "--run"]).ok();
     assert_eq!(deleted(), first, "collecting the local copy does not change the time");

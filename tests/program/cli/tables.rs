@@ -82,12 +82,14 @@ fn manifest_counts_the_files_of_its_rows_on_a_busy_volume() {
                 (0..20_000).take_while(|_| !is_done.load(std::sync::atomic::Ordering::Relaxed));
             names.for_each(|n| fs::write(at.join(format!("empty-{n}")), "").unwrap());
         });
+
         for n in 0..3 {
             volume.cairn(&["checkpoint", "--now"]).ok();
             world.run_ok("cp", &["-a", "volume/checkpoints", &format!("copy-{n}")]);
         }
         is_done.store(true, std::sync::atomic::Ordering::Relaxed);
     });
+
     for n in 0..3 {
         world.run_ok(python.to_str().unwrap(), &[script, &format!("copy-{n}")]);
     }

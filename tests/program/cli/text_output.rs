@@ -31,6 +31,7 @@ fn commands_confirm_in_sentences() {
         let said = world.cairn_ok(&line.split(' ').collect::<Vec<_>>());
         assert!(said.contains(expected), "{line}: {said}");
     }
+
     world.cairn(&["export", "mnt/file", "-o", "."]).fails(1, &["is a directory"]);
     world.cairn(&["export", "mnt/file", "-o", "no/a.car"]).fails(3, &["cannot write no/a.car:"]);
     for noun in ["quota", "snapshot", "token"] {

@@ -32,11 +32,13 @@ fn help_lists_examples_exit_codes_and_all_commands() {
         "completions",
         "man",
     ];
+
     for verb in verbs {
         assert!(help.lines().any(|line| line.trim_start().starts_with(verb)), "{verb} in {help}");
         world.cairn(&[verb, "--help"]).ok();
     }
     assert!(help.contains("Exit codes"), "{help}");
+
     for verb in ["init", "mount", "umount", "recover", "cid"] {
         assert!(world.cairn(&[verb, "--help"]).ok().stdout.contains("Example"), "{verb}");
     }
@@ -48,6 +50,7 @@ fn completions_and_man_pages_are_generated() {
     for shell in ["bash", "zsh", "fish"] {
         assert!(world.cairn(&["completions", shell]).ok().stdout.contains("recover"), "{shell}");
     }
+
     world.cairn(&["man", world.path("man1").to_str().unwrap()]).ok();
     for page in ["cairn.1", "cairn-mount.1", "cairn-recover.1"] {
         let text = fs::read_to_string(world.path("man1").join(page))
@@ -148,6 +151,7 @@ fn read_only_directory_is_refused_as_backend() {
         assert!(run.stderr.contains("file/b"), "{run:?}");
         return;
     }
+
     let world = World::new();
     let dir = world.make_dir("closed");
     fs::set_permissions(&dir, fs::Permissions::from_mode(0o555)).unwrap();
@@ -166,6 +170,7 @@ fn backends_are_added_listed_shown_tested_and_removed() {
     let ids: Vec<&str> =
         list.as_array().unwrap().iter().map(|b| b["id"].as_str().unwrap()).collect();
     assert_eq!(ids, ["local", "b", "c"]);
+
     let shown = volume.cairn(&["--json", "backend", "show", "c"]).ok().json();
     assert_eq!(shown["domain"], "domain:c");
     volume.cairn(&["backend", "show", "nope"]).fails(3, &["nope"]);
@@ -173,6 +178,7 @@ fn backends_are_added_listed_shown_tested_and_removed() {
     for step in ["put", "get", "range", "presence", "list", "delete", "name"] {
         assert!(tested.contains(step), "{step} in {tested}");
     }
+
     volume.cairn(&["backend", "remove", "nope"]).fails(3, &["nope"]);
     volume.cairn(&["backend", "remove", "c"]).ok();
     let config = fs::read_to_string(volume.dir.join("cairn.toml")).unwrap();
@@ -195,11 +201,13 @@ fn settings_show_source_and_unknown_keys_get_hint() {
     let volume = world.volume(&[], "");
     let path = volume.cairn(&["config", "path"]).ok().stdout;
     assert_eq!(path.trim(), volume.dir.join("cairn.toml").to_str().unwrap());
+
     let shown = volume.cairn(&["config", "show"]).ok().stdout;
     assert!(
         shown.lines().any(|line| line.contains("log.level") && line.contains("info")),
         "{shown}"
     );
+
     let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
     command.args(["config", "show", "--volume", &volume.text()]).env("CAIRN_LOG_LEVEL", "debug");
     let shown = crate::support::run(command, crate::support::PATIENCE).ok().stdout;
@@ -207,6 +215,7 @@ fn settings_show_source_and_unknown_keys_get_hint() {
         shown.lines().any(|line| line.contains("log.level") && line.contains("environment")),
         "{shown}"
     );
+
     let text = fs::read_to_string(path.trim()).unwrap();
     let more = "\n[policies]\nrare = \"target=2\"\n\n[[hooks]]\non = [\"corrupt\", \"cost\"]\n\
                 webhook = \"https://hooks.example/a-secret\"\nheaders = { X-Key = \"hidden\" }\n";
@@ -216,6 +225,7 @@ fn settings_show_source_and_unknown_keys_get_hint() {
     {
         assert!(shown.contains(wanted), "{wanted}: {shown}");
     }
+
     let json = volume.cairn(&["--json", "config", "show"]).ok().stdout;
     for secret in ["a-secret", "hidden"] {
         assert!(!shown.contains(secret) && !json.contains(secret), "{shown}{json}");
@@ -231,6 +241,7 @@ fn the_policy_is_shown_and_set() {
     assert!(
         volume.cairn(&["policy", "show"]).ok().stdout.contains("min=1,target=2,max=3,level=QUORUM")
     );
+
     volume.cairn(&["policy", "set", "target=3,level=ALL"]).ok();
     assert!(
         volume.cairn(&["policy", "show"]).ok().stdout.contains("min=1,target=3,max=3,level=ALL")
@@ -247,6 +258,7 @@ fn cids_match_ipfs_add() {
         let stdout = world.cairn(words).ok().stdout;
         stdout.split_whitespace().next().unwrap().to_owned()
     };
+
     // Expected CIDs are from `ipfs add -Q --profile unixfs-v1-2025` and Kubo's older default.
     assert_eq!(
         cid(&["cid", "hello"]),
@@ -260,6 +272,7 @@ fn cids_match_ipfs_add() {
         cid(&["cid", "empty"]),
         "bafkreihdwdcefgh4dqkjv67uzcmw7ojee6xedzdetojuzjevtenxquvyku"
     );
+
     let dir = world.make_dir("dir");
     fs::write(dir.join("a"), b"a").unwrap();
     let plain = cid(&["cid", "dir"]);

@@ -67,6 +67,7 @@ fn released_walkthrough_runs() {
             detach(&world.path(mount));
         }
     }
+
     let printed = [output.stdout.as_slice(), &output.stderr].concat();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&printed));
     assert!(output.stdout.windows(13).any(|text| text == b"measured once"));

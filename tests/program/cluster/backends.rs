@@ -14,6 +14,7 @@ fn replaced_backend_is_left_by_workers_and_followers() {
     site.init();
     let a = site.mount("a", "master", &[]);
     write_synced(&a.path("first"), "first").unwrap();
+
     let b = site.join("b");
     let follow = || world.folder("f").mount_apart(&["--follow", &site.backend]).0;
     follow().umount().ok();
@@ -22,6 +23,7 @@ fn replaced_backend_is_left_by_workers_and_followers() {
     site.fail_over(a);
     assert_eq!(fs::read_to_string(b.path("later")).unwrap(), "later");
     await_file(&follow(), "later", "later");
+
     // Adding it again cancels the tombstone.
     site.cairn("b", &["backend", "replace", "new", &site.backend, "--wait"]).ok();
     write_synced(&b.path("last"), "last").unwrap();
@@ -34,6 +36,7 @@ fn tombstone_stops_a_node_that_etcd_cannot_warn() {
     let mut site = Site::start(&world);
     site.backend = world.backend_url("old");
     site.init();
+
     let a = site.mount("a", "master", &[]);
     let b = site.join("b");
     a.umount().ok();
@@ -43,6 +46,7 @@ fn tombstone_stops_a_node_that_etcd_cannot_warn() {
     b.umount().ok();
     site.etcd.control(&["del", "--prefix", "/cairn/"]).ok();
     fs::rename(world.path("new"), world.path("unplugged")).unwrap();
+
     let a = site.join("a");
     site.cairn("a", &["cluster", "promote", "--force"]).fails(1, &["has been removed"]);
     assert_read_only(fs::write(a.path("stale"), "x"));
@@ -57,6 +61,7 @@ fn etcd_stops_a_node_that_finds_no_tombstone() {
     let mut site = Site::start(&world);
     site.backend = world.backend_url("old");
     site.init();
+
     let a = site.mount("a", "master", &[]);
     site.join("b").umount().ok();
     fs::rename(world.path("old"), world.path("unplugged")).unwrap();
@@ -68,6 +73,7 @@ fn etcd_stops_a_node_that_finds_no_tombstone() {
     });
     a.umount().ok();
     fs::rename(world.path("unplugged"), world.path("old")).unwrap();
+
     let b = site.join("b");
     site.await_states("b", &["down", "leader"]);
     assert_eq!(fs::read_to_string(b.path("later")).unwrap(), "later");
@@ -80,6 +86,7 @@ fn closed_files_on_a_storage_node_survive_a_failover() {
     let store = Node::start(&world, "store");
     site.backend = store.url_by(store.port);
     site.init();
+
     let a = site.mount("a", "master", &[]);
     let b = site.mount("b", "worker", &[]);
     (0..10).for_each(|n| fs::write(a.path(&format!("f{n}")), n.to_string()).unwrap());
@@ -102,9 +109,11 @@ fn joining_never_creates_a_second_volume() {
         };
         ["a", "b"].map(join).map(|thread| thread.join().unwrap())
     });
+
     for mount in mounts {
         mount.umount().ok();
     }
+
     site.etcd.control(&["del", "--prefix", "/cairn/"]).ok();
     world.make_dir("at");
     let join =
@@ -128,6 +137,7 @@ fn reused_id_leads_to_the_new_backend() {
         fs::rename(world.path("old"), &aside).unwrap();
         site.cairn("a", &["backend", "add", &world.backend_url("mid")]).ok();
         site.cairn("a", &["backend", "remove", "old", "--force"]).ok();
+
         let new = format!("file://{}?domain=new&id=old", world.text("new"));
         site.cairn("a", &["backend", "replace", "mid", &new, "--wait"]).ok();
         write_synced(&a.path("later"), "later").unwrap();

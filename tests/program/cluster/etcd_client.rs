@@ -43,6 +43,7 @@ fn credentials_may_precede_authentication_and_change_later() {
     fs::set_permissions(&secret, fs::Permissions::from_mode(0o600)).unwrap();
     site.settings = format!("{}&auth=file:{}", site.settings, secret.display());
     site.init();
+
     let _a = site.mount("a", "master", &[]);
     fs::write(&secret, "root:second").unwrap();
     await_re_election(&site, || {
@@ -68,6 +69,7 @@ fn member_without_a_gateway_is_skipped() {
     let only = format!("etcd://127.0.0.1:{port}/lab");
     site.cairn("a", &["mount", &world.text("at"), "--cluster", &only])
         .fails(5, &["enable-grpc-gateway"]);
+
     let both = site.url("a").replace("://", &format!("://127.0.0.1:{port},"));
     let _a = world.folder("a").mount_apart(&["--cluster", &both]);
     site.await_states("a", &["leader"]);
@@ -83,6 +85,7 @@ fn other_cluster_is_not_joined() {
     let both = site.url("a").replace("/lab", &format!(",127.0.0.1:{port}/lab"));
     let _a = world.folder("a").mount_apart(&["--cluster", &both]);
     site.await_states("a", &["leader"]);
+
     let _server = start_server(&world, port, "--initial-cluster-token=other");
     site.etcd.kill();
     wait_until("the node has no lease", || {

@@ -14,6 +14,7 @@ fn descriptors_survive_a_re_election() {
     let world = World::mountable();
     let site = Site::start(&world);
     site.init();
+
     let a = site.mount("a", "master", &[]);
     let mut log = File::create(a.path("log")).unwrap();
     log.write_all(b"unsynced, ").unwrap();
@@ -36,6 +37,7 @@ fn settings_schedules_hooks_and_tokens_survive() {
     for node in [&first, &second] {
         node.set(&["access.trust_network=true"]);
     }
+
     let own = token(&second, "own", "admin");
     let revoked = token(&first, "revoked", "admin");
     let mut file = File::options().append(true).open(first.dir.join("cairn.toml")).unwrap();
@@ -44,6 +46,7 @@ fn settings_schedules_hooks_and_tokens_survive() {
     let status_for = |token: &str| http.by(token, Method::GET, "/api/nodes", "").status;
     wait_until("the worker has the token", || status_for(&revoked) == 200);
     first.cairn(&["token", "revoke", "revoked"]).ok();
+
     let kept = token(&first, "kept", "admin");
     first.cairn(&["config", "set", "replication.collect_grace_s=30d", "mount.threads=3"]).ok();
     second.cairn(&["schedule", "add", "daily", "snapshot", "--every", "1d"]).ok();
@@ -82,15 +85,18 @@ fn unacknowledged_changes_are_no_conflict() {
     let data = Random::new(1).bytes(3 << 20);
     let mut open = File::create(a.path("open")).unwrap();
     open.write_all(&data).unwrap();
+
     // No program is started meanwhile, because it would close the inherited descriptor.
     site.depose_for("b");
     wait_until("the worker writes", || write_synced(&b.path("later"), "later").is_ok());
     await_file(&a, "later", "later");
     assert_read_only(open.write_all(b"x"));
     drop(open);
+
     let list = || site.cairn("a", &["--json", "conflict", "ls"]).ok().json();
     wait_until("the leader has the leftover", || list()["leftovers"][0].is_object());
     assert_eq!(list()["conflicts"], json!([]));
+
     wait_until("every node is ok", || site.cairn("b", &["cluster", "status", "--check"]).code == 0);
     site.cairn("b", &["gc", "--run"]).ok();
     let theirs = world.make_dir("theirs");
@@ -109,12 +115,14 @@ fn full_leader_hands_over() {
     if !rustix::process::geteuid().is_root() {
         cannot_run("mounting a tmpfs needs root");
     }
+
     let _disk = Mounted::new(&world, "a", &["-t", "tmpfs", "-o", "size=200m", "tmpfs"]);
     site.init();
     let a = site.mount("a", "master", &[]);
     let b = site.mount("b", "worker", &[]);
     write_synced(&a.path("first"), "first").unwrap();
     site.cairn("a", &["sync"]).ok();
+
     let mut filler = File::create(world.path("a/filler")).unwrap();
     std::io::copy(&mut std::io::repeat(1), &mut filler).unwrap_err();
     wait_until("the worker leads", || site.status("b")["leader"] == "b");
@@ -133,6 +141,7 @@ fn status_names_a_worker_that_cannot_meet_the_policy() {
     wait_until("the leader raises an alarm", || world.folder("a").alarm("no_successor").is_some());
     let shown = site.cairn("b", &["cluster", "status", "--check"]);
     assert!(shown.code == 4 && shown.stdout.contains("--local-role replica"), "{shown:?}");
+
     b.umount().ok();
     let _b = site.mount("b", "worker", &["--local-role", "replica"]);
     wait_until("the alarm is cleared", || world.folder("a").alarm("no_successor").is_none());
@@ -146,6 +155,7 @@ fn survivors_name_etcd_and_raise_an_alarm() {
     site.settings.clear();
     site.init();
     site.cairn("a", &["config", "set", "events.alarm_after_s=1"]).ok();
+
     let a = site.mount("a", "master", &[]);
     let _b = site.mount("b", "leecher", &[]);
     wait_until("the master writes", || {
@@ -153,10 +163,12 @@ fn survivors_name_etcd_and_raise_an_alarm() {
             && site.cairn("a", &["sync"]).code == 0
             && world.folder("a").status()["state"] == "ok"
     });
+
     site.etcd.kill();
     for node in ["a", "b"] {
         wait_until("there is an alarm", || world.folder(node).alarm("no_leader").is_some());
     }
+
     wait_until("the standby names etcd", || {
         world.folder("a").status()["summary"].as_str().unwrap().contains("etcd is unreachable")
     });
@@ -171,6 +183,7 @@ fn appends_leave_the_leaders_pages_in_place() {
     let a = site.mount("a", "master", &[]);
     let mut log = File::options().append(true).create(true).open(a.path("log")).unwrap();
     log.write_all(&[1; 10_000]).and_then(|()| log.write_all(&[1])).unwrap();
+
     let cached = || world.run_ok("fincore", &["--noheadings", "--output", "PAGES", &a.text("log")]);
     for len in 10_002..10_010 {
         fs::read(a.path("log")).unwrap();
@@ -193,6 +206,7 @@ fn follower_passes_a_base_without_comparing_its_tree() {
     let b = site.mount("b", "worker", &[]);
     write_synced(&a.path("old"), "data").unwrap();
     write_synced(&a.path("deleted"), "data").unwrap();
+
     // A forwarded command returns when this node has its result.
     site.cairn("b", &["checkpoint", "--now"]).ok();
     let comparisons = || {
@@ -201,6 +215,7 @@ fn follower_passes_a_base_without_comparing_its_tree() {
             .matches("comparing the tree")
             .count()
     };
+
     let before = comparisons();
     fs::rename(a.path("old"), a.path("new")).unwrap();
     fs::remove_file(a.path("deleted")).unwrap();

@@ -53,6 +53,7 @@ fn start<'w>(world: &'w World, network: Network<'w>) -> (Cluster<'w>, Process) {
     let software = S3Implementation::primary();
     let mut s3 = network.command(S3, software.program());
     software.configure(&mut s3, &world.path("s3"), "", 7070);
+
     let s3 = Process::start(world, s3, "s3.log");
     let cluster = Cluster::start(world, network, ETCD, |world, node| {
         ["--role", if node == 0 { "master" } else { "worker" }, "--backend", &backend(world)]
@@ -61,6 +62,7 @@ fn start<'w>(world: &'w World, network: Network<'w>) -> (Cluster<'w>, Process) {
     wait_until("S3 is ready", || {
         software.is_ready(cluster.network.command(S3, "curl"), "http://127.0.0.1:7070")
     });
+
     let init = [
         "init",
         "--backend",
@@ -123,10 +125,12 @@ impl Cluster<'_> {
                 });
             }
         }
+
         wait_until("another node acknowledges", || {
             history.first_after(start, Some(leader)).is_some()
         });
         let took = history.first_after(start, Some(leader)).unwrap().end - start;
+
         // Let the former leader go on for a moment before it learns the truth.
         pause(500 + random.below(1000));
         match fault {
@@ -139,6 +143,7 @@ impl Cluster<'_> {
             }
             Fault::Promote => {}
         }
+
         took
     }
 }
@@ -157,6 +162,7 @@ fn inject(cluster: &mut Cluster<'_>, history: &History, failovers: usize) {
         if deck.is_empty() {
             deck.extend(FAULTS);
         }
+
         let fault = deck.swap_remove(random.below(deck.len()));
         eprintln!("seed {}, failover {round}: {fault:?} of n{leader}", seed());
         times.entry(fault).or_default().push(cluster.fail_over(
@@ -167,6 +173,7 @@ fn inject(cluster: &mut Cluster<'_>, history: &History, failovers: usize) {
         ));
         history.check_observations();
     }
+
     for (fault, times) in times {
         println!("{fault:?}: {} times, writable after {}", times.len(), summary(times));
     }

@@ -39,6 +39,7 @@ fn followers_see_writes_soon_and_add_no_request_to_an_acknowledgement() {
     world.folder("a").set(&["checkpoint.delta_interval_s=3600"]);
     let leader = site.mount("a", "master", &[]);
     site.backend = site.s3.url("lab", "&id=s3");
+
     let mut log = File::create(leader.path("log")).unwrap();
     let mut append = |followers: usize| {
         site.cairn("a", &["sync"]).ok();
@@ -50,6 +51,7 @@ fn followers_see_writes_soon_and_add_no_request_to_an_acknowledgement() {
                 times.push(start.elapsed());
             }
         });
+
         println!(
             "{followers} workers: {} requests for {APPENDS} fsyncs of {}",
             traffic.requests,
@@ -57,12 +59,14 @@ fn followers_see_writes_soon_and_add_no_request_to_an_acknowledgement() {
         );
         assert!(traffic.requests < APPENDS * 5 / 4);
     };
+
     append(0);
     let worker = site.mount("b", "worker", &[]);
     println!("visible in a cluster after {}", summary(visibility(&leader, &worker)));
     let (follower, _) = world.folder("alone").mount_apart(&["--follow", &site.backend]);
     println!("visible with --follow after {}", summary(visibility(&leader, &follower)));
     drop(follower);
+
     let _others: Vec<_> =
         (2..=8).map(|number| site.mount(&format!("b{number}"), "worker", &[])).collect();
     append(8);
@@ -91,6 +95,7 @@ fn commit_is_one_request_to_each_voter() {
         "master",
         &["--backend", &y.url_by(y.port), "--backend", &z.url_by(z.port)],
     );
+
     site.await_stores("a", &["in_sync"; 3]);
     let revision =
         || site.etcd.control(&["get", "/", "-w", "json"]).ok().json()["header"]["revision"].clone();
@@ -102,6 +107,7 @@ fn commit_is_one_request_to_each_voter() {
             log.write_all(&[7; 4096]).and_then(|()| log.sync_all()).unwrap();
         }
     });
+
     println!(
         "{} requests to a voter, with heartbeats, for {APPENDS} fsyncs in {:.1?}",
         traffic.requests,

@@ -73,6 +73,7 @@ fn follower_matches_the_writer_through_checkpoints_and_restarts() {
     let world = World::mountable();
     let (volume, mut mount) = writer(&world);
     make_tree(&mount.path("tree"));
+
     let url = world.backend_url("b");
     let (_, mut copy) = follow(&world, &url, &[]);
     let mut random = Random::new(seed());
@@ -80,6 +81,7 @@ fn follower_matches_the_writer_through_checkpoints_and_restarts() {
         for _ in 0..12 {
             drop(change(&mount.at, &mut random));
         }
+
         match round % 9 {
             1 => drop(volume.cairn(&["checkpoint", "--now"]).ok()),
             3 => drop(volume.cairn(&["checkpoint", "--base"]).ok()),
@@ -100,6 +102,7 @@ fn follower_matches_the_writer_through_checkpoints_and_restarts() {
         }
         assert_follows(&mount, &copy, &format!("round {round}"));
     }
+
     world.assert_same_tree(&mount.path(".snapshots/s4"), &copy.path(".snapshots/s4"));
     assert_read_only(fs::write(copy.path("new"), "x"));
 
@@ -135,6 +138,7 @@ fn follower_never_shows_a_later_change_without_an_earlier_one() {
             fs::rename(at.join("next"), at.join("current")).unwrap();
         }
     });
+
     let mut last = 0;
     wait_until("the follower has the last round", || {
         let Ok(text) = fs::read_to_string(copy.path("current")) else {
@@ -143,6 +147,7 @@ fn follower_never_shows_a_later_change_without_an_earlier_one() {
         };
         let round: usize = text.parse().unwrap();
         assert!(round >= std::mem::replace(&mut last, round));
+
         let log = fs::read(copy.path("log")).unwrap();
         assert!(log.len() >= round && log.iter().all(|byte| *byte == b'+'), "{round}: {log:?}");
         assert_eq!(fs::read_to_string(copy.path(&format!("data-{round}"))).unwrap(), text);
@@ -154,12 +159,14 @@ fn follower_never_shows_a_later_change_without_an_earlier_one() {
 #[test]
 fn backup_and_export_have_the_synced_data_of_open_files() {
     const MIB: u64 = 1 << 20;
+
     let world = World::mountable();
     let (volume, mount) = writer(&world);
     let mut random = Random::new(seed());
     fs::create_dir(mount.path("dir")).unwrap();
     write_synced(&mount.path("dir/old"), random.bytes(3 << 20)).unwrap();
     volume.cairn(&["sync"]).ok();
+
     let (follower, copy) = follow(&world, &world.backend_url("b"), &[]);
     let files = [
         File::options().write(true).open(mount.path("dir/old")).unwrap(),
@@ -172,8 +179,10 @@ fn backup_and_export_have_the_synced_data_of_open_files() {
                 .unwrap();
             file.sync_all().unwrap();
         }
+
         let name = format!("round-{round}");
         assert_follows(&mount, &copy, &name);
+
         let target = world.text("target");
         follower.cairn(&["backup", "create", &copy.text("dir"), "--to", &target]).ok();
         world.cairn(&["backup", "restore", "--from", &target, "--to", &world.text(&name)]).ok();
@@ -181,6 +190,7 @@ fn backup_and_export_have_the_synced_data_of_open_files() {
             let restored = fs::read(world.path(&name).join(file)).unwrap();
             assert!(restored == fs::read(mount.path("dir").join(file)).unwrap(), "{name}: {file}");
         }
+
         let export = |from: &Mount<'_>, car: &str| {
             let car = world.text(&format!("{name}-{car}"));
             world.cairn(&["--json", "export", &from.text("dir"), "-o", &car]).ok().json()["cid"]
@@ -201,6 +211,7 @@ fn open_file_outlives_its_deletion_and_the_cache_stays_bounded() {
     for (number, data) in files.iter().enumerate() {
         write_synced(&mount.path(&number.to_string()), data).unwrap();
     }
+
     let (follower, copy) = follow(&world, &world.backend_url("b"), &["--cache-size", "64MiB"]);
     let mut open = File::open(copy.path("0")).unwrap();
     fs::remove_file(mount.path("0")).unwrap();
@@ -210,6 +221,7 @@ fn open_file_outlives_its_deletion_and_the_cache_stays_bounded() {
     for (number, data) in files.iter().enumerate().skip(1) {
         assert!(fs::read(copy.path(&number.to_string())).unwrap() == *data);
     }
+
     let mut read = Vec::new();
     open.read_to_end(&mut read).unwrap();
     assert!(read == files[0]);
@@ -229,6 +241,7 @@ fn follower_only_reads_from_s3_and_reports_its_lag() {
     let (follower, copy) = follow(&world, &s3.url_by(proxy.port(), "p", "&id=s3"), &[]);
     make_tree(&mount.path("tree"));
     assert_follows(&mount, &copy, "tree");
+
     volume.cairn(&["policy", "set", "max=7"]).ok();
     volume.cairn(&["checkpoint", "--now"]).ok();
     wait_until("the policy arrives", || follower.status()["policy"] == volume.status()["policy"]);
@@ -236,6 +249,7 @@ fn follower_only_reads_from_s3_and_reports_its_lag() {
     assert_eq!(status["state"], "ok", "{status}");
     assert!(status["safety"]["following"]["lag_ms"].is_u64(), "{status}");
     assert!(follower.cairn(&["status"]).ok().stdout.contains("behind the writer"));
+
     follower.cairn(&["snapshot", "create", "no"]).fails(1, &["on a follower"]);
     let export = ["export", &copy.text("tree"), "-o", &world.text("tree.car")];
     follower.cairn(&export).ok();
@@ -245,6 +259,7 @@ fn follower_only_reads_from_s3_and_reports_its_lag() {
         proxy.methods()
     );
     drop(proxy);
+
     wait_until("the follower says that it is behind", || {
         follower.conditions().contains(&"behind".into())
     });
@@ -264,6 +279,7 @@ fn crash_during_an_update_or_a_promotion_loses_nothing() {
     write_synced(&mount.path("last"), "last").unwrap();
     let before = snapshot(&mount.at);
     mount.kill();
+
     for (point, more) in [("follow.applied", &["--read-only"][..]), ("follow.promoting", &[])] {
         let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
         command.env("CAIRN_CRASH_AT", point).arg("mount").arg(&at).args(more);
@@ -272,6 +288,7 @@ fn crash_during_an_update_or_a_promotion_loses_nothing() {
         let log = fs::read_to_string(follower.dir.join("daemon.log")).unwrap();
         assert!(log.contains(&format!("killed at {point}")), "{log}");
     }
+
     for more in [&["--read-only"][..], &[]] {
         let (mount, _) = follower.mount_apart(more);
         assert_eq!(difference(&before, &snapshot(&mount.at)), [""; 0]);
@@ -304,6 +321,7 @@ fn changes_appear_although_sizes_and_times_stay() {
     let (_follower, followed) = follow(&world, &world.backend_url("b"), &[]);
     let time = std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_000_000_001);
     fs::create_dir(mount.path("app")).unwrap();
+
     let mut open = None;
     for (count, release) in (1..).zip(["one", "two", "six"]) {
         fs::write(mount.path("app").join(release), "").unwrap();
@@ -311,9 +329,11 @@ fn changes_appear_although_sizes_and_times_stay() {
         for name in ["app", "version"] {
             File::open(mount.path(name)).unwrap().set_modified(time).unwrap();
         }
+
         write_synced(&mount.path("marker"), release).unwrap();
         await_file(&followed, "marker", release);
         assert_eq!(fs::read_dir(followed.path("app")).unwrap().count(), count);
+
         let file = open.get_or_insert_with(|| File::open(followed.path("version")).unwrap());
         let mut read = [0; 3];
         assert_eq!(file.metadata().unwrap().modified().unwrap(), time);
@@ -332,6 +352,7 @@ fn only_settled_files_are_read_from_the_page_cache() {
     File::open(mount.path("first")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     write_synced(&mount.path("log"), "line").unwrap();
     await_file(&followed, "log", "line");
+
     let requests = |name| {
         let before = counted(&follower)["read"];
         let file = File::open(followed.path(name)).unwrap();
@@ -342,6 +363,7 @@ fn only_settled_files_are_read_from_the_page_cache() {
     let version: Vec<u32> = release.split('.').take(2).map(|part| part.parse().unwrap()).collect();
     assert_eq!(requests("log") >= 50, version >= vec![6, 6]);
     assert!(requests("first") < 50);
+
     let map = "import mmap, os, sys; print(mmap.mmap(os.open(sys.argv[1], 0), 0, prot=1)[:])";
     assert_eq!(world.run_ok("python3", &["-c", map, &followed.text("log")]).trim(), "b'line'");
 }
@@ -355,9 +377,11 @@ fn follower_reports_current_quotas() {
     for directory in ["/outer", "/outer/inner"] {
         volume.cairn(&["quota", "set", directory, "--size", "2MiB"]).ok();
     }
+
     write_synced(&mount.path("outer/inner/file"), "data").unwrap();
     volume.cairn(&["checkpoint", "--now"]).ok();
     assert_follows(&mount, &followed, "set");
+
     for (verb, path) in [("ls", "/"), ("show", "/outer/inner/file")] {
         let words = ["--json", "quota", verb, path];
         let found = follower.cairn(&words).ok().json();

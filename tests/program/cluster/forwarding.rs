@@ -62,6 +62,7 @@ fn open_sees_what_another_node_has_closed() {
             "{round}"
         );
     }
+
     let [a, b, c] = &mounts;
     let unlinked = open(b, "unlinked");
     fs::remove_file(c.path("unlinked")).unwrap();
@@ -102,6 +103,7 @@ fn open_sees_what_another_node_has_closed() {
     site.cairn("a", &["snapshot", "create", "cut"]).ok();
     assert_eq!(fs::read_to_string(b.path(".snapshots/cut/log")).unwrap(), "synced");
     assert_read_only(fs::write(b.path(".snapshots/cut/log"), ""));
+
     fs::write(b.path("small"), "small").unwrap();
     let cid = |mount: &Mount<'_>| {
         world
@@ -114,6 +116,7 @@ fn open_sees_what_another_node_has_closed() {
             .to_owned()
     };
     assert_eq!(cid(b), cid(a));
+
     fs::write(c.path("fresh"), "just closed").unwrap();
     site.cairn("c", &["export", &c.text("fresh"), "-o", &world.text("fresh.car")]).ok();
     assert!(
@@ -151,6 +154,7 @@ fn refused_handover_keeps_locks() {
     site.cairn("a", &["policy", "set", "level=LOCAL_DURABILITY"]).ok();
     site.cairn("a", &["queue", "pause"]).ok();
     fs::write(a.path("file"), "on no backend").unwrap();
+
     let mut held = open(&b, "lock");
     held.lock().unwrap();
     site.cairn("b", &["cluster", "promote"]).fails(4, &["the leader keeps its role"]);
@@ -173,6 +177,7 @@ fn locks_exclude_other_nodes_and_end_with_the_lease() {
         assert!(fcntl_lock(&wanted, FlockOperation::NonBlockingLockExclusive).is_err());
         assert_eq!(world.run("flock", &["-w", "0.2", &rival.text("lock"), "true"]).code, 1);
         drop(held);
+
         fcntl_lock(&wanted, FlockOperation::NonBlockingLockExclusive).unwrap();
         wanted.lock().unwrap();
         for _ in 0..20 {
@@ -333,6 +338,7 @@ fn leader_admits_only_members_that_may_write() {
         ];
         world.run_ok("curl", &words)
     };
+
     wait_until("the leader knows the token", || !connect("leecher", 2).ends_with("401"));
     assert_eq!(connect("leecher", 2), "only a master or a worker may write 409");
     assert!(connect("leecher", 0).contains("another protocol"));

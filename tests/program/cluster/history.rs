@@ -82,6 +82,7 @@ impl History {
                 if written.is_err() {
                     break;
                 }
+
                 let write = Acknowledged { node, number, descriptor, start, end: Instant::now() };
                 self.acknowledged.lock().unwrap().push(write);
             }
@@ -131,6 +132,7 @@ impl History {
         for write in &all {
             terms.entry(write.descriptor).or_insert((*write, *write)).1 = *write;
         }
+
         for (first, last) in terms.values() {
             let is_inside = |other: &&Acknowledged| {
                 other.node != first.node && other.start > first.end && other.end < last.start
@@ -141,11 +143,13 @@ impl History {
                 "two acknowledging writers: {other:?} between {first:?} and {last:?}"
             );
         }
+
         assert_eq!(
             *self.malformed.lock().unwrap(),
             [""; 0],
             "a node showed data that nobody wrote"
         );
+
         // Only a former leader takes anything back: its own writes that it never acknowledged.
         let acknowledged: HashSet<u64> = all.iter().map(|write| write.number).collect();
         let writers = self.writers.lock().unwrap();
@@ -170,6 +174,7 @@ impl History {
             assert!(
                 previous.is_none_or(|(earlier, at)| earlier.end > write.start || at < position)
             );
+
             previous = Some((*write, position));
             let found = fs::read(path_of(mount, write.number));
             assert!(
@@ -177,6 +182,7 @@ impl History {
                 "the file of {write:?} is lost"
             );
         }
+
         (all.len(), self.reads.load(Ordering::Relaxed))
     }
 

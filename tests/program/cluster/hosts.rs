@@ -163,6 +163,7 @@ impl<'w> Cluster<'w> {
         for node in NODES {
             self.signal(node, Signal::KILL);
         }
+
         for node in NODES {
             detach(&self.mountpoint(node));
             if std::thread::panicking() {
@@ -184,6 +185,7 @@ impl<'w> Cluster<'w> {
             wait_until("the log exists", || {
                 History::create_log(&cluster.mountpoint(cluster.settle())).is_ok()
             });
+
             let mut clients = Vec::new();
             for node in NODES {
                 let writes = cluster.mountpoint(node);
@@ -191,6 +193,7 @@ impl<'w> Cluster<'w> {
                 clients.push(scope.spawn(move || history.write(node, &writes)));
                 clients.push(scope.spawn(move || history.read(node, &reads)));
             }
+
             inject(cluster, history);
             cluster.settle();
             history.stop.trigger();
@@ -198,6 +201,7 @@ impl<'w> Cluster<'w> {
             history.check_observations();
             let end = |node| cluster.mountpoint(node).join("end");
             wait_until("the leader writes", || write_synced(&end(cluster.settle()), "end").is_ok());
+
             for node in NODES {
                 wait_until("the node has the last write", || {
                     fs::read(end(node)).is_ok_and(|data| data == b"end")
@@ -207,6 +211,7 @@ impl<'w> Cluster<'w> {
                     "n{node} has all {writes} acknowledged writes; the clients made {reads} reads"
                 );
             }
+
             let leader = cluster.settle();
             cluster.cairn(leader, &["fsck", "--deep"]).ok();
         });

@@ -15,6 +15,7 @@ fn mount_with_identity<'w>(volume: &Volume<'w>, words: &[&str]) -> Mount<'w> {
         .arg(volume.world.make_dir("mnt"))
         .args(words)
         .args(["--volume", &volume.text()]);
+
     command.env(
         "CAIRN_PASSPHRASE_COMMAND",
         format!("grep ^AGE-SECRET {}", volume.world.text(IDENTITY)),
@@ -63,6 +64,7 @@ fn follower_without_the_new_key_says_so() {
     let writer = world.encrypted_volume(std::slice::from_ref(&url), POLICY);
     let (mount, _) = writer.mount_apart(&[]);
     write_synced(&mount.path("before"), "old").unwrap();
+
     let follower = world.folder("follower");
     let view = mount_with_identity(&follower, &["--follow", &url, "--poll", "100ms"]);
     await_file(&view, "before", "old");

@@ -76,6 +76,7 @@ impl Machines<'_, '_> {
                 .map(|store| &store["state"])
                 .eq(&["in_sync"; 3])
         });
+
         let leader = cluster.settle();
         let status = cluster.cairn(leader, &["--json", "status"]).ok().json();
         assert_eq!(status["safety"]["conflicts"], serde_json::json!([]));
@@ -128,6 +129,7 @@ impl Machines<'_, '_> {
         for name in [format!("n{host}"), format!("n{host}.store"), format!("e{host}.etcd")] {
             fs::remove_dir_all(cluster.world.path(&name)).unwrap();
         }
+
         let url = peer_url(host);
         wait_until("etcd expects a new member", || {
             let listed = cluster.etcdctl(&["member", "list"]);
@@ -140,6 +142,7 @@ impl Machines<'_, '_> {
                     cluster.etcdctl(&["member", "add", &format!("e{host}"), "--peer-urls", &url])
                 }
             };
+
             false
         });
     }
@@ -174,6 +177,7 @@ impl Machines<'_, '_> {
                 absent = None;
             }
         }
+
         self.await_write(absent);
         pause(500 + self.random.below(1500));
         let longest = self.history.longest_pause(start);
@@ -182,6 +186,7 @@ impl Machines<'_, '_> {
             Fault::Slow => self.cluster.network.set_slow(host, false),
             _ => self.cluster.network.heal(),
         }
+
         match fault {
             Fault::Kill => self.cluster.start_etcd(host, "existing"),
             Fault::Wipe => {
@@ -191,6 +196,7 @@ impl Machines<'_, '_> {
             Fault::RestoreEtcd => self.restore_etcd(),
             _ => return longest,
         }
+
         self.cluster.await_etcd();
         self.cluster.mount(host);
         longest
@@ -204,10 +210,12 @@ impl Machines<'_, '_> {
             if deck.is_empty() {
                 deck.extend(FAULTS);
             }
+
             let (fault, hits_leader) = deck.swap_remove(self.random.below(deck.len()));
             if fault != Fault::RestoreEtcd || round == 0 {
                 self.save_etcd();
             }
+
             let hits_leader = hits_leader == (round / FAULTS.len()).is_multiple_of(2);
             let host = if hits_leader { leader } else { (leader + 1 + self.random.below(2)) % 3 };
             pause(self.random.below(1000));
@@ -220,6 +228,7 @@ impl Machines<'_, '_> {
                 .push(longest);
             self.history.check_observations();
         }
+
         self.settle();
         for ((fault, victim), times) in pauses {
             println!(
@@ -238,6 +247,7 @@ fn any_machine_may_fail() {
     let network = Network::create(&world, NODES.end);
     let faults = std::env::var("CAIRN_FAULTS").map_or(FAULTS.len(), |text| text.parse().unwrap());
     world.init_encrypted("n0", &[archive_url(&world, 0)], "min=2,target=3");
+
     let cluster = Cluster::start(&world, network, NODES, |world, node| {
         ["--local-role", "cache", "--store", &world.text(&format!("n{node}.store"))]
             .map(str::to_owned)

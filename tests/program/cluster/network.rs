@@ -26,6 +26,7 @@ impl<'w> Network<'w> {
         if !rustix::process::geteuid().is_root() {
             cannot_run("only root creates network namespaces");
         }
+
         let network = Self { world, hosts };
         let switch = namespace("switch");
         network.ip(&format!("netns add {switch}"));
@@ -41,6 +42,7 @@ impl<'w> Network<'w> {
             network.ip(&format!("-n {name} link set eth0 up"));
             network.ip(&format!("-n {name} link set lo up"));
         }
+
         network
     }
 

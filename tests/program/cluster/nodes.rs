@@ -38,6 +38,7 @@ fn worker_takes_over_from_a_dead_leader_without_a_remount() {
     assert!(site.status("b")["epoch"].as_u64() > epoch);
     site.cairn("c", &["cluster", "status", "--check"]).fails(4, &["node \"a\" is down"]);
     assert_eq!(fs::read_to_string(b.path("log")).unwrap(), "acknowledged");
+
     let mut read = vec![0; large.len()];
     reader.read_exact_at(&mut read, 0).unwrap();
     assert!(read == large);
@@ -84,11 +85,13 @@ fn unreplicated_changes_of_a_former_leader_become_a_conflict() {
         world.folder("b").conditions().contains(&"conflict".into())
     });
     assert!(site.cairn("a", &["conflict", "show"]).ok().stdout.contains("/unsent"));
+
     let theirs = world.make_dir("theirs");
     site.cairn("b", &["conflict", "show", "--mount", theirs.to_str().unwrap()]).ok();
     let kept = fs::read(theirs.join("unsent"));
     world.cairn_ok(&["umount", theirs.to_str().unwrap()]);
     assert!(kept.unwrap() == unsent);
+
     site.cairn("a", &["conflict", "resolve", "--keep", "mine"]).ok();
     let log = fs::read_to_string(a.volume.join("daemon.log")).unwrap();
     assert!(
@@ -144,6 +147,7 @@ fn follower_forwards_http_writes_and_serves_the_latest_state() {
     let world = World::mountable();
     let site = Site::start(&world);
     site.init();
+
     let a = site.mount("a", "master", &[]);
     let volume = world.folder("b");
     let b = site.mount("b", "worker", &["--http", "127.0.0.1:0"]);
@@ -154,6 +158,7 @@ fn follower_forwards_http_writes_and_serves_the_latest_state() {
     assert_eq!(put.status, 201, "{}", put.body);
     assert!(fs::read_to_string(a.path("put")).unwrap() == large);
     assert!(http.by(&admin, Method::GET, "/api/files/put", "").body == large);
+
     http.by(&admin, Method::PUT, "/api/files/no/folder", "x").is(404, "not_found");
     let bearer = format!("Bearer {admin}");
     let removed = http.ask(
@@ -173,6 +178,7 @@ fn follower_forwards_http_writes_and_serves_the_latest_state() {
             round.to_string()
         );
     }
+
     volume.cairn(&["snapshot", "create", "forwarded"]).ok();
     assert!(http.mount.path(".snapshots/forwarded/counter").exists());
     volume
@@ -184,6 +190,7 @@ fn follower_forwards_http_writes_and_serves_the_latest_state() {
 
     let audited = site.cairn("a", &["events", "--limit", "1000"]).ok().stdout;
     assert!(audited.contains("(through node b)"), "{audited}");
+
     let nodes = http.by(&admin, Method::GET, "/api/nodes", "").json();
     assert_eq!(
         (&nodes[0]["role"], &nodes[0]["cluster_state"]),
@@ -191,11 +198,13 @@ fn follower_forwards_http_writes_and_serves_the_latest_state() {
     );
     assert!(nodes[1]["lag_ms"].is_u64() && nodes[1]["health"].is_string(), "{nodes}");
     assert_eq!(nodes[1]["epoch"], site.status("a")["epoch"]);
+
     let metrics = http.by(&admin, Method::GET, "/metrics", "").body;
     assert!(
         metrics.contains("cairn_cluster_node{role=\"worker\",state=\"follower\"} 1"),
         "{metrics}"
     );
+
     let page = http.by(&admin, Method::GET, "/cluster", "").body;
     assert!(page.contains("is led by <strong>a<") && page.contains("/cluster?promote=b"), "{page}");
 
@@ -220,12 +229,14 @@ fn without_etcd_reads_continue_and_writes_resume_when_it_returns() {
     site.await_states("b", &["standby", "follower"]);
     assert_read_only(fs::write(a.path("during"), "x"));
     assert!(site.cairn("b", &["cluster", "status"]).ok().stdout.contains("has no leader"));
+
     site.cairn("b", &["snapshot", "create", "no"]).fails(5, &["nothing was changed"]);
     b.umount().ok();
     let b = site.mount("b", "leecher", &[]);
     for mount in [&a, &b] {
         assert_eq!(fs::read_to_string(mount.path("before")).unwrap(), "before");
     }
+
     // Even the loss of its data only interrupts the cluster.
     fs::remove_dir_all(world.path("only.etcd")).unwrap();
     site.etcd.restart();
@@ -245,6 +256,7 @@ fn failover_waits_for_every_backend_unless_it_is_forced() {
     site.cairn("b", &["policy", "set", "min=2,target=2"]).ok();
     write_synced(&a.path("both"), "both").unwrap();
     fs::rename(world.path("disk"), world.path("unplugged")).unwrap();
+
     write_synced(&a.path("one"), "one").unwrap();
     a.kill();
     site.revoke("a");
@@ -255,11 +267,13 @@ fn failover_waits_for_every_backend_unless_it_is_forced() {
             .contains("cannot lead: backend \"disk\"")
     });
     assert_read_only(fs::write(b.path("new"), "x"));
+
     site.cairn("b", &["cluster", "promote"]).fails(4, &["is unreachable"]);
     site.cairn("b", &["cluster", "promote", "--force"]).ok();
     for name in ["both", "one"] {
         assert_eq!(fs::read_to_string(b.path(name)).unwrap(), name);
     }
+
     write_synced(&b.path("new"), "x").unwrap();
     fs::rename(world.path("unplugged"), world.path("disk")).unwrap();
     wait_until("the copies are complete", || world.folder("b").status()["state"] == "ok");
@@ -291,6 +305,7 @@ fn node_joins_an_encrypted_volume_with_its_passphrase() {
         run(command, PATIENCE).ok()
     };
     cairn("a", &["init", "--policy", "min=1,target=1", "--local-role", "cache"]);
+
     let a = site.mount("a", "master", &[]);
     let large = Random::new(1).bytes(3 << 20);
     write_synced(&a.path("large"), &large).unwrap();
@@ -298,6 +313,7 @@ fn node_joins_an_encrypted_volume_with_its_passphrase() {
     let join = ["mount", at.to_str().unwrap(), "--cluster", &site.url("b")];
     let refused = site.cairn("b", &[&join[..], &["--backend", &site.backend]].concat());
     assert!(refused.code != 0 && refused.stderr.contains("passphrase"), "{refused:?}");
+
     cairn("b", &join);
     let b = world.folder("b").mounted();
     write_synced(&a.path("small"), "small").unwrap();
@@ -347,6 +363,7 @@ fn joining_explains_mistakes() {
 fn etcd_with_tls_client_certificates_and_a_user() {
     require_etcd();
     let world = World::mountable();
+
     // etcd's gateway rejects a client certificate that has a common name once users are enabled.
     let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
     params.distinguished_name = rcgen::DistinguishedName::new();
@@ -357,6 +374,7 @@ fn etcd_with_tls_client_certificates_and_a_user() {
         fs::set_permissions(world.path(name), fs::Permissions::from_mode(0o600)).unwrap();
         world.text(name)
     };
+
     let cert = private("cert.pem", &params.self_signed(&pair).unwrap().pem());
     let key = private("key.pem", &pair.serialize_pem());
     let words = |text: String| text.split(' ').map(str::to_owned).collect();
@@ -369,6 +387,7 @@ fn etcd_with_tls_client_certificates_and_a_user() {
             words(format!("--cacert {cert} --cert {cert} --key {key}")),
         ],
     );
+
     for command in [
         "user add root:root-password",
         "user grant-role root root",
@@ -380,6 +399,7 @@ fn etcd_with_tls_client_certificates_and_a_user() {
     ] {
         etcd.control(&command.split(' ').collect::<Vec<_>>()).ok();
     }
+
     let right = private("right", "cairn:right-password\n");
     let wrong = private("wrong", "cairn:wrong");
     let base = format!("etcd+https://127.0.0.1:{}/lab?lease=60", etcd.port);
@@ -391,6 +411,7 @@ fn etcd_with_tls_client_certificates_and_a_user() {
     join(format!("{base}&ca={cert}")).fails(5, &["etcd is unreachable"]);
     join(tls.clone()).fails(1, &["etcd refused"]);
     join(format!("{tls}&auth=file:{wrong}")).fails(1, &["authentication failed"]);
+
     let url = |node: &str| format!("{tls}&auth=file:{right}&node={node}");
     let (a, _) = volume.mount_apart(&["--cluster", &url("a")]);
     let status = || volume.cairn(&["--json", "cluster", "status"]).ok().json();

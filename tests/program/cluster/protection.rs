@@ -38,6 +38,7 @@ fn node_runs_its_own_schedule_under_another_leader() {
         let listed = world.cairn(&["backup", "files", "--from", &usb]);
         listed.code == 0 && listed.stdout.contains(name)
     };
+
     write_synced(&a.path("first"), "1").unwrap();
     site.cairn("a", &["schedule", "add", "usb", "backup", "--every", "1d", "--to", &usb]).ok();
     wait_until("the first backup has ended", || {
@@ -185,6 +186,7 @@ fn leader_repairs_the_damage_that_a_follower_finds() {
     let world = World::mountable();
     let mut site = Site::start(&world);
     site.backend = world.backend_url("disk");
+
     // The local replica of the leader has the good copy.
     site.cairn("a", &["init", "--backend", &site.backend, "--policy", "min=1,target=2"]).ok();
     let a = site.mount("a", "master", &[]);

@@ -36,6 +36,7 @@ fn node_that_missed_writes_leads_with_them_although_etcd_forgot() {
     let reachable =
         || site.cairn("a", &["doctor"]).stdout.matches("reachable from the mount").count();
     assert_eq!(reachable(), 3);
+
     kill(&site, "c", c);
     wait_until("doctor misses a store", || reachable() == 2);
     write_synced(&a.path("large"), large(1)).unwrap();
@@ -44,6 +45,7 @@ fn node_that_missed_writes_leads_with_them_although_etcd_forgot() {
     wait_until("no failover is promised", || {
         site.cairn("a", &["cluster", "status"]).stdout.contains("no node can take over")
     });
+
     await_file(&b, "closed", "data");
     kill(&site, "a", a);
     site.etcd.control(&["del", "/cairn/lab/in-sync"]).ok();
@@ -78,6 +80,7 @@ fn versions_that_only_the_dead_store_has_are_rolled_back() {
     for store in ["b", "c"] {
         site.cairn("a", &["queue", "pause", "--backend", store]).ok();
     }
+
     for (name, seed) in [("file", 2), ("file", 3), ("new", 4)] {
         let open = File::options().write(true).create(true).truncate(false).open(a.path(name));
         open.unwrap().write_all(&large(seed)).unwrap();
@@ -89,6 +92,7 @@ fn versions_that_only_the_dead_store_has_are_rolled_back() {
                 .contains(cid.split_whitespace().next().unwrap())
         });
     }
+
     site.cairn("a", &["snapshot", "create", "early"]).fails(1, &["a failover could undo it"]);
     site.cairn("a", &["snapshot", "rm", "early"]).ok();
     site.cairn("a", &["checkpoint", "--now"]).ok();
@@ -124,6 +128,7 @@ fn wiped_store_has_no_vote_and_force_ends_the_voting() {
     kill(&site, "c", c);
     kill(&site, "a", a);
     fs::remove_dir_all(world.path("c.store")).unwrap();
+
     let _c = site.mount_with_store("c");
     site.cairn("b", &["cluster", "promote"]).fails(4, &["no majority"]);
     wait_until("the wiped store counts for nothing", || {
@@ -131,6 +136,7 @@ fn wiped_store_has_no_vote_and_force_ends_the_voting() {
         let mut backends = status["safety"]["backends"].as_array().unwrap().iter();
         backends.any(|one| one["id"] == "c" && one["files"] == 0 && one["complete"] == false)
     });
+
     site.cairn("b", &["cluster", "promote", "--force"]).ok();
     write_synced(&b.path("after"), "more").unwrap();
     site.cairn("b", &["cluster", "leave", "--node", "a"]).ok();
@@ -174,6 +180,7 @@ fn full_store_returns_once_it_has_space() {
     if !rustix::process::geteuid().is_root() {
         cannot_run("mounting a tmpfs needs root");
     }
+
     let _disk = Mounted::new(&world, "c.store", &["-t", "tmpfs", "-o", "size=12m", "tmpfs"]);
     let [a, _b, _c] = three(&site);
     (0..6).for_each(|seed| write_synced(&a.path(&format!("f{seed}")), large(seed)).unwrap());
@@ -193,10 +200,12 @@ fn leader_is_elected_again_when_etcd_returns_to_its_earlier_term() {
         let status = site.status("a");
         status["epoch"] != first && status["leader"] == "a"
     };
+
     // An expiring lease must not bring the restored revision up to that of the election.
     for _ in 0..10 {
         site.etcd.control(&["put", "/other", "value"]).ok();
     }
+
     site.depose_for("a");
     wait_until("it is elected under the same lease", || leads_anew(&site));
     site.await_stores("a", &IN_SYNC);
@@ -225,10 +234,12 @@ fn write_through_one_follower_is_seen_by_a_strong_read_on_the_other() {
             "127.0.0.1:0",
         ]);
         let http = HttpMount::of(&volume, mount);
+
         // The nodes offer each other their tokens, and each client creates one of this name.
         volume.cairn(&["token", "rm", "viewer"]).ok();
         (http, token(&volume, node, "admin"))
     });
+
     site.await_stores("a", &IN_SYNC);
     for round in 0..12 {
         let path = format!("/api/files/f{round}");
@@ -249,6 +260,7 @@ fn wiped_machine_rejoins_before_its_lease_has_expired() {
     let a = site.mount_with_store("a");
     let _b = site.mount_with_store("b");
     site.settings = "&lease=15".to_owned();
+
     let c = site.mount_with_store("c");
     site.await_stores("a", &IN_SYNC);
     write_synced(&a.path("file"), large(1)).unwrap();
@@ -256,6 +268,7 @@ fn wiped_machine_rejoins_before_its_lease_has_expired() {
     for name in ["c", "c.store"] {
         fs::remove_dir_all(world.path(name)).unwrap();
     }
+
     let c = site.mount_with_store("c");
     await_file(&c, "file", large(1));
     site.await_stores("c", &IN_SYNC);
@@ -268,6 +281,7 @@ fn follower_without_a_voters_token_is_no_successor() {
     let stores = ["x", "y", "z"].map(|name| Node::start(&world, name));
     let urls: Vec<_> = stores.iter().map(|store| store.url_by(store.port)).collect();
     site.backend.clone_from(&urls[0]);
+
     let _a = site.mount("a", "master", &["--backend", &urls[1], "--backend", &urls[2]]);
     site.await_stores("a", &IN_SYNC);
     let _b = site.mount("b", "worker", &["--backend", &urls[1]]);

@@ -68,14 +68,17 @@ fn check(dir: &Path, done: &[Vec<u64>; 4]) {
     let [counted, appended, won, inserted] = done.each_ref().map(distinct);
     let counter = u64::from_le_bytes(fs::read(dir.join("counter")).unwrap().try_into().unwrap());
     assert!(counter >= *counted.last().unwrap());
+
     let log = fs::read_to_string(dir.join("log")).unwrap();
     assert!(
         appended.is_subset(&distinct(&log.lines().map(|line| line.parse().unwrap()).collect()))
     );
     assert!(won.iter().all(|number| dir.join(number.to_string()).is_dir()));
+
     let db = Connection::open(dir.join("db")).unwrap();
     let text = |sql| db.query_row(sql, [], |row| row.get::<_, String>(0)).unwrap();
     assert_eq!(text("pragma integrity_check"), "ok");
+
     let items = distinct(
         &text("select group_concat(id) from items")
             .split(',')
@@ -104,6 +107,7 @@ fn shared_files_stay_right_through_failovers() {
     for (name, len) in [("lock", 0), ("log", 0), ("counter", 8)] {
         fs::write(dirs[1].join(name), vec![0; len]).unwrap();
     }
+
     Connection::open(dirs[1].join("db"))
         .unwrap()
         .execute_batch(
@@ -112,6 +116,7 @@ fn shared_files_stay_right_through_failovers() {
         .unwrap();
     let done = &Mutex::new(<[Vec<u64>; 4]>::default());
     let numbers = &AtomicU64::default();
+
     // Odd while the node is down, so that a change shows whether it has met its own node's death.
     let lives = &[0, 0, 0].map(AtomicU64::new);
     let failures = &Mutex::new(Vec::new());
@@ -123,6 +128,7 @@ fn shared_files_stay_right_through_failovers() {
             counts().iter().zip(before).all(|(now, before)| *now >= before + 3)
         });
     };
+
     std::thread::scope(|scope| {
         let _stop = Stop(stop);
         for (dir, life) in dirs.iter().zip(lives) {
@@ -145,6 +151,7 @@ fn shared_files_stay_right_through_failovers() {
                 });
             }
         }
+
         let mut random = Random::new(seed());
         for round in 0..std::env::var("CAIRN_FAULTS").map_or(3, |text| text.parse().unwrap()) {
             await_progress();
@@ -153,12 +160,14 @@ fn shared_files_stay_right_through_failovers() {
             let next = (leader + 1 + random.below(2)) % 3;
             pause(random.below(300));
             eprintln!("seed {}, failover {round} after {:?} changes", seed(), counts());
+
             let killed = mounts[leader].take_if(|_| round % 3 != 1);
             // A child process would wait for a leader as it closes the programs' files, so none starts.
             if let Some(mount) = &killed {
                 lives[leader].fetch_add(1, Ordering::SeqCst);
                 rustix::process::kill_process(mount.pid(), rustix::process::Signal::KILL).unwrap();
             }
+
             site.depose_for(NAMES[next]);
             await_progress();
             killed.into_iter().for_each(Mount::kill_leftovers);
@@ -166,6 +175,7 @@ fn shared_files_stay_right_through_failovers() {
                 mounts[leader] = Some(mount(&site, NAMES[leader]));
                 lives[leader].fetch_add(1, Ordering::SeqCst);
             }
+
             site.await_states(
                 NAMES[next],
                 &[0, 1, 2].map(|node| if node == next { "leader" } else { "follower" }),
@@ -175,6 +185,7 @@ fn shared_files_stay_right_through_failovers() {
         await_progress();
     });
     assert_eq!(*failures.lock().unwrap(), [""; 0]);
+
     dirs.iter().for_each(|dir| check(dir, &done.lock().unwrap()));
     assert_eq!(
         site.cairn("a", &["--json", "conflict", "ls"]).ok().json()["conflicts"],
@@ -192,11 +203,13 @@ fn pjdfstest_and_fsx_pass_on_a_node_that_does_not_lead() {
     {
         cannot_run("it needs root, pjdfstest and fsx");
     }
+
     let [_a, b, _c] = three(&site);
     for dir in [b.path("pjd"), world.path("other")] {
         fs::create_dir(&dir).unwrap();
         fs::set_permissions(dir, fs::Permissions::from_mode(0o777)).unwrap();
     }
+
     let settings = include_str!("../../posix/pjdfstest.toml")
         .replace("allow_remount = true", "allow_remount = false");
     fs::write(world.path("pjd.toml"), settings).unwrap();
@@ -209,6 +222,7 @@ fn pjdfstest_and_fsx_pass_on_a_node_that_does_not_lead() {
             run(command, Duration::from_hours(1)).ok().stdout.lines().last().unwrap_or_default()
         );
     };
+
     passes("pjdfstest", &["-c", "pjd.toml", "-p", &b.text("pjd"), "-s", &world.text("other")]);
     passes(
         "fsx",

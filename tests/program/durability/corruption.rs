@@ -53,6 +53,7 @@ fn filled(world: &World) -> (Volume<'_>, Tree) {
     for n in 0..20 {
         fs::write(world.path(&format!("source/small-{n}")), format!("{n}").repeat(500)).unwrap();
     }
+
     let original = snapshot(&world.path("source"));
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     let mount = volume.mount();
@@ -134,6 +135,7 @@ fn unrepairable_corruption_names_the_block() {
     let mount = volume.mount();
     fs::write(mount.path("bad"), vec![9; 300_000]).unwrap();
     mount.umount().ok();
+
     let new = files(&volume.dir.join("store")).into_iter().filter(|path| !safe.contains(path));
     assert!(new.map(|path| flip(&path)).count() > 0);
     volume.cairn(&["fsck", "--deep"]).fails(6, &["bafk"]);
@@ -156,6 +158,7 @@ fn corrupt_checkpoints_are_rewritten_not_uploaded() {
         assert!(!all.is_empty(), "no {part}");
         all
     };
+
     for (part, harm) in [
         ("base-", flip as fn(&Path)),
         ("base-", flip_early),
@@ -173,6 +176,7 @@ fn corrupt_checkpoints_are_rewritten_not_uploaded() {
         mount.umount().ok();
         let what = format!("{part} damaged");
         harmed(part).iter().for_each(|path| harm(path));
+
         if part != "manifest-" {
             // The checkpoint upload may have found the damage first and written a new one.
             let run = volume.cairn(&["--json", "fsck"]);
@@ -182,6 +186,7 @@ fn corrupt_checkpoints_are_rewritten_not_uploaded() {
                 run.fails(6, &["checkpoint"]);
             }
         }
+
         // A newly added backend receives everything, despite the local damage.
         volume.cairn(&["backend", "add", &world.backend_url("late")]).ok();
         whole(&volume, &original, &what);
@@ -203,6 +208,7 @@ fn missing_or_stale_metadata_is_refused_safely() {
     let mount = volume.mount();
     fs::write(mount.path("tree/later"), b"later").unwrap();
     mount.umount().ok();
+
     let at = world.make_dir("mnt");
     let refused = || {
         volume.cairn(&["mount", at.to_str().unwrap()]).fails(6, &["checkpoint", "cairn recover"]);
@@ -212,11 +218,13 @@ fn missing_or_stale_metadata_is_refused_safely() {
     fs::remove_dir_all(&meta).unwrap();
     fs::rename(&old, &meta).unwrap();
     refused();
+
     // Even without local checkpoints, newer checkpoints on a backend are not superseded.
     fs::remove_dir_all(volume.dir.join("checkpoints")).unwrap();
     let mount = volume.mount();
     assert_eq!(fs::read(mount.path("tree/later")).unwrap(), b"later");
     mount.umount().ok();
+
     let mut with_later = original;
     let again = Volume { world: &world, dir: world.path("again") };
     again.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
@@ -224,6 +232,7 @@ fn missing_or_stale_metadata_is_refused_safely() {
     assert_eq!(fs::read(mount.path("tree/later")).unwrap(), b"later");
     fs::remove_file(mount.path("tree/later")).unwrap();
     let mut back = snapshot(&mount.path("tree"));
+
     // The removal changed the top directory's mtime.
     with_later.remove(Path::new(""));
     back.remove(Path::new(""));
@@ -242,18 +251,21 @@ fn corrupt_metadata_file_is_reported_or_harmless() {
         run(copy, std::time::Duration::from_mins(1)).ok();
     };
     copy(&volume.dir, &kept);
+
     let at = world.make_dir("mnt");
     let names: Vec<PathBuf> = files(&meta)
         .iter()
         .map(|path| path.strip_prefix(&volume.dir).unwrap().to_owned())
         .collect();
     assert!(!names.is_empty());
+
     let harms: [(&str, fn(&Path)); 4] = [
         ("flipped", flip),
         ("flipped early", flip_early),
         ("cut", halve),
         ("gone", |path| fs::remove_file(path).unwrap()),
     ];
+
     let mut refused = 0;
     for name in &names {
         for (what, harm) in harms {
@@ -261,6 +273,7 @@ fn corrupt_metadata_file_is_reported_or_harmless() {
             if fs::metadata(&path).unwrap().len() < 2 && what != "gone" {
                 continue;
             }
+
             harm(&path);
             let label = format!("{} {what}", name.display());
             let mounted = volume.cairn(&["mount", at.to_str().unwrap()]);
@@ -278,6 +291,7 @@ fn corrupt_metadata_file_is_reported_or_harmless() {
                 assert!(mounted.stderr.contains("cairn recover"), "{label}: {mounted:?}");
                 assert!(!mounted.stderr.contains("panicked"), "{label}: {mounted:?}");
             }
+
             fs::remove_dir_all(&volume.dir).unwrap();
             copy(&kept, &volume.dir);
         }
@@ -304,6 +318,7 @@ fn bad_backend_blocks_are_replaced_never_served() {
             _ => {}
         }
     }
+
     // Every block must be fetched from the backends, and b has no good blocks.
     fs::remove_dir_all(volume.dir.join("store")).unwrap();
     whole(&volume, &original, "blocks of b swapped");
@@ -320,6 +335,7 @@ fn recovery_uses_newest_intact_checkpoint() {
         all.retain(|path| !path.to_str().unwrap().contains("-second-"));
         all
     };
+
     let newest = names().pop().unwrap();
     let cid = fs::read_to_string(&newest).unwrap();
     let cid = cid.trim();
@@ -330,6 +346,7 @@ fn recovery_uses_newest_intact_checkpoint() {
     mount.umount().ok();
     let later = names().pop().unwrap();
     assert_ne!(newest, later);
+
     // Corrupt the only copy of the manifest that the newest name points to.
     world.remove_second_copies("b");
     let cid = fs::read_to_string(&later).unwrap();
@@ -338,14 +355,17 @@ fn recovery_uses_newest_intact_checkpoint() {
     flip(&world.path("b/blocks").join(shard).join(cid));
     let (other, _) = world.recover("b", "with-c");
     assert!(other.mount_with(&["--read-only"]).path("later").exists());
+
     fs::remove_dir_all(world.path("c")).unwrap();
     let again = Volume { world: &world, dir: world.path("again") };
     let run = again.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
     assert!(run.stderr.contains(later.file_name().unwrap().to_str().unwrap()), "{run:?}");
+
     let mount = again.mount();
     assert_eq!(difference(&original, &snapshot(&mount.path("tree"))), [""; 0]);
     mount.umount().ok();
     fs::remove_dir_all(&again.dir).unwrap();
+
     // Corrupt every manifest.
     world.remove_second_copies("b");
     flip(&manifest);
@@ -356,6 +376,7 @@ fn recovery_uses_newest_intact_checkpoint() {
         let path = world.path("b/blocks").join(shard).join(cid);
         fs::write(&path, b"{}").unwrap();
     }
+
     let failed = again.cairn(&["recover", "--from", &world.backend_url("b")]);
     failed.fails(3, &["no complete checkpoint", "manifest-"]);
     assert!(!again.dir.join("volume.json").exists());
@@ -381,6 +402,7 @@ fn a_backend_that_turns_read_only_is_shown_and_catches_up() {
     if !rustix::process::geteuid().is_root() {
         crate::support::cannot_run("a bind mount needs root");
     }
+
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     let place = world.path("c");
     let mount_program = |words: &[&str]| {
@@ -390,6 +412,7 @@ fn a_backend_that_turns_read_only_is_shown_and_catches_up() {
     };
     let text = place.to_str().unwrap();
     mount_program(&["--bind", text, text]);
+
     let undo = Unmount(place.clone());
     mount_program(&["-o", "remount,bind,ro", text]);
     let mount = volume.mount();
@@ -400,11 +423,13 @@ fn a_backend_that_turns_read_only_is_shown_and_catches_up() {
         all.into_iter().find(|b| b["id"] == "c").unwrap()["state"].as_str().unwrap().to_owned()
     };
     assert_eq!(state(), "read_only");
+
     mount_program(&["-o", "remount,bind,rw", text]);
     wait_until("the backend takes writes again", || state() == "up");
     world.cairn(&["sync", mount.at.to_str().unwrap()]).ok();
     mount.umount().ok();
     drop(undo);
+
     let again = Volume { world: &world, dir: world.path("again") };
     again.cairn(&["recover", "--from", &world.backend_url("c")]).ok();
     let mount = again.mount();
@@ -429,6 +454,7 @@ fn corrupt_backend_metadata_is_uploaded_again() {
         .filter(|path| path.to_str().is_some_and(|path| path.contains("/base-")))
         .map(|path| fs::read(path).unwrap())
         .collect();
+
     // Search every file on the backend, because small blocks are packed.
     let mut harmed = 0;
     for path in files(&world.path("b")) {
@@ -442,6 +468,7 @@ fn corrupt_backend_metadata_is_uploaded_again() {
         }
     }
     assert!(harmed > 0, "none of the {} metadata files was found", base.len());
+
     let mount = volume.mount();
     let verify = || {
         let words = ["--json", "pin", "verify", &mount.text(""), "--backend", "b", "--wait"];
@@ -450,6 +477,7 @@ fn corrupt_backend_metadata_is_uploaded_again() {
     let first = verify();
     assert!(first["metadata_repaired"].as_u64().is_some_and(|blocks| blocks > 0), "{first}");
     assert_eq!(verify()["metadata_repaired"], 0);
+
     mount.umount().ok();
     fs::remove_dir_all(&volume.dir).unwrap();
     fs::remove_dir_all(world.path("c")).unwrap();
@@ -470,6 +498,7 @@ fn damage_in_the_mount_that_wrote_a_file_is_not_served() {
     world.cairn(&[Path::new("sync"), &mount.at]).ok();
     let segments = files(&volume.dir.join("store/segments"));
     assert!(!segments.is_empty());
+
     segments.iter().for_each(|segment| flip(segment));
     let file = fs::File::open(mount.path("file")).unwrap();
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
@@ -490,6 +519,7 @@ fn verification_finds_damage_in_any_leaf() {
     let data = crate::support::Random::new(1).bytes(39 << 19);
     fs::write(mount.path("large"), &data).unwrap();
     volume.cairn(&["sync"]).ok();
+
     for index in [0, 7, 17, 19] {
         let leaf = data.chunks(1 << 20).nth(index).unwrap();
         let intact_copy = || find_stored(&world.path("b"), leaf);

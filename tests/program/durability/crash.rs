@@ -36,6 +36,7 @@ fn kills_keep_synced_data_and_clean_fsck() {
                     if stop.load(Ordering::Acquire) {
                         return;
                     }
+
                     // Errors are expected once the daemon has been killed.
                     let Ok(mut file) = File::create(mount.path(&format!("{round}-{number}")))
                     else {
@@ -44,19 +45,23 @@ fn kills_keep_synced_data_and_clean_fsck() {
                     if file.write_all(&bytes_of(round, number)).is_err() {
                         return;
                     }
+
                     if number % 3 == 0 && file.sync_all().is_ok() {
                         synced.send(number).unwrap_or(());
                     }
                 }
             });
+
             // Wait for some acknowledgements before the kill, however slow the disk is.
             for _ in 0..=(round % 5) {
                 acknowledged.push((round, done.recv_timeout(Duration::from_mins(1)).unwrap()));
             }
+
             rustix::process::kill_process(mount.pid(), rustix::process::Signal::KILL).unwrap();
             stop.store(true, Ordering::Release);
             acknowledged.extend(done.iter().map(|number| (round, number)));
         });
+
         mount.kill_leftovers();
         let mount = volume.mount();
         for (round, number) in &acknowledged {
@@ -68,10 +73,12 @@ fn kills_keep_synced_data_and_clean_fsck() {
                 path.display()
             );
         }
+
         // Unsynced files may be stale but are never torn, so they must be readable.
         for entry in fs::read_dir(&mount.at).unwrap() {
             fs::read(entry.unwrap().path()).unwrap();
         }
+
         fs::write(mount.path(&format!("works-{round}")), b"x").unwrap();
         mount.umount().ok();
         volume.cairn(&["fsck", "--deep"]).ok();
@@ -87,10 +94,12 @@ fn kill_during_gc_keeps_synced_data() {
     let often = text.replace("collect_interval_s = 3600", "collect_interval_s = 1");
     assert_ne!(often, text);
     fs::write(&settings, often).unwrap();
+
     let mut last = std::collections::BTreeMap::new();
     for round in 0..rounds() {
         let mount = volume.mount();
         let start = std::time::Instant::now();
+
         // Run through several GC passes, and stop at a different point of a pass in each round.
         let end = Duration::from_millis(2500 + 170 * round);
         let mut number = 0;
@@ -102,6 +111,7 @@ fn kill_during_gc_keeps_synced_data() {
             last.insert(name, (round, number));
             number += 1;
         }
+
         mount.kill();
         let mount = volume.mount();
         for (name, (round, number)) in &last {
@@ -111,6 +121,7 @@ fn kill_during_gc_keeps_synced_data() {
         mount.umount().ok();
         volume.cairn(&["fsck", "--deep"]).ok();
     }
+
     let log = fs::read_to_string(volume.dir.join("daemon.log")).unwrap();
     assert!(log.contains("collected"), "garbage collection should have run");
 }
@@ -124,6 +135,7 @@ fn a_dead_mount_is_cleared_by_umount_and_by_the_next_mount() {
     kill_only(&mount);
     world.cairn(&["umount", mount.at.to_str().unwrap()]).ok();
     mount.forget();
+
     let mount = volume.mount();
     // Invalidate the root's cached attributes, so that stat has to reach the daemon.
     fs::create_dir(mount.path("new")).unwrap();
@@ -159,6 +171,7 @@ fn dead_mount_handle_never_acknowledges_lost_data() {
         file.write_all(b"synced").unwrap();
         file.sync_all().unwrap();
         file.write_all(b" and lost").unwrap();
+
         let other = File::options().write(true).open(mount.path("file")).unwrap();
         let directory = File::open(&mount.at).unwrap();
         kill_only(&mount);
@@ -167,11 +180,13 @@ fn dead_mount_handle_never_acknowledges_lost_data() {
             assert_eq!(errno(handle.sync_data()), ENOTCONN);
         }
         assert_eq!(errno(file.write_all(b"more")), ENOTCONN);
+
         // A new mount at the same path does not revive old handles.
         let at = mount.at.to_str().unwrap().to_owned();
         volume.cairn(&["mount", &at]).ok();
         assert_eq!(errno(file.sync_all()), ENOTCONN);
         assert_eq!(errno(other.sync_data()), ENOTCONN);
+
         let found = fs::read(mount.path("file")).unwrap();
         assert!(found.starts_with(b"synced"), "{found:?}");
         drop((file, other, directory));
@@ -201,9 +216,11 @@ for n in range(2):
     except OSError as e:
         print('errno', e.errno, flush=True)
 ";
+
     let mut python = world.command("python3");
     python.arg("-c").arg(program).arg(mount.path("file"));
     python.stdin(std::process::Stdio::piped()).stdout(std::process::Stdio::piped());
+
     let Ok(mut child) = python.spawn() else {
         crate::support::cannot_run("there is no python3");
     };
@@ -213,6 +230,7 @@ for n in range(2):
     assert_eq!(line, "dirty\n");
     kill_only(&mount);
     child.stdin.take().unwrap().write_all(b"\n").unwrap();
+
     let mut rest = String::new();
     std::io::Read::read_to_string(&mut said, &mut rest).unwrap();
     child.wait().unwrap();
@@ -233,6 +251,7 @@ fn lazy_unmount_keeps_open_files_durable() {
     assert!(!mount.path("file").exists());
     file.write_all(b" and after").unwrap();
     file.sync_all().unwrap();
+
     // The daemon serves the file until it is closed. If it is killed first, fsync fails.
     file.write_all(b" and lost").unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
@@ -241,10 +260,12 @@ fn lazy_unmount_keeps_open_files_durable() {
     mount.kill_leftovers();
     let mount = volume.mount();
     assert_eq!(fs::read(mount.path("file")).unwrap(), b"before and after");
+
     let mut file = File::create(mount.path("file")).unwrap();
     crate::support::detach(&mount.at);
     file.write_all(b"whole").unwrap();
     drop(file);
+
     let dir = volume.dir.clone();
     crate::support::wait_until("the daemon has ended", || {
         let lock = File::open(dir.join("lock")).unwrap();

@@ -106,6 +106,7 @@ impl<'w> Case<'w> {
         };
         let volume = world.volume_on(&[world.backend_url("b1"), b2], policy);
         world.make_dir("mnt");
+
         let mut far = Writer::new(FAR, seed);
         far.ack = Ack::Remote;
         let near = Writer::new(NEAR, seed + 1);
@@ -173,6 +174,7 @@ impl<'w> Case<'w> {
                 Err(Stop::Wrong(reason)) => panic!("{reason}"),
             }
         }
+
         let near = at.join(NEAR);
         let policy = b"level=LOCAL_DURABILITY,wait_on=fsync";
         let flags = rustix::fs::XattrFlags::empty();
@@ -199,6 +201,7 @@ impl<'w> Case<'w> {
                 }
                 false
             };
+
             let far = scope.spawn(move || steps(far));
             let near = scope.spawn(move || steps(near));
             let churn = scope.spawn(move || churn(at, seed, until));
@@ -242,10 +245,12 @@ impl<'w> Case<'w> {
         let policy = b"level=LOCAL_DURABILITY,wait_on=fsync";
         let flags = rustix::fs::XattrFlags::empty();
         rustix::fs::lsetxattr(&dir, "user.cairn.policy", policy, flags).unwrap();
+
         let mut random = Random::new(1);
         for n in 0..1600 {
             fs::write(dir.join(n.to_string()), random.bytes(3000)).unwrap();
         }
+
         self.volume.world.cairn(&[Path::new("sync"), &dir]).ok();
         for n in (0..1600).filter(|n| n % 20 != 0) {
             match fs::remove_file(dir.join(n.to_string())) {
@@ -293,6 +298,7 @@ impl<'w> Case<'w> {
             files.retain(|(path, bytes)| !(path.contains("/packs/") && *bytes < 2 << 20));
             files
         };
+
         let until = Instant::now() + PATIENCE;
         while !left().is_empty() {
             assert!(Instant::now() < until, "leaked files: {:?}", left());
@@ -327,14 +333,17 @@ impl<'w> Case<'w> {
             }
             run(command, Duration::from_mins(1))
         };
+
         if let Some(point) = armed {
             let died = recover(Some(point));
             assert!(died.stderr.contains(&format!("killed at {point}")), "{died:?}");
         }
+
         // A recovery that has written the identity has left a volume. Any other is repeated.
         if !self.volume.dir.join("volume.json").exists() {
             recover(None).recovered();
         }
+
         self.mount_armed(None).ok();
         let at = self.at();
         for writer in &mut self.writers {
@@ -343,6 +352,7 @@ impl<'w> Case<'w> {
                 panic!("after losing the local disk: {reason}");
             }
         }
+
         // These files were never acknowledged by backends, so they may be unreadable.
         for folder in ["churn", "many"].map(|name| at.join(name)) {
             if folder.exists() {
@@ -373,6 +383,7 @@ async fn verify(name: &str, place: &dyn Backend) {
             break;
         }
     }
+
     for id in &all {
         let bytes = place.get(id, None).await.unwrap();
         assert_eq!(cid::verify(id, &bytes), cid::Verdict::Match, "{id} at {name}");
@@ -392,15 +403,18 @@ fn churn(at: &Path, seed: u64, until: Instant) -> std::io::Result<()> {
     fs::create_dir_all(&dir)?;
     let flags = rustix::fs::XattrFlags::empty();
     rustix::fs::lsetxattr(&dir, "user.cairn.policy", b"level=LOCAL_DURABILITY", flags)?;
+
     let mut round = 0;
     while Instant::now() < until {
         for n in 0..48 {
             fs::write(dir.join(format!("c{n}")), random.bytes(45_000 + n))?;
         }
+
         // Keep some files for several GC passes, so that their packs are partly live.
         for n in 44..48 {
             fs::rename(dir.join(format!("c{n}")), dir.join(format!("k{}", round % 6 * 4 + n)))?;
         }
+
         // Duplicate some leaves, so that those in the first file's segment are freed.
         let large = random.bytes(5 << 20);
         fs::write(dir.join("large"), &large)?;
@@ -410,11 +424,13 @@ fn churn(at: &Path, seed: u64, until: Instant) -> std::io::Result<()> {
         std::os::unix::fs::FileExt::write_all_at(&file, &random.bytes(2 << 20), 1 << 20)?;
         file.sync_all()?;
         drop(file);
+
         for n in 0..44 {
             fs::remove_file(dir.join(format!("c{n}")))?;
         }
         round += 1;
     }
+
     Ok(())
 }
 
@@ -439,6 +455,7 @@ fn die_at(point: &str, number: usize, seed: u64) {
     let has = point.starts_with("backend.pack.") || (stays && number % 2 == 1);
     let archives = has.then_some(if number % 4 < 2 { "car" } else { "parquet" });
     let mut case = Case::new(&world, seed, archives);
+
     // Sometimes skip the first hits, so that there is data to lose.
     let hit = if RARE.iter().any(|rare| point.starts_with(rare)) { 1 } else { 1 + number % 3 };
     let armed = format!("{point}:{hit}");
@@ -446,12 +463,15 @@ fn die_at(point: &str, number: usize, seed: u64) {
         // These are reached only if the workload's deletions leave garbage.
         case.volume.disable_burst_points();
     }
+
     if point == "store.compact.moved" {
         case.half_empty = true;
     }
+
     if point.starts_with("replication.evict.") {
         case.make_cache();
     }
+
     match place {
         Scenario::Work => {
             case.die_at_work(&armed);
@@ -532,6 +552,7 @@ fn die_at(point: &str, number: usize, seed: u64) {
             case.kill();
         }
     }
+
     if place != Scenario::Recover {
         case.mount_armed(None).ok();
         case.check();
@@ -548,6 +569,7 @@ fn die_at(point: &str, number: usize, seed: u64) {
         }
     }
     case.lose((place == Scenario::Recover).then_some(point));
+
     // The leak check waits for several GC passes, so run it only in some cases.
     if number.is_multiple_of(3) {
         case.mount_armed(None).ok();
@@ -583,6 +605,7 @@ impl Case<'_> {
     fn comes_back_empty(&self) {
         let list = self.volume.cairn(&["--json", "backend", "list"]).ok().stdout;
         assert!(!list.contains("\"b2\""), "{list}");
+
         let dir = self.volume.world.path("b2");
         let url = self.url("b2");
         fs::remove_dir_all(&dir).unwrap();
@@ -591,6 +614,7 @@ impl Case<'_> {
             let pins = &self.volume.status()["pins"];
             pins["total"].as_u64().is_some() && pins["at_target"] == pins["total"]
         });
+
         let mut files = Vec::new();
         walk(&dir.join("blocks"), &mut files);
         walk(&dir.join("packs"), &mut files);
@@ -634,6 +658,7 @@ impl Case<'_> {
         let bytes = fs::read(&newest).unwrap();
         let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
         let file = fs::File::options().write(true).open(&newest).unwrap();
+
         // A record header without its body.
         let torn = [1, 2, 0, 0, 0, 9, 9, 9, 9, 9, 9, 9, 9, 2, 0];
         std::os::unix::fs::FileExt::write_all_at(&file, &torn, end as u64).unwrap();
@@ -657,6 +682,7 @@ fn crash_at_any_failpoint_keeps_acknowledged_data() {
         .filter(|(_, name)| !name.contains("journal."))
         .filter(|(_, name)| only.as_ref().is_none_or(|only| name.starts_with(only.as_str())))
         .collect();
+
     let queue = Mutex::new(names.into_iter());
     let failures = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
@@ -670,6 +696,7 @@ fn crash_at_any_failpoint_keeps_acknowledged_data() {
                     if died.is_err() {
                         failures.lock().unwrap().push(point);
                     }
+
                     let mut err = std::io::stderr().lock();
                     let took = start.elapsed().as_secs_f64();
                     writeln!(err, "{point}: {took:.1} s (seed {seed})").unwrap();
@@ -677,6 +704,7 @@ fn crash_at_any_failpoint_keeps_acknowledged_data() {
             });
         }
     });
+
     let failures = failures.into_inner().unwrap();
     assert!(failures.is_empty(), "these points failed: {failures:?}");
 }
@@ -691,6 +719,7 @@ fn repeated_disk_loss_keeps_acknowledged_data() {
     let losses = losses.unwrap_or(6);
     let seed = seed.unwrap_or(1);
     eprintln!("seed {seed}");
+
     let world = World::new();
     let mut case = Case::new(&world, seed, None);
     case.mount_armed(None).ok();
@@ -712,6 +741,7 @@ fn failpoint_list_matches_source() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = Vec::new();
     walk(&root, &mut files);
+
     let mut found = BTreeSet::new();
     for (path, _) in
         files.iter().filter(|(path, _)| Path::new(path).extension().is_some_and(|ext| ext == "rs"))
@@ -722,6 +752,7 @@ fn failpoint_list_matches_source() {
             assert!(found.insert(name.clone()), "{name} should appear only once");
         }
     }
+
     let listed: BTreeSet<String> = NAMES.iter().map(|name| (*name).to_owned()).collect();
     assert_eq!(found, listed);
 }

@@ -74,6 +74,7 @@ fn random_edits_survive_crashes_and_disk_loss() {
     let mut model = BTreeMap::from([("f0".to_owned(), random.bytes(2_500_000))]);
     let mut mount = volume.mount();
     fs::write(mount.path("f0"), &model["f0"]).unwrap();
+
     for round in 0..9 {
         for _ in 0..40 {
             let name = format!("f{}", random.below(5));
@@ -83,12 +84,14 @@ fn random_edits_survive_crashes_and_disk_loss() {
                 .write(true)
                 .open(mount.path(&name))
                 .unwrap();
+
             let bytes = model.entry(name.clone()).or_default();
             for _ in 0..=random.below(4) {
                 if random.below(5) == 0 {
                     bytes.resize(bytes.len().saturating_sub(20_000) + random.below(30_000), 0);
                     file.set_len(bytes.len() as u64).unwrap();
                 }
+
                 let at = [bytes.len(), random.below(bytes.len() + 5000)][random.below(2)];
                 let len = 1 + random.below(20_000);
                 bytes.resize(bytes.len().max(at + len), 0);
@@ -99,6 +102,7 @@ fn random_edits_survive_crashes_and_disk_loss() {
                 }
             }
             drop(file);
+
             match random.below(12) {
                 // Asking for the CID seals the file.
                 0 => drop(
@@ -114,16 +118,19 @@ fn random_edits_survive_crashes_and_disk_loss() {
                 _ => {}
             }
         }
+
         mount.kill();
         if round % 3 > 0 {
             lose_disk(&volume, &world.backend_url("b"));
         }
         mount = volume.mount();
         assert_eq!(fs::read_dir(&mount.at).unwrap().count(), model.len());
+
         for (name, bytes) in &model {
             assert!(fs::read(mount.path(name)).unwrap() == *bytes, "{name} in round {round}");
         }
     }
+
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();
     assert_eq!(segments(&world.path("b")), [] as [PathBuf; 0]);
@@ -140,6 +147,7 @@ fn close_makes_name_and_bytes_recoverable_from_each_kind() {
             "s3" => s3.url("p", ""),
             _ => sshd.url("remote"),
         };
+
         let volume = volume_on(&world, std::slice::from_ref(&url), "on_degraded=fail");
         let mount = volume.mount();
         (5..10).for_each(|n| fs::write(mount.path(&format!("f{n}")), content(n)).unwrap());
@@ -156,6 +164,7 @@ fn crash_at_any_journal_step_keeps_acknowledged_writes() {
         let volume = volume(&world, &["b"]);
         let url = world.backend_url("b");
         world.make_dir("mnt");
+
         let mut synced = 3;
         let mut output = String::new();
         log_and_kill(volume.mount(), synced);
@@ -176,8 +185,10 @@ fn crash_at_any_journal_step_keeps_acknowledged_writes() {
             }
             volume.mounted().kill_leftovers();
         }
+
         output += &fs::read_to_string(volume.dir.join("daemon.log")).unwrap_or_default();
         assert!(output.contains(&format!("killed at {point}")), "{point}: {output}");
+
         let (recovered, _) = world.recover("b", "recovered");
         for (folder, options) in [(&recovered, &["--read-only"][..]), (&volume, &[])] {
             let mount = folder.mount_with(options);
@@ -203,9 +214,11 @@ fn recovery_stops_before_a_torn_record_unless_another_backend_has_it() {
         let recovered = world.folder(&format!("after-{backend}"));
         let run = recovered.cairn(&["recover", "--from", &world.backend_url("b")]);
         assert_eq!(run.code, if intact < 10 { 6 } else { 0 }, "{run:?}");
+
         let output = run.stdout + &run.stderr;
         assert!(!output.contains("(0 B)"), "{output}");
         assert_eq!(output.contains("the next record is incomplete"), intact < 10, "{output}");
+
         let mount = recovered.mount_with(&["--read-only"]);
         assert_eq!(fs::read_to_string(mount.path("log")).unwrap(), lines(intact));
     }
@@ -223,6 +236,7 @@ fn recovery_stops_before_a_missing_record() {
     s3.delete(&format!("p/{}", record.strip_prefix(&copy).unwrap().display()));
     let run = lose_disk(&volume, &s3.url("p", ""));
     assert!(format!("{run:?}").contains("the next record is missing"), "{run:?}");
+
     let mount = volume.mount();
     assert_eq!(fs::read_to_string(mount.path("log")).unwrap(), lines(6));
 }
@@ -238,6 +252,7 @@ fn takeover_fences_a_busy_writer_and_keeps_its_acknowledgements() {
         append(&mut log, 0).unwrap();
         let second = world.folder("second");
         second.cairn(&["recover", "--from", &url]).ok();
+
         let writer =
             std::thread::spawn(move || (1..100_000).find(|n| append(&mut log, *n).is_err()));
         let (new_owner, _) = second.mount_apart(&["--take-over"]);
@@ -274,13 +289,16 @@ fn unsent_sealed_file_is_rebuilt_from_its_base_after_gc() {
     let mount = volume.mount();
     let mut bytes = content(7);
     fs::write(mount.path("f"), &bytes).unwrap();
+
     // In another process, because each command below would close a copy of the descriptor.
     let mut holder = world.command("python3");
     holder.args(["-c", "import os,sys; f=os.open('mnt/f', os.O_WRONLY); os.pwrite(f, b'new', 9); os.fsync(f); open('synced', 'w'); sys.stdin.read()"]);
+
     let mut holder = holder.stdin(std::process::Stdio::piped()).spawn().unwrap();
     wait_until("the write is synced", || world.path("synced").exists());
     bytes[9..12].copy_from_slice(b"new");
     assert_eq!(volume.status()["safety"]["journal_files"], 1);
+
     volume.cairn(&["queue", "pause"]).ok();
     volume.cairn(&["checkpoint", "--now"]).ok();
     volume.cairn(&["gc", "--run", "--no-grace"]).ok();
@@ -328,6 +346,7 @@ fn closed_files_are_recoverable_once_the_lag_is_zero() {
     fs::write(mount.path("f0"), content(0)).unwrap();
     wait_until("the lag is shown", || lag() >= 2000);
     assert!(volume.cairn(&["status"]).ok().stdout.contains("replication is "));
+
     volume.cairn(&["queue", "resume"]).ok();
     fs::write(mount.path("f1"), content(1)).unwrap();
     wait_until("the lag is gone", || volume.copies_at("b") == 2 && lag() == 0);
@@ -349,6 +368,7 @@ fn lost_segments_are_noticed_and_replaced() {
             .and_then(|()| log.sync_all())
             .is_ok()
     });
+
     mount.kill();
     lose_disk(&volume, &world.backend_url("b"));
     let mount = volume.mount();

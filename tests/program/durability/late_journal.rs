@@ -83,6 +83,7 @@ fn lose_machine_after(
          for n in range({SYNCED_LINES}): os.write(f, b'entry %06d\\n' % n); os.fsync(f)\n\
          open('synced', 'w'); sys.stdin.read()"
     );
+
     let mut writer =
         world.command("python3").args(["-c", &script]).stdin(Stdio::piped()).spawn().unwrap();
     wait_until("the lines are synced", || world.path("synced").exists());
@@ -93,6 +94,7 @@ fn lose_machine_after(
             volume.cairn(&["checkpoint", "--now"]).ok();
         }
     }
+
     last_work(&mount);
     mount.kill();
     writer.wait().unwrap();
@@ -148,6 +150,7 @@ fn log_is_whole_once_the_backend_returns() {
                 volume.cairn(&["status", "--check"]).fails(6, &[]);
                 mount.kill();
             }
+
             let mount = if returns_before_the_mount {
                 reconnect_c(&world);
                 volume.mount()

@@ -22,6 +22,7 @@ fn a_drill_does_not_disturb_a_running_volume() {
     wait_until("the status is ok", || volume.status()["state"] == "ok");
     mount.kill();
     fs::remove_dir_all(&volume.dir).unwrap();
+
     // The owner has crashed, so no flag is needed.
     world.recover("b", "again").0.mount().assert_files(&[0, 1, 2, 3, 4, 5]);
 }
@@ -43,6 +44,7 @@ fn recovery_and_read_only_mounts_write_to_no_backend() {
     let mount = volume.mount();
     write_files(&mount.at, 0..3);
     mount.umount().ok();
+
     let backends = || ["b", "c"].map(|name| snapshot(&world.path(name)));
     let before = backends();
     let (drill, _) = world.recover("b", "drill");
@@ -50,6 +52,7 @@ fn recovery_and_read_only_mounts_write_to_no_backend() {
         folder.mount_apart(&["--read-only"]).0.assert_files(&[0, 1, 2]);
         folder.cairn(&["status"]).ok();
     }
+
     for (before, after) in before.iter().zip(&backends()) {
         assert_eq!(difference(before, after), [""; 0]);
     }
@@ -61,6 +64,7 @@ fn a_second_writable_mount_is_refused_while_the_owner_runs() {
     let volume = world.volume(&["b", "c"], "");
     let mount = volume.mount();
     write_files(&mount.at, 0..1);
+
     let (second, _) = world.recover("b", "second");
     let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
     let at = world.make_dir("elsewhere");
@@ -119,6 +123,7 @@ fn mount_helper_creates_volume_only_on_request() {
     let volume = world.folder("missing");
     let helper = world.path("mount.cairn");
     std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_cairn"), &helper).unwrap();
+
     let at = world.make_dir("mnt");
     let mount = |options: &str| {
         let mut command = world.command(helper.to_str().unwrap());
@@ -142,6 +147,7 @@ fn reusing_backends_of_another_volume_warns() {
     for text in ["WARNING", "cairn recover --from", &id, "2 files", "created a new, empty volume"] {
         assert!(run.stderr.contains(text), "no `{text}` in {run:#?}");
     }
+
     write_files(&mount.at, 2..3);
     mount.umount().ok();
     let ambiguous = world.folder("again").cairn(&["recover", "--from", &world.backend_url("b")]);

@@ -189,10 +189,12 @@ fn point_before_a_mass_change_gets_the_copies_of_its_policy() {
         for number in 0..40 {
             fs::write(mount.path(&number.to_string()), document(number)).unwrap();
         }
+
         point_with(&mount, "39", &document(39));
         for number in 0..40 {
             fs::write(mount.path(&number.to_string()), format!("encrypted {number}")).unwrap();
         }
+
         wait_until("the point is held", || !volume.status()["safety"]["holds"].is_null());
         let point = volume.status()["safety"]["holds"][0]["name"].as_str().unwrap().to_owned();
         volume.cairn(&["gc", "--run", "--backend", "local"]).ok();

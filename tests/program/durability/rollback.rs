@@ -51,6 +51,7 @@ fn late_backend_supplies_an_unrecorded_upload() {
     volume.cairn(&["queue", "resume"]).ok();
     volume.cairn(&["sync"]).ok();
     mount.kill();
+
     // Only `c` has received the blocks, and neither backend has a record of that.
     world.restore("b", "b.saved");
     for folder in ["names", "journal"] {
@@ -58,6 +59,7 @@ fn late_backend_supplies_an_unrecorded_upload() {
         world.make_dir(&format!("c.saved/{folder}"));
         world.copy(&format!("c.saved/{folder}"), "c");
     }
+
     let (volume, mount) = recover_without_c(&world);
     mount.kill();
     fs::rename(world.path("away"), world.path("c")).unwrap();
@@ -101,6 +103,7 @@ fn gc_keeps_the_fallback_and_unsent_files_leave_no_name() {
     mount.kill();
     let (volume, run) = world.recover_mixed("b", "recovered");
     assert!(run.stderr.contains("/fresh") && run.stderr.contains("verified: 1 of 2"), "{run:?}");
+
     let (mount, _) = volume.mount_apart(&[]);
     assert!(has_version(&mount, 1) && !mount.path("fresh").exists());
     volume.cairn(&["sync"]).ok();
@@ -120,6 +123,7 @@ fn fast_forward_leaves_no_name_for_an_unsent_file() {
         assert!(run.stderr.contains(text), "{run:?}");
     }
     assert!(has_version(&mount, 1) && !mount.path("fresh").exists());
+
     let events = volume.cairn(&["events", "--kind", "write_lost"]).ok().stdout;
     assert!(events.contains("/ledger") && events.contains("/fresh"), "{events}");
     volume.cairn(&["sync"]).ok();
@@ -137,12 +141,14 @@ fn file_replaced_by_rename_is_never_empty() {
     let names: Vec<String> = (0..20).map(|n| format!("document{n}")).collect();
     names.iter().for_each(|name| fs::write(mount.path(name), format!("old {name}")).unwrap());
     volume.cairn(&["sync"]).ok();
+
     let mut log = File::create(mount.path("log")).unwrap();
     log.write_all(b"first").and_then(|()| log.sync_all()).unwrap();
     for name in &names {
         fs::write(mount.path("temporary"), format!("new {name}")).unwrap();
         fs::rename(mount.path("temporary"), mount.path(name)).unwrap();
     }
+
     log.write_all(b"second").and_then(|()| log.sync_all()).unwrap();
     mount.kill();
     let (mount, _) = world.recover("b", "recovered").0.mount_apart(&[]);
@@ -161,6 +167,7 @@ fn journal_repairs_a_damaged_staging_file() {
         |path| File::options().write(true).open(path).unwrap().set_len(4096).unwrap(),
         |path| fs::remove_file(path).unwrap(),
     ];
+
     for (number, damage) in damages.into_iter().enumerate() {
         let world = World::mountable();
         let volume = world.volume(&["b"], "min=2,target=2");
@@ -171,12 +178,14 @@ fn journal_repairs_a_damaged_staging_file() {
         file.write_all(data).and_then(|()| file.sync_all()).unwrap();
         mount.kill();
         drop(file);
+
         let mut staged = fs::read_dir(volume.dir.join("store/staging")).unwrap();
         damage(&staged.next().unwrap().unwrap().path());
         if number == 0 {
             // A command on the unmounted volume seals the file too.
             volume.status();
         }
+
         let mount = volume.mount();
         assert!(fs::read(mount.path("ledger")).unwrap() == data, "damage {number}");
         wait_until("the repair is reported", || {
@@ -195,6 +204,7 @@ fn damaged_staging_file_waits_for_the_journal() {
         let volume = world.volume(&["b"], "min=2,target=2");
         volume.set(&["commit.replicate_open_s=3600", "commit.interval_s=3600"]);
         volume.probe_often();
+
         let mount = volume.mount();
         let mut data = version(1)[..600_000].to_vec();
         let mut file = File::create(mount.path("ledger")).unwrap();
@@ -204,6 +214,7 @@ fn damaged_staging_file_waits_for_the_journal() {
             data[8192..12_288].fill(0);
             file.write_all_at(&[0; 4096], 8192).unwrap();
         }
+
         mount.kill();
         drop(file);
         let staged = fs::read_dir(volume.dir.join("store/staging")).unwrap().next().unwrap();
@@ -213,6 +224,7 @@ fn damaged_staging_file_waits_for_the_journal() {
         let mount = volume.mount();
         assert_eq!(fs::read(mount.path("ledger")).is_err(), is_damaged);
         assert_eq!(volume.conditions().contains(&"unreadable_files".to_owned()), is_damaged);
+
         fs::rename(world.path("away"), world.path("b")).unwrap();
         wait_until("the file opens", || File::open(mount.path("ledger")).is_ok());
         assert!(fs::read(mount.path("ledger")).unwrap() == data, "damaged: {is_damaged}");
@@ -229,6 +241,7 @@ fn damage_without_a_journal_is_reported() {
     let mut file = File::create(mount.path("ledger")).unwrap();
     file.write_all(&version(1)).and_then(|()| file.sync_all()).unwrap();
     mount.kill();
+
     let staged = fs::read_dir(volume.dir.join("store/staging")).unwrap().next().unwrap();
     let staged = File::options().write(true).open(staged.unwrap().path()).unwrap();
     staged.write_all_at(b"damage", 70_000).unwrap();
@@ -248,6 +261,7 @@ fn copy_without_empty_folders_recovers() {
     fs::rename(world.path("b"), world.path("copy")).unwrap();
     world.run_ok("find", &["copy", "-type", "d", "-empty", "-delete"]);
     assert!(!world.path("copy/blocks").exists());
+
     let (mount, _) = world.recover("copy", "recovered").0.mount_apart(&["--read-only"]);
     assert_eq!(fs::read(mount.path("note")).unwrap(), b"small");
     assert!(!world.path("copy/blocks").exists());
@@ -271,6 +285,7 @@ fn drill_beside_a_writer_finds_no_conflict() {
         stop.store(true, Ordering::Release);
         runs
     });
+
     for run in runs {
         assert!(!run.stderr.contains("diverged"), "{run:?}");
         assert_eq!(run.ok().json()["conflicts"], 0);

@@ -74,6 +74,7 @@ impl FaultyBackend {
         if !is_small {
             cannot_run("a small disk cannot be mounted here");
         }
+
         fs::create_dir_all(disk.join("place")).unwrap();
         let mut second = Self { place, disk, bindfs: None, fault: Fault::None };
         second.start();
@@ -181,6 +182,7 @@ impl Drop for Soak<'_> {
             let lines: Vec<&str> = log.lines().collect();
             eprintln!("daemon.log:\n{}", lines[lines.len().saturating_sub(60)..].join("\n"));
         }
+
         self.second.heal();
         if self.held() {
             self.kill();
@@ -261,31 +263,37 @@ impl<'w> Soak<'w> {
             3..5 => Level::Quorum,
             _ => Level::All,
         };
+
         // Sometimes let the previous cycle's fault persist through the mount.
         if self.second.fault == Fault::Stuck || self.random.below(2) == 0 {
             self.second.heal();
         }
+
         run(self.mount_command(level), Duration::from_mins(1)).ok();
         let at = self.at();
         for writer in &mut self.writers {
             if let Err(reason) = writer.check_after_crash(&at) {
                 panic!("cycle {cycle}: {reason}");
             }
+
             writer.ack = match level {
                 Level::Local | Level::Queue => Ack::Local,
                 Level::Quorum | Level::All => Ack::Remote,
             };
+
             match writer.begin(&at) {
                 Ok(()) => {}
                 Err(stop) => panic!("cycle {cycle}: {stop:?}"),
             }
         }
+
         self.second.heal();
         let fault = FaultyBackend::random_fault(&mut self.random);
         // A backend stays full in the volume's records until its next probe.
         for writer in &mut self.writers {
             writer.meets_full_backend |= fault == Fault::Full;
         }
+
         let death = match self.random.below(10) {
             0..7 => Death::Working,
             7 => Death::Unmounting,
@@ -326,6 +334,7 @@ impl<'w> Soak<'w> {
                     }
                 })
             });
+
             let work: Vec<_> = work.collect();
             pause(fail_after);
             self.second.fail(fault);
@@ -343,6 +352,7 @@ impl<'w> Soak<'w> {
                         }
                     });
                 }
+
                 pause(run_for.saturating_sub(fail_after));
                 if death == Death::Unmounting {
                     stop.store(true, Ordering::Release);
@@ -352,12 +362,14 @@ impl<'w> Soak<'w> {
                 }
                 ended.store(true, Ordering::Release);
             });
+
             if death != Death::Unmounting && fault == Fault::Stuck {
                 // A call that the hung filesystem has accepted cannot be killed, so the daemon
                 // exits only after that filesystem resumes.
                 self.second.heal();
             }
         });
+
         self.writers = writers;
         if death == Death::Unmounting {
             self.writers.iter_mut().for_each(Writer::close);
@@ -381,12 +393,14 @@ impl<'w> Soak<'w> {
         let before = self.daemon();
         let mut command = self.mount_command(level);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+
         let mut child = command.spawn().unwrap();
         let until = Instant::now() + Duration::from_secs(10);
         // A newly created lock file has no PID yet.
         while self.daemon().is_none_or(|pid| Some(pid) == before) && Instant::now() < until {
             pause(Duration::from_millis(1));
         }
+
         pause(Duration::from_micros(self.random.below(120_000) as u64));
         self.kill();
         child.wait().unwrap();
@@ -426,6 +440,7 @@ impl<'w> Soak<'w> {
         if self.is_encrypted {
             recover.args(["--identity", IDENTITY]);
         }
+
         // Some cycles acknowledge writes that the first backend does not have yet.
         run(recover, Duration::from_mins(2)).recovered();
         run(self.mount_command(Level::Local), Duration::from_mins(1)).ok();
@@ -435,6 +450,7 @@ impl<'w> Soak<'w> {
                 panic!("cycle {cycle}: after losing the local disk: {reason}");
             }
         }
+
         let umount = self.command(&["umount", "--force", at.to_str().unwrap()]);
         run(umount, Duration::from_mins(2)).ok();
     }
@@ -453,6 +469,7 @@ try:
 except OSError as e:
     sys.exit(5 if e.errno in (5, 28) else 3)
 ";
+
     let mut command = Command::new("python3");
     command.arg("-c").arg(PROGRAM).args(words);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
@@ -484,6 +501,7 @@ fn soak(cycles: u64, is_encrypted: bool) {
     let cycles = number("CAIRN_SOAK_CYCLES", cycles);
     let seed = number("CAIRN_SEED", 0x00ca_1127);
     eprintln!("CAIRN_SEED={seed}, {cycles} cycles");
+
     let start = Instant::now();
     let mut soak = Soak::new(&world, seed, is_encrypted);
     for cycle in 1..=cycles {
@@ -491,12 +509,15 @@ fn soak(cycles: u64, is_encrypted: bool) {
         if is_encrypted && cycle % ROTATE_EVERY == 0 {
             soak.die_in_rotation();
         }
+
         if cycle % CHECK_EVERY == 0 {
             soak.fsck(cycle % (4 * CHECK_EVERY) == 0);
         }
+
         if cycle % number("CAIRN_SOAK_LOSE_EVERY", LOSE_EVERY) == 0 {
             soak.lose(cycle);
         }
+
         let sum = |of: fn(&Writer) -> u64| soak.writers.iter().map(of).sum::<u64>();
         eprintln!(
             "cycle {cycle}: {what}; {} calls, {} acknowledged, {} refused, {:.0} s",
@@ -506,6 +527,7 @@ fn soak(cycles: u64, is_encrypted: bool) {
             start.elapsed().as_secs_f64()
         );
     }
+
     soak.second.heal();
     soak.fsck(true);
     soak.lose(cycles);

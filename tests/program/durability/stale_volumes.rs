@@ -37,6 +37,7 @@ fn diverged(world: &World) -> (Volume<'_>, Mount<'_>) {
         mount.try_write(n).unwrap();
         volume.cairn(&["checkpoint", "--now"]).may_fail();
     }
+
     set_reachable(world, true);
     volume.cairn(&["heal"]).may_fail();
     wait_until("the conflict is detected", || volume.conditions().contains(&"conflict".into()));
@@ -89,6 +90,7 @@ fn conflict_keeps_both_sides_until_resolved() {
 
     let theirs = world.make_dir("theirs");
     volume.cairn(&["conflict", "show", "--mount", theirs.to_str().unwrap()]).ok();
+
     let copied = fs::copy(theirs.join("f1"), mount.path("f1"));
     let busy = volume.cairn(&["conflict", "resolve", "--keep", "mine"]);
     world.cairn(&[Path::new("umount"), &theirs]).ok();
@@ -100,6 +102,7 @@ fn conflict_keeps_both_sides_until_resolved() {
     wait_until("the status is ok", || volume.status()["state"] == "ok");
     volume.cairn(&["gc", "--run", "--no-grace"]).ok();
     assert!(!has_block_of(&world.path("b"), 2));
+
     mount.umount().ok();
     let (again, _) = world.recover("b", "again");
     again.mount().assert_files(&[0, 1, 3, 4, 5, 6]);
@@ -115,6 +118,7 @@ fn keeping_their_side_replaces_the_tree() {
     volume.cairn(&["conflict", "resolve", "--keep", "theirs"]).ok();
     let mount = volume.mount();
     mount.assert_files(&[0, 1, 2]);
+
     wait_until("the status is ok", || volume.status()["state"] == "ok");
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();
@@ -142,6 +146,7 @@ fn bad_backend_files_do_not_block_checkpoint_or_recovery() {
     let volume = world.volume_on(&urls, "min=3,target=3,on_degraded=fail");
     write_files(&volume.mount().at, 0..3);
     world.run_ok("find", &["b/names", "c/names", "-name", "*-second-*", "-delete"]);
+
     for root in ["b", "c"].map(|name| world.path(name)) {
         let all: Vec<_> = snapshot(&root).into_keys().map(|path| root.join(path)).collect();
         let names: Vec<_> =
@@ -157,6 +162,7 @@ fn bad_backend_files_do_not_block_checkpoint_or_recovery() {
             }
         }
     }
+
     let mount = volume.mount();
     volume.cairn(&["heal", "--wait"]).ok();
     mount.try_write(3).unwrap();
@@ -164,6 +170,7 @@ fn bad_backend_files_do_not_block_checkpoint_or_recovery() {
     volume.cairn(&["gc", "--backend", "c", "--run", "--no-grace"]).ok();
     mount.kill();
     assert!(world.path("b/blocks/Thumbs.db").exists() && world.path("c/packs/._x.car").exists());
+
     for (url, other) in [(&urls[0], "c"), (&urls[1], "b")] {
         fs::rename(world.path(other), world.path("away")).unwrap();
         let again = world.folder(&format!("without-{other}"));
@@ -180,6 +187,7 @@ fn corrupt_wal_is_repaired_from_local_checkpoints() {
     set_reachable(&world, false);
     let mount = volume.mount();
     write_files(&mount.at, 0..8);
+
     let image = fs::File::create(mount.path("image")).unwrap();
     for offset in [40 << 20, 0] {
         image.write_all_at(&content(7), offset).unwrap();
@@ -188,6 +196,7 @@ fn corrupt_wal_is_repaired_from_local_checkpoints() {
     drop(image);
     let expected = fs::read(mount.path("image")).unwrap();
     drop(mount);
+
     let mut logs = snapshot(&volume.dir.join("meta")).into_keys();
     let log = logs.find(|path| path.extension().is_some_and(|end| end == "log")).unwrap();
     let log = volume.dir.join("meta").join(log);
@@ -217,6 +226,7 @@ fn recovery_restores_settings_and_lists_hooks() {
     let hook = "[[hooks]]\non = [\"below_min\"]\ncommand = [\"/bin/true\", \"hook-secret\"]\n";
     fs::write(&path, format!("{}\n{hook}", fs::read_to_string(&path).unwrap())).unwrap();
     write_files(&volume.mount().at, 0..1);
+
     let (again, run) = world.recover("b", "again");
     let settings = fs::read_to_string(again.dir.join("cairn.toml")).unwrap();
     assert!(
@@ -226,6 +236,7 @@ fn recovery_restores_settings_and_lists_hooks() {
         run.stderr.contains("not restored: hook") && run.stderr.contains("below_min"),
         "{run:?}"
     );
+
     let mut grep = world.command("grep");
     assert_eq!(grep.args(["-r", "hook-secret", "b"]).status().unwrap().code(), Some(1));
 }

@@ -54,6 +54,7 @@ fn full_download_names_a_corrupt_file_and_fetches_the_others() {
     write_files(&mount.at, 0..100);
     mount.umount().ok();
     find_stored(&world.path("b"), &data[..1 << 20]).unwrap().flip(100);
+
     let recovered = world.folder("recovered");
     let words = ["1 file has no reachable intact copy (/large)"];
     recovered.cairn(&["recover", "--from", &world.backend_url("b"), "--full"]).fails(6, &words);
@@ -71,9 +72,11 @@ fn damaged_newest_checkpoint_is_no_success() {
         mount.try_write(number).unwrap();
         mount.umount().ok();
     }
+
     world.remove_second_copies("b");
     let delete = "grep -rla ^PAR1 b/blocks | grep -vFf earlier | xargs rm -v";
     assert_ne!(world.run_ok("sh", &["-c", delete]), "");
+
     let recovered = world.folder("recovered");
     let words = ["a newer checkpoint is damaged", "can be mounted"];
     recovered.cairn(&["recover", "--from", &world.backend_url("b")]).fails(6, &words);
@@ -131,6 +134,7 @@ fn recover_from_damaged_journal(has_later_checkpoint: bool) {
     for number in 0..12 {
         file.write_all(&entry(number)).and_then(|()| file.sync_all()).unwrap();
     }
+
     // Starting a command would close a copy of the descriptor, and so seal the file.
     let folder = fs::read_dir(world.path("b/names/volumes")).unwrap().next().unwrap().unwrap();
     let newest = || {
@@ -180,6 +184,7 @@ fn interrupted_recovery_keeps_its_downloads() {
     let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
     command.args(words).env("CAIRN_CRASH_AT", "recover.loaded");
     assert_ne!(run(command, crate::support::PATIENCE).code, 0);
+
     let table = world.run_ok("find", &["recovered", "-name", "inodes.parquet"]);
     world.run_ok("touch", &["-d", "@1", table.trim()]);
     world.cairn(&words).ok();

@@ -185,11 +185,13 @@ fn whole_point_advances_while_a_file_changes_faster_than_it_is_uploaded() {
         times.extend(coverage(&volume, "usb")["whole"]["time"].as_str().map(str::to_owned));
         times.len() >= 3
     });
+
     let metrics = volume.cairn(&["stats"]).ok().stdout;
     assert!(
         metrics.contains("cairn_replication_whole_timestamp_seconds{backend=\"usb\"} 1"),
         "{metrics}"
     );
+
     mount.kill();
     fs::remove_dir_all(world.path("nas")).unwrap();
 

@@ -20,6 +20,7 @@ fn root_routes_match_those_below_api() {
         site.ask(Method::GET, path, &[], "").is(401, "unauthenticated");
         site.by("cairn_token_0000", Method::GET, path, "").is(401, "unauthenticated");
     }
+
     assert!(get("/health").json()["state"].is_string());
     assert_eq!(get("/nodes").json(), get("/api/nodes").json());
     assert_eq!(get("/replication-queue").json()["paused"]["all"], false);

@@ -30,6 +30,7 @@ impl HttpMount<'_> {
     fn typed<T: DeserializeOwned + Serialize>(&self, path: &str) -> Value {
         let got = self.get(path);
         assert_eq!(got.status, 200, "{path}: {}", got.body);
+
         let value = got.json();
         let typed: T = serde_json::from_value(value.clone()).unwrap();
         let again = serde_json::to_value(typed).unwrap();
@@ -76,6 +77,7 @@ fn settled(mut value: Value) -> Value {
         "read_bytes",
         "checkpoint",
     ];
+
     match &mut value {
         Value::Object(fields) => {
             fields.retain(|name, _| !PASSING.contains(&name.as_str()));
@@ -86,6 +88,7 @@ fn settled(mut value: Value) -> Value {
         Value::Array(items) => items.iter_mut().for_each(|item| *item = settled(item.take())),
         _ => {}
     }
+
     value
 }
 
@@ -100,6 +103,7 @@ fn api_matches_cli_output() {
     volume.cairn(&["policy", "define", "archive", "min=3,target=3"]).ok();
     let at = site.mount.text("d/file");
     world.cairn(&["pin", "replicate", &at, "--wait"]).ok();
+
     // A background verification that overlaps this one could change a copy's time later.
     wait_until("the new copies are verified", || volume.is_settled());
     world.cairn(&["pin", "verify", &at, "--wait"]).ok();
@@ -108,48 +112,62 @@ fn api_matches_cli_output() {
         all.extend_from_slice(words);
         settled(volume.cairn(&all).ok().json())
     };
+
     let status = site.typed::<answers::StatusReport>("/api/replication/status");
     assert_eq!(settled(status.clone()), command(&["status"]));
     assert_eq!(status["summary"], "All 2 files have 3 verified copies.");
+
     let health = site.typed::<answers::Health>("/api/health");
     assert_eq!(health["summary"], status["summary"]);
+
     let backends = site.typed::<Vec<answers::Backend>>("/api/replication/backends");
     assert_eq!(settled(backends), command(&["backend", "list"]));
     let pins = site.typed::<answers::PinsPage>("/api/replication/pins?limit=1");
     assert_eq!(settled(pins.clone()), command(&["pin", "ls", "--limit", "1"]));
+
     let cid = pins["pins"][0]["cid"].as_str().unwrap();
     let pin = site.typed::<answers::PinsOf>(&format!("/api/replication/pins/{cid}/status"));
     assert_eq!(settled(pin), command(&["pin", "status", cid]));
+
     let below = site.typed::<answers::PinsPage>("/api/replication/pins?path=/d");
     assert_eq!(below["pins"][0]["path"], "/d/file");
     assert_eq!(below["pins"][0]["paths"], json!(["/d/file"]));
+
     let document = site.get("/api/openapi.json").json();
     assert_eq!(document["components"]["schemas"]["Pin"]["properties"]["paths"]["type"], "array");
+
     let tree = site.typed::<answers::Tree>("/api/tree?path=/d");
     let entry = &tree["entries"][0];
     assert_eq!((&entry["href"], &entry["pin"]["cid"]), (&"d/file".into(), &cid.into()));
+
     let found = site.typed::<answers::Tree>("/api/tree?name=EMP");
     assert_eq!((&found["entries"][0]["path"], &found["next"]), (&"/empty".into(), &Value::Null));
     let none = site.typed::<answers::PinsPage>("/api/replication/pins?state=corrupt&backend=b");
     assert_eq!(none["pins"], json!([]));
+
     let queue = site.typed::<answers::QueuePage>("/api/replication/queue");
     assert_eq!(settled(queue), command(&["queue", "ls"]));
     let policies = site.typed::<answers::Policies>("/api/policies");
     assert_eq!(settled(policies), command(&["policy", "ls"]));
+
     let explained = site.typed::<answers::Explanation>("/api/policies/explain?path=d/file");
     let said = world.cairn(&["--json", "policy", "explain", &at]).ok().json();
     assert_eq!(settled(explained), settled(said));
+
     let events = site.typed::<answers::EventsPage>("/api/events?kind=policy_set,token_created");
     let said = volume.cairn(&["--json", "events", "--kind", "policy_set,token_created"]).ok();
     let said: Vec<Value> = said.stdout.lines().map(|l| serde_json::from_str(l).unwrap()).collect();
     assert_eq!(events["events"], Value::from(said));
+
     let history = || site.typed::<answers::History>("/api/history?metric=files,backend_bytes");
     wait_until("the history has data", || {
         history()["series"].as_array().is_some_and(|s| s.len() > 2)
     });
     assert_eq!(history()["series"][0]["metric"], "files");
+
     let said = volume.cairn(&["--json", "history", "--metric", "files,backend_bytes"]).ok().json();
     assert_eq!(said["series"], history()["series"]);
+
     let metrics = site.get("/metrics").body;
     assert!(metrics.contains("cairn_store_used_bytes") && metrics.ends_with("# EOF\n"));
     assert_eq!(site.get("/api/version").json()["version"], env!("CARGO_PKG_VERSION"));
@@ -178,11 +196,13 @@ fn every_documented_route_responds_and_requires_auth() {
                 assert_eq!(site.by(&site.viewer, method, &at, "").status, 403, "{path}");
                 continue;
             }
+
             let without = site.ask(method.clone(), &at, &[], "");
             if public.contains(path.as_str()) {
                 assert_eq!(without.status, 200, "{path}");
                 continue;
             }
+
             without.is(401, "unauthenticated");
             assert_eq!(without.head["www-authenticate"], "Bearer");
             site.by("cairn_token_0000", method.clone(), &at, "").is(401, "unauthenticated");
@@ -212,11 +232,13 @@ fn revoked_token_and_bad_requests_are_rejected() {
     post(&operator).is(405, "method_not_allowed");
     let listed = volume.cairn(&["--json", "token", "ls"]).ok().stdout;
     assert!(listed.contains("ann") && !listed.contains(&operator), "{listed}");
+
     volume.cairn(&["token", "revoke", "ann"]).ok();
     post(&operator).is(401, "unauthenticated");
     volume.cairn(&["token", "revoke", "ann"]).fails(3, &["token `ann` not found"]);
     volume.cairn(&["token", "create", "a b"]).fails(2, &["invalid token name"]);
     volume.cairn(&["token", "create", "a", "--role", "root"]).fails(2, &["viewer, operator"]);
+
     for (path, hint) in [
         ("/api/replication/pins?limit=0", "1 to 1000"),
         ("/api/replication/pins?state=sad", "below_min"),
@@ -234,9 +256,11 @@ fn revoked_token_and_bad_requests_are_rejected() {
         got.is(400, "usage");
         assert!(got.json()["detail"].as_str().unwrap().contains(hint), "{path}: {}", got.body);
     }
+
     for path in ["/api/none", "/api/policies/explain?path=/none", "/assets/none"] {
         site.get(path).is(404, "not_found");
     }
+
     // An unknown host name, as in DNS rebinding.
     let bearer = format!("Bearer {}", site.viewer);
     let host = [("host", "evil.example"), ("authorization", bearer.as_str())];
@@ -251,26 +275,32 @@ fn browser_sign_in_is_single_use_and_csrf_protected() {
     fs::write(site.mount.path("<b>file"), "one").unwrap();
     let first = site.ask(Method::GET, "/", &[("accept", "text/html")], "");
     assert_eq!((first.status, &first.head[LOCATION]), (303, &"/sign-in".parse().unwrap()));
+
     let opened = volume.cairn(&["open"]).ok().stdout;
     let path = opened.trim().strip_prefix(&site.url).unwrap();
     let signed_in = site.ask(Method::GET, path, &[], "");
     let cookie = signed_in.head[SET_COOKIE].to_str().unwrap();
     assert!(cookie.contains("; HttpOnly; SameSite=Strict"), "{cookie}");
+
     let cookie = cookie.split(';').next().unwrap();
     assert_eq!(
         site.ask(Method::GET, path, &[], "").status,
         403,
         "the sign-in link should work only once"
     );
+
     let page = site.ask(Method::GET, "/", &[("cookie", cookie)], "");
     assert!(page.status == 200 && page.body.contains("The only file has"), "{}", page.body);
+
     let policy = page.head["content-security-policy"].to_str().unwrap();
     assert!(policy.contains("default-src 'none'") && !policy.contains("unsafe"), "{policy}");
     assert!(!page.body.contains("<script>") && !page.body.contains(" style="));
+
     for part in page.body.split("href=\"/assets/").skip(1) {
         let name = part.split('"').next().unwrap();
         assert_eq!(site.ask(Method::GET, &format!("/assets/{name}"), &[], "").status, 200);
     }
+
     // A page from another site, or another local port, can at most send the cookie.
     let post = |origin: &[(&str, &str)]| {
         let head = [&[("cookie", cookie)], origin].concat();
@@ -282,13 +312,16 @@ fn browser_sign_in_is_single_use_and_csrf_protected() {
     post(&[("origin", &site.url)]).is(405, "method_not_allowed");
     let events = volume.cairn(&["events", "--kind", "http_change"]).ok().stdout;
     assert!(events.contains("POST /api/replication/status the owner"), "{events}");
+
     let own = [("cookie", cookie), ("origin", site.url.as_str())];
     assert_eq!(site.ask(Method::POST, "/sign-out", &own, "").status, 303);
     site.ask(Method::GET, "/api/health", &[("cookie", cookie)], "").is(401, "unauthenticated");
+
     // Sign in by submitting a token in the form.
     let form =
         [("origin", site.url.as_str()), ("content-type", "application/x-www-form-urlencoded")];
     assert_eq!(site.ask(Method::POST, "/sign-in", &form, "token=wrong").status, 403);
+
     let cookie = site.sign_in(&site.viewer);
     assert_eq!(site.ask(Method::GET, "/api/health", &[("cookie", &cookie)], "").status, 200);
 }
@@ -302,6 +335,7 @@ fn remote_listener_needs_token_and_tls() {
     mount("0.0.0.0:0").fails(2, &["No token exists", "create one first"]);
     token(&volume, "ann", "admin");
     mount("0.0.0.0:0").fails(2, &["http.cert"]);
+
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();
     mount(&address.to_string()).fails(1, &["cannot listen", "http.listen"]);
@@ -309,6 +343,7 @@ fn remote_listener_needs_token_and_tls() {
     volume.cairn(&["open"]).fails(2, &["--http"]);
     let mounted = volume.mount();
     assert!(volume.cairn(&["open"]).ok().stdout.starts_with("http://127.0.0.1:"));
+
     mounted.umount().ok();
     let path = volume.dir.join("cairn.toml");
     let text = fs::read_to_string(&path).unwrap();
@@ -335,6 +370,7 @@ pub fn changed(
         return got.json();
     }
     assert_eq!(got.status, 202, "{path}: {}", got.body);
+
     let at = got.head[LOCATION].to_str().unwrap().to_owned();
     let job = || site.typed::<Job>(&at);
     wait_until("the job has ended", || job()["state"] != "running");
@@ -350,6 +386,7 @@ fn http_operations_are_audited() {
     let site = HttpMount::new(&volume);
     fs::create_dir(site.mount.path("d")).unwrap();
     fs::write(site.mount.path("d/file"), vec![7; 300_000]).unwrap();
+
     let operator = token(&volume, "op", "operator");
     let admin = token(&volume, "ann", "admin");
     let operate = |token: &str, body: Value| {
@@ -358,12 +395,15 @@ fn http_operations_are_audited() {
     assert_eq!(operate(&operator, json!({ "operation": "pause" }))["paused"]["all"], true);
     assert_eq!(site.get("/api/replication/queue").json()["paused"]["all"], true);
     assert_eq!(operate(&operator, json!({ "operation": "resume" }))["paused"]["all"], false);
+
     operate(&operator, json!({ "operation": "heal", "wait": true }));
     operate(&operator, json!({ "operation": "checkpoint" }));
     let scrubbed = operate(&operator, json!({ "operation": "scrub", "path": "/d" }));
     assert_eq!(scrubbed["contents"], 1, "{scrubbed}");
+
     let lost = operate(&operator, json!({ "operation": "simulate_loss", "backends": ["b"] }));
     assert!(lost.is_object(), "{lost}");
+
     // Operations that the operator role may not perform.
     let rebalance = json!({ "operation": "rebalance", "dry_run": true });
     let path = "/api/replication/operation";
@@ -371,15 +411,18 @@ fn http_operations_are_audited() {
     operate(&admin, rebalance);
     site.by(&admin, Method::POST, path, "{\"operation\":\"explode\"}").is(400, "usage");
     site.by(&admin, Method::POST, path, &"x".repeat((1 << 20) + 1)).is(413, "too_large");
+
     // Backends.
     let url = json!({ "url": world.backend_url("c") });
     let backends = "/api/replication/backends";
     site.by(&operator, Method::POST, backends, &url.to_string()).is(403, "forbidden");
     let added = changed(&site, &admin, Method::POST, backends, &url);
     assert_eq!(added["id"], "c");
+
     let at = format!("{backends}/c");
     let steps = changed(&site, &operator, Method::POST, &format!("{at}/test"), &Value::Null);
     assert!(steps["steps"].as_array().unwrap().len() > 5, "{steps}");
+
     changed(&site, &admin, Method::PUT, &at, &json!({ "read_only": true }));
     assert_eq!(site.typed::<answers::Backend>(&at)["read_only"], true);
     changed(&site, &admin, Method::PUT, &at, &json!({ "read_only": false }));
@@ -389,22 +432,27 @@ fn http_operations_are_audited() {
     changed(&site, &admin, Method::POST, &format!("{at}/drain"), &json!({ "stop": true }));
     changed(&site, &admin, Method::DELETE, &format!("{at}?force=true"), &Value::Null);
     site.get(&at).is(404, "not_found");
+
     // Pins and the queue.
     let cid =
         site.get("/api/replication/pins").json()["pins"][0]["cid"].as_str().unwrap().to_owned();
     let one = format!("/api/replication/pins/{cid}/verify");
     assert_eq!(changed(&site, &operator, Method::POST, &one, &Value::Null)["contents"], 1);
+
     for action in ["retry", "cancel"] {
         let one = format!("/api/replication/queue/{cid}/{action}");
         changed(&site, &operator, Method::POST, &one, &Value::Null);
     }
+
     // A file has this CID, so unpinning needs `files`. Only an unknown CID needs a Kubo.
     for action in [format!("{cid}/unpin"), "bafkqaaa/register".to_owned()] {
         let one = format!("/api/replication/pins/{action}");
         site.by(&admin, Method::POST, &one, "").is(400, "usage");
     }
+
     let one = format!("/api/replication/pins/{cid}/register");
     assert_eq!(changed(&site, &admin, Method::POST, &one, &Value::Null)["status"], "pinned");
+
     let named = json!({ "paths": ["/d"] });
     for (path, body) in [
         ("/api/replication/pins/verify", &named),
@@ -414,12 +462,14 @@ fn http_operations_are_audited() {
     ] {
         changed(&site, &operator, Method::POST, path, body);
     }
+
     let unpin = json!({ "paths": ["/d/file"], "dry_run": true });
     changed(&site, &admin, Method::POST, "/api/replication/pins/unpin", &unpin);
     site.by(&operator, Method::POST, "/api/replication/pins/verify", "{}").is(400, "usage");
     let tried = json!({ "text": "target=4,max=4", "dry_run": true });
     let tried = changed(&site, &admin, Method::PUT, "/api/policies", &tried);
     assert_eq!((&tried["copies_to_make"], &tried["after"]["below_target"]), (&2.into(), &1.into()));
+
     // Policies and settings.
     let archive = json!({ "name": "archive", "text": "min=1,target=1" });
     changed(&site, &admin, Method::PUT, "/api/policies", &archive);
@@ -430,6 +480,7 @@ fn http_operations_are_audited() {
     let set = changed(&site, &admin, Method::POST, "/api/replication/settings", &settings);
     assert_eq!(set["policy"], volume.status()["policy"]);
     assert!(set["policy"].as_str().unwrap().contains("level=SINGLE"), "{set}");
+
     let events = volume.cairn(&["events", "--kind", "http_change", "--limit", "1000"]).ok().stdout;
     assert!(events.contains("POST /api/replication/backends token ann: 200 OK"), "{events}");
 }
@@ -449,6 +500,7 @@ fn idempotency_key_applies_change_once() {
         let body = json!({ "url": world.backend_url(name) }).to_string();
         site.ask(Method::POST, "/api/replication/backends", &head, &body)
     };
+
     let first = add("c");
     assert_eq!((first.status, &first.json()["id"]), (200, &"c".into()));
     // Without the idempotency key, this would fail because the backend exists.
@@ -469,6 +521,7 @@ fn uploads_are_atomic_and_reads_support_ranges() {
     site.by(&operator, Method::PUT, path, "text").is(403, "forbidden");
     let sent = site.by(&admin, Method::PUT, path, "some text");
     assert_eq!((sent.status, &sent.json()["result"]), (201, &"TARGET_ACHIEVED".into()));
+
     let here = site.mount.at.join(OsStr::from_bytes(b"d/a b\xff"));
     assert_eq!(fs::read(&here).unwrap(), b"some text");
     site.by(&admin, Method::PUT, path, "other").is(409, "busy");
@@ -476,10 +529,12 @@ fn uploads_are_atomic_and_reads_support_ranges() {
     let get = |token: &str, path: &str| site.by(token, Method::GET, path, "");
     get(&site.viewer, path).is(403, "forbidden");
     assert_eq!(get(&operator, path).body, "some text");
+
     let bearer = format!("Bearer {operator}");
     let part = [("authorization", bearer.as_str()), ("range", "bytes=5-8")];
     let part = site.ask(Method::GET, path, &part, "");
     assert_eq!((part.status, part.body.as_str()), (206, "text"));
+
     fs::set_permissions(&here, fs::Permissions::from_mode(0o600)).unwrap();
     get(&operator, path).is(403, "forbidden");
     assert_eq!(get(&admin, path).body, "some text");
@@ -488,6 +543,7 @@ fn uploads_are_atomic_and_reads_support_ranges() {
     get(&operator, "/api/files/../../etc/passwd").is(404, "not_found");
     let info = site.typed::<answers::Info>("/api/info?path=/d/a%20b%ff");
     assert_eq!(info["cid"], sent.json()["cid"]);
+
     // An aborted upload leaves no file, visible or hidden.
     let mut stream =
         std::net::TcpStream::connect(site.url.strip_prefix("http://").unwrap()).unwrap();
@@ -496,6 +552,7 @@ fn uploads_are_atomic_and_reads_support_ranges() {
          Content-Length: 1000000\r\n\r\n"
     );
     stream.write_all(head.as_bytes()).and_then(|()| stream.write_all(&[7; 1000])).unwrap();
+
     let spool = volume.dir.join("spool");
     let waiting = || fs::read_dir(&spool).map_or(0, Iterator::count);
     wait_until("the upload has started", || waiting() == 1);
@@ -515,12 +572,14 @@ fn replace_and_delete_honor_preconditions() {
         head.extend(matching.map(|tag| ("if-match", tag)));
         site.ask(method, &format!("/api/files/{path}"), &head, body)
     };
+
     let tag = |got: &HttpResponse| got.head["etag"].to_str().unwrap().to_owned();
     fs::create_dir(site.mount.path("d")).unwrap();
     let here = site.mount.path("d/file");
     fs::write(&here, "first").unwrap();
     fs::set_permissions(&here, fs::Permissions::from_mode(0o640)).unwrap();
     rustix::fs::setxattr(&here, "user.colour", b"blue", XattrFlags::empty()).unwrap();
+
     // The kernel has the name cached, and an open handle can still read the old content.
     let mut open = fs::File::open(&here).unwrap();
     let first = tag(&ask(Method::GET, "d/file", None, ""));
@@ -530,19 +589,23 @@ fn replace_and_delete_honor_preconditions() {
     let second = ask(Method::PUT, "d/file", Some(&first), "second");
     assert_eq!(second.status, 200, "{}", second.body);
     assert_eq!(fs::read(&here).unwrap(), b"second");
+
     let mut old = String::new();
     std::io::Read::read_to_string(&mut open, &mut old).unwrap();
     assert_eq!(old, "first");
     assert_eq!(fs::metadata(&here).unwrap().permissions().mode() & 0o7777, 0o640);
+
     let mut colour = [0; 8];
     let len = rustix::fs::getxattr(&here, "user.colour", &mut colour[..]).unwrap();
     assert_eq!(&colour[..len], b"blue");
+
     // A stale ETag can neither replace nor delete the file.
     ask(Method::PUT, "d/file", Some(&first), "third").is(412, "precondition_failed");
     ask(Method::DELETE, "d/file", Some(&first), "").is(412, "precondition_failed");
     assert_eq!(tag(&ask(Method::GET, "d/file", None, "")), tag(&second));
     assert_eq!(ask(Method::PUT, "d/file?replace=true", None, "third").status, 200);
     assert_eq!(ask(Method::PUT, "d/new?replace=true", None, "new").status, 201);
+
     ask(Method::PUT, "d?replace=true", None, "no file").is(409, "busy");
     ask(Method::DELETE, "d", None, "").is(409, "busy");
     let operator = token(&volume, "op", "operator");
@@ -552,6 +615,7 @@ fn replace_and_delete_honor_preconditions() {
         assert!(!site.mount.path(path).exists(), "{path}");
     }
     ask(Method::DELETE, "d/file", None, "").is(404, "not_found");
+
     // Symlinks are not followed, so files outside the volume are safe.
     let outside = world.path("outside");
     fs::create_dir(&outside).unwrap();
@@ -575,12 +639,15 @@ fn chunked_upload_resumes_after_crash() {
             all.extend(head);
             site.ask(method, path, &all, body)
         };
+
     // The path is `d/a b` in base64.
     let to = ("upload-metadata", "filename eA==,path ZC9hIGI=");
     let begun = ask(&site, Method::POST, "/api/uploads", &[to, ("upload-length", "10")], "");
     assert_eq!(begun.status, 201, "{}", begun.body);
+
     let at = begun.head[LOCATION].to_str().unwrap().to_owned();
     assert!(begun.head.contains_key("upload-expires"));
+
     let piece = |site: &HttpMount<'_>, from: &str, body: &str| {
         let kind = ("content-type", "application/offset+octet-stream");
         ask(site, Method::PATCH, &at, &[kind, ("upload-offset", from)], body)
@@ -589,6 +656,7 @@ fn chunked_upload_resumes_after_crash() {
     assert_eq!(offset(&piece(&site, "0", "0123")), "4");
     piece(&site, "9", "9").is(409, "busy");
     piece(&site, "4", "4567890").is(400, "usage");
+
     // An aborted request keeps the bytes received so far.
     let host = site.url.strip_prefix("http://").unwrap();
     let mut stream = std::net::TcpStream::connect(host).unwrap();
@@ -599,6 +667,7 @@ fn chunked_upload_resumes_after_crash() {
     );
     stream.write_all(head.as_bytes()).unwrap();
     drop(stream);
+
     let far = |site: &HttpMount<'_>| offset(&ask(site, Method::HEAD, &at, &[], ""));
     wait_until("the partial upload is stored", || far(&site) == "6");
     let HttpMount { mount, .. } = site;
@@ -607,10 +676,12 @@ fn chunked_upload_resumes_after_crash() {
     let site = HttpMount::new(&volume);
     assert_eq!(far(&site), "6");
     assert!(!site.mount.path("d/a b").exists());
+
     let last = piece(&site, "6", "6789");
     assert_eq!((last.status, offset(&last).as_str()), (204, "10"), "{}", last.body);
     assert_eq!(fs::read(site.mount.path("d/a b")).unwrap(), b"0123456789");
     assert_eq!(offset(&ask(&site, Method::HEAD, &at, &[], "")), "10");
+
     // Cover an existing path, an empty file, data in the creation request, and a cancelled upload.
     ask(&site, Method::POST, "/api/uploads", &[to, ("upload-length", "3")], "").is(409, "busy");
     let again = ("upload-metadata", "path ZC9hIGI=,replace dHJ1ZQ==");
@@ -618,13 +689,16 @@ fn chunked_upload_resumes_after_crash() {
     let at_once = [again, ("upload-length", "3"), kind];
     assert_eq!(ask(&site, Method::POST, "/api/uploads", &at_once, "new").status, 201);
     assert_eq!(fs::read(site.mount.path("d/a b")).unwrap(), b"new");
+
     let empty = [again, ("upload-length", "0")];
     assert_eq!(ask(&site, Method::POST, "/api/uploads", &empty, "").status, 201);
     assert_eq!(fs::read(site.mount.path("d/a b")).unwrap(), b"");
+
     let given_up = ask(&site, Method::POST, "/api/uploads", &[again, ("upload-length", "9")], "");
     let given_up = given_up.head[LOCATION].to_str().unwrap();
     assert_eq!(ask(&site, Method::DELETE, given_up, &[], "").status, 204);
     ask(&site, Method::DELETE, given_up, &[], "").is(404, "not_found");
+
     let mut uploads = fs::read_dir(volume.dir.join("uploads")).unwrap();
     assert!(uploads.all(|upload| !upload.unwrap().path().join("data").exists()));
     let unspoken = [("authorization", admin.as_str()), ("upload-length", "1")];
@@ -640,6 +714,7 @@ fn tree_export_and_import_over_http() {
     fs::create_dir_all(site.mount.path("d/below")).unwrap();
     fs::write(site.mount.path("d/below/file"), vec![7; 1_500_000]).unwrap();
     fs::write(site.mount.path("d/other"), "some text").unwrap();
+
     let send = |path: &str, archive: Vec<u8>| {
         site.runtime.block_on(async {
             let at = format!("{}/api/files/{path}", site.url);
@@ -649,6 +724,7 @@ fn tree_export_and_import_over_http() {
             (status, serde_json::from_str::<Value>(&answer.text().await.unwrap()).unwrap())
         })
     };
+
     let archive = site.runtime.block_on(async {
         let at = format!("{}/api/files/d?format=car", site.url);
         let answer = site.client.get(at).header("authorization", &admin).send().await.unwrap();
@@ -657,8 +733,10 @@ fn tree_export_and_import_over_http() {
     let (status, made) = send("again?format=car", archive.clone());
     assert_eq!((status, &made["result"]), (201, &"TARGET_ACHIEVED".into()), "{made}");
     assert_eq!(made["cid"], site.get("/api/info?path=d").json()["cid"]);
+
     let read = |path: &str| fs::read(site.mount.path(path)).unwrap();
     assert_eq!(read("again/below/file"), read("d/below/file"));
+
     let half = archive[..archive.len() / 2].to_vec();
     for (path, archive, wanted) in [
         ("again?format=car", archive, 400),
@@ -678,6 +756,7 @@ fn a_renewed_certificate_is_used_by_the_running_mount() {
     let [Some(one), Some(two)] = made else {
         cannot_run("openssl cannot be run");
     };
+
     let volume = world.volume(&["b"], "min=1,target=2");
     let cert = world.path("cert.pem");
     let key = world.path("key.pem");
@@ -685,11 +764,13 @@ fn a_renewed_certificate_is_used_by_the_running_mount() {
         fs::copy(of, &cert).and_then(|_| fs::copy(key_of, &key)).unwrap();
     };
     renew(&one);
+
     let settings = volume.dir.join("cairn.toml");
     let text = fs::read_to_string(&settings).unwrap();
     let text = text.replace("cert = \"\"", &format!("cert = \"{}\"", cert.display()));
     let text = text.replace("key = \"\"", &format!("key = \"{}\"", key.display()));
     fs::write(&settings, text).unwrap();
+
     let site = HttpMount::new(&volume);
     let is_trusted = |(_, _, ca): &(PathBuf, PathBuf, PathBuf)| {
         let ca = reqwest::Certificate::from_pem(&fs::read(ca).unwrap()).unwrap();
@@ -698,6 +779,7 @@ fn a_renewed_certificate_is_used_by_the_running_mount() {
         site.runtime.block_on(asked).is_ok()
     };
     assert!(is_trusted(&one) && !is_trusted(&two));
+
     renew(&two);
     wait_until("the new certificate is used", || is_trusted(&two));
     assert!(!is_trusted(&one));
@@ -715,11 +797,13 @@ fn event_stream_is_live_and_resumable() {
             for (name, value) in head {
                 request = request.header(*name, *value);
             }
+
             let mut answer = request.send().await.unwrap();
             assert_eq!(answer.headers()[CONTENT_TYPE], "text/event-stream");
             if head.is_empty() {
                 volume.cairn(&["policy", "set", "min=1,target=1"]).ok();
             }
+
             let mut text = String::new();
             while !text.contains("\n\n") {
                 let piece = tokio::time::timeout(Duration::from_secs(30), answer.chunk()).await;
@@ -730,6 +814,7 @@ fn event_stream_is_live_and_resumable() {
     };
     let event = first(&[]);
     assert!(event.contains("\"kind\":\"policy_set\"") && event.contains("target=1"), "{event}");
+
     let id = event.lines().find_map(|line| line.strip_prefix("id:")).unwrap().trim();
     volume.cairn(&["policy", "set", "min=1,target=2"]).ok();
     let next = first(&[("last-event-id", id)]);
@@ -747,6 +832,7 @@ fn api_doc_commands_work() {
     let mut command = world.command("bash");
     command.args(["-euo", "pipefail", "-c", &block]);
     command.env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()));
+
     let ran = run(command, Duration::from_mins(2));
     if ran.code != 0 {
         detach(&world.path("data"));

@@ -105,6 +105,7 @@ fn damaged_backup_is_reported_and_the_rest_is_imported() {
             &format!("backup.folders={}", world.make_dir("backups").display()),
         ])
         .ok();
+
     let mut first_part = None;
     for name in ["lost", "whole"] {
         fs::write(site.mount.path(name), vec![name.as_bytes()[0]; 3 << 20]).unwrap();
@@ -114,6 +115,7 @@ fn damaged_backup_is_reported_and_the_rest_is_imported() {
         first_part =
             first_part.or_else(|| parts.find(|path| path.to_str().unwrap().contains("-data.")));
     }
+
     fs::write(first_part.unwrap(), "rot").unwrap();
     let verified = change("/api/backup/verify", json!({ "backup_path": "t" }));
     assert_eq!(verified["backups"][1]["affected"]["first"][0]["path"], "lost", "{verified}");
@@ -124,6 +126,7 @@ fn damaged_backup_is_reported_and_the_rest_is_imported() {
     fs::remove_dir_all(&volume.dir).unwrap();
     let volume = world.volume(&[], "min=1,target=1");
     volume.cairn(&["config", "set", &format!("backup.folders={}", world.text("backups"))]).ok();
+
     let site = HttpMount::new(&volume);
     let body = json!({ "backup_path": "t", "to": "back" });
     let imported = changed(
@@ -147,6 +150,7 @@ fn schedules_and_versions_work_over_http() {
     let volume = world.volume(&["b"], "min=2,target=2");
     // All points share one series of numbers.
     volume.disable_burst_points();
+
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");
     let operator = token(&volume, "bob", "operator");
@@ -159,6 +163,7 @@ fn schedules_and_versions_work_over_http() {
             &body.to_string(),
         )
     };
+
     let target = world.text("target");
     let key = world.text("key");
     world.run_ok("age-keygen", &["-o", &key]);
@@ -179,11 +184,13 @@ fn schedules_and_versions_work_over_http() {
             &key,
         ])
         .ok();
+
     let mut check = json!({ "name": "check", "task": "verify", "every": "7d", "target": target });
     assert_eq!(put(check.clone()).json()["schedule"]["identity"], key.as_str());
     check["identity"] = world.text("other").into();
     put(check).is(403, "forbidden");
     assert_eq!(put(json!({ "name": "daily", "task": "snapshot", "every": "1d" })).status, 200);
+
     wait_until("the first runs have ended", || {
         let all = get("/api/schedules")["schedules"].take();
         [0, 2]

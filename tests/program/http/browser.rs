@@ -34,6 +34,7 @@ fn pages_are_accessible_on_desktop_dark_and_mobile() {
     for number in 0..30 {
         fs::write(site.mount.path(&format!("a/b/{number}.txt")), format!("{number}")).unwrap();
     }
+
     volume.cairn(&["sync"]).ok();
     volume.cairn(&["snapshot", "create", "monday"]).ok();
     let pin = volume.cairn(&["--json", "pin", "ls"]).ok().json();
@@ -41,6 +42,7 @@ fn pages_are_accessible_on_desktop_dark_and_mobile() {
     restore_point(&volume, "daily");
     fs::remove_file(site.mount.path("a/b/7.txt")).unwrap();
     enter(&browser, &volume);
+
     let file = format!("/file?path={}", LONG.replace(' ', "%20"));
     let pages = [
         ("overview", "/"),
@@ -74,6 +76,7 @@ fn pages_are_accessible_on_desktop_dark_and_mobile() {
         ("api", "/api"),
         ("problem", "/backends/none"),
     ];
+
     let mut wrong = Vec::new();
     for viewport in VIEWPORTS {
         browser.set_viewport(viewport);
@@ -85,11 +88,13 @@ fn pages_are_accessible_on_desktop_dark_and_mobile() {
             if wide.as_i64().unwrap() > 0 {
                 wrong.push(format!("{at}: {wide} px wider than its window"));
             }
+
             let clipped = "return [...document.querySelectorAll('header nav a')]
                 .some((link) => link.getBoundingClientRect().right > innerWidth)";
             if browser.run(clipped) == true {
                 wrong.push(format!("{at}: a navigation link is off the screen"));
             }
+
             // Dark mode changes only colours, and the phone viewport only layout.
             let asked = match viewport.name {
                 "light" => json!({}),
@@ -119,12 +124,14 @@ fn deleted_file_is_restored_in_three_clicks() {
     fs::create_dir_all(site.mount.path("docs/thesis")).unwrap();
     viewports.iter().for_each(|one| fs::write(path(one.name), one.name).unwrap());
     viewports.iter().for_each(|one| fs::remove_file(path(one.name)).unwrap());
+
     for viewport in viewports {
         let name = viewport.name;
         browser.set_viewport(viewport);
         enter(&browser, &volume);
         let rows = "return new Set([...document.querySelectorAll('header nav a')].map((tab) => tab.offsetTop)).size";
         assert_eq!(browser.run(rows), 1, "the tabs should fit on one row");
+
         browser.click("main a[href='/deleted']");
         browser.wait_for(&format!("{name}.tex"));
         browser.click(&format!("a[aria-label='Restore /docs/thesis/{name}.tex']"));
@@ -133,6 +140,7 @@ fn deleted_file_is_restored_in_three_clicks() {
         browser.wait_for("Restored 1 file");
         assert_eq!(fs::read_to_string(path(name)).unwrap(), name);
     }
+
     browser.devtools("Emulation.setTimezoneOverride", &json!({ "timezoneId": "Asia/Kolkata" }));
     browser.open(&format!("{}/files", site.url));
     browser.wait_for("+05:30");
@@ -151,6 +159,7 @@ fn browser_uploads_replicates_and_shows_outage() {
     let open = |path: &str| browser.open(&format!("{}{path}", site.url));
     enter(&browser, &volume);
     assert!(browser.text().contains("There are no files yet"));
+
     // The page reports the progress of its uploads.
     open("/files");
     let sent = world.path("holiday.txt");
@@ -165,6 +174,7 @@ fn browser_uploads_replicates_and_shows_outage() {
             .contains("holiday.txt")
     });
     assert_eq!(fs::read_to_string(site.mount.path("holiday.txt")).unwrap(), "sun and sea");
+
     // An existing file is replaced only on request.
     fs::write(&sent, "rain").unwrap();
     browser.write("#chosen", sent.to_str().unwrap());
@@ -172,6 +182,7 @@ fn browser_uploads_replicates_and_shows_outage() {
     browser.click("#sent button");
     browser.wait_for("holiday.txt: replaced");
     assert_eq!(fs::read_to_string(site.mount.path("holiday.txt")).unwrap(), "rain");
+
     // A large file is uploaded in chunks.
     let large: Vec<u8> = (0..40_000_000u32).map(|n| (n >> 7) as u8).collect();
     fs::write(world.path("film é.bin"), &large).unwrap();
@@ -179,12 +190,14 @@ fn browser_uploads_replicates_and_shows_outage() {
     browser.wait_for("film é.bin: uploaded");
     assert!(fs::read(site.mount.path("film é.bin")).unwrap() == large);
     fs::remove_file(site.mount.path("film é.bin")).unwrap();
+
     // Drag a row onto the backend that has no replica.
     let copies = || {
         let pin = volume.cairn(&["--json", "pin", "ls"]).ok().json()["pins"][0].clone();
         let all = pin["copies"].as_array().unwrap().iter();
         all.filter_map(|copy| copy["backend"].as_str().map(str::to_owned)).collect::<Vec<_>>()
     };
+
     let other = if copies().contains(&"b".to_owned()) { "c" } else { "b" };
     open("/pins");
     browser.run(&format!(
@@ -195,8 +208,10 @@ fn browser_uploads_replicates_and_shows_outage() {
              at.dispatchEvent(new DragEvent(type, {{ bubbles: true, cancelable: true, dataTransfer }}));
          }}"
     ));
+
     browser.wait_for("1 pin has a copy on");
     assert!(copies().contains(&other.to_owned()));
+
     // The page updates by itself when a disk is disconnected and reconnected.
     open("/backends");
     fs::rename(world.path("b"), world.path("gone")).unwrap();
@@ -209,6 +224,7 @@ fn browser_uploads_replicates_and_shows_outage() {
     browser.wait_for("b is reachable");
     open("/backends");
     wait_until("the backend is up", || !browser.text().contains("unreachable"));
+
     // Times are in the browser's zone.
     browser.devtools("Emulation.setTimezoneOverride", &json!({ "timezoneId": "Asia/Kolkata" }));
     open("/events");
@@ -228,9 +244,11 @@ fn browser_edits_settings_bulk_copies_and_drains() {
         let all = status["backends"].as_array().unwrap().iter();
         all.filter(|one| one["id"] == id).find_map(|one| one["copies"].as_u64())
     };
+
     for number in 0..5 {
         fs::write(site.mount.path(&number.to_string()), number.to_string()).unwrap();
     }
+
     volume.cairn(&["sync"]).ok();
     assert_eq!((copies("b"), copies("c")), (Some(5), Some(0)));
     enter(&browser, &volume);
@@ -243,6 +261,7 @@ fn browser_edits_settings_bulk_copies_and_drains() {
     browser.click("[data-drop][value=c]");
     browser.wait_for("5 pins have a copy on c.");
     assert_eq!(copies("c"), Some(5));
+
     open("/backends/b");
     browser.click("a[href$=drain]");
     browser.wait_for("b holds 5 copies");
@@ -267,6 +286,7 @@ fn ui_works_by_keyboard_and_without_scripts() {
     assert_eq!(browser.run("return document.activeElement.className"), "skip");
     browser.press(&[enter_key]);
     assert_eq!(browser.run("return document.activeElement.id"), "main");
+
     // Tab from the top of the page to the button that pauses the queue.
     browser.open(&format!("{}/activity", site.url));
     let mut seen = Vec::new();
@@ -275,6 +295,7 @@ fn ui_works_by_keyboard_and_without_scripts() {
         seen.push(browser.run("return document.activeElement.outerHTML"));
         assert!(seen.len() < 40, "the keyboard focus should reach the control: {seen:#?}");
     }
+
     browser.press(&[enter_key]);
     browser.wait_for("replication queue is paused");
     browser.devtools("Emulation.setScriptExecutionDisabled", &json!({ "value": true }));
@@ -297,6 +318,7 @@ fn overview_names_the_folder_and_waits_calmly_for_its_disk() {
     // No server was running.
     enter(&browser, &volume);
     assert_eq!(browser.run("return document.title"), "Overview · mnt · Cairn");
+
     let state = browser.run("return document.querySelector('#state').innerText");
     let state = state.as_str().unwrap();
     assert!(
@@ -307,6 +329,7 @@ fn overview_names_the_folder_and_waits_calmly_for_its_disk() {
         browser.run("return document.querySelectorAll('#state .bad, #pins .dot.bad').length"),
         0
     );
+
     for viewport in VIEWPORTS {
         browser.set_viewport(viewport);
         browser.screenshot(&format!("waiting-{}", viewport.name));

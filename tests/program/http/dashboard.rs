@@ -104,9 +104,11 @@ fn pages_render_without_scripts_and_respect_roles() {
     assert!(viewer.page("/").contains("There are no files yet"));
     assert!(viewer.page("/files").contains("This folder is empty"));
     assert!(viewer.page("/pins").contains("No pins yet"));
+
     fs::create_dir(site.mount.path("d")).unwrap();
     fs::write(site.mount.path("d/<i>file & more"), "some text").unwrap();
     volume.cairn(&["sync"]).ok();
+
     let cid = site.mount.path("d/<i>file & more");
     let cid = world.cairn(&["--json", "cid", cid.to_str().unwrap()]).ok().json();
     let pin = format!("/pins/{}", cid[0]["cid"].as_str().unwrap());
@@ -148,6 +150,7 @@ fn pages_render_without_scripts_and_respect_roles() {
         assert!(!seen.contains("name=\"do\""), "{path} should offer a viewer no actions");
     }
     assert!(viewer.page("/files?name=FILE").contains("/d/&lt;i&gt;file"));
+
     for path in [
         "/backends/add",
         "/backends/b/remove",
@@ -160,6 +163,7 @@ fn pages_render_without_scripts_and_respect_roles() {
         assert_eq!(viewer.get(path).status, 403);
         admin.page(path);
     }
+
     for path in ["/backends/none", "/backends/add?kind=none", "/files?path=none"] {
         let got = admin.get(path);
         assert!(got.status == 404 && got.body.contains("Go to the overview"), "{path}");
@@ -169,15 +173,18 @@ fn pages_render_without_scripts_and_respect_roles() {
     assert_marked(&admin.get("/pins?find=/none"), "find", "/none");
     assert!(!admin.page("/file?path=d").contains("block"));
     assert_has(&viewer.page("/"), "<dt>Fully copied</dt><dd>100%");
+
     volume.cairn(&["heal"]).ok();
     wait_until("the state is that of the command", || viewer.page("/").contains(">OK<"));
     assert_has(&viewer.page("/"), ">not encrypted<");
     assert_has(&viewer.page("/"), "Recovery check passed <time");
+
     // Pins are found by name and size, and link to their files.
     let link = format!("href=\"{file}\"");
     for path in ["/pins", "/pins?find=FILE", "/pins?find=more&min_size=9&max_size=1KB", &pin] {
         assert_has(&viewer.page(path), &link);
     }
+
     for path in ["/pins?min_size=10", "/pins?find=more&max_size=8", "/pins?find=big.bin"] {
         assert_has(&viewer.page(path), "No files match");
     }
@@ -187,12 +194,14 @@ fn pages_render_without_scripts_and_respect_roles() {
         &viewer.page("/events"),
         "<span class=\"subject\">/d/&lt;i&gt;file &amp; more</span>",
     );
+
     wait_until("the trends count the file", || viewer.page("/trends").contains("Files: 1<"));
     assert_eq!(viewer.post("/activity", "do=pause").status, 403);
     assert_eq!(admin.post("/activity", "do=explode").status, 400);
     // HTTP requests are in the audit log, but not among the recent events.
     assert_has(&viewer.page("/events?kind=http_change"), "POST /activity");
     assert!(!viewer.page("/").contains("POST /") && !viewer.page("/events").contains("POST /"));
+
     // An empty queue does not hide missing copies.
     volume.cairn(&["policy", "set", "target=3"]).ok();
     wait_until("a copy is missing", || viewer.page("/").contains("Fully copied</dt><dd>0%"));
@@ -210,28 +219,34 @@ fn forms_match_cli_and_report_outcome() {
     volume.cairn(&["sync"]).ok();
     let pin = || volume.cairn(&["--json", "pin", "ls"]).ok().json()["pins"][0].clone();
     let cid = pin()["cid"].as_str().unwrap().to_owned();
+
     // Uploads also work without JavaScript.
     let sent = admin.upload("/files?path=", "empty");
     assert_eq!((sent.status, &sent.head[LOCATION]), (303, &"/files?path=".parse().unwrap()));
     assert!(admin.page("/files").contains("href=\"/file?path=empty\""));
+
     // Add a replica that the policy does not require.
     let has =
         |id: &str| pin()["copies"].as_array().unwrap().iter().any(|copy| copy["backend"] == id);
     let other = if has("b") { "c" } else { "b" };
     assert!(!has(other));
+
     let page = admin.after("/pins", &format!("back=/pins&cid={cid}&to={other}"));
     assert!(page.contains(&format!("1 pin has a copy on {other}.")) && has(other), "{page}");
     assert!(!admin.page("/files").contains("3 of 2"));
     assert_has(&admin.page("/backends/add?kind=file"), "<select id=\"encrypt\"");
     assert!(admin.after("/pins", &format!("cid={cid}&do=verify")).contains("Verified"));
     assert!(admin.post("/pins", "do=verify").body.contains("No pins selected"));
+
     // A snapshot does not rename a pin, and keeps its copies.
     admin.after("/snapshots", "do=create&name=held");
     assert_has(&admin.page("/pins"), ">/file</a> <a class=\"pin\"");
+
     let held = admin.post("/pins", &format!("cid={cid}&do=unpin")).body;
     assert!(held.contains("a snapshot") && !held.contains("Copies that will be"), "{held}");
     admin.after("/snapshots", "do=delete&snapshot=held");
     wait_until("the snapshot releases the pin", || pin()["files"] == 1);
+
     // Unpinning shows its effect and changes nothing until it is confirmed.
     let preview = admin.post("/pins", &format!("cid={cid}&do=unpin")).body;
     for text in ["Unpin 1 file?", "Copies that will be released", ">/file</a>", "confirm_unpin"] {
@@ -241,6 +256,7 @@ fn forms_match_cli_and_report_outcome() {
     assert_has(&admin.after("/pins", &format!("cid={cid}&do=confirm_unpin")), "Unpinned /file.");
     assert_eq!(pin()["target"], 1);
     admin.after("/file", "do=policy&path=file&text=");
+
     // Preview policy settings before applying them.
     let settings = "min=1&target=3&max=3&level=QUORUM&wait_on=close&on_degraded=queue&\
                     distinct=device&strategy=balanced&exclude=b";
@@ -248,6 +264,7 @@ fn forms_match_cli_and_report_outcome() {
     assert!(looked.status == 200 && looked.body.contains("Below target"), "{}", looked.body);
     assert!(looked.body.contains("value=\"3\""), "the form should keep the selected values");
     assert!(volume.status()["policy"].as_str().unwrap().contains("target=2"));
+
     let unordered = settings.replace("max=3", "max=2");
     assert_marked(&admin.post("/policies", &format!("do=apply&{unordered}")), "max", "2");
     assert_has(
@@ -255,6 +272,7 @@ fn forms_match_cli_and_report_outcome() {
         "Saved the volume policy.",
     );
     assert!(volume.status()["policy"].as_str().unwrap().contains("target=3"));
+
     // Change the replica maintenance settings.
     let kept = |grace: &str| {
         let times = [
@@ -270,17 +288,21 @@ fn forms_match_cli_and_report_outcome() {
             ("collect_interval_s", "1day"),
             ("collect_grace_s", "1day"),
         ];
+
         let times = times.map(|(name, value)| format!("&replication.{name}={value}")).concat();
         format!(
             "do=settings&replication.automatic=false{times}&capacity.alarm_bytes=2TB&\
              capacity.local_alarm_bytes=100GB&capacity.cost_ceiling="
         )
     };
+
     let refused = admin.post("/policies", &kept("soon"));
     assert_marked(&refused, "replication.grace_s", "soon");
     assert_has(&refused.body, "value=\"2TB\"");
+
     let refused = admin.post("/policies", "do=settings&replication.scrub_days=soon");
     assert_marked(&refused, "replication.scrub_days", "soon");
+
     let refused = admin.post("/policies", "do=settings&replication.probe_interval_s=0s");
     assert_marked(&refused, "replication.probe_interval_s", "0s");
     assert!(!refused.body.contains("cairn.toml:"), "{}", refused.body);
@@ -288,6 +310,7 @@ fn forms_match_cli_and_report_outcome() {
     assert!(admin.page("/policies").contains("value=\"20m\""));
     assert!(admin.page("/").contains("manual repair"));
     assert_eq!(volume.status()["capacity"]["alarm_bytes"], 2_000_000_000_000_u64);
+
     admin.after("/policies", &kept("20m").replace("automatic=false", "automatic=true"));
     assert_marked(&admin.post("/policies", "do=define&name=archive&text=min%3D9"), "text", "min=9");
     assert_marked(&admin.post("/file", "do=policy&path=file&text=min%3Dx"), "text", "min=x");
@@ -295,6 +318,7 @@ fn forms_match_cli_and_report_outcome() {
     admin.after("/file", "do=policy&path=file&text=archive");
     assert!(admin.page("/file?path=file").contains("archive"));
     assert!(admin.after("/policies", "do=remove&name=archive").contains("is used by"));
+
     // Add a backend, simulate its loss, and remove it.
     let place = world.path("new place");
     let add =
@@ -310,22 +334,27 @@ fn forms_match_cli_and_report_outcome() {
     );
     assert!(admin.page("/backends/d").contains("value=\"cellar\""));
     assert!(admin.after("/backends", "do=loss&id=b&id=d").contains("Permanently lost"));
+
     let preview = admin.post("/backends", "do=drain&id=c&id=d").body;
     assert!(preview.contains("Drain c, d?") && preview.contains("c holds"), "{preview}");
     assert!(!admin.page("/backends").contains(">draining<"));
     assert_has(&admin.after("/backends", "do=confirm_drain&id=d"), ">draining<");
     assert_has(&admin.after("/backends/d", "do=remove&force=1"), "Removed the backend d.");
+
     let same_disk = format!("do=add&kind=file&id=e&place={}", world.path("e").display());
     assert_has(&admin.after("/backends/add", &same_disk), "e is on the same disk");
+
     // The address field reads what the command line reads.
     let typed = format!("do=add&kind=file&id=f&place={}?domain=attic", world.path("f").display());
     assert_has(&admin.after("/backends/add", &typed), "<div>attic</div>");
     assert!(world.path("f").is_dir());
+
     let unmounted = world.path("no/such/disk");
     for place in [unmounted.to_str().unwrap(), "~ann/x", "ftp://disk/x"] {
         let refused = admin.post("/backends/add", &format!("do=add&kind=file&place={place}"));
         assert_marked(&refused, "place", place);
     }
+
     let bad = admin.post("/backends/add", "do=add&kind=s3&place=bucket&auth=secret");
     assert_marked(&bad, "auth", "secret");
     assert_marked(&admin.post("/backends/add", "do=add&kind=azblob&place=box"), "account", "");
@@ -342,6 +371,7 @@ fn files_are_sorted_edited_and_restored() {
     let site = HttpMount::new(&volume);
     let at = |path: &str| site.mount.path(path);
     let admin = Browser { site: &site, cookie: site.sign_in(&token(&volume, "ann", "admin")) };
+
     // The directory spans two pages, and its creation order matches no sort order.
     fs::create_dir_all(at("many/z")).unwrap();
     for number in (0..110).map(|step| step * 7 % 110) {
@@ -349,6 +379,7 @@ fn files_are_sorted_edited_and_restored() {
         file.set_len(110 - number).unwrap();
         file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(number)).unwrap();
     }
+
     let up: Vec<String> = (0..110).map(|number| format!("many/f{number}")).collect();
     let down: Vec<String> = up.iter().rev().cloned().collect();
     for (sort, files) in
@@ -357,16 +388,19 @@ fn files_are_sorted_edited_and_restored() {
         let listed = admin.listing(&format!("/files?path=many&sort={sort}"));
         assert_eq!((listed[0].as_str(), &listed[1..]), ("many/z", &files[..]), "{sort}");
     }
+
     // Create a folder and move a file into it, which the mount sees at once.
     fs::write(at("a.txt"), "text").unwrap();
     assert!(!at("new").exists());
     assert_has(&admin.after("/files/folder?path=", "name=new"), "Created the folder /new.");
     assert_marked(&admin.post("/files/folder?path=", "name=new"), "name", "new");
     assert_marked(&admin.post("/files/folder?path=", "name=x/y"), "name", "x/y");
+
     let rename = |form: &str| admin.post("/files/rename?path=a.txt", form);
     assert_marked(&rename("name=a.txt&folder=/none"), "folder", "/none");
     assert_marked(&rename("name=f1&folder=/many"), "name", "f1");
     assert_marked(&admin.post("/files/rename?path=many", "folder=/many/z"), "folder", "/many/z");
+
     let renamed = admin.after("/files/rename?path=a.txt", "name=b.txt&folder=/new/");
     assert_has(&renamed, "Renamed /a.txt to /new/b.txt.");
     assert!(!at("a.txt").exists());
@@ -376,12 +410,14 @@ fn files_are_sorted_edited_and_restored() {
     assert_has(&admin.after("/snapshots", "do=create&name=before&folder=/new"), "with 1 file.");
     assert_marked(&admin.post("/snapshots", "do=create&name=before"), "name", "before");
     assert_marked(&admin.post("/snapshots", "do=create&folder=/none"), "folder", "/none");
+
     let refused = admin.upload("/files?path=new", "b.txt");
     assert!(refused.status == 400 && !refused.body.contains("ETag"), "{}", refused.body);
     assert_eq!(admin.upload("/files?path=new&replace=true", "b.txt").status, 303);
     assert_eq!(fs::read_to_string(at("new/b.txt")).unwrap(), "");
     // The snapshot has the old version.
     assert_eq!(admin.listing("/files?path=.snapshots/before"), [".snapshots/before/b.txt"]);
+
     let restore =
         |form: &str| admin.post("/snapshots", &format!("do=restore&snapshot=before&{form}"));
     assert_marked(&restore("to=/new"), "to", "/new");
@@ -389,6 +425,7 @@ fn files_are_sorted_edited_and_restored() {
     assert_eq!(restore("source=b.txt&to=/old").status, 303);
     assert_eq!(fs::read_to_string(at("old")).unwrap(), "text");
     assert_has(&admin.after("/snapshots", "do=delete&snapshot=before"), "No snapshots yet");
+
     // Only an admin can edit, from the dashboard's origin and with the permissions of its user.
     let operator = Browser { site: &site, cookie: site.sign_in(&token(&volume, "op", "operator")) };
     for path in ["/files/folder?path=", "/files/rename?path=old", "/files/delete?path=old"] {
@@ -400,10 +437,12 @@ fn files_are_sorted_edited_and_restored() {
             "{path}"
         );
     }
+
     let words = ["--json", "token", "create", "n", "--role", "admin", "--user", "nobody"];
     let user = volume.cairn(&words).ok().json();
     let user = Browser { site: &site, cookie: site.sign_in(user["token"].as_str().unwrap()) };
     assert!(!user.page("/files").contains("href=\"/pins\""), "no link should lead to a refusal");
+
     fs::set_permissions(at("new"), fs::Permissions::from_mode(0o777)).unwrap();
     fs::create_dir(at("new/theirs")).unwrap();
     fs::write(at("new/theirs/kept"), "").unwrap();
@@ -430,6 +469,7 @@ fn backups_are_scheduled_browsed_and_restored() {
     let volume = world.volume(&["b"], "min=1,target=2");
     // The page names only the last point of each version.
     volume.disable_burst_points();
+
     let site = HttpMount::new(&volume);
     let viewer = Browser { site: &site, cookie: site.sign_in(&site.viewer) };
     let admin = Browser { site: &site, cookie: site.sign_in(&token(&volume, "ann", "admin")) };
@@ -440,6 +480,7 @@ fn backups_are_scheduled_browsed_and_restored() {
     assert_marked(&add("name=usb&task=backup&target=usb"), "target", "usb");
     assert_marked(&add("name=daily&task=snapshot&at=25:00"), "at", "25:00");
     assert_marked(&add("name=daily&task=snapshot&keep_daily=many"), "keep_daily", "many");
+
     let folder = format!("backup.folders={}", world.make_dir("backups").display());
     volume.cairn(&["config", "set", &folder]).ok();
     for form in ["name=usb&task=backup&target=usb&keep_daily=7", "name=daily&task=snapshot"] {
@@ -452,6 +493,7 @@ fn backups_are_scheduled_browsed_and_restored() {
         let link = page.split_once(before).unwrap().0.rsplit_once("href=\"").unwrap().1;
         admin.page(&link.split_once('"').unwrap().0.replace("&amp;", "&"))
     };
+
     let backups = admin.page("/backups/target?schedule=usb");
     let id = quoted_after(&backups, "name=\"backup\" value=\"").unwrap();
     let top = admin.page(&format!("/backups/target?schedule=usb&backup={id}"));

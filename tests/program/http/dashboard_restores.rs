@@ -70,10 +70,12 @@ fn deleted_paths_are_listed_browsed_and_restored() {
     for name in ["d/tree/one", "d/tree/sub/two", "d/moved", "d/saved", "d/<i>"] {
         fs::write(at(name), name).unwrap();
     }
+
     fs::set_permissions(at("d/tree/one"), fs::Permissions::from_mode(0o600)).unwrap();
     fs::hard_link(at("d/tree/one"), at("link")).unwrap();
     let odd = at("d").join(OsStr::from_bytes(b"\xff"));
     fs::write(&odd, "odd").unwrap();
+
     let first = restore_point(&volume, "first");
     fs::remove_file(at("d/<i>")).unwrap();
     fs::remove_file(&odd).unwrap();
@@ -126,9 +128,11 @@ fn preview_matches_the_restore() {
     for name in ["d/gone", "d/edited", &long] {
         fs::write(at(name), "old").unwrap();
     }
+
     for number in 0..101 {
         fs::write(at(&number.to_string()), "").unwrap();
     }
+
     let point = restore_point(&volume, "before");
     let rest = admin.page(&link(&admin.page(&format!("/past?at={point}")), ">Next page"));
     assert!(
@@ -136,6 +140,7 @@ fn preview_matches_the_restore() {
             && rest.contains("Download 100")
             && !rest.contains("Download 98")
     );
+
     fs::remove_file(at("d/gone")).unwrap();
     fs::write(at("d/edited"), "ruined").unwrap();
     fs::write(at("d/added"), "new").unwrap();
@@ -148,14 +153,17 @@ fn preview_matches_the_restore() {
             &format!("{effect}:</strong> 1 file (3 B)</p><ul class=\"whole\"><li>/d/{name}<"),
         );
     }
+
     // An emptied destination does not mean "in place".
     admin.post("/versions", &format!("do=copy&path=d&at={point}&to="));
     assert_eq!(fs::read(at("d/edited")).unwrap(), b"ruined");
+
     let restore = format!("do=restore&path=d&at={point}");
     assert_has(&admin.after("/versions", &restore), "Restored 2 files");
     assert_eq!(fs::read(at("d/edited")).unwrap(), b"old");
     assert_has(&admin.after("/versions", &format!("{restore}&delete=1")), "Deleted 1 newer entry");
     assert!(!at("d/added").exists());
+
     for ending in ["-restored.txt", "-restored-2.txt"] {
         let form = admin.page(&format!("/restore?path={long}&at={point}"));
         let to = quoted_after(&form, "name=\"to\" value=\"/").unwrap();
@@ -176,6 +184,7 @@ fn trash_is_offered_without_restore_points() {
     volume.cairn(&["sync"]).ok();
     fs::remove_file(site.mount.path("note")).unwrap();
     wait_until("the file is in the trash", || offered(&admin.page("/deleted")) == ["/note"]);
+
     let form = admin.page(&link(&admin.page("/trash"), "aria-label=\"Restore /note"));
     let cid = quoted_after(&form, "name=\"cid\" value=\"").unwrap();
     admin.after("/trash", "do=restore&was=/note");
@@ -198,19 +207,23 @@ fn only_the_owner_adds_a_backup_folder() {
     assert_marked(&admin.post("/backups", &format!("do=open&folder={folder}")), "folder", &folder);
     assert_marked(&owner.post("/backups", &format!("do=open&folder={folder}")), "folder", &folder);
     assert!(!world.path("My Disk, blue").exists());
+
     for wrong in ["relative".into(), world.text("absent/x"), world.text("b"), site.mount.text("x")]
     {
         assert_marked(&owner.post("/backups/new", &form(&wrong)), "folder", &wrong);
     }
     assert_has(&owner.page("/"), "<dt>Last backup</dt><dd>none yet");
+
     let done = owner.after("/backups/new", &form(&folder));
     assert_has(&done, ", not encrypted.");
     assert_has(&done, "on the same disk as the volume");
     assert_has(&owner.page("/"), "My Disk, blue");
     assert_has(&admin.after("/backups/new", &form(&folder)), "Backed up");
+
     let late =
         admin.post("/backups/new", &format!("encryption=passphrase&passphrase=x&folder={folder}"));
     assert_has(&late.body, "backups there are not encrypted");
+
     let nightly = format!("do=add&name=n&task=backup&every=1d&target={}", world.text("nightly"));
     assert_has(&owner.after("/backups", &nightly), ">not encrypted<");
 }
@@ -222,6 +235,7 @@ fn passphrase_of_a_backup_is_not_stored() {
     let site = HttpMount::new(&volume);
     let owner = owner(&site, &volume);
     fs::write(site.mount.path("letter"), "dear").unwrap();
+
     let folder = world.text("usb");
     let form = format!("folder={folder}&encryption=passphrase&passphrase=seven+herons");
     let mistyped = owner.post("/backups/new", &format!("{form}&repeated=six+herons"));
@@ -237,6 +251,7 @@ fn passphrase_of_a_backup_is_not_stored() {
     assert!(!owner.page("/api/jobs").contains("herons"));
     drop(owner);
     drop(site);
+
     let search = ["-c", "! grep -rqs herons \"$0\" \"$1\"", volume.dir.to_str().unwrap(), &folder];
     world.run_ok("sh", &search);
     fs::write(world.path("words"), "seven herons\n").unwrap();
@@ -258,6 +273,7 @@ fn encrypted_backup_is_unlocked_and_downloaded() {
         fs::write(at(name), text).unwrap();
     }
     symlink("./sub//x", at("d/link")).unwrap();
+
     // It spans two windows of a download, and repeats a block.
     let large = fs::File::create(at("d/large")).unwrap();
     for mib in [0, 3, 127, 129] {
@@ -265,6 +281,7 @@ fn encrypted_backup_is_unlocked_and_downloaded() {
     }
     drop(large);
     world.run_ok("age-keygen", &["-o", &world.text("key")]);
+
     let key = fs::read_to_string(world.path("key")).unwrap();
     let [public, private] = ["age1", "AGE-"]
         .map(|start| key.split_whitespace().find(|word| word.starts_with(start)).unwrap());
@@ -278,6 +295,7 @@ fn encrypted_backup_is_unlocked_and_downloaded() {
         &owner.post("/backups/target", &format!("do=unlock&{folder}&key=x")).body,
         "does not open",
     );
+
     let list = owner.after("/backups/target", &format!("do=unlock&{folder}&key={private}"));
     let id = quoted_after(&list, "name=\"backup\" value=\"").unwrap();
     let top = owner.page(&format!("/backups/target?{folder}&backup={id}"));
@@ -288,6 +306,7 @@ fn encrypted_backup_is_unlocked_and_downloaded() {
     );
     assert_eq!(owner.page(&download("path=empty")), "");
     assert_eq!(owner.get(&download("path=none")).status, 404);
+
     let url = format!("{}{}", site.url, link(&top, ">Download as tar"));
     world.run_ok("curl", &["-fsS", "-b", &owner.cookie, "-o", &world.text("all.tar"), &url]);
     world.run_ok("tar", &["-xf", &world.text("all.tar"), "-C", &world.text(".")]);
@@ -300,14 +319,17 @@ fn encrypted_backup_is_unlocked_and_downloaded() {
 
     assert_has(&client(&site, &volume, "admin").get(&letter).body, "These backups are encrypted");
     assert_eq!(client(&site, &volume, "operator").get(&letter).status, 403);
+
     let user = bound(&site, &volume);
     assert_eq!(user.get(&letter).status, 403);
     assert_eq!(user.get("/api/replication/status").json()["last_backup"]["path"], "");
+
     for part in fs::read_dir(world.path("usb/parts")).unwrap().map(|part| part.unwrap().path()) {
         if part.file_name().unwrap().to_str().unwrap().contains("-data.") {
             fs::write(part, "rot").unwrap();
         }
     }
+
     let damaged = owner.get(&download("path=large"));
     assert!(
         damaged.status >= 400 && damaged.body.contains("in no intact part"),

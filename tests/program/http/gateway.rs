@@ -41,6 +41,7 @@ impl Gateway {
         said.read_line(&mut line).unwrap();
         let url = line.split_whitespace().last().unwrap().to_owned();
         assert!(url.starts_with("http://127.0.0.1:"), "{line}");
+
         let client = http_client();
         Self { url, runtime: Runtime::new().unwrap(), client, child, _said: said }
     }
@@ -119,6 +120,7 @@ fn gateway_serves_current_public_files_by_path() {
     let (status, head, body) = gateway.get("/files/d/long.bin");
     assert!(status == 200 && body == long());
     let tag = head[ETAG].to_str().unwrap().to_owned();
+
     // Range and conditional requests.
     for (asked, wanted) in [
         ("bytes=0-9", 0..10),
@@ -132,15 +134,19 @@ fn gateway_serves_current_public_files_by_path() {
         assert_eq!(head[CONTENT_RANGE], of);
         assert!(body == long()[wanted], "{asked}");
     }
+
     let status = |path: &str, head: &[(&str, &str)]| gateway.get_with(path, head).0;
     assert_eq!(status("/files/d/long.bin", &[("range", "bytes=3600000-")]), 416);
     assert_eq!(status("/files/d/long.bin", &[("if-none-match", &tag)]), 304);
+
     let other = [("range", "bytes=0-9"), ("if-range", "\"other\"")];
     assert_eq!(status("/files/d/long.bin", &other), 200);
+
     // Changes are visible immediately.
     fs::write(mount.at.join("d/e/small.txt"), "changed").unwrap();
     assert_eq!(gateway.get("/files/d/e/small.txt").2, b"changed");
     assert_eq!(gateway.get("/files/d/to").2, b"changed", "read through a symlink");
+
     for (path, wanted) in [
         ("/files/d/none", 404),
         ("/files/d/e/small.txt/x", 404),
@@ -154,10 +160,12 @@ fn gateway_serves_current_public_files_by_path() {
     ] {
         assert_eq!(status(path, &[]), wanted, "{path}");
     }
+
     let (status, head, page) = gateway.get("/files/d/");
     let page = String::from_utf8(page).unwrap();
     assert!(status == 200 && head[CONTENT_TYPE].to_str().unwrap().starts_with("text/html"));
     assert!(page.contains("a &lt;b&gt;&amp;&#39;&quot; ü.html") && !page.contains("<b>"), "{page}");
+
     let (_, _, json) = gateway.get_with("/files/d", &[("accept", "application/json")]);
     let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
     let entries = json["entries"].as_array().unwrap();
@@ -167,11 +175,13 @@ fn gateway_serves_current_public_files_by_path() {
     assert_eq!(body, b"<p>page</p>");
     assert_eq!(head["content-security-policy"], "sandbox");
     assert!(head[CONTENT_TYPE].to_str().unwrap().starts_with("text/html"));
+
     // Serving private files requires --all.
     let open = Gateway::start(&world, &volume, &["--all"]);
     assert_eq!(open.get("/files/d/secret").2, b"secret");
     assert_eq!(open.get("/files/closed/in").2, b"in");
     drop(open);
+
     // The gateway does not keep the mount busy, and exits with it.
     mount.umount().ok();
     let mut gateway = gateway;
@@ -185,6 +195,7 @@ fn gateway_serves_cids_from_any_location() {
     let volume = world.volume(&["a"], "min=2,target=2,max=2");
     let mount = volume.mount();
     fill(&mount.at);
+
     let cid = |path: &str| {
         let said = world.cairn(&["cid", mount.at.join(path).to_str().unwrap()]).ok().stdout;
         said.split_whitespace().next().unwrap().to_owned()
@@ -196,14 +207,17 @@ fn gateway_serves_cids_from_any_location() {
     assert!(status == 200 && body == long());
     assert_eq!(head[ETAG], format!("\"{file}\""));
     assert!(head["cache-control"].to_str().unwrap().contains("immutable"));
+
     let across = [("range", "bytes=1048570-2097160")];
     let (status, _, body) = gateway.get_with(&format!("/ipfs/{dir}/long.bin"), &across);
     assert!(status == 206 && body == long()[1_048_570..2_097_161]);
     assert_eq!(gateway.get(&format!("/ipfs/{dir}/e/small.txt")).2, b"small");
+
     let (status, _, page) = gateway.get(&format!("/ipfs/{dir}"));
     assert!(status == 200 && String::from_utf8(page).unwrap().contains("long.bin"));
     let (status, head, _) = gateway.get(&format!("/ipfs/{dir}/e?format=raw"));
     assert_eq!((status, head[CONTENT_TYPE].to_str().unwrap()), (200, "application/vnd.ipld.raw"));
+
     let absent = "bafkreihdwdcefgh4dqkjv67uzcmw7ojee6xedzdetojuzjevtenxquvyku";
     for (path, wanted) in [
         (format!("/ipfs/{dir}/none"), 404),
@@ -213,6 +227,7 @@ fn gateway_serves_cids_from_any_location() {
     ] {
         assert_eq!(gateway.get(&path).0, wanted, "{path}");
     }
+
     // Download a whole tree as a CAR, by CID and by path, for other tools to open.
     let (status, _, car) = gateway.get(&format!("/ipfs/{dir}?format=car"));
     assert_eq!(status, 200);
@@ -220,6 +235,7 @@ fn gateway_serves_cids_from_any_location() {
     assert_eq!(gateway.get("/files/d?format=car").0, 403);
     fs::set_permissions(mount.at.join("d/secret"), fs::Permissions::from_mode(0o644)).unwrap();
     assert!(gateway.get("/files/d?format=car").2 == car);
+
     let file = world.path("d.car");
     fs::write(&file, &car).unwrap();
     world.cairn(&["car", "verify", file.to_str().unwrap()]).ok();
@@ -230,6 +246,7 @@ fn gateway_serves_cids_from_any_location() {
         list.args(["blocks", file.to_str().unwrap()]);
         run(list, Duration::from_mins(1)).ok();
     }
+
     // Without a mount, the gateway runs until it is interrupted.
     drop(gateway);
     mount.umount().ok();
@@ -245,6 +262,7 @@ fn remote_gateway_needs_tokens_and_tls() {
     let volume = world.volume(&["a"], "min=2,target=2,max=2");
     let mount = volume.mount();
     fs::write(mount.at.join("f"), "f").unwrap();
+
     let tokens = world.path("tokens");
     fs::write(&tokens, "read 0123456789abcdef\n").unwrap();
     fs::set_permissions(&tokens, fs::Permissions::from_mode(0o600)).unwrap();
@@ -253,9 +271,11 @@ fn remote_gateway_needs_tokens_and_tls() {
     volume.cairn(&["gateway", "--listen", "0.0.0.0:0", "--tokens", text]).fails(2, &["--cert"]);
     let gateway = Gateway::start(&world, &volume, &["--tokens", text]);
     assert_eq!(gateway.get("/files/f").0, 401);
+
     let with = |token: &str| gateway.get_with("/files/f", &[("authorization", token)]).0;
     assert_eq!(with("Bearer 0123456789abcdef"), 200);
     assert_eq!(with("Bearer 0123456789abcdeg"), 401);
+
     let port = gateway.url.rsplit(':').next().unwrap().to_owned();
     volume.cairn(&["gateway", "--listen", &format!("127.0.0.1:{port}")]).fails(1, &["listen"]);
     mount.umount().ok();

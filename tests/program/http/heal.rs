@@ -16,6 +16,7 @@ fn heal_applies_both_backend_and_path() {
     fs::write(http.mount.path("d/inside"), "inside").unwrap();
     fs::write(http.mount.path("outside"), "outside").unwrap();
     volume.cairn(&["sync"]).ok();
+
     let operator = token(&volume, "op", "operator");
     // `None` while a slow heal is answered with its job.
     let examined = |backend: &str, path: Option<&str>| {
@@ -24,6 +25,7 @@ fn heal_applies_both_backend_and_path() {
             .as_u64()
     };
     wait_until("both files have a copy at b", || examined("b", None) == Some(2));
+
     for (backend, expected) in [("b", 1), ("c", 0)] {
         let mut count = None;
         wait_until("the heal responds", || {

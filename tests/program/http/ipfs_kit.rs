@@ -76,6 +76,7 @@ fn ipfs_kit_requests_take_effect() {
         "replication_strategy": "size_based", "preferred_backends": ["nas"],
     });
     post("settings", settings);
+
     let now = get("settings");
     for (pointer, expected) in [
         ("/success", json!(true)),
@@ -91,6 +92,7 @@ fn ipfs_kit_requests_take_effect() {
     ] {
         assert_eq!(now.pointer(pointer), Some(&expected), "{pointer}");
     }
+
     for (body, cause) in [
         (json!({ "replication_strategy": "aggressive" }), "target_replicas"),
         (json!({ "preferred_backends": ["storacha"] }), "storacha"),
@@ -100,6 +102,7 @@ fn ipfs_kit_requests_take_effect() {
     ] {
         reject("settings", body, cause);
     }
+
     assert_eq!(get("settings"), now);
     post("settings", json!({ "action": "update_settings", "settings": { "max_replicas": 5 } }));
     assert_eq!(get("settings")["values"]["max"], 5);

@@ -86,6 +86,7 @@ fn snapshots_trash_quotas_gc_and_fsck_work_over_http() {
             site.by(token, method.clone(), path, body).is(403, "forbidden");
         }
     }
+
     for path in ["/api/snapshots", "/api/trash", "/api/quotas"] {
         site.by(&bound, Method::GET, path, "").is(403, "forbidden");
     }

@@ -49,6 +49,7 @@ fn fill(mount: &Mount<'_>) {
         fs::create_dir(mount.path(directory)).unwrap();
         chmod(&mount.path(directory), 0o755);
     }
+
     let write = |name: &str, content: &[u8]| {
         fs::write(mount.path(name), content).unwrap();
         chmod(&mount.path(name), 0o644);
@@ -59,6 +60,7 @@ fn fill(mount: &Mount<'_>) {
     for name in PRIVATE_FILES {
         write(name, format!("{SECRET} {name}").as_bytes());
     }
+
     chmod(&mount.path("own"), 0o600);
     chmod(&mount.path("closed"), 0o700);
     chown(mount.path("not-group"), None, Some(NOBODY)).unwrap();
@@ -114,6 +116,7 @@ fn gateway_hides_private_files_from_other_users() {
     let volume = world.volume(&["a"], POLICY);
     let mount = volume.mount();
     fill(&mount);
+
     let server = gateway(&volume, &[]);
     let get = |path: &str| curl(&world, &format!("{}{path}", server.url));
     let root = cid(&mount, "");
@@ -124,6 +127,7 @@ fn gateway_hides_private_files_from_other_users() {
         assert_eq!(get(&format!("/files/{name}")).0, 403, "{name}");
         by_cid.extend([cid(&mount, name), format!("{root}/{name}")]);
     }
+
     by_cid.push(format!("{}/x", inline_directory(&cid(&mount, "own"))));
     for path in &by_cid {
         for format in ["", "?format=raw", "?format=car"] {
@@ -137,20 +141,25 @@ fn gateway_hides_private_files_from_other_users() {
             assert!(status == 404 && !body.contains(SECRET), "{url}: {status} {body}");
         }
     }
+
     for path in ["/files/?format=car", "/files/?format=raw", "/files/closed/sub/"] {
         assert_eq!(get(path).0, 403, "{path}");
     }
+
     // A wrong guess of a file's content gets the same response as a correct one.
     let own = cid(&mount, "own");
     let absent = Block::raw("guess".into()).cid.to_string();
     let response = |cid: &str| get(&format!("/ipfs/{cid}")).1.replace(cid, "");
     assert_eq!(response(&own), response(&absent));
+
     // A proxy running as the owner forwards other users' requests.
     let proxied = [("x-forwarded-for", "192.0.2.1")];
     assert_eq!(server.ask(Method::GET, &format!("/ipfs/{own}"), &proxied, "").0, 404);
+
     // Sizes and times need search permission.
     chmod(&mount.path("closed"), 0o744);
     assert_eq!(get("/files/closed/").0, 403);
+
     // The owner can publish everything.
     let all = gateway(&volume, &["--all"]);
     assert_eq!(curl(&world, &format!("{}/ipfs/{own}", all.url)).0, 200);
@@ -162,6 +171,7 @@ fn gateway_serves_cids_while_they_are_public() {
     let volume = world.volume(&["a"], POLICY);
     let mount = volume.mount();
     fill(&mount);
+
     let server = gateway(&volume, &[]);
     let get = |path: &str| curl(&world, &format!("{}/ipfs/{path}", server.url));
     let [open, small, file] = ["open", "open/small", "open/large"].map(|name| cid(&mount, name));
@@ -195,6 +205,7 @@ fn responses_to_tokens_stay_out_of_shared_caches() {
     let tokens = world.path("tokens");
     fs::write(&tokens, "read 0123456789abcdef\n").unwrap();
     chmod(&tokens, 0o600);
+
     let with_tokens = ["--tokens", tokens.to_str().unwrap()];
     for (options, scope) in [(&with_tokens[..], "private,"), (&[], "public,")] {
         let server = gateway(&volume, options);
@@ -259,6 +270,7 @@ fn user_token_reveals_only_what_its_user_can_see() {
     let site = HttpMount::new(&volume);
     fill(&site.mount);
     volume.cairn(&["sync"]).ok();
+
     let words = ["--json", "token", "create", "n", "--role", "admin", "--user", "nobody"];
     let made = volume.cairn(&words).ok().json();
     let user = made["token"].as_str().unwrap();
@@ -270,6 +282,7 @@ fn user_token_reveals_only_what_its_user_can_see() {
         assert!(hidden.iter().all(|cid| !body.contains(cid)), "{path}: {body}");
         got
     };
+
     let get = |path: &str| ask(Method::GET, path, "");
     for path in [
         "/api/tree?path=closed",
@@ -289,6 +302,7 @@ fn user_token_reveals_only_what_its_user_can_see() {
     ] {
         assert_eq!(get(path).status, 403, "{path}");
     }
+
     for path in [
         "/api/health",
         "/api/replication/status",
@@ -302,6 +316,7 @@ fn user_token_reveals_only_what_its_user_can_see() {
     ] {
         assert_eq!(get(path).status, 200, "{path}");
     }
+
     let bearer = format!("Bearer {user}");
     let head = [("authorization", bearer.as_str()), ("accept", "text/html")];
     for (path, status) in [("/files", 200), ("/files?path=closed", 403)] {
@@ -309,12 +324,15 @@ fn user_token_reveals_only_what_its_user_can_see() {
         assert_eq!(page.status, status, "{path}");
         assert!(!page.body.contains(SECRET) && hidden.iter().all(|cid| !page.body.contains(cid)));
     }
+
     let found = get("/api/tree?name=small").json();
     assert_eq!(found["entries"][0]["pin"]["cid"], cid(&site.mount, "open/small"), "{found}");
+
     // Every documented route, so that a new one is covered too.
     for path in get("/api/openapi.json").json()["paths"].as_object().unwrap().keys() {
         get(&path.replace(['{', '}'], ""));
     }
+
     let operation = "/api/replication/operation";
     for (path, body) in [
         ("/api/query", json!({ "sql": "SELECT path FROM files" })),
@@ -325,13 +343,16 @@ fn user_token_reveals_only_what_its_user_can_see() {
         ask(Method::POST, path, &body.to_string()).is(403, "forbidden");
     }
     assert_eq!(ask(Method::POST, operation, r#"{"operation": "heal"}"#).status, 200);
+
     // Errors do not reveal which names exist.
     for path in ["/api/files/closed/sub/x", "/api/files/closed/absent/x"] {
         ask(Method::PUT, path, "").is(403, "forbidden");
         ask(Method::DELETE, path, "").is(403, "forbidden");
     }
+
     // Anonymous requests are rejected, and an operator can read only public files.
     assert_eq!(curl(&world, &format!("{}/api/tree", site.url)).0, 401);
+
     let operator = token(&volume, "operator", "operator");
     for name in PRIVATE_FILES {
         site.by(&operator, Method::GET, &format!("/api/files/{name}"), "").is(403, "forbidden");
@@ -350,9 +371,11 @@ fn directory_cid_needs_read_access_to_the_whole_tree() {
     for name in ["", "own", "closed"] {
         read(name).fails(1, &["Permission denied"]);
     }
+
     for name in ["open", "open/small"] {
         assert_eq!(read(name).ok().stdout, cid(&mount, name));
     }
+
     chmod(&mount.path("open/small"), 0o640);
     read("open").fails(1, &["Permission denied"]);
     setfacl(&mount, "g:65534:r", "open/small");
@@ -402,15 +425,18 @@ fn exports_trash_and_folders_are_private() {
     volume.cairn(&["sync"]).ok();
     fs::write(world.path("all.car.partial"), "left by an interrupted export").unwrap();
     world.cairn(&["export", &mount.text(""), "-o", "all.car"]).ok();
+
     let own = cid(&mount, "own");
     fs::remove_file(mount.path("own")).unwrap();
     world.cairn(&["trash", "restore", &own, &mount.text("restored")]).ok();
     for file in [world.path("all.car"), mount.path("restored"), volume.dir.join("control.sock")] {
         assert_eq!(fs::metadata(&file).unwrap().mode() & 0o077, 0, "{file:?}");
     }
+
     for folder in [volume.dir.clone(), world.path("a")] {
         as_nobody(&world, "ls", &[folder.to_str().unwrap()]).fails(2, &["Permission denied"]);
     }
+
     let warns = || volume.cairn(&["status"]).ok().stdout.contains("chmod 700");
     assert!(!warns());
     chmod(&volume.dir, 0o755);
@@ -426,6 +452,7 @@ fn public_backend_warns_until_accepted() {
         let stderr = run.ok().stderr;
         assert!(stderr.contains(&format!("warning: backend \"{id}\" is public")), "{stderr}");
     };
+
     let volume = Volume { world: &world, dir: world.path("volume") };
     warned(volume.cairn(&["init", "--policy", POLICY, "--backend", &url("one")]), "one");
     let at = world.make_dir("mnt");
@@ -460,9 +487,11 @@ fn kubo_is_private_unless_it_serves_blocks() {
     let _mount = volume.mount();
     let added = volume.cairn(&["backend", "add", &offline.url("offline")]).ok();
     assert!(!added.stderr.contains("is public"), "{added:?}");
+
     volume.cairn(&["backend", "add", &online.url("online")]).ok();
     let public = || volume.status()["safety"]["public_backends"].clone();
     assert_eq!(public(), json!(["online"]));
+
     for (serves, expected) in [("false", json!([])), ("true", json!(["online"]))] {
         online.kill();
         online.ipfs(&["config", "--json", "Bitswap.ServerEnabled", serves]).ok();

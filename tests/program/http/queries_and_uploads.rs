@@ -16,6 +16,7 @@ fn query_stops_when_client_disconnects() {
                    SELECT max(x) FROM n";
     let mut asks = world.command(env!("CARGO_BIN_EXE_cairn"));
     let mut asks = asks.args(["query", endless, &mount.text("")]).spawn().unwrap();
+
     // User CPU time in ticks: proc_pid_stat(5), field 14.
     let worked = || {
         let stat =
@@ -27,6 +28,7 @@ fn query_stops_when_client_disconnects() {
     wait_until("the query is running", || worked() > before + 50);
     asks.kill().unwrap();
     asks.wait().unwrap();
+
     // Queries run one at a time, so this would wait five minutes if the first were not cancelled.
     let count = ["--json", "query", "SELECT count(*) FROM files", &mount.text("")];
     assert_eq!(world.cairn(&count).ok().json()["rows"], json!([[0]]));
@@ -39,6 +41,7 @@ fn form_upload_adds_files_to_directory() {
     let site = HttpMount::new(&volume);
     let admin = format!("Bearer {}", token(&volume, "ann", "admin"));
     fs::create_dir(site.mount.path("d e")).unwrap();
+
     let part = |head: &str, body: &str| {
         format!("--edge\r\nContent-Disposition: form-data; name=\"x\"{head}\r\n\r\n{body}\r\n")
     };
@@ -47,18 +50,22 @@ fn form_upload_adds_files_to_directory() {
         let head = [("authorization", admin.as_str()), kind];
         site.ask(Method::POST, path, &head, &(parts.concat() + "--edge--\r\n"))
     };
+
     let one = part("; filename=\"one\"", "1");
     let two = part("; filename=\"C:\\in\\two\"", "2\r\n3");
     let added = send("/api/files/d%20e", &[one.clone(), part("; filename=\"\"", ""), two]);
     assert_eq!(added.status, 201, "{}", added.body);
+
     let added = added.json();
     assert_eq!((&added[0]["path"], &added[1]["size"]), (&"d e/one".into(), &4.into()));
     assert_eq!(fs::read_to_string(site.mount.path("d e/two")).unwrap(), "2\r\n3");
+
     // Existing files are replaced only on request. Files earlier in the form are kept.
     let again = send("/api/files/d%20e", &[part("; filename=\"new\"", "n"), one.clone()]);
     again.is(409, "busy");
     assert!(again.json()["detail"].as_str().unwrap().contains("d e/new"), "{}", again.body);
     assert_eq!(send("/api/files/d%20e?replace=true", &[one]).status, 201);
+
     let root = send("/api/files/", &[part("; filename=\"top\"", "")]);
     assert_eq!((root.status, fs::read(site.mount.path("top")).unwrap().len()), (201, 0));
     send("/api/files/", &[part("", "text"), part("; filename=\"\"", "")]).is(400, "usage");
@@ -66,8 +73,10 @@ fn form_upload_adds_files_to_directory() {
     for name in ["..", ".", "a/.."] {
         send("/api/files/d%20e", &[part(&format!("; filename=\"{name}\""), "")]).is(400, "usage");
     }
+
     let head = [("authorization", admin.as_str()), ("content-type", "text/plain")];
     site.ask(Method::POST, "/api/files/d%20e", &head, "x").is(415, "unsupported_media_type");
+
     // A truncated form leaves no partial file.
     let kind = ("content-type", "multipart/form-data; boundary=edge");
     let head = [("authorization", admin.as_str()), kind];
@@ -84,6 +93,7 @@ fn pins_are_sorted_and_found_by_their_age() {
     for (name, len) in [("a", 30), ("b", 50), ("c", 10), ("d", 40), ("e", 20)] {
         fs::write(site.mount.path(name), vec![b'x'; len * 1000]).unwrap();
     }
+
     volume.cairn(&["sync"]).ok();
     let page = |query: &str| {
         let path = format!("/api/replication/pins?{query}");
@@ -94,12 +104,15 @@ fn pins_are_sorted_and_found_by_their_age() {
     };
     let (first, next) = page("sort=size&limit=2");
     assert_eq!(first, [50, 40]);
+
     let (second, next) = page(&format!("sort=size&limit=2&after={}", next.unwrap()));
     assert_eq!(second, [30, 20]);
+
     let of_size = next.unwrap();
     assert_eq!(page(&format!("sort=size&limit=2&after={of_size}")), (vec![10], None));
     assert_eq!(page("sort=age&max_size=25000").0.len(), 2);
     assert_eq!((page("since=1h").0.len(), page("until=1h").0.len()), (5, 0));
+
     let refused = |query: &str| {
         let path = format!("/api/replication/pins?{query}");
         site.by(&site.viewer, Method::GET, &path, "").is(400, "usage");
@@ -110,6 +123,7 @@ fn pins_are_sorted_and_found_by_their_age() {
     refused("since=soon");
     let listed = volume.cairn(&["--json", "pin", "ls", "--sort", "size", "--newer-than", "1h"]);
     assert_eq!(listed.ok().json()["pins"][0]["size"], 50_000);
+
     // Appending /info to a file's path returns its details.
     let admin = token(&volume, "ann", "admin");
     let about = site.by(&admin, Method::GET, "/api/files/a/info", "").json();

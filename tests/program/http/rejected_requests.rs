@@ -14,6 +14,7 @@ fn client_rejected_mid_upload_receives_error() {
     let admin = token(&volume, "ann", "admin");
     let viewer = token(&volume, "eve", "viewer");
     fs::write(site.mount.path("file"), "it stands there").unwrap();
+
     let long = "more than any buffer on the way holds ".repeat(200_000);
     for _ in 0..10 {
         let path = "/api/files/file";

@@ -46,6 +46,7 @@ fn a_volume_is_served_over_http_without_a_mount() {
     let volume = world.volume(&["a"], "min=2,target=2,max=2");
     let served = AdminClient::new(&world, &volume, "ann");
     assert!(volume.cairn(&["open"]).ok().stdout.starts_with(&served.api.url));
+
     served.put("/api/files/one", "first", 201);
     served.put("/api/files/one?replace=true", "second", 200);
     served.put("/api/files/gone", "", 201);
@@ -53,13 +54,16 @@ fn a_volume_is_served_over_http_without_a_mount() {
     assert_eq!(served.ask(Method::DELETE, "/api/files/gone", "").0, 404);
     assert_eq!(served.get("/api/files/one"), "second");
     assert!(served.get("/").contains("</html>"));
+
     // Background replication and verification run without a mount.
     wait_until("the file is replicated", || {
         let status: Value = serde_json::from_str(&served.get("/api/replication/status")).unwrap();
         status["pins"]["at_target"] == status["pins"]["total"] && status["pins"]["unverified"] == 0
     });
+
     // Other commands use this daemon, and no other process can open the volume.
     assert_eq!(volume.status()["files"], 1);
+
     let mountpoint = world.make_dir("mnt");
     let refused = volume.cairn(&["mount", mountpoint.to_str().unwrap()]);
     refused.fails(5, &["in use by process", "cairn umount"]);
@@ -68,6 +72,7 @@ fn a_volume_is_served_over_http_without_a_mount() {
     assert_eq!(served.api.end(Signal::INT), 0);
     // The shutdown was as clean as an unmount, so the next server sees all data.
     assert!(!volume.dir.join("control.sock").exists());
+
     let served = AdminClient::new(&world, &volume, "ben");
     assert_eq!(served.get("/api/files/one"), "second");
     volume.cairn(&["umount"]).ok();
@@ -84,14 +89,17 @@ fn dashboard_is_served_temporarily_on_demand() {
     let (own, _) = own.split_once("/sign-in").unwrap();
     let served = AdminClient::new(&world, &volume, "ann");
     assert_eq!(served.get("/api/files/one"), "first");
+
     served.put("/api/files/one?replace=true", "second", 200);
     assert_eq!(
         fs::read(mount.at.join("one")).unwrap(),
         b"second",
         "the kernel cache should be invalidated"
     );
+
     served.api.end(Signal::TERM);
     wait_until("the dashboard is gone", || volume.cairn(&["open"]).ok().stdout.starts_with(own));
+
     // The mount keeps running, and the next server exits with it.
     let mut served = AdminClient::new(&world, &volume, "ben");
     assert_eq!(served.get("/api/files/one"), "second");

@@ -16,6 +16,7 @@ fn finished_upload_errors_and_method_override_follow_the_protocol() {
         assert_eq!(response.head["tus-resumable"], "1.0.0", "{}", response.body);
         response
     };
+
     let about = [("upload-length", "5"), ("upload-metadata", "path YQ==")];
     let created = ask(Method::POST, "/api/uploads", &about, "");
     let upload = created.head["location"].to_str().unwrap();

@@ -53,6 +53,7 @@ fn every_route_refuses_harmful_input_and_is_in_the_reference() {
     let volume = world.volume(&["b"], "min=1,target=2");
     let site = HttpMount::new(&volume);
     let admin = token(&volume, "ann", "admin");
+
     // The token, the snapshot and the file exist, so a request that ran would have an effect.
     token(&volume, "kept", "viewer");
     fs::write(site.mount.path("file"), "kept").unwrap();
@@ -63,16 +64,19 @@ fn every_route_refuses_harmful_input_and_is_in_the_reference() {
         ["jobs", "tokens", "snapshots", "quotas", "policies", "replication/settings"]
             .map(|list| get(&format!("/api/{list}")))
     };
+
     let before = state();
     let document = get("/api/openapi.json");
     let reference = include_str!("../../../src/docs/reference/api.md");
     for (method, template, operation) in operations(&document) {
         let row = format!("| `{method} {template}` |");
         assert!(reference.contains(&row), "api.md has no row {row}");
+
         // The tus protocol has its own rules.
         if template.starts_with("/api/uploads") {
             continue;
         }
+
         let path = template.replace("{cid}", &cid).replace("{path}", "file");
         let path = path.replace("{id}", "b").replace("{backend}", "b").replace("{name}", "kept");
         let send = |path: &str, body: &str| site.by(&admin, method.clone(), path, body);
@@ -86,11 +90,13 @@ fn every_route_refuses_harmful_input_and_is_in_the_reference() {
         {
             assert_rejected(&send(&format!("{path}?{name}=1&{name}=2"), ""), &["more than once"]);
         }
+
         let is_destructive = DESTRUCTIVE.contains(&format!("{method} {template}").as_str());
         if is_destructive {
             named.push("`bogus`");
             assert_rejected(&send(&format!("{path}?bogus=1"), ""), &named);
         }
+
         if method != "GET" {
             assert_rejected(&send(&format!("{path}?dry-run=1"), ""), &["`dry-run`"]);
         }
@@ -116,10 +122,12 @@ fn every_route_refuses_harmful_input_and_is_in_the_reference() {
             assert_rejected(&site.ask(method.clone(), &path, &head, form), &["`bogus`"]);
         } else if let Some(schema) = content["application/json"]["schema"]["$ref"].as_str() {
             assert_rejected(&send(&path, "[]"), &["JSON object"]);
+
             // The Pinning Service API allows additional fields.
             if template.starts_with("/psa/") {
                 continue;
             }
+
             let schema = document.pointer(&schema[1..]).unwrap();
             let fields = schema["properties"].as_object().into_iter().flatten();
             let mut named: Vec<&str> = fields.map(|(name, _)| name.as_str()).collect();
@@ -135,6 +143,7 @@ fn every_route_refuses_harmful_input_and_is_in_the_reference() {
             }
         }
     }
+
     for (method, path, body, reason) in [
         (Method::POST, "/api/replication/backends/b/drain?stop=true", "", "JSON body"),
         (
@@ -149,6 +158,7 @@ fn every_route_refuses_harmful_input_and_is_in_the_reference() {
     ] {
         assert_rejected(&site.by(&admin, method, path, body), &[reason]);
     }
+
     assert_eq!(state(), before);
     assert_eq!(fs::read_to_string(site.mount.path("file")).unwrap(), "kept");
     let export = &document["paths"]["/api/car/export"]["post"]["responses"]["200"]["content"];
@@ -167,6 +177,7 @@ fn other_routes_ignore_unknown_input_and_name_it() {
         if template.starts_with("/api/uploads") || DESTRUCTIVE.contains(&route.as_str()) {
             continue;
         }
+
         // Nothing has this name, so a change has the same result each time.
         let path = ["{cid}", "{path}", "{id}", "{backend}", "{name}"]
             .iter()
@@ -177,6 +188,7 @@ fn other_routes_ignore_unknown_input_and_name_it() {
         let send = |more: &str, body: &str| {
             site.by(&admin, method.clone(), &format!("{path}?{query}{more}"), body)
         };
+
         // These create something, so a repetition fails.
         if route == "POST /api/snapshots" {
             assert_eq!(ignored(&send("bogus=1", r#"{"name": "new"}"#)), Some("bogus"));
@@ -184,14 +196,17 @@ fn other_routes_ignore_unknown_input_and_name_it() {
         } else if method == "PUT" {
             send("", "");
         }
+
         let plain = send("", "");
         assert_eq!(ignored(&plain), None, "{route}");
+
         let response = send("bogus=1&_=2&bogus=3", "");
         assert_eq!(
             (response.status, ignored(&response)),
             (plain.status, Some("_, bogus")),
             "{route}"
         );
+
         if operation["requestBody"].is_null() {
             let response = send("", r#"{"bogus": 1}"#);
             assert_eq!(
@@ -211,6 +226,7 @@ fn requests_of_the_first_release_keep_their_results() {
     let admin = token(&volume, "ann", "admin");
     let get = |path: &str| site.by(&admin, Method::GET, path, "");
     fs::write(site.mount.path("file"), "kept").unwrap();
+
     for (query, names) in [
         ("filename=a.txt&download=true", Some("download, filename")),
         ("dag-scope=block&entity-bytes=0:1&car-dups=y", Some("car-dups, dag-scope, entity-bytes")),
@@ -220,10 +236,12 @@ fn requests_of_the_first_release_keep_their_results() {
         let response = get(&format!("/api/files/file?{query}"));
         assert_eq!((response.body.as_str(), ignored(&response)), ("kept", names), "{query}");
     }
+
     let car = get("/api/files/file?format=car&car-version=1&car-order=dfs&car-dups=maybe");
     assert_eq!(ignored(&car), Some("car-dups, car-order, car-version"));
     assert_eq!(car.body, get("/api/files/file?format=car").body);
     assert_eq!(ignored(&get("/api/files/file?format=car&dag-scope=block&car-dups=y")), None);
+
     let info = get("/api/files/file/info?format=car");
     assert_eq!(ignored(&info), Some("format"));
 
@@ -273,10 +291,12 @@ fn options_take_effect() {
         let page = send(Method::GET, "/api/replication/pins?backend=c&state=verified").json();
         page["pins"][0]["cid"] == cid
     });
+
     let refused = send(Method::POST, &format!("{pin}/unpin")).json();
     assert!(refused["hint"].as_str().unwrap().contains(r#"{"files": true}"#), "{refused}");
     let preview = post(&format!("{pin}/unpin?dry_run=true"), json!({ "files": true }));
     assert_eq!((&preview["dry_run"], &preview["unpinned"][0]["cid"]), (&true.into(), &cid));
+
     let target = || send(Method::GET, &format!("{pin}/status")).json()["pins"][0]["target"].clone();
     assert_eq!(target(), 2);
     post(&format!("{pin}/unpin?files=true"), Value::Null);

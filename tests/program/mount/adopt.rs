@@ -200,6 +200,7 @@ fn interrupt_at_every_point(cuts_power: bool) {
         let site = Site::new(&world, &format!("disk/{number}"));
         make_tree(&site.folder);
         site.sh("sync -f .");
+
         let before = snapshot(&site.folder);
         for point in [inward, outward] {
             eprintln!("{point}");
@@ -272,6 +273,7 @@ fn changes_after_the_copy_are_not_lost() {
         "for name in edited replaced mode kind linked; do echo old >$name; done; ln linked twin",
     );
     site.crash("adopt.protected");
+
     // Neither the size nor the time shows this edit.
     let edited = File::options().write(true).open(site.folder.join("edited")).unwrap();
     let time = edited.metadata().unwrap().modified().unwrap();
@@ -280,6 +282,7 @@ fn changes_after_the_copy_are_not_lost() {
     drop(edited);
     site.sh("echo other >new; mv new replaced; chmod 600 mode; rm kind; ln -s mode kind
              rm twin; echo own >twin; mkdir added; echo added >added/file");
+
     let changed = snapshot(&site.folder);
     site.adopt().ok();
     site.assert_has(&changed);
@@ -297,6 +300,7 @@ fn deletions_during_an_interruption_stay_deleted() {
         let changed = snapshot(&site.folder);
         site.run(verb, "", &["--yes"]).ok();
         site.assert_has(&changed);
+
         if verb == "adopt" {
             assert_eq!(site.sh("cat .snapshots/adopt-*/db-wal"), "stale\n");
         }
@@ -337,6 +341,7 @@ fn originals_stay_until_a_backend_has_them() {
         let setting = format!("replication.level_deadline_s={seconds}");
         site.volume.cairn(&["config", "set", &setting]).ok();
     };
+
     let swap = |from, to| fs::rename(world.path(from), world.path(to)).unwrap();
     wait(1);
     swap("usb-home", "drawer");
@@ -364,6 +369,7 @@ fn copies_that_the_backend_has_lost_are_made_again() {
     let world = World::mountable();
     let site = Site::new(&world, "home");
     site.write_photos(2, 2);
+
     let before = snapshot(&site.folder);
     let photo = fs::read(site.folder.join("photo 0")).unwrap();
     site.crash("adopt.protected");
@@ -387,6 +393,7 @@ fn no_line_of_a_running_writer_is_lost() {
     let mut writer = world.command("sh");
     let writer = writer.args(["-ec", script]).arg(&site.folder).stdout(Stdio::piped()).spawn();
     wait_until("the writer runs", || site.folder.join("log").exists());
+
     // The adoption stops as busy, unless it finds a pause.
     let first = site.run("adopt", "adopt.emptied", &["--yes"]);
     fs::write(world.path("stop"), b"").unwrap();
@@ -434,10 +441,12 @@ fn ordinary_user_adopts_with_one_command() {
     if !rustix::process::geteuid().is_root() {
         cannot_run("needs root to change the user");
     }
+
     let site = Site::new(&world, "home");
     fs::copy(env!("CARGO_BIN_EXE_cairn"), world.path("cairn")).unwrap();
     site.sh(r#"mkdir sealed; echo kept >sealed/file; setfattr -n user.a -v b sealed/file
                chmod 444 sealed/file; chmod 555 sealed; chown -R 65534:65534 "$HOME""#);
+
     let before = snapshot(&site.folder);
     let as_user = |script: &str| {
         let mut command = world.command("setpriv");
@@ -446,6 +455,7 @@ fn ordinary_user_adopts_with_one_command() {
         run(command, DEADLINE)
     };
     wait_until("the copied binary runs", || as_user("./cairn version").code == 0);
+
     let script = r#"./cairn adopt "$FOLDER" --backend "$BACKEND" --yes --autostart
         test -e ".local/share/cairn/My Pictures/volume.json"
         unit=.config/systemd/user/default.target.wants/cairn-folder@$(systemd-escape -p "$FOLDER").service

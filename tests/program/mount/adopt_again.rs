@@ -52,6 +52,7 @@ fn replacement_resumes_or_is_undone_after_a_kill() {
         ("adopt.begun", "leave"),
         ("readopt.cleared", "leave"),
     ];
+
     for (number, (point, verb)) in steps.into_iter().enumerate() {
         eprintln!("{point}, {verb}");
         let site = Site::new(&world, &format!("home-{number}"));

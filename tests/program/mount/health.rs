@@ -159,9 +159,11 @@ fn daemon_that_is_killed_in_a_restore_exits() {
         "-o",
         "/dev/null",
     ]);
+
     for thread in threads_with(mount.pid(), "comm", "fuser-") {
         command.arg("-p").arg(thread.file_name().unwrap());
     }
+
     let _tracer = Process::spawn(command.stderr(Stdio::null()));
     let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
     command.args(["restore", "/", "--at", "before", "--volume", &volume.text()]);
@@ -199,6 +201,7 @@ fn archive_in_the_mount_passes_through_the_client() {
         world.run_ok("strace", &[&strace, words].concat());
         assert!(!fs::read_to_string(world.path("spliced")).unwrap().contains("splice("));
     };
+
     run_without_splice(&["export", "mnt/tree", "-o", "mnt/tree.car"]);
     run_without_splice(&["import", "mnt/tree.car", "mnt/copy"]);
     drop(tracer);
@@ -206,6 +209,7 @@ fn archive_in_the_mount_passes_through_the_client() {
         world.cairn_ok(&["cid", "mnt/tree"]).split(' ').next(),
         world.cairn_ok(&["cid", "mnt/copy"]).split(' ').next()
     );
+
     let opened = fs::read_to_string(trace).unwrap();
     assert!(
         opened.contains("<pipe:") && !opened.contains(&format!("<{}", mount.text(""))),

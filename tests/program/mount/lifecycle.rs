@@ -22,6 +22,7 @@ fn mount_creates_volume_and_is_ready_on_return() {
     let volume = volume.to_str().unwrap();
     world.cairn(&["mount", at_text, "--volume", volume, "--backend", &backend]).ok();
     assert!(is_mounted(&at));
+
     fs::write(at.join("file"), b"x").unwrap();
     let status = world.cairn(&["--json", "status", at.to_str().unwrap()]).ok().json();
     assert_eq!(status["files"], 1);
@@ -42,14 +43,17 @@ fn status_has_every_field_that_programs_read() {
     for field in ["volume", "state", "files", "bytes", "pins", "queue", "backends", "checkpoint"] {
         assert!(!status[field].is_null(), "{field}: {status}");
     }
+
     for field in ["total", "at_target", "below_target", "below_min", "over_max", "unverified"] {
         assert!(status["pins"][field].is_u64(), "pins.{field}: {status}");
     }
     assert!(status["queue"]["pending"].is_u64() && status["queue"]["failed"].is_u64());
     assert_eq!((&status["files"], &status["bytes"]), (&2.into(), &2_000_003.into()));
+
     let backends = status["backends"].as_array().unwrap();
     let ids: Vec<&str> = backends.iter().map(|backend| backend["id"].as_str().unwrap()).collect();
     assert_eq!(ids, ["local", "b", "c"]);
+
     for backend in backends {
         for field in ["kind", "url", "state"] {
             assert!(backend[field].is_string(), "{field}: {backend}");
@@ -58,6 +62,7 @@ fn status_has_every_field_that_programs_read() {
     }
     wait_until("everything is at target", || volume.status()["pins"]["at_target"] == 2);
     assert_eq!(volume.status()["state"], "ok");
+
     let checkpoint = volume.cairn(&["--json", "checkpoint", "--now"]).ok().json();
     assert!(
         checkpoint["sequence"].as_u64().unwrap() >= 1 && checkpoint["copies"] == 3,
@@ -83,10 +88,12 @@ fn nested_volume_and_mountpoint_are_refused() {
     let inside = volume.dir.join("mnt");
     fs::create_dir(&inside).unwrap();
     volume.cairn(&["mount", inside.to_str().unwrap()]).fails(2, &["inside each other"]);
+
     // Nesting through a symlink is also rejected.
     std::os::unix::fs::symlink(&volume.dir, world.path("link")).unwrap();
     let linked = world.path("link/mnt");
     volume.cairn(&["mount", linked.to_str().unwrap()]).fails(2, &["inside each other"]);
+
     // So is a backend below the mountpoint.
     let at = world.make_dir("mnt");
     volume.cairn(&["backend", "add", at.join("b").to_str().unwrap()]).ok();
@@ -104,6 +111,7 @@ fn invalid_mountpoint_is_refused_with_hint() {
     let run = volume.cairn(&["mount", world.path("file").to_str().unwrap()]);
     assert_ne!(run.code, 0);
     assert!(run.stderr.contains("directory"), "{run:?}");
+
     // A failed mount does not leave the volume locked.
     volume.cairn(&["status"]).ok();
 }
@@ -143,6 +151,7 @@ fn mount_8_invokes_mount_cairn() {
     let at = world.make_dir("mnt");
     let helper = world.path("mount.cairn");
     let options = "rw,noatime,nodiratime,norelatime,nostrictatime,nosymfollow,silent,user";
+
     // Install as a symlink and as a copy, which has no other name to identify it.
     let binary = env!("CARGO_BIN_EXE_cairn");
     for install in
@@ -159,6 +168,7 @@ fn mount_8_invokes_mount_cairn() {
             "the helper should be silent, like mount(8)"
         );
         assert!(is_mounted(&at));
+
         fs::write(at.join("file"), b"x").unwrap();
         world.cairn(&["umount", at.to_str().unwrap()]).ok();
         fs::remove_file(&helper).unwrap();
@@ -171,11 +181,13 @@ fn root_mount_has_own_fstype_and_can_remount() {
     if !rustix::process::geteuid().is_root() {
         crate::support::cannot_run("only root remounts");
     }
+
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let table = fs::read_to_string("/proc/self/mounts").unwrap();
     let line = table.lines().find(|line| line.contains(mount.at.to_str().unwrap())).unwrap();
     assert!(line.contains(" fuse.cairn rw,"), "{line}");
+
     let helper = world.path("mount.fuse.cairn");
     std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_cairn"), &helper).unwrap();
     let remount = |options: &str| {
@@ -185,6 +197,7 @@ fn root_mount_has_own_fstype_and_can_remount() {
     };
     remount("remount,ro,relatime,user_id=0,group_id=0,default_permissions,allow_other").ok();
     assert_eq!(fs::write(mount.path("x"), b"x").unwrap_err().raw_os_error(), Some(30));
+
     remount("remount,level=ALL").fails(2, &["cairn policy set"]);
     remount("rw,remount").ok();
     fs::write(mount.path("x"), b"x").unwrap();
@@ -200,6 +213,7 @@ fn running_executable_cannot_be_truncated() {
     let mount = volume.mount();
     let program = mount.path("sleep");
     fs::copy("/bin/sleep", &program).unwrap();
+
     let mut running = std::process::Command::new(&program).arg("60").spawn().unwrap();
     let flags = rustix::fs::OFlags::RDONLY | rustix::fs::OFlags::TRUNC;
     let refused = rustix::fs::open(&program, flags, rustix::fs::Mode::empty());
@@ -222,6 +236,7 @@ fn kernel_unmount_and_signals_stop_daemon_cleanly() {
         volume.cairn(&["status"]).code == 0 && rustix::process::test_kill_process(pid).is_err()
     });
     mount.forget();
+
     for (number, signal) in [Signal::TERM, Signal::INT].into_iter().enumerate() {
         let mount = volume.mount();
         assert_eq!(fs::read(mount.path("one")).unwrap(), b"1");
@@ -232,6 +247,7 @@ fn kernel_unmount_and_signals_stop_daemon_cleanly() {
         assert!(!is_mounted(&mount.at));
         mount.forget();
     }
+
     let mount = volume.mount();
     assert_eq!(fs::read(mount.path("after-1")).unwrap(), b"2");
 }
@@ -253,12 +269,14 @@ fn pending_copies_block_unmount_unless_forced() {
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2,max=2");
     let mount = volume.mount_with(&["-o", "wait_on=fsync"]);
+
     // Simulate unplugging the backend's disk.
     fs::rename(world.path("b"), world.path("unplugged")).unwrap();
     fs::write(mount.path("file"), b"waits").unwrap();
     world.cairn(&["umount", "--timeout", "2", mount.at.to_str().unwrap()]).fails(4, &["--force"]);
     assert!(is_mounted(&mount.at), "the mount stays");
     assert_eq!(volume.status()["state"], "at_risk");
+
     let forced =
         world.cairn(&["--json", "umount", "--force", mount.at.to_str().unwrap()]).ok().json();
     mount.forget();
@@ -282,6 +300,7 @@ fn mount_succeeds_with_offline_backend() {
         (&status["state"], &status["backends"][1]["state"]),
         (&"degraded".into(), &"down".into())
     );
+
     fs::rename(world.path("unplugged"), world.path("b")).unwrap();
     wait_until("the backend is back and caught up", || volume.status()["state"] == "ok");
 }
@@ -302,11 +321,13 @@ fn policy_change_applies_to_existing_files() {
         (copies(&world, &mount.text("other")), copies(&world, &mount.text("precious/thesis"))),
         (1, 1)
     );
+
     world.cairn(&["policy", "set", "target=3", &mount.text("precious")]).ok();
     wait_until("the directory is replicated", || {
         copies(&world, &mount.text("precious/thesis")) == 3
     });
     assert_eq!(copies(&world, &mount.text("other")), 1);
+
     volume.cairn(&["policy", "set", "target=2"]).ok();
     volume.cairn(&["policy", "set", "level=ALL"]).ok();
     wait_until("the other files are replicated", || copies(&world, &mount.text("other")) == 2);
@@ -331,6 +352,7 @@ fn cid_is_available_under_another_profile() {
     let mount = volume.mount();
     fs::write(mount.path("hello"), b"hello world\n").unwrap();
     std::os::unix::fs::symlink("hello", mount.path("link")).unwrap();
+
     let cid = |words: &[&str]| world.cairn(words).ok().stdout.split(' ').next().unwrap().to_owned();
     let hello = mount.text("hello");
     let link = mount.text("link");
@@ -352,6 +374,7 @@ fn log_is_rotated_while_mounted() {
     let mount = volume.mount();
     let log = volume.dir.join("daemon.log");
     fs::File::options().append(true).open(&log).unwrap().set_len(17 << 20).unwrap();
+
     let pid = fs::read_to_string(volume.dir.join("lock")).unwrap();
     let stderr = format!("/proc/{}/fd/2", pid.split_whitespace().next().unwrap());
     wait_until("the daemon writes to a new file", || {

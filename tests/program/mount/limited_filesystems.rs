@@ -49,12 +49,14 @@ impl Share {
         if !rustix::process::geteuid().is_root() {
             cannot_run("only root attaches loop devices");
         }
+
         require_programs(&["mkfs.exfat", "mount.exfat-fuse"]);
         fs::File::create(world.path("image")).unwrap().set_len(256 << 20).unwrap();
         execute(world, "mkfs.exfat", &["image"]).ok();
         let device = execute(world, "losetup", &["--find", "--show", "image"]).ok().stdout;
         let share = Self { at: world.make_dir("share"), server: None };
         let mounted = execute(world, "mount.exfat-fuse", &[device.trim(), "share"]);
+
         // A busy device is detached when its last user closes it.
         execute(world, "losetup", &["--detach", device.trim()]).ok();
         mounted.ok();
@@ -142,6 +144,7 @@ fn with_faults(world: &World, faults: &[&str], paths: &[&str], words: &[&str]) -
     for path in paths {
         command.arg("-P").arg(world.path(path));
     }
+
     command.arg(env!("CARGO_BIN_EXE_cairn")).args(words);
     let ended = run(command, Duration::from_mins(2));
     assert!(
@@ -160,6 +163,7 @@ fn backend_needs_no_links_locks_or_directory_sync() {
     let faults = ["fsync,syncfs,renameat2:error=EINVAL", "linkat:error=EACCES"];
     let init = ["init", "--volume", "volume", "--backend", &url];
     with_faults(&world, &faults, &["share", "share/b"], &init).ok();
+
     let old = world.path("share/b/tmp/old");
     let new = world.path("share/b/tmp/new");
     fs::File::create(&old).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();

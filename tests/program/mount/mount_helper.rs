@@ -44,6 +44,7 @@ fn fake_mount_checks_and_changes_nothing() {
     helper(&missing, &["-f"]).fails(3, &["not a cairn volume"]);
     helper(&missing, &["-nfo", "create"]).ok();
     assert!(!is_mounted(&world) && !missing.dir.exists());
+
     let mount = volume.mount();
     helper(&volume, &["-f", "-o", "remount,ro"]).ok();
     fs::write(mount.path("still-writable"), b"x").unwrap();
@@ -60,6 +61,7 @@ fn fstab_options_reach_the_kernel_or_are_ignored() {
     let mount = volume.mounted();
     assert!(said.stderr.contains("ignoring the unsupported option `colour=red`"), "{said:?}");
     assert!(said.stdout.contains(&volume.text()), "{said:?}");
+
     let shown = options_in("self", &mount.at).unwrap();
     let has = |option: &str| shown.iter().any(|one| one == option);
     assert!(["nosuid", "nodev", "noatime", "sync", "dirsync"].into_iter().all(has), "{shown:?}");
@@ -83,17 +85,21 @@ fn mount_goes_into_the_given_namespace() {
     if !rustix::process::geteuid().is_root() {
         cannot_run("only root enters a mount namespace");
     }
+
     let volume = world.volume(&[], POLICY);
     let at = world.make_dir("mnt");
     helper(&volume, &["-N", "/dev/null"]).fails(1, &["cannot enter the mount namespace"]);
+
     // A new namespace copies the mounts of other tests, and would keep their daemons alive.
     let script = "for m in $(findmnt -rno TARGET | grep cairn-test- | sort -r); do \
                   umount -lci \"$m\"; done; echo ready; read _";
     let mut command = world.command("unshare");
     command.args(["--mount", "sh", "-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped());
+
     let mut holder = command.spawn().unwrap();
     let ready = BufReader::new(holder.stdout.take().unwrap()).lines().next();
     assert_eq!(ready.unwrap().unwrap(), "ready");
+
     let pid = holder.id().to_string();
     for namespace in [pid.clone(), format!("/proc/{pid}/ns/mnt")] {
         helper(&volume, &["-N", &namespace]).ok();
@@ -148,6 +154,7 @@ fn daemon_outlives_the_command_that_started_it() {
     // A killed `cairn mount` leaves its pipe without a reader.
     rustix::fs::mknodat(rustix::fs::CWD, &pipe, rustix::fs::FileType::Fifo, 0o600.into(), 0)
         .unwrap();
+
     let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
     command.args(["mount", "-f", "--volume"]).args([&volume.dir, &at]).arg("--ready").arg(&pipe);
     let mut daemon = command.stderr(Stdio::null()).spawn().unwrap();

@@ -57,12 +57,14 @@ fn hidden_files_are_reported_and_the_advice_takes_them_in() {
     });
     assert_eq!(status["state"], "degraded");
     assert!(volume.cairn(&["doctor"]).stdout.contains("hides 2 files"));
+
     for command in status["next_step"].as_str().unwrap().split('`').skip(1).step_by(2) {
         let mut words: Vec<&str> = command.split(' ').skip(1).collect();
         words.extend((words[0] == "adopt").then_some("--yes"));
         world.cairn(&words).ok();
     }
     assert!(!volume.cairn(&["status"]).ok().stdout.contains("hides"));
+
     let read = |name| fs::read_to_string(mount.path(name)).unwrap();
     assert_eq!(read("report"), "in the volume");
     assert_eq!(read("report.cairn-conflict-1"), "written while it was stopped");

@@ -55,6 +55,7 @@ fn with_passthrough(body: impl FnOnce(SnapshotFixture<'_>)) {
     if !rustix::process::geteuid().is_root() {
         cannot_run("passthrough needs root");
     }
+
     let volume = world.volume(&["b"], "min=2,target=2");
     let mount = volume.mount_with(&["-o", OPTION]);
     if fs::read_to_string(volume.dir.join("daemon.log"))
@@ -63,11 +64,13 @@ fn with_passthrough(body: impl FnOnce(SnapshotFixture<'_>)) {
     {
         cannot_run("this kernel has no passthrough");
     }
+
     let bytes = Random::new(30).bytes(4 * LEAF + 77);
     // Use cp to get a single commit: another test's child would inherit our descriptor and commit
     // on close.
     fs::write(world.path("large"), &bytes).unwrap();
     assert!(world.command("cp").arg("large").arg(&mount.at).status().unwrap().success());
+
     let mut kept = SnapshotFixture { mount, volume, bytes, frozen: PathBuf::new() };
     kept.frozen = kept.snapshot("first");
     body(kept);
@@ -84,6 +87,7 @@ fn large_read_only_files_use_passthrough() {
             assert!(fs::read(&kept.frozen).unwrap() == kept.bytes);
         });
         assert_eq!(kept.read_requests(), 0);
+
         kept.mount.umount().ok();
         kept.mount = kept.volume.mount_with(&["-o", "ro", "-o", OPTION]);
         assert!(fs::read(kept.mount.path("large")).unwrap() == kept.bytes);
@@ -111,6 +115,7 @@ fn mapping_survives_daemon_snapshot_and_leaf_removal() {
     const MAP: &str = "import mmap, sys
 mapped = mmap.mmap((file := open(sys.argv[1])).fileno(), 0, prot=mmap.PROT_READ)
 print(flush=True); sys.stdin.read(); sys.stdout.buffer.write(mapped)";
+
     with_passthrough(|mut kept| {
         let world = kept.mount.world;
         let mut command = world.command("python3");
@@ -173,6 +178,7 @@ fn unsupported_disk_falls_back_and_warns_once() {
             kept.mount = kept.volume.mount_with(&["-o", "ro", "-o", OPTION]);
             kept.assert_read_by_requests();
             assert!(fs::read(kept.mount.path("large")).unwrap() == kept.bytes);
+
             let log = fs::read_to_string(kept.volume.dir.join("daemon.log")).unwrap();
             assert_eq!(
                 log.matches("reading a file without passthrough").count(),

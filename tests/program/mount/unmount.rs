@@ -17,11 +17,13 @@ fn unmount_reports_pending_and_force_keeps_queue() {
     for name in ["folder/one", "two"] {
         fs::write(mount.path(name), name).unwrap();
     }
+
     let at = mount.at.to_str().unwrap();
     let stuck = world.cairn(&["umount", at]);
     let words = ["2 files are", "b (down", "/folder/one", "/two", "--force", "waiting: "];
     stuck.fails(4, &words);
     assert_eq!(fs::read(mount.path("two")).unwrap(), b"two", "the volume should still be mounted");
+
     let forced = world.cairn(&["--json", "umount", "--force", at]).ok().json();
     mount.forget();
     assert_eq!(forced["pending"], 2, "{forced}");
@@ -40,6 +42,7 @@ fn daemon_stops_despite_open_file() {
     let mount = volume.mount();
     let mut file = File::create(mount.path("open")).unwrap();
     file.write_all(b"so far").unwrap();
+
     let pid = mount.pid();
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
     mount.forget();
@@ -49,6 +52,7 @@ fn daemon_stops_despite_open_file() {
         "writes should fail after the daemon exits"
     );
     drop(file);
+
     let mount = volume.mount();
     assert_eq!(fs::read(mount.path("open")).unwrap(), b"so far");
     mount.umount().ok();
@@ -65,10 +69,12 @@ fn checkpoint_without_now_waits_for_interval() {
             .unwrap();
     };
     set(2);
+
     let mount = volume.mount();
     fs::write(mount.path("a"), b"a").unwrap();
     let first = volume.cairn(&["--json", "checkpoint"]).ok().json();
     assert!(first["sequence"].as_u64().unwrap() > 0);
+
     // The new mount and the file's commit still change rows in the background. After that, the
     // existing checkpoint is returned.
     let sequence = || volume.cairn(&["--json", "checkpoint"]).ok().json()["sequence"].clone();
@@ -76,10 +82,12 @@ fn checkpoint_without_now_waits_for_interval() {
         let before = sequence();
         sequence() == before
     });
+
     mount.umount().ok();
     set(3600);
     let mount = volume.mount();
     fs::write(mount.path("b"), b"b").unwrap();
+
     // The command would time out if it waited for the interval.
     volume.cairn(&["checkpoint", "--now"]).ok();
     mount.umount().ok();
@@ -97,6 +105,7 @@ fn commands_after_umount_wait_for_daemon_exit() {
         }
         fs::write(mount.path("much"), vec![round as u8; 4 << 20]).unwrap();
         fs::write(mount.path(&round.to_string()), round.to_string()).unwrap();
+
         // Not `cairn umount`, which waits until the daemon is gone.
         let program = if rustix::process::geteuid().is_root() { "umount" } else { "fusermount3" };
         let flags: &[&str] = if program == "umount" { &[] } else { &["-u"] };
@@ -117,6 +126,7 @@ fn stats_report_operator_metrics() {
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let mount = volume.mount();
     fs::write(mount.path("file"), vec![1; 3 << 20]).unwrap();
+
     let mut open = File::create(mount.path("open")).unwrap();
     open.write_all(&vec![2; 100_000]).unwrap();
     volume.cairn(&["checkpoint", "--now"]).ok();
@@ -127,6 +137,7 @@ fn stats_report_operator_metrics() {
         let line = line.unwrap_or_else(|| panic!("no {name} in\n{text}"));
         line.rsplit(' ').next().unwrap().parse().unwrap()
     };
+
     let is_set = [
         "cairn_store_used_bytes",
         "cairn_store_available_bytes",
@@ -141,10 +152,12 @@ fn stats_report_operator_metrics() {
         "cairn_checkpoint_copies",
         "cairn_replication_sent_contents_total",
     ];
+
     for name in is_set {
         assert!(value(name) > 0.0, "{name}");
     }
     drop(open);
+
     // Write from another process, because children of this one close their inherited descriptors,
     // and a close commits.
     let mut writer = world
@@ -154,6 +167,7 @@ fn stats_report_operator_metrics() {
         .stderr(std::process::Stdio::null())
         .spawn()
         .unwrap();
+
     let mut pipe = writer.stdin.take().unwrap();
     pipe.write_all(&[3; 5000]).unwrap();
     wait_until("dirty bytes are seen", || value("cairn_vfs_dirty_bytes") > 0.0);
@@ -161,6 +175,7 @@ fn stats_report_operator_metrics() {
     assert!(writer.wait().unwrap().success());
     wait_until("the file is closed", || value("cairn_vfs_open_files") == 0.0);
     wait_until("nothing is dirty", || value("cairn_vfs_dirty_bytes") == 0.0);
+
     // Take a backend offline while there is data to replicate.
     fs::rename(world.path("b"), world.path("away")).unwrap();
     fs::write(mount.path("later"), b"x").unwrap();
@@ -170,12 +185,14 @@ fn stats_report_operator_metrics() {
     fs::rename(world.path("away"), world.path("b")).unwrap();
     wait_until("the backend catches up", || value("cairn_replication_queue_items") == 0.0);
     mount.umount().ok();
+
     // A corrupt local block is read from the other replica and repaired.
     let segments = walk(&volume.dir.join("store/segments"));
     let segment = segments.iter().max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap();
     let mut bytes = fs::read(segment).unwrap();
     bytes[1000] ^= 1;
     fs::write(segment, bytes).unwrap();
+
     let mount = volume.mount();
     assert!(fs::read(mount.path("file")).unwrap() == vec![1; 3 << 20]);
     assert!(value("cairn_store_corrupt_blocks_total") > 0.0);
@@ -210,6 +227,7 @@ enum UnmountMethod {
 #[test]
 fn volume_remounts_after_any_shutdown_during_writes() {
     use UnmountMethod::{Abort, Force, Helper, Kill, Lazy, Suspend, Term, Umount};
+
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=1,target=2,max=2");
     let is_root = rustix::process::geteuid().is_root();
@@ -217,6 +235,7 @@ fn volume_remounts_after_any_shutdown_during_writes() {
         if !is_root && matches!(way, Umount | Lazy | Force | Abort) {
             continue;
         }
+
         let mount = volume.mount();
         let pid = mount.pid();
         let at = mount.at.clone();
@@ -225,6 +244,7 @@ fn volume_remounts_after_any_shutdown_during_writes() {
         synced.write_all(name.as_bytes()).unwrap();
         synced.sync_all().unwrap();
         drop(synced);
+
         // Pause occasionally. Otherwise the mount is idle for only microseconds between writes, and
         // an unmount would rarely succeed.
         let script = format!(
@@ -232,6 +252,7 @@ fn volume_remounts_after_any_shutdown_during_writes() {
                 [ $((n % 50)) != 0 ] || sleep 0.1; done",
             mount.text(&name)
         );
+
         let mut writer = world
             .command("sh")
             .args(["-c", &script])
@@ -242,6 +263,7 @@ fn volume_remounts_after_any_shutdown_during_writes() {
         wait_until("the writer makes progress", || {
             fs::metadata(&log).is_ok_and(|meta| meta.len() > 100)
         });
+
         let signal = |signal| rustix::process::kill_process(pid, signal).unwrap();
         let run = |program: &str, words: &[&str]| {
             let mut command = world.command(program);
@@ -268,6 +290,7 @@ fn volume_remounts_after_any_shutdown_during_writes() {
                         .status
                         .success()
                 );
+
                 let aborted = fs::write(control.join(format!("{device}/abort")), "1");
                 crate::support::detach(&control);
                 aborted.unwrap();
@@ -280,17 +303,21 @@ fn volume_remounts_after_any_shutdown_during_writes() {
                 signal(rustix::process::Signal::TERM);
             }
         }
+
         writer.kill().unwrap();
         writer.wait().unwrap();
         mount.forget();
         wait_until("the daemon is gone", || rustix::process::test_kill_process(pid).is_err());
+
         // The next mount cleans up any dead mount.
         let mount = volume.mount();
         assert_eq!(fs::read(mount.path(&name)).unwrap(), name.as_bytes(), "{way:?}");
+
         let log = fs::read_to_string(mount.path(&format!("{way:?}-log"))).unwrap_or_default();
         for (n, line) in log.lines().enumerate() {
             assert_eq!(line, format!("line {}", n + 1), "{way:?}");
         }
+
         mount.umount().ok();
         let mounts = fs::read_to_string("/proc/self/mounts").unwrap();
         assert!(!mounts.contains(at.to_str().unwrap()), "{way:?} left a mountpoint");

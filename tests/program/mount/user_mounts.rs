@@ -27,8 +27,10 @@ fn an_exiting_daemon_leaves_the_next_mount_alone() {
     if !rustix::process::geteuid().is_root() || !is_open {
         cannot_run("needs root, and /dev/fuse open to ordinary users");
     }
+
     let home = world.path("");
     let at = world.make_dir("mnt");
+
     // The build directory may be closed to other users.
     fs::copy(env!("CARGO_BIN_EXE_cairn"), world.path("cairn")).unwrap();
     [&home, &at].into_iter().for_each(|path| chown(path, Some(USER), Some(USER)).unwrap());
@@ -39,6 +41,7 @@ fn an_exiting_daemon_leaves_the_next_mount_alone() {
         command
     };
     let sh = |script: &str| run(as_user(script), Duration::from_mins(1)).ok().stdout;
+
     // Another test may have forked while the copy was open for writing.
     wait_until("the copied binary runs", || {
         as_user("./cairn --version").output().unwrap().status.success()

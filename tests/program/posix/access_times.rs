@@ -68,6 +68,7 @@ fn history(dir: &Path) -> Vec<String> {
     let mut note = |what: &str, path: &Path, operation: &dyn Fn()| {
         lines.push(format!("{what}: {}", moves(path, operation)));
     };
+
     fs::write(&file, b"content").unwrap();
     note("a new file is read", &file, &read);
     note("read again", &file, &read);
@@ -77,11 +78,13 @@ fn history(dir: &Path) -> Vec<String> {
     fs::set_permissions(&file, std::os::unix::fs::PermissionsExt::from_mode(0o640)).unwrap();
     note("read after chmod", &file, &read);
     note("stat", &file, &|| assert!(fs::metadata(&file).unwrap().is_file()));
+
     // ctime is the current time, so atime is older.
     set(&file, (25 * 60 * 60, 123_456_789), (3 * DAY, 5));
     note("a day old", &file, &read);
     note("and again", &file, &read);
     set(&file, (0, 1), (5 * DAY, 7));
+
     let opened = |flags| {
         rustix::fs::open(&file, flags | OFlags::CLOEXEC, Mode::empty()).map(File::from).unwrap()
     };
@@ -134,6 +137,7 @@ fn atime_survives_remount_and_causes_no_checkpoint() {
         fs::write(mount.path(name), name).unwrap();
     }
     symlink("read", mount.path("link")).unwrap();
+
     // The planner updates the rows of new files in the background, which is a change too.
     volume.cairn(&["sync"]).ok();
     volume.cairn(&["checkpoint", "--now"]).ok();
@@ -144,10 +148,12 @@ fn atime_survives_remount_and_causes_no_checkpoint() {
     let before = sequence(&volume);
     drop(fs::read(mount.path("read")).unwrap());
     drop(fs::read_link(mount.path("link")).unwrap());
+
     let read = [atime(&mount.path("read")), atime(&mount.path("link"))];
     assert!(read[0] > atime(&mount.path("file-of-a-link")), "a read should update atime");
     volume.cairn(&["checkpoint", "--now"]).ok();
     assert_eq!(sequence(&volume), before, "a read alone should not cause a checkpoint");
+
     // A time set explicitly after a read is kept to the nanosecond.
     drop(fs::read(mount.path("set")).unwrap());
     set(&mount.path("set"), (1000, 123_456_789), (2000, 987_654_321));
@@ -176,6 +182,7 @@ fn noatime_and_read_only_mounts_keep_atime() {
     let mount = volume.mount();
     let paths = prepare(&mount);
     mount.umount().ok();
+
     for options in [["-o", "noatime"], ["-o", "ro"]] {
         let mount = volume.mount_with(&options);
         let before = paths.each_ref().map(|path| atime(path));
@@ -185,6 +192,7 @@ fn noatime_and_read_only_mounts_keep_atime() {
         assert_eq!(paths.each_ref().map(|path| atime(path)), before, "{options:?}");
         mount.umount().ok();
     }
+
     let mountpoint = world.make_dir("mnt");
     let strict = ["mount", mountpoint.to_str().unwrap(), "-o", "strictatime"];
     volume.cairn(&strict).fails(2, &["strictatime", "relatime"]);
@@ -207,6 +215,7 @@ fn remount_changes_atime_mode() {
     if !rustix::process::geteuid().is_root() {
         crate::support::cannot_run("only root remounts");
     }
+
     let volume = single(&world);
     let mount = volume.mount_with(&["-o", "noatime"]);
     let [file, dir, link] = prepare(&mount);
@@ -216,10 +225,12 @@ fn remount_changes_atime_mode() {
         (file, link, moves(&dir, || assert_eq!(fs::read_dir(&dir).unwrap().count(), 0)))
     };
     assert_eq!(read(), (false, false, false));
+
     remount(&world, &mount, "rw,nodiratime").ok();
     assert_eq!(read(), (true, true, false));
     remount(&world, &mount, "rw,relatime").ok();
     assert_eq!(read(), (false, false, true));
+
     let again = || {
         set(&file, (2 * DAY, 1), (3 * DAY, 2));
         set(&link, (2 * DAY, 1), (3 * DAY, 2));
@@ -228,13 +239,16 @@ fn remount_changes_atime_mode() {
     again();
     remount(&world, &mount, "ro").ok();
     assert_eq!(read(), (false, false, false));
+
     remount(&world, &mount, "rw,noatime").ok();
     assert_eq!(read(), (false, false, false));
     remount(&world, &mount, "rw").ok();
     assert_eq!(read(), (true, true, true));
+
     let flags = rustix::fs::statvfs(&mount.at).unwrap().f_flag;
     assert!(!flags.contains(rustix::fs::StatVfsMountFlags::NOATIME), "{flags:?}");
     mount.umount().ok();
+
     // The daemon of a read-only mount rejects writes, even if the kernel allows them.
     let mount = volume.mount_with(&["-o", "ro"]);
     remount(&world, &mount, "rw").fails(2, &["mounted read-only", "mount it again"]);
@@ -251,10 +265,12 @@ fn opening_page_cached_file_counts_as_read() {
     let path = mount.path("file");
     fs::write(&path, vec![7; 100_000]).unwrap();
     drop(fs::read(&path).unwrap());
+
     // The pages stay cached, so the daemon receives no read request.
     assert!(!moves(&path, || drop(fs::read(&path).unwrap())));
     set(&path, (2 * DAY, 1), (3 * DAY, 2));
     assert!(moves(&path, || drop(fs::read(&path).unwrap())));
+
     // Mapping a file also counts as a read.
     set(&path, (2 * DAY, 1), (3 * DAY, 2));
     let mut command = std::process::Command::new("python3");

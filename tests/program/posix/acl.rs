@@ -58,6 +58,7 @@ fn acls_match_local_disk() {
     assert_eq!(told, story(&world, &disk));
     assert!(told.contains("default:user:1000:rwx"), "{told}");
     mount.umount().ok();
+
     // ACLs are recovered with the metadata.
     fs::remove_dir_all(&volume.dir).unwrap();
     volume.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
@@ -78,12 +79,14 @@ fn kernel_enforces_acls() {
     let file = mount.path("file");
     fs::write(&file, b"for some\n").unwrap();
     fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
+
     let run_as = |user: &str, script: &str| -> Run {
         let mut command = world.command("setpriv");
         command.args(["--reuid", user, "--regid", user, "--clear-groups", "bash", "-c", script]);
         command.current_dir(&mount.at);
         run(command, Duration::from_mins(1))
     };
+
     let set = |list: &str| {
         let mut command = world.command("setfacl");
         command.args(["-m", list, "file"]).current_dir(&mount.at);
@@ -92,6 +95,7 @@ fn kernel_enforces_acls() {
     run_as("4001", "cat file").fails(1, &["denied"]);
     set("u:4001:r,g:4002:rw");
     assert_eq!(run_as("4001", "cat file").ok().stdout, "for some\n");
+
     run_as("4001", "echo more >> file").fails(1, &["denied"]);
     run_as("4002", "echo more >> file").ok();
     run_as("4003", "cat file").fails(1, &["denied"]);
@@ -101,6 +105,7 @@ fn kernel_enforces_acls() {
     run_as("4001", "cat file").fails(1, &["denied"]);
     // Only the owner can set an ACL, and only directories can have a default ACL.
     run_as("4001", "setfacl -m u:4001:rwx file").fails(1, &["not permitted"]);
+
     let mut command = world.command("setfacl");
     command.args(["-d", "-m", "u:1:r", "file"]).current_dir(&mount.at);
     assert_ne!(run(command, Duration::from_mins(1)).code, 0);

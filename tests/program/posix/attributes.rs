@@ -23,6 +23,7 @@ fn modes_owners_and_times_are_kept_over_a_remount() {
     if root {
         std::os::unix::fs::chown(mount.path("dir"), Some(77), Some(88)).unwrap();
     }
+
     let at = |tv_sec, tv_nsec| Timespec { tv_sec, tv_nsec };
     let times =
         Timestamps { last_access: at(-5, 7), last_modification: at(5_000_000_000, 999_999_999) };
@@ -34,6 +35,7 @@ fn modes_owners_and_times_are_kept_over_a_remount() {
     assert_eq!((file.mode() & 0o7777, dir.mode() & 0o7777), (0o4751, 0o1770));
     assert_eq!((file.atime(), file.atime_nsec()), (-5, 7));
     assert_eq!((file.mtime(), file.mtime_nsec()), (5_000_000_000, 999_999_999));
+
     if root {
         assert_eq!((dir.uid(), dir.gid()), (77, 88));
     }
@@ -51,6 +53,7 @@ fn write_updates_posix_timestamps() {
     fs::write(mount.path("file"), b"y").unwrap();
     let meta = fs::metadata(mount.path("file")).unwrap();
     assert!(meta.mtime() > 1_000_000 && meta.ctime() > 1_000_000);
+
     rustix::fs::utimensat(CWD, &mount.at, &times, AtFlags::empty()).unwrap();
     fs::write(mount.path("another"), b"").unwrap();
     assert!(
@@ -70,6 +73,7 @@ fn extended_attributes_are_set_listed_changed_and_removed() {
         let mut value = vec![0; 70_000];
         rustix::fs::getxattr(&path, name, &mut value[..]).map(|len| value[..len].to_vec())
     };
+
     let set = |name: &str, value: &[u8], flags| rustix::fs::setxattr(&path, name, value, flags);
     let large = vec![b'v'; 60_000];
     set("user.a", b"1", XattrFlags::CREATE).unwrap();
@@ -79,6 +83,7 @@ fn extended_attributes_are_set_listed_changed_and_removed() {
     set("user.large", &large, XattrFlags::empty()).unwrap();
     assert_eq!(get("user.a").unwrap(), b"2");
     assert_eq!(get("user.large").unwrap(), large);
+
     let mut list = vec![0; 4096];
     let len = rustix::fs::listxattr(&path, &mut list[..]).unwrap();
     assert_eq!(&list[..len], b"user.a\0user.large\0", "virtual attributes are not listed");
@@ -99,6 +104,7 @@ fn virtual_xattrs_report_cid_copies_policy_and_state() {
         let len = rustix::fs::getxattr(&path, name, &mut value[..]).unwrap();
         String::from_utf8(value[..len].to_vec()).unwrap()
     };
+
     // `printf 'hello\n' | ipfs add --cid-version 1 -Q`
     assert_eq!(
         get("user.cairn.cid"),
@@ -109,6 +115,7 @@ fn virtual_xattrs_report_cid_copies_policy_and_state() {
     assert!(get("user.cairn.state").contains("at_target"));
     rustix::fs::setxattr(&path, "user.cairn.policy", b"target=2", XattrFlags::empty()).unwrap();
     assert!(get("user.cairn.policy").contains("target=2"));
+
     let wrong =
         rustix::fs::setxattr(&path, "user.cairn.policy", b"target=none", XattrFlags::empty());
     assert_eq!(wrong.unwrap_err(), Errno::INVAL);
@@ -124,6 +131,7 @@ fn pipes_sockets_and_devices_are_nodes() {
     mknodat(CWD, mount.path("socket"), FileType::Socket, Mode::from_raw_mode(0o600), 0).unwrap();
     assert!(fs::metadata(mount.path("pipe")).unwrap().file_type().is_fifo());
     assert!(fs::metadata(mount.path("socket")).unwrap().file_type().is_socket());
+
     if rustix::process::geteuid().is_root() {
         let null = makedev(1, 3);
         mknodat(
@@ -134,6 +142,7 @@ fn pipes_sockets_and_devices_are_nodes() {
             null,
         )
         .unwrap();
+
         let meta = fs::metadata(mount.path("null")).unwrap();
         assert!(meta.file_type().is_char_device());
         assert_eq!(meta.rdev(), null);
@@ -148,6 +157,7 @@ fn df_reports_underlying_disk() {
     let inside = rustix::fs::statvfs(&mount.at).unwrap();
     let outside = rustix::fs::statvfs(&volume.dir).unwrap();
     let size = inside.f_blocks * inside.f_frsize;
+
     // Exclude blocks reserved for root, which files cannot use.
     let kept_back = outside.f_bfree - outside.f_bavail;
     assert_eq!(size, (outside.f_blocks - kept_back) * outside.f_frsize);
@@ -163,6 +173,7 @@ fn a_read_only_mount_changes_nothing() {
     mount.umount().ok();
     let mount = volume.mount_with(&["--read-only"]);
     assert_eq!(fs::read(mount.path("file")).unwrap(), b"x");
+
     let refused = [
         fs::write(mount.path("new"), b"").unwrap_err(),
         fs::remove_file(mount.path("file")).unwrap_err(),

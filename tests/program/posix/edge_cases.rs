@@ -30,11 +30,13 @@ fn names_are_case_and_normalization_sensitive() {
     let world = World::mountable();
     let volume = single(&world);
     let mount = volume.mount();
+
     // An e with an acute accent, as one character and as two.
     let names = ["name", "Name", "NAME", "\u{e9}", "e\u{301}"];
     for name in names {
         File::create_new(mount.path(name)).unwrap();
     }
+
     let listed: BTreeSet<_> =
         fs::read_dir(&mount.at).unwrap().map(|e| e.unwrap().file_name()).collect();
     assert_eq!(listed, names.iter().map(Into::into).collect());
@@ -52,6 +54,7 @@ fn rename_into_self_or_across_filesystems_fails() {
         assert_eq!(errno(fs::rename(mount.path("a"), mount.path(target))), Errno::INVAL);
     }
     assert_eq!(errno(fs::rename(mount.path("a/b/c"), mount.path("a"))), Errno::NOTEMPTY);
+
     let outside = world.path("outside");
     assert_eq!(errno(fs::rename(mount.path("file"), &outside)), Errno::XDEV);
     assert_eq!(errno(fs::hard_link(mount.path("file"), &outside)), Errno::XDEV);
@@ -101,6 +104,7 @@ fn directory_lists_in_creation_order_and_counts_entries() {
     let mount = volume.mount();
     let dir = mount.path("dir");
     fs::create_dir(&dir).unwrap();
+
     let names = ["zz", "m", "a", "directory", "0"];
     for name in names {
         match name {
@@ -108,18 +112,22 @@ fn directory_lists_in_creation_order_and_counts_entries() {
             _ => fs::write(dir.join(name), b"x").unwrap(),
         }
     }
+
     let listed = |dir: &Path| -> Vec<String> {
         let entries = fs::read_dir(dir).unwrap();
         entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
     };
     assert_eq!(listed(&dir), names);
+
     let meta = fs::metadata(&dir).unwrap();
     let bytes: usize = names.iter().map(|name| name.len()).sum();
     assert_eq!((meta.len(), meta.blocks(), meta.nlink()), (bytes as u64, 0, 3));
+
     // A recreated name is listed last.
     fs::remove_file(dir.join("zz")).unwrap();
     fs::write(dir.join("zz"), b"").unwrap();
     assert_eq!(listed(&dir), ["m", "a", "directory", "0", "zz"]);
+
     mount.umount().ok();
     let mount = volume.mount();
     assert_eq!(listed(&dir), ["m", "a", "directory", "0", "zz"]);
@@ -144,6 +152,7 @@ fn numbers(mount: &Mount<'_>) -> BTreeMap<String, u64> {
             }
         }
     }
+
     found
 }
 
@@ -157,10 +166,12 @@ fn inode_numbers_are_stable_and_never_reused() {
     fs::hard_link(mount.path("d/file"), mount.path("d/e/second")).unwrap();
     symlink("d", mount.path("link")).unwrap();
     fs::write(mount.path("removed"), b"y").unwrap();
+
     let removed = fs::metadata(mount.path("removed")).unwrap().ino();
     fs::remove_file(mount.path("removed")).unwrap();
     let before = numbers(&mount);
     assert_eq!(before["d/file"], before["d/e/second"]);
+
     mount.umount().ok();
     let mount = volume.mount();
     assert_eq!(numbers(&mount), before, "after a remount");
@@ -169,6 +180,7 @@ fn inode_numbers_are_stable_and_never_reused() {
     volume.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
     let mount = volume.mount();
     assert_eq!(numbers(&mount), before, "after a recovery");
+
     let mut seen: BTreeSet<u64> = before.values().copied().chain([removed]).collect();
     for _ in 0..200 {
         fs::write(mount.path("again"), b"").unwrap();
@@ -186,10 +198,12 @@ fn write_clears_file_capabilities() {
     if !rustix::process::geteuid().is_root() {
         cannot_run("needs root to give capabilities");
     }
+
     let volume = single(&world);
     let mount = volume.mount();
     let file = mount.path("file");
     fs::write(&file, b"program").unwrap();
+
     // linux/capability.h: revision 2, effective; cap_net_raw permitted.
     let mut value = 0x0200_0001_u32.to_le_bytes().to_vec();
     value.extend((1_u32 << 13).to_le_bytes());
@@ -202,6 +216,7 @@ fn write_clears_file_capabilities() {
         }),
         ("a truncation", &|| fs::File::create(&file).map(drop).unwrap()),
     ];
+
     for (what, change) in changes {
         rustix::fs::setxattr(&file, name, &value, XattrFlags::empty()).unwrap();
         let mut found = [0; 64];
@@ -239,6 +254,7 @@ fn statx_reports_the_birth_time() {
         assert_ne!(stat.stx_mask & StatxFlags::BTIME.bits(), 0);
         [stat.stx_btime, stat.stx_mtime].map(|time| (time.tv_sec, time.tv_nsec))
     };
+
     File::create(mount.path("file")).unwrap();
     let [born, modified] = times(mount.path("file"));
     assert_eq!(born, modified);
@@ -268,6 +284,7 @@ fn appending_processes_lose_no_line() {
             });
         }
     });
+
     let text = fs::read_to_string(mount.path("log")).unwrap();
     let mut next = BTreeMap::new();
     for line in text.lines() {
@@ -293,6 +310,7 @@ fn concurrent_directory_renames_form_no_loop() {
         fs::create_dir(mount.path(&format!("d{n}"))).unwrap();
         fs::write(mount.path(&format!("d{n}/own")), n.to_string()).unwrap();
     }
+
     let roots: Vec<File> =
         (0..DIRECTORIES).map(|n| File::open(mount.path(&format!("d{n}"))).unwrap()).collect();
     let top = File::open(&mount.at).unwrap();
@@ -323,6 +341,7 @@ fn concurrent_directory_renames_form_no_loop() {
         }
     });
     drop((roots, top));
+
     // Every directory must be reachable from the root exactly once.
     let mut dirs = vec![mount.at.clone()];
     let mut found = BTreeSet::new();
@@ -339,6 +358,7 @@ fn concurrent_directory_renames_form_no_loop() {
             }
         }
     }
+
     assert_eq!(found.len() as u64, DIRECTORIES);
     assert!(moved.load(Ordering::Relaxed) > 100, "{moved:?} renames");
     mount.umount().ok();
@@ -361,6 +381,7 @@ fn directory_fsync_persists_entries() {
     mount.kill();
     fs::remove_dir_all(&volume.dir).unwrap();
     volume.cairn(&["recover", "--from", &world.backend_url("c")]).ok();
+
     let mount = volume.mount();
     let listed: BTreeSet<_> =
         fs::read_dir(mount.path("dir")).unwrap().map(|e| e.unwrap().file_name()).collect();

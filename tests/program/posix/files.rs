@@ -24,6 +24,7 @@ fn writes_are_readable_after_reopen_and_remount() {
         let mut file =
             OpenOptions::new().read(true).write(true).create_new(true).open(&path).unwrap();
         file.write_all(&pattern(size, 1)).unwrap();
+
         let mut back = Vec::new();
         file.seek(SeekFrom::Start(0)).unwrap();
         file.read_to_end(&mut back).unwrap();
@@ -31,6 +32,7 @@ fn writes_are_readable_after_reopen_and_remount() {
         drop(file);
         assert!(fs::read(&path).unwrap() == pattern(size, 1), "{size} bytes after reopening");
     }
+
     mount.umount().ok();
     let mount = volume.mount();
     for size in sizes {
@@ -49,6 +51,7 @@ fn partial_overwrite_keeps_rest_of_file() {
     let path = mount.path("file");
     let mut expected = pattern(5_000_000, 2);
     fs::write(&path, &expected).unwrap();
+
     let file = OpenOptions::new().write(true).open(&path).unwrap();
     for (offset, len) in [(0usize, 10usize), (1_048_570, 12), (2_500_000, 4096), (4_999_990, 30)] {
         let data = pattern(len, 77);
@@ -56,6 +59,7 @@ fn partial_overwrite_keeps_rest_of_file() {
         expected.resize(expected.len().max(offset + len), 0);
         expected[offset..offset + len].copy_from_slice(&data);
     }
+
     file.sync_all().unwrap();
     drop(file);
     assert!(fs::read(&path).unwrap() == expected);
@@ -75,6 +79,7 @@ fn truncation_shrinks_grows_with_zeros_and_empties() {
     file.set_len(1_500_000).unwrap();
     file.set_len(1_800_000).unwrap();
     drop(file);
+
     let back = fs::read(&path).unwrap();
     assert!(back[..1_500_000] == pattern(2_000_000, 3)[..1_500_000]);
     assert!(back[1_500_000..].iter().all(|b| *b == 0) && back.len() == 1_800_000);
@@ -95,6 +100,7 @@ fn appends_of_two_handles_are_all_kept() {
         b.write_all(b"a line of b\n").unwrap();
     }
     drop((a, b));
+
     let text = fs::read_to_string(mount.path("log")).unwrap();
     assert_eq!(text.lines().filter(|line| *line == "a line of a").count(), 500);
     assert_eq!(text.lines().filter(|line| *line == "a line of b").count(), 500);
@@ -110,6 +116,7 @@ fn fcntl_ends_append_mode_unless_the_file_is_append_only() {
         rustix::fs::fcntl_setfl(&file, rustix::fs::OFlags::empty()).unwrap();
         file.write_all_at(data, 0).unwrap();
     };
+
     fs::write(mount.path("log"), "abc").unwrap();
     overwrite(b"X");
     let is_root = rustix::process::geteuid().is_root();
@@ -117,6 +124,7 @@ fn fcntl_ends_append_mode_unless_the_file_is_append_only() {
         world.run_ok("chattr", &["+a", &mount.text("log")]);
         overwrite(b"Y");
     }
+
     mount.umount().ok();
     let mount = volume.mount();
     assert_eq!(
@@ -142,10 +150,12 @@ fn open_file_survives_unlink() {
     let mount = volume.mount();
     let path = mount.path("file");
     fs::write(&path, pattern(100_000, 4)).unwrap();
+
     let mut file = OpenOptions::new().read(true).write(true).open(&path).unwrap();
     fs::remove_file(&path).unwrap();
     assert!(!path.exists());
     file.write_all_at(b"still here", 50_000).unwrap();
+
     let mut back = Vec::new();
     file.read_to_end(&mut back).unwrap();
     assert_eq!(&back[50_000..50_010], b"still here");
@@ -161,6 +171,7 @@ fn fstat_works_on_removed_open_inode() {
     fs::create_dir(mount.path("replaced")).unwrap();
     fs::create_dir(mount.path("new")).unwrap();
     fs::write(mount.path("file"), b"file").unwrap();
+
     let path_only = |name: &str| {
         rustix::fs::open(mount.path(name), rustix::fs::OFlags::PATH, 0.into()).unwrap()
     };
@@ -192,6 +203,7 @@ fn holes_read_as_zeros_and_are_found() {
     file.write_all_at(&[1; 4096], 4 << 20).unwrap();
     let mut expected = vec![0; 8 << 20];
     expected[4 << 20..][..4096].fill(1);
+
     // The data is one page while the file is being changed, and one leaf once it is committed.
     let assert_layout = |file: &File, data_len: u64| {
         let seek = |whence| rustix::fs::seek(file, whence);
@@ -201,6 +213,7 @@ fn holes_read_as_zeros_and_are_found() {
         assert_eq!(seek(Whence::Hole(4 << 20)), Ok(end));
         assert_eq!(seek(Whence::Data(end)), Err(rustix::io::Errno::NXIO));
         assert_eq!(seek(Whence::Data(9 << 20)), Err(rustix::io::Errno::NXIO));
+
         let mut back = vec![9; expected.len()];
         file.read_exact_at(&mut back, 0).unwrap();
         assert!(back == expected);
@@ -227,6 +240,7 @@ fn fallocate_extends_keeps_the_size_and_punches() {
     file.write_all_at(&pattern(1 << 20, 5), 0).unwrap();
     rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, 2 << 20).unwrap();
     assert_eq!(file.metadata().unwrap().len(), 2 << 20);
+
     rustix::fs::fallocate(&file, FallocateFlags::KEEP_SIZE, 0, 3 << 20).unwrap();
     assert_eq!(file.metadata().unwrap().len(), 2 << 20);
     rustix::fs::fallocate(
@@ -236,6 +250,7 @@ fn fallocate_extends_keeps_the_size_and_punches() {
         8192,
     )
     .unwrap();
+
     let mut back = vec![0; 1 << 20];
     file.read_exact_at(&mut back, 0).unwrap();
     let mut expected = pattern(1 << 20, 5);
@@ -252,6 +267,7 @@ fn copy_file_range_copies_between_and_within_files() {
     let from = File::open(mount.path("from")).unwrap();
     let to =
         OpenOptions::new().write(true).create(true).truncate(true).open(mount.path("to")).unwrap();
+
     let mut at = 1_000u64;
     let mut out = 0u64;
     while out < 2_000_000 {
@@ -297,17 +313,20 @@ fn copy_file_range_copies_between_and_within_files() {
 #[test]
 fn partial_copy_is_chunked_and_whole_copy_is_not() {
     const LEN: usize = 70_000_000;
+
     let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let bytes = pattern(LEN, 7);
     fs::write(mount.path("from"), &bytes).unwrap();
+
     // Only committed content can be shared, and a slow disk delays the commit.
     volume.cairn(&["sync"]).ok();
     let from = File::open(mount.path("from")).unwrap();
     let make = |name| File::create(mount.path(name)).unwrap();
     let part = make("part");
     let whole = make("whole");
+
     let mut at = 1_000u64;
     let mut out = 0u64;
     let mut calls = 0;
@@ -317,8 +336,10 @@ fn partial_copy_is_chunked_and_whole_copy_is_not() {
         assert!(copied > 0 && copied <= 32 << 20, "{copied} bytes in one call");
         calls += 1;
     }
+
     // A call may copy less than requested, because a commit in progress ends it early.
     assert!((3..=17).contains(&calls), "{calls} calls");
+
     let mut at = 0;
     let mut out = 0;
     let copied = rustix::fs::copy_file_range(&from, Some(&mut at), &whole, Some(&mut out), LEN);
@@ -347,10 +368,12 @@ with open(path, "rb") as f:
     f.seek(1500000)
     assert f.read(5) == b"HELLO"
 "#;
+
     let mut python = world.command("python3");
     if python.arg("--version").output().is_err() {
         cannot_run("there is no python3");
     }
+
     let mut python = world.command("python3");
     python.args(["-c", script]).arg(mount.path("mapped"));
     run(python, std::time::Duration::from_mins(1)).ok();
@@ -374,13 +397,16 @@ fn direct_and_synchronous_writes_persist() {
             .unwrap();
         let data = pattern(3 * 4096 + 100, 8);
         data.chunks(4096).for_each(|chunk| file.write_all(chunk).unwrap());
+
         let mut back = vec![0; data.len()];
         file.read_exact_at(&mut back, 0).unwrap();
         assert!(back == data, "{flags:?}");
+
         // `O_DIRECT` alone promises no durability.
         if flags == OFlags::DIRECT {
             file.sync_data().unwrap();
         }
+
         // The file is still open: closing it, also in a forked child, would commit it.
         mount.kill();
         drop(file);

@@ -103,6 +103,7 @@ fn flags_survive_remount_and_recovery() {
     let mount = volume.mount();
     shell(&world, "make_tree mnt");
     mount.umount().ok();
+
     let mount = volume.mount();
     shell(&world, "check_tree mnt; echo late >mnt/late; chattr +i mnt/late; sync mnt/late mnt");
     mount.kill();

@@ -59,6 +59,7 @@ fn race(absent_at_times: bool, change: impl Fn(), read: impl Fn() -> io::Result<
             self.0.store(true, Ordering::Release);
         }
     }
+
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for _ in 0..2 {
@@ -71,6 +72,7 @@ fn race(absent_at_times: bool, change: impl Fn(), read: impl Fn() -> io::Result<
                 }
             });
         }
+
         let _done = SetOnDrop(&done);
         (0..ROUNDS).for_each(|_| change());
     });
@@ -89,6 +91,7 @@ fn race_every_change(root: &Path) {
         assert!(!names.is_empty());
         read_file(&at(name))
     };
+
     fs::create_dir(at("elsewhere")).unwrap();
     make_file(&at("file"));
     for temporary in ["new", "elsewhere/new"] {
@@ -98,12 +101,14 @@ fn race_every_change(root: &Path) {
         };
         race(false, change, || listed("file"));
     }
+
     let exchange = || {
         make_file(&at("other"));
         rename("other", "file", RenameFlags::EXCHANGE);
         fs::remove_file(at("other")).unwrap();
     };
     race(false, exchange, || read_file(&at("file")));
+
     let relink = || {
         make_file(&at("other"));
         fs::remove_file(at("file")).unwrap();
@@ -129,12 +134,14 @@ fn race_every_change(root: &Path) {
         rustix::fs::setxattr(at("new"), "user.tag", b"tag", XattrFlags::empty()).unwrap();
         rename("new", "directory", replace);
     };
+
     let read_directory = || {
         assert!(fs::metadata(at("directory"))?.is_dir());
         let held = open_path(&at("directory"))?;
         assert_eq!(tag(&through(&held)).unwrap(), b"tag");
         Ok(())
     };
+
     make_directory();
     race(false, make_directory, read_directory);
     let recreate = || {
@@ -169,6 +176,7 @@ fn a_program_starts_while_it_is_replaced() {
         );
         fs::rename(mount.path("new"), mount.path("true")).unwrap();
     };
+
     let run = |path: &Path| Command::new(path).status().map(|status| assert!(status.success()));
     install();
     race(false, install, || run(&mount.path("true")));
@@ -192,6 +200,7 @@ fn an_unlinked_inode_lives_until_the_kernel_forgets_it() {
     let path = through(&held);
     assert_eq!(fs::metadata(&path).unwrap().nlink(), 0);
     assert_eq!(tag(&path).unwrap(), b"tag");
+
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
     File::options().append(true).open(&path).unwrap().write_all(b" and more").unwrap();
     assert_eq!(fs::read(&path).unwrap(), b"whole and more");
@@ -212,15 +221,18 @@ fn unlink_frees_the_quota_before_it_returns() {
         result.is_err_and(|error| error.raw_os_error() == Some(Errno::DQUOT.raw_os_error()))
     };
     fs::write(mount.path("d/old"), [1; 900]).unwrap();
+
     // An open file stays charged, and the kernel's RELEASE is asynchronous.
     let is_closed = || volume.cairn(&["stats"]).ok().stdout.contains("cairn_vfs_open_files 0\n");
     wait_until("the file is closed", is_closed);
     let held = open_path(&mount.path("d/old")).unwrap();
     fs::remove_file(mount.path("d/old")).unwrap();
     fs::write(mount.path("d/new"), [2; 900]).unwrap();
+
     // Both unlinked files and O_TMPFILE files count towards the quota.
     let reopened = File::options().write(true).open(through(&held)).unwrap();
     assert!(is_refused(reopened.write_all_at(&[3; 50], 900)));
+
     let unnamed = tmpfile(&mount.path("d"), OFlags::empty());
     assert!(is_refused(unnamed.write_all_at(&[4; 200], 0)));
     drop((held, reopened, unnamed));
@@ -249,10 +261,12 @@ fn a_tmpfile_is_invisible_until_it_is_linked() {
         let meta = file.metadata().unwrap();
         assert_eq!((meta.nlink(), meta.mode() & 0o7777, meta.len()), (0, 0o600, 5));
     }
+
     assert_eq!(fs::read_dir(&mount.at).unwrap().count(), 0);
     assert_eq!(give_name(&exclusive, &mount.path("exclusive")), Err(Errno::NOENT));
     give_name(&kept, &mount.path("kept")).unwrap();
     assert_eq!(kept.metadata().unwrap().nlink(), 1);
+
     let held = rustix::fs::open(through(&closed), OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
     let held = held.unwrap();
     drop(closed);
@@ -260,6 +274,7 @@ fn a_tmpfile_is_invisible_until_it_is_linked() {
     drop((kept, dropped, exclusive, held));
     wait_until("the unnamed files are deleted", || volume.status()["files"] == 2);
     mount.umount().ok();
+
     let mount = volume.mount();
     for name in ["kept", "closed"] {
         assert_eq!(fs::read(mount.path(name)).unwrap(), b"bytes");
@@ -278,10 +293,12 @@ fn a_tmpfile_synced_before_it_is_linked_can_be_recovered() {
         file.write_all_at(bytes, 0).unwrap();
         file.sync_all().unwrap();
     }
+
     give_name(&linked, &mount.path("file")).unwrap();
     File::open(&mount.at).unwrap().sync_all().unwrap();
     mount.kill();
     drop((linked, unlinked));
+
     let (recovered, _) = world.recover("b", "recovered");
     let mount = recovered.mount_with(&["-o", "ro"]);
     assert_eq!(fs::read(mount.path("file")).unwrap(), b"linked");

@@ -16,6 +16,7 @@ fn inotify_reports_each_change() {
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     fs::create_dir(mount.path("watched")).unwrap();
+
     let watch = inotify::init(CreateFlags::NONBLOCK).unwrap();
     let wanted = WatchFlags::CREATE
         | WatchFlags::MODIFY
@@ -26,6 +27,7 @@ fn inotify_reports_each_change() {
     fs::write(mount.path("watched/a"), b"bytes").unwrap();
     fs::rename(mount.path("watched/a"), mount.path("watched/b")).unwrap();
     fs::remove_file(mount.path("watched/b")).unwrap();
+
     let mut buffer = [std::mem::MaybeUninit::uninit(); 4096];
     let mut reader = Reader::new(&watch, &mut buffer);
     let mut seen = Vec::new();
@@ -33,6 +35,7 @@ fn inotify_reports_each_change() {
         let name = event.file_name().map(|name| name.to_string_lossy().into_owned());
         seen.push((event.events(), name.unwrap_or_default()));
     }
+
     let told = |flag: ReadFlags, name: &str| {
         seen.iter().any(|(events, of)| events.contains(flag) && of == name)
     };
@@ -56,6 +59,7 @@ fn record_locks_block_hand_over_and_detect_deadlock() {
     if Command::new("python3").arg("--version").output().is_err() {
         cannot_run("python3 is not installed");
     }
+
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     let text = r#"
@@ -112,6 +116,7 @@ fcntl.flock(other, fcntl.LOCK_EX)
 os.waitpid(child, 0)
 print("ok")
 "#;
+
     let mut python = world.command("python3");
     python.args(["-c", text]).current_dir(&mount.at);
     assert_eq!(run(python, Duration::from_mins(2)).ok().stdout, "ok\n");
@@ -129,6 +134,7 @@ fn fiemap_is_refused() {
         fd.flush()\n\
         try: fcntl.ioctl(fd, 0xC020660B, bytearray(4096))\n\
         except OSError as error: print(error.errno == errno.EOPNOTSUPP)";
+
     let mut python = world.command("python3");
     python.args(["-c", text]).current_dir(&mount.at);
     assert_eq!(run(python, Duration::from_mins(1)).ok().stdout, "True\n");
@@ -152,6 +158,7 @@ fn long_walk_gets_attributes_only_when_used() {
     const DIRECTORIES: usize = 400;
     // Few enough that the entries and their attributes fit in one page.
     const FILES: usize = 20;
+
     let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount_with(&["-o", "wait_on=fsync"]);
@@ -161,6 +168,7 @@ fn long_walk_gets_attributes_only_when_used() {
             fs::File::create(mount.path(&format!("{directory}/{file}"))).unwrap();
         }
     }
+
     mount.umount().ok();
     let lookups_of = |walks: &[[&str; 2]]| {
         let mount = volume.mount();
@@ -170,10 +178,12 @@ fn long_walk_gets_attributes_only_when_used() {
             let found = run(find, Duration::from_mins(2)).ok().stdout;
             assert_eq!(found.lines().count(), DIRECTORIES * FILES, "{walks:?}");
         }
+
         let lookups = counted(&volume).get("lookup").copied().unwrap_or(0);
         mount.umount().ok();
         lookups
     };
+
     let names = ["-name", "*"];
     let sizes = ["-size", "0"];
     assert!(lookups_of(&[sizes]) < 1000, "readdirplus should avoid lookups");
@@ -190,6 +200,7 @@ fn nonblocking_close_and_second_write_skip_requests() {
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount_with(&["-o", "wait_on=fsync"]);
     let before = counted(&volume);
+
     // Use a separate process, because children of this one close their inherited descriptors.
     let script = "exec 3>file; for i in 1 2 3 4 5 6 7 8; do echo $i >&3; done; exec 3>&-; \
         read line <file; echo $line";
@@ -197,6 +208,7 @@ fn nonblocking_close_and_second_write_skip_requests() {
     shell.args(["-c", script]).current_dir(&mount.at);
     let read = run(shell, Duration::from_mins(1)).ok();
     assert_eq!(read.stdout, "1\n");
+
     let after = counted(&volume);
     let more =
         |operation: &str| after.get(operation).unwrap_or(&0) - before.get(operation).unwrap_or(&0);
@@ -225,6 +237,7 @@ fn creation_invalidates_negative_lookup() {
         make(&site.mount.text(name));
         assert!(path.exists(), "{name}");
     };
+
     let cairn = |words: &[&str]| drop(world.cairn(words).ok());
     let top = site.mount.text("");
     let file = site.mount.text("file");
@@ -236,6 +249,7 @@ fn creation_invalidates_negative_lookup() {
     appears("restored", &|at| cairn(&["snapshot", "restore", "one", "file", "--to", at]));
     cairn(&["export", &file, "-o", "file.car"]);
     appears("imported", &|at| cairn(&["import", "file.car", at]));
+
     let info = world.cairn(&["--json", "info", &file]).ok().json();
     appears("by-cid", &|at| cairn(&["trash", "restore", info["cid"].as_str().unwrap(), at]));
     appears("sent", &|_| {

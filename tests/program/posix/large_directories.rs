@@ -30,6 +30,7 @@ fn a_large_directory_is_made_and_emptied_in_flat_memory() {
     let dir = mount.path("large");
     fs::create_dir(&dir).unwrap();
     println!("RSS {} MiB", resident_kib(&mount) >> 10);
+
     let step = |what: &str, work: &mut dyn FnMut()| {
         let begun = Instant::now();
         work();
@@ -38,6 +39,7 @@ fn a_large_directory_is_made_and_emptied_in_flat_memory() {
         let most = if entries <= 20_000 { GATE_KIB } else { MEMORY_KIB };
         assert!(resident < most, "{} MiB after {what}", resident >> 10);
     };
+
     step("created", &mut || {
         std::thread::scope(|scope| {
             for thread in 0..THREADS {
@@ -50,6 +52,7 @@ fn a_large_directory_is_made_and_emptied_in_flat_memory() {
             }
         });
     });
+
     // Read only names and types, like `ls -f`.
     let list = || {
         let mut seen = HashSet::new();
@@ -60,6 +63,7 @@ fn a_large_directory_is_made_and_emptied_in_flat_memory() {
         seen
     };
     step("listed", &mut || assert_eq!(list().len(), entries));
+
     let mut random = fastrand::Rng::with_seed(7);
     step("a tenth of them looked up at random", &mut || {
         for _ in 0..entries / 10 {
@@ -68,6 +72,7 @@ fn a_large_directory_is_made_and_emptied_in_flat_memory() {
             assert!(fs::metadata(dir.join("nothing")).is_err());
         }
     });
+
     // Remove every second entry and add others during the listing. Surviving entries must appear
     // exactly once, and new ones at most once.
     step("listed while half of them is removed", &mut || {
@@ -83,9 +88,11 @@ fn a_large_directory_is_made_and_emptied_in_flat_memory() {
                 fs::write(dir.join(format!("new-{count}")), b"").unwrap();
             }
         }
+
         let old = seen.iter().filter(|name| name.to_str().unwrap().starts_with("entry")).count();
         assert_eq!(old, entries, "all {entries} original entries should be listed");
     });
+
     let left = list();
     println!("{} are left", left.len());
     assert!(left.iter().any(|name| name.to_str().unwrap().starts_with("new")));

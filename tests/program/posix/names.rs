@@ -24,16 +24,20 @@ fn rename_replaces_a_file_and_an_empty_directory_only() {
     fs::write(mount.path("b"), b"b").unwrap();
     fs::rename(mount.path("a"), mount.path("b")).unwrap();
     assert_eq!(fs::read(mount.path("b")).unwrap(), b"a");
+
     for name in ["empty", "full", "mover"] {
         fs::create_dir(mount.path(name)).unwrap();
     }
+
     fs::write(mount.path("full/file"), b"").unwrap();
     fs::rename(mount.path("mover"), mount.path("empty")).unwrap();
     fs::create_dir(mount.path("mover")).unwrap();
     let refused = fs::rename(mount.path("mover"), mount.path("full")).unwrap_err();
     assert_eq!(refused.raw_os_error(), Some(Errno::NOTEMPTY.raw_os_error()));
+
     let refused = fs::rename(mount.path("b"), mount.path("full")).unwrap_err();
     assert_eq!(refused.raw_os_error(), Some(Errno::ISDIR.raw_os_error()));
+
     let refused = fs::rename(mount.path("full"), mount.path("b")).unwrap_err();
     assert_eq!(refused.raw_os_error(), Some(Errno::NOTDIR.raw_os_error()));
     let refused = fs::rename(mount.path("full"), mount.path("full/inside")).unwrap_err();
@@ -50,6 +54,7 @@ fn rename_noreplace_and_exchange() {
     fs::write(mount.path("d/inside"), b"inside").unwrap();
     let rename = |flags| renameat_with(CWD, mount.path("a"), CWD, mount.path("d"), flags);
     assert_eq!(rename(RenameFlags::NOREPLACE).unwrap_err(), Errno::EXIST);
+
     rename(RenameFlags::EXCHANGE).unwrap();
     assert_eq!(fs::read(mount.path("d")).unwrap(), b"a");
     assert_eq!(fs::read(mount.path("a/inside")).unwrap(), b"inside");
@@ -64,16 +69,19 @@ fn rename_whiteout_supports_overlayfs() {
     fs::write(mount.path("b"), b"b").unwrap();
     renameat_with(CWD, mount.path("a"), CWD, mount.path("b"), RenameFlags::WHITEOUT).unwrap();
     assert_eq!(fs::read(mount.path("b")).unwrap(), b"a");
+
     let left = fs::symlink_metadata(mount.path("a")).unwrap();
     assert!(left.file_type().is_char_device() && left.rdev() == 0, "{left:?}");
     if !rustix::process::geteuid().is_root() {
         cannot_run("an overlay needs root");
     }
+
     let lower = world.make_dir("lower");
     let merged = world.make_dir("merged");
     for name in ["gone", "moved", "changed", "same"] {
         fs::write(lower.join(name), name).unwrap();
     }
+
     fs::create_dir(lower.join("dir")).unwrap();
     fs::create_dir(mount.path("upper")).unwrap();
     fs::create_dir(mount.path("work")).unwrap();
@@ -87,12 +95,14 @@ fn rename_whiteout_supports_overlayfs() {
             .arg(&merged)
             .output()
     };
+
     let made = overlay(&mount).unwrap();
     let said = String::from_utf8_lossy(&made.stderr);
     if said.contains("unknown filesystem type") {
         cannot_run("the kernel has no overlay");
     }
     assert!(made.status.success(), "{said}");
+
     fs::remove_file(merged.join("gone")).unwrap();
     fs::rename(merged.join("moved"), merged.join("dir/moved")).unwrap();
     fs::write(merged.join("changed"), b"new").unwrap();
@@ -102,6 +112,7 @@ fn rename_whiteout_supports_overlayfs() {
         b"changed",
         "the lower layer should be unchanged"
     );
+
     mount.umount().ok();
     let mount = volume.mount();
     let again = overlay(&mount).unwrap();
@@ -140,6 +151,7 @@ fn hard_links_share_bytes_and_count() {
     fs::hard_link(mount.path("one"), mount.path("two")).unwrap();
     fs::write(mount.path("two"), b"second").unwrap();
     assert_eq!(fs::read(mount.path("one")).unwrap(), b"second");
+
     let one = fs::metadata(mount.path("one")).unwrap();
     let two = fs::metadata(mount.path("two")).unwrap();
     assert_eq!((one.ino(), one.nlink()), (two.ino(), 2));
@@ -160,6 +172,7 @@ fn symlinks_keep_their_targets_byte_for_byte() {
         symlink(OsStr::from_bytes(target), mount.path(name)).unwrap();
         assert_eq!(fs::read_link(mount.path(name)).unwrap().as_os_str().as_bytes(), target);
     }
+
     fs::write(mount.path("b"), b"through the link").unwrap();
     assert_eq!(fs::read(mount.path("a")).unwrap(), b"through the link");
 }
@@ -179,9 +192,11 @@ fn names_are_any_bytes_up_to_255() {
         "caf\u{e9} \u{1f980} \u{fffd}".as_bytes(),
         long.as_bytes(),
     ];
+
     for name in odd {
         fs::write(mount.at.join(OsStr::from_bytes(name)), name).unwrap();
     }
+
     let too_long = fs::write(mount.path(&"n".repeat(256)), b"").unwrap_err();
     assert_eq!(too_long.raw_os_error(), Some(Errno::NAMETOOLONG.raw_os_error()));
     mount.umount().ok();
@@ -189,15 +204,18 @@ fn names_are_any_bytes_up_to_255() {
     let expected: BTreeSet<OsString> =
         odd.iter().map(|name| OsStr::from_bytes(name).to_owned()).collect();
     assert_eq!(names(&mount, ""), expected);
+
     for name in odd {
         assert_eq!(fs::read(mount.at.join(OsStr::from_bytes(name))).unwrap(), name);
     }
+
     // A directory with such names has the same CID inside and outside the mount.
     let inside = world.cairn(&["cid".as_ref(), mount.at.as_os_str()]).ok().stdout;
     let copy = world.make_dir("copy");
     for name in odd {
         fs::write(copy.join(OsStr::from_bytes(name)), name).unwrap();
     }
+
     let outside = world.cairn(&["cid".as_ref(), copy.as_os_str()]).ok().stdout;
     assert_eq!(inside.split(' ').next(), outside.split(' ').next());
 }
@@ -212,6 +230,7 @@ fn readdir_is_complete_during_removals() {
         fs::write(mount.path(&format!("many/{number:04}")), b"").unwrap();
     }
     assert_eq!(names(&mount, "many").len(), 3000);
+
     // Delete while listing, like `rm -r`. Each existing entry must appear exactly once.
     let mut seen = BTreeSet::new();
     for entry in fs::read_dir(mount.path("many")).unwrap() {
@@ -232,6 +251,7 @@ fn rename_during_readdir_visits_each_file_once() {
     for number in 0..2000 {
         fs::write(mount.path(&format!("many/{number:04}")), b"").unwrap();
     }
+
     let mut met = 0;
     for entry in fs::read_dir(mount.path("many")).unwrap() {
         let entry = entry.unwrap();
@@ -250,6 +270,7 @@ fn removing_nonempty_directory_fails() {
     fs::create_dir_all(mount.path("d/e")).unwrap();
     let refused = fs::remove_dir(mount.path("d")).unwrap_err();
     assert_eq!(refused.raw_os_error(), Some(Errno::NOTEMPTY.raw_os_error()));
+
     let refused = fs::remove_file(mount.path("d")).unwrap_err();
     assert!(
         matches!(refused.raw_os_error(), Some(code) if code == Errno::ISDIR.raw_os_error() || code == Errno::PERM.raw_os_error())

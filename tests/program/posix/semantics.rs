@@ -54,12 +54,14 @@ fn unsupported_operations_return_expected_errno() {
         let refused = rustix::fs::fallocate(&file, flags, 0, 4096);
         assert_eq!(refused.unwrap_err(), Errno::OPNOTSUPP, "{flags:?}");
     }
+
     for with in [RenameFlags::EXCHANGE, RenameFlags::WHITEOUT] {
         let flags = RenameFlags::NOREPLACE | with;
         let refused =
             rustix::fs::renameat_with(CWD, mount.path("file"), CWD, mount.path("other"), flags);
         assert_eq!(refused.unwrap_err(), Errno::INVAL, "{flags:?}");
     }
+
     let set = |name: &str, value: &[u8]| {
         rustix::fs::setxattr(mount.path("file"), name, value, XattrFlags::empty())
     };
@@ -69,6 +71,7 @@ fn unsupported_operations_return_expected_errno() {
     assert_eq!(set("user.cairn.cid", b"x").unwrap_err(), Errno::PERM);
     assert_eq!(set("user.cairn.policy", b"min=9,target=1").unwrap_err(), Errno::INVAL);
     assert_eq!(set("user.big", &vec![1; 65_537]).unwrap_err(), Errno::TOOBIG);
+
     set("user.big", &vec![1; 65_536]).unwrap();
     let clone = File::create(mount.path("clone")).unwrap();
     assert_eq!(rustix::fs::ioctl_ficlone(&clone, &file).unwrap_err(), Errno::OPNOTSUPP);
@@ -84,14 +87,17 @@ fn name_target_and_size_limits_match_linux() {
         errno(fs::write(mount.path(&"n".repeat(256)), b"")),
         Errno::NAMETOOLONG.raw_os_error()
     );
+
     symlink("t".repeat(4095), mount.path("long target")).unwrap();
     assert_eq!(fs::read_link(mount.path("long target")).unwrap().as_os_str().len(), 4095);
     assert_eq!(
         errno(symlink("t".repeat(4096), mount.path("x"))),
         Errno::NAMETOOLONG.raw_os_error()
     );
+
     symlink("loop", mount.path("loop")).unwrap();
     assert_eq!(errno(fs::metadata(mount.path("loop")).map(drop)), Errno::LOOP.raw_os_error());
+
     let file = File::create(mount.path("file")).unwrap();
     assert_eq!(errno(file.set_len((1 << 44) + 1)), Errno::FBIG.raw_os_error());
     assert_eq!(errno(file.write_at(b"x", 1 << 44).map(drop)), Errno::FBIG.raw_os_error());
@@ -107,6 +113,7 @@ fn modes_sticky_bits_and_owners_are_checked_for_every_user() {
     fs::create_dir(mount.path("shared")).unwrap();
     fs::set_permissions(mount.path("shared"), fs::Permissions::from_mode(0o1777)).unwrap();
     fs::write(mount.path("shared/of root"), b"x").unwrap();
+
     for (script, wanted) in [
         ("cat secret", "Permission denied"),
         ("touch new", "Permission denied"),
@@ -140,12 +147,14 @@ fn unprivileged_write_clears_setuid_and_setgid() {
         assert_eq!(as_user(&mount, script), "", "{script}");
         assert_eq!(mode(&path), 0o777, "{script}");
     }
+
     // A write by root keeps the bits, but a chown by root clears them (chown(2)).
     fs::set_permissions(&path, fs::Permissions::from_mode(0o6777)).unwrap();
     fs::write(&path, b"content").unwrap();
     assert_eq!(mode(&path), 0o6777);
     std::os::unix::fs::chown(&path, None, Some(12345)).unwrap();
     assert_eq!(mode(&path), 0o777);
+
     // Without group execute, the kernel treats setgid as the mandatory locking marker.
     fs::set_permissions(&path, fs::Permissions::from_mode(0o6767)).unwrap();
     std::os::unix::fs::chown(&path, Some(54321), Some(54321)).unwrap();
@@ -154,6 +163,7 @@ fn unprivileged_write_clears_setuid_and_setgid() {
     assert_eq!(mode(&path), 0o2767);
     fs::set_permissions(&path, fs::Permissions::from_mode(0o6777)).unwrap();
     std::os::unix::fs::chown(&path, Some(12345), Some(54321)).unwrap();
+
     // An owner outside the file's group cannot set setgid.
     as_user(&mount, "chmod 2755 file");
     assert_eq!(mode(&path), 0o755);
@@ -176,6 +186,7 @@ fn moved(path: &Path, operation: impl FnOnce()) -> String {
             (meta.ctime(), meta.ctime_nsec()),
         ]
     };
+
     let before = times();
     operation();
     let after = times();
@@ -196,6 +207,7 @@ fn each_operation_updates_its_timestamps() {
     let dir = mount.path("dir");
     fs::create_dir(&dir).unwrap();
     fs::write(&file, b"x").unwrap();
+
     let chmod = |mode| fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();
     assert_eq!(moved(&file, || chmod(0o600)), "c");
     assert_eq!(moved(&file, || fs::write(&file, b"y").unwrap()), "mc");
@@ -211,8 +223,10 @@ fn each_operation_updates_its_timestamps() {
         "",
         "writing a file should not update its directory's times"
     );
+
     let rename = || fs::rename(&file, mount.path("dir/moved")).unwrap();
     assert_eq!(moved(&dir, rename), "mc");
+
     let back = || fs::rename(mount.path("dir/moved"), &file).unwrap();
     back();
     let there_and_back = || {
@@ -220,8 +234,10 @@ fn each_operation_updates_its_timestamps() {
         back();
     };
     assert_eq!(moved(&file, there_and_back), "c");
+
     let set = || rustix::fs::setxattr(&file, "user.a", b"1", XattrFlags::empty()).unwrap();
     assert_eq!(moved(&file, set), "c");
+
     let open = File::options().write(true).open(&file).unwrap();
     assert_eq!(moved(&file, || assert_eq!(open.write_at(b"", 0).unwrap(), 0)), "");
     assert_eq!(
@@ -242,12 +258,14 @@ fn locks_hold_between_processes_and_end_with_them() {
         command.args(["-c", script]).current_dir(&mount.at);
         run(command, crate::support::PATIENCE)
     };
+
     let held = File::open(mount.path("file")).unwrap();
     rustix::fs::flock(&held, rustix::fs::FlockOperation::LockExclusive).unwrap();
     let try_flock = "import fcntl; fcntl.flock(open('file'), fcntl.LOCK_EX | fcntl.LOCK_NB)";
     assert!(python(try_flock).stderr.contains("BlockingIOError"));
     drop(held);
     python(try_flock).ok();
+
     // A record lock is visible to other processes and is released when its owner exits.
     let script = "import fcntl, os, subprocess, sys
 f = open('file', 'r+')
@@ -280,6 +298,7 @@ m[0:1] = b'x'
 m.flush()
 assert os.fstat(f).st_mtime_ns > before, 'msync moves mtime'
 ";
+
     let mut command = Command::new("python3");
     command.args(["-c", script]).current_dir(&mount.at);
     run(command, crate::support::PATIENCE).ok();
@@ -305,6 +324,7 @@ m[0:1] = b'x'
 m.flush()
 assert os.fstat(f).st_size == 10003
 ";
+
     let mut command = Command::new("python3");
     command.args(["-c", script]).current_dir(&mount.at);
     run(command, crate::support::PATIENCE).ok();
@@ -323,6 +343,7 @@ fn running_executable_is_write_protected() {
     let volume = single(&world);
     let mount = volume.mount();
     fs::copy("/bin/sleep", mount.path("program")).unwrap();
+
     let mut child = Command::new(mount.path("program")).arg("60").spawn().unwrap();
     let refused = File::options().write(true).open(mount.path("program"));
     assert_eq!(refused.unwrap_err().raw_os_error(), Some(Errno::TXTBSY.raw_os_error()));
@@ -341,9 +362,11 @@ fn an_unlinked_open_file_does_not_outlive_a_crash() {
     unlinked.sync_all().unwrap();
     fs::remove_file(mount.path("unlinked")).unwrap();
     assert_eq!(unlinked.metadata().unwrap().nlink(), 0);
+
     fs::write(mount.path("kept"), b"x").unwrap();
     mount.kill();
     drop(unlinked);
+
     let mount = volume.mount();
     assert_eq!(fs::read_dir(&mount.at).unwrap().count(), 1);
     assert_eq!(volume.status()["files"], 1);

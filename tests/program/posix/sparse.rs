@@ -91,6 +91,7 @@ fn holes_survive_commit_remount_and_recovery() {
     let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     let mount = volume.mount();
+
     // Use another process: children of this one would close an inherited descriptor, which commits
     // the file between two writes.
     let script = "import os\n\
@@ -102,6 +103,7 @@ fn holes_survive_commit_remount_and_recovery() {
         os.close(f)\n";
     let while_open: u64 = program(&mount, "python3", &["-c", script]).trim().parse().unwrap();
     assert!(while_open < MIB, "{while_open} bytes are allocated for 66 KiB");
+
     // Written zeros also become a hole, and a short file of zeros is entirely a hole.
     fs::write(mount.path("zeros"), vec![0; 3 * MIB as usize]).unwrap();
     fs::write(mount.path("short"), [0; 10]).unwrap();
@@ -110,19 +112,23 @@ fn holes_survive_commit_remount_and_recovery() {
         let runs = data_runs(&mount.path("sparse"));
         assert_eq!(runs, [(2 * MIB, 5 * MIB)], "{when}");
         assert_eq!(blocks(&mount.path("sparse")), 3 * MIB, "{when}");
+
         for zeros in ["zeros", "short"] {
             assert_eq!(data_runs(&mount.path(zeros)), [], "{zeros} {when}");
             assert_eq!(blocks(&mount.path(zeros)), 0, "{zeros} {when}");
         }
         assert_eq!(data_runs(&mount.path("data")), [(0, 2 * MIB + 1)], "{when}");
         assert_eq!(blocks(&mount.path("data")), 2 * MIB + 512, "{when}");
+
         let mut bytes = fs::read(mount.path("sparse")).unwrap();
         assert_eq!(bytes.len() as u64, 6 * MIB + 100, "{when}");
         assert_eq!(bytes.remove(2 * MIB as usize + 5), b'x', "{when}");
+
         let from = 4 * MIB as usize - 1001;
         assert!(bytes.drain(from..from + 64 * 1024).all(|byte| byte == 7), "{when}");
         assert!(bytes.iter().all(|byte| *byte == 0), "{when}");
     };
+
     volume.cairn(&["sync"]).ok();
     check(&mount, "after the commit");
     mount.umount().ok();
@@ -133,10 +139,12 @@ fn holes_survive_commit_remount_and_recovery() {
     volume.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
     let mount = volume.mount();
     check(&mount, "after a recovery");
+
     // A modified file shows the holes of its base content, and a hole can be filled, punched and
     // truncated.
     let file = File::options().write(true).open(mount.path("sparse")).unwrap();
     file.write_all_at(b"y", 0).unwrap();
+
     // The range is one page until the file is committed, which can happen at any time.
     let first = data_runs(&mount.path("sparse"))[0];
     assert!([(0, 4096), (0, MIB)].contains(&first), "{first:?}");
@@ -144,6 +152,7 @@ fn holes_survive_commit_remount_and_recovery() {
     commit(&mount.path("sparse"));
     assert_eq!(data_runs(&mount.path("sparse")), [(0, MIB), (2 * MIB, 5 * MIB)]);
     assert_eq!(blocks(&mount.path("sparse")), 4 * MIB);
+
     fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, 3 * MIB).unwrap();
     file.set_len(5 * MIB + 1).unwrap();
     drop(file);
@@ -164,11 +173,13 @@ fn sparse_aware_tools_copy_only_data() {
     file.write_all_at(b"middle", (5 << 30) + 4090).unwrap();
     file.sync_all().unwrap();
     drop(file);
+
     commit(&mount.path("ten"));
     program(&mount, "cp", &["--sparse=auto", "ten", "copy"]);
     program(&mount, "tar", &["-cSf", "ten.tar", "ten"]);
     fs::create_dir(mount.path("out")).unwrap();
     program(&mount, "tar", &["-xSf", "ten.tar", "-C", "out"]);
+
     for copy in ["copy", "out/ten"] {
         let path = mount.path(copy);
         commit(&path);
@@ -180,9 +191,11 @@ fn sparse_aware_tools_copy_only_data() {
         assert_eq!(&found, b"middle", "{copy}");
     }
     assert!(fs::metadata(mount.path("ten.tar")).unwrap().len() < 4 * MIB);
+
     let used = program(&mount, "du", &["-k", "ten"]);
     assert_eq!(used.split_whitespace().next(), Some("2048"), "{used}");
     assert!(bytes_written(&mount) < 1 << 30, "the holes were read or stored");
+
     let same = |name: &str| world.cairn(&["cid", &mount.text(name)]).ok().stdout;
     assert_eq!(same("ten").split(' ').next(), same("copy").split(' ').next());
     mount.umount().ok();
@@ -196,6 +209,7 @@ fn terabyte_sparse_file_uses_bounded_time_and_memory() {
     let before = memory(&mount, "VmRSS");
     let open = || File::options().read(true).write(true).open(mount.path("large")).unwrap();
     let file = File::create_new(mount.path("large")).unwrap();
+
     // The underlying filesystem may reject an 8 TiB file with EFBIG.
     let size = match file.set_len(8 * TIB) {
         Err(error) if error.raw_os_error() == Some(Errno::FBIG.raw_os_error()) => {
@@ -207,10 +221,12 @@ fn terabyte_sparse_file_uses_bounded_time_and_memory() {
     drop(file);
     commit(&mount.path("large"));
     assert_eq!(blocks(&mount.path("large")), 0);
+
     let file = open();
     file.write_all_at(b"the end", size - 7).unwrap();
     file.sync_all().unwrap();
     drop(file);
+
     let file = open();
     let mut end = [0; 8];
     file.read_exact_at(&mut end, size - 8).unwrap();
@@ -221,11 +237,13 @@ fn terabyte_sparse_file_uses_bounded_time_and_memory() {
     file.sync_all().unwrap();
     commit(&mount.path("large"));
     assert_eq!(blocks(&mount.path("large")), 2 * MIB);
+
     let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
     fallocate(&file, hole, 4096, size - 8192).unwrap();
     fallocate(&file, FallocateFlags::ZERO_RANGE, 1, size - 9).unwrap();
     drop(file);
     assert_eq!(data_runs(&mount.path("large")), [(size - MIB, size)]);
+
     open().set_len(size / 4 + 1).unwrap();
     commit(&mount.path("large"));
     assert_eq!((data_runs(&mount.path("large")), blocks(&mount.path("large"))), (vec![], 0));
@@ -235,6 +253,7 @@ fn terabyte_sparse_file_uses_bounded_time_and_memory() {
     world.cairn(&["sync", mount.at.to_str().unwrap()]).ok();
     let cid = world.cairn(&["cid", &mount.text("large")]).ok().stdout;
     assert!(cpu_seconds(&mount) < CPU_SECONDS, "CPU time should not depend on the size of holes");
+
     mount.umount().ok();
     let mount = volume.mount();
     assert_eq!(world.cairn(&["cid", &mount.text("large")]).ok().stdout, cid);
@@ -243,6 +262,7 @@ fn terabyte_sparse_file_uses_bounded_time_and_memory() {
     let grown = memory(&mount, "VmHWM").saturating_sub(before);
     assert!(grown < MEMORY, "peak memory grew by {} MiB", grown / MIB);
     assert!(cpu_seconds(&mount) < CPU_SECONDS, "CPU time should not depend on the size of holes");
+
     let stored = data_bytes(&world.path("b"));
     assert!(stored < 16 * MIB, "the backend stores {stored} bytes of a sparse file");
     mount.umount().ok();
@@ -267,6 +287,7 @@ fn file_size_is_limited_by_underlying_disk() {
             assert_eq!(wrote.raw_os_error(), Some(Errno::FBIG.raw_os_error()), "{size}");
         }
     }
+
     let size = file.metadata().unwrap().len();
     assert_eq!(size, below.metadata().unwrap().len());
     drop(file);
@@ -279,6 +300,7 @@ fn commit_releases_reserved_space() {
     let world = World::mountable();
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
+
     // Do not measure with an external program, because a fork would close and commit the file.
     let taken = || allocated(&world.path("volume/store"));
     let before = taken();
@@ -286,18 +308,22 @@ fn commit_releases_reserved_space() {
     fallocate(&file, FallocateFlags::empty(), 0, 40 * MIB).unwrap();
     fallocate(&file, FallocateFlags::KEEP_SIZE, 40 * MIB, 24 * MIB).unwrap();
     assert!(taken() >= before + 64 * MIB, "space should be reserved while the file is written");
+
     for round in 0..4 {
         file.write_all_at(&[round + 1; 300], 10 * MIB + 5).unwrap();
         file.sync_all().unwrap();
         fallocate(&file, FallocateFlags::KEEP_SIZE, 0, 40 * MIB).unwrap();
     }
+
     // Write whole leaves of zeros. Only one leaf per sync remains allocated, plus a pack (initially
     // 8 MiB) that holds the zero leaf.
     file.write_all_at(&vec![0; 8 * MIB as usize], 20 * MIB).unwrap();
     drop(file);
+
     let after = taken();
     assert!(after < before + 16 * MIB, "usage grew by {} MiB", (after - before) / MIB);
     assert_eq!(data_runs(&mount.path("reserved")), [(10 * MIB, 11 * MIB)]);
+
     let mut expected = vec![0; 40 * MIB as usize];
     expected[10 * MIB as usize + 5..][..300].fill(4);
     assert!(fs::read(mount.path("reserved")).unwrap() == expected);

@@ -29,15 +29,18 @@ fn files_names_and_attributes_behave_like_posix() {
         .open(at("sparse"))
         .unwrap();
     file.write_all_at(b"end", 5_000_000).unwrap();
+
     let mut buffer = [1u8; 8];
     file.read_exact_at(&mut buffer, 1_000_000).unwrap();
     assert_eq!(buffer, [0; 8]);
     drop(file);
+
     // Change a few bytes in the middle of sealed content.
     let file = File::options().read(true).write(true).open(at("sparse")).unwrap();
     file.write_all_at(b"mid", 2_500_001).unwrap();
     file.sync_all().unwrap();
     drop(file);
+
     let bytes = fs::read(at("sparse")).unwrap();
     assert_eq!((&bytes[2_500_001..2_500_004], &bytes[5_000_000..]), (&b"mid"[..], &b"end"[..]));
     assert_eq!(bytes.iter().filter(|b| **b != 0).count(), 6);
@@ -74,6 +77,7 @@ fn files_names_and_attributes_behave_like_posix() {
     assert_eq!(fs::metadata(at("a")).unwrap().mode() & 0o7777, 0o640);
     world.run_ok("touch", &["-d", "2111-11-11T11:11:11.987654321Z", &mount.text("a")]);
     assert_eq!(fs::metadata(at("a")).unwrap().mtime_nsec(), 987_654_321);
+
     world.run_ok("setfattr", &["-n", "user.k", "-v", "v", &mount.text("a")]);
     assert!(world.run_ok("getfattr", &["-d", &mount.text("a")]).contains("user.k=\"v\""));
     // The path is relative because getfattr prints it, and the home's name contains "cairn".
@@ -85,6 +89,7 @@ fn files_names_and_attributes_behave_like_posix() {
         world.run("setfattr", &["-n", "user.cairn.cid", "-v", "x", &mount.text("a")]).code,
         0
     );
+
     world.run_ok("fallocate", &["-p", "-o", "0", "-l", "8192", &mount.text("sparse")]);
     world.run_ok("df", &[mount.at.to_str().unwrap()]);
     mount.umount().ok();
@@ -97,6 +102,7 @@ fn tree_survives_remount_and_runs_programs() {
     let mount = world.mount_new_volume(&[]);
     world.run_ok("cp", &["-a", &world.text("tree"), &mount.text("copy")]);
     world.assert_same_tree(&world.path("tree"), &mount.path("copy"));
+
     let repo = mount.text("repo");
     world.run_ok("git", &["-c", "init.defaultBranch=main", "init", "-q", &repo]);
     fs::write(mount.path("repo/file"), b"text").unwrap();
@@ -116,6 +122,7 @@ fn tree_survives_remount_and_runs_programs() {
         ],
     );
     world.run_ok("git", &["-C", &repo, "fsck", "--strict"]);
+
     let program = "import mmap,sys\nf=open(sys.argv[1],'w+b')\nf.truncate(8192)\nm=mmap.mmap(f.fileno(),8192)\nm[4096:4101]=b'hello'\nm.flush()\nm.close()\nf.close()";
     world.run_ok("python3", &["-c", program, &mount.text("mapped")]);
     mount.umount().ok();
@@ -134,6 +141,7 @@ fn listing_is_complete_while_directory_is_emptied() {
     for i in 0..2000 {
         fs::write(mount.path(&format!("d/{i}")), b"").unwrap();
     }
+
     let mut seen = std::collections::BTreeSet::new();
     for entry in fs::read_dir(mount.path("d")).unwrap() {
         let entry = entry.unwrap();

@@ -124,6 +124,7 @@ fn unnamed_backups_go_only_when_no_schedule_keeps_them() {
         let words: Vec<&str> = words.split(' ').collect();
         world.cairn_ok(&[&["schedule"], &words[..], &["--volume", &volume]].concat())
     };
+
     let later = jiff::Zoned::now().checked_add(jiff::SignedDuration::from_hours(12)).unwrap();
     for (name, kept) in [("long", 9), ("short", 1)] {
         let at = later.strftime("%H:%M");
@@ -131,6 +132,7 @@ fn unnamed_backups_go_only_when_no_schedule_keeps_them() {
             "add {name} backup --every 1d --at {at} --to {target} --keep-last {kept}"
         ));
     }
+
     let count_after_run = |text: &str| {
         fs::write(mount.path("changing"), text).unwrap();
         schedule("run short".into());

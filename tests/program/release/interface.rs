@@ -52,14 +52,17 @@ fn verbs_flags_and_defaults_remain() {
     for verb in released(&RELEASES, "verb").keys() {
         cairn(&world, &format!("{verb} --help")).ok();
     }
+
     // `--help` prevents the command from running. Hidden aliases are also accepted.
     let is_accepted = |verb: &str, flag: &str| {
         !cairn(&world, &format!("{verb} {flag} --help")).stderr.contains("unexpected argument")
     };
     assert!(!is_accepted("mount", "--no-such-flag"));
+
     for (verb, flags) in released(&RELEASES, "flag") {
         flags.iter().for_each(|flag| assert!(is_accepted(&verb, flag), "{verb} {flag}"));
     }
+
     for (verb, defaults) in released(&RELEASES, "default") {
         let help = cairn(&world, &format!("{verb} -h")).ok().stdout;
         let help = help.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -103,6 +106,7 @@ fn cargo_features_remain_and_disable_no_kind_of_the_first_release() {
     for feature in released(&SINCE_SECOND, "feature").keys() {
         assert!(manifest["features"].get(feature).is_some(), "{feature}");
     }
+
     // That release had no features, so `default-features = false` built all of its kinds.
     let world = World::new();
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/src");
@@ -136,6 +140,7 @@ fn check_mounted(release: &Release) {
     if release.commit != FIRST.commit {
         release.extract(&world, "backups");
     }
+
     for (command, paths) in released(only, "json") {
         // Some keys appear once a backend has been probed.
         wait_until(&format!("`{command}` has its keys"), || {

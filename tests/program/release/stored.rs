@@ -70,6 +70,7 @@ impl Release {
                 fs::remove_dir_all(world.path(directory)).unwrap();
             }
         }
+
         let recovered = world.folder("recovered");
         recovered.cairn(&[&["recover", "--from", &url], more].concat()).ok();
         recovered

@@ -61,6 +61,7 @@ fn two_of_the_stored_voters_elect_a_leader() {
     wait_until("a node accepts writes", || {
         mounts.iter().any(|mount| fs::write(mount.path("new"), "new").is_ok())
     });
+
     for mount in &mounts {
         wait_until("the node has the write", || {
             fs::read(mount.path("new")).is_ok_and(|bytes| bytes == b"new")

@@ -58,6 +58,7 @@ fn tree(dir: &Path) -> BTreeSet<String> {
             found.insert(path.display().to_string());
         }
     }
+
     found
 }
 
@@ -70,8 +71,10 @@ fn read_only_backend_is_untouched_and_copies_count() {
     wait_until("all replicas are verified", || settled(&volume));
     let there = copies_at(&volume, "b");
     assert!(there > 0, "rendezvous hashing should place some replicas on b");
+
     let set = volume.cairn(&["--json", "backend", "read-only", "b"]).ok().json();
     assert_eq!((&set["read_only"], &set["state"]), (&true.into(), &"read_only".into()));
+
     let before = tree(&world.path("b"));
     write(&mount, FILES);
     wait_until("new files are replicated to other backends", || settled(&volume));
@@ -81,12 +84,14 @@ fn read_only_backend_is_untouched_and_copies_count() {
     let list = world.cairn(&["backend", "list", &mount.text("")]).ok().stdout;
     assert!(list.contains("read_only"), "{list}");
     write(&mount, 2 * FILES);
+
     // Replicas on a read-only backend are not trimmed.
     volume.cairn(&["policy", "set", "min=1,target=2,max=2"]).ok();
     wait_until("excess replicas are trimmed", || settled(&volume));
     volume.cairn(&["checkpoint", "--now"]).ok();
     mount.umount().ok();
     assert_eq!(tree(&world.path("b")), before, "the read-only backend should be unmodified");
+
     let mount = volume.mount();
     assert_eq!(copies_at(&volume, "b"), there);
     volume.cairn(&["backend", "read-only", "b", "--off"]).ok();
@@ -112,6 +117,7 @@ fn manual_backend_recovery_verifies_copies() {
     let place = world.path("b");
     let away = world.path("b.away");
     fs::rename(&place, &away).unwrap();
+
     // A write detects the outage.
     fs::write(mount.path("one-more"), "x").unwrap();
     wait_until("the backend's replicas no longer count", || {
@@ -121,10 +127,12 @@ fn manual_backend_recovery_verifies_copies() {
     fs::rename(&away, &place).unwrap();
     let lost = tree(&place.join("blocks")).pop_first().unwrap();
     fs::remove_file(lost).unwrap();
+
     // --volume accepts the mountpoint as well as the volume directory.
     let verb = ["--json", "backend", "recover", "b", "--wait", "--volume", &mount.text("")];
     let back = world.cairn(&verb).ok().json();
     assert_eq!((&back["state"], &back["waiting"]), (&"up".into(), &0.into()), "{back}");
+
     wait_until("the missing replicas are restored", || {
         volume.status()["pins"]["at_target"] == FILES + 1
     });
@@ -140,6 +148,7 @@ fn heal_creates_missing_copies_and_reports_failures() {
     let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=3,target=3,max=3,level=LOCAL_DURABILITY");
     set(&volume, "retry_interval_s = 5", "retry_interval_s = 3600");
+
     let mount = volume.mount();
     let place = world.path("b");
     let away = world.path("b.away");
@@ -149,6 +158,7 @@ fn heal_creates_missing_copies_and_reports_failures() {
     write(&mount, 0);
     volume.cairn(&["sync"]).ok();
     wait_until("c has all files", || copies_at(&volume, "c") == FILES as u64 + 1);
+
     let sub = mount.text("sub");
     let stays = world.cairn(&["heal", "--path", &sub]);
     stays.fails(4, &["1 file is still below the minimum", "2 of 3 copies", "b: down"]);
@@ -157,6 +167,7 @@ fn heal_creates_missing_copies_and_reports_failures() {
     let healed = volume.cairn(&["--json", "heal", "--wait"]).ok().json();
     assert_eq!((&healed["left"], &healed["below_min"]), (&0.into(), &0.into()), "{healed}");
     assert_eq!(copies_at(&volume, "b"), FILES as u64 + 1);
+
     // A target above the number of locations is reported, but is not an error.
     world.cairn(&["policy", "set", "min=2,target=4,max=4", &sub]).ok();
     let told = world.cairn(&["heal", "--path", &sub]).ok();
@@ -176,6 +187,7 @@ fn simulated_loss_reports_impact_and_changes_nothing() {
     fs::write(mount.path("alone"), "only here").unwrap();
     world.cairn(&["policy", "set", "min=1,target=1,max=1", &mount.text("alone")]).ok();
     wait_until("all replicas are verified", || settled(&volume));
+
     let loss = |ids: &[&str]| {
         let words: Vec<&str> = ["--json", "simulate-loss"].iter().chain(ids).copied().collect();
         volume.cairn(&words).ok().json()
@@ -184,15 +196,18 @@ fn simulated_loss_reports_impact_and_changes_nothing() {
     assert_eq!((&one["lost"]["contents"], &one["below_min"]["contents"]), (&0.into(), &0.into()));
     assert_eq!(one["heal"]["backends"][0]["id"], "c", "{one}");
     assert_eq!(one["heal"]["copies"], one["below_target"]["contents"]);
+
     let both = loss(&["local", "b", "b"]);
     let lost = both["lost"]["contents"].as_u64().unwrap();
     assert_eq!(lost, FILES as u64 + 1, "{both}");
+
     let here = loss(&["local"]);
     let alone = loss(&["local"])["paths"].to_string();
     if here["lost"]["contents"] == 1 {
         assert!(alone.contains("/alone"), "{alone}");
     }
     assert_eq!(here["heal"]["not_measured"], serde_json::json!(["local"]), "{here}");
+
     let told = volume.cairn(&["simulate-loss", "local", "b"]).ok().stdout;
     assert!(
         told.contains("Without b, local, 13 files") && told.contains("would be lost"),
@@ -224,21 +239,26 @@ fn copies_migrate_from_one_backend_to_another_and_stay_there() {
     fs::write(mount.path("sub/inner"), "inner").unwrap();
     wait_until("all replicas are verified", || settled(&volume));
     assert_eq!(copies_at(&volume, "b"), FILES as u64 + 1);
+
     let dry = volume.cairn(&["--json", "migrate", "b", "d", "--dry-run"]).ok().json();
     assert_eq!((&dry["left"], &dry["dry_run"]), (&(FILES + 1).into(), &true.into()), "{dry}");
     assert_eq!(copies_at(&volume, "b"), FILES as u64 + 1, "a dry run moved something");
+
     let sub = mount.text("sub");
     let done = world.cairn(&["--json", "migrate", "b", "c", "--path", &sub, "--wait"]).ok().json();
     assert_eq!((&done["done"], &done["moved"]), (&true.into(), &1.into()), "{done}");
     assert_eq!((copies_at(&volume, "b"), copies_at(&volume, "c")), (FILES as u64, 1));
+
     let done = volume.cairn(&["--json", "migrate", "b", "d", "--wait"]).ok().json();
     assert_eq!(&done["left"], 0, "{done}");
     assert_eq!((copies_at(&volume, "b"), copies_at(&volume, "d")), (0, FILES as u64));
+
     // A replica that has no other destination stays, and the command reports it.
     volume.cairn(&["policy", "set", "min=1,target=4,max=4"]).ok();
     volume.cairn(&["heal", "--wait"]).ok();
     let told = volume.cairn(&["migrate", "d", "c", "--wait"]).ok().stderr;
     assert!(told.contains("fewer copies than its target"), "{told}");
+
     mount.umount().ok();
     let mount = volume.mount();
     volume.cairn(&["heal", "--wait"]).ok();
@@ -263,6 +283,7 @@ fn replacement_resumes_after_kill() {
     let slow = format!("{new}&bandwidth=20kB");
     let begun = volume.cairn(&["--json", "backend", "replace", "b", &slow]).ok().json();
     assert_eq!((&begun["kind"], &begun["to"]), (&"replace".into(), &"new".into()), "{begun}");
+
     volume.cairn(&["backend", "remove", "b"]).fails(5, &["being moved"]);
     volume.cairn(&["migrate", "c", "b"]).fails(5, &["in progress", "--stop"]);
     wait_until("the new backend has some replicas", || copies_at(&volume, "new") > 0);
@@ -270,6 +291,7 @@ fn replacement_resumes_after_kill() {
     let mount = volume.mount();
     let status = volume.status();
     assert_eq!(status["moves"][0]["what"], "replace b new", "{status}");
+
     let mut waiter = world.command(env!("CARGO_BIN_EXE_cairn"));
     waiter.args(["--json", "backend", "replace", "b", "--wait", "--volume", &volume.text()]);
     let waiter = waiter.stdout(std::process::Stdio::piped()).spawn().unwrap();
@@ -279,17 +301,21 @@ fn replacement_resumes_after_kill() {
             fs::read_link(fd.path()).is_ok_and(|to| to.to_string_lossy().contains("socket:"))
         })
     });
+
     volume.cairn(&["backend", "set", "new", "bandwidth="]).ok();
     let output = waiter.wait_with_output().unwrap();
     assert!(output.status.success(), "{output:?}");
+
     let done: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(done["done"], true, "{done}");
+
     let list = volume.cairn(&["backend", "list"]).ok().stdout;
     assert!(!list.contains("file://") || !list.contains("/b?"), "{list}");
     assert_eq!(copies_at(&volume, "new"), FILES as u64 + 10);
     assert_eq!(volume.status()["pins"]["at_target"], FILES + 10);
     all_read(&mount, FILES);
     mount.umount().ok();
+
     // The new backend has both the data and the metadata.
     fs::remove_dir_all(&volume.dir).unwrap();
     world.cairn(&["recover", "--from", &new, "--volume", &volume.text()]).ok();
@@ -311,6 +337,7 @@ fn dead_backend_is_replaced_and_replacement_cancellable() {
     volume.cairn(&["backend", "replace", "c", &other]).ok();
     volume.cairn(&["backend", "replace", "c", "--stop"]).ok();
     assert_eq!(backend(&volume, "c")["draining"], false);
+
     volume.cairn(&["backend", "replace", "c", "--stop"]).fails(3, &["not being replaced"]);
     fs::remove_dir_all(world.path("b")).unwrap();
     let new = world.backend_url("new");
@@ -334,14 +361,18 @@ fn rebalance_spreads_copies_evenly() {
     wait_until("all replicas are verified", || settled(&volume));
     volume.cairn(&["backend", "add", &place("c")]).ok();
     assert_eq!((copies_at(&volume, "b"), copies_at(&volume, "c")), (40, 0));
+
     let dry = volume.cairn(&["--json", "backend", "rebalance", "--dry-run"]).ok().json();
     let moves = dry["left"].as_u64().unwrap();
     assert!((15..=20).contains(&moves), "{dry}");
+
     let done = volume.cairn(&["--json", "backend", "rebalance", "--wait"]).ok().json();
     assert_eq!(done["done"], true, "{done}");
+
     let b = copies_at(&volume, "b");
     let c = copies_at(&volume, "c");
     assert!(b + c == 40 && (17..=23).contains(&c), "b has {b} replicas and c has {c}");
+
     // The backends are balanced, so a second run moves nothing.
     let again = volume.cairn(&["--json", "backend", "rebalance", "--wait"]).ok().json();
     assert_eq!(again["moved"], 0, "{again}");
@@ -363,10 +394,12 @@ fn existing_blocks_are_adopted_without_upload() {
     let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=1,target=2,max=3,prefer=b");
     let mount = volume.mount();
+
     // Otherwise a loaded machine could briefly find `b` slow and place some replicas elsewhere.
     volume.cairn(&["backend", "read-only", "c"]).ok();
     write(&mount, 0);
     write_large(&mount, "large", 3);
+
     // Files large enough to have internal nodes.
     fs::write(mount.path("long"), vec![7u8; 3 << 20]).unwrap();
     fs::write(
@@ -374,6 +407,7 @@ fn existing_blocks_are_adopted_without_upload() {
         (0..3u32 << 18).flat_map(u32::to_le_bytes).collect::<Vec<u8>>(),
     )
     .unwrap();
+
     wait_until("all replicas are verified", || settled(&volume));
     let all = FILES as u64 + 5;
     let files = copies_at(&volume, "b");
@@ -382,6 +416,7 @@ fn existing_blocks_are_adopted_without_upload() {
     // Remove the backend from the volume and delete the pack of `long`.
     volume.cairn(&["backend", "remove", "b", "--force"]).ok();
     wait_until("c has all files, verified", || settled(&volume) && copies_at(&volume, "c") == all);
+
     let lost = find_stored(&world.path("b"), &vec![7u8; 1 << 20]).unwrap();
     fs::remove_file(lost.path).unwrap();
     volume.cairn(&["backend", "read-only", "c"]).ok();
@@ -390,9 +425,11 @@ fn existing_blocks_are_adopted_without_upload() {
     let url = format!("{}&read_only=1", world.backend_url("b"));
     volume.cairn(&["backend", "add", &url]).ok();
     assert_eq!(copies_at(&volume, "b"), 0);
+
     let dry = volume.cairn(&["--json", "backend", "import", "b", "--dry-run"]).ok().json();
     assert_eq!(dry["adopted"], files - 1, "{dry}");
     assert_eq!(copies_at(&volume, "b"), 0, "a dry run changed something");
+
     let done = volume.cairn(&["--json", "backend", "import", "b"]).ok().json();
     assert_eq!(done["adopted"], files - 1, "{done}");
     assert_eq!(copies_at(&volume, "b"), files - 1);
@@ -412,6 +449,7 @@ fn adoption_accepts_only_valid_blocks() {
     let mount = volume.mount();
     write(&mount, 0);
     volume.cairn(&["sync"]).ok();
+
     let folder = world.make_dir("folder");
     let cid = |name: &str| {
         let told = world.cairn(&["cid", &mount.text(name)]).ok().stdout;
@@ -422,6 +460,7 @@ fn adoption_accepts_only_valid_blocks() {
         let bytes = if n == 3 { b"wrong".to_vec() } else { fs::read(mount.path(&name)).unwrap() };
         fs::write(folder.join(cid(&name)), bytes).unwrap();
     }
+
     fs::write(folder.join("some.car"), "x").unwrap();
     write_large(&mount, "archived", 1);
     volume.cairn(&["sync"]).ok();
@@ -431,6 +470,7 @@ fn adoption_accepts_only_valid_blocks() {
     let done = volume.cairn(&["backend", "import", "b", "--from", from]).ok();
     assert!(done.stderr.contains("some.car"), "{}", done.stderr);
     assert_eq!(copies_at(&volume, "b"), 4, "{}", done.stdout);
+
     wait_until("all replicas are verified", || settled(&volume));
     volume.cairn(&["backend", "import", "b", "--from", "/nowhere"]).fails(3, &["/nowhere"]);
     mount.umount().ok();
@@ -450,19 +490,23 @@ fn hard_limit_stops_uploads_but_soft_alarm_does_not() {
     set(&volume, "alarm_bytes = \"50GB\"", "alarm_bytes = \"500kB\"");
     // Usage must be updated immediately, without waiting for a probe.
     set(&volume, "retry_interval_s = 5", "retry_interval_s = 3600");
+
     let mount = volume.mount();
     for folder in ["1", "2", "3", "4"] {
         write_large(&mount, folder, 1);
         volume.cairn(&["sync"]).ok();
     }
+
     write_large(&mount, "more", 2);
     wait_until("all replicas are verified", || settled(&volume));
     assert_eq!(volume.status()["pins"]["at_target"], 2, "identical files should share one pin");
+
     for n in 0..5u32 {
         let data: Vec<u8> = (0..25_000u32).flat_map(|i| (i * 7 + n).to_le_bytes()).collect();
         fs::write(mount.path(&format!("n{n}")), data).unwrap();
         volume.cairn(&["sync"]).ok();
     }
+
     wait_until("all replicas are verified", || settled(&volume));
     let there = backend(&volume, "b");
     assert_eq!(
@@ -473,6 +517,7 @@ fn hard_limit_stops_uploads_but_soft_alarm_does_not() {
     assert_eq!(volume.status()["pins"]["at_target"], 7);
     assert!((2..=4).contains(&copies_at(&volume, "b")), "{there}");
     assert!(copies_at(&volume, "c") >= 3);
+
     let told = world.cairn(&["policy", "explain", &mount.text("n4")]).ok().stdout;
     assert!(told.contains("above its stop threshold"), "{told}");
     wait_until("the alarms are raised", || {
@@ -495,6 +540,7 @@ fn monthly_usage_costs_survive_remount() {
     wait_until("the replica is stored and verified", || {
         settled(&volume) && copies_at(&volume, "b") == 1
     });
+
     let month = |volume: &Volume<'_>| volume.status()["backends"][1]["month"].clone();
     wait_until("reads are counted", || month(&volume)["read_bytes"].as_u64() >= Some(100_000));
     let before = month(&volume);
@@ -502,15 +548,18 @@ fn monthly_usage_costs_survive_remount() {
     wait_until("the cost alarm is raised", || {
         alarms(&volume).contains("for reads and requests so far")
     });
+
     let capacity = volume.status()["capacity"].clone();
     let money = |key: &str| capacity[key].as_str().unwrap().parse::<f64>().unwrap();
     assert!(money("spent_this_month") > 0.1, "{capacity}");
     assert!(money("cost_forecast") >= money("spent_this_month"), "{capacity}");
+
     let file = mount.text("large/0");
     let told = world.cairn(&["--json", "policy", "explain", &file]).ok().json();
     assert_eq!((&told["cost"]["ceiling"], &told["cost"]["above"]), (&"0.01".into(), &true.into()));
     // The replica is created despite the cost ceiling.
     assert_eq!(told["copies"], serde_json::json!([2, 2]), "{told}");
+
     mount.umount().ok();
     let mount = volume.mount();
     let after = month(&volume);
@@ -529,6 +578,7 @@ fn cost_ceiling_prefers_cheaper_backends_and_alarms() {
         let url = format!("{}&price_gb_month={price}", world.backend_url(name));
         volume.cairn(&["backend", "add", &url]).ok();
     }
+
     set(&volume, "cost_ceiling = \"\"", "cost_ceiling = \"0.15\"");
     let mount = volume.mount();
     write_large(&mount, "large", 2);
@@ -537,12 +587,15 @@ fn cost_ceiling_prefers_cheaper_backends_and_alarms() {
     });
     let first = copies_at(&volume, "b");
     assert!(first > 0, "the preferred backend should be used below the ceiling");
+
     if first == 1 {
         fs::write(mount.path("one-more"), vec![5u8; 100_000]).unwrap();
     }
+
     wait_until("the cost alarm is raised", || alarms(&volume).contains("cost_ceiling is 0.15"));
     let capacity = volume.status()["capacity"].clone();
     assert_eq!(capacity["cost_ceiling"], "0.15", "{capacity}");
+
     let dear = copies_at(&volume, "b");
     write(&mount, 0);
     wait_until("all files are replicated", || settled(&volume));
@@ -551,6 +604,7 @@ fn cost_ceiling_prefers_cheaper_backends_and_alarms() {
         dear,
         "the more expensive backend should get no new replicas"
     );
+
     // Replicas that the policy requires are created despite the ceiling.
     volume.cairn(&["policy", "set", "min=3,target=3,max=3"]).ok();
     volume.cairn(&["heal", "--wait"]).ok();

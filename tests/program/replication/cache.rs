@@ -94,12 +94,15 @@ fn small_cache_serves_all_files_within_budget() {
     let shown = local(&volume);
     assert_eq!((&shown["role"], &shown["copies"]), (&"cache".into(), &0.into()), "{shown}");
     assert_eq!(shown["cache"]["budget_bytes"], 64 * MIB, "{shown}");
+
     let status = volume.status();
     assert_eq!(status["places"], 2);
     assert!(status["checkpoint"]["copies"].as_u64() <= Some(2), "{status}");
+
     // Remount to drop the written data from the page cache.
     mount.umount().ok();
     let mount = volume.mount();
+
     // Sequentially reading four times the budget keeps the cache within it.
     let over = std::sync::atomic::AtomicU64::new(0);
     let done = std::sync::atomic::AtomicBool::new(false);
@@ -114,13 +117,16 @@ fn small_cache_serves_all_files_within_budget() {
         same(&world, &source, &mount);
         done.store(true, std::sync::atomic::Ordering::Relaxed);
     });
+
     let most = over.into_inner();
     assert!(most <= 64 * MIB + SLACK, "{} MiB", most / MIB);
+
     let counter = |name: &str| -> u64 {
         let stats = volume.cairn(&["stats"]).ok().stdout;
         let line = stats.lines().find_map(|line| line.strip_prefix(name));
         line.unwrap_or_else(|| panic!("no {name} in {stats}")).trim().parse().unwrap()
     };
+
     // A read does not wait long for an eviction, and then leaves its leaf of 1 MiB uncached. A pass
     // counts its bytes when it ends, which can be after the last read.
     wait_until("all data beyond the budget is accounted for", || {
@@ -135,10 +141,12 @@ fn small_cache_serves_all_files_within_budget() {
         "a fetch should not count as a repair"
     );
     assert_eq!(counter("cairn_store_cache_budget_bytes"), 64 * MIB);
+
     let copies = world.cairn(&["--json", "info", &mount.text("f0")]).ok().stdout;
     assert!(!copies.contains("\"local\""), "{copies}");
     let loss = volume.cairn(&["--json", "simulate-loss", "local"]).ok().json();
     assert_eq!(loss["lost"]["contents"], 0, "{loss}");
+
     // Modify part of an evicted file, then delete another and run GC.
     let mut changed = bytes(3, 4 << 20);
     changed[2 << 20..(2 << 20) + 5].copy_from_slice(b"there");
@@ -148,15 +156,18 @@ fn small_cache_serves_all_files_within_budget() {
         file.sync_all().unwrap();
     }
     assert!(fs::read(mount.path("f3")).unwrap() == changed);
+
     for at in [source.join("f4"), mount.path("f4")] {
         fs::remove_file(at).unwrap();
     }
+
     volume.cairn(&["gc", "--run"]).ok();
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();
     let mount = volume.mount();
     same(&world, &source, &mount);
     mount.umount().ok();
+
     // Losing the cache disk loses no data.
     fs::remove_dir_all(&volume.dir).unwrap();
     let from = world.backend_url("c");
@@ -164,6 +175,7 @@ fn small_cache_serves_all_files_within_budget() {
     volume.cairn(&[&words[..], &["--full"]].concat()).fails(2, &["which a cache does not keep"]);
     volume.cairn(&words).ok();
     assert_eq!(local(&volume)["role"], "cache");
+
     let mount = volume.mount();
     same(&world, &source, &mount);
     wait_until("the new cache is within its budget", || blocks_taken(&volume) <= 32 * MIB);
@@ -183,6 +195,7 @@ fn outage_allows_writes_and_keeps_unverified_data() {
         let alarms = status["alarms"].as_array().unwrap().clone();
         alarms.into_iter().find(|alarm| alarm["subject"] == "cache")
     };
+
     let mount = volume.mount();
     let source = world.path("source");
     let place = world.path("b");
@@ -194,28 +207,34 @@ fn outage_allows_writes_and_keeps_unverified_data() {
         let cache = &shown["cache"];
         cache["stuck"] == true && cache["waits_for_copies_bytes"].as_u64() >= Some(48 * MIB)
     });
+
     let shown = local(&volume);
     let why = shown["cache"]["above_budget"].as_str().unwrap();
     assert!(why.contains("too few copies"), "{why}");
+
     let text = volume.cairn(&["status"]).ok().stdout;
     assert!(text.contains("writes continue") && text.contains("limit 16.0 MiB"), "{text}");
     wait_until("the alarm is raised", || alarm().is_some());
     assert!(alarm().unwrap().to_string().contains("too few copies"), "{:?}", alarm());
     assert!(blocks_taken(&volume) >= 48 * MIB);
     same(&world, &source, &mount);
+
     // A crash loses nothing either.
     mount.kill();
+
     // In the replica role, the local data counts again without any backend.
     let mount = volume.mount_with(&["--local-role", "replica"]);
     wait_until("the local replicas count again", || {
         let status = volume.status();
         status["backends"][0]["copies"] == 12 && status["pins"]["at_target"] == 12
     });
+
     mount.kill();
     let mount = volume.mount_with(&["--local-role", "cache"]);
     same(&world, &source, &mount);
     let loss = volume.cairn(&["--json", "simulate-loss", "local"]).ok().json();
     assert_eq!(loss["lost"]["contents"], 12, "{loss}");
+
     fs::rename(world.path("away"), &place).unwrap();
     volume.cairn(&["backend", "recover", "b", "--wait"]).may_fail();
     wait_until("the cache drains", || blocks_taken(&volume) <= 16 * MIB);
@@ -235,12 +254,14 @@ fn the_role_is_changed_both_ways_and_the_engine_follows() {
     write(&source, &mount, 12);
     until_settled(&volume);
     mount.umount().ok();
+
     // A read-only mount cannot update the records of local replicas, so it evicts nothing.
     let mount =
         volume.mount_with(&["--local-role", "cache", "--cache-size", "16MiB", "--read-only"]);
     same(&world, &source, &mount);
     assert!(local(&volume)["cache"].is_null() && blocks_taken(&volume) >= 48 * MIB);
     mount.umount().ok();
+
     // The local replica was one of two, so a replacement is created before any eviction.
     let mount = volume.mount_with(&["--local-role", "cache", "--cache-size", "16MiB"]);
     wait_until("other backends have the replicas", || {
@@ -250,6 +271,7 @@ fn the_role_is_changed_both_ways_and_the_engine_follows() {
     });
     wait_until("the cache is within its budget", || blocks_taken(&volume) <= 16 * MIB);
     same(&world, &source, &mount);
+
     let events = volume.cairn(&["events", "--kind", "local_role"]).ok().stdout;
     assert!(events.contains("now a cache"), "{events}");
     mount.umount().ok();
@@ -259,11 +281,13 @@ fn the_role_is_changed_both_ways_and_the_engine_follows() {
         let shown = local(&volume);
         shown["copies"] == 12 && shown["role"] == "replica" && shown["cache"].is_null()
     });
+
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();
     for name in ["b", "c"] {
         fs::remove_dir_all(world.path(name)).unwrap();
     }
+
     let mount = volume.mount();
     same(&world, &source, &mount);
     drop(mount);
@@ -293,11 +317,13 @@ fn crash_during_eviction_loses_nothing() {
         let begun = run(command, Duration::from_mins(1)).code == 0;
         let mount = volume.mounted();
         fs::create_dir_all(&source).unwrap();
+
         let mut acknowledged = Vec::new();
         for n in 0..count {
             if !begun {
                 break;
             }
+
             let name = format!("r{round}-{n}");
             let data = bytes(round as u64 * 100 + n, size);
             let written = fs::File::create(mount.path(&name)).and_then(|mut file| {
@@ -309,6 +335,7 @@ fn crash_during_eviction_loses_nothing() {
             }
             acknowledged.push((name, data));
         }
+
         // One pass may already have evicted the excess, so write more to trigger another.
         let mut more = 10_000 * (round as u64 + 1)..;
         wait_until("the daemon has crashed", || {
@@ -318,17 +345,21 @@ fn crash_during_eviction_loses_nothing() {
             if seed.is_multiple_of(10 * (size as u64 >> 20)) {
                 fs::write(mount.path(&format!("more-{seed}")), bytes(seed, size)).unwrap_or(());
             }
+
             fs::metadata(mount.path("nothing")).is_err_and(|e| {
                 // ENOTCONN, ECONNABORTED
                 matches!(e.raw_os_error(), Some(107 | 103))
             })
         });
+
         mount.kill_leftovers();
         let log = fs::read_to_string(volume.dir.join("daemon.log")).unwrap();
         assert!(log.contains(&format!("killed at {}", point.split(':').next().unwrap())), "{log}");
+
         for (name, data) in acknowledged {
             fs::write(source.join(name), data).unwrap();
         }
+
         let mount = volume.mount();
         for entry in fs::read_dir(&source).unwrap() {
             let name = entry.unwrap().file_name().into_string().unwrap();
@@ -352,10 +383,12 @@ fn removing_last_readable_copies_requires_force() {
     until_settled(&volume);
     fs::rename(world.path("c"), world.path("away")).unwrap();
     wait_until("c is down", || volume.status()["backends"][2]["state"] == "down");
+
     let why = ["last verified copy of 2 files", "/f0", "/f1", "--force"];
     volume.cairn(&["backend", "remove", "b"]).fails(5, &why);
     let gone = volume.cairn(&["--json", "backend", "remove", "b", "--force"]).ok().json();
     assert_eq!(gone["last_copies_given_up"], 2, "{gone}");
+
     let mut paths: Vec<&str> =
         gone["given_up_paths"].as_array().unwrap().iter().filter_map(Value::as_str).collect();
     paths.sort_unstable();
@@ -369,6 +402,7 @@ fn removing_last_readable_copies_requires_force() {
 fn bad_copy_found_by_read_is_verified_and_repaired() {
     let world = World::mountable();
     let volume = Volume { world: &world, dir: world.path("volume") };
+
     // Give c an egress price, so that reads try b first.
     let b = world.backend_url("b");
     let c = format!("{}&price_gb_out=1", world.backend_url("c"));
@@ -377,12 +411,14 @@ fn bad_copy_found_by_read_is_verified_and_repaired() {
     let mut words = vec!["init", "--policy", policy, "--backend", &b, "--backend", &c];
     words.extend(cache);
     volume.cairn(&words).ok();
+
     let mount = volume.mount();
     let source = world.path("source");
     write(&source, &mount, 12);
     volume.cairn(&["sync"]).ok();
     until_settled(&volume);
     wait_until("the cache drains", || blocks_taken(&volume) <= 16 * MIB);
+
     let large = data_files(&world.path("b"), MIB);
     for (n, path) in large.iter().enumerate() {
         match n % 4 {
@@ -391,6 +427,7 @@ fn bad_copy_found_by_read_is_verified_and_repaired() {
             _ => {}
         }
     }
+
     // Remount to drop the files from the page cache.
     mount.umount().ok();
     let mount = volume.mount();
@@ -401,6 +438,7 @@ fn bad_copy_found_by_read_is_verified_and_repaired() {
     };
     wait_until("the repair is logged as an event", || told("copy_repaired"));
     assert!(told("copy_corrupt") || told("copy_lost"));
+
     // A full verification finds the corruption that no read encountered, and every block is
     // repaired.
     let verify =
@@ -423,15 +461,18 @@ fn cache_without_backends_or_size_is_refused() {
     };
     init(&["--local-role", "cache"]).fails(2, &["this volume has none", "--backend URL"]);
     init(&["--local-role", "disk"]).fails(2, &["use replica or cache"]);
+
     let url = world.backend_url("b");
     init(&["--backend", &url, "--cache-size", "1GiB"]).fails(2, &["add --local-role cache"]);
     init(&["--backend", &url, "--local-role", "cache", "--cache-size", "1MiB"])
         .fails(2, &["at least 16.0 MiB"]);
+
     // A cache with fewer backends than the policy's minimum is allowed, with a warning.
     let made = init(&["--backend", &url, "--local-role", "cache", "--policy", "min=2,target=2"]);
     let made = made.ok();
     let said = format!("{}{}", made.stdout, made.stderr);
     assert!(said.contains("nothing is evicted") && said.contains("backend add"), "{said}");
+
     let shown = world.cairn(&["--json", "config", "show", "--volume", "volume"]).ok().stdout;
     assert!(shown.contains("\"store.role\"") && shown.contains("\"cache\""), "{shown}");
 }

@@ -30,11 +30,13 @@ fn kept_folder_is_readable_offline_until_it_is_dropped() {
     mount.umount().ok();
     fs::remove_dir_all(&volume.dir).unwrap();
     world.recover("b", "volume");
+
     let mount = volume.mount_with(&["--local-role", "cache", "--cache-size", "64MiB"]);
     let cache =
         |verb: &str, name: &str| world.cairn(&["cache", verb, &world.text(&format!("mnt/{name}"))]);
     cache("keep", "films").fails(1, &["films has 120", "the cache has room for"]);
     assert!(cache("keep", "thesis").ok().stdout.contains("/thesis is kept on this disk: 4 files"));
+
     cache("drop", "thesis/0").fails(2, &["is kept as a part of /thesis"]);
     fs::rename(mount.path("thesis"), mount.path("book")).unwrap();
     write_folder(&mount, "book", 4..5);
@@ -99,6 +101,7 @@ fn interrupted_keep_stops_within_a_file_and_is_listed_as_incomplete() {
     volume.cairn(&["backend", "set", "b", "bandwidth=off:1MiB"]).ok();
     let mount = volume.mount_with(&["--local-role", "cache", "--cache-size", "256MiB"]);
     volume.cairn(&["cache", "keep", "/link"]).fails(2, &["symbolic link"]);
+
     let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
     let mut keep = command.args(["cache", "keep", &mount.text("film")]).spawn().unwrap();
     let before = blocks_taken(&volume);
@@ -111,6 +114,7 @@ fn interrupted_keep_stops_within_a_file_and_is_listed_as_incomplete() {
     });
     keep.kill().unwrap();
     keep.wait().unwrap();
+
     // An unmount waits for running commands.
     mount.umount().ok();
     assert!(blocks_taken(&volume) < 64 * MIB);

@@ -26,6 +26,7 @@ fn small_cold_read_fetches_one_leaf() {
     let data: Vec<u8> = std::iter::repeat_with(|| random.u8(..)).take(64 * MIB).collect();
     fs::write(mount.path("file"), &data).unwrap();
     mount.umount().ok();
+
     // Delete the local leaves, which are in segments. Their parent node is in a pack.
     let segments = volume.dir.join("store/segments");
     fs::remove_dir_all(&segments).unwrap();
@@ -35,16 +36,20 @@ fn small_cold_read_fetches_one_leaf() {
     let mut part = vec![0; 4096];
     file.read_exact_at(&mut part, 37 * MIB as u64 + 5).unwrap();
     assert!(part == data[37 * MIB + 5..][..4096]);
+
     let blocks = "cairn_replication_fetched_blocks_total";
     let bytes = "cairn_replication_read_bytes";
     assert_eq!((counter(&volume, blocks), counter(&volume, bytes)), (1, MIB as u64));
     assert_eq!(counter(&volume, "cairn_replication_ahead_blocks_total"), 0);
     drop(file);
+
     // A sequential read downloads each leaf once, mostly by prefetch.
     assert!(fs::read(mount.path("file")).unwrap() == data);
     assert_eq!(counter(&volume, blocks), 64);
+
     let ahead = counter(&volume, "cairn_replication_ahead_blocks_total");
     assert!(ahead >= 16, "{ahead} of 64 were prefetched");
+
     let status = volume.status();
     let backends = status["backends"].as_array().unwrap();
     let b = backends.iter().find(|backend| backend["id"] == "b").unwrap();

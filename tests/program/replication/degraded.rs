@@ -54,9 +54,11 @@ fn degraded_state_is_consistent_across_interfaces() {
             all.iter().any(|backend| backend["id"] == id && backend["state"] == wanted)
         });
     };
+
     for strict in ["strict", "strict/before"] {
         fs::create_dir(mount.path(strict)).unwrap();
     }
+
     let strict = mount.text("strict");
     world.cairn(&["policy", "set", "on_degraded=fail", &strict]).ok();
     assert_eq!(synced(&mount, "strict"), (0, "TARGET_ACHIEVED".into()));
@@ -69,6 +71,7 @@ fn degraded_state_is_consistent_across_interfaces() {
     assert_eq!(synced(&mount, "file"), (4, "NO_REPLICATION".into()));
     state_of(&mount, "file", &["below_min", "FAILED"]);
     until_state(&volume, "at_risk");
+
     // Metadata-only changes are equally at risk.
     fs::create_dir(mount.path("names")).unwrap();
     File::open(mount.path("names")).unwrap().sync_all().unwrap();

@@ -37,6 +37,7 @@ fn copies_at_a_new_address_are_checked() {
     mount.umount().ok();
     fs::rename(world.path("b"), world.path("new")).unwrap();
     world.run_ok("find", &["new", "-type", "f", "-size", "+900k", "-delete"]);
+
     let mount = volume.mount();
     volume.cairn(&["backend", "add", &world.backend_url("new")]).ok();
     wait_until("the state is ok", || volume.status()["state"] == "ok");
@@ -80,6 +81,7 @@ fn damaged_leaf_is_repaired(settings: &str, index: usize) {
     let key = format!("blocks/{}/{name}", &name[name.len() - 3..name.len() - 1]);
     fs::write(world.path("damaged"), vec![0; leaf.len()]).unwrap();
     s3.upload(&world.path("damaged"), &format!("p/{key}"));
+
     let mount = volume.mount();
     fs::write(mount.path("file"), &data).unwrap();
     volume.cairn(&["sync"]).ok();
@@ -97,6 +99,7 @@ fn upload_does_not_rely_on_a_damaged_pack() {
     fs::write(mount.path("file"), &data).unwrap();
     volume.cairn(&["sync"]).ok();
     volume.cairn(&["backend", "remove", "s3"]).ok();
+
     for pack in fs::read_dir(s3.download("p/packs")).unwrap().map(|entry| entry.unwrap().path()) {
         let mut bytes = fs::read(&pack).unwrap();
         if let Some(at) = bytes.windows(data.len()).position(|window| window == data) {
@@ -105,6 +108,7 @@ fn upload_does_not_rely_on_a_damaged_pack() {
             s3.upload(&pack, &format!("p/packs/{}", pack.file_name().unwrap().display()));
         }
     }
+
     volume.cairn(&["backend", "add", &s3.url("p", "&id=s3")]).ok();
     wait_until("the copy is verified", || volume.copies_at("s3") == 1 && volume.is_settled());
     mount.umount().ok();
@@ -151,6 +155,7 @@ fn backend_in_memory_is_degraded_and_accepts_writes() {
         let status = volume.status();
         status["state"] == "degraded" && status["summary"].as_str().unwrap().contains("in memory")
     });
+
     volume.cairn(&["backend", "set", "b", "domain=trusted"]).ok();
     wait_until("the state is ok", || volume.status()["state"] == "ok");
     mount.umount().ok();
@@ -179,6 +184,7 @@ fn files_can_be_deleted_after_another_program_filled_the_disk() {
         let space = rustix::fs::statvfs(&volume.dir).unwrap();
         space.f_bavail * space.f_frsize
     };
+
     let passes = || {
         let log = fs::read_to_string(volume.dir.join("daemon.log")).unwrap();
         log.lines().filter(|line| line.contains("garbage")).count()
@@ -187,6 +193,7 @@ fn files_can_be_deleted_after_another_program_filled_the_disk() {
         let mut mount = volume.mount();
         fs::write(mount.path("large"), Random::new(after_crash.into()).bytes(20 << 20)).unwrap();
         volume.cairn(&["sync"]).ok();
+
         // The daemon collects garbage when space runs low, while the other program still writes.
         let mut filler = File::create(volume.dir.join("filler")).unwrap();
         let earlier_passes = passes();
@@ -194,10 +201,12 @@ fn files_can_be_deleted_after_another_program_filled_the_disk() {
         wait_until("the daemon has tried to make room", || passes() > earlier_passes);
         assert!(filler.write_all(&vec![1; 100 << 20]).is_err());
         drop(filler);
+
         if after_crash {
             mount.kill();
             mount = volume.mount();
         }
+
         fs::remove_file(mount.path("large")).unwrap();
         volume.cairn(&["gc", "--backend", "local", "--run", "--no-grace"]).ok();
         let reserve_bytes = 32 << 20;
@@ -218,6 +227,7 @@ fn full_disk_mounts_read_only_after_a_crash() {
     file.write_all(&data).and_then(|()| file.sync_all()).unwrap();
     mount.kill();
     assert!(fs::write(volume.dir.join("filler"), vec![1; 100 << 20]).is_err());
+
     let mount = volume.mount_with(&["--read-only"]);
     assert!(fs::read(mount.path("ledger")).unwrap() == data);
     mount.kill();
@@ -239,6 +249,7 @@ fn assert_gc_frees_a_full_backend(kind: &str, settings: &str) {
     fs::write(mount.path("large"), Random::new(1).bytes(12 << 20)).unwrap();
     volume.cairn(&["sync"]).ok();
     assert!(fs::write(world.path("disk/filler"), vec![1; 100 << 20]).is_err());
+
     fs::remove_file(mount.path("large")).unwrap();
     volume.cairn(&["gc", "--backend", "c", "--run", "--no-grace"]).ok();
     let space = rustix::fs::statvfs(world.path("disk")).unwrap();

@@ -39,6 +39,7 @@ fn removed_files_are_restorable_until_grace_period_ends() {
     for (name, data) in [("kept", &kept), ("gone", &gone), ("back", &back)] {
         fs::write(mount.path(name), data).unwrap();
     }
+
     settled(&volume);
     let cid = |name: &str| {
         let value = world.cairn(&["--json", "info", &mount.text(name)]).ok().json();
@@ -48,12 +49,15 @@ fn removed_files_are_restorable_until_grace_period_ends() {
     let other = cid("gone");
     let before = data_bytes(&world.path("b"));
     assert!(before >= 11 << 20);
+
     for name in ["gone", "back"] {
         fs::remove_file(mount.path(name)).unwrap();
     }
+
     // Neither a dry run nor the first pass deletes anything.
     let plain = volume.cairn(&["gc"]).ok();
     assert!(plain.stdout.contains("b: ") && plain.stdout.contains("unreferenced"), "{plain:?}");
+
     for words in [&[][..], &["--run"]] {
         let places = gc(&volume, words);
         assert_eq!(places.len(), 3, "{places:?}");
@@ -64,6 +68,7 @@ fn removed_files_are_restorable_until_grace_period_ends() {
         }
     }
     assert!(data_bytes(&world.path("b")) >= before);
+
     // The local store has dropped the data, so it is restored from the backends.
     let trash = volume.cairn(&["--json", "trash", "ls"]).ok().json();
     let list = trash["contents"].as_array().unwrap();
@@ -71,6 +76,7 @@ fn removed_files_are_restorable_until_grace_period_ends() {
     assert!(names.contains(&root.as_str()) && names.contains(&other.as_str()), "{trash}");
     world.cairn(&["trash", "restore", &root, &mount.text("back")]).ok();
     assert!(fs::read(mount.path("back")).unwrap() == back);
+
     let again = world.cairn(&["trash", "restore", &root, &mount.text("back")]);
     again.fails(2, &["already exists"]);
     let unknown = "bafkreigh2akiscaildcqabsyg3dfr6chu3fgpregiymsck7e7aqa4s52zy";
@@ -80,15 +86,18 @@ fn removed_files_are_restorable_until_grace_period_ends() {
     volume.cairn(&["gc", "--no-grace"]).fails(2, &["--run"]);
     volume.cairn(&["gc", "--backend", "nowhere"]).fails(3, &["there is no backend `nowhere`"]);
     settled(&volume);
+
     let places = gc(&volume, &["--run", "--no-grace"]);
     for place in &places[1..] {
         assert!(place["deleted_bytes"].as_u64().unwrap() >= 6 << 20, "{place}");
     }
+
     for id in ["b", "c"] {
         let left = data_bytes(&world.path(id));
         // Expect 5 MiB of live data plus a little metadata.
         assert!((5 << 20..11 << 19).contains(&left), "{id}: {before} to {left}");
     }
+
     world.cairn(&["trash", "restore", &other, &mount.text("gone")]).fails(3, &["is unknown"]);
     let events = volume.cairn(&["--json", "events", "--kind", "block_collected"]).ok().stdout;
     assert!(events.contains("unreferenced blocks"), "{events}");
@@ -98,6 +107,7 @@ fn removed_files_are_restorable_until_grace_period_ends() {
     volume.cairn(&["gc"]).ok();
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();
+
     // After losing the local disk, the remaining files are recovered intact.
     fs::remove_dir_all(&volume.dir).unwrap();
     let from = world.backend_url("c");
@@ -118,6 +128,7 @@ fn stream_uploads_early_and_crash_leftovers_are_collected() {
     volume.disable_burst_points();
     let mount = volume.mount();
     let lying = |id: &str| data_bytes(&world.path(id)) >> 20;
+
     // Write from another process, because every fork by another test would close the file.
     let begin = |name: &str, data: &[u8]| {
         let mut writer = world.command("dd");
@@ -126,20 +137,24 @@ fn stream_uploads_early_and_crash_leftovers_are_collected() {
         writer.stdin.as_mut().unwrap().write_all(data).unwrap();
         writer
     };
+
     let kept = bytes(1, 40 << 20);
     let mut writer = begin("kept", &kept);
     wait_until("a batch of leaves is uploaded", || lying("b") == 32);
     assert_eq!(lying("shared"), 0, "leaves here would never be collected");
     assert!(writer.wait().unwrap().success());
     assert_eq!((lying("b"), lying("shared")), (40, 40));
+
     let mut writer = begin("cut", &bytes(2, 40 << 20));
     wait_until("a batch of the next file's leaves is uploaded", || lying("b") == 72);
     mount.kill();
     assert!(!writer.wait().unwrap().success());
+
     let mount = volume.mount();
     settled(&volume);
     gc(&volume, &["--run", "--no-grace"]);
     assert_eq!(lying("b"), 40);
+
     mount.umount().ok();
     fs::remove_dir_all(&volume.dir).unwrap();
     world.cairn(&["recover", "--from", &world.backend_url("b"), "--volume", &volume.text()]).ok();
@@ -159,6 +174,7 @@ fn automatic_gc_skips_shared_folder() {
     let text = fs::read_to_string(&settings).unwrap();
     let text = text.replace("collect_interval_s = 86400", "collect_interval_s = 1");
     fs::write(&settings, text.replace("collect_grace_s = 86400", "collect_grace_s = 1")).unwrap();
+
     let mount = volume.mount();
     fs::write(mount.path("gone"), bytes(1, 4 << 20)).unwrap();
     fs::write(mount.path("kept"), bytes(2, 1 << 20)).unwrap();
@@ -167,6 +183,7 @@ fn automatic_gc_skips_shared_folder() {
     let place = world.path("b");
     wait_until("the orphaned blocks are collected", || data_bytes(&place) < 3 << 20);
     assert!(fs::read(mount.path("kept")).unwrap() == bytes(2, 1 << 20));
+
     // Nothing is collected once another volume shares the backend.
     let other = world.path("other");
     let url = world.backend_url("b");
@@ -177,6 +194,7 @@ fn automatic_gc_skips_shared_folder() {
     let refused = volume.cairn(&["gc", "--backend", "b", "--run"]);
     refused.fails(1, &["also stores data there", "its own folder or bucket"]);
     assert!(data_bytes(&place) >= 1 << 20);
+
     wait_until("the aborted GC pass is logged as an event", || {
         let events = volume.cairn(&["events", "--kind", "collection_aborted"]).ok().stdout;
         events.contains("also stores data there")
@@ -193,6 +211,7 @@ fn overdue_collections_do_not_need_a_long_mount() {
     let created = identity["created"]["seconds"].as_i64().unwrap();
     identity["created"]["seconds"] = (created - 8 * 86_400).into();
     fs::write(path, identity.to_string()).unwrap();
+
     let mount = volume.mount();
     wait_until("the backend is scanned", || {
         // An idle mount checks its schedules less often.

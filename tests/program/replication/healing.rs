@@ -48,21 +48,25 @@ fn drain_replicates_first_and_keeps_last_copies() {
     write(&mount);
     wait_until("all files have three replicas", || files(&mount).iter().all(|at| at.len() == 3));
     assert!(copies_at(&volume, "b") > 0, "rendezvous hashing should place some replicas on b");
+
     let drained = volume.cairn(&["--json", "backend", "drain", "b", "--wait"]).ok().json();
     assert_eq!(drained["copies_left"], 0, "{drained}");
     for at in files(&mount) {
         assert_eq!(at, ["c", "d", "local"]);
     }
+
     let list = volume.cairn(&["backend", "list"]).ok().stdout;
     assert!(list.contains("draining"), "{list}");
     volume.cairn(&["backend", "remove", "b"]).ok();
     all_read(&mount);
+
     // No other backend can take over the replicas on `c`.
     let refused = volume.cairn(&["backend", "drain", "c", "--wait"]);
     refused.fails(4, &["20 copies are still at c", "add a backend or lower the target"]);
     for at in files(&mount) {
         assert_eq!(at, ["c", "d", "local"]);
     }
+
     // The drain does not block an unmount, survives a remount, and can be cancelled.
     mount.umount().ok();
     let mount = volume.mount();
@@ -71,6 +75,7 @@ fn drain_replicates_first_and_keeps_last_copies() {
     volume.cairn(&["backend", "drain", "c", "--stop"]).ok();
     wait_until("the replication queue is empty", || volume.status()["queue"]["pending"] == 0);
     volume.cairn(&["backend", "drain", "nowhere"]).fails(3, &["there is no backend `nowhere`"]);
+
     // A backend that is added again is new and is not draining.
     volume.cairn(&["backend", "add", &world.backend_url("b")]).ok();
     mount.umount().ok();
@@ -90,18 +95,21 @@ fn missing_backend_is_healed_and_trimmed_on_return() {
     let settings = volume.dir.join("cairn.toml");
     let text = fs::read_to_string(&settings).unwrap();
     assert!(text.contains("grace_s = 900"));
+
     fs::write(&settings, text.replace("grace_s = 900", "grace_s = 2")).unwrap();
     let mount = volume.mount();
     write(&mount);
     wait_until("all files have three replicas", || files(&mount).iter().all(|at| at.len() == 3));
     let there = copies_at(&volume, "b");
     assert!(there > 0, "rendezvous hashing should place some replicas on b");
+
     let place = world.path("b");
     let away = world.path("b.away");
     fs::rename(&place, &away).unwrap();
     wait_until("all files have three replicas outside b", || {
         files(&mount).iter().all(|at| at.iter().filter(|id| *id != "b").count() == 3)
     });
+
     let list = volume.cairn(&["backend", "list"]).ok().stdout;
     assert!(list.contains("do not count toward the policy"), "{list}");
     fs::rename(&away, &place).unwrap();
@@ -110,6 +118,7 @@ fn missing_backend_is_healed_and_trimmed_on_return() {
             && volume.status()["queue"]["pending"] == 0
             && files(&mount).iter().all(|at| at.len() == 3)
     });
+
     let list = volume.cairn(&["backend", "list"]).ok().stdout;
     assert!(!list.contains("do not count toward the policy"), "{list}");
     all_read(&mount);

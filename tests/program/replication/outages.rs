@@ -33,12 +33,14 @@ fn return_after(damage: fn(&[PathBuf])) -> usize {
     wait_until("every copy is verified", || volume.is_settled());
     mount.umount().ok();
     fs::rename(world.path("b"), world.path("offline")).unwrap();
+
     let mount = volume.mount();
     wait_until("the grace period has ended", || {
         volume.cairn(&["backend", "list"]).ok().stdout.contains("do not count toward the policy")
     });
     let packs = data_files(&world.path("offline"), 1 << 20);
     assert_eq!(packs.len() as u64, FILES);
+
     damage(&packs);
     fs::rename(world.path("offline"), world.path("b")).unwrap();
     wait_until("the state is ok", || volume.status()["state"] == "ok");

@@ -51,6 +51,7 @@ fn pages(mount: &Mount<'_>, limit: usize, words: &[&str]) -> Vec<Value> {
         if let Some(after) = &after {
             all.extend(["--after", after]);
         }
+
         let page = pin(mount, &all).ok().json();
         let pins = page["pins"].as_array().unwrap();
         assert!(pins.len() <= limit.parse().unwrap());
@@ -77,6 +78,7 @@ fn spoil(top: &Path, text: &str) {
             if path.is_dir() { files(&path, found) } else { found.push(path) }
         }
     }
+
     let mut found = Vec::new();
     files(top, &mut found);
     let mut spoiled = 0;
@@ -104,17 +106,20 @@ fn pins_are_listed_by_page_state_backend_size_path_and_cid() {
     for n in 0..7 {
         fs::write(mount.path(&format!("f{n}")), format!("content {n}").repeat(n + 1)).unwrap();
     }
+
     fs::write(mount.path("dir/twin"), "content 0").unwrap();
     fs::write(mount.path("dir/empty"), "").unwrap();
     volume.cairn(&["sync"]).ok();
     until_complete(&volume);
     let whole = pages(&mount, 1000, &[]);
     assert_eq!(whole.len(), 8, "{whole:#?}");
+
     for limit in [1, 3] {
         assert_eq!(sorted(&pages(&mount, limit, &[]), "cid"), sorted(&whole, "cid"));
         assert_eq!(pages(&mount, limit, &["--state", "at_target"]).len(), 8);
         assert_eq!(pages(&mount, limit, &["--backend", "b", "--state", "verified"]).len(), 8);
     }
+
     // Recently verified replicas are not read again.
     let verify = |words: &[&str]| {
         let mut all = vec!["verify", mount.at.to_str().unwrap(), "--wait"];
@@ -122,15 +127,19 @@ fn pins_are_listed_by_page_state_backend_size_path_and_cid() {
         pin(&mount, &all).ok().json()
     };
     let rest = verify(&["--older-than", "1day"]);
+
     // Two of the nine files are identical, and share their copies.
     let files = 8;
     assert_eq!((&rest["verified"], &rest["left_out"]), (&0.into(), &(3 * files).into()), "{rest}");
+
     let rest = verify(&["--older-than", "0s", "--backend", "b"]);
     assert_eq!((&rest["verified"], &rest["left_out"]), (&files.into(), &0.into()), "{rest}");
+
     let words = ["pin", "verify", &mount.text(""), "--wait", "--older-than", "1day"];
     let told = world.cairn(&words).ok().stdout;
     assert!(told.lines().any(|line| line == "Skipped 24 recently verified copies."), "{told}");
     assert!(!told.contains("metadata block"), "{told}");
+
     let asked = world.cairn(&["pin", "verify", &mount.text("f1")]).ok();
     assert!(asked.stderr.contains("run it again"), "{asked:?}");
     for state in ["below_min", "below_target", "over_max", "corrupt", "lost", "blocked", "sending"]
@@ -139,6 +148,7 @@ fn pins_are_listed_by_page_state_backend_size_path_and_cid() {
     }
     assert_eq!(pages(&mount, 2, &["--min-size", "40"]).len(), 3);
     assert_eq!(pages(&mount, 2, &["--max-size", "9"]).len(), 2);
+
     // A path prefix lists each non-empty file, even if two have the same content.
     let dir = mount.text("dir");
     for limit in [1, 2, 100] {
@@ -146,11 +156,14 @@ fn pins_are_listed_by_page_state_backend_size_path_and_cid() {
         let paths = sorted(&below, "path");
         assert_eq!(paths, ["/dir/deep er/od\u{fffd}d\\nname", "/dir/twin"]);
     }
+
     let named = world.cairn(&["--json", "pin", "ls", &dir]).ok().json();
     assert_eq!(named["pins"].as_array().unwrap().len(), 2, "{named}");
+
     let file = mount.text("f3");
     let one = pages(&mount, 10, &["--prefix", &file]);
     assert_eq!(one.len(), 1);
+
     // Filter by a CID or a CID prefix.
     let cid = one[0]["cid"].as_str().unwrap();
     for length in [cid.len(), 20, 15] {
@@ -158,6 +171,7 @@ fn pins_are_listed_by_page_state_backend_size_path_and_cid() {
         assert_eq!(sorted(&found, "cid"), [cid], "{length}");
     }
     assert_eq!(pages(&mount, 3, &["--prefix", "baf"]).len(), 8);
+
     // Errors include a hint.
     let at = mount.at.to_str().unwrap();
     world.cairn(&["pin", "ls", at, "--state", "tired"]).fails(2, &["below_min", "blocked"]);
@@ -168,27 +182,34 @@ fn pins_are_listed_by_page_state_backend_size_path_and_cid() {
     world.cairn(&["pin", "status", &missing]).fails(3, &["nothing"]);
     let listed = world.cairn(&["pin", "status", &dir]).ok().stdout;
     assert!(listed.contains("/dir has 2 files"), "{listed}");
+
     // Totals match the counters.
     let totals = pin(&mount, &["status", "--volume", &volume.text()]).ok().json();
     assert_eq!(totals["pins"]["total"], 8);
     assert_eq!(totals["pins"]["at_target"], 8);
     assert_eq!(totals["backends"][0]["copies"], 8);
+
     let empty = status(&mount, "dir/empty");
     assert_eq!(empty["copies"], json!([]));
+
     let pin = status(&mount, "f1");
     let verified = |place: &str| (place.to_owned(), "verified".to_owned());
     assert_eq!(copies(&pin), ["local", "b", "c"].map(verified));
     assert!(pin["copies"][1]["at"].as_str().unwrap().starts_with("20"), "{pin}");
     mount.umount().ok();
+
     // The commands also work on an unmounted volume.
     let text = volume.text();
     let listed = world.cairn(&["--json", "pin", "ls", "--volume", &text, "--state", "at_target"]);
     assert_eq!(listed.ok().json()["pins"].as_array().unwrap().len(), 8);
+
     let found = world.cairn(&["--json", "pin", "status", "--volume", &text, cid, "./dir/twin"]);
     assert_eq!(found.ok().json()["pins"].as_array().unwrap().len(), 2);
+
     // Without a daemon to continue the work, the command waits for it.
     let read = world.cairn(&["--json", "pin", "verify", "--volume", &text, "./dir"]).ok().json();
     assert_eq!((&read["contents"], &read["verified"]), (&2.into(), &6.into()), "{read}");
+
     let below = world.cairn(&["--json", "pin", "ls", "--volume", &text, "--prefix", "./dir"]);
     assert_eq!(below.ok().json()["pins"].as_array().unwrap().len(), 2);
     volume.cairn(&["fsck"]).ok();
@@ -203,14 +224,17 @@ fn verify_repairs_copies_and_reports_failures() {
     for n in 0..5 {
         fs::write(mount.path(&format!("f{n}")), format!("precious bytes {n}")).unwrap();
     }
+
     until_complete(&volume);
     let top = mount.text("");
     let file = mount.text("f2");
     let read = pin(&mount, &["verify", &top, "--wait"]).ok().json();
     assert_eq!((&read["contents"], &read["verified"]), (&5.into(), &15.into()), "{read}");
+
     // An audit reads a small file in full, which counts as verification, and samples a large one.
     let read = pin(&mount, &["verify", &file, "--audit", "--wait"]).ok().json();
     assert_eq!((&read["audited"], &read["verified"]), (&0.into(), &3.into()), "{read}");
+
     let mut data = vec![0; 24 << 20];
     fastrand::Rng::with_seed(5).fill(&mut data);
     fs::write(mount.path("large"), data).unwrap();
@@ -219,6 +243,7 @@ fn verify_repairs_copies_and_reports_failures() {
     until_complete(&volume);
     let read = pin(&mount, &["verify", &large, "--audit", "--wait"]).ok().json();
     assert_eq!((&read["audited"], &read["verified"]), (&2.into(), &1.into()), "{read}");
+
     let info = world.cairn(&["--json", "info", &large]).ok().json();
     let by = |id: &str| {
         let copy = info["copies"].as_array().unwrap().iter().find(|copy| copy["backend"] == id);
@@ -229,12 +254,14 @@ fn verify_repairs_copies_and_reports_failures() {
         ("verified".into(), "read_back".into()),
         "a read-back verification should not be downgraded"
     );
+
     fs::remove_file(&large).unwrap();
     // A corrupt replica is detected and repaired from a good one.
     spoil(&world.path("b"), "precious bytes 2");
     let read = pin(&mount, &["verify", &file, "--backend", "b", "--wait"]).ok().json();
     assert_eq!((&read["verified"], &read["repaired"]), (&0.into(), &1.into()), "{read}");
     wait_until("the replica is verified again", || state_at(&mount, "f2", "b") == "verified");
+
     // Without --wait, verification is only scheduled.
     spoil(&world.path("c"), "precious bytes 3");
     pin(&mount, &["verify", &mount.text("f3")]).ok();
@@ -242,6 +269,7 @@ fn verify_repairs_copies_and_reports_failures() {
         let events = world.cairn(&["--json", "events", &top, "--kind", "copy_corrupt"]).ok();
         events.stdout.lines().count() >= 2 && state_at(&mount, "f3", "c") == "verified"
     });
+
     // The state of a replica on an unreachable backend is unknown.
     fs::rename(world.path("c"), world.path("c.away")).unwrap();
     wait_until("c is down", || volume.status()["backends"][2]["state"] == "down");
@@ -253,11 +281,13 @@ fn verify_repairs_copies_and_reports_failures() {
     world.cairn(&["pin", "verify", &file, "--backend", "x"]).fails(3, &["no backend `x`"]);
     world.cairn(&["pin", "verify", &mount.text("no")]).fails(3, &["no"]);
     until_complete(&volume);
+
     // If every replica is corrupt, that is reported and none is treated as good.
     mount.umount().ok();
     for top in [world.path("b"), world.path("c"), volume.dir.join("store")] {
         spoil(&top, "precious bytes 4");
     }
+
     let mount = volume.mount();
     let lost = mount.text("f4");
     let run = world.cairn(&["pin", "verify", &lost, "--wait"]);
@@ -265,6 +295,7 @@ fn verify_repairs_copies_and_reports_failures() {
     let at = mount.at.to_str().unwrap();
     let found = world.cairn(&["--json", "pin", "ls", at, "--state", "corrupt"]).ok().json();
     assert_eq!(found["pins"].as_array().unwrap().len(), 1, "{found}");
+
     let totals = pin(&mount, &["status", "--volume", &volume.text()]).ok().json();
     assert_eq!(totals["pins"]["corrupt"], 1, "{totals}");
     pin(&mount, &["verify", &mount.text("f1"), "--wait"]).ok();
@@ -282,28 +313,35 @@ fn missing_copies_are_created_or_reason_is_reported() {
     for n in 0..5 {
         fs::write(mount.path(&format!("d/f{n}")), format!("content {n}")).unwrap();
     }
+
     let dir = mount.text("d");
     let run = world.cairn(&["pin", "replicate", &dir, "--wait"]);
     // The message names the first pins checked, in no particular order.
     run.fails(4, &["5 files have fewer copies", "/d/f", "c: down", "and 2 more"]);
+
     // A paged listing is consistent only while its order is stable, so wait for verification.
     wait_until("b's copies are read back", || {
         let totals = volume.cairn(&["--json", "pin", "status"]).ok().json();
         totals["copies"]["verified"] == 10
     });
+
     let pin_of = status(&mount, "d/f0");
     let blocked = pin_of["copies"].as_array().unwrap().last().unwrap().clone();
     assert_eq!((&blocked["state"], &blocked["backend"]), (&"blocked".into(), &Value::Null));
     assert!(blocked["reason"].as_str().unwrap().contains("c: down"), "{pin_of}");
+
     let map = |path: &str| world.cairn(&["--json", "pin", "map", path]).ok().json();
     let of_root = map(&mount.text(""));
     assert_eq!(of_root["columns"][1], "below_target");
+
     let row = json!({ "name": "d", "directory": true, "files": 5, "counts": [0, 5, 0, 0, 0, 0] });
     assert_eq!(of_root["rows"], json!([row]));
     assert_eq!(map(&dir)["rows"].as_array().unwrap().len(), 5);
+
     let listed = pages(&mount, 2, &["--state", "blocked"]);
     assert_eq!(listed.len(), 5);
     assert_eq!(pages(&mount, 2, &["--state", "below_target"]).len(), 5);
+
     let queue = world.cairn(&["--json", "queue", "ls", &dir]).ok().json();
     assert_eq!(queue["items"].as_array().unwrap().len(), 5);
     assert!(queue["items"][0]["queue"]["reason"].as_str().unwrap().contains("c: down"));
@@ -311,6 +349,7 @@ fn missing_copies_are_created_or_reason_is_reported() {
     wait_until("c is up", || volume.status()["backends"][2]["state"] == "up");
     let made = pin(&mount, &["replicate", &dir, "--wait"]).ok().json();
     assert_eq!((&made["contents"], &made["complete"]), (&5.into(), &5.into()), "{made}");
+
     let queue = world.cairn(&["--json", "queue", "ls", &dir]).ok().json();
     assert_eq!(queue["items"], json!([]));
 }
@@ -325,6 +364,7 @@ fn unpin_keeps_one_copy_and_other_references() {
     for (name, text) in [("cache/one", "one"), ("cache/two", "two"), ("kept", "two")] {
         fs::write(mount.path(name), text).unwrap();
     }
+
     until_complete(&volume);
     let cache = mount.text("cache");
     let dry = pin(&mount, &["unpin", &cache, "--dry-run"]).ok().json();
@@ -332,6 +372,7 @@ fn unpin_keeps_one_copy_and_other_references() {
     assert_eq!((&row["contents"], &row["shared"]), (&2.into(), &1.into()), "{dry}");
     assert_eq!(row["copies_elsewhere"], 4);
     assert_eq!(status(&mount, "cache/one")["have"], 3, "a dry run changes nothing");
+
     pin(&mount, &["unpin", &cache]).ok();
     wait_until("only the local replica remains", || status(&mount, "cache/one")["have"] == 1);
     assert_eq!(copies(&status(&mount, "cache/one")), [("local".into(), "verified".into())]);
@@ -340,6 +381,7 @@ fn unpin_keeps_one_copy_and_other_references() {
     assert_eq!(fs::read_to_string(mount.path("cache/one")).unwrap(), "one");
     world.cairn(&["policy", "set", "", &cache]).ok();
     wait_until("the file has three replicas again", || status(&mount, "cache/one")["have"] == 3);
+
     // Unpinning by CID is refused while files refer to it, since they determine its policy.
     let cid = status(&mount, "cache/one")["cid"].as_str().unwrap().to_owned();
     let unpin = |cid: &str| volume.cairn(&["pin", "unpin", cid]);
@@ -362,6 +404,7 @@ fn unpin_by_cid_covers_all_files_or_lists_them() {
     for name in ["a dir/one", "two", "other"] {
         fs::write(mount.path(name), if name == "other" { "other" } else { "same" }).unwrap();
     }
+
     fs::hard_link(mount.path("two"), mount.path("link")).unwrap();
     until_complete(&volume);
     let cid = status(&mount, "two")["cid"].as_str().unwrap().to_owned();
@@ -371,6 +414,7 @@ fn unpin_by_cid_covers_all_files_or_lists_them() {
         all.extend_from_slice(words);
         world.cairn(&all)
     };
+
     // Look up the pin by its CID alone, in each supported form.
     let by = |words: &[&str]| {
         let mut all = vec!["--json", "pin"];
@@ -381,9 +425,11 @@ fn unpin_by_cid_covers_all_files_or_lists_them() {
     assert_eq!(by(&["status", &cid])["pins"][0]["files"], 2);
     assert_eq!(by(&["verify", &cid, "--wait"])["verified"], 3);
     assert_eq!(by(&["replicate", &cid, "--wait"])["complete"], 1);
+
     let refused = unpin(&[]).fails(2, &["2 files have", "/a dir/one", "--files"]);
     assert!(["/link", "/two"].iter().any(|name| refused.stderr.contains(name)), "{refused:?}");
     unpin(&["--dry-run"]).fails(2, &["/a dir/one"]);
+
     let dry = unpin(&["--files", "--dry-run"]).ok().json();
     let rows = dry["unpinned"].as_array().unwrap().clone();
     let mut paths: Vec<&str> = rows.iter().map(|row| row["path"].as_str().unwrap()).collect();
@@ -393,14 +439,18 @@ fn unpin_by_cid_covers_all_files_or_lists_them() {
     assert!(["/link", "/two"].contains(&paths[1]), "{dry}");
     assert_eq!((&rows[0]["cid"], &rows[0]["copies_elsewhere"]), (&cid.as_str().into(), &2.into()));
     assert_eq!(status(&mount, "two")["have"], 3, "a dry run changes nothing");
+
     unpin(&["--files"]).ok();
     wait_until("only the local replica remains", || status(&mount, "a dir/one")["have"] == 1);
     assert_eq!(status(&mount, "other")["have"], 3);
+
     let events = volume.cairn(&["--json", "events", "--kind", "pin_removed"]).ok();
     assert!(events.stdout.contains("/a dir/one"), "{}", events.stdout);
+
     // A CID that no file refers to is not a pin, and one invalid argument fails the whole command.
     let unknown = "bafkreifjjcie6lypi6ny7amxnfftagclbuxndqonfipmb64f2km2devei4";
     unpin(&["--files", unknown]).fails(3, &["not the CID of a file"]);
+
     // The change survives a remount.
     mount.umount().ok();
     let mount = volume.mount();
@@ -415,6 +465,7 @@ fn pause_and_cancel_survive_kill() {
     let world = World::mountable();
     let volume = world.volume(&["b", "c"], "min=2,target=3,max=3");
     volume.probe_often();
+
     let mount = volume.mount();
     let text = volume.text();
     let queue = |words: &[&str]| {
@@ -425,6 +476,7 @@ fn pause_and_cancel_survive_kill() {
     };
     let held = queue(&["pause", "--backend", "c"]).ok().json();
     assert_eq!(held["paused"]["backends"], json!(["c"]));
+
     queue(&["pause", "--backend", "x"]).fails(3, &["no backend `x`"]);
     fs::write(mount.path("one"), "one").unwrap();
     wait_until("the replica on b is verified", || state_at(&mount, "one", "b") == "verified");
@@ -432,9 +484,11 @@ fn pause_and_cancel_survive_kill() {
     assert_eq!(pin_of["have"], 2, "{pin_of}");
     assert!(pin_of["copies"][2]["reason"].as_str().unwrap().contains("c: paused"), "{pin_of}");
     queue(&["pause"]).ok();
+
     // With QUORUM, a close waits for replicas, but not for paused ones.
     fs::write(mount.path("two"), "two").unwrap();
     fs::File::open(mount.path("two")).unwrap().sync_all().unwrap();
+
     // An unmount does not wait either, and reports what remains queued.
     let at = mount.at.to_str().unwrap();
     world.cairn(&["umount", at]).fails(4, &["2 files are still waiting", "b: paused", "--force"]);
@@ -444,13 +498,16 @@ fn pause_and_cancel_survive_kill() {
     assert_eq!(now["queue"]["paused"], true, "{now}");
     assert_eq!(now["backends"][2]["paused"], true);
     assert!(volume.cairn(&["status"]).ok().stdout.contains("PAUSED"));
+
     let listed = queue(&["ls"]).ok().json();
     assert_eq!(listed["paused"]["all"], true);
+
     let items = listed["items"].as_array().unwrap();
     assert_eq!(items.len(), 2);
     // Pins below their minimum are listed first.
     assert_eq!(items[0]["pin"], "below_min");
     assert_eq!(status(&mount, "two")["have"], 1);
+
     let next = queue(&["ls", "--limit", "1"]).ok().json()["next"].as_str().unwrap().to_owned();
     let second = queue(&["ls", "--limit", "1", "--after", &next]).ok().json();
     assert_eq!(second["items"][0]["cid"], items[1]["cid"]);
@@ -458,6 +515,7 @@ fn pause_and_cancel_survive_kill() {
     let resumed = queue(&["resume"]).ok().json();
     assert_eq!(resumed["paused"], json!({ "all": false, "backends": ["c"] }));
     wait_until("the replica on b is verified", || state_at(&mount, "two", "b") == "verified");
+
     // Cancel the missing replica of `two`.
     let two = mount.text("two");
     let said = world.cairn(&["--json", "queue", "cancel", &two]).ok().json();
@@ -466,6 +524,7 @@ fn pause_and_cancel_survive_kill() {
     wait_until("the replica of `one` on c is verified", || {
         state_at(&mount, "one", "c") == "verified"
     });
+
     let cancelled = |mount: &Mount<'_>| {
         let pin = status(mount, "two");
         assert_eq!(pin["have"], 2, "{pin}");
@@ -478,6 +537,7 @@ fn pause_and_cancel_survive_kill() {
     let mount = volume.mount();
     wait_until("c is up", || volume.status()["backends"][2]["state"] == "up");
     cancelled(&mount);
+
     // A retry without a path requeues everything that was cancelled.
     queue(&["retry"]).ok();
     wait_until("the replica of `two` on c is verified", || {

@@ -57,10 +57,12 @@ fn copies_follow_named_policy_changes() {
     for (name, data) in [("free", "1"), ("a/one", "22"), ("a/sub/two", "333")] {
         fs::write(mount.path(name), data).unwrap();
     }
+
     volume.cairn(&["policy", "define", "archive", "target=2"]).ok();
     world.cairn(&["policy", "set", "archive", &mount.text("a")]).ok();
     until_copies(&mount, "a/one", 2);
     until_copies(&mount, "a/sub/two", 2);
+
     // Set a named policy with an override through the xattr. It is applied in the background.
     set_xattr(&mount, "a/sub", "archive,target=3").unwrap();
     until_copies(&mount, "a/sub/two", 3);
@@ -71,9 +73,11 @@ fn copies_follow_named_policy_changes() {
     });
     assert_eq!(places(&mount, "a/one").len(), 2);
     assert_eq!(places(&mount, "free"), ["local"]);
+
     // Files written later also inherit the policy.
     fs::write(mount.path("a/later"), "4444").unwrap();
     until_copies(&mount, "a/later", 2);
+
     // Editing a definition affects exactly the files that use it.
     let text = volume.cairn(&["policy", "define", "archive", "target=4,max=6"]).ok().stdout;
     assert!(text.contains("min=1,target=4,max=6"), "{text}");
@@ -81,14 +85,17 @@ fn copies_follow_named_policy_changes() {
     until_copies(&mount, "a/later", 4);
     assert_eq!(places(&mount, "a/sub/two").len(), 3, "the file's own target should apply");
     assert_eq!(places(&mount, "free"), ["local"]);
+
     let shown = world.cairn(&["policy", "show", &mount.text("a/sub/two")]).ok().stdout;
     assert!(shown.contains("min=1,target=3,max=6"), "{shown}");
     let shown = volume.cairn(&["policy", "show", "archive"]).ok().stdout;
     assert!(shown.contains("target=4"), "{shown}");
+
     let listed = volume.cairn(&["--json", "policy", "ls"]).ok().json();
     assert_eq!(listed["policies"][0]["name"], "archive");
     volume.cairn(&["policy", "rm", "archive"]).fails(5, &["used by /a, /a/sub"]);
     volume.cairn(&["policy", "rm", "other"]).fails(3, &["not defined"]);
+
     // An empty policy restores inheritance.
     world.cairn(&["policy", "set", "", &mount.text("a/sub")]).ok();
     until_copies(&mount, "a/sub/two", 4);
@@ -105,6 +112,7 @@ fn recovery_restores_named_policies_and_their_users() {
     let world = World::mountable();
     let volume = two_places_more(&world);
     volume.cairn(&["policy", "define", "archive", "target=2"]).ok();
+
     let mount = volume.mount();
     fs::create_dir(mount.path("a")).unwrap();
     world.cairn(&["policy", "set", "archive,max=4", &mount.text("a")]).ok();
@@ -115,6 +123,7 @@ fn recovery_restores_named_policies_and_their_users() {
     volume.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
     let listed = volume.cairn(&["--json", "policy", "ls"]).ok().json();
     assert_eq!(listed["policies"][0]["text"], "target=2", "{listed}");
+
     let mount = volume.mount();
     let explained = explain(&mount, "a/one");
     assert_eq!(asked_by(&explained), ["archive,max=4"], "{explained}");
@@ -130,10 +139,12 @@ fn moved_files_follow_new_policy() {
     for dir in ["plain", "strict", "plain/tree/deep"] {
         fs::create_dir_all(mount.path(dir)).unwrap();
     }
+
     let files = ["plain/file", "plain/tree/deep/file", "plain/linked", "plain/stays"];
     for name in files {
         fs::write(mount.path(name), name).unwrap();
     }
+
     volume.cairn(&["policy", "define", "strict", "min=2,target=3"]).ok();
     world.cairn(&["policy", "set", "strict", &mount.text("strict")]).ok();
     fs::rename(mount.path("plain/file"), mount.path("strict/file")).unwrap();
@@ -144,11 +155,13 @@ fn moved_files_follow_new_policy() {
     }
     assert_eq!(asked_by(&explain(&mount, "plain/linked")), ["", "strict"]);
     assert_eq!(places(&mount, "plain/stays"), ["local"]);
+
     // Moving the tree back restores the volume's policy.
     fs::rename(mount.path("strict/tree"), mount.path("plain/tree")).unwrap();
     wait_until("the volume's policy applies again", || {
         asked_by(&explain(&mount, "plain/tree/deep/file")) == [""]
     });
+
     // Content shared by two files satisfies both of their policies.
     fs::write(mount.path("strict/twin"), "plain/stays").unwrap();
     until_copies(&mount, "plain/stays", 3);
@@ -170,11 +183,13 @@ fn explain_shows_rule_sources_and_shortfalls() {
         run.stdout.contains("min=2,target=3"),
         "the output should show the named policy: {run:?}"
     );
+
     let run = world.cairn(&["policy", "set", "max=6,prefer=c/x", &mount.text("a/sub")]).ok();
     assert!(run.stderr.contains("no backend `x`"), "{run:?}");
     fs::write(mount.path("a/sub/file"), "file").unwrap();
     until_copies(&mount, "a/sub/file", 3);
     wait_until("the policy is satisfied", || explain(&mount, "a/sub/file")["status"] == "COMPLETE");
+
     let told = explain(&mount, "a/sub/file");
     let rules: Vec<&str> = told["rules"]
         .as_array()
@@ -184,6 +199,7 @@ fn explain_shows_rule_sources_and_shortfalls() {
         .collect();
     assert_eq!(rules, ["cairn.toml", "options of this mount", "/a", "/a/sub"]);
     assert_eq!(told["rules"][2]["definition"], "min=2,target=3");
+
     let from = origins(&told);
     for (part, wanted) in [("min", "/a"), ("max", "/a/sub"), ("prefer", "/a/sub"), ("tiers", "/a")]
     {
@@ -192,6 +208,7 @@ fn explain_shows_rule_sources_and_shortfalls() {
     assert_eq!(told["wait"]["copies"], 2);
     assert_eq!(told["missing"], "");
     assert_eq!(told["unknown"][0], "x");
+
     let with_copy = places(&mount, "a/sub/file");
     for place in told["places"].as_array().unwrap() {
         let id = place["id"].as_str().unwrap().to_owned();
@@ -200,22 +217,26 @@ fn explain_shows_rule_sources_and_shortfalls() {
         assert_eq!(place["preferred"], id == "c");
         assert_eq!(place["why_not"].as_str().unwrap().is_empty(), with_copy.contains(&id));
     }
+
     // A directory has rules and candidate locations, but no replicas.
     let directory = explain(&mount, "a");
     assert_eq!((&directory["status"], &directory["content"]), (&Value::Null, &Value::Null));
     assert_eq!(directory["wait"]["copies"], 2);
+
     let text = world.cairn(&["policy", "explain", &mount.text("a/sub/file")]).ok().stdout;
     for words in
         ["archive is min=2,target=3", "(from /a/sub)", "QUORUM: 2 distinct copies", "COMPLETE"]
     {
         assert!(text.contains(words), "no `{words}` in {text}");
     }
+
     // Set a target above the number of locations.
     world.cairn(&["policy", "set", "target=5,max=9", &mount.text("a")]).ok();
     wait_until("the explanation reports the missing replicas", || {
         explain(&mount, "a/sub/file")["missing"].as_str().unwrap().starts_with("4 of 5 copies")
     });
     assert_eq!(explain(&mount, "a/sub/file")["status"], "PARTIAL");
+
     // Take a backend offline.
     fs::write(mount.path("plain"), "plain").unwrap();
     fs::rename(world.path("d"), world.path("d-away")).unwrap();
@@ -236,6 +257,7 @@ fn explain_lists_tier_backends_before_replication() {
         let url = format!("{}{tier}", world.backend_url(name));
         volume.cairn(&["backend", "add", &url]).ok();
     }
+
     volume.probe_often();
     volume.cairn(&["policy", "set", "tiers=ssd:1/disk:1/archive:1:after=90d"]).ok();
     let mount = volume.mount();
@@ -246,26 +268,31 @@ fn explain_lists_tier_backends_before_replication() {
         let named = places.filter(|place| place["chosen"] == chosen);
         named.map(|place| place["id"].as_str().unwrap().to_owned()).collect()
     };
+
     let place = |told: &Value, id: &str| {
         let places = told["places"].as_array().unwrap();
         places.iter().find(|place| place["id"] == id).unwrap().clone()
     };
     assert_eq!(named(&told, true).len(), 3, "{told:#}");
+
     let first = serde_json::json!([{ "round": 0, "job": "send" }]);
     let second = serde_json::json!([{ "round": 1, "job": "send" }]);
     assert_eq!((&place(&told, "fast")["steps"], &place(&told, "slow")["steps"]), (&first, &second));
     assert_eq!(place(&told, "deep")["why_not"], "its tier does not hold files of this age");
     assert_eq!(place(&told, "other")["why_not"], "not needed");
+
     let text = world.cairn(&["policy", "explain", &mount.text("a")]).ok().stdout;
     assert!(text.contains("chosen, gets a copy in round 2"), "{text}");
     fs::write(mount.path("a/file"), "file").unwrap();
     until_copies(&mount, "a/file", 3);
     wait_until("the policy is satisfied", || explain(&mount, "a/file")["status"] == "COMPLETE");
+
     let mut have = places(&mount, "a/file").into_iter().collect::<Vec<_>>();
     let mut chosen = named(&told, true);
     have.sort_unstable();
     chosen.sort_unstable();
     assert_eq!(have, chosen);
+
     // Simulate losing the only backend of a tier.
     let loss = volume.cairn(&["--json", "simulate-loss", "fast"]).ok().json();
     assert_eq!(loss["heal"]["backends"][0]["id"], "other", "{loss:#}");
@@ -282,6 +309,7 @@ fn undefined_policy_inherits_and_is_reported() {
     fs::write(mount.path("a/one"), "one").unwrap();
     until_copies(&mount, "a/one", 3);
     assert_eq!(set_xattr(&mount, "a", "nobody"), Err(rustix::io::Errno::INVAL));
+
     world
         .cairn(&["policy", "set", "nobody", &mount.text("a")])
         .fails(2, &["archive are defined", "cairn policy define"]);
@@ -290,6 +318,7 @@ fn undefined_policy_inherits_and_is_reported() {
         .cairn(&["policy", "define", "other", "archive,min=1"])
         .fails(2, &["cannot refer to another policy"]);
     mount.umount().ok();
+
     // Edit the configuration file while the volume is unmounted.
     let path = volume.dir.join("cairn.toml");
     let text = fs::read_to_string(&path).unwrap();
@@ -299,19 +328,23 @@ fn undefined_policy_inherits_and_is_reported() {
     wait_until("the status lists the undefined policy", || {
         volume.status()["undefined_policies"][0] == "archive"
     });
+
     let told = explain(&mount, "a/one");
     assert!(told["rules"][1]["problem"].as_str().unwrap().contains("not defined"), "{told}");
     assert!(told["policy"].as_str().unwrap().contains("target=1"), "{told}");
+
     let log = fs::read_to_string(volume.dir.join("daemon.log")).unwrap();
     assert!(log.contains("archive") && log.contains("not defined"), "{log}");
     let status = volume.cairn(&["status"]).ok().stdout;
     assert!(status.contains("policy archive, which is not defined"), "{status}");
+
     // The policy applies again once it is redefined. Manual edits are also detected.
     volume.cairn(&["policy", "define", "archive", "target=2"]).ok();
     wait_until("the status lists no undefined policy", || {
         volume.status()["undefined_policies"] == serde_json::json!([])
     });
     mount.umount().ok();
+
     let text = fs::read_to_string(&path).unwrap();
     fs::write(&path, text.replace("archive = \"target=2\"", "archive = \"target=4\"")).unwrap();
     let mount = volume.mount();

@@ -17,6 +17,7 @@ fn status_and_recovery_report_backend_contents() {
     let world = World::mountable();
     let mut urls = ["b", "c", "d"].map(|name| world.backend_url(name)).to_vec();
     urls.push(format!("{}&complete=1", world.backend_url("all")));
+
     let volume = world.volume_on(&urls, "");
     let mount = volume.mount();
     write_files(&mount.at, 0..30);
@@ -26,12 +27,14 @@ fn status_and_recovery_report_backend_contents() {
     wait_until("all files are sealed", || volume.status()["safety"]["journal_files"] == 0);
     let held = coverage(&volume, "d")["files"].as_u64().unwrap();
     assert!(held < 30);
+
     let shown = volume.cairn(&["status"]).ok().stdout;
     assert!(
         shown.contains("complete") && shown.contains(&format!("{held} of 30 files")),
         "{shown}"
     );
     volume.cairn(&["checkpoint", "--now"]).ok();
+
     // The counters are rebuilt after a crash.
     mount.kill();
     assert_eq!(coverage(&volume, "d")["files"], held);
@@ -105,6 +108,7 @@ fn holes_do_not_count_as_used_space() {
     drop(image);
     volume.cairn(&["heal", "--wait"]).ok();
     mount.try_write(0).unwrap();
+
     let status = volume.status();
     for used in [&status["capacity"]["used_bytes"], &status["backends"][1]["used_bytes"]] {
         assert!(used.as_u64().unwrap() < 16 << 20, "{status}");

@@ -18,6 +18,7 @@ fn damaged_pack_head_is_rewritten() {
     volume.cairn(&["gc", "--run"]).ok();
     assert!(passed(&volume));
     assert!(volume.cairn(&["status"]).ok().stdout.contains("last check passed"));
+
     fs::write(world.path("b/packs/head"), "damaged\n").unwrap();
     volume.cairn(&["heal"]).ok();
     mount.kill();
@@ -35,6 +36,7 @@ fn lost_checkpoint_files_are_uploaded_again() {
     world.remove_second_copies("b");
     let delete = "grep -rla ^PAR1 b/blocks | xargs rm -v";
     assert_ne!(world.run_ok("sh", &["-c", delete]), "");
+
     volume.cairn(&["heal"]).ok();
     mount.kill();
     world.recover("b", "recovered").0.mount_apart(&["--read-only"]).0.assert_files(&[1]);
@@ -47,6 +49,7 @@ fn fault_that_cannot_be_repaired_is_not_ok() {
     let mount = volume.mount();
     mount.try_write(1).unwrap();
     volume.cairn(&["sync"]).ok();
+
     let line = r#"{"format":99}"#;
     let digest = world.run_ok("sh", &["-c", &format!("printf %s '{line}' | sha256sum")]);
     let head = world.path("b/packs/head");
@@ -56,6 +59,7 @@ fn fault_that_cannot_be_repaired_is_not_ok() {
     volume.cairn(&["heal"]).may_fail();
     assert!(volume.conditions().contains(&"recovery_check_failed".to_owned()));
     assert_eq!(fs::read_to_string(&head).unwrap(), newer);
+
     fs::write(&head, intact).unwrap();
     wait_until("the check passes again", || {
         passed(&volume) && !volume.conditions().contains(&"recovery_check_failed".to_owned())
@@ -69,6 +73,7 @@ fn ok_means_that_a_new_backend_has_a_checkpoint() {
     let mount = volume.mount();
     mount.try_write(1).unwrap();
     volume.cairn(&["sync"]).ok();
+
     // The policy is met without this backend, whose checkpoint takes several seconds.
     let slow = format!("{}&requests=2", world.backend_url("new"));
     volume.cairn(&["backend", "add", &slow]).ok();
@@ -88,9 +93,11 @@ fn cost_does_not_grow_with_the_packs() {
         write_files(&mount.at, number..number + 1);
         volume.cairn(&["sync"]).ok();
     }
+
     mount.umount().ok();
     let packs = s3.objects("p/packs").len() as u64;
     let reads = || proxy.methods().get("GET").copied().unwrap_or(0);
+
     // The first command saves the volume's own index of the packs.
     volume.cairn(&["heal"]).ok();
     let before = reads();
@@ -110,6 +117,7 @@ fn check_that_never_finishes_is_not_ok() {
     mount.try_write(1).unwrap();
     mount.umount().ok();
     let has_failed = || volume.conditions().contains(&"recovery_check_failed".to_owned());
+
     // The check needs a temporary folder.
     let heal = ["TMPDIR=missing", env!("CARGO_BIN_EXE_cairn"), "heal", "--volume", "volume"];
     for _ in 0..3 {

@@ -235,6 +235,7 @@ fn backups_stay_incremental_after_a_swap() {
     let mount = world.mount_new_volume(&[]);
     fs::write(mount.path("file"), Random::new(1).bytes(100_000)).unwrap();
     world.run_ok("age-keygen", &["-o", IDENTITY]);
+
     let key = world.run_ok("age-keygen", &["-y", IDENTITY]);
     let new_blocks_on = |disk: &str| {
         world.make_dir(disk);

@@ -24,12 +24,14 @@ fn settings_apply_immediately_and_persist() {
     changed(&site, &admin, Method::POST, path, &given);
     let now = site.by(&admin, Method::GET, path, "").json();
     assert_eq!((&now["values"]["target"], &now["replication"]["grace_s"]), (&1.into(), &60.into()));
+
     let status = volume.status();
     assert_eq!(status["capacity"]["cost_ceiling"], "2.5");
     fs::write(site.mount.path("large"), vec![1; 2000]).unwrap();
     wait_until("the alarm is raised", || {
         volume.status()["alarms"].to_string().contains("capacity.alarm_bytes is 1000 B")
     });
+
     // Updates are all-or-nothing, and the configuration file has the effective values.
     let bad = json!({ "replication": { "grace_s": 70, "retry_interval_s": 0 } });
     site.by(&admin, Method::POST, path, &bad.to_string()).is(400, "usage");
@@ -38,6 +40,7 @@ fn settings_apply_immediately_and_persist() {
         text.contains("\ngrace_s = 60\n") && text.contains("\n# After a backend is unreachable"),
         "{text}"
     );
+
     // The command reports which settings need a remount.
     let set = volume.cairn(&["config", "set", "capacity.alarm_bytes=1TB", "mount.threads=2"]).ok();
     assert!(set.stdout.contains("capacity.alarm_bytes to 1TB; it applies now"), "{}", set.stdout);
@@ -46,6 +49,7 @@ fn settings_apply_immediately_and_persist() {
         "{}",
         set.stdout
     );
+
     wait_until("the alarm is cleared", || volume.status()["alarms"] == json!([]));
     volume.cairn(&["config", "set", "mount.thread=2"]).fails(2, &["did you mean `threads`"]);
     volume.cairn(&["config", "set", "volume.policy=min=1"]).fails(2, &["cairn policy set"]);
@@ -67,6 +71,7 @@ fn manual_mode_heals_only_on_request() {
         .ok();
     fs::write(mount.path("file"), vec![7; 300_000]).unwrap();
     volume.cairn(&["sync"]).ok();
+
     let at = |id: &str| {
         let status = volume.status();
         let all = status["backends"].as_array().unwrap().clone();
@@ -75,15 +80,18 @@ fn manual_mode_heals_only_on_request() {
     assert_eq!((&at("b")["copies"], &at("c")["copies"]), (&1.into(), &0.into()));
     fs::rename(world.path("b"), world.path("unplugged")).unwrap();
     wait_until("the backend is reported down", || at("b")["state"] == "down");
+
     // Two checks later, the offline replica still counts.
     let events = || volume.cairn(&["events", "--limit", "1000"]).ok().stdout;
     fs::write(mount.path("other"), "2").unwrap();
     volume.cairn(&["sync"]).ok();
     assert_eq!(at("b")["copies_count"], true, "{}", events());
+
     let shown = volume.cairn(&["status"]).ok().stdout;
     assert!(shown.contains("manual healing"), "{shown}");
     volume.cairn(&["heal", "--wait"]).ok();
     assert_eq!((&at("b")["copies_count"], &at("c")["copies"]), (&false.into(), &2.into()));
+
     // Switch back to automatic repair.
     fs::rename(world.path("unplugged"), world.path("b")).unwrap();
     wait_until("the backend is up", || at("b")["copies_count"] == true);
@@ -102,12 +110,14 @@ fn excess_copies_are_trimmed_on_request() {
     for n in 0..20 {
         fs::write(site.mount.path(&n.to_string()), vec![n; 5000]).unwrap();
     }
+
     volume.cairn(&["sync"]).ok();
     wait_until("all files are at target", || volume.status()["pins"]["at_target"] == 20);
     volume.cairn(&["policy", "set", "min=1,target=2,max=2"]).ok();
     let trim = json!({ "operation": "trim", "wait": true });
     let done = changed(&site, &operator, Method::POST, "/api/replication/operation", &trim);
     assert_eq!((&done["left"], &volume.status()["pins"]["over_max"]), (&0.into(), &0.into()));
+
     let again = world.cairn(&["--json", "trim", &site.mount.text(""), "--wait"]).ok().json();
     assert_eq!((&again["scope"], &again["due"]), (&"copies above their max".into(), &0.into()));
 }
@@ -123,6 +133,7 @@ fn backend_settings_change_while_in_use() {
         let all = status["backends"].as_array().unwrap().clone();
         all.into_iter().find(|backend| backend["id"] == id).unwrap()
     };
+
     fs::write(site.mount.path("file"), vec![7; 300_000]).unwrap();
     volume.cairn(&["sync"]).ok();
     wait_until("b has a replica", || at("b")["copies"] == 1);
@@ -130,6 +141,7 @@ fn backend_settings_change_while_in_use() {
     set(&["price_gb_month=1000", "tier=disk", "stop=100KB"]).ok();
     assert_eq!((&at("b")["tier"], &at("b")["copies"]), (&"disk".into(), &1.into()));
     assert!(at("b")["cost_per_month"].as_str().unwrap().starts_with("0.3"), "{}", at("b"));
+
     // The backend is at its configured limit, so new replicas are placed elsewhere until it is
     // lifted.
     fs::write(site.mount.path("next"), vec![8; 300_000]).unwrap();
@@ -141,6 +153,7 @@ fn backend_settings_change_while_in_use() {
     assert_eq!(at("b")["tier"], json!(null));
     fs::write(site.mount.path("third"), vec![9; 300_000]).unwrap();
     wait_until("the backend accepts replicas again", || at("b")["copies"].as_u64() >= Some(2));
+
     // An invalid setting changes nothing.
     let before = volume.cairn(&["config", "show"]).ok().stdout;
     set(&["tear=disk"]).fails(2, &["`tear` is not a setting"]);
@@ -150,6 +163,7 @@ fn backend_settings_change_while_in_use() {
     set(&["bandwidth=fast"]).fails(2, &["is not a rate"]);
     set(&["bandwidth"]).fails(2, &["KEY=VALUE"]);
     assert_eq!(volume.cairn(&["config", "show"]).ok().stdout, before);
+
     // A backend known to be offline can be reconfigured, and keeps its settings when it returns.
     fs::rename(world.path("b"), world.path("unplugged")).unwrap();
     volume.cairn(&["config", "set", "replication.probe_interval_s=1"]).ok();
@@ -158,6 +172,7 @@ fn backend_settings_change_while_in_use() {
     fs::rename(world.path("unplugged"), world.path("b")).unwrap();
     wait_until("the backend is up", || at("b")["state"] == "up");
     drop(site);
+
     let text = fs::read_to_string(volume.dir.join("cairn.toml")).unwrap();
     assert!(text.contains("price_gb_month=1000&priority=7"), "{text}");
     let mount = volume.mount();

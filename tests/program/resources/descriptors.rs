@@ -33,6 +33,7 @@ fn thousands_of_open_files_fit_in_1024_descriptors() {
     if files_open < 4 * LIMIT as usize {
         cannot_run(&format!("this process may open only {most} files"));
     }
+
     println!("{files_open} files");
     let wanted = (files_open + SPARE) as u64;
     let raised = Rlimit { current: Some(wanted.max(own.current.unwrap_or(0))), ..own };
@@ -43,6 +44,7 @@ fn thousands_of_open_files_fit_in_1024_descriptors() {
     let small = text.replace("memory_file_bytes = \"128KiB\"", "memory_file_bytes = \"4KiB\"");
     assert_ne!(small, text);
     fs::write(&config, small).unwrap();
+
     // The daemon inherits the limit from `cairn mount`. Set the hard limit so that it cannot be
     // raised.
     let mount = {
@@ -58,14 +60,17 @@ fn thousands_of_open_files_fit_in_1024_descriptors() {
         }
         volume.mounted()
     };
+
     let limits = fs::read_to_string(format!("/proc/{}/limits", mount.pid().as_raw_nonzero()));
     let limits = limits.unwrap();
     let line = limits.lines().find(|line| line.starts_with("Max open files")).unwrap();
     assert_eq!(line.matches("1024").count(), 2, "{line}");
+
     let path = |number: usize| mount.path(&format!("d{}/f{number}", number % 20));
     for n in 0..20 {
         fs::create_dir(mount.path(&format!("d{n}"))).unwrap();
     }
+
     let half = LEN / 2;
     let mut files = Vec::with_capacity(files_open);
     for number in 0..files_open {
@@ -75,11 +80,13 @@ fn thousands_of_open_files_fit_in_1024_descriptors() {
         file.write_all_at(&bytes_of(number)[half..], half as u64).unwrap();
         files.push(file);
     }
+
     let held = fs::read_dir(format!("/proc/{}/fd", mount.pid().as_raw_nonzero())).unwrap().count();
     assert!(held < LIMIT as usize, "{held} descriptors");
     for (number, file) in files.iter().enumerate() {
         file.write_all_at(&bytes_of(number)[..half], 0).unwrap();
     }
+
     // An unlinked file remains writable.
     fs::remove_file(path(0)).unwrap();
     for (number, file) in files.iter().enumerate().step_by(97) {
@@ -91,6 +98,7 @@ fn thousands_of_open_files_fit_in_1024_descriptors() {
     drop(files);
     mount.umount().ok();
     volume.cairn(&["fsck"]).ok();
+
     let mount = volume.mount();
     for number in (1..files_open).step_by(13) {
         let name = format!("d{}/f{number}", number % 20);

@@ -35,6 +35,7 @@ impl Disk {
                 Err(error) => Err(format!("{program}: {error}")),
             }
         };
+
         let made = run("mkfs.ext4", &[&["-q", "-F", "-m", "0"], options].concat(), &[&image])
             .and_then(|()| run("mount", &["-o", "loop"], &[&image, &at]));
         match made {
@@ -52,6 +53,7 @@ impl Disk {
             disk = os.open(sys.argv[1], os.O_RDONLY)\n\
             assert os.major(os.fstat(disk).st_dev) == 7 and os.path.ismount(sys.argv[1])\n\
             fcntl.ioctl(disk, 0x8004587D, struct.pack('I', 2))";
+
         // A copy gets a new loop device, even if another mount namespace still holds the old one.
         let script = r#"python3 -c "$1" "$0" && umount -l "$0" && cp "$0.img" "$0.new" &&
             mv "$0.new" "$0.img" && mount -o loop "$0.img" "$0""#;
@@ -131,6 +133,7 @@ fn full_disk_returns_enospc_and_recovers() {
     let volume = volume_at(&world, disk.at.join("volume"), &["--policy", "min=1,target=1,max=1"]);
     let mount = volume.mount();
     let path = |number: usize| mount.path(&format!("file-{number}"));
+
     // Write a single file larger than the disk.
     let large = mount.path("large");
     let mut file = File::create(&large).unwrap();
@@ -140,6 +143,7 @@ fn full_disk_returns_enospc_and_recovers() {
     drop(file);
     fs::remove_file(&large).unwrap();
     wait_until("the space is reclaimed", || disk.free() > 150 * MIB as u64);
+
     for round in 0..2 {
         let mut held: Vec<usize> = Vec::new();
         let mut refused = 0;
@@ -156,16 +160,19 @@ fn full_disk_returns_enospc_and_recovers() {
                 }
             }
         }
+
         assert_eq!(refused, 5, "the disk was never full: {} bytes free", disk.free());
         assert!(held.len() > 80, "only {} files fit", held.len());
         for number in &held {
             assert!(fs::read(path(*number)).unwrap() == bytes_of(*number), "file {number}");
         }
+
         // Deleting needs no free space.
         let (gone, kept) = held.split_at(held.len() / 2);
         for number in gone {
             fs::remove_file(path(*number)).unwrap();
         }
+
         wait_until("writes succeed again", || copy_in(&mount.path("again"), &bytes_of(7)).is_ok());
         wait_until("the space is reclaimed", || disk.free() > 100 * MIB as u64);
         assert!(fs::read(mount.path("again")).unwrap() == bytes_of(7));
@@ -173,11 +180,13 @@ fn full_disk_returns_enospc_and_recovers() {
         for number in kept {
             assert!(fs::read(path(*number)).unwrap() == bytes_of(*number), "file {number}");
         }
+
         for entry in fs::read_dir(&mount.at).unwrap() {
             fs::remove_file(entry.unwrap().path()).unwrap();
         }
         wait_until("the space is reclaimed", || disk.free() > 150 * MIB as u64);
     }
+
     fs::write(mount.path("last"), b"x").unwrap();
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();
@@ -197,11 +206,13 @@ fn df_space_is_writable_and_enospc_comes_at_write() {
     let text = text.replace("dirty_bytes = \"64MiB\"", "dirty_bytes = \"400MiB\"");
     fs::write(&config, text.replace("memory_bytes = \"512MiB\"", "memory_bytes = \"2GiB\""))
         .unwrap();
+
     let mount = volume.mount();
     let left = || {
         let stat = rustix::fs::statvfs(&mount.at).unwrap();
         (stat.f_bavail * stat.f_frsize) as usize
     };
+
     // Small files that are open and uncommitted all stay in memory.
     let mut open = Vec::new();
     let refused = loop {
@@ -213,6 +224,7 @@ fn df_space_is_writable_and_enospc_comes_at_write() {
         };
         let mut bytes = vec![0; 100_000];
         fastrand::Rng::with_seed(number as u64).fill(&mut bytes);
+
         let before = left();
         match file.write_all(&bytes) {
             Ok(()) => open.push(file),
@@ -225,6 +237,7 @@ fn df_space_is_writable_and_enospc_comes_at_write() {
     };
     assert_eq!(refused.kind(), ErrorKind::StorageFull, "{refused}");
     assert!(open.len() > 300, "{}", open.len());
+
     for (number, file) in open.iter().enumerate() {
         file.sync_all().unwrap_or_else(|e| panic!("file {number} of {}: {e}", open.len()));
     }
@@ -233,6 +246,7 @@ fn df_space_is_writable_and_enospc_comes_at_write() {
         fs::remove_file(entry.unwrap().path()).unwrap();
     }
     wait_until("the space is reclaimed", || left() > 60 * MIB);
+
     // Write a file as large as df allows, minus 8 MiB that a GC pack may reserve and 8 MiB for
     // metadata.
     let mut bytes = vec![0; left() - 16 * MIB];
@@ -253,6 +267,7 @@ fn full_disk_allows_mount_and_delete() {
         copy_in(&mount.path(&format!("file-{number}")), &bytes_of(number)).unwrap();
     }
     mount.umount().ok();
+
     // Fill the disk from outside, leaving only the space that metadata needs for deletions.
     let ballast = disk.at.join("ballast");
     let taken = disk.free().saturating_sub(40 * MIB as u64) as usize;
@@ -261,9 +276,11 @@ fn full_disk_allows_mount_and_delete() {
     let refused = copy_in(&mount.path("more"), &bytes_of(3)).unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::StorageFull, "{refused}");
     assert!(fs::read(mount.path("file-3")).unwrap() == bytes_of(3));
+
     for number in 0..10 {
         fs::remove_file(mount.path(&format!("file-{number}"))).unwrap();
     }
+
     fs::remove_file(&ballast).unwrap();
     wait_until("writes succeed again", || copy_in(&mount.path("new"), &bytes_of(50)).is_ok());
     mount.umount().ok();
@@ -275,6 +292,7 @@ fn full_backend_is_reported_and_catches_up() {
     let world = World::mountable();
     let disk = Disk::new(&world, "small", 96);
     let ballast = disk.at.join("ballast");
+
     // Leave about 12 MiB free.
     let taken = disk.free().saturating_sub(12 * MIB as u64) as usize;
     fs::write(&ballast, vec![7; taken]).unwrap();
@@ -285,6 +303,7 @@ fn full_backend_is_reported_and_catches_up() {
     for number in 0..40 {
         copy_in(&mount.path(&format!("file-{number}")), &bytes_of(number)).unwrap();
     }
+
     let small = || {
         let status = volume.status();
         let all = status["backends"].as_array().unwrap().clone();
@@ -295,11 +314,13 @@ fn full_backend_is_reported_and_catches_up() {
     let (pending, backend) = small();
     assert!(pending > 0, "{backend}");
     assert!(!backend["last_error"].as_str().unwrap().is_empty(), "{backend}");
+
     fs::remove_file(&ballast).unwrap();
     wait_until("the queue is empty", || small().0 == 0);
     assert_eq!(small().1["state"], "up");
     mount.umount().ok();
     volume.cairn(&["fsck", "--deep"]).ok();
+
     // The backend is complete, so the volume can be recovered from it.
     fs::remove_dir_all(&volume.dir).unwrap();
     let back = world.path("back").to_str().unwrap().to_owned();

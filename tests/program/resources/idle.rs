@@ -54,6 +54,7 @@ fn await_claim_checks(backend: &Path, rounds: usize) {
             .unwrap()
             .path()
     };
+
     let claim = only(only(backend.join("names/volumes"), ""), "life-");
     let watch =
         inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC).unwrap();
@@ -77,10 +78,12 @@ fn idle_mount_writes_nothing_and_rarely_wakes() {
         modification_times(&world.path("b"), &mut found);
         found
     };
+
     await_claim_checks(&world.path("b"), 1);
     let before = times();
     let woken = wake_ups(&mount);
     await_claim_checks(&world.path("b"), 2);
+
     let woken = wake_ups(&mount) - woken;
     let changed: Vec<_> =
         times().into_iter().filter(|(path, at)| before.get(path) != Some(at)).collect();

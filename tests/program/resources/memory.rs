@@ -63,6 +63,7 @@ fn many_files_stay_within_memory_budget() {
     for n in 0..30 {
         fs::create_dir(mount.path(&format!("d{n}"))).unwrap();
     }
+
     std::thread::scope(|scope| {
         for part in 0..4 {
             let mount = &mount;
@@ -77,6 +78,7 @@ fn many_files_stay_within_memory_budget() {
         }
     });
     assert_within(&volume, "made");
+
     world.cairn(&[Path::new("sync"), &mount.at]).ok();
     volume.cairn(&["checkpoint", "--base", "--now"]).ok();
     assert_within(&volume, "copied");
@@ -94,6 +96,7 @@ fn merging_large_deltas_stays_within_budget() {
     // Without a backend, no journal adds checkpoints between these.
     let volume = world.volume(&[], "min=1,target=1,max=1");
     with_budget(&volume);
+
     let mount = volume.mount();
     volume.cairn(&["checkpoint", "--base", "--now"]).ok();
     for round in 0..8 {
@@ -119,6 +122,7 @@ fn large_files_stay_within_budget_for_all_profiles() {
         world.cairn(&[&words[..], &policy[..]].concat()).ok();
         let volume = Volume { world: &world, dir };
         with_budget(&volume);
+
         let mount = volume.mount();
         let mut random = fastrand::Rng::with_seed(5);
         let mut bytes = vec![0; MIB as usize];
@@ -127,6 +131,7 @@ fn large_files_stay_within_budget_for_all_profiles() {
             random.fill(&mut bytes);
             file.write_all(&bytes).unwrap();
         }
+
         file.sync_all().unwrap();
         drop(file);
         world.cairn(&[Path::new("sync"), &mount.at]).ok();
@@ -139,6 +144,7 @@ fn large_files_stay_within_budget_for_all_profiles() {
 #[test]
 fn parallel_cold_reads_stay_within_budget() {
     const READERS: u64 = 16;
+
     let world = World::mountable();
     let volume = world.volume(&["b"], "min=2,target=2,max=2");
     with_budget(&volume);
@@ -147,14 +153,17 @@ fn parallel_cold_reads_stay_within_budget() {
         fastrand::Rng::with_seed(seed).fill(&mut bytes);
         bytes
     };
+
     let mount = volume.mount();
     for seed in 0..READERS {
         fs::write(mount.path(&seed.to_string()), content(seed)).unwrap();
     }
+
     mount.umount().ok();
     let segments = volume.dir.join("store/segments");
     fs::remove_dir_all(&segments).unwrap();
     fs::create_dir(&segments).unwrap();
+
     let mount = volume.mount();
     std::thread::scope(|scope| {
         for seed in 0..READERS {

@@ -37,10 +37,12 @@ fn exceeding_directory_quota_returns_edquot() {
     for dir in ["q", "q/inner", "free"] {
         fs::create_dir(at(dir)).unwrap();
     }
+
     fill(&at("q/inner/old"), MIB).unwrap();
     let set = ["--json", "quota", "set", &mount.text("q"), "--size", "4MiB", "--inodes", "6"];
     let set = world.cairn(&set).ok().json();
     assert_eq!((&set["used_bytes"], &set["used_inodes"]), (&MIB.into(), &2.into()), "{set}");
+
     // The byte limit.
     let mut file = File::create(at("q/inner/new")).unwrap();
     file.write_all(&vec![1; 3 << 20]).unwrap();
@@ -50,6 +52,7 @@ fn exceeding_directory_quota_returns_edquot() {
         rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, 3 * MIB + 1),
         Errno::DQUOT,
     );
+
     file.seek(SeekFrom::Start(0)).unwrap();
     file.write_all(&vec![2; 3 << 20]).unwrap();
     drop(file);
@@ -58,9 +61,11 @@ fn exceeding_directory_quota_returns_edquot() {
     fill(&at("free/large"), MIB).unwrap();
     refused(fs::rename(at("free/large"), at("q/large")), Errno::DQUOT);
     assert_eq!(df(&at("q/inner")), (4 * MIB, 0, 3));
+
     // Deleting a file frees its quota.
     fs::remove_file(at("q/inner/old")).unwrap();
     fs::rename(at("free/large"), at("q/large")).unwrap();
+
     // The inode limit covers inner, new, large and three more.
     fs::create_dir(at("q/dir")).unwrap();
     symlink("x", at("q/link")).unwrap();
@@ -69,14 +74,17 @@ fn exceeding_directory_quota_returns_edquot() {
     refused(fs::create_dir(at("q/dir/more")), Errno::DQUOT);
     refused(symlink("x", at("q/more")), Errno::DQUOT);
     fs::hard_link(at("q/last"), at("q/second")).unwrap();
+
     // Links and renames across the quota boundary.
     refused(fs::hard_link(at("q/last"), at("free/link")), Errno::XDEV);
     refused(fs::rename(at("q/second"), at("free/second")), Errno::XDEV);
     refused(fs::rename(at("q/dir"), at("free/dir")), Errno::XDEV);
+
     let mut mv = world.command("mv");
     mv.arg(at("q/dir")).arg(at("free/dir"));
     run(mv, Duration::from_mins(1)).ok();
     assert!(at("free/dir").is_dir() && !at("q/dir").exists());
+
     File::create(at("q/more")).unwrap();
     fs::remove_file(at("q/second")).unwrap();
     mount.umount().ok();
@@ -96,6 +104,7 @@ fn root_quota_sets_volume_size() {
     volume.cairn(&["quota", "set", "/", "--size", "8MiB"]).ok();
     let mount = volume.mount();
     assert_eq!((df(&mount.at).0, df(&mount.at).1), (8 * MIB, 8 * MIB));
+
     let mut written = 0;
     let mut file = File::create(mount.path("file")).unwrap();
     let error = loop {
@@ -108,11 +117,13 @@ fn root_quota_sets_volume_size() {
     assert!(written > 6 * MIB && written <= 8 * MIB, "{written}");
     file.sync_all().unwrap();
     drop(file);
+
     // All the space that df reports is writable.
     let left = df(&mount.at).1;
     fill(&mount.path("rest"), left).unwrap();
     assert!(df(&mount.at).1 < 4096);
     fs::create_dir(mount.path("dir")).unwrap();
+
     // A larger nested quota does not lift the limit, and a smaller one also applies.
     let dir = mount.text("dir");
     world.cairn(&["quota", "set", &dir, "--size", "1GiB"]).ok();
@@ -123,6 +134,7 @@ fn root_quota_sets_volume_size() {
     let shown = world.cairn(&["--json", "quota", "show", &dir]).ok().json();
     let paths: Vec<_> = shown["quotas"].as_array().unwrap().iter().map(|q| &q["path"]).collect();
     assert_eq!(paths, ["/dir", "/"]);
+
     world.cairn(&["quota", "remove", &dir]).ok();
     world.cairn(&["quota", "remove", &dir]).fails(3, &["no quota of its own"]);
     world.cairn(&["quota", "set", &dir]).fails(2, &["--size"]);
@@ -142,14 +154,17 @@ fn an_import_that_exceeds_a_quota_leaves_nothing() {
     for dir in ["tree", "tree/sub", "q"] {
         fs::create_dir(mount.path(dir)).unwrap();
     }
+
     for file in ["tree/a", "tree/sub/b"] {
         fill(&mount.path(file), MIB).unwrap();
     }
+
     let car = world.path("tree.car").to_str().unwrap().to_owned();
     world.cairn(&["export", &mount.text("tree"), "-o", &car, "--metadata"]).ok();
     world.cairn(&["quota", "set", &mount.text("q"), "--size", "1500KiB"]).ok();
     world.cairn(&["import", &car, &mount.text("q/tree")]).fails(1, &["quota"]);
     assert_eq!(fs::read_dir(mount.path("q")).unwrap().count(), 0);
+
     let shown = world.cairn(&["--json", "quota", "show", &mount.text("q")]).ok().json();
     assert_eq!(shown["quotas"][0]["used_bytes"], 0, "{shown}");
     world.cairn(&["quota", "set", &mount.text("q"), "--size", "2MiB"]).ok();
@@ -169,17 +184,20 @@ fn quota_survives_kill_and_recovery() {
     let file = File::open(mount.path("q/inner/file")).unwrap();
     file.sync_all().unwrap();
     drop(file);
+
     let used = |words: &[&str]| {
         let quota = volume.cairn(words).ok().json()["quotas"][0].clone();
         assert_eq!((&quota["used_bytes"], &quota["used_inodes"]), (&MIB.into(), &2.into()));
         assert_eq!((&quota["limit_bytes"], &quota["limit_inodes"]), (&(2 * MIB).into(), &3.into()));
     };
+
     mount.kill();
     used(&["--json", "quota", "show", "/q/inner"]);
     volume.cairn(&["fsck"]).ok();
     fs::remove_dir_all(&volume.dir).unwrap();
     volume.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
     used(&["--json", "quota", "ls", "/"]);
+
     let mount = volume.mount();
     File::create(mount.path("q/last")).unwrap();
     refused(File::create(mount.path("q/more")), Errno::DQUOT);

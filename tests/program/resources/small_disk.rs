@@ -39,6 +39,7 @@ fn cache_takes_a_file_larger_than_its_disk() {
         let mount = volume.mount();
         let room = rustix::fs::statvfs(&mount.at).unwrap();
         assert!(room.f_bavail * room.f_frsize > 320 * MIB as u64, "df shows the backends' room");
+
         write_leaves(&mount.path("large"), 320);
         mount.umount().ok();
         let mount = volume.mount();
@@ -74,6 +75,7 @@ fn writer_waits_through_a_short_outage() {
     volume.probe_often();
     let mount = volume.mount();
     fs::rename(world.path("b"), world.path("away")).unwrap();
+
     let path = mount.path("large");
     std::thread::scope(|scope| {
         let (progress, written) = std::sync::mpsc::channel();
@@ -86,6 +88,7 @@ fn writer_waits_through_a_short_outage() {
             }
             file.sync_all().unwrap();
         });
+
         // The outage lasts until the writer has stood still for a while.
         while written.recv_timeout(std::time::Duration::from_secs(8)).is_ok() {}
         fs::rename(world.path("away"), world.path("b")).unwrap();
@@ -104,6 +107,7 @@ fn recovery_onto_a_small_disk_makes_a_cache() {
     let volume = Volume { world: &world, dir: disk.at.join("volume") };
     let run = volume.cairn(&["recover", "--from", &world.backend_url("b")]).ok();
     assert!(run.stderr.contains("so the local store is a cache of"), "{run:?}");
+
     let mount = volume.mount();
     assert_has_leaves(&mount.path("large"), 180);
     fs::write(mount.path("new"), "new").unwrap();

@@ -193,6 +193,7 @@ fn root_follows_no_link_that_a_user_has_planted() {
         let refused = world.cairn(words);
         assert!(refused.code != 0 && refused.stderr.contains("link"), "{refused:#?}");
     }
+
     as_user(&world, "ln -s ../../roots/file tree/cairn.1").ok();
     world.cairn_ok(&["man", "home/tree"]);
     assert_eq!(state(), before);
@@ -217,6 +218,7 @@ fn root_follows_no_planted_link_inside_a_mount() {
         "ln -s ../roots mnt/hers/link; ln -s own mnt/hers/fine; ln -s ../mnt/roots home/link",
     );
     sh(&world, &format!("chown -h {USER} mnt/hers/link mnt/hers/fine home/link"));
+
     for words in [
         &["restore", "mnt/hers/link/file", "--at", "s"][..],
         &["restore", "home/link", "--at", "s"],

@@ -19,6 +19,7 @@ fn shared_world() -> World {
     if !rustix::process::geteuid().is_root() {
         cannot_run("only root can act as another user");
     }
+
     fs::set_permissions(world.path(""), fs::Permissions::from_mode(0o755)).unwrap();
     world.run_ok("install", &["-d", "-o", USER, "-g", USER, "home"]);
     // The build directory may be closed to other users.

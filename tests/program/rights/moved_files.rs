@@ -72,6 +72,7 @@ fn encrypted_folder_is_decrypted_only_on_request() {
         }
         fs::write(world.path(name).join("page"), "diary").unwrap();
     }
+
     let adopt = |folder: &str, volume: &str, more: &[&str]| {
         let backend = world.backend_url(&format!("{}.backend", folder.replace('/', "-")));
         world
@@ -111,11 +112,13 @@ fn every_restore_gives_exactly_the_saved_acl() {
          chmod 640 plain shared sub/deep; chmod 750 . sub
          setfacl -m u:1234:rw,g::- shared; setfacl -d -m u:1234:r sub",
     );
+
     let saved = permissions(&world, "mnt/d");
     world.cairn_ok(&["backup", "create", "mnt/d", "--to", "usb"]);
     world.cairn_ok(&["export", "mnt/d", "--metadata", "-o", "d.car"]);
     volume.cairn(&["snapshot", "create", "s"]).ok();
     sh(&world, &format!("mkdir out mnt/in; setfacl -d -m u:{USER}:rwx out mnt/in"));
+
     let open_up = |top: &str| {
         sh(&world, &format!("setfacl -R -m u:{USER}:rwx,d:u:{USER}:rwx {top}/*; rm {top}/sub/deep"))
     };
@@ -170,6 +173,7 @@ fn restore_is_never_more_open_on_the_way() {
             world.cairn(&[&restore[..], &["out/new"]].concat()),
             world.cairn(&["restore", "mnt", "--at", "s", "--to", "out/point"]),
         ];
+
         fs::write(world.path("done"), "").unwrap();
         drop(runs.map(crate::support::Run::ok));
         watcher.join().unwrap()

@@ -120,6 +120,7 @@ fn every_route_admits_only_its_roles() {
             routes += 1;
         }
     }
+
     assert!(wrong.is_empty(), "{wrong:#?}");
     assert!(routes > 100, "{routes}");
 }
@@ -138,6 +139,7 @@ fn operations_of_an_admin_are_closed_to_an_operator() {
     {
         post("/api/replication/operation", body).is(403, "forbidden");
     }
+
     for rest in [
         r#""create""#,
         r#""restore", "to": "new""#,

@@ -70,6 +70,7 @@ fn no_route_or_form_takes_a_new_source_of_credentials() {
             assert_refused(&site.ask(Method::POST, "/backends/add", &head, &form), &form);
         }
     }
+
     assert!(!world.path("ran").exists());
     assert_eq!(config(), before);
 }

@@ -56,6 +56,7 @@ impl Chromium {
         // The browser decodes file names according to the locale.
         command.arg("--port=0").env("LC_ALL", "C.UTF-8");
         command.stdout(Stdio::piped()).stderr(Stdio::null());
+
         let mut driver = match command.spawn() {
             Ok(driver) => driver,
             Err(error) => {
@@ -67,6 +68,7 @@ impl Chromium {
             let (_, port) = line.split_once("successfully on port ")?;
             port.trim_end_matches('.').parse::<u16>().ok()
         });
+
         let client = http_client();
         let runtime = Runtime::new().unwrap();
         let at = format!("http://127.0.0.1:{}/session", port.unwrap());
@@ -74,6 +76,7 @@ impl Chromium {
         let options = json!({
             "args": ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"],
         });
+
         // Load eagerly: pages subscribe to the event stream, so their connections never close.
         let wanted = json!({
             "goog:chromeOptions": options, "pageLoadStrategy": "eager",
@@ -170,6 +173,7 @@ impl Chromium {
         if !super::is_long_run() && std::env::var_os("CAIRN_SCREENSHOTS").is_none() {
             return;
         }
+
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("screenshots");
         fs::create_dir_all(&dir).unwrap();
         let root = "document.documentElement";

@@ -73,6 +73,7 @@ impl World {
             self.folder("keys").cairn(&["init"]).ok();
             self.folder("keys").cairn(&["key", "add", "--recipient", &recipient]).ok();
         }
+
         self.make_dir(folder);
         self.copy("keys/keys", folder);
         let with_setting = |url: &String| {
@@ -99,6 +100,7 @@ impl World {
             fs::write(top.join(format!("sub/file-{i}")), format!("content {i}").repeat(i * 20))
                 .unwrap();
         }
+
         fs::write(top.join("empty"), b"").unwrap();
         let large: Vec<u8> = (0..875_000u32).flat_map(|i| (i / 7).to_le_bytes()).collect();
         fs::write(top.join("sub/large"), large).unwrap();

@@ -125,6 +125,7 @@ impl FileModel {
         {
             return true;
         }
+
         let lens = || states.iter().map(|state| state.len());
         let shortest = lens().min().unwrap_or(0);
         let longest = lens().max().unwrap_or(0);
@@ -175,6 +176,7 @@ impl DirectoryContents {
             Err(e) if e.kind() == io::ErrorKind::NotFound && below.is_empty() => return Ok(()),
             other => other.map_err(at)?,
         };
+
         for entry in entries {
             let name = entry.map_err(at)?.file_name().into_string().unwrap();
             let path = if below.is_empty() { name } else { format!("{below}/{name}") };
@@ -201,10 +203,12 @@ impl DirectoryContents {
                         self.unreadable.insert(meta.ino(), format!("{path}: {error}"));
                     }
                 }
+
                 self.xattrs.insert(meta.ino(), xattrs(&place).map_err(at)?);
                 self.files.insert(path.clone(), meta.ino());
             }
         }
+
         Ok(())
     }
 
@@ -225,10 +229,12 @@ impl DirectoryContents {
                 return Err(format!("{path} is not there as {entry:?}"));
             }
         }
+
         let names = self.directories.iter().chain(self.links.keys()).chain(self.files.keys());
         if let Some(more) = names.into_iter().find(|name| !tree.entries.contains_key(*name)) {
             return Err(format!("{more} is there"));
         }
+
         for (id, ino) in &ids {
             let wanted = tree.xattrs.get(id).cloned().unwrap_or_default();
             if self.xattrs.get(ino) != Some(&wanted) {

@@ -53,6 +53,7 @@ impl<'w> HttpMount<'w> {
         let opened = volume.cairn(&["open"]).ok().stdout;
         let (url, _) = opened.split_once("/sign-in").unwrap();
         drop(http_client());
+
         let client = reqwest::Client::builder().no_proxy().redirect(redirect::Policy::none());
         Self {
             mount,

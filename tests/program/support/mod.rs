@@ -98,6 +98,7 @@ impl World {
                 command.env_remove(name);
             }
         }
+
         command
             .env("HOME", self.dir.path())
             .env_remove("XDG_DATA_HOME")
@@ -137,6 +138,7 @@ impl World {
         for url in urls {
             words.extend(["--backend".to_owned(), url.clone()]);
         }
+
         self.cairn(&words).ok();
         volume
     }
@@ -263,11 +265,13 @@ impl Drop for Mount<'_> {
         if !self.mounted {
             return;
         }
+
         let ended = self.world.cairn(&[Path::new("umount"), Path::new("--force"), &self.at]);
         if ended.code != 0 {
             eprintln!("umount of a test: {ended:?}");
             detach(&self.at);
         }
+
         if std::thread::panicking() {
             eprintln!(
                 "daemon.log:\n{}",

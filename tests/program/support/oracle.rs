@@ -111,6 +111,7 @@ impl Writer {
             // ENOTCONN, ECONNABORTED, ENODEV, ESHUTDOWN: the connection is gone.
             matches!(error.raw_os_error(), Some(107 | 103 | 19 | 108))
         };
+
         // The kernel returns EIO for some calls that are interrupted when the daemon dies. Check
         // with statfs, which is never cached.
         let died = || rustix::fs::statvfs(&self.mount).is_err_and(|error| dead(&error.into()));
@@ -149,6 +150,7 @@ impl Writer {
     ) -> Result<(), Stop> {
         let file = self.files.entry(id).or_default();
         file.states.push(Arc::new(next));
+
         // A synced file is overwritten in place until it is committed.
         file.mixes = true;
         self.in_flight = Some(InFlight::Bytes(id));
@@ -176,6 +178,7 @@ impl Writer {
             }
             Err(error) => return Err(self.failed(&what, &error)),
         }
+
         Ok(())
     }
 
@@ -193,6 +196,7 @@ impl Writer {
             }
             file.forget_old();
         }
+
         if remote {
             self.trees = vec![self.tree.clone()];
         }
@@ -228,6 +232,7 @@ impl Writer {
             let file = file.try_clone().map_err(|e| self.failed("dup", &e))?;
             return Ok(Some((id, file)));
         }
+
         let Some((path, id)) = self.any_file() else { return Ok(None) };
         self.note(format!("open {path}"));
         let file = File::options().read(true).write(true).open(self.dir(mount).join(&path));
@@ -292,17 +297,20 @@ impl Writer {
                 File::create(place).map(drop)
             });
         }
+
         let id = self.next_id;
         self.next_id += 1;
         let mut next = self.tree.clone();
         next.entries.insert(path.clone(), Entry::File(id));
         let first = FileModel { states: vec![Arc::default()], ..FileModel::default() };
         self.files.insert(id, first);
+
         let mut made = None;
         self.change(format!("create {path} #{id}"), next, || {
             made = Some(File::options().read(true).write(true).create_new(true).open(place)?);
             Ok(())
         })?;
+
         if let Some(file) = made {
             if self.open.len() >= OPEN {
                 self.open.swap_remove(0);
@@ -311,6 +319,7 @@ impl Writer {
             self.open.push((id, copy));
             self.write_to(id, &file)?;
         }
+
         Ok(())
     }
 
@@ -326,11 +335,13 @@ impl Writer {
             1..5 => 120_000 + self.random.below(200_000),
             _ => 1 + self.random.below(20_000),
         };
+
         let at = match self.random.below(3) {
             0 => 0,
             1 => before.len(),
             _ => self.random.below(before.len() + 6000),
         };
+
         // Limit the file size, because the model keeps many states in memory.
         let at = at.min(4_000_000);
         let data = self.random.bytes(len);
@@ -356,6 +367,7 @@ impl Writer {
         if next.is_empty() {
             return Ok(());
         }
+
         let start = self.random.below(next.len());
         let end = (start + 1 + self.random.below(50_000)).min(next.len());
         next[start..end].fill(0);
@@ -385,6 +397,7 @@ impl Writer {
         if self.tree.entries.get(&to) == Some(&Entry::File(id)) {
             return Ok(());
         }
+
         let mut next = self.tree.clone();
         next.entries.remove(&from);
         if let Some(Entry::File(replaced)) = next.entries.insert(to.clone(), Entry::File(id)) {
@@ -394,6 +407,7 @@ impl Writer {
                 file.earlier.extend(past);
             }
         }
+
         let dir = self.dir(mount);
         self.change(format!("rename {from} {to}"), next, || {
             fs::rename(dir.join(&from), dir.join(&to))
@@ -409,6 +423,7 @@ impl Writer {
         if self.tree.entries.contains_key(&to) {
             return Ok(());
         }
+
         let below = format!("{from}/");
         let mut next = self.tree.clone();
         next.entries = std::mem::take(&mut next.entries)
@@ -419,6 +434,7 @@ impl Writer {
                 None => (path, entry),
             })
             .collect();
+
         let dir = self.dir(mount);
         self.change(format!("rename {from}/ {to}/"), next, || {
             fs::rename(dir.join(&from), dir.join(&to))
@@ -431,6 +447,7 @@ impl Writer {
         if self.tree.entries.contains_key(&to) {
             return Ok(());
         }
+
         let mut next = self.tree.clone();
         if self.random.below(3) == 0 {
             let target = format!("target-{}", self.random.next());
@@ -439,6 +456,7 @@ impl Writer {
                 std::os::unix::fs::symlink(target, dir.join(&to))
             });
         }
+
         let Some((from, id)) = self.any_file() else { return Ok(()) };
         next.entries.insert(to.clone(), Entry::File(id));
         self.change(format!("link {from} {to} #{id}"), next, || {
@@ -463,6 +481,7 @@ impl Writer {
             next.entries.insert(path.clone(), Entry::Directory);
             return self.change(format!("mkdir {path}"), next, || fs::create_dir(place));
         }
+
         let below = format!("{path}/");
         if next.entries.keys().any(|other| other.starts_with(&below)) {
             return Ok(());
@@ -483,6 +502,7 @@ impl Writer {
                 Ok(rustix::fs::lremovexattr(place, key)?)
             });
         }
+
         let len = self.random.below(300);
         let value = self.random.bytes(len);
         names.insert(name.clone(), value.clone());
@@ -499,11 +519,13 @@ impl Writer {
         if from == to {
             return Ok(());
         }
+
         let bytes = self.files.entry(from).or_default().now();
         let mut next = self.files.entry(to).or_default().now().as_ref().clone();
         let at = if self.random.below(2) == 0 { 0 } else { self.random.below(next.len() + 1) };
         next.resize(next.len().max(at + bytes.len()), 0);
         next[at..at + bytes.len()].copy_from_slice(&bytes);
+
         let source = File::open(self.dir(mount).join(&path));
         let source = source.map_err(|e| self.failed("open", &e))?;
         self.write(format!("copy_file_range {path} #{to} at {at}"), to, next, || {
@@ -522,6 +544,7 @@ impl Writer {
                     return Err(io::Error::other("the source ended early"));
                 }
             }
+
             Ok(())
         })
     }
@@ -534,6 +557,7 @@ impl Writer {
         if bytes == *now {
             return Ok(());
         }
+
         let first = bytes.iter().zip(now.iter()).position(|(a, b)| a != b);
         Err(Stop::Wrong(format!(
             "{}/{path} #{id} is not what was written: {} bytes for {}, first difference {first:?}\n  {}",
@@ -555,6 +579,7 @@ impl Writer {
         if next.is_empty() {
             return Ok(());
         }
+
         let start = self.random.below(next.len());
         let end = (start + 1 + self.random.below(9000)).min(next.len());
         let byte = self.random.next() as u8;
@@ -564,6 +589,7 @@ impl Writer {
         file.mixes = true;
         self.in_flight = Some(InFlight::Bytes(id));
         self.note(format!("map and msync {path} #{id} {start}..{end}"));
+
         let place = self.dir(mount).join(&path).to_str().unwrap().to_owned();
         let words = [place, start.to_string(), end.to_string(), byte.to_string()];
         match python(&words) {
@@ -585,11 +611,13 @@ impl Writer {
             Some(InFlight::Bytes(id)) => cut_off = Some(id),
             None => {}
         }
+
         let found = DirectoryContents::read(&self.dir(mount))?;
         let ids = self.matching(&found, &trees)?;
         if let Some(reason) = found.unreadable.values().next() {
             return Err(format!("{}/{reason}\n  {}", self.name, self.trail()));
         }
+
         for (id, ino) in &ids {
             let bytes = &found.bytes[ino];
             let file = self.files.entry(*id).or_default();
@@ -598,14 +626,17 @@ impl Writer {
                 let text = self.torn(*id, bytes);
                 return Err(text);
             }
+
             // Content that survived this crash must also survive later ones.
             if *file.now() != *bytes {
                 file.states.push(Arc::new(bytes.clone()));
             }
+
             file.local = file.states.len().saturating_sub(1);
             file.mixes = file.mixes && file.remote < file.local;
             file.forget_old();
         }
+
         self.trees.push(self.tree.clone());
         Ok(())
     }
@@ -619,6 +650,7 @@ impl Writer {
             Some(InFlight::Bytes(id)) => cut_off = Some(id),
             None => {}
         }
+
         let found = DirectoryContents::read(&self.dir(mount))?;
         // Prefer the newest matching tree. Two trees can use the same names for different files
         // (one replaced, one recreated), so compare contents too.
@@ -634,6 +666,7 @@ impl Writer {
                 })
             })
         });
+
         let fitting: Vec<Tree> = fitting.cloned().collect();
         let trees = if fitting.is_empty() { trees } else { fitting };
         let ids = self.matching(&found, &trees)?;
@@ -650,15 +683,18 @@ impl Writer {
             if !file.allows_after_loss(bytes, cut_off == Some(*id)) {
                 return Err(self.torn(*id, bytes));
             }
+
             if !bytes.is_empty() {
                 // The recovered content supersedes all older fallback versions.
                 file.earlier.clear();
             }
+
             let on_backends = file.on_backends;
             let earlier = file.past();
             let states = vec![Arc::new(bytes.clone())];
             *file = FileModel { states, on_backends, earlier, ..FileModel::default() };
         }
+
         self.trees = vec![self.tree.clone()];
         Ok(())
     }
@@ -682,6 +718,7 @@ impl Writer {
             let count = state.iter().zip(bytes).filter(|(a, b)| a != b).count();
             format!("{first:?} ({count} bytes)")
         };
+
         let differences: Vec<String> = file.states.iter().map(differs).collect();
         format!(
             "{} #{id}: {} bytes are none of its states (lengths {lens:?}, local {}, remote {}, mixes {}); first differences {differences:?}\n  {}",
@@ -710,6 +747,7 @@ impl Writer {
                 Err(reason) => reasons.push(reason),
             }
         }
+
         reasons.truncate(4);
         Err(format!(
             "{}: the tree is none of {} that it may be: {}\n  {}",

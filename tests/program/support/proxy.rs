@@ -101,6 +101,7 @@ impl ProxyState {
         self.traffic.requests += 1;
         self.traffic.up += request.data.len();
         *self.methods.entry(request.method.clone()).or_default() += 1;
+
         let due = match self.mode {
             Mode::Fault => self.asked.is_multiple_of(FAULT_INTERVAL),
             Mode::Irregular => fastrand::Rng::with_seed(self.asked).u64(..FAULT_INTERVAL) == 0,
@@ -113,6 +114,7 @@ impl ProxyState {
         if self.mode == Mode::Flip {
             return Some(Fault::Flip);
         }
+
         let number = self.harmed.len() as u64;
         let quick = Fault::QUICK[(number % Fault::QUICK.len() as u64) as usize];
         Some(match number % SILENT {
@@ -183,6 +185,7 @@ impl Proxy {
         let counts = Arc::<Mutex<ProxyState>>::default();
         let ended = Arc::<AtomicBool>::default();
         counts.lock().unwrap().mode = mode;
+
         let seen = Arc::clone(&counts);
         let end = Arc::clone(&ended);
         let listen = move || {
@@ -260,6 +263,7 @@ pub fn open_with_retries(spec: &BackendSpec) -> Arc<dyn Backend> {
             }
         }
     }
+
     let timed = Wrapped::new(opened.unwrap(), Timeout::new(DEADLINE));
     Arc::new(Wrapped::new(Arc::new(timed), RetryTemporary))
 }
@@ -274,6 +278,7 @@ fn serve(mut client: TcpStream, server: u16, counts: &Mutex<ProxyState>) -> io::
         counts.listed += u64::from(other.is_some());
         (counts.fault(&request), other.unwrap_or(server))
     };
+
     match fault {
         Some(Fault::Reset) => return Ok(()),
         Some(Fault::Silence) => {
@@ -288,18 +293,22 @@ fn serve(mut client: TcpStream, server: u16, counts: &Mutex<ProxyState>) -> io::
         }
         Some(Fault::Swallowed | Fault::Half | Fault::Drip | Fault::Flip) | None => {}
     }
+
     let mut upstream = TcpStream::connect(("127.0.0.1", server))?;
     upstream.set_read_timeout(Some(PATIENCE))?;
     let mut answer = Vec::new();
+
     // The server may reject the request and close the connection before reading all of it.
     let sent = upstream.write_all(&request.data);
     match upstream.read_to_end(&mut answer) {
         Err(error) if answer.is_empty() => return Err(error),
         _ => {}
     }
+
     if answer.is_empty() {
         return sent;
     }
+
     counts.lock().unwrap().traffic.down += answer.len();
     match fault {
         Some(Fault::Swallowed) => Ok(()),
@@ -315,6 +324,7 @@ fn serve(mut client: TcpStream, server: u16, counts: &Mutex<ProxyState>) -> io::
                     other => return other.map(drop),
                 }
             }
+
             Ok(())
         }
         Some(Fault::Flip) => {
@@ -348,6 +358,7 @@ impl Request {
             data.extend_from_slice(&part[..len]);
             if len == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok::<_, io::Error>(()) }
         };
+
         let find =
             |data: &[u8], what: &[u8]| data.windows(what.len()).position(|part| part == what);
         let head = loop {
@@ -356,12 +367,14 @@ impl Request {
             }
             more(&mut data)?;
         };
+
         let text = String::from_utf8_lossy(&data[..head]).to_ascii_lowercase();
         let field = |name: &str| {
             text.lines()
                 .find_map(|line| line.strip_prefix(name))
                 .map(|value| value.trim().to_owned())
         };
+
         if let Some(len) = field("content-length:") {
             let len: usize =
                 len.parse().map_err(|_| io::Error::from(io::ErrorKind::InvalidData))?;
@@ -381,12 +394,14 @@ impl Request {
                 while data.len() < next {
                     more(&mut data)?;
                 }
+
                 at = next;
                 if size == 0 {
                     break;
                 }
             }
         }
+
         let line = find(&data, b"\r\n").unwrap_or_default();
         let mut print = DefaultHasher::new();
         (&data[..line], &data[head..]).hash(&mut print);

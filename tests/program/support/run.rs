@@ -67,6 +67,7 @@ pub fn run(mut command: Command, deadline: Duration) -> Run {
     {
         command.args(["-o", &options]);
     }
+
     let shown = format!("{command:?}");
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().unwrap_or_else(|error| {
@@ -81,6 +82,7 @@ pub fn run(mut command: Command, deadline: Duration) -> Run {
             String::from_utf8_lossy(&bytes).into_owned()
         })
     };
+
     let stdout = read(Box::new(child.stdout.take().unwrap()));
     let stderr = read(Box::new(child.stderr.take().unwrap()));
     let (ended, end) = std::sync::mpsc::channel();
@@ -88,10 +90,12 @@ pub fn run(mut command: Command, deadline: Duration) -> Run {
         let status = child.wait().unwrap();
         ended.send(status).unwrap_or(());
     });
+
     let Ok(status) = end.recv_timeout(deadline) else {
         rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
         panic!("{shown} has not ended in {deadline:?}");
     };
+
     Run {
         command: shown,
         code: status.code().unwrap_or(-1),

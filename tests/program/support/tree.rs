@@ -85,6 +85,7 @@ pub fn snapshot(top: &Path) -> BTreeMap<PathBuf, Entry> {
         }
         paths.push((path, meta));
     }
+
     paths.sort_by(|a, b| a.0.cmp(&b.0));
     for (path, meta) in paths {
         let relative = path.strip_prefix(top).unwrap().to_owned();
@@ -94,6 +95,7 @@ pub fn snapshot(top: &Path) -> BTreeMap<PathBuf, Entry> {
             "device" => meta.rdev().to_be_bytes().to_vec(),
             _ => Vec::new(),
         };
+
         let same_as = first.entry(meta.ino()).or_insert_with(|| relative.clone()).clone();
         let entry = Entry {
             kind: kind(&meta),
@@ -108,6 +110,7 @@ pub fn snapshot(top: &Path) -> BTreeMap<PathBuf, Entry> {
         };
         found.insert(relative, entry);
     }
+
     found
 }
 
@@ -141,6 +144,7 @@ pub fn make_tree(top: &Path) {
     let sparse = fs::File::create(top.join("sparse")).unwrap();
     sparse.set_len(5 << 20).unwrap();
     std::os::unix::fs::FileExt::write_all_at(&sparse, b"in the middle", 3 << 20).unwrap();
+
     let odd = std::ffi::OsStr::from_bytes(b"new\nline \xff\xc3\xa9 \\ 'quote' \"");
     fs::write(top.join(odd), b"odd").unwrap();
     fs::write(top.join("deep/.hidden"), b"hidden").unwrap();
@@ -155,6 +159,7 @@ pub fn make_tree(top: &Path) {
         0,
     )
     .unwrap();
+
     fs::set_permissions(top.join("small"), fs::Permissions::from_mode(0o604)).unwrap();
     fs::set_permissions(top.join("deep/er/file"), fs::Permissions::from_mode(0o4755)).unwrap();
     fs::set_permissions(top.join("deep/er"), fs::Permissions::from_mode(0o1777)).unwrap();
@@ -170,6 +175,7 @@ pub fn make_tree(top: &Path) {
         std::os::unix::fs::lchown(top.join("empty"), Some(1234), Some(4321)).unwrap();
         std::os::unix::fs::lchown(top.join("link"), Some(1), Some(2)).unwrap();
     }
+
     set_mtime(&top.join("small"), 1_234_567_890, 123_456_789);
     set_mtime(&top.join("empty"), -86_400, 1);
     set_mtime(&top.join("link"), 4_000_000_000, 5);

@@ -33,13 +33,16 @@ impl<'w> Guide<'w> {
             world.make_dir(&format!("mnt/{disk}"));
             page = page.replace(&format!("?id={disk}"), &format!("?domain={disk}&id={disk}"));
         }
+
         for top in ["mnt", "srv"] {
             page = page.replace(&format!("/{top}/"), &format!("\0{top}/"));
         }
+
         page = page.replace('\0', &world.text(""));
         for (example, actual) in addresses {
             page = page.replace(example, actual);
         }
+
         let blocks: VecDeque<String> = page
             .split("<!-- tested -->\n```sh\n")
             .skip(1)
@@ -76,6 +79,7 @@ impl<'w> Guide<'w> {
     fn run_step(&mut self, expected: &str, runner: &str) {
         let block = self.blocks.pop_front().unwrap();
         assert!(block.contains(expected), "{block}");
+
         let bin = Path::new(env!("CARGO_BIN_EXE_cairn")).parent().unwrap();
         let mut command = self.world.command("bash");
         command

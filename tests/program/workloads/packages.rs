@@ -33,6 +33,7 @@ fn installs(probe: (&str, &[&str]), text: &str, again: &str) {
             .env("PIP_CACHE_DIR", mount.path("pip-cache"));
         run(bash, Duration::from_mins(5)).ok()
     };
+
     let mount = volume.mount();
     script(&mount, text);
     mount.umount().ok();

@@ -73,6 +73,7 @@ impl Database<'_> {
             .append(true)
             .open(self.sockets.join("server.log"))
             .unwrap();
+
         let mut server = self
             .command("postgres")
             .arg("-D")
@@ -84,6 +85,7 @@ impl Database<'_> {
             .stderr(log)
             .spawn()
             .unwrap();
+
         wait_until("the database answers", || {
             assert!(server.try_wait().unwrap().is_none(), "{}", self.log());
             self.command("pg_isready").output().unwrap().status.success()
@@ -138,6 +140,7 @@ fn database<'w>(world: &'w World, mount: &Path) -> Database<'w> {
         Database { world, programs, data: mount.join("pg"), sockets: world.make_dir("s"), as_root };
     fs::create_dir(&database.data).unwrap();
     fs::write(database.sockets.join("ledger.sql"), TRANSACTION).unwrap();
+
     if let Some(user) = user.filter(|_| as_root) {
         // The server's user must be able to reach its directories, and must own them.
         let home = database.sockets.parent().unwrap();
@@ -162,6 +165,7 @@ fn postgresql_keeps_commits_after_daemon_kill() {
 
     let seed = crate::support::seed();
     println!("seed {seed}");
+
     let mut random = fastrand::Rng::with_seed(seed);
     let mut acknowledged = 0;
     for life in ["first", "second"] {
@@ -169,6 +173,7 @@ fn postgresql_keeps_commits_after_daemon_kill() {
         let enough = random.usize(500..4000);
         wait_until("transactions are acknowledged", || database.noted(life) > enough);
         mount.kill();
+
         // The server panics without its disk, and its clients exit.
         clients.wait().unwrap();
         server.kill().unwrap();
@@ -202,11 +207,13 @@ fn postgresql_keeps_commits_after_disk_loss() {
     database.run("initdb", &["-k", "-A", "trust", "-D", database.data.to_str().unwrap()]);
     let mut server = database.serve();
     database.run("pgbench", &["-i", "-q", "-s", "1"]);
+
     // Until the bulk load is on both backends, losing one of them as well is a fault too many.
     database.query("CHECKPOINT");
     let volume = world.folder("volume");
     volume.cairn(&["sync"]).ok();
     wait_until("both backends have the tables", || volume.status()["queue"]["pending"] == 0);
+
     let mut clients = database.work("first", 600);
     wait_until("transactions are acknowledged", || database.noted("first") > 1000);
     mount.kill();
@@ -216,6 +223,7 @@ fn postgresql_keeps_commits_after_disk_loss() {
     for lost in ["volume", "c"] {
         fs::remove_dir_all(world.path(lost)).unwrap();
     }
+
     let _mount = world.recover("b", "volume").0.mount();
     let mut server = database.serve();
     database.check(database.noted("first"));

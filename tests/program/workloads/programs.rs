@@ -40,6 +40,7 @@ echo changed >> d1/f1; [ "$(git status --porcelain)" = " M d1/f1" ]; git stash -
 git worktree add -q ../third old && git worktree remove ../third
 "#,
     );
+
     mount.umount().ok();
     let mount = volume.mount();
     script(
@@ -55,6 +56,7 @@ fn git_clones_collects_and_checks_a_real_repository() {
     if !std::path::Path::new(here).join(".git").exists() {
         cannot_run("these sources are not a git repository");
     }
+
     let volume = world.volume(&["b"], "level=LOCAL_DURABILITY,min=1,target=2,max=2");
     let mount = volume.mount();
     let same = "[ -z \"$(git status --porcelain)\" ] && git fsck --full --strict";
@@ -74,6 +76,7 @@ for file in $(git ls-files | head -200); do cmp "$file" "../archive/$file"; done
 "#
         ),
     );
+
     mount.umount().ok();
     let mount = volume.mount();
     script(&mount, &format!("cd repository && {same}"));
@@ -104,6 +107,7 @@ sqlite3 {mode}.db "SELECT who, count(*), sum(n) FROM t GROUP BY who; PRAGMA inte
         );
         assert_eq!(said.stdout, "a|60|1830\nb|60|1830\nok\n", "{mode}");
     }
+
     mount.umount().ok();
     let mount = volume.mount();
     assert_eq!(script(&mount, "sqlite3 wal.db 'PRAGMA integrity_check'").stdout, "ok\n");
@@ -132,6 +136,7 @@ fn sqlite_loses_no_committed_row_when_the_daemon_is_killed() {
             .stderr(std::process::Stdio::null())
             .spawn()
             .unwrap();
+
         crate::support::wait_until("rows are committed", || {
             fs::read_to_string(&rows).is_ok_and(|text| text.lines().count() > 25)
         });
@@ -143,6 +148,7 @@ fn sqlite_loses_no_committed_row_when_the_daemon_is_killed() {
             &mount,
             &format!("sqlite3 {mode}.db 'PRAGMA integrity_check; SELECT count(*), max(n) FROM t'"),
         );
+
         let (check, count) = found.stdout.trim().split_once('\n').unwrap();
         let (count, most) = count.split_once('|').unwrap();
         assert_eq!(
@@ -162,6 +168,7 @@ fn tar_and_rsync_preserve_everything() {
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let mount = volume.mount();
     make_tree(&world.path("tree"));
+
     let original = snapshot(&world.path("tree"));
     let tree = world.path("tree");
     let tree = tree.to_str().unwrap();
@@ -179,6 +186,7 @@ rsync -aHAX --modify-window=-1 --checksum {tree}/ synced/
 "#
         ),
     );
+
     for copy in ["there", "back", "synced"] {
         assert_eq!(difference(&original, &snapshot(&mount.path(copy))), [""; 0], "{copy}");
     }
@@ -230,6 +238,7 @@ fn a_crate_is_built_on_the_mount() {
     let program = "fn main() { println!(\"{}\", made::answer()); }\n";
     fs::write(mount.path("made/src/main.rs"), program).unwrap();
     fs::write(mount.path("made/src/lib.rs"), "pub fn answer() -> u32 { 42 }\n").unwrap();
+
     // The toolchain is in the user's real home directory, not the test's.
     let home = std::env::var("HOME").unwrap_or_default();
     let said = script(
@@ -292,6 +301,7 @@ fn file_handles_survive_remount_and_rename() {
     if !rustix::process::geteuid().is_root() {
         cannot_run("open_by_handle_at is for root");
     }
+
     let volume = world.volume(&[], "min=1,target=1,max=1");
     let by_handle = r"
 import ctypes, os, pickle, struct, sys
@@ -309,6 +319,7 @@ def opened(raw, flags):
         return os.strerror(ctypes.get_errno())
     return fd
 ";
+
     let python = |mount: &Mount<'_>, text: &str| {
         script(mount, &format!("python3 - <<'PY'\n{by_handle}\n{text}\nPY\n")).stdout
     };
@@ -320,6 +331,7 @@ os.mkdir('d'); open('d/f', 'w').write('content'); open('d/gone', 'w').write('x')
 pickle.dump([handle(p) for p in ('d', 'd/f', 'd/gone')], open('handles', 'wb'))
 os.rename('d/f', 'moved'); os.unlink('d/gone')",
     );
+
     mount.umount().ok();
     let mount = volume.mount();
     let said = python(

@@ -91,6 +91,7 @@ impl KindForm {
                 .err()
                 .map(|error| error.reason)
         };
+
         let mut keys: Vec<_> =
             self.settings(false).chain(self.advanced()).map(|one| one.key).collect();
         keys.sort_by_key(|key| fields.some(key).is_none());
@@ -118,6 +119,7 @@ impl KindForm {
             let path = path_in_url(parse_path(path)?.as_os_str().as_bytes());
             return Ok(format!("{scheme}://{path}{settings}"));
         }
+
         match typed.split_once("://").filter(|(start, _)| !start.contains(['/', '?'])) {
             None if self.kind.address_example.starts_with('/') => {
                 Err(usage(format!("enter an absolute path, like `{}`", self.kind.address_example)))
@@ -141,6 +143,7 @@ impl KindForm {
                 query.append_pair(setting.key, &value);
             }
         }
+
         let query = query.finish();
         if query.is_empty() {
             return address.to_owned();
@@ -165,6 +168,7 @@ pub(crate) async fn choose(view: View, Query(params): Query<KindParams>) -> Page
     if let Some(name) = params.kind {
         return Ok(page(&view, &KindForm::find(&name)?, &Fields::default(), &html! {}));
     }
+
     let body = html! {
         nav.way aria-label="Backends" { a href="/backends" { "All backends" } }
         h1 { "Add a backend" }
@@ -192,6 +196,7 @@ fn input(kind: &BackendKind, setting: &Setting, fields: &Fields) -> Markup {
     if setting.key != Setting::AUTH.key {
         return Input::of(setting).text(fields);
     }
+
     let help = format!(
         "A file or variable on the volume's host, never the secret itself. It must hold {}. \
          Another backend must use it for this server, or access.http_sources must list it.",
@@ -242,6 +247,7 @@ pub(crate) async fn add(view: View, mut fields: Fields) -> FormResult {
     if job.problem.is_none() && fields.one("do") == "add" {
         return Ok(View::redirect("/backends", &[job]));
     }
+
     let directory = fields.some("place").filter(|place| place.starts_with('/'));
     if let Some((problem, directory)) = job.problem.as_ref().zip(directory)
         && problem.contains(&directory)
@@ -249,6 +255,7 @@ pub(crate) async fn add(view: View, mut fields: Fields) -> FormResult {
         fields.reject("place", problem.as_str());
         return Ok(rejected(page(&view, &form, &fields, &html! {})));
     }
+
     let page = page(&view, &form, &fields, &outcome::notice(&job));
     Ok(if job.problem.is_some() { rejected(page) } else { page.into_response() })
 }
@@ -269,6 +276,7 @@ mod tests {
                 let example = setting.example.split(" or ").next().unwrap();
                 fields.push((setting.key, example.to_owned()));
             }
+
             let mut fields = Fields::of(fields);
             let url = form.url(&mut fields);
             let url =
@@ -286,6 +294,7 @@ mod tests {
         }
         assert_eq!(KindForm::find("cairn https").unwrap().name(), "cairn+https");
         assert_eq!(common_settings().count(), COMMON_KEYS.len());
+
         let fields = [("place", "/x".into()), ("scheme", "car".into())];
         assert_eq!(
             KindForm::find("file").unwrap().url(&mut Fields::of(fields)).unwrap(),

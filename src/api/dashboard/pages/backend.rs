@@ -183,5 +183,6 @@ async fn configure(view: &View, backend: &Location, mut fields: Fields) -> FormR
         }
         notice = outcome::notice(&job);
     }
+
     Ok(rejected(page(view, backend, &fields, &notice).await?))
 }

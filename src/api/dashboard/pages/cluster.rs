@@ -23,6 +23,7 @@ pub(crate) async fn cluster(view: View, query: Fields) -> Page {
         view.caller.need(Action::PromoteNode.role())?;
         return Ok(view.page("Cluster", &promote_form(node)));
     }
+
     let content = if let Some(status) = view.call(GetCluster {}).await? {
         overview(&status, view.may(Role::Admin))
     } else if let Some(following) =
@@ -37,6 +38,7 @@ pub(crate) async fn cluster(view: View, query: Fields) -> Page {
             p.empty { "This volume is mounted on its own. To share it between machines, mount it with " code { "--cluster" } "." }
         }
     };
+
     let body = html! {
         h1 { "Cluster" }
         p.quiet { "Every node of a cluster can read the volume. One of them, the leader, writes." }
@@ -74,6 +76,7 @@ fn row(node: &ClusterNode, is_own: bool, can_change: bool) -> Markup {
         NodeState::Standby => "warn",
         NodeState::Unreachable | NodeState::Down => "bad",
     };
+
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "–".to_owned());
     let lag = node.lag_ms.filter(|_| node.state != NodeState::Leader).map(lag_text);
     html! {

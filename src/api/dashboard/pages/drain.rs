@@ -25,11 +25,13 @@ pub(super) async fn confirm(view: &View, ids: &[String]) -> Page {
     for id in ids {
         previews.push(view.call(PreviewDrain { id: id.clone() }).await?);
     }
+
     // Each preview assumes that the other backends stay in service.
     let together = match ids {
         [_] => None,
         _ => Some(view.call(SimulateLoss { ids: ids.to_vec() }).await?.heal),
     };
+
     let names = ids.join(", ");
     let body = html! {
         nav.way aria-label="Backends" { a href="/backends" { "All backends" } }

@@ -94,6 +94,7 @@ async fn cid_of(view: &View, path: &str) -> Result<Option<String>, Problem> {
         limit: 1,
         after: None,
     };
+
     let pin = match view.call(request).await {
         Ok(page) => page.pins.into_iter().next(),
         // The file may have been deleted, or the text may not be a path.
@@ -112,6 +113,7 @@ async fn search(view: &View, term: &str, query: EventQuery) -> Result<Found, Pro
         text.to_lowercase().contains(&lower)
             || root.as_ref().is_some_and(|root| text.contains(root))
     };
+
     let recent =
         list(view, EventQuery { limit: TEXT_SEARCH_WINDOW, ..query.clone() }).await?.events;
     let matching =
@@ -123,6 +125,7 @@ async fn search(view: &View, term: &str, query: EventQuery) -> Result<Found, Pro
         more |= found.more;
         by_number.extend(found.events.into_iter().map(|event| (event.number, event)));
     }
+
     let older = by_number.len().saturating_sub(PAGE_SIZE);
     Ok(Found { events: by_number.into_values().skip(older).collect(), more: more || older > 0 })
 }
@@ -135,6 +138,7 @@ pub(crate) async fn events(view: View, mut fields: Fields) -> FormResult {
         EventKind::ALL.iter().map(|kind| (title(kind.as_str()), kind.as_str())).collect();
     let mut kinds = vec![("", "All but HTTP requests"), ("all", "All")];
     kinds.extend(titles.iter().map(|(title, kind)| (*kind, title.as_str())));
+
     let term = fields.some("subject");
     let now = Timestamp::from_system(SystemTime::now());
     let query = EventQuery {
@@ -151,9 +155,11 @@ pub(crate) async fn events(view: View, mut fields: Fields) -> FormResult {
         limit: PAGE_SIZE,
         ..EventQuery::default()
     };
+
     if query.since.zip(query.until).is_some_and(|(since, until)| since > until) {
         fields.reject("until", "the time range ends before it begins");
     }
+
     let found = match &term {
         _ if !fields.is_valid() => Ok(Found::default()),
         Some(term) => search(&view, term, query).await,
@@ -166,6 +172,7 @@ pub(crate) async fn events(view: View, mut fields: Fields) -> FormResult {
         }
         found => found?.shortened(),
     };
+
     let here =
         format!("/events?{}", fields.query(&["subject", "severity", "kind", "backend", "since"]));
     let export = fields.query(&["severity", "backend", "since"]);
@@ -239,6 +246,7 @@ fn describe(event: &Event) -> Description {
         None if is_pin => (link, detail(text)),
         None => (html! { span.subject { (event.subject) } }, detail(text)),
     };
+
     let backend = event.backend.as_ref().filter(|backend| **backend != event.subject);
     Description {
         subject: html! { (subject) @if let Some(backend) = backend { " on " (backend) } },

@@ -46,6 +46,7 @@ async fn page(view: &View, path: Vec<u8>, submitted: Option<&Fields>) -> Page {
     } else {
         None
     };
+
     let name = String::from_utf8_lossy(path.rsplit(|b| *b == b'/').next().unwrap_or_default());
     let href = path_in_url(path.strip_prefix(b"/").unwrap_or(&path));
     let body = html! {
@@ -99,6 +100,7 @@ async fn gateway_link(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<M
     if gateway.is_empty() || !all.iter().any(is_public) {
         return Ok(Markup::default());
     }
+
     let link = format!("{gateway}/ipfs/{cid}?filename={}", path_in_url(name.as_bytes()));
     Ok(html! {
         p { "Public link: " a href=(link) rel="noreferrer" { "IPFS gateway" } " "

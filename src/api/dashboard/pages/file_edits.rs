@@ -48,6 +48,7 @@ async fn run(view: &View, action: Action, path: &[u8], edit: FileEdit) -> Result
         FileEdit::Rename { to } => format!("rename to /{}", printable_path(to)),
         FileEdit::Delete { .. } => "delete".to_owned(),
     };
+
     let request = EditFiles { path: path.to_vec(), edit, user: view.caller.user.clone() };
     let job = view.run(action, request).await?;
     let outcome = if job.problem.is_some() { format!("{what} (failed)") } else { what };
@@ -143,6 +144,7 @@ pub(crate) async fn rename(
     if let Err(invalid) = Name::new(name.clone()) {
         fields.reject("name", invalid.to_string());
     }
+
     if directory != old_directory {
         let probe =
             ListFiles { path: directory.clone(), name: None, limit: 1, after: None, order: None };
@@ -154,6 +156,7 @@ pub(crate) async fn rename(
     } else if name == old_name {
         return Ok(View::redirect(&listing_url(&directory), &[]));
     }
+
     if fields.is_valid() {
         let edit = FileEdit::Rename { to: join(&directory, &name) };
         let job = run(&view, Action::Rename, &path, edit).await?;
@@ -163,6 +166,7 @@ pub(crate) async fn rename(
         let field = if name == old_name { "folder" } else { "name" };
         fields.reject(field, format!("cannot rename it: {problem}"));
     }
+
     Ok(rejected(rename_page(&view, &path, &fields)))
 }
 
@@ -174,6 +178,7 @@ pub(crate) async fn ask_delete(view: View, VolumePath(path): VolumePath) -> Page
     if name.is_empty() {
         return Err(Problem::new(ProblemCode::Usage, "the root folder cannot be deleted").into());
     }
+
     let order = Some(FileOrder { by: SortBy::Name, descending: false });
     let request =
         ListFiles { path: path.clone(), name: None, limit: PREVIEW_ENTRIES, after: None, order };
@@ -183,6 +188,7 @@ pub(crate) async fn ask_delete(view: View, VolumePath(path): VolumePath) -> Page
         Err(problem) if problem.code == ProblemCode::Usage => None,
         Err(problem) => return Err(problem.into()),
     };
+
     let (action, label) = if contents.is_some() {
         ("delete_all", "Delete folder and contents")
     } else {

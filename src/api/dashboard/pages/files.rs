@@ -104,6 +104,7 @@ pub(super) async fn search(
         after,
         order: None,
     };
+
     let mut found = view.call(request(PAGE_SIZE, after)).await?;
     for _ in 1..SEARCH_ROUNDS {
         let left = PAGE_SIZE.saturating_sub(u16::try_from(found.entries.len()).unwrap_or(u16::MAX));
@@ -114,6 +115,7 @@ pub(super) async fn search(
         found.entries.extend(more.entries);
         found.next = more.next;
     }
+
     Ok(found)
 }
 
@@ -141,6 +143,7 @@ async fn page(
     } else {
         search(view, path, name, after).await?
     };
+
     let outages = view.outages().await?;
     let href = path_in_url(path);
     let term = path_in_url(name.as_bytes());
@@ -152,6 +155,7 @@ async fn page(
     let can_edit = view.may(Role::Admin) && !is_in_snapshots(path);
     let entries: Vec<Entry> = listing.entries.into_iter().map(Entry::from).collect();
     let title = String::from_utf8_lossy(&split(path).1).into_owned();
+
     // Earlier states have no per-user permissions.
     let has_past = view.caller.user.is_none() && !is_in_snapshots(path);
     let body = html! {
@@ -267,6 +271,7 @@ fn sort_link(href: &str, by: SortBy, current: FileOrder) -> Markup {
         SortBy::Size => ("size", "Size"),
         SortBy::Modified => ("modified", "Modified"),
     };
+
     // The largest and the newest files come first.
     let descending = if current.by == by { !current.descending } else { by != SortBy::Name };
     html! {
@@ -299,6 +304,7 @@ fn header(href: &str, order: Option<FileOrder>, can_edit: bool) -> Markup {
             }
         }
     };
+
     html! {
         thead { tr {
             (column(SortBy::Name, "Name"))
@@ -322,6 +328,7 @@ fn row(entry: &Entry, is_search: bool, can_edit: bool, outages: &Outages) -> Mar
         (None, "symlink") => html! { span.quiet { "symbolic link" } },
         (None, other) => html! { span.quiet { (other) } },
     };
+
     html! {
         tr {
             th scope="row" {

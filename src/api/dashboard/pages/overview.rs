@@ -38,11 +38,13 @@ pub(crate) async fn overview(view: View) -> Page {
         limit: RECENT_EVENTS,
         ..EventQuery::default()
     };
+
     // Events contain file names, so they are hidden from tokens bound to a user.
     let events = match view.caller.user {
         None => Some(view.call(ListEvents::page(query)).await?.into_page()?),
         Some(_) => None,
     };
+
     let is_empty = status.files == 0 && status.state == VolumeState::Ok;
     let (class, word) = if is_empty {
         ("plain", "Empty")
@@ -51,6 +53,7 @@ pub(crate) async fn overview(view: View) -> Page {
     } else {
         volume_style(status.state)
     };
+
     let end = status.summary.find(". ").map_or(status.summary.len(), |at| at + 1);
     let (verdict, causes) = status.summary.split_at(end);
     let body = html! {

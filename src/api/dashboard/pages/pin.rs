@@ -34,6 +34,7 @@ pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
         let text = format!("no file in this volume has the CID {id}");
         return Err(Problem::new(ProblemCode::NotFound, text).into());
     };
+
     let paths = stored.details.paths.clone();
     let pin = Pin::from(*stored);
     let unnamed = pin.files.saturating_sub(paths.len() as u64);
@@ -85,6 +86,7 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
         let problem = Problem::new(ProblemCode::Usage, "no pins selected");
         return Err(problem.hint("go back and select at least one").into());
     }
+
     let of: Vec<What> = cids.iter().cloned().map(What::Cid).collect();
     let back = Some(fields.one("back")).filter(|back| back.starts_with("/pins")).unwrap_or("/pins");
     match (fields.some("to"), fields.one("do")) {

@@ -99,6 +99,7 @@ fn parse_filters(fields: &mut Fields, backends: &[Location]) -> ListPins {
     if min_size.zip(max_size).is_some_and(|(min, max)| min > max) {
         fields.reject("max_size", "the maximum is smaller than the minimum");
     }
+
     let before = |age| SystemTime::now().checked_sub(age).unwrap_or(SystemTime::UNIX_EPOCH);
     let until = fields.parse("older", parse_duration).map(before);
     ListPins {
@@ -145,6 +146,7 @@ async fn list(view: &View, mut request: ListPins) -> Result<Found, Problem> {
             break;
         }
     }
+
     Ok(Found { pins, folders: Vec::new(), next: request.after })
 }
 
@@ -165,6 +167,7 @@ async fn list_by_name(view: &View, name: &str, request: ListPins) -> Result<Foun
             }
         }
     }
+
     Ok(found)
 }
 
@@ -173,6 +176,7 @@ async fn find(view: &View, term: &str, mut request: ListPins) -> Result<Found, P
         request.prefix = (!term.is_empty()).then(|| What::Cid(term.to_owned()));
         return list(view, request).await;
     }
+
     // Files are found in tree order, so only the page can be sorted.
     let sort = request.sort.take();
     let mut found = if term.contains('/') {
@@ -181,6 +185,7 @@ async fn find(view: &View, term: &str, mut request: ListPins) -> Result<Found, P
     } else {
         list_by_name(view, term, request).await?
     };
+
     match sort.as_deref() {
         Some("size") => found.pins.sort_by_key(|pin| Reverse(pin.size)),
         Some(_) => found.pins.sort_by(|a, b| a.created.cmp(&b.created)),
@@ -207,6 +212,7 @@ pub(crate) async fn pins(view: View, mut fields: Fields) -> FormResult {
             Err(problem) => return Err(problem.into()),
         }
     }
+
     let filters = fields.query(&[&FOLDED[..], &["state"]].concat());
     let address = |term: &str| format!("/pins?find={}&{filters}", path_in_url(term.as_bytes()));
     let here = address(&term);
@@ -216,6 +222,7 @@ pub(crate) async fn pins(view: View, mut fields: Fields) -> FormResult {
     {
         return Ok(View::redirect(&address(folder), &[]));
     }
+
     let next = found.next.as_ref().map(|next| format!("{here}&after={next}"));
     let body = html! {
         h1 { "Pins" }

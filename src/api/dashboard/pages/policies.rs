@@ -129,6 +129,7 @@ fn policy_text(fields: &mut Fields) -> String {
             (Some(count), _) => previous = Some((count, noun)),
         }
     }
+
     for name in single_names() {
         if fields.error(name).is_none()
             && let Err(error) = Policy::check_option(name, fields.one(name))
@@ -136,6 +137,7 @@ fn policy_text(fields: &mut Fields) -> String {
             fields.reject(name, error);
         }
     }
+
     let singles = single_names().map(|name| format!("{name}={}", fields.one(name)));
     let lists =
         BACKEND_LISTS.map(|Input { name, .. }| format!("{name}={}", fields.all(name).join("/")));
@@ -166,6 +168,7 @@ async fn page(view: &View, submitted: Submitted) -> Page {
     let policy = submitted.policy.as_ref().unwrap_or(&saved);
     let is_open = policy.has_error_in(advanced_names())
         || advanced_names().any(|name| policy.all(name) != saved.all(name));
+
     let settings = submitted.settings.unwrap_or_else(|| settings_form::values(&current));
     let is_admin = view.may(Role::Admin);
     let body = html! {
@@ -270,6 +273,7 @@ async fn set_policy(view: &View, action: Action, mut fields: Fields) -> FormResu
         }
         notice = outcome::notice(&job);
     }
+
     let page =
         page(view, Submitted { policy: Some(fields), notice, ..Submitted::default() }).await?;
     Ok(if is_accepted { page.into_response() } else { rejected(page) })
@@ -286,6 +290,7 @@ async fn set_settings(view: &View, mut fields: Fields) -> FormResult {
         }
         notice = outcome::notice(&job);
     }
+
     Ok(rejected(
         page(view, Submitted { settings: Some(fields), notice, ..Submitted::default() }).await?,
     ))
@@ -321,6 +326,7 @@ mod tests {
         policy.exclude.insert("c".parse().unwrap());
         let text = policy_text(&mut policy_values(&policy));
         assert_eq!(text.parse::<Policy>().unwrap(), policy, "{text}");
+
         let shown = serde_json::to_value(&policy).unwrap();
         for (name, choices) in [
             ("level", LEVELS),

@@ -23,6 +23,7 @@ fn kind(schema: &Value) -> String {
     if schema["items"].is_object() {
         return format!("list of {}", kind(&schema["items"]));
     }
+
     match &schema["type"] {
         Value::String(name) => name.clone(),
         Value::Array(names) => {
@@ -72,6 +73,7 @@ pub(crate) async fn reference(Extension(caller): Extension<Caller>) -> Markup {
             groups.entry(tag).or_default().push(operation(method, path, one));
         }
     }
+
     let schemas = document["components"]["schemas"].as_object();
     let body = html! {
         h1 { "API reference" }

@@ -61,6 +61,7 @@ fn signed_in(provider: &Provider, given: &str) -> Result<Option<Response>, Error
     let session = provider.auth.sign_in(given).map_err(Problem::from)?;
     let Some(session) = session else { return Ok(None) };
     let cookie = cookie(provider, session.expose(), SESSION.as_secs())?;
+
     // Use `Refresh` instead of a redirect. A redirect would keep the link's cross-site initiator,
     // and the browser would omit the `SameSite=Strict` cookie.
     let body = html! {

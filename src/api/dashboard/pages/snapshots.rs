@@ -181,6 +181,7 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
                 path: path(&fields, "source"),
                 to: path(&fields, "to"),
             };
+
             let job = view.run(Action::RestoreSnapshot, request).await?;
             let Some(problem) = job.problem else {
                 return Ok(View::redirect("/snapshots", &[job]));

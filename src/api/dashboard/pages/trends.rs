@@ -89,6 +89,7 @@ pub(crate) async fn trends(view: View, Query(params): Query<TrendParams>) -> Pag
         to: Some(now),
         points: HISTORY_POINTS,
     };
+
     let mut history = view.call(request).await?;
     let status = view.call(GetStatus {}).await?;
     add_current_values(&mut history, &status);
@@ -147,6 +148,7 @@ fn add_current_values(history: &mut History, status: &VolumeStatus) {
             ("backend_bytes", Some(backend)) => backend.used_bytes,
             _ => continue,
         };
+
         series.newest = current as f64;
         series.points.retain(|(at, _)| *at < history.to);
         series.points.push((history.to, series.newest));
@@ -182,6 +184,7 @@ fn stored(history: &History) -> Option<(f64, Vec<(i64, f64)>)> {
     for (at, bytes) in of("backend_bytes").flat_map(|series| &series.points) {
         *taken.entry(*at).or_default() += bytes;
     }
+
     let ratio = |(at, bytes): &(i64, f64)| Some((*at, taken.get(at)? / bytes));
     let points =
         files.points.iter().filter(|(_, bytes)| *bytes >= MIN_BYTES_FOR_RATIO).filter_map(ratio);
@@ -205,6 +208,7 @@ fn render_chart(
             lines.push(Line { name, colour, newest: series.newest, points: &series.points });
         }
     }
+
     if lines.is_empty() {
         html! {}
     } else {
@@ -242,6 +246,7 @@ fn forecasts(history: &History, status: &VolumeStatus, span: &str) -> Markup {
         };
         all.extend(left.map(|seconds| (seconds, what)));
     }
+
     all.sort_by(|a, b| a.0.total_cmp(&b.0));
     html! {
         @if !is_known {
@@ -274,6 +279,7 @@ mod tests {
             newest,
             points: points.to_vec(),
         };
+
         let mut history = History {
             from: 0,
             to: 180,

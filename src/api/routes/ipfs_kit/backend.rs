@@ -66,6 +66,7 @@ fn url_of(backend_type: &str, endpoint: Option<&str>) -> Result<String, Problem>
             .hint("`cairn backend add --help` lists the kinds of backend and their URLs"));
         }
     };
+
     match endpoint.and_then(|endpoint| endpoint.trim().split_once("://")) {
         Some(("http", rest)) => Ok(format!("{scheme}://{rest}")),
         Some(("https", rest)) => Ok(format!("{scheme}+https://{rest}")),
@@ -85,15 +86,18 @@ impl BackendDescription {
             }
             return nested.validate(id);
         }
+
         if self.api_key.is_some_and(|key| !key.is_empty()) {
             return Err(usage(
                 "`api_key` is not accepted: Cairn does not store secrets in its settings",
             )
             .hint("put the key in a file, and send \"settings\": {\"auth\": \"file:/PATH\"}"));
         }
+
         if id.is_some() && self.name.is_some() && id != self.name {
             return Err(usage("`name` differs from the backend ID in the request's path"));
         }
+
         let url = match (self.url, self.backend_type, self.endpoint) {
             (url, None, None) => url,
             (None, Some(kind), endpoint) => Some(url_of(&kind, endpoint.as_deref())?),
@@ -102,6 +106,7 @@ impl BackendDescription {
                 return Err(usage("send either `url`, or `backend_type` and `endpoint`"));
             }
         };
+
         let capacity =
             self.max_storage_gb.map(|gb| bytes_of_gb("max_storage_gb", gb)).transpose()?;
         let mut settings = self.settings;
@@ -115,6 +120,7 @@ impl BackendDescription {
                 return Err(usage(format!("the setting `{key}` is given twice")));
             }
         }
+
         Ok(BackendChange { id: id.or(self.name), url, settings })
     }
 }
@@ -131,10 +137,12 @@ impl BackendChange {
         if self.id.is_none() && self.settings.is_empty() {
             return Ok(url);
         }
+
         let id_in_url = BackendSpec::given_id(&url).map_err(usage)?.map(|id| id.to_string());
         if self.id.is_some() && id_in_url.is_some() && self.id != id_in_url {
             return Err(usage("`id=` in the URL differs from the requested backend ID"));
         }
+
         let spec = BackendSpec::parse(&url, &[]).and_then(|spec| spec.with(&self.settings));
         let mut url = Url::parse(&spec.map_err(usage)?.url).map_err(usage)?;
         if let Some(id) = self.id.or(id_in_url) {
@@ -165,6 +173,7 @@ mod tests {
         let made = url(json!({ "action": "add", "backend_config": config })).unwrap();
         assert!(made.starts_with("ipfs://127.0.0.1:5001"), "{made}");
         assert!(made.ends_with("?capacity=1500000000&priority=2&id=nas"), "{made}");
+
         for (body, cause) in [
             (json!({ "backend_type": "filecoin" }), "filecoin"),
             (json!({ "backend_type": "ipfs_cluster" }), "endpoint"),

@@ -60,6 +60,7 @@ pub(crate) async fn health(
         VolumeState::Degraded => HealthStatus::Warning,
         VolumeState::AtRisk => HealthStatus::Critical,
     };
+
     #[expect(clippy::cast_precision_loss, reason = "a ratio")]
     let replication_ratio = (pins.at_target + pins.over_max) as f64 / pins.total.max(1) as f64;
     Ok(Json(ReplicationHealth {

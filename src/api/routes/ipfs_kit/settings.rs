@@ -81,6 +81,7 @@ impl IpfsKitSettings {
                 Self { $($field: if self.$field == now.$field { None } else { self.$field }),* }
             };
         }
+
         changed!(
             min_replicas,
             target_replicas,
@@ -105,6 +106,7 @@ impl IpfsKitSettings {
                  checkpoints to the backends, because recovery needs them",
             ));
         }
+
         patch.set("min_replicas", "min", self.min_replicas)?;
         patch.set("target_replicas", "target", self.target_replicas)?;
         patch.set("max_replicas", "max", self.max_replicas)?;
@@ -119,17 +121,20 @@ impl IpfsKitSettings {
         ] {
             patch.set(field, key, seconds)?;
         }
+
         for (field, key, gb) in [
             ("max_size_gb", "capacity.local_alarm_bytes", self.max_size_gb),
             ("max_total_storage_gb", "capacity.alarm_bytes", self.max_total_storage_gb),
         ] {
             patch.set(field, key, gb.map(|gb| bytes_of_gb(field, gb)).transpose()?)?;
         }
+
         for (field, name) in
             [("replication_strategy", self.replication_strategy), ("policy", self.policy)]
         {
             patch.set(field, "strategy", name.map(|name| strategy(field, &name)).transpose()?)?;
         }
+
         let mut preferred = self.preferred_backends.iter().flatten();
         if let Some(unknown) = preferred.find(|id| !backends.contains(id)) {
             return Err(usage(format!(

@@ -148,6 +148,7 @@ impl BackupOperation {
         use BackupOperationKind::{
             Create, Drill, Hold, List, Prune, Release, Remove, Restore, Verify,
         };
+
         let fields: [(&str, bool, &[BackupOperationKind]); 10] = [
             ("path", self.path.is_some(), &[Create, Restore]),
             ("backend", self.backend.is_some(), &[Create, List, Restore]),
@@ -160,6 +161,7 @@ impl BackupOperation {
             ("keep", self.keep.is_some(), &[Prune]),
             ("dry_run", self.dry_run.is_some(), &[Prune]),
         ];
+
         match fields.iter().find(|(_, is_set, users)| *is_set && !users.contains(&self.operation)) {
             Some((name, ..)) => Err(usage(format!("this operation does not use `{name}`"))),
             None => Ok(()),
@@ -180,6 +182,7 @@ impl BackupOperation {
                 ChangeBackup { target, id, change }.into_message()?,
             ))
         };
+
         let (role, description, message) = match self.operation {
             BackupOperationKind::Create => {
                 let options =

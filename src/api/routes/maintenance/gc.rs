@@ -73,10 +73,12 @@ pub(crate) async fn collect(
     if run.is_some() && run == dry_run {
         return Err(usage("`run` and `dry_run` contradict each other; send only one"));
     }
+
     let run = run == Some(true) || dry_run == Some(false);
     if no_grace && !run {
         return Err(usage("`no_grace` requires `\"run\": true`"));
     }
+
     let (role, what) =
         if run { (Role::Admin, "collect garbage") } else { (Role::Operator, "find garbage") };
     let request = CollectGarbage { id: backend, run, no_grace, abandon_whole: false, auth: None };

@@ -41,6 +41,7 @@ fn tar_header(path: &[u8], entry: &Entry) -> std::io::Result<Option<Vec<u8>>> {
         FileKind::Symlink => EntryType::Symlink,
         _ => return Ok(None),
     });
+
     // `tar` restores ACLs only with `--acls`, and the mode must be safe without them.
     let access = stored_acl(entry, acl::ACCESS);
     let mode =
@@ -50,6 +51,7 @@ fn tar_header(path: &[u8], entry: &Entry) -> std::io::Result<Option<Vec<u8>>> {
     header.set_gid(entry.gid.into());
     header.set_mtime(entry.mtime.seconds.try_into().unwrap_or(0));
     header.set_size(if entry.kind == FileKind::File { entry.size } else { 0 });
+
     let path = OsStr::from_bytes(path);
     let target = unescape_name(&entry.target);
     let mut records = Builder::new(Vec::new());
@@ -60,6 +62,7 @@ fn tar_header(path: &[u8], entry: &Entry) -> std::io::Result<Option<Vec<u8>>> {
         .filter_map(|(key, list)| Some((key, Acl::parse(&list?)?.to_text())))
         .collect();
     records.append_pax_extensions(texts.iter().map(|(key, text)| (*key, text.as_bytes())))?;
+
     // `append_link` normalises a target that fits the header, so it gets only the longer ones.
     if header.set_link_name_literal(&target).is_ok() {
         records.append_data(&mut header, path, std::io::empty())?;
@@ -117,6 +120,7 @@ impl<'d, 't> Download<'d, 't> {
                     return Err(BackupError::Damaged(format!("{path}: {reason}")));
                 }
             };
+
             let Some(header) = tar_header(&walk.path, &entry)? else { continue };
             self.append(&header)?;
             if entry.kind == FileKind::File {
@@ -125,6 +129,7 @@ impl<'d, 't> Download<'d, 't> {
                 self.append(&[0; TAR_RECORD][..padding as usize])?;
             }
         }
+
         self.append(&[0; 2 * TAR_RECORD])?;
         self.flush()
     }
@@ -133,6 +138,7 @@ impl<'d, 't> Download<'d, 't> {
         if entry.size == 0 {
             return Ok(());
         }
+
         let mut walk = FileWalk::new(entry.node_cid()?, entry.size);
         while let Some(piece) = self.browser.reader.next_piece(&mut walk)? {
             match piece {
@@ -144,6 +150,7 @@ impl<'d, 't> Download<'d, 't> {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -177,10 +184,12 @@ impl<'d, 't> Download<'d, 't> {
                     }
                     self.window.write_all_at(&data, range.start)?;
                 }
+
                 self.gaps.remove(&block.cid);
                 Ok(())
             })?;
         }
+
         self.window.rewind()?;
         let bytes = std::mem::take(&mut self.window_bytes);
         self.sent_bytes += std::io::copy(&mut (&self.window).take(bytes), self.out)?;

@@ -67,6 +67,7 @@ impl OrderedBlocks {
             reader.index.db.prepare_cached("SELECT data FROM waiting WHERE cid = ?")?;
         let waiting: Option<Vec<u8>> = select.query_row([&key], |row| row.get(0)).optional()?;
         drop(select);
+
         if let Some(data) = waiting {
             if left.is_none_or(|files| files <= 0) {
                 reader
@@ -104,6 +105,7 @@ impl OrderedBlocks {
             if index.db.prepare_cached(sql)?.execute(row)? > 0 {
                 self.waiting_bytes += block.data.len() as u64;
             }
+
             if block.cid == *id {
                 found = Some(block.data);
             }

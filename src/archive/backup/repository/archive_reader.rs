@@ -48,6 +48,7 @@ pub(in crate::archive::backup) fn read_archive(
         }
         sent => sent.is_ok(),
     };
+
     let mut mismatch = None;
     let consume = || {
         batches.into_iter().try_for_each(|mut batch| {
@@ -81,6 +82,7 @@ fn decode(input: impl Read, sink: &mut dyn FnMut(Batch) -> bool) -> Result<Vec<C
             }
         }
     };
+
     sink(batch);
     end.map(|()| car.header_of().roots.clone())
 }

@@ -18,6 +18,7 @@ pub fn fuzz_backup_part(input: &[u8]) {
         Ok(())
     };
     drop(PartIndex::parse(input, "part"));
+
     for compression in [Compression::None, Compression::Zstd, Compression::Gzip] {
         let name = format!("part.car{}", compression.suffix());
         let reader = codec::decoder(Cursor::new(input.to_vec()), &name, None);

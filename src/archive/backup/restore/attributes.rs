@@ -49,6 +49,7 @@ pub(super) fn apply_policy(place: &Path, step: &Step, options: &Options, report:
     if policy.is_empty() {
         return;
     }
+
     if !options.into_mount {
         report.unapplied_rules += 1;
     } else if let Err(error) =

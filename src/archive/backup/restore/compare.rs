@@ -57,6 +57,7 @@ pub(super) fn has_only_zeros(
             _ => return Ok(false),
         }
     }
+
     Ok(true)
 }
 

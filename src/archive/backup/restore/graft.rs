@@ -84,6 +84,7 @@ impl FileVisitor for Nodes<'_, '_> {
             self.has_other_leaves = true;
             return Err(ContentError::Missing(*id));
         }
+
         let block = self.reader.block(id)?;
         if let Node::File { links, .. } = parse_node(id, &block)? {
             let leaves = links.iter().filter(|link| link.cid.codec() == cid::RAW);

@@ -48,6 +48,7 @@ pub(crate) fn restore(
     let is_fresh = write::is_fresh(&destination).map_err(BackupError::at(&options.destination))?;
     let job = Job { options, grafter, is_fresh };
     plan::plan(&mut reader, manifest, job, &destination, &mut report, progress)?;
+
     // The top is private until it gets its saved mode.
     destination.create(0o700)?;
     write::write(&mut reader, job, &destination, &mut report, progress)?;
@@ -91,11 +92,13 @@ pub(crate) fn drill(
     if lock.try_lock().is_ok() {
         std::fs::rename(&unnamed, &named).map_err(BackupError::at(&named))?;
     }
+
     let options = Options {
         on_conflict: OnConflict::Skip,
         attributes: false,
         ..Options::new(directory.path().join("files"))
     };
+
     let mut report = restore(target, manifest, &options, None, progress)?;
     let differing = restore(target, manifest, &options, None, progress)?.skipped;
     report.failed.count += differing.count;

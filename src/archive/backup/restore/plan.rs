@@ -93,12 +93,14 @@ impl Planner<'_, '_> {
                 }
                 _ => true,
             };
+
         // Its present owner can change it after the comparison, or have linked it from elsewhere.
         let changes_hands = rustix::process::geteuid().is_root() && metadata.uid() != entry.uid;
         let is_rewritten = !metadata.is_dir()
             && self.options.attributes
             && self.updates_existing()
             && (changes_hands || is_privileged(entry));
+
         Ok(match (same, metadata.is_dir()) {
             (true, _) if is_rewritten => Found::Untrusted,
             (true, _) => Found::Same,
@@ -133,6 +135,7 @@ impl Planner<'_, '_> {
                 self.report.failed.add(&path, "all alternative names are taken");
             }
         }
+
         Ok(None)
     }
 
@@ -168,6 +171,7 @@ impl Planner<'_, '_> {
             );
             self.report.warnings.add(&path, reason);
         }
+
         Ok(Frame { source, path, exists, listing })
     }
 
@@ -192,6 +196,7 @@ impl Planner<'_, '_> {
             Some(link) => db.prepare_cached(sql)?.query_row([link], |row| row.get(0)).optional()?,
             None => None,
         };
+
         if found == Found::Same {
             self.report.unchanged += 1;
             if self.updates_existing() {
@@ -210,6 +215,7 @@ impl Planner<'_, '_> {
         } else {
             return Ok(());
         }
+
         if let Some(link) = link {
             let sql = "INSERT OR IGNORE INTO links VALUES (?, ?)";
             self.reader.index.db.prepare_cached(sql)?.execute(params![link, path])?;
@@ -307,6 +313,7 @@ impl Planner<'_, '_> {
                     priority
                 ])?;
             }
+
             Ok(())
         })?;
         leftover.map_or(Ok(false), |file| has_only_zeros(file, end..entry.size, progress))
@@ -320,6 +327,7 @@ impl Planner<'_, '_> {
         if !self.selection.covers(&source, is_directory) {
             return Ok(None);
         }
+
         let path = join(&parent.path, name.as_bytes());
         let resolved =
             if parent.exists { self.resolve(path, entry)? } else { Some((path, Found::Nothing)) };
@@ -327,6 +335,7 @@ impl Planner<'_, '_> {
         if is_directory {
             return self.plan_directory(source, path, entry, found).map(Some);
         }
+
         let priority = options.priority.iter().any(|top| is_within(&source, top));
         self.plan_name(&path, entry, found, priority).map(|()| None)
     }
@@ -365,6 +374,7 @@ pub(super) fn plan(
             printable(&manifest.path)
         )));
     }
+
     let conflicts = Problems::default();
     let mut planner = Planner {
         reader,
@@ -377,12 +387,14 @@ pub(super) fn plan(
         conflicts,
         selection,
     };
+
     let found = if destination.exists() { Found::Same } else { Found::Nothing };
     let mut stack = Vec::new();
     match planner.plan_directory(Vec::new(), Vec::new(), &manifest.root, found) {
         Ok(top) => stack.push(top),
         Err(error) => planner.confine(b"", error)?,
     }
+
     let mut done = 0;
     while let Some(frame) = stack.last_mut() {
         (planner.progress)("files compared", done, None)?;
@@ -399,6 +411,7 @@ pub(super) fn plan(
             }
         }
     }
+
     match planner.conflicts.first.first() {
         Some(first) => Err(BackupError::Failed(format!(
             "{} from the backup, such as `{}`; nothing was restored\nhint: restore into an empty \

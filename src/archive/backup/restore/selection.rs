@@ -39,6 +39,7 @@ impl Selection {
             let pattern = text.and_then(|text| Patterns::parse([text]).ok());
             wanted.push(Wanted { path, pattern, is_found: false });
         }
+
         let mut paths = BTreeSet::new();
         let mut stack = Vec::new();
         stack.extend((!wanted.is_empty()).then(|| (Vec::new(), root.clone())));
@@ -55,6 +56,7 @@ impl Selection {
                             paths.insert(path.clone());
                         }
                     }
+
                     if is_directory
                         && wanted
                             .iter()
@@ -63,8 +65,10 @@ impl Selection {
                         stack.push((path, entry));
                     }
                 }
+
                 Ok(())
             });
+
             // A damaged directory may contain selected paths, so the restore must report it.
             if catch_damage(listed)?.is_err() {
                 for one in &mut wanted {
@@ -79,6 +83,7 @@ impl Selection {
                 }
             }
         }
+
         if include.iter().any(Vec::is_empty) {
             paths.clear();
         }

@@ -80,9 +80,11 @@ impl Writer<'_, '_> {
                 }
                 DirBuilder::new().mode(0o700).create(&*place)?;
             }
+
             attributes::apply_policy(&place, step, self.options, self.report);
             Ok(())
         });
+
         if made.is_err() {
             // The name may be a symbolic link, which must not be followed.
             let below = "SELECT id FROM steps WHERE id = ?1 OR substr(path, 1, length(?2)) = ?2";
@@ -109,6 +111,7 @@ impl Writer<'_, '_> {
             options.write(true).create_new(create).mode(0o600);
             options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(&path)
         };
+
         let opened = match open() {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {
                 fs::remove_file(&path).and_then(|()| open())
@@ -132,6 +135,7 @@ impl Writer<'_, '_> {
         if !is_ours {
             return Ok(Err(replaced()));
         }
+
         if known.is_none() {
             let is_guarded = rustix::process::geteuid().is_root()
                 && is_own_file(&found)
@@ -140,6 +144,7 @@ impl Writer<'_, '_> {
             db.prepare_cached("INSERT INTO started VALUES (?, ?)")?.execute(row)?;
             attributes::apply_policy(&path, step, self.options, self.report);
         }
+
         Ok(Ok(file))
     }
 
@@ -160,9 +165,11 @@ impl Writer<'_, '_> {
         if file.metadata()?.len() != step.entry.size {
             file.set_len(step.entry.size)?;
         }
+
         if step.replace {
             file.sync_all()?;
         }
+
         let written = close_written(file)?;
         attributes::apply(&written, step, self.options, self.report);
         drop(written);
@@ -201,6 +208,7 @@ impl Writer<'_, '_> {
                 }
             };
             content = Some((data.clone(), is_zero));
+
             let (step, file) = self.file_of(db, id)?;
             if data.len() as u64 != len.cast_unsigned() {
                 self.report
@@ -209,6 +217,7 @@ impl Writer<'_, '_> {
                 self.abandon(db, &step)?;
                 continue;
             }
+
             let done = "DELETE FROM wants WHERE cid = ? AND step = ? AND offset = ?";
             db.prepare_cached(done)?.execute(params![key, id, offset])?;
             let is_last = !db.prepare_cached("SELECT 1 FROM wants WHERE step = ?")?.exists([id])?;
@@ -220,6 +229,7 @@ impl Writer<'_, '_> {
                 }
                 if is_last { self.complete(&step, file).map(|()| None) } else { Ok(Some(file)) }
             });
+
             match written {
                 Ok(file) => self.open = file.map(|file| (step, file)),
                 Err(error) => {
@@ -230,6 +240,7 @@ impl Writer<'_, '_> {
             self.done_bytes += data.len() as u64;
             (self.progress)("bytes restored", self.done_bytes, Some(self.total_bytes))?;
         }
+
         Ok(())
     }
 
@@ -250,6 +261,7 @@ impl Writer<'_, '_> {
                 })?;
             }
         }
+
         Ok(())
     }
 
@@ -271,6 +283,7 @@ impl Writer<'_, '_> {
                 self.abandon(db, &step)?;
             }
         }
+
         Ok(())
     }
 
@@ -283,6 +296,7 @@ impl Writer<'_, '_> {
             self.report.damaged.add(&step.path, "a hard link to a file that was not restored");
             return Ok(());
         }
+
         let published = self.create_name(step);
         if published.is_ok() {
             self.report.files += 1;
@@ -319,6 +333,7 @@ impl Writer<'_, '_> {
         if kind_of(&found) != step.entry.kind || changes_hands && self.options.attributes {
             return Err(replaced());
         }
+
         attributes::apply_policy(&place, step, self.options, self.report);
         attributes::apply(existing, step, self.options, self.report);
         Ok(())
@@ -341,12 +356,14 @@ pub(super) fn write(
     if is_fresh && marker.symlink_metadata().is_err() {
         File::create_new(&marker).map_err(at_top())?;
     }
+
     let db = &reader.index.db;
     db.execute_batch(
         "CREATE INDEX blocks_by_part ON blocks (part);
          CREATE TABLE started (step INTEGER PRIMARY KEY, inode INTEGER);
          CREATE TABLE abandoned (path BLOB PRIMARY KEY);",
     )?;
+
     let total: i64 =
         db.query_row("SELECT coalesce(sum(len), 0) FROM wants", [], |row| row.get(0))?;
     let total_bytes = total.cast_unsigned();
@@ -360,12 +377,14 @@ pub(super) fn write(
         done_bytes: 0,
         total_bytes,
     };
+
     let of_kind =
         |kind: StepKind, order: &str| format!("kind = {} ORDER BY id {order}", kind as u8);
 
     Step::each(db, &of_kind(StepKind::Directory, "ASC"), &mut |step| {
         writer.make_directory(db, &step)
     })?;
+
     let mut grafting = grafter.map(|grafter| Grafting::new(grafter, reader)).transpose()?;
     for priority in [true, false] {
         writer.read_parts(reader, priority)?;
@@ -373,6 +392,7 @@ pub(super) fn write(
             grafting.create_files(&mut writer, reader, priority)?;
         }
     }
+
     writer.open = None;
     writer.settle_remaining(reader)?;
     let db = &reader.index.db;
@@ -381,19 +401,23 @@ pub(super) fn write(
         let updated = writer.update_attributes(&step);
         writer.confine(&step.path, updated)
     })?;
+
     if let Some(grafting) = &mut grafting {
         grafting.set_origins(&mut writer, reader)?;
     }
+
     let db = &reader.index.db;
     if is_fresh {
         remove_if_present(&marker).map_err(at_top())?;
     }
+
     Step::each(db, &of_kind(StepKind::Directory, "DESC"), &mut |step| {
         let opened = destination.directory(&step.path);
         let finished =
             opened.map(|opened| attributes::apply(&*opened, &step, options, writer.report));
         writer.confine(&step.path, finished)
     })?;
+
     let flagged = format!(
         "kind IS NOT NULL AND instr(entry, '{}') AND path NOT IN (SELECT path FROM abandoned)",
         InodeFlags::ATTRIBUTE

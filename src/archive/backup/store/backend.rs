@@ -85,6 +85,7 @@ impl BackendStore {
                 if create { backends::open(&spec, true) } else { Err(error) }
             }
         };
+
         let opened = opened.map_err(|error| {
             // The backend's own advice is for the backends of a volume.
             let Some(cause) = error.source_as::<NoMarker>() else { return error.into() };
@@ -99,6 +100,7 @@ impl BackendStore {
                 past.text
             )));
         }
+
         // A prune or a backup that lacks `lock=` must not move needed data into unlocked objects.
         let opened = match backends::with_recorded_lock(&spec)? {
             Some(locked) => backends::open(&locked, false)?,
@@ -114,6 +116,7 @@ impl BackendStore {
         let root = self.root_of(name)?.ok_or_else(missing)?;
         let mut leaves = self.bridge.block_on(self.blocks(root))?;
         leaves.retain(|id| id.codec() == cid::RAW);
+
         let mut file = self.stage()?.into_file();
         let leaf_size = Profile::UNIXFS_V1_2025.chunk_size as usize;
         self.bridge.block_on(async {
@@ -126,8 +129,10 @@ impl BackendStore {
                     data => file.write_all(&data?)?,
                 }
             }
+
             Ok::<(), BackupError>(())
         })?;
+
         file.rewind()?;
         Ok(file)
     }
@@ -206,11 +211,13 @@ impl Store for BackendStore {
             );
             return Err(backends::BackendError::new(ErrorKind::Full, text).into());
         }
+
         let mut file = file.into_file();
         file.rewind()?;
         let upload = |batch: &[Block]| -> Result<()> {
             Ok(self.bridge.block_on(self.backend.put_many(batch))?)
         };
+
         let mut batch = Vec::new();
         let link = import_file(&Profile::UNIXFS_V1_2025, &mut file, &mut |cid, data| {
             if batch.len() == BATCH {
@@ -245,6 +252,7 @@ impl Store for BackendStore {
                 self.bridge.block_on(self.backend.delete_name(&format!("{PREFIX}{name}")))?;
             }
         }
+
         // Unencrypted parts can have equal leaves. Every other object contains its own name.
         if names.iter().any(|name| name.starts_with("parts/")) {
             let mut shared: HashSet<Cid> = HashSet::new();
@@ -255,12 +263,14 @@ impl Store for BackendStore {
             }
             unused.retain(|id| !shared.contains(id));
         }
+
         // A backend that has a node must have its children, so nodes are deleted first.
         let (leaves, nodes): (Vec<Cid>, Vec<Cid>) =
             unused.into_iter().partition(|id| id.codec() == cid::RAW);
         for node in &nodes {
             self.bridge.block_on(self.backend.delete(node))?;
         }
+
         let mut batches = leaves.chunks(1024);
         Ok(batches.try_for_each(|batch| self.bridge.block_on(self.backend.delete_many(batch)))?)
     }

@@ -60,6 +60,7 @@ impl Store for CopiedStore {
                         lower --split";
             return Err(BackupError::Usage(text.into()));
         }
+
         file.rewind()?;
         file.read_to_end(&mut data)?;
         self.call(len, self.folder.write(name, data.into()))

@@ -48,6 +48,7 @@ impl DirectoryStore {
                 printable(&required.to_string_lossy())
             )));
         }
+
         if create {
             ensure_directory(root)?;
         }

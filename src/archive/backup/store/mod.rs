@@ -43,6 +43,7 @@ impl Location {
         {
             return Ok(());
         }
+
         Err(BackupError::Usage(
             "encrypt=1 does not encrypt backups\nhint: remove it from the URL, and pass --encrypt-to \
              KEY or --passphrase-file FILE"

@@ -25,12 +25,14 @@ pub fn fuzz_keyring(input: &[u8]) {
     if let Some(file) = Signed::decode(file.as_bytes()).ok().flatten().and_then(KeyFile::parse) {
         assert!(!file.is_authentic(own, 0) && file.open(&own.newest.identities()).is_none());
     }
+
     let Ok(mut other) = Keyring::decode(text) else { return };
     assert!(other.encode().and_then(|text| Keyring::decode(&text)).is_ok_and(|same| same == other));
     drop((other.fingerprint(), other.export(true), Keys::new(other.clone())));
     other.id = own.keyring.id;
     let mut merged = own.keyring.clone();
     assert!(merge(&mut merged, &other, Evidence::default()).is_err() && merged == own.keyring);
+
     if merge(&mut merged, &other, Evidence { is_from_leader: true, ..Evidence::default() }).is_ok()
     {
         assert!(own.keyring.epochs.iter().all(|epoch| merged.epochs.contains(epoch)));

@@ -50,6 +50,7 @@ impl HttpTransport for Md5Transport {
                 })?;
             }
         }
+
         self.inner.fetch(Request::from_parts(parts, body)).await
     }
 }

@@ -60,6 +60,7 @@ impl AzureSettings {
                  azblob://CONTAINER/PREFIX?account=NAME"
             )));
         }
+
         let common = CommonSettings::of(url)?;
         Ok(Self { container: container.to_owned(), common, account: None })
     }
@@ -96,6 +97,7 @@ impl AzureSettings {
             .root(&format!("/{}", self.common.prefix))
             .endpoint(&endpoint)
             .account_name(self.account());
+
         let builder = match key {
             Some(AzureKey::Account(key)) => builder.account_key(key.expose()),
             Some(AzureKey::Sas(token)) => builder.sas_token(token.expose().trim_start_matches('?')),
@@ -109,6 +111,7 @@ impl AzureSettings {
             container: "container and prefix",
             domain: format!("azblob:{}/{}", self.host(), self.account()),
         };
+
         Ok(Store {
             conditional: self.common.conditional,
             lists_folders: true,
@@ -135,6 +138,7 @@ impl AzureSettings {
             };
             return AzureKey::of(found).map(Some).ok_or_else(none);
         }
+
         let named = KEY.iter().chain(&SAS).filter_map(|name| {
             let value = std::env::var(name.to_ascii_uppercase()).ok()?;
             Some(((*name).to_owned(), Secret::new(value)))
@@ -221,6 +225,7 @@ mod tests {
         {
             assert!(is_azure(yes), "{yes}");
         }
+
         for no in [
             "http://me.blob.core.windows.net",
             "https://me.blob.core.windows.net.evil.org",

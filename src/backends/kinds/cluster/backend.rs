@@ -125,6 +125,7 @@ async fn handshake(rpc: &Rpc, kubos: &[Rpc], is_one: bool) -> Result<Discovery> 
             format!("{} is IPFS Cluster {}: 1.0 or newer is needed", rpc.at(), reported.version);
         return Err(BackendError::new(ErrorKind::Unsupported, message));
     }
+
     let mut members = Vec::new();
     if is_one {
         let mut response = rpc.request(Method::GET, "peers", &[], None).await?;
@@ -132,6 +133,7 @@ async fn handshake(rpc: &Rpc, kubos: &[Rpc], is_one: bool) -> Result<Discovery> 
             members.push((peer.id, peer.ipfs.unwrap_or_default().id));
         }
     }
+
     let requests = kubos.iter().map(|kubo| async move {
         let KuboIdentity { id } = kubo.ask("id", &[]).await?;
         Ok((id, flushes(kubo).await))
@@ -151,6 +153,7 @@ fn check_peer(peer: &str, fetch: bool, found: &Discovery, at: &str) -> Result<()
     if fetch || found.kubos.iter().flatten().any(|(id, _)| id == kubo) {
         return Ok(());
     }
+
     invalid(format!(
         "{at}: blocks would be stored on peer {peer}, whose Kubo node is not configured for \
          reads: add it with kubo=ipfs://HOST:5001, or set fetch=1"
@@ -198,6 +201,7 @@ impl ClusterBackend {
             );
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
+
         let loses = found.kubos.iter().flatten().any(|(_, flushes)| !flushes);
         let mut nodes = Vec::new();
         let mut failed = None;
@@ -212,6 +216,7 @@ impl ClusterBackend {
             };
             nodes.push(KuboNode { rpc, id: Mutex::new(id) });
         }
+
         if let Some(error) = failed.filter(|_| nodes.iter().all(|node| node.id().is_none())) {
             let message = format!(
                 "{}; blocks are read from that node: list the peers' Kubo nodes with \
@@ -220,6 +225,7 @@ impl ClusterBackend {
             );
             return Err(BackendError::new(error.kind, message));
         }
+
         // If the storing peer is not the API peer, both record the pin in their pin sets.
         let knowing = match &settings.peer {
             Some(peer) if found.peers > 1 && found.id != *peer => 2,
@@ -230,6 +236,7 @@ impl ClusterBackend {
             .peer
             .as_ref()
             .map_or_else(|| address.failure_domain(), |peer| format!("cluster-peer:{peer}"));
+
         Ok(Self {
             domain: options.domain_or(&domain),
             peer: settings.peer.clone(),
@@ -262,6 +269,7 @@ impl ClusterBackend {
         } else {
             return Ok(true);
         };
+
         let message = format!("{at}: {why}; or set durable=1 to count its copies anyway");
         if create {
             return Err(BackendError::new(ErrorKind::Invalid, message));
@@ -423,6 +431,7 @@ impl Backend for ClusterBackend {
                 Err(error) => failed = Some(error),
             }
         }
+
         // The backend is unreachable if its only Kubo node is. Write failures surface on writes.
         if self.nodes.len() == 1
             && let Some(error) = failed

@@ -99,6 +99,7 @@ fn of_answer(
             return BackendError::new(ErrorKind::Invalid, reported.message);
         }
     }
+
     of_status(&HINTS, at, status, retry_after_ms)
 }
 
@@ -129,6 +130,7 @@ mod tests {
             let reported = of_answer("h", StatusCode::INTERNAL_SERVER_ERROR, None, body.as_bytes());
             assert_eq!(reported.kind, kind, "{text}");
         }
+
         assert!(is_not_pinned(&of_message("h", "pin is not part of the pinset")));
         let long = of_message("h", &"x\n".repeat(1000));
         assert!(long.message.len() < 400 && !long.message.contains('\n'));
@@ -160,6 +162,7 @@ mod tests {
             let has_retry_after = matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable);
             assert_eq!(error.retry_after_ms, has_retry_after.then_some(7000), "{status}");
         }
+
         let gone = br#"{"code":404,"message":"pin is not part of the pinset"}"#;
         assert!(is_not_pinned(&of_answer("h", StatusCode::NOT_FOUND, None, gone)));
         assert_eq!(

@@ -115,14 +115,17 @@ impl ClusterSettings {
             options.push(("replication-min".to_owned(), min.min(max).to_string()));
             options.push(("replication-max".to_owned(), max.to_string()));
         }
+
         let chosen: Vec<&str> =
             self.allocations.iter().chain(&self.peer).map(String::as_str).collect();
         if !chosen.is_empty() {
             options.push(("user-allocations".to_owned(), chosen.join(",")));
         }
+
         if let Some(time) = self.expire_in {
             options.push(("expire-in".to_owned(), format!("{}s", time.as_secs())));
         }
+
         for (key, value) in &self.metadata {
             options.push((format!("meta-{key}"), value.clone()));
         }
@@ -167,6 +170,7 @@ fn pairs(value: &str) -> Result<BTreeMap<String, String>> {
         let fits = !key.is_empty() && key.len() <= 64 && key.bytes().all(plain) && !ours;
         (fits && text.len() <= 256).then(|| (key.to_owned(), text.to_owned()))
     };
+
     value.split(',').map(one).collect::<Option<_>>().ok_or_else(|| {
         usage(format!(
             "metadata={value}: write a comma-separated list of KEY:VALUE; keys must not begin \
@@ -216,6 +220,7 @@ impl BackendConfig for ClusterSettings {
                  replication_max= and allocations=";
             return Err(text.into());
         }
+
         let (min, max) = self.copies();
         if max >= 0 && !(0..=max).contains(&min) {
             return Err(format!(
@@ -279,11 +284,14 @@ mod tests {
             "replication-min=2&replication-max=3&user-allocations=12D3KooWabc,12D3KooWdef&\
              expire-in=172800s&meta-box=7&meta-owner=me"
         );
+
         let of_peer = "replication-min=1&replication-max=1&user-allocations=12D3KooWabc";
         assert_eq!(asked("ipfs-cluster://h?peer=12D3KooWabc"), of_peer);
+
         let all = "replication-min=-1&replication-max=-1";
         assert_eq!(asked("ipfs-cluster://h?replication_min=2&replication_max=-1"), all);
         assert_eq!(asked("ipfs-cluster://h?replication_max=-1"), all);
+
         let one = "replication-min=2&replication-max=2";
         assert_eq!(asked("ipfs-cluster://h?replication_min=2"), one);
         assert_eq!(asked("ipfs-cluster://h?replication_max=2"), one);
@@ -331,6 +339,7 @@ mod tests {
             shown("ipfs-cluster://h?kubo=ipfs://a,ipfs%2Bhttps://b:7&kubo_auth=env:X"),
             ["ipfs://a:5001", "ipfs+https://b:7"]
         );
+
         let one = settings("ipfs-cluster://127.0.0.1/x").unwrap();
         assert!(one.is_same_storage(&settings("ipfs-cluster://localhost:9094/x?fetch=1").unwrap()));
         assert!(!one.is_same_storage(&settings("ipfs-cluster://localhost:9094/y").unwrap()));

@@ -146,6 +146,7 @@ impl PinStatus {
         if hoped >= needed {
             return None;
         }
+
         let have = format!("{} of {needed} required peers", self.count(State::Pinned));
         let failed = self.peers.iter().find(|peer| peer.state == State::Failed);
         if let Some(peer) = failed {
@@ -156,6 +157,7 @@ impl PinStatus {
             let message = format!("{} (peer {}; {have} have it)", reported.message, peer.name);
             return Some(BackendError::new(kind, message));
         }
+
         let message = format!(
             "{at}: {have} have it; of the {} known peers, these are not responding: {}; start \
              them, or lower replication_min=",
@@ -185,6 +187,7 @@ impl ClusterBackend {
         let mut left: HashSet<Cid> = holders.iter().copied().collect();
         let mut texts: Vec<String> = left.iter().map(Cid::to_string).collect();
         texts.sort_unstable();
+
         let cids = texts.join(",");
         let mut response = self.rpc.request(Method::GET, "pins", &[("cids", &cids)], None).await?;
         let mut all = Vec::with_capacity(left.len());
@@ -216,6 +219,7 @@ impl ClusterBackend {
             let Some(first) = left.first().and_then(|holder| seen.get(holder)) else {
                 return Ok(());
             };
+
             for holder in &left {
                 let Some(seen) = seen.get(holder) else { continue };
                 if seen.count(State::Failed) > 0 && recovered.insert(*holder) {
@@ -228,6 +232,7 @@ impl ClusterBackend {
                     return Err(error);
                 }
             }
+
             if since.elapsed() >= SETTLE_TIMEOUT {
                 let message = format!(
                     "{}: pinning timed out after {} s: {} of {} required peers have the \
@@ -321,6 +326,7 @@ mod tests {
             assert_eq!(seen(states).is_enough(min), enough, "{states:?} {min}");
         }
         assert_eq!(seen(&["pinned"]).len, Some(7));
+
         for (status, wanted) in [
             ("pin_queued", State::Coming),
             ("unexpectedly_unpinned", State::Failed),

@@ -65,11 +65,13 @@ impl ClusterBackend {
             if due.is_empty() {
                 continue;
             }
+
             self.refuse_beyond_capacity(&due).await?;
             let adds: Vec<_> = due.iter().map(|block| self.add(block)).collect();
             let holders = all(UPLOAD_CONCURRENCY, adds).await?;
             self.wait_until_pinned(&holders).await?;
         }
+
         Ok(())
     }
 
@@ -98,10 +100,12 @@ impl ClusterBackend {
                     Err(error) => return Err(error),
                 };
             }
+
             if whole {
                 return Ok(None);
             }
         }
+
         // Existing data, added by someone else or released by Cairn, may be corrupt, and Kubo never
         // overwrites a block.
         for node in &self.nodes {
@@ -127,6 +131,7 @@ impl ClusterBackend {
         if ids.iter().any(|added| added.cid.parse::<Cid>().is_ok_and(|id| id == holder)) {
             return Ok(holder);
         }
+
         let message = format!("{} did not acknowledge block {}", self.rpc.at(), block.cid);
         Err(BackendError::new(ErrorKind::Other, message))
     }
@@ -161,6 +166,7 @@ impl ClusterBackend {
                 Err(error) => failed = Some(error),
             }
         }
+
         if let Some(bytes) = wrong {
             return Ok(bytes);
         }
@@ -190,6 +196,7 @@ impl ClusterBackend {
             }
             return Err(BackendError::new(ErrorKind::NotFound, format!("{at} has no block {id}")));
         }
+
         let names = names.join(", ");
         if self.fetch
             && let Some(node) = self.nodes.first()
@@ -200,6 +207,7 @@ impl ClusterBackend {
                 BackendError::new(kind, message)
             });
         }
+
         let message = format!(
             "{at}: block {id} is stored on {names}, whose Kubo node is not configured for reads: \
              add it with kubo=ipfs://HOST:5001,..., or set fetch=1 to fetch over the cluster's \
@@ -230,6 +238,7 @@ impl ClusterBackend {
             // The status omits the metadata if one peer has not learned of the pin yet.
             len = self.length_of(&self.holder(id)?).await?;
         }
+
         if let Some(len) = len {
             for node in self.nodes_with(seen) {
                 match node.rpc.length(id).await {
@@ -246,6 +255,7 @@ impl ClusterBackend {
                 }
             }
         }
+
         Ok(match len {
             Some(len) if copies > 0 => Presence::Present(len),
             _ if unsure || copies > 0 => Presence::Unknown,

@@ -34,6 +34,7 @@ fn pin(states: &[&str]) -> String {
             )
         })
         .collect();
+
     format!(
         "{{\"cid\":\"{}\",\"metadata\":{{\"cairn-length\":\"1\"}},\"peer_map\":{{{}}}}}\n",
         holder(),
@@ -99,8 +100,10 @@ fn failed_or_truncated_response_is_an_error() {
     assert_eq!(fails("/allocations", chunked(&line, ""), list).kind, ErrorKind::Other);
     assert_eq!(fails("/allocations", ok("<html>\n"), names).kind, ErrorKind::Other);
     assert_eq!(fails("/pins", chunked(&pin(&["pinned"]), LATE), check_block).kind, ErrorKind::Full);
+
     let silent = fails("/pins", answer("204 No Content", ""), check_block);
     assert!(silent.message.contains("did not report"), "{silent}");
+
     let whole = Canned::new(move |path| {
         if path.starts_with("/allocations") { chunked(&line, END) } else { well(path) }
     });
@@ -136,22 +139,27 @@ fn put_requires_enough_peer_confirmations() {
     wait(opened(&slow).put(&block())).unwrap();
     let heads = slow.requests.lock().clone();
     assert_eq!(heads.iter().filter(|head| head.starts_with("GET /pins")).count(), 4, "{heads:?}");
+
     let add = heads.iter().find(|head| head.starts_with("POST /add")).unwrap();
     for part in ["format=car", "name=cairn%3Acluster", "meta-cairn-length=1"] {
         assert!(add.contains(part), "{add}");
     }
+
     // No request may fetch from the network.
     let kubo = heads.iter().filter(|head| head.contains("/api/v0/"));
     assert!(kubo.clone().count() > 2 && kubo.clone().all(|head| head.contains("offline=true")));
+
     // A failed pin is retried once.
     let failed = vec!["pinned", "pin_error"];
     let healed = mock_server(vec![none.clone(), failed.clone(), vec!["pinned", "pinned"]], added());
     wait(opened(&healed).put(&block())).unwrap();
     assert!(healed.requests.lock().iter().any(|head| head.contains("/recover")));
+
     let full = mock_server(vec![none.clone(), failed], added());
     let error = wait(opened(&full).put(&block())).unwrap_err();
     assert_eq!(error.kind, ErrorKind::Full);
     assert!(error.message.contains("n1") && error.message.contains("ipfs gc"), "{error}");
+
     // `/add` returns nothing, another block, a trailing error or an error status.
     for (add, kind) in [
         (ok("null"), ErrorKind::Other),
@@ -168,6 +176,7 @@ fn put_requires_enough_peer_confirmations() {
         let canned = mock_server(vec![none.clone()], add);
         assert_eq!(wait(opened(&canned).put(&block())).unwrap_err().kind, kind);
     }
+
     let large = Block::raw(vec![1; 20_000].into());
     let error = wait(opened(&mock_server(vec![none], added())).put(&large)).unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Full | ErrorKind::Other), "{error}");
@@ -184,6 +193,7 @@ fn presence_combines_peer_and_kubo_status() {
         });
         wait(opened(&canned).presence(&[block().cid])).unwrap()[0]
     };
+
     let right = r#"{"Key":"x","Size":1}"#;
     let wrong = r#"{"Key":"x","Size":2}"#;
     assert_eq!(statuses(&["pinned", "pinning"], right), Presence::Present(1));
@@ -208,32 +218,40 @@ fn open_rejects_offline_old_or_lossy_cluster() {
         _ => well(path),
     });
     assert_eq!(refused(&old, "").kind, ErrorKind::Unsupported);
+
     let gateway = Canned::new(|_| answer("404 Not Found", "404 page not found"));
     assert!(refused(&gateway, "").message.contains("9094"));
+
     let loses = Canned::new(|path| match path {
         _ if path.contains("/config") => ok(r#"{"Value":{"type":"flatfs","sync":false}}"#),
         _ => well(path),
     });
     assert!(refused(&loses, "").message.contains("flatfs"));
+
     let taken = format!("{}&durable=1", url(&loses));
     let taken = open(&BackendSpec::parse(&taken, &[]).unwrap(), true).unwrap();
     assert!(taken.capabilities().durable);
+
     // No Kubo node is readable.
     let blind = Canned::new(|path| match path {
         _ if path.contains("/api/v0/") => answer("404 Not Found", "no"),
         _ => well(path),
     });
     assert!(refused(&blind, "").message.contains("kubo="));
+
     // Two peers, each block on only one of them, and only one readable Kubo node.
     let well = Canned::new(well);
     let brittle = refused(&well, "");
     assert!(brittle.message.contains("replication_min=2"), "{brittle}");
     assert!(!opened(&well).capabilities().durable);
+
     let kept = format!("{}&replication_min=2&replication_max=-1", url(&well));
     let kept = open(&BackendSpec::parse(&kept, &[]).unwrap(), true).unwrap();
     assert!(kept.capabilities().durable);
+
     let narrow = refused(&well, "&replication_max=1");
     assert!(narrow.message.contains("2 peers") && narrow.message.contains("fetch=1"), "{narrow}");
+
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let spec = BackendSpec::parse(&format!("ipfs-cluster://127.0.0.1:{free}"), &[]).unwrap();
     let away = open(&spec, true).err().unwrap();

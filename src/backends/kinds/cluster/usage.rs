@@ -33,6 +33,7 @@ fn room(mut free: Vec<u64>, copies: usize) -> u64 {
     if copies == 0 || copies > free.len() {
         return 0;
     }
+
     // The `largest` peers hold at most one replica each, so the others must hold the rest.
     let bound = |largest: usize| {
         let rest: u128 = free[largest..].iter().copied().map(u128::from).sum();
@@ -68,6 +69,7 @@ impl ClusterBackend {
         let copies = copies.min(free.len());
         let left = (!free.is_empty()).then(|| room(free, copies));
         self.room.found(left.unwrap_or(NO_LIMIT));
+
         Ok(Usage {
             used_bytes: None,
             capacity_bytes: self.options.capacity,
@@ -82,10 +84,12 @@ impl ClusterBackend {
         if may_use_reserve() || self.room.take(bytes) {
             return Ok(());
         }
+
         let usage = self.space().await?;
         if self.room.take(bytes) {
             return Ok(());
         }
+
         let message = format!(
             "{} has {} bytes left for all copies of a block: raise Datastore.StorageMax on its \
              Kubo nodes, or run `ipfs-cluster-ctl ipfs gc`",
@@ -103,6 +107,7 @@ impl ClusterBackend {
             alerts.iter().map(|alert| format!("{} of {}", alert.name, alert.peer)).collect();
         reported.sort_unstable();
         reported.dedup();
+
         let up = self.metrics("ping").await?.len();
         let changed = {
             let mut last = self.alerts.lock();
@@ -117,6 +122,7 @@ impl ClusterBackend {
                 "the cluster reports peer alerts"
             );
         }
+
         let (min_copies, _) = self.copies;
         if usize::try_from(min_copies).is_ok_and(|min_copies| up < min_copies) {
             let message = format!(
@@ -127,6 +133,7 @@ impl ClusterBackend {
             );
             return Err(BackendError::new(ErrorKind::Unavailable, message));
         }
+
         Ok(())
     }
 }

@@ -66,6 +66,7 @@ fn walk(root: &Path, found: &mpsc::Sender<(String, u64)>) -> Result<()> {
                 folders.push(path);
                 continue;
             }
+
             // Skip files deleted during the walk and dangling symbolic links.
             let Ok(about) = std::fs::metadata(&path) else { continue };
             let name = path.strip_prefix(root).ok().and_then(Path::to_str);
@@ -76,6 +77,7 @@ fn walk(root: &Path, found: &mpsc::Sender<(String, u64)>) -> Result<()> {
             }
         }
     }
+
     Ok(())
 }
 

@@ -64,6 +64,7 @@ impl DirBackend {
             (false, true) => Some(MOUNTED_READ_ONLY),
             (false, false) => None,
         };
+
         let root_dir = Root::open(&path, create, read_only.is_none())?;
         let major = rustix::fs::major(root_dir.device);
         let minor = rustix::fs::minor(root_dir.device);
@@ -123,6 +124,7 @@ fn count_in_background(blocks: &Arc<Blocks>) {
         }
         blocks.counter.end(counted.unwrap_or(false));
     };
+
     if let Err(error) = Worker::new("cairn-count").run(work) {
         tracing::warn!(%error, "cannot start a thread to count the backend's blocks");
         blocks.counter.end(false);
@@ -179,6 +181,7 @@ impl Backend for DirBackend {
 
     async fn put_leaves(&self, leaves: &Leaves) -> Result<()> {
         self.refuse_writes()?;
+
         // The blocking task holds a weak reference, so it stops reading if this call is cancelled.
         let given = Arc::new(leaves.clone());
         let leaves = Arc::downgrade(&given);

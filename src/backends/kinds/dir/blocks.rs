@@ -108,6 +108,7 @@ impl Blocks {
             // Sync even if the shard already exists: another process may have just created it.
             self.counter.create(shard, || make_dir(&self.root_dir.blocks, shard))?;
         }
+
         if !fresh.is_empty() {
             self.root_dir.sync.dir(&self.root_dir.blocks)?;
             let mut known = self.shards.lock();
@@ -115,6 +116,7 @@ impl Blocks {
                 known.entry(shard.clone()).or_default();
             }
         }
+
         let open = |shard: &String| {
             let dir = match open_dir(&self.root_dir.blocks, shard) {
                 // The empty shard directory was removed externally.
@@ -140,6 +142,7 @@ impl Blocks {
                 due.push((*shard, dir.as_fd(), state.renames));
             }
         }
+
         let fds: Vec<_> = due.iter().map(|(_, dir, _)| *dir).collect();
         let synced = self.root_dir.sync.dirs(&fds);
         let mut shards = self.shards.lock();
@@ -191,6 +194,7 @@ impl Blocks {
             self.put_chunk(&rows, &|at| Ok(rest[at].data.clone()), Bulk::No, capacity)?;
             rest = &rest[count..];
         }
+
         Ok(())
     }
 
@@ -227,6 +231,7 @@ impl Blocks {
         let shards = names.iter().map(|(shard, _)| shard.clone()).collect();
         let dirs = self.make_shards(&shards).map_err(fail)?;
         let dir_of = |shard: &String| dirs.get(shard).ok_or(Errno::NOENT).map_err(fail);
+
         let mut seen = HashSet::new();
         let mut bytes = 0;
         let mut files: Vec<Option<Temporary<'_>>> = Vec::with_capacity(rows.len());
@@ -240,6 +245,7 @@ impl Blocks {
                 if capacity == Capacity::Enforced {
                     self.refuse_beyond_capacity(bytes)?;
                 }
+
                 let data = read(at)?;
                 Some(match bulk {
                     Bulk::Yes => {
@@ -249,15 +255,18 @@ impl Blocks {
                 })
             });
         }
+
         let written: Vec<_> = files.iter().flatten().map(Temporary::as_fd).collect();
         failpoint::reach("backend.put.written");
         self.root_dir.sync.files(&written).map_err(fail)?;
         failpoint::reach("backend.put.synced");
+
         let mut unsynced = BTreeMap::new();
         for ((&(id, len), (shard, name)), file) in rows.iter().zip(&names).zip(files) {
             if id.codec() != cid::RAW {
                 self.sync_all(&mut unsynced)?;
             }
+
             let dir = dir_of(shard)?;
             if let Some(file) = file {
                 if bulk == Bulk::Yes {
@@ -268,6 +277,7 @@ impl Blocks {
             }
             unsynced.insert(shard.as_str(), dir);
         }
+
         self.sync_all(&mut unsynced)
     }
 
@@ -287,12 +297,14 @@ impl Blocks {
     ) -> Result<(), Errno> {
         let change = self.counter.change(shard);
         self.shards.lock().entry(shard.to_owned()).or_default().renaming += 1;
+
         // Check the length again under the lock: a concurrent put may have stored the block.
         let moved = Self::length(dir, name).and_then(|before| {
             file.move_to(dir.as_fd(), name)?;
             change.apply(before.unwrap_or(0), len);
             Ok(())
         });
+
         let mut shards = self.shards.lock();
         let state = shards.entry(shard.to_owned()).or_default();
         state.renaming -= 1;
@@ -317,6 +329,7 @@ impl Blocks {
         if used.saturating_add(len) <= capacity {
             return Ok(());
         }
+
         let message = format!(
             "{} holds {used} of the {capacity} bytes that its setting `capacity` allows",
             self.root_dir.path.display()
@@ -329,6 +342,7 @@ impl Blocks {
         let fail = |errno| self.root_dir.fail(&format!("read block {cid} in"), errno);
         let name = cid.to_string();
         let path = format!("{}/{name}", shard_of(&name));
+
         // Use `O_NONBLOCK` in case the path is a FIFO.
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
         let file = match rustix::fs::openat(&self.root_dir.blocks, &path, flags, Mode::empty()) {
@@ -340,6 +354,7 @@ impl Blocks {
             }
             other => File::from(other.map_err(fail)?),
         };
+
         let meta = file.metadata().map_err(|error| fail(errno_of(&error)))?;
         let corrupt = |what: &str| {
             let message = format!("block {cid} in {} {what}", self.root_dir.path.display());
@@ -348,6 +363,7 @@ impl Blocks {
         if !meta.is_file() || meta.len() > Block::MAX_LEN as u64 {
             return Err(corrupt("exceeds the maximum block size or is not a file"));
         }
+
         let range = check::range(cid, range, meta.len())?;
         let len = (range.end - range.start) as usize;
         match buffers::filled(len, |buf| file.read_exact_at(buf, range.start)) {
@@ -368,6 +384,7 @@ impl Blocks {
             })
         });
         let found: Vec<Presence> = found.collect();
+
         // Check after the lookups: their results are valid only if the backend is still available.
         self.root_dir.check()?;
         Ok(found)
@@ -401,13 +418,16 @@ impl Blocks {
                         Err(errno) => return Err(fail(errno)),
                     }
                 }
+
                 // Sync even if the file was already gone: its removal may not be durable yet.
                 dirs.insert(shard, dir);
             }
+
             let dirs: Vec<_> = dirs.values().map(AsFd::as_fd).collect();
             let synced = self.root_dir.sync.dirs(&dirs);
             synced.map_err(|errno| self.root_dir.fail("sync", errno))?;
         }
+
         Ok(())
     }
 
@@ -419,18 +439,21 @@ impl Blocks {
         if let Some(text) = from.filter(|text| text.parse::<Cid>().is_err()) {
             return Err(check::invalid_cursor(text));
         }
+
         let after = from.map(|text| (shard_of(text), text));
         let mut page = ListPage::default();
         for shard in self.shard_names().map_err(fail)? {
             if after.as_ref().is_some_and(|(start, _)| shard < *start) {
                 continue;
             }
+
             // Skip a shard that was removed during the listing.
             let Some(dir) = self.open_shard(&shard).map_err(fail)? else { continue };
             for name in entries(&dir).map_err(fail)? {
                 if after.as_ref().is_some_and(|(start, last)| shard == *start && *name <= **last) {
                     continue;
                 }
+
                 let cid = name
                     .parse::<Cid>()
                     .ok()
@@ -440,11 +463,13 @@ impl Blocks {
                     tracing::debug!(name, shard, "ignoring a file that is not a block");
                     continue;
                 };
+
                 match Self::length(&dir, &name) {
                     Ok(Some(len)) => page.blocks.push((cid, len)),
                     Ok(None) => continue,
                     Err(errno) => return Err(fail(errno)),
                 }
+
                 if page.blocks.len() == limit {
                     page.next = Some(name);
                     self.root_dir.check()?;
@@ -452,6 +477,7 @@ impl Blocks {
                 }
             }
         }
+
         self.root_dir.check()?;
         Ok(page)
     }
@@ -462,6 +488,7 @@ impl Blocks {
             if !wanted() {
                 return Ok(false);
             }
+
             self.counter.count(&shard, || {
                 let Some(dir) = self.open_shard(&shard)? else { return Ok(0) };
                 let mut sum = 0;
@@ -472,6 +499,7 @@ impl Blocks {
                 Ok::<u64, Errno>(sum)
             })?;
         }
+
         Ok(true)
     }
 

@@ -60,6 +60,7 @@ fn parse(url: &Url) -> Result<Box<dyn BackendConfig>, String> {
     if path.as_os_str().as_bytes().iter().any(u8::is_ascii_control) {
         return Err(CONTROL_CHARACTER.into());
     }
+
     Ok(match PackFormat::named(scheme) {
         Some(format) => Box::new(ArchiveSettings { format, path, pack_size: pack::BYTES }),
         None => Box::new(DirSettings::of(path)),

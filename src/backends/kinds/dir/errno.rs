@@ -61,6 +61,7 @@ pub(super) fn of_block(
     if !matches!(error.source_as(), Some(&(Errno::IO | Errno::BADMSG | Errno::UCLEAN))) {
         return error;
     }
+
     match probe() {
         // A backend that only rejects writes is still readable, so it does not count as failed.
         Err(dead)
@@ -90,6 +91,7 @@ mod tests {
             assert_eq!(dead.kind, ErrorKind::Other);
             assert!(dead.message.contains("write in"), "{dead}");
         }
+
         let other = of_block(explain(path, "read a block in", Errno::MFILE), || Ok(()));
         assert_eq!(other.kind, ErrorKind::Other);
     }

@@ -47,11 +47,13 @@ fn create(root: &Root, name: &str, data: &[u8]) -> Result<bool, Errno> {
         file => file?,
     };
     failpoint::reach("backend.journal.created");
+
     let dir = open_dir(&root.dir, FOLDER)?;
     let written = data.chunks(WRITE_BYTES).try_for_each(|part| file.write_all(part));
     let written = written.and_then(|()| file.sync_all()).map_err(|e| errno_of(&e));
     let written = written.and_then(|()| flush(&file));
     drop(file);
+
     let named = written.and_then(|()| root.sync.dir(&dir)).and_then(|()| root.sync.dir(&root.dir));
     if named.is_err() {
         // A retry must not mistake this file for a durable one.

@@ -27,11 +27,13 @@ pub(super) fn put(root_dir: &Root, name: &str, cid: &Cid) -> Result<()> {
     let file = root_dir.write_temporary(format!("{cid}\n").as_bytes())?;
     root_dir.sync.files(&[file.as_fd()]).map_err(fail)?;
     failpoint::reach("backend.name.written");
+
     let mut dir = root_dir
         .names
         .as_fd()
         .try_clone_to_owned()
         .map_err(|e| root_dir.fail("open the folder `names` of", errno_of(&e)))?;
+
     let (parents, leaf) =
         name.rsplit_once('/').map_or(("", name), |(parents, leaf)| (parents, leaf));
     for part in parents.split('/').filter(|part| !part.is_empty()) {
@@ -40,6 +42,7 @@ pub(super) fn put(root_dir: &Root, name: &str, cid: &Cid) -> Result<()> {
         root_dir.sync.dir(&dir).map_err(fail)?;
         dir = open_dir(&dir, part).map_err(fail)?;
     }
+
     file.move_to(dir.as_fd(), leaf).map_err(fail)?;
     failpoint::reach("backend.name.shown");
     root_dir.sync.dir(&dir).map_err(fail)
@@ -66,6 +69,7 @@ fn walk(
         Err(Errno::NOENT) if depth > 0 => return Ok(()),
         other => other.map_err(fail)?,
     };
+
     for entry in entries(&dir).map_err(fail)? {
         let name = if folder.is_empty() { entry } else { format!("{folder}/{entry}") };
         // Skip entries that neither match the prefix nor are ancestors of a match.
@@ -76,6 +80,7 @@ fn walk(
             tracing::debug!(name, "ignoring a file in `names` that is not a valid name");
             continue;
         }
+
         let stat = match rustix::fs::statat(&root_dir.names, &name, AtFlags::empty()) {
             // The entry was removed during the walk, or is a broken symbolic link.
             Err(Errno::NOENT | Errno::LOOP) => continue,
@@ -91,6 +96,7 @@ fn walk(
             _ => {}
         }
     }
+
     Ok(())
 }
 
@@ -102,6 +108,7 @@ fn read(root_dir: &Root, name: &str) -> Result<Option<Cid>> {
             other.map_err(|errno| root_dir.fail(&format!("read the name `{name}` of"), errno))?
         }
     };
+
     let mut text = Vec::new();
     match File::from(fd).take(FILE_MAX).read_to_end(&mut text).map_err(|error| errno_of(&error)) {
         Ok(_) => Ok(Some(check::name_value(&text))),

@@ -55,6 +55,7 @@ impl DirBackend {
         let root = open_dir(rustix::fs::CWD, &root_dir.path.to_string_lossy());
         let root = root.map_err(fail)?;
         root_dir.check()?;
+
         let dir = match open_dir(&root, FOLDER) {
             Err(Errno::NOENT) if writable => {
                 make_dir(&root, FOLDER).map_err(fail)?;
@@ -64,11 +65,13 @@ impl DirBackend {
             other => other,
         }
         .map_err(fail)?;
+
         if writable {
             // A crash may have left entries that are visible but not durable. Sync before trusting
             // them.
             root_dir.sync.dir(&dir).map_err(fail)?;
         }
+
         let identity = identity(&rustix::fs::fstat(&dir).map_err(fail)?);
         let blocks = Arc::clone(&self.blocks);
         let folder = Folder { blocks, dir, identity, writable, suspect: Mutex::default() };
@@ -131,6 +134,7 @@ impl Folder {
         failpoint::reach("backend.pack.synced");
         file.move_to(std::os::fd::AsFd::as_fd(&self.dir), name).map_err(fail)?;
         failpoint::reach("backend.pack.shown");
+
         match root_dir.sync.dir(&self.dir) {
             Ok(()) => {
                 self.suspect.lock().remove(name);
@@ -183,6 +187,7 @@ impl Folder {
         if self.suspect.lock().contains(name) {
             return Ok(None);
         }
+
         match rustix::fs::statat(&self.dir, name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(stat) if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile => {
                 Ok(Some(stat.st_size.unsigned_abs()))
@@ -205,6 +210,7 @@ impl Folder {
                 found.push((name, len));
             }
         }
+
         self.check()?;
         Ok(found)
     }
@@ -230,6 +236,7 @@ impl Folder {
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOLCK | Errno::INVAL) => {}
             Err(errno) => return Err(fail(errno)),
         }
+
         let now = self.read_head()?.map(|bytes| Tag::of(&bytes));
         if now.as_ref() != before {
             return Ok(false);

@@ -81,6 +81,7 @@ pub(crate) fn require_plugged_in(url: &str, path: &Path, create: bool) -> Result
     if pinned.is_none() && (create || Removable::of(url).is_none()) {
         return Ok(());
     }
+
     let shown = path.display();
     match marker_at(path)? {
         None => Err(Condition::Unplugged.error(format!("its disk is not plugged in at {shown}"))),

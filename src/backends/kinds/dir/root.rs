@@ -94,6 +94,7 @@ pub(super) fn entries_after(dir: impl AsFd, after: &str) -> Result<Vec<String>, 
             Err(_) => tracing::debug!("ignoring a file whose name is not valid UTF-8"),
         }
     }
+
     names.sort_unstable();
     Ok(names)
 }
@@ -106,6 +107,7 @@ impl Root {
         if create && writable {
             make_path(path)?;
         }
+
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let root = rustix::fs::open(path, flags, Mode::empty()).map_err(fail("open"))?;
         let marker = match read_marker(path, &root)? {
@@ -116,6 +118,7 @@ impl Root {
                 return Err(no_marker(&path.to_string_lossy(), check));
             }
         };
+
         let folder = |name: &str| match open_dir(&root, name) {
             // A tool that copied the backend may have skipped empty directories.
             Err(Errno::NOENT) if writable => {
@@ -128,6 +131,7 @@ impl Root {
         };
         let blocks = folder("blocks").map_err(fail("open the folder `blocks` of"))?;
         let names = folder("names").map_err(fail("open the folder `names` of"))?;
+
         // A read-only backend never uses `tmp`, so any descriptor will do.
         let tmp = if writable { folder("tmp") } else { open_dir(&root, ".") };
         let tmp = tmp.map_err(fail("open the folder `tmp` of"))?;
@@ -147,6 +151,7 @@ impl Root {
             names,
             tmp,
         };
+
         if writable {
             root_dir.remove_stale();
         }
@@ -229,6 +234,7 @@ impl Root {
         let file = File::from(fd);
         let temporary =
             Temporary { name: TemporaryName { root_dir: self, name, moved: false }, file };
+
         // The lock marks the file as in use for other processes that clean `tmp`. It is exclusive
         // because NFS refuses a shared lock on a write-only file, and on SMB a shared lock forbids
         // writing.
@@ -360,6 +366,7 @@ impl Temporary<'_> {
             }
             result => result?,
         }
+
         from.moved = true;
         Ok(())
     }
@@ -381,9 +388,11 @@ fn make_path(path: &Path) -> Result<()> {
     if path.exists() {
         return Ok(());
     }
+
     let fail = |error: std::io::Error| explain(path, "make", errno_of(&error));
     if let Some(parent) = path.parent() {
         make_path(parent)?;
+
         // Owner-only, because the backend holds the data of every file regardless of its mode.
         match std::fs::DirBuilder::new().mode(0o700).create(path) {
             Err(error) if error.kind() != std::io::ErrorKind::AlreadyExists => {
@@ -391,9 +400,11 @@ fn make_path(path: &Path) -> Result<()> {
             }
             _ => {}
         }
+
         let parent = File::open(parent).map_err(fail)?;
         Syncer::new(&parent).dir(&parent).map_err(|errno| explain(path, "make", errno))?;
     }
+
     Ok(())
 }
 
@@ -427,6 +438,7 @@ fn read_marker_copy(path: &Path, root: &OwnedFd, name: &str) -> MarkerCopy {
         Err(Errno::NOENT) => return Ok(None),
         other => other.map_err(fail)?,
     };
+
     let mut bytes = Vec::new();
     File::from(fd)
         .take(MARKER_MAX as u64 + 1)
@@ -450,9 +462,11 @@ fn initialise(path: &Path, root: &OwnedFd) -> Result<Marker> {
         );
         return Err(BackendError::new(ErrorKind::Invalid, message));
     }
+
     for folder in &OWN_ENTRIES[..3] {
         make_dir(root, folder).map_err(fail)?;
     }
+
     let tmp = open_dir(root, "tmp").map_err(fail)?;
     super::suitability::check(path, &tmp)?;
     let text = Marker::new().encode()?;
@@ -463,11 +477,13 @@ fn initialise(path: &Path, root: &OwnedFd) -> Result<Marker> {
     file.write_all(&text).and_then(|()| file.sync_all()).map_err(|error| fail(errno_of(&error)))?;
     flush(&file).map_err(fail)?;
     drop(file);
+
     match place_marker(&tmp, &name, root) {
         // Another process may have created the marker first, and may have cleaned `tmp`.
         Ok(()) | Err(Errno::EXIST | Errno::NOENT) => {}
         Err(errno) => return Err(fail(errno)),
     }
+
     if let Err(errno) = rustix::fs::unlinkat(&tmp, &name, AtFlags::empty()) {
         tracing::trace!(%errno, "cannot remove the temporary marker file");
     }
@@ -489,6 +505,7 @@ fn place_marker(tmp: &OwnedFd, name: &str, root: &OwnedFd) -> Result<(), Errno> 
     let renamed = or_try(linked, &|| {
         rustix::fs::renameat_with(tmp, name, root, MARKER, RenameFlags::NOREPLACE)
     });
+
     // The last resort is not atomic. The loser of a race sees the marker's ID change and stops
     // trusting its replicas.
     or_try(renamed, &|| match rustix::fs::statat(root, MARKER, AtFlags::empty()) {

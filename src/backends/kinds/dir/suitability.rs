@@ -35,6 +35,7 @@ fn try_calls(path: &Path, tmp: &OwnedFd, names: &[String; 2]) -> Result<(), Back
         let message = format!("cannot create a backend in {}: {reason}; {hint}", path.display());
         Err(BackendError::new(ErrorKind::Unsupported, message))
     };
+
     let other = "use another filesystem, or reach the server by sftp://, webdavs:// or s3://";
     let on_rclone = is_rclone(tmp);
     for name in names {
@@ -42,6 +43,7 @@ fn try_calls(path: &Path, tmp: &OwnedFd, names: &[String; 2]) -> Result<(), Back
         let fd = rustix::fs::openat(tmp, name, flags, Mode::RUSR | Mode::WUSR).map_err(fail)?;
         let mut file = File::from(fd);
         file.write_all(b"test").map_err(|error| fail(errno_of(&error)))?;
+
         // rclone can resize a file only if its write cache is on, and no call waits for that cache
         // to upload.
         if on_rclone && file.set_len(8).is_ok() {
@@ -50,6 +52,7 @@ fn try_calls(path: &Path, tmp: &OwnedFd, names: &[String; 2]) -> Result<(), Back
                 "mount it with --vfs-cache-mode off",
             );
         }
+
         match rustix::fs::fsync(&file) {
             Err(errno @ (Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS)) => {
                 return refuse(&format!("its filesystem does not support fsync: {errno}"), other);
@@ -57,6 +60,7 @@ fn try_calls(path: &Path, tmp: &OwnedFd, names: &[String; 2]) -> Result<(), Back
             result => result.and_then(|()| flush(&file)).map_err(fail)?,
         }
     }
+
     match rustix::fs::renameat(tmp, &names[0], tmp, &names[1]) {
         // `NOENT` means that another process opened the backend and cleaned `tmp`.
         Ok(()) | Err(Errno::NOENT) => Ok(()),

@@ -80,6 +80,7 @@ impl Syncer {
                 return Ok(());
             }
         }
+
         let result = in_parallel(files, one);
         if files.len() >= SYNCFS_MIN {
             let costs = &mut *self.costs.lock();
@@ -165,15 +166,18 @@ mod tests {
         for mut file in &files {
             file.write_all(b"bytes").unwrap();
         }
+
         let all: Vec<_> = files.iter().map(AsFd::as_fd).collect();
         for count in [0, 1, 2, 31, 32, 100] {
             Syncer::new(&files[0]).files(&all[..count]).unwrap();
         }
+
         let syncer = Syncer { whole: true, ..Syncer::new(&files[0]) };
         assert!(!syncer.is_syncfs_cheaper(16));
         assert!(syncer.is_syncfs_cheaper(512));
         syncer.costs.lock().1 = Duration::from_secs(1);
         assert!(!syncer.is_syncfs_cheaper(512));
+
         // The estimate decays, so `syncfs` is not ruled out permanently.
         for _ in 0..200 {
             syncer.files(&all).unwrap();

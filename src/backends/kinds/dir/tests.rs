@@ -55,6 +55,7 @@ async fn blocks_persist_across_reopen() {
     backend.put_name("volumes/v/1", &block.cid).await.unwrap();
     let id = backend.id();
     drop(backend);
+
     let again = scene.open(false).unwrap();
     assert_eq!(again.id(), id);
     assert_eq!(again.get(&block.cid, None).await.unwrap(), block.data);
@@ -73,12 +74,14 @@ async fn reads_format_1_directory() {
     copy(&golden, &scene.root());
     let backend = scene.open(false).unwrap();
     assert_eq!(backend.id().to_string(), "0d5f9c1e-5a1b-4f6e-9a52-6f2f4b8f7c11");
+
     let page = backend.list(None, 10).await.unwrap();
     assert_eq!(page.blocks.len(), 3);
     for (cid, _) in &page.blocks {
         let data = backend.get(cid, None).await.unwrap();
         assert_eq!(cid::verify(cid, &data), cid::Verdict::Match);
     }
+
     let names = backend.names("volumes/").await.unwrap();
     assert_eq!(names, [("volumes/golden/1".to_owned(), cid::of_raw(b"cairn"))]);
 }
@@ -104,6 +107,7 @@ async fn block_paths_match_documented_layout() {
     let name = cid::of_raw(b"cairn").to_string();
     let shard = &name[name.len() - 3..name.len() - 1];
     assert_eq!(fs::read(scene.root().join("blocks").join(shard).join(&name)).unwrap(), b"cairn");
+
     // Base58 is mixed-case, but shard names are lowercase.
     let zero = cid::v0(&cid::sha256(b"x")).to_string();
     assert!(zero.starts_with("Qm"));
@@ -169,6 +173,7 @@ async fn replaced_directory_is_not_written_or_trusted() {
     let kept = block("kept");
     backend.put(&kept).await.unwrap();
     fs::rename(scene.root(), scene.dir.path().join("moved")).unwrap();
+
     let absent = block("absent").cid;
     for round in 0..2 {
         let unavailable = ErrorKind::Unavailable;
@@ -182,6 +187,7 @@ async fn replaced_directory_is_not_written_or_trusted() {
         assert_eq!(kind(backend.delete(&kept.cid).await), unavailable);
         assert_eq!(kind(backend.probe().await), unavailable);
         assert_eq!(kind(backend.usage().await), unavailable);
+
         // The second round runs with an empty directory at the original path.
         fs::create_dir_all(scene.root()).unwrap();
     }
@@ -208,6 +214,7 @@ async fn non_block_files_are_ignored() {
     let good = block("good");
     let bad = block("bad");
     backend.put_many(&[good.clone(), bad.clone()]).await.unwrap();
+
     let shard = file_of(&scene.root(), &good).parent().unwrap().to_owned();
     fs::write(shard.join(".DS_Store"), "junk").unwrap();
     fs::write(shard.join("bafybeinvalid"), "junk").unwrap();
@@ -216,6 +223,7 @@ async fn non_block_files_are_ignored() {
     let page = backend.list(None, 10).await.unwrap();
     assert_eq!(page.blocks.len(), 2);
     assert!(backend.ignored_files() >= 2);
+
     let path = file_of(&scene.root(), &bad);
     let huge = fs::File::create(&path).unwrap();
     huge.set_len(1 << 40).unwrap();
@@ -262,6 +270,7 @@ async fn capacity_holds_across_reopens_and_deletes() {
     backend.put(&block("12345")).await.unwrap();
     assert_eq!(kind(backend.put(&block("123456")).await), ErrorKind::Full);
     drop(backend);
+
     let backend = DirBackend::open(&scene.root(), options(), false).unwrap();
     assert_eq!(kind(backend.put(&block("123456")).await), ErrorKind::Full);
     backend.put(&block("12345")).await.unwrap();
@@ -284,10 +293,12 @@ async fn read_only_directory_rejects_writes() {
     assert_eq!(backend.get(&kept.cid, None).await.unwrap(), kept.data);
     assert_eq!(backend.presence(&[kept.cid]).await.unwrap(), [Presence::Present(4)]);
     backend.probe().await.unwrap();
+
     // The probe must read from the disk, because a listing could be served from the cache.
     let marker = scene.root().join("cairn-backend.json");
     fs::rename(&marker, scene.dir.path().join("aside")).unwrap();
     assert_eq!(kind(backend.probe().await), ErrorKind::Unavailable);
+
     fs::rename(scene.dir.path().join("aside"), &marker).unwrap();
     backend.probe().await.unwrap();
     assert_eq!(kind(backend.put(&block("new")).await), ErrorKind::ReadOnly);
@@ -295,6 +306,7 @@ async fn read_only_directory_rejects_writes() {
     assert_eq!(kind(backend.put_name("n", &kept.cid).await), ErrorKind::ReadOnly);
     assert_eq!(kind(backend.delete_name("n").await), ErrorKind::ReadOnly);
     assert!(!scene.root().join("tmp").exists());
+
     // Opening read-only does not create a missing backend.
     let nowhere = scene.dir.path().join("nowhere");
     assert_eq!(kind(DirBackend::open(&nowhere, options, true)), ErrorKind::Unavailable);
@@ -330,6 +342,7 @@ async fn same_disk_shares_failure_domain_by_default() {
 #[test]
 fn errno_maps_to_error_kind() {
     use rustix::io::Errno;
+
     for (errno, kind, temporary) in [
         (Errno::NOENT, ErrorKind::Unavailable, true),
         (Errno::ACCESS, ErrorKind::Denied, false),
@@ -351,6 +364,7 @@ fn inaccessible_directory_is_denied() {
     use std::os::unix::fs::PermissionsExt;
 
     use rustix::thread::{CapabilitySet, CapabilitySets};
+
     let scene = Scene::new();
     drop(scene.open(true).unwrap());
     fs::set_permissions(scene.root(), fs::Permissions::from_mode(0o000)).unwrap();

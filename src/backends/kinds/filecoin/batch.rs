@@ -68,11 +68,13 @@ impl<T: Copy + Ord, R: Clone> Batcher<T, R> {
         let is_ready = || {
             self.preparing.load(Ordering::Acquire) == 0 || self.queue.lock().len() >= self.max_items
         };
+
         // Calls that were started together have not all been polled yet.
         tokio::task::yield_now().await;
         while !is_ready() && start.elapsed() < MAX_DELAY {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+
         let (mut items, senders): (Vec<T>, Vec<_>) = {
             let mut queue = self.queue.lock();
             queue.retain(|(_, sender)| !sender.is_closed());
@@ -81,6 +83,7 @@ impl<T: Copy + Ord, R: Clone> Batcher<T, R> {
         };
         items.sort_unstable();
         items.dedup();
+
         let result = send(items).await;
         for sender in senders {
             let copy = result.as_ref().cloned().map_err(BackendError::duplicate);

@@ -67,11 +67,13 @@ impl State {
             self.unnamed.clear();
             self.unreadable.clear();
         }
+
         self.next_id = listed.last().map_or(start, |(id, _)| id.saturating_add(1));
         for id in scheduled {
             self.scheduled.insert(id);
             self.forget(id);
         }
+
         for &(id, cid) in listed {
             if self.submissions.get(&cid).is_some_and(|one| one.first_id <= id)
                 && let Some(submission) = self.submissions.remove(&cid)
@@ -183,6 +185,7 @@ impl Catalog {
             let (digest, keys) = bytes.split_first_chunk::<32>()?;
             postcard::from_bytes(keys).ok().filter(|_| crate::types::cid::sha256(keys) == *digest)
         });
+
         Self {
             state: Mutex::new(State { keys: keys.unwrap_or_default(), ..State::default() }),
             updating: tokio::sync::Mutex::default(),
@@ -207,6 +210,7 @@ impl Catalog {
             state.unsaved = 0;
             postcard::to_stdvec(&state.keys)
         };
+
         let write = move || {
             let keys = keys.map_err(std::io::Error::other)?;
             file.parent().map_or(Ok(()), std::fs::create_dir_all)?;
@@ -232,12 +236,14 @@ mod tests {
         let two = of_raw(b"2");
         state.update(0, &[(0, one), (1, two)], Vec::new());
         assert_eq!((state.index(), state.current("head")), (vec![one, two], None));
+
         for piece in [one, two] {
             state.learn(piece, "head".into());
         }
         assert_eq!((state.index(), state.current("head")), (vec![], Some(two)));
         state.update(2, &[], vec![0, 1]);
         assert_eq!(state.objects_in(""), []);
+
         // The chain lists the pieces as active until the next proving period.
         state.update(0, &[(0, one), (1, two)], Vec::new());
         assert_eq!((state.index(), state.current("head")), (vec![], None));
@@ -251,12 +257,14 @@ mod tests {
         let catalog = Catalog::new(Some(file.clone()));
         listed.iter().for_each(|(id, cid)| catalog.state().learn(*cid, id.to_string()));
         catalog.save().await;
+
         let unknown_after_restart = || {
             let catalog = Catalog::new(Some(file.clone()));
             catalog.state().update(0, &listed, Vec::new());
             catalog.state().index().len()
         };
         assert_eq!(unknown_after_restart(), 0);
+
         let mut bytes = std::fs::read(&file).unwrap();
         *bytes.last_mut().unwrap() ^= 1;
         std::fs::write(&file, bytes).unwrap();

@@ -125,6 +125,7 @@ impl Chain {
             #[serde(default)]
             error: Value,
         }
+
         let request = json!({ "jsonrpc": "2.0", "id": 1, "method": method, "params": params });
         self.rpc.renew().await?;
         let response = self.rpc.post_json(&self.path, &request).await?;
@@ -159,6 +160,7 @@ impl Chain {
                 );
                 return Err(BackendError::new(ErrorKind::Invalid, message));
             };
+
             let (view, verifier, payments, token, session_keys) = tokio::try_join!(
                 self.call(service, abi::viewContractAddressCall {}),
                 self.call(service, abi::pdpVerifierAddressCall {}),
@@ -183,6 +185,7 @@ impl Chain {
             let info = self.call(view, abi::getDataSetCall { id }).await?;
             Ok::<_, BackendError>((info.clientDataSetId == client_id).then(|| number(id)))
         };
+
         let reads: Vec<_> = ids.into_iter().rev().map(read).collect();
         let mut found = stream::iter(reads).buffered(CONCURRENCY);
         while let Some(id) = found.try_next().await? {
@@ -230,6 +233,7 @@ impl Chain {
             let call = abi::getActivePiecesByCursorCall { id, start: U256::from(start), limit };
             let page = self.call(verifier, call).await?;
             restart_deadline(tokio::time::Instant::now());
+
             let is_last = !page.hasMore;
             if page.ids.len() != page.pieces.len()
                 || !is_last && page.ids.is_empty()
@@ -237,11 +241,13 @@ impl Chain {
             {
                 return Err(self.invalid("list of pieces"));
             }
+
             for (id, piece) in page.ids.into_iter().map(number).zip(page.pieces) {
                 let cid = Cid::try_from(&piece.data[..]).ok().filter(|_| id >= start);
                 all.push((id, cid.ok_or_else(|| self.invalid("piece"))?));
                 start = id.saturating_add(1);
             }
+
             if is_last {
                 return Ok(all);
             }

@@ -71,6 +71,7 @@ impl DataSet {
                 "auth= is the wallet's own key, which can spend all its funds",
             );
         }
+
         let provider = Provider::new(&settings.provider)?;
         let chain = Chain::new(&node, path)?;
         let additions = Batcher::new(MAX_ADDITIONS);
@@ -94,10 +95,12 @@ impl DataSet {
         if is_fresh() {
             return Ok(());
         }
+
         let _alone = self.catalog.updating.lock().await;
         if is_fresh() {
             return Ok(());
         }
+
         let now = Instant::now();
         let (known, start) = {
             let state = self.catalog.state();
@@ -112,6 +115,7 @@ impl DataSet {
             }
             known => known,
         };
+
         let Some(id) = data_set else { return Ok(()) };
         // The other calls fail for a data set that is not live, and with a less useful message.
         let (is_live, scheduled, listed) = tokio::join!(
@@ -125,6 +129,7 @@ impl DataSet {
             );
             return Err(BackendError::new(ErrorKind::Unavailable, message));
         }
+
         let mut state = self.catalog.state();
         state.update(start, &listed?, scheduled?);
         (state.data_set, state.updated) = (data_set, Some(now));
@@ -157,6 +162,7 @@ impl DataSet {
                     .and_then(|header| piece::key_of(&header));
             }
         }
+
         restart_deadline(tokio::time::Instant::now());
         let mut state = self.catalog.state();
         if let Some(key) = key {
@@ -175,6 +181,7 @@ impl DataSet {
         if len > SMALL_PIECE {
             return self.provider.read(piece, range).await;
         }
+
         let mut whole = self.catalog.small_pieces.get(piece);
         if whole.is_none()
             && let Some(data) = self.provider.read(piece, 0..len).await?
@@ -221,6 +228,7 @@ impl DataSet {
                 signer.address, self.settings.wallet
             )));
         }
+
         let contracts = self.chain.contracts().await?;
         Ok((
             signer,
@@ -244,6 +252,7 @@ impl DataSet {
             let state = self.catalog.state();
             (state.data_set, state.next_id)
         };
+
         let announcement = self.additions.announce();
         let (signer, scope) = self.authorize(Permission::AddPieces).await?;
         match data_set {
@@ -252,6 +261,7 @@ impl DataSet {
         }
         self.provider.upload(&piece, data).await?;
         drop(announcement);
+
         let sign = |pieces: &[Cid]| {
             let nonce: U256 = keccak256(Uuid::new_v4().as_bytes()).into();
             signer.add(&scope, nonce, pieces)
@@ -273,6 +283,7 @@ impl DataSet {
             self.catalog.state().creation = Some(path.clone());
             path
         };
+
         let sent = Instant::now();
         let is_confirmed = AtomicBool::new(false);
         let submission = Arc::new(Submission { status_path, first_id, sent, is_confirmed });
@@ -295,6 +306,7 @@ impl DataSet {
                 return Err(BackendError::new(ErrorKind::Other, text));
             }
         }
+
         self.await_creation().await
     }
 
@@ -329,6 +341,7 @@ impl DataSet {
                 return Err(error);
             }
         }
+
         for id in ids {
             self.catalog.state().note_removal(id);
         }
@@ -366,10 +379,12 @@ impl Objects for DataSet {
                 return Ok(Some(data));
             }
         }
+
         // A lost pack is repaired. Without any other object, the backend's state is unknown.
         if key.strip_prefix("packs/").is_some_and(is_pack) {
             return Ok(None);
         }
+
         let message = format!("the chain lists {key}, but the provider does not serve it intact");
         Err(BackendError::new(ErrorKind::Unavailable, message))
     }
@@ -384,6 +399,7 @@ impl Objects for DataSet {
         if current == Some(piece) && !is_removing || key == MARKER && current.is_some() {
             return Ok(());
         }
+
         // A retry waits for the transaction of the first attempt, instead of paying for another.
         let pending = self.catalog.state().submission(&piece);
         let submission = match pending {
@@ -394,6 +410,7 @@ impl Objects for DataSet {
         if data.len() as u64 <= SMALL_PIECE {
             self.catalog.small_pieces.insert(piece, data);
         }
+
         self.confirm(&piece, &submission).await?;
         let mut older = {
             let mut state = self.catalog.state();
@@ -404,6 +421,7 @@ impl Objects for DataSet {
         if let Err(error) = self.request_removal(&older).await {
             tracing::warn!(%error, key, "cannot remove a replaced piece; retrying at the next write");
         }
+
         self.catalog.save().await;
         Ok(())
     }
@@ -424,6 +442,7 @@ impl Objects for DataSet {
         let objects = {
             let mut state = self.catalog.state();
             state.index();
+
             // A larger piece is a pack, whose loss shows in the blocks that are missing.
             let is_small = |piece: &&Cid| data_size(piece).is_none_or(|len| len <= SMALL_PIECE);
             let hidden = state.unreadable.iter().filter(is_small).count() as u64;
@@ -455,6 +474,7 @@ impl Extension for DataSet {
             self.chain.end_epoch(id),
             key_seconds_left,
         )?;
+
         let unreadable_pieces = self.catalog.state().unreadable.len();
         let standing = Standing {
             epoch,
@@ -466,6 +486,7 @@ impl Extension for DataSet {
         };
         standing.report(self.settings.funds_alarm, &self.notices);
         self.provider.ping().await?;
+
         // The probe writes nothing, so it must report what a write would meet.
         if self.signer.is_some() {
             self.authorize(Permission::AddPieces).await?;

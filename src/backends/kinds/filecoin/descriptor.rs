@@ -99,6 +99,7 @@ impl BackendConfig for FilecoinSettings {
             let message = format!("{location}: cannot load the auth= key: {why}");
             BackendError::new(ErrorKind::Denied, message)
         })?;
+
         let catalog = Arc::new(Catalog::new(context.listing_cache.map(Path::to_owned)));
         let pack_size = self.pack_size;
         let make_store = move || {

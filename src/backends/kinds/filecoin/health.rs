@@ -95,6 +95,7 @@ mod tests {
             key_seconds_left: Some(14 * SECONDS_PER_DAY),
             unreadable_pieces: 0,
         };
+
         let notices = Notices::default();
         for (standing, expected) in [
             (Standing { funded_until: day(129), ..good }, "last for 29 days"),
@@ -108,6 +109,7 @@ mod tests {
             let all = notices.all();
             assert!(all.len() == 1 && all[0].text.contains(expected), "{all:?}");
         }
+
         Standing { last_proven: 0, ..good }.report(Duration::from_hours(30 * 24), &notices);
         assert_eq!(notices.all(), []);
     }

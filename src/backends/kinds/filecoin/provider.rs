@@ -126,6 +126,7 @@ impl Provider {
             let body = ("application/octet-stream", data.into());
             self.0.transfer(len, Method::PUT, &path, &[], &[], Some(body)).await?;
         }
+
         let mut polling = Polling::start();
         loop {
             match self.0.request(Method::GET, "pdp/piece", &[("pieceCid", &text)], None).await {
@@ -214,6 +215,7 @@ impl Provider {
         if data.len() == len {
             return Ok(Some(data));
         }
+
         let message = format!("{} sent a truncated part of piece {piece}", self.0.at());
         Err(BackendError::new(ErrorKind::Corrupt, message))
     }

@@ -38,6 +38,7 @@ fn account(key: &str, value: &str) -> Result<Account> {
         // The value is not shown, because it may be a private key.
         return Err(usage(format!("{key}= must be an address: 0x and 40 hexadecimal digits")));
     };
+
     let is_mixed = digits != digits.to_lowercase() && digits != digits.to_uppercase();
     if is_mixed && account.to_checksum(None) != value {
         return Err(usage(format!("{key}= has a wrong checksum: check it for typing errors")));
@@ -59,6 +60,7 @@ impl FilecoinSettings {
         if provider.folder.is_empty() {
             return Err(usage(provider::SCHEME.usage));
         }
+
         Ok(Self {
             provider,
             wallet: Account::ZERO,
@@ -108,6 +110,7 @@ impl FilecoinSettings {
         let mut server = url.clone();
         // Some services take a token in the path, so it is not part of the address in messages.
         server.set_path("");
+
         let mut address = Address::with_root(&chain::SCHEME, &server)?;
         address.auth.clone_from(&self.rpc_auth);
         Ok((address, url.path().to_owned()))

@@ -102,6 +102,7 @@ impl Signer {
                 .collect(),
             pieceMetadata: (0..pieces.len()).map(metadata).collect(),
         };
+
         let no_metadata = || vec![Vec::<String>::new(); pieces.len()];
         (nonce, no_metadata(), no_metadata(), self.sign(scope, &message)).abi_encode_params().into()
     }

@@ -53,6 +53,7 @@ impl GoogleSettings {
                  gcs://BUCKET/PREFIX"
             )));
         }
+
         let common = CommonSettings::of(url)?;
         Ok(Self { bucket: bucket.to_owned(), common, anonymous: false, storage_class: None })
     }
@@ -82,15 +83,18 @@ impl GoogleSettings {
             if let Some(url) = &self.common.endpoint {
                 builder = builder.endpoint(url.as_str().trim_end_matches('/'));
             }
+
             if let Some(key) = key {
                 let text = Base::Base64Pad.encode(key.expose());
                 builder = builder.credential(&text).disable_config_load().disable_vm_metadata();
             }
+
             if self.anonymous {
                 builder = builder.skip_signature();
             }
             self.common.operator(builder, &self.location())
         };
+
         // Names and the marker are accessed often, so only blocks use the configured storage class.
         let (small, _) = made(None)?;
         let (blocks, transport) = made(self.storage_class.as_deref())?;
@@ -100,6 +104,7 @@ impl GoogleSettings {
             container: "bucket and prefix",
             domain: format!("gcs:{}/{}", self.host(), self.bucket),
         };
+
         Ok(Store {
             blocks,
             conditional: self.common.conditional,

@@ -122,6 +122,7 @@ async fn handshake(rpc: &Rpc) -> Result<(String, bool)> {
         );
         return Err(BackendError::new(ErrorKind::Unsupported, message));
     }
+
     super::privacy::check(rpc).await;
     Ok((version, flushes(rpc).await))
 }
@@ -173,6 +174,7 @@ impl KuboBackend {
             }
             tracing::warn!("{message}; its replicas are not counted");
         }
+
         let domain = options.domain_or(&address.failure_domain());
         Ok(Self {
             holders: Holders::new(&address.folder),
@@ -219,10 +221,12 @@ impl KuboBackend {
         if may_use_reserve() || self.room.take(bytes) {
             return Ok(());
         }
+
         let usage = self.space().await?;
         if self.room.take(bytes) {
             return Ok(());
         }
+
         let message = format!(
             "{} has {} of {} bytes left: raise Datastore.StorageMax there (or capacity= in its \
              URL), or run `ipfs repo gc`",
@@ -289,6 +293,7 @@ impl NameStore for KuboBackend {
         if is_listed {
             return Ok(());
         }
+
         let holder = holder.to_string();
         let arguments = [
             ("arg", holder.as_str()),
@@ -384,6 +389,7 @@ impl Backend for KuboBackend {
         if from.is_none() || self.inventories.is_stale() {
             self.refresh().await?;
         }
+
         let mut from = from.map(str::to_owned);
         loop {
             if let Some(after) =
@@ -393,6 +399,7 @@ impl Backend for KuboBackend {
                 page.next = page.next.map(|next| format!("{INVENTORY_CURSOR}{next}"));
                 return Ok(page);
             }
+
             let mut page = self.listings.page(self, from.as_deref(), limit).await?;
             let mut held = Vec::with_capacity(page.blocks.len());
             for block in page.blocks {
@@ -400,10 +407,12 @@ impl Backend for KuboBackend {
                     held.push(block);
                 }
             }
+
             page.blocks = held;
             if page.next.is_none() {
                 page.next = Some(INVENTORY_CURSOR.to_owned());
             }
+
             if !page.blocks.is_empty() {
                 return Ok(page);
             }

@@ -71,6 +71,7 @@ impl Rpc {
                 _ => {}
             }
         }
+
         // Both reads returned corrupt data, so removing it loses nothing.
         self.remove(&block.cid).await
     }

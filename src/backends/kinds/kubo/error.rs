@@ -86,6 +86,7 @@ pub(crate) fn of_answer(
         }
         return error;
     }
+
     of_status(&HINTS, at, status, retry_after_ms)
 }
 
@@ -121,6 +122,7 @@ mod tests {
                 of_answer("ipfs://h", StatusCode::INTERNAL_SERVER_ERROR, None, body.as_bytes());
             assert_eq!(reported.kind, kind, "{text}");
         }
+
         assert!(is_not_pinned(&of_message("h", "path 'x' is not pinned")));
         assert!(!is_not_pinned(&of_message("h", "ipld: could not find x")));
         let long = of_message("h", &"x\n".repeat(1000));
@@ -152,6 +154,7 @@ mod tests {
             let has_retry_after = matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable);
             assert_eq!(error.retry_after_ms, has_retry_after.then_some(7000), "{status}");
         }
+
         let body = br#"{"Message":"argument \"cid\" is required","Code":1,"Type":"error"}"#;
         let error = of_answer("h", StatusCode::BAD_REQUEST, None, body);
         assert_eq!(error.kind, ErrorKind::Invalid);

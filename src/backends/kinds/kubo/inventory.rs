@@ -46,6 +46,7 @@ pub(crate) fn encode(id: Uuid, rows: &[Row]) -> Result<Block, BackendError> {
             "a CID has an unsupported hash function or codec; IPFS backends need a 256-bit digest",
         )
     })?;
+
     let map = Ipld::Map(BTreeMap::from([
         ("format".to_owned(), Ipld::Integer(FORMAT)),
         ("id".to_owned(), Ipld::Bytes(id.as_bytes().to_vec())),
@@ -64,6 +65,7 @@ pub(crate) fn decode(id: &Cid, data: &[u8]) -> Result<Vec<Row>, BackendError> {
     if cid::verify(id, data) != cid::Verdict::Match {
         return Err(wrong());
     }
+
     let Ok(Ipld::Map(map)) = serde_ipld_dagcbor::from_slice::<Ipld>(data) else {
         return Err(wrong());
     };
@@ -113,6 +115,7 @@ mod tests {
             block.cid.to_string(),
             "bafyreicmxv2w2ohvxiwn24jfk6ehbyukqrqeojj23vuf2cmcbryknrk6b4"
         );
+
         let Ipld::Map(map) = serde_ipld_dagcbor::from_slice(&block.data).unwrap() else { panic!() };
         let Some(Ipld::List(list)) = map.get("blocks") else { panic!() };
         let link = Ipld::Link(cid::of_raw(b"x"));
@@ -130,6 +133,7 @@ mod tests {
             let refused = decode(&block.cid, &bytes).unwrap_err();
             assert_eq!(refused.kind, ErrorKind::Corrupt, "byte {at}");
         }
+
         let newer = Ipld::Map(BTreeMap::from([("format".to_owned(), Ipld::Integer(2))]));
         let newer = serde_ipld_dagcbor::to_vec(&newer).unwrap();
         let id = cid::v1(cid::DAG_CBOR, &cid::sha256(&newer));

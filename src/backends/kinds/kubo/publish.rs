@@ -82,9 +82,11 @@ async fn root_of(archive: &mut pipe::Receiver) -> Result<Cid> {
             return Err(broken(&io::ErrorKind::InvalidData.into()));
         }
     }
+
     if len > HEADER_MAX {
         return Err(broken(&io::ErrorKind::InvalidData.into()));
     }
+
     let start = header.len();
     header.resize(start + len as usize, 0);
     archive.read_exact(&mut header[start..]).await.map_err(|error| broken(&error))?;
@@ -121,12 +123,14 @@ impl Body for PipeBody {
         if feed.end.is_none() {
             return Poll::Ready(None);
         }
+
         let mut read = ReadBuf::new(&mut feed.buffer);
         ready!(Pin::new(&mut feed.archive).poll_read(context, &mut read))?;
         if !read.filled().is_empty() {
             let piece = Bytes::copy_from_slice(read.filled());
             return Poll::Ready(Some(Ok(Frame::data(piece))));
         }
+
         let error_text = ready!(Pin::new(&mut feed.is_whole).poll(context));
         let end = feed.end.take();
         let cut = io::Error::new(io::ErrorKind::UnexpectedEof, "the tree was not read completely");
@@ -168,6 +172,7 @@ impl Publisher {
             end: Some(form_end().into()),
             buffer: vec![0; CHUNK_BYTES],
         };
+
         let arguments = [("pin-roots", "true"), ("stats", "false")];
         let body = Some((CONTENT_TYPE, reqwest::Body::wrap(feed)));
         let response = self.rpc.exchange(Method::POST, "dag/import", &arguments, &[], body).await?;
@@ -209,6 +214,7 @@ impl Publisher {
             }
             ended += 1;
         }
+
         Ok(ended)
     }
 
@@ -228,6 +234,7 @@ impl Publisher {
                 "{path} is not a valid MFS path: write /NAME"
             )));
         }
+
         match self.rpc.ask::<Stat>("files/stat", &[("arg", path)]).await {
             Ok(Stat { hash }) => {
                 let ours = self.pinned_roots().await?;
@@ -250,8 +257,10 @@ impl Publisher {
             }
             Err(error) => return Err(error),
         }
+
         let gone = [("arg", path), ("recursive", "true"), ("force", "true")];
         let Some(root) = root else { return self.files("rm", &gone).await };
+
         // The copy is lazy, so its cost does not depend on the size of the tree.
         let new = format!("{path}.{}", Uuid::new_v4().simple());
         let root = format!("/ipfs/{root}");
@@ -271,11 +280,13 @@ impl Publisher {
         struct Entry {
             name: String,
         }
+
         let Keys { keys } = self.rpc.ask("key/list", &[]).await?;
         if !keys.iter().any(|known| known.name == key) {
             let made = self.rpc.send("key/gen", &[("arg", key)], None).await?;
             made.whole(1 << 16).await?;
         }
+
         let root = format!("/ipfs/{root}");
         let arguments =
             [("arg", root.as_str()), ("key", key), ("allow-offline", "true"), ("resolve", "false")];

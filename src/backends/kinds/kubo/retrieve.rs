@@ -80,6 +80,7 @@ impl Retriever {
             let text = format!("{} found no peer that provides {root}", self.rpc.at());
             BackendError::new(ErrorKind::NotFound, text)
         };
+
         let arguments = [("arg", root.as_str()), ("progress", "false")];
         let requested = self.rpc.request(Method::POST, "dag/export", &arguments, None);
         let mut response =

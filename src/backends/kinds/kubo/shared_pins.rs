@@ -50,6 +50,7 @@ impl KuboBackend {
         let inventories = &self.inventories;
         let now = Instant::now();
         let invalidations = inventories.invalidations.load(Ordering::Acquire);
+
         // Snapshot the index first: inventories pinned from here on are indexed, but may be missing
         // from the listing.
         let known = inventories.index.packs();
@@ -62,6 +63,7 @@ impl KuboBackend {
                 new.push((holder, id));
             }
         }
+
         let take = |(holder, id): (Cid, Cid)| async move {
             match self.inventory(&id).await? {
                 Some(rows) => inventories.add(&holder, &rows),
@@ -74,6 +76,7 @@ impl KuboBackend {
         if let Err(error) = inventories.index.keep() {
             tracing::warn!(%error, "cannot save the Kubo inventory index");
         }
+
         *asked = Some(now);
         inventories.settled.store(invalidations, Ordering::Release);
         Ok(())
@@ -112,9 +115,11 @@ impl KuboBackend {
         if blocks.is_empty() {
             return Ok(HashSet::new());
         }
+
         if self.inventories.is_stale() {
             self.refresh().await?;
         }
+
         let mut held = self.held_by_inventory(blocks).await?;
         let others = blocks.iter().filter(|(id, _)| !held.contains(id));
         let requests: Vec<_> = others
@@ -123,6 +128,7 @@ impl KuboBackend {
                 Ok::<_, BackendError>(is_held.then_some(*id))
             })
             .collect();
+
         let answers: Vec<Option<Cid>> = iter(requests).buffered(CONCURRENCY).try_collect().await?;
         held.extend(answers.into_iter().flatten());
         if must_be_current && blocks.iter().any(|(id, _)| !held.contains(id)) {
@@ -143,6 +149,7 @@ impl KuboBackend {
                     keys.insert(key);
                 }
             }
+
             let requests: Vec<_> = keys
                 .iter()
                 .map(|key| async move { Ok::<_, BackendError>((self.is_whole(key).await?, key)) })
@@ -171,6 +178,7 @@ impl KuboBackend {
             if inventories.is_stale() {
                 self.read_pins(&mut asked).await?;
             }
+
             let mut keys = BTreeSet::new();
             for id in cids {
                 for (key, len) in inventories.of(id, None)? {
@@ -178,14 +186,17 @@ impl KuboBackend {
                     keys.insert(key);
                 }
             }
+
             if keys.is_empty() {
                 return Ok(lengths);
             }
+
             let keys: Vec<String> = keys.into_iter().collect();
             for part in keys.chunks(CONCURRENCY) {
                 self.shrink(part, cids).await?;
             }
         }
+
         let message = format!("{} keeps being modified by other writers", self.rpc.at());
         Err(BackendError::new(ErrorKind::Other, message))
     }
@@ -198,6 +209,7 @@ impl KuboBackend {
             iter(reads).buffered(CONCURRENCY).try_collect().await?;
         let changes: Vec<ShrunkInventory> = changes.into_iter().flatten().collect();
         self.store_inventories(&changes).await?;
+
         let ends: Vec<_> = changes.iter().map(|change| self.replace(change)).collect();
         let ends: Vec<bool> = iter(ends).buffered(CONCURRENCY).try_collect().await?;
         self.inventories.index.forget(keys.iter().map(String::as_str));
@@ -206,6 +218,7 @@ impl KuboBackend {
                 self.inventories.add(holder, &smaller.rows)?;
             }
         }
+
         // If another writer changed an inventory first, leave the index stale so that it is
         // reloaded.
         if ends.into_iter().all(|replaced| replaced) {

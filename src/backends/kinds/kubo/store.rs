@@ -59,13 +59,16 @@ pub(crate) async fn all_pinned(at: &str, mut response: Answer, holders: &[Cid]) 
             let message = format!("{} (a block was not pinned)", error.message);
             return Err(BackendError::new(kind, message));
         }
+
         if let Ok(id) = root.cid.text.parse::<Cid>() {
             waited.remove(&id);
         }
     }
+
     if waited.is_empty() {
         return Ok(());
     }
+
     let message = format!("{at} did not confirm {} pins", waited.len());
     Err(BackendError::new(ErrorKind::Other, message))
 }
@@ -90,6 +93,7 @@ impl KuboBackend {
             // Retry once in case the response was truncated.
             found = self.rpc.length(id).await;
         }
+
         match found {
             Ok(found) => Ok(found.map_or(Presence::Absent, Presence::Present)),
             // The data exists but is corrupt; a read will report the error.
@@ -113,6 +117,7 @@ impl KuboBackend {
             Presence::Present(_) if !held.contains(id) => Presence::Absent,
             found => found,
         };
+
         for (id, _) in cids.iter().zip(&found).filter(|(_, found)| **found == Presence::Absent) {
             self.absent.insert(*id, Instant::now());
         }
@@ -135,6 +140,7 @@ impl KuboBackend {
                 self.import(&due).await?;
             }
         }
+
         Ok(())
     }
 
@@ -145,6 +151,7 @@ impl KuboBackend {
     async fn due<'b>(&self, mut blocks: Vec<&'b Block>) -> Result<Vec<&'b Block>> {
         let mut seen = HashSet::new();
         blocks.retain(|block| seen.insert(block.cid));
+
         // A single block gets a holder derived from its CID, which must not be pinned twice, so
         // bypass the negative cache.
         let is_alone = blocks.len() == 1;
@@ -154,6 +161,7 @@ impl KuboBackend {
             let is_absent = known.is_some_and(|(_, since)| since.elapsed() < ABSENT_TTL);
             async move { if is_absent && !is_alone { Ok(None) } else { self.rpc.length(&id).await } }
         };
+
         let probes: Vec<_> = blocks.iter().map(check_block).collect();
         let probes = iter(probes).buffered(CONCURRENCY).map(|found| match found {
             Err(error) if error.kind == ErrorKind::Corrupt => Ok(Presence::Unknown),
@@ -164,6 +172,7 @@ impl KuboBackend {
             let len = block.data.len() as u64;
             (*has_bytes == Presence::Present(len)).then_some((block.cid, len))
         });
+
         let held = self.held(&whole.collect::<Vec<_>>(), false).await?;
         let due: Vec<_> = blocks
             .into_iter()
@@ -195,6 +204,7 @@ impl KuboBackend {
             holders.push(holder);
             inventories.push((holder, rows, inventory));
         }
+
         let lists = inventories.iter().map(|(_, _, inventory)| inventory);
         let all: Vec<&Block> = blocks.iter().copied().chain(lists).collect();
         let change = self.inventories.change();
@@ -233,6 +243,7 @@ impl KuboBackend {
         if left.is_empty() {
             return Ok(());
         }
+
         // A holder's CID depends on the block's length, which missing or corrupt data does not
         // reveal. Scan the pin list for those holders.
         let mut pins = self.pins().await?;
@@ -250,6 +261,7 @@ impl KuboBackend {
         if let Some(len) = len {
             return self.unpin(&self.holders.of(id, *len)?).await.map(|_| None);
         }
+
         let len = match self.rpc.length(id).await {
             Ok(Some(len)) => len,
             Ok(None) => return Ok(Some(*id)),
@@ -259,6 +271,7 @@ impl KuboBackend {
         if self.unpin(&self.holders.of(id, len)?).await? {
             return Ok(None);
         }
+
         match self.rpc.bytes(id).await {
             // The block is intact, so its length was correct and it has no pin.
             Ok(bytes) if cid::verify(id, &bytes) == cid::Verdict::Match => Ok(None),
@@ -290,6 +303,7 @@ mod tests {
             };
             import_file(&profile, &mut data, take).unwrap();
         }
+
         let odd = Bytes::from_static(b"not a node");
         blocks.push(Block { cid: cid::of_dag_pb(&odd), data: odd });
         let all = generations(&blocks);

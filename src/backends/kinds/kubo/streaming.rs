@@ -71,9 +71,11 @@ impl KuboBackend {
                 }
                 return Err(error);
             }
+
             self.inventories.add(&holder, rows)?;
             change.ended();
         }
+
         Ok(())
     }
 
@@ -88,6 +90,7 @@ impl KuboBackend {
                 return Ok(());
             }
         }
+
         self.unpin(holder).await?;
         let message =
             format!("garbage collection on {} keeps removing the uploaded blocks", self.rpc.at());
@@ -102,12 +105,14 @@ impl KuboBackend {
             ("input-codec", "dag-pb"),
             ("store-codec", "dag-pb"),
         ];
+
         let node = Bytes::copy_from_slice(holder.hash().digest());
         let body = in_form(&[], VecDeque::from([node]));
         let put: Put = self.rpc.send("dag/put", &arguments, Some(body)).await?.json().await?;
         if put.cid.text.parse::<Cid>().is_ok_and(|id| id == *holder) {
             return Ok(());
         }
+
         let message = format!("{} pinned {} instead of {holder}", self.rpc.at(), put.cid.text);
         Err(BackendError::new(ErrorKind::Other, message))
     }
@@ -132,9 +137,11 @@ impl KuboBackend {
         while let Some(line) = response.line::<Imported>().await? {
             count += line.stats.map_or(0, |stats| stats.block_count);
         }
+
         if count == rows.len() as u64 {
             return Ok(());
         }
+
         let message = format!("{} acknowledged {count} of {} blocks", self.rpc.at(), rows.len());
         Err(BackendError::new(ErrorKind::Other, message))
     }
@@ -161,6 +168,7 @@ impl Archive {
         let refuse = |error: CarError| BackendError::new(ErrorKind::Other, error.to_string());
         let mut text = form_head(&[]).into_bytes();
         text.extend(encode_header(&[*root]).map_err(refuse)?);
+
         let mut parts = VecDeque::with_capacity(rows.len() * 2 + 1);
         let mut left = 0;
         for (id, len) in rows {
@@ -168,6 +176,7 @@ impl Archive {
             left += text.len() as u64 + len;
             parts.extend([Part::Text(std::mem::take(&mut text)), Part::Leaf]);
         }
+
         text.extend(form_end().into_bytes());
         left += text.len() as u64;
         parts.push_back(Part::Text(text));
@@ -191,6 +200,7 @@ impl Body for Archive {
             let read = self.leaves.begin(row);
             self.reads.push_back(read);
         }
+
         let data = match self.parts.pop_front() {
             None => return Poll::Ready(None),
             Some(Part::Text(text)) => Ok(text.into()),
@@ -205,6 +215,7 @@ impl Body for Archive {
                 join_read(read)
             }
         };
+
         Poll::Ready(Some(data.map(|data| {
             self.left -= data.len() as u64;
             Frame::data(data)

@@ -38,6 +38,7 @@ fn request(stream: &mut TcpStream) -> Option<String> {
                 return Some(text[..head].to_owned());
             }
         }
+
         match stream.read(&mut piece) {
             Ok(0) | Err(_) => return None,
             Ok(n) => bytes.extend_from_slice(&piece[..n]),
@@ -61,6 +62,7 @@ impl Canned {
                 drop(stream.write_all(&answer(&path)));
             }
         });
+
         Self { port, requests }
     }
 
@@ -139,8 +141,10 @@ fn failed_or_truncated_listing_is_an_error() {
     assert_eq!(fails("/pin/ls", chunked(&line, ""), list).kind, ErrorKind::Other);
     assert_eq!(fails("/pin/ls", chunked(&line, ""), names).kind, ErrorKind::Other);
     assert_eq!(fails("/pin/ls", ok("<html>\n"), list).kind, ErrorKind::Other);
+
     let endless = "x".repeat((1 << 20) + 4096);
     assert_eq!(fails("/pin/ls", ok(&endless), list).kind, ErrorKind::Other);
+
     let whole =
         Canned::new(
             move |path| {
@@ -161,14 +165,17 @@ fn put_requires_pin_confirmation_for_each_block() {
     let end = "0\r\n\r\n";
     let lost = chunked(&pinned("block was not found locally"), end);
     assert_eq!(fails("/dag/import", lost, put).kind, ErrorKind::Other);
+
     let full = chunked(&pinned("no space left on device"), end);
     assert_eq!(fails("/dag/import", full, put).kind, ErrorKind::Full);
     let silent = fails("/dag/import", ok(""), put);
     assert!(silent.message.contains("1 pins"), "{silent}");
+
     let late = "0\r\nX-Stream-Error: leveldb: closed\r\n\r\n";
     let late = fails("/dag/import", chunked(&pinned(""), late), put);
     assert_eq!(late.kind, ErrorKind::Unavailable);
     assert_eq!(fails("/dag/import", chunked(&pinned(""), ""), put).kind, ErrorKind::Other);
+
     let well = chunked(&pinned(""), end);
     let canned = Canned::new(move |path| match path {
         _ if path.contains("/dag/import") => well.clone(),
@@ -180,10 +187,12 @@ fn put_requires_pin_confirmation_for_each_block() {
     });
     let backend = canned.open();
     wait(backend.put(&block)).unwrap();
+
     // No request may fetch from the network.
     for head in canned.requests.lock().iter() {
         assert!(head.starts_with("POST ") && head.contains("offline=true"), "{head}");
     }
+
     // The block exceeds the free space.
     let large = Block::raw(vec![1; 20_000].into());
     assert_eq!(wait(backend.put(&large)).unwrap_err().kind, ErrorKind::Full);
@@ -195,12 +204,15 @@ fn wrong_length_block_is_never_returned() {
     let get = async move |backend: Arc<dyn Backend>| backend.get(&id, None).await;
     let cut = b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf".to_vec();
     assert_eq!(fails("/block/get", cut, get).kind, ErrorKind::Other);
+
     let long = "x".repeat(Block::MAX_LEN + 1);
     assert_eq!(fails("/block/get", ok(&long), get).kind, ErrorKind::Corrupt);
     assert_eq!(fails("/block/get", Vec::new(), get).kind, ErrorKind::Other);
     assert_eq!(fails("/block/get", b"SSH-2.0-x\r\n".to_vec(), get).kind, ErrorKind::Other);
+
     let missing = r#"{"Message":"block was not found locally (offline): ipld: could not find x"}"#;
     assert_eq!(fails("/block/get", answer("500 E", missing), get).kind, ErrorKind::NotFound);
+
     for (status, kind) in [
         ("401 Unauthorized", ErrorKind::Denied),
         ("403 Forbidden", ErrorKind::Denied),
@@ -221,6 +233,7 @@ fn open_rejects_unresponsive_or_old_kubo() {
     let refused = opened(&format!("ipfs://127.0.0.1:{free}"));
     assert_eq!(refused.kind, ErrorKind::Unavailable);
     assert!(refused.message.contains("ipfs daemon"), "{refused}");
+
     // TLS against a plain HTTP server.
     let plain = Canned::new(|_| version());
     let no_tls = opened(&format!("ipfs+https://127.0.0.1:{}", plain.port));
@@ -228,11 +241,14 @@ fn open_rejects_unresponsive_or_old_kubo() {
         no_tls.kind == ErrorKind::Denied || no_tls.kind == ErrorKind::Unavailable,
         "{no_tls:?}"
     );
+
     let old = Canned::new(|_| ok(r#"{"Version":"0.30.0"}"#));
     assert_eq!(opened(&old.url()).kind, ErrorKind::Unsupported);
+
     let gateway = Canned::new(|_| answer("404 Not Found", "404 page not found"));
     assert!(opened(&gateway.url()).message.contains("Addresses.API"));
     assert!(["0.42.0-dev", "1.0", "mine"].iter().all(|one| !is_too_old(one, MIN_VERSION)));
+
     for (spec, durable) in [
         (r#"{"mounts":[{"child":{"type":"flatfs","sync":true}}]}"#, true),
         (r#"{"mounts":[{"child":{"type":"flatfs","sync":false}}]}"#, false),
@@ -240,6 +256,7 @@ fn open_rejects_unresponsive_or_old_kubo() {
     ] {
         assert_eq!(is_durable(&serde_json::from_str(spec).unwrap()), durable, "{spec}");
     }
+
     let loses = Canned::new(|path| match path {
         _ if path.contains("/config") => {
             ok(r#"{"Key":"k","Value":{"type":"flatfs","sync":false}}"#)
@@ -247,9 +264,11 @@ fn open_rejects_unresponsive_or_old_kubo() {
         _ => version(),
     });
     assert!(!loses.open().capabilities().durable);
+
     let refused = opened(&loses.url());
     assert_eq!(refused.kind, ErrorKind::Invalid);
     assert!(refused.message.contains("durable=1"), "{refused}");
+
     let taken = format!("{}?durable=1", loses.url());
     let taken = open(&BackendSpec::parse(&taken, &[]).unwrap(), true).unwrap();
     assert!(taken.capabilities().durable);
@@ -265,6 +284,7 @@ fn secret_is_sent_redacted_and_reloaded_on_denial() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("token");
     let wanted: Arc<Mutex<String>> = Arc::new(Mutex::new("first-hidden".into()));
+
     // The mock bases its response on the headers of the latest request.
     let requests: Arc<Mutex<Option<Arc<Mutex<Vec<String>>>>>> = Arc::default();
     let now = Arc::clone(&wanted);
@@ -279,10 +299,12 @@ fn secret_is_sent_redacted_and_reloaded_on_denial() {
             answer("403 Forbidden", "Kubo RPC Access Denied")
         }
     });
+
     *requests.lock() = Some(Arc::clone(&canned.requests));
     let url = format!("{}?auth=file:{}", canned.url(), path.display());
     let spec = BackendSpec::parse(&url, &[]).unwrap();
     assert!(open(&spec, false).err().unwrap().message.contains("token"));
+
     write_secret(&path, "bearer:wrong-hidden\n");
     let refused = open(&spec, false).err().unwrap();
     assert_eq!(refused.kind, ErrorKind::Denied);
@@ -290,6 +312,7 @@ fn secret_is_sent_redacted_and_reloaded_on_denial() {
     write_secret(&path, "bearer:first-hidden\n");
     let backend = open(&spec, false).unwrap();
     wait(backend.probe()).unwrap();
+
     // Rotate the secret on the server and in the file.
     *wanted.lock() = "second-hidden".into();
     write_secret(&path, "second-hidden\n");
@@ -299,6 +322,7 @@ fn secret_is_sent_redacted_and_reloaded_on_denial() {
         assert!(!text.contains("hidden"), "{text}");
     }
     assert!(!spec.without_auth().url.contains("auth"));
+
     let bare = BackendSpec::parse(&canned.url(), &[]).unwrap();
     assert!(bare.is_same_place(&spec));
     assert_eq!(bare.with_auth_of(&spec).url, spec.url);

@@ -218,6 +218,7 @@ impl MemoryBackend {
         if let Some(delay) = delay {
             tokio::time::sleep(delay).await;
         }
+
         let mut state = self.state.lock();
         if let Some((kind, times)) = state.faults.get_mut(&operation) {
             let kind = *kind;
@@ -230,6 +231,7 @@ impl MemoryBackend {
                 None => return Err(self.injected(operation, kind)),
             }
         }
+
         if state.read_only && operation.writes() {
             return Err(BackendError::new(
                 ErrorKind::ReadOnly,
@@ -251,6 +253,7 @@ impl MemoryBackend {
         if state.blocks.get(&key).is_some_and(|(_, data)| data.len() == block.data.len()) {
             return Ok(());
         }
+
         let len = block.data.len() as u64;
         if state.capacity.is_some_and(|capacity| state.used() + len > capacity) {
             return Err(BackendError::new(
@@ -258,6 +261,7 @@ impl MemoryBackend {
                 format!("memory:{} is full", self.name),
             ));
         }
+
         if state.blocks.insert(key, (block.cid, block.data.clone())).is_none() {
             state.order.push(block.cid);
         }
@@ -352,6 +356,7 @@ impl Backend for MemoryBackend {
             (Some(_), Some((last, _))) => Some((*last).clone()),
             _ => None,
         };
+
         let mut blocks: Vec<_> =
             page.iter().map(|(_, (cid, data))| (*cid, data.len() as u64)).collect();
         blocks.retain(|_| state.lists());

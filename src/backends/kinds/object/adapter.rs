@@ -153,6 +153,7 @@ impl oio::List for Listing {
             self.entries.push_front((top, 0));
             self.expand(1).await?;
         }
+
         loop {
             let next = self.entries.iter().take(CONCURRENCY);
             let folders = next.take_while(|(key, _)| self.descends && key.ends_with('/')).count();
@@ -161,6 +162,7 @@ impl oio::List for Listing {
             }
             self.expand(folders).await?;
         }
+
         Ok(self.entries.pop_front().map(|(key, len)| {
             let about = if key.ends_with('/') {
                 MetadataBuilder::dir()
@@ -308,9 +310,11 @@ mod tests {
         let mut lister = operator.lister_with("top/").recursive(true).await.unwrap();
         let mut keys = vec![lister.try_next().await.unwrap().unwrap().path().to_owned()];
         assert_eq!(shards.0.load(Ordering::Relaxed), 1 + CONCURRENCY);
+
         while let Some(entry) = lister.try_next().await.unwrap() {
             keys.push(entry.path().to_owned());
         }
+
         let expected = (0..100).flat_map(|n| ["a", "b"].map(|name| format!("top/{n:02}/{name}")));
         assert_eq!(keys, expected.collect::<Vec<_>>());
     }

@@ -102,6 +102,7 @@ impl Files for Objects {
                 return Ok(());
             }
         }
+
         let message = format!(
             "{} is empty: is it the right {}?",
             self.0.about.location, self.0.about.container

@@ -51,6 +51,7 @@ impl ObjectBackend {
             let id = open_or_create(&store, create && writable).await?;
             Ok((id, writable && ignores_conditions(&store).await))
         };
+
         let (id, ignores_conditions) =
             client::block_on_open(&store.about.location, deadline, open_or_create)?;
         let backend = Self::new(store, id, options);
@@ -165,6 +166,7 @@ impl Backend for ObjectBackend {
         if let Some(extension) = &store.extension {
             extension.probe().await?;
         }
+
         self.bucket.check().await?;
         if self.options.read_only || store.is_on_chain {
             Ok(())

@@ -55,6 +55,7 @@ impl Bucket {
             stream::iter(puts).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
             rest = later;
         }
+
         Ok(())
     }
 
@@ -62,6 +63,7 @@ impl Bucket {
         let text = block.cid.to_string();
         let key = key_of(&text);
         self.wrote_blocks.store(true, Ordering::Release);
+
         let len = block.data.len() as u64;
         let fail = |error| self.fail_to_write(&format!("block {text}"), error);
         // Not every store reveals in a HEAD response that an existing object is archived.
@@ -94,6 +96,7 @@ impl Bucket {
                 },
             }
         }
+
         // Write unconditionally: the existing object is damaged or may be archived, or
         // conditional writes are not available.
         let before =
@@ -137,11 +140,13 @@ impl Bucket {
         if self.has_only_packs().await? {
             return Err(self.missing(cid).await);
         }
+
         // An HTTP request cannot express an empty or inverted range.
         if let Some(range) = range.clone().filter(|range| range.start >= range.end) {
             let len = self.length_of(cid, &key, &action).await?;
             return check::range(cid, Some(range), len).map(|_| Bytes::new());
         }
+
         let options = match &range {
             Some(range) => ReadOptions { range: range.clone().into(), ..ReadOptions::default() },
             None => ReadOptions::default(),
@@ -160,10 +165,12 @@ impl Bucket {
                 return Err(failed);
             }
         };
+
         let corrupt = |what: &str| {
             let location = &self.store.about.location;
             BackendError::new(ErrorKind::Corrupt, format!("block {cid} in {location} {what}"))
         };
+
         let Some(range) = range else {
             let fits = data.len() <= Block::MAX_LEN;
             return if fits { Ok(data) } else { Err(corrupt("exceeds the maximum block size")) };
@@ -204,11 +211,13 @@ impl Bucket {
                 _ => Ok(Presence::Present(len)),
             }
         };
+
         let mut found = look_up().await.map_err(fail);
         if found.as_ref().is_err_and(is_inconclusive) {
             // Retry once to distinguish a transient error from a problem with this object.
             found = look_up().await.map_err(fail);
         }
+
         match found {
             // An error on one object says nothing about the others, so do not fail the batch.
             Err(error) if is_inconclusive(&error) => {
@@ -244,6 +253,7 @@ impl Bucket {
         if distinct.is_empty() || self.has_only_packs().await? {
             return Ok(());
         }
+
         let keys: Vec<String> = distinct.iter().map(|cid| key_of_cid(cid)).collect();
         let fail = |error| self.fail("remove blocks from", error);
         let mut lengths = Vec::new();
@@ -252,11 +262,13 @@ impl Bucket {
             lengths =
                 stream::iter(requests).buffered(CONCURRENCY).try_collect().await.map_err(fail)?;
         }
+
         match self.remove(keys.clone()).await {
             // A missing object counts as deleted, but a missing bucket is an error.
             Err(error) if is_missing(&error) => self.check().await?,
             other => other.map_err(fail)?,
         }
+
         for (key, len) in keys.iter().zip(lengths) {
             self.counter.removed(key, len.unwrap_or(0));
         }
@@ -273,6 +285,7 @@ impl Bucket {
                 result => return result,
             }
         }
+
         // GCS counts each call in a batch separately, and fake-gcs-server does not support batches.
         let removed: Vec<_> = keys.iter().map(|key| operator.delete(key)).collect();
         let ended: Vec<_> = stream::iter(removed).buffer_unordered(CONCURRENCY).collect().await;
@@ -291,6 +304,7 @@ impl Bucket {
         if let Some(text) = from.filter(|text| text.parse::<Cid>().is_err()) {
             return Err(check::invalid_cursor(text));
         }
+
         let mut page = ListPage::default();
         let listing = self.paused.after(&self.store.blocks, BLOCKS, from.map(key_of), limit);
         let mut listing = listing.await.map_err(fail)?;
@@ -303,6 +317,7 @@ impl Bucket {
                 tracing::debug!(key = printable(key), "ignoring an object that is not a block");
                 continue;
             };
+
             page.blocks.push((cid, entry.metadata().content_length()));
             if page.blocks.len() == limit {
                 page.next = Some(text.to_owned());
@@ -310,6 +325,7 @@ impl Bucket {
                 break;
             }
         }
+
         Ok(page)
     }
 }

@@ -28,6 +28,7 @@ pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid> 
     if let Some(id) = marker(store).await? {
         return Ok(id);
     }
+
     if !create {
         let locked = match store.about.kind {
             "s3" => "; if locked objects were deleted, add the backend's lock= to the URL",
@@ -37,6 +38,7 @@ pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid> 
         error.message.push_str(locked);
         return Err(error);
     }
+
     reject_foreign_objects(operator, location).await?;
     let text = Marker::new().encode()?;
     let if_new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
@@ -47,6 +49,7 @@ pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid> 
         }
         other => other.map(drop),
     };
+
     match written {
         // On a conflict, another process created the marker first. Both then use its ID.
         Err(error) if !matches!(status_of(&error), Some(409 | 412)) => {
@@ -70,12 +73,14 @@ async fn reject_foreign_objects(operator: &Operator, location: &str) -> Result<(
         if path.is_empty() || path == "/" {
             continue;
         }
+
         // These remain after an interrupted initialization or after the marker was deleted.
         let (top, is_inside) = path.split_once('/').map_or((path, false), |(top, _)| (top, true));
         let is_folder = is_inside || entry.metadata().content_length() == 0;
         if is_folder && ["blocks", "journal", "names", "tmp"].contains(&top) {
             return Ok(());
         }
+
         let message = format!(
             "{location} is not a backend and not empty (it contains `{}`): choose an unused \
              prefix",
@@ -83,6 +88,7 @@ async fn reject_foreign_objects(operator: &Operator, location: &str) -> Result<(
         );
         return Err(BackendError::new(ErrorKind::Invalid, message));
     }
+
     Ok(())
 }
 

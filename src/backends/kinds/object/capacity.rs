@@ -78,6 +78,7 @@ impl Counter {
         if !self.counts() {
             return;
         }
+
         let mut state = self.state.lock();
         let listed = match &state.phase {
             Phase::Nothing => false,
@@ -135,6 +136,7 @@ pub(super) fn start(bucket: &Arc<Bucket>) {
     if !counter.counts() || std::mem::replace(&mut counter.state.lock().started, true) {
         return;
     }
+
     counter.ended.send_replace(false);
     let weak = Arc::downgrade(bucket);
     let rate = request_rate();
@@ -146,6 +148,7 @@ pub(super) fn start(bucket: &Arc<Bucket>) {
             tracing::warn!(place = at, %error, "cannot compute the backend's usage");
             bucket.counter.failed();
         }
+
         if let Some(bucket) = weak.upgrade() {
             bucket.counter.ended.send_replace(true);
         }
@@ -181,6 +184,7 @@ pub(super) async fn check_capacity(bucket: &Arc<Bucket>, blocks: &[Block]) -> Re
         Err(error) if error.kind == ErrorKind::Full => {}
         other => return other,
     }
+
     let mut seen = BTreeSet::new();
     let distinct: Vec<&Block> = all.into_iter().filter(|block| seen.insert(block.cid)).collect();
     let keys: Vec<_> = distinct.iter().map(|block| key_of_cid(&block.cid)).collect();
@@ -203,6 +207,7 @@ pub(super) async fn refuse_beyond_capacity(bucket: &Arc<Bucket>, bytes: u64) -> 
     let counter = &bucket.counter;
     let Some(capacity) = counter.capacity.filter(|_| !may_use_reserve()) else { return Ok(()) };
     start(bucket);
+
     let mut ended = counter.ended.subscribe();
     while counter.known().is_none() && !*ended.borrow_and_update() {
         // The wait ends when the listing does, or at the caller's deadline.
@@ -210,6 +215,7 @@ pub(super) async fn refuse_beyond_capacity(bucket: &Arc<Bucket>, bytes: u64) -> 
             BackendError::new(ErrorKind::Unavailable, "the backend was closed").caused_by(error)
         })?;
     }
+
     let at = &bucket.store.about.location;
     let Some(used) = counter.known() else {
         let message = format!(
@@ -220,6 +226,7 @@ pub(super) async fn refuse_beyond_capacity(bucket: &Arc<Bucket>, bytes: u64) -> 
     if used.saturating_add(bytes) <= capacity {
         return Ok(());
     }
+
     let message =
         format!("{at} holds {used} of the {capacity} bytes that its setting `capacity` allows");
     Err(BackendError::new(ErrorKind::Full, message))
@@ -234,6 +241,7 @@ mod tests {
         let counter = Counter::new(Some(100));
         counter.added("b", 1);
         assert_eq!(counter.known(), None);
+
         // The listing has seen `a` and `b`, but not yet `z`.
         counter.add_page(2, Some("m".into()));
         counter.added("c", 10);
@@ -244,6 +252,7 @@ mod tests {
         counter.removed("z", 10);
         counter.removed("z", 100);
         assert_eq!(counter.known(), Some(0));
+
         let none = Counter::new(None);
         counter.hold(7);
         assert_eq!(counter.known(), Some(7));

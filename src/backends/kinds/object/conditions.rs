@@ -20,6 +20,7 @@ pub(super) async fn ignores_conditions(store: &Store) -> bool {
     if !store.conditional || store.tags == VersionTags::None {
         return false;
     }
+
     // The first write may rightly succeed.
     for _ in 0..2 {
         let if_new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
@@ -47,6 +48,7 @@ impl Bucket {
                 result => return result.map(drop),
             }
         }
+
         write().await.map(drop)
     }
 
@@ -69,6 +71,7 @@ impl Bucket {
         if tags.of(&self.store.small.stat(key).await?).as_deref() != Some(tag) {
             return written;
         }
+
         self.overwrite(key, data, tags.write(bare.to_owned())).await?;
         self.wants_bare_etags.store(true, Ordering::Relaxed);
         Ok(())

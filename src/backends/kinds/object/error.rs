@@ -73,6 +73,7 @@ impl Failure {
             // Azure sends its error code in a header, even if the response has no body.
             headers.get("x-ms-error-code").and_then(|v| v.to_str().ok()).map(str::to_owned)
         });
+
         let mut code = code.unwrap_or_default();
         let mut text = element(&body, "Message").or_else(|| google(&body)).unwrap_or_default();
         // Garage and Backblaze B2 report an exhausted quota as a missing permission.
@@ -81,9 +82,11 @@ impl Failure {
         {
             "QuotaExceeded".clone_into(&mut code);
         }
+
         if let Some(region) = headers.get("x-amz-bucket-region").and_then(|v| v.to_str().ok()) {
             text = format!("{text} (the bucket is in region {region})");
         }
+
         // Keep the first line only: Azure appends details that are meant for its support staff.
         let first = text.trim().lines().next().unwrap_or_default();
         let mut failure = Self::new(Cause::Status(status, said(&code)), first);
@@ -122,6 +125,7 @@ impl Failure {
     /// recovers its source.
     pub fn into_library(self) -> opendal::Error {
         use opendal::ErrorKind as Kind;
+
         let kind = match &self.what {
             Cause::Status(401 | 403, _) => Kind::PermissionDenied,
             Cause::Status(404, code) if is_about_the_object(code) => Kind::NotFound,
@@ -192,6 +196,7 @@ fn of_status(status: u16, code: &str) -> (ErrorKind, &'static str) {
         Corrupt, Denied, Full, Invalid, NotFound, Other, Throttled, Timeout, Unavailable,
         Unsupported,
     };
+
     match (status, code) {
         (_, "ContainerNotFound" | "ContainerBeingDeleted") => {
             (Unavailable, "no such container: create it, or correct the name or account=")
@@ -340,6 +345,7 @@ pub(crate) fn explain(location: &str, action: &str, error: opendal::Error) -> Ba
     if let Some(cause) = causes(&error).find_map(|cause| cause.downcast_ref::<BackendError>()) {
         return cause.duplicate().after(&format!("cannot {action} {location}"));
     }
+
     let (kind, text, hint, wait) = if let Some(failure) = failure_of(&error) {
         let reported = match &failure.what {
             Cause::Status(status, code) => {
@@ -350,6 +356,7 @@ pub(crate) fn explain(location: &str, action: &str, error: opendal::Error) -> Ba
             }
             _ => failure.text.clone(),
         };
+
         let (kind, hint) = match &failure.what {
             Cause::Status(status, _) if location.starts_with("webdav") => webdav_status(*status),
             _ => None,
@@ -364,6 +371,7 @@ pub(crate) fn explain(location: &str, action: &str, error: opendal::Error) -> Ba
         let unsigned = unsigned.filter(|_| kind == ErrorKind::Denied);
         (kind, text, unsigned.map_or(hint, |(_, hint)| *hint), None)
     };
+
     let message = format!("cannot {action} {location}: {text}; {hint}");
     // Keep only our own `Failure` as the source: opendal's error text may include headers.
     let mut explained = BackendError::new(kind, message);
@@ -405,6 +413,7 @@ pub(crate) fn of_write(failed: BackendError) -> BackendError {
 /// Returns the kind and hint for an error that opendal raised itself, or whose source it dropped.
 fn of_library(error: &opendal::Error) -> (ErrorKind, &'static str) {
     use opendal::ErrorKind as Kind;
+
     match error.kind() {
         Kind::NotFound => (ErrorKind::NotFound, "not found"),
         Kind::PermissionDenied => (ErrorKind::Denied, "check the credentials"),
@@ -486,6 +495,7 @@ mod tests {
             Corrupt, Denied, Full, Invalid, NotFound, Other, Throttled, Timeout, Unavailable,
             Unsupported,
         };
+
         for (status, code, kind, hint) in [
             (301, "PermanentRedirect", Invalid, "region="),
             (307, "", Invalid, "endpoint="),
@@ -561,6 +571,7 @@ mod tests {
     #[test]
     fn transport_failure_maps_to_kind_and_hint() {
         use ErrorKind::{Corrupt, Invalid, Other, Timeout, Unavailable};
+
         for (what, kind, hint) in [
             (Cause::NoAnswer(TransportFailure::Refused), Unavailable, "running"),
             (Cause::NoAnswer(TransportFailure::Name), Unavailable, "DNS"),

@@ -41,6 +41,7 @@ impl JournalStore for ObjectBackend {
                 Err(error) => return Err(fail(error)),
             }
         }
+
         bucket.store.small.write(&key, data).await.map(|_| true).map_err(fail)
     }
 
@@ -52,6 +53,7 @@ impl JournalStore for ObjectBackend {
             if len > PART {
                 options.range = (start..len.min(start + PART)).into();
             }
+
             match self.bucket.store.small.read_options(&key, options).await {
                 Ok(part) => data.extend_from_slice(&part.to_bytes()),
                 Err(error) if is_missing(&error) => {
@@ -60,6 +62,7 @@ impl JournalStore for ObjectBackend {
                 Err(error) => return Err(self.bucket.fail("read the journal of", error)),
             }
         }
+
         Ok(Some(data.into()))
     }
 

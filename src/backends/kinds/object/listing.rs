@@ -81,6 +81,7 @@ impl PausedListings {
         {
             return Ok(Listing { lister, skip: None, paused: Some(paused) });
         }
+
         let (start_after, skip) = if can_start { (key, None) } else { (None, key) };
         let limit = Some(page.min(STORE_PAGE));
         let options = ListOptions { limit, start_after, recursive: true, ..ListOptions::default() };

@@ -107,6 +107,7 @@ impl Bucket {
                 },
             }
         }
+
         self.overwrite(&key, &text, WriteOptions::default()).await.map_err(fail)
     }
 
@@ -119,10 +120,12 @@ impl Bucket {
             }
             other => other.map_err(fail)?,
         };
+
         // This also covers an earlier attempt that succeeded but whose response was lost.
         if self.read_name(name, None).await? == Some(*cid) {
             return Ok(Replaced::Done);
         }
+
         let Some(tag) = self.store.tags.of(&before) else { return Ok(Replaced::NoTag) };
         match self.replace_if_unchanged(key, &format!("{cid}\n").into(), &tag).await {
             Ok(()) => Ok(Replaced::Done),
@@ -164,6 +167,7 @@ impl Bucket {
                 tracing::debug!(name, "ignoring an object in `names` that is not a valid name");
                 continue;
             }
+
             if entry.metadata().content_length() > OBJECT_MAX {
                 oversized.push((name.to_owned(), cid::of_nothing()));
                 continue;
@@ -174,13 +178,16 @@ impl Bucket {
                     format!("{location} has more than {NAMES_MAX} names under `{prefix}`");
                 return Err(BackendError::new(ErrorKind::Invalid, message));
             }
+
             let tag = self.store.tags.of(entry.metadata()).unwrap_or_default();
             listed.add(name, tag);
         }
+
         let reads = listed.into_names().map(|(name, tag)| async move {
             if let Some(cid) = self.known.get(&name, &tag).filter(|_| !tag.is_empty()) {
                 return Ok(Some((name, cid)));
             }
+
             // Cache a value only if it was read from the version that was listed.
             let found = if tag.is_empty() {
                 self.read_name(&name, None).await?
@@ -200,6 +207,7 @@ impl Bucket {
             };
             Ok::<_, BackendError>(found.map(|cid| (name, cid)))
         });
+
         let reads: Vec<_> = reads.collect();
         let read: Vec<_> = stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
         let mut found: Vec<(String, Cid)> = read.into_iter().flatten().chain(oversized).collect();

@@ -23,10 +23,12 @@ pub(crate) fn open_store(
     if let Some(slot) = context.plain_folder {
         slot.offer(super::plain_folder::ObjectFolder(make_store()?));
     }
+
     if options.as_is {
         let files = Arc::new(Objects::open(make_store, deadline)?);
         return Ok(Arc::new(AsIsBackend::new(files, options, cache_dir)?));
     }
+
     let backend = ObjectBackend::open(make_store, options, create, deadline)?;
     let limits = if backend.bucket.store.packs_only {
         Limits::archives(PackFormat::Car, pack_size)

@@ -68,6 +68,7 @@ impl PackStore for Packs {
                 None => return Ok(None),
             },
         };
+
         // Responses are buffered in memory and limited in size, so split the range.
         let starts = (range.start..range.end).step_by(PART as usize);
         let parts = starts.map(|start| self.part(name, start..range.end.min(start + PART)));
@@ -106,6 +107,7 @@ impl PackStore for Packs {
                 break;
             }
         }
+
         // A deleted bucket may look empty. Every listing ends with a short page.
         if page.len() < limit || self.0.store.is_filesystem {
             self.0.check().await?;
@@ -129,6 +131,7 @@ impl PackStore for Packs {
         if self.0.store.tags == VersionTags::None {
             return Ok(HeadState::of(self.head_or_next().await?, known));
         }
+
         // The tag and the data must belong to the same version. Retry if the head changes between
         // the two requests.
         for _ in 0..8 {
@@ -138,11 +141,13 @@ impl PackStore for Packs {
                 }
                 other => other.map_err(|error| self.fail("ask for", "head", error))?,
             };
+
             let tags = self.0.store.tags;
             let tag = tags.of(&found);
             if tag.is_some() && known.map(|Tag(known)| known) == tag.as_ref() {
                 return Ok(HeadState::Same);
             }
+
             if found.content_length() > PART {
                 // Only release 00105881 wrote such heads. They need several requests.
                 let data = self.read("head", None).await?;
@@ -152,6 +157,7 @@ impl PackStore for Packs {
                     None => continue,
                 }
             }
+
             let options = tags.read(tag.clone());
             match self.0.store.small.read_options(HEAD, options).await {
                 Ok(data) => {
@@ -161,6 +167,7 @@ impl PackStore for Packs {
                 Err(error) => return Err(self.fail("read", "head", error)),
             }
         }
+
         let message = format!("{HEAD} in {} keeps changing", self.location());
         Err(BackendError::new(ErrorKind::Other, message))
     }
@@ -170,6 +177,7 @@ impl PackStore for Packs {
         if bucket.store.tags == VersionTags::None && before.is_some() {
             return self.replace_head(before, head).await;
         }
+
         let compares = before.is_none_or(|Tag(tag)| !tag.is_empty());
         if bucket.is_conditional() && compares {
             let if_new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
@@ -194,11 +202,13 @@ impl PackStore for Packs {
                 },
             }
         }
+
         // Without conditional writes, compare first, and rely on fencing through names for the
         // remaining race. See `src/docs/design/storage.md`.
         if compares && let HeadState::Is(there, _) = self.head(before).await? {
             return Ok(there == head);
         }
+
         let written = bucket.overwrite(HEAD, &head, WriteOptions::default()).await;
         written.map(|()| true).map_err(|error| self.fail("write", "head", error))
     }
@@ -239,6 +249,7 @@ impl Packs {
         if there.as_deref().map(Tag::of).as_ref() != before {
             return Ok(there == Some(head));
         }
+
         let is_atomic = self.0.store.is_on_chain || self.0.store.is_filesystem;
         let keys: &[&str] = if is_atomic { &[HEAD] } else { &[NEXT, HEAD] };
         for key in keys {

@@ -27,6 +27,7 @@ pub(crate) fn is_plain(text: &str, more: &str) -> bool {
 pub(crate) fn prefix(url: &Url) -> Result<String> {
     let path = percent_decode_str(url.path()).decode_utf8_lossy();
     let prefix = path.trim_matches('/');
+
     // opendal trims spaces, and Azure reads a backslash as a slash.
     let fits = |part: &str| !matches!(part, "" | "." | "..") && part == part.trim();
     let is_refused = |c: char| c.is_control() || matches!(c, '\\' | char::REPLACEMENT_CHARACTER);
@@ -34,6 +35,7 @@ pub(crate) fn prefix(url: &Url) -> Result<String> {
     if prefix.is_empty() || is_valid && prefix.len() <= PREFIX_MAX {
         return Ok(prefix.to_owned());
     }
+
     Err(usage(format!(
         "`{}` is not a valid prefix: use at most {PREFIX_MAX} bytes of printable UTF-8, with single \
          slashes, no backslash and no space beside a slash",

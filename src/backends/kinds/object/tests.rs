@@ -100,6 +100,7 @@ fn parses_azure_and_gcs_urls() {
         assert_eq!(spec(&parsed.url).url, parsed.url, "the stored URL round-trips");
         assert!(parsed.is_same_place(&spec(backend)) && parsed.path().is_none(), "{backend}");
     }
+
     for (url, hint) in [
         ("azblob://box/x", "add account=NAME"),
         ("azblob://Box?account=mine", "not a valid container name"),
@@ -170,12 +171,14 @@ fn recovered_backend_uses_local_credentials() {
         spec("s3://b00/p?endpoint=http://h&auth=file:/old&region=a&tier=cloud&domain=x&id=k");
     let now = spec("s3://b00/p?endpoint=http://h&auth=file:/new&style=path&domain=y");
     assert!(known.is_same_place(&now) && !known.is_same_place(&spec("s3://b00/p")));
+
     let taken = known.with_auth_of(&now);
     assert_eq!(taken.id.as_str(), "k");
     assert_eq!(
         taken.url,
         "s3://b00/p?endpoint=http%3A%2F%2Fh&tier=cloud&domain=x&auth=file%3A%2Fnew&style=path"
     );
+
     let disk = spec("/mnt/b?domain=x");
     assert_eq!(disk.with_auth_of(&disk).url, disk.url);
     let recorded_spec = spec("s3://b00/p?endpoint=http://h&auth=file:/old&profile=x&region=a");
@@ -185,6 +188,7 @@ fn recovered_backend_uses_local_credentials() {
 #[test]
 fn missing_or_exposed_keys_fail_before_any_request() {
     use std::os::unix::fs::PermissionsExt;
+
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("keys");
     let url = format!("s3://bucket/p?endpoint=http://127.0.0.1:1&auth=file:{}", file.display());
@@ -193,6 +197,7 @@ fn missing_or_exposed_keys_fail_before_any_request() {
     std::fs::write(&file, "AWS_ACCESS_KEY_ID=hidden\n").unwrap();
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o644)).unwrap();
     assert!(refused().message.contains("chmod 600"), "{}", refused());
+
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
     let error = refused();
     assert!(error.message.ends_with("has no AWS_SECRET_ACCESS_KEY"), "{error}");

@@ -88,6 +88,7 @@ impl Bucket {
             Err(error) if matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid) => {}
             Err(error) => return Err(error),
         }
+
         self.remove_scratch(vec![key]).await
     }
 }

@@ -43,9 +43,11 @@ impl Address {
         } else {
             Host::parse(&name.to_ascii_lowercase()).map_err(|_| usage(write))?
         };
+
         if !matches!(url.path(), "" | "/") {
             return Err(usage(format!("a node has no folders: {write}")));
         }
+
         let tls = url.scheme() == "cairn+https";
         Ok(Self { is_member, tls, host, port: url.port().unwrap_or(PORT), auth: None, ca: None })
     }
@@ -133,11 +135,14 @@ mod tests {
             let address = address(text).unwrap();
             assert_eq!((address.shown().as_str(), address.base().as_str()), (shown, base));
         }
+
         for bad in ["cairn://", "cairn:///x", "cairn:x", "cairn://h/a"] {
             assert!(address(bad).unwrap_err().contains("cairn serve"), "{bad}");
         }
+
         let message = address("cairn://user:hidden@h").unwrap_err();
         assert!(message.contains("auth=file:") && !message.contains("hidden"), "{message}");
+
         let one = address("cairn://localhost").unwrap();
         assert!(one.is_same_place(&address("cairn://127.0.0.1:7180").unwrap()));
         assert!(!one.is_same_place(&address("cairn://127.0.0.1:7181").unwrap()));

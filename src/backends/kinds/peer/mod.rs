@@ -90,6 +90,7 @@ impl NodeClient {
                 format!("{at}: cannot load the auth= token: {why}"),
             )
         };
+
         let mut token = None;
         if let Some(source) = &address.auth {
             let text = source.read_token().map_err(|error| denied(error.into()))?;
@@ -103,6 +104,7 @@ impl NodeClient {
                 tracing::warn!(backend = %at, "the auth= token is sent unencrypted; use cairn+https://");
             }
         }
+
         let base = Url::parse(&endpoint.map_or_else(|| address.base(), Endpoint::base))
             .map_err(|error| invalid(error.to_string()))?;
         let queues = SendQueues::default();
@@ -128,15 +130,19 @@ impl NodeClient {
         if let Some(token) = &self.token {
             request = request.header(AUTHORIZATION, token.clone());
         }
+
         if let Some(term) = self.term.get() {
             request = request.header(TERM_HEADER, term);
         }
+
         if let Some(range) = range {
             request = request.header(RANGE, range);
         }
+
         if !body.is_empty() {
             request = request.header(CONTENT_TYPE, kind).body(body);
         }
+
         admit_request().await;
         let answer = self.queues.send(request).await.map_err(|error| self.cut(error))?;
         let says = answer.headers().get(STORE).and_then(|store| store.to_str().ok());
@@ -149,9 +155,11 @@ impl NodeClient {
         if is_ok {
             return Ok(answer);
         }
+
         let status = answer.status();
         let wait = client::retry_after_ms(answer.headers());
         let total = total_of(&answer);
+
         // The request failed even if its error body cannot be read.
         let said = self.read(answer, ERROR_BODY_MAX).await.unwrap_or_default();
         let mut error = self.refused(status, &said);
@@ -180,6 +188,7 @@ impl NodeClient {
             let message = format!("{} reported: {}", self.at, client::said(&message));
             return BackendError::new(wire::kind_of(&kind), message);
         }
+
         let (kind, advice) = match status.as_u16() {
             401 => (ErrorKind::Denied, "a token is required: set auth=file:/path"),
             403 => (ErrorKind::Denied, "the token does not permit this request"),
@@ -206,6 +215,7 @@ impl NodeClient {
             }
             data.extend_from_slice(&piece);
         }
+
         Ok(data.freeze())
     }
 
@@ -265,6 +275,7 @@ impl PeerBackend {
             let client = client.map_err(|why| BackendError::new(ErrorKind::Invalid, why))?;
             NodeClient { client, ..known }.about().await.map(|about| (about, address.machine()))
         };
+
         let (Description { about, journal }, machine) =
             client::block_on_open(&way.at, OPEN_DEADLINE, ask)?;
         let domain = format!("cairn:{machine}/{}", about.capabilities.failure_domain);
@@ -278,6 +289,7 @@ impl PeerBackend {
             failure_domain: options.domain_or(&domain),
             ..about.capabilities
         };
+
         Ok(Self {
             way: NodeClient { store: Some(about.store), ..way },
             capabilities,
@@ -303,6 +315,7 @@ impl PeerBackend {
         if used.saturating_add(bytes) <= capacity {
             return Ok(());
         }
+
         let message = format!(
             "{} holds {used} of the {capacity} bytes that its setting `capacity` allows",
             self.way.at
@@ -375,6 +388,7 @@ impl Backend for PeerBackend {
         self.refuse_writes()?;
         let bytes = blocks.iter().map(|block| block.data.len() as u64).sum();
         self.refuse_beyond_capacity(bytes).await?;
+
         let mut rest = blocks;
         while !rest.is_empty() {
             let mut bytes = 0;
@@ -382,6 +396,7 @@ impl Backend for PeerBackend {
                 bytes += block.data.len() + 64;
                 bytes <= BYTES_PER_REQUEST
             };
+
             let count = rest.iter().take(ASKED_MAX).take_while(fits).count().max(1);
             let (part, others) = rest.split_at(count);
             let said = self.ask(Method::POST, "v1/blocks", (CAR, self.car(part)?)).await?;
@@ -397,6 +412,7 @@ impl Backend for PeerBackend {
             }
             rest = others;
         }
+
         Ok(())
     }
 
@@ -405,6 +421,7 @@ impl Backend for PeerBackend {
             let len = self.length(cid).await?;
             return check::range(cid, Some(range), len).map(|_| Bytes::new());
         }
+
         let path = format!("ipfs/{cid}?format=raw");
         let header = range.as_ref().map(|r| format!("bytes={}-{}", r.start, r.end - 1));
         let answer = self.way.send(Method::GET, &path, RAW, Bytes::new(), header).await?;
@@ -417,6 +434,7 @@ impl Backend for PeerBackend {
         if data.len() as u64 == range.end - range.start {
             return Ok(data);
         }
+
         let message = format!("block {cid} from {} is truncated", self.way.at);
         Err(BackendError::new(ErrorKind::Corrupt, message))
     }
@@ -434,6 +452,7 @@ impl Backend for PeerBackend {
                 return Err(BackendError::new(ErrorKind::Other, message));
             }
         }
+
         Ok(found)
     }
 
@@ -456,6 +475,7 @@ impl Backend for PeerBackend {
             path.push_str("&from=");
             path.push_str(&encoded);
         }
+
         let page: Page = self.way.parse(&self.ask(Method::GET, &path, NOTHING).await?)?;
         let mut blocks = Vec::with_capacity(page.blocks.len());
         for (text, len) in page.blocks {

@@ -84,6 +84,7 @@ impl NameStore for PinataAccount {
         if is_listed {
             return Ok(());
         }
+
         let block = Block::raw(holder.to_bytes().into());
         let archive = archive(&[block.cid], std::iter::once((block.cid, &block.data)));
         let archive =

@@ -156,6 +156,7 @@ impl PinataAccount {
         ];
         arguments.extend(more);
         arguments.extend(from.map(|from| ("pageToken", from)));
+
         let response = self.api.request(Method::GET, "files/public", &arguments, None).await?;
         let page: Data<Files> = response.json_of(PAGE_BYTES).await?;
         let Some(page) = page.data else { return Ok((Vec::new(), None)) };
@@ -216,6 +217,7 @@ impl PinataAccount {
                 let Some(name) = file.name.clone().filter(|name| name.starts_with(&wanted)) else {
                     continue;
                 };
+
                 let holder = file.value(HOLDER).and_then(|text| text.parse::<Cid>().ok());
                 let pin = holder.and_then(|holder| self.holders.name_of(&name, &holder));
                 if let Some(pin) = pin {
@@ -224,10 +226,12 @@ impl PinataAccount {
                     tracing::warn!(id = file.id, name, "ignoring a file that is not a valid name");
                 }
             }
+
             if all.len() > NAMES_MAX {
                 let message = format!("{} has more than {NAMES_MAX} names", self.shown);
                 return Err(BackendError::new(ErrorKind::Invalid, message));
             }
+
             match next {
                 Some(next) if from.as_ref() != Some(&next) => from = Some(next),
                 _ => return Ok(all),
@@ -251,10 +255,12 @@ mod tests {
         let entry = file.entry().unwrap();
         assert_eq!((entry.root, entry.handle.as_str()), (root, "0191-a"));
         assert_eq!(entry.dead.text(), "AQI");
+
         for bare in [r#"{"id":"1"}"#, r#"{"id":"1","cid":"pending","keyvalues":null}"#] {
             let file: File = serde_json::from_str(bare).unwrap();
             assert!(file.root().is_none() && file.entry().is_none());
         }
+
         let empty: Data<Files> = serde_json::from_str(r#"{"data":{"files":null}}"#).unwrap();
         assert!(empty.data.unwrap().files.is_none());
         assert!(path_of("../x").is_err() && path_of("").is_err());

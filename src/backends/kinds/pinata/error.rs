@@ -135,6 +135,7 @@ mod tests {
             let has_retry_after = matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable);
             assert_eq!(error.retry_after_ms, has_retry_after.then_some(7000), "{status}");
         }
+
         let gone =
             |status| (GATEWAY_HINTS.answer)("h", StatusCode::from_u16(status).unwrap(), None, b"");
         assert!([404, 410, 412].iter().all(|status| gone(*status).kind == ErrorKind::NotFound));

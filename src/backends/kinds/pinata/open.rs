@@ -36,6 +36,7 @@ pub(crate) fn open(
         HANDSHAKE_TIMEOUT,
         move || async move { handshake(&again).await },
     )?;
+
     let account = PinataAccount {
         uploads: Rpc::new(&settings.uploads())?,
         gateway: Rpc::new(&settings.gateway().map_err(BackendError::invalid)?)?,

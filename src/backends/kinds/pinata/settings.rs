@@ -74,6 +74,7 @@ impl PinataSettings {
                 "write pinata://FOLDER, or pinata:// alone; use api= for a different API address",
             ));
         }
+
         let folder = folder(url.host_str().unwrap_or_default())
             .map_err(|why| usage(format!("the folder after pinata:// {why}")))?;
         Ok(Self {
@@ -144,6 +145,7 @@ impl BackendConfig for PinataSettings {
                  0600), auth=env:NAME or auth=command:PROGRAM"
             ));
         }
+
         if self.gateway.is_none() {
             return Err(
                 "reads require the account's gateway: set gateway=https://NAME.mypinata.cloud"
@@ -207,6 +209,7 @@ mod tests {
         assert_eq!(one.gateway().unwrap().shown(), "https://a.mypinata.cloud:443");
         assert_eq!((one.default_id().as_str(), one.api.host()), ("photos", "api.pinata.cloud"));
         assert!(one.gateway().unwrap().ca.is_some() && !one.api.is_loopback());
+
         let bare = settings(
             "pinata://?auth=file:/jwt&gateway=http://127.0.0.1:8080&api=http://127.0.0.1:1/v3\
              &uploads=http://127.0.0.1:1/v3",
@@ -214,6 +217,7 @@ mod tests {
         .unwrap();
         assert_eq!((bare.default_id().as_str(), bare.api.is_loopback()), ("pinata", true));
         assert!(!one.is_same_storage(&bare));
+
         let same = settings("pinata://photos?auth=env:B&gateway=https://b.mypinata.cloud").unwrap();
         assert!(one.is_same_storage(&same));
     }

@@ -88,6 +88,7 @@ fn part(pieces: &VecDeque<Bytes>, offset: u64, max: u64) -> VecDeque<Bytes> {
             skip -= len;
             continue;
         }
+
         let end = len.min(skip.saturating_add(left));
         part.push_back(piece.slice(skip as usize..end as usize));
         left -= end - skip;
@@ -96,6 +97,7 @@ fn part(pieces: &VecDeque<Bytes>, offset: u64, max: u64) -> VecDeque<Bytes> {
             break;
         }
     }
+
     part
 }
 
@@ -117,11 +119,13 @@ impl PinataAccount {
             _ if upload.len() > SINGLE_REQUEST_MAX => self.upload_resumable(upload, None).await?,
             _ => Some(self.whole(upload).await?),
         };
+
         let until = Instant::now() + SETTLE_TIMEOUT;
         if let Some(id) = id {
             self.remember(upload.root, UnfinishedUpload::File(id.clone()));
             return self.follow(&id, &upload.root, until).await;
         }
+
         let file = self.find(upload, until).await?;
         self.remember(upload.root, UnfinishedUpload::File(file.id.clone()));
         Ok(file)
@@ -173,6 +177,7 @@ impl PinataAccount {
             Some(known) => known,
             None => (self.begin(upload, len).await?, 0),
         };
+
         let mut failed = 0;
         while offset < len {
             match self.piece(&at, upload, offset).await {
@@ -193,6 +198,7 @@ impl PinataAccount {
                     if is_passing {
                         self.remember(upload.root, UnfinishedUpload::Resumable(at.clone()));
                     }
+
                     if !is_passing || failed >= ATTEMPTS_MAX || error.retry_after_ms.is_some() {
                         return Err(error);
                     }
@@ -201,6 +207,7 @@ impl PinataAccount {
                 }
             }
         }
+
         self.ended(&upload.root);
         Ok(None)
     }
@@ -253,6 +260,7 @@ impl PinataAccount {
         {
             return Err(self.other(&upload.root, reported));
         }
+
         let next = response.header(UPLOAD_OFFSET).and_then(|text| text.parse().ok());
         Ok(next.unwrap_or_else(|| (offset + CHUNK_BYTES).min(upload.len())))
     }
@@ -291,6 +299,7 @@ impl PinataAccount {
                 );
                 return Err(self.wrong(&message));
             };
+
             match file.root() {
                 Some(text) if text == root.to_string() => return Ok(file),
                 Some(other) => {
@@ -315,6 +324,7 @@ impl PinataAccount {
             );
             return Err(BackendError::new(ErrorKind::Timeout, message));
         }
+
         restart_deadline(tokio::time::Instant::now());
         tokio::time::sleep(wait.advance()).await;
         Ok(())

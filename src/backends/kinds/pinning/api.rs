@@ -133,6 +133,7 @@ fn time(text: &str) -> Option<i64> {
         }
         None => 0,
     };
+
     let time = humantime::parse_rfc3339(&format!("{date}Z")).ok()?;
     Some(Timestamp::from_system(time).as_nanos() - seconds * 1_000_000_000)
 }
@@ -170,6 +171,7 @@ impl PinningBackend {
             );
             return Err(BackendError::new(ErrorKind::Other, message));
         }
+
         Ok(request)
     }
 
@@ -220,12 +222,14 @@ impl PinningBackend {
                 );
                 return Err(BackendError::new(ErrorKind::Other, message));
             }
+
             for request in results {
                 if let Some(id) = request.cid().filter(|id| some.contains(id)) {
                     all.entry(id).or_default().push(request);
                 }
             }
         }
+
         Ok(all)
     }
 
@@ -278,6 +282,7 @@ impl PinningBackend {
                 width = (width / 2).max(WINDOW_MIN);
             }
         }
+
         Ok(found)
     }
 
@@ -298,6 +303,7 @@ impl PinningBackend {
             ("before", &before),
             ("limit", &limit),
         ];
+
         let Listed { count, results } = self.listed(&arguments).await?;
         let results = results.unwrap_or_default();
         let is_whole = count <= results.len() as u64;
@@ -311,10 +317,12 @@ impl PinningBackend {
                 );
                 return Err(BackendError::new(ErrorKind::Other, message));
             };
+
             if let Some(id) = request.cid().filter(|_| (low..high).contains(&created)) {
                 part.push((created, id, request));
             }
         }
+
         part.sort_by_key(|(created, id, _)| (*created, id.to_bytes()));
         Ok((part, is_whole))
     }
@@ -340,6 +348,7 @@ mod tests {
         ] {
             assert_eq!(time(text), Some(nanos), "{text}");
         }
+
         for bad in ["", "yesterday", "2020-07-27", "2020-07-27T17:32:28+2"] {
             assert_eq!(time(bad), None, "{bad}");
         }
@@ -355,12 +364,14 @@ mod tests {
         assert_eq!((request.state(), request.length()), (State::Coming, Some(7)));
         assert_eq!((request.name(), request.details().as_str()), ("x", "waits"));
         assert_eq!(path_of(&request.requestid), "pins/a%20b%2Fc");
+
         for (status, state) in
             [("pinning", State::Coming), ("pinned", State::Pinned), ("failed", State::Failed)]
         {
             status.clone_into(&mut request.status);
             assert_eq!(request.state(), state);
         }
+
         let bare = r#"{"requestid":"1","status":"pinned","pin":{"cid":"x"}}"#;
         let bare: Request = serde_json::from_str(bare).unwrap();
         assert_eq!((bare.cid(), bare.length(), bare.created()), (None, None, None));

@@ -95,6 +95,7 @@ impl PinningBackend {
         client::block_on_open(rpc.at(), HANDSHAKE_TIMEOUT, move || async move {
             handshake(&again).await
         })?;
+
         let kubo = settings.kubo().map_err(BackendError::invalid)?;
         let gateway = Rpc::new(&settings.gateway().map_err(BackendError::invalid)?)?;
         let peer = Rpc::new(&kubo)?;
@@ -104,6 +105,7 @@ impl PinningBackend {
             let opened = opened.map_err(|error| Staging::says(error, rpc.at()))?;
             staging.set(Arc::new(opened)).map_err(BackendError::invalid)?;
         }
+
         Ok(Self {
             domain: options.domain_or(&address.failure_domain()),
             holders: Holders::at_service(&address.folder),
@@ -157,6 +159,7 @@ impl NameStore for PinningBackend {
             let message = format!("{} has more than {NAMES_MAX} names", self.rpc.at());
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
+
         let names = requests.into_iter().filter(|(_, _, one)| one.name().starts_with(&filter));
         Ok(names.filter_map(|(_, id, one)| self.holders.name_of(one.name(), &id)).collect())
     }
@@ -254,6 +257,7 @@ impl Backend for PinningBackend {
             rpc.renew().await?;
         }
         handshake(&self.rpc).await?;
+
         // Request the empty identity CID, which every gateway serves (Trustless Gateway
         // specification, dedicated probe paths). Staging node failures surface on writes.
         let headers = [(ACCEPT, RAW), (CACHE_CONTROL, "only-if-cached")];

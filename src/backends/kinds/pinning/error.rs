@@ -60,6 +60,7 @@ fn of_answer(
     let Ok(Answer { error: Reason { reason, details } }) = serde_json::from_slice(body) else {
         return error;
     };
+
     let spent = ["INSUFFICIENT_FUNDS", "QUOTA", "LIMIT", "FULL"];
     let is_spent = status.is_client_error() && spent.iter().any(|word| reason.contains(word));
     error.kind = match status.as_u16() {
@@ -70,6 +71,7 @@ fn of_answer(
         400 | 409 => ErrorKind::Invalid,
         _ => error.kind,
     };
+
     let reported = if details.is_empty() { reason } else { format!("{reason}: {details}") };
     let advice = if is_spent && error.kind == ErrorKind::Full {
         "; the account is out of space"
@@ -130,6 +132,7 @@ mod tests {
             assert!(error.message.contains(reason) && error.message.contains(hint), "{error}");
             assert_eq!(error.retry_after_ms, (status == 429).then_some(7000));
         }
+
         let gone = |status| {
             (GATEWAY_HINTS.answer)("h", StatusCode::from_u16(status).unwrap(), None, b"").kind
         };

@@ -67,9 +67,11 @@ impl PinningSettings {
             Some(kubo) => kubo.clone(),
             None => kubo("ipfs://127.0.0.1:5001")?,
         };
+
         // User-supplied folders never contain a colon, so this cannot collide with one.
         kubo.folder = format!("service:{}", self.address.folder);
         kubo.auth.clone_from(&self.kubo_auth);
+
         // Skip the durability check: staged blocks are only needed until the service has them.
         kubo.durable = true;
         Ok(kubo)
@@ -163,12 +165,15 @@ mod tests {
         assert_eq!(one.kubo().unwrap().shown(), "ipfs+https://kubo.lan:7/service:photos");
         assert_eq!(one.gateway().unwrap().shown(), "https://gw.example.org:443");
         assert_eq!((one.default_id().as_str(), one.keep), ("photos", true));
+
         let plain = settings("pinning+http://127.0.0.1?gateway=http://127.0.0.1:8080").unwrap();
         assert_eq!(plain.address.shown(), "pinning+http://127.0.0.1:9097");
         assert_eq!(plain.kubo().unwrap().shown(), "ipfs://127.0.0.1:5001/service:");
+
         let same = settings("pinning+http://localhost:9097/?gateway=http://other").unwrap();
         assert!(plain.is_same_storage(&same));
         assert!(!plain.is_same_storage(&one));
+
         let other = settings("pinning+http://localhost:9097/v2?gateway=http://other").unwrap();
         assert!(!plain.is_same_storage(&other));
     }

@@ -97,6 +97,7 @@ impl PinningBackend {
                 Vec::new()
             }
         };
+
         let here = |address: &String| {
             ["/ip4/127.", "/ip6/::1/"].iter().any(|start| address.starts_with(start))
         };
@@ -129,6 +130,7 @@ impl PinningBackend {
         if due.is_empty() {
             return Ok(());
         }
+
         let staging = self.staging().await?;
         let staged: Vec<Block> = due.iter().map(|(block, _)| (*block).clone()).collect();
         staging.put_many(&staged).await.map_err(|error| Staging::says(error, &self.at()))?;
@@ -141,6 +143,7 @@ impl PinningBackend {
             .collect();
         let requests = all(CONCURRENCY, queries).await?;
         self.connect_delegates(&requests).await;
+
         let wanted: HashMap<Cid, u64> =
             due.iter().map(|(block, holder)| (*holder, block.data.len() as u64)).collect();
         self.wait_until_pinned(&wanted, self.holders.block_name()).await?;
@@ -188,6 +191,7 @@ impl PinningBackend {
             }
             *last = Some(Instant::now());
         }
+
         let mut seen = HashSet::new();
         let addresses = requests.iter().flat_map(|request| &request.delegates);
         let addresses: Vec<&String> =
@@ -220,11 +224,13 @@ impl PinningBackend {
             if left.is_empty() {
                 return Ok(());
             }
+
             for holder in &left {
                 let Some(request) = seen.get(holder).and_then(|all| best(all)) else { continue };
                 if request.state() != State::Failed {
                     continue;
                 }
+
                 if !again.insert(*holder) {
                     let message = format!(
                         "{} could not pin a block: {}; check that it can reach the staging Kubo \
@@ -234,9 +240,11 @@ impl PinningBackend {
                     );
                     return Err(BackendError::new(ErrorKind::Other, message));
                 }
+
                 let len = wanted.get(holder).copied().filter(|_| name == self.holders.block_name());
                 self.retry_pin(request, holder, name, len).await?;
             }
+
             if since.elapsed() >= SETTLE_TIMEOUT {
                 let message = format!(
                     "{}: after {} s, {} of {} pins are still pending; the requests remain queued \
@@ -249,6 +257,7 @@ impl PinningBackend {
                 );
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
+
             restart_deadline(tokio::time::Instant::now());
             tokio::time::sleep(pause.advance()).await;
         }
@@ -261,6 +270,7 @@ impl PinningBackend {
             let is_there = is_pinned(self.seen(&[holder]).await?.get(&holder));
             return if is_there { Ok(Bytes::new()) } else { Err(self.not_found(id)) };
         }
+
         let path = format!("ipfs/{id}");
         // Trustless Gateway: forbid fetching. A block fetched on demand, possibly from the staging
         // node, would not show that the service stores it.
@@ -272,10 +282,12 @@ impl PinningBackend {
             Err(error) if is_absent(&error) => error,
             Err(error) => return Err(error),
         };
+
         let holder = self.holder(id)?;
         if !is_pinned(self.seen(&[holder]).await?.get(&holder)) {
             return Err(self.not_found(id));
         }
+
         let message = format!(
             "{} reports block {id} as pinned, but the gateway does not have it ({}): check that \
              gateway= belongs to this service",
@@ -347,6 +359,7 @@ impl PinningBackend {
             if requests.is_empty() {
                 return Ok(was);
             }
+
             was = true;
             all(CONCURRENCY, requests.into_iter().map(|request| self.end(request)).collect())
                 .await?;
@@ -366,6 +379,7 @@ impl PinningBackend {
         let last = from.map(cursor).transpose()?;
         let which = Filter { name: self.holders.block_name(), matching: "exact", status: "pinned" };
         let since = last.as_ref().map_or(0, |(at, _)| *at);
+
         // Thousands of pins may share a timestamp, and every page that starts at it receives them
         // all. Do not count those already listed, or the listing would appear to end early.
         let mut distinct = HashSet::new();
@@ -373,6 +387,7 @@ impl PinningBackend {
             let is_past = last.as_ref().is_none_or(|last| (at, holder.to_bytes()) > *last);
             is_past && self.block_at(holder).is_some() && distinct.insert(*holder)
         };
+
         let found = self.list_from(&which, since, limit, is_new).await?;
         let mut page = ListPage::default();
         for (at, holder, request) in found {
@@ -380,6 +395,7 @@ impl PinningBackend {
             if page.blocks.len() == limit {
                 return Ok(page);
             }
+
             let len = match request.length() {
                 Some(len) => len,
                 None if len > 0 => len,
@@ -388,6 +404,7 @@ impl PinningBackend {
             page.blocks.push((id, len));
             page.next = Some(format!("{at}.{holder}"));
         }
+
         page.next = None;
         Ok(page)
     }

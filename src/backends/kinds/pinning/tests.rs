@@ -152,6 +152,7 @@ fn many(total: u32, seconds: u32) -> Canned {
             (humantime::parse_rfc3339(&time).unwrap(), request)
         })
         .collect();
+
     Canned::new(move |path| {
         let url = Url::parse(&format!("http://h{path}")).unwrap();
         let of = |key: &str| {
@@ -196,6 +197,7 @@ fn listing_by_time_returns_each_pin_once() {
         }
         assert_eq!(wait(backend.list(Some("nowhere"), 10)).unwrap_err().kind, ErrorKind::Invalid);
     }
+
     // Too many pins share one timestamp: the listing fails instead of returning a partial result.
     let crowded = opened(&many(300, 1));
     let refused = wait(crowded.list(None, 10)).unwrap_err();

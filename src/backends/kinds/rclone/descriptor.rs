@@ -102,6 +102,7 @@ impl BackendConfig for RcloneSettings {
             let message = format!("{location}: {} does not exist; {next}", config.display());
             return Err(BackendError::new(ErrorKind::Denied, message));
         }
+
         let fs = self.fs();
         let writable = !context.options.read_only;
         let connect = move || Remote::connect(launcher, fs, writable);
@@ -117,6 +118,7 @@ impl BackendConfig for RcloneSettings {
             );
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
+
         let pack_size = self.pack_size;
         let make_store = move || {
             let location = self.location();

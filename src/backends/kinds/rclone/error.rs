@@ -91,6 +91,7 @@ pub(super) fn of_text(text: &str, is_upload: bool) -> BackendError {
     if let Some(error) = daily {
         return BackendError { retry_after_ms: Some(DAILY_LIMIT_DELAY_MS), ..error };
     }
+
     let lower = text.to_lowercase();
     let known = PATTERNS.iter().find(|(parts, ..)| parts.iter().any(|part| lower.contains(part)));
     known
@@ -106,11 +107,14 @@ mod tests {
         let drive = |text: &str| of_text(&format!("googleapi: Error 403: {text}"), true);
         let daily = drive("User rate limit exceeded., userRateLimitExceeded");
         assert_eq!((daily.kind, daily.retry_after_ms), (ErrorKind::Full, Some(3_600_000)));
+
         let rate = drive("User Rate Limit Exceeded, userRateLimitExceeded");
         assert_eq!((rate.kind, rate.retry_after_ms), (ErrorKind::Throttled, None));
+
         let minute =
             drive("Quota exceeded for quota metric 'Queries' and limit 'Queries per minute'");
         assert_eq!(minute.kind, ErrorKind::Throttled);
+
         let full = drive("The user's Drive storage quota has been exceeded., storageQuotaExceeded");
         assert_eq!((full.kind, full.retry_after_ms), (ErrorKind::Full, None));
         assert_eq!(of_text("unexpected EOF", false).kind, ErrorKind::Other);

@@ -70,6 +70,7 @@ impl DriveLogin {
             })?,
             None => std::fs::read_to_string(&self.config).map_err(io(&self.config))?,
         };
+
         let dir = self.config.parent().unwrap_or(Path::new("/"));
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io(dir))?;
         let mut draft = tempfile::NamedTempFile::new_in(dir).map_err(io(dir))?;
@@ -78,6 +79,7 @@ impl DriveLogin {
             Launcher { program: self.program.clone(), config: Some(draft.path().into()) };
         let mut command = launcher.command();
         command.args(["config", "reconnect", "--auto-confirm", &format!("{DRIVE_REMOTE}:")]);
+
         let status = command.stdout(Stdio::null()).status().map_err(|e| launcher.cannot_run(&e))?;
         let signed_in = std::fs::read_to_string(draft.path()).map_err(io(dir))?;
         if !status.success() || !signed_in.contains("refresh_token") {

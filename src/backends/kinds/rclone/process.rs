@@ -65,10 +65,12 @@ impl Launcher {
                 command.env_remove(&name);
             }
         }
+
         command.envs(REMOTE_OPTIONS).arg("--ask-password=false").stdin(Stdio::null());
         if let Some(config) = &self.config {
             command.arg("--config").arg(config);
         }
+
         // A relative path on a local remote must not depend on where Cairn was started.
         let home = std::env::home_dir().filter(|home| home.is_dir());
         command.current_dir(home.unwrap_or_else(|| "/".into()));
@@ -141,21 +143,25 @@ impl Server {
         command
             .args(["rcd", "--rc-serve", "--rc-addr"])
             .arg(format!("unix://{}", socket.display()));
+
         // Cairn retries too. A file is uploaded even if its size and time match, to repair it.
         command.args(["--low-level-retries=3", "--ignore-times", "--multi-thread-streams=0"]);
         command.env("RCLONE_RC_USER", USER).env("RCLONE_RC_PASS", password.expose());
+
         // Ctrl-C on a foreground mount must not kill rclone while the mount is still writing.
         command.process_group(0).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = Owned(command.spawn()?);
         let mut watchdog = Command::new("/bin/sh");
         watchdog.args(["-c", WATCHDOG, "cairn-rclone", &child.0.id().to_string()]).arg(dir.path());
         watchdog.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+
         let watchdog = Owned(watchdog.current_dir("/").spawn()?);
         let last_log_line = Arc::<Mutex<String>>::default();
         if let Some(log) = child.0.stderr.take() {
             let last = Arc::clone(&last_log_line);
             Worker::new("cairn-rclone").run(move || forward_log(log, &last))?;
         }
+
         let child = Mutex::new(child);
         let started = Instant::now();
         Ok(Self { _watchdog: watchdog, child, dir, client, password, last_log_line, started })
@@ -216,6 +222,7 @@ impl Supervisor {
             tracing::warn!(last = *server.last_log_line.lock(), "rclone has ended; restarting it");
             tokio::time::sleep(RESTART_DELAY.saturating_sub(server.started.elapsed())).await;
         }
+
         let server = Server::spawn(&self.launcher).map_err(|e| self.launcher.cannot_run(&e))?;
         let server = current.insert(Arc::new(server));
         while tokio::net::UnixStream::connect(server.dir().join(SOCKET)).await.is_err() {
@@ -227,6 +234,7 @@ impl Supervisor {
                 return Err(BackendError::new(ErrorKind::Unavailable, message));
             }
         }
+
         Ok(Arc::clone(server))
     }
 

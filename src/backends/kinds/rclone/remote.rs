@@ -96,6 +96,7 @@ impl Remote {
         struct Info {
             features: Features,
         }
+
         // rclone reports a file that it cannot read.
         let config = launcher.config.as_ref().and_then(|path| std::fs::read(path).ok());
         let mut remote = Self {
@@ -109,6 +110,7 @@ impl Remote {
             cleaned: OnceCell::new(),
             deduplicating: tokio::sync::Mutex::default(),
         };
+
         let info: Info =
             remote.call_existing("operations/fsinfo", json!({ "fs": remote.fs })).await?;
         remote.features = info.features;
@@ -139,12 +141,14 @@ impl Remote {
             other(format!("rclone did not respond: {}; retrying", TransportFailure::of(error).1))
         })?;
         let status = response.status();
+
         // A download that breaks off says nothing about the stored object.
         let body = read_body(response, RESPONSE_MAX).await;
         let body = body.map_err(|error| other(format!("rclone's response: {error}; retrying")))?;
         if status.is_success() {
             return Ok(Some(body));
         }
+
         let text = serde_json::from_slice::<Failed>(&body).map_or_else(
             |_| format!("{status}: {}", String::from_utf8_lossy(&body)),
             |one| one.error,
@@ -152,6 +156,7 @@ impl Remote {
         if is_rejected_login(&text) {
             self.login.note_rejection();
         }
+
         let is_absent = text.ends_with("object not found") || text.ends_with("directory not found");
         if status == StatusCode::NOT_FOUND && is_absent {
             Ok(None)
@@ -192,6 +197,7 @@ impl Remote {
         struct Listing {
             list: Vec<Item>,
         }
+
         let options = json!({ "recurse": recurse, "noModTime": true, "noMimeType": true });
         let mut arguments =
             json!({ "fs": self.fs, "remote": folder.trim_end_matches('/'), "opt": options });
@@ -200,6 +206,7 @@ impl Remote {
             // can omit new files for an hour, and with them the claim of another writer.
             arguments["_config"] = json!({ "MaxDepth": 255 });
         }
+
         let listing: Option<Listing> = match self.call("operations/list", arguments).await {
             // A prefix that names a file has no objects below it.
             Err(error) if !folder.is_empty() && error.message.contains("not a directory") => None,
@@ -221,6 +228,7 @@ impl Remote {
         if is_distinct || !self.writable {
             return Ok(entries);
         }
+
         self.deduplicate().await?;
         Ok(distinct(self.entries(folder, recurse).await?).1)
     }
@@ -237,6 +245,7 @@ impl Remote {
             .kill_on_drop(true);
         let output = tokio::time::timeout(DEDUPE_DEADLINE, command.output()).await;
         let output = output.unwrap_or_else(|late| Err(late.into()));
+
         // The server may have cached the ID of a folder that was merged into another.
         self.call::<IgnoredAny>("fscache/clear", json!({})).await?;
         let output = output.map_err(|error| other(format!("rclone dedupe: {error}")))?;
@@ -254,6 +263,7 @@ impl Remote {
         if !self.writable || key == MARKER || key == SECOND_MARKER {
             return Ok(());
         }
+
         let clean = || async {
             if self.features.duplicate_files {
                 self.distinct_entries("", true).await?;
@@ -264,6 +274,7 @@ impl Remote {
                     tracing::debug!(%error, "cannot remove abandoned uploads");
                 }
             }
+
             Ok(())
         };
         self.cleaned.get_or_try_init(clean).await.map(drop)
@@ -286,6 +297,7 @@ impl Remote {
             other(format!("cannot stage an upload in {}: {error}", server.dir().display()))
         })?;
         let name = staged.path().file_name().unwrap_or_default().to_string_lossy();
+
         let source = server.dir().to_string_lossy();
         let arguments =
             json!({ "srcFs": source, "srcRemote": name, "dstFs": self.fs, "dstRemote": key });
@@ -321,6 +333,7 @@ impl Objects for Remote {
         if let Some(range) = range {
             request = request.header(RANGE, format!("bytes={}-{}", range.start, range.end - 1));
         }
+
         match self.send(request, false).await {
             // The download route also answers with 404 if it cannot open an object that exists.
             Err(error) if error.kind == ErrorKind::Other && self.length(key).await?.is_none() => {
@@ -336,6 +349,7 @@ impl Objects for Remote {
         if let Some((_, message)) = limit.filter(|(since, _)| since.elapsed() < delay) {
             return Err(BackendError::new(ErrorKind::Full, message));
         }
+
         self.clean_before(key).await?;
         if !self.needs_staging_name() || key.starts_with("tmp/") {
             return self.upload(key, data).await.inspect_err(|error| {
@@ -344,6 +358,7 @@ impl Objects for Remote {
                 }
             });
         }
+
         let aside = format!("tmp/NEW-{}", Uuid::new_v4().simple());
         self.upload(&aside, data).await?;
         let arguments =
@@ -363,6 +378,7 @@ impl Objects for Remote {
                 Err(error) => return Err(error),
             }
         }
+
         Ok(())
     }
 
@@ -386,9 +402,11 @@ impl Extension for Remote {
             total: Option<u64>,
             free: Option<u64>,
         }
+
         if !self.features.about {
             return Ok((None, None));
         }
+
         let about = self.call_existing("operations/about", json!({ "fs": self.fs })).await;
         // Many servers lack a quota although their type of remote can report one.
         let About { total, free } = about.unwrap_or_else(|error| {

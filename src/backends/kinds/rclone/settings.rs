@@ -58,6 +58,7 @@ impl RcloneSettings {
     fn new(remote: &str, path: &str, url_form: &str) -> Result<Self> {
         let path = path.trim_end_matches('/');
         let mut parts = path.strip_prefix('/').unwrap_or(path).split('/');
+
         // rclone's download route encloses the remote in brackets.
         let is_refused = |c: char| c.is_control() || "[]\\".contains(c);
         if parts.any(|part| matches!(part, "" | "." | ".."))
@@ -68,6 +69,7 @@ impl RcloneSettings {
                 "specify a dedicated folder, without brackets: write {url_form}"
             )));
         }
+
         Ok(Self {
             remote: remote.to_owned(),
             path: path.to_owned(),
@@ -152,6 +154,7 @@ impl RcloneSettings {
             })?;
             config = Some(dir.join(format!("cairn/gdrive-{account}.conf")));
         }
+
         Ok(Launcher { program: self.program.clone().unwrap_or_else(|| "rclone".into()), config })
     }
 }
@@ -169,8 +172,10 @@ mod tests {
         ] {
             assert_eq!(RcloneSettings::of(&url.parse().unwrap()).unwrap().fs(), fs);
         }
+
         let drive = RcloneSettings::of_drive(&"gdrive://Backups/cairn".parse().unwrap()).unwrap();
         assert_eq!(drive.fs(), "drive:Backups/cairn");
+
         let spec = |url| BackendSpec::parse(url, &[]).unwrap();
         assert!(!spec("gdrive://a").is_same_place(&spec("gdrive://a?account=work")));
         assert_eq!(spec("rclone://a/b?program=/x&config=/y").without_auth().url, "rclone://a/b");

@@ -103,6 +103,7 @@ impl S3Settings {
                 "a bucket has no port: write s3://BUCKET/PREFIX?endpoint=http://HOST:PORT",
             ));
         }
+
         let bucket = url.host_str().unwrap_or_default();
         let fits = (3..=63).contains(&bucket.len()) && is_plain(bucket, ".-_");
         if !fits || !bucket.starts_with(|c: char| c.is_ascii_alphanumeric()) {
@@ -111,11 +112,13 @@ impl S3Settings {
                  s3://BUCKET/PREFIX"
             )));
         }
+
         if bucket.ends_with("--x-s3") {
             let reason = "directory buckets (S3 Express) are not supported because their listings are \
                  unordered: use another bucket";
             return Err(usage(reason));
         }
+
         Ok(Self {
             bucket: bucket.to_owned(),
             common: CommonSettings::of(url)?,
@@ -165,6 +168,7 @@ impl S3Settings {
             Some(_) => Some("us-east-1".to_owned()),
             None => None,
         };
+
         self.region.clone().or_else(of_environment).or_else(usual).ok_or_else(|| {
             let message = format!(
                 "{} specifies no region: add region= (such as eu-central-1), or set AWS_REGION",
@@ -237,6 +241,7 @@ impl S3Settings {
             None if region.starts_with("cn-") => format!("https://s3.{region}.amazonaws.com.cn"),
             None => format!("https://s3.{region}.amazonaws.com"),
         };
+
         let transport = Transport::open(self.common.ca.as_deref(), self.common.is_loopback())
             .map_err(|reason| BackendError::new(ErrorKind::Invalid, reason))?;
         let credentials = || Credentials::new(keys, self.profile.as_deref(), self.is_aws());
@@ -245,12 +250,14 @@ impl S3Settings {
             let root = self.root_url(&endpoint);
             LockingTransport::new(transport.clone(), credentials(), &region, lock, root)
         });
+
         let made = |class: Option<&str>| {
             let chain = ProvideCredentialChain::new().push(credentials());
             let mut builder = self.builder(&region, &endpoint).credential_provider_chain(chain);
             if let Some(class) = class {
                 builder = builder.default_storage_class(class);
             }
+
             let operator = match &locking {
                 Some(locking) => Operator::new(builder.skip_signature()).map(|o| locking.serve(o)),
                 None => Operator::new(builder).map(|operator| transport.serve(operator)),
@@ -260,6 +267,7 @@ impl S3Settings {
                 BackendError::new(ErrorKind::Invalid, message).caused_by(error)
             })
         };
+
         // Names and the marker are accessed often, so only blocks use the configured storage class.
         let small = made(None)?;
         let blocks = made(self.storage_class.as_deref())?;
@@ -299,6 +307,7 @@ impl S3Settings {
         if self.as_of.is_some() || self.lock.is_none() {
             return Ok(self.as_of.is_some());
         }
+
         let versions = self.past_versions(keys)?;
         let check = move || async move { versions.is_marker_deleted().await };
         match client::block_on_open(&self.location(), deadline, check) {
@@ -329,20 +338,25 @@ impl S3Settings {
         if self.style() == Style::Virtual {
             builder = builder.enable_virtual_host_style();
         }
+
         match self.checksum {
             Checksum::Crc32c => builder = builder.checksum_algorithm("crc32c"),
             Checksum::Md5 => builder = builder.checksum_algorithm("md5"),
             Checksum::None => {}
         }
+
         if let Some(sse) = &self.sse {
             builder = builder.server_side_encryption(sse);
         }
+
         if let Some(key) = &self.sse_key {
             builder = builder.server_side_encryption_aws_kms_key_id(key);
         }
+
         if !self.is_aws() || self.common.auth.is_some() {
             builder = builder.disable_ec2_metadata();
         }
+
         if self.common.auth.is_some() {
             builder = builder.disable_config_load();
         }
@@ -356,6 +370,7 @@ impl S3Settings {
             let message = format!("{}: cannot load the auth= keys: {why}", self.location());
             BackendError::new(ErrorKind::Denied, message)
         };
+
         let section = self.profile.as_deref().unwrap_or("default");
         let found = source.read_named(section).map_err(denied)?;
         let mut missing = vec!["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
@@ -476,6 +491,7 @@ impl BackendConfig for S3Settings {
             let make_store = move || self.past_store(keys.as_ref());
             return open_store(make_store, packs, pack_size, context);
         }
+
         let writable = !context.options.read_only;
         if writable && context.create {
             self.test_lock(keys.as_ref(), context.deadline)?;
@@ -499,6 +515,7 @@ mod tests {
         {
             assert!(is_aws(yes), "{yes}");
         }
+
         for no in ["http://s3.amazonaws.com", "https://amazonaws.com.evil.org", "http://127.0.0.1"]
         {
             assert!(!is_aws(no), "{no}");

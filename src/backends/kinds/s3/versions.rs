@@ -140,6 +140,7 @@ impl PastVersions {
             deleted: true,
             ..ListOptions::default()
         };
+
         let mut lister = self.operator.lister_options(prefix, options).await.map_err(fail)?;
         let is_short_lived = matches!(prefix, "names/" | "journal/");
         let mut folder = Folder::default();
@@ -151,15 +152,18 @@ impl PastVersions {
             if time_ms <= self.as_of_ms && !entry.path().ends_with('/') {
                 folder.add(entry.path(), time_ms, entry.metadata());
             }
+
             count += 1;
             if is_short_lived && count.is_multiple_of(PRUNE_INTERVAL) {
                 folder.prune(UNFINISHED_KEYS);
             }
+
             if folder.keys.len() > KEYS_MAX {
                 let message = format!("{prefix} has versions of more than {KEYS_MAX} objects");
                 return Err(BackendError::new(ErrorKind::Unsupported, message));
             }
         }
+
         if is_short_lived {
             folder.drop_pruned_backups();
             folder.prune(0);
@@ -188,6 +192,7 @@ impl Objects for PastVersions {
         if range.is_empty() {
             return Ok(Some(Bytes::new()));
         }
+
         let options =
             ReadOptions { version: Some(id), range: range.into(), ..ReadOptions::default() };
         match self.operator.read_options(key, options).await {
@@ -238,6 +243,7 @@ mod tests {
             about.is_deleted(is_deleted);
             folder.add(key, minute * 60_000, &about.build());
         }
+
         folder.prune(0);
         assert_eq!(
             folder.keys.keys().collect::<Vec<_>>(),

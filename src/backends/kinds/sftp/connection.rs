@@ -119,6 +119,7 @@ impl Connection {
             ours.set_nonblocking(true)?;
             Ok((tokio::net::UnixStream::from_std(ours)?, OwnedFd::from(theirs)))
         };
+
         let none = |error: std::io::Error| Failure::Broken(format!("cannot run ssh: {error}"));
         let (ours, theirs) = pair().map_err(none)?;
         let mut command = settings.command();
@@ -127,18 +128,21 @@ impl Connection {
         command.process_group(0);
         command.stdin(Stdio::from(theirs.try_clone().map_err(none)?));
         command.stdout(Stdio::from(theirs)).stderr(Stdio::piped());
+
         let mut child = command.spawn().map_err(|error| match error.kind() {
             IoKind::NotFound => Failure::NoSsh,
             _ => none(error),
         })?;
         // `command` holds the child's end of the socket. Close it, or we would never see EOF.
         drop(command);
+
         let words = child.stderr.take();
         if let Some(words) = &words
             && let Err(error) = rustix::io::ioctl_fionbio(words, true)
         {
             return Err(none(error.into()));
         }
+
         let mut link = Self {
             session: RawSftpSession::new(ours),
             child: Mutex::new(child),
@@ -149,6 +153,7 @@ impl Connection {
             responses: AtomicUsize::new(0),
         };
         link.session.set_timeout(SILENCE_TIMEOUT.as_secs());
+
         // The first response comes after the login, which may be slower than the caller's timeout.
         let version = progress::paused(link.session.init()).await;
         let version = version.map_err(|error| link.failed(error))?;
@@ -161,6 +166,7 @@ impl Connection {
             hard_link: knows("hardlink@openssh.com", "1"),
             statvfs: knows("statvfs@openssh.com", "2"),
         };
+
         if knows("limits@openssh.com", "1") {
             let limits = link.session.limits().await.map_err(|error| link.failed(error))?;
             let both = limits.max_read_len.min(limits.max_write_len);
@@ -260,6 +266,7 @@ impl Connection {
             both.extend_from_slice(&(path.len() as u32).to_be_bytes());
             both.extend_from_slice(path.as_bytes());
         }
+
         // The standard version 3 rename fails if the target exists.
         match self.done(self.session.extended("posix-rename@openssh.com", both).await)? {
             Packet::Status(status) if status.status_code == StatusCode::Ok => Ok(()),
@@ -275,6 +282,7 @@ impl Connection {
         if !self.can.hard_link {
             return Ok(false);
         }
+
         match unless(self.session.hardlink(from, to).await, StatusCode::OpUnsupported) {
             Err(Error::Status(status)) if status.status_code == StatusCode::Failure => {
                 if self.lstat(to).await?.is_some() {
@@ -317,6 +325,7 @@ impl Connection {
                 return Err(Failure::TooMany);
             }
         }
+
         folder.close().await?;
         found.sort_unstable_by(|one, two| one.0.cmp(&two.0));
         Ok(Some(found))
@@ -350,6 +359,7 @@ impl Connection {
             file.close().await?;
             return Err(Failure::TooLong);
         }
+
         let range = range.unwrap_or(0..len);
         let start = range.start.min(len);
         let end = range.end.min(len);
@@ -358,6 +368,7 @@ impl Connection {
         let reads: Vec<_> = reads.collect();
         let parts: Vec<Bytes> = iter(reads).buffered(CONCURRENCY).try_collect().await?;
         file.close().await?;
+
         let mut parts = parts;
         let bytes = if parts.len() == 1 { parts.remove(0) } else { parts.concat().into() };
         Ok(Some((bytes, len)))
@@ -379,6 +390,7 @@ impl Connection {
             }
             bytes.extend_from_slice(&read.data);
         }
+
         Ok(bytes.freeze())
     }
 
@@ -389,6 +401,7 @@ impl Connection {
         let flags = OpenFlags::WRITE | OpenFlags::CREATE | OpenFlags::EXCLUDE;
         let mut file = self.open(&path, flags).await?;
         file.temporary = Some(path.clone());
+
         let parts = (0..data.len()).step_by(self.chunk as usize);
         let writes = parts.map(|at| {
             let part = &data[at..data.len().min(at + self.chunk as usize)];
@@ -400,6 +413,7 @@ impl Connection {
         if self.can.fsync {
             self.done(self.session.fsync(file.id()).await)?;
         }
+
         let temporary = Temporary { link: Arc::clone(self), path: Some(path) };
         file.temporary = None;
         file.close().await?;
@@ -412,6 +426,7 @@ impl Connection {
         if !self.can.statvfs {
             return Ok(None);
         }
+
         let reported = unless(self.session.statvfs(path).await, StatusCode::OpUnsupported);
         let Some(reported) = self.done(reported)? else { return Ok(None) };
         let bytes = |blocks: u64| blocks.saturating_mul(reported.fragment_size);
@@ -461,6 +476,7 @@ impl Drop for Handle {
         if id.is_none() && path.is_none() {
             return;
         }
+
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let link = Arc::clone(&self.link);
         runtime.spawn(async move {
@@ -559,10 +575,12 @@ impl ConnectionPool {
         if let Some(link) = line.link.as_ref().filter(|link| link.is_up()) {
             return Ok((Arc::clone(link), false));
         }
+
         // Callers that waited for a failed attempt share its error instead of reconnecting.
         if let Some((_, failure)) = line.failed.as_ref().filter(|(when, _)| *when >= requested) {
             return Err(failure.clone());
         }
+
         // Drop the old connection first, so that the pool never exceeds its size.
         line.link = None;
         match Connection::connect(&self.settings).await {

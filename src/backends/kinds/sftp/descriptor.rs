@@ -76,6 +76,7 @@ impl BackendConfig for SftpSettings {
         if let Some(slot) = context.plain_folder {
             slot.offer(ObjectFolder(make_store(true)?));
         }
+
         let store = make_store(false)?;
         let OpenContext { options, create, cache_dir, deadline, .. } = context;
         let writable = !options.read_only;

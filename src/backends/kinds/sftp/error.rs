@@ -95,6 +95,7 @@ impl Failure {
 
     fn kind_and_hint(&self) -> (ErrorKind, &'static str) {
         use StatusCode::{NoSuchFile, OpUnsupported, PermissionDenied};
+
         match self {
             Self::Status(PermissionDenied, _) => {
                 (ErrorKind::Denied, "check the owner and mode of the folder on the server")
@@ -160,6 +161,7 @@ mod tests {
     #[test]
     fn failure_maps_to_kind_and_hint() {
         use ErrorKind::{Corrupt, Denied, Invalid, Other, Timeout, Unavailable, Unsupported};
+
         let broken = |text: &str| Failure::Broken(text.to_owned());
         let status = |code: StatusCode| Failure::Status(code, code.to_string());
         for (failure, kind, hint) in [

@@ -56,6 +56,7 @@ impl Objects for RemoteDir {
             if self.is_plain_folder {
                 link.make_dir(&self.path("tmp")).await?;
             }
+
             let is_stored = key.starts_with(BLOCKS)
                 && length(&link, &self.path(key)).await? == Some(len)
                 && !self.is_suspect(folder);
@@ -67,8 +68,10 @@ impl Objects for RemoteDir {
                 }
                 self.publish(&link, file, folder, name).await?;
             }
+
             self.sync(&link, folder).await
         };
+
         match self.links.on(write).await {
             Ok(()) => Ok(()),
             Err(failure) => Err(self.explain_write(failure, len).await),
@@ -97,6 +100,7 @@ impl Objects for RemoteDir {
             }
             Some((format!("{folder}{name}"), about.size.filter(|_| about.file_type().is_file())?))
         });
+
         // A foreign directory among the shards may be unreadable.
         let is_wanted = |key: &str| folder != BLOCKS || key.len() <= BLOCKS.len() + "xx/".len();
         Ok(entries.filter(|(key, _)| is_wanted(key)).collect())

@@ -81,11 +81,13 @@ pub(super) async fn open_or_create(
     if writable {
         check_extensions(link, at, settings.durable)?;
     }
+
     let found = match marker(link, at, root).await? {
         Some(id) => id,
         None if create && writable => initialise(link, at, root).await?,
         None => return Err(no_marker(at, "mount its disk on the server if it is not mounted")),
     };
+
     if writable {
         // A tool that copied the backend may have skipped empty directories.
         for folder in &OWN_ENTRIES[..3] {
@@ -95,6 +97,7 @@ pub(super) async fn open_or_create(
         link.sync_dir(root).await.map_err(fail("sync"))?;
         remove_stale(link, root).await.map_err(fail("clear `tmp` of"))?;
     }
+
     Ok(found)
 }
 
@@ -123,6 +126,7 @@ async fn make_path(link: &Arc<Connection>, path: &str) -> Result<(), Failure> {
         missing.push(at);
         at = at.rsplit_once('/').map_or("", |(parent, _)| parent);
     }
+
     for path in missing.into_iter().rev() {
         link.make_dir(path).await?;
         let parent = match path.rsplit_once('/') {
@@ -132,6 +136,7 @@ async fn make_path(link: &Arc<Connection>, path: &str) -> Result<(), Failure> {
         };
         link.sync_dir(parent).await?;
     }
+
     Ok(())
 }
 
@@ -149,6 +154,7 @@ async fn initialise(link: &Arc<Connection>, at: &str, root: &str) -> Result<Uuid
         );
         return Err(BackendError::new(ErrorKind::Invalid, message));
     }
+
     let tmp = format!("{root}/tmp");
     link.make_dir(&tmp).await.map_err(fail)?;
     let file = link.write(&tmp, &Marker::new().encode()?).await.map_err(fail)?;
@@ -158,6 +164,7 @@ async fn initialise(link: &Arc<Connection>, at: &str, root: &str) -> Result<Uuid
     if !link.link(file.path(), &target).await.map_err(fail)? {
         file.move_to(&target).await.map_err(|(_, failure)| fail(failure))?;
     }
+
     link.sync_dir(root).await.map_err(fail)?;
     marker(link, at, root).await?.ok_or_else(|| {
         let message = format!("{at} does not return the {MARKER} that was just written");
@@ -214,6 +221,7 @@ impl RemoteDir {
                 Err(failure) => tracing::debug!(%failure, "cannot query the remote free space"),
             }
         }
+
         failure.into()
     }
 
@@ -237,6 +245,7 @@ impl RemoteDir {
             }
             other => other.map_err(|(_, failure)| failure),
         };
+
         let mut shards = self.shards.lock();
         let shard = shards.entry(folder.to_owned()).or_default();
         shard.renaming -= 1;
@@ -254,6 +263,7 @@ impl RemoteDir {
             }
             shard.renames
         };
+
         let synced = link.sync_dir(&self.path(folder)).await;
         let mut shards = self.shards.lock();
         let shard = shards.entry(folder.to_owned()).or_default();

@@ -66,14 +66,17 @@ impl SftpSettings {
                 AUTH_HELP.trim_start_matches("nothing: ")
             )));
         }
+
         let user = Some(url.username()).filter(|user| !user.is_empty());
         if let Some(user) = user.filter(|user| !is_plain(user, "-_.+")) {
             return Err(usage(format!("`{user}` is not a valid user name: {USAGE}")));
         }
+
         let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         if !is_plain(host, "-_.:") {
             return Err(usage(USAGE));
         }
+
         let path = percent_decode_str(url.path()).decode_utf8();
         let path = path.map_err(|_| usage("the folder name must be valid UTF-8"))?;
         let path = path.trim_end_matches('/');
@@ -84,6 +87,7 @@ impl SftpSettings {
         if !is_named || !parts_fit || !begins || folder.chars().any(char::is_control) {
             return Err(usage(format!("specify a dedicated folder: {USAGE}")));
         }
+
         Ok(Self {
             user: user.map(str::to_owned),
             host: host.to_owned(),
@@ -165,6 +169,7 @@ impl SftpSettings {
         if let Some(config) = &self.config {
             command.arg("-F").arg(config);
         }
+
         for text in [
             "BatchMode=yes",
             "LogLevel=ERROR",
@@ -179,18 +184,22 @@ impl SftpSettings {
         ] {
             option(&mut command, text.to_owned());
         }
+
         option(&mut command, format!("ConnectTimeout={CONNECT_TIMEOUT_S}"));
         option(&mut command, format!("ServerAliveInterval={KEEPALIVE_S}"));
         if let Some(identity) = &self.identity {
             option(&mut command, "IdentitiesOnly=yes".to_owned());
             option(&mut command, format!("IdentityFile=\"{}\"", path(identity)));
         }
+
         if let Some(known) = &self.known_hosts {
             option(&mut command, format!("UserKnownHostsFile=\"{}\"", path(known)));
         }
+
         if let Some(user) = &self.user {
             command.arg("-l").arg(user);
         }
+
         if let Some(port) = self.port {
             command.arg("-p").arg(port.to_string());
         }

@@ -20,11 +20,14 @@ fn parses_sftp_url() {
         assert_eq!(spec(&parsed.url).url, parsed.url, "the stored URL round-trips");
         assert!(parsed.is_same_place(&spec(backend)) && parsed.path().is_none(), "{backend}");
     }
+
     let homes = (spec("sftp://one@nas/~/x"), spec("sftp://two@nas/~/x"));
     assert!(!homes.0.is_same_place(&homes.1));
+
     // Key and configuration paths are local to a machine and must not be taken from a manifest.
     let recorded_spec = spec("sftp://h/x?identity=/evil&config=/evil&known_hosts=/evil&tier=t");
     assert_eq!(recorded_spec.without_auth().url, "sftp://h/x?tier=t");
+
     let ours = spec("sftp://h/x?identity=/ours");
     assert_eq!(recorded_spec.with_auth_of(&ours).url, "sftp://h/x?tier=t&identity=%2Fours");
 }
@@ -60,6 +63,7 @@ fn refused_connection_gives_hint() {
     let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = free.local_addr().unwrap().port();
     drop(free);
+
     let Err(error) = open(&spec(&format!("sftp://127.0.0.1:{port}/x?config=/dev/null")), true)
     else {
         panic!("the connection should be refused")

@@ -60,6 +60,7 @@ impl WebdavSettings {
         if !parts_fit || folder.len() > FOLDER_MAX || folder.chars().any(char::is_control) {
             return Err(usage(format!("specify a dedicated folder: {USAGE}")));
         }
+
         let common = CommonSettings {
             prefix: folder.to_owned(),
             endpoint: Some(endpoint.map_err(|_| usage(USAGE))?),
@@ -100,6 +101,7 @@ impl WebdavSettings {
         if self.durable {
             return Ok(());
         }
+
         let message = format!(
             "{}: WebDAV has no flush operation and servers leave flushing to the operating \
              system, so a power failure may lose the last seconds of acknowledged writes. Set \
@@ -109,6 +111,7 @@ impl WebdavSettings {
         if create {
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
+
         tracing::warn!("{message}; until then, they do not count");
         Ok(())
     }
@@ -122,6 +125,7 @@ impl WebdavSettings {
             let message = format!("{}: cannot load the auth= credentials: {why}", self.location());
             BackendError::new(ErrorKind::Denied, message)
         })?;
+
         let is_open = self.common.endpoint.as_ref().is_none_or(|url| url.scheme() == "http");
         if is_open && !self.common.is_loopback() {
             let at = self.location();
@@ -148,6 +152,7 @@ impl WebdavSettings {
             // Matches the failure domain of an SFTP backend on the same host.
             domain: format!("host:{name}"),
         };
+
         Ok(Store {
             tags: VersionTags::None,
             durable: self.durable,
@@ -230,6 +235,7 @@ mod tests {
             assert_eq!(spec(&parsed.url).url, parsed.url, "the stored URL round-trips");
             assert!(parsed.is_same_place(&spec(place)) && parsed.path().is_none(), "{place}");
         }
+
         for (url, hint) in [
             ("webdav:///x", "write webdavs://HOST/folder"),
             ("webdavs://host", "a dedicated folder"),

@@ -59,6 +59,7 @@ pub(super) fn resources(xml: &str) -> Option<Vec<Resource>> {
                     return Some(found);
                 }
                 let Some(last) = found.last_mut() else { continue };
+
                 // An unknown or unlimited value does not parse as an unsigned number.
                 let number = || text.trim().parse().ok();
                 match name.as_ref() {
@@ -96,6 +97,7 @@ pub(super) fn inside(folder: &str, resources: Vec<Resource>) -> Option<Vec<(Stri
     if last(&own) != last(folder.trim_end_matches('/')) {
         return None;
     }
+
     let others = resources.into_iter().filter(|one| one.path != own);
     let named = others.map(|one| {
         let name = one.path.strip_prefix(&own)?.strip_prefix('/')?;
@@ -132,12 +134,15 @@ mod tests {
         let found = resources(APACHE).unwrap();
         assert_eq!((found.len(), found[0].is_folder, found[0].len), (2, true, None));
         assert!(found[0].changed.is_some());
+
         let inside_it = inside("/a b/", found.clone()).unwrap();
         assert_eq!((inside_it[0].0.as_str(), inside_it[0].1.len), ("x&y", Some(17)));
         assert_eq!(inside("/b/", found), None, "a listing of another folder is rejected");
+
         // A proxy may change the prefix and return absolute URLs.
         let moved = APACHE.replace("/a%20b/", "https://h:1/dav/a%20b/");
         assert_eq!(inside("/a b", resources(&moved).unwrap()).unwrap().len(), 1);
+
         for end in (0..APACHE.len() - "</D:multistatus>\n".len()).step_by(7) {
             assert_eq!(resources(&APACHE[..end]), None, "{end}");
         }

@@ -172,6 +172,7 @@ impl Dav {
                 return Ok(found);
             }
         }
+
         let text = format!("the server aborted its listing of {at}");
         Err(Failure::new(Cause::Status(500, String::new()), &text).into_library())
     }
@@ -182,6 +183,7 @@ impl Dav {
         if made.contains(folder) {
             return Ok(());
         }
+
         let whole = self.at(folder);
         let mut missing = Vec::new();
         let mut at = whole.as_str();
@@ -193,6 +195,7 @@ impl Dav {
             missing.push(at);
             at = above;
         }
+
         for at in missing.into_iter().rev() {
             self.make_one(ctx, at).await?;
         }
@@ -248,11 +251,13 @@ impl Dav {
         if folder == TMP {
             return self.send(ctx, self.request("PUT", &self.at(path)), data).await.map(drop);
         }
+
         let aside = self.at(&format!("{folder}{NEW}{}", Uuid::new_v4().simple()));
         let moved = match self.send(ctx, self.request("PUT", &aside), data).await {
             Ok(_) => self.name(ctx, &aside, path, is_new).await,
             Err(error) => Err(error),
         };
+
         // Clean up only after an error response. Without a response the outcome of the `MOVE` is
         // unknown, and any leftover is removed after a day. rclone 1.60 cannot list a folder that
         // has the remains of a refused upload.
@@ -292,6 +297,7 @@ impl Dav {
         let (new, found): (Vec<_>, Vec<_>) =
             found.into_iter().partition(|(name, _)| name.starts_with(NEW));
         self.remove_stale(ctx, &at, new).await;
+
         let folder = path.trim_start_matches('/');
         let mut entries: Vec<oio::Entry> = found
             .into_iter()
@@ -337,6 +343,7 @@ impl Dav {
             let leads = |from: &str| entry.mode().is_dir() && from.starts_with(entry.path());
             from.as_deref().is_none_or(|from| entry.path() > from || leads(from))
         };
+
         let dav = self.clone();
         let context = ctx.clone();
         let probes = entries.into_iter().filter(is_after).map(move |entry| {
@@ -349,6 +356,7 @@ impl Dav {
                 Ok::<_, Error>((entry, within))
             }
         });
+
         let probed = stream::iter(probes).buffered(LIST_PREFETCH);
         let files = probed.map_ok(move |(entry, within)| match within {
             Some(within) => self.clone().walk(ctx.clone(), within, after.clone()),

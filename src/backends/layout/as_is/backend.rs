@@ -108,6 +108,7 @@ impl AsIsBackend {
             let raw = index.find_all(&cid::v1(cid::RAW, digest)).map_err(|error| local(&error))?;
             found.extend(raw.into_iter().filter(|at| is_by_hash(&at.pack)));
         }
+
         let spot = |at: BlockLocation| {
             let len = u64::from(at.len);
             if let Some((base, archive)) = part_of(&at.pack) {
@@ -147,11 +148,13 @@ impl AsIsBackend {
             if found.is_some() && found == wanted {
                 return Ok(Presence::Present(len));
             }
+
             if found.is_some() {
                 // The file was rewritten. Report `Unknown` until it has been rescanned.
                 self.source.index.forget([SCAN_COMPLETE]);
             }
         }
+
         self.absent().await
     }
 
@@ -201,6 +204,7 @@ impl Backend for AsIsBackend {
             self.absent().await?;
             self.ended().await?;
         }
+
         for spot in self.candidates(cid)? {
             let (path, start, len) = match &spot {
                 Candidate::File { path, len } => (path, 0, *len),
@@ -212,6 +216,7 @@ impl Backend for AsIsBackend {
                 return Ok(data);
             }
         }
+
         let message = match self.absent().await? {
             Presence::Unknown => {
                 let text = format!("{} is being scanned", files.location());
@@ -237,10 +242,12 @@ impl Backend for AsIsBackend {
         if from.is_none() {
             Scan::refresh(&self.source);
         }
+
         let from = from.filter(|from| *from != SCANNING_CURSOR);
         if from.is_none() && !self.ended().await? {
             return Ok(ListPage { blocks: Vec::new(), next: Some(SCANNING_CURSOR.to_owned()) });
         }
+
         let refuse = |text: &str| check::invalid_cursor(text);
         let after: Option<Cid> =
             from.map(|text| text.parse().map_err(|_| refuse(text))).transpose()?;

@@ -43,6 +43,7 @@ impl Window<'_> {
             self.bytes = self.files.read(self.path, range).await?.unwrap_or_default();
             self.start = at;
         }
+
         let from = (at - self.start) as usize;
         Ok(if from < self.bytes.len() { self.bytes.slice(from..) } else { Bytes::new() })
     }
@@ -62,6 +63,7 @@ async fn bounds(files: &dyn Files, path: &str, len: u64) -> Result<Result<(u64, 
                 _ => return Ok(Err("the file no longer exists".into())),
             }
         }
+
         return Ok(match CarReader::new(&head[..]) {
             Ok(reader) => {
                 let header = reader.header_of();
@@ -92,6 +94,7 @@ pub(super) async fn sections(
         Ok(bounds) => bounds,
         Err(damage) => return Ok(Some(damage)),
     };
+
     let mut window = Window { files, path, len, start: 0, bytes: Bytes::new(), step: READ_MIN };
     while at < end {
         let head = window.at(at).await?;
@@ -103,12 +106,14 @@ pub(super) async fn sections(
         let Ok(id) = Cid::read_bytes(&mut data) else {
             return damage("invalid CID");
         };
+
         let before = (head.len() - rest.len()) as u64;
         let named = (rest.len() - data.len()) as u64;
         let Some(len) = section.checked_sub(named).filter(|len| *len <= Block::MAX_LEN as u64)
         else {
             return damage("a section exceeds the maximum block size or is shorter than its CID");
         };
+
         let next = at + before + section;
         if next > end {
             return damage("it is truncated");
@@ -116,5 +121,6 @@ pub(super) async fn sections(
         each(id, at + before + named, len as u32)?;
         at = next;
     }
+
     Ok(None)
 }

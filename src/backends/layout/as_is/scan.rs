@@ -73,6 +73,7 @@ fn named(path: &str) -> Option<(usize, Cid)> {
     if name == "data" {
         name = parts.next()?;
     }
+
     let key = name.strip_suffix(".data").unwrap_or(name);
     let hash = multibase::decode(format!("{}{key}", Base::Base32Upper.code())).ok();
     let hash = hash.and_then(|(_, bytes)| Multihash::<64>::from_bytes(&bytes).ok());
@@ -158,6 +159,7 @@ impl Scan {
                     tokio::time::sleep(Duration::from_secs(1)).await;
                 }
             };
+
             let result = tokio::select! {
                 result = scan(&source) => result,
                 () = closed => return,
@@ -167,11 +169,13 @@ impl Scan {
                 tracing::warn!(source = at, %error, "cannot scan the as_is backend");
                 *source.failed.lock() = Some((Instant::now(), error.kind, error.message));
             }
+
             let mut again = false;
             source.phase.send_modify(|phase| {
                 again = *phase == Phase::Outdated;
                 *phase = if again { Phase::UnderWay } else { Phase::Idle };
             });
+
             if again {
                 Self::spawn(&source);
             }
@@ -203,15 +207,19 @@ async fn scan(source: &Location) -> Result<()> {
             }
             archives.push((path, len));
         }
+
         Ok(())
     };
+
     source.files.list(&mut each).await?;
     if !any {
         source.files.check().await?;
     }
+
     for form in 0..groups.forms.len() {
         groups.end(form)?;
     }
+
     forget_old(source, &archives, when);
     for (path, len) in archives {
         if length_of(&source.index, &path) != Some(len) {
@@ -230,6 +238,7 @@ fn forget_old(source: &Location, archives: &[(String, u64)], when: u128) {
         let known = length_of(&source.index, path);
         known.is_some() && known == there.get(path).copied()
     };
+
     let when = format!("/{when}/");
     let is_old = |pack: &String| match pack.chars().next() {
         Some('=') => !pack.contains(&when),
@@ -250,6 +259,7 @@ async fn scan_archive(source: &Location, path: &str, len: u64) -> Result<()> {
         if !Index::takes(&id) {
             return Ok(());
         }
+
         if rows.len() == ROWS || offset - base > PART {
             let rows = std::mem::take(&mut rows);
             if !rows.is_empty() {
@@ -260,10 +270,12 @@ async fn scan_archive(source: &Location, path: &str, len: u64) -> Result<()> {
         rows.push(label::Row { cid: id, offset: offset - base, len });
         Ok::<(), BackendError>(())
     };
+
     if let Some(damage) = car::sections(&*source.files, path, len, &mut each).await? {
         let at = source.files.location();
         tracing::warn!(source = at, archive = path, damage, "ignoring rest of damaged archive");
     }
+
     if !rows.is_empty() {
         source.add(&format!("@{base}/{path}"), 0, rows)?;
     }

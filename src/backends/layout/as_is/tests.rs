@@ -58,12 +58,14 @@ async fn reads_blocks_from_existing_files_and_archives() {
     let folder = dir.path().join("theirs");
     let index = dir.path().join("index");
     fs::create_dir_all(folder.join("deep/er")).unwrap();
+
     // Mix large and small blocks to exercise both header-only reads and readahead.
     let mut inside: Vec<Block> = (0..60).map(|seed| block(seed, 100 + usize::from(seed))).collect();
     inside.extend((60..64).map(|seed| block(seed, 1 << 20)));
     inside.extend((64..120).map(|seed| block(seed, 5000)));
     let plain = archive(&inside);
     fs::write(folder.join("one.car"), &plain).unwrap();
+
     let second = [block(200, 77), block(201, 78)];
     let mut newer = Vec::new();
     let data = archive(&second);
@@ -73,6 +75,7 @@ async fn reads_blocks_from_existing_files_and_archives() {
     fs::write(folder.join("deep/er/two.car"), &newer).unwrap();
     fs::write(folder.join("not.car"), "no archive").unwrap();
     fs::write(folder.join("README"), "others' words").unwrap();
+
     // Store one block under each naming scheme.
     let mut named = Vec::new();
     for form in 0..block_paths_of(&block(0, 1)).len() {
@@ -82,28 +85,34 @@ async fn reads_blocks_from_existing_files_and_archives() {
         fs::write(path, &one.data).unwrap();
         named.push(one);
     }
+
     let before = tree(&folder);
     let store = open(&folder, &index);
     let all: Vec<&Block> = inside.iter().chain(&second).chain(&named).collect();
     assert_eq!(listed(&*store).await.len(), all.len());
+
     let cids: Vec<Cid> = all.iter().map(|one| one.cid).collect();
     let there: Vec<Presence> =
         all.iter().map(|one| Presence::Present(one.data.len() as u64)).collect();
     assert_eq!(store.presence(&cids).await.unwrap(), there);
+
     for one in &all {
         assert_eq!(store.get(&one.cid, None).await.unwrap(), one.data);
         assert_eq!(store.get(&one.cid, Some(3..9)).await.unwrap(), one.data[3..9]);
     }
+
     // A file named by multihash matches every CID with that hash.
     let node = cid::v1(cid::DAG_PB, &sha256(&named[4].data));
     let found = store.presence(&[node, cid::v1(cid::DAG_PB, &sha256(&named[0].data))]).await;
     assert_eq!(found.unwrap(), [Presence::Present(304), Presence::Absent]);
+
     for refused in [store.put(&second[0]).await, store.delete(&second[0].cid).await] {
         assert_eq!(refused.unwrap_err().kind, ErrorKind::ReadOnly);
     }
     assert_eq!(tree(&folder), before);
     // The index persists, so reopening needs no rescan.
     drop(store);
+
     let store = open(&folder, &index);
     assert_eq!(store.presence(&cids[..3]).await.unwrap(), there[..3]);
     assert_eq!(store.presence(&[block(9, 9).cid]).await.unwrap(), [Presence::Absent]);
@@ -135,15 +144,18 @@ async fn rescan_finds_changes_and_distrusts_empty_backend() {
     fs::create_dir(&folder).unwrap();
     let blocks: Vec<Block> = (0..9).map(|seed| block(seed, 1000)).collect();
     let cids: Vec<Cid> = blocks.iter().map(|one| one.cid).collect();
+
     // Truncate the archive in its last block.
     let whole = archive(&blocks[..5]);
     fs::write(folder.join("a.car"), &whole[..whole.len() - 1]).unwrap();
     let store = open(&folder, &index);
     assert_eq!(listed(&*store).await.len(), 4);
     assert_eq!(store.presence(&cids[4..5]).await.unwrap(), [Presence::Absent]);
+
     // After a rewrite, presence is unknown until the rescan.
     fs::write(folder.join("a.car"), archive(&blocks[3..9])).unwrap();
     assert_eq!(store.presence(&cids[3..4]).await.unwrap(), [Presence::Unknown]);
+
     let deadline = Instant::now() + Duration::from_mins(1);
     while store.presence(&cids[3..4]).await.unwrap() != [Presence::Present(1000)] {
         assert!(Instant::now() < deadline, "timed out waiting for the rescan");
@@ -151,6 +163,7 @@ async fn rescan_finds_changes_and_distrusts_empty_backend() {
     }
     assert_eq!(store.presence(&cids[..1]).await.unwrap(), [Presence::Absent]);
     assert_eq!(store.get(&cids[0], None).await.unwrap_err().kind, ErrorKind::NotFound);
+
     // An unplugged disk leaves an empty folder.
     fs::remove_file(folder.join("a.car")).unwrap();
     for error in [
@@ -161,6 +174,7 @@ async fn rescan_finds_changes_and_distrusts_empty_backend() {
     ] {
         assert_eq!(error.unwrap_err().kind, ErrorKind::Unavailable);
     }
+
     for (url, hint) in
         [("car:///x?as_is=1", "as_is=1 reads the files"), ("file:///x?as_is=2", "1 or 0")]
     {
@@ -222,6 +236,7 @@ async fn listing_ignores_a_survey_that_started_earlier() {
     });
     let backend = AsIsBackend::new(files.clone(), PlaceOptions::default(), None).unwrap();
     assert_eq!(backend.presence(&[old.cid]).await.unwrap(), [Presence::Unknown]);
+
     files.listings.subscribe().wait_for(|count| *count == 1).await.unwrap();
     files.files.send_replace(vec![path(&new)]);
     files.release.add_permits(2);

@@ -65,6 +65,7 @@ impl Bundle {
             let len = Ipld::Integer(block.data.len() as i128);
             vec![Ipld::Bytes(block.cid.to_bytes()), len]
         };
+
         let id = Uuid::from_u128(number.into());
         let label = label::encode(backend_id, id, 0, blocks.iter().map(row)).map_err(broken)?;
         let label = Block::raw(label.into());
@@ -75,6 +76,7 @@ impl Bundle {
         let mut entries: Vec<DirectoryEntry> =
             blocks.iter().map(|b| entry(b.cid.to_string(), &b.cid, b.data.len())).collect();
         entries.push(entry(LABEL.to_owned(), &label.cid, label.data.len()));
+
         let mut nodes = Vec::new();
         let mut sink = |_: Cid, data: Bytes| {
             nodes.push(data);
@@ -149,6 +151,7 @@ pub(super) fn parts(blocks: Vec<Block>) -> Vec<Vec<Block>> {
             bytes = len;
         }
     }
+
     parts
 }
 
@@ -174,10 +177,12 @@ mod tests {
         let bytes: Vec<u8> = bundle.archive().unwrap().iter().flat_map(|p| p.to_vec()).collect();
         let mut reader = iroh_car::CarReader::new(&bytes[..]).await.unwrap();
         assert_eq!(reader.header().roots(), [bundle.root]);
+
         let mut all = std::collections::HashMap::new();
         while let Some((id, data)) = reader.next_block().await.unwrap() {
             assert!(all.insert(id, Bytes::from(data)).is_none(), "{id} appears twice");
         }
+
         let mut found = std::collections::BTreeMap::new();
         let mut load = |id: &Cid| Ok(all[id].clone());
         read_directory(&bundle.root, &mut load, &mut |entry| {
@@ -187,8 +192,10 @@ mod tests {
         .unwrap();
         assert_eq!(found.len(), 5);
         assert!(blocks.iter().all(|block| found[&block.cid.to_string()] == block.data));
+
         let (backend_id, _, rows) = label::parse(&found[LABEL], 2).unwrap();
         assert_eq!(backend_id, folder_id("f"));
+
         let listed: Vec<(Cid, usize)> = rows.iter().map(|row| (row.0, row.1 as usize)).collect();
         let wanted: Vec<(Cid, usize)> = blocks.iter().map(|b| (b.cid, b.data.len())).collect();
         assert_eq!(listed, wanted);
@@ -206,6 +213,7 @@ mod tests {
             "bafybeihz4ltbtsmlviyjltgfth6ts3lvihjvot4tlakah6v7pualvoa6y4"
         );
         assert!(Bundle::of(folder_id("f"), 0, &[]).is_err());
+
         // A full bundle fits in one directory node.
         let max: Vec<Block> =
             (0..BLOCKS_MAX).map(|n| Block::raw(n.to_le_bytes().to_vec().into())).collect();

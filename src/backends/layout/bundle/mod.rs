@@ -173,6 +173,7 @@ impl<A: Account> BundleBackend<A> {
                 let message = format!("{} has more than {BUNDLES_MAX} bundles", self.account.at());
                 return Err(BackendError::new(ErrorKind::Invalid, message));
             }
+
             let ends = !all && count > 0 && new.is_empty();
             known.iter().for_each(|entry| self.learn(entry));
             let takes: Vec<_> = new.iter().map(|entry| self.load_bundle(entry)).collect();
@@ -182,6 +183,7 @@ impl<A: Account> BundleBackend<A> {
                 _ => break,
             }
         }
+
         if all {
             let gone = self.index.packs().into_iter().filter(|(key, _)| !seen.contains(key));
             for (key, _) in gone {
@@ -195,10 +197,12 @@ impl<A: Account> BundleBackend<A> {
                 }
                 self.forget(&key);
             }
+
             if let Err(error) = self.index.keep() {
                 tracing::warn!(%error, "cannot save the bundle index");
             }
         }
+
         Ok(())
     }
 
@@ -232,6 +236,7 @@ impl<A: Account> BundleBackend<A> {
         if cid::verify(&entry.label, &bytes) != cid::Verdict::Match {
             return Err(corrupt(format!("the label of {root} does not match its hash")));
         }
+
         let (backend_id, _, rows) = label::parse(&bytes, 2)
             .map_err(|why| corrupt(format!("cannot parse the label of {root}: {why}")))?;
         if backend_id != self.backend_id || rows.len() > archive::BLOCKS_MAX {
@@ -245,6 +250,7 @@ impl<A: Account> BundleBackend<A> {
             self.learn(entry);
             return Ok(());
         }
+
         match self.rows(entry).await {
             Ok(Some(rows)) => self.add(entry, &rows),
             Ok(None) => {
@@ -292,6 +298,7 @@ impl<A: Account> BundleBackend<A> {
             }
             return cids.iter().map(|id| Ok(self.at(id)?.map(|(_, len)| len))).collect();
         }
+
         Err(self.contended())
     }
 
@@ -314,6 +321,7 @@ impl<A: Account> BundleBackend<A> {
                 return Ok(());
             }
         }
+
         Err(self.contended())
     }
 
@@ -325,6 +333,7 @@ impl<A: Account> BundleBackend<A> {
             .iter()
             .zip(there)
             .filter(|(block, len)| *len != Some(block.data.len() as u64) && seen.insert(block.cid));
+
         let due: Vec<Block> = due.map(|(block, _)| block.clone()).collect();
         let more: u64 = due.iter().map(|block| block.data.len() as u64).sum();
         let capacity = self.account.options().capacity.unwrap_or(u64::MAX);
@@ -333,6 +342,7 @@ impl<A: Account> BundleBackend<A> {
                 format!("{} would exceed its capacity= of {capacity} bytes", self.account.at());
             return Err(BackendError::new(ErrorKind::Full, message));
         }
+
         for part in parts(due) {
             self.commit(&part).await?;
         }
@@ -351,6 +361,7 @@ impl<A: Account> BundleBackend<A> {
                 queried_all = true;
                 continue;
             };
+
             let Some(entry) = self.entry(&key) else {
                 self.forget(&key);
                 continue;
@@ -374,6 +385,7 @@ impl<A: Account> BundleBackend<A> {
             }
             return Ok(bytes);
         }
+
         Err(self.contended())
     }
 
@@ -385,6 +397,7 @@ impl<A: Account> BundleBackend<A> {
                 more.entry(at.pack).or_default().insert(at.position.into());
             }
         }
+
         let changes = more.into_iter().map(|(key, positions)| async move {
             let Some(entry) = self.entry(&key) else {
                 self.forget(&key);
@@ -394,6 +407,7 @@ impl<A: Account> BundleBackend<A> {
                 self.forget(&key);
                 return Ok(());
             };
+
             entry.dead.0.extend(positions);
             if entry.dead.0.len() >= self.index.rows(&key) {
                 self.account.remove(&entry).await?;
@@ -418,6 +432,7 @@ impl<A: Account> BundleBackend<A> {
             let mut due = entries.iter().filter(is_due);
             (due.next().map(|(_, entry)| entry.clone()), due.next().is_some())
         };
+
         let Some(entry) = entry else { return Ok(false) };
         let _alone = self.changes.write().await;
         let key = entry.root.to_string();
@@ -429,6 +444,7 @@ impl<A: Account> BundleBackend<A> {
         let lives = |(n, _): &(usize, &(Cid, u64))| !entry.dead.0.contains(&(*n as u32));
         let living: Vec<Cid> =
             rows.iter().enumerate().filter(lives).map(|(_, (id, _))| *id).collect();
+
         let entry = &entry;
         let this = self;
         let reads = living.into_iter().map(|id| async move {
@@ -443,10 +459,12 @@ impl<A: Account> BundleBackend<A> {
                 )))
             }
         });
+
         let blocks: Vec<Block> = iter(reads).buffered(CONCURRENCY).try_collect().await?;
         for part in parts(blocks) {
             self.commit(&part).await?;
         }
+
         self.account.remove(entry).await?;
         self.forget(&key);
         Ok(more)
@@ -478,6 +496,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
             let message = format!("{} has an unsupported hash function or codec", odd.cid);
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
+
         self.ready().await?;
         let _alone = self.put_locks.lock_blocks(blocks).await;
         let _stays = self.changes.read().await;
@@ -522,6 +541,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
             }
             Some(text) => Some(text.parse().map_err(|_| check::invalid_cursor(text))?),
         };
+
         let blocks = self.index.page(last.as_ref(), limit).map_err(|error| local(&error))?;
         let next = blocks.last().filter(|_| blocks.len() == limit).map(|(id, _)| id.to_string());
         // Return a cursor only if more blocks follow, to avoid an empty final page.

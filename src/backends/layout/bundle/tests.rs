@@ -124,10 +124,12 @@ impl Account for Memory {
             let name = if id == bundle.label.cid { LABEL.to_owned() } else { id.to_string() };
             files.insert(name, data.into());
         }
+
         let mut kept = self.kept.lock();
         if let Some((entry, _)) = kept.bundles.iter().find(|(e, _)| e.root == bundle.root) {
             return Ok(entry.clone());
         }
+
         kept.number += 1;
         let root = bundle.root;
         let label = bundle.label.cid;
@@ -190,16 +192,20 @@ async fn batch_makes_one_bundle_and_one_dead_list() {
     let all = blocks(0..600);
     opened.put_many(&all).await.unwrap();
     assert_eq!((account.bundles(), account.stored.load(Ordering::Relaxed)), (2, 2));
+
     // Delete all of the second bundle and part of the first.
     opened.delete_many(&cids(&all[500..])).await.unwrap();
     assert_eq!(account.bundles(), 1);
+
     let found = opened.presence(&cids(&all)).await.unwrap();
     let there = |n: usize| found[n] == Presence::Present(4);
     assert!((0..600).all(|n| there(n) == (n < 500)), "{found:?}");
+
     // Blocks uploaded again are placed in a new bundle.
     opened.put_many(&all[510..512]).await.unwrap();
     assert_eq!(account.bundles(), 2);
     assert_eq!(opened.get(&all[511].cid, None).await.unwrap(), all[511].data);
+
     // Another instance sees the same state.
     let other = account.backend();
     let found = other.presence(&cids(&all)).await.unwrap();
@@ -216,11 +222,13 @@ async fn half_dead_bundle_is_rewritten() {
     opened.delete_many(&cids(&all[..49])).await.unwrap();
     assert!(!opened.compact().await.unwrap());
     assert_eq!(account.stored.load(Ordering::Relaxed), 1, "a half-live bundle is not rewritten");
+
     let used = opened.usage().await.unwrap().used_bytes;
     opened.delete(&all[49].cid).await.unwrap();
     assert!(!opened.compact().await.unwrap());
     assert_eq!((account.bundles(), account.stored.load(Ordering::Relaxed)), (1, 2));
     assert_eq!((used, opened.usage().await.unwrap().used_bytes), (Some(400), Some(200)));
+
     for opened in [opened, account.backend()] {
         assert_eq!(opened.list(None, 1000).await.unwrap().blocks.len(), 50);
         for block in &all[50..] {
@@ -235,6 +243,7 @@ async fn repeated_put_reuses_bundle_without_dead_blocks() {
     let opened = account.backend();
     let all = blocks(0..4);
     opened.put_many(&all).await.unwrap();
+
     // Simulate a retry after a lost response by repeating the put from a new instance.
     account.backend().put_many(&all).await.unwrap();
     assert_eq!(account.bundles(), 1);
@@ -242,11 +251,13 @@ async fn repeated_put_reuses_bundle_without_dead_blocks() {
     let entry = account.kept.lock().bundles[0].0.clone();
     let bundle = Bundle::of(opened.backend_id, 0, &all).unwrap();
     assert_eq!(account.store(&bundle).await.unwrap(), entry);
+
     // Only one of the four is live, so the other three form a new bundle.
     opened.put_many(&all).await.unwrap();
     assert_eq!(account.bundles(), 2);
     opened.delete_many(&cids(&all)).await.unwrap();
     assert_eq!(account.bundles(), 0);
+
     // Upload the same four while the old bundle still exists with every block dead.
     account.kept.lock().bundles.push((
         Entry { dead: Dead((0..4).collect()), ..entry.clone() },
@@ -254,6 +265,7 @@ async fn repeated_put_reuses_bundle_without_dead_blocks() {
     ));
     opened.put_many(&all).await.unwrap();
     assert_eq!(account.bundles(), 2);
+
     let found = opened.presence(&cids(&all)).await.unwrap();
     assert_eq!(found, vec![Presence::Present(4); 4]);
     assert_eq!(account.backend().presence(&cids(&all)).await.unwrap(), found);
@@ -270,6 +282,7 @@ async fn two_instances_see_each_others_changes() {
         let found = two.presence(&cids(pair)).await.unwrap();
         assert_eq!(found, vec![Presence::Present(4); 2]);
     }
+
     two.delete(&all[0].cid).await.unwrap();
     one.delete_many(&cids(&all[4..])).await.unwrap();
     for opened in [&one, &two] {
@@ -279,6 +292,7 @@ async fn two_instances_see_each_others_changes() {
         assert_eq!(found, [no, yes, yes, yes, no, no]);
         assert_eq!(opened.list(None, 10).await.unwrap().blocks.len(), 3);
     }
+
     // Remove the bundles outside Cairn.
     account.kept.lock().bundles.clear();
     assert_eq!(one.presence(&cids(&all[..2])).await.unwrap(), vec![Presence::Absent; 2]);
@@ -296,6 +310,7 @@ async fn bundle_index_persists_across_opens() {
     opened.delete(&all[3].cid).await.unwrap();
     assert_eq!(opened.list(None, 10_000).await.unwrap().blocks.len(), 999);
     drop(opened);
+
     let read = account.read.load(Ordering::Relaxed);
     let opened = open();
     let found = opened.presence(&cids(&all)).await.unwrap();
@@ -315,13 +330,16 @@ async fn corrupt_bundle_does_not_hide_others() {
         kept.bundles[0].1.remove(LABEL);
         kept.bundles[1].1.insert(LABEL.to_owned(), Bytes::from_static(b"no label"));
     }
+
     let other = account.backend();
     assert_eq!(other.list(None, 10).await.unwrap().blocks.len(), 2);
+
     // A block with wrong data is rejected.
     let block = &blocks(4..5)[0];
     for file in account.kept.lock().bundles[2].1.values_mut() {
         *file = Bytes::from_static(b"evil");
     }
+
     let error = other.get(&block.cid, None).await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::Corrupt);
     account.kept.lock().bundles[2].1.clear();

@@ -208,6 +208,7 @@ impl PackBackend {
             .try_collect::<Vec<_>>()
             .await
             .map_err(|error: BackendError| error)?;
+
         let (there, gone): (Vec<_>, Vec<_>) = found
             .into_iter()
             .partition(|(len, name)| len.is_some() && self.index.length(name) == *len);
@@ -220,11 +221,13 @@ impl PackBackend {
         if self.trusts_listing.load(Ordering::Relaxed) {
             return self.found(cids);
         }
+
         for _ in 0..ATTEMPTS_MAX {
             if self.found(cids)?.iter().any(Option::is_some) {
                 // Another volume may have deleted these blocks since the last refresh.
                 self.refresh_head().await?;
             }
+
             let found = self.found(cids)?;
             let packs: BTreeSet<String> =
                 found.iter().flatten().map(|at| at.pack.clone()).collect();
@@ -232,9 +235,11 @@ impl PackBackend {
             if self.there(packs).await?.len() == count {
                 return Ok(found);
             }
+
             // A pack has disappeared, but its blocks may have been repacked.
             self.refresh(false).await?;
         }
+
         Err(self.contended())
     }
 
@@ -247,6 +252,7 @@ impl PackBackend {
         if blocks.is_empty() {
             return Ok(());
         }
+
         let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
         // Blocks that are not in the index are uploaded without an existence check.
         let there = self.locate(&cids).await?;
@@ -260,6 +266,7 @@ impl PackBackend {
                 due.push(block.clone());
             }
         }
+
         let damaged: Vec<Option<Block>> =
             stream::iter(stored).buffered(CONCURRENCY).try_collect().await?;
         due.extend(damaged.into_iter().flatten());
@@ -311,6 +318,7 @@ impl PackBackend {
             self.forget([at.pack.as_str()]);
             self.refresh(false).await?;
         }
+
         Err(self.contended())
     }
 
@@ -368,10 +376,12 @@ impl PackBackend {
                     more.entry(at.pack).or_default().insert(at.position.into());
                 }
             }
+
             if more.is_empty() || self.change(known, more, |_| {}).await? {
                 return Ok(());
             }
         }
+
         Err(self.contended())
     }
 
@@ -390,11 +400,13 @@ impl PackBackend {
         for (pack, positions) in more {
             dead.entry(pack).or_default().extend(positions);
         }
+
         if merged {
             // Drop the entries of packs that no longer exist.
             dead.retain(|pack, _| self.index.is_known(pack));
             replaced = std::mem::take(&mut head.dead);
         }
+
         let list = if merged { &dead } else { &alone };
         if !list.is_empty() {
             let text = encode_dead(list);
@@ -404,6 +416,7 @@ impl PackBackend {
                 head.dead.push(name);
             }
         }
+
         head.generation += 1;
         also(&mut head);
         let text = encode(&head)?;
@@ -413,9 +426,11 @@ impl PackBackend {
         }
         self.index.set_dead(&dead, head.retired.keys().cloned().collect());
         replaced.retain(|name| !head.dead.contains(name));
+
         // The new head's tag is unknown until it is read back.
         *known = Some(Arc::new(CachedHead { head, tag: None, dead, is_damaged: false }));
         drop(known);
+
         // A reader of the old head that finds a list missing reloads the head.
         if let Err(error) = self.pack_store.delete(&replaced).await {
             tracing::debug!(%error, "cannot delete superseded dead lists");
@@ -481,6 +496,7 @@ impl Backend for PackBackend {
             return self.inner.put_many(blocks).await;
         }
         self.usable().await?;
+
         // Small and large blocks are uploaded concurrently, but a DAG node must be stored after its
         // children or in the same pack.
         let mut small = Vec::new();
@@ -495,6 +511,7 @@ impl Backend for PackBackend {
             }
             if is_small { &mut small } else { &mut large }.push(block.clone());
         }
+
         let (small, large) = tokio::join!(self.put_small(&small), self.put_unpacked(&large));
         small.and(large)
     }
@@ -511,6 +528,7 @@ impl Backend for PackBackend {
         if let Some(packs) = self.leaf_packs.as_ref().filter(|_| !self.capabilities().read_only) {
             return packs.put(self, leaves).await;
         }
+
         match self.leaves_from() {
             Some(from) if leaves.rows().iter().all(|(_, len)| *len >= from) => {
                 self.inner.put_leaves(leaves).await?;
@@ -530,6 +548,7 @@ impl Backend for PackBackend {
         {
             return Ok(data);
         }
+
         // A block that the saved index has need not wait for the listing of all packs.
         if !self.opened.initialized() && self.pack_of(cid).is_some() {
             self.refresh_head().await?;
@@ -537,10 +556,12 @@ impl Backend for PackBackend {
                 return Ok(data);
             }
         }
+
         self.usable().await?;
         if let Some(data) = self.get_small(cid, range.as_ref()).await? {
             return Ok(data);
         }
+
         match self.inner.get(cid, range.clone()).await {
             Err(error) if error.kind == ErrorKind::NotFound => {
                 // The block may be in another writer's pack.
@@ -566,14 +587,17 @@ impl Backend for PackBackend {
         if others.is_empty() {
             return Ok(found);
         }
+
         let requests: Vec<Cid> = others.iter().map(|n| cids[*n]).collect();
         for (n, response) in others.iter().zip(self.inner.presence(&requests).await?) {
             found[*n] = response;
         }
+
         let others = absent(&found);
         if others.is_empty() {
             return Ok(found);
         }
+
         // The missing blocks may be in another writer's packs.
         self.ready().await?;
         self.refresh(false).await?;
@@ -617,6 +641,7 @@ impl Backend for PackBackend {
             if from.is_none() {
                 self.refresh(true).await?;
             }
+
             let last: Option<Cid> = match part {
                 None => None,
                 Some(_) => Some(rest.parse().map_err(|_| not_one(rest))?),
@@ -632,6 +657,7 @@ impl Backend for PackBackend {
         } else if part != Some(IN_BLOCKS) {
             return Err(not_one(from.unwrap_or_default()));
         }
+
         let inner = Some(rest).filter(|rest| part == Some(IN_BLOCKS) && !rest.is_empty());
         let mut page = self.inner.list(inner, limit).await?;
         page.next = page.next.map(|next| format!("{IN_BLOCKS}{next}"));
@@ -670,6 +696,7 @@ impl Backend for PackBackend {
         if self.capabilities().read_only {
             return Ok(false);
         }
+
         let _alone = self.compacting.lock().await;
         let has_more = match &self.encoding.encryption {
             Some(encryption) => self.compact_encrypted(encryption.as_ref()).await?,
@@ -731,6 +758,7 @@ impl Backend for PackBackend {
             if self.pack_of(cid).is_none() {
                 self.usable().await?;
             }
+
             let found = self.index.find(cid).map_err(|error| local(&error))?;
             if let Some(at) = found.filter(|at| at.len as usize <= BLOCK_MAX)
                 && let Some(len) = self.index.length(&at.pack)
@@ -740,6 +768,7 @@ impl Backend for PackBackend {
                 self.pieces.include_neighbours(&at.pack, len, at.offset);
             }
         }
+
         self.get(cid, None).await
     }
 

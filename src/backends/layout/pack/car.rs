@@ -62,12 +62,14 @@ pub(super) fn outline(
     let header_len = header.len() as u64;
     let label_len = label.data.len() as u64;
     let (rows, end) = rows_of(lens, header_len, &label.cid, label_len);
+
     let mut builder = IndexBuilder::default();
     builder.push(&label.cid, header_len);
     for Row { cid, offset, len } in &rows {
         let section = offset + u64::from(*len) - section_len(cid, u64::from(*len));
         builder.push(cid, section - V2_DATA_OFFSET);
     }
+
     let mut start = Vec::new();
     let mut index = Vec::new();
     let mut write = || -> std::io::Result<()> {
@@ -112,21 +114,25 @@ pub(super) fn read_label(head: &[u8]) -> Result<Read> {
     if head.len() < data_offset + 10 {
         return Err(damaged("it is too short to be a pack"));
     }
+
     let mut expected = Vec::new();
     let field = |at: usize| head[at..at + 8].try_into().map_or(0, u64::from_le_bytes);
     let data_size = field(data_offset - 16);
     if data_size.checked_add(V2_DATA_OFFSET).is_none() {
         return Err(damaged("its data size overflows"));
     }
+
     put_v2_header(&mut expected, data_size).map_err(damaged)?;
     if head[..data_offset] != expected[..] {
         return Err(damaged("it has no pack header"));
     }
+
     let (map_len, prefix) = varint(&head[data_offset..])?;
     let header_len = map_len.saturating_add(prefix as u64);
     if header_len > 1024 {
         return Err(damaged("its header is too long for a single root"));
     }
+
     let section = data_offset as u64 + header_len;
     let Some(rest) = head.get(section as usize..).filter(|rest| rest.len() >= 64) else {
         return Ok(Read::More(section + 64));
@@ -138,11 +144,13 @@ pub(super) fn read_label(head: &[u8]) -> Result<Read> {
         .checked_sub(id.encoded_len() as u64)
         .filter(|len| *len <= Block::MAX_LEN as u64)
         .ok_or_else(|| damaged("its label exceeds the maximum block size"))?;
+
     let wanted = encode_header(&[id]).map_err(damaged)?;
     let header = &head[data_offset..section as usize];
     if header != wanted {
         return Err(damaged("its first block is not its root"));
     }
+
     let start = section + u64::from(varint_len(len) as u32) + id.encoded_len() as u64;
     let end = start + label_len;
     let Some(data) = head.get(start as usize..end as usize) else {
@@ -151,6 +159,7 @@ pub(super) fn read_label(head: &[u8]) -> Result<Read> {
     if cid::verify(&id, data) != cid::Verdict::Match {
         return Err(damaged("its label does not match its hash"));
     }
+
     let (backend, created, blocks) = label::parse(data, 2)?;
     let blocks: Vec<(Cid, u32)> = blocks.into_iter().map(|(id, len, _)| (id, len)).collect();
     let (rows, whole) = rows_of(&blocks, header_len, &id, label_len);
@@ -193,6 +202,7 @@ pub(super) fn scan_sections(bytes: &[u8], range: Range<usize>) -> (Vec<Row>, usi
         let mut rest = body;
         let read = Cid::read_bytes(&mut rest).ok().filter(|_| rest.len() <= Block::MAX_LEN);
         let offset = (at + prefix + body.len() - rest.len()) as u64;
+
         // A corrupt block gets a placeholder that matches no real CID.
         rows.push(match read.filter(|id| cid::verify(id, rest) == cid::Verdict::Match) {
             Some(cid) => Row { cid, offset, len: rest.len() as u32 },
@@ -200,6 +210,7 @@ pub(super) fn scan_sections(bytes: &[u8], range: Range<usize>) -> (Vec<Row>, usi
         });
         at += prefix + body.len();
     }
+
     (rows, at)
 }
 
@@ -237,12 +248,14 @@ mod tests {
             let blocks = blocks(count);
             let pack = seal(backend, &blocks).unwrap();
             assert_eq!((pack.label.backend, pack.label.created), (backend, NOW));
+
             for (row, block) in pack.label.rows.iter().zip(&blocks) {
                 let at = row.offset as usize;
                 assert_eq!(row.cid, block.cid);
                 assert_eq!(pack.bytes.slice(at..at + row.len as usize), block.data);
             }
             assert_eq!(pack.label.rows.len(), count);
+
             // The label is readable from the start of the pack in at most two reads.
             let some = pack.bytes.len().min(HEAD as usize);
             let read = match read_label(&pack.bytes[..some]).unwrap() {
@@ -250,9 +263,11 @@ mod tests {
                 whole @ Read::Whole(_) => whole,
             };
             assert_eq!(read, Read::Whole(pack.label.clone()));
+
             let mut reader = CarReader::new(&pack.bytes[..]).unwrap();
             assert_eq!(reader.header_of().roots.len(), 1);
             assert_eq!(reader.header_of().index_offset, pack.label.end);
+
             let label = reader.next_section().unwrap().unwrap();
             assert_eq!(reader.header_of().roots[0], label.cid);
             for block in &blocks {
@@ -316,6 +331,7 @@ mod tests {
                 Ok(Read::Whole(other)) => panic!("byte {at}: {other:?}"),
             }
         }
+
         for len in 0..first - len_of_first_section {
             assert!(!matches!(read_label(&pack.bytes[..len]), Ok(Read::Whole(_))), "{len}");
         }

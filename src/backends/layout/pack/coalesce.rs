@@ -51,6 +51,7 @@ impl ReadCoalescer {
         self.0.lock().push(Arc::downgrade(&read));
         tokio::time::sleep(BATCHING_DELAY).await;
         self.assign_requests();
+
         let Some(request) = read.request.get().filter(|request| request.range != wanted) else {
             return store.read_content(pack, wanted).await;
         };
@@ -59,6 +60,7 @@ impl ReadCoalescer {
             // The failure may be in a neighbour's range.
             return store.read_content(pack, wanted).await;
         };
+
         Ok(data.as_ref().map(|data| {
             let index = |offset: u64| ((offset - request.range.start) as usize).min(data.len());
             data.slice(index(wanted.start)..index(wanted.end))
@@ -70,6 +72,7 @@ impl ReadCoalescer {
         let mut pending = self.0.lock();
         let mut reads: Vec<_> = pending.drain(..).filter_map(|read| read.upgrade()).collect();
         reads.sort_by(|a, b| (&a.pack, a.range.start).cmp(&(&b.pack, b.range.start)));
+
         let mut rest = reads.as_slice();
         while let Some(first) = rest.first() {
             let mut range = first.range.clone();
@@ -81,6 +84,7 @@ impl ReadCoalescer {
             {
                 (range.end, count) = (range.end.max(next.range.end), count + 1);
             }
+
             let request = Arc::new(Request { range, data: OnceCell::new() });
             for read in &rest[..count] {
                 read.request.get_or_init(|| Arc::clone(&request));

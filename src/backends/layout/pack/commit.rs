@@ -44,6 +44,7 @@ impl PackBackend {
                 }
             }
         }
+
         parts
     }
 
@@ -54,6 +55,7 @@ impl PackBackend {
         if is_express() || may_use_reserve() {
             return self.store(&blocks).await;
         }
+
         loop {
             let (done, mut reported) = oneshot::channel();
             self.waiting.lock().push(Waiting { blocks: blocks.clone(), done });
@@ -66,6 +68,7 @@ impl PackBackend {
                 },
                 turn = self.turns.acquire() => turn.map_err(|_| self.contended())?,
             };
+
             let batch = self.take_waiting();
             if !batch.is_empty() {
                 self.make(batch).await;
@@ -90,6 +93,7 @@ impl PackBackend {
             if one.done.is_closed() {
                 continue;
             }
+
             if taken.is_empty() || (fits && rest.is_empty()) {
                 (bytes, count) = (bytes + size, count + one.blocks.len());
                 taken.push(one);
@@ -97,6 +101,7 @@ impl PackBackend {
                 rest.push(one);
             }
         }
+
         *waiting = rest;
         taken
     }
@@ -132,6 +137,7 @@ impl PackBackend {
             );
             return Err(BackendError::new(ErrorKind::Full, text));
         }
+
         self.pack_store.refuse_beyond_capacity(sealed.bytes.len() as u64).await?;
         self.pack_store.put(name, sealed.bytes.clone()).await?;
         self.learn(name, sealed);

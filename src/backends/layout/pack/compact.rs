@@ -75,11 +75,13 @@ impl PackBackend {
         if groups.is_empty() {
             self.refresh(true).await?;
         }
+
         let deleted = self.delete_retired().await?;
         self.delete_replaced_if_low_on_space().await?;
         if groups.is_empty() {
             groups = self.groups(true).await?;
         }
+
         let start = Instant::now();
         let is_encrypted = self.encoding.encryption.is_some();
         while let Some(group) = &groups.pop_front() {
@@ -91,10 +93,12 @@ impl PackBackend {
                 }
                 repacked => repacked?,
             };
+
             if retired > 0 && written == 0 && self.is_directory() {
                 self.delete_dead(group).await?;
             }
             self.delete_replaced_if_low_on_space().await?;
+
             // Skip a group that cannot be read.
             if retired > 0 {
                 let backend = self.location();
@@ -104,6 +108,7 @@ impl PackBackend {
                     // they are merged.
                     groups = self.groups(false).await?;
                 }
+
                 if !is_encrypted || start.elapsed() >= STEP_TIME {
                     let has_more = !groups.is_empty();
                     *self.planned.lock() = groups;
@@ -111,6 +116,7 @@ impl PackBackend {
                 }
             }
         }
+
         Ok(false)
     }
 
@@ -155,6 +161,7 @@ impl PackBackend {
         if old.is_empty() {
             return Ok(0);
         }
+
         let spares = old.iter().filter_map(|name| self.spare_of(name));
         let objects: Vec<String> = spares.chain(old.iter().cloned()).collect();
         self.pack_store.delete(&objects).await?;
@@ -170,6 +177,7 @@ impl PackBackend {
                 return Ok(old.len() as u64);
             }
         }
+
         Err(self.contended())
     }
 
@@ -194,6 +202,7 @@ impl PackBackend {
             if head.retired.contains_key(&name) {
                 continue;
             }
+
             let rows = self.index.rows(&name) as u64;
             let gone = dead.get(&name).map_or(0, BTreeSet::len) as u64;
             if rows > 0 && gone == rows {
@@ -209,6 +218,7 @@ impl PackBackend {
                 small.add(name, bytes);
             }
         }
+
         // Merging only a few small packs is not worth the cost.
         let small = small.all.into_iter().filter(|group| group.len() >= FEW);
         Ok(unused.all.into_iter().chain(worn.all).chain(small).collect())
@@ -225,6 +235,7 @@ impl PackBackend {
                 read => read,
             };
         }
+
         let Some(bytes) = read_around_damage(&*self.pack_store, name, 0..len).await? else {
             return Ok(None);
         };
@@ -245,18 +256,21 @@ impl PackBackend {
             // Reading it would cost egress, and fail if its header is damaged.
             return Ok(Some(Vec::new()));
         }
+
         let Some(len) = self.index.length(name) else { return Ok(None) };
         let Some((bytes, label)) = self.download(name, len).await? else { return Ok(None) };
         if label.rows.len() < rows as usize {
             tracing::warn!(pack = name, "a pack has lost blocks; not compacted");
             return Ok(None);
         }
+
         let form = PackFormat::of(name);
         let mut moved = Vec::new();
         for (position, row) in (0u32..).zip(&label.rows) {
             if is_dead(position) {
                 continue;
             }
+
             let Some(block) = form.block(&bytes, 0, row) else {
                 // A later read detects the corruption, and repair uploads the block to another
                 // pack.
@@ -265,6 +279,7 @@ impl PackBackend {
             };
             moved.push(Moved { from: (name.to_owned(), position), block });
         }
+
         Ok(Some(moved))
     }
 
@@ -275,6 +290,7 @@ impl PackBackend {
         if head.retired.len() >= RETIRED_MAX {
             return Ok((0, 0));
         }
+
         let mut old: Vec<String> = Vec::new();
         let mut moved: Vec<Moved> = Vec::new();
         for name in group.iter().filter(|name| !head.retired.contains_key(*name)) {
@@ -283,9 +299,11 @@ impl PackBackend {
                 moved.extend(blocks);
             }
         }
+
         if old.is_empty() {
             return Ok((0, 0));
         }
+
         // With packing disabled, keep the existing format.
         let form = match self.limits.block {
             Some(_) => self.limits.form,
@@ -293,11 +311,13 @@ impl PackBackend {
         };
         let are_second = is_second(&old[0]);
         debug_assert!(old.iter().all(|name| is_second(name) == are_second));
+
         let (packs, places) = self.seal_all(form, moved, are_second).await?;
         let names: Vec<&String> = packs.iter().map(|(name, _)| name).collect();
         if names.iter().any(|name| old.contains(name)) {
             return Ok((0, 0));
         }
+
         // Mark the new packs retired before uploading, so that readers ignore them until the
         // switch.
         self.edit(|head| {
@@ -306,25 +326,30 @@ impl PackBackend {
             });
         })
         .await?;
+
         for (name, sealed) in &packs {
             self.pack_store.put(name, sealed.bytes.clone()).await?;
         }
+
         for _ in 0..ATTEMPTS_MAX {
             let known = self.refresh_head().await?;
             if !names.iter().all(|name| known.head.retired.contains_key(*name)) {
                 // Another writer has cleaned them up as leftovers of a crash.
                 return Ok((0, 0));
             }
+
             let mut more = Positions::new();
             for (from, (name, position)) in &places {
                 if known.dead.get(&from.0).is_some_and(|dead| dead.contains(&from.1)) {
                     more.entry(name.clone()).or_default().insert(*position);
                 }
             }
+
             // Index the new packs before activating them, so that live blocks can always be found.
             for (name, sealed) in &packs {
                 self.learn(name, sealed);
             }
+
             let replace_packs = |head: &mut Head| {
                 for name in &names {
                     head.retired.remove(*name);
@@ -336,6 +361,7 @@ impl PackBackend {
                 return Ok((old.len(), names.len()));
             }
         }
+
         Err(self.contended())
     }
 
@@ -356,11 +382,13 @@ impl PackBackend {
                 froms.push((from, *to));
                 continue;
             }
+
             let full = bytes + block.data.len() > self.limits.pack;
             if parts.last().is_none_or(|part| full || part.len() == BLOCKS_MAX) {
                 parts.push(Vec::new());
                 bytes = 0;
             }
+
             bytes += block.data.len();
             let number = parts.len() - 1;
             let to = (number, parts[number].len() as u32);
@@ -368,11 +396,13 @@ impl PackBackend {
             froms.push((from, to));
             parts[number].push(block);
         }
+
         let mut packs = Vec::with_capacity(parts.len());
         for part in parts {
             let (name, sealed) = self.seal(form, part).await?;
             packs.push((if are_second { as_second(&name) } else { name }, sealed));
         }
+
         let named = |(number, position): (usize, u32)| (packs[number].0.clone(), position);
         let places = froms.into_iter().map(|(from, to)| (from, named(to))).collect();
         Ok((packs, places))

@@ -160,6 +160,7 @@ impl PackFormat {
                 Err(damaged("it is truncated"))
             };
         }
+
         let block = Page::read(&read)?.value(len as usize)?;
         if block.len() != len as usize {
             return Err(damaged(format!("block {id} has {} bytes there, not {len}", block.len())));

@@ -15,6 +15,7 @@ pub fn fuzz_pack(input: &[u8]) {
     for columns in [2, 3] {
         drop(label::parse(input, columns));
     }
+
     let pack = Bytes::copy_from_slice(input);
     let len = input.len() as u64;
     for form in [PackFormat::Car, PackFormat::Parquet] {
@@ -28,6 +29,7 @@ pub fn fuzz_pack(input: &[u8]) {
                 Err(_) => {}
             }
         }
+
         for row in rows.iter().filter(|row| form.is_within(row, len)) {
             let whole = 0..u64::from(row.len);
             let range = form.range(row.offset, row.len, &whole);

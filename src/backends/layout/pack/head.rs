@@ -114,6 +114,7 @@ impl Head {
         if digest.trim_end() != digest_of(text) {
             return Err(damaged("it does not match its hash"));
         }
+
         // Check the version first, because a newer head may have different fields.
         let value: serde_json::Value = serde_json::from_str(text).map_err(damaged)?;
         let format = value.get("format").and_then(serde_json::Value::as_u64).unwrap_or(0);
@@ -125,6 +126,7 @@ impl Head {
                 "it has format {format}, but this version supports {FORMAT}: use a newer cairn"
             )));
         }
+
         let mut head: Self = serde_json::from_value(value).map_err(damaged)?;
         head.index.retain(|object| is_index(&object.name));
         Ok(head)
@@ -151,6 +153,7 @@ pub(super) fn encode_dead(dead: &Positions) -> String {
             while left.next_if(|next| *next == last + 1).is_some() {
                 last += 1;
             }
+
             text.push(before);
             text.push_str(&first.to_string());
             if last > first {
@@ -161,6 +164,7 @@ pub(super) fn encode_dead(dead: &Positions) -> String {
         }
         text.push('\n');
     }
+
     text.push_str(END);
     text.push('\n');
     text
@@ -172,10 +176,12 @@ pub(super) fn decode_dead(name: &str, text: &[u8], max: u32, dead: &mut Position
     if dead_name(text) != name {
         return Err(damaged("it does not match the hash in its name"));
     }
+
     let mut lines = text.lines();
     if lines.next() != Some(TITLE) {
         return Err(damaged("it is not a dead list in a supported format"));
     }
+
     let mut read = Positions::new();
     let mut ended = false;
     for line in lines {
@@ -186,6 +192,7 @@ pub(super) fn decode_dead(name: &str, text: &[u8], max: u32, dead: &mut Position
             ended = true;
             continue;
         }
+
         let wrong = || damaged(format!("invalid line `{}`", line.escape_debug()));
         let (pack, ranges) = line.split_once(' ').ok_or_else(wrong)?;
         let positions = read.entry(pack.to_owned()).or_default();
@@ -198,9 +205,11 @@ pub(super) fn decode_dead(name: &str, text: &[u8], max: u32, dead: &mut Position
             positions.extend(first..=last);
         }
     }
+
     if !ended {
         return Err(damaged("it is truncated"));
     }
+
     for (pack, positions) in read {
         dead.entry(pack).or_default().extend(positions);
     }
@@ -229,11 +238,13 @@ mod tests {
         let dead = positions(&[("a.car", &[3, 17, 18, 19, 20, 22]), ("b.car", &[0])]);
         let text = encode_dead(&dead);
         assert_eq!(text, "cairn dead 1\na.car 3,17-20,22\nb.car 0\nend\n");
+
         let mut read = positions(&[("b.car", &[7])]);
         decode_dead(&dead_name(&text), text.as_bytes(), 100, &mut read).unwrap();
         let other = decode_dead("dead-x.txt", text.as_bytes(), 100, &mut read).unwrap_err();
         assert!(other.to_string().contains("hash"), "{other}");
         assert_eq!(read, positions(&[("a.car", &[3, 17, 18, 19, 20, 22]), ("b.car", &[0, 7])]));
+
         for (bad, hint) in [
             ("", "not a dead list"),
             ("cairn dead 2\nend\n", "not a dead list"),
@@ -257,10 +268,12 @@ mod tests {
         head.retired.insert("p.car".into(), 8);
         let text = head.encode().unwrap();
         assert_eq!(Head::decode(&text).unwrap(), head);
+
         let text = String::from_utf8(text).unwrap();
         let sealed = |text: &str| format!("{text}\n{}\n", digest_of(text));
         let line = text.lines().next().unwrap();
         assert_eq!(sealed(line), text);
+
         let newer = sealed(&line.replace("\"format\":1", "\"format\":2,\"colour\":1"));
         assert!(Head::decode(newer.as_bytes()).unwrap_err().to_string().contains("newer cairn"));
         for bad in [sealed("{}"), "x".into(), line.into(), text.replace('7', "8")] {

@@ -107,6 +107,7 @@ pub(crate) fn encode(
     if rows.is_empty() || rows.len() > BLOCKS_MAX {
         return Err(damaged(format!("a pack has 1 to {BLOCKS_MAX} blocks, not {}", rows.len())));
     }
+
     let label = Ipld::Map(BTreeMap::from([
         ("format".to_owned(), Ipld::Integer(FORMAT)),
         ("backend".to_owned(), Ipld::Bytes(backend.as_bytes().to_vec())),
@@ -133,6 +134,7 @@ pub(crate) fn parse(data: &[u8], columns: usize) -> Result<(Uuid, i64, Vec<(Cid,
         }
         _ => return Err(wrong()),
     }
+
     let (Some(Ipld::Bytes(backend)), Some(Ipld::Integer(created)), Some(Ipld::List(list))) =
         (map.get("backend"), map.get("created"), map.get("blocks"))
     else {
@@ -141,6 +143,7 @@ pub(crate) fn parse(data: &[u8], columns: usize) -> Result<(Uuid, i64, Vec<(Cid,
     if list.len() > BLOCKS_MAX {
         return Err(wrong());
     }
+
     let mut blocks = Vec::with_capacity(list.len());
     for row in list {
         let Ipld::List(row) = row else { return Err(wrong()) };
@@ -158,6 +161,7 @@ pub(crate) fn parse(data: &[u8], columns: usize) -> Result<(Uuid, i64, Vec<(Cid,
         }
         blocks.push((id, len, u64::try_from(offset).map_err(|_| wrong())?));
     }
+
     let backend = Uuid::from_slice(backend).map_err(|_| wrong())?;
     Ok((backend, i64::try_from(*created).map_err(|_| wrong())?, blocks))
 }

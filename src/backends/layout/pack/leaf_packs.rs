@@ -87,6 +87,7 @@ impl LeafPacks {
         if !found.iter().flatten().all(is_fresh) {
             found = backend.locate(cids).await?;
         }
+
         let presence = |at: Option<BlockLocation>| {
             at.map_or(Presence::Absent, |at| Presence::Present(at.len.into()))
         };
@@ -102,6 +103,7 @@ impl LeafPacks {
             .zip(&mut found)
             .filter(|(_, one)| **one == Presence::Absent)
             .unzip();
+
         if others.len() > FEW {
             let sample: Vec<Cid> =
                 others.chunks(SAMPLE_STEP).map(|run| run[run.len() / 2]).collect();
@@ -115,6 +117,7 @@ impl LeafPacks {
                 return Ok(found);
             }
         }
+
         for (slot, presence) in
             slots.into_iter().zip(backend.inner.presence_for_upload(&others).await?)
         {
@@ -146,6 +149,7 @@ impl LeafPacks {
                 released.await;
             }
         }
+
         Ok(())
     }
 
@@ -221,6 +225,7 @@ impl LeafPacks {
                 packs.push(std::mem::replace(&mut open, next));
             }
         }
+
         packs.push(open);
         packs
     }

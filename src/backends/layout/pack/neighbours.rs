@@ -35,6 +35,7 @@ impl PackBackend {
             let live = (0..).zip(rows).filter(|(position, _)| !self.index.is_dead(pack, *position));
             live.map(|(_, row)| *row).filter(|row| is_wanted(&row.cid)).collect()
         };
+
         if len <= WHOLE_PACK_BYTES {
             let Some((bytes, label)) = self.download(pack, len).await? else {
                 return Ok(Vec::new());
@@ -42,6 +43,7 @@ impl PackBackend {
             let rows = wanted(&label.rows);
             return Ok(rows.iter().filter_map(|row| form.block(&bytes, 0, row)).collect());
         }
+
         let Some(label) = self.read_label(pack, len).await? else { return Ok(Vec::new()) };
         let rows = wanted(&label.rows);
         let range_of = |row: &Row| form.range(row.offset, row.len, &(0..row.len.into()));
@@ -59,6 +61,7 @@ impl PackBackend {
             let Some(bytes) = bytes else { break };
             blocks.extend(run.iter().filter_map(|row| form.block(&bytes, start, row)));
         }
+
         Ok(blocks)
     }
 }
@@ -80,5 +83,6 @@ fn window(rows: &[Row], offset: u64) -> &[Row] {
         part.end += 1;
         bytes += u64::from(row.len);
     }
+
     &rows[part]
 }

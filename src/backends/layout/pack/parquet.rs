@@ -84,6 +84,7 @@ pub(super) fn seal(backend: Uuid, id: Uuid, created: i64, blocks: &[Block]) -> R
     let cids: Vec<ByteArray> = blocks.iter().map(|block| text(block.cid.to_string())).collect();
     let codecs: Vec<ByteArray> =
         blocks.iter().map(|block| text(codec_of(&block.cid).to_owned())).collect();
+
     let mut group = writer.next_row_group().map_err(message)?;
     for texts in [Some(&cids), Some(&codecs), None] {
         let column = group.next_column().map_err(message)?;
@@ -100,6 +101,7 @@ pub(super) fn seal(backend: Uuid, id: Uuid, created: i64, blocks: &[Block]) -> R
         }
         column.close().map_err(message)?;
     }
+
     group.close().map_err(message)?;
     writer.flush().map_err(damaged)?;
     let (pages, end) = pages_of(writer.inner(), blocks.len())?;
@@ -108,6 +110,7 @@ pub(super) fn seal(backend: Uuid, id: Uuid, created: i64, blocks: &[Block]) -> R
         .zip(pages)
         .map(|(block, offset)| Row { cid: block.cid, offset, len: block.data.len() as u32 })
         .collect();
+
     let encoded = rows.iter().map(|row| {
         vec![
             Ipld::Bytes(row.cid.to_bytes()),
@@ -117,6 +120,7 @@ pub(super) fn seal(backend: Uuid, id: Uuid, created: i64, blocks: &[Block]) -> R
     });
     let label = label::encode(backend, id, created, encoded)?;
     writer.write_all(&label).map_err(damaged)?;
+
     let where_it_is = format!("{end} {} {}", label.len(), cid::of_raw(&label));
     writer.append_key_value_metadata(KeyValue::new(LABEL.to_owned(), where_it_is));
     let bytes = writer.into_inner().map_err(message)?.into();
@@ -138,6 +142,7 @@ fn pages_of(bytes: &[u8], blocks: usize) -> Result<(Vec<u64>, u64)> {
         }
         at += page.len;
     }
+
     if at != bytes.len() {
         return Err(damaged("it has more pages than blocks"));
     }
@@ -155,6 +160,7 @@ pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read> {
     if magic != MAGIC || metadata_len > METADATA_MAX {
         return Err(damaged("it has no pack footer"));
     }
+
     let Some(metadata) = rest.len().checked_sub(metadata_len).map(|at| &rest[at..]) else {
         return Ok(Read::More((metadata_len + FOOTER) as u64));
     };
@@ -164,6 +170,7 @@ pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read> {
     let message = pairs.filter(|pair| pair.key == LABEL).find_map(|pair| pair.value.as_deref());
     let message = message.ok_or_else(|| damaged("it has no label location"))?;
     let wrong = || damaged("its label location is invalid");
+
     let mut words = message.split(' ');
     let mut number = || words.next().and_then(|word| word.parse::<u64>().ok()).ok_or_else(wrong);
     let end = number()?;
@@ -176,10 +183,12 @@ pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read> {
     if end < start {
         return Ok(Read::More(len - end));
     }
+
     let data = tail.get((end - start) as usize..(behind - start) as usize).ok_or_else(wrong)?;
     if cid::verify(&id, data) != cid::Verdict::Match {
         return Err(damaged("its label does not match its hash"));
     }
+
     let (backend, created, blocks) = label::parse(data, 3)?;
     let mut rows = Vec::with_capacity(blocks.len());
     for (cid, len, offset) in blocks {
@@ -204,6 +213,7 @@ pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
         at += page.len;
         at += page_at(at).map_or(0, |codecs| codecs.len);
     }
+
     for id in &cids {
         let Some(page) = page_at(at) else { break };
         let offset = at as u64;
@@ -218,6 +228,7 @@ pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
         rows.push(good.unwrap_or_else(|| lost(offset)));
         at += page.len;
     }
+
     Label { backend, created: 0, rows, end: at as u64 }
 }
 
@@ -244,10 +255,12 @@ mod tests {
             let bytes = std::iter::repeat_with(|| random.u8(letters.clone()));
             bytes.take(len).chain(n.to_le_bytes()).collect()
         };
+
         let mut blocks: Vec<Block> = (0..count).map(data).map(Block::raw).collect();
         if let Some(last) = blocks.last_mut() {
             last.cid = cid::v0(&cid::sha256(&last.data));
         }
+
         if count > 2 {
             blocks[1] = Block::raw(Bytes::new());
         }
@@ -273,6 +286,7 @@ mod tests {
             let (blocks, sealed) = made(count);
             let Sealed { bytes, label } = sealed;
             let len = bytes.len() as u64;
+
             // The label is readable from the end of the pack in at most two reads.
             let mut wanted = TAIL.min(len);
             let mut steps = 0;
@@ -284,9 +298,11 @@ mod tests {
                     Read::Whole(label) => break label,
                 }
             };
+
             assert!(steps <= 2, "{steps}");
             assert_eq!((&read, read.created, read.rows.len()), (&label, CREATED, count));
             assert_eq!(scan(Uuid::nil(), &bytes).rows, label.rows);
+
             for (row, block) in label.rows.iter().zip(&blocks) {
                 assert_eq!(row.cid, block.cid);
                 let whole = 0..u64::from(row.len);
@@ -310,11 +326,13 @@ mod tests {
                 .unwrap();
         let metadata = reader.metadata();
         assert_eq!(metadata.num_row_groups(), 1);
+
         let pages = metadata.page_index_for_row_group(0);
         let offsets =
             pages.page_locations(2).unwrap().iter().map(|page| page.offset.cast_unsigned());
         let rows = sealed.label.rows.iter().map(|row| row.offset);
         assert_eq!(offsets.collect::<Vec<_>>(), rows.collect::<Vec<_>>());
+
         let mut read = Vec::new();
         for batch in reader.build().unwrap() {
             let batch = batch.unwrap();
@@ -329,6 +347,7 @@ mod tests {
             }
         }
         assert!(read == blocks);
+
         // Text is compressed.
         let text = Block::raw(b"to be or not to be, ".repeat(5000).into());
         let sealed = seal(Uuid::nil(), Uuid::nil(), 0, std::slice::from_ref(&text)).unwrap();
@@ -350,9 +369,11 @@ mod tests {
                 }
             }
         }
+
         for cut in end..len {
             assert!(!matches!(read_label(&bytes[end..cut], cut as u64), Ok(Read::Whole(_))));
         }
+
         // A scan still finds the blocks.
         assert_eq!(scan(Uuid::nil(), &bytes[..end]).rows, label.rows);
     }
@@ -375,11 +396,13 @@ mod tests {
                     assert!(found == wanted || is_reported, "byte {at}");
                 }
             }
+
             let found = scan(Uuid::nil(), &bad).rows;
             assert_eq!(found[..2], label.rows[..2], "byte {at}");
             let hit = at < last.offset as usize;
             assert!(found.get(2) == Some(&label.rows[2]) || hit, "byte {at}");
         }
+
         // Without the `cid` page, the blocks cannot be identified.
         let mut bad = bytes.to_vec();
         bad[MAGIC.len() + 40] ^= 1;
@@ -400,6 +423,7 @@ mod tests {
                 bytes.splice(0..0, [0x15, 0, 0x15, random.u8(..128), 0x15, random.u8(..128)]);
                 bytes.splice(6..6, [0x2c, 0x15, 2, 0x15, 0, 0x15, 6, 0x15, 6, 0, 0]);
             }
+
             if let Ok(page) = Page::read(&bytes) {
                 assert!(page.len <= bytes.len(), "seed {seed}");
                 assert!(page.value(1000).is_err() && page.texts(1000).is_err(), "seed {seed}");

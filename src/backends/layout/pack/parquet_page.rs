@@ -55,6 +55,7 @@ impl<'b> Page<'b> {
                 self.plain_len
             )));
         }
+
         let plain = zstd::bulk::decompress(self.body, self.plain_len);
         let plain =
             plain.map_err(|error| damaged(format!("a page does not decompress: {error}")))?;
@@ -95,6 +96,7 @@ impl<'b> Page<'b> {
             texts.push(std::str::from_utf8(text).map_err(damaged)?.to_owned());
             rest = more;
         }
+
         if !rest.is_empty() || texts.len() != self.values {
             return Err(damaged("a page's values do not match its header"));
         }

@@ -121,6 +121,7 @@ impl Readahead {
             let range = &piece.range;
             range.start <= wanted.start && wanted.end <= range.end && piece.pack == pack
         };
+
         let mut again = false;
         if let Some(piece) = pieces.iter_mut().rev().find(has) {
             again = !piece.given.insert(wanted.start);
@@ -128,6 +129,7 @@ impl Readahead {
                 return (piece.range.clone(), Arc::clone(&piece.data));
             }
         }
+
         let of = || pieces.iter().rev().filter(|piece| piece.pack == pack);
         let follows = |range: &Range<u64>| {
             (range.start..range.end.saturating_add(SEQUENTIAL_GAP)).contains(&wanted.start)
@@ -164,6 +166,7 @@ fn register(
         given,
         data: Arc::clone(&data),
     });
+
     let mut kept: u64 = extents.iter().map(|one| one.range.end - one.range.start).sum();
     while (kept > BUDGET || extents.len() > EXTENTS_MAX) && extents.len() > 1 {
         kept -= extents.pop_front().map_or(0, |one| one.range.end - one.range.start);

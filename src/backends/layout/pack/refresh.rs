@@ -99,6 +99,7 @@ impl PackBackend {
                     (head?, Some(tag))
                 }
             };
+
             let is_last = attempt == ATTEMPTS_MAX;
             let Some(dead) = self.read_dead(&mut head, known.as_deref(), is_last).await? else {
                 continue;
@@ -108,6 +109,7 @@ impl PackBackend {
             self.index.set_dead(&now.dead, retired);
             return Ok(Arc::clone(now));
         }
+
         Err(self.contended())
     }
 
@@ -137,6 +139,7 @@ impl PackBackend {
                 Err(_) => return Ok(None),
             }
         }
+
         Ok(Some(dead))
     }
 
@@ -161,8 +164,10 @@ impl PackBackend {
             }
             return Ok(());
         }
+
         let newest = if all { None } else { self.index.newest() };
         let mut after = newest.as_deref().map(before).unwrap_or_default();
+
         // The index takes over these names, of which there may be a million.
         let mut unknown: Vec<(Arc<str>, u64)> = Vec::new();
         let mut unconfirmed = BTreeSet::new();
@@ -173,6 +178,7 @@ impl PackBackend {
             if all {
                 unconfirmed.extend(self.index.unconfirmed(&after, &page, is_last));
             }
+
             let last = page.last().map(|(name, _)| name.clone());
             let is_new = |(name, _): &(String, u64)| is_pack(name) && !self.index.is_known(name);
             unknown.extend(page.into_iter().filter(is_new).map(|(name, len)| (name.into(), len)));
@@ -181,6 +187,7 @@ impl PackBackend {
                 _ => break,
             }
         }
+
         unknown.sort_unstable();
         self.load_stored_index(&known.head, &unknown).await?;
         unknown.retain(|(name, _)| !self.index.is_known(name));
@@ -192,6 +199,7 @@ impl PackBackend {
                 tracing::warn!(%error, "cannot save the pack index");
             }
         }
+
         self.pack_store.hold(self.index.bytes());
         Ok(())
     }
@@ -211,6 +219,7 @@ impl PackBackend {
                 tracing::warn!("{location} has packs without an index; read {done} of {total}");
             }
         }
+
         Ok(())
     }
 
@@ -272,6 +281,7 @@ impl PackBackend {
                 }
                 Err(error) => return Err(error),
             };
+
             match form.read_label(&part, len) {
                 Ok(Read::Whole(label)) => return Ok(StoredLabel::Intact(label)),
                 Ok(Read::More(more)) if more <= len && more > wanted => wanted = more,
@@ -279,6 +289,7 @@ impl PackBackend {
                 Err(why) => return Ok(StoredLabel::Unusable(why)),
             }
         }
+
         Ok(StoredLabel::Unusable(damaged("it is truncated")))
     }
 

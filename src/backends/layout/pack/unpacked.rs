@@ -69,10 +69,12 @@ impl UnpackedBytes {
         if !self.count.lock().is_current {
             self.note_usage(&backend.usage().await?, packed);
         }
+
         let before = *self.count.lock();
         if before.is_current {
             return Ok(());
         }
+
         let mut listed = 0u64;
         let mut from = None;
         loop {
@@ -84,6 +86,7 @@ impl UnpackedBytes {
             }
             from = page.next;
         }
+
         let mut count = self.count.lock();
         // The listing may have seen these too, so the next collection lists again.
         let added = count.bytes.saturating_sub(before.bytes);
@@ -97,6 +100,7 @@ impl UnpackedBytes {
         if count == *saved {
             return;
         }
+
         let text = serde_json::to_vec(&count).map_err(std::io::Error::other);
         match text.and_then(|text| std::fs::write(&self.path, text)) {
             Ok(()) => *saved = count,

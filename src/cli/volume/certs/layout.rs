@@ -57,6 +57,7 @@ impl Layout {
                 )));
             }
         }
+
         Ok(true)
     }
 
@@ -84,6 +85,7 @@ impl Layout {
             Some(_) => folder.join("etcd-data"),
             None => Path::new("/var/lib/etcd").join(format!("cairn-{}", self.cluster)),
         };
+
         let state = if machine.joins { "existing" } else { "new" };
         let mut lines = vec![
             format!(
@@ -104,6 +106,7 @@ impl Layout {
             "ETCD_PRE_VOTE=true".into(),
             "# Both ports accept only the certificates of this cluster.".into(),
         ];
+
         for port in ["ETCD", "ETCD_PEER"] {
             lines.extend([
                 format!("{port}_CERT_FILE={}", quoted(&folder.join("etcd.pem"))),
@@ -112,6 +115,7 @@ impl Layout {
                 format!("{port}_CLIENT_CERT_AUTH=true"),
             ]);
         }
+
         lines.join("\n") + "\n"
     }
 
@@ -125,6 +129,7 @@ impl Layout {
             let encoded = url::form_urlencoded::byte_serialize(path.as_os_str().as_encoded_bytes());
             settings.push(format!("{key}={}", encoded.collect::<String>().replace("%2F", "/")));
         }
+
         // On separate machines, the host name is the node's.
         settings.extend(self.in_place.as_ref().map(|_| format!("node={}", machine.name)));
         format!("etcd+https://{}/{}?{}", members.join(","), self.cluster, settings.join("&"))

@@ -32,6 +32,7 @@ impl FromStr for Machine {
             usage(format!("`{}`: {cause}", printable(text)))
                 .with_hint("write [NAME=]ADDRESS[:PORT[:PEER_PORT]], such as a=10.0.0.1 or nas.lan")
         };
+
         let (name, rest) = text
             .trim()
             .split_once('=')
@@ -42,6 +43,7 @@ impl FromStr for Machine {
         if rest.contains(',') {
             return Err(invalid("separate the machines with spaces, not commas"));
         }
+
         let rest =
             if rest.parse::<std::net::Ipv6Addr>().is_ok() { &format!("[{rest}]") } else { rest };
         let host_end =
@@ -125,6 +127,7 @@ mod tests {
             let machine: Machine = text.parse().unwrap();
             assert_eq!((machine.name.as_str(), machine.peer_url().as_str()), (name, peer_url));
         }
+
         for text in
             ["", "a=", "0.0.0.0", "a,b", "a:x", "a:1:1", "..=a", "x/y=a", "authority", "a$b"]
         {

@@ -171,6 +171,7 @@ fn write_folders(
             ("etcdctl.sh", layout.etcdctl_script(machine)),
             ("mount.sh", layout.mount_script(machine)),
         ];
+
         if request.renew || added.contains(machine) || !folder.entry("node.pem").exists() {
             let etcd = authority.for_etcd(&machine.name, &machine.address, request.valid_for)?;
             let node = authority.for_node(&machine.name, request.valid_for)?;
@@ -213,11 +214,13 @@ fn next_steps(
                 script("etcdctl.sh").words("member remove ID").line()
             ));
         }
+
         for machine in added {
             let add = script("etcdctl.sh").words("member add").arg(&machine.name);
             lines.push(format!("  {}", add.words("--peer-urls").arg(machine.peer_url()).line()));
         }
     }
+
     if layout.in_place.is_some() {
         if !added.is_empty() {
             let mount = script("mount.sh").words("MOUNTPOINT --volume VOLUME --store STORE");

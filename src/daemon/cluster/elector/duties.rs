@@ -67,6 +67,7 @@ impl Duties {
                     }
                 }
             };
+
             if let Err(error) = Worker::new(name).run(run) {
                 tracing::error!(%error, worker = name, "cannot start a background thread");
             }

@@ -64,6 +64,7 @@ impl Peer {
             .connect_timeout(CONNECT_TIMEOUT)
             .tcp_keepalive(KEEPALIVE)
             .build();
+
         Ok(Self {
             id: id.to_owned(),
             member: member.clone(),
@@ -95,6 +96,7 @@ impl Peer {
             };
             self.error(cause, is_unsent)
         };
+
         let response = request.send().await.map_err(failed)?;
         match response.status() {
             StatusCode::OK => response.bytes().await.map_err(failed),
@@ -160,6 +162,7 @@ impl Peer {
                 status => Err(self.error(format!("HTTP status {status}"), true).into()),
             }
         };
+
         let response = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
             .await
             .map_err(|_| self.error("timed out".to_owned(), true))??;

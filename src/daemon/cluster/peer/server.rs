@@ -74,6 +74,7 @@ async fn admit_to_store(State(server): State<Server>, request: Request, next: Ne
     {
         return next.run(request).await;
     }
+
     // etcd may be about to announce the token, so the client must not take the store for read-only.
     let message = "it does not know the caller as a node of its cluster".to_owned();
     (
@@ -271,6 +272,7 @@ async fn mount(
         let member = bearer_token(&headers).and_then(|token| elector.node.member_with(token));
         mount.admit(&member.unwrap_or_default(), version == PROTOCOL_VERSION)
     };
+
     match server.blocking(admit).await {
         Ok(session) => Body::new(serve(session, chunks_of(body))).into_response(),
         Err(error) => (StatusCode::CONFLICT, error.to_string()).into_response(),

@@ -70,6 +70,7 @@ impl Transaction for BulkTransaction<'_> {
             })?;
             Ok(tables)
         };
+
         let tables = write().map_err(|error| storage_error(&error))?;
         engine.loaded.store(true, Ordering::Relaxed);
         engine.conflicts.commit_exclusively(|| {

@@ -121,6 +121,7 @@ impl State {
         if self.running.values().sum::<usize>() <= 1 {
             return;
         }
+
         let bytes = rows.bytes() + COMMIT_OVERHEAD_BYTES;
         self.bytes += bytes;
         self.written.push_back(WriteSet { number: self.commits, rows: Arc::clone(rows), bytes });
@@ -139,6 +140,7 @@ impl State {
                 self.running.remove(&snapshot_commits);
             }
         }
+
         let oldest = self
             .running
             .first_key_value()
@@ -164,6 +166,7 @@ impl ActiveTransaction<'_> {
             drop(state);
             return Ok(None);
         }
+
         // Record the commit first: a write that fails or panics may be partially applied.
         state.record_commit(&rows);
         write(&rows)?;
@@ -254,6 +257,7 @@ mod tests {
             assert!(commit(conflicts.begin(|| ()).0, &["b"], &[&long]));
             assert!(conflicts.state.lock().bytes <= MAX_RETAINED_BYTES);
         }
+
         let young = conflicts.begin(|| ()).0;
         assert!(!commit(old, &["a"], &["a"]), "the write history was discarded");
         assert!(commit(young, &["a"], &["a"]));

@@ -19,6 +19,7 @@ pub(super) fn storage_error(error: &fjall::Error) -> MetadataError {
     {
         return MetadataError::NoSpace;
     }
+
     let text = match error {
         fjall::Error::Locked => "the metadata is in use by another process".into(),
         fjall::Error::Poisoned => return poisoned_error("a write or sync failed earlier"),
@@ -48,6 +49,7 @@ pub(super) fn is_damage(error: &fjall::Error) -> bool {
 /// cause.
 pub(super) fn open_error(error: &fjall::Error) -> MetadataError {
     use std::io::ErrorKind as Kind;
+
     match error {
         fjall::Error::Locked | fjall::Error::Poisoned | fjall::Error::InvalidVersion(Some(_)) => {
             storage_error(error)

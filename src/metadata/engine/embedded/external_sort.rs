@@ -54,6 +54,7 @@ impl ExternalSorter {
         for starts in self.starts.values_mut() {
             starts.sort_by_key(|start| row(start).map(|(key, _)| key));
         }
+
         let mut file = io::BufWriter::with_capacity(RUN_BYTES / 16, &self.file);
         let mut rows = self.starts.values().flatten().filter_map(row).peekable();
         let mut chunks = VecDeque::new();
@@ -62,6 +63,7 @@ impl ExternalSorter {
             if rows.peek().is_none_or(|later| later.0 != row.0) {
                 chunk.push(row);
             }
+
             let len = chunk.0.len();
             if len >= CHUNK_BYTES || rows.peek().is_none() {
                 file.write_all(&chunk.0)?;
@@ -70,6 +72,7 @@ impl ExternalSorter {
                 chunk.0.clear();
             }
         }
+
         self.runs.push(chunks);
         self.held.0.clear();
         self.starts.clear();
@@ -90,6 +93,7 @@ impl ExternalSorter {
         for (age, cursor) in cursors.iter_mut().enumerate() {
             heads.extend(cursor.key(&self.file)?.map(|key| Reverse((key.to_vec(), age))));
         }
+
         let mut last = Vec::new();
         while let Some(mut head) = heads.peek_mut() {
             let Reverse((key, age)) = &mut *head;
@@ -97,12 +101,14 @@ impl ExternalSorter {
             if let Some(row) = cursor.take().filter(|_| *key != last) {
                 visit(row)?;
             }
+
             std::mem::swap(key, &mut last);
             match cursor.key(&self.file)? {
                 Some(next) => next.clone_into(key),
                 None => drop(PeekMut::pop(head)),
             }
         }
+
         Ok(())
     }
 }
@@ -129,6 +135,7 @@ impl Cursor {
             }
             self.at = 0;
         }
+
         Ok(self.rows.row_at(self.at).map(|((key, _), _)| key))
     }
 

@@ -56,6 +56,7 @@ impl FreeSpace {
         } else {
             known
         };
+
         let is_reclaiming = || Arc::strong_count(&self.reclaimers) > 1;
         let wanted = if removes || number < self.startup_commits || is_reclaiming() {
             DELETE_RESERVE_BYTES

@@ -64,6 +64,7 @@ pub(super) fn trim(dir: &Path) -> Result<(), MetadataError> {
             MetadataError::Unopenable(format!("the journal in {} is missing", dir.display()));
         return if dir.join("version").exists() { Err(gone) } else { Ok(()) };
     };
+
     let mut file = File::open(&path).map_err(io_error)?;
     let (whole, mark) = scan_complete_batches(&file).map_err(io_error)?;
     let tail = whole..end_of_data(&file, whole).map_err(io_error)?;
@@ -84,6 +85,7 @@ pub(super) fn fold(dir: &Path, database: &Database, all: [&Keyspace; 2]) -> fjal
     for keyspace in all {
         keyspace.rotate_memtable()?;
     }
+
     let start = Instant::now();
     while database.journal_count() > 1 || all.iter().any(|one| one.tree.sealed_memtable_count() > 0)
     {
@@ -94,6 +96,7 @@ pub(super) fn fold(dir: &Path, database: &Database, all: [&Keyspace; 2]) -> fjal
         }
         std::thread::sleep(FOLD_WAIT.1);
     }
+
     match newest(dir)? {
         Some(path) if path.metadata()?.len() > 0 => Ok(File::create(path)?.sync_all()?),
         _ => Ok(()),
@@ -115,6 +118,7 @@ fn newest(dir: &Path) -> io::Result<Option<PathBuf>> {
             newest = Some((number, path));
         }
     }
+
     Ok(newest.map(|(_, path)| path))
 }
 
@@ -137,6 +141,7 @@ fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Resu
     let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(tail.start))?;
     (&*file).take((tail.end - tail.start).min(MAX_SEARCH_BYTES)).read_to_end(&mut bytes)?;
+
     let mut at = 0;
     let mut first = None;
     while let Some(rest) = bytes.get(at..).filter(|rest| !rest.is_empty()) {
@@ -145,6 +150,7 @@ fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Resu
             at += 1;
             continue;
         };
+
         at += input.at as usize;
         let Some(mark) = found.mark else { continue };
         // The preceding mark is beyond the bad byte and was synced.
@@ -153,6 +159,7 @@ fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Resu
         }
         first.get_or_insert(mark);
     }
+
     Ok(false)
 }
 
@@ -201,6 +208,7 @@ impl<R: Read> Input<R> {
         if self.length - self.at < count {
             return Ok(false);
         }
+
         let mut buffer = [0; 4096];
         while count > 0 {
             let step = count.min(buffer.len() as u64);
@@ -210,6 +218,7 @@ impl<R: Read> Input<R> {
             hasher.update(part);
             count -= step;
         }
+
         Ok(true)
     }
 }
@@ -225,6 +234,7 @@ fn batch<R: Read>(input: &mut Input<R>) -> io::Result<Option<Batch>> {
     let Some([START, count @ .., _, _, _, _, _, _, _, _]) = input.take::<13>()? else {
         return Ok(None);
     };
+
     let mut hasher = Xxh3::new();
     let mut mark = None;
     for _ in 0..u32::from_le_bytes(count) {
@@ -243,6 +253,7 @@ fn batch<R: Read>(input: &mut Input<R>) -> io::Result<Option<Batch>> {
                     }
                     continue;
                 }
+
                 let rest = u64::from(u16::from_le_bytes([k0, k1]))
                     + u64::from(u32::from_le_bytes([v0, v1, v2, v3]));
                 if !input.hash(rest, &mut hasher)? {
@@ -258,6 +269,7 @@ fn batch<R: Read>(input: &mut Input<R>) -> io::Result<Option<Batch>> {
             _ => return Ok(None),
         }
     }
+
     let Some([END, hash @ .., t0, t1, t2, t3]) = input.take::<13>()? else { return Ok(None) };
     let good = [t0, t1, t2, t3] == TRAILER && u64::from_le_bytes(hash) == hasher.finish();
     Ok(good.then_some(Batch { mark }))

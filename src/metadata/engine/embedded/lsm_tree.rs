@@ -134,6 +134,7 @@ impl LsmTree {
                 sealed.ends.push_back(start);
             }
         })?;
+
         let memtables = Arc::new(memtables).into();
         let sealed = sealed.into();
         let changed = Condvar::new();
@@ -185,11 +186,13 @@ impl LsmTree {
         if writes.bytes() > MAX_COMMIT_BYTES {
             return Err(MetadataError::Invalid("the transaction exceeds 1 GiB"));
         }
+
         let bytes = self.memtables.read()[0].rows.read().bytes();
         if bytes as u64 >= self.memtable_bytes {
             self.wait_for_flush(MAX_SEALED_MEMTABLES)?;
             self.rotate()?;
         }
+
         self.log.append(writes.iter())?;
         self.memtables.read()[0].apply(writes.iter());
         Ok(())
@@ -242,6 +245,7 @@ impl LsmTree {
                 return;
             };
             drop(sealed);
+
             let Some(oldest) = self.memtables.read().back().cloned() else { return };
             // Fjall has many assertions. Catch a panic, so that waiting threads learn that the
             // flusher has stopped.
@@ -249,6 +253,7 @@ impl LsmTree {
                 self.log.sync()?;
                 self.ingest(&oldest).map_err(|error| storage_error(&error))
             }));
+
             if let Err(error) = written
                 .unwrap_or(Err(MetadataError::Invalid("internal error in the metadata engine")))
             {
@@ -259,6 +264,7 @@ impl LsmTree {
                 self.log.poison(format!("cannot write a table: {error}"));
                 return self.stop();
             }
+
             Arc::make_mut(&mut self.memtables.write()).pop_back();
             drop(oldest);
             self.log.remove_before(end);
@@ -285,6 +291,7 @@ impl LsmTree {
                 None => tables.write_tombstone(key)?,
             }
         }
+
         for (keyspace, tables) in keyspaces.into_iter().zip(all) {
             self.wait_for_compaction(keyspace)?;
             if let Some(tables) = tables {
@@ -295,6 +302,7 @@ impl LsmTree {
             let unseen = self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
             keyspace.tree.get_version_history_lock().maintenance(keyspace.path(), unseen)?;
         }
+
         Ok(())
     }
 
@@ -329,6 +337,7 @@ impl View<'_> {
             let lower = |visit: &mut Visit<'_>| self.scan_from(layer + 1, range, visit);
             return scan_over(|| memtable.rows.read(), watermark, range, lower, visit);
         }
+
         for row in self.tables.range(self.tree.keyspace(range.0), range.0..range.1) {
             let (key, value) = row.into_inner().map_err(|error| self.tree.read_error(&error))?;
             if visit(&key, &value).is_break() {

@@ -70,6 +70,7 @@ pub(crate) fn redo_log(dir: &Path, checkpoint: u64, engine: &dyn Engine) -> Resu
         if number != spanning {
             return Ok(());
         }
+
         engine.admit()?;
         let mut transaction = engine.begin()?;
         for (key, value) in rows_in(rows).filter(|(key, _)| is_redone(key)) {

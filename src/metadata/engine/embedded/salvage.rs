@@ -60,12 +60,14 @@ impl EmbeddedEngine {
                 bytes += key.len() + value.len();
                 batch.push((key.to_vec(), value.to_vec()));
             }
+
             if bytes >= BATCH_BYTES {
                 bytes = 0;
                 outcome = to.put_all(&std::mem::take(&mut batch));
             }
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
+
         outcome.and_then(|()| to.put_all(&batch))
     }
 

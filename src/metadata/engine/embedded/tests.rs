@@ -31,10 +31,12 @@ fn full_disk_allows_deletes_and_recovers() {
     let full = (0..=COMMITS_PER_PROBE).find_map(|_| put(&engine, b"b").err());
     assert!(matches!(full, Some(MetadataError::NoSpace)), "{full:?}");
     assert!(matches!(put(&engine, b"c"), Err(MetadataError::NoSpace)));
+
     let mut tx = engine.begin().unwrap();
     tx.delete(b"a");
     assert_eq!(tx.commit().unwrap(), Commit::Done);
     free.store(DELETE_RESERVE_BYTES - 1, Ordering::Relaxed);
+
     let mut tx = engine.begin().unwrap();
     tx.delete(b"b");
     assert!(matches!(tx.commit(), Err(MetadataError::NoSpace)));
@@ -94,6 +96,7 @@ fn close_flushes_long_log_and_later_commits_win() {
             set(&engine, table, 0..1000, Some(&vec![session; len]));
             set(&engine, table, 0..session.into(), None);
         }
+
         before = vec![session; 1000 - usize::from(session)];
         drop(engine);
         let bytes = logged_bytes(dir.path());
@@ -109,6 +112,7 @@ fn bulk_commit_keeps_commit_order() {
     let now = |engine: &EmbeddedEngine| firsts(engine.snapshot().unwrap().as_ref(), b'k');
     let engine = open();
     set(&engine, b'k', 0..4, Some(&[1]));
+
     let mut earlier = engine.begin().unwrap();
     set(&engine, b'k', 1..many + 1, Some(&[2]));
     assert_eq!(firsts(earlier.as_ref(), b'k'), [1; 4]);
@@ -119,6 +123,7 @@ fn bulk_commit_keeps_commit_order() {
     assert_eq!(now(&engine), [1, 2, 3]);
     assert!(logged_bytes(dir.path()) < many, "the rows bypassed the log");
     drop(engine);
+
     let engine = open();
     set(&engine, b'k', 9..10, Some(&[4]));
     assert_eq!(now(&engine), [1, 2, 3, 4]);
@@ -134,6 +139,7 @@ fn aborted_compaction_resumes_at_next_open() {
     engine.expired.abort_compactions();
     engine.tree.rows.major_compact().unwrap_err();
     drop(engine);
+
     let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
     engine.tree.rows.major_compact().unwrap();
     assert_eq!(firsts(engine.snapshot().unwrap().as_ref(), b'k'), [1, 2]);
@@ -163,6 +169,7 @@ fn second_open_reports_metadata_in_use() {
 #[test]
 fn memtables_stay_bounded_under_load() {
     const MEMTABLE: u64 = 1 << 20;
+
     let dir = tempfile::tempdir().unwrap();
     let engine = EmbeddedEngine::open_sized(dir.path(), 1 << 20, MEMTABLE).unwrap();
     let most = AtomicU64::new(0);
@@ -185,6 +192,7 @@ fn memtables_stay_bounded_under_load() {
             });
         }
     });
+
     let most = most.into_inner();
     assert!(most > MEMTABLE && most <= 5 * MEMTABLE, "{most} bytes of 57 MiB");
 }
@@ -193,6 +201,7 @@ fn memtables_stay_bounded_under_load() {
 #[test]
 fn base_checkpoint_does_not_pin_new_memtables() {
     const ROW: usize = 1000;
+
     let dir = tempfile::tempdir().unwrap();
     let engine = Arc::new(EmbeddedEngine::open_sized(dir.path(), 1 << 20, 1 << 20).unwrap());
     let tree = tests::tree_over(Arc::clone(&engine) as Arc<dyn Engine>);
@@ -200,6 +209,7 @@ fn base_checkpoint_does_not_pin_new_memtables() {
         let name = tests::name(&n.to_string());
         tree.create(Ino::ROOT, &name, &tests::node(FileKind::File)).unwrap();
     }
+
     let mut written = 0u32;
     let mut most = 0;
     let mut write = |_| {
@@ -213,6 +223,7 @@ fn base_checkpoint_does_not_pin_new_memtables() {
         most = most.max(engine.write_buffer_bytes());
         Ok(())
     };
+
     tree.snapshot_rows(false, &mut write).unwrap();
     let all = u64::from(written) * ROW as u64;
     assert!(most < all / 2, "{most} of {all} bytes are pinned");

@@ -201,6 +201,7 @@ impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
                 let (start, end) = self.range;
                 rows.sort_new_keys(&mut order, start, end);
             }
+
             self.page.0.clear();
             self.at = 0;
             let keys = order.keys.range((from, Bound::Unbounded));
@@ -210,6 +211,7 @@ impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
             }
             self.len = (self.len * 4).min(PAGE.1);
         }
+
         self.page.row_at(self.at)
     }
 
@@ -230,6 +232,7 @@ impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
                 return ControlFlow::Continue(());
             }
         }
+
         below.map_or(ControlFlow::Continue(()), |(key, value)| visit(key, value))
     }
 }
@@ -249,6 +252,7 @@ pub(super) fn scan_over<R: Deref<Target = VersionedRows>>(
     if upper.peek().is_none() {
         return lower(visit);
     }
+
     let mut flow = ControlFlow::Continue(());
     lower(&mut |key, value| {
         flow = upper.visit_to(Some((key, value)), visit);

@@ -92,6 +92,7 @@ fn parse_record(bytes: &[u8], position: u64, at_least: u64) -> Option<Record<'_>
     if !(at_least..=position).contains(&u64::from_le_bytes(*durable)) {
         return None;
     }
+
     let (rows, rest) = rest.split_at_checked(u32::from_le_bytes([l0, l1, l2, l3]) as usize)?;
     let summed = HEADER_BYTES + rows.len();
     let is_whole = *rest.first_chunk()? == checksum(&bytes[..summed], position);
@@ -122,6 +123,7 @@ pub(super) fn set_aside(path: &Path, tail: Range<u64>) -> io::Result<()> {
     file.read_exact_at(&mut bytes, tail.start)?;
     replace_file(&kept, &bytes, 0o600)?;
     failpoint::reach("metadata.log.set_aside");
+
     file.set_len(tail.start)?;
     failpoint::reach("metadata.log.cut");
     tracing::warn!(
@@ -146,6 +148,7 @@ fn truncate_torn_tail(dir: &Path, start: u64, end: u64, later: &[u64]) -> Result
         }
         tails.push((path, whole..len, first != start));
     }
+
     for (path, tail, is_later) in tails {
         if !tail.is_empty() {
             set_aside(&path, tail).map_err(io_error)?;
@@ -154,6 +157,7 @@ fn truncate_torn_tail(dir: &Path, start: u64, end: u64, later: &[u64]) -> Result
             std::fs::remove_file(&path).map_err(io_error)?;
         }
     }
+
     Ok(())
 }
 
@@ -177,6 +181,7 @@ impl Wal {
             let path = path_of(dir, start);
             return Err(MetadataError::Unopenable(format!("{} is missing", path.display())));
         }
+
         let first = start;
         let (file, end) = loop {
             starts.retain(|later| *later > start);
@@ -187,10 +192,12 @@ impl Wal {
                 end += record.len as u64;
                 replay(Replayed::Commit(record.rows));
             }
+
             let has_next_file = starts.first() == Some(&end);
             if !has_next_file {
                 truncate_torn_tail(dir, start, end, &starts)?;
             }
+
             let file = File::options().write(true).open(&path).map_err(io_error)?;
             file.sync_data().map_err(io_error)?;
             if !has_next_file {
@@ -199,6 +206,7 @@ impl Wal {
             start = end;
             replay(Replayed::File(start));
         };
+
         let folder = File::open(dir).map_err(io_error)?;
         folder.sync_all().map_err(io_error)?;
         let state = Mutex::new(State {
@@ -213,6 +221,7 @@ impl Wal {
             failed: None,
             record: RowBuffer::default(),
         });
+
         let log = Self { dir: dir.to_owned(), folder, state, synced: Condvar::new() };
         log.remove_before(first);
         Ok(log)
@@ -257,6 +266,7 @@ impl Wal {
         let len = (record.0.len() - HEADER_BYTES) as u32;
         record.0[1..5].copy_from_slice(&len.to_le_bytes());
         record.0.extend(checksum(&record.0, state.end));
+
         // A partial write is not a valid record. It is either overwritten or treated as a torn
         // tail.
         state.file.write_all_at(&record.0, state.end - state.start).map_err(io_error)?;
@@ -293,6 +303,7 @@ impl Wal {
                 self.synced.wait(&mut state);
                 continue;
             }
+
             state.is_syncing = true;
             state.preallocate_zeros();
             let end = state.end;
@@ -300,6 +311,7 @@ impl Wal {
             let is_named = state.durable_name_start == state.start;
             let mut files = std::mem::take(&mut state.unsynced);
             files.push(Arc::clone(&state.file));
+
             let result = MutexGuard::unlocked(&mut state, || {
                 failpoint::reach("metadata.persist.begun");
                 files.iter().try_for_each(|file| file.sync_data())?;
@@ -310,6 +322,7 @@ impl Wal {
                 Ok(()) => (state.durable, state.durable_name_start) = (end, start),
                 Err(error) => state.failed = Some(format!("a sync failed: {error}")),
             }
+
             state.is_syncing = false;
             self.synced.notify_all();
         }
@@ -346,6 +359,7 @@ impl State {
         if !is_small || self.zeroed > self.end + SMALL_SYNC_BYTES {
             return;
         }
+
         let from = self.zeroed.max(self.end);
         // Advance even if the write fails, so that it is not retried on every sync.
         self.zeroed = from + ZEROS.len() as u64;

@@ -88,6 +88,7 @@ impl Fsck {
             let commit_state = self.db.lock();
             (self.db.snapshot()?, commit_state.stats().clone())
         };
+
         let max_items = stats.pins.max(stats.files.saturating_add(stats.directories + frozen));
         let mut check = Checker {
             reader: snapshot.as_ref(),
@@ -100,10 +101,12 @@ impl Fsck {
             passes: 1 + max_items / ITEMS_PER_PASS,
             pass: 0,
         };
+
         for pass in 0..check.passes {
             check.pass = pass;
             check.tree()?;
         }
+
         check.indexes()?;
         check.pin_indexes()?;
         check.numbers()?;
@@ -112,6 +115,7 @@ impl Fsck {
         if !Stats::default().plus(&check.delta).agrees(stats) {
             check.report_problem(Problem::Counters);
         }
+
         let Checker { fixes, found, repairable, .. } = check;
         drop(snapshot);
         if repair && repairable > 0 {
@@ -175,6 +179,7 @@ impl Checker<'_> {
         self.each(keys::ORDER, &mut Self::order)?;
         let mut named: HashMap<u64, LinkSummary> = HashMap::new();
         self.each(keys::DENTRY, &mut |check, key, value| check.name(key, value, &mut named))?;
+
         let mut refs: HashMap<Cid, (u64, Ino)> = HashMap::new();
         self.each(keys::INODE, &mut |check, key, value| {
             let Some(inode) = check.row::<InodeRecord>(key, value) else { return Ok(()) };
@@ -182,14 +187,17 @@ impl Checker<'_> {
             if check.pass == 0 && !ino.is_frozen() {
                 check.delta.inode(None, Some(&inode));
             }
+
             if let Some(root) = inode.content.filter(|root| check.is_content_in_pass(root)) {
                 refs.entry(root).or_insert((0, ino)).0 += 1;
             }
+
             if check.is_in_pass(ino.0) {
                 check.links(ino, &inode, &named.remove(&ino.0).unwrap_or_default())?;
             }
             Ok(())
         })?;
+
         self.version_references(&mut refs)?;
         self.each(keys::CONTENT, &mut |check, key, value| {
             let Ok(root) = Cid::try_from(&key[1..]) else {
@@ -199,6 +207,7 @@ impl Checker<'_> {
             if !check.is_content_in_pass(&root) {
                 return Ok(());
             }
+
             let found = refs.remove(&root).map_or(0, |(count, _)| count);
             let Some(record) = check.row::<ContentRecord>(key, value) else { return Ok(()) };
             check.delta.content(None, Some(&record), &check.trusted_since);
@@ -212,8 +221,10 @@ impl Checker<'_> {
                 }
                 check.fixes.put(key, encode(&ContentRecord { refs: found, ..record.clone() }));
             }
+
             check.pin(&root, &ContentRecord { refs: found, ..record })
         })?;
+
         for (root, (_, ino)) in refs {
             self.report_problem(Problem::UnknownContent { ino, root });
         }
@@ -233,8 +244,10 @@ impl Checker<'_> {
                 }
                 _ => {}
             }
+
             Ok(())
         });
+
         let counted = counted.and_then(|()| load_deltas(self.reader)).map(|deltas| {
             for delta in deltas.values() {
                 for root in delta.references().filter(|root| self.is_content_in_pass(root)) {
@@ -287,6 +300,7 @@ impl Checker<'_> {
                     }
                     None => Vec::new(),
                 };
+
                 if !wanted.iter().any(|wanted| wanted == key) {
                     check.index(key, "stale");
                     check.fixes.remove(key);
@@ -294,6 +308,7 @@ impl Checker<'_> {
                 Ok(())
             })?;
         }
+
         Ok(())
     }
 
@@ -308,6 +323,7 @@ impl Checker<'_> {
         if !self.is_in_pass(parent) {
             return Ok(());
         }
+
         let name = decode::<OrderRecord>(key, value).ok().map(|row| row.name);
         let dentry = match &name {
             Some(name) => {
@@ -338,6 +354,7 @@ impl Checker<'_> {
             }
             return Ok(());
         };
+
         let dentry: DentryRecord = match decode(key, value) {
             Ok(dentry) => dentry,
             Err(error) => {
@@ -347,11 +364,13 @@ impl Checker<'_> {
                 return Ok(());
             }
         };
+
         let is_in_pass = self.is_in_pass(parent);
         let child_in_pass = self.is_in_pass(dentry.ino.0);
         if !is_in_pass && !child_in_pass {
             return Ok(());
         }
+
         let parent = Ino(parent);
         let Some(inode) = self.inode(dentry.ino)? else {
             // A damaged inode still exists, so its entries are kept.
@@ -363,25 +382,30 @@ impl Checker<'_> {
                 self.fixes.remove(&order_key(parent, dentry.cookie));
                 return Ok(());
             }
+
             if is_in_pass {
                 count_entry(named.entry(parent.0).or_default(), &name, &dentry);
             }
             return Ok(());
         };
+
         if child_in_pass {
             let child = named.entry(dentry.ino.0).or_default();
             child.names += 1;
             child.parent = parent.0;
         }
+
         if !is_in_pass {
             return Ok(());
         }
+
         let right = DentryRecord { kind: inode.kind, ..dentry };
         if right.kind != dentry.kind {
             let text = name.as_bytes().escape_ascii().to_string();
             self.report_problem(Problem::Kind { parent, name: text, ino: dentry.ino });
             self.fixes.put(key, encode(&right));
         }
+
         let order = order_key(parent, dentry.cookie);
         let wanted = encode(&OrderRecord { name: name.clone(), ino: dentry.ino, kind: right.kind });
         let held = self.reader.get(&order)?;
@@ -406,6 +430,7 @@ impl Checker<'_> {
             self.report_problem(Problem::Nameless { ino, said: inode.nlink });
             self.fixes.rescue(ino);
         }
+
         let links = match (names, directory) {
             (0, _) => inode.nlink,
             (_, true) => 2 + named.subdirectories,
@@ -415,6 +440,7 @@ impl Checker<'_> {
             self.report_problem(Problem::LinkCount { ino, found: links, said: inode.nlink });
             right.nlink = links;
         }
+
         if orphan != (right.nlink == 0) {
             self.index(&orphan_key, if orphan { "stale" } else { "missing" });
             if orphan {
@@ -423,6 +449,7 @@ impl Checker<'_> {
                 self.fixes.put(&orphan_key, vec![1]);
             }
         }
+
         if directory {
             if names > 1 {
                 self.report_problem(Problem::Directory {
@@ -430,17 +457,20 @@ impl Checker<'_> {
                     reason: "it has multiple directory entries",
                 });
             }
+
             if (named.entries, named.bytes) != (inode.entries, inode.size) {
                 let found = named.entries;
                 let said = inode.entries;
                 self.report_problem(Problem::EntryCount { ino, found, said });
                 (right.entries, right.size) = (named.entries, named.bytes);
             }
+
             if inode.next_cookie < named.next_cookie.max(FIRST_COOKIE) {
                 self.index(&keys::inode(ino), "wrong (the next readdir cookie is too low)");
                 right.next_cookie = named.next_cookie.max(FIRST_COOKIE);
             }
         }
+
         let parents = self.parents_of(ino)?;
         let several = !directory && links > 1;
         let listed = parents.contains_key(&named.parent) && parents.contains_key(&inode.parent.0);
@@ -451,17 +481,20 @@ impl Checker<'_> {
             self.index(&keys::number(keys::PARENT, ino.0), "stale");
             self.fixes.relink(ino, &parents);
         }
+
         if (names == 1 || several && !listed) && !top && inode.parent.0 != named.parent {
             let found = Ino(named.parent);
             self.report_problem(Problem::Parent { ino, found, said: inode.parent });
             right.parent = found;
         }
+
         let prefix = keys::number(keys::XATTR, ino.0);
         let xattrs = self.reader.first(&prefix, &keys::end_of(&prefix))?.is_some();
         if xattrs != inode.has_xattrs {
             self.index(&keys::inode(ino), "inconsistent with the inode's extended attributes");
             right.has_xattrs = xattrs;
         }
+
         if right != *inode {
             self.fixes.put(&keys::inode(ino), encode(&right));
         }
@@ -491,6 +524,7 @@ impl Checker<'_> {
                 Ok(())
             })?;
         }
+
         self.each(keys::QUEUE, &mut |check, key, value| {
             let Some(row) = check.row::<QueueRecord>(key, value) else { return Ok(()) };
             check.delta.queue(None, Some(&row));
@@ -514,6 +548,7 @@ impl Checker<'_> {
             highest = live.unwrap_or(highest);
             Ok(())
         })?;
+
         let said = match self.reader.get(keys::NEXT_INO)? {
             Some(value) => self.row(keys::NEXT_INO, &value).unwrap_or(0),
             None => Ino::ROOT.0 + 1,
@@ -549,9 +584,11 @@ impl Checker<'_> {
             if inode.kind != FileKind::Directory || inode.nlink == 0 {
                 return Ok(());
             }
+
             if rooted.len() as u64 > ITEMS_PER_PASS {
                 rooted.clear();
             }
+
             let mut at = ino;
             let mut path = vec![ino];
             while at != Ino::ROOT.0 && !rooted.contains(&at) && path.len() <= MAX_DEPTH {
@@ -560,6 +597,7 @@ impl Checker<'_> {
                     // A missing parent is reported elsewhere, as a wrong parent or a missing name.
                     None => return Ok(()),
                 }
+
                 if at == ino {
                     check.report_problem(Problem::Directory {
                         ino: Ino(ino),
@@ -569,6 +607,7 @@ impl Checker<'_> {
                 }
                 path.push(at);
             }
+
             if path.len() <= MAX_DEPTH {
                 rooted.extend(path);
             }

@@ -97,13 +97,16 @@ impl Repairer {
                         tx.marked.push(key.clone());
                     }
                 }
+
                 Ok(())
             })?;
         }
+
         self.relink(&fixes.relinks)?;
         for ino in &fixes.rescues {
             self.rescue(*ino)?;
         }
+
         if let Some(next) = self.db.row::<u64>(keys::NEXT_INO)?
             && self.db.numbers_end() < next
         {
@@ -118,6 +121,7 @@ impl Repairer {
         if inodes.is_empty() {
             return Ok(());
         }
+
         let mut counts: HashMap<(Ino, u64), u32> = HashMap::new();
         self.db.snapshot()?.each(&[keys::DENTRY], |key, value| {
             if let (Some(parent), Ok(dentry)) =
@@ -127,10 +131,12 @@ impl Repairer {
                 *counts.entry((dentry.ino, parent)).or_default() += 1;
             }
         })?;
+
         let mut names: HashMap<Ino, u32> = HashMap::new();
         for ((ino, _), count) in &counts {
             *names.entry(*ino).or_default() += count;
         }
+
         counts.retain(|(ino, _), _| names.get(ino).is_some_and(|names| *names > 1));
         let rows: Vec<_> = counts.into_iter().collect();
         for page in rows.chunks(PAGE) {
@@ -142,6 +148,7 @@ impl Repairer {
                 Ok(())
             })?;
         }
+
         Ok(())
     }
 
@@ -170,6 +177,7 @@ impl Repairer {
         if self.tree.lookup(folder, &name).is_ok() {
             return Ok(());
         }
+
         self.db.run(|tx| {
             let mut directory = tx.directory(folder)?;
             let mut inode = tx.inode(ino)?;
@@ -177,6 +185,7 @@ impl Repairer {
             if inode.kind != FileKind::Directory {
                 inode.nlink = 1;
             }
+
             let now = directory.mtime;
             add_entry(tx, folder, &mut directory, &name, ino, inode.kind, now);
             tx.put_inode(folder, &directory);
@@ -194,6 +203,7 @@ impl Repairer {
         let mut count = |table: u8, add: &mut dyn FnMut(&mut StatsDelta, &[u8], &[u8])| {
             snapshot.each(&[table], |key, value| add(&mut delta, key, value))
         };
+
         // Damaged rows are not counted; `check` reports them.
         count(keys::INODE, &mut |delta, key, value| {
             let live = keys::number_in(key).is_some_and(|ino| !Ino(ino).is_frozen());
@@ -211,6 +221,7 @@ impl Repairer {
                 delta.queue(None, Some(&row));
             }
         })?;
+
         let stats = Stats::default().plus(&delta).after(commit_state.stats());
         let mut inner = self.db.engine().begin()?;
         inner.put(keys::STATS, &encode(&stats));

@@ -98,5 +98,6 @@ pub(crate) fn charge_reap(tx: &mut Tx<'_>, ino: Ino, stored: &InodeRecord) -> Re
             tx.charges.gone.push(ino);
         }
     }
+
     Ok(())
 }

@@ -146,6 +146,7 @@ impl Quotas {
         {
             return Ok(Some(chain));
         }
+
         let is_quota = |ino: Ino| self.table.lock().quotas.contains_key(&ino);
         let chain = find_quota_chain(reader, directory, &is_quota)?;
         if let Some(chain) = &chain {
@@ -205,6 +206,7 @@ pub(super) fn find_quota_chain(
         let Some(row) = get(&key)? else { return Ok(None) };
         at = decode::<InodeRecord>(&key, &row)?.parent;
     }
+
     Err(damaged(&keys::inode(directory), "its parents form a cycle"))
 }
 
@@ -260,6 +262,7 @@ impl Quotas {
         if charges.is_empty() {
             return Ok(None);
         }
+
         let table = self.table.lock();
         let mut staged: BTreeMap<Ino, i64> = BTreeMap::new();
         let mut shift = |chain: &[Ino], growth: i64| {
@@ -272,12 +275,14 @@ impl Quotas {
                 shift(&entry.chain, -entry.growth);
             }
         }
+
         for (ino, chain) in &charges.moved {
             if let Some(entry) = table.staged.get(ino) {
                 shift(&entry.chain, -entry.growth);
                 shift(chain, entry.growth);
             }
         }
+
         let touched: BTreeSet<&Ino> = charges.amounts.keys().chain(staged.keys()).collect();
         let mut after: Vec<(Ino, Quota)> = Vec::new();
         for ino in touched {
@@ -289,6 +294,7 @@ impl Quotas {
             if !charges.forced && quota.would_exceed(amount.bytes + moved, amount.inodes) {
                 return Err(MetadataError::QuotaExceeded(*ino));
             }
+
             let mut new = *quota;
             new.used.add(amount, 1);
             new.staged += moved;
@@ -297,6 +303,7 @@ impl Quotas {
             }
             after.push((*ino, new));
         }
+
         Ok(Some(PendingCharges { quotas: self, table, after }))
     }
 
@@ -313,15 +320,18 @@ impl PendingCharges<'_> {
         for (ino, quota) in std::mem::take(&mut self.after) {
             self.table.quotas.insert(ino, quota);
         }
+
         for ino in &charges.settled {
             self.table.staged.remove(ino);
         }
+
         for (ino, chain) in &charges.moved {
             self.table.moves += 1;
             if let Some(entry) = self.table.staged.get_mut(ino) {
                 entry.chain = Arc::clone(chain);
             }
         }
+
         for ino in &charges.gone {
             if self.table.drop_quota(*ino) {
                 self.quotas.invalidate_chains(&mut self.table);
@@ -350,6 +360,7 @@ impl QuotaTable {
                 below.push(*file);
             }
         }
+
         let mut growth = 0;
         for file in below {
             if let Some(entry) = self.staged.get_mut(&file) {
@@ -358,6 +369,7 @@ impl QuotaTable {
                 growth += entry.growth;
             }
         }
+
         if let Some(quota) = self.quotas.get_mut(&ino) {
             quota.staged += growth;
         }
@@ -381,15 +393,18 @@ impl QuotaTable {
         } else {
             chain.iter().copied().filter(|at| self.quotas.contains_key(at)).collect()
         };
+
         let full = |at: &&Ino| self.quotas.get(at).is_some_and(|quota| quota.would_exceed(more, 0));
         if let Some(full) = chain.iter().find(full).filter(|_| !forced) {
             return Err(MetadataError::QuotaExceeded(*full));
         }
+
         for at in chain.iter() {
             if let Some(quota) = self.quotas.get_mut(at) {
                 quota.staged += more;
             }
         }
+
         if growth == 0 {
             self.staged.remove(&ino);
         } else {

@@ -37,6 +37,7 @@ pub(crate) fn count(reader: &dyn Reader, is_quota: &dyn Fn(Ino) -> bool) -> Resu
         if ino == Ino::ROOT || ino.is_frozen() {
             return Ok(());
         }
+
         let chain = if inode.nlink == 0 {
             let key = keys::number(keys::ORPHAN, ino.0);
             let row = get(&key)?.unwrap_or_else(|| vec![1]);
@@ -47,6 +48,7 @@ pub(crate) fn count(reader: &dyn Reader, is_quota: &dyn Fn(Ino) -> bool) -> Resu
             if known.len() == MAX_CACHED_CHAINS {
                 known.clear();
             }
+
             let chain = match find_quota_chain(get, inode.parent, is_quota) {
                 // A broken parent chain is corruption; `check` reports it.
                 Err(MetadataError::Damaged { .. }) => None,
@@ -55,6 +57,7 @@ pub(crate) fn count(reader: &dyn Reader, is_quota: &dyn Fn(Ino) -> bool) -> Resu
             known.insert(inode.parent, chain.clone());
             chain
         };
+
         for at in chain.iter().flat_map(|chain| chain.iter()).filter(|at| is_quota(**at)) {
             counts.entry(*at).or_default().add(Amount::of(&inode), 1);
         }
@@ -135,9 +138,11 @@ impl QuotaManager {
                 _ => again = true,
             }
         }
+
         if again {
             return self.recount_quotas();
         }
+
         if !found.is_empty() {
             let mut table = self.db.quotas().table();
             table.quotas = found;
@@ -157,11 +162,13 @@ impl QuotaManager {
         let all = count_quotas(reader)?;
         let mut inner = self.db.engine().begin()?;
         reader.each(&[keys::USAGE], |key, _| inner.delete(key))?;
+
         let mut found = HashMap::new();
         for (ino, quota) in all {
             inner.put(&usage_key(ino), &quota.row());
             found.insert(ino, quota);
         }
+
         inner.commit()?.require()?;
         let mut table = self.db.quotas().table();
         let had = !table.quotas.is_empty();
@@ -201,12 +208,14 @@ impl QuotaManager {
                 let quota = Quota { limits, ..counted };
                 return self.put_quota(&mut commit_state, ino, Some(quota), now);
             }
+
             // An existing uncounted quota was left by a failed count. Start over.
             let staged = known.map_or(0, |known| known.staged);
             let quota = Quota { limits, used: Amount::default(), staged, counted: false };
             self.put_quota(&mut commit_state, ino, Some(quota), now)
                 .and_then(|()| self.db.snapshot())
         };
+
         let counted = snapshot.and_then(|snapshot| {
             stage()?;
             self.count_quota(ino, snapshot.as_ref())
@@ -222,6 +231,7 @@ impl QuotaManager {
                 );
             }
         }
+
         counted
     }
 
@@ -236,6 +246,7 @@ impl QuotaManager {
         let mut new = *quota;
         new.used.add(counted, 1);
         new.counted = true;
+
         let mut inner = self.db.engine().begin()?;
         inner.put(&usage_key(ino), &new.row());
         inner.commit()?.require()?;
@@ -278,10 +289,12 @@ impl QuotaManager {
                 inode.has_xattrs =
                     tx.first_key_with_prefix(&keys::number(keys::XATTR, ino.0))?.is_some();
             }
+
             inode.ctime = now;
             tx.put_inode(ino, &inode);
             Ok(())
         })?;
+
         let mut table = self.db.quotas().table();
         let Some(quota) = quota else {
             table.drop_quota(ino);
@@ -291,6 +304,7 @@ impl QuotaManager {
         if table.quotas.insert(ino, quota).is_none() {
             self.db.quotas().invalidate_chains(&mut table);
         }
+
         if !quota.counted {
             let get: Getter<'_> = &|key| self.db.engine().get(key);
             table.adopt_staged(ino, &|file| {
@@ -300,6 +314,7 @@ impl QuotaManager {
                 if inode.kind == FileKind::Directory {
                     return Ok(false);
                 }
+
                 if inode.nlink == 0 {
                     // As in `count`, an orphan is charged to the quotas that it had when it was
                     // unlinked.
@@ -307,10 +322,12 @@ impl QuotaManager {
                     let Some(row) = get(&key)? else { return Ok(false) };
                     return Ok(orphan_quotas(&key, &row)?.contains(&ino));
                 }
+
                 let chain = find_quota_chain(get, inode.parent, &|at| at == ino)?;
                 Ok(chain.is_some_and(|chain| !chain.is_empty()))
             })?;
         }
+
         Ok(())
     }
 }
@@ -326,10 +343,12 @@ pub(crate) fn compare(reader: &dyn Reader) -> Result<UsageComparison> {
             compared.insert(Ino(ino), (None, decode(key, value).ok()));
         }
     })?;
+
     let all = all_limits(reader)?;
     if all.is_empty() {
         return Ok(compared);
     }
+
     let counts = count(reader, &|ino| all.contains_key(&ino))?;
     for ino in all.keys() {
         let used = counts.get(ino).copied().unwrap_or_default();

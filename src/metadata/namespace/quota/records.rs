@@ -44,6 +44,7 @@ impl FromStr for QuotaLimits {
                 _ => return Err(bad()),
             }
         }
+
         Ok(limits)
     }
 }

@@ -29,6 +29,7 @@ impl QuotaMeter {
         if !self.db.has_quotas() {
             return Ok(());
         }
+
         loop {
             let moves = {
                 let mut table = self.db.quotas().table();
@@ -39,9 +40,11 @@ impl QuotaMeter {
                 }
                 table.moves
             };
+
             if growth == 0 {
                 return Ok(());
             }
+
             let inode = match self.tree.inode(ino) {
                 Err(MetadataError::NotFound) if forced => return Ok(()),
                 other => other?,
@@ -52,6 +55,7 @@ impl QuotaMeter {
                 self.ensure_attached(ino)?;
                 continue;
             };
+
             let mut table = self.db.quotas().table();
             // If any inode has moved, the chain may be outdated, so retry.
             if table.moves == moves {
@@ -77,6 +81,7 @@ impl QuotaMeter {
         if !self.db.has_quotas() {
             return Ok(Vec::new());
         }
+
         let inode = self.tree.inode(ino)?;
         let get: Getter<'_> = &|key| self.db.engine().get(key);
         let chain = match inode.kind {

@@ -115,9 +115,11 @@ impl std::fmt::Display for Hold {
                 counted(lost, "file was", "files were")
             )?;
         }
+
         if self.incomplete {
             write!(f, "; it is incomplete, because the disk had no space for some of its files")?;
         }
+
         match self.remaining_s {
             Some(seconds) => {
                 write!(f, "; it stays for {}", format_duration(Duration::from_secs(seconds)))
@@ -352,6 +354,7 @@ impl std::fmt::Display for BackendCoverage {
         if self.complete {
             return f.write_str("complete");
         }
+
         let total = if self.counts_versions {
             counted(self.total_files, "version", "versions")
         } else {

@@ -218,6 +218,7 @@ mod tests {
         ]);
         let locations: Vec<Location> = decode(wire.clone()).unwrap();
         assert_eq!(encode(&locations).unwrap(), wire);
+
         let released: Vec<super::super::report::Backend> = decode(wire).unwrap();
         assert_eq!(released.len(), locations.len());
         for (old, new) in released.iter().zip(&locations) {

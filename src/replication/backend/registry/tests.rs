@@ -37,6 +37,7 @@ fn breaker_opens_on_failures_and_closes_on_success() {
     }
     registry.answered(&id, 1, Duration::from_millis(1));
     assert_eq!(registry.statuses()[0].state, BackendState::Up);
+
     for _ in 0..4 {
         fail(&registry, &id, ErrorKind::Throttled);
     }
@@ -44,6 +45,7 @@ fn breaker_opens_on_failures_and_closes_on_success() {
     assert_eq!(fail(&registry, &id, ErrorKind::Other), BackendState::Down);
     assert!(registry.get(&id).is_none());
     assert_eq!(registry.places_now(), 1);
+
     let epoch = epoch_of(&registry);
     assert!(registry.succeeded(&id, None));
     assert!(epoch_of(&registry) > epoch && registry.places_now() == 2);
@@ -55,6 +57,7 @@ fn reconfigured_backend_is_usable_immediately() {
     fail(&registry, &id, ErrorKind::Timeout);
     assert_eq!(fail(&registry, &id, ErrorKind::Timeout), BackendState::Down);
     assert!(registry.get_with_cancel(&id).is_none());
+
     let spec = BackendSpec { id: id.clone(), url: "file:///a?tier=disk".into() };
     registry.change(spec.clone(), Ok(place as Arc<dyn Backend>));
     let (_, down) = registry.get_with_cancel(&id).unwrap();
@@ -91,6 +94,7 @@ fn read_only_backend_is_still_read() {
 fn full_backend_recovers_when_space_is_freed() {
     let (registry, id, _) = with_one();
     assert_eq!(fail(&registry, &id, ErrorKind::Full), BackendState::Full);
+
     let space = |free| Usage {
         used_bytes: None,
         capacity_bytes: Some(1 << 30),
@@ -112,6 +116,7 @@ fn gradual_space_growth_retries_blocked_work() {
     };
     registry.set_usage(&id, space(8 << 20));
     registry.set_usage(&id, space(2 << 20));
+
     let epoch = epoch_of(&registry);
     registry.set_usage(&id, space((2 << 20) + (512 << 10)));
     assert_eq!(epoch_of(&registry), epoch);

@@ -78,6 +78,7 @@ impl Checkpointer {
                 patience.under(&this.registry.voting),
                 this.options.level_deadline,
             );
+
             let mut changes = this.events.subscribe();
             loop {
                 let [level, quorum] = this.requirements(sequence, &policy);
@@ -107,6 +108,7 @@ impl Checkpointer {
                     this.require(sequence);
                     return outcome;
                 }
+
                 // The result can be ignored: without further changes, the deadline ends the loop.
                 drop(tokio::time::timeout(POLL_INTERVAL, changes.changed()).await);
             }
@@ -171,6 +173,7 @@ impl Checkpointer {
             // The in-sync set takes the place of this quorum.
             return 0;
         }
+
         let places = self.registry.places_now().max(1);
         let local_counts = !self.registry.is_local_cache();
         match policy.level {

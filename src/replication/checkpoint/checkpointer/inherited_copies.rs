@@ -46,5 +46,6 @@ pub(super) fn has_lost_some(
             return Ok(true);
         }
     }
+
     Err(ReplicationError::ShuttingDown)
 }

@@ -87,6 +87,7 @@ impl Checkpointer {
             if self.is_reconciled(id) {
                 return true;
             }
+
             let is_over =
                 self.is_fenced() || self.shutdown.is_triggered() || self.registry.get(id).is_none();
             if is_over || start.elapsed() >= self.options.level_deadline {
@@ -181,6 +182,7 @@ impl Checkpointer {
             let _state = self.state.lock();
             self.notify();
         }
+
         while !self.is_fenced() && !self.shutdown.is_triggered() && start.elapsed() < deadline {
             let seen = *self.events.borrow();
             let checking = requested.iter().filter(|id| self.peer(id).claim_wanted).cloned();
@@ -218,10 +220,12 @@ impl Checkpointer {
             // Everything that a follower has came from the backends.
             return MetadataState { holders: self.backend_ids(), ..MetadataState::default() };
         }
+
         let (required, local_syncs) = {
             let state = self.state.lock();
             (state.required, self.local_syncs.load(Ordering::Acquire) > state.local_syncs_written)
         };
+
         let mut found = MetadataState { local_syncs, ..MetadataState::default() };
         for id in self.backend_ids() {
             let peer = self.peer(&id);
@@ -229,13 +233,16 @@ impl Checkpointer {
             if self.registry.get(&id).is_some() && is_compared && !self.is_reconciled(&id) {
                 found.unchecked.push(id.clone());
             }
+
             if peer.ahead {
                 found.ahead.push(id.clone());
             }
+
             if peer.note.covers >= required {
                 found.holders.push(id);
             }
         }
+
         found
     }
 
@@ -250,6 +257,7 @@ impl Checkpointer {
                 conflict.id
             ));
         }
+
         let unchecked = self.metadata_state().unchecked;
         let waits = |id: &&BackendId| unchecked.contains(id) || self.peer(id).note.unchecked;
         self.backend_ids().iter().find(waits).map(|id| {
@@ -285,6 +293,7 @@ impl Checkpointer {
                     .map(|backend| (self.trim_for(self.held_by(&id)), id, backend))
             })
             .collect();
+
         let ownership = Arc::clone(&self.session.ownership);
         let bridge = self.bridge.clone();
         let streams = Arc::clone(&self.streams);
@@ -340,6 +349,7 @@ impl Checkpointer {
         if self.registry.access() != BackendAccess::Write {
             return;
         }
+
         let mut backends = self.registry.reachable();
         backends.retain(|(_, backend)| !backend.capabilities().read_only);
         let ownership = Arc::clone(&self.session.ownership);

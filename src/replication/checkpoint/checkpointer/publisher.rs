@@ -77,6 +77,7 @@ impl<'c> Publisher<'c> {
             if !registry.contains(id) {
                 return checkpointer.forget_backend(id);
             }
+
             let seen = *checkpointer.events.borrow();
             let result = if let Some((backend, down)) = registry.get_with_cancel(id) {
                 self.step(&backend, Opening::new(&backend, down))
@@ -84,6 +85,7 @@ impl<'c> Publisher<'c> {
                 checkpointer.remote_checks.doubt(id);
                 Ok(false)
             };
+
             match result {
                 Ok(true) => {}
                 Ok(false) => {
@@ -98,6 +100,7 @@ impl<'c> Publisher<'c> {
                     {
                         registry.failed(id, error);
                     }
+
                     checkpointer.update_peer(id, |peer| peer.failed = true);
                     if checkpointer.shutdown.wait(RETRY_PAUSE) {
                         return;
@@ -172,6 +175,7 @@ impl<'c> Publisher<'c> {
                 return Ok(true);
             }
         }
+
         if overdue || !checkpointer.is_reconciled(id) {
             let requested = checkpointer.peer(id).requested;
             self.reconcile(source, writable)?;
@@ -181,6 +185,7 @@ impl<'c> Publisher<'c> {
             });
             return Ok(true);
         }
+
         let wanted = checkpointer.peer(id).claim_wanted;
         let ownership = &session.ownership;
         let poll = if idle && !wanted { ownership.idle_poll() } else { ownership.poll() };
@@ -188,21 +193,25 @@ impl<'c> Publisher<'c> {
         if due {
             self.check(source)?;
         }
+
         if wanted {
             checkpointer.update_peer(id, |peer| peer.claim_wanted = false);
         }
+
         if due || !writable {
             return Ok(due);
         }
         if self.preserve_conflicts(source)? {
             return Ok(true);
         }
+
         let Some((manifest, cid)) = checkpointer.newest() else { return Ok(false) };
         let have = checkpointer.held_by(id);
         if manifest.sequence > have && !manifest.base.files.is_empty() {
             if self.is_gathering(source, have) {
                 return Ok(false);
             }
+
             if self.check_with_head(source)? {
                 let bytes = manifest.encode()?.into();
                 let sequence = manifest.sequence;
@@ -214,6 +223,7 @@ impl<'c> Publisher<'c> {
             }
             return Ok(true);
         }
+
         if manifest.sequence == have
             && checkpointer.remote_checks.is_lost(
                 id,
@@ -227,6 +237,7 @@ impl<'c> Publisher<'c> {
             checkpointer.state.lock().complete.remove(id);
             return Ok(true);
         }
+
         Ok(false)
     }
 
@@ -263,6 +274,7 @@ impl<'c> Publisher<'c> {
             self.checkpointer.request_reconcile(self.id);
             return Ok(false);
         }
+
         self.heads.names = names;
         self.listed = listed;
         Ok(self.still_holds(&Claims::parse(volume, claims)))
@@ -284,6 +296,7 @@ impl<'c> Publisher<'c> {
         let mut note = BackendNote::load(&checkpointer.namespace, id)?;
         let is_inherited = note.claim.is_none() && checkpointer.registry.term().get().is_some();
         let claims = session.ownership.claims(id, source)?;
+
         let mut distrusted = false;
         let must_claim = match session.ownership.state(id, &claims) {
             _ if !writable => false,
@@ -294,6 +307,7 @@ impl<'c> Publisher<'c> {
                 return Err(ReplicationError::Fenced { location, epoch: claim.epoch });
             }
         };
+
         if must_claim {
             let own: Vec<String> = note.claim.iter().chain(&session.previous).cloned().collect();
             if let Some(claim) = claims.highest() {
@@ -307,6 +321,7 @@ impl<'c> Publisher<'c> {
                     return Err(ReplicationError::Fenced { location, epoch: claim.epoch });
                 }
             }
+
             let is_ours = |claim: &Claim| {
                 own.contains(&claim.session) || claim.session == session.ownership.session()
             };
@@ -318,10 +333,12 @@ impl<'c> Publisher<'c> {
             }
             session.ownership.acquire(id, source, &claims)?;
         }
+
         if writable {
             session.ownership.resume(id, source)?;
             note.claim = Some(session.ownership.session().to_owned());
         }
+
         let journal = self.list_journal(source, writable)?;
         let last_seen = note.head.as_ref().map_or(0, |head| head.sequence);
         let heads = relist(|| Heads::read(source, volume), |heads| heads.highest() >= last_seen)?;
@@ -335,6 +352,7 @@ impl<'c> Publisher<'c> {
             url != spec.url && !spec.is_same_place(&BackendSpec { id: id.clone(), url })
         });
         note.url = spec.map(|spec| spec.url);
+
         let reason = if note.marker.is_some() && note.marker != marker {
             Some("its marker has a different id")
         } else if has_moved {
@@ -346,15 +364,19 @@ impl<'c> Publisher<'c> {
         } else {
             diverged.then_some("it was used by a diverged copy of the volume")
         };
+
         if diverged {
             checkpointer.await_other_backends(id)?;
         }
+
         if let Some(reason) = reason.filter(|_| !distrusted) {
             self.distrust(reason)?;
         }
+
         if reason.is_some() || distrusted || heads.names.last() != self.heads.names.last() {
             checkpointer.state.lock().complete.remove(id);
         }
+
         (note.marker, note.unchecked) = (marker, false);
         self.heads = heads;
         self.save(note, tip.as_ref())
@@ -405,6 +427,7 @@ impl<'c> Publisher<'c> {
         let history = checkpointer.history();
         let sources = std::slice::from_ref(source);
         let conflicts = &checkpointer.conflicts;
+
         // A recovery seals and rolls back files, which does not diverge from a writer that continues.
         let recovered = checkpointer.session.recovered.as_ref();
         let continues_recovered =
@@ -414,6 +437,7 @@ impl<'c> Publisher<'c> {
                 conflicts.add_named(name, head, sources)?;
             }
         }
+
         let unknown = heads
             .newest
             .as_ref()
@@ -423,12 +447,14 @@ impl<'c> Publisher<'c> {
             return Ok(false);
         };
         let owns = checkpointer.registry.access() == BackendAccess::Write;
+
         // This session's own writer id is ahead when a running virtual machine was rolled back.
         let is_own = head.manifest.writer.stream() == checkpointer.options.writer.stream();
         let voting = &checkpointer.registry.voting;
         if !is_own && voting.covers(head.manifest.writer) {
             return conflicts.add_leftover(head, sources).map(|_| false);
         }
+
         // An election loads from the in-sync set alone, so it would never fast-forward to this head.
         let ahead = is_own
             || (!voting.has_voters()
@@ -446,10 +472,12 @@ impl<'c> Publisher<'c> {
             ));
             return Err(ReplicationError::Behind { known, found, location });
         }
+
         if ahead {
             checkpointer.update_peer(self.id, |peer| peer.ahead = true);
             return Ok(false);
         }
+
         // A read-only session does not track every checkpoint of a diverged owner.
         Ok((owns || self.reconciled_at.is_none()) && conflicts.add(head, sources)?)
     }
@@ -488,6 +516,7 @@ impl<'c> Publisher<'c> {
         else {
             return Ok(false);
         };
+
         if conflict.is_complete() {
             for file in conflict.head.manifest.files() {
                 upload(
@@ -497,6 +526,7 @@ impl<'c> Publisher<'c> {
                 )?;
             }
         }
+
         let Conflict { id, head, is_leftover, .. } = conflict;
         source.call(source.backend.put(&Block { cid: head.cid, data: head.bytes.clone() }))?;
         let name = Conflict::name(&checkpointer.options.volume, &id, is_leftover);
@@ -519,14 +549,17 @@ impl<'c> Publisher<'c> {
             // A recovery starts from the highest name, so the owner's must be the highest.
             return checkpointer.rewrite_above(newest.0);
         }
+
         let start = Instant::now();
         let tracker = checkpointer.registry.tracker(id);
         let _upload = tracker.as_ref().map(|tracker| tracker.upload());
         let _uploading = checkpointer.update_peer(id, Peer::begin_upload);
+
         // A new session publishes the whole checkpoint, most of which is there. A full upload also
         // replaces damaged blocks, which a repair needs and a local disk does cheaply.
         let is_repair = self.published_at.is_some() && have == 0;
         let send = if is_repair || backend.kind() == "dir" { upload } else { upload_missing };
+
         // The newest deltas go first, because they are merged and removed during a long upload.
         let files = manifest.deltas.iter().rev().chain(&manifest.base.files);
         for file in files.filter(|file| file.sequence > have) {
@@ -555,6 +588,7 @@ impl<'c> Publisher<'c> {
             self.heads.names.retain(|(sequence, _)| *sequence != manifest.sequence);
             self.heads.names.push((manifest.sequence, head.cid));
         }
+
         // Only a writer that has just confirmed its claim gets here, so two never disagree.
         let second = second_name(&manifest.volume, manifest.sequence, &head.cid);
         if backend.second_copies().is_some() && !self.is_listed(&second, &head.cid) {
@@ -622,6 +656,7 @@ impl<'c> Publisher<'c> {
             source.call(futures_util::future::try_join_all(deletions))?;
             failpoint::reach("checkpoint.upload.trimmed");
         }
+
         let current = self.checkpointer.conflicts.list();
         for (name, head) in self.heads.conflicts.clone() {
             let superseded = current.iter().all(|conflict| conflict.head.cid != head.cid)
@@ -634,6 +669,7 @@ impl<'c> Publisher<'c> {
                 self.heads.conflicts.retain(|(known, _)| *known != name);
             }
         }
+
         Ok(())
     }
 

@@ -38,11 +38,13 @@ impl Checkpointer {
             if bad == 0 {
                 return Ok(mended);
             }
+
             mended += bad;
             let mut state = self.state.lock();
             state.complete.remove(id);
             self.notify();
         }
+
         let text = "metadata blocks are still corrupt after being uploaded again";
         Err(BackendError::new(ErrorKind::Corrupt, text).into())
     }
@@ -67,6 +69,7 @@ impl Checkpointer {
                 return Err(ReplicationError::ShuttingDown);
             }
         }
+
         Ok(())
     }
 }

@@ -44,6 +44,7 @@ impl Checkpointer {
         if manifest.base.files.is_empty() {
             return true;
         }
+
         // The delta written together with the base counts as part of it.
         let since = manifest.deltas.iter().filter(|d| d.sequence > manifest.base.sequence);
         let (count, bytes) = since.fold((0, 0), |(n, all), delta| (n + 1, all + delta.bytes));
@@ -67,6 +68,7 @@ impl Checkpointer {
         if let Some(checkpoint) = continued {
             writer.continue_from(checkpoint);
         }
+
         let token = earlier.write_with(&mut writer, |push| match since {
             Some(base) => self.namespace.rows_since(base, push),
             None => self.namespace.snapshot_rows(true, push),
@@ -89,11 +91,13 @@ impl Checkpointer {
         fs::create_dir_all(&folder)?;
         sync_dir(&self.options.dir)?;
         failpoint::reach("checkpoint.base.begun");
+
         let mut writer = BaseWriter::create(&folder, sequence)?;
         let token = self.namespace.snapshot_rows(false, &mut |change| writer.push(&change))?;
         let written = writer.finish()?;
         let files = written.iter().map(|file| entry(file, sequence)).collect::<Result<_, _>>()?;
         failpoint::reach("checkpoint.base.written");
+
         let base = BaseEntry { sequence, files };
         let is_followed = |old: &&Manifest| {
             old.writer == self.options.writer && self.registry.term().get().is_some()
@@ -102,6 +106,7 @@ impl Checkpointer {
         if continued.is_none() && !self.namespace.has_changed_since(&token)? {
             return Ok((token, base, Vec::new()));
         }
+
         let since = continued.map_or(token, |_| self.namespace.marks.with_earlier_marks(&token));
         let (token, delta) =
             self.write_delta(sequence, Some(&since), MergedDeltas::default(), continued)?;
@@ -137,12 +142,14 @@ impl Checkpointer {
         if !base && has_same_backends && !self.has_changes()? {
             return Ok(None);
         }
+
         let sequence = self.namespace.journal.reserve_checkpoint(sequence);
         let start = Instant::now();
         let dir = &self.options.dir;
         let mut versions = self.advance_history(sequence)?;
         self.namespace.note_checkpoint(sequence)?;
         failpoint::reach("checkpoint.write.noted");
+
         let extended = previous.filter(|_| !base).and_then(|previous| {
             let damaged = |error: &ReplicationError| tracing::error!(%error, "writing a new base");
             Some((previous, EarlierDeltas::of(previous, dir).inspect_err(damaged).ok()?))
@@ -156,10 +163,12 @@ impl Checkpointer {
             }
             None => self.write_base(sequence, previous)?,
         };
+
         if token.journal.position > 0 {
             versions.insert(self.options.writer.stream().to_string(), token.journal.position);
             self.state.lock().history.merge(&versions);
         }
+
         let manifest = Manifest {
             format: match self.namespace.points.list().last_number {
                 0 => Manifest::format_for(&policies, self.namespace.has_snapshots()?),
@@ -180,6 +189,7 @@ impl Checkpointer {
             files: token.files,
             bytes: token.bytes,
         };
+
         let bytes = manifest.encode()?;
         let path = dir.join(format!("manifest-{sequence:012}.json"));
         let temporary = path.with_extension("tmp");
@@ -190,6 +200,7 @@ impl Checkpointer {
         fs::rename(&temporary, &path)?;
         sync_dir(dir)?;
         failpoint::reach("checkpoint.manifest.named");
+
         if self.history().has_marked_changes(&self.namespace, Some(&token))? {
             // Stored before the marks are cleared: one of the two always shows the change.
             let change = Some(Version::of(&manifest));
@@ -198,12 +209,14 @@ impl Checkpointer {
         }
         self.namespace.clear_marks(&token)?;
         failpoint::reach("checkpoint.marks.cleared");
+
         let metrics = telemetry::metrics();
         metrics.checkpoint_deltas_written.inc();
         let new = manifest.files().filter(|file| file.sequence == sequence);
         let new: u64 = new.map(|file| file.bytes).sum();
         metrics.checkpoint_bytes_written.inc_by(new + bytes.len() as u64);
         metrics.checkpoint_seconds.observe(start.elapsed().as_secs_f64());
+
         if base {
             if self.state.lock().inherited {
                 fs::remove_file(dir.join(INHERITED))?;
@@ -213,6 +226,7 @@ impl Checkpointer {
         } else if previous.is_some_and(|old| manifest.deltas.len() <= old.deltas.len()) {
             remove_merged(dir, &manifest);
         }
+
         self.state.lock().cover = Some((sequence, token.journal));
         Ok(Some((manifest, cid::of_raw(&bytes))))
     }

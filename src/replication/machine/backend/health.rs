@@ -225,10 +225,12 @@ impl Health {
                     return None;
                 }
             };
+
             let change = self.reached(answers, now);
             self.note_error(error);
             return change;
         }
+
         let after = match error.kind {
             ErrorKind::NotFound
             | ErrorKind::Corrupt
@@ -246,6 +248,7 @@ impl Health {
                 }
             }
         };
+
         self.answers = 0;
         self.note_error(error);
         self.state = after;
@@ -258,6 +261,7 @@ impl Health {
             self.last_down = now;
             self.away_since = Some(now);
         }
+
         (takes_writes(before) && !takes_writes(after)).then_some(HealthChange::Lost)
     }
 
@@ -308,6 +312,7 @@ impl Health {
                 self.require_return_check(now);
             }
         }
+
         self.answers = 0;
         self.failures = 0;
         self.state = state;
@@ -372,6 +377,7 @@ impl Health {
         if self.given_up || since(away_since, now) < grace {
             return None;
         }
+
         self.given_up = true;
         Some(HealthChange::GivenUp)
     }
@@ -440,6 +446,7 @@ mod tests {
         health.sent(4 << 20, Duration::from_millis(400));
         assert_eq!(health.pace(), (Duration::from_millis(8), Duration::from_millis(100)));
         assert_eq!(health.latencies[3], 1, "the latency is recorded");
+
         // Read measurements take precedence over probes.
         health.answered(100, Duration::from_millis(2), at(1));
         let read = health.latency;
@@ -462,9 +469,11 @@ mod tests {
             assert_eq!(health.tick(GRACE, at(seconds + 1)), None);
             back(&mut health, seconds);
         }
+
         health.unread(GRACE, at(950));
         assert_eq!((health.state, health.away_since), (BackendState::Down, Some(at(0))));
         assert_eq!(health.tick(GRACE, at(950)), Some(HealthChange::GivenUp));
+
         // After it returns no replica is trusted, and the next failed verification gives it up
         // again.
         back(&mut health, 960);
@@ -487,6 +496,7 @@ mod tests {
                 health.reached(BackendState::Up, at(seconds + answer));
             }
         }
+
         // Failures far apart are separate outages.
         health.unread(GRACE, at(10_000));
         health.unread(GRACE, at(14_000));
@@ -516,6 +526,7 @@ mod tests {
             }
             assert_eq!(health.reached(BackendState::Up, at(now + 2)), Some(HealthChange::Back));
         }
+
         fail(&mut health, ErrorKind::Unavailable, 10_000);
         assert_eq!(health.answers_to_return(), 1, "a stable period resets the threshold");
     }
@@ -529,6 +540,7 @@ mod tests {
                 health.reached(BackendState::Up, at(now + 1));
             }
         }
+
         fail(&mut health, ErrorKind::Unavailable, 40);
         health.tick(GRACE, at(5000));
         health.proven(at(9000));
@@ -549,6 +561,7 @@ mod tests {
             }
         }
         assert_eq!(fail(&mut health, ErrorKind::Throttled, 200), None);
+
         let lost =
             (201..300).find(|second| fail(&mut health, ErrorKind::Throttled, *second).is_some());
         assert_eq!(lost, Some(260));
@@ -561,9 +574,11 @@ mod tests {
             assert_eq!(fail(&mut health, ErrorKind::Other, 1), None);
             assert_eq!(health.state, BackendState::Degraded);
         }
+
         health.answered(10, Duration::from_millis(3), at(2));
         assert_eq!(health.state, BackendState::Up);
         assert_eq!(health.latencies[2], 1);
+
         for _ in 0..4 {
             fail(&mut health, ErrorKind::Throttled, 2);
         }

@@ -39,6 +39,7 @@ pub fn month_of(at: Timestamp) -> i64 {
     while first_day(month + 1) <= day {
         month += 1;
     }
+
     while first_day(month) > day {
         month -= 1;
     }
@@ -110,9 +111,11 @@ mod tests {
         assert_eq!(spent.forecast(&price, middle), Micros(370_000));
         // On the first day, the factor is capped at the number of days in the month.
         assert_eq!(spent.forecast(&price, at("2026-11-01T00:00:01Z")), Micros(30 * 185_000));
+
         let last = at("2026-11-30T23:59:59Z");
         spent.turn(last);
         assert_eq!(spent.requests, 1000);
+
         let next = at("2026-12-01T00:00:00Z");
         assert_eq!(spent.forecast(&price, next), Micros(0));
         spent.turn(next);

@@ -133,6 +133,7 @@ mod tests {
         assert_eq!(first(|a, _| a.price.gb_out = Micros(1), false), "b");
         assert_eq!(first(|a, _| a.price.request = Micros(1), false), "b");
         assert_eq!(first(|a, _| a.busy = 1, false), "b");
+
         let quicker = |a: &mut Source<'_>, b: &mut Source<'_>| {
             takes(b, 40);
             a.price.gb_out = Micros(90_000);
@@ -156,6 +157,7 @@ mod tests {
                 slow_and_dear(b);
             };
             assert_eq!(first(bad, by_cost), "b");
+
             let absent = |a: &mut Source<'_>, b: &mut Source<'_>| {
                 a.holds = Holds::No;
                 b.trust = Trust::Bad;

@@ -57,6 +57,7 @@ impl Speed {
             None => took / 2,
             Some(expected) => towards(self.off_us, took.abs_diff(expected)),
         };
+
         if bytes <= SMALL {
             self.response_us = Some(self.response_us.map_or(took, |before| towards(before, took)));
         } else {
@@ -65,6 +66,7 @@ impl Speed {
             let mib = u64::try_from(mib).unwrap_or(u64::MAX / 8);
             self.mib_us = if self.mib_us == 0 { mib } else { towards(self.mib_us, mib) }.max(1);
         }
+
         self.answers = self.answers.saturating_add(1);
         self.at = now;
     }
@@ -214,6 +216,7 @@ mod tests {
             speed.answered(4096, MS(20), at(0));
             speed.answered(MIB, MS(120), at(0));
         }
+
         let near = |bytes, ms: u64| {
             let expected = speed.expected(bytes).unwrap();
             assert!(expected.abs_diff(MS(ms)) < MS(3), "{bytes}: {expected:?}, not {ms} ms");
@@ -235,6 +238,7 @@ mod tests {
             slow.answered(MIB, Duration::from_secs(3), at(0));
         }
         assert_eq!(even.hedge_after(MIB), HEDGE_BOUNDS.0);
+
         let later = uneven.hedge_after(MIB);
         assert!(later > MS(110) && later < MS(600), "{later:?}");
         assert_eq!(slow.hedge_after(MIB), HEDGE_BOUNDS.1);
@@ -259,6 +263,7 @@ mod tests {
     fn penalties_decay_and_minor_faults_are_capped() {
         let mut doubt = PenaltyScore::default();
         assert_eq!(doubt.trust(at(0)), Trust::Good);
+
         for _ in 0..1000 {
             doubt.add(ReadFault::Missing, at(0));
         }
@@ -268,9 +273,11 @@ mod tests {
         assert_eq!(doubt.trust(at(60)), Trust::Bad);
         assert_eq!(doubt.trust(at(71)), Trust::Doubtful);
         assert_eq!(doubt.trust(at(120)), Trust::Good);
+
         for _ in 0..1000 {
             doubt.add(ReadFault::WrongBytes, at(120));
         }
+
         doubt.add(ReadFault::Flapped, at(120));
         assert_eq!(doubt.trust(at(120)), Trust::Bad);
         assert_eq!(doubt.trust(at(220)), Trust::Good, "the penalty is capped");

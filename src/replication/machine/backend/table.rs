@@ -197,6 +197,7 @@ impl BackendTable {
         now: Timestamp,
     ) {
         self.changed();
+
         // A backend that is offline at startup keeps its last known failure domain.
         let domain = match record.domain.as_str() {
             "" => format!("unknown:{id}"),
@@ -206,6 +207,7 @@ impl BackendTable {
         let mut health = Health::unknown(&record, now);
         health.return_check = self.return_check;
         health.proven(self.newest_proofs.get(&id).copied().unwrap_or_default());
+
         let mut member = Member {
             url: String::new(),
             complete: false,
@@ -306,12 +308,14 @@ impl BackendTable {
             member.open = false;
             member.health.forget_flaps();
         }
+
         // It was presumed lost under other settings, or left before its last check had ended.
         if member.health.given_up && member.unplugged_for(now).is_some() {
             member.health.given_up = false;
             member.health.require_return_check(now);
             has_changed = true;
         }
+
         if has_changed {
             self.epoch += 1;
             self.changed();
@@ -352,9 +356,11 @@ impl BackendTable {
         if member.removable.is_some() && after != before && away >= Some(self.grace) {
             member.health.require_return_check(now);
         }
+
         if seen != member.health.in_places() {
             self.changed();
         }
+
         // Returning as read-only is also a change: its replicas count again.
         if back || (before == BackendState::Down && after != before) {
             self.epoch += 1;
@@ -379,6 +385,7 @@ impl BackendTable {
         if seen != member.health.in_places() {
             self.changed();
         }
+
         if before == BackendState::Down && after != before {
             self.epoch += 1;
         }
@@ -423,6 +430,7 @@ impl BackendTable {
         if !given_up.is_empty() {
             self.changed();
         }
+
         for id in &given_up {
             self.note(id);
         }
@@ -466,6 +474,7 @@ impl BackendTable {
                 self.unsaved.extend(id.cloned());
             }
         }
+
         self.epoch += 1;
         true
     }
@@ -485,6 +494,7 @@ impl BackendTable {
         if member.health.state != BackendState::Down {
             self.reached(id, now);
         }
+
         // Uploads planned for it need another destination.
         self.losses += 1;
         true
@@ -521,6 +531,7 @@ impl BackendTable {
             (Some(least), Some(free)) => Some(least.min(free)),
             (_, free) => free,
         };
+
         let stopped = member.stopped();
         member.usage = usage;
         member.held_then = member.held;
@@ -540,9 +551,11 @@ impl BackendTable {
             changed |= before != member.held;
             more |= stopped && !member.stopped();
         }
+
         if changed {
             self.changed();
         }
+
         if more {
             self.epoch += 1;
         }
@@ -600,6 +613,7 @@ impl BackendTable {
             spent.requests = spent.requests.saturating_add(*requests);
             spent.bytes_out = spent.bytes_out.saturating_add(*bytes_out);
         }
+
         if self.is_thrifty() != before {
             self.changed();
         }
@@ -676,6 +690,7 @@ impl BackendTable {
             mebibyte: Duration::ZERO,
             settings: PlaceSettings::default(),
         };
+
         let candidate = |(id, member): (&BackendId, &Member)| {
             let state = member.health.state;
             Candidate {
@@ -699,11 +714,13 @@ impl BackendTable {
                 settings: member.settings.clone(),
             }
         };
+
         let all = std::iter::once(local).chain(self.members.iter().map(candidate));
         let all = all.map(|one| self.without_stale_device(self.shared_disks.applied_to(one)));
         let mut places = Locations::new(all.collect());
         places.moves = Arc::clone(&self.moves);
         places.thrifty = self.is_thrifty();
+
         let unplugged = self.members.iter().filter(|(_, one)| one.allowed_absence().is_some());
         places.unplugged = unplugged.filter_map(|(id, _)| places.number(id)).collect();
         places.voters.clone_from(&self.voters);

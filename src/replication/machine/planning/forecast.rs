@@ -51,6 +51,7 @@ pub fn forecast(content: &Content<'_>, moment: &Moment<'_>) -> Forecast {
                 return Forecast { steps, record, end, passed_over };
             }
         };
+
         for (place, job) in jobs {
             let outcome = match job {
                 Job::Send | Job::Repair => {

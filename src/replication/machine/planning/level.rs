@@ -29,6 +29,7 @@ impl LevelProgress {
         if has_local || progress.have == 0 || places.local_replica().is_none() {
             return progress;
         }
+
         let mut refilled = record.clone();
         refilled.copies.push(CopyRecord {
             backend: BackendId::local(),
@@ -49,6 +50,7 @@ impl LevelProgress {
         if let (None, Some(local)) = (record, local) {
             held.insert(domain(local));
         }
+
         let size = record.map_or(0, ContentRecord::stored_bytes);
         let target = usize::from(policy.target);
         let selected = places.configured(&held, policy).min(target.max(held.len()));
@@ -58,12 +60,14 @@ impl LevelProgress {
             let reachable = places.reachable(&held, size, policy);
             return Self { have: held.len(), want, held: held.len(), reachable, tier: None };
         };
+
         // A local store without a tier belongs to the first tier.
         let counts = |number: usize| {
             let place = &places.all[number];
             let tier = place.settings.tier.as_ref().map_or(place.id.is_local(), |of| *of == tier);
             tier && place.holds_copies()
         };
+
         let mut domains = DomainSet::default();
         for copy in record.into_iter().flat_map(|record| &record.copies) {
             if let Some((number, Standing::Good)) = places.standing(copy)
@@ -72,9 +76,11 @@ impl LevelProgress {
                 domains.insert(domain(number));
             }
         }
+
         if let Some(local) = local.filter(|local| record.is_none() && counts(*local)) {
             domains.insert(domain(local));
         }
+
         let have = domains.len();
         for (number, place) in places.all.iter().enumerate() {
             if counts(number) && (place.id.is_local() || place.takes(size)) {

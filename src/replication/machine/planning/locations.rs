@@ -136,6 +136,7 @@ impl DomainSet {
         if self.others.len() < word {
             self.others.resize(word, 0);
         }
+
         let bits = match word {
             0 => &mut self.first,
             _ => &mut self.others[word - 1],
@@ -213,6 +214,7 @@ impl Locations {
             }
             numbers.push(of_place);
         }
+
         let index = all.iter().enumerate().map(|(n, place)| (place.id.clone(), n)).collect();
         Self { all, index, numbers, ..Self::default() }
     }
@@ -328,6 +330,7 @@ impl Locations {
                 counts.stale += copies;
                 continue;
             }
+
             counts.stale += copies.saturating_sub(verified + claimed);
             if place.draining {
                 counts.draining += verified + claimed;
@@ -336,6 +339,7 @@ impl Locations {
                 counts.claimed += claimed;
             }
         }
+
         counts
     }
 

@@ -55,6 +55,7 @@ impl Moves {
         if self.window.len() >= WINDOW && !self.window.contains_key(&root) {
             return false;
         }
+
         let known = self.ways.iter().position(|(a, b)| a == from && b == to);
         let way = known.unwrap_or_else(|| {
             self.ways.push((from.clone(), to.clone()));
@@ -101,9 +102,11 @@ mod tests {
         let mut moves = Moves::of_pairs(vec![(a.clone(), b.clone())]);
         assert!(moves.is_retiring(&a) && !moves.is_retiring(&b));
         assert_eq!(moves.successor(&a), Some(&b));
+
         for n in 0..WINDOW {
             assert!(moves.add(cid::of_raw(&n.to_le_bytes()), &a, &b));
         }
+
         let first = cid::of_raw(&0usize.to_le_bytes());
         let other = cid::of_raw(b"other");
         assert!(!moves.add(other, &a, &b), "the set is full");

@@ -37,11 +37,13 @@ impl Content<'_> {
         if places.all[from].id.is_local() || places.all[to].id.is_local() || from == to {
             return Stage::Stays("the local store has its own copy");
         }
+
         let standing = |number: usize| {
             let id = &places.all[number].id;
             let copy = self.record.copies.iter().find(|copy| copy.backend == *id)?;
             places.standing(copy).map(|(_, standing)| standing)
         };
+
         let source = &places.all[from];
         let sink = &places.all[to];
         if standing(from) != Some(Standing::Good) || self.is_unwanted(source, moment) {
@@ -50,11 +52,13 @@ impl Content<'_> {
         if places.complete.contains(&from) {
             return Stage::Stays("the source backend has complete=1");
         }
+
         let weightless = self.policy.strategy == Strategy::Custom
             && self.policy.weights.get(&sink.id).is_some_and(|weight| *weight == 0);
         if weightless || !sink.durable || self.is_unwanted(sink, moment) {
             return Stage::Stays("its policy wants no copy there");
         }
+
         // The good replicas that remain, plus the new one.
         let mut after: Vec<usize> = vec![to];
         for copy in &self.record.copies {
@@ -66,12 +70,14 @@ impl Content<'_> {
                 after.push(number);
             }
         }
+
         if let Err(why) = self.suffices(&after, source.settings.tier.as_deref(), moment) {
             return Stage::Stays(why);
         }
         if standing(to) == Some(Standing::Good) {
             return Stage::Leave;
         }
+
         match sink.state {
             BackendState::Down => Stage::Waits("the place it goes to is down"),
             BackendState::ReadOnly => Stage::Waits("the place it goes to is read-only"),
@@ -104,6 +110,7 @@ impl Content<'_> {
         if apart(&mut after.iter().copied()) < usize::from(policy.target) {
             return Err("without both it would have fewer copies than its target");
         }
+
         let active = |rule: &&crate::replication::policy::TierRule| {
             tier == Some(rule.tier.as_str()) && is_active(rule, self.record, moment.now)
         };

@@ -51,11 +51,13 @@ pub fn apply(
         }
     };
     let before = record.copies.iter().find(|copy| copy.backend == *id).map(|copy| copy.state);
+
     // A check result must not resurrect a replica that was dropped in the meantime.
     let verdict = matches!(outcome, Outcome::Verified(_) | Outcome::Bad(_));
     if verdict && matches!(before, None | Some(CopyState::Released)) {
         return false;
     }
+
     // Keep verification times ordered even if the clock was set back.
     let trusted = moment.places.get(id).map_or(moment.now, |place| place.trusted_since);
     let at = moment.now.max(trusted);

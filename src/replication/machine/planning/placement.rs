@@ -195,6 +195,7 @@ pub fn choose(
         .map(|(number, place)| {
             let listed = policy.tiers.iter().any(|rule| in_tier(place, &rule.tier));
             let own = [!damaged.contains(&number), wanted.successor != Some(number)];
+
             // Above the cost ceiling, price overrides mere preferences.
             let price = if places.thrifty { cost(place, wanted.bytes) } else { 0 };
             let wished = [
@@ -207,9 +208,11 @@ pub fn choose(
             (number, place, first, ranking.of(place))
         })
         .collect();
+
     ordered.sort_by(|(_, a, a_first, a_rank), (_, b, b_first, b_rank)| {
         a_first.cmp(b_first).then(a_rank.order(b_rank)).then(a.id.cmp(&b.id))
     });
+
     let mut covered = covered.clone();
     let mut choice = Choice::default();
     for (number, place, ..) in ordered {
@@ -237,6 +240,7 @@ pub fn choose(
             _ if covered.len() >= wanted.copies => Some(NOT_NEEDED),
             _ => None,
         };
+
         if let Some(reason) = why_not {
             choice.passed_over.push((number, reason));
         } else {
@@ -244,6 +248,7 @@ pub fn choose(
             choice.selected.push(number);
         }
     }
+
     choice
 }
 
@@ -259,6 +264,7 @@ pub fn certain<'p>(
     if let Some(local) = places.local_replica() {
         covered.insert(places.domain(local, policy.distinct));
     }
+
     let root = &Cid::default();
     let copies = usize::from(policy.target);
     let wanted =
@@ -268,6 +274,7 @@ pub fn certain<'p>(
         let beside_local = covered.contains(places.domain(*number, policy.distinct));
         *why == NOT_NEEDED || (*why == DOMAIN_TAKEN && !beside_local)
     };
+
     let chosen = selected.into_iter().map(|number| &places.all[number]);
     (policy.tiers.is_empty() && !passed_over.iter().any(is_rival))
         .then(|| chosen.filter(|place| place.takes(bytes)).collect())

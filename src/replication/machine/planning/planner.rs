@@ -103,6 +103,7 @@ impl<'c> Content<'c> {
         if place.id.is_local() {
             return false;
         }
+
         let untimely = self.is_outside_tier_age(place, moment.now)
             && !moment
                 .places
@@ -128,6 +129,7 @@ impl<'c> Content<'c> {
             stale: Vec::new(),
             damaged: Vec::new(),
         };
+
         let moved = match self.way(moment) {
             Some((from, _, Stage::Leave)) => Some(from),
             _ => None,
@@ -152,6 +154,7 @@ impl<'c> Content<'c> {
                 Standing::Uncounted | Standing::Released => {}
             }
         }
+
         sorted
     }
 
@@ -222,10 +225,12 @@ impl<'c> Content<'c> {
                 sorted.kept_domains.contains(places.domain(**number, self.policy.distinct));
             !place.id.is_local() && place.readable && !place.paused && (full || double)
         }));
+
         let mut excess = sorted.kept.len().saturating_sub(max);
         if excess == 0 {
             return surplus;
         }
+
         let bytes = self.record.stored_bytes();
         let ranking = Ranking::new(self.root, bytes, self.policy);
         let mut ordered: Vec<_> = sorted
@@ -248,6 +253,7 @@ impl<'c> Content<'c> {
             })
             .collect();
         ordered.sort_by(|a, b| a.1.cmp(&b.1).then(b.2.order(&a.2)).then(b.3.cmp(a.3)));
+
         // A second replica in the same domain adds no redundancy, so release it first.
         let domain = |number| places.domain(number, self.policy.distinct);
         let mut seen = DomainSet::default();
@@ -256,12 +262,14 @@ impl<'c> Content<'c> {
                 seen.insert(domain(*number));
             }
         }
+
         let doubles: Vec<usize> = ordered
             .iter()
             .rev()
             .filter(|(number, ..)| !seen.insert(domain(*number)))
             .map(|(number, ..)| *number)
             .collect();
+
         let order = doubles.iter().rev().copied();
         let order = order.chain(ordered.iter().map(|(n, ..)| *n).filter(|n| !doubles.contains(n)));
         for number in order {
@@ -287,6 +295,7 @@ impl<'c> Content<'c> {
         if !jobs.contains(&(place.clone(), Job::Release)) {
             return false;
         }
+
         let sorted = self.sorted(moment);
         let gone: Vec<usize> = (0..moment.places.all.len())
             .filter(|n| {
@@ -315,6 +324,7 @@ impl<'c> Content<'c> {
             Plan::Act(jobs) => jobs.iter().all(|(_, job)| *job == Job::Release),
             Plan::Stuck(_) => false,
         };
+
         let sorted = self.sorted(moment);
         let held = |number: &usize| moment.places.all.get(*number);
         let gone: Vec<usize> = (0..moment.places.all.len())
@@ -375,6 +385,7 @@ impl<'c> Content<'c> {
             place.readable && !Self::is_fresh_verification(copy, place, moment)
         });
         kept.sort_by(|(_, a, _), (_, b, _)| a.latency.cmp(&b.latency).then(a.id.cmp(&b.id)));
+
         let mut checks = Vec::new();
         for (number, place, _) in kept {
             let domain = moment.places.domain(number, self.policy.distinct);
@@ -439,11 +450,13 @@ pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
     work.reverify();
     work.migrate();
     work.fill_complete();
+
     if work.fill_tiers() {
         work.fill();
         work.repair();
         work.fill_beside_local();
     }
+
     let jobs = std::mem::take(&mut work.jobs);
     let plan = if !jobs.is_empty() {
         Plan::Act(jobs)
@@ -548,6 +561,7 @@ impl<'w> PlanBuilder<'w> {
         if self.holding.contains(&to) {
             return;
         }
+
         let stale = self.sorted.stale.contains(&to);
         let job = match self.sorted.damaged.contains(&to) {
             true => Job::Repair,
@@ -576,6 +590,7 @@ impl<'w> PlanBuilder<'w> {
     fn choose(&self, copies: usize, tier: Option<&str>) -> Choice {
         let content = self.content;
         let now = self.moment.now;
+
         // Do not create a replica that would be released immediately.
         let all = self.moment.places.all.iter().enumerate();
         let untimely: Vec<usize> = if content.policy.tiers.is_empty() {
@@ -583,6 +598,7 @@ impl<'w> PlanBuilder<'w> {
         } else {
             all.filter(|(_, p)| content.is_outside_tier_age(p, now)).map(|(n, _)| n).collect()
         };
+
         let wanted = Wanted {
             root: self.content.root,
             bytes: self.content.record.stored_bytes(),
@@ -612,15 +628,18 @@ impl<'w> PlanBuilder<'w> {
             if !is_active(rule, self.content.record, self.moment.now) {
                 continue;
             }
+
             let have = self.in_tier(rule);
             let lacks = usize::from(rule.copies).saturating_sub(have.len());
             if lacks == 0 {
                 continue;
             }
+
             let room = self.tier_capacity();
             let choice = self.choose(self.covered.len() + lacks.min(room), Some(&rule.tier));
             let found = choice.selected.len();
             self.take(choice);
+
             let max = usize::from(policy.max);
             let full = lacks > room && self.sorted.kept.len() <= max;
             if full || (found < lacks.min(room) && self.tier_has_candidate(&rule.tier, &have)) {
@@ -630,10 +649,12 @@ impl<'w> PlanBuilder<'w> {
                 self.short_tier = Some(short);
                 self.tier_to_come |= !full;
             }
+
             if in_order && found > 0 {
                 return false;
             }
         }
+
         true
     }
 
@@ -726,10 +747,12 @@ impl<'w> PlanBuilder<'w> {
             let id = &places.all[self.incomplete?].id;
             return Some(format!("{id} has complete=1 and cannot take a copy now"));
         }
+
         let mut reason = format!("{have} of {target} copies");
         if let Some(tier) = &self.short_tier {
             write!(reason, "; {tier}").unwrap_or_default();
         }
+
         for (number, why) in &self.passed_over {
             // Writing to a String cannot fail.
             write!(reason, "; {}: {why}", places.all[*number].id).unwrap_or_default();
@@ -749,12 +772,14 @@ fn plan_releases(
     if surplus.is_empty() {
         return Plan::Satisfied;
     }
+
     let id = |number: usize| places.all[number].id.clone();
     let required_verified = content.required_verified(sorted);
     let proven = content.proven(sorted, &surplus, moment);
     if proven.len() >= required_verified {
         return Plan::Act(surplus.into_iter().map(|number| (id(number), Job::Release)).collect());
     }
+
     let mut covered = proven.clone();
     let mut jobs = Vec::new();
     for (number, copy) in sorted.kept.iter().filter(|(number, _)| !surplus.contains(number)) {
@@ -768,9 +793,11 @@ fn plan_releases(
             jobs.push((place.id.clone(), Job::Verify));
         }
     }
+
     if !jobs.is_empty() {
         return Plan::Act(jobs);
     }
+
     let names: Vec<String> = surplus.into_iter().map(|number| id(number).to_string()).collect();
     Plan::Stuck(format!(
         "cannot release the surplus copy at {}: {} of {required_verified} other copies are verified; add a backend or lower the target",

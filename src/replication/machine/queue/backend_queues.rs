@@ -238,6 +238,7 @@ impl BackendQueues {
             self.again.insert(task.root);
             return;
         }
+
         let mut left = Vec::new();
         for (id, task) in tasks {
             let key = (risk, task.root);
@@ -249,6 +250,7 @@ impl BackendQueues {
             if lane.waits(&key) {
                 continue;
             }
+
             if lane.len() >= MAX_QUEUE_LEN {
                 // Drop the least urgent task and leave it to a scan.
                 lane.overflowed = true;
@@ -257,6 +259,7 @@ impl BackendQueues {
                     None => continue,
                 }
             }
+
             let large = task.bytes > BATCH_BYTES || task.job != Job::Send;
             if large { &mut lane.large } else { &mut lane.small }.insert(key, *task);
             lane.waiting = lane.waiting.saturating_add(task.bytes);
@@ -273,6 +276,7 @@ impl BackendQueues {
         if old == new {
             return;
         }
+
         busy.key = new;
         for lane in self.by_backend.values_mut() {
             for tasks in [&mut lane.small, &mut lane.large] {
@@ -345,9 +349,11 @@ impl BackendQueues {
         for root in roots.iter().filter(|root| self.busy.contains_key(*root)) {
             work_by_root.insert(*root, Vec::new());
         }
+
         if work_by_root.is_empty() {
             return work_by_root;
         }
+
         for (id, lane) in &self.by_backend {
             let mut found = |task: &Task, in_hand, before: u64| {
                 if let Some(work) = work_by_root.get_mut(&task.root) {
@@ -356,6 +362,7 @@ impl BackendQueues {
                 }
             };
             lane.in_hand.values().for_each(|task| found(task, true, 0));
+
             let mut before = lane.bytes_in_hand();
             let mut small = lane.small.iter().peekable();
             let mut large = lane.large.iter().peekable();
@@ -370,6 +377,7 @@ impl BackendQueues {
                 before = before.saturating_add(task.bytes);
             }
         }
+
         work_by_root
     }
 
@@ -405,11 +413,13 @@ impl BackendQueues {
         if lane.paused {
             return Taken::Empty;
         }
+
         let limited_until =
             lane.bytes.as_mut().and_then(|bucket| bucket.wait(now)).filter(|_| lane.len() > 0);
         if let Some(until) = limited_until.filter(|_| worker != EXPRESS_WORKER) {
             return Taken::Later(until);
         }
+
         let blocking = self.blocking.roots().filter_map(|root| self.busy.get(root));
         let blocking = blocking.map(|busy| busy.key);
         let mut held = None;
@@ -421,6 +431,7 @@ impl BackendQueues {
             let taken = lane.pass_backlog(blocking, worker);
             if taken.is_empty() { lane.next(worker, held.is_some()) } else { taken }
         };
+
         lane.batches += usize::from(!taken.is_empty());
         lane.in_hand.extend(taken.iter().map(|task| (task.root, *task)));
         let bytes: u64 = taken.iter().map(|task| task.bytes).sum();
@@ -430,10 +441,12 @@ impl BackendQueues {
         if let Some(bucket) = &mut lane.bytes {
             bucket.take(sent);
         }
+
         if lane.overflowed && lane.len() < MAX_QUEUE_LEN / 4 {
             lane.overflowed = false;
             self.scans.refill();
         }
+
         match held {
             Some(until) if taken.is_empty() => Taken::Later(until),
             _ if taken.is_empty() => Taken::Empty,
@@ -474,6 +487,7 @@ impl BackendQueues {
                 }
             }
         }
+
         again
     }
 
@@ -587,6 +601,7 @@ impl BackendQueue {
         if self.waiting <= BATCH_BYTES {
             return Vec::new();
         }
+
         let keys: Vec<Key> = keys.collect();
         let mut taken = self.take_small(&keys, BATCH_BYTES);
         if taken.is_empty() && worker > 0 {

@@ -57,6 +57,7 @@ impl Batcher {
         if self.most.is_zero() || small.len() == 0 {
             return None;
         }
+
         let begun = *self.since.get_or_insert(now);
         let mut bytes = 0u64;
         let is_long = self.most >= LONG_DELAY;
@@ -139,6 +140,7 @@ mod tests {
         let few = tasks(3, 10);
         let end = plus(NOW, second);
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, NOW), Some(end));
+
         let later = plus(NOW, second / 2);
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, later), Some(end));
         assert_eq!(
@@ -155,6 +157,7 @@ mod tests {
             "a full batch starts immediately"
         );
         assert_eq!(gather.until(tasks(1024, 0).iter(), 1000, &waited_for, end), None);
+
         waited_for.add(few[1].root, false);
         assert_eq!(gather.until(few.iter(), 1000, &waited_for, end), None);
         waited_for.remove(&few[1].root);

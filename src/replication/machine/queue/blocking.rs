@@ -44,9 +44,11 @@ mod tests {
         for n in 0..4 {
             queues.assign(Risk::new(1, false, n.into()), &[(id.clone(), task(n))]);
         }
+
         for n in [0, 1, 3] {
             queues.blocking().add_caller(task(n).root);
         }
+
         let now = Timestamp::default();
         assert_eq!(queues.take(&id, EXPRESS_WORKER, now), Taken::Empty);
         queues.blocking().remove_caller(task(1).root);
@@ -68,9 +70,11 @@ mod tests {
         for n in 0..7 {
             queues.assign(Risk::new(1, false, n.into()), &[(id.clone(), task(n))]);
         }
+
         for n in [4, 5, 6] {
             queues.blocking().add_caller(task(n).root);
         }
+
         queues.blocking().remove_caller(task(4).root);
         for (worker, n) in [(0, 5), (0, 0), (1, 6), (1, 1)] {
             assert_eq!(queues.take(&id, worker, Timestamp::default()), Taken::Tasks(vec![task(n)]));

@@ -42,6 +42,7 @@ impl Pace {
                 left = left.max(queue.until(0)?);
             }
         }
+
         let seconds = left.as_secs().saturating_add(u64::from(left.subsec_nanos() > 0));
         #[expect(clippy::cast_sign_loss, reason = "above zero")]
         (rate > 0.0).then(|| (rate as u64, Duration::from_secs(seconds)))

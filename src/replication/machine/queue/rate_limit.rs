@@ -70,6 +70,7 @@ mod tests {
                 bucket.take(last);
                 now = plus(now, Duration::from_millis(random.u64(0..20)));
             }
+
             let most = rate * (since(start, now).as_secs() + 2) + last;
             assert!(taken <= most, "seed {seed}: {taken} of {most}");
             assert!(taken >= rate * 90, "seed {seed}: {taken} is below the configured rate");

@@ -97,6 +97,7 @@ impl Scans {
         if !(whole || self.refill && is_pause_over(self.last_part, now)) {
             return None;
         }
+
         self.refill = false;
         if whole {
             self.wanted = false;
@@ -141,6 +142,7 @@ mod tests {
             scans.request(true);
             assert_eq!(scans.begin(NOW), Some(Scan { whole: true, hurry: true }));
             assert_eq!(scans.begin(after(60_000)), None, "no scan is requested");
+
             let scanned = Scanned { looked, taken, incomplete: true, cut: false };
             scans.end(WHOLE, NOW, Duration::from_secs(1), &scanned);
             [19, 20, 1001, 4999, 5001, 9999, 10_001].map(|millis| {
@@ -160,6 +162,7 @@ mod tests {
         let mut scans = Scans::default();
         scans.request(false);
         assert_eq!(scans.begin(NOW), Some(WHOLE));
+
         // A million rows, of which few were enqueued.
         let scanned = Scanned { looked: 1_000_000, taken: 8192, incomplete: true, cut: false };
         scans.end(WHOLE, NOW, Duration::from_mins(1), &scanned);
@@ -169,6 +172,7 @@ mod tests {
         assert_eq!(scans.begin(after(500_000)), Some(PART));
         assert!(!scans.is_wanted());
         assert_eq!(scans.begin(after(500_000)), None);
+
         // The scan hit rows for full queues; only a full scan reaches the later ones.
         let scanned = Scanned { looked: 1000, taken: 400, incomplete: true, cut: true };
         scans.end(PART, after(500_000), Duration::from_millis(10), &scanned);
@@ -188,11 +192,13 @@ mod tests {
         scans.failed(Scan { whole: true, hurry: true }, after(3000), Duration::from_secs(1));
         assert_eq!(scans.begin(after(12_999)), None);
         assert_eq!(scans.begin(after(13_000)), Some(Scan { whole: true, hurry: true }));
+
         // Skipped rows may have unknown retry times.
         let scanned = Scanned { looked: 9, taken: 9, incomplete: true, cut: false };
         scans.end(WHOLE, after(13_000), Duration::ZERO, &scanned);
         assert_eq!(scans.begin(after(22_999)), None);
         assert_eq!(scans.begin(after(23_000)), Some(WHOLE));
+
         // A clock that was set back does not delay a scan.
         scans.failed(WHOLE, after(90_000), Duration::from_hours(1));
         assert_eq!(scans.begin(after(23_000)), Some(WHOLE));

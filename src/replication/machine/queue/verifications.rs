@@ -58,6 +58,7 @@ impl VerificationQueue {
             self.overflowed = true;
             return;
         }
+
         self.known.insert(hash);
         self.due.push_back(copy);
     }
@@ -67,6 +68,7 @@ impl VerificationQueue {
         if !self.known.insert(self.hash(&copy)) {
             return;
         }
+
         if self.due.len() >= MAX_QUEUED
             && let Some(last) = self.due.pop_back()
         {
@@ -100,6 +102,7 @@ mod tests {
         let first = queue.take(1).remove(0);
         (1..=MAX_QUEUED).for_each(|n| queue.add(&id, &root(n)));
         assert!(!queue.overflowed);
+
         queue.put_back(first.clone());
         assert!(queue.overflowed);
         assert_eq!(queue.take(1), [first]);

@@ -53,6 +53,7 @@ impl LeafEdit {
             }
             start = end;
         }
+
         Self { index, cid, size: start, ranges }
     }
 
@@ -118,6 +119,7 @@ mod tests {
                 let at = random.usize(..new.len());
                 new[at] ^= 1;
             }
+
             let mut data = Vec::new();
             let edit = LeafEdit::between(0, cid::of_raw(&new), old.clone(), &new, &mut data);
             assert!(data.len() == edit.data_len() && data.len() <= changes * SECTOR);

@@ -43,10 +43,12 @@ impl Chain<'_> {
         if (self.is_cancelled)() {
             return Err(Errno::INTR.into());
         }
+
         let VersionDelta { data, data_size, .. } = self.steps[delta];
         if offset.saturating_add(len) > data_size {
             return Err(invalid(damaged("is too short")));
         }
+
         let mut bytes = vec![0; len as usize];
         self.deltas.reader.content_of(Some(data), data_size).read_at(offset, &mut bytes)?;
         Ok(bytes)
@@ -77,6 +79,7 @@ impl Chain<'_> {
                 edits.entry(edit.index).or_default().push(StoredEdit { edit, delta, offset });
             }
         }
+
         Ok((changes, edits))
     }
 
@@ -86,6 +89,7 @@ impl Chain<'_> {
         let Some(&VersionDelta { base, base_size, .. }) = self.steps.first() else {
             return Err(invalid(damaged("is missing")));
         };
+
         let (changes, edits) = self.changes()?;
         let base_record = InodeRecord { content: base, holes: 0, ..record.clone() };
         let rebuild = Rebuild {
@@ -99,6 +103,7 @@ impl Chain<'_> {
         if commit.root != record.content {
             return Err(invalid(damaged("does not match the file's CID")));
         }
+
         let leaves = changes.leaves.values().map(|link| link.cid);
         let retained =
             deltas.store.retain(leaves.chain(nodes.iter().map(|node| node.cid)).collect());
@@ -106,15 +111,18 @@ impl Chain<'_> {
             if deltas.store.contains(&link.cid)? {
                 continue;
             }
+
             let mut leaf = base_leaf(deltas, base, base_size, *index)?;
             for StoredEdit { edit, delta, offset } in edits {
                 let data = self.read(*delta, *offset, edit.data_len() as u64)?;
                 edit.apply(&mut leaf, &data).map_err(invalid)?;
             }
+
             if deltas.builder.store_leaf(leaf)? != *link {
                 return Err(invalid(damaged("does not match a block's CID")));
             }
         }
+
         deltas.store.append(&nodes)?;
         deltas.store.sync_appended()?;
         let record = ContentRecord { holes: record.holes, ..commit.record };
@@ -178,6 +186,7 @@ impl Deltas {
                 commits.push(chain.rebuild(ino, &record)?.0);
             }
         }
+
         Ok(commits)
     }
 
@@ -210,10 +219,12 @@ impl Deltas {
                     self.builder.new_record(Vec::new(), &link, commit.record.blocks, true, "");
                 commit.record.copies = whole.copies;
             }
+
             let numbers =
                 self.policies.policy_numbers_in(view, commit.ino, &view.inode(commit.ino)?)?;
             self.catalog.note_contents(&[self.builder.with_policy(commit, numbers)])?;
         }
+
         Ok(())
     }
 }

@@ -40,12 +40,14 @@ impl<'v> DeltaWriter<'v> {
         if self.tips.len() >= MAX_FILES || !is_worth_a_delta(deltas, commit, edit)? {
             return Ok(false);
         }
+
         let tip = self.earlier.remove(&commit.ino);
         if let Some(known) = deltas.delta_rows.version_delta(&root)? {
             self.tips.extend(tip.filter(|tip| tip.root == root).map(|tip| (commit.ino, tip)));
             let is_complete = deltas.delta_rows.deltas_to_rebuild(&root)?.is_some();
             return Ok(is_complete && known.ino == commit.ino);
         }
+
         let previous = match tip {
             Some(tip) if can_continue(deltas, &tip, edit)? => Some(tip),
             _ => None,
@@ -61,10 +63,12 @@ impl<'v> DeltaWriter<'v> {
             data_size: data.size,
             has_base_reference: false,
         };
+
         deltas.store.sync_appended()?;
         if !deltas.delta_rows.add_version_delta(&root, &delta, &data, deltas.clock.now())? {
             return Ok(false);
         }
+
         deltas.replicator.submit(&[data_root]);
         let leaves = edit.changes.leaves.clone();
         let tip = ChainTip {
@@ -95,6 +99,7 @@ fn is_worth_a_delta(deltas: &Deltas, commit: &ContentCommit, edit: &SealedEdit) 
     if !is_costly || !is_native || !commit.enqueue {
         return Ok(false);
     }
+
     let fits =
         deltas.store.lasting_bytes()?.is_none_or(|bytes| leaf_bytes <= bytes / CACHE_DIVISOR);
     let is_known =
@@ -121,6 +126,7 @@ fn store_delta(
         leaves.push(LeafEdit::between(*index, link.cid, old, &new, &mut content.buffer));
         content.store_leaves(false)?;
     }
+
     let index = Index { file_size: commit.size, zeros: edit.changes.zeros.clone(), leaves };
     content.buffer.extend(index.encode().map_err(|error| VfsError::Content(error.into()))?);
     content.store_leaves(true)?;

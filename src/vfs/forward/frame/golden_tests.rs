@@ -157,6 +157,7 @@ fn add_edits(frames: &mut Frames) {
         mtime: Some(Some(time(8))),
         no_privileges: true,
     };
+
     frames.edit("setattr", Edit::SetAttributes(attributes));
     frames.edit("set flags", Edit::SetFlags { flags: FLAGS, caller: caller() });
     frames.edit(

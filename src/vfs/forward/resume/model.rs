@@ -108,6 +108,7 @@ impl Model {
             increment: None,
             has_lock: false,
         };
+
         Self {
             mutant,
             random: fastrand::Rng::with_seed(seed),
@@ -323,6 +324,7 @@ impl Model {
         for (node, name) in NODES.iter().enumerate() {
             roster.expect(ClientId(node as u64), name, now);
         }
+
         let first = self.random.usize(..2);
         for node in [first, 1 - first] {
             let client = ClientId(node as u64);
@@ -348,10 +350,12 @@ impl Model {
         if self.rows.counter != self.increments {
             return Err("a call was applied twice".to_owned());
         }
+
         let mut expected = Vec::new();
         for (_, _, call) in &self.history {
             apply(&mut expected, call, None);
         }
+
         if *self.file() != expected {
             return Err(format!("the file is {:?} instead of {expected:?}", self.file()));
         }
@@ -391,6 +395,7 @@ impl Model {
             6 => return self.try_lock(node),
             _ => return self.write(node),
         }
+
         Ok(())
     }
 }

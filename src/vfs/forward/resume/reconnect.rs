@@ -97,6 +97,7 @@ impl Reconnection<'_> {
                 file.fail_if_dirty();
             }
         }
+
         for file in self.client.files.all() {
             fail_unanswered(&file.log);
             file.log.clear();
@@ -145,6 +146,7 @@ impl Reconnection<'_> {
         if !log.can_replay() {
             return Err(Errno::IO.into());
         }
+
         let mtime = log.mtime_to_restore().map(|change| (change, 0));
         for (change, min_size) in log.to_replay().into_iter().chain(mtime) {
             let attempt = Attempt::Replay { min_size };

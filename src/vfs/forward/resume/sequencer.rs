@@ -90,6 +90,7 @@ impl Sequencer {
                 }
             }
         }
+
         self.executor.sync_all().await
     }
 

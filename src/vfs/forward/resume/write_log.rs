@@ -239,6 +239,7 @@ impl WriteLogs {
             state: Mutex::default(),
             total_bytes: Arc::clone(&self.total_bytes),
         };
+
         let mut open = self.open.lock();
         let (log, handles) = open.entry(ino).or_insert_with(|| (Arc::new(new_log()), 0));
         *handles += 1;

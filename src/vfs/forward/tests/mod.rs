@@ -93,6 +93,7 @@ fn open_files_are_limited_for_each_node() {
         target: OpenTarget::Existing(ino),
         options: OpenOptions::default(),
     };
+
     let [greedy, other] = ["greedy", "other"].map(|node| admit(&host, node));
     assert_eq!((0..MAX_HANDLES).find_map(|id| fault_of(&greedy, open(id))), None);
     assert_eq!(fault_of(&greedy, open(MAX_HANDLES)), Some(Errno::NFILE.into()));

@@ -36,6 +36,7 @@ impl Walk {
             self.still.remove(&name);
             self.touched.insert(name);
         }
+
         let new = node.entries.keys().filter(|name| !self.still.contains_key(*name));
         self.touched.extend(new.cloned());
     }

@@ -129,6 +129,7 @@ impl Transaction for Logged<'_> {
         if self.engine.disk.is_off() {
             return Err(off());
         }
+
         let done = self.inner.commit()?;
         if done == Commit::Done && !self.writes.is_empty() {
             log.commits.push(self.writes);

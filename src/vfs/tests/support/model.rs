@@ -134,6 +134,7 @@ impl Model {
         if !self.of(ino).entries.is_empty() {
             return Err(Errno::NOTEMPTY);
         }
+
         self.node(parent).entries.remove(name);
         self.node(parent).nlink -= 1;
         self.drop_name(ino);
@@ -162,6 +163,7 @@ impl Model {
             (Some(target), _) if target == source => return Ok(()),
             _ => {}
         }
+
         let is_directory = |ino: Ino| directory(self.of(ino).kind);
         let exchanged = target.filter(|_| mode == RenameMode::Exchange);
         let inside = is_directory(source) && self.is_within(to.0, source);
@@ -169,6 +171,7 @@ impl Model {
         if inside || outside {
             return Err(Errno::INVAL);
         }
+
         if let (Some(target), RenameMode::Replace) = (target, mode) {
             match (is_directory(source), is_directory(target)) {
                 (true, false) => return Err(Errno::NOTDIR),
@@ -179,6 +182,7 @@ impl Model {
                 _ => {}
             }
         }
+
         self.take(from);
         if let Some(target) = target {
             self.take(to);
@@ -188,6 +192,7 @@ impl Model {
                 self.drop_name(target);
             }
         }
+
         self.insert_entry(to, source);
         Ok(())
     }
@@ -244,6 +249,7 @@ impl Model {
                 let path = [path.as_slice(), b"/", name.as_bytes()].concat();
                 stack.push((path, *child));
             }
+
             let target = match node.kind {
                 FileKind::Symlink => node.data.to_vec(),
                 _ => Vec::new(),
@@ -259,6 +265,7 @@ impl Model {
             };
             listing.insert(path, entry);
         }
+
         listing
     }
 

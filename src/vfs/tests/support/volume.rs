@@ -117,6 +117,7 @@ impl TestVolume {
             }
             Storage::Embedded => Disk::Real,
         };
+
         let policy: Policy = policy.parse().unwrap();
         let mut world = Self {
             dir: tempfile::tempdir().unwrap(),
@@ -208,6 +209,7 @@ impl TestVolume {
         let weak = Arc::downgrade(&engine);
         let namespace = Arc::new(Namespace::open(engine.clone(), clock.now()).unwrap());
         engine.persist().unwrap();
+
         let index = Arc::new(EngineIndex { engine });
         let options = StoreOptions {
             pack_bytes: 128 << 10,
@@ -222,11 +224,13 @@ impl TestVolume {
             }
             Disk::Real => LocalStore::open(&self.path("store"), index, options).unwrap(),
         });
+
         let registry = Arc::new(Registry::new(
             "device:here".into(),
             Duration::from_mins(15),
             Arc::clone(&clock) as Arc<dyn Clock>,
         ));
+
         let mut options = ReplicatorOptions::default();
         if let Some(backend) = &self.backend {
             let spec = BackendSpec { id: "b".parse().unwrap(), url: "memory:".into() };
@@ -235,6 +239,7 @@ impl TestVolume {
             options.machine.probe_interval = Duration::from_millis(60);
             options.machine.retry_interval = Duration::from_millis(10);
         }
+
         let shutdown = Shutdown::default();
         let replicator = Replicator::start(
             Arc::clone(&namespace),
@@ -246,6 +251,7 @@ impl TestVolume {
             options,
         )
         .unwrap();
+
         replicator.policies().define(&self.options.policy, &BTreeMap::new()).unwrap();
         let checkpointer = Checkpointer::start(
             Arc::clone(&namespace),
@@ -268,6 +274,7 @@ impl TestVolume {
             },
         )
         .unwrap();
+
         let options = self.options.clone();
         let parts = VfsParts {
             namespace: Arc::clone(&namespace),
@@ -299,6 +306,7 @@ impl TestVolume {
                 }
             }
         }
+
         lengths
     }
 
@@ -323,6 +331,7 @@ impl TestVolume {
         vfs.shared.commit_queue.abandon();
         shutdown.trigger();
         drop((vfs, namespace));
+
         let own = matches!(&self.disk, Disk::Simulated(..));
         let start = Instant::now();
         let pace = Shutdown::default();

@@ -158,8 +158,10 @@ impl Collector {
         let activity = self.replicator.registry().activity().clone();
         let mut regular =
             overdue::first_delay(self.since_noted_pass(), self.interval, self.interval);
+
         // The metadata's commit count when the last successful collection began.
         let mut collected_at = None;
+
         // A pass leaves content for restore points while there is room, and blocks that were used
         // recently. So on a full disk it is repeated without new garbage, at growing intervals.
         let mut repeat_when_full = MIN_INTERVAL_WHEN_FULL;
@@ -169,6 +171,7 @@ impl Collector {
             self.shutdown.clone(),
             activity.clone(),
         );
+
         Worker::new("cairn-collect").every(schedule, move || {
             let now = self.namespace.released_bytes() + self.store.aside_bytes();
             let since = last.elapsed();
@@ -180,6 +183,7 @@ impl Collector {
             if !is_stuck {
                 repeat_when_stuck = MIN_INTERVAL_WHEN_FULL;
             }
+
             let due = since >= interval
                 || (is_stuck && since >= repeat_when_stuck)
                 || (since >= MIN_INTERVAL && (more || garbage_bytes >= self.bytes))
@@ -190,6 +194,7 @@ impl Collector {
             if !due {
                 return Next::Continue;
             }
+
             more = false;
             regular = self.interval;
             repeat_when_stuck = (repeat_when_stuck * 2).min(IDLE_INTERVAL);
@@ -198,6 +203,7 @@ impl Collector {
             } else {
                 MIN_INTERVAL_WHEN_FULL
             };
+
             match self.collect() {
                 Ok(Some(report)) => {
                     tracing::info!(
@@ -207,6 +213,7 @@ impl Collector {
                         moved_bytes = report.bytes_moved,
                         "collected garbage in the local store"
                     );
+
                     if report.blocks_removed > 0 {
                         let blocks = report.blocks_removed;
                         let bytes = ByteSize(report.bytes_freed);
@@ -214,6 +221,7 @@ impl Collector {
                         let local = BackendId::local();
                         self.events.emit_at(EventKind::BlockCollected, &local, "store", &detail);
                     }
+
                     let metrics = telemetry::metrics();
                     metrics.store_collections.inc();
                     metrics.store_freed_bytes.inc_by(report.bytes_freed);
@@ -229,6 +237,7 @@ impl Collector {
                     tracing::warn!(error = %failure, "local garbage collection failed; retrying later");
                 }
             }
+
             last = Instant::now();
             Next::Continue
         })
@@ -293,12 +302,14 @@ impl Collector {
         self.namespace.finish_snapshots().map_err(failed)?;
         let Some(collection) = self.store.begin_collection() else { return Ok(None) };
         failpoint::reach("daemon.collect.begun");
+
         let Marked { live: marks, droppable, versions } = match self.mark(attempt) {
             Ok(marked) => marked,
             Err(Stop::Shutdown) => return Ok(None),
             Err(Stop::Failed(failure)) => return Err(failure),
         };
         failpoint::reach("daemon.collect.marked");
+
         self.mark_incomplete_points(&versions.lost)?;
         self.checkpointer.write_local().map_err(failed)?;
         failpoint::reach("daemon.collect.checkpointed");
@@ -306,6 +317,7 @@ impl Collector {
         let retention = self.retention();
         self.namespace.fallbacks.sweep(&|root| retention.is_waiting(root)).map_err(failed)?;
         failpoint::reach("daemon.collect.rows_removed");
+
         // During shutdown, treat every block as live so that the sweep ends quickly.
         let live = |id: &Cid| marks.contains(id) || self.shutdown.is_triggered();
         let mut persist =
@@ -365,6 +377,7 @@ impl Collector {
                 self.mark_content(&mut mark, &base, record.map_err(failed)?.as_ref())?;
             }
         }
+
         let has_points = self.namespace.points.list().newest().is_some();
         let mut droppable = has_points.then(HashSet::new);
         let mut outcome = Ok(());
@@ -375,11 +388,13 @@ impl Collector {
                 Some(_) => outcome = self.mark_local_blocks(&mut mark, root),
                 None => {}
             }
+
             if outcome.is_ok() && self.shutdown.is_triggered() {
                 outcome = Err(Stop::Shutdown);
             }
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
+
         scanned.map_err(failed)?;
         outcome?;
         let versions = match &mut droppable {
@@ -389,6 +404,7 @@ impl Collector {
             }
             _ => Selection::default(),
         };
+
         if mark.is_full() {
             tracing::warn!("the mark set is full; some garbage will not be reclaimed");
         }
@@ -432,6 +448,7 @@ impl Collector {
             if self.shutdown.is_triggered() {
                 return Err(Stop::Shutdown);
             }
+
             // Nothing repairs unreferenced content, so its damage must not block every pass.
             match self.store.get(id) {
                 Err(error @ (StoreError::Corrupt { .. } | StoreError::SegmentMissing { .. })) => {
@@ -454,6 +471,7 @@ impl Collector {
             let mut good = record.good_copies().peekable();
             good.peek().is_some() && good.all(|copy| !copy.backend.is_local())
         });
+
         mark.content(root, partial, &mut |id| {
             if self.shutdown.is_triggered() {
                 return Err(Stop::Shutdown);

@@ -36,6 +36,7 @@ pub(super) fn expired(points: &[RestorePoint], now_s: u64, keep_s: u64, is_on: b
             hours.entry((hour, is_burst)).or_default().push(rank);
         }
     }
+
     for ((_, is_burst), mut ranks) in hours {
         ranks.sort_unstable();
         let thinned = ranks.into_iter().skip(if is_burst { KEPT_PER_HOUR } else { 1 });

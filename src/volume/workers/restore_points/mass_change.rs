@@ -200,6 +200,7 @@ mod tests {
             }
             points.push(point);
         }
+
         points
     }
 

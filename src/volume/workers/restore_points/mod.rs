@@ -50,6 +50,7 @@ impl Unsaved {
         if changes != self.changes {
             self.latest = Some(now);
         }
+
         if (changes, commits) != (self.changes, self.commits) {
             self.since.get_or_insert(now);
         }
@@ -100,9 +101,11 @@ impl RestorePointKeeper {
         if self.config.interval().is_some() {
             vfs.bursts().enable(self.config.quiet());
         }
+
         if let Err(error) = self.create_at_mount(vfs) {
             tracing::warn!(%error, "cannot create a restore point");
         }
+
         let activity = self.registry.activity().clone();
         let schedule = Schedule::new(POLL_INTERVAL, self.shutdown.clone(), activity);
         let mut swept = None::<Instant>;
@@ -116,6 +119,7 @@ impl RestorePointKeeper {
             };
             let finished = vfs.finish_restore_point().map_err(failed);
             let created = finished.and_then(|()| self.create_if_due(&vfs, &mut unsaved));
+
             // Removal frees space, so it runs even if the creation has failed.
             let advanced = self.advance_whole_points();
             let removed = self.judge_and_expire(&vfs, &mut watch, mountpoint.as_deref());
@@ -126,11 +130,13 @@ impl RestorePointKeeper {
                 vfs.invalidate_point_listings();
             }
             drop(vfs);
+
             if done.is_ok() && swept.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
                 let saved = swept.map_or(Ok(()), |_| self.namespace.points.save_mounted_time());
                 (done, swept) =
                     (saved.map_err(failed).and_then(|()| self.sweep()), Some(Instant::now()));
             }
+
             let Err(error) = done else { return Next::Continue };
             tracing::warn!(%error, "cannot maintain the restore points; retrying");
             Next::Backoff(RETRY_DELAY)
@@ -167,6 +173,7 @@ impl RestorePointKeeper {
         let Some((interval, since)) = self.config.interval().zip(unsaved.since) else {
             return Ok(());
         };
+
         let is_quiet = self
             .config
             .quiet()
@@ -191,6 +198,7 @@ impl RestorePointKeeper {
             // A request that was counted may still be running, so this waits for the quiet time.
             (unsaved.since, unsaved.latest) = (None, None);
         }
+
         Ok(())
     }
 
@@ -258,6 +266,7 @@ impl RestorePointKeeper {
                 }
             }
         }
+
         self.namespace.points.remove(&expired).map(drop).map_err(failed)
     }
 
@@ -268,6 +277,7 @@ impl RestorePointKeeper {
         if self.config.interval().is_some() || !has_marks {
             return Ok(());
         }
+
         for (id, _) in self.registry.reachable() {
             if self.namespace.whole.lacking_contents(&id, 0).map_err(failed)?.is_some() {
                 self.whole_points.abandon(&id).map_err(failed)?;

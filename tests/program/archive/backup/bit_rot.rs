@@ -30,6 +30,7 @@ fn one_flipped_bit_loses_at_most_twenty_named_files() {
             world.run_ok("age-keygen", &["-o", "key"]);
             site.keys = vec!["--identity".into(), world.text("key")];
         }
+
         write_files(&site, &mut random, sized(120, 1000));
         site.create(&["--compress", compression]);
         let expected = snapshot(&site.tree());
@@ -51,6 +52,7 @@ fn one_flipped_bit_loses_at_most_twenty_named_files() {
                 let lost = paths(&report["damaged"]);
                 assert!(lost.len() <= if is_data { 20 } else { 0 }, "{place}: {lost:?}");
                 assert_eq!(restored.code, if lost.is_empty() { 0 } else { 6 }, "{place}");
+
                 let mut rest = expected.clone();
                 rest.retain(|path, _| !lost.iter().any(|one| path == Path::new(one)));
                 assert_eq!(difference(&rest, &snapshot(&world.path("out"))), [""; 0], "{place}");
@@ -94,6 +96,7 @@ fn prune_keeps_two_copies_of_the_tree() {
     assert!(
         site.run(&["prune", "--keep-last", "1"]).ok().json()["rewritten_parts"].as_u64() >= Some(2)
     );
+
     for (n, part) in site.objects("parts", "tree").into_iter().enumerate() {
         fs::rename(&part, world.path("aside")).unwrap();
         site.assert_restores(&format!("without-{n}"));
@@ -109,6 +112,7 @@ fn verify_repairs_the_key_check() {
     site.keys = vec!["--identity".into(), world.text("key")];
     site.write("file", b"content");
     site.create(&[]);
+
     let check = site.objects("config", "check.age").remove(0);
     for is_in_header in [true, false] {
         let last = fs::metadata(&check).unwrap().len() as usize - 1;

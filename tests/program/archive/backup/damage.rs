@@ -180,6 +180,7 @@ fn verify_reports_nodes_that_only_ipfs_tools_need() {
     let site = Site::new(&world);
     site.write("dir/file", b"text");
     let first = id(&site.create(&[]));
+
     // The listings change, and the UnixFS directories stay those of the first backup.
     world.run_ok("chmod", &["600", &site.mount.text("tree/dir/file")]);
     site.create(&[]);
@@ -187,6 +188,7 @@ fn verify_reports_nodes_that_only_ipfs_tools_need() {
     for folder in ["parts", "index"] {
         site.objects(folder, "tree")[..2].iter().for_each(|copy| fs::remove_file(copy).unwrap());
     }
+
     let verified = site.run(&["verify"]).fails(6, &["damaged"]).json();
     assert_eq!(paths(&verified["backups"][0]["lost_nodes"]), [".", "dir"]);
     site.assert_restores("restored");

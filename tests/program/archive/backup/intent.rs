@@ -48,6 +48,7 @@ fn include_takes_patterns_and_literal_names() {
     {
         site.write(name, b"text");
     }
+
     site.create(&[]);
     site.restore("out", &["--include", "*.tex", "--include", "photos [2020]"]).ok();
     assert_eq!(files_in(&world, "out"), ["a.tex", "deep/er/b.tex", "photos [2020]/e"]);
@@ -105,6 +106,7 @@ fn encryption_in_the_url_is_refused_and_the_own_disk_is_named() {
     let mut site = Site::new(&world);
     let words = ["backup", "create", &site.mount.text("tree"), "--to", "plain"];
     assert!(world.cairn(&words).ok().stderr.contains("same disk as the volume"));
+
     for target in
         [format!("file://{}?encrypt=1", world.text("target")), "s3://bucket/x?encrypt=1".into()]
     {
@@ -149,6 +151,7 @@ fn printed_times_select_their_backup_and_local_ones_are_questioned() {
     for time in [&printed, &created[9..24]] {
         assert_eq!(id(&site.restore("out", &["--at", time]).ok().json()), created);
     }
+
     let east = jiff::tz::TimeZone::fixed(jiff::tz::offset(5));
     let local = jiff::Timestamp::now().to_zoned(east).strftime("%F %T").to_string();
     let cairn = env!("CARGO_BIN_EXE_cairn");
@@ -169,6 +172,7 @@ fn bind_mount_means_its_folder() {
     if !rustix::process::geteuid().is_root() {
         cannot_run("only root can bind a folder");
     }
+
     let site = Site::new(&world);
     site.write("index.html", b"one");
     fs::write(site.mount.path("ledger"), "monday").unwrap();
@@ -176,6 +180,7 @@ fn bind_mount_means_its_folder() {
     world.cairn(&["snapshot", "create", "monday", "--path", &site.mount.text("")]).ok();
     assert_eq!(site.backup(&["create", "www", "--to", "target"]).ok().json()["path"], "/tree");
     site.assert_restores("out");
+
     site.write("index.html", b"two");
     fs::write(site.mount.path("ledger"), "tuesday").unwrap();
     world.cairn(&["restore", "www", "--at", "monday", "--delete"]).ok();

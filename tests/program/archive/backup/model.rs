@@ -53,6 +53,7 @@ impl Model<'_> {
         if point.starts_with("backup.prune") {
             return crash(&["prune", "--keep-last", "2", "--from", "target"]);
         }
+
         // Only on an unmounted volume does the backup run in the process that is killed.
         let before = self.site.ids();
         world.cairn_ok(&["umount", &self.site.mount.text("")]);
@@ -87,6 +88,7 @@ impl Model<'_> {
             "{}",
             verified.stderr
         );
+
         for backup in verified.json()["backups"].as_array().unwrap() {
             let restored = self.site.restore("out", &["--at", &id(backup)]);
             let report = restored.json();
@@ -101,6 +103,7 @@ impl Model<'_> {
                 "{}",
                 restored.stderr
             );
+
             if damaged != ["."] {
                 let mut expected = self.trees[&id(backup)].clone();
                 expected.retain(|path, _| !damaged.iter().any(|lost| path.starts_with(lost)));
@@ -125,6 +128,7 @@ fn every_listed_backup_restores_or_is_reported() {
         model.backup();
         model.check();
     }
+
     let rounds = crate::support::sized(12, 300);
     for _ in 0..rounds {
         model.change_files();
@@ -135,6 +139,7 @@ fn every_listed_backup_restores_or_is_reported() {
         }
         model.check();
     }
+
     // After a verification, a new backup is whole whatever happened before.
     model.backup();
     model.site.run(&["prune", "--keep-last", "1"]).ok();

@@ -102,9 +102,11 @@ fn conflicts_follow_the_chosen_action() {
 
     site.restore("out", &[]).fails(1, &["2 existing files differ", "--on-conflict"]);
     assert!(!out.join("other").exists());
+
     let skipped = site.restore("out", &["--on-conflict", "skip"]).ok().json();
     assert_eq!(paths(&skipped["skipped"]), ["letter", "sub"]);
     assert_eq!([read("letter"), read("other")], ["edited", "backup"]);
+
     for renamed in [2, 0] {
         assert_eq!(
             site.restore("out", &["--on-conflict", "rename"]).ok().json()["renamed"],
@@ -113,6 +115,7 @@ fn conflicts_follow_the_chosen_action() {
     }
     assert_eq!([read("letter"), read("letter.restored")], ["edited", "backup"]);
     assert_eq!(read("sub.restored/inner"), "backup");
+
     site.restore("out", &["--on-conflict", "overwrite"]).ok();
     assert_eq!([read("letter"), read("sub/inner")], ["backup", "backup"]);
     assert_eq!(fs::read_dir(&outside).unwrap().count(), 0, "the link was followed");
@@ -126,6 +129,7 @@ fn include_selects_whole_names() {
     for name in ["a/b/one", "a/b2", "a/c", "ab"] {
         site.write(name, name.as_bytes());
     }
+
     site.create(&[]);
     site.restore("out", &["--include", "a/b/", "--include", "/a/c", "--priority", "a/c"]).ok();
     let found = world.run_ok("sh", &["-c", "cd out && find . -type f | sort"]);
@@ -141,10 +145,12 @@ fn killed_restore_continues() {
     site.write("a-small", b"first");
     site.write("large", &Random::new(2).bytes(6 << 20));
     site.create(&[]);
+
     // The file size limit kills the restore in the middle of `large`.
     let limited = "ulimit -f 8192; \"$0\" backup restore --from target --to out; test $? -gt 128";
     world.run_ok("sh", &["-c", limited, env!("CARGO_BIN_EXE_cairn")]);
     assert!(world.path("out/a-small").exists() && !world.path("out/large").exists());
+
     let resumed = site.restore("out", &[]).ok().json();
     assert_eq!((&resumed["files"], &resumed["unchanged"]), (&1.into(), &1.into()));
     assert_same(&site.tree(), &world.path("out"));
@@ -159,6 +165,7 @@ fn priority_paths_are_restored_first() {
     names.iter().for_each(|name| site.write(name, &random.bytes(3 << 20)));
     site.create(&["--split", "4MiB"]);
     site.restore("out", &["--priority", "urgent"]).ok();
+
     // The rename that completes a file sets its change time.
     let completed = names.map(|name| {
         let file = fs::metadata(world.path("out").join(name)).unwrap();
@@ -175,6 +182,7 @@ fn restore_copies_the_files_to_a_chosen_backend() {
     let target = world.text("target");
     fs::write(mount.path("file"), "text").unwrap();
     volume.cairn(&["backup", "create", "/", "--to", &target]).ok();
+
     let restore = |to: &str, id| {
         world.cairn(&["backup", "restore", "--from", &target, "--to", to, "--backend", id])
     };

@@ -54,6 +54,7 @@ fn newest_sound_backup_is_never_pruned() {
         site.write("file", &random.bytes(50_000));
         ids.push(id(&site.create(&[])));
     }
+
     fs::remove_file(site.objects("parts", "data").pop().unwrap()).unwrap();
     site.run(&["prune", "--keep-last", "1"]).ok();
     assert_eq!(site.ids(), ids[1..]);
@@ -68,6 +69,7 @@ fn stray_files_and_lost_heads_delete_nothing() {
         site.write("file", data);
         id(&site.create(&[]))
     });
+
     for folder in ["backups", "parts", "index", "spare"] {
         for object in site.objects(folder, "") {
             fs::write(object.with_added_extension("bak"), "stray").unwrap();
@@ -75,6 +77,7 @@ fn stray_files_and_lost_heads_delete_nothing() {
         fs::write(world.path("target").join(folder).join("Thumbs.db"), "stray").unwrap();
         fs::create_dir(world.path("target").join(folder).join("@eaDir")).unwrap();
     }
+
     site.run(&["prune", "--keep-last", "2"]).ok();
     site.assert_restores("with-strays");
     fs::remove_dir_all(world.path("target/backups")).unwrap();
@@ -118,6 +121,7 @@ fn full_target_is_pruned() {
     if !rustix::process::geteuid().is_root() {
         cannot_run("only root can mount a small disk");
     }
+
     let mut site = Site::new(&world);
     let mut random = Random::new(6);
     let disk = super::Mounted::new(&world, "usb", &["-t", "tmpfs", "-o", "size=3500k", "tmpfs"]);
@@ -127,6 +131,7 @@ fn full_target_is_pruned() {
         site.write("file", &random.bytes(1 << 20));
         site.run_schedule("nightly");
     }
+
     site.write("file", &random.bytes(1 << 20));
     site.schedule("run nightly").fails(1, &["No space"]);
     site.add_schedule("nightly", "--keep-last 1");

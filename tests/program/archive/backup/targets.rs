@@ -73,6 +73,7 @@ fn passphrase_protects_a_target() {
     for (name, text) in [("right", "two words\r\n"), ("wrong", "other"), ("empty", "\n")] {
         fs::write(world.path(name), text).unwrap();
     }
+
     site.write("file", b"content");
     site.try_create(&["--passphrase-file", "empty"]).fails(2, &["is empty"]);
     site.create(&["--passphrase-file", "right", "--compress", "gzip"]);
@@ -97,6 +98,7 @@ fn unsuitable_targets_are_refused() {
         site.target = target;
         site.try_create(&[]).fails(code, &[cause]);
     }
+
     site.target = world.text("target");
     site.try_create(&["--split", "1MiB"]).fails(2, &["at least"]);
     site.try_create(&["--backend", "typo"]).fails(3, &["typo"]);
@@ -104,6 +106,7 @@ fn unsuitable_targets_are_refused() {
     let file = site.mount.text("tree/file");
     site.backup(&["create", &file, "--to", &site.target]).fails(2, &["not a directory"]);
     assert!(!world.path("target").exists());
+
     site.create(&[]);
     fs::write(world.path("passphrase"), "late").unwrap();
     site.try_create(&["--passphrase-file", "passphrase"]).fails(2, &["is not encrypted"]);
@@ -117,6 +120,7 @@ fn backup_of_one_backend_has_only_its_files() {
     let site = Site::new(&world);
     let backends = world.cairn(&["--json", "backend", "ls", &site.mount.text("")]).ok().stdout;
     assert!(backends.contains("\"b\""), "{backends}");
+
     fs::create_dir(site.tree().join("here")).unwrap();
     world.cairn_ok(&["policy", "set", "min=1,target=1,max=1", &site.mount.text("tree/here")]);
     site.write("here/local", b"one copy");

@@ -31,9 +31,11 @@ fn passphrase_or_recovery_key_restores_the_volume() {
     volume.cairn(&init).fails(2, &["CAIRN_PASSPHRASE"]);
     with_passphrase(&volume, "", &init).fails(2, &["is empty"]);
     assert!(!volume.dir.exists() && !world.path("b").exists());
+
     let told = with_passphrase(&volume, "correct horse", &init).fails(0, &["nobody can ever read"]);
     let recovery =
         told.stderr.split_whitespace().find(|word| word.starts_with("AGE-SECRET")).unwrap();
+
     // The mount needs no passphrase.
     let mount = volume.mount();
     write_secrets(&mount);
@@ -51,6 +53,7 @@ fn passphrase_or_recovery_key_restores_the_volume() {
     with_passphrase(&new, "correct horse", &init).fails(2, &["cairn recover --from"]);
     write_private(&world, "passphrase", "\u{feff}correct horse\r\n");
     new.cairn(&[&recover[..], &["--passphrase-file", "passphrase"]].concat()).ok();
+
     let command = ["--passphrase-command", "echo correct horse"];
     world.folder("second").cairn(&[&recover[..], &command].concat()).ok();
     with_passphrase(&world.folder("third"), &recovery.to_lowercase(), &recover).ok();
@@ -71,6 +74,7 @@ fn removed_slot_opens_nothing() {
     let private = fs::read_to_string(world.path("guest.txt")).unwrap();
     let refused = volume.cairn(&["key", "add", "--recipient", private.lines().last().unwrap()]);
     assert!(!refused.fails(2, &["not an age public key"]).stderr.contains("AGE-SECRET"));
+
     let added = volume.cairn(&["--json", "key", "add", "--recipient", &guest]).ok().json();
     let slot = added["slots"][2]["id"].as_str().unwrap();
     let recover_with = |folder: &str, identity: &str| {
@@ -83,9 +87,11 @@ fn removed_slot_opens_nothing() {
     wait_until("the mount has re-encrypted both", || {
         ["b", "c"].iter().all(|id| encryption(&volume, id) == "encrypted")
     });
+
     for identity in ["guest.txt", "old.txt"] {
         recover_with("late", identity).fails(2, &["opens no slot"]);
     }
+
     volume.cairn(&["key", "export", "-o", "new.txt"]).ok();
     for pack in super::files(&world.path("b/packs"))
         .iter()
@@ -99,6 +105,7 @@ fn removed_slot_opens_nothing() {
         assert_eq!((open("old.txt"), open("new.txt")), (1, 0));
     }
     mount.umount().ok();
+
     // The guest's copy of the volume is locked out, until it is given a key that still has a slot.
     let guest = world.folder("guest");
     guest.cairn(&["key", "unlock", "--identity", "guest.txt"]).fails(2, &["opens no slot"]);
@@ -116,6 +123,7 @@ fn lost_keyring_is_fetched_again_and_never_replaced() {
     fs::remove_dir_all(volume.dir.join("keys")).unwrap();
     let mount = volume.mount();
     assert!(volume.cairn(&["backend", "ls"]).ok().stdout.contains("cairn key unlock"));
+
     let status = volume.status();
     assert!(status["next_step"].as_str().unwrap().contains("lacks a key of \"b\""), "{status}");
     volume.cairn(&["key", "add", "--recovery"]).fails(2, &["cairn key unlock"]);
@@ -135,6 +143,7 @@ fn plaintext_backend_is_converted_in_place() {
     wait_until("all replicas are verified", || volume.is_settled());
     let secrets = secrets(&world, &site.mount);
     assert!(leaks(&world.path("b"), &secrets).len() > 9);
+
     let set = ["backend", "set", "b", "encrypt=1"];
     volume.cairn(&set).fails(2, &["needs a passphrase"]);
     with_passphrase(&volume, "correct horse", &set).fails(0, &["recovery key"]);
@@ -143,6 +152,7 @@ fn plaintext_backend_is_converted_in_place() {
         encryption(&volume, "b") == "encrypted"
     });
     assert!(leaks(&world.path("b"), &secrets).is_empty());
+
     let page =
         site.by(&token(&volume, "keys", "admin"), reqwest::Method::GET, "/backends", "").body;
     assert_eq!(page.matches(">encrypted<").count(), 1, "{page}");
@@ -171,6 +181,7 @@ fn backends_of_other_volumes_are_left_alone() {
     let other = world.folder("other");
     other.cairn(&["init", "--backend", &plain]).ok();
     other.cairn(&["checkpoint", "--now"]).ok();
+
     let volume = world.encrypted_volume(&[world.backend_url("c")], POLICY);
     volume.cairn(&["backend", "add", &url]).fails(1, &["holds unencrypted data"]);
     volume.cairn(&["backend", "add", &plain]).ok();
@@ -189,6 +200,7 @@ fn removed_holder_cannot_return_through_the_backend() {
     let guest = world.run_ok("age-keygen", &["-y", "guest.txt"]);
     let added = volume.cairn(&["--json", "key", "add", "--recipient", &guest]).ok().json();
     volume.mount().umount().ok();
+
     // The guest rotates the keys of a copy, and later puts its key files on the backend.
     world.run_ok("cp", &["-a", "b", "kept"]);
     let theirs = world.folder("guest");
@@ -196,6 +208,7 @@ fn removed_holder_cannot_return_through_the_backend() {
     for _ in 0..2 {
         theirs.cairn(&["key", "rotate", "--wait"]).ok();
     }
+
     world.run_ok("sh", &["-c", "mv b forged && mv kept b"]);
     volume.cairn(&["key", "rm", added["slots"][2]["id"].as_str().unwrap(), "--wait"]).ok();
     world.run_ok("cp", &["forged/packs/keys-1.json", "forged/packs/keys-2.json", "b/packs"]);
@@ -214,6 +227,7 @@ fn backups_and_backends_read_passphrases_alike() {
     write_private(&world, "comment", "# my words\ncafé au lait\n");
     write_private(&world, "composed", "café au lait\n");
     write_private(&world, "decomposed", "\u{feff}cafe\u{301} au lait \r\n");
+
     let init = |file: &str| {
         let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
         command.args(["init", "--policy", POLICY, "--backend", &url, "--volume", &volume.text()]);
@@ -224,6 +238,7 @@ fn backups_and_backends_read_passphrases_alike() {
     with_passphrase(&volume, "# my words\nsecret", &["init", "--backend", &url])
         .fails(2, &["a comment"]);
     init("composed").ok();
+
     let mount = volume.mount();
     let create = ["backup", "create", &mount.text(""), "--to"];
     let back_up =
@@ -249,6 +264,7 @@ fn plaintext_backend_is_announced_and_the_configuration_keeps_its_mode() {
     volume.cairn(&["backend", "add", &world.backend_url("c")]).fails(0, &["in plaintext"]);
     let accepted = volume.cairn(&["backend", "add", &(world.backend_url("d") + "&encrypt=0")]).ok();
     assert!(!accepted.stderr.contains("plaintext"), "{accepted:?}");
+
     let status = volume.cairn(&["status"]).ok().stdout;
     let row = |id| status.lines().find(|line| line.starts_with(id)).unwrap();
     assert!(row("b ").ends_with(" encrypted") && !row("c ").ends_with(" encrypted"), "{status}");

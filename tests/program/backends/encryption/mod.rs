@@ -28,6 +28,7 @@ fn spellings(id: &Cid) -> Vec<Vec<u8>> {
         Base::Base64,
         Base::Base64Url,
     ];
+
     let forms = [id.to_bytes(), id.hash().to_bytes(), id.hash().digest().to_vec()];
     let texts = forms.iter().flat_map(|form| bases.map(|base| base.encode(form).into_bytes()));
     texts.chain([id.hash().digest().to_vec()]).collect()
@@ -71,10 +72,12 @@ fn secrets(world: &World, mount: &Mount<'_>) -> Secrets {
             world.cairn_ok(&["cid", &mount.text(path)]).split(' ').next().unwrap().parse().unwrap(),
         );
     }
+
     let mut all: Vec<Vec<u8>> = cids.iter().flat_map(spellings).collect();
     let words = ["confidential", "CAIRNJNL", "PAR1\x15", "\"deltas\"", "replica_added"];
     all.extend(words.map(|word| word.as_bytes().to_vec()));
     all.extend(large.chunks(1 << 20).map(|leaf| leaf[500..532].to_vec()));
+
     let mut by_prefix = vec![Vec::new(); 1 << 16];
     for secret in all {
         by_prefix[prefix(&secret, 0)].push(secret);

@@ -27,6 +27,7 @@ fn passes_conformance(world: &World, longest_name: usize, url_of: &dyn Fn(&str) 
         let backend = open_in(&spec, false, Some(&volume.dir.join("places"))).unwrap();
         async move { wrap::standard(backend, Duration::from_mins(1), &spec.settings()) }
     };
+
     bridge
         .wait(5 * PATIENCE, conformance::run_with_names_up_to(longest_name, empty))
         .unwrap()
@@ -41,6 +42,7 @@ fn hides_and_recovers(world: &World, url: &str, stored: Option<&dyn Fn() -> Path
     write_secrets(&mount);
     let secrets = secrets(world, &mount);
     assert!(!leaks(&volume.dir, &secrets).is_empty(), "the search finds plaintext");
+
     let assert_hidden = || {
         if let Some(stored) = stored {
             assert_eq!(leaks(&stored(), &secrets), [""; 0].map(Path::new));
@@ -51,10 +53,12 @@ fn hides_and_recovers(world: &World, url: &str, stored: Option<&dyn Fn() -> Path
     wait_until("all replicas are verified", || volume.is_settled());
     volume.cairn(&["key", "rotate", "--wait"]).ok();
     volume.cairn(&["gc", "--run", "--no-grace"]).ok();
+
     // Where there is a journal, this file is only there.
     fs::write(mount.path("last"), TEXT.repeat(30)).unwrap();
     fs::File::open(mount.path("last")).unwrap().sync_all().unwrap();
     assert_hidden();
+
     let mount = lose_disk(&volume, mount, url);
     assert_secrets(&mount);
     assert_eq!(fs::read_to_string(mount.path("last")).unwrap(), TEXT.repeat(30));
@@ -110,6 +114,7 @@ fn kubo_passes_conformance_and_holds_only_age_files() {
     let kubo = KuboDaemon::start(&world);
     passes_conformance(&world, 200, &|folder| kubo.url(folder));
     hides_and_recovers(&world, &kubo.url("p"), Some(&|| kubo.repo().join("blocks")));
+
     let pins = kubo
         .ipfs(&["pin", "ls", "--type=direct", "--names", "--name=cairn:p:cairn-packs/0"])
         .ok()
@@ -148,6 +153,7 @@ fn small_read_of_a_cold_file_fetches_about_one_leaf() {
     fs::remove_dir_all(&volume.dir).unwrap();
     let cache = ["--local-role", "cache", "--cache-size", "1GiB"];
     volume.cairn(&[&["recover", "--from", &url, "--identity", IDENTITY][..], &cache].concat()).ok();
+
     // A read-only mount verifies nothing in the background.
     let mount = volume.mount_with(&["--read-only"]);
     let file = fs::File::open(mount.path("large")).unwrap();

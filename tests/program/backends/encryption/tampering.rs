@@ -35,6 +35,7 @@ fn tampered_objects_are_repaired_from_another_copy() {
         }
         fs::write(path, bytes).unwrap();
     }
+
     fs::write(world.path("b/packs/head"), old_head).unwrap();
     fs::write(world.path("b/packs/keys-1.json"), "{}").unwrap();
 
@@ -47,6 +48,7 @@ fn tampered_objects_are_repaired_from_another_copy() {
             && keys["backends"][0]["has_keys"] == true
     });
     assert!(fs::read_to_string(volume.dir.join("daemon.log")).unwrap().contains("replayed"));
+
     volume.cairn(&["sync"]).ok();
     fs::remove_file(world.path("b/packs/keys-2.json")).unwrap();
     fs::remove_dir_all(world.path("c")).unwrap();
@@ -60,6 +62,7 @@ fn planted_plaintext_history_is_not_recovered() {
     let world = World::mountable();
     let volume = world.volume(&["b"], super::POLICY);
     volume.cairn(&["checkpoint", "--now"]).ok();
+
     // Someone who saw the backend before its conversion continues that history.
     world.copy("b", "before");
     let mount = volume.mount();
@@ -71,6 +74,7 @@ fn planted_plaintext_history_is_not_recovered() {
     volume.cairn(&["backend", "set", "b", "encrypt=1"]).ok();
     volume.cairn(&["key", "sync", "--wait"]).ok();
     mount.umount().ok();
+
     let names = files(&world.path("before/names"));
     let old = names.iter().find(|path| path.to_string_lossy().contains("manifest-")).unwrap();
     let planted = old.with_file_name("manifest-00000000000000009999");

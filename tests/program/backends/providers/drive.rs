@@ -33,6 +33,7 @@ impl FakeDrive {
         let request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=fake \
                        -addext subjectAltName=DNS:*.googleapis.com -out cert.pem -keyout key.pem";
         world.run_ok("openssl", &request.split(' ').collect::<Vec<_>>());
+
         let fake = Fake::start(python(world).arg(fake("drive.py")).args([&cert, &key]));
         let wrapper = format!(
             "#!/bin/sh\nexport PATH=/none HTTPS_PROXY=http://127.0.0.1:{} NO_PROXY= no_proxy=\n\
@@ -83,6 +84,7 @@ fn volume_recovers_from_few_files_and_leaves_no_trash() {
     for n in 0..300 {
         fs::write(mount.path(&format!("small{n}")), n.to_string()).unwrap();
     }
+
     let large: Vec<u8> = (0..5u32 << 20).flat_map(u32::to_le_bytes).collect();
     fs::write(mount.path("large"), large).unwrap();
     volume.cairn(&["sync"]).ok();
@@ -100,10 +102,12 @@ fn journal_is_paced_while_another_backend_serves_the_syncs() {
     let volume = world.volume_on(&urls, "min=2,target=3,level=QUORUM");
     let mount = volume.mount();
     let start = std::time::Instant::now();
+
     // A `close` waits for the level, which the directory meets.
     for n in 0..400 {
         fs::write(mount.path(&format!("small{n}")), n.to_string()).unwrap();
     }
+
     let files = drive.files();
     let segments =
         files.iter().filter(|file| file["name"].as_str().unwrap().matches('.').count() == 2);
@@ -124,14 +128,18 @@ fn duplicate_names_are_merged() {
     for name in ["a/one", "a/two"] {
         wait(&bridge, backend.put_name(name, &blocks[1].cid)).unwrap();
     }
+
     for name in ["head", "two", "a", "packs"] {
         drive.fake.set(json!({ "duplicate": name }));
     }
+
     let backend = open(&spec(&drive.url("p")), false).unwrap();
     let found = wait(&bridge, backend.presence(&[blocks[0].cid, blocks[1].cid])).unwrap();
     assert_eq!(found, [Presence::Absent, Presence::Present(100)]);
+
     let names = wait(&bridge, backend.names("")).unwrap();
     assert_eq!(names, ["a/one", "a/two"].map(|name| (name.to_owned(), blocks[1].cid)));
+
     let mut seen = BTreeSet::new();
     for file in drive.files().iter().filter(|file| file["trashed"] != true) {
         assert!(seen.insert(format!("{} {}", file["parents"], file["name"])), "{file}");
@@ -178,9 +186,11 @@ fn login_guides_the_user_and_stores_a_private_token() {
 
     let client = json!({ "installed": { "client_id": "mine", "client_secret": "hidden" } });
     fs::write(world.path("client.json"), client.to_string()).unwrap();
+
     let mut login = cairn(&["login", &url, "--client", "client.json"]);
     let mut login = login.stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(login.stderr.take().unwrap()).lines().map(Result::unwrap);
+
     // The port is fixed in rclone, so scripts/lib/namespace reserves it.
     let mut printed = Vec::new();
     let link = lines.find_map(|line| {
@@ -191,14 +201,17 @@ fn login_guides_the_user_and_stores_a_private_token() {
     // Play the browser: look at the redirect to Google, and come back with a code.
     let redirect = world.run_ok("curl", &["-si", "--noproxy", "*", &link]);
     assert!(redirect.contains("client_id=mine") && redirect.contains("drive.file"), "{redirect}");
+
     // rclone closes its server as soon as it has the code, possibly before its "Success" page is
     // written. The stored token is the evidence that the code arrived.
     let callback = link.replace("auth?", "?code=c&");
     let answer = world.run("curl", &["-s", "--noproxy", "*", &callback]);
     // curl's codes for a partial reply, an empty reply and a reset connection.
     assert!([0, 18, 52, 56].contains(&answer.code), "{answer:?}");
+
     let rest: String = lines.collect();
     assert!(login.wait().unwrap().success() && !rest.contains("hidden"), "{rest}");
+
     let stored = fs::metadata(world.path(".config/cairn/gdrive-work.conf")).unwrap();
     assert_eq!(stored.permissions().mode() & 0o777, 0o600);
     run(&["test", "--make", &url]).ok();

@@ -35,6 +35,7 @@ impl<'w> FakeProvider<'w> {
         for script in ["pdp.mjs", "pdp_client.mjs"] {
             fs::copy(fake(script), world.path(script)).unwrap();
         }
+
         for key in 1..=3 {
             write_private(&world.path(&format!("key{key}")), &format!("0x{key:064x}\n"), 0o600);
         }
@@ -86,6 +87,7 @@ fn public_volume_recovers_without_a_key() {
     let volume = world.volume_on(std::slice::from_ref(&url), POLICY);
     let mount = assert_recovery(&volume, &[&url]);
     assert_eq!(volume.status()["safety"]["public_backends"], json!(["photos"]));
+
     mount.umount().ok();
     provider.fake.set(json!({ "nextProvingPeriod": true }));
     let drill = world.folder("drill");
@@ -165,6 +167,7 @@ fn fsync_does_not_wait_for_the_chain_if_other_copies_meet_the_level() {
     fs::write(mount.path("file"), "text").unwrap();
     fs::File::open(mount.path("file")).unwrap().sync_all().unwrap();
     assert_eq!(volume.copies_at("fil"), 0);
+
     provider.fake.set(json!({ "mining": true }));
     volume.cairn(&["sync"]).ok();
     wait_until("the provider has the file", || volume.copies_at("fil") == 1);
@@ -183,6 +186,7 @@ fn concurrent_writes_share_transactions_once_the_provider_knows_the_data_set() {
     let before = transactions();
     wait(&bridge, try_join_all(names.iter().map(|name| backend.put_name(name, &cid)))).unwrap();
     assert_eq!(wait(&bridge, backend.names("")).unwrap().len(), 16);
+
     wait(&bridge, try_join_all(names.iter().map(|name| backend.delete_name(name)))).unwrap();
     assert_eq!(wait(&bridge, backend.names("")).unwrap(), []);
     assert!(transactions() - before <= 8, "{} transactions", transactions() - before);
@@ -200,6 +204,7 @@ fn long_gather_defers_checkpoints_until_one_is_needed() {
         .cairn(&["backend", "add", &(provider.url("fil") + "&gather=1h")])
         .fails(0, &["$0.0003 per piece"]);
     volume.cairn(&["checkpoint", "--now"]).ok();
+
     let transactions = || provider.fake.set(json!({}))["transactions"].as_u64().unwrap();
     let sequence = || volume.status()["checkpoint"]["sequence"].as_u64().unwrap();
     let before = transactions();
@@ -209,6 +214,7 @@ fn long_gather_defers_checkpoints_until_one_is_needed() {
         wait_until("a periodic checkpoint is written", || sequence() > last);
     }
     assert!(transactions() - before <= 2, "{} transactions", transactions() - before);
+
     volume.cairn(&["sync"]).ok();
     mount.umount().ok();
     fs::remove_dir_all(world.path("near")).unwrap();
@@ -226,6 +232,7 @@ fn recovery_fails_if_the_provider_hides_the_newest_pieces() {
     let mount = volume.mount();
     write_files(&mount.at, 0..1);
     volume.cairn(&["sync"]).ok();
+
     let count = provider.fake.set(json!({}))["pieces"].as_array().unwrap().len();
     write_files(&mount.at, 1..2);
     mount.umount().ok();
@@ -277,10 +284,12 @@ fn mistakes_get_a_hint() {
     write_private(&world.path("words"), "correct-horse", 0o600);
     let run = test(&provider.url_with(port, "p", "words")).fails(1, &["64 hexadecimal digits"]);
     assert!(!run.stderr.contains("horse"), "{run:?}");
+
     test(&provider.url("p").replace("0xabab", "0xcdcd")).fails(1, &["InvalidSignature"]);
     test(&provider.url("p").replace("/rpc/v1", "/rpc")).fails(1, &["check the path in rpc="]);
     let run = test(&provider.url_with(port, "p", "key1")).ok();
     assert!(run.stderr.contains("the wallet's own key"), "{run:?}");
+
     // A provider that serves nothing must not look like an empty folder that can be set up again.
     provider.fake.set(json!({ "serving": false }));
     test(&provider.url("p")).fails(1, &["does not serve it"]);

@@ -67,11 +67,13 @@ fn backend_works_without_deletions_and_gc_takes_other_keys() {
         } else {
             world.volume_on(&urls, policy)
         };
+
         let mount = volume.mount();
         for n in 0..14 {
             mount.try_write(n).unwrap();
             volume.cairn(&["checkpoint", "--now"]).ok();
         }
+
         await_alarm(&volume, "s3/trim");
         assert!(volume.cairn(&["status"]).stdout.contains("--auth SOURCE"));
         fs::remove_file(mount.path("f13")).unwrap();
@@ -130,6 +132,7 @@ fn damaged_blocks_are_repaired_without_deletions() {
             damaged += 1;
         }
     }
+
     assert_eq!(damaged, 2);
     world.cairn(&["pin", "verify", &mount.text(""), "--wait"]).ok();
     mount.umount().ok();

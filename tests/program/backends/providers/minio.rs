@@ -65,6 +65,7 @@ impl<'w> Minio<'w> {
             let is_unlocked = key.starts_with("p/tmp/") && !key.starts_with("p/tmp/lock-test-");
             assert_eq!(response.starts_with("HTTP/1.1 204"), is_unlocked, "{key}");
         }
+
         for key in self.keys() {
             self.request("DELETE", &format!("locked/{key}"), &[]);
         }
@@ -102,6 +103,7 @@ fn volume_recovers_after_every_object_was_deleted() {
         let mount = volume.mount();
         write_files(&mount.at, 0..9);
         volume.cairn(&["checkpoint", "--now"]).ok();
+
         // This file is only in the journal.
         write_files(&mount.at, 9..10);
         mount.kill();
@@ -136,6 +138,7 @@ fn overwritten_objects_are_read_as_of_an_earlier_time() {
     for key in minio.keys() {
         minio.request("PUT", &format!("locked/{key}"), &["-d", "ransom"]);
     }
+
     let drill = world.folder("drill");
     drill.cairn(&["recover", "--from", &url]).fails(1, &["damaged"]);
     let as_of = format!("{url}&as_of={}", humantime::format_rfc3339_seconds(before));
@@ -185,6 +188,7 @@ fn every_part_of_a_backup_stays_locked() {
         fs::write(mount.path("file"), lock).unwrap();
         world.cairn(&["backup", "create", &mount.text(""), "--to", &format!("{url}{lock}")])
     };
+
     let assert_locked = |days: u32| {
         let locks = minio.locks();
         assert!(locks.len() > 5 && locks.iter().all(|left| *left > days * DAY), "{locks:?}");
@@ -193,9 +197,11 @@ fn every_part_of_a_backup_stays_locked() {
     back_up("&lock=1d").ok();
     assert!(back_up("&lock=30d").ok().stdout.contains("locked until"));
     assert_locked(37);
+
     fs::remove_file(mount.path("f7")).unwrap();
     back_up("").ok();
     assert_locked(37);
+
     // The prune moves the data that stays into new parts.
     let pruned = world.cairn(&["--json", "backup", "prune", "--from", &url, "--keep-last", "1"]);
     assert_ne!(pruned.ok().json()["rewritten_parts"], 0);
@@ -207,6 +213,7 @@ fn every_part_of_a_backup_stays_locked() {
     back_up("&lock=40d").fails(1, &["is stored, but not all of it is locked"]);
     assert!(await_alarm(&volume, "backup_lock/s3://locked/p").contains("AccessDenied"));
     proxy.set("");
+
     // The mount repeats a renewal that failed long enough ago.
     let log = fs::read_dir(volume.dir.join("backup-log")).unwrap().map(|one| one.unwrap().path());
     let record = log.into_iter().find(|path| path.to_string_lossy().contains("/lock-")).unwrap();
@@ -239,17 +246,20 @@ fn versioned_bucket_is_reported() {
             .contains(warning)
     };
     assert!(warns("locked") && !warns("plain"));
+
     let volume = world.volume(&[], POLICY);
     let _mount = volume.mount();
     let added = volume.cairn(&["backend", "add", &minio.url("locked", "")]).ok();
     assert!(added.stderr.contains(warning), "{added:?}");
     assert!(volume.status().to_string().contains(warning));
+
     let probes = || {
         elements(&minio.request("GET", "locked?versions=", &[]), "Key")
             .iter()
             .filter(|key| key.ends_with("probe"))
             .count()
     };
+
     let before = probes();
     let bridge = Bridge::start(1).unwrap();
     let backend = created(&minio.url("locked", ""));
@@ -271,6 +281,7 @@ fn pruned_backups_stay_pruned_in_a_past_view() {
         fs::write(mount.path("file"), text).unwrap();
         world.cairn_ok(&["backup", "create", &mount.text(""), "--to", &url]);
     }
+
     world.cairn_ok(&["backup", "prune", "--from", &url, "--keep-last", "1"]);
     let before = SystemTime::now() + Duration::from_secs(1);
     wait_until("the next second has begun", || SystemTime::now() > before);

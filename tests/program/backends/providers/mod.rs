@@ -68,6 +68,7 @@ fn assert_recovery<'w>(volume: &Volume<'w>, from: &[&str]) -> Mount<'w> {
     mount.kill();
     fs::remove_dir_all(&volume.dir).unwrap();
     volume.cairn(&[&["recover", "--from"], from].concat()).ok();
+
     let mount = volume.mount();
     all_read(&mount.at, 10);
     mount

@@ -111,6 +111,7 @@ fn gc_and_trim_that_keep_failing_raise_alarms() {
     let proxy = Quirks::start(&world, server.port(), "");
     let volume = world.volume_on(&[server.url_by(proxy.fake.port(), "p", "&id=s3")], POLICY);
     volume.probe_often();
+
     let mount = volume.mount();
     write_files(&mount.at, 0..8);
     wait_until("all replicas are verified", || volume.is_settled());
@@ -120,6 +121,7 @@ fn gc_and_trim_that_keep_failing_raise_alarms() {
         volume.cairn(&["gc", "--run", "--no-grace"]).may_fail();
         volume.alarm("s3/gc").is_some_and(|alarm| alarm.to_string().contains("AccessDenied"))
     });
+
     let change = || {
         write_files(&mount.at, 0..1);
         volume.cairn(&["checkpoint", "--now"]).may_fail();
@@ -128,6 +130,7 @@ fn gc_and_trim_that_keep_failing_raise_alarms() {
         change();
         volume.alarm("s3/trim").is_some()
     });
+
     proxy.set("");
     wait_until("both alarms have cleared", || {
         change();
@@ -143,6 +146,7 @@ fn ceph_passes_conformance_and_still_rejects_a_stale_writer() {
     let proxy = Quirks::start(&world, server.port(), "ceph");
     let url = |prefix: &str| server.url_by(proxy.fake.port(), prefix, "");
     assert_conformance(|prefix| created(&url(prefix)));
+
     // Two writers delete at once. Without a working condition, one deletion would be lost.
     let bridge = Bridge::start(2).unwrap();
     let writers = [created(&url("p")), created(&url("p"))];
@@ -166,6 +170,7 @@ fn archived_objects_are_replaced_and_the_backend_stays_up() {
     let volume = world.volume_on(std::slice::from_ref(&url), POLICY);
     let mount = volume.mount();
     write_files(&mount.at, 0..8);
+
     // This file is stored as a pack, and `f7` as separate blocks.
     let large: Vec<u8> = (0..3u32 << 20).flat_map(u32::to_le_bytes).collect();
     fs::write(mount.path("large"), &large).unwrap();
@@ -174,6 +179,7 @@ fn archived_objects_are_replaced_and_the_backend_stays_up() {
     proxy.set("archive");
     volume.cairn(&["backend", "recover", "cold", "--wait"]).may_fail();
     assert!(await_alarm(&volume, "cold/archived").contains("archive tier"));
+
     wait_until("the copies are replaced", || volume.copies_at("cold") == 9 && volume.is_settled());
     assert!(!volume.cairn(&["events"]).ok().stdout.contains("backend_down"));
     mount.umount().ok();
@@ -288,6 +294,7 @@ fn request_limit_counts_http_requests() {
     let start = Instant::now();
     let cids: Vec<_> = (0..40).map(|seed| block(seed, 10).cid).collect();
     let traffic = proxy.measure(|| drop(wait(&bridge, backend.presence(&cids)).unwrap()));
+
     // Load can only make the requests slower.
     let allowed = start.elapsed().as_millis() as u64 / 50 + 1;
     assert!((40..=allowed).contains(&traffic.requests), "{traffic:?}, {allowed} allowed");
@@ -331,11 +338,13 @@ fn assert_sftp_needs_durable(rclone: &std::path::Path) {
     for key in ["id", "host"] {
         world.run_ok("ssh-keygen", &["-q", "-t", "ed25519", "-N", "", "-f", key]);
     }
+
     let port = free_port();
     let host = fs::read_to_string(world.path("host.pub")).unwrap();
     fs::write(world.path("known"), format!("[127.0.0.1]:{port} {host}")).unwrap();
     write_private(&world.path("ssh_config"), "", 0o600);
     world.make_dir("served");
+
     // The shell stops the server when the test's end of the pipe closes.
     let serve = format!(
         "{} serve sftp served --addr 127.0.0.1:{port} --key host --authorized-keys id.pub \
@@ -344,6 +353,7 @@ fn assert_sftp_needs_durable(rclone: &std::path::Path) {
     );
     let _server = Fake::start(world.command("sh").args(["-c", &serve]));
     wait_until("rclone listens", || std::net::TcpStream::connect(("127.0.0.1", port)).is_ok());
+
     let [id, known, config] = ["id", "known", "ssh_config"].map(|name| world.text(name));
     let url =
         format!("sftp://me@127.0.0.1:{port}/p?identity={id}&known_hosts={known}&config={config}");

@@ -137,6 +137,7 @@ fn failing_remote_is_not_reported_as_empty() {
     let absent = block(2, 1000);
     wait(&bridge, backend.put(&stored)).unwrap();
     server.kill();
+
     for error in [
         wait(&bridge, backend.get(&stored.cid, None)).unwrap_err(),
         wait(&bridge, backend.presence(&[stored.cid, absent.cid])).unwrap_err(),
@@ -146,6 +147,7 @@ fn failing_remote_is_not_reported_as_empty() {
     ] {
         assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
     }
+
     server.up();
     let found = wait(&bridge, backend.presence(&[stored.cid, absent.cid])).unwrap();
     assert_eq!(found, [Presence::Present(1000), Presence::Absent]);
@@ -162,6 +164,7 @@ fn rclone_is_private_and_is_restarted() {
     let dir = Path::new(socket).parent().unwrap();
     assert_eq!(fs::metadata(dir).unwrap().permissions().mode() & 0o777, 0o700);
     assert!(!line.contains("--rc-pass"), "{line}");
+
     let words = [
         "-si",
         "--noproxy",
@@ -178,12 +181,14 @@ fn rclone_is_private_and_is_restarted() {
     wait_until("a write succeeds", || wait(&bridge, backend.put(&block(1, 10))).is_ok());
     let pid = servers(&world)[0].0;
     kill_process(pid, Signal::STOP).unwrap();
+
     // Its other threads run on until one of them has handled the signal.
     wait_until("rclone has stopped", || {
         let threads = fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero())).unwrap();
         let mut states = threads.map(|task| fs::read_to_string(task.unwrap().path().join("stat")));
         states.all(|stat| stat.is_ok_and(|stat| stat.contains(") T ")))
     });
+
     let error = wait(&bridge, backend.probe()).unwrap_err();
     assert!(error.message.contains("stopped responding"), "{error}");
     wait_until("a probe succeeds", || wait(&bridge, backend.probe()).is_ok());
@@ -204,6 +209,7 @@ fn copied_directory_backend_is_readable() {
     let backend = open(&spec(&remote.url("b", "")), false).unwrap();
     let blocks = wait(&bridge, directory.list(None, 1000)).unwrap().blocks;
     assert!(!blocks.is_empty());
+
     for (cid, len) in blocks {
         assert_eq!(wait(&bridge, backend.get(&cid, None)).unwrap().len() as u64, len);
     }
@@ -223,6 +229,7 @@ fn mistakes_get_a_hint() {
     says(&format!("rclone://far/p?program={}", world.text("old")), "1.60.1-DEV is too old");
     fs::write(world.make_dir("far/used").join("thesis.tex"), "text").unwrap();
     says(&remote.url("used", "&durable=1"), "it contains `thesis.tex`");
+
     // The user's variables for rclone must not turn uploads into nothing.
     let mut command = world.command(env!("CARGO_BIN_EXE_cairn"));
     command.env("RCLONE_DRY_RUN", "true").args([

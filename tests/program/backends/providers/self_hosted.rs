@@ -91,6 +91,7 @@ impl<'w> Service<'w> {
         if !self.url.starts_with("s3:") {
             return;
         }
+
         let [volume, backups, new] =
             ["volume", "backups", "new"].map(|name| self.url(name) + "&lock=30d");
         for words in [
@@ -114,12 +115,14 @@ impl<'w> Service<'w> {
         let proxied = url.replace(&format!(":{port}"), &format!(":{}", proxy.port()));
         let volume = world.folder("damaged");
         volume.cairn(&["init", "--policy", POLICY, "--backend", &proxied]).ok();
+
         let (mount, _) = volume.mount_apart(&[]);
         write_files(&mount.at, 0..1);
         fs::write(world.path("quirks"), "flip-journal-once").unwrap();
         write_files(&mount.at, 1..7);
         mount.kill();
         assert!(world.path("flipped").exists());
+
         let recovered = world.folder("undamaged");
         recovered.cairn(&["recover", "--from", &url]).ok();
         all_read(&recovered.mount_apart(&["--read-only"]).0.at, 7);

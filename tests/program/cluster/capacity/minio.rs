@@ -99,6 +99,7 @@ impl<'w> Lab<'w> {
              {}",
             self.step(host, "minio server")
         );
+
         let mut command = self.cluster.network.command(host, "unshare");
         command.args(["--mount", "sh", "-ec", &script]);
         Process::start(world, command, &format!("minio{host}.log"))

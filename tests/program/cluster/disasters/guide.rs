@@ -116,6 +116,7 @@ fn conflict_is_resolved() {
     for host in [0, 1] {
         lab.on(host, &rejoin).ok();
     }
+
     lab.on(0, "findmnt -no OPTIONS /srv/lab | grep nosuid,nodev").ok();
     lab.await_stores(3);
     lab.await_success(SURVIVOR, "cairn conflict ls /srv/lab | grep readable");

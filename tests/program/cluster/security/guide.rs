@@ -146,6 +146,7 @@ impl<'w> Lab<'w> {
                 format!("echo '{settings}' >/etc/default/etcd; systemctl --no-block restart etcd");
             self.on(host, &start).ok();
         }
+
         self.await_success(0, "etcdctl endpoint health");
         let url = format!("etcd://{}/lab", FOUNDERS.map(address).collect::<Vec<_>>().join(","));
         format!(
@@ -226,6 +227,7 @@ impl<'w> Lab<'w> {
             )
             .stdout
         };
+
         for port in [2379, 2380] {
             let url = |scheme: &str| format!("{scheme}://{first}:{port}/version");
             assert_eq!(status(1, "--cert lab/etcd.pem --key lab/etcd.key", &url("https")), "200");

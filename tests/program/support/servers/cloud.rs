@@ -62,6 +62,7 @@ impl<'w> Cloud<'w> {
         if let Err(error) = Command::new(program).arg("--help").output() {
             cannot_run(&format!("{program} cannot be run: {error} (scripts/setup installs it)"));
         }
+
         let port = free_port();
         let mut cloud = Self { world, kind, port, child: None };
         let keys = world.path("cloud-key");
@@ -70,6 +71,7 @@ impl<'w> Cloud<'w> {
         if kind == Kind::Google {
             world.make_dir(&format!("google/{BUCKET}"));
         }
+
         cloud.up();
         if kind == Kind::Azure {
             let mut command = world.command("python3");
@@ -106,6 +108,7 @@ impl<'w> Cloud<'w> {
                 command.arg(self.world.make_dir("google"));
             }
         }
+
         let log = self.world.path("cloud.log");
         let log = fs::File::options().create(true).append(true).open(log).unwrap();
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);

@@ -43,6 +43,7 @@ impl<'w> ClusterPeer<'w> {
             let first = all.first().map(Self::address);
             all.push(Self::one(world, &format!("peer{number}"), first, None));
         }
+
         let port = all[0].port;
         wait_until("the peers report each other's ping and free space", || {
             ["ping", "freespace"].iter().all(|name| {
@@ -67,10 +68,12 @@ impl<'w> ClusterPeer<'w> {
         if Command::new("ipfs-cluster-service").arg("version").output().is_err() {
             cannot_run("ipfs-cluster-service is not in the PATH");
         }
+
         // It always searches for a UPnP router, and no setting turns that off.
         if fs::read_to_string("/proc/net/route").unwrap().lines().count() > 1 {
             cannot_run("IPFS Cluster runs only in the network namespace of scripts/test");
         }
+
         let kubo = KuboDaemon::start_as(world, &format!("{name}-kubo"), true);
         let port = free_port();
         let proxy = free_port();
@@ -89,6 +92,7 @@ impl<'w> ClusterPeer<'w> {
             first,
             daemon: None,
         };
+
         peer.init();
         peer.up();
         peer
@@ -115,6 +119,7 @@ impl<'w> ClusterPeer<'w> {
         let words = ["init", "--consensus", "crdt", "--datastore", "leveldb", "--randomports"];
         command.args(words);
         run(command, Duration::from_mins(1)).ok();
+
         let path = self.dir().join("service.json");
         let mut all: Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
         let tcp = |port: u16| json!(format!("/ip4/127.0.0.1/tcp/{port}"));
@@ -124,6 +129,7 @@ impl<'w> ClusterPeer<'w> {
         cluster["enable_relay_hop"] = json!(false);
         cluster["mdns_interval"] = json!("0s");
         cluster["monitor_ping_interval"] = json!("1s");
+
         // Let peers catch up on missed updates after a second instead of a minute.
         all["consensus"]["crdt"]["rebroadcast_interval"] = json!("1s");
         let api = &mut all["api"];
@@ -134,6 +140,7 @@ impl<'w> ClusterPeer<'w> {
                 api[name]["basic_auth_credentials"] = json!({ user: password });
             }
         }
+
         api["ipfsproxy"]["listen_multiaddress"] = tcp(self.proxy);
         api["ipfsproxy"]["node_multiaddress"] = tcp(self.kubo.port());
         let kubo = &mut all["ipfs_connector"]["ipfshttp"];
@@ -243,11 +250,13 @@ fn ask(method: &str, port: u16, path: &str, credentials: Option<&str>) -> (u16, 
     // HTTP/1.0 avoids chunked responses.
     let head = format!("{method} {path} HTTP/1.0\r\nHost: h\r\n{auth}\r\n");
     stream.write_all(head.as_bytes()).unwrap();
+
     let mut text = String::new();
     if stream.read_to_string(&mut text).is_err() {
         // The peer exited before it finished the response.
         return (0, Value::Null);
     }
+
     let status = text.split(' ').nth(1).and_then(|word| word.parse().ok()).unwrap_or(0);
     let body = text.split_once("\r\n\r\n").map_or("", |(_, body)| body);
     (status, serde_json::from_str(body).unwrap_or(Value::Null))

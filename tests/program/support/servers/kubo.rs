@@ -57,6 +57,7 @@ impl<'w> KuboDaemon<'w> {
         self.ipfs(&["config", "Addresses.API", &api]).ok();
         let gateway = format!("/ip4/127.0.0.1/tcp/{}", self.gateway);
         self.ipfs(&["config", "Addresses.Gateway", &gateway]).ok();
+
         // Enable synchronous writes, as the backend's message recommends.
         let spec = self.ipfs(&["config", "Datastore.Spec"]).ok().stdout;
         let spec = spec.replace("\"sync\": false", "\"sync\": true");
@@ -88,6 +89,7 @@ impl<'w> KuboDaemon<'w> {
             .stdin(Stdio::null())
             .stdout(log.try_clone().unwrap())
             .stderr(log);
+
         let starts = || {
             let log = fs::read(self.world.path("kubo.log")).unwrap();
             String::from_utf8_lossy(&log).matches("Daemon is ready").count()

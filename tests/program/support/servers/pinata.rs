@@ -93,6 +93,7 @@ impl<'w> FakePinata<'w> {
             sent: AtomicU64::new(0),
             begun: AtomicU64::new(0),
         });
+
         let mut threads = tokio::runtime::Builder::new_multi_thread();
         let runtime = threads.worker_threads(2).enable_all().build().unwrap();
         let router = Router::new().fallback(answer).with_state(Arc::clone(&account));
@@ -189,6 +190,7 @@ impl Account {
         if !has("network", "public") || !has("car", "true") {
             return Err(refuse(StatusCode::BAD_REQUEST, "network and car are not as they should"));
         }
+
         let behaviour = self.behaviour.lock().clone();
         let boundary = "b0undary-0f-the-fake";
         let mut form = format!(
@@ -198,6 +200,7 @@ impl Account {
         .into_bytes();
         form.extend_from_slice(&archive);
         form.extend_from_slice(format!("\r\n--{boundary}--\r\n").as_bytes());
+
         let kind = format!("multipart/form-data; boundary={boundary}");
         let url = format!("{}/dag/import?pin-roots=true&allow-big-block=true", self.kubo);
         let request = self.client.post(url).header("content-type", kind).body(form);
@@ -211,16 +214,19 @@ impl Account {
         if root["PinErrorMsg"].as_str().is_some_and(|text| !text.is_empty()) {
             return Err(refuse(StatusCode::BAD_REQUEST, &format!("not whole: {text}")));
         }
+
         let mut root = root["Cid"]["/"].as_str().unwrap().to_owned();
         if behaviour.mangles {
             root = cairnfs::types::cid::of_raw(&archive).to_string();
         }
+
         let mut files = self.files.lock();
         if let Some(known) = files.iter().find(|file| file.root == root) {
             let mut json = known.json();
             json["is_duplicate"] = json!(true);
             return Ok(json);
         }
+
         let keyvalues = fields.get("keyvalues").map(|text| serde_json::from_str(text).unwrap());
         let name = fields.get("name").or(fields.get("filename")).cloned().unwrap_or_default();
         let keyvalues = keyvalues.unwrap_or_default();
@@ -239,6 +245,7 @@ impl Account {
         for file in files.iter_mut().filter(|file| wanted == Some(&file.root)) {
             file.pending_polls = file.pending_polls.saturating_sub(1);
         }
+
         let from: usize = query.get("pageToken").map_or(0, |text| text.parse().unwrap());
         let fits = |file: &&File| {
             query.iter().all(|(key, value)| {
@@ -250,10 +257,12 @@ impl Account {
                 }
             })
         };
+
         let mut all: Vec<&File> = files.iter().filter(fits).collect();
         if query.get("order").map(String::as_str) == Some("DESC") {
             all.reverse();
         }
+
         let limit = query.get("limit").map_or(10, |text| text.parse().unwrap()).min(PAGE);
         let page: Vec<Value> = all.iter().skip(from).take(limit).map(|file| file.json()).collect();
         let next =
@@ -289,6 +298,7 @@ impl Account {
     fn begin(&self, headers: &HeaderMap) -> Response {
         let text = |name: &str| headers[name].to_str().unwrap();
         assert_eq!(text("tus-resumable"), "1.0.0");
+
         let decode = |value: &str| {
             let base = cid::multibase::Base::Base64Pad;
             String::from_utf8(base.decode(value).unwrap()).unwrap()
@@ -298,6 +308,7 @@ impl Account {
             .map(|pair| pair.split_once(' ').unwrap())
             .map(|(key, value)| (key.to_owned(), decode(value)))
             .collect();
+
         let len: usize = text("upload-length").parse().unwrap();
         let id = self.id();
         let location = format!("http://{}/v3/files/{id}", text("host"));
@@ -317,6 +328,7 @@ impl Account {
                 *left -= 1;
             }
         }
+
         self.sent.fetch_add(body.len() as u64, Ordering::Relaxed);
         let whole = {
             let mut partials = self.partials.lock();
@@ -327,10 +339,12 @@ impl Account {
             if offset != partial.bytes.len() {
                 return refuse(StatusCode::CONFLICT, "another offset");
             }
+
             partial.bytes.extend_from_slice(&body);
             let is_whole = partial.bytes.len() == partial.len;
             is_whole.then(|| (Bytes::from(partial.bytes.clone()), partial.fields.clone()))
         };
+
         let mut at = vec![("upload-offset", self.partials.lock()[id].bytes.len().to_string())];
         if let Some((bytes, fields)) = whole {
             match self.take_in(bytes, &fields).await {
@@ -338,11 +352,13 @@ impl Account {
                 Err(refused) => return refused,
             }
         }
+
         let mut behaviour = self.behaviour.lock();
         if behaviour.breaks > 0 {
             behaviour.breaks -= 1;
             return refuse(StatusCode::INTERNAL_SERVER_ERROR, "taken, and broken off");
         }
+
         // Omit the CID header while the import is pending.
         at.retain(|(_, value)| value != "pending");
         bare(StatusCode::NO_CONTENT, &at)
@@ -355,10 +371,12 @@ impl Account {
         if key.is_some_and(|key| headers.get("x-pinata-gateway-token").is_none_or(|h| h != key)) {
             return refuse(StatusCode::UNAUTHORIZED, "no key");
         }
+
         let root = path.split('/').nth(2).unwrap_or_default();
         if !self.files.lock().iter().any(|file| file.root == root && file.pending_polls == 0) {
             return refuse(StatusCode::FORBIDDEN, "not pinned to the account of this gateway");
         }
+
         let accept = headers["accept"].to_str().unwrap();
         let url = format!("{}{path}?{query}", self.gateway);
         let answer = self.client.get(url).header("accept", accept).send().await.unwrap();
@@ -375,6 +393,7 @@ fn parse_form(kind: &str, body: &Bytes) -> (HashMap<String, String>, Bytes) {
     let find = |from: usize, what: &[u8]| {
         body[from..].windows(what.len()).position(|part| part == what).map(|at| from + at)
     };
+
     let mut fields = HashMap::new();
     let mut file = Bytes::new();
     let mut at = 0;
@@ -392,6 +411,7 @@ fn parse_form(kind: &str, body: &Bytes) -> (HashMap<String, String>, Bytes) {
         }
         at = end + 2;
     }
+
     (fields, file)
 }
 
@@ -400,6 +420,7 @@ async fn answer(State(account): State<Arc<Account>>, request: Request) -> Respon
     let Ok(body) = to_bytes(body, BODY_MAX).await else {
         return refuse(StatusCode::BAD_REQUEST, "cut off");
     };
+
     let path = parts.uri.path();
     let headers = &parts.headers;
     let query = parts.uri.query().unwrap_or_default();
@@ -410,6 +431,7 @@ async fn answer(State(account): State<Arc<Account>>, request: Request) -> Respon
         let error = json!({ "error": { "reason": "INVALID_CREDENTIALS", "details": "no key" } });
         return respond(StatusCode::UNAUTHORIZED, &error);
     }
+
     let pairs = Url::parse(&format!("http://x/?{query}")).unwrap();
     let query: HashMap<String, String> = pairs.query_pairs().into_owned().collect();
     let rest = path.strip_prefix("/v3/files").unwrap_or("none");

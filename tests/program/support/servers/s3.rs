@@ -133,6 +133,7 @@ impl S3Server {
             fs::copy(cert, dir.join(CERTIFICATES).join("public.crt")).unwrap();
             fs::copy(key, dir.join(CERTIFICATES).join("private.key")).unwrap();
         }
+
         let port = free_port();
         let mut store = Self { software, dir, port, child: None, is_tls: tls.is_some() };
         store.restart();
@@ -144,6 +145,7 @@ impl S3Server {
         assert!(self.child.is_none(), "the server is already running");
         let mut command = Command::new(self.software.program());
         self.software.configure(&mut command, &self.dir.join("data"), "127.0.0.1", self.port);
+
         let log = fs::File::options().create(true).append(true).open(self.dir.join("log")).unwrap();
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
         let endpoint = self.endpoint();
@@ -222,10 +224,12 @@ impl S3Server {
             ("NO_CHECK_BUCKET", "true"),
         ];
         command.envs(settings.map(|(key, value)| (format!("RCLONE_CONFIG_S3_{key}"), value)));
+
         // It misreads the empty delimiter of rclone's recursive listing, and returns no objects.
         if self.software == S3Implementation::S3sFs {
             command.arg("--disable=ListR");
         }
+
         // Without checksums, because not every server's ETag is an MD5.
         command
             .args(["--config=/dev/null", "--use-server-modtime", "--ignore-checksum"])

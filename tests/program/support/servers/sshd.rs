@@ -34,6 +34,7 @@ impl<'w> Sshd<'w> {
         if !PathBuf::from(SSHD).exists() {
             cannot_run(&format!("there is no {SSHD} (scripts/setup installs it)"));
         }
+
         let port = free_port();
         for name in ["host", "key", "stranger"] {
             if world.path(name).exists() {
@@ -43,6 +44,7 @@ impl<'w> Sshd<'w> {
             command.args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(world.path(name));
             run(command, Duration::from_mins(1)).ok();
         }
+
         let public = fs::read_to_string(world.path("host.pub")).unwrap();
         fs::write(world.path("known"), format!("test-host {public}")).unwrap();
         fs::copy(world.path("key.pub"), world.path("authorized")).unwrap();
@@ -50,6 +52,7 @@ impl<'w> Sshd<'w> {
             // The privilege separation directory, normally created by the package's systemd unit.
             fs::create_dir_all("/run/sshd").unwrap();
         }
+
         let mut server = Self { world, port, subsystem: subsystem.to_owned(), child: None };
         server.up();
         server
@@ -67,6 +70,7 @@ impl<'w> Sshd<'w> {
             path("authorized"),
             self.subsystem
         );
+
         fs::write(path("sshd_config"), config).unwrap();
         let log = fs::File::options().create(true).append(true).open(path("sshd.log")).unwrap();
         let mut command = Command::new(SSHD);

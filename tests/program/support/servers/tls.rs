@@ -27,6 +27,7 @@ impl TlsFront {
             log.display()
         );
         fs::write(&conf, text).unwrap();
+
         let mut command = world.command("stunnel");
         command.arg(&conf).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let Ok(child) = command.spawn() else {

@@ -51,6 +51,7 @@ impl<'w> DavServer<'w> {
         if let Err(error) = found {
             cannot_run(&format!("{program} cannot be run: {error} (scripts/setup installs it)"));
         }
+
         let port = free_port();
         let mut server = Self { world, kind, port, child: None };
         let secret = world.path("dav-secret");
@@ -91,6 +92,7 @@ impl<'w> DavServer<'w> {
                 command
             }
         };
+
         let log = self.world.path("dav.log");
         let log = fs::File::options().create(true).append(true).open(log).unwrap();
         command.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log);
@@ -108,6 +110,7 @@ impl<'w> DavServer<'w> {
             fs::set_permissions(&home, fs::Permissions::from_mode(0o711)).unwrap();
             std::os::unix::fs::chown(&dir, Some(65534), Some(65534)).unwrap();
         }
+
         let modules = ["mpm_event", "authn_core", "authz_core", "dav", "dav_fs"]
             .map(|name| format!("LoadModule {name}_module modules/mod_{name}.so"))
             .join("\n");
@@ -120,6 +123,7 @@ impl<'w> DavServer<'w> {
             home = home.display().to_string().trim_end_matches('/'),
             dir = dir.display(),
         );
+
         let path = self.world.path("apache.conf");
         fs::write(&path, text).unwrap();
         path

@@ -79,6 +79,7 @@ pub(crate) async fn ask(view: View, query: Fields) -> Page {
     let Some(folder) = query.some("folder").or(newest) else {
         return page(&view, &Fields::default()).await;
     };
+
     // Its disk may be absent now. Submitting the form reports that.
     let about = view.call(DescribeTarget { target: TargetName::Path(folder.clone()) }).await.ok();
     let encryption = about.and_then(|about| about.encryption).unwrap_or(Encryption::Passphrase);
@@ -100,6 +101,7 @@ async fn page(view: &View, fields: &Fields) -> Page {
     } else {
         format!("A path in {}.", folders.join(" or "))
     };
+
     let body = html! {
         h1 { "Back up now" }
         p.quiet { "A backup can be restored without this volume. Later ones in the same folder store only what has changed." }
@@ -146,9 +148,11 @@ async fn parse_form(view: &View, fields: &mut Fields) -> Option<ExportBackup> {
     if let Err(problem) = view.call(listing).await {
         fields.reject("path", problem.detail);
     }
+
     if !fields.is_valid() {
         return None;
     }
+
     let admitted = admit(view, fields.one("folder"), false).await;
     let (folder, about) =
         admitted.map_err(|problem| fields.reject("folder", problem.detail)).ok()?;
@@ -166,10 +170,12 @@ async fn parse_form(view: &View, fields: &mut Fields) -> Option<ExportBackup> {
         }
         _ => {}
     }
+
     let mut target = TargetName::Path(folder);
     if let Some(key) = key {
         target = TargetName::WithKey(Box::new(target), key);
     }
+
     fields.is_valid().then(|| ExportBackup {
         target,
         path,

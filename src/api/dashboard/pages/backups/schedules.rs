@@ -67,6 +67,7 @@ pub(crate) async fn backups(view: View, query: Fields) -> Page {
         let notice = html! { @if query.some("folder").is_some() { (Target::of(&view, &query).await?.disk_warning()) } };
         return page(&view, &Fields::default(), &notice).await;
     };
+
     view.caller.need(Action::RemoveSchedule.role())?;
     let body = html! {
         h1 { "Delete the schedule " (name) "?" }
@@ -170,6 +171,7 @@ fn history(schedules: &[ScheduleStatus]) -> Markup {
     for status in schedules {
         runs.extend(status.history.iter().map(|run| (status.schedule.name.as_str(), run)));
     }
+
     runs.sort_by_key(|(_, run)| &run.started);
     html! {
         @if !runs.is_empty() {
@@ -221,6 +223,7 @@ fn parse_form(fields: &mut Fields) -> ScheduleSpec {
         KEEP.map(|input| {
             fields.parse(input.name, |text| text.parse().map_err(|_| "use a whole number"))
         });
+
     ScheduleSpec {
         name: fields.one("name").to_owned(),
         task: fields.parse("task", ScheduleTask::parse).unwrap_or_default(),
@@ -283,6 +286,7 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
             if fields.is_valid() && is_owner(&view) {
                 admit_target(&view, &schedule, &mut fields).await?;
             }
+
             if fields.is_valid() {
                 let job =
                     view.run(Action::SetSchedule, SetSchedule { schedule, replace: false }).await?;
@@ -296,6 +300,7 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
                     _ => fields.reject("target", &problem),
                 }
             }
+
             Ok(rejected(page(&view, &fields, &html! {}).await?))
         }
         _ => Err(fields.unknown()),

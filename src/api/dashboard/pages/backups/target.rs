@@ -60,6 +60,7 @@ pub(crate) async fn download(
     if target.is_locked() {
         return Ok(rejected(target.unlock_page(&view, &query)));
     }
+
     let path = path.unwrap_or_default();
     let at = query.some("backup");
     let as_tar = query.one("format") == "tar";
@@ -67,6 +68,7 @@ pub(crate) async fn download(
     if as_tar {
         name = format!("{}.tar", if name.is_empty() { "backup" } else { name.as_str() });
     }
+
     let request = move |fd| DownloadBackup { target: target.name, at, path, as_tar, fd };
     Ok(archive_body::download(&view.provider, &name, "application/octet-stream", request).await?)
 }
@@ -80,6 +82,7 @@ async fn list_page(view: &View, opened: &Target) -> Page {
         }
         listed => listed?.backups,
     };
+
     let query = query_of(target);
     let body = html! {
         h1 { "Backups in " (about.location) }
@@ -156,6 +159,7 @@ async fn browse_page(view: &View, target: &TargetName, id: &str, query: &Fields)
     let parent = path.iter().rposition(|byte| *byte == b'/').map_or(&[][..], |end| &path[..end]);
     let download =
         format!("/backups/download?{}&backup={}", query_of(target), path_in_url(id.as_bytes()));
+
     let can_restore = view.may(Role::Admin);
     let body = html! {
         nav.way aria-label="Backups" {
@@ -244,10 +248,12 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
     if fields.one("do") == "unlock" {
         return target.unlock(&view, fields).await;
     }
+
     // A schedule's public key suffices to add a backup.
     if target.is_locked() && fields.one("do") != "create" {
         return Ok(rejected(target.unlock_page(&view, &fields)));
     }
+
     let target = target.name;
     let id = fields.one("backup").to_owned();
     let back = url_of(&target);

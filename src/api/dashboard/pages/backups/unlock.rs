@@ -120,6 +120,7 @@ impl Target {
                 typed[typed.find("AGE-SECRET-KEY-").unwrap_or(0)..].trim().to_owned(),
             )
         };
+
         let target = TargetName::WithKey(Box::new(target_in(&fields)), key.clone());
         match view.call(ListBackups { target, backend: None }).await {
             Ok(_) => {

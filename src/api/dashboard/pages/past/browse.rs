@@ -29,6 +29,7 @@ pub(crate) async fn browse(view: View, VolumePath(path): VolumePath, query: Fiel
     if query.one("at") == "now" && found.exists_now {
         return Ok(View::redirect(&listing_url(&path), &[]));
     }
+
     let at = Some(found.at.name.as_str());
     let here = address("/past", &path, at);
     let next =

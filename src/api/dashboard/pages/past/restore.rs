@@ -48,6 +48,7 @@ fn describe(effect: Effect, paths: &AffectedPaths) -> Markup {
         Effect::Attributes => ("plain", "Only permissions, times or other attributes are reset"),
         Effect::Newer => ("plain", "Newer, and kept"),
     };
+
     let unnamed = (paths.files + paths.directories).saturating_sub(paths.first.len() as u64);
     html! {
         div class={ "notice " (class) } {
@@ -85,6 +86,7 @@ pub(super) async fn page(
         input type="hidden" name="path" value=(path_in_url(path));
         input type="hidden" name="at" value=(preview.from.name);
     };
+
     let body = html! {
         h1 { "Restore " @if shown.is_empty() { "all files" } @else { "/" (shown) } "?" }
         p { "This goes back to " strong { (moment(&preview.from.time)) } ", " (ago(&preview.from.time)) " (as of " (preview.from.name) ")." }
@@ -124,6 +126,7 @@ pub(crate) async fn restore(view: View, mut fields: Fields) -> FormResult {
         "copy" => Some(fields.one("to").to_owned()),
         _ => return Err(fields.unknown()),
     };
+
     let to = to.map(String::into_bytes);
     let path = fields.path("path");
     let at = fields.some("at");

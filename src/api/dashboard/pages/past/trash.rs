@@ -28,6 +28,7 @@ pub(crate) async fn trash(view: View, query: Fields) -> Page {
     if query.some("cid").is_some() {
         return restore_page(&view, &query).await;
     }
+
     let body = html! {
         h1 { "Trash" }
         p.quiet {
@@ -60,6 +61,7 @@ pub(super) async fn section(
             break;
         }
     }
+
     entries.sort_by_key(|entry| Reverse(entry.deleted_s));
     let next = after.map(|after| format!("{here}&after={after}"));
     Ok(html! {
@@ -103,6 +105,7 @@ async fn restore_page(view: &View, fields: &Fields) -> Page {
         input type="hidden" name="cid" value=(fields.one("cid"));
         input type="hidden" name="was" value=(was);
     };
+
     let body = html! {
         h1 { "Restore " (was) "?" }
         @if is_exact && !destination.is_taken {

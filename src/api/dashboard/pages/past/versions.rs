@@ -82,6 +82,7 @@ pub(crate) async fn versions(view: View, VolumePath(path): VolumePath, query: Fi
     if let Some(at) = query.some("at") {
         return restore::page(&view, &path, Some(at), None).await;
     }
+
     let found = view.call(ListVersions { path: path.clone() }).await?;
     let body = html! {
         h1.whole { "Versions of " (found.path) }

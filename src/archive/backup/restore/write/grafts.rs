@@ -38,6 +38,7 @@ fn next_batch(db: &Connection, condition: &str, after: &mut i64) -> Result<Vec<S
         }
         Ok(())
     })?;
+
     Ok(batch)
 }
 
@@ -121,6 +122,7 @@ impl<'g> Grafting<'g> {
             if batch.is_empty() {
                 return Ok(());
             }
+
             let grafts: Vec<Graft> = batch.into_iter().filter_map(origin_graft).collect();
             let paths: Vec<Vec<u8>> = grafts.iter().map(|graft| graft.path.clone()).collect();
             let failures = match self.grafter.obstacle() {
@@ -177,5 +179,6 @@ fn finish_file(
             writer.confine(&step.path, completed)?;
         }
     }
+
     writer.abandon(db, &step)
 }

@@ -83,6 +83,7 @@ impl Checksums {
         if has_query(request, "uploadType=media") {
             set_md5(request, "x-goog-hash", "md5=", body);
         }
+
         let adds_second = request.method == Method::PUT
             && request.headers.contains_key(CRC32C)
             && !request.headers.contains_key(CONTENT_MD5)
@@ -115,6 +116,7 @@ impl Checksums {
         if body.is_empty() || !(is_upload || is_gcs_upload) {
             return Ok(());
         }
+
         let headers = response.headers();
         let verdict = if let Some(sent) = request.headers.get(CRC32C) {
             headers.get(CRC32C).map(|reported| reported == sent)
@@ -125,6 +127,7 @@ impl Checksums {
             // From any server but Azure, the header may describe the response's own body.
             verdict.filter(|matches| *matches || request.headers.contains_key("x-ms-version"))
         };
+
         let flag = if verdict == Some(true) { &self.confirmed } else { &self.unconfirmed };
         flag.store(true, Ordering::Release);
         if verdict == Some(false) {
@@ -185,6 +188,7 @@ mod tests {
         let mut media = put("/o?uploadType=media", ("date", "x"));
         Checksums::default().add_to(&mut media, b"abc");
         assert_eq!(media.headers["x-goog-hash"], format!("md5={}", MD5.1));
+
         let multipart = put("/o?uploadType=multipart", ("date", "x"));
         let stored = format!(r#"{{"size":"3","md5Hash":"{}"}}"#, MD5.1);
         let verdict =

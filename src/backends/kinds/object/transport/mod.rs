@@ -89,6 +89,7 @@ impl Transport {
                 self.checksums.note_refusal_of_both();
             }
         }
+
         let mut response = response?;
         self.checksums.observe(&parts, &body, &response)?;
         if parts.method == Method::PUT {
@@ -176,6 +177,7 @@ impl Transport {
             }
             _ => concurrency.note_refusal(),
         }
+
         let answer = answer?;
         let status = answer.status();
         let headers = answer.headers().clone();
@@ -183,6 +185,7 @@ impl Transport {
             progress::report();
             slot.complete();
         }
+
         let refused = status.is_client_error()
             || status.is_server_error()
             || (status.is_redirection() && status != http::StatusCode::NOT_MODIFIED);
@@ -197,6 +200,7 @@ impl Transport {
                 "the object is archived",
             ));
         }
+
         let max = if parts.method == "PROPFIND" { FOLDER_MAX } else { RESPONSE_MAX };
         let data = if is_head { Bytes::new() } else { read_body(answer, max).await? };
         let mut response = http::Response::new(data);
@@ -236,6 +240,7 @@ pub(crate) async fn read_body(mut answer: reqwest::Response, max: usize) -> Resu
     if message.is_some_and(|message| message > max as u64) {
         return Err(too_long());
     }
+
     let mut data = buffers::Buffer::with_capacity(0);
     let mut transfer = Transfer::begin();
     loop {
@@ -249,6 +254,7 @@ pub(crate) async fn read_body(mut answer: reqwest::Response, max: usize) -> Resu
         if data.len() + chunk.len() > max {
             return Err(too_long());
         }
+
         if data.is_empty() {
             data = buffers::Buffer::with_capacity(message.unwrap_or(0) as usize);
         }
@@ -268,6 +274,7 @@ impl HttpTransport for Transport {
             let text = "objects have moved to an archive tier and cannot be read, so their copies do not count";
             self.notices.raise(Topic::Archived, text);
         }
+
         let answer = answer.map_err(Failure::into_library)?;
         let (mut parts, data) = answer.into_parts();
         // opendal reads the request URI from the response extensions.
@@ -277,6 +284,7 @@ impl HttpTransport for Transport {
             // opendal requires `Content-Length`, even for a chunked response.
             parts.headers.entry(http::header::CONTENT_LENGTH).or_insert_with(|| size.into());
         }
+
         let body = HttpBody::new(stream::iter([Ok(Buffer::from(data))]), size);
         Ok(http::Response::from_parts(parts, body))
     }
@@ -330,10 +338,12 @@ mod tests {
         assert_eq!(ask(&whole).await.unwrap(), "whole");
         let chunks = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nch\r\n4\r\nunks\r\n0\r\n\r\n";
         assert_eq!(ask(&once(chunks, false).await).await.unwrap(), "chunks");
+
         let short = once(b"HTTP/1.1 200 OK\r\ncontent-length: 50\r\n\r\nshort", false).await;
         assert_eq!(fails(&short).await, Cause::Short);
         let reset = once(b"HTTP/1.1 200 OK\r\ncontent-length: 50\r\n\r\nshort", true).await;
         assert_eq!(fails(&reset).await, Cause::Short);
+
         let long = once(b"HTTP/1.1 200 OK\r\ncontent-length: 99999999999\r\n\r\n", false).await;
         assert_eq!(fails(&long).await, Cause::TooLong);
         assert_eq!(fails(&once(b"", false).await).await, Cause::NoAnswer(TransportFailure::Broken));
@@ -363,8 +373,10 @@ mod tests {
     async fn resent_request_avoids_pooled_connections() {
         const WHOLE: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nwhole";
         const POOLED: usize = 4;
+
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/b/key", listener.local_addr().unwrap());
+
         // Each connection serves one request, and closes when the next arrives.
         let together = Arc::new(tokio::sync::Barrier::new(POOLED));
         tokio::spawn(async move {
@@ -382,6 +394,7 @@ mod tests {
                 });
             }
         });
+
         let transport = Transport::open(None, true).unwrap();
         let get = || transport.answer(http::Request::get(&url).body(Buffer::new()).unwrap());
         futures_util::future::try_join_all((0..POOLED).map(|_| get())).await.unwrap();
@@ -396,11 +409,13 @@ mod tests {
         assert_eq!(failure.what, Cause::Status(503, "SlowDown".into()));
         assert_eq!(failure.retry_after_ms, Some(2_000));
         assert_eq!(failure.text, "Reduce your request rate");
+
         // Redirects are not followed, because that would send the signature to another host.
         let moved = b"HTTP/1.1 307 no\r\nlocation: http://127.0.0.1:1/\r\nx-amz-bucket-region: r\r\ncontent-length: 0\r\n\r\n";
         let failure = ask(&once(moved, false).await).await.unwrap_err();
         assert_eq!(failure.what, Cause::Status(307, String::new()));
         assert!(failure.text.contains("region r"), "{failure}");
+
         // The status is still reported if the error body is truncated.
         let cut = b"HTTP/1.1 403 no\r\ncontent-length: 100\r\n\r\n<Error>";
         let failure = ask(&once(cut, false).await).await.unwrap_err();
@@ -416,9 +431,11 @@ mod tests {
             fails(&format!("http://{nobody}/b")).await,
             Cause::NoAnswer(TransportFailure::Refused)
         );
+
         // A DNS label longer than 63 bytes cannot be encoded, so the resolver sends no query.
         let unresolvable = format!("http://{}.invalid/b", "a".repeat(70));
         assert_eq!(fails(&unresolvable).await, Cause::NoAnswer(TransportFailure::Name));
+
         let plain = once(b"HTTP/1.1 400 no\r\ncontent-length: 0\r\n\r\n", false).await;
         assert_eq!(
             fails(&plain.replace("http:", "https:")).await,

@@ -21,6 +21,7 @@ pub(super) fn observe_upload(host: &str, headers: &HeaderMap, notices: &Notices)
             "the store keeps old versions, so deleted data stays readable and is still billed";
         notices.raise(Topic::Versioned, text);
     }
+
     let unflushed = if is_garage {
         "Garage flushes its writes only with data_fsync and metadata_fsync"
     } else if !headers.contains_key("x-amz-request-id") {
@@ -51,10 +52,12 @@ pub(super) fn batch_deletion(body: Bytes) -> Result<Bytes, Failure> {
     if errors.peek().is_none() {
         return Ok(body);
     }
+
     let code = |error: &str| element(error, "Code").unwrap_or_default();
     let Some(error) = errors.find(|error| code(error) != "NoSuchKey") else {
         return Ok(Bytes::from_static(b"<DeleteResult></DeleteResult>"));
     };
+
     // After status 400, each key is deleted on its own.
     let status = if code(error) == "AccessDenied" { 403 } else { 400 };
     let message = element(error, "Message").unwrap_or_default();

@@ -81,6 +81,7 @@ impl Renewed {
 /// Returns the record of the last renewal, if the store has a plausible one.
 pub(super) async fn read_record(operator: &Operator, location: &str) -> Result<Option<Renewed>> {
     use opendal::ErrorKind::{NotFound, PermissionDenied};
+
     let record = match in_time(operator.read(LAST_RENEWAL)).await {
         Ok(text) => serde_json::from_slice::<Renewed>(&text.to_vec()).ok(),
         // Keys that may not list the bucket get 403 for a missing object.
@@ -124,11 +125,13 @@ impl ObjectLock {
             }
             error
         })?;
+
         let defect = self.find_defect(&key, version, until).await;
         if let Err(error) = in_time(self.operator.delete(&key)).await {
             let error = explain(&self.location, "delete a test object from", error);
             tracing::warn!(%error, "a test object is left behind");
         }
+
         let defect = match defect {
             Ok(None) => return Ok(()),
             Ok(Some(defect)) => defect,
@@ -154,6 +157,7 @@ impl ObjectLock {
         else {
             return Ok(Some("ignores the lock of an upload"));
         };
+
         transport.set_retention(key, later).await?;
         if in_time(self.operator.read(key)).await?.to_vec() != key.as_bytes() {
             return Ok(Some("overwrites an object when its lock is renewed"));
@@ -161,6 +165,7 @@ impl ObjectLock {
         if transport.retention(key).await? < Some(later) {
             return Ok(Some("does not extend a lock"));
         }
+
         match transport.delete_version(key, &version).await {
             Ok(()) => Ok(Some("deletes a locked object")),
             Err(error) if matches!(status_of(&error), Some(400..=499)) => Ok(None),
@@ -195,11 +200,13 @@ impl ObjectLock {
             checked: now,
             is_governance: self.transport.lock.mode == "GOVERNANCE",
         };
+
         let mut since = None;
         if let Some(last) = last.filter(|last| last.covers(this)) {
             this.started = last.started;
             since = at(last.started.max(last.checked)).checked_sub(CLOCK_SKEW);
         }
+
         let fail = |error| explain(&self.location, "renew the locks in", error);
         if self.renew_objects(since).await.map_err(fail)? == 0 {
             let text = format!(
@@ -208,6 +215,7 @@ impl ObjectLock {
             );
             return Err(BackendError::new(ErrorKind::NotFound, text));
         }
+
         let text = serde_json::to_vec(&this).map_err(unsent).map_err(fail)?;
         in_time(self.operator.write(LAST_RENEWAL, text)).await.map_err(fail)?;
         Ok(this)
@@ -226,11 +234,13 @@ impl ObjectLock {
             if key.starts_with(SCRATCH) || key.ends_with('/') {
                 return Ok(());
             }
+
             count.fetch_add(1, Ordering::Relaxed);
             let written = written.map(|time| SystemTime::from(time.into_inner()));
             if written.zip(since).is_some_and(|(written, since)| written < since) {
                 return Ok(());
             }
+
             // One transient error must not restart a renewal of many objects.
             if self.renew_object(key).await.is_ok() {
                 return Ok(());

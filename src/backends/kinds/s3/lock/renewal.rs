@@ -36,6 +36,7 @@ impl State {
         } else if last.is_some_and(|last| SystemTime::now() < last.due()) {
             return Ok(());
         }
+
         let renewed = self.lock.renew_after(last).await;
         let is_rejected = renewed.as_ref().is_err_and(|error| error.kind == ErrorKind::Invalid);
         self.rejects_uploads.store(is_rejected, Ordering::Release);
@@ -81,6 +82,7 @@ impl Extension for Renewal {
             }));
             *last = Some((Instant::now(), task.abort_handle()));
         }
+
         Ok((None, None))
     }
 

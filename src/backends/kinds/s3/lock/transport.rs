@@ -150,6 +150,7 @@ impl HttpTransport for LockingTransport {
             if !parts.headers.contains_key("x-amz-checksum-crc32c") {
                 set_md5(&mut parts, CONTENT_MD5, "", &body.to_bytes());
             }
+
             // Only the last folder counts, because the prefix may have one of that name.
             let folder = parts.uri.path().rsplit_once('/').map_or("", |(folder, _)| folder);
             let is_marker =
@@ -161,6 +162,7 @@ impl HttpTransport for LockingTransport {
                     .extend(self.lock_headers(retain_until(SystemTime::now(), self.lock.period))?);
             }
         }
+
         self.signer.sign(&mut parts, None).await.map_err(unsent)?;
         parts.headers.remove(HOST);
         self.inner.fetch(Request::from_parts(parts, body)).await

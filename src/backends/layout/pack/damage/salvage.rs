@@ -47,9 +47,11 @@ pub(in crate::backends::layout::pack) async fn read_around_damage(
             }
             Err(error) => return Err(error),
         }
+
         whole.resize((end - range.start) as usize, 0);
         progress::report();
     }
+
     Ok(Some(whole.into()))
 }
 

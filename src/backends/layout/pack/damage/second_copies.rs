@@ -49,6 +49,7 @@ where
             Err(error) => return Err(error),
         }
     }
+
     Ok(Found::Damaged)
 }
 
@@ -111,6 +112,7 @@ impl PackBackend {
         for at in copies {
             dead.entry(at.pack.clone()).or_default().insert(at.position.into());
         }
+
         for _ in 0..ATTEMPTS_MAX {
             if dead.is_empty()
                 || self.change(self.refresh_head().await?, dead.clone(), |_| {}).await?

@@ -248,6 +248,7 @@ impl Payload {
         let number = offset / CHUNK;
         let len = chunk.len();
         let is_last = self.stored.start + (number + 1) * STORED_CHUNK >= self.stored.end;
+
         // A truncated file ends with a chunk that is not the last, which then reads as garbage.
         let data = &mut chunk[..len.saturating_sub(TAG_BYTES)];
         // Encryption applies the same key stream. Its tag is never used.
@@ -268,6 +269,7 @@ impl Payload {
             let len = self.cipher.open(number, is_last, &mut out[at..])?;
             out.truncate(at + len);
         }
+
         let base = range.start / CHUNK * CHUNK;
         let [start, end] = [range.start, range.end].map(|at| ((at - base) as usize).min(out.len()));
         Ok(out.freeze().slice(start..end))

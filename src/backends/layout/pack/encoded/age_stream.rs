@@ -161,6 +161,7 @@ mod tests {
             assert!(decrypt(&file[..file.len() - missing as usize], &identity).is_err());
         }
         assert!(decrypt(&[&file[..], b"x"].concat(), &identity).is_err());
+
         for position in [30, file.len() / 2, file.len() - 1] {
             let mut changed = file.clone();
             changed[position] ^= 1;

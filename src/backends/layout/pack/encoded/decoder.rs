@@ -120,6 +120,7 @@ impl OpenPack {
                 Err(_) => content.resize(content.len() + len_of(&self.frames[number].content), 0),
             }
         }
+
         content
     }
 
@@ -129,6 +130,7 @@ impl OpenPack {
         if let Ok(Read::Whole(label)) = car::read_label(&content) {
             return (content.into(), label);
         }
+
         let mut rows = Vec::new();
         for frame in self.frames.iter().filter(|frame| frame.blocks > 0) {
             let Range { start, end } = frame.content;
@@ -136,6 +138,7 @@ impl OpenPack {
             found.resize(frame.blocks as usize, lost(start));
             rows.append(&mut found);
         }
+
         let end = content.len() as u64;
         (content.into(), Label { backend, created: 0, rows, end })
     }
@@ -269,6 +272,7 @@ impl EncodedPack<'_> {
             self.tables.0.insert(key, new.clone());
             new
         });
+
         let read = || async {
             match self.prefix().await? {
                 Some(prefix) => self.open(&prefix).await.map(Some),

@@ -80,6 +80,7 @@ impl FrameWriter {
             return Ok(());
         }
         out.extend(FRAME_MAGIC.to_le_bytes());
+
         // A single segment with a 32-bit size, in raw blocks (RFC 8878, section 3.1.1).
         out.push(0xA0);
         out.extend(u32::try_from(data.len()).map_err(io::Error::other)?.to_le_bytes());
@@ -98,6 +99,7 @@ fn may_shrink(compressor: &mut Compressor<'_>, data: &[u8]) -> io::Result<bool> 
     if data.len() < MIN_SAMPLED_BYTES {
         return Ok(true);
     }
+
     let mut sample = Vec::with_capacity(SAMPLES * SAMPLE_BYTES);
     // At regular positions, it could always hit the same part of a database's pages.
     let mut positions = fastrand::Rng::with_seed(0);
@@ -158,6 +160,7 @@ fn groups(rows: &[(Cid, u32)]) -> Vec<Range<usize>> {
         groups.push(start..end);
         start = end;
     }
+
     groups
 }
 
@@ -194,6 +197,7 @@ pub(super) fn encode(
         start = out.len();
         Ok(())
     };
+
     append(&outline.start, 0)?;
     let longest = contents.rows.iter().map(|(cid, len)| section_len(cid, u64::from(*len))).max();
     let mut sections = Buffer::with_capacity(longest.unwrap_or(0) as usize);
@@ -205,6 +209,7 @@ pub(super) fn encode(
         }
         append(&sections, group.len())?;
     }
+
     append(&outline.index, 0)?;
     if !has_copy {
         return Ok(None);
@@ -249,6 +254,7 @@ fn parse_rows(mut start: &[u8]) -> Result<Vec<Frame>> {
     if start.try_get_u32_le().ok() != Some(TABLE_MAGIC) {
         return Err(invalid());
     }
+
     let len = start.try_get_u32_le().map_err(|_| invalid())? as usize;
     let rows = start.get(..len).and_then(|table| table.strip_prefix(TABLE_TITLE));
     let rows = rows.filter(|rows| !rows.is_empty() && rows.len() % ROW_BYTES == 0);
@@ -263,6 +269,7 @@ fn parse_rows(mut start: &[u8]) -> Result<Vec<Frame>> {
             content: content..content + plain,
             blocks: blocks as u32,
         };
+
         (stream, content, all_blocks) = (frame.stream.end, frame.content.end, all_blocks + blocks);
         if stored.max(plain) > MAX_FRAME_BYTES
             || stream.max(content) > MAX_CONTENT_BYTES
@@ -272,6 +279,7 @@ fn parse_rows(mut start: &[u8]) -> Result<Vec<Frame>> {
         }
         frames.push(frame);
     }
+
     Ok(frames)
 }
 
@@ -304,6 +312,7 @@ mod tests {
         };
         assert!(encode(&data, true) == encode(&data, false));
         assert!(encode(&data[..3000].repeat(350), true).len() < 10_000);
+
         let mut pages = data.clone();
         pages.chunks_mut(8192).for_each(|page| page[1000..6000].fill(0));
         assert!(encode(&pages, true).len() < pages.len() / 2);

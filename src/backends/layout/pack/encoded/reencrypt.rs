@@ -34,6 +34,7 @@ impl PackBackend {
         if self.inner.compact().await? {
             return Ok(true);
         }
+
         let (key, _) = encryption.recipient();
         let is_outdated = self.encoding.outdated();
         self.ready().await?;
@@ -44,6 +45,7 @@ impl PackBackend {
         if matches!(unpacked, Unpacked::More) || self.compact_some().await? {
             return Ok(true);
         }
+
         // Index objects name every block, so they must not keep an older key either.
         let objects = self.refresh_head().await?.head.index.clone();
         let outdated: Vec<String> = objects
@@ -54,6 +56,7 @@ impl PackBackend {
         if !outdated.is_empty() {
             self.edit(|head| head.retire_index_objects(&outdated, now().seconds)).await?;
         }
+
         self.delete_retired().await?;
         let has_outdated = self.index.packs().iter().any(|(name, _)| is_outdated(name));
         if matches!(unpacked, Unpacked::None) && !has_outdated {
@@ -75,6 +78,7 @@ impl PackBackend {
                 bytes = if fits { bytes + a.1 } else { 0 };
                 fits
             };
+
             let batches: Vec<_> = page.blocks.chunk_by(fits).collect();
             for batch in batches {
                 let moved = self.move_to_pack(plain, batch).await?;
@@ -85,6 +89,7 @@ impl PackBackend {
                     return Ok(Unpacked::More);
                 }
             }
+
             from = page.next;
             if from.is_none() {
                 return Ok(left);
@@ -110,6 +115,7 @@ impl PackBackend {
                 }
             }
         }
+
         self.put_small(&blocks).await?;
         let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
         plain.delete_many(&cids).await.map(|()| cids.len())

@@ -59,6 +59,7 @@ impl DeadBlocks {
                 pack.bytes.dead += u64::from(entry.len);
             }
         }
+
         Ok(self.packs.into_values().map(|pack| (pack.name, pack.bytes)).collect())
     }
 }

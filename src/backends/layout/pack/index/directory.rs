@@ -49,6 +49,7 @@ impl Directory {
         if let Some(lock) = lock(wanted)? {
             return Ok(Self { path: wanted.to_owned(), _temporary: None, _lock: Some(lock) });
         }
+
         let inside = tempfile::Builder::new().prefix(COPY_PREFIX).tempdir_in(wanted);
         let copy = Self::temporary(inside.or_else(|_| tempfile::tempdir())?)?;
         if let Err(error) = copy_saved(wanted, &copy.path) {
@@ -100,6 +101,7 @@ pub(crate) fn copy_indexes(from: &Path, to: &Path) -> io::Result<()> {
             copy_saved(&source, &target)?;
         }
     }
+
     Ok(())
 }
 
@@ -111,6 +113,7 @@ fn copy_saved(from: &Path, to: &Path) -> io::Result<()> {
         fs::hard_link(&source, &target).or_else(|_| fs::copy(&source, &target).map(drop))
     };
     remove_except(to, |_| false)?;
+
     // Without its count, the next garbage collection lists the unpacked blocks.
     fs::copy(from.join(unpacked::FILE_NAME), to.join(unpacked::FILE_NAME)).unwrap_or_default();
     let incomplete = format!("{MANIFEST}.new");
@@ -156,6 +159,7 @@ fn remove_except(dir: &Path, is_kept: impl Fn(&str) -> bool) -> io::Result<()> {
             fs::remove_file(entry.path())?;
         }
     }
+
     Ok(())
 }
 

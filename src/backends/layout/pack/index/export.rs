@@ -70,6 +70,7 @@ impl Index {
             })
             .cloned()
             .collect();
+
         let oldest = packs.iter().map(|pack| pack.number).min().unwrap_or(u32::MAX);
         Export {
             fresh: state.fresh.iter().filter(|row| row.pack >= oldest).copied().collect(),
@@ -91,6 +92,7 @@ impl Export {
                 rows.push(entry);
             }
         }
+
         let rows_of = |pack: &IndexedPack| {
             let mut entries = entries.remove(&pack.number).unwrap_or_default();
             if entries.len() != pack.rows as usize {

@@ -186,6 +186,7 @@ impl Index {
         if state.packs.get(&name).is_some() {
             return Ok(());
         }
+
         let number = state.next;
         let entry = |(position, row): (u16, &Option<KeyedRow>)| {
             row.map(|KeyedRow { key, offset, len }| Entry {
@@ -196,6 +197,7 @@ impl Index {
                 len,
             })
         };
+
         let entries: Vec<Entry> = (0..=u16::MAX).zip(rows).filter_map(entry).collect();
         let known = IndexedPack {
             name,
@@ -206,6 +208,7 @@ impl Index {
             skipped: (rows.len() - entries.len()) as u32,
             stored_in: 0,
         };
+
         state.packs.insert(known);
         state.bytes += bytes;
         state.next += 1;
@@ -227,6 +230,7 @@ impl Index {
             keep -= 1;
             rows += state.runs[keep].rows;
         }
+
         let name = format!("{}.run", Uuid::new_v4().simple());
         let run = {
             let mut sources: Vec<Box<dyn Iterator<Item = io::Result<Entry>> + '_>> =
@@ -239,6 +243,7 @@ impl Index {
             let mut merged = Merged::new(sources).filter(|row| row.as_ref().map_or(true, known));
             Run::write(&self.dir().join(&name), &mut merged)?
         };
+
         let old: Vec<PathBuf> = state.runs.drain(keep..).map(|run| run.path().to_owned()).collect();
         state.runs.push(Arc::new(run));
         state.unsaved_rows += state.fresh.len() as u64;
@@ -263,6 +268,7 @@ impl Index {
         for path in state.saved_runs.iter().filter(|path| !runs.contains(path)) {
             remove_run(path);
         }
+
         state.saved_runs = runs;
         state.unsaved_rows = 0;
         Ok(())
@@ -291,6 +297,7 @@ impl Index {
             state.bytes -= known.bytes;
             gone.insert(known.number);
         }
+
         if !gone.is_empty() {
             state.fresh.retain(|row| !gone.contains(&row.pack));
         }
@@ -353,6 +360,7 @@ impl Index {
             }
             page.push((row.key, row.len.into()));
         }
+
         Ok(page.into_iter().map(|(key, len)| (key.cid(), len)).collect())
     }
 
@@ -446,16 +454,19 @@ fn load(directory: &Directory, backend: Uuid) -> io::Result<State> {
     if manifest.format != FORMAT || manifest.backend != backend {
         return Err(bad("it belongs to another backend or version".into()));
     }
+
     let mut state = State::default();
     for name in &manifest.runs {
         state.runs.push(Arc::new(Run::open(&dir.join(name))?));
         state.saved_runs.push(dir.join(name));
     }
+
     for known in &manifest.packs {
         state.next = state.next.max(known.number + 1);
         state.bytes += known.bytes;
     }
     state.packs = PackTable::of(manifest.packs).ok_or_else(|| bad("it repeats a pack".into()))?;
+
     // Never reuse a pack number that still appears in a run, even if the manifest omits it.
     let mut found: HashMap<u32, u32> = HashMap::new();
     for run in &state.runs {
@@ -465,6 +476,7 @@ fn load(directory: &Directory, backend: Uuid) -> io::Result<State> {
             *found.entry(pack).or_default() += 1;
         }
     }
+
     // A run that has lost whole pages passes its checksums, and would report stored blocks as absent.
     for pack in reporting(state.packs.iter()) {
         if found.get(&pack.number).unwrap_or(&0).saturating_add(pack.skipped) != pack.rows {
@@ -518,12 +530,14 @@ mod tests {
         for part in 0..30u32 {
             pack(&index, &format!("{part:03}.car"), part * 5000..part * 5000 + 5000);
         }
+
         pack(&index, "900.car", 10..20);
         let dead: Positions =
             [("000.car".into(), (10..12).collect()), ("900.car".into(), [0].into())].into();
         let retired: BTreeSet<String> = ["003.car".into()].into();
         index.set_dead(&dead, retired.clone());
         index.forget(["004.car"]);
+
         let check = |index: &Index| {
             let at = |n: u32| index.find(&block(n).cid).unwrap().map(|at| at.pack);
             assert_eq!(at(9).as_deref(), Some("000.car"));
@@ -534,6 +548,7 @@ mod tests {
             assert_eq!(at(20_001), None, "its pack is removed");
             assert_eq!(at(149_999).as_deref(), Some("029.car"));
             assert_eq!(at(150_000), None);
+
             let mut seen = BTreeSet::new();
             let mut after = None;
             loop {
@@ -546,6 +561,7 @@ mod tests {
             }
             assert_eq!(seen.len(), 150_000 - 10_000 - 1);
         };
+
         check(&index);
         index.keep().unwrap();
         let busy = Index::open(Some(&dir), Uuid::nil()).unwrap();
@@ -553,6 +569,7 @@ mod tests {
         check(&busy);
         busy.forget(["900.car"]);
         busy.keep().unwrap();
+
         let copies = tempfile::tempdir().unwrap();
         copy_indexes(temp.path(), copies.path()).unwrap();
         let copy = Index::open(Some(&copies.path().join("index")), Uuid::nil()).unwrap();
@@ -560,6 +577,7 @@ mod tests {
         assert_eq!(copy.packs(), index.packs());
         assert!(copy.find(&block(149_999).cid).unwrap().is_some());
         drop(index);
+
         let again = Index::open(Some(&dir), Uuid::nil()).unwrap();
         again.set_dead(&dead, retired);
         check(&again);

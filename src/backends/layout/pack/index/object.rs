@@ -51,6 +51,7 @@ pub(super) fn groups(packs: &[PackRows]) -> Vec<&[PackRows]> {
         }
         len += pack.encoded_len();
     }
+
     groups.push(&packs[start..]);
     groups.retain(|group| !group.is_empty());
     groups
@@ -69,6 +70,7 @@ pub(super) fn encode(packs: &[PackRows]) -> Block {
             out.extend_from_slice(&row.len.to_le_bytes());
         }
     }
+
     Block::raw(out.into())
 }
 
@@ -88,6 +90,7 @@ pub(super) fn decode(data: &[u8]) -> Result<Vec<PackRows>> {
         let name;
         (name, rest) =
             rest.split_at_checked(name_len.into()).ok_or_else(|| damaged("it is truncated"))?;
+
         let name = std::str::from_utf8(name).ok().filter(|name| is_pack(name));
         let name = name.ok_or_else(|| damaged("a pack's name is invalid"))?.to_owned();
         let bytes = u64::from_le_bytes(take(&mut rest)?);
@@ -95,6 +98,7 @@ pub(super) fn decode(data: &[u8]) -> Result<Vec<PackRows>> {
         if count > BLOCKS_MAX {
             return Err(damaged("a pack has too many blocks"));
         }
+
         let mut rows = Vec::with_capacity(count);
         for _ in 0..count {
             let key = Key(take(&mut rest)?);
@@ -107,6 +111,7 @@ pub(super) fn decode(data: &[u8]) -> Result<Vec<PackRows>> {
         }
         packs.push(PackRows { name, bytes, rows });
     }
+
     Ok(packs)
 }
 

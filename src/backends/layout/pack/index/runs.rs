@@ -59,6 +59,7 @@ impl Key {
             (_, cid::DAG_PB) => 2 * function + 2,
             _ => return None,
         };
+
         let mut key = [kind; 33];
         key[..32].copy_from_slice(&digest);
         Some(Self(key))
@@ -151,6 +152,7 @@ impl Run {
             *in_page = 0;
             Ok(())
         };
+
         for row in rows {
             let row = row?;
             debug_assert!(last < Some(row), "rows come in order");
@@ -159,17 +161,20 @@ impl Run {
             if in_page == 0 {
                 fence.push(row.key);
             }
+
             row.encode(&mut page);
             (in_page, count) = (in_page + 1, count + 1);
             if usize::from(in_page) == ROWS {
                 end_page(&mut page, &mut in_page)?;
             }
         }
+
         if in_page > 0 {
             end_page(&mut page, &mut in_page)?;
         }
         out.flush()?;
         drop(out);
+
         // A run that a power cut truncates would cost a download of every label.
         temporary.as_file().sync_data()?;
         let file = temporary.persist(path).map_err(|error| error.error)?;
@@ -184,6 +189,7 @@ impl Run {
         if !len.is_multiple_of(PAGE as u64) {
             return Err(damaged(path));
         }
+
         let mut run =
             Self { path: path.to_owned(), file, fence: Vec::new(), rows: 0, newest_pack: 0 };
         for number in reporting(0..(len / PAGE as u64) as usize) {
@@ -207,10 +213,12 @@ impl Run {
         if hash != xxh3_64(body).to_le_bytes() {
             return Err(damaged(&self.path));
         }
+
         let count = u16::from_le_bytes([body[PAGE - TAIL], body[PAGE - TAIL + 1]]);
         if usize::from(count) > ROWS {
             return Err(damaged(&self.path));
         }
+
         let (rows, _) = body.as_chunks::<ROW>();
         Ok(rows[..usize::from(count)].iter().map(Entry::decode).collect())
     }
@@ -257,9 +265,11 @@ impl Iterator for Rows<'_> {
                 }
                 return Some(Ok(row));
             }
+
             if self.next >= self.run.fence.len() {
                 return None;
             }
+
             match self.run.page(self.next) {
                 Ok(page) => self.page = page.into_iter(),
                 Err(error) => {
@@ -330,6 +340,7 @@ mod tests {
             let mut rows: Vec<Entry> = (0..count).map(|n| entry(n, 1)).collect();
             rows.extend((0..count).step_by(10).map(|n| entry(n, 9)));
             rows.sort_unstable();
+
             let path = dir.path().join(count.to_string());
             let written = Run::write(&path, &mut rows.iter().map(|row| Ok(*row))).unwrap();
             let opened = Run::open(&path).unwrap();
@@ -337,6 +348,7 @@ mod tests {
                 assert_eq!(run.rows, rows.len() as u64);
                 let all: Vec<Entry> = run.from(Key::FIRST).map(Result::unwrap).collect();
                 assert_eq!(all, rows);
+
                 for n in 0..count + 5 {
                     let mut found = Vec::new();
                     run.find(&entry(n, 0).key, &mut found).unwrap();
@@ -349,6 +361,7 @@ mod tests {
                     assert_eq!(packs, wanted, "{n} of {count}");
                 }
             }
+
             let (odd, even): (Vec<Entry>, Vec<Entry>) =
                 rows.iter().partition(|row| row.position % 2 == 1);
             let sources = vec![odd.into_iter().map(Ok), even.into_iter().map(Ok)];
@@ -364,6 +377,7 @@ mod tests {
         let mut rows: Vec<Entry> = (0..100).map(|n| entry(n, 1)).collect();
         rows.sort_unstable();
         Run::write(&path, &mut rows.into_iter().map(Ok)).unwrap();
+
         let whole = std::fs::read(&path).unwrap();
         for at in (0..whole.len()).step_by(61) {
             let mut bytes = whole.clone();

@@ -49,6 +49,7 @@ impl Plan {
             new.packs += count.packs;
             new.rows += count.rows;
         }
+
         let has_new_packs = new.packs >= MIN_NEW_PACKS;
         while has_new_packs
             && let Some(last) = kept.pop_if(|last| {
@@ -59,6 +60,7 @@ impl Plan {
             new.rows += members(last).rows;
             dropped.push(last);
         }
+
         Self {
             kept: kept.iter().map(|one| one.id()).collect(),
             dropped: dropped.iter().map(|one| one.name.clone()).collect(),
@@ -88,6 +90,7 @@ impl PackBackend {
                 _ => Err(error.to_string()),
             },
         };
+
         progress::report();
         if let Err(why) = &decoded {
             tracing::warn!(object = stored.name, why, "ignoring a part of the stored pack index");
@@ -104,11 +107,13 @@ impl PackBackend {
         if unknown.len() < MIN_UNKNOWN_PACKS {
             return Ok(());
         }
+
         let membership = self.index.membership();
         let reads: Vec<_> = (head.index.iter())
             .filter(|one| !membership.contains_key(&one.id()))
             .map(|one| async move { (one.id(), self.read_index_object(one).await) })
             .collect();
+
         let mut reads = stream::iter(reads).buffered(CONCURRENT_READS);
         while let Some((id, packs)) = reads.next().await {
             let packs = packs?.unwrap_or_default();
@@ -122,6 +127,7 @@ impl PackBackend {
             }
             self.index.set_stored(id, &packs);
         }
+
         Ok(())
     }
 
@@ -138,21 +144,25 @@ impl PackBackend {
             let packs = self.read_index_object(one).await?.unwrap_or_default();
             self.index.set_stored(one.id(), &packs);
         }
+
         let plan = Plan::new(&known.head, &self.index.membership(), self.encoding.outdated());
         if plan.is_empty() {
             return Ok(false);
         }
+
         let mut packs = Vec::new();
         if plan.has_new_packs {
             let export = self.index.export(&plan.kept, STEP_ROWS);
             let read = tokio::task::spawn_blocking(move || export.read()).await;
             packs = read.map_err(std::io::Error::other).flatten().map_err(|error| local(&error))?;
         }
+
         let groups = object::groups(&packs);
         for (number, group) in groups.iter().enumerate() {
             let is_last = number + 1 == groups.len();
             self.add_index_object(group, if is_last { &plan.dropped } else { &[] }).await?;
         }
+
         if groups.is_empty() {
             self.edit(|head| head.retire_index_objects(&plan.dropped, now().seconds)).await?;
         }
@@ -167,11 +177,13 @@ impl PackBackend {
         let bytes = sealed.bytes.len() as u64;
         let new = IndexObject { name: index_name(&name), bytes, cid, packs: packs.len() as u64 };
         self.pack_store.refuse_beyond_capacity(bytes).await?;
+
         // As for a compaction's packs, this lets a later pass delete what a crash leaves.
         self.edit(|head| {
             head.retired.insert(new.name.clone(), now().seconds);
         })
         .await?;
+
         self.pack_store.put(&new.name, sealed.bytes).await?;
         self.edit(|head| {
             if head.retired.remove(&new.name).is_some() {

@@ -111,6 +111,7 @@ impl PackTable {
     pub fn remove(&mut self, name: &str) -> Option<IndexedPack> {
         let rank = self.rank(name).ok()?;
         let slot = self.by_name[rank];
+
         // The pack in the last slot moves to the free one.
         let last = self.slots.last()?;
         let last_rank = self.rank(&last.name).ok()?;
@@ -150,11 +151,13 @@ mod tests {
             } else {
                 assert!(table.remove(&name).is_none());
             }
+
             if number % 500 == 499 {
                 table = PackTable::of(table.iter().rev().cloned().collect()).unwrap();
             }
             assert_eq!(table.get(&name).map(|pack| &pack.number), model.get(&name));
             assert!(table.iter().map(|pack| &pack.number).eq(model.values()));
+
             let later = model.keys().filter(|other| **other > name).map(String::as_str);
             assert!(table.after(&name).map(|pack| &*pack.name).eq(later));
             for (name, number) in &model {

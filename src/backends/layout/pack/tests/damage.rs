@@ -28,6 +28,7 @@ async fn bad_sector_costs_only_its_own_blocks() {
                 Err(_) => lost += 1,
             }
         }
+
         // The first sector has only the label, and any other at most 31 sections of 138 bytes.
         assert!(lost <= if sector == 0 { 0 } else { 31 }, "{lost} are lost to byte {sector}");
     }

@@ -53,6 +53,7 @@ fn parquet_packs_match_golden_files() {
         };
         assert_eq!((label.backend, label.created), (backend, 1_794_000_000));
         assert_eq!(form.scan(backend, &bytes).rows, label.rows);
+
         for (row, block) in label.rows.iter().zip(&blocks) {
             let whole = 0..block.data.len() as u64;
             let range = form.range(row.offset, row.len, &whole);
@@ -61,6 +62,7 @@ fn parquet_packs_match_golden_files() {
             assert_eq!(row.cid, block.cid);
             assert_eq!(form.data(read, &row.cid, row.len, &whole).unwrap(), block.data);
         }
+
         let at = Timestamp { seconds: 1_794_000_000, nanoseconds: 0 };
         assert!(is_pack(&pack_name(form, at, &bytes)));
     }
@@ -79,18 +81,22 @@ fn packs_heads_and_dead_lists_match_golden_files() {
         panic!("the label should fit in the first read")
     };
     assert_eq!((label.backend, label.created), (backend, 1_794_000_000));
+
     for (row, block) in label.rows.iter().zip(&blocks) {
         let at = row.offset as usize;
         assert_eq!((row.cid, &pack[at..at + row.len as usize]), (block.cid, &block.data[..]));
     }
+
     let at = Timestamp { seconds: 1_794_000_000, nanoseconds: 12_999_999 };
     let name = pack_name(PackFormat::Car, at, &pack);
     assert!(name.starts_with("001794000000012-") && is_pack(&name), "{name}");
+
     let dead = Positions::from([(name.clone(), BTreeSet::from([0, 2])), ("z".into(), [9].into())]);
     let text = golden("shared-dead-1.txt", encode_dead(&dead).as_bytes());
     let mut read = Positions::new();
     decode_dead(&dead_name(&encode_dead(&dead)), &text, 100, &mut read).unwrap();
     assert_eq!(read, dead);
+
     let mut head = Head::new();
     head.generation = 12;
     head.dead = vec![dead_name(&encode_dead(&dead))];

@@ -94,6 +94,7 @@ impl PackStore for MemoryStore {
         {
             return Err(BackendError::new(ErrorKind::Corrupt, "a sector is unreadable"));
         }
+
         self.ask(|objects| {
             objects.all.get(name).map(|bytes| {
                 let len = bytes.len() as u64;

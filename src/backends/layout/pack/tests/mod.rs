@@ -87,6 +87,7 @@ impl Fixture {
             cut,
             is_listing_stale,
         });
+
         let inner = Arc::clone(&self.inner) as Arc<dyn Backend>;
         let dynamic = Arc::clone(&pack_store) as Arc<dyn PackStore>;
         let limits = Limits { form: self.form, least: self.least, ..SMALL };
@@ -145,9 +146,11 @@ async fn compaction_ends_while_small_packs_keep_arriving() {
             break;
         }
     }
+
     assert!((2..10).contains(&steps), "{steps}");
     // The next run merges those that arrived meanwhile.
     assert!(backend.compact().await.unwrap());
+
     for block in &blocks[..steps * 150] {
         assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
     }
@@ -156,6 +159,7 @@ async fn compaction_ends_while_small_packs_keep_arriving() {
 #[tokio::test(start_paused = true)]
 async fn adjacent_leaves_share_requests() {
     const LEAF: u64 = 1 << 20;
+
     let (store, _) = Fixture::new().open();
     let pack = block(1, 12 << 20).data;
     store.put("pack", pack.clone()).await.unwrap();
@@ -177,6 +181,7 @@ async fn small_blocks_are_packed_only_above_threshold() {
     let few: Vec<Block> = (0..7).map(|n| block(n, 100)).collect();
     backend.put_many(&few).await.unwrap();
     assert_eq!((puts(), fixture.inner.len()), (0, 7));
+
     // Interleaved large blocks do not split the pack.
     let mixed: Vec<Block> =
         (10..60).map(|n| block(n, if n % 3 == 0 { 2000 } else { 100 })).collect();
@@ -186,6 +191,7 @@ async fn small_blocks_are_packed_only_above_threshold() {
     assert!(
         presence_flags(&fixture, &[few, mixed.clone()].concat()).await.iter().all(|there| *there)
     );
+
     // An unpacked block is deleted directly, without writing a dead list.
     backend.delete(&block(0, 100).cid).await.unwrap();
     assert_eq!((puts(), fixture.inner.len()), (1, 6 + large));
@@ -201,6 +207,7 @@ async fn node_is_written_after_preceding_large_blocks() {
         Block { cid: cid::of_dag_pb(&data), data }
     };
     let all = [block(1, 100), block(2, 2000), node(1), block(3, 2000), node(2)];
+
     // The second large block is rejected, so the node after it must not be stored.
     fixture.inner.set_capacity(Some(3000));
     assert!(backend.put_many(&all).await.is_err());
@@ -217,6 +224,7 @@ async fn concurrent_small_blocks_share_a_request() {
     let blocks: Vec<Block> = (0..1000).map(|n| block(n, 100)).collect();
     backend.put_many(&blocks).await.unwrap();
     assert_eq!(pack_store.puts.load(Ordering::SeqCst), 7, "each pack holds 16 KiB");
+
     // Concurrent calls also share packs.
     let backend = Arc::new(backend);
     let calls = (1000..1200).map(|n| {
@@ -226,11 +234,14 @@ async fn concurrent_small_blocks_share_a_request() {
     for call in calls.collect::<Vec<_>>() {
         call.await.unwrap().unwrap();
     }
+
     let puts = pack_store.puts.load(Ordering::SeqCst);
     assert!(puts < 20, "{puts} puts for 200 concurrent blocks");
+
     // Stored blocks are not uploaded again.
     backend.put_many(&blocks).await.unwrap();
     assert_eq!(pack_store.puts.load(Ordering::SeqCst), puts);
+
     let (_, other) = fixture.open();
     for n in [0, 999, 1100] {
         let len = if n < 1000 { 100 } else { 50 };
@@ -245,10 +256,12 @@ async fn deleted_blocks_stay_dead_until_put_again() {
     let (_, backend) = fixture.open();
     let blocks: Vec<Block> = (0..300).map(|n| block(n, 100)).collect();
     backend.put_many(&blocks).await.unwrap();
+
     // Create enough dead lists to force a merge.
     for one in &blocks[..150] {
         backend.delete(&one.cid).await.unwrap();
     }
+
     backend.put(&blocks[7]).await.unwrap();
     let (_, other) = fixture.open();
     for opened in [&backend, &other] {
@@ -258,6 +271,7 @@ async fn deleted_blocks_stay_dead_until_put_again() {
             assert_eq!(there, wanted, "{n}");
         }
     }
+
     let lists = fixture.objects.lock().all.keys().filter(|name| name.starts_with("dead-")).count();
     assert!(lists <= LISTS_MAX + 1, "{lists}");
 }
@@ -277,6 +291,7 @@ async fn presence_flags(fixture: &Fixture, blocks: &[Block]) -> Vec<bool> {
             break;
         }
     }
+
     let mut all = Vec::new();
     for (block, found) in blocks.iter().zip(presence) {
         let there = found == Presence::Present(block.data.len() as u64);
@@ -302,12 +317,14 @@ async fn repacks(form: PackFormat) {
     for part in blocks.chunks(5) {
         backend.put_many(part).await.unwrap();
     }
+
     let dead: Vec<Cid> =
         blocks.iter().enumerate().filter(|(n, _)| n % 3 > 0).map(|(_, b)| b.cid).collect();
     backend.delete_many(&dead).await.unwrap();
     let packs = || fixture.objects.lock().all.keys().filter(|name| is_pack(name)).count();
     let before = packs();
     while backend.compact().await.unwrap() {}
+
     let (_, other) = fixture.open();
     other.ready().await.unwrap();
     let retired = other.refresh_head().await.unwrap().head.retired.len();
@@ -315,6 +332,7 @@ async fn repacks(form: PackFormat) {
         retired >= 64 && packs() - before < retired / 10,
         "{retired} of {before} packs retired"
     );
+
     let wanted: Vec<bool> = (0..600).map(|n| n % 3 == 0).collect();
     assert_eq!(presence_flags(&fixture, &blocks).await, wanted);
     assert!(packs() > before, "retired packs stay for an hour");
@@ -336,10 +354,12 @@ async fn is_cut(form: PackFormat) {
         for part in blocks[..130].chunks(2) {
             first.put_many(part).await.unwrap();
         }
+
         if step == "compact" {
             first.delete_many(&gone).await.unwrap();
         }
         assert!(prepared.inner.is_empty(), "every block is in a pack");
+
         for done in [false, true] {
             for at in 1.. {
                 let fixture = Fixture::of(form);
@@ -351,11 +371,13 @@ async fn is_cut(form: PackFormat) {
                     "delete" => backend.delete_many(&gone).await,
                     _ => backend.compact().await.map(drop),
                 };
+
                 // Most failures hit a read and leave the objects unchanged, so that state is
                 // checked only once.
                 if at > 1 && ended.is_err() && *fixture.objects.lock() == *prepared.objects.lock() {
                     continue;
                 }
+
                 let there = presence_flags(&fixture, &blocks).await;
                 for (n, there) in there.into_iter().enumerate() {
                     let sure = match (step, n) {
@@ -367,11 +389,13 @@ async fn is_cut(form: PackFormat) {
                     let context = format!("{form:?} {step} {done} {at}: block {n}");
                     assert!(sure.is_none_or(|sure| sure == there), "{context}");
                 }
+
                 // The operation is atomic.
                 if ended.is_ok() {
                     assert!(at > 3, "{step}");
                     break;
                 }
+
                 // The next writer completes the operation.
                 let (_, next) = fixture.open();
                 match step {
@@ -397,6 +421,7 @@ async fn agrees(form: PackFormat) {
     let mut random = fastrand::Rng::with_seed(seed);
     let fixture = Fixture::of(form);
     let writers = [Arc::new(fixture.open().1), Arc::new(fixture.open().1)];
+
     // Each writer has its own blocks, and both compact.
     let mut model: HashMap<u64, bool> = HashMap::new();
     for _ in 0..40 {
@@ -409,6 +434,7 @@ async fn agrees(form: PackFormat) {
             if what < 4 {
                 model.extend(of.iter().map(|n| (*n, what < 2)));
             }
+
             calls.push(tokio::spawn(async move {
                 let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
                 match what {
@@ -418,9 +444,11 @@ async fn agrees(form: PackFormat) {
                 }
             }));
         }
+
         for call in calls {
             call.await.unwrap().unwrap();
         }
+
         let all: Vec<Block> = (0..120).map(|n| block(n, 300)).collect();
         let wanted: Vec<bool> = (0..120).map(|n| model.get(&n).copied().unwrap_or(false)).collect();
         assert_eq!(presence_flags(&fixture, &all).await, wanted, "seed {seed}");
@@ -435,6 +463,7 @@ async fn missing_or_damaged_pack_is_not_trusted() {
     let two = block(2, 100);
     backend.put(&one).await.unwrap();
     backend.put(&two).await.unwrap();
+
     let names = [one.cid, two.cid].map(|id| backend.index.find(&id).unwrap().unwrap().pack);
     fixture.objects.lock().all.remove(&names[0]);
     let found = backend.presence(&[one.cid, two.cid]).await.unwrap();
@@ -442,6 +471,7 @@ async fn missing_or_damaged_pack_is_not_trusted() {
     assert_eq!(backend.get(&one.cid, None).await.unwrap_err().kind, ErrorKind::NotFound);
     backend.put(&one).await.unwrap();
     assert_eq!(backend.get(&one.cid, None).await.unwrap(), one.data);
+
     // Corrupt the start of the pack. A new instance still finds the intact blocks.
     let rot = |at: usize| {
         let mut objects = fixture.objects.lock();
@@ -452,10 +482,12 @@ async fn missing_or_damaged_pack_is_not_trusted() {
     let (_, other) = fixture.open();
     assert_eq!(other.presence(&[two.cid]).await.unwrap(), [Presence::Present(100)]);
     assert_eq!(other.get(&two.cid, None).await.unwrap(), two.data);
+
     // A corrupt block is returned unverified, and a later scan of the pack omits it.
     let at = other.index.find(&two.cid).unwrap().unwrap();
     rot(at.offset as usize + 5);
     assert_ne!(other.get(&two.cid, None).await.unwrap(), two.data);
+
     let (_, other) = fixture.open();
     assert_eq!(other.presence(&[two.cid]).await.unwrap(), [Presence::Absent]);
     other.put(&two).await.unwrap();
@@ -470,6 +502,7 @@ async fn damaged_head_or_dead_list_only_revives_deleted_blocks() {
     let two = block(2, 100);
     backend.put_many(&[one.clone(), two.clone()]).await.unwrap();
     backend.delete(&one.cid).await.unwrap();
+
     let head = fixture.objects.lock().head.clone();
     let lists = fixture.objects.lock().all.clone();
     let break_head = || {
@@ -477,6 +510,7 @@ async fn damaged_head_or_dead_list_only_revives_deleted_blocks() {
         let (bytes, tag) = objects.head.clone().unwrap();
         objects.head = Some(([b"{", &bytes[..]].concat().into(), tag + 1));
     };
+
     let break_list = || {
         let mut objects = fixture.objects.lock();
         let list = objects.all.iter_mut().find(|(name, _)| name.starts_with("dead-")).unwrap();
@@ -523,6 +557,7 @@ async fn block_deleted_elsewhere_is_absent_until_put() {
     one.put_many(&blocks).await.unwrap();
     let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
     assert_eq!(two.presence(&cids).await.unwrap(), [Presence::Present(100); 5]);
+
     one.delete_many(&cids[..3]).await.unwrap();
     let found = two.presence(&cids).await.unwrap();
     assert_eq!(found[..3], [Presence::Absent; 3]);
@@ -564,8 +599,10 @@ async fn sequential_reads_coalesce_and_single_read_is_exact() {
     for block in &blocks {
         assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
     }
+
     let reads = pack_store.reads.load(Ordering::SeqCst) - before;
     assert!((2..20).contains(&reads), "{reads}");
+
     // Read one pack in random order.
     let before = pack_store.reads.load(Ordering::SeqCst);
     let mut order: Vec<&Block> = blocks[..80].iter().collect();
@@ -573,16 +610,20 @@ async fn sequential_reads_coalesce_and_single_read_is_exact() {
     for block in &order {
         assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
     }
+
     // Each block was already served once, so it is fetched again on its own.
     assert_eq!(pack_store.reads.load(Ordering::SeqCst) - before, 80);
+
     let (pack_store, backend) = fixture.open();
     backend.ready().await.unwrap();
     let before = pack_store.reads.load(Ordering::SeqCst);
     for block in &order {
         assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
     }
+
     let reads = pack_store.reads.load(Ordering::SeqCst) - before;
     assert!((2..16).contains(&reads), "{reads}");
+
     // A repeated read bypasses the cache.
     let at = backend.index.find(&blocks[3].cid).unwrap().unwrap();
     let damaged = |n: usize| {
@@ -598,6 +639,7 @@ async fn sequential_reads_coalesce_and_single_read_is_exact() {
 async fn sequential_parquet_reads_coalesce_within_bounds() {
     let fixture = Fixture::of(PackFormat::Parquet);
     let (pack_store, backend) = fixture.open();
+
     // Some blocks are much larger than their compressed pages.
     let blocks: Vec<Block> =
         (0..200).map(|n| if n % 3 == 0 { text(n) } else { block(n, 60) }).collect();
@@ -607,8 +649,10 @@ async fn sequential_parquet_reads_coalesce_within_bounds() {
     for block in &blocks {
         assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
     }
+
     let reads = pack_store.reads.load(Ordering::SeqCst) - before;
     assert!((2..60).contains(&reads), "{reads}");
+
     // An isolated read transfers only its block and the page overhead.
     for n in [0, 29, 199] {
         let (pack_store, backend) = fixture.open();
@@ -616,6 +660,7 @@ async fn sequential_parquet_reads_coalesce_within_bounds() {
         let one = &blocks[n];
         pack_store.ends.lock().clear();
         assert_eq!(backend.get(&one.cid, None).await.unwrap(), one.data);
+
         let at = backend.index.find(&one.cid).unwrap().unwrap();
         let len = backend.index.length(&at.pack).unwrap();
         let max = len.min(at.offset + one.data.len() as u64 + 256);
@@ -638,14 +683,18 @@ async fn packs_count_toward_capacity() {
         }
     };
     assert_eq!((full.kind, taken), (ErrorKind::Full, 7), "{full}");
+
     let used = backend.usage().await.unwrap().used_bytes.unwrap();
     assert!((7000..10_000).contains(&used), "{used}");
+
     // Large blocks share the same capacity.
     let large = backend.put(&block(1, 2000)).await.unwrap_err();
     assert_eq!(large.kind, ErrorKind::Full);
+
     // A new instance reports the same usage.
     let (_, other) = fixture.open();
     assert_eq!(other.usage().await.unwrap().used_bytes, Some(used));
+
     // Dead blocks occupy space until an hour after compaction.
     backend.delete(&blocks[0].cid).await.unwrap();
     assert_eq!(backend.usage().await.unwrap().used_bytes, Some(used));
@@ -662,6 +711,7 @@ async fn damaged_parquet_pack_serves_only_intact_blocks() {
     let (_, backend) = fixture.open();
     let blocks: Vec<Block> = (0..20).map(|n| block(n, 500)).collect();
     backend.put_many(&blocks).await.unwrap();
+
     let at = backend.index.find(&blocks[7].cid).unwrap().unwrap();
     let whole = fixture.objects.lock().all[&at.pack].clone();
     let write = |bytes: Vec<u8>| fixture.objects.lock().all.insert(at.pack.clone(), bytes.into());
@@ -670,6 +720,7 @@ async fn damaged_parquet_pack_serves_only_intact_blocks() {
         bytes[at] ^= 0x40;
         bytes
     };
+
     let one = &blocks[7];
     // Corrupting one block yields no wrong data and leaves the others intact.
     for off in [0, 30, 200] {
@@ -682,24 +733,29 @@ async fn damaged_parquet_pack_serves_only_intact_blocks() {
             ),
             "{off}: {read:?}"
         );
+
         let part = backend.get(&one.cid, Some(10..20)).await;
         assert_eq!(part.unwrap_err().kind, ErrorKind::Corrupt, "{off}");
         assert_eq!(backend.get(&blocks[8].cid, None).await.unwrap(), blocks[8].data);
     }
+
     // Deleting and uploading it again creates a new pack and leaves the damaged one unchanged.
     backend.delete(&one.cid).await.unwrap();
     backend.put(one).await.unwrap();
     assert_eq!(backend.get(&one.cid, None).await.unwrap(), one.data);
+
     // With a corrupt or truncated tail, the surviving blocks are recovered from their pages.
     let all: Vec<bool> = blocks.iter().map(|_| true).collect();
     for bytes in [rotten(whole.len() - 1), rotten(whole.len() - 60), rotten(whole.len() - 6)] {
         write(bytes);
         assert_eq!(presence_flags(&fixture, &blocks).await, all);
     }
+
     let last = backend.index.find(&blocks[15].cid).unwrap().unwrap();
     write(whole[..last.offset as usize + 9].to_vec());
     let wanted: Vec<bool> = (0..20).map(|n| n < 15).collect();
     assert_eq!(presence_flags(&fixture, &blocks).await, wanted);
+
     // Missing blocks are uploaded again.
     let (_, other) = fixture.open();
     other.put_many(&blocks).await.unwrap();
@@ -714,12 +770,14 @@ async fn oversized_head_opens_and_pauses_compaction() {
     for part in blocks.chunks(5) {
         backend.put_many(part).await.unwrap();
     }
+
     let retire = |head: &mut super::head::Head| {
         head.retired.extend((0..50_000).map(|n| (format!("{n:070}.car"), i64::from(u32::MAX))));
         assert!(head.encode().unwrap().len() > 4 << 20);
     };
     let known = backend.refresh_head().await.unwrap();
     assert!(backend.change(known, super::head::Positions::new(), retire).await.unwrap());
+
     let (_, other) = fixture.open();
     while other.compact().await.unwrap() {}
     assert_eq!(other.refresh_head().await.unwrap().head.retired.len(), 50_000);
@@ -734,6 +792,7 @@ async fn mixed_pack_formats_coexist_and_converge() {
         fixture.form = *form;
         fixture.open().1.put_many(part).await.unwrap();
     }
+
     // Delete most of each pack, so that all are compacted.
     let gone = blocks.iter().enumerate().filter(|(n, _)| n % 3 > 0);
     let gone: Vec<Cid> = gone.map(|(_, block)| block.cid).collect();
@@ -744,6 +803,7 @@ async fn mixed_pack_formats_coexist_and_converge() {
     let (_, backend) = fixture.open();
     while backend.compact().await.unwrap() {}
     assert_eq!(presence_flags(&fixture, &blocks).await, wanted);
+
     let retired = backend.refresh_head().await.unwrap().head.retired.clone();
     let left = |form: PackFormat| {
         let objects = fixture.objects.lock();
@@ -757,6 +817,7 @@ async fn mixed_pack_formats_coexist_and_converge() {
 async fn well_compressed_full_packs_are_not_repacked() {
     let fixture = Fixture::of(PackFormat::Parquet);
     let (_, backend) = fixture.open();
+
     // Each pack compresses to a tenth of its contents.
     let blocks: Vec<Block> = (0..400).map(text).collect();
     backend.put_many(&blocks).await.unwrap();
@@ -765,6 +826,7 @@ async fn well_compressed_full_packs_are_not_repacked() {
     };
     let before = names();
     assert!(before.len() >= 20, "{}", before.len());
+
     let bytes: usize = fixture.objects.lock().all.values().map(Bytes::len).sum();
     assert!(bytes < 400 * 800 / 2, "{bytes}");
     assert!(!backend.compact().await.unwrap());

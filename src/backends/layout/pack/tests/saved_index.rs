@@ -34,6 +34,7 @@ async fn reads_and_writes_list_only_the_newest_packs() {
     let fixture = with_saved_index(&dir).await;
     let newer = block(100, 20);
     put_on_day(&fixture, &newer, 100).await;
+
     let old = block(1, 20);
     // The second handle is that of a reopened backend.
     for (store, backend) in [fixture.open(), fixture.open()] {

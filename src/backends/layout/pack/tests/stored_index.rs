@@ -91,6 +91,7 @@ async fn damaged_or_missing_index_is_rebuilt_from_labels() {
             Some(flipped.into())
         },
     ];
+
     for damage in damages {
         let all = blocks(0..520);
         let fixture = Fixture::new().with_stored_index(&all).await;
@@ -98,6 +99,7 @@ async fn damaged_or_missing_index_is_rebuilt_from_labels() {
         let bytes = fixture.objects.lock().all.remove(&name).unwrap();
         fixture.objects.lock().all.extend(damage(&bytes).map(|bytes| (name, bytes)));
         assert_eq!(presence_flags(&fixture, &all).await, [true; 520]);
+
         let (_, backend) = fixture.open();
         backend.ready().await.unwrap();
         maintain(&backend).await;
@@ -115,6 +117,7 @@ async fn index_brings_back_no_lost_pack_and_no_deleted_block() {
         objects.all.remove(&packs[0]);
         objects.all.get_mut(&packs[1]).unwrap().truncate(10);
     }
+
     let flags = presence_flags(&fixture, &all).await;
     assert_eq!(flags.iter().filter(|there| !**there).count(), 4);
     fixture.open().1.delete_many(&cids(&all[..100])).await.unwrap();
@@ -135,11 +138,13 @@ async fn interrupted_index_update_leaves_no_unrecorded_object() {
             *store.cut.lock() = Some((store.requests.load(Ordering::SeqCst) + step, takes_effect));
             let outcome = backend.maintain().await;
             assert_eq!(presence_flags(&fixture, &all).await, [true; 520]);
+
             let head = fixture.open().1.refresh_head().await.unwrap().head.clone();
             for name in fixture.names(is_index) {
                 let is_listed = head.index.iter().any(|object| object.name == name);
                 assert!(is_listed != head.retired.contains_key(&name), "step {step}");
             }
+
             if outcome.is_ok() {
                 break;
             }
@@ -171,6 +176,7 @@ async fn neighbours_are_the_wanted_live_blocks_of_one_pack() {
         let before = store.reads.load(Ordering::SeqCst);
         let found = backend.get_neighbours(&all[0].cid, &|cid| *cid != all[5].cid).await.unwrap();
         assert_eq!(store.reads.load(Ordering::SeqCst) - before, 1);
+
         let expected = [0, 1, 2, 4, 6, 7, 8, 9].map(|n| &all[n]);
         assert_eq!(found.len(), expected.len());
         assert!(expected.iter().all(|block| found.contains(block)));

@@ -57,6 +57,7 @@ async fn root_lies_right_behind_the_leaves_of_its_file() {
             for block in blocks {
                 assert!(backend.get(&block.cid, None).await.unwrap() == block.data);
             }
+
             // A larger file needs several packs.
             if len < 8 * MIB {
                 let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();

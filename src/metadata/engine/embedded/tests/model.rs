@@ -25,6 +25,7 @@ fn assert_same(reader: &dyn Reader, model: &Model, random: &mut fastrand::Rng) {
     ends.sort();
     let [start, end] = if random.bool() { ends } else { [vec![table], vec![table + 1]] };
     assert_eq!(reader.get(&start).unwrap().as_ref(), model.get(&start));
+
     let most = random.choice([1, 5, usize::MAX]).unwrap();
     let mut found = Vec::new();
     let mut visit = |key: &[u8], value: &[u8]| {
@@ -61,16 +62,19 @@ fn snapshots_are_stable_across_flushes_and_reopens() {
                     model.insert(key, value);
                 }
             }
+
             assert_same(tx.as_ref(), &model, random);
             assert_eq!(tx.commit().unwrap(), Commit::Done);
             let key = key(random, b'k');
             assert_eq!(engine.get(&key).unwrap().as_ref(), model.get(&key));
+
             match random.u8(0..200) {
                 0..8 if moments.len() < 4 => moments.push((engine.view(), model.clone())),
                 8..12 => moments.clear(),
                 12..14 => engine.tree.flush_all().unwrap(),
                 _ => {}
             }
+
             for (view, then) in &moments {
                 assert_same(view, then, random);
             }

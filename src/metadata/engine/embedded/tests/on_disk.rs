@@ -39,6 +39,7 @@ fn three_files(dir: &Path, crashed: &Path, persisted: u8) -> Vec<PathBuf> {
             engine.persist().unwrap();
         }
     }
+
     copy_folder(dir, crashed);
     assert_eq!(logs(crashed).len(), 3);
     logs(crashed)
@@ -108,6 +109,7 @@ fn crash_during_flush_loses_nothing() {
     copy_folder(before.path(), after.path());
     open(after.path()).unwrap().tree.flush_all().unwrap();
     assert_eq!(logged_bytes(after.path()), 0);
+
     // Fjall numbers keyspaces in creation order. `blocks` (2) is flushed before `rows` (1).
     for written in [&[][..], &["2"], &["2", "1"]] {
         let crashed = tempfile::tempdir().unwrap();
@@ -127,6 +129,7 @@ fn failed_flush_blocks_commits_and_keeps_wal() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
     commit(&engine, 1);
+
     let tables = engine.tree.rows.path().join("tables");
     let moved = dir.path().join("away");
     fs::rename(&tables, &moved).unwrap();
@@ -147,6 +150,7 @@ fn failed_wal_append_is_invisible_and_hides_nothing() {
     let file = engine.tree.log.swap(Arc::new(full));
     assert!(matches!(put(&engine, b"x"), Err(MetadataError::NoSpace)));
     assert_eq!(engine.get(b"x").unwrap(), None);
+
     // A filling disk accepts only the start of a record. Simulate one that is longer than the next
     // record.
     let end = engine.tree.log.newest().end;
@@ -157,6 +161,7 @@ fn failed_wal_append_is_invisible_and_hides_nothing() {
     engine.persist().unwrap();
     copy_folder(live.path(), crashed.path());
     assert_eq!(last_commit(crashed.path()), 1);
+
     let engine = open(crashed.path()).unwrap();
     assert_eq!([b"x", b"y"].map(|key| engine.get(key).unwrap().is_some()), [false, true]);
 }
@@ -167,10 +172,12 @@ fn failed_wal_sync_is_sticky_and_keeps_synced_data() {
     let engine = open(dir.path()).unwrap();
     commit(&engine, 1);
     engine.persist().unwrap();
+
     // `/dev/null` accepts and discards all writes, and cannot be synced.
     let lossy = fs::File::options().write(true).open("/dev/null").unwrap();
     let file = engine.tree.log.swap(Arc::new(lossy));
     commit(&engine, 2);
+
     let failed = engine.persist();
     engine.tree.log.swap(file);
     for refused in [failed, engine.persist(), put(&engine, b"x").map(drop), engine.tree.flush_all()]
@@ -195,6 +202,7 @@ fn legacy_journal_migrates_once_despite_torn_tail() {
         }
         batch.commit().unwrap();
     }
+
     copy_folder(live.path(), crashed.path());
     let journal = fs::File::options().write(true).open(crashed.path().join("0.jnl")).unwrap();
     journal.write_all_at(&[0; 4096], 100 << 12).unwrap();

@@ -46,12 +46,14 @@ pub fn fuzz_log(dir: &Path, mut input: &[u8]) -> Result<(), MetadataError> {
             }
         }
     }
+
     std::fs::write(path_of(dir, start), file).map_err(io_error)?;
     let (log, mut commits) = match replay(dir) {
         Err(MetadataError::Unopenable(_)) if is_damaged => return Ok(()),
         opened => opened?,
     };
     assert!(commits.starts_with(&intact), "an intact commit was lost");
+
     // Closing appends an empty commit.
     log.close()?;
     commits.push(Vec::new());

@@ -35,5 +35,6 @@ pub(in crate::metadata::engine::embedded) fn each_commit(
             expected = Some(start + offset as u64);
         }
     }
+
     Ok(())
 }

@@ -18,11 +18,13 @@ fn monthly_usage_survives_restart_until_month_end() {
         backend_table.set_ceiling(Some(Micros(200_000)));
         backend_table
     };
+
     let mut first = backend_table();
     first.spend(&[(a.clone(), (1000, 2_000_000_000))], middle);
     assert_eq!((first.costs().0, first.used_up()), (Micros(185_000), Micros(185_000)));
     assert_eq!(first.forecast(middle), Micros(370_000));
     assert!(!first.locations().thrifty);
+
     // A later session resumes the count and exceeds the ceiling.
     let mut second = backend_table();
     second.resume_spent(&first.spent(), middle);
@@ -30,6 +32,7 @@ fn monthly_usage_survives_restart_until_month_end() {
     second.spend(&[(a.clone(), (3001, 0))], middle);
     assert_eq!(second.costs().0, Micros(200_005));
     assert!(second.locations().thrifty);
+
     // A new month starts at zero, both within a session and after a restart.
     let mut third = backend_table();
     third.resume_spent(&second.spent(), next);
@@ -48,6 +51,7 @@ fn backend_offline_at_start_keeps_its_domain() {
         durable: true,
         read_only: false,
     };
+
     let now = Timestamp::default();
     let a: BackendId = "a".parse().unwrap();
     let b: BackendId = "b".parse().unwrap();
@@ -59,10 +63,12 @@ fn backend_offline_at_start_keeps_its_domain() {
         }
         backend_table
     };
+
     let mut first = backend_table(BTreeMap::new());
     assert_ne!(first.domain_of(&a), first.domain_of(&b), "unknown domains are distinct");
     first.opened(&a, facts("disk"), now);
     first.opened(&b, facts("disk"), now);
+
     let kept: BTreeMap<BackendId, BackendRecord> = first.take_unsaved().into_iter().collect();
     let mut second = backend_table(kept);
     second.opened(&b, facts("disk"), now);
@@ -71,6 +77,7 @@ fn backend_offline_at_start_keeps_its_domain() {
         second.take_unsaved().iter().all(|(id, _)| *id != b),
         "an unchanged backend is not saved"
     );
+
     // The backend returns on a different disk.
     second.opened(&a, facts("other"), now);
     assert_eq!(second.take_unsaved()[0].1.domain, "other");
@@ -92,6 +99,7 @@ fn locations_track_the_backend_table() {
             durable: seconds % 5 > 0,
             read_only: seconds % 7 == 0,
         };
+
         match random.u8(0..15) {
             0 => {
                 let settings = PlaceSettings::default();
@@ -134,6 +142,7 @@ fn locations_track_the_backend_table() {
                 backend_table.set_held(&BTreeMap::from([(id.clone(), held)]));
             }
         }
+
         let places = backend_table.locations();
         let seen = backend_table.seen();
         assert_eq!((&places.all, places.thrifty), (&seen.all, seen.thrifty), "step {step}");
@@ -146,6 +155,7 @@ fn used_space_is_last_report_plus_uploads() {
     let id: BackendId = "a".parse().unwrap();
     let mut settings = PlaceSettings { stop_bytes: Some(1000), ..PlaceSettings::default() };
     settings.price.gb_month = Micros(2_000_000_000);
+
     let record = BackendRecord::default();
     backend_table.add(id.clone(), String::new(), settings, record, Timestamp::default());
     let held = |bytes| BTreeMap::from([(id.clone(), (1, bytes))]);
@@ -155,11 +165,13 @@ fn used_space_is_last_report_plus_uploads() {
     };
     backend_table.set_held(&held(400));
     assert_eq!(state(&backend_table), (400, false), "uploads count as used space");
+
     let usage = |used| Usage { used_bytes: Some(used), ..Usage::default() };
     backend_table.set_usage(&id, usage(700));
     assert_eq!(state(&backend_table), (700, false));
     backend_table.set_held(&held(700));
     assert_eq!(state(&backend_table), (1000, true), "full before the backend reports it");
+
     let epoch = backend_table.epoch();
     backend_table.set_usage(&id, usage(500));
     assert_eq!(state(&backend_table), (500, false));
@@ -175,6 +187,7 @@ fn clock_rollback_invalidates_earlier_verifications() {
     let a: BackendId = "a".parse().unwrap();
     let mut backend_table = BackendTable::new("here".into(), Duration::from_mins(15));
     backend_table.set_newest_proofs([(a.clone(), at(9000))].into());
+
     let record =
         BackendRecord { away_since: Some(at(10)), given_up: true, ..BackendRecord::default() };
     backend_table.add(a.clone(), String::new(), PlaceSettings::default(), record, at(5000));

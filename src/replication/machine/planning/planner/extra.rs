@@ -33,6 +33,7 @@ impl PlanBuilder<'_> {
             if self.holding.len() >= usize::from(policy.target) {
                 return;
             }
+
             let weightless =
                 policy.strategy == Strategy::Custom && policy.weights.get(&place.id) == Some(&0);
             if number != local

@@ -26,12 +26,14 @@ fn take(queues: &mut BackendQueues, id: &BackendId, worker: usize) -> Vec<Task> 
 fn queue_orders_by_verified_copies_then_age() {
     let mut queues = BackendQueues::default();
     let id = BackendId::local();
+
     // A complete content is last. An older one is first, even if it was enqueued later.
     let risks = [(1, 2, false, 5), (2, 1, true, 1), (3, 1, false, 7), (4, 1, false, 6)];
     for (n, verified, complete, since) in risks {
         queues.assign(Risk::new(verified, complete, since), &[(id.clone(), task(n, 10))]);
     }
     queues.assign(Risk::new(3, false, 0), &[(id.clone(), task(5, 10))]);
+
     // One content has lost replicas since it was enqueued.
     queues.reorder(&task(5, 0).root, Risk::new(0, false, 9));
     queues.reorder(&task(6, 0).root, Risk::new(0, false, 9));
@@ -48,6 +50,7 @@ fn full_queue_defers_least_urgent_to_scan() {
         let since = i64::try_from(n).unwrap();
         queues.assign(Risk::new(2, false, since), &[(id.clone(), task(n, 3))]);
     }
+
     queues.assign(Risk::new(3, false, 0), &[(id.clone(), task(MAX_QUEUE_LEN, 3))]);
     assert!(!queues.is_busy(&task(MAX_QUEUE_LEN, 0).root), "more urgent work fills the queue");
     queues.assign(Risk::new(1, false, 0), &[(id.clone(), task(MAX_QUEUE_LEN + 1, 3))]);
@@ -69,6 +72,7 @@ fn full_queue_blocks_no_other_and_requests_scan() {
         queues.finished(&done);
     }
     assert_eq!(queues.scans().begin(NOW), None);
+
     let mut taken = 0;
     loop {
         let done: Vec<Cid> = take(&mut queues, &slow, 1).iter().map(|t| t.root).collect();
@@ -113,6 +117,7 @@ fn held_queue_accepts_no_tasks() {
     queues.assign(risk(1), &[(id.clone(), task(1, 1))]);
     queues.pause(&id, true);
     queues.empty(&id);
+
     // A task planned before the pause arrives late.
     queues.assign(risk(1), &[(id.clone(), task(2, 1))]);
     assert!(queues.is_empty() && queues.busy.is_empty());
@@ -130,11 +135,13 @@ fn tasks_of_removed_backend_are_replanned() {
     queues.limit(&gone, &settings, NOW);
     queues.assign(risk(1), &[(gone.clone(), task(1, 1)), (here.clone(), task(1, 1))]);
     queues.assign(risk(1), &[(gone.clone(), task(2, 1))]);
+
     let in_hand = take(&mut queues, &gone, 0);
     queues.assign(risk(1), &[(gone.clone(), task(3, 1))]);
     queues.forget_all_but(|id| *id == here);
     // Contents that are running or in another queue are left to that worker or queue.
     assert_eq!(queues.take_incoming(9), [task(3, 1).root]);
+
     let roots: Vec<Cid> = in_hand.iter().map(|task| task.root).collect();
     queues.done(&gone, &roots);
     let others = take(&mut queues, &here, 0);
@@ -142,10 +149,12 @@ fn tasks_of_removed_backend_are_replanned() {
     queues.done(&here, &[others[0].root]);
     queues.planned();
     assert!(queues.busy.is_empty());
+
     // A backend added again under the same name gets its limits again.
     queues.limit(&gone, &settings, NOW);
     queues.assign(risk(1), &[(gone.clone(), task(4, 5))]);
     assert_eq!(take(&mut queues, &gone, 0).len(), 1);
+
     queues.assign(risk(1), &[(gone.clone(), task(5, 1))]);
     assert!(matches!(queues.take(&gone, 0, NOW), Taken::Later(_)));
     queues.limit(&gone, &settings, NOW);
@@ -164,6 +173,7 @@ fn eta_is_backlog_over_throughput() {
     for n in 1..=3 {
         queues.assign(Risk::new(2, false, n), &[(id.clone(), large(n))]);
     }
+
     let etas = |queues: &BackendQueues| {
         let work = queues.work(&roots);
         let of = |root: &Cid| work.get(root).and_then(|work| work.first()).cloned();
@@ -173,13 +183,17 @@ fn eta_is_backlog_over_throughput() {
         etas(&queues).iter().flatten().all(|work| work.eta.is_none()),
         "no ETA without a measurement"
     );
+
     queues.moved(&id, BATCH_BYTES + 1, Duration::from_secs(2));
     assert_eq!(take(&mut queues, &id, 1)[0].root, roots[0]);
+
     let seconds = |work: &Option<Work>| work.as_ref()?.eta.map(|eta| eta.as_secs());
     let found = etas(&queues);
     assert_eq!(found.iter().map(seconds).collect::<Vec<_>>(), [2, 4, 6].map(Some));
+
     let in_hand = |work: &Option<Work>| work.as_ref().is_some_and(|work| work.in_hand);
     assert_eq!(found.iter().map(in_hand).collect::<Vec<_>>(), [true, false, false]);
+
     // Two workers double the throughput.
     take(&mut queues, &id, 2);
     assert_eq!(seconds(&etas(&queues)[2]), Some(3));
@@ -213,6 +227,7 @@ fn queue_honors_rate_limit_and_pause() {
     queues.assign(risk(1), &[(id.clone(), task(2, 3 << 20))]);
     queues.pause(&id, true);
     assert_eq!(queues.take(&id, 0, NOW), Taken::Empty);
+
     queues.pause(&id, false);
     assert_eq!(take(&mut queues, &id, 0).len(), 2, "one batch may overdraw");
     queues.assign(risk(1), &[(id.clone(), task(3, 1))]);
