@@ -1,7 +1,7 @@
 //! The injectable clock.
 
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use crate::types::Timestamp;
 
@@ -9,6 +9,12 @@ use crate::types::Timestamp;
 pub trait Clock: Send + Sync + 'static {
     /// Returns the current wall-clock time.
     fn now(&self) -> Timestamp;
+
+    /// Returns the current monotonic time, by which timeouts and intervals are measured. Unlike
+    /// [`Clock::now`], it never moves backwards. The default is the system's.
+    fn instant(&self) -> Instant {
+        Instant::now()
+    }
 }
 
 /// The system's wall clock.
@@ -21,7 +27,7 @@ impl Clock for SystemClock {
     }
 }
 
-/// A clock that changes only when it is set or advanced.
+/// A wall clock that changes only when it is set or advanced. Its monotonic time is the system's.
 #[derive(Debug, Default)]
 pub struct ManualClock {
     nanos: AtomicI64,
@@ -49,5 +55,52 @@ impl ManualClock {
 impl Clock for ManualClock {
     fn now(&self) -> Timestamp {
         Timestamp::from_nanos(self.nanos.load(Ordering::SeqCst))
+    }
+}
+
+/// A clock for tests of timeouts. Its wall time and its monotonic time both stand still until it is
+/// advanced.
+#[cfg(test)]
+pub(crate) struct PausedClock {
+    start: Instant,
+    elapsed: ManualClock,
+}
+
+#[cfg(test)]
+impl PausedClock {
+    pub fn new() -> Self {
+        Self { start: Instant::now(), elapsed: ManualClock::default() }
+    }
+
+    pub fn advance(&self, by: std::time::Duration) {
+        self.elapsed.advance(by);
+    }
+}
+
+#[cfg(test)]
+impl Clock for PausedClock {
+    fn now(&self) -> Timestamp {
+        self.elapsed.now()
+    }
+
+    fn instant(&self) -> Instant {
+        self.start + std::time::Duration::from_nanos(self.now().as_nanos().unsigned_abs())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use crate::runtime::{Clock, PausedClock};
+
+    #[test]
+    fn paused_clock_moves_only_when_advanced() {
+        let clock = PausedClock::new();
+        let start = clock.instant();
+        assert_eq!(clock.instant(), start);
+
+        clock.advance(Duration::from_secs(3));
+        assert_eq!(clock.instant() - start, Duration::from_secs(3));
     }
 }

@@ -33,6 +33,8 @@ pub(crate) use self::activity::Activity;
 pub use self::bridge::{Bridge, BridgeError};
 pub use self::caller_signals::{Callers, Watched};
 pub use self::cancel::Cancel;
+#[cfg(test)]
+pub(crate) use self::clock::PausedClock;
 pub use self::clock::{Clock, ManualClock, SystemClock};
 pub(crate) use self::os::atomic_replace::rename_new;
 pub use self::os::atomic_replace::replace_file;
