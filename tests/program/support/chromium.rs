@@ -11,7 +11,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use super::{World, cannot_run, http_client, wait_until};
+use super::{World, cannot_run, free_port, http_client, wait_until};
 
 /// Ends a command that hangs. It replaces the driver's 30 seconds for a script, which an
 /// accessibility audit exceeds on a loaded machine.
@@ -52,9 +52,12 @@ impl Drop for Chromium {
 impl Chromium {
     /// Starts the browser.
     pub fn start(world: &World) -> Self {
+        // With port 0, the driver takes a port that is free for IPv6, and exits if another test
+        // has it for IPv4.
+        let port = free_port();
         let mut command = world.command("chromedriver");
         // The browser decodes file names according to the locale.
-        command.arg("--port=0").env("LC_ALL", "C.UTF-8");
+        command.arg(format!("--port={port}")).env("LC_ALL", "C.UTF-8");
         command.stdout(Stdio::piped()).stderr(Stdio::null());
 
         let mut driver = match command.spawn() {
@@ -63,15 +66,16 @@ impl Chromium {
                 cannot_run(&format!("chromedriver: {error} (Debian: chromium-driver)"));
             }
         };
-        let said = BufReader::new(driver.stdout.take().unwrap()).lines().map_while(Result::ok);
-        let port = said.into_iter().find_map(|line| {
-            let (_, port) = line.split_once("successfully on port ")?;
-            port.trim_end_matches('.').parse::<u16>().ok()
-        });
+        let output = BufReader::new(driver.stdout.take().unwrap());
+        let mut lines = output.lines().map_while(Result::ok);
+        let mut last_line = String::new();
+        while !last_line.contains("started successfully") {
+            last_line = lines.next().unwrap_or_else(|| panic!("chromedriver exited: {last_line}"));
+        }
 
         let client = http_client();
         let runtime = Runtime::new().unwrap();
-        let at = format!("http://127.0.0.1:{}/session", port.unwrap());
+        let at = format!("http://127.0.0.1:{port}/session");
         let mut browser = Self { driver, session: at, runtime, client };
         let options = json!({
             "args": ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"],
