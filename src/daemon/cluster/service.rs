@@ -93,6 +93,19 @@ fn serve_peers(elector: &Arc<Elector>, dir: &Path) -> Result<(SocketAddr, String
     Ok((address.map_err(|error| failed(format!("{error}\n{hint}")))?, certificate))
 }
 
+/// Returns whether the leader has this node's store among the volume's backends now.
+fn try_to_enlist(node: &Node) -> bool {
+    if node.leader().is_none() {
+        return false;
+    }
+
+    let result = stores::enlist(node);
+    if let Err(error) = &result {
+        tracing::warn!(%error, "cannot add this node's store to the volume; retrying");
+    }
+    result.is_ok()
+}
+
 /// Registers the node at `address`. If it replaces a machine that has just died, it waits for that
 /// one's lease to expire.
 fn register_after_namesake(node: &Node, address: SocketAddr) -> Result<()> {
@@ -224,20 +237,19 @@ impl ClusterService {
     /// Adds this node's store to the volume: now if there is a leader, and otherwise once there is.
     fn enlist_store(&self) -> Result<()> {
         let node = Arc::clone(&self.elector.node);
-        let attempt = |node: &Node| {
-            node.leader().is_some() && stores::enlist(node).inspect_err(|error| tracing::warn!(%error, "cannot add this node's store to the volume; retrying")).is_ok()
-        };
         if node.options.store.is_none() {
             return Ok(());
         }
-        if attempt(&node) {
-            if let Err(error) = self.elector.state.volume()?.catch_up() {
+
+        let was_listed = stores::backend_of(&node.view(), &node.id).is_some();
+        if try_to_enlist(&node) {
+            if !was_listed && let Err(error) = self.elector.state.volume()?.catch_up() {
                 tracing::debug!(%error, "the new backend is not visible on this node yet");
             }
             return Ok(());
         }
 
-        let retry = move || while !node.stop.wait(PEER_INTERVAL) && !attempt(&node) {};
+        let retry = move || while !node.stop.wait(PEER_INTERVAL) && !try_to_enlist(&node) {};
         Worker::new("cairn-enlist").run(retry).map_err(failed)
     }
 

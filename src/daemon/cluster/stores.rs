@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use axum::Router;
+use serde_json::Value;
 
 use super::directory::View;
 use super::node::Node;
+use super::peer::messages::PeerRequest;
 use crate::backends::peer::members::{node_of, url_of};
 use crate::backends::{BackendSpec, open, wrap};
 use crate::node::serve::store_routes;
@@ -13,10 +15,12 @@ use crate::protocol::operations::backend::membership::{AddBackend, RemoveBackend
 use crate::protocol::operations::status::cluster::{ClusterStore, StoreState};
 use crate::protocol::request::Message;
 use crate::types::BackendId;
-use crate::types::error::{Result, failed};
+use crate::types::error::{ErrorCode, Result, busy, failed};
 use crate::volume::Volume;
 
 const DISK_DEADLINE: Duration = Duration::from_mins(1);
+/// How long the leader may take to confirm that the volume has a store which etcd lists.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Opens or creates a store, and returns its routes.
 pub(super) fn serve(spec: &BackendSpec) -> Result<Router> {
@@ -30,15 +34,28 @@ pub(super) fn backend_of(view: &View, node: &str) -> Option<BackendId> {
     backends.find(|(_, url)| node_of(url) == Some(node))?.0.parse().ok()
 }
 
-/// Has the leader add this node's store to the volume, unless that has it.
+/// Has the leader add this node's store to the volume, unless the volume has it.
+///
+/// The leader is asked even if etcd lists the store. That list follows the leader's with a delay,
+/// so it may still name the removed store of the machine that this node replaces.
 pub(super) fn enlist(node: &Node) -> Result<()> {
-    if node.options.store.is_none()
-        || node.has_left()
-        || backend_of(&node.view(), &node.id).is_some()
-    {
+    if node.options.store.is_none() || node.has_left() {
         return Ok(());
     }
-    node.forward(&Message::new(&AddBackend { url: url_of(&node.id) })?).map(drop)
+
+    let request = Message::new(&AddBackend { url: url_of(&node.id) })?;
+    if backend_of(&node.view(), &node.id).is_none() {
+        return node.forward(&request).map(drop);
+    }
+
+    // The store is probably known, so a leader that does not respond must not hold up the mount.
+    let leader = node.leader().ok_or_else(|| busy("the cluster has no leader"))?;
+    let request = PeerRequest::Call(request.to_wire());
+    match node.bridge.block_on(leader.call::<Value>(&request, CONFIRMATION_TIMEOUT)) {
+        // This is how the leader refuses a backend that the volume already has.
+        Err(error) if error.code == ErrorCode::Usage => Ok(()),
+        result => result.map(drop),
+    }
 }
 
 /// Has the leader remove the store of the node `id`, if it has one.

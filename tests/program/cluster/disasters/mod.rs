@@ -2,3 +2,4 @@
 
 mod guide;
 mod loopback;
+mod replacement;

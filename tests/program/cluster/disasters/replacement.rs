@@ -1,0 +1,78 @@
+//! A machine that replaces a lost one of the same name, while etcd's list of backends is behind.
+
+use std::fs;
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+
+use crate::cluster::site::Site;
+use crate::support::{World, wait_until};
+
+/// A relay to etcd that can cut every transaction, and lets reads and lease renewals pass.
+struct Relay {
+    port: u16,
+    cuts_transactions: Arc<AtomicBool>,
+}
+
+impl Relay {
+    fn start(etcd_port: u16) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let cuts_transactions = Arc::new(AtomicBool::new(false));
+
+        let cuts = Arc::clone(&cuts_transactions);
+        thread::spawn(move || {
+            for client in listener.incoming().map_while(Result::ok) {
+                let cuts = Arc::clone(&cuts);
+                thread::spawn(move || relay(client, etcd_port, &cuts));
+            }
+        });
+        Self { port, cuts_transactions }
+    }
+}
+
+fn relay(mut client: TcpStream, etcd_port: u16, cuts: &AtomicBool) -> io::Result<()> {
+    let mut etcd = TcpStream::connect(("127.0.0.1", etcd_port))?;
+    let mut responses = etcd.try_clone()?;
+    let mut receiver = client.try_clone()?;
+    thread::spawn(move || io::copy(&mut responses, &mut receiver));
+
+    let mut buffer = [0; 8192];
+    loop {
+        let len = client.read(&mut buffer)?;
+        let is_cut = cuts.load(Ordering::Acquire) && buffer.starts_with(b"POST /v3/kv/txn");
+        if len == 0 || is_cut {
+            etcd.shutdown(Shutdown::Both)?;
+            return client.shutdown(Shutdown::Both);
+        }
+        etcd.write_all(&buffer[..len])?;
+    }
+}
+
+#[test]
+fn replacement_adds_its_store_while_etcd_lists_the_old_one() {
+    let world = World::mountable();
+    let site = Site::start(&world);
+    let relay = Relay::start(site.etcd.port);
+    let url = site.url("a").replace(&site.etcd.port.to_string(), &relay.port.to_string());
+    let _a = world.folder("a").mount_apart(&["--cluster", &url, "--store", &world.text("a.store")]);
+    let lost = site.mount_with_store("b");
+    let etcd_lists_b =
+        || site.etcd.control(&["get", "/cairn/lab/volume"]).ok().stdout.contains("node://b");
+    let leader_has_b =
+        || site.cairn("a", &["--json", "backend", "ls"]).ok().stdout.contains("node://b");
+    wait_until("etcd lists the store", etcd_lists_b);
+
+    relay.cuts_transactions.store(true, Ordering::Release);
+    lost.kill();
+    site.revoke("b");
+    fs::remove_dir_all(world.path("b.store")).unwrap();
+    site.cairn("a", &["backend", "remove", "b", "--force"]).ok();
+    assert!(etcd_lists_b() && !leader_has_b());
+
+    let _replacement = site.mount_with_store("b");
+    relay.cuts_transactions.store(false, Ordering::Release);
+    wait_until("the volume has the new store", leader_has_b);
+}
