@@ -19,7 +19,7 @@ use crate::config::Settings;
 use crate::node::auth::credentials::{digests_match, token_digest};
 use crate::runtime::{Bridge, Shutdown, in_parallel};
 use crate::types::Secret;
-use crate::types::error::{Result, busy, failed, usage};
+use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
 use crate::volume::follow::cluster::RememberedCluster;
 
 const GUEST_LEASE: Duration = Duration::from_mins(1);
@@ -182,36 +182,55 @@ fn store_id(spec: &BackendSpec) -> Option<Uuid> {
     open(&spec.read_only(), false).ok()?.id()
 }
 
-/// Runs `load` with access to the nodes' `stores`, for a node that is no member yet. It gets one that
-/// responds.
+/// Runs `load` on one of the nodes' `stores` that has the volume, for a node that is no member yet.
 pub(super) fn as_guest(
     url: &ClusterUrl,
     stores: &[BackendSpec],
-    load: impl FnOnce(&BackendSpec) -> Result<()>,
+    load: impl Fn(&BackendSpec) -> Result<()>,
 ) -> Result<()> {
     let guest = Guest::enter(url)?;
-    let start = Instant::now();
-    let store = loop {
-        let view = guest.refresh()?;
-        let opened = in_parallel(stores, store_id);
-        let set = view.in_sync.as_ref().filter(|set| !set.voters.is_empty());
-        let found = stores
-            .iter()
-            .zip(opened)
-            .find(|(_, id)| id.is_some_and(|id| set.is_none_or(|set| set.members.contains(&id))));
-        if let Some((store, _)) = found {
-            break store;
-        }
-        if start.elapsed() >= GUEST_PATIENCE || Shutdown::default().wait(RETRY_DELAY) {
-            return Err(busy(format!("no store that has the volume of cluster \"{}\" responds", url.name))
-                .with_hint("mount one of its nodes first, and check that this machine reaches their peer= addresses"));
-        }
-    };
-
-    let loaded = load(store);
+    let loaded = load_from_any(&guest, url, stores, load);
     drop(guest);
     clear_routes();
     loaded
+}
+
+fn load_from_any(
+    guest: &Guest,
+    url: &ClusterUrl,
+    stores: &[BackendSpec],
+    load: impl Fn(&BackendSpec) -> Result<()>,
+) -> Result<()> {
+    let start = Instant::now();
+    loop {
+        let mut last_failure = None;
+        for store in usable_stores(&guest.refresh()?, stores) {
+            match load(store) {
+                // A store that has just been added responds before it has its first checkpoint.
+                Err(error) if error.code == ErrorCode::NotFound => last_failure = Some(error),
+                loaded => return loaded,
+            }
+        }
+
+        if start.elapsed() >= GUEST_PATIENCE || Shutdown::default().wait(RETRY_DELAY) {
+            return Err(last_failure.unwrap_or_else(|| no_store_responds(url)));
+        }
+    }
+}
+
+/// Returns the stores that respond and, if the cluster has voters, are in sync.
+fn usable_stores<'s>(view: &View, stores: &'s [BackendSpec]) -> Vec<&'s BackendSpec> {
+    let in_sync = view.in_sync.as_ref().filter(|set| !set.voters.is_empty());
+    let is_usable = |id: Uuid| in_sync.is_none_or(|set| set.members.contains(&id));
+
+    let probed = stores.iter().zip(in_parallel(stores, store_id));
+    probed.filter(|(_, id)| id.is_some_and(is_usable)).map(|(store, _)| store).collect()
+}
+
+fn no_store_responds(url: &ClusterUrl) -> Error {
+    busy(format!("no store that has the volume of cluster \"{}\" responds", url.name)).with_hint(
+        "mount one of its nodes first, and check that this machine reaches their peer= addresses",
+    )
 }
 
 /// Lets this process read the stores of the cluster that the folder `dir` remembers: those of the

@@ -1,4 +1,4 @@
-//! A machine that replaces a lost one of the same name, while etcd's list of backends is behind.
+//! New machines that join while the cluster has not caught up with its last change of stores.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use crate::cluster::site::Site;
+use crate::cluster::site::{Site, await_file, write_synced};
 use crate::support::{World, wait_until};
 
 /// A relay to etcd that can cut every transaction, and lets reads and lease renewals pass.
@@ -75,4 +75,22 @@ fn replacement_adds_its_store_while_etcd_lists_the_old_one() {
     let _replacement = site.mount_with_store("b");
     relay.cuts_transactions.store(false, Ordering::Release);
     wait_until("the volume has the new store", leader_has_b);
+}
+
+#[test]
+fn new_node_passes_over_a_store_without_a_checkpoint() {
+    let world = World::mountable();
+    let site = Site::start(&world);
+    let leader = site.mount_with_store("c");
+    write_synced(&leader.path("file"), "data").unwrap();
+
+    // New nodes try the stores in the order of their names. The pause keeps the first one empty.
+    site.cairn("c", &["queue", "pause"]).ok();
+    let _empty = site.mount_with_store("a");
+    let etcd_lists_a =
+        || site.etcd.control(&["get", "/cairn/lab/volume"]).ok().stdout.contains("node://a");
+    wait_until("etcd lists the store", etcd_lists_a);
+
+    let joined = site.join("b");
+    await_file(&joined, "file", "data");
 }
