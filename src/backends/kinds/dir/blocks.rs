@@ -145,6 +145,7 @@ impl Blocks {
 
         let fds: Vec<_> = due.iter().map(|(_, dir, _)| *dir).collect();
         let synced = self.root_dir.sync.dirs(&fds);
+
         let mut shards = self.shards.lock();
         for (shard, _, renames) in due {
             let state = shards.entry(shard.to_owned()).or_default();
@@ -181,6 +182,7 @@ impl Blocks {
     pub(super) fn put_all(&self, blocks: &[Block], capacity: Capacity) -> Result<()> {
         blocks.iter().try_for_each(check::block)?;
         self.root_dir.check()?;
+
         let mut rest = blocks;
         while !rest.is_empty() {
             let mut bytes = 0;

@@ -116,6 +116,7 @@ impl BackendConfig for DirSettings {
             let files = Arc::new(Folder::open(self.path)?);
             return Ok(Arc::new(AsIsBackend::new(files, options, cache_dir)?));
         }
+
         let directory = Arc::new(DirBackend::open(&self.path, options, create)?);
         let writes_packs = self.packs && !directory.capabilities().read_only;
         // Existing packs must stay readable even when packing is disabled.

@@ -73,6 +73,7 @@ fn append(
     if !is_last()? {
         return Ok(false);
     }
+
     let file = open(root, name, OFlags::WRONLY)?;
     file.write_all_at(data, offset).map_err(|error| errno_of(&error))?;
     failpoint::reach("backend.journal.appended");

@@ -166,6 +166,7 @@ impl Folder {
                 self.check().and_then(|()| self.blocks.root_dir.try_disk(self.writable))
             })
         };
+
         let len = file.metadata().map_err(fail)?.len();
         let range = range.unwrap_or(0..len);
         let start = range.start.min(len);

@@ -135,6 +135,7 @@ impl Root {
         // A read-only backend never uses `tmp`, so any descriptor will do.
         let tmp = if writable { folder("tmp") } else { open_dir(&root, ".") };
         let tmp = tmp.map_err(fail("open the folder `tmp` of"))?;
+
         let stat = rustix::fs::fstat(&root).map_err(fail("stat"))?;
         let blocks_stat = rustix::fs::fstat(&blocks).map_err(fail("stat"))?;
         let has_blocks = writable || path.join("blocks").exists();
@@ -469,6 +470,7 @@ fn initialise(path: &Path, root: &OwnedFd) -> Result<Marker> {
 
     let tmp = open_dir(root, "tmp").map_err(fail)?;
     super::suitability::check(path, &tmp)?;
+
     let text = Marker::new().encode()?;
     let name = Uuid::new_v4().simple().to_string();
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;

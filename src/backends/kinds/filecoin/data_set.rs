@@ -331,6 +331,7 @@ impl DataSet {
             state.data_set.filter(|_| !ids.is_empty())
         };
         let Some(data_set) = data_set else { return Ok(()) };
+
         let (signer, scope) = self.authorize(Permission::SchedulePieceRemovals).await?;
         if let Err(error) =
             self.provider.schedule_removal(data_set, &ids, &signer.remove(&scope, &ids)).await

@@ -141,6 +141,7 @@ impl Listing {
         let mut found = try_join_all(requests).await.map_err(failed)?.concat();
         found.retain(|(key, _)| self.entries.iter().take(count).all(|(folder, _)| key != folder));
         found.sort_unstable();
+
         self.entries.drain(..count);
         found.into_iter().rev().for_each(|entry| self.entries.push_front(entry));
         Ok(())

@@ -44,6 +44,7 @@ impl Bucket {
     pub(crate) async fn put_all(self: &Arc<Self>, blocks: &[Block]) -> Result<()> {
         blocks.iter().try_for_each(check::block)?;
         check_capacity(self, blocks).await?;
+
         let mut rest = blocks;
         while !rest.is_empty() {
             let raw = rest.iter().take_while(|block| block.cid.codec() == cid::RAW).count();

@@ -207,7 +207,6 @@ pub(super) async fn refuse_beyond_capacity(bucket: &Arc<Bucket>, bytes: u64) -> 
     let counter = &bucket.counter;
     let Some(capacity) = counter.capacity.filter(|_| !may_use_reserve()) else { return Ok(()) };
     start(bucket);
-
     let mut ended = counter.ended.subscribe();
     while counter.known().is_none() && !*ended.borrow_and_update() {
         // The wait ends when the listing does, or at the caller's deadline.

@@ -207,7 +207,6 @@ impl Bucket {
             };
             Ok::<_, BackendError>(found.map(|cid| (name, cid)))
         });
-
         let reads: Vec<_> = reads.collect();
         let read: Vec<_> = stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
         let mut found: Vec<(String, Cid)> = read.into_iter().flatten().chain(oversized).collect();

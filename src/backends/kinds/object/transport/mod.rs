@@ -164,6 +164,7 @@ impl Transport {
             self.uploads.admit_now(bytes)
         };
         admit_request().await;
+
         let concurrency = &connections.concurrency;
         let _permit = match priority {
             Priority::Urgent => None,
