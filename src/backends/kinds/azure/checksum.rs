@@ -41,10 +41,12 @@ impl HttpTransport for Md5Transport {
         let authorization = parts.headers.get(http::header::AUTHORIZATION);
         let has_shared_key =
             authorization.is_some_and(|value| value.as_bytes().starts_with(b"SharedKey"));
-        let signer = self.signer.as_ref().filter(|_| has_shared_key);
-        if parts.method == Method::PUT && !body.is_empty() && has_shared_key == signer.is_some() {
+        let is_upload = parts.method == Method::PUT && !body.is_empty();
+        // Without the key, a new header would invalidate the signature.
+        let can_add_header = !has_shared_key || self.signer.is_some();
+        if is_upload && can_add_header {
             set_md5(&mut parts, CONTENT_MD5, "", &body.to_bytes());
-            if let Some(signer) = signer {
+            if has_shared_key && let Some(signer) = &self.signer {
                 signer.sign(&mut parts, None).await.map_err(|error| {
                     Error::new(ErrorKind::Unexpected, "cannot sign the request").set_source(error)
                 })?;

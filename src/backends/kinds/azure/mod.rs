@@ -43,9 +43,9 @@ pub(crate) struct AzureSettings {
     account: Option<String>,
 }
 
-fn is_name(text: &str, lengths: std::ops::RangeInclusive<usize>, more: &str) -> bool {
-    let lower = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || more.contains(c);
-    lengths.contains(&text.len()) && text.chars().all(lower)
+fn is_name(text: &str, lengths: std::ops::RangeInclusive<usize>, extra: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || extra.contains(c);
+    lengths.contains(&text.len()) && text.chars().all(is_allowed)
 }
 
 impl AzureSettings {
@@ -124,19 +124,20 @@ impl AzureSettings {
     /// Reads the credentials from the `auth=` source, or else from the environment. Performs
     /// blocking I/O.
     pub(crate) fn key(&self) -> Result<Option<AzureKey>, BackendError> {
-        let denied = |why: String| {
-            let message = format!("{}: {why}", self.location());
+        let denied = |reason: String| {
+            let message = format!("{}: {reason}", self.location());
             BackendError::new(ErrorKind::Denied, message)
         };
         if let Some(source) = &self.common.auth {
             let found = source.read_named("default");
-            let found = found.map_err(|why| denied(format!("cannot load the auth= key: {why}")))?;
-            let none = || {
+            let found =
+                found.map_err(|reason| denied(format!("cannot load the auth= key: {reason}")))?;
+            let no_key = || {
                 denied(format!(
                     "{source} has no AZURE_STORAGE_ACCOUNT_KEY and no AZURE_STORAGE_SAS_TOKEN"
                 ))
             };
-            return AzureKey::of(found).map(Some).ok_or_else(none);
+            return AzureKey::of(found).map(Some).ok_or_else(no_key);
         }
 
         let named = KEY.iter().chain(&SAS).filter_map(|name| {
@@ -169,8 +170,8 @@ pub(crate) enum AzureKey {
 
 impl AzureKey {
     fn of(mut found: BTreeMap<String, Secret>) -> Option<Self> {
-        let mut one = |names: &[&str]| names.iter().find_map(|name| found.remove(*name));
-        one(&KEY).map(Self::Account).or_else(|| one(&SAS).map(Self::Sas))
+        let mut take = |names: &[&str]| names.iter().find_map(|name| found.remove(*name));
+        take(&KEY).map(Self::Account).or_else(|| take(&SAS).map(Self::Sas))
     }
 }
 

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use reqwest::Method;
 use serde::Deserialize;
 
-use super::settings::ClusterSettings;
+use super::settings::{ClusterSettings, ReplicationFactor};
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
 use crate::backends::check;
 use crate::backends::error::{BackendError, ErrorKind, Result};
@@ -72,7 +72,7 @@ impl KuboNode {
         self.id.lock().clone()
     }
 
-    async fn learn(&self) -> Result<()> {
+    async fn identify(&self) -> Result<()> {
         if self.id().is_none() {
             let KuboIdentity { id } = self.rpc.ask("id", &[]).await?;
             *self.id.lock() = Some(id);
@@ -89,15 +89,14 @@ pub struct ClusterBackend {
     pub(super) options: PlaceOptions,
     /// Query parameters sent with every pin request.
     pub(super) pin_options: Vec<(String, String)>,
-    /// Minimum and maximum replication factor; see [`ClusterSettings`].
-    pub(super) copies: (i64, i64),
+    pub(super) copies: ReplicationFactor,
     /// If set, the only peer that receives blocks and whose replicas count.
     pub(super) peer: Option<String>,
     pub(super) fetch: bool,
     domain: String,
     pub(super) durable: bool,
     listings: Listings,
-    pub(super) room: FreeSpace,
+    pub(super) free_space: FreeSpace,
     put_locks: PutLocks,
     /// Cluster alerts seen by the last probe.
     pub(super) alerts: Mutex<Vec<String>>,
@@ -114,7 +113,7 @@ struct Discovery {
     pub(super) kubos: Vec<Result<(String, bool)>>,
 }
 
-async fn handshake(rpc: &Rpc, kubos: &[Rpc], is_one: bool) -> Result<Discovery> {
+async fn handshake(rpc: &Rpc, kubos: &[Rpc], lists_members: bool) -> Result<Discovery> {
     let response = rpc.request(Method::GET, "id", &[], None).await?;
     let reported: Identity = response.json().await?;
     if !reported.error.is_empty() {
@@ -127,7 +126,7 @@ async fn handshake(rpc: &Rpc, kubos: &[Rpc], is_one: bool) -> Result<Discovery> 
     }
 
     let mut members = Vec::new();
-    if is_one {
+    if lists_members {
         let mut response = rpc.request(Method::GET, "peers", &[], None).await?;
         while let Some(peer) = response.line::<Identity>().await? {
             members.push((peer.id, peer.ipfs.unwrap_or_default().id));
@@ -160,6 +159,63 @@ fn check_peer(peer: &str, fetch: bool, found: &Discovery, at: &str) -> Result<()
     ))
 }
 
+/// Checks that the cluster stores blocks only on peers from which they can be read.
+fn check_blocks_are_readable(
+    settings: &ClusterSettings,
+    found: &Discovery,
+    at: &str,
+) -> Result<()> {
+    if let Some(peer) = &settings.peer {
+        return check_peer(peer, settings.fetch, found, at);
+    }
+
+    let max_copies = settings.copies().max;
+    if settings.fetch || max_copies <= 0 || found.peers <= found.kubos.len() {
+        return Ok(());
+    }
+
+    let message = format!(
+        "{at}: the cluster has {} peers and would store blocks on {max_copies} of them, but reads \
+         use only {} Kubo node(s): list all of them with kubo=ipfs://HOST:5001,..., set \
+         fetch=1 to fetch blocks over the cluster's network, or set replication_max=-1 \
+         to store them on every peer",
+        found.peers,
+        found.kubos.len()
+    );
+    Err(BackendError::new(ErrorKind::Invalid, message))
+}
+
+/// Pairs each Kubo node's client with the result of its handshake. Fails if no node has responded.
+fn read_nodes(clients: Vec<Rpc>, handshakes: Vec<Result<(String, bool)>>) -> Result<Vec<KuboNode>> {
+    debug_assert_eq!(clients.len(), handshakes.len(), "a Kubo node has no handshake");
+
+    let mut nodes = Vec::new();
+    let mut last_error = None;
+    for (rpc, handshake) in clients.into_iter().zip(handshakes) {
+        let id = match handshake {
+            Ok((id, _)) => Some(id),
+            Err(error) => {
+                tracing::warn!(%error, "a Kubo node of the cluster is not responding");
+                last_error = Some(error);
+                None
+            }
+        };
+        nodes.push(KuboNode { rpc, id: Mutex::new(id) });
+    }
+
+    if let Some(error) = last_error
+        && nodes.iter().all(|node| node.id().is_none())
+    {
+        let message = format!(
+            "{}; blocks are read from that node: list the peers' Kubo nodes with \
+             kubo=ipfs://HOST:5001, or start the peer's IPFS proxy (port 9095)",
+            error.message
+        );
+        return Err(BackendError::new(error.kind, message));
+    }
+    Ok(nodes)
+}
+
 impl ClusterBackend {
     /// Opens the backend: reads the secrets and identifies the cluster and its Kubo nodes. Blocks
     /// the calling thread.
@@ -178,60 +234,35 @@ impl ClusterBackend {
         let address = &settings.address;
         let kubos = settings.kubos();
         let rpc = Rpc::new(address)?;
-        let reads = kubos.iter().map(Rpc::new).collect::<Result<Vec<Rpc>, _>>()?;
-        let again = rpc.with_new_client(address)?;
+        let read_clients = kubos.iter().map(Rpc::new).collect::<Result<Vec<Rpc>, _>>()?;
+
+        // Connections are tied to the runtime that created them, so the handshake has its own clients.
+        let handshake_rpc = rpc.with_new_client(address)?;
         let with_new_client = |(kubo, address): (&Rpc, &Address)| kubo.with_new_client(address);
-        let all = reads.iter().zip(&kubos).map(with_new_client).collect::<Result<Vec<Rpc>, _>>()?;
-        let is_one = settings.peer.is_some() && create;
-        let ask = move || async move { handshake(&again, &all, is_one).await };
-        let found = client::block_on_open(rpc.at(), HANDSHAKE_TIMEOUT, ask)?;
+        let handshake_kubos = read_clients
+            .iter()
+            .zip(&kubos)
+            .map(with_new_client)
+            .collect::<Result<Vec<Rpc>, _>>()?;
+        let lists_members = settings.peer.is_some() && create;
+        let discover =
+            move || async move { handshake(&handshake_rpc, &handshake_kubos, lists_members).await };
+        let found = client::block_on_open(rpc.at(), HANDSHAKE_TIMEOUT, discover)?;
+        if create {
+            check_blocks_are_readable(settings, &found, rpc.at())?;
+        }
+
+        let may_lose_writes = found.kubos.iter().flatten().any(|(_, flushes)| !flushes);
+        let nodes = read_nodes(read_clients, found.kubos)?;
+
         let copies = settings.copies();
-        if let Some(peer) = settings.peer.as_ref().filter(|_| create) {
-            check_peer(peer, settings.fetch, &found, rpc.at())?;
-        } else if create && !settings.fetch && copies.1 > 0 && found.peers > kubos.len() {
-            let message = format!(
-                "{}: the cluster has {} peers and would store blocks on {} of them, but reads \
-                 use only {} Kubo node(s): list all of them with kubo=ipfs://HOST:5001,..., set \
-                 fetch=1 to fetch blocks over the cluster's network, or set replication_max=-1 \
-                 to store them on every peer",
-                rpc.at(),
-                found.peers,
-                copies.1,
-                kubos.len()
-            );
-            return Err(BackendError::new(ErrorKind::Invalid, message));
-        }
-
-        let loses = found.kubos.iter().flatten().any(|(_, flushes)| !flushes);
-        let mut nodes = Vec::new();
-        let mut failed = None;
-        for (rpc, known) in reads.into_iter().zip(found.kubos) {
-            let id = match known {
-                Ok((id, _)) => Some(id),
-                Err(error) => {
-                    tracing::warn!(%error, "a Kubo node of the cluster is not responding");
-                    failed = Some(error);
-                    None
-                }
-            };
-            nodes.push(KuboNode { rpc, id: Mutex::new(id) });
-        }
-
-        if let Some(error) = failed.filter(|_| nodes.iter().all(|node| node.id().is_none())) {
-            let message = format!(
-                "{}; blocks are read from that node: list the peers' Kubo nodes with \
-                 kubo=ipfs://HOST:5001, or start the peer's IPFS proxy (port 9095)",
-                error.message
-            );
-            return Err(BackendError::new(error.kind, message));
-        }
-
         // If the storing peer is not the API peer, both record the pin in their pin sets.
-        let knowing = match &settings.peer {
+        let recording_peers = match &settings.peer {
             Some(peer) if found.peers > 1 && found.id != *peer => 2,
-            _ => copies.0,
+            _ => copies.min,
         };
-        let durable = address.durable || Self::is_durable(loses, knowing, rpc.at(), create)?;
+        let durable = address.durable
+            || Self::is_durable(may_lose_writes, recording_peers, rpc.at(), create)?;
         let domain = settings
             .peer
             .as_ref()
@@ -250,7 +281,7 @@ impl ClusterBackend {
             options,
             copies,
             listings: Listings::default(),
-            room: FreeSpace::default(),
+            free_space: FreeSpace::default(),
             put_locks: PutLocks::default(),
             alerts: Mutex::default(),
         })
@@ -258,8 +289,8 @@ impl ClusterBackend {
 
     /// Returns whether stored blocks are expected to survive a crash. With `create`, fails if they
     /// are not.
-    fn is_durable(loses: bool, min_copies: i64, at: &str, create: bool) -> Result<bool> {
-        let why = if loses {
+    fn is_durable(may_lose_writes: bool, min_copies: i64, at: &str, create: bool) -> Result<bool> {
+        let reason = if may_lose_writes {
             "the flatfs of a Kubo node has `sync: false`, Kubo's default, so a power failure may \
              lose acknowledged writes: set it to true in Datastore.Spec and datastore_spec"
         } else if min_copies < 2 {
@@ -270,7 +301,7 @@ impl ClusterBackend {
             return Ok(true);
         };
 
-        let message = format!("{at}: {why}; or set durable=1 to count its copies anyway");
+        let message = format!("{at}: {reason}; or set durable=1 to count its copies anyway");
         if create {
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
@@ -285,19 +316,19 @@ impl ClusterBackend {
     /// Fetches the IDs of the Kubo nodes that have not responded so far.
     pub(super) async fn identify_nodes(&self) -> Result<()> {
         for node in &self.nodes {
-            node.learn().await?;
+            node.identify().await?;
         }
         Ok(())
     }
 
-    /// Returns the query parameters for a pin request named `name`, followed by `more`.
+    /// Returns the query parameters for a pin request named `name`, followed by `extra`.
     pub(super) fn options_with<'o>(
         &'o self,
         name: &'o str,
-        more: &[(&'o str, &'o str)],
+        extra: &[(&'o str, &'o str)],
     ) -> Vec<(&'o str, &'o str)> {
-        let ours = self.pin_options.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-        ours.chain([("name", name)]).chain(more.iter().copied()).collect()
+        let configured = self.pin_options.iter().map(|(key, value)| (key.as_str(), value.as_str()));
+        configured.chain([("name", name)]).chain(extra.iter().copied()).collect()
     }
 }
 
@@ -344,11 +375,11 @@ impl NameStore for ClusterBackend {
     }
 
     async fn unpin(&self, holder: &Cid) -> Result<bool> {
-        let was = self.end(holder).await?;
-        if was {
+        let was_pinned = self.remove_pin(holder).await?;
+        if was_pinned {
             self.wait_until_unpinned(std::slice::from_ref(holder)).await?;
         }
-        Ok(was)
+        Ok(was_pinned)
     }
 }
 
@@ -377,7 +408,7 @@ impl Backend for ClusterBackend {
 
     async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         self.refuse_writes()?;
-        let _alone = self.put_locks.lock_blocks(blocks).await;
+        let _put_guard = self.put_locks.lock_blocks(blocks).await;
         self.put_all(blocks).await
     }
 
@@ -386,7 +417,7 @@ impl Backend for ClusterBackend {
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
-        self.check_block(cids).await
+        self.presence_of_all(cids).await
     }
 
     async fn delete(&self, cid: &Cid) -> Result<()> {

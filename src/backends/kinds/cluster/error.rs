@@ -14,7 +14,7 @@ use crate::backends::http::error::{ErrorHints, of_status};
 pub(super) static HINTS: ErrorHints = ErrorHints {
     server: "an IPFS Cluster",
     message: of_message,
-    answer: of_answer,
+    answer: of_response,
     refused: "nothing is listening: start `ipfs-cluster-service daemon`, or use the address in its \
          restapi.http_listen_multiaddress",
     denied: "access denied: supply a user from its restapi.basic_auth_credentials, or a token from \
@@ -26,7 +26,7 @@ pub(super) static HINTS: ErrorHints = ErrorHints {
 };
 
 #[derive(Debug, Deserialize)]
-struct Answer {
+struct ErrorBody {
     message: String,
 }
 
@@ -37,7 +37,7 @@ pub(super) fn is_not_pinned(error: &BackendError) -> bool {
 
 /// Classifies an error message from the cluster or from a peer's Kubo node.
 pub(super) fn of_message(at: &str, text: &str) -> BackendError {
-    let has = |what: &str| text.contains(what);
+    let has = |pattern: &str| text.contains(pattern);
     let (kind, advice) = if has("not part of the pinset") {
         (ErrorKind::NotFound, "")
     } else if has("not enough peers") || has("not enough allocations") {
@@ -78,13 +78,13 @@ pub(super) fn of_message(at: &str, text: &str) -> BackendError {
 }
 
 /// Converts an unsuccessful response to an error.
-fn of_answer(
+fn of_response(
     at: &str,
     status: StatusCode,
     retry_after_ms: Option<u64>,
     body: &[u8],
 ) -> BackendError {
-    if let Ok(Answer { message }) = serde_json::from_slice(body) {
+    if let Ok(ErrorBody { message }) = serde_json::from_slice(body) {
         let reported = of_message(at, &message);
         let is_reported = match status.as_u16() {
             500 => true,
@@ -127,7 +127,8 @@ mod tests {
             assert_eq!(error.kind, kind, "{text}");
             assert!(error.message.starts_with("h reported: "), "{error}");
             let body = format!(r#"{{"code":500,"message":"{text}"}}"#);
-            let reported = of_answer("h", StatusCode::INTERNAL_SERVER_ERROR, None, body.as_bytes());
+            let reported =
+                of_response("h", StatusCode::INTERNAL_SERVER_ERROR, None, body.as_bytes());
             assert_eq!(reported.kind, kind, "{text}");
         }
 
@@ -156,7 +157,8 @@ mod tests {
             (507, ErrorKind::Full, "out of space"),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
-            let error = of_answer("h", status, Some(7000), br#"{"code":1,"message":"something"}"#);
+            let error =
+                of_response("h", status, Some(7000), br#"{"code":1,"message":"something"}"#);
             assert_eq!(error.kind, kind, "{status}");
             assert!(error.message.contains(hint), "{error}");
             let has_retry_after = matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable);
@@ -164,9 +166,9 @@ mod tests {
         }
 
         let gone = br#"{"code":404,"message":"pin is not part of the pinset"}"#;
-        assert!(is_not_pinned(&of_answer("h", StatusCode::NOT_FOUND, None, gone)));
+        assert!(is_not_pinned(&of_response("h", StatusCode::NOT_FOUND, None, gone)));
         assert_eq!(
-            of_answer("h", StatusCode::BAD_GATEWAY, None, b"<html>").kind,
+            of_response("h", StatusCode::BAD_GATEWAY, None, b"<html>").kind,
             ErrorKind::Unavailable
         );
     }

@@ -39,6 +39,13 @@ const KUBOS_MAX: usize = 16;
 /// Maximum replication factor.
 const COPIES_MAX: i64 = 1000;
 
+/// How many peers pin a block. 0 means the cluster's default, and -1 means every peer.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ReplicationFactor {
+    pub min: i64,
+    pub max: i64,
+}
+
 /// Connection settings and pin options of an IPFS Cluster backend.
 #[derive(Debug, Clone)]
 pub struct ClusterSettings {
@@ -77,15 +84,14 @@ impl ClusterSettings {
         })
     }
 
-    /// Returns the minimum and maximum replication factor, where 0 means the cluster's default and
-    /// -1 means every peer. If only one is set, it is used for both.
-    pub(super) fn copies(&self) -> (i64, i64) {
+    /// Returns the replication factor. If only one of its bounds is set, it is used for both.
+    pub(super) fn copies(&self) -> ReplicationFactor {
         if self.peer.is_some() {
-            return (1, 1);
+            return ReplicationFactor { min: 1, max: 1 };
         }
         let min = self.replication_min;
         let max = self.replication_max;
-        (min.or(max).unwrap_or(0), max.or(min).unwrap_or(0))
+        ReplicationFactor { min: min.or(max).unwrap_or(0), max: max.or(min).unwrap_or(0) }
     }
 
     /// Returns whether pins expire automatically.
@@ -95,21 +101,21 @@ impl ClusterSettings {
 
     /// Returns the Kubo nodes to read from, by default the peer's IPFS proxy.
     pub(super) fn kubos(&self) -> Vec<Address> {
-        let mut all = self.kubos.clone();
-        if all.is_empty() {
-            all.push(self.address.beside(&KUBO, PROXY_PORT));
+        let mut addresses = self.kubos.clone();
+        if addresses.is_empty() {
+            addresses.push(self.address.beside(&KUBO, PROXY_PORT));
         }
-        for kubo in &mut all {
+        for kubo in &mut addresses {
             kubo.auth.clone_from(&self.kubo_auth);
             kubo.ca.clone_from(&self.address.ca);
         }
-        all
+        addresses
     }
 
     /// Returns the query parameters for every pin request, except the pin name.
     pub(super) fn pin_options(&self) -> Vec<(String, String)> {
         let mut options = Vec::new();
-        let (min, max) = self.copies();
+        let ReplicationFactor { min, max } = self.copies();
         if max != 0 {
             // When pinning on every peer, the cluster has no separate minimum; both must be -1.
             options.push(("replication-min".to_owned(), min.min(max).to_string()));
@@ -134,16 +140,16 @@ impl ClusterSettings {
 }
 
 fn kubos(value: &str) -> Result<Vec<Address>> {
-    let one = |text| {
+    let parse_address = |text| {
         Address::of_server(&KUBO, text)?.ok_or_else(|| {
             usage(format!("kubo={value}: write ipfs://HOST:5001, or a comma-separated list"))
         })
     };
-    let all = value.split(',').map(one).collect::<Result<Vec<_>, _>>()?;
-    if all.len() > KUBOS_MAX {
+    let addresses = value.split(',').map(parse_address).collect::<Result<Vec<_>, _>>()?;
+    if addresses.len() > KUBOS_MAX {
         return Err(usage(format!("kubo= accepts at most {KUBOS_MAX} nodes")));
     }
-    Ok(all)
+    Ok(addresses)
 }
 
 fn copies(key: &str, value: &str) -> Result<i64> {
@@ -163,15 +169,15 @@ fn peers(value: &str) -> Result<Vec<String>> {
 }
 
 fn pairs(value: &str) -> Result<BTreeMap<String, String>> {
-    let one = |pair: &str| {
+    let parse_pair = |pair: &str| {
         let (key, text) = pair.split_once(':')?;
         let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.".contains(&b);
-        let ours = key.starts_with("cairn");
-        let fits = !key.is_empty() && key.len() <= 64 && key.bytes().all(plain) && !ours;
+        let is_reserved = key.starts_with("cairn");
+        let fits = !key.is_empty() && key.len() <= 64 && key.bytes().all(plain) && !is_reserved;
         (fits && text.len() <= 256).then(|| (key.to_owned(), text.to_owned()))
     };
 
-    value.split(',').map(one).collect::<Option<_>>().ok_or_else(|| {
+    value.split(',').map(parse_pair).collect::<Option<_>>().ok_or_else(|| {
         usage(format!(
             "metadata={value}: write a comma-separated list of KEY:VALUE; keys must not begin \
              with cairn"
@@ -192,7 +198,7 @@ impl BackendConfig for ClusterSettings {
             "kubo" => kubos(value).map(|kubos| self.kubos = kubos),
             "kubo_auth" => client::auth(value, AUTH_HELP)
                 .map(|source| self.kubo_auth = Some(source))
-                .map_err(|why| usage(format!("kubo_{why}"))),
+                .map_err(|reason| usage(format!("kubo_{reason}"))),
             "replication_min" => copies(key, value).map(|n| self.replication_min = Some(n)),
             "replication_max" => copies(key, value).map(|n| self.replication_max = Some(n)),
             "allocations" => peers(value).map(|peers| self.allocations = peers),
@@ -205,7 +211,7 @@ impl BackendConfig for ClusterSettings {
             },
             "metadata" => pairs(value).map(|pairs| self.metadata = pairs),
             "expire_in" => expiry(value).map(|time| self.expire_in = Some(time)),
-            "fetch" => flag(key, value).map(|yes| self.fetch = yes),
+            "fetch" => flag(key, value).map(|enabled| self.fetch = enabled),
             _ => self.address.set(key, value)?,
         };
         Some(result.map_err(String::from))
@@ -221,7 +227,7 @@ impl BackendConfig for ClusterSettings {
             return Err(text.into());
         }
 
-        let (min, max) = self.copies();
+        let ReplicationFactor { min, max } = self.copies();
         if max >= 0 && !(0..=max).contains(&min) {
             return Err(format!(
                 "replication_min={min} conflicts with replication_max={max}: the maximum must be \
@@ -268,16 +274,16 @@ mod tests {
         settings.check().map(|()| settings)
     }
 
-    fn asked(text: &str) -> String {
+    fn pin_query(text: &str) -> String {
         let options = settings(text).unwrap().pin_options();
         options.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join("&")
     }
 
     #[test]
     fn url_pin_options_use_cluster_names() {
-        assert_eq!(asked("ipfs-cluster://h"), "");
+        assert_eq!(pin_query("ipfs-cluster://h"), "");
         assert_eq!(
-            asked(
+            pin_query(
                 "ipfs-cluster://h/f?replication_min=2&replication_max=3&allocations=12D3KooWabc,\
                  12D3KooWdef&metadata=owner:me,box:7&expire_in=2d"
             ),
@@ -286,15 +292,15 @@ mod tests {
         );
 
         let of_peer = "replication-min=1&replication-max=1&user-allocations=12D3KooWabc";
-        assert_eq!(asked("ipfs-cluster://h?peer=12D3KooWabc"), of_peer);
+        assert_eq!(pin_query("ipfs-cluster://h?peer=12D3KooWabc"), of_peer);
 
         let all = "replication-min=-1&replication-max=-1";
-        assert_eq!(asked("ipfs-cluster://h?replication_min=2&replication_max=-1"), all);
-        assert_eq!(asked("ipfs-cluster://h?replication_max=-1"), all);
+        assert_eq!(pin_query("ipfs-cluster://h?replication_min=2&replication_max=-1"), all);
+        assert_eq!(pin_query("ipfs-cluster://h?replication_max=-1"), all);
 
         let one = "replication-min=2&replication-max=2";
-        assert_eq!(asked("ipfs-cluster://h?replication_min=2"), one);
-        assert_eq!(asked("ipfs-cluster://h?replication_max=2"), one);
+        assert_eq!(pin_query("ipfs-cluster://h?replication_min=2"), one);
+        assert_eq!(pin_query("ipfs-cluster://h?replication_max=2"), one);
         assert!(settings("ipfs-cluster://h?expire_in=1h").unwrap().expires());
     }
 
@@ -321,9 +327,9 @@ mod tests {
             ("ca=/etc/ca.pem", "ipfs-cluster+https"),
             ("colour=red", "colour"),
         ] {
-            let said = settings(&format!("ipfs-cluster://h?{bad}")).unwrap_err();
-            assert!(said.contains(hint), "{bad}: {said}");
-            assert!(!said.contains("hidden"), "{said}");
+            let message = settings(&format!("ipfs-cluster://h?{bad}")).unwrap_err();
+            assert!(message.contains(hint), "{bad}: {message}");
+            assert!(!message.contains("hidden"), "{message}");
         }
         assert!(settings("ipfs-cluster://").unwrap_err().contains("9094"));
     }

@@ -49,11 +49,11 @@ pub(super) enum State {
     /// The peer's Kubo node has pinned it and stores all linked blocks.
     Pinned,
     /// Pinning is queued or in progress.
-    Coming,
+    Pinning,
     /// Pinning failed.
     Failed,
     /// The state is unknown, for example because the peer did not respond.
-    Silent,
+    Unknown,
     /// The pin is allocated to other peers.
     Elsewhere,
     /// The pin does not exist or is being removed.
@@ -84,23 +84,23 @@ pub(super) struct PinStatus {
 fn state(status: &str) -> State {
     match status {
         "pinned" => State::Pinned,
-        "pinning" | "pin_queued" | "queued" => State::Coming,
+        "pinning" | "pin_queued" | "queued" => State::Pinning,
         "pin_error" | "unexpectedly_unpinned" => State::Failed,
         "remote" | "sharded" => State::Elsewhere,
         "unpinned" | "unpinning" | "unpin_queued" | "unpin_error" => State::None,
-        _ => State::Silent,
+        _ => State::Unknown,
     }
 }
 
 impl StatusLine {
     fn into_status(self) -> PinStatus {
-        let len = self.metadata.and_then(|all| all.get(LENGTH)?.parse().ok());
-        let peers = self.peer_map.unwrap_or_default().into_iter().map(|(id, error_text)| Peer {
-            name: if error_text.peername.is_empty() { id.clone() } else { error_text.peername },
+        let len = self.metadata.and_then(|metadata| metadata.get(LENGTH)?.parse().ok());
+        let peers = self.peer_map.unwrap_or_default().into_iter().map(|(id, info)| Peer {
+            name: if info.peername.is_empty() { id.clone() } else { info.peername },
             id,
-            kubo: error_text.ipfs_peer_id,
-            state: state(&error_text.status),
-            error: error_text.error,
+            kubo: info.ipfs_peer_id,
+            state: state(&info.status),
+            error: info.error,
         });
         PinStatus { len, peers: peers.collect() }
     }
@@ -110,7 +110,7 @@ impl PinStatus {
     /// Keeps only the report of `peer`, if one is given.
     fn of(mut self, peer: Option<&str>) -> Self {
         if let Some(peer) = peer {
-            self.peers.retain(|one| one.id == peer);
+            self.peers.retain(|report| report.id == peer);
         }
         self
     }
@@ -142,8 +142,9 @@ impl PinStatus {
 
     /// Returns an error if waiting cannot bring the pin to `needed` peers.
     fn failure(&self, at: &str, needed: usize) -> Option<BackendError> {
-        let hoped = self.count(State::Pinned) + self.count(State::Coming) + self.count(State::None);
-        if hoped >= needed {
+        let possible =
+            self.count(State::Pinned) + self.count(State::Pinning) + self.count(State::None);
+        if possible >= needed {
             return None;
         }
 
@@ -162,7 +163,7 @@ impl PinStatus {
             "{at}: {have} have it; of the {} known peers, these are not responding: {}; start \
              them, or lower replication_min=",
             self.peers.len(),
-            self.names(State::Silent)
+            self.names(State::Unknown)
         );
         Some(BackendError::new(ErrorKind::Unavailable, message))
     }
@@ -172,33 +173,35 @@ impl ClusterBackend {
     /// Returns the status of each holder's pin.
     pub(super) async fn statuses(&self, holders: &[Cid]) -> Result<HashMap<Cid, PinStatus>> {
         let requests: Vec<_> =
-            holders.chunks(CIDS_PER_REQUEST).map(|some| self.fetch_statuses(some)).collect();
-        let answers: Vec<_> = iter(requests).buffered(CONCURRENCY).try_collect().await?;
-        Ok(answers.into_iter().flatten().collect())
+            holders.chunks(CIDS_PER_REQUEST).map(|chunk| self.fetch_statuses(chunk)).collect();
+        let responses: Vec<_> = iter(requests).buffered(CONCURRENCY).try_collect().await?;
+        Ok(responses.into_iter().flatten().collect())
     }
 
     /// Returns the status of one holder's pin.
     pub(super) async fn status_of_one(&self, holder: &Cid) -> Result<PinStatus> {
-        let mut all = self.fetch_statuses(std::slice::from_ref(holder)).await?;
-        all.pop().map(|(_, seen)| seen).ok_or_else(|| self.no_status_error(1))
+        let mut statuses = self.fetch_statuses(std::slice::from_ref(holder)).await?;
+        statuses.pop().map(|(_, status)| status).ok_or_else(|| self.no_status_error(1))
     }
 
     async fn fetch_statuses(&self, holders: &[Cid]) -> Result<Vec<(Cid, PinStatus)>> {
-        let mut left: HashSet<Cid> = holders.iter().copied().collect();
-        let mut texts: Vec<String> = left.iter().map(Cid::to_string).collect();
+        debug_assert!(holders.len() <= CIDS_PER_REQUEST, "too many CIDs for one request");
+
+        let mut pending: HashSet<Cid> = holders.iter().copied().collect();
+        let mut texts: Vec<String> = pending.iter().map(Cid::to_string).collect();
         texts.sort_unstable();
 
         let cids = texts.join(",");
         let mut response = self.rpc.request(Method::GET, "pins", &[("cids", &cids)], None).await?;
-        let mut all = Vec::with_capacity(left.len());
+        let mut statuses = Vec::with_capacity(pending.len());
         while let Some(line) = response.line::<StatusLine>().await? {
             if let Ok(id) = line.cid.parse::<Cid>()
-                && left.remove(&id)
+                && pending.remove(&id)
             {
-                all.push((id, line.into_status().of(self.peer.as_deref())));
+                statuses.push((id, line.into_status().of(self.peer.as_deref())));
             }
         }
-        if left.is_empty() { Ok(all) } else { Err(self.no_status_error(left.len())) }
+        if pending.is_empty() { Ok(statuses) } else { Err(self.no_status_error(pending.len())) }
     }
 
     fn no_status_error(&self, pins: usize) -> BackendError {
@@ -208,32 +211,33 @@ impl ClusterBackend {
 
     /// Waits until enough peers have pinned every holder. Retries each failed pin once.
     pub(super) async fn wait_until_pinned(&self, holders: &[Cid]) -> Result<()> {
-        let mut left = holders.to_vec();
+        let mut pending = holders.to_vec();
         let mut recovered = HashSet::new();
-        let since = Instant::now();
+        let started = Instant::now();
         let mut pause = POLL_INTERVALS;
-        let (min, _) = self.copies;
+        let min = self.copies.min;
         loop {
-            let seen = self.statuses(&left).await?;
-            left.retain(|holder| !seen.get(holder).is_some_and(|seen| seen.is_enough(min)));
-            let Some(first) = left.first().and_then(|holder| seen.get(holder)) else {
+            let statuses = self.statuses(&pending).await?;
+            pending
+                .retain(|holder| !statuses.get(holder).is_some_and(|status| status.is_enough(min)));
+            let Some(first) = pending.first().and_then(|holder| statuses.get(holder)) else {
                 return Ok(());
             };
 
-            for holder in &left {
-                let Some(seen) = seen.get(holder) else { continue };
-                if seen.count(State::Failed) > 0 && recovered.insert(*holder) {
+            for holder in &pending {
+                let Some(status) = statuses.get(holder) else { continue };
+                if status.count(State::Failed) > 0 && recovered.insert(*holder) {
                     self.recover(holder).await?;
-                } else if self.peer.is_some() && seen.count(State::Elsewhere) > 0 {
+                } else if self.peer.is_some() && status.count(State::Elsewhere) > 0 {
                     // Remove the pin, because a repeated request would keep the wrong allocation.
-                    self.end(holder).await?;
+                    self.remove_pin(holder).await?;
                     return Err(self.misallocated_error());
-                } else if let Some(error) = seen.failure(self.rpc.at(), seen.needed(min)) {
+                } else if let Some(error) = status.failure(self.rpc.at(), status.needed(min)) {
                     return Err(error);
                 }
             }
 
-            if since.elapsed() >= SETTLE_TIMEOUT {
+            if started.elapsed() >= SETTLE_TIMEOUT {
                 let message = format!(
                     "{}: pinning timed out after {} s: {} of {} required peers have the \
                      first of {} pending pins",
@@ -241,7 +245,7 @@ impl ClusterBackend {
                     SETTLE_TIMEOUT.as_secs(),
                     first.count(State::Pinned),
                     first.needed(min),
-                    left.len()
+                    pending.len()
                 );
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
@@ -252,20 +256,20 @@ impl ClusterBackend {
     /// Waits until no peer reports any of the pins. This takes a while if the cluster batches
     /// updates.
     pub(super) async fn wait_until_unpinned(&self, holders: &[Cid]) -> Result<()> {
-        let mut left = holders.to_vec();
-        let since = Instant::now();
+        let mut pending = holders.to_vec();
+        let started = Instant::now();
         let mut pause = POLL_INTERVALS;
         loop {
-            let seen = self.statuses(&left).await?;
+            let statuses = self.statuses(&pending).await?;
             let is_gone =
-                |seen: &PinStatus| seen.peers.iter().all(|peer| peer.state == State::None);
-            left.retain(|holder| !seen.get(holder).is_some_and(is_gone));
-            if left.is_empty() {
+                |status: &PinStatus| status.peers.iter().all(|peer| peer.state == State::None);
+            pending.retain(|holder| !statuses.get(holder).is_some_and(is_gone));
+            if pending.is_empty() {
                 return Ok(());
             }
-            if since.elapsed() >= SETTLE_TIMEOUT {
+            if started.elapsed() >= SETTLE_TIMEOUT {
                 let message =
-                    format!("{}: {} pins did not complete in time", self.rpc.at(), left.len());
+                    format!("{}: {} pins did not complete in time", self.rpc.at(), pending.len());
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
             tokio::time::sleep(pause.advance()).await;
@@ -328,11 +332,11 @@ mod tests {
         assert_eq!(seen(&["pinned"]).len, Some(7));
 
         for (status, wanted) in [
-            ("pin_queued", State::Coming),
+            ("pin_queued", State::Pinning),
             ("unexpectedly_unpinned", State::Failed),
             ("unpin_queued", State::None),
-            ("undefined", State::Silent),
-            ("error", State::Silent),
+            ("undefined", State::Unknown),
+            ("error", State::Unknown),
         ] {
             assert_eq!(state(status), wanted, "{status}");
         }

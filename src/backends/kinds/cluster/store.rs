@@ -59,9 +59,9 @@ impl ClusterBackend {
         blocks.iter().try_for_each(check::block)?;
         for generation in generations(blocks) {
             let mut seen = HashSet::new();
-            let new: Vec<&Block> =
+            let distinct: Vec<&Block> =
                 generation.into_iter().filter(|block| seen.insert(block.cid)).collect();
-            let due = self.due(&new).await?;
+            let due = self.due(&distinct).await?;
             if due.is_empty() {
                 continue;
             }
@@ -78,22 +78,28 @@ impl ClusterBackend {
     /// Returns the blocks that need uploading: too few peers have them, or a replica is damaged.
     async fn due<'b>(&self, blocks: &[&'b Block]) -> Result<Vec<&'b Block>> {
         let holders = self.holders_of(blocks.iter().map(|block| &block.cid))?;
-        let seen = self.statuses(&holders).await?;
-        let none = PinStatus::default();
+        let statuses = self.statuses(&holders).await?;
+        let no_status = PinStatus::default();
         let probes: Vec<_> = blocks
             .iter()
             .zip(&holders)
-            .map(|(block, holder)| self.needs_put(block, seen.get(holder).unwrap_or(&none)))
+            .map(|(block, holder)| {
+                self.needs_put(block, statuses.get(holder).unwrap_or(&no_status))
+            })
             .collect();
         let due: Vec<Option<&Block>> = all(CONCURRENCY, probes).await?;
         Ok(due.into_iter().flatten().collect())
     }
 
-    async fn needs_put<'b>(&self, block: &'b Block, seen: &PinStatus) -> Result<Option<&'b Block>> {
-        if seen.is_enough(self.copies.0) {
-            let mut whole = true;
-            for node in self.nodes_with(seen) {
-                whole &= match node.rpc.length(&block.cid).await {
+    async fn needs_put<'b>(
+        &self,
+        block: &'b Block,
+        status: &PinStatus,
+    ) -> Result<Option<&'b Block>> {
+        if status.is_enough(self.copies.min) {
+            let mut is_intact = true;
+            for node in self.nodes_with(status) {
+                is_intact &= match node.rpc.length(&block.cid).await {
                     Ok(len) => len == Some(block.data.len() as u64),
                     Err(error) if error.kind == ErrorKind::Corrupt => false,
                     Err(error) if is_unreachable(&error) => true,
@@ -101,7 +107,7 @@ impl ClusterBackend {
                 };
             }
 
-            if whole {
+            if is_intact {
                 return Ok(None);
             }
         }
@@ -120,8 +126,9 @@ impl ClusterBackend {
     /// Uploads a block and returns the holder that the cluster will pin.
     async fn add(&self, block: &Block) -> Result<Cid> {
         let holder = self.holder(&block.cid)?;
-        let length = (format!("meta-{LENGTH}"), block.data.len().to_string());
-        let fixed = [("format", "car"), ("stream-channels", "false"), (&length.0, &length.1)];
+        let length_key = format!("meta-{LENGTH}");
+        let length = block.data.len().to_string();
+        let fixed = [("format", "car"), ("stream-channels", "false"), (&length_key, &length)];
         let options = self.options_with(self.holders.block_name(), &fixed);
         let body = form(&[holder], &[block])
             .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
@@ -137,10 +144,11 @@ impl ClusterBackend {
     }
 
     /// Returns the readable Kubo nodes whose peers report the pin as pinned.
-    fn nodes_with<'s>(&'s self, seen: &'s PinStatus) -> impl Iterator<Item = &'s KuboNode> + 's {
+    fn nodes_with<'s>(&'s self, status: &'s PinStatus) -> impl Iterator<Item = &'s KuboNode> + 's {
         let has = |node: &&KuboNode| {
             let id = node.id();
-            seen.peers
+            status
+                .peers
                 .iter()
                 .any(|peer| peer.state == State::Pinned && Some(&peer.kubo) == id.as_ref())
         };
@@ -149,7 +157,7 @@ impl ClusterBackend {
 
     /// Reads a block from the first Kubo node that has an intact copy.
     pub(super) async fn bytes(&self, id: &Cid) -> Result<Bytes> {
-        let mut wrong = None;
+        let mut corrupt = None;
         let mut failed = None;
         for node in &self.nodes {
             match node.rpc.bytes(id).await {
@@ -159,7 +167,7 @@ impl ClusterBackend {
                     if self.nodes.len() > 1
                         && cid::verify(id, &bytes) == cid::Verdict::Mismatch =>
                 {
-                    wrong = Some(bytes);
+                    corrupt = Some(bytes);
                 }
                 Ok(bytes) => return Ok(bytes),
                 Err(error) if is_absent(&error) => {}
@@ -167,7 +175,7 @@ impl ClusterBackend {
             }
         }
 
-        if let Some(bytes) = wrong {
+        if let Some(bytes) = corrupt {
             return Ok(bytes);
         }
         if let Some(error) = failed {
@@ -179,18 +187,18 @@ impl ClusterBackend {
     /// Reads a block that none of the readable Kubo nodes has, or reports why it is unavailable.
     async fn bytes_elsewhere(&self, id: &Cid) -> Result<Bytes> {
         self.identify_nodes().await?;
-        let seen = self.status_of_one(&self.holder(id)?).await?;
+        let status = self.status_of_one(&self.holder(id)?).await?;
         let is_read =
             |kubo: &String| self.nodes.iter().any(|node| node.id().as_ref() == Some(kubo));
         let elsewhere =
-            seen.peers.iter().filter(|peer| peer.state == State::Pinned && !is_read(&peer.kubo));
+            status.peers.iter().filter(|peer| peer.state == State::Pinned && !is_read(&peer.kubo));
         let names: Vec<&str> = elsewhere.map(|peer| peer.name.as_str()).collect();
         let at = self.rpc.at();
         if names.is_empty() {
-            if seen.count(State::Silent) > 0 {
+            if status.count(State::Unknown) > 0 {
                 let message = format!(
                     "{at}: block {id} may be on peers that are not responding: {}",
-                    seen.names(State::Silent)
+                    status.names(State::Unknown)
                 );
                 return Err(BackendError::new(ErrorKind::Unavailable, message));
             }
@@ -216,38 +224,38 @@ impl ClusterBackend {
         Err(BackendError::new(ErrorKind::Unavailable, message))
     }
 
-    pub(super) async fn check_block(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
+    pub(super) async fn presence_of_all(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         let holders = self.holders_of(cids)?;
-        let seen = self.statuses(&holders).await?;
-        let none = PinStatus::default();
+        let statuses = self.statuses(&holders).await?;
+        let no_status = PinStatus::default();
         let probes: Vec<_> = cids
             .iter()
             .zip(&holders)
-            .map(|(id, holder)| self.presence_of(id, seen.get(holder).unwrap_or(&none)))
+            .map(|(id, holder)| self.presence_of(id, statuses.get(holder).unwrap_or(&no_status)))
             .collect();
         all(CONCURRENCY, probes).await
     }
 
     /// Determines a block's presence. It is present if at least one peer reports it as pinned and
     /// that peer's Kubo node either has the data or cannot be queried.
-    async fn presence_of(&self, id: &Cid, seen: &PinStatus) -> Result<Presence> {
-        let mut copies = seen.count(State::Pinned);
-        let mut unsure = seen.count(State::Silent) > 0;
-        let mut len = seen.len;
+    async fn presence_of(&self, id: &Cid, status: &PinStatus) -> Result<Presence> {
+        let mut copies = status.count(State::Pinned);
+        let mut is_uncertain = status.count(State::Unknown) > 0;
+        let mut len = status.len;
         if copies > 0 && len.is_none() {
             // The status omits the metadata if one peer has not learned of the pin yet.
             len = self.length_of(&self.holder(id)?).await?;
         }
 
         if let Some(len) = len {
-            for node in self.nodes_with(seen) {
+            for node in self.nodes_with(status) {
                 match node.rpc.length(id).await {
                     Ok(found) if found == Some(len) => return Ok(Presence::Present(len)),
                     Ok(_) => copies -= 1,
                     Err(error) if matches!(error.kind, ErrorKind::Corrupt | ErrorKind::Invalid) => {
                         tracing::debug!(%error, %id, "presence is unknown");
                         copies -= 1;
-                        unsure = true;
+                        is_uncertain = true;
                     }
                     // The Kubo node is unreachable; trust the peer's report.
                     Err(error) if is_unreachable(&error) => {}
@@ -258,7 +266,7 @@ impl ClusterBackend {
 
         Ok(match len {
             Some(len) if copies > 0 => Presence::Present(len),
-            _ if unsure || copies > 0 => Presence::Unknown,
+            _ if is_uncertain || copies > 0 => Presence::Unknown,
             _ => Presence::Absent,
         })
     }
@@ -277,16 +285,20 @@ impl ClusterBackend {
     pub(super) async fn delete_all(&self, cids: &[Cid]) -> Result<()> {
         let holders = self.holders_of(cids)?;
         let mut seen = HashSet::new();
-        let new: Vec<Cid> = holders.into_iter().filter(|holder| seen.insert(*holder)).collect();
-        let ends: Vec<_> = new.iter().map(|holder| self.end(holder)).collect();
-        let ended: Vec<bool> = all(CONCURRENCY, ends).await?;
-        let ended: Vec<Cid> =
-            new.into_iter().zip(ended).filter_map(|(holder, was)| was.then_some(holder)).collect();
-        if ended.is_empty() { Ok(()) } else { self.wait_until_unpinned(&ended).await }
+        let distinct: Vec<Cid> =
+            holders.into_iter().filter(|holder| seen.insert(*holder)).collect();
+        let removals: Vec<_> = distinct.iter().map(|holder| self.remove_pin(holder)).collect();
+        let removed: Vec<bool> = all(CONCURRENCY, removals).await?;
+        let removed: Vec<Cid> = distinct
+            .into_iter()
+            .zip(removed)
+            .filter_map(|(holder, was_pinned)| was_pinned.then_some(holder))
+            .collect();
+        if removed.is_empty() { Ok(()) } else { self.wait_until_unpinned(&removed).await }
     }
 
     /// Removes a pin. Returns `false` if it did not exist.
-    pub(super) async fn end(&self, holder: &Cid) -> Result<bool> {
+    pub(super) async fn remove_pin(&self, holder: &Cid) -> Result<bool> {
         let path = format!("pins/{holder}");
         match self.rpc.request(Method::DELETE, &path, &[], None).await {
             Ok(response) => response.whole(1 << 20).await.map(|_| true),

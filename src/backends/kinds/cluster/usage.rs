@@ -28,8 +28,8 @@ pub(super) struct Metric {
 
 /// Returns how many bytes can be stored with `copies` replicas on distinct peers, given each peer's
 /// free space.
-fn room(mut free: Vec<u64>, copies: usize) -> u64 {
-    free.sort_unstable_by(|one, two| two.cmp(one));
+fn usable_bytes(mut free: Vec<u64>, copies: usize) -> u64 {
+    free.sort_unstable_by(|a, b| b.cmp(a));
     if copies == 0 || copies > free.len() {
         return 0;
     }
@@ -54,26 +54,28 @@ impl ClusterBackend {
     }
 
     async fn metrics(&self, name: &str) -> Result<Vec<Metric>> {
-        let mut all: Vec<Metric> = self.get_json(&format!("monitor/metrics/{name}")).await?;
+        let mut metrics: Vec<Metric> = self.get_json(&format!("monitor/metrics/{name}")).await?;
         let counts = |metric: &Metric| self.peer.as_ref().is_none_or(|peer| *peer == metric.peer);
-        all.retain(|metric| metric.valid && counts(metric));
-        Ok(all)
+        metrics.retain(|metric| metric.valid && counts(metric));
+        Ok(metrics)
     }
 
     pub(super) async fn space(&self) -> Result<Usage> {
         let metrics = self.metrics("freespace").await?;
-        let free: Vec<u64> = metrics.iter().filter_map(|one| one.value.parse().ok()).collect();
-        let (_, max) = self.copies;
+        let free: Vec<u64> =
+            metrics.iter().filter_map(|metric| metric.value.parse().ok()).collect();
+        let max = self.copies.max;
         // -1 means every peer. 0 means the cluster's setting, which defaults to every peer.
         let copies = usize::try_from(max).ok().filter(|n| *n > 0).unwrap_or(free.len());
         let copies = copies.min(free.len());
-        let left = (!free.is_empty()).then(|| room(free, copies));
-        self.room.found(left.unwrap_or(NO_LIMIT));
+        let available = (!free.is_empty()).then(|| usable_bytes(free, copies));
+        self.free_space.found(available.unwrap_or(NO_LIMIT));
 
         Ok(Usage {
             used_bytes: None,
             capacity_bytes: self.options.capacity,
-            available_bytes: left.map(|left| left.min(self.options.capacity.unwrap_or(NO_LIMIT))),
+            available_bytes: available
+                .map(|available| available.min(self.options.capacity.unwrap_or(NO_LIMIT))),
         })
     }
 
@@ -81,12 +83,12 @@ impl ClusterBackend {
     /// itself.
     pub(super) async fn refuse_beyond_capacity(&self, blocks: &[&Block]) -> Result<()> {
         let bytes: u64 = blocks.iter().map(|block| block.data.len() as u64).sum();
-        if may_use_reserve() || self.room.take(bytes) {
+        if may_use_reserve() || self.free_space.take(bytes) {
             return Ok(());
         }
 
         let usage = self.space().await?;
-        if self.room.take(bytes) {
+        if self.free_space.take(bytes) {
             return Ok(());
         }
 
@@ -123,7 +125,7 @@ impl ClusterBackend {
             );
         }
 
-        let (min_copies, _) = self.copies;
+        let min_copies = self.copies.min;
         if usize::try_from(min_copies).is_ok_and(|min_copies| up < min_copies) {
             let message = format!(
                 "{}: {up} of {min_copies} required peers are up (missing: {}): start them, or \
@@ -154,7 +156,7 @@ mod tests {
             (&[], 1, 0),
             (&[5], 0, 0),
         ] {
-            assert_eq!(room(free.to_vec(), copies), wanted, "{free:?} {copies}");
+            assert_eq!(usable_bytes(free.to_vec(), copies), wanted, "{free:?} {copies}");
         }
     }
 }

@@ -31,11 +31,13 @@ impl Folder {
     /// # Errors
     /// Fails with the error mapped from errno if `root` is not an accessible directory.
     pub fn open(root: PathBuf) -> Result<Self> {
-        let found = std::fs::metadata(&root).and_then(|found| {
-            let is_folder = found.is_dir();
-            if is_folder { Ok(found.dev()) } else { Err(rustix::io::Errno::NOTDIR.into()) }
-        });
-        let device = found.map_err(|e| errno::explain(&root, "read", errno::errno_of(&e)))?;
+        let fail = |errno| errno::explain(&root, "read", errno);
+        let metadata = std::fs::metadata(&root).map_err(|error| fail(errno::errno_of(&error)))?;
+        if !metadata.is_dir() {
+            return Err(fail(rustix::io::Errno::NOTDIR));
+        }
+
+        let device = metadata.dev();
         let major = rustix::fs::major(device);
         let minor = rustix::fs::minor(device);
         let domain = format!("device:{major}:{minor}");
@@ -68,10 +70,10 @@ fn walk(root: &Path, found: &mpsc::Sender<(String, u64)>) -> Result<()> {
             }
 
             // Skip files deleted during the walk and dangling symbolic links.
-            let Ok(about) = std::fs::metadata(&path) else { continue };
-            let name = path.strip_prefix(root).ok().and_then(Path::to_str);
-            if let (true, Some(name)) = (about.is_file(), name)
-                && found.blocking_send((name.to_owned(), about.len())).is_err()
+            let Ok(metadata) = std::fs::metadata(&path) else { continue };
+            if metadata.is_file()
+                && let Some(name) = path.strip_prefix(root).ok().and_then(Path::to_str)
+                && found.blocking_send((name.to_owned(), metadata.len())).is_err()
             {
                 return Ok(());
             }
@@ -95,16 +97,16 @@ impl Files for Folder {
         self.domain.clone()
     }
 
-    async fn list(&self, each: FileVisitor<'_>) -> Result<()> {
+    async fn list(&self, visit: FileVisitor<'_>) -> Result<()> {
         let (sender, mut found) = mpsc::channel(LISTING_BUFFER);
-        let walked = run(&self.threads, &self.root, move |root: &PathBuf| walk(root, &sender));
-        let taken = async {
+        let producer = run(&self.threads, &self.root, move |root: &PathBuf| walk(root, &sender));
+        let consumer = async {
             while let Some((path, len)) = found.recv().await {
-                each(path, len)?;
+                visit(path, len)?;
             }
             Ok(())
         };
-        tokio::try_join!(walked, taken).map(drop)
+        tokio::try_join!(producer, consumer).map(drop)
     }
 
     async fn length(&self, path: &str) -> Result<Option<u64>> {
@@ -128,15 +130,14 @@ impl Files for Folder {
     }
 
     async fn check(&self) -> Result<()> {
-        let look = |root: &PathBuf| {
+        let check_not_empty = |root: &PathBuf| {
             let fail = |e: std::io::Error| errno::explain(root, "list", errno::errno_of(&e));
-            let any = std::fs::read_dir(root).map_err(fail)?.next().is_some();
-            let empty = || {
+            if std::fs::read_dir(root).map_err(fail)?.next().is_none() {
                 let text = format!("{} is empty: is the disk mounted?", root.display());
-                BackendError::new(ErrorKind::Unavailable, text)
-            };
-            if any { Ok(()) } else { Err(empty()) }
+                return Err(BackendError::new(ErrorKind::Unavailable, text));
+            }
+            Ok(())
         };
-        run(&self.threads, &self.root, look).await
+        run(&self.threads, &self.root, check_not_empty).await
     }
 }

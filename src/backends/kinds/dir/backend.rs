@@ -89,8 +89,8 @@ impl DirBackend {
     pub(super) fn refuse_writes(&self) -> Result<()> {
         match self.read_only {
             None => Ok(()),
-            Some(why) => {
-                let message = format!("{} is read-only: {why}", self.location());
+            Some(reason) => {
+                let message = format!("{} is read-only: {reason}", self.location());
                 Err(BackendError::new(ErrorKind::ReadOnly, message))
             }
         }
@@ -170,9 +170,9 @@ impl Backend for DirBackend {
 
     async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         self.refuse_writes()?;
-        let given = blocks.to_vec();
+        let owned = blocks.to_vec();
         let capacity = if may_use_reserve() { Capacity::Waived } else { Capacity::Enforced };
-        self.run(move |blocks| blocks.put_all(&given, capacity)).await
+        self.run(move |blocks| blocks.put_all(&owned, capacity)).await
     }
 
     fn leaves_from(&self) -> Option<u64> {
@@ -183,9 +183,9 @@ impl Backend for DirBackend {
         self.refuse_writes()?;
 
         // The blocking task holds a weak reference, so it stops reading if this call is cancelled.
-        let given = Arc::new(leaves.clone());
-        let leaves = Arc::downgrade(&given);
-        let rows = given.rows().to_vec();
+        let owned = Arc::new(leaves.clone());
+        let leaves = Arc::downgrade(&owned);
+        let rows = owned.rows().to_vec();
         let read = move |row| match leaves.upgrade() {
             Some(leaves) => leaves.read(row),
             None => Err(BackendError::new(ErrorKind::Other, "the upload was cancelled")),
@@ -197,11 +197,11 @@ impl Backend for DirBackend {
         let cid = *cid;
         let writable = self.read_only.is_none();
         self.run(move |blocks| {
-            let root_dir = || {
+            let probe = || {
                 blocks.root_dir.check()?;
                 blocks.root_dir.try_disk(writable)
             };
-            blocks.get(&cid, range).map_err(|error| super::errno::of_block(error, root_dir))
+            blocks.get(&cid, range).map_err(|error| super::errno::of_block(error, probe))
         })
         .await
     }
@@ -276,10 +276,10 @@ impl Backend for DirBackend {
 
     async fn probe(&self) -> Result<()> {
         let writable = self.read_only.is_none();
-        let was_mounted_so = self.read_only == Some(MOUNTED_READ_ONLY);
+        let was_mounted_read_only = self.read_only == Some(MOUNTED_READ_ONLY);
         self.run(move |blocks| {
             blocks.root_dir.check()?;
-            if was_mounted_so && !is_mounted_read_only(&blocks.root_dir.path) {
+            if was_mounted_read_only && !is_mounted_read_only(&blocks.root_dir.path) {
                 let message = format!(
                     "{} is writable again and must be reopened",
                     blocks.root_dir.path.display()

@@ -17,16 +17,16 @@ pub(super) async fn run<S: Send + Sync + 'static, T: Send + 'static>(
     state: &Arc<S>,
     work: impl FnOnce(&S) -> Result<T, BackendError> + Send + 'static,
 ) -> Result<T, BackendError> {
-    let cut = |error: &dyn std::fmt::Display| {
+    let interrupted = |error: &dyn std::fmt::Display| {
         let message = format!("a directory operation was interrupted: {error}");
         BackendError::new(ErrorKind::Other, message)
     };
-    let thread = Arc::clone(threads).acquire_owned().await.map_err(|e| cut(&e))?;
+    let permit = Arc::clone(threads).acquire_owned().await.map_err(|e| interrupted(&e))?;
     let state = Arc::clone(state);
     let run = move || {
         let result = work(&state);
-        drop(thread);
+        drop(permit);
         result
     };
-    tokio::task::spawn_blocking(run).await.map_err(|e| cut(&e))?
+    tokio::task::spawn_blocking(run).await.map_err(|e| interrupted(&e))?
 }

@@ -66,10 +66,28 @@ pub(super) struct Blocks {
 /// trusted, because the kernel reports a write-back error only once.
 #[derive(Default)]
 struct ShardState {
+    /// Number of renames into the shard that have ended.
     renames: u64,
+    /// Number of renames in progress.
     renaming: u64,
+    /// The value of `renames` that the last successful sync covers.
     synced: Option<u64>,
+    /// Whether a sync has failed.
     suspect: bool,
+}
+
+/// Returns how many of the first `blocks` form the next batch. It has at least one block.
+fn batch_len(blocks: &[Block]) -> usize {
+    let mut count = 0;
+    let mut bytes = 0;
+    for block in blocks.iter().take(descriptor_share(32, CHUNK_FILES)) {
+        bytes += block.data.len();
+        if bytes > CHUNK_BYTES {
+            break;
+        }
+        count += 1;
+    }
+    count.max(1)
 }
 
 impl Blocks {
@@ -100,19 +118,19 @@ impl Blocks {
     /// Opens shards for writing, creating them if needed. On return, their entries in `blocks` are
     /// durable.
     fn make_shards(&self, shards: &BTreeSet<String>) -> Result<BTreeMap<String, OwnedFd>, Errno> {
-        let fresh: Vec<&String> = {
+        let new_shards: Vec<&String> = {
             let known = self.shards.lock();
             shards.iter().filter(|shard| !known.contains_key(*shard)).collect()
         };
-        for shard in &fresh {
+        for shard in &new_shards {
             // Sync even if the shard already exists: another process may have just created it.
             self.counter.create(shard, || make_dir(&self.root_dir.blocks, shard))?;
         }
 
-        if !fresh.is_empty() {
+        if !new_shards.is_empty() {
             self.root_dir.sync.dir(&self.root_dir.blocks)?;
             let mut known = self.shards.lock();
-            for shard in fresh {
+            for shard in new_shards {
                 known.entry(shard.clone()).or_default();
             }
         }
@@ -134,21 +152,22 @@ impl Blocks {
 
     /// Syncs the shard directories that may have unsynced entries. A failure marks them as suspect.
     fn sync_shards(&self, dirs: &[(&str, &OwnedFd)]) -> Result<(), Errno> {
-        let mut due = Vec::new();
+        let mut unsynced = Vec::new();
         for (shard, dir) in dirs {
             let mut shards = self.shards.lock();
             let state = shards.entry((*shard).to_owned()).or_default();
             if state.renaming > 0 || state.synced != Some(state.renames) {
-                due.push((*shard, dir.as_fd(), state.renames));
+                unsynced.push((*shard, dir.as_fd(), state.renames));
             }
         }
 
-        let fds: Vec<_> = due.iter().map(|(_, dir, _)| *dir).collect();
+        let fds: Vec<_> = unsynced.iter().map(|(_, dir, _)| *dir).collect();
         let synced = self.root_dir.sync.dirs(&fds);
 
         let mut shards = self.shards.lock();
-        for (shard, _, renames) in due {
+        for (shard, _, renames) in unsynced {
             let state = shards.entry(shard.to_owned()).or_default();
+            debug_assert!(renames <= state.renames, "a shard's rename count went backwards");
             match synced {
                 Ok(()) => state.synced = state.synced.max(Some(renames)),
                 Err(_) => state.suspect = true,
@@ -185,15 +204,9 @@ impl Blocks {
 
         let mut rest = blocks;
         while !rest.is_empty() {
-            let mut bytes = 0;
-            let fits = |block: &&Block| {
-                bytes += block.data.len();
-                bytes <= CHUNK_BYTES
-            };
-            let count =
-                rest.iter().take(descriptor_share(32, CHUNK_FILES)).take_while(fits).count().max(1);
+            let count = batch_len(rest);
             let rows: Vec<_> = rest[..count].iter().map(|b| (b.cid, b.data.len() as u64)).collect();
-            self.put_chunk(&rows, &|at| Ok(rest[at].data.clone()), Bulk::No, capacity)?;
+            self.put_chunk(&rows, &|index| Ok(rest[index].data.clone()), Bulk::No, capacity)?;
             rest = &rest[count..];
         }
 
@@ -209,8 +222,8 @@ impl Blocks {
     ) -> Result<()> {
         self.root_dir.check()?;
         for rows in rows.chunks(descriptor_share(32, CHUNK_LEAVES)) {
-            let checked = |at: usize| {
-                let block = Block { cid: rows[at].0, data: read(rows[at])? };
+            let checked = |index: usize| {
+                let block = Block { cid: rows[index].0, data: read(rows[index])? };
                 check::block(&block).map(|()| block.data)
             };
             self.put_chunk(rows, &checked, Bulk::Yes, Capacity::Enforced)?;
@@ -234,29 +247,34 @@ impl Blocks {
         let dirs = self.make_shards(&shards).map_err(fail)?;
         let dir_of = |shard: &String| dirs.get(shard).ok_or(Errno::NOENT).map_err(fail);
 
-        let mut seen = HashSet::new();
+        let mut written_cids = HashSet::new();
         let mut bytes = 0;
         let mut files: Vec<Option<Temporary<'_>>> = Vec::with_capacity(rows.len());
-        for (at, (&(id, len), (shard, name))) in rows.iter().zip(&names).enumerate() {
-            let before = Self::length(dir_of(shard)?, name).map_err(fail)?;
-            let here = before == Some(len) && !self.is_suspect(shard);
-            files.push(if here || !seen.insert(id) {
-                None
-            } else {
-                bytes += len;
-                if capacity == Capacity::Enforced {
-                    self.refuse_beyond_capacity(bytes)?;
-                }
+        for (index, (&(id, len), (shard, name))) in rows.iter().zip(&names).enumerate() {
+            let stored_len = Self::length(dir_of(shard)?, name).map_err(fail)?;
+            let is_stored = stored_len == Some(len) && !self.is_suspect(shard);
+            if is_stored || !written_cids.insert(id) {
+                files.push(None);
+                continue;
+            }
 
-                let data = read(at)?;
-                Some(match bulk {
-                    Bulk::Yes => {
-                        self.root_dir.write_uncached(&data).inspect(Temporary::write_back)?
-                    }
-                    Bulk::No => self.root_dir.write_temporary(&data)?,
-                })
-            });
+            bytes += len;
+            if capacity == Capacity::Enforced {
+                self.refuse_beyond_capacity(bytes)?;
+            }
+
+            let data = read(index)?;
+            let file = match bulk {
+                Bulk::Yes => {
+                    let file = self.root_dir.write_uncached(&data)?;
+                    file.write_back();
+                    file
+                }
+                Bulk::No => self.root_dir.write_temporary(&data)?,
+            };
+            files.push(Some(file));
         }
+        debug_assert_eq!(files.len(), rows.len(), "files and rows are out of step");
 
         let written: Vec<_> = files.iter().flatten().map(Temporary::as_fd).collect();
         failpoint::reach("backend.put.written");
@@ -265,6 +283,7 @@ impl Blocks {
 
         let mut unsynced = BTreeMap::new();
         for ((&(id, len), (shard, name)), file) in rows.iter().zip(&names).zip(files) {
+            // A node may link to the blocks before it, so they must be durable first.
             if id.codec() != cid::RAW {
                 self.sync_all(&mut unsynced)?;
             }
@@ -309,6 +328,7 @@ impl Blocks {
 
         let mut shards = self.shards.lock();
         let state = shards.entry(shard.to_owned()).or_default();
+        debug_assert!(state.renaming > 0, "a rename ended that had not begun");
         state.renaming -= 1;
         state.renames += 1;
         moved
@@ -358,8 +378,8 @@ impl Blocks {
         };
 
         let meta = file.metadata().map_err(|error| fail(errno_of(&error)))?;
-        let corrupt = |what: &str| {
-            let message = format!("block {cid} in {} {what}", self.root_dir.path.display());
+        let corrupt = |problem: &str| {
+            let message = format!("block {cid} in {} {problem}", self.root_dir.path.display());
             BackendError::new(ErrorKind::Corrupt, message)
         };
         if !meta.is_file() || meta.len() > Block::MAX_LEN as u64 {
@@ -438,7 +458,9 @@ impl Blocks {
     pub(super) fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         let fail = |errno| self.root_dir.fail("list the blocks of", errno);
         let limit = limit.clamp(1, PAGE_MAX);
-        if let Some(text) = from.filter(|text| text.parse::<Cid>().is_err()) {
+        if let Some(text) = from
+            && text.parse::<Cid>().is_err()
+        {
             return Err(check::invalid_cursor(text));
         }
 
@@ -484,10 +506,10 @@ impl Blocks {
         Ok(page)
     }
 
-    /// Counts the bytes in all shards. Stops early and returns `false` if `wanted` returns `false`.
-    pub(super) fn count(&self, wanted: impl Fn() -> bool) -> Result<bool, Errno> {
+    /// Counts the bytes in all shards. Returns `false` if `should_continue` stops it early.
+    pub(super) fn count(&self, should_continue: impl Fn() -> bool) -> Result<bool, Errno> {
         for shard in self.shard_names()? {
-            if !wanted() {
+            if !should_continue() {
                 return Ok(false);
             }
 

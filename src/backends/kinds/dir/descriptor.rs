@@ -52,11 +52,13 @@ const fn directory(
 fn parse(url: &Url) -> Result<Box<dyn BackendConfig>, String> {
     let scheme = url.scheme();
     // Only a `file:` URL can be converted to a path.
-    let path = Url::parse(&format!("file{}", &url.as_str()[scheme.len()..]))
-        .ok()
-        .filter(|_| url.host_str().is_none_or(str::is_empty))
-        .and_then(|url| url.to_file_path().ok())
-        .ok_or_else(|| format!("write {scheme}:///absolute/path"))?;
+    let file_url = Url::parse(&format!("file{}", &url.as_str()[scheme.len()..]));
+    let has_host = url.host_str().is_some_and(|host| !host.is_empty());
+    let path = file_url.ok().and_then(|url| url.to_file_path().ok());
+    let path = match path {
+        Some(path) if !has_host => path,
+        _ => return Err(format!("write {scheme}:///absolute/path")),
+    };
     if path.as_os_str().as_bytes().iter().any(u8::is_ascii_control) {
         return Err(CONTROL_CHARACTER.into());
     }
@@ -140,10 +142,12 @@ struct ArchiveSettings {
 
 impl BackendConfig for ArchiveSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
-        (key == pack::PACK_SIZE)
-            .then(|| pack::size(value).map(|size| self.pack_size = size))
-            .or_else(|| check_setting(key, value))
-            .map(|result| result.map_err(String::from))
+        let result = if key == pack::PACK_SIZE {
+            pack::size(value).map(|size| self.pack_size = size)
+        } else {
+            check_setting(key, value)?
+        };
+        Some(result.map_err(String::from))
     }
 
     fn default_id(&self) -> String {

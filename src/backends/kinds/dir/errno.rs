@@ -64,10 +64,13 @@ pub(super) fn of_block(
 
     match probe() {
         // A backend that only rejects writes is still readable, so it does not count as failed.
-        Err(dead)
-            if !matches!(dead.kind, ErrorKind::Full | ErrorKind::ReadOnly | ErrorKind::Denied) =>
+        Err(failure)
+            if !matches!(
+                failure.kind,
+                ErrorKind::Full | ErrorKind::ReadOnly | ErrorKind::Denied
+            ) =>
         {
-            dead
+            failure
         }
         _ => BackendError { kind: ErrorKind::Corrupt, ..error },
     }

@@ -40,6 +40,7 @@ fn folder(root: &Root) -> Result<Option<OwnedFd>, Errno> {
     optional(open_dir(&root.dir, FOLDER))
 }
 
+/// Creates a segment durably. Returns `false` if it already exists.
 fn create(root: &Root, name: &str, data: &[u8]) -> Result<bool, Errno> {
     make_dir(&root.dir, FOLDER)?;
     let mut file = match open(root, name, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL) {
@@ -54,14 +55,17 @@ fn create(root: &Root, name: &str, data: &[u8]) -> Result<bool, Errno> {
     let written = written.and_then(|()| flush(&file));
     drop(file);
 
-    let named = written.and_then(|()| root.sync.dir(&dir)).and_then(|()| root.sync.dir(&root.dir));
-    if named.is_err() {
+    let durable =
+        written.and_then(|()| root.sync.dir(&dir)).and_then(|()| root.sync.dir(&root.dir));
+    if durable.is_err() {
         // A retry must not mistake this file for a durable one.
         rustix::fs::unlinkat(&dir, name, AtFlags::empty())?;
     }
-    named.map(|()| true)
+    durable.map(|()| true)
 }
 
+/// Writes `data` at `offset` and syncs it. Returns `false` if the segment `successor` exists, before
+/// or after the write.
 fn append(
     root: &Root,
     name: &str,
@@ -110,8 +114,11 @@ fn list(root: &Root) -> Result<Vec<(String, u64)>, Errno> {
     let mut found = Vec::new();
     for name in entries(&dir)? {
         let stat = optional(rustix::fs::statat(&dir, &name, AtFlags::SYMLINK_NOFOLLOW))?;
-        let file = stat.filter(|stat| FileType::from_raw_mode(stat.st_mode).is_file());
-        found.extend(file.map(|stat| (name, stat.st_size.cast_unsigned())));
+        if let Some(stat) = stat
+            && FileType::from_raw_mode(stat.st_mode).is_file()
+        {
+            found.push((name, stat.st_size.cast_unsigned()));
+        }
     }
     Ok(found)
 }

@@ -33,9 +33,7 @@ pub(super) fn put(root_dir: &Root, name: &str, cid: &Cid) -> Result<()> {
         .as_fd()
         .try_clone_to_owned()
         .map_err(|e| root_dir.fail("open the folder `names` of", errno_of(&e)))?;
-
-    let (parents, leaf) =
-        name.rsplit_once('/').map_or(("", name), |(parents, leaf)| (parents, leaf));
+    let (parents, leaf) = name.rsplit_once('/').unwrap_or(("", name));
     for part in parents.split('/').filter(|part| !part.is_empty()) {
         make_dir(&dir, part).map_err(fail)?;
         // Sync even if the directory already exists: its creator may not have synced it yet.

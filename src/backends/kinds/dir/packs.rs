@@ -106,7 +106,7 @@ impl Folder {
         }
     }
 
-    /// Like [`Self::write_durably`]. Packs leave room for the head, which records deletions.
+    /// Like [`Self::write_durably`]. Packs leave free space for the head, which records deletions.
     fn write(&self, name: &str, bytes: &[u8]) -> Result<()> {
         let path = self.blocks.root_dir.path.join(RESERVE);
         let reserve = SpaceReserve { path, bytes: 4 << 20, margin_bytes: 32 << 20 };
@@ -227,7 +227,7 @@ impl Folder {
         self.blocks.root_dir.sync.dir(&self.dir).map_err(|errno| self.fail("sync", errno))
     }
 
-    fn swap(&self, before: Option<&Tag>, head: &[u8]) -> Result<bool> {
+    fn swap(&self, expected: Option<&Tag>, head: &[u8]) -> Result<bool> {
         let fail = |errno| self.fail("lock the head of", errno);
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::CLOEXEC;
         let lock = rustix::fs::openat(&self.dir, LOCK, flags, Mode::RUSR | Mode::WUSR);
@@ -238,8 +238,8 @@ impl Folder {
             Err(errno) => return Err(fail(errno)),
         }
 
-        let now = self.read_head()?.map(|bytes| Tag::of(&bytes));
-        if now.as_ref() != before {
+        let current = self.read_head()?.map(|bytes| Tag::of(&bytes));
+        if current.as_ref() != expected {
             return Ok(false);
         }
         self.write(HEAD, head).map(|()| true)
@@ -298,9 +298,9 @@ impl PackStore for Packs {
         Ok(HeadState::of(self.run(Folder::read_head).await?, known))
     }
 
-    async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool> {
-        let before = before.cloned();
-        self.run(move |folder| folder.swap(before.as_ref(), &head)).await
+    async fn swap(&self, expected: Option<&Tag>, head: Bytes) -> Result<bool> {
+        let expected = expected.cloned();
+        self.run(move |folder| folder.swap(expected.as_ref(), &head)).await
     }
 
     async fn repair_marker(&self) -> Result<bool> {

@@ -50,7 +50,7 @@ impl Removable {
 /// Returns the `disk=` of a directory's URL. A program's own kind may use that key otherwise.
 pub(crate) fn pinned_disk(url: &str) -> Option<String> {
     let is_directory = ["file:", "car:", "parquet:"].iter().any(|scheme| url.starts_with(scheme));
-    UrlOptions::of(url).disk.filter(|_| is_directory)
+    if is_directory { UrlOptions::of(url).disk } else { None }
 }
 
 /// Returns the value of `disk=` for the backend with this marker.
@@ -67,8 +67,10 @@ pub(super) fn check_setting(key: &str, value: &str) -> Option<Result<()>> {
     } else if key == DISK.key {
         let is_valid = value.len() == DISK_DIGITS
             && value.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
-        let error = || usage("disk= is set by Cairn; to name the backend, use id=");
-        Some(is_valid.then_some(()).ok_or_else(error))
+        if !is_valid {
+            return Some(Err(usage("disk= is set by Cairn; to name the backend, use id=")));
+        }
+        Some(Ok(()))
     } else {
         None
     }

@@ -48,9 +48,9 @@ pub(super) fn identity(stat: &Stat) -> (u64, u64) {
     (stat.st_dev, stat.st_ino)
 }
 
-pub(super) fn open_dir(at: impl AsFd, path: &str) -> Result<OwnedFd, Errno> {
+pub(super) fn open_dir(parent: impl AsFd, path: &str) -> Result<OwnedFd, Errno> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    rustix::fs::openat(at, path, flags, Mode::empty())
+    rustix::fs::openat(parent, path, flags, Mode::empty())
 }
 
 /// Opens a directory that is empty and stays so, because it has been removed.
@@ -61,8 +61,8 @@ fn empty_directory() -> Result<OwnedFd, Errno> {
 }
 
 /// Creates a directory. Returns `false` if it already exists.
-pub(super) fn make_dir(at: impl AsFd, name: &str) -> Result<bool, Errno> {
-    match rustix::fs::mkdirat(at, name, Mode::RWXU) {
+pub(super) fn make_dir(parent: impl AsFd, name: &str) -> Result<bool, Errno> {
+    match rustix::fs::mkdirat(parent, name, Mode::RWXU) {
         Ok(()) => Ok(true),
         Err(Errno::EXIST) => Ok(false),
         Err(errno) => Err(errno),
@@ -163,14 +163,7 @@ impl Root {
     /// to an unmounted disk or a replaced directory, and reporting its blocks as missing. Costs two
     /// `stat` calls.
     pub(super) fn check(&self) -> Result<()> {
-        let same =
-            |path: &Path, wanted| rustix::fs::stat(path).map(|stat| identity(&stat) == wanted);
-        let blocks = self.path.join("blocks");
-        let same_blocks =
-            || self.blocks_identity.map_or_else(|| Ok(!blocks.exists()), |id| same(&blocks, id));
-        let found =
-            same(&self.path, self.identity_at_open).and_then(|root| Ok(root && same_blocks()?));
-        match found {
+        match self.is_unchanged() {
             Ok(true) => Ok(()),
             Ok(false) => {
                 let message = format!(
@@ -180,6 +173,19 @@ impl Root {
                 Err(BackendError::new(ErrorKind::Unavailable, message))
             }
             Err(errno) => Err(explain(&self.path, "find", errno)),
+        }
+    }
+
+    /// Returns whether the root and `blocks` are the directories that were opened.
+    fn is_unchanged(&self) -> Result<bool, Errno> {
+        if identity(&rustix::fs::stat(&self.path)?) != self.identity_at_open {
+            return Ok(false);
+        }
+
+        let blocks = self.path.join("blocks");
+        match self.blocks_identity {
+            Some(expected) => Ok(identity(&rustix::fs::stat(&blocks)?) == expected),
+            None => Ok(!blocks.exists()),
         }
     }
 
@@ -282,15 +288,16 @@ impl Root {
     /// If the backend cannot be written (the kernel remounts a failing disk read-only), reads a few
     /// bytes instead.
     pub(super) fn try_disk(&self, writable: bool) -> Result<()> {
-        let wrote = if writable { self.try_write() } else { Ok(()) };
+        let written = if writable { self.try_write() } else { Ok(()) };
         let refused = matches!(
-            &wrote,
+            &written,
             Err(e) if matches!(e.kind, ErrorKind::Full | ErrorKind::ReadOnly | ErrorKind::Denied)
         );
         if refused || !writable {
+            // One readable copy of the marker shows that the disk works.
             self.try_read(MARKER).or_else(|error| self.try_read(SECOND_MARKER).or(Err(error)))?;
         }
-        wrote
+        written
     }
 
     /// Reads the start of a marker, bypassing the page cache if possible.
@@ -312,13 +319,13 @@ impl Root {
         let fail = |errno| self.fail("write in", errno);
         let fd =
             rustix::fs::openat(&self.tmp, &name, flags, Mode::RUSR | Mode::WUSR).map_err(fail)?;
-        let wrote = rustix::io::write(&fd, b"probe").and_then(|_| rustix::fs::fdatasync(&fd));
+        let written = rustix::io::write(&fd, b"probe").and_then(|_| rustix::fs::fdatasync(&fd));
         let fd = File::from(fd);
-        let wrote = wrote.and_then(|()| flush(&fd));
+        let written = written.and_then(|()| flush(&fd));
         // Some network shares cannot remove an open file.
         drop(fd);
         rustix::fs::unlinkat(&self.tmp, &name, AtFlags::empty()).map_err(fail)?;
-        wrote.map_err(fail)
+        written.map_err(fail)
     }
 }
 
@@ -452,9 +459,9 @@ fn read_marker_copy(path: &Path, root: &OwnedFd, name: &str) -> MarkerCopy {
 /// marker is written last.
 fn initialise(path: &Path, root: &OwnedFd) -> Result<Marker> {
     let fail = |errno| explain(path, "create a backend in", errno);
-    let strange =
+    let foreign =
         entries(root).map_err(fail)?.into_iter().find(|name| !OWN_ENTRIES.contains(&name.as_str()));
-    if let Some(name) = strange {
+    if let Some(name) = foreign {
         let message = format!(
             "{} is not a backend and not empty (it contains `{}`): choose an empty or new \
              directory",
@@ -480,7 +487,7 @@ fn initialise(path: &Path, root: &OwnedFd) -> Result<Marker> {
     flush(&file).map_err(fail)?;
     drop(file);
 
-    match place_marker(&tmp, &name, root) {
+    match install_marker(&tmp, &name, root) {
         // Another process may have created the marker first, and may have cleaned `tmp`.
         Ok(()) | Err(Errno::EXIST | Errno::NOENT) => {}
         Err(errno) => return Err(fail(errno)),
@@ -498,20 +505,22 @@ fn initialise(path: &Path, root: &OwnedFd) -> Result<Marker> {
 ///
 /// Any error but `EEXIST` falls through to the next method, because filesystems report an
 /// unsupported call with many different errnos, even `EIO`.
-fn place_marker(tmp: &OwnedFd, name: &str, root: &OwnedFd) -> Result<(), Errno> {
-    let or_try = |result, next: &dyn Fn() -> Result<(), Errno>| match result {
-        Ok(()) | Err(Errno::EXIST) => result,
-        Err(_) => next(),
-    };
+fn install_marker(tmp: &OwnedFd, name: &str, root: &OwnedFd) -> Result<(), Errno> {
     let linked = rustix::fs::linkat(tmp, name, root, MARKER, AtFlags::empty());
-    let renamed = or_try(linked, &|| {
-        rustix::fs::renameat_with(tmp, name, root, MARKER, RenameFlags::NOREPLACE)
-    });
+    if matches!(linked, Ok(()) | Err(Errno::EXIST)) {
+        return linked;
+    }
+
+    let renamed = rustix::fs::renameat_with(tmp, name, root, MARKER, RenameFlags::NOREPLACE);
+    if matches!(renamed, Ok(()) | Err(Errno::EXIST)) {
+        return renamed;
+    }
 
     // The last resort is not atomic. The loser of a race sees the marker's ID change and stops
     // trusting its replicas.
-    or_try(renamed, &|| match rustix::fs::statat(root, MARKER, AtFlags::empty()) {
+    match rustix::fs::statat(root, MARKER, AtFlags::empty()) {
+        Ok(_) => Err(Errno::EXIST),
         Err(Errno::NOENT) => rustix::fs::renameat(tmp, name, root, MARKER),
-        found => found.and(Err(Errno::EXIST)),
-    })
+        Err(errno) => Err(errno),
+    }
 }

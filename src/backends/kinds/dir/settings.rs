@@ -22,7 +22,7 @@ impl DirSettings {
     /// Applies a URL parameter. Returns `None` if `key` is not a directory setting.
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<()>> {
         Some(match key {
-            "packs" => flag(key, value).map(|yes| self.packs = yes),
+            "packs" => flag(key, value).map(|enabled| self.packs = enabled),
             pack::PACK_SIZE => pack::size(value).map(|size| self.pack_size = size),
             _ => return super::removable::check_setting(key, value),
         })

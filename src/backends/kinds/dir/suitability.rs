@@ -36,7 +36,7 @@ fn try_calls(path: &Path, tmp: &OwnedFd, names: &[String; 2]) -> Result<(), Back
         Err(BackendError::new(ErrorKind::Unsupported, message))
     };
 
-    let other = "use another filesystem, or reach the server by sftp://, webdavs:// or s3://";
+    let use_another = "use another filesystem, or reach the server by sftp://, webdavs:// or s3://";
     let on_rclone = is_rclone(tmp);
     for name in names {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
@@ -55,7 +55,10 @@ fn try_calls(path: &Path, tmp: &OwnedFd, names: &[String; 2]) -> Result<(), Back
 
         match rustix::fs::fsync(&file) {
             Err(errno @ (Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS)) => {
-                return refuse(&format!("its filesystem does not support fsync: {errno}"), other);
+                return refuse(
+                    &format!("its filesystem does not support fsync: {errno}"),
+                    use_another,
+                );
             }
             result => result.and_then(|()| flush(&file)).map_err(fail)?,
         }
@@ -65,7 +68,7 @@ fn try_calls(path: &Path, tmp: &OwnedFd, names: &[String; 2]) -> Result<(), Back
         // `NOENT` means that another process opened the backend and cleaned `tmp`.
         Ok(()) | Err(Errno::NOENT) => Ok(()),
         Err(errno @ (Errno::EXIST | Errno::PERM | Errno::OPNOTSUPP | Errno::NOSYS)) => {
-            refuse(&format!("its filesystem cannot replace a file by rename: {errno}"), other)
+            refuse(&format!("its filesystem cannot replace a file by rename: {errno}"), use_another)
         }
         Err(errno) => Err(fail(errno)),
     }

@@ -16,33 +16,42 @@ use rustix::io::Errno;
 const THREADS: usize = 8;
 /// Minimum batch size for which `syncfs` is considered.
 const SYNCFS_MIN: usize = 32;
-/// Initial cost estimates for one `fsync` and one `syncfs`.
-const INITIAL_COSTS: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(10));
+/// The estimates before anything is measured.
+const INITIAL_COSTS: Costs =
+    Costs { fsync: Duration::from_micros(200), syncfs: Duration::from_millis(10) };
+
+/// Moving averages of the time that each method takes.
+#[derive(Clone, Copy)]
+struct Costs {
+    /// Per file of a batch.
+    fsync: Duration,
+    /// Per call.
+    syncfs: Duration,
+}
 
 /// Syncs the files and directories of one backend.
 pub(super) struct Syncer {
     /// Whether `syncfs` on this filesystem writes file data and reports write-back errors.
-    whole: bool,
-    /// Moving averages of the per-file `fsync` time in a batch, and of the time of one `syncfs`.
-    costs: Mutex<(Duration, Duration)>,
+    can_use_syncfs: bool,
+    costs: Mutex<Costs>,
     warned: AtomicBool,
 }
 
 impl Syncer {
-    pub fn new(at: impl AsFd) -> Self {
-        let whole = supports_syncfs(at) && kernel_is_new();
-        Self { whole, costs: Mutex::new(INITIAL_COSTS), warned: AtomicBool::new(false) }
+    pub fn new(fd: impl AsFd) -> Self {
+        let can_use_syncfs = supports_syncfs(fd) && kernel_reports_syncfs_errors();
+        Self { can_use_syncfs, costs: Mutex::new(INITIAL_COSTS), warned: AtomicBool::new(false) }
     }
 
     /// Syncs `files`. The descriptors must have been opened before the writes, so that they receive
     /// any write-back error.
     pub fn files(&self, files: &[BorrowedFd<'_>]) -> Result<(), Errno> {
-        self.all(files, &|file| rustix::fs::fsync(file))
+        self.sync_batch(files, &|file| rustix::fs::fsync(file))
     }
 
     /// Syncs the entries of each directory in `dirs`.
     pub fn dirs(&self, dirs: &[BorrowedFd<'_>]) -> Result<(), Errno> {
-        self.all(dirs, &|dir| self.dir(dir))
+        self.sync_batch(dirs, &|dir| self.dir(dir))
     }
 
     /// Syncs the entries of a directory. Falls back to `syncfs` on filesystems that cannot sync a
@@ -64,10 +73,10 @@ impl Syncer {
         }
     }
 
-    fn all(
+    fn sync_batch(
         &self,
         files: &[BorrowedFd<'_>],
-        one: &(dyn Fn(BorrowedFd<'_>) -> Result<(), Errno> + Sync),
+        sync_one: &(dyn Fn(BorrowedFd<'_>) -> Result<(), Errno> + Sync),
     ) -> Result<(), Errno> {
         let Some(first) = files.first() else { return Ok(()) };
         let count = u32::try_from(files.len()).unwrap_or(u32::MAX);
@@ -76,68 +85,68 @@ impl Syncer {
             // A `syncfs` error may belong to an unrelated file, so fall back to syncing each file.
             if rustix::fs::syncfs(first).is_ok() {
                 let costs = &mut *self.costs.lock();
-                costs.1 = (costs.1 * 3 + start.elapsed()) / 4;
+                costs.syncfs = (costs.syncfs * 3 + start.elapsed()) / 4;
                 return Ok(());
             }
         }
 
-        let result = in_parallel(files, one);
+        let result = in_parallel(files, sync_one);
         if files.len() >= SYNCFS_MIN {
             let costs = &mut *self.costs.lock();
-            costs.0 = (costs.0 * 3 + start.elapsed() / count) / 4;
+            costs.fsync = (costs.fsync * 3 + start.elapsed() / count) / 4;
             // Decay the `syncfs` estimate so that it is eventually retried.
-            costs.1 = costs.1 * 15 / 16;
+            costs.syncfs = costs.syncfs * 15 / 16;
         }
         result
     }
 
     fn is_syncfs_cheaper(&self, count: u32) -> bool {
-        let (one, whole) = *self.costs.lock();
-        self.whole && count as usize >= SYNCFS_MIN && whole < one * count
+        let costs = *self.costs.lock();
+        self.can_use_syncfs && count as usize >= SYNCFS_MIN && costs.syncfs < costs.fsync * count
     }
 }
 
 fn in_parallel(
     files: &[BorrowedFd<'_>],
-    one: &(dyn Fn(BorrowedFd<'_>) -> Result<(), Errno> + Sync),
+    sync_one: &(dyn Fn(BorrowedFd<'_>) -> Result<(), Errno> + Sync),
 ) -> Result<(), Errno> {
     let next = AtomicUsize::new(0);
-    let failed = Mutex::new(Ok(()));
+    let outcome = Mutex::new(Ok(()));
     let work = || {
         while let Some(file) = files.get(next.fetch_add(1, Ordering::Relaxed)) {
-            if let Err(errno) = one(*file) {
-                *failed.lock() = Err(errno);
+            if let Err(errno) = sync_one(*file) {
+                *outcome.lock() = Err(errno);
             }
         }
     };
     crate::runtime::on_threads(files.len().min(THREADS), work);
-    failed.into_inner()
+    outcome.into_inner()
 }
 
 /// Returns whether the filesystem is known to write all data on `syncfs`. FUSE does not.
-fn supports_syncfs(at: impl AsFd) -> bool {
+fn supports_syncfs(fd: impl AsFd) -> bool {
     const EXT: u32 = 0xef53;
     const XFS: u32 = 0x5846_5342;
     const BTRFS: u32 = 0x9123_683e;
     const F2FS: u32 = 0xf2f5_2010;
-    has_type(at, &[EXT, XFS, BTRFS, F2FS])
+    has_type(fd, &[EXT, XFS, BTRFS, F2FS])
 }
 
-pub(super) fn has_type(at: impl AsFd, types: &[u32]) -> bool {
+pub(super) fn has_type(fd: impl AsFd, types: &[u32]) -> bool {
     // The magic numbers are 32 bits wide, regardless of the width of `f_type`.
-    rustix::fs::fstatfs(at).is_ok_and(|stat| types.contains(&(stat.f_type.cast_unsigned() as u32)))
+    rustix::fs::fstatfs(fd).is_ok_and(|stat| types.contains(&(stat.f_type.cast_unsigned() as u32)))
 }
 
 /// Returns whether the filesystem is known not to be a client of a remote one.
-pub(super) fn is_local(at: impl AsFd) -> bool {
+pub(super) fn is_local(fd: impl AsFd) -> bool {
     const TMPFS: u32 = 0x0102_1994;
     const ZFS: u32 = 0x2fc1_2fc1;
     const OVERLAY: u32 = 0x794c_7630;
-    supports_syncfs(&at) || has_type(&at, &[TMPFS, ZFS, OVERLAY])
+    supports_syncfs(&fd) || has_type(&fd, &[TMPFS, ZFS, OVERLAY])
 }
 
 /// Returns whether the kernel is Linux 5.8 or later, where `syncfs` reports write-back errors.
-fn kernel_is_new() -> bool {
+fn kernel_reports_syncfs_errors() -> bool {
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let mut numbers = release.split(['.', '-']).map(|part| part.trim().parse::<u32>().unwrap_or(0));
     (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= (5, 8)
@@ -167,21 +176,21 @@ mod tests {
             file.write_all(b"bytes").unwrap();
         }
 
-        let all: Vec<_> = files.iter().map(AsFd::as_fd).collect();
+        let fds: Vec<_> = files.iter().map(AsFd::as_fd).collect();
         for count in [0, 1, 2, 31, 32, 100] {
-            Syncer::new(&files[0]).files(&all[..count]).unwrap();
+            Syncer::new(&files[0]).files(&fds[..count]).unwrap();
         }
 
-        let syncer = Syncer { whole: true, ..Syncer::new(&files[0]) };
+        let syncer = Syncer { can_use_syncfs: true, ..Syncer::new(&files[0]) };
         assert!(!syncer.is_syncfs_cheaper(16));
         assert!(syncer.is_syncfs_cheaper(512));
-        syncer.costs.lock().1 = Duration::from_secs(1);
+        syncer.costs.lock().syncfs = Duration::from_secs(1);
         assert!(!syncer.is_syncfs_cheaper(512));
 
         // The estimate decays, so `syncfs` is not ruled out permanently.
         for _ in 0..200 {
-            syncer.files(&all).unwrap();
+            syncer.files(&fds).unwrap();
         }
-        assert!(syncer.costs.lock().1 < Duration::from_millis(500));
+        assert!(syncer.costs.lock().syncfs < Duration::from_millis(500));
     }
 }

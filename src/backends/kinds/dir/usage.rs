@@ -15,14 +15,14 @@ pub(super) struct Counter {
     used: AtomicU64,
     /// Read-locked while a file is added or removed, and write-locked while a shard is scanned.
     /// Each file is therefore counted exactly once, either by the scan or by its own change.
-    shards: RwLock<ShardCounts>,
+    shards: RwLock<CountedShards>,
     outcome: Mutex<Outcome>,
     ended: Condvar,
 }
 
 #[derive(Default)]
-struct ShardCounts {
-    all: bool,
+struct CountedShards {
+    is_complete: bool,
     shards: HashSet<String>,
 }
 
@@ -37,14 +37,14 @@ enum Outcome {
 /// Guard held while a file is added to or removed from a shard.
 pub(super) struct Change<'a> {
     counter: &'a Counter,
-    counts: bool,
-    _guard: RwLockReadGuard<'a, ShardCounts>,
+    is_counted: bool,
+    _guard: RwLockReadGuard<'a, CountedShards>,
 }
 
 impl Change<'_> {
     /// Records that a file's size changed from `before` to `after` bytes.
     pub(super) fn apply(&self, before: u64, after: u64) {
-        if self.counts {
+        if self.is_counted {
             self.counter.used.fetch_add(after, Ordering::Relaxed);
             let sub = |used: u64| Some(used.saturating_sub(before));
             self.counter
@@ -59,8 +59,8 @@ impl Counter {
     /// Begins a change in `shard`, blocking the scan until the guard is dropped.
     pub(super) fn change(&self, shard: &str) -> Change<'_> {
         let guard = self.shards.read();
-        let counts = guard.all || guard.shards.contains(shard);
-        Change { counter: self, counts, _guard: guard }
+        let is_counted = guard.is_complete || guard.shards.contains(shard);
+        Change { counter: self, is_counted, _guard: guard }
     }
 
     /// Runs `make`, which returns whether it created `shard`. A new shard is empty, so it is marked
@@ -85,6 +85,7 @@ impl Counter {
         count: impl FnOnce() -> Result<u64, E>,
     ) -> Result<(), E> {
         let mut counted = self.shards.write();
+        debug_assert!(!counted.is_complete, "a shard is counted after the scan has ended");
         if !counted.shards.contains(shard) {
             self.used.fetch_add(count()?, Ordering::Relaxed);
             counted.shards.insert(shard.to_owned());
@@ -96,7 +97,7 @@ impl Counter {
     pub(super) fn end(&self, complete: bool) {
         if complete {
             let mut counted = self.shards.write();
-            counted.all = true;
+            counted.is_complete = true;
             counted.shards = HashSet::new();
         }
         *self.outcome.lock() = if complete { Outcome::Known } else { Outcome::Failed };

@@ -27,14 +27,20 @@ pub(super) struct Announcement<'b>(&'b AtomicUsize);
 
 impl Drop for Announcement<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::AcqRel);
+        let preparing = self.0.fetch_sub(1, Ordering::AcqRel);
+        debug_assert!(preparing > 0, "an announcement ended twice");
     }
 }
 
 impl<T: Copy + Ord, R: Clone> Batcher<T, R> {
     pub fn new(max_items: usize) -> Self {
-        let (preparing, queue, sending) = Default::default();
-        Self { max_items, preparing, queue, sending }
+        debug_assert!(max_items > 0, "a batch must have space for an item");
+        Self {
+            max_items,
+            preparing: AtomicUsize::new(0),
+            queue: Mutex::default(),
+            sending: tokio::sync::Mutex::default(),
+        }
     }
 
     pub fn announce(&self) -> Announcement<'_> {
@@ -50,7 +56,7 @@ impl<T: Copy + Ord, R: Clone> Batcher<T, R> {
     ) -> Result<R> {
         let (sender, mut receiver) = oneshot::channel();
         self.queue.lock().push((item, sender));
-        let _turn = self.sending.lock().await;
+        let _sending = self.sending.lock().await;
         loop {
             match receiver.try_recv() {
                 Ok(result) => return result,

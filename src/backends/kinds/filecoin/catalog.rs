@@ -75,7 +75,7 @@ impl State {
         }
 
         for &(id, cid) in listed {
-            if self.submissions.get(&cid).is_some_and(|one| one.first_id <= id)
+            if self.submissions.get(&cid).is_some_and(|pending| pending.first_id <= id)
                 && let Some(submission) = self.submissions.remove(&cid)
             {
                 submission.is_confirmed.store(true, Ordering::Release);
@@ -92,13 +92,16 @@ impl State {
         self.unnamed.remove(&id);
         self.removing.remove(&id);
         let Some(key) = self.pieces.remove(&id).and_then(|cid| self.keys.get(&cid)) else { return };
-        if self.objects.get_mut(key).is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
+        let Some(ids) = self.objects.get_mut(key) else { return };
+        if ids.remove(&id) && ids.is_empty() {
             self.objects.remove(key);
         }
     }
 
     pub fn learn(&mut self, piece: Cid, key: String) {
-        self.unsaved += usize::from(self.keys.insert(piece, key).is_none());
+        if self.keys.insert(piece, key).is_none() {
+            self.unsaved += 1;
+        }
     }
 
     /// Files the pieces whose keys are known. Returns those whose headers must still be read.
@@ -110,7 +113,9 @@ impl State {
                 self.objects.entry(key.clone()).or_default().insert(*id);
                 return false;
             }
-            unknown.extend(Some(*cid).filter(|cid| !self.unreadable.contains(cid)));
+            if !self.unreadable.contains(cid) {
+                unknown.push(*cid);
+            }
             true
         });
         unknown
@@ -183,7 +188,10 @@ impl Catalog {
         let saved = file.as_ref().and_then(|file| std::fs::read(file).ok());
         let keys = saved.and_then(|bytes| {
             let (digest, keys) = bytes.split_first_chunk::<32>()?;
-            postcard::from_bytes(keys).ok().filter(|_| crate::types::cid::sha256(keys) == *digest)
+            if crate::types::cid::sha256(keys) != *digest {
+                return None;
+            }
+            postcard::from_bytes(keys).ok()
         });
 
         Self {
@@ -213,7 +221,9 @@ impl Catalog {
 
         let write = move || {
             let keys = keys.map_err(std::io::Error::other)?;
-            file.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+            if let Some(parent) = file.parent() {
+                std::fs::create_dir_all(parent)?;
+            }
             replace_file(&file, &[&crate::types::cid::sha256(&keys)[..], &keys].concat(), 0o600)
         };
         if let Err(error) =

@@ -114,8 +114,8 @@ impl Chain {
         Ok(Self { rpc, path, contracts: OnceCell::new() })
     }
 
-    fn invalid(&self, what: &str) -> BackendError {
-        BackendError::new(ErrorKind::Other, format!("{} sent an invalid {what}", self.rpc.at()))
+    fn invalid(&self, subject: &str) -> BackendError {
+        BackendError::new(ErrorKind::Other, format!("{} sent an invalid {subject}", self.rpc.at()))
     }
 
     async fn request(&self, method: &str, params: Value) -> Result<String> {
@@ -226,7 +226,7 @@ impl Chain {
     /// Returns the active pieces whose ID is at least `start`, in order.
     pub async fn pieces(&self, data_set: u64, mut start: u64) -> Result<Vec<(u64, Cid)>> {
         let verifier = self.contracts().await?.verifier;
-        let mut all = Vec::new();
+        let mut active = Vec::new();
         loop {
             let id = U256::from(data_set);
             let limit = U256::from(PAGE);
@@ -237,19 +237,21 @@ impl Chain {
             let is_last = !page.hasMore;
             if page.ids.len() != page.pieces.len()
                 || !is_last && page.ids.is_empty()
-                || all.len() > PIECES_MAX
+                || active.len() > PIECES_MAX
             {
                 return Err(self.invalid("list of pieces"));
             }
 
             for (id, piece) in page.ids.into_iter().map(number).zip(page.pieces) {
-                let cid = Cid::try_from(&piece.data[..]).ok().filter(|_| id >= start);
-                all.push((id, cid.ok_or_else(|| self.invalid("piece"))?));
+                match Cid::try_from(&piece.data[..]) {
+                    Ok(cid) if id >= start => active.push((id, cid)),
+                    _ => return Err(self.invalid("piece")),
+                }
                 start = id.saturating_add(1);
             }
 
             if is_last {
-                return Ok(all);
+                return Ok(active);
             }
         }
     }

@@ -63,7 +63,7 @@ impl DataSet {
         catalog: Arc<Catalog>,
     ) -> Result<Self> {
         let (node, path) =
-            settings.rpc().map_err(|why| BackendError::new(ErrorKind::Invalid, why))?;
+            settings.rpc().map_err(|reason| BackendError::new(ErrorKind::Invalid, reason))?;
         let notices = Arc::<Notices>::default();
         if signer.as_ref().is_some_and(|signer| signer.address == settings.wallet) {
             notices.raise(
@@ -90,13 +90,14 @@ impl DataSet {
 
     /// Reads the list of pieces from the chain, unless the catalog is at most `max_age` old.
     async fn update(&self, max_age: Duration) -> Result<()> {
-        let asked = Instant::now();
-        let is_fresh = || self.catalog.state().updated.is_some_and(|at| at + max_age >= asked);
+        let requested_at = Instant::now();
+        let is_fresh =
+            || self.catalog.state().updated.is_some_and(|at| at + max_age >= requested_at);
         if is_fresh() {
             return Ok(());
         }
 
-        let _alone = self.catalog.updating.lock().await;
+        let _guard = self.catalog.updating.lock().await;
         if is_fresh() {
             return Ok(());
         }
@@ -132,7 +133,8 @@ impl DataSet {
 
         let mut state = self.catalog.state();
         state.update(start, &listed?, scheduled?);
-        (state.data_set, state.updated) = (data_set, Some(now));
+        state.data_set = data_set;
+        state.updated = Some(now);
         if start == 0 {
             state.listed = Some(now);
         }
@@ -145,7 +147,7 @@ impl DataSet {
         if self.catalog.state().index().is_empty() {
             return Ok(());
         }
-        let _alone = self.catalog.indexing.lock().await;
+        let _guard = self.catalog.indexing.lock().await;
         let unknown = self.catalog.state().index();
         let reads: Vec<_> = unknown.into_iter().map(|piece| self.read_header(piece)).collect();
         stream::iter(reads).buffer_unordered(CONCURRENCY).try_collect::<()>().await
@@ -257,7 +259,9 @@ impl DataSet {
         let (signer, scope) = self.authorize(Permission::AddPieces).await?;
         match data_set {
             Some(id) => self.refuse_if_terminated(id).await?,
-            None => drop(self.authorize(Permission::CreateDataSet).await?),
+            None => {
+                self.authorize(Permission::CreateDataSet).await?;
+            }
         }
         self.provider.upload(&piece, data).await?;
         drop(announcement);
@@ -328,8 +332,11 @@ impl DataSet {
         let data_set = {
             let state = self.catalog.state();
             ids.retain(|id| state.has_piece(*id) && !state.is_removing(*id));
-            state.data_set.filter(|_| !ids.is_empty())
+            state.data_set
         };
+        if ids.is_empty() {
+            return Ok(());
+        }
         let Some(data_set) = data_set else { return Ok(()) };
 
         let (signer, scope) = self.authorize(Permission::SchedulePieceRemovals).await?;
@@ -397,7 +404,9 @@ impl Objects for DataSet {
             let state = self.catalog.state();
             state.versions(key).last().is_some_and(|id| state.is_removing(*id))
         };
-        if current == Some(piece) && !is_removing || key == MARKER && current.is_some() {
+        let is_stored = current == Some(piece) && !is_removing;
+        let would_replace_marker = key == MARKER && current.is_some();
+        if is_stored || would_replace_marker {
             return Ok(());
         }
 
@@ -411,8 +420,8 @@ impl Objects for DataSet {
         if data.len() as u64 <= SMALL_PIECE {
             self.catalog.small_pieces.insert(piece, data);
         }
-
         self.confirm(&piece, &submission).await?;
+
         let mut older = {
             let mut state = self.catalog.state();
             state.index();

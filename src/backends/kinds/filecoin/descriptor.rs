@@ -75,7 +75,7 @@ impl BackendConfig for FilecoinSettings {
     }
 
     fn is_same_storage(&self, other: &dyn BackendConfig) -> bool {
-        let identity = |one: &Self| (one.wallet, one.client_data_set_id());
+        let identity = |settings: &Self| (settings.wallet, settings.client_data_set_id());
         other.downcast_ref::<Self>().is_some_and(|other| identity(self) == identity(other))
     }
 
@@ -93,10 +93,10 @@ impl BackendConfig for FilecoinSettings {
 
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
         let location = self.provider.shown();
-        let source = self.key.as_ref().filter(|_| !context.options.read_only);
+        let source = if context.options.read_only { None } else { self.key.as_ref() };
         let signer = source.map(|source| Signer::new(&source.read_token()?)).transpose();
-        let signer = signer.map_err(|why| {
-            let message = format!("{location}: cannot load the auth= key: {why}");
+        let signer = signer.map_err(|reason| {
+            let message = format!("{location}: cannot load the auth= key: {reason}");
             BackendError::new(ErrorKind::Denied, message)
         })?;
 

@@ -18,10 +18,11 @@ const TITLE: &str = "cairn object 1";
 fn header(key: &str) -> Option<Vec<u8>> {
     let digest = HEXLOWER.encode(&cid::sha256(key.as_bytes()));
     let mut header = format!("{TITLE}\n{key}\n{digest}\n").into_bytes();
-    (header.len() as u64 <= HEADER_LEN).then(|| {
-        header.resize(HEADER_LEN as usize, b'\n');
-        header
-    })
+    if header.len() as u64 > HEADER_LEN {
+        return None;
+    }
+    header.resize(HEADER_LEN as usize, b'\n');
+    Some(header)
 }
 
 /// Returns the key in an intact header at the start of `piece`.

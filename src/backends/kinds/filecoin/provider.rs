@@ -37,7 +37,7 @@ pub(super) static SCHEME: Scheme = Scheme {
 static HINTS: ErrorHints = ErrorHints {
     server: "a PDP provider",
     message: error::of_message,
-    answer: of_answer,
+    answer: of_response,
     refused: "nothing is listening: check the provider's address",
     denied: "the provider refuses this client",
     other: "this is not a PDP service: check the provider's address",
@@ -47,8 +47,13 @@ static HINTS: ErrorHints = ErrorHints {
 };
 
 /// The body has the cause, such as the contract's reason for rejecting a transaction.
-fn of_answer(at: &str, status: StatusCode, wait: Option<u64>, body: &[u8]) -> BackendError {
-    let mut failed = error::of_status(&HINTS, at, status, wait);
+fn of_response(
+    at: &str,
+    status: StatusCode,
+    retry_after_ms: Option<u64>,
+    body: &[u8],
+) -> BackendError {
+    let mut failed = error::of_status(&HINTS, at, status, retry_after_ms);
     if status == StatusCode::NOT_FOUND {
         failed.kind = ErrorKind::NotFound;
     }
@@ -69,10 +74,10 @@ impl Polling {
         Self { started: Instant::now(), pause: POLL_INTERVALS }
     }
 
-    /// Sleeps, or fails if the time is up. `what` is the event that is awaited.
-    pub async fn pause(&mut self, what: &str) -> Result<()> {
+    /// Sleeps, or fails if the time is up. `event` is the event that is awaited.
+    pub async fn pause(&mut self, event: &str) -> Result<()> {
         if self.started.elapsed() > SETTLE_TIMEOUT {
-            let message = format!("still waiting for {what} after {SETTLE_TIMEOUT:?}; retrying");
+            let message = format!("still waiting for {event} after {SETTLE_TIMEOUT:?}; retrying");
             return Err(BackendError::new(ErrorKind::Timeout, message));
         }
         restart_deadline(tokio::time::Instant::now() + self.pause.delay());
@@ -204,6 +209,8 @@ impl Provider {
 
     /// Downloads a non-empty range within a piece. Returns `None` if the provider does not serve it.
     pub async fn read(&self, piece: &Cid, range: Range<u64>) -> Result<Option<Bytes>> {
+        debug_assert!(!range.is_empty(), "HTTP cannot express an empty range");
+
         let path = format!("piece/{piece}");
         let len = (range.end - range.start) as usize;
         let header = format!("bytes={}-{}", range.start, range.end - 1);

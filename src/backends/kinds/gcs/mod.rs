@@ -75,7 +75,7 @@ impl GoogleSettings {
 
     /// Builds the operators without sending any request.
     pub(crate) fn store(&self, key: Option<&Secret>) -> Result<Store, BackendError> {
-        let made = |class: Option<&str>| {
+        let build_operator = |class: Option<&str>| {
             let mut builder = Gcs::default()
                 .bucket(&self.bucket)
                 .root(&format!("/{}", self.common.prefix))
@@ -96,8 +96,8 @@ impl GoogleSettings {
         };
 
         // Names and the marker are accessed often, so only blocks use the configured storage class.
-        let (small, _) = made(None)?;
-        let (blocks, transport) = made(self.storage_class.as_deref())?;
+        let (small, _) = build_operator(None)?;
+        let (blocks, transport) = build_operator(self.storage_class.as_deref())?;
         let about = Description {
             kind: "gcs",
             location: self.location(),
@@ -117,16 +117,16 @@ impl GoogleSettings {
 
     /// Reads the service account key from the `auth=` source, if one is set. Performs blocking I/O.
     pub(crate) fn key(&self) -> Result<Option<Secret>, BackendError> {
-        let denied = |why: String| {
-            BackendError::new(ErrorKind::Denied, format!("{}: {why}", self.location()))
+        let denied = |reason: String| {
+            BackendError::new(ErrorKind::Denied, format!("{}: {reason}", self.location()))
         };
         match &self.common.auth {
             Some(source) => {
-                let found = source.read();
-                let found =
-                    found.map_err(|why| denied(format!("cannot load the auth= key: {why}")))?;
-                let cause = match serde_json::from_str::<serde_json::Value>(found.expose()) {
-                    Ok(key) if key.get("private_key").is_some() => return Ok(Some(found)),
+                let secret = source.read();
+                let secret = secret
+                    .map_err(|reason| denied(format!("cannot load the auth= key: {reason}")))?;
+                let cause = match serde_json::from_str::<serde_json::Value>(secret.expose()) {
+                    Ok(key) if key.get("private_key").is_some() => return Ok(Some(secret)),
                     Ok(_) => "it has no private_key".to_owned(),
                     Err(error) => format!("line {} is not valid JSON", error.line()),
                 };
@@ -147,7 +147,7 @@ impl GoogleSettings {
 impl BackendConfig for GoogleSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         let result = match key {
-            "anonymous" => flag(key, value).map(|yes| self.anonymous = yes),
+            "anonymous" => flag(key, value).map(|enabled| self.anonymous = enabled),
             "storage_class" if CLASSES.contains(&value) => {
                 self.storage_class = Some(value.to_owned());
                 Ok(())

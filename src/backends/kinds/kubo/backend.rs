@@ -75,7 +75,7 @@ pub struct KuboBackend {
     pub(super) durable: bool,
     listings: Listings,
     locks_while_listing: bool,
-    room: FreeSpace,
+    free_space: FreeSpace,
     /// Serializes puts of the same block, because creating a pin twice briefly removes it.
     put_locks: PutLocks,
     /// Negative cache: blocks that Kubo did not have, with the time of the check.
@@ -100,9 +100,9 @@ pub(crate) fn is_too_old(version: &str, oldest: (u64, u64)) -> bool {
 pub(super) fn is_durable(spec: &Value) -> bool {
     match spec {
         Value::Object(map) => {
-            let loses = map.get("type").is_some_and(|kind| kind == "flatfs")
+            let may_lose_writes = map.get("type").is_some_and(|kind| kind == "flatfs")
                 && map.get("sync") == Some(&Value::Bool(false));
-            !loses && map.values().all(is_durable)
+            !may_lose_writes && map.values().all(is_durable)
         }
         Value::Array(list) => list.iter().all(is_durable),
         _ => true,
@@ -155,10 +155,10 @@ impl KuboBackend {
         dir: Option<&Path>,
     ) -> Result<Self> {
         let rpc = Rpc::new(address)?;
-        let again = rpc.with_new_client(address)?;
+        let handshake_rpc = rpc.with_new_client(address)?;
         let (version, flushes) =
             client::block_on_open(rpc.at(), HANDSHAKE_TIMEOUT, move || async move {
-                handshake(&again).await
+                handshake(&handshake_rpc).await
             })?;
         let durable = flushes || address.durable;
         if !durable {
@@ -185,7 +185,7 @@ impl KuboBackend {
             durable,
             listings: Listings::default(),
             locks_while_listing: is_too_old(&version, SNAPSHOT_LISTING_VERSION),
-            room: FreeSpace::default(),
+            free_space: FreeSpace::default(),
             put_locks: PutLocks::default(),
             absent: Cache::new(ABSENT_CACHE_SIZE),
             imports_only: AtomicBool::new(false),
@@ -218,12 +218,12 @@ impl KuboBackend {
     /// Fails with `Full` if `bytes` exceed the free space. Kubo does not enforce `StorageMax`
     /// itself.
     pub(super) async fn refuse_beyond_capacity(&self, bytes: u64) -> Result<()> {
-        if may_use_reserve() || self.room.take(bytes) {
+        if may_use_reserve() || self.free_space.take(bytes) {
             return Ok(());
         }
 
         let usage = self.space().await?;
-        if self.room.take(bytes) {
+        if self.free_space.take(bytes) {
             return Ok(());
         }
 
@@ -241,11 +241,11 @@ impl KuboBackend {
         let size: Size = self.rpc.ask("repo/stat", &[("size-only", "true")]).await?;
         let max = self.options.capacity.unwrap_or(size.storage_max);
         let capacity = (max < NO_LIMIT).then_some(max);
-        let left = capacity.map(|capacity| capacity.saturating_sub(size.repo_size));
-        self.room.found(left.unwrap_or(NO_LIMIT));
+        let available = capacity.map(|capacity| capacity.saturating_sub(size.repo_size));
+        self.free_space.found(available.unwrap_or(NO_LIMIT));
         // The repo may also hold the user's own data, so Cairn's share comes from the replica
         // records instead.
-        Ok(Usage { used_bytes: None, capacity_bytes: capacity, available_bytes: left })
+        Ok(Usage { used_bytes: None, capacity_bytes: capacity, available_bytes: available })
     }
 }
 
@@ -343,7 +343,7 @@ impl Backend for KuboBackend {
 
     async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         self.refuse_writes()?;
-        let _alone = self.put_locks.lock_blocks(blocks).await;
+        let _put_guard = self.put_locks.lock_blocks(blocks).await;
         self.put_all(blocks).await
     }
 
@@ -354,11 +354,11 @@ impl Backend for KuboBackend {
 
     async fn put_leaves(&self, leaves: &Leaves) -> Result<()> {
         self.refuse_writes()?;
-        let turn =
+        let put_guard =
             self.put_locks.lock_cids(leaves.rows().iter().map(|(id, _)| *id).collect()).await;
         match self.put_streamed(leaves).await {
             Err(error) if error.kind == ErrorKind::Denied => {
-                drop(turn);
+                drop(put_guard);
                 leaves.put_by_parts(self).await?;
                 self.imports_only.store(true, Ordering::Relaxed);
                 Ok(())
@@ -372,7 +372,7 @@ impl Backend for KuboBackend {
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
-        self.check_block(cids).await
+        self.presence_of_all(cids).await
     }
 
     async fn delete(&self, cid: &Cid) -> Result<()> {
@@ -401,14 +401,15 @@ impl Backend for KuboBackend {
             }
 
             let mut page = self.listings.page(self, from.as_deref(), limit).await?;
-            let mut held = Vec::with_capacity(page.blocks.len());
-            for block in page.blocks {
-                if !self.inventories.has(&block.0)? {
-                    held.push(block);
+            // A block that an inventory lists too appears in the second part only.
+            let mut only_individual = Vec::with_capacity(page.blocks.len());
+            for (cid, len) in page.blocks {
+                if !self.inventories.has(&cid)? {
+                    only_individual.push((cid, len));
                 }
             }
 
-            page.blocks = held;
+            page.blocks = only_individual;
             if page.next.is_none() {
                 page.next = Some(INVENTORY_CURSOR.to_owned());
             }

@@ -28,7 +28,7 @@ pub(crate) static HINTS: ErrorHints = ErrorHints {
 /// The body of a Kubo error response.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Answer {
+struct ErrorBody {
     pub(crate) message: String,
 }
 
@@ -47,7 +47,7 @@ pub(crate) fn is_not_pinned(error: &BackendError) -> bool {
 
 /// Classifies a Kubo error message taken from a response body, a streamed line or a trailer.
 pub(crate) fn of_message(at: &str, text: &str) -> BackendError {
-    let has = |what: &str| text.contains(what);
+    let has = |pattern: &str| text.contains(pattern);
     let (kind, advice) = if is_no_block(text) || is_no_pin(text) {
         (ErrorKind::NotFound, "")
     } else if has("no space left on device") || has("disk quota exceeded") {
@@ -77,7 +77,7 @@ pub(crate) fn of_answer(
     retry_after_ms: Option<u64>,
     body: &[u8],
 ) -> BackendError {
-    if let Ok(Answer { message }) = serde_json::from_slice(body)
+    if let Ok(ErrorBody { message }) = serde_json::from_slice(body)
         && (status == StatusCode::INTERNAL_SERVER_ERROR || status == StatusCode::BAD_REQUEST)
     {
         let mut error = of_message(at, &message);

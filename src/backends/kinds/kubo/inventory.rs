@@ -61,17 +61,17 @@ pub(crate) fn encode(id: Uuid, rows: &[Row]) -> Result<Block, BackendError> {
 /// # Errors
 /// `Corrupt` if `data` is not a valid inventory, `Unsupported` if its format is newer.
 pub(crate) fn decode(id: &Cid, data: &[u8]) -> Result<Vec<Row>, BackendError> {
-    let wrong = || BackendError::new(ErrorKind::Corrupt, format!("{id} is not an inventory"));
+    let corrupt = || BackendError::new(ErrorKind::Corrupt, format!("{id} is not an inventory"));
     if cid::verify(id, data) != cid::Verdict::Match {
-        return Err(wrong());
+        return Err(corrupt());
     }
 
     let Ok(Ipld::Map(map)) = serde_ipld_dagcbor::from_slice::<Ipld>(data) else {
-        return Err(wrong());
+        return Err(corrupt());
     };
     match (map.get("format"), map.get("blocks")) {
         (Some(Ipld::Integer(FORMAT)), Some(Ipld::List(list))) => {
-            list.iter().map(|row| decode_row(row).ok_or_else(wrong)).collect()
+            list.iter().map(|row| decode_row(row).ok_or_else(corrupt)).collect()
         }
         (Some(Ipld::Integer(format)), _) if *format > FORMAT => {
             let message = format!(
@@ -80,7 +80,7 @@ pub(crate) fn decode(id: &Cid, data: &[u8]) -> Result<Vec<Row>, BackendError> {
             );
             Err(BackendError::new(ErrorKind::Unsupported, message))
         }
-        _ => Err(wrong()),
+        _ => Err(corrupt()),
     }
 }
 

@@ -20,7 +20,7 @@ pub(crate) struct InventoryIndex {
     backend_id: Uuid,
     /// When Kubo's pins were last listed. The lock is held while listing pins or rewriting
     /// inventories.
-    pub(super) asked: Mutex<Option<Instant>>,
+    pub(super) listed_at: Mutex<Option<Instant>>,
     /// Number of events that may have changed Kubo's pins without updating the index.
     pub(super) invalidations: AtomicU64,
     /// Value of `invalidations` when the pins were last listed.
@@ -45,7 +45,7 @@ impl Drop for Change<'_> {
     }
 }
 
-fn local(error: &std::io::Error) -> BackendError {
+fn index_error(error: &std::io::Error) -> BackendError {
     BackendError::new(ErrorKind::Other, format!("Kubo inventory index: {error}"))
 }
 
@@ -59,10 +59,10 @@ impl InventoryIndex {
         let mut backend_id = [0; 16];
         backend_id.copy_from_slice(&hash[..16]);
         let backend_id = Uuid::from_bytes(backend_id);
-        let index = Index::open(dir, backend_id).map_err(|error| local(&error))?;
+        let index = Index::open(dir, backend_id).map_err(|error| index_error(&error))?;
         let invalidations = AtomicU64::new(1);
         let settled = AtomicU64::new(0);
-        Ok(Self { index, backend_id, asked: Mutex::default(), invalidations, settled })
+        Ok(Self { index, backend_id, listed_at: Mutex::default(), invalidations, settled })
     }
 
     /// Returns a guard for a pin change that is about to start.
@@ -81,20 +81,20 @@ impl InventoryIndex {
         let bytes = rows.iter().map(|(_, len)| len).sum();
         let rows = rows.iter().map(row).collect();
         let label = label::Label { backend: self.backend_id, created: 0, rows, end: 0 };
-        self.index.add(&holder.to_string(), bytes, &label).map_err(|error| local(&error))
+        self.index.add(&holder.to_string(), bytes, &label).map_err(|error| index_error(&error))
     }
 
     /// Returns the key of each inventory that lists block `id`, with the listed length. If `len` is
     /// given, only entries of that length match.
     pub(super) fn of(&self, id: &Cid, len: Option<u64>) -> Result<Vec<(String, u64)>> {
-        let all = self.index.find_all(id).map_err(|error| local(&error))?;
-        let all = all.into_iter().map(|at| (at.pack, u64::from(at.len)));
-        Ok(all.filter(|(_, found)| len.is_none_or(|len| len == *found)).collect())
+        let entries = self.index.find_all(id).map_err(|error| index_error(&error))?;
+        let entries = entries.into_iter().map(|entry| (entry.pack, u64::from(entry.len)));
+        Ok(entries.filter(|(_, found)| len.is_none_or(|len| len == *found)).collect())
     }
 
     /// Returns whether any indexed inventory lists block `id`.
     pub fn has(&self, id: &Cid) -> Result<bool> {
-        self.of(id, None).map(|all| !all.is_empty())
+        self.of(id, None).map(|entries| !entries.is_empty())
     }
 
     /// Lists up to `limit` blocks in digest order, starting after the cursor `after`. An empty
@@ -103,8 +103,11 @@ impl InventoryIndex {
         let refuse = |_| check::invalid_cursor(after);
         let after: Option<Cid> =
             if after.is_empty() { None } else { Some(after.parse().map_err(refuse)?) };
-        let blocks = self.index.page(after.as_ref(), limit).map_err(|error| local(&error))?;
-        let next = blocks.last().filter(|_| blocks.len() == limit).map(|(id, _)| id.to_string());
+        let blocks = self.index.page(after.as_ref(), limit).map_err(|error| index_error(&error))?;
+        let next = match blocks.last() {
+            Some((last, _)) if blocks.len() == limit => Some(last.to_string()),
+            _ => None,
+        };
         Ok(ListPage { blocks, next })
     }
 }

@@ -31,7 +31,7 @@ pub(crate) fn is_known_private(location: &str) -> bool {
 
 /// Checks the node and records the result. A node that rejects the query counts as public.
 pub(crate) async fn check(rpc: &Rpc) {
-    let Ok(response) = tokio::time::timeout(DEADLINE, ask(rpc)).await else {
+    let Ok(response) = tokio::time::timeout(DEADLINE, query_privacy(rpc)).await else {
         tracing::debug!("the privacy check timed out; keeping the previous result");
         return;
     };
@@ -42,7 +42,7 @@ pub(crate) async fn check(rpc: &Rpc) {
     record(rpc.at(), is_private);
 }
 
-async fn ask(rpc: &Rpc) -> Result<bool, BackendError> {
+async fn query_privacy(rpc: &Rpc) -> Result<bool, BackendError> {
     let config: Value = rpc.ask("config/show", &[]).await?;
     if !has_local_gateway(&config) {
         return Ok(false);

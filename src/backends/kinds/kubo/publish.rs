@@ -61,7 +61,7 @@ struct Key {
     name: String,
 }
 
-fn broken(error: &io::Error) -> BackendError {
+fn truncated(error: &io::Error) -> BackendError {
     BackendError::new(ErrorKind::Other, format!("the archive of the tree is truncated: {error}"))
 }
 
@@ -71,7 +71,7 @@ async fn root_of(archive: &mut pipe::Receiver) -> Result<Cid> {
     let mut len = 0u64;
     let mut shift = 0;
     loop {
-        let byte = archive.read_u8().await.map_err(|error| broken(&error))?;
+        let byte = archive.read_u8().await.map_err(|error| truncated(&error))?;
         header.push(byte);
         len |= u64::from(byte & 0x7f) << shift;
         shift += 7;
@@ -79,22 +79,22 @@ async fn root_of(archive: &mut pipe::Receiver) -> Result<Cid> {
             break;
         }
         if shift > 14 {
-            return Err(broken(&io::ErrorKind::InvalidData.into()));
+            return Err(truncated(&io::ErrorKind::InvalidData.into()));
         }
     }
 
     if len > HEADER_MAX {
-        return Err(broken(&io::ErrorKind::InvalidData.into()));
+        return Err(truncated(&io::ErrorKind::InvalidData.into()));
     }
 
     let start = header.len();
     header.resize(start + len as usize, 0);
-    archive.read_exact(&mut header[start..]).await.map_err(|error| broken(&error))?;
+    archive.read_exact(&mut header[start..]).await.map_err(|error| truncated(&error))?;
     let reader = CarReader::new(&header[..]);
     let reader = reader.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
     match reader.header_of().roots.as_slice() {
         [root] => Ok(*root),
-        _ => Err(broken(&io::ErrorKind::InvalidData.into())),
+        _ => Err(truncated(&io::ErrorKind::InvalidData.into())),
     }
 }
 
@@ -131,12 +131,14 @@ impl Body for PipeBody {
             return Poll::Ready(Some(Ok(Frame::data(piece))));
         }
 
-        let error_text = ready!(Pin::new(&mut feed.is_whole).poll(context));
-        let end = feed.end.take();
-        let cut = io::Error::new(io::ErrorKind::UnexpectedEof, "the tree was not read completely");
-        Poll::Ready(Some(
-            error_text.map_err(|_| cut).map(|()| Frame::data(end.unwrap_or_default())),
-        ))
+        let confirmation = ready!(Pin::new(&mut feed.is_whole).poll(context));
+        let end = feed.end.take().unwrap_or_default();
+        if confirmation.is_err() {
+            let error =
+                io::Error::new(io::ErrorKind::UnexpectedEof, "the tree was not read completely");
+            return Poll::Ready(Some(Err(error)));
+        }
+        Poll::Ready(Some(Ok(Frame::data(end))))
     }
 }
 
@@ -158,7 +160,7 @@ impl Publisher {
     /// Fails if Kubo fails or the archive is truncated. Nothing is pinned in that case.
     pub async fn take_in(&self, archive: OwnedFd, is_whole: oneshot::Receiver<()>) -> Result<Cid> {
         let archive = pipe::Receiver::from_owned_fd(archive);
-        let mut archive = archive.map_err(|error| broken(&error))?;
+        let mut archive = archive.map_err(|error| truncated(&error))?;
         let root = root_of(&mut archive).await?;
         let holder = self.holder(&root)?;
         let header = encode_header(&[holder]);
@@ -204,7 +206,7 @@ impl Publisher {
     /// Fails if a Kubo request fails.
     pub async fn end_others(&self, root: Option<&Cid>) -> Result<usize> {
         let kept = root.map(|root| self.holder(root)).transpose()?;
-        let mut ended = 0;
+        let mut unpinned = 0;
         for (holder, _) in self.pinned_roots().await?.iter().filter(|(pin, _)| Some(*pin) != kept) {
             let argument = holder.to_string();
             match self.rpc.send("pin/rm", &[("arg", &argument)], None).await {
@@ -212,10 +214,10 @@ impl Publisher {
                 Err(error) if is_not_pinned(&error) => {}
                 Err(error) => return Err(error),
             }
-            ended += 1;
+            unpinned += 1;
         }
 
-        Ok(ended)
+        Ok(unpinned)
     }
 
     async fn files(&self, verb: &str, arguments: &[(&str, &str)]) -> Result<()> {
@@ -237,11 +239,9 @@ impl Publisher {
 
         match self.rpc.ask::<Stat>("files/stat", &[("arg", path)]).await {
             Ok(Stat { hash }) => {
-                let ours = self.pinned_roots().await?;
-                if !hash
-                    .parse()
-                    .is_ok_and(|id: Cid| ours.iter().any(|(_, r)| r.hash() == id.hash()))
-                {
+                let pinned = self.pinned_roots().await?;
+                let is_pinned = |id: Cid| pinned.iter().any(|(_, root)| root.hash() == id.hash());
+                if !hash.parse().is_ok_and(is_pinned) {
                     let message = format!(
                         "{} already has different content at {path}: choose another path, or \
                          remove it with `ipfs files rm -r {path}`",
@@ -258,14 +258,14 @@ impl Publisher {
             Err(error) => return Err(error),
         }
 
-        let gone = [("arg", path), ("recursive", "true"), ("force", "true")];
-        let Some(root) = root else { return self.files("rm", &gone).await };
+        let removal = [("arg", path), ("recursive", "true"), ("force", "true")];
+        let Some(root) = root else { return self.files("rm", &removal).await };
 
         // The copy is lazy, so its cost does not depend on the size of the tree.
         let new = format!("{path}.{}", Uuid::new_v4().simple());
         let root = format!("/ipfs/{root}");
         self.files("cp", &[("arg", &root), ("arg", &new), ("parents", "true")]).await?;
-        self.files("rm", &gone).await?;
+        self.files("rm", &removal).await?;
         self.files("mv", &[("arg", &new), ("arg", path)]).await
     }
 
@@ -283,8 +283,8 @@ impl Publisher {
 
         let Keys { keys } = self.rpc.ask("key/list", &[]).await?;
         if !keys.iter().any(|known| known.name == key) {
-            let made = self.rpc.send("key/gen", &[("arg", key)], None).await?;
-            made.whole(1 << 16).await?;
+            let response = self.rpc.send("key/gen", &[("arg", key)], None).await?;
+            response.whole(1 << 16).await?;
         }
 
         let root = format!("/ipfs/{root}");

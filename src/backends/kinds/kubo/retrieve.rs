@@ -34,7 +34,7 @@ struct Identity {
     addresses: Option<Vec<String>>,
 }
 
-fn written(error: &io::Error) -> BackendError {
+fn write_error(error: &io::Error) -> BackendError {
     BackendError::new(ErrorKind::Other, format!("cannot write the downloaded data: {error}"))
 }
 
@@ -54,7 +54,9 @@ impl Retriever {
     pub async fn addresses(&self) -> Result<Vec<String>> {
         let reported: Identity = self.rpc.ask("id", &[]).await?;
         let mut addresses = reported.addresses.unwrap_or_default();
-        addresses.sort_by_key(|one| one.starts_with("/ip4/127.") || one.starts_with("/ip6/::1/"));
+        addresses.sort_by_key(|address| {
+            address.starts_with("/ip4/127.") || address.starts_with("/ip6/::1/")
+        });
         addresses.truncate(ADDRESSES_MAX);
         if addresses.is_empty() {
             // An offline node listens nowhere, but its peer ID is a valid multiaddress.
@@ -76,7 +78,7 @@ impl Retriever {
     ) -> Result<()> {
         join_all(origins.iter().take(ADDRESSES_MAX).map(|origin| self.connect_to(origin))).await;
         let root = root.to_string();
-        let nobody = |_| {
+        let no_provider = |_| {
             let text = format!("{} found no peer that provides {root}", self.rpc.at());
             BackendError::new(ErrorKind::NotFound, text)
         };
@@ -84,13 +86,13 @@ impl Retriever {
         let arguments = [("arg", root.as_str()), ("progress", "false")];
         let requested = self.rpc.request(Method::POST, "dag/export", &arguments, None);
         let mut response =
-            tokio::time::timeout(IDLE_TIMEOUT, requested).await.map_err(nobody)??;
+            tokio::time::timeout(IDLE_TIMEOUT, requested).await.map_err(no_provider)??;
         while let Some(piece) =
-            tokio::time::timeout(IDLE_TIMEOUT, response.piece()).await.map_err(nobody)??
+            tokio::time::timeout(IDLE_TIMEOUT, response.piece()).await.map_err(no_provider)??
         {
-            to.write_all(&piece).await.map_err(|error| written(&error))?;
+            to.write_all(&piece).await.map_err(|error| write_error(&error))?;
         }
-        to.flush().await.map_err(|error| written(&error))
+        to.flush().await.map_err(|error| write_error(&error))
     }
 
     async fn connect_to(&self, origin: &str) {

@@ -38,15 +38,15 @@ impl KuboBackend {
     /// Reloads the pinned inventories from Kubo, unless another task started a reload after this
     /// call began.
     pub(crate) async fn refresh(&self) -> Result<()> {
-        let since = Instant::now();
-        let mut asked = self.inventories.asked.lock().await;
-        if asked.is_some_and(|asked| asked >= since) {
+        let requested_at = Instant::now();
+        let mut listed_at = self.inventories.listed_at.lock().await;
+        if listed_at.is_some_and(|listed_at| listed_at >= requested_at) {
             return Ok(());
         }
-        self.read_pins(&mut asked).await
+        self.read_pins(&mut listed_at).await
     }
 
-    async fn read_pins(&self, asked: &mut Option<Instant>) -> Result<()> {
+    async fn read_pins(&self, listed_at: &mut Option<Instant>) -> Result<()> {
         let inventories = &self.inventories;
         let now = Instant::now();
         let invalidations = inventories.invalidations.load(Ordering::Acquire);
@@ -64,20 +64,20 @@ impl KuboBackend {
             }
         }
 
-        let take = |(holder, id): (Cid, Cid)| async move {
+        let add_to_index = |(holder, id): (Cid, Cid)| async move {
             match self.inventory(&id).await? {
                 Some(rows) => inventories.add(&holder, &rows),
                 None => Ok::<(), BackendError>(()),
             }
         };
-        let takes: Vec<_> = new.into_iter().map(take).collect();
-        iter(takes).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
+        let additions: Vec<_> = new.into_iter().map(add_to_index).collect();
+        iter(additions).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
         inventories.index.forget(gone.iter().map(String::as_str));
         if let Err(error) = inventories.index.keep() {
             tracing::warn!(%error, "cannot save the Kubo inventory index");
         }
 
-        *asked = Some(now);
+        *listed_at = Some(now);
         inventories.settled.store(invalidations, Ordering::Release);
         Ok(())
     }
@@ -102,7 +102,7 @@ impl KuboBackend {
         }
     }
 
-    async fn is_whole(&self, key: &str) -> Result<bool> {
+    async fn is_intact(&self, key: &str) -> Result<bool> {
         let holder = holder(key)?;
         let Some(id) = self.holders.inventory_of(&holder) else { return Ok(false) };
         Ok(self.is_held(&holder).await? && self.inventory(&id).await?.is_some())
@@ -129,8 +129,9 @@ impl KuboBackend {
             })
             .collect();
 
-        let answers: Vec<Option<Cid>> = iter(requests).buffered(CONCURRENCY).try_collect().await?;
-        held.extend(answers.into_iter().flatten());
+        let individually_held: Vec<Option<Cid>> =
+            iter(requests).buffered(CONCURRENCY).try_collect().await?;
+        held.extend(individually_held.into_iter().flatten());
         if must_be_current && blocks.iter().any(|(id, _)| !held.contains(id)) {
             self.refresh().await?;
             held.extend(self.held_by_inventory(blocks).await?);
@@ -152,12 +153,15 @@ impl KuboBackend {
 
             let requests: Vec<_> = keys
                 .iter()
-                .map(|key| async move { Ok::<_, BackendError>((self.is_whole(key).await?, key)) })
+                .map(|key| async move { Ok::<_, BackendError>((self.is_intact(key).await?, key)) })
                 .collect();
             let found: Vec<(bool, &String)> =
                 iter(requests).buffered(CONCURRENCY).try_collect().await?;
-            let gone: Vec<&str> =
-                found.iter().filter(|(whole, _)| !whole).map(|(_, key)| key.as_str()).collect();
+            let gone: Vec<&str> = found
+                .iter()
+                .filter(|(is_intact, _)| !is_intact)
+                .map(|(_, key)| key.as_str())
+                .collect();
             if gone.is_empty() {
                 return Ok(held);
             }
@@ -173,10 +177,10 @@ impl KuboBackend {
     ) -> Result<HashMap<Cid, u64>> {
         let inventories = &self.inventories;
         let mut lengths = HashMap::new();
-        let mut asked = inventories.asked.lock().await;
+        let mut listed_at = inventories.listed_at.lock().await;
         for _ in 0..ATTEMPTS_MAX {
             if inventories.is_stale() {
-                self.read_pins(&mut asked).await?;
+                self.read_pins(&mut listed_at).await?;
             }
 
             let mut keys = BTreeSet::new();
@@ -210,10 +214,11 @@ impl KuboBackend {
         let changes: Vec<ShrunkInventory> = changes.into_iter().flatten().collect();
         self.store_inventories(&changes).await?;
 
-        let ends: Vec<_> = changes.iter().map(|change| self.replace(change)).collect();
-        let ends: Vec<bool> = iter(ends).buffered(CONCURRENCY).try_collect().await?;
+        let replacements: Vec<_> = changes.iter().map(|change| self.replace(change)).collect();
+        let replacements: Vec<bool> =
+            iter(replacements).buffered(CONCURRENCY).try_collect().await?;
         self.inventories.index.forget(keys.iter().map(String::as_str));
-        for (smaller, _) in changes.iter().zip(&ends).filter(|(_, replaced)| **replaced) {
+        for (smaller, _) in changes.iter().zip(&replacements).filter(|(_, replaced)| **replaced) {
             if let Some((holder, _)) = &smaller.new {
                 self.inventories.add(holder, &smaller.rows)?;
             }
@@ -221,7 +226,7 @@ impl KuboBackend {
 
         // If another writer changed an inventory first, leave the index stale so that it is
         // reloaded.
-        if ends.into_iter().all(|replaced| replaced) {
+        if replacements.into_iter().all(|replaced| replaced) {
             change.ended();
         }
         Ok(())

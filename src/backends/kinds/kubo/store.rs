@@ -49,7 +49,7 @@ pub(crate) struct Link {
 
 /// Reads a `dag/import` response and fails unless it confirms a pin for every holder.
 pub(crate) async fn all_pinned(at: &str, mut response: Answer, holders: &[Cid]) -> Result<()> {
-    let mut waited: HashSet<Cid> = holders.iter().copied().collect();
+    let mut unconfirmed: HashSet<Cid> = holders.iter().copied().collect();
     while let Some(line) = response.line::<Imported>().await? {
         let Some(root) = line.root else { continue };
         if !root.pin_error_msg.is_empty() {
@@ -61,15 +61,15 @@ pub(crate) async fn all_pinned(at: &str, mut response: Answer, holders: &[Cid]) 
         }
 
         if let Ok(id) = root.cid.text.parse::<Cid>() {
-            waited.remove(&id);
+            unconfirmed.remove(&id);
         }
     }
 
-    if waited.is_empty() {
+    if unconfirmed.is_empty() {
         return Ok(());
     }
 
-    let message = format!("{at} did not confirm {} pins", waited.len());
+    let message = format!("{at} did not confirm {} pins", unconfirmed.len());
     Err(BackendError::new(ErrorKind::Other, message))
 }
 
@@ -105,15 +105,15 @@ impl KuboBackend {
         }
     }
 
-    pub(crate) async fn check_block(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
+    pub(crate) async fn presence_of_all(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         let probes: Vec<_> = cids.iter().map(|id| self.has_bytes(id)).collect();
         let found: Vec<Presence> = iter(probes).buffered(CONCURRENCY).try_collect().await?;
-        let pinned_roots = cids.iter().zip(&found).filter_map(|(id, found)| match found {
+        let with_data = cids.iter().zip(&found).filter_map(|(id, found)| match found {
             Presence::Present(len) => Some((*id, *len)),
             Presence::Absent | Presence::Unknown => None,
         });
-        let held = self.held(&pinned_roots.collect::<Vec<_>>(), true).await?;
-        let response = |(id, found): (&Cid, Presence)| match found {
+        let held = self.held(&with_data.collect::<Vec<_>>(), true).await?;
+        let require_pin = |(id, found): (&Cid, Presence)| match found {
             Presence::Present(_) if !held.contains(id) => Presence::Absent,
             found => found,
         };
@@ -121,7 +121,7 @@ impl KuboBackend {
         for (id, _) in cids.iter().zip(&found).filter(|(_, found)| **found == Presence::Absent) {
             self.absent.insert(*id, Instant::now());
         }
-        Ok(cids.iter().zip(found).map(response).collect())
+        Ok(cids.iter().zip(found).map(require_pin).collect())
     }
 
     /// Uploads and pins `blocks`.
@@ -155,14 +155,14 @@ impl KuboBackend {
         // A single block gets a holder derived from its CID, which must not be pinned twice, so
         // bypass the negative cache.
         let is_alone = blocks.len() == 1;
-        let check_block = |block: &&Block| {
+        let stored_length = |block: &&Block| {
             let id = block.cid;
             let known = self.absent.remove(&block.cid);
             let is_absent = known.is_some_and(|(_, since)| since.elapsed() < ABSENT_TTL);
             async move { if is_absent && !is_alone { Ok(None) } else { self.rpc.length(&id).await } }
         };
 
-        let probes: Vec<_> = blocks.iter().map(check_block).collect();
+        let probes: Vec<_> = blocks.iter().map(stored_length).collect();
         let probes = iter(probes).buffered(CONCURRENCY).map(|found| match found {
             Err(error) if error.kind == ErrorKind::Corrupt => Ok(Presence::Unknown),
             found => found.map(|len| len.map_or(Presence::Absent, Presence::Present)),
@@ -206,9 +206,10 @@ impl KuboBackend {
         }
 
         let lists = inventories.iter().map(|(_, _, inventory)| inventory);
-        let all: Vec<&Block> = blocks.iter().copied().chain(lists).collect();
+        let archive: Vec<&Block> = blocks.iter().copied().chain(lists).collect();
+
         let change = self.inventories.change();
-        self.import_pinned(&holders, &all).await?;
+        self.import_pinned(&holders, &archive).await?;
         for (holder, rows, _) in &inventories {
             self.inventories.add(holder, rows)?;
         }
@@ -237,10 +238,12 @@ impl KuboBackend {
     pub(crate) async fn delete_all(&self, cids: &[Cid]) -> Result<()> {
         let cids: HashSet<Cid> = cids.iter().copied().collect();
         let lengths = self.remove_from_inventories(&cids).await?;
-        let ends: Vec<_> = cids.iter().map(|id| self.unpin_block(id, lengths.get(id))).collect();
-        let left: Vec<Option<Cid>> = iter(ends).buffered(CONCURRENCY).try_collect().await?;
-        let left: HashSet<Cid> = left.into_iter().flatten().collect();
-        if left.is_empty() {
+        let removals: Vec<_> =
+            cids.iter().map(|id| self.unpin_block(id, lengths.get(id))).collect();
+        let unresolved: Vec<Option<Cid>> =
+            iter(removals).buffered(CONCURRENCY).try_collect().await?;
+        let unresolved: HashSet<Cid> = unresolved.into_iter().flatten().collect();
+        if unresolved.is_empty() {
             return Ok(());
         }
 
@@ -248,7 +251,7 @@ impl KuboBackend {
         // reveal. Scan the pin list for those holders.
         let mut pins = self.pins().await?;
         while let Some((holder, id, _)) = pins.next(&self.holders).await? {
-            if left.contains(&id) {
+            if unresolved.contains(&id) {
                 self.unpin(&holder).await?;
             }
         }

@@ -128,6 +128,8 @@ impl KuboBackend {
     }
 
     async fn import_streamed(&self, root: &Cid, rows: &[Row], leaves: &Leaves) -> Result<()> {
+        debug_assert!(rows.len() <= inventory::BLOCKS_MAX, "more leaves than one inventory lists");
+
         let archive = Archive::new(root, rows, leaves)?;
         let body = Some((CONTENT_TYPE, reqwest::Body::wrap(archive)));
         let arguments = [&UNPINNED[..], &[("stats", "true"), ("offline", "true")]].concat();

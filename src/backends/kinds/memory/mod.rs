@@ -37,12 +37,18 @@ struct State {
     domain: Option<String>,
     leaves_from: Option<u64>,
     delay: Option<Duration>,
-    /// Error kind and remaining failure count per operation (`None`: until
-    /// [`MemoryBackend::heal`]).
-    faults: HashMap<Operation, (ErrorKind, Option<u64>)>,
+    faults: HashMap<Operation, Fault>,
     calls: HashMap<Operation, u64>,
     /// If set, selects the entries that listings omit.
     leaves_out: Option<fastrand::Rng>,
+}
+
+/// An error that is injected into the calls of one operation.
+#[derive(Debug)]
+struct Fault {
+    kind: ErrorKind,
+    /// How many more calls fail. `None` means all of them, until [`MemoryBackend::heal`].
+    remaining: Option<u64>,
 }
 
 impl State {
@@ -50,9 +56,7 @@ impl State {
     fn lists(&mut self) -> bool {
         self.leaves_out.as_mut().is_none_or(|random| random.u8(0..3) > 0)
     }
-}
 
-impl State {
     fn used(&self) -> u64 {
         self.packed + self.blocks.values().map(|(_, data)| data.len() as u64).sum::<u64>()
     }
@@ -75,12 +79,12 @@ impl MemoryBackend {
 
     /// Makes every `operation` fail until [`Self::heal`].
     pub fn fail(&self, operation: Operation, kind: ErrorKind) {
-        self.state.lock().faults.insert(operation, (kind, None));
+        self.state.lock().faults.insert(operation, Fault { kind, remaining: None });
     }
 
     /// Makes the next `times` calls of `operation` fail.
     pub fn fail_times(&self, operation: Operation, kind: ErrorKind, times: u64) {
-        self.state.lock().faults.insert(operation, (kind, Some(times)));
+        self.state.lock().faults.insert(operation, Fault { kind, remaining: Some(times) });
     }
 
     /// Makes every operation fail until [`Self::heal`].
@@ -220,16 +224,13 @@ impl MemoryBackend {
         }
 
         let mut state = self.state.lock();
-        if let Some((kind, times)) = state.faults.get_mut(&operation) {
-            let kind = *kind;
-            match times {
-                Some(0) => {}
-                Some(left) => {
-                    *left -= 1;
-                    return Err(self.injected(operation, kind));
-                }
-                None => return Err(self.injected(operation, kind)),
+        if let Some(fault) = state.faults.get_mut(&operation)
+            && fault.remaining != Some(0)
+        {
+            if let Some(remaining) = &mut fault.remaining {
+                *remaining -= 1;
             }
+            return Err(self.injected(operation, fault.kind));
         }
 
         if state.read_only && operation.writes() {

@@ -135,6 +135,7 @@ struct Listing {
 impl Listing {
     /// Replaces the first `count` entries, which are folders, by their entries.
     async fn expand(&mut self, count: usize) -> Result<()> {
+        debug_assert!(count <= self.entries.len(), "more folders to expand than entries");
         let folders = self.entries.iter().take(count);
         let requests: Vec<_> =
             folders.map(|(key, _)| self.objects.list(key, self.recursive)).collect();
@@ -143,7 +144,9 @@ impl Listing {
         found.sort_unstable();
 
         self.entries.drain(..count);
-        found.into_iter().rev().for_each(|entry| self.entries.push_front(entry));
+        for entry in found.into_iter().rev() {
+            self.entries.push_front(entry);
+        }
         Ok(())
     }
 }
@@ -165,12 +168,12 @@ impl oio::List for Listing {
         }
 
         Ok(self.entries.pop_front().map(|(key, len)| {
-            let about = if key.ends_with('/') {
+            let metadata = if key.ends_with('/') {
                 MetadataBuilder::dir()
             } else {
                 MetadataBuilder::file(len)
             };
-            oio::Entry::new(&key, about.build())
+            oio::Entry::new(&key, metadata.build())
         }))
     }
 }

@@ -24,13 +24,13 @@ impl Objects {
     /// Returns `Unavailable` if the prefix is empty. Other errors are mapped from the store's
     /// response.
     pub fn open(
-        make: impl Fn() -> Result<Store> + Send + 'static,
+        make_store: impl Fn() -> Result<Store> + Send + 'static,
         deadline: std::time::Duration,
     ) -> Result<Self> {
-        let store = make()?;
+        let store = make_store()?;
         // Connections are tied to the runtime that created them, so this check uses a separate
         // store.
-        let probe = move || async move { Self(make()?).check().await };
+        let probe = move || async move { Self(make_store()?).check().await };
         client::block_on_open(&store.about.location, deadline, probe)?;
         Ok(Self(store))
     }
@@ -64,13 +64,13 @@ impl Files for Objects {
         self.0.about.domain.clone()
     }
 
-    async fn list(&self, each: FileVisitor<'_>) -> Result<()> {
+    async fn list(&self, visit: FileVisitor<'_>) -> Result<()> {
         let fail = |error| self.fail("list", error);
         let options = ListOptions { recursive: true, ..ListOptions::default() };
         let mut lister = self.0.small.lister_options("", options).await.map_err(fail)?;
         while let Some(entry) = lister.try_next().await.map_err(fail)? {
             if entry.metadata().is_file() {
-                each(entry.path().to_owned(), entry.metadata().content_length())?;
+                visit(entry.path().to_owned(), entry.metadata().content_length())?;
             }
         }
         Ok(())
@@ -83,14 +83,14 @@ impl Files for Objects {
     }
 
     async fn read(&self, path: &str, range: Range<u64>) -> Result<Option<Bytes>> {
-        let wanted = range.end - range.start;
-        if wanted == 0 {
+        let len = range.end - range.start;
+        if len == 0 {
             return Ok(Some(Bytes::new()));
         }
         let options = ReadOptions { range: range.into(), ..ReadOptions::default() };
         let found = absent_or(self.0.small.read_options(path, options).await);
         let found = found.map_err(|error| self.fail(&format!("read {path} in"), error))?;
-        Ok(found.map(|data| data.to_bytes()).filter(|data| data.len() as u64 == wanted))
+        Ok(found.map(|data| data.to_bytes()).filter(|data| data.len() as u64 == len))
     }
 
     async fn check(&self) -> Result<()> {

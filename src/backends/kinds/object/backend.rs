@@ -38,16 +38,16 @@ impl ObjectBackend {
     /// be created; `Unsupported` for a newer format; and `Invalid` if the prefix contains unrelated
     /// objects. Other errors are mapped from the store's response.
     pub fn open(
-        make: impl Fn() -> Result<Store> + Send + 'static,
+        make_store: impl Fn() -> Result<Store> + Send + 'static,
         options: PlaceOptions,
         create: bool,
         deadline: Duration,
     ) -> Result<Self> {
         let writable = !options.read_only;
-        let store = make()?;
+        let store = make_store()?;
         // Connections are tied to the runtime that created them, so opening uses a separate store.
         let open_or_create = move || async move {
-            let store = make()?;
+            let store = make_store()?;
             let id = open_or_create(&store, create && writable).await?;
             Ok((id, writable && ignores_conditions(&store).await))
         };
@@ -157,7 +157,7 @@ impl Backend for ObjectBackend {
 
     async fn usage(&self) -> Result<Usage> {
         self.bucket.check().await?;
-        let (size, free) = self.bucket.room().await?;
+        let (size, free) = self.bucket.space().await?;
         Ok(capacity::usage(&self.bucket, self.options.capacity, size, free))
     }
 

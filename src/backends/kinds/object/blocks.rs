@@ -48,13 +48,13 @@ impl Bucket {
         let mut rest = blocks;
         while !rest.is_empty() {
             let raw = rest.iter().take_while(|block| block.cid.codec() == cid::RAW).count();
-            let (now, later) = rest.split_at(raw.max(1));
+            let (batch, remaining) = rest.split_at(raw.max(1));
             // Upload duplicates only once.
-            let mut seen = BTreeSet::new();
-            let distinct = now.iter().filter(|block| seen.insert(block.cid));
+            let mut batch_cids = BTreeSet::new();
+            let distinct = batch.iter().filter(|block| batch_cids.insert(block.cid));
             let puts: Vec<_> = distinct.map(|block| self.put_one(block)).collect();
             stream::iter(puts).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
-            rest = later;
+            rest = remaining;
         }
 
         Ok(())
@@ -143,7 +143,9 @@ impl Bucket {
         }
 
         // An HTTP request cannot express an empty or inverted range.
-        if let Some(range) = range.clone().filter(|range| range.start >= range.end) {
+        if let Some(range) = range.clone()
+            && range.start >= range.end
+        {
             let len = self.length_of(cid, &key, &action).await?;
             return check::range(cid, Some(range), len).map(|_| Bytes::new());
         }
@@ -160,16 +162,18 @@ impl Bucket {
             Err(error) => {
                 let failed = self.fail(&action, error);
                 // Either the response was truncated, or the object is shorter than the range.
-                if let Some(range) = range.filter(|_| failed.kind == ErrorKind::Corrupt) {
+                if failed.kind == ErrorKind::Corrupt
+                    && let Some(range) = range
+                {
                     check::range(cid, Some(range), self.length_of(cid, &key, &action).await?)?;
                 }
                 return Err(failed);
             }
         };
 
-        let corrupt = |what: &str| {
+        let corrupt = |problem: &str| {
             let location = &self.store.about.location;
-            BackendError::new(ErrorKind::Corrupt, format!("block {cid} in {location} {what}"))
+            BackendError::new(ErrorKind::Corrupt, format!("block {cid} in {location} {problem}"))
         };
 
         let Some(range) = range else {
@@ -289,12 +293,15 @@ impl Bucket {
 
         // GCS counts each call in a batch separately, and fake-gcs-server does not support batches.
         let removed: Vec<_> = keys.iter().map(|key| operator.delete(key)).collect();
-        let ended: Vec<_> = stream::iter(removed).buffer_unordered(CONCURRENCY).collect().await;
+        let results: Vec<_> = stream::iter(removed).buffer_unordered(CONCURRENCY).collect().await;
         let (missing, failed): (Vec<_>, Vec<_>) =
-            ended.into_iter().filter_map(Result::err).partition(is_missing);
+            results.into_iter().filter_map(Result::err).partition(is_missing);
         // Every delete was attempted. Report other errors first, then `NotFound`, which may mean
         // that the whole backend is gone.
-        failed.into_iter().chain(missing).next().map_or(Ok(()), Err)
+        match failed.into_iter().chain(missing).next() {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
     /// Returns one page of blocks, ordered by shard and then by CID string. The cursor is the last
@@ -302,7 +309,9 @@ impl Bucket {
     pub(crate) async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         let fail = |error| self.fail("list the blocks of", error);
         let limit = limit.clamp(1, PAGE_MAX);
-        if let Some(text) = from.filter(|text| text.parse::<Cid>().is_err()) {
+        if let Some(text) = from
+            && text.parse::<Cid>().is_err()
+        {
             return Err(check::invalid_cursor(text));
         }
 
@@ -312,8 +321,8 @@ impl Bucket {
         while let Some(entry) = listing.next().await.map_err(fail)? {
             let key = entry.path();
             let text = key.rsplit('/').next().unwrap_or_default();
-            let known = text.parse::<Cid>().ok();
-            let Some(cid) = known.filter(|cid| cid.to_string() == text && key_of(text) == key)
+            let parsed = text.parse::<Cid>().ok();
+            let Some(cid) = parsed.filter(|cid| cid.to_string() == text && key_of(text) == key)
             else {
                 tracing::debug!(key = printable(key), "ignoring an object that is not a block");
                 continue;

@@ -30,12 +30,12 @@ pub(crate) async fn open_or_create(store: &Store, create: bool) -> Result<Uuid> 
     }
 
     if !create {
-        let locked = match store.about.kind {
+        let lock_hint = match store.about.kind {
             "s3" => "; if locked objects were deleted, add the backend's lock= to the URL",
             _ => "",
         };
         let mut error = no_marker(location, &format!("check the {}", store.about.container));
-        error.message.push_str(locked);
+        error.message.push_str(lock_hint);
         return Err(error);
     }
 
@@ -171,7 +171,7 @@ pub(super) struct Bucket {
     /// and whether one has been written since.
     pub(super) had_blocks: OnceCell<bool>,
     pub(super) wrote_blocks: AtomicBool,
-    pub(super) known: NameCache,
+    pub(super) name_cache: NameCache,
     pub(super) paused: PausedListings,
     pub(super) counter: Counter,
 }
@@ -185,7 +185,7 @@ impl Bucket {
             wants_bare_etags: AtomicBool::new(false),
             had_blocks: OnceCell::new(),
             wrote_blocks: AtomicBool::new(false),
-            known: NameCache::default(),
+            name_cache: NameCache::default(),
             paused: PausedListings::default(),
             counter,
         }
@@ -209,18 +209,22 @@ impl Bucket {
     }
 
     /// Returns the total and free space in bytes, if the store reports them.
-    pub(super) async fn room(&self) -> Result<(Option<u64>, Option<u64>)> {
+    pub(super) async fn space(&self) -> Result<(Option<u64>, Option<u64>)> {
         let Some(extension) = &self.store.extension else { return Ok((None, None)) };
-        let reported = extension.room(self.store.small.context()).await;
+        let reported = extension.space(self.store.small.context()).await;
         let (used, free) = reported.map_err(|error| self.fail("query the free space of", error))?;
-        Ok((used.zip(free).map(|(used, free)| used.saturating_add(free)), free))
+        let total = match (used, free) {
+            (Some(used), Some(free)) => Some(used.saturating_add(free)),
+            _ => None,
+        };
+        Ok((total, free))
     }
 
     pub(super) fn fail(&self, action: &str, error: opendal::Error) -> BackendError {
         super::error::explain(&self.store.about.location, action, error)
     }
 
-    pub(super) fn fail_to_write(&self, what: &str, error: opendal::Error) -> BackendError {
-        super::error::of_write(self.fail(&format!("write {what} in"), error))
+    pub(super) fn fail_to_write(&self, subject: &str, error: opendal::Error) -> BackendError {
+        super::error::of_write(self.fail(&format!("write {subject} in"), error))
     }
 }

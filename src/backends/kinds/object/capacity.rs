@@ -102,6 +102,7 @@ impl Counter {
 
     fn add_page(&self, bytes: u64, last: Option<String>) {
         let mut state = self.state.lock();
+        debug_assert!(!matches!(state.phase, Phase::All), "a page follows the end of the listing");
         state.used = state.used.saturating_add(bytes);
         state.phase = last.map_or(Phase::All, Phase::UpTo);
     }
@@ -114,7 +115,7 @@ impl Counter {
 
 /// Returns the usage of a backend within its `capacity=`, on storage with this size and free space.
 pub(super) fn usage(
-    backend: &Arc<Bucket>,
+    bucket: &Arc<Bucket>,
     capacity: Option<u64>,
     size: Option<u64>,
     free: Option<u64>,
@@ -123,8 +124,8 @@ pub(super) fn usage(
         // The storage may be shared, so Cairn's own usage is taken from the replica records.
         return Usage { used_bytes: None, capacity_bytes: size, available_bytes: free };
     };
-    start(backend);
-    let used_bytes = backend.counter.known();
+    start(bucket);
+    let used_bytes = bucket.counter.known();
     let left = |used| capacity.saturating_sub(used).min(free.unwrap_or(u64::MAX));
     let capacity_bytes = Some(capacity.min(size.unwrap_or(u64::MAX)));
     Usage { used_bytes, capacity_bytes, available_bytes: used_bytes.map(left) }
@@ -133,7 +134,11 @@ pub(super) fn usage(
 /// Starts the background listing if it is needed and has not started yet.
 pub(super) fn start(bucket: &Arc<Bucket>) {
     let counter = &bucket.counter;
-    if !counter.counts() || std::mem::replace(&mut counter.state.lock().started, true) {
+    if !counter.counts() {
+        return;
+    }
+    let was_started = std::mem::replace(&mut counter.state.lock().started, true);
+    if was_started {
         return;
     }
 
@@ -144,8 +149,8 @@ pub(super) fn start(bucket: &Arc<Bucket>) {
         if let Err(error) = with_request_rate(rate, count(&weak)).await
             && let Some(bucket) = weak.upgrade()
         {
-            let at = &bucket.store.about.location;
-            tracing::warn!(place = at, %error, "cannot compute the backend's usage");
+            let location = &bucket.store.about.location;
+            tracing::warn!(place = location, %error, "cannot compute the backend's usage");
             bucket.counter.failed();
         }
 
@@ -164,8 +169,8 @@ async fn count(weak: &Weak<Bucket>) -> Result<()> {
         let page = bucket.list(from.as_deref(), PAGE).await?;
         let bytes = page.blocks.iter().map(|(_, len)| len).sum();
         let last = page.blocks.last().map(|(cid, _)| key_of_cid(cid));
-        let more = page.next.is_some();
-        bucket.counter.add_page(bytes, last.filter(|_| more));
+        let listed_up_to = if page.next.is_some() { last } else { None };
+        bucket.counter.add_page(bytes, listed_up_to);
         match page.next {
             Some(next) => from = Some(next),
             None => return Ok(()),
@@ -179,19 +184,20 @@ async fn count(weak: &Weak<Bucket>) -> Result<()> {
 /// As [`refuse_beyond_capacity`], or if an existence check fails.
 pub(super) async fn check_capacity(bucket: &Arc<Bucket>, blocks: &[Block]) -> Result<()> {
     let sum = |blocks: &[&Block]| blocks.iter().map(|block| block.data.len() as u64).sum();
-    let all: Vec<&Block> = blocks.iter().collect();
-    match refuse_beyond_capacity(bucket, sum(&all)).await {
+    let offered: Vec<&Block> = blocks.iter().collect();
+    match refuse_beyond_capacity(bucket, sum(&offered)).await {
         Err(error) if error.kind == ErrorKind::Full => {}
         other => return other,
     }
 
-    let mut seen = BTreeSet::new();
-    let distinct: Vec<&Block> = all.into_iter().filter(|block| seen.insert(block.cid)).collect();
+    let mut cids = BTreeSet::new();
+    let distinct: Vec<&Block> =
+        offered.into_iter().filter(|block| cids.insert(block.cid)).collect();
     let keys: Vec<_> = distinct.iter().map(|block| key_of_cid(&block.cid)).collect();
     let requests: Vec<_> = keys.iter().map(|key| bucket.length(key)).collect();
-    let found = iter(requests).buffered(CONCURRENCY).try_collect::<Vec<_>>().await;
-    let found = found.map_err(|error| bucket.fail("check for blocks in", error))?;
-    let pairs = distinct.into_iter().zip(found);
+    let lengths = iter(requests).buffered(CONCURRENCY).try_collect::<Vec<_>>().await;
+    let lengths = lengths.map_err(|error| bucket.fail("check for blocks in", error))?;
+    let pairs = distinct.into_iter().zip(lengths);
     let new: Vec<&Block> = pairs
         .filter(|(block, len)| *len != Some(block.data.len() as u64))
         .map(|(block, _)| block)
@@ -205,7 +211,11 @@ pub(super) async fn check_capacity(bucket: &Arc<Bucket>, blocks: &[Block]) -> Re
 /// `Full` if they do not fit; `Unavailable` if the listing failed.
 pub(super) async fn refuse_beyond_capacity(bucket: &Arc<Bucket>, bytes: u64) -> Result<()> {
     let counter = &bucket.counter;
-    let Some(capacity) = counter.capacity.filter(|_| !may_use_reserve()) else { return Ok(()) };
+    let Some(capacity) = counter.capacity else { return Ok(()) };
+    if may_use_reserve() {
+        return Ok(());
+    }
+
     start(bucket);
     let mut ended = counter.ended.subscribe();
     while counter.known().is_none() && !*ended.borrow_and_update() {
@@ -215,10 +225,10 @@ pub(super) async fn refuse_beyond_capacity(bucket: &Arc<Bucket>, bytes: u64) -> 
         })?;
     }
 
-    let at = &bucket.store.about.location;
+    let location = &bucket.store.about.location;
     let Some(used) = counter.known() else {
         let message = format!(
-            "cannot enforce the capacity of {at}: its blocks could not be counted; see the log"
+            "cannot enforce the capacity of {location}: its blocks could not be counted; see the log"
         );
         return Err(BackendError::new(ErrorKind::Unavailable, message));
     };
@@ -226,8 +236,9 @@ pub(super) async fn refuse_beyond_capacity(bucket: &Arc<Bucket>, bytes: u64) -> 
         return Ok(());
     }
 
-    let message =
-        format!("{at} holds {used} of the {capacity} bytes that its setting `capacity` allows");
+    let message = format!(
+        "{location} holds {used} of the {capacity} bytes that its setting `capacity` allows"
+    );
     Err(BackendError::new(ErrorKind::Full, message))
 }
 

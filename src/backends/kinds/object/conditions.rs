@@ -65,9 +65,12 @@ impl Bucket {
         let bare = tag.trim_matches('"');
         let first = if self.wants_bare_etags.load(Ordering::Relaxed) { bare } else { tag };
         let written = self.overwrite(key, data, tags.write(first.to_owned())).await;
-        if first == bare || !written.as_ref().is_err_and(|error| status_of(error) == Some(412)) {
+        let is_rejected = written.as_ref().is_err_and(|error| status_of(error) == Some(412));
+        if first == bare || !is_rejected {
             return written;
         }
+
+        // The quotes are to blame only if the object has not changed.
         if tags.of(&self.store.small.stat(key).await?).as_deref() != Some(tag) {
             return written;
         }

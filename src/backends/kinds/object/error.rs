@@ -23,7 +23,7 @@ pub(crate) enum Cause {
     /// `AccessDenied`), which is often empty.
     Status(u16, String),
     /// No response was received.
-    NoAnswer(TransportFailure),
+    NoResponse(TransportFailure),
     /// The response body was truncated.
     Short,
     /// The response body exceeds the size limit.
@@ -36,7 +36,7 @@ pub(crate) enum Cause {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub(crate) struct Failure {
-    pub what: Cause,
+    pub cause: Cause,
     /// The message from the store or the operating system, on one line and without secrets.
     pub text: String,
     pub retry_after_ms: Option<u64>,
@@ -49,21 +49,25 @@ fn causes<'e>(
 }
 
 impl Failure {
-    pub fn new(what: Cause, text: &str) -> Self {
-        Self { what, text: said(text), retry_after_ms: None }
+    pub fn new(cause: Cause, text: &str) -> Self {
+        Self { cause, text: said(text), retry_after_ms: None }
     }
 
     /// Converts an error from sending the request or receiving the response headers.
     pub fn of_sending(error: reqwest::Error) -> Self {
-        let (cut, text) = TransportFailure::of(error);
-        Self { what: Cause::NoAnswer(cut), text, retry_after_ms: None }
+        let (transport, text) = TransportFailure::of(error);
+        Self { cause: Cause::NoResponse(transport), text, retry_after_ms: None }
     }
 
     /// Converts an error from reading the response body.
     pub fn of_reading(error: reqwest::Error) -> Self {
-        let (cut, text) = TransportFailure::of(error);
-        let what = if cut == TransportFailure::Late { Cause::NoAnswer(cut) } else { Cause::Short };
-        Self { what, text, retry_after_ms: None }
+        let (transport, text) = TransportFailure::of(error);
+        let cause = if transport == TransportFailure::Late {
+            Cause::NoResponse(transport)
+        } else {
+            Cause::Short
+        };
+        Self { cause, text, retry_after_ms: None }
     }
 
     /// Parses an error response. `body` may be XML, JSON or empty.
@@ -97,27 +101,33 @@ impl Failure {
 
     /// Returns whether the same request may succeed at once. A delay that the store asks for is left to
     /// the caller.
-    pub fn is_passing(&self) -> bool {
-        match self.what {
+    pub fn is_transient(&self) -> bool {
+        match self.cause {
             Cause::Status(500 | 502..=504, _) => {
                 self.retry_after_ms.is_none() && self.kind() != ErrorKind::Full
             }
-            Cause::NoAnswer(TransportFailure::Broken) | Cause::Short => true,
+            Cause::NoResponse(TransportFailure::Broken) | Cause::Short => true,
             _ => false,
         }
     }
 
     /// Returns whether a server that has too many connections could fail in this way.
     pub fn may_be_connection_limit(&self) -> bool {
-        match self.what {
+        match self.cause {
             Cause::Status(429 | 503, _) => self.retry_after_ms.is_none(),
-            Cause::NoAnswer(TransportFailure::Refused | TransportFailure::Broken) => true,
+            Cause::NoResponse(TransportFailure::Refused | TransportFailure::Broken) => true,
             _ => false,
         }
     }
 
+    /// Returns whether the store has rejected a request, and names Object Lock as the reason.
+    pub fn is_about_object_lock(&self) -> bool {
+        matches!(self.cause, Cause::Status(400, _))
+            && self.text.replace(' ', "").contains("ObjectLock")
+    }
+
     pub fn is_archived(&self) -> bool {
-        let Cause::Status(_, code) = &self.what else { return false };
+        let Cause::Status(_, code) = &self.cause else { return false };
         matches!(code.as_str(), ARCHIVED | "BlobArchived" | "BlobBeingRehydrated")
     }
 
@@ -126,7 +136,7 @@ impl Failure {
     pub fn into_library(self) -> opendal::Error {
         use opendal::ErrorKind as Kind;
 
-        let kind = match &self.what {
+        let kind = match &self.cause {
             Cause::Status(401 | 403, _) => Kind::PermissionDenied,
             Cause::Status(404, code) if is_about_the_object(code) => Kind::NotFound,
             Cause::Status(304 | 412, _) => Kind::ConditionNotMatch,
@@ -137,28 +147,45 @@ impl Failure {
         opendal::Error::new(kind, self.text.clone()).set_source(self)
     }
 
+    /// Returns the message, after the HTTP status and the store's error code if there are any.
+    fn describe(&self) -> String {
+        let Cause::Status(status, code) = &self.cause else { return self.text.clone() };
+        let status = format!("HTTP {status}");
+        let parts = [status.as_str(), code, &self.text];
+        parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ")
+    }
+
+    /// Returns the error kind and the hint for the store at `location`.
+    fn classify(&self, location: &str) -> (ErrorKind, &'static str) {
+        if let Cause::Status(status, _) = self.cause
+            && location.starts_with("webdav")
+            && let Some(classified) = webdav_status(status)
+        {
+            return classified;
+        }
+        (self.kind(), self.hint())
+    }
+
     /// Returns the corresponding backend error kind.
     fn kind(&self) -> ErrorKind {
-        match &self.what {
+        match &self.cause {
             // GCS has no error code for it.
             Cause::Status(400, _) if self.text.contains("MD5 hash") => ErrorKind::Corrupt,
             Cause::Status(status, code) => of_status(*status, code).0,
-            Cause::NoAnswer(cut) => cut.kind(),
+            Cause::NoResponse(transport) => transport.kind(),
             Cause::Short | Cause::TooLong | Cause::Mismatch => ErrorKind::Corrupt,
         }
     }
 
     fn hint(&self) -> &'static str {
-        match &self.what {
-            Cause::Status(400, _) if self.text.replace(' ', "").contains("ObjectLock") => {
-                "lock= needs a bucket with Object Lock enabled"
-            }
+        match &self.cause {
+            _ if self.is_about_object_lock() => "lock= needs a bucket with Object Lock enabled",
             Cause::Status(status, code) => of_status(*status, code).1,
-            Cause::NoAnswer(TransportFailure::Refused) => {
+            Cause::NoResponse(TransportFailure::Refused) => {
                 "nothing is listening: check that the store is running and that the endpoint is \
                  correct"
             }
-            Cause::NoAnswer(cut) => cut.hint(),
+            Cause::NoResponse(transport) => transport.hint(),
             Cause::Short => "the response was truncated; retrying and verifying the copy",
             Cause::Mismatch => "the data was corrupted in transit; retrying",
             Cause::TooLong => "not an object store response: check the endpoint",
@@ -308,7 +335,7 @@ pub(crate) fn failure_of(error: &opendal::Error) -> Option<&Failure> {
 
 /// Returns the HTTP status of the store's error response, if there was one.
 pub(crate) fn status_of(error: &opendal::Error) -> Option<u16> {
-    match failure_of(error)?.what {
+    match failure_of(error)?.cause {
         Cause::Status(status, _) => Some(status),
         _ => None,
     }
@@ -317,7 +344,7 @@ pub(crate) fn status_of(error: &opendal::Error) -> Option<u16> {
 /// Returns whether a create-only write failed because the object exists. A 409 counts only with
 /// Azure's `BlobAlreadyExists`; on S3 it signals a concurrent write.
 pub(crate) fn already_exists(error: &opendal::Error) -> bool {
-    failure_of(error).is_some_and(|failure| match &failure.what {
+    failure_of(error).is_some_and(|failure| match &failure.cause {
         Cause::Status(412, _) => true,
         Cause::Status(409, code) => code == "BlobAlreadyExists",
         _ => false,
@@ -337,7 +364,7 @@ pub(crate) fn is_archived(error: &opendal::Error) -> bool {
 /// Returns whether the connection closed before a response arrived, leaving the outcome unknown.
 pub(crate) fn is_broken(error: &opendal::Error) -> bool {
     failure_of(error)
-        .is_some_and(|failure| failure.what == Cause::NoAnswer(TransportFailure::Broken))
+        .is_some_and(|failure| failure.cause == Cause::NoResponse(TransportFailure::Broken))
 }
 
 /// Converts an opendal error to a backend error of the form `cannot ACTION LOCATION: cause; hint`.
@@ -346,40 +373,33 @@ pub(crate) fn explain(location: &str, action: &str, error: opendal::Error) -> Ba
         return cause.duplicate().after(&format!("cannot {action} {location}"));
     }
 
-    let (kind, text, hint, wait) = if let Some(failure) = failure_of(&error) {
-        let reported = match &failure.what {
-            Cause::Status(status, code) => {
-                let parts = [format!("HTTP {status}"), code.clone(), failure.text.clone()];
-                let parts: Vec<String> =
-                    parts.into_iter().filter(|part| !part.is_empty()).collect();
-                parts.join(" ")
-            }
-            _ => failure.text.clone(),
-        };
-
-        let (kind, hint) = match &failure.what {
-            Cause::Status(status, _) if location.starts_with("webdav") => webdav_status(*status),
-            _ => None,
-        }
-        .unwrap_or_else(|| (failure.kind(), failure.hint()));
-        (kind, reported, hint, failure.retry_after_ms)
-    } else {
-        let text = said(error.message());
-        let (kind, hint) = of_library(&error);
-        // Signing errors read the same for every store, so choose the hint by URL scheme.
-        let unsigned = UNSIGNED.iter().find(|(scheme, _)| location.starts_with(scheme));
-        let unsigned = unsigned.filter(|_| kind == ErrorKind::Denied);
-        (kind, text, unsigned.map_or(hint, |(_, hint)| *hint), None)
+    let failure = failure_of(&error);
+    let (text, (kind, hint)) = match failure {
+        Some(failure) => (failure.describe(), failure.classify(location)),
+        None => (said(error.message()), classify_library_error(location, &error)),
     };
 
-    let message = format!("cannot {action} {location}: {text}; {hint}");
+    let mut explained =
+        BackendError::new(kind, format!("cannot {action} {location}: {text}; {hint}"));
     // Keep only our own `Failure` as the source: opendal's error text may include headers.
-    let mut explained = BackendError::new(kind, message);
-    if let Some(failure) = failure_of(&error) {
+    if let Some(failure) = failure {
         explained = explained.caused_by(failure.clone());
     }
-    explained.retry_after_ms = wait;
+    explained.retry_after_ms = failure.and_then(|failure| failure.retry_after_ms);
     explained
+}
+
+/// Like [`of_library`], with a hint about credentials that suits the store at `location`.
+fn classify_library_error(location: &str, error: &opendal::Error) -> (ErrorKind, &'static str) {
+    let (kind, hint) = of_library(error);
+
+    // Signing errors read the same for every store, so choose the hint by URL scheme.
+    if kind == ErrorKind::Denied
+        && let Some((_, hint)) = UNSIGNED.iter().find(|(scheme, _)| location.starts_with(scheme))
+    {
+        return (kind, hint);
+    }
+    (kind, hint)
 }
 
 /// Hints for missing credentials by URL scheme, for stores other than S3.
@@ -479,8 +499,8 @@ mod tests {
     fn aborted_upload_is_retryable() {
         let failed = |kind| of_write(BackendError::new(kind, "HTTP 404"));
         assert!(!failed(ErrorKind::Denied).is_temporary());
-        let given_up = failed(ErrorKind::NotFound);
-        assert!(given_up.is_temporary() && given_up.message.contains("aborted the upload"));
+        let aborted = failed(ErrorKind::NotFound);
+        assert!(aborted.is_temporary() && aborted.message.contains("aborted the upload"));
     }
 
     fn xml(code: &str) -> String {
@@ -572,20 +592,20 @@ mod tests {
     fn transport_failure_maps_to_kind_and_hint() {
         use ErrorKind::{Corrupt, Invalid, Other, Timeout, Unavailable};
 
-        for (what, kind, hint) in [
-            (Cause::NoAnswer(TransportFailure::Refused), Unavailable, "running"),
-            (Cause::NoAnswer(TransportFailure::Name), Unavailable, "DNS"),
-            (Cause::NoAnswer(TransportFailure::Tls), Unavailable, "ca="),
-            (Cause::NoAnswer(TransportFailure::Plain), Unavailable, "does not speak TLS"),
-            (Cause::NoAnswer(TransportFailure::Late), Timeout, "network"),
-            (Cause::NoAnswer(TransportFailure::Broken), Other, "retrying"),
+        for (cause, kind, hint) in [
+            (Cause::NoResponse(TransportFailure::Refused), Unavailable, "running"),
+            (Cause::NoResponse(TransportFailure::Name), Unavailable, "DNS"),
+            (Cause::NoResponse(TransportFailure::Tls), Unavailable, "ca="),
+            (Cause::NoResponse(TransportFailure::Plain), Unavailable, "does not speak TLS"),
+            (Cause::NoResponse(TransportFailure::Late), Timeout, "network"),
+            (Cause::NoResponse(TransportFailure::Broken), Other, "retrying"),
             (Cause::Short, Corrupt, "truncated; retrying"),
             (Cause::TooLong, Corrupt, "endpoint"),
-            (Cause::NoAnswer(TransportFailure::Unsent), Invalid, "settings"),
+            (Cause::NoResponse(TransportFailure::Unsent), Invalid, "settings"),
         ] {
-            let failure = Failure::new(what.clone(), "system's\nword");
+            let failure = Failure::new(cause.clone(), "system's\nword");
             let error = explain("p", "reach", failure.into_library());
-            assert_eq!(error.kind, kind, "{what:?}");
+            assert_eq!(error.kind, kind, "{cause:?}");
             assert!(error.message.contains(hint), "{error}");
             assert_eq!(error.message.lines().count(), 1, "{error}");
         }

@@ -19,14 +19,20 @@ const PAUSED_TTL: Duration = Duration::from_mins(10);
 
 /// Open listers, each holding the store's continuation token, indexed by the last key returned.
 #[derive(Default)]
-pub(crate) struct PausedListings(Mutex<Vec<(String, Instant, Lister)>>);
+pub(crate) struct PausedListings(Mutex<Vec<PausedListing>>);
+
+struct PausedListing {
+    last_key: String,
+    paused_at: Instant,
+    lister: Lister,
+}
 
 impl PausedListings {
     fn take(&self, key: &str) -> Option<Lister> {
         let mut paused = self.0.lock();
-        paused.retain(|(_, since, _)| since.elapsed() < PAUSED_TTL);
-        let at = paused.iter().position(|(of, ..)| of == key)?;
-        Some(paused.remove(at).2)
+        paused.retain(|listing| listing.paused_at.elapsed() < PAUSED_TTL);
+        let index = paused.iter().position(|listing| listing.last_key == key)?;
+        Some(paused.remove(index).lister)
     }
 
     fn put(&self, key: String, lister: Lister) {
@@ -34,7 +40,8 @@ impl PausedListings {
         if paused.len() >= PAUSED_MAX {
             paused.remove(0);
         }
-        paused.push((key, Instant::now(), lister));
+        paused.push(PausedListing { last_key: key, paused_at: Instant::now(), lister });
+        debug_assert!(paused.len() <= PAUSED_MAX, "too many paused listings");
     }
 }
 
@@ -76,7 +83,8 @@ impl PausedListings {
     ) -> Result<Listing<'_>, opendal::Error> {
         let can_start = operator.info().capability().list_with_start_after;
         let paused = (!can_start).then_some(self);
-        if let Some((paused, key)) = paused.zip(key.as_deref())
+        if let Some(paused) = paused
+            && let Some(key) = &key
             && let Some(lister) = paused.take(key)
         {
             return Ok(Listing { lister, skip: None, paused: Some(paused) });

@@ -34,16 +34,17 @@ pub(crate) struct NameCache(Mutex<HashMap<String, (String, Cid)>>);
 
 impl NameCache {
     fn get(&self, name: &str, tag: &str) -> Option<Cid> {
-        let known = self.0.lock();
-        known.get(name).filter(|(of, _)| of == tag).map(|(_, cid)| *cid)
+        let cached = self.0.lock();
+        let (cached_tag, cid) = cached.get(name)?;
+        (cached_tag == tag).then_some(*cid)
     }
 
     fn put(&self, name: &str, tag: String, cid: Cid) {
-        let mut known = self.0.lock();
-        if known.len() >= NAME_CACHE_MAX {
-            known.clear();
+        let mut cached = self.0.lock();
+        if cached.len() >= NAME_CACHE_MAX {
+            cached.clear();
         }
-        known.insert(name.to_owned(), (tag, cid));
+        cached.insert(name.to_owned(), (tag, cid));
     }
 }
 
@@ -58,7 +59,10 @@ struct Listing {
 impl Listing {
     fn add(&mut self, name: &str, tag: String) {
         self.len += 1;
-        let Some(start) = series_of(name) else { return self.single.push((name.to_owned(), tag)) };
+        let Some(start) = series_of(name) else {
+            self.single.push((name.to_owned(), tag));
+            return;
+        };
 
         let series = self.series.entry(start.to_owned()).or_default();
         series.insert(name.to_owned(), tag);
@@ -113,7 +117,7 @@ impl Bucket {
 
     async fn replace_name(&self, name: &str, key: &str, cid: &Cid) -> Result<Replaced> {
         let fail = |error| self.fail_to_write(&format!("the name `{name}`"), error);
-        let before = match self.store.small.stat(key).await {
+        let current = match self.store.small.stat(key).await {
             // The name was deleted concurrently.
             Err(error) if error.kind() == opendal::ErrorKind::NotFound => {
                 return Ok(Replaced::NoTag);
@@ -126,7 +130,7 @@ impl Bucket {
             return Ok(Replaced::Done);
         }
 
-        let Some(tag) = self.store.tags.of(&before) else { return Ok(Replaced::NoTag) };
+        let Some(tag) = self.store.tags.of(&current) else { return Ok(Replaced::NoTag) };
         match self.replace_if_unchanged(key, &format!("{cid}\n").into(), &tag).await {
             Ok(()) => Ok(Replaced::Done),
             Err(error) if status_of(&error) == Some(501) => Ok(Replaced::NoTag),
@@ -150,9 +154,12 @@ impl Bucket {
     pub(crate) async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         let fail = |error| self.fail("list the names of", error);
         let folder = prefix.rsplit_once('/').map_or("", |(folder, _)| folder);
-        let at = if folder.is_empty() { NAMES.to_owned() } else { format!("{NAMES}{folder}/") };
+        let folder_key =
+            if folder.is_empty() { NAMES.to_owned() } else { format!("{NAMES}{folder}/") };
         let options = ListOptions { recursive: true, ..ListOptions::default() };
-        let mut lister = self.store.small.lister_options(&at, options).await.map_err(fail)?;
+        let mut lister =
+            self.store.small.lister_options(&folder_key, options).await.map_err(fail)?;
+
         let mut listed = Listing::default();
         let mut oversized = Vec::new();
         while let Some(entry) = lister.try_next().await.map_err(fail)? {
@@ -184,34 +191,35 @@ impl Bucket {
         }
 
         let reads = listed.into_names().map(|(name, tag)| async move {
-            if let Some(cid) = self.known.get(&name, &tag).filter(|_| !tag.is_empty()) {
-                return Ok(Some((name, cid)));
-            }
-
-            // Cache a value only if it was read from the version that was listed.
-            let found = if tag.is_empty() {
-                self.read_name(&name, None).await?
-            } else {
-                match self.read_name(&name, Some(&tag)).await {
-                    Err(error) if error.kind == ErrorKind::Other => {
-                        self.read_name(&name, None).await?
-                    }
-                    other => {
-                        let found = other?;
-                        if let Some(cid) = found {
-                            self.known.put(&name, tag, cid);
-                        }
-                        found
-                    }
-                }
-            };
-            Ok::<_, BackendError>(found.map(|cid| (name, cid)))
+            let value = self.read_listed_name(&name, tag).await?;
+            Ok::<_, BackendError>(value.map(|cid| (name, cid)))
         });
         let reads: Vec<_> = reads.collect();
         let read: Vec<_> = stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
         let mut found: Vec<(String, Cid)> = read.into_iter().flatten().chain(oversized).collect();
         found.sort();
         Ok(found)
+    }
+
+    /// Returns the value of a name that was listed with the version `tag`, from the cache if
+    /// possible. The tag is empty if the listing has none.
+    async fn read_listed_name(&self, name: &str, tag: String) -> Result<Option<Cid>> {
+        if tag.is_empty() {
+            return self.read_name(name, None).await;
+        }
+        if let Some(cid) = self.name_cache.get(name, &tag) {
+            return Ok(Some(cid));
+        }
+
+        // Cache a value only if it was read from the version that was listed.
+        match self.read_name(name, Some(&tag)).await {
+            Ok(Some(cid)) => {
+                self.name_cache.put(name, tag, cid);
+                Ok(Some(cid))
+            }
+            Err(error) if error.kind == ErrorKind::Other => self.read_name(name, None).await,
+            other => other,
+        }
     }
 
     /// Deletes a name. Succeeds if the name does not exist.

@@ -52,7 +52,7 @@ impl PackStore for Packs {
             // The upload may have succeeded before the response was lost.
             Err(error) if status_of(&error).is_none() && is_broken(&error) => {
                 match self.length(name).await? {
-                    Some(there) if there == len => Ok(()),
+                    Some(stored) if stored == len => Ok(()),
                     _ => Err(self.fail("write", name, error)),
                 }
             }
@@ -151,11 +151,12 @@ impl PackStore for Packs {
             if found.content_length() > PART {
                 // Only release 00105881 wrote such heads. They need several requests.
                 let data = self.read("head", None).await?;
-                let now = self.0.store.small.stat(HEAD).await;
-                match data.filter(|_| now.is_ok_and(|now| tags.of(&now) == tag)) {
-                    Some(data) => return Ok(HeadState::Is(data, Tag(tag.unwrap_or_default()))),
-                    None => continue,
+                let latest = self.0.store.small.stat(HEAD).await;
+                let is_unchanged = latest.is_ok_and(|latest| tags.of(&latest) == tag);
+                if is_unchanged && let Some(data) = data {
+                    return Ok(HeadState::Is(data, Tag(tag.unwrap_or_default())));
                 }
+                continue;
             }
 
             let options = tags.read(tag.clone());
@@ -172,16 +173,16 @@ impl PackStore for Packs {
         Err(BackendError::new(ErrorKind::Other, message))
     }
 
-    async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool> {
+    async fn swap(&self, expected: Option<&Tag>, head: Bytes) -> Result<bool> {
         let bucket = &self.0;
-        if bucket.store.tags == VersionTags::None && before.is_some() {
-            return self.replace_head(before, head).await;
+        if bucket.store.tags == VersionTags::None && expected.is_some() {
+            return self.replace_head(expected, head).await;
         }
 
-        let compares = before.is_none_or(|Tag(tag)| !tag.is_empty());
-        if bucket.is_conditional() && compares {
+        let can_compare = expected.is_none_or(|Tag(tag)| !tag.is_empty());
+        if bucket.is_conditional() && can_compare {
             let if_new = WriteOptions { if_not_exists: true, ..WriteOptions::default() };
-            let written = match before {
+            let written = match expected {
                 None => bucket.overwrite(HEAD, &head, if_new).await,
                 Some(Tag(tag)) => bucket.replace_if_unchanged(HEAD, &head, tag).await,
             };
@@ -205,8 +206,8 @@ impl PackStore for Packs {
 
         // Without conditional writes, compare first, and rely on fencing through names for the
         // remaining race. See `src/docs/design/storage.md`.
-        if compares && let HeadState::Is(there, _) = self.head(before).await? {
-            return Ok(there == head);
+        if can_compare && let HeadState::Is(stored, _) = self.head(expected).await? {
+            return Ok(stored == head);
         }
 
         let written = bucket.overwrite(HEAD, &head, WriteOptions::default()).await;
@@ -244,10 +245,10 @@ impl Packs {
 
     /// Compares and replaces the head non-atomically. In a race the last writer wins, so this
     /// relies on fencing through names.
-    async fn replace_head(&self, before: Option<&Tag>, head: Bytes) -> Result<bool> {
-        let there = self.head_or_next().await?;
-        if there.as_deref().map(Tag::of).as_ref() != before {
-            return Ok(there == Some(head));
+    async fn replace_head(&self, expected: Option<&Tag>, head: Bytes) -> Result<bool> {
+        let stored = self.head_or_next().await?;
+        if stored.as_deref().map(Tag::of).as_ref() != expected {
+            return Ok(stored == Some(head));
         }
 
         let is_atomic = self.0.store.is_on_chain || self.0.store.is_filesystem;
@@ -273,7 +274,7 @@ impl Packs {
         }
     }
 
-    async fn is_head(&self, wanted: &Bytes) -> Result<bool> {
-        Ok(matches!(self.head(None).await?, HeadState::Is(found, _) if found == *wanted))
+    async fn is_head(&self, candidate: &Bytes) -> Result<bool> {
+        Ok(matches!(self.head(None).await?, HeadState::Is(found, _) if found == *candidate))
     }
 }

@@ -18,8 +18,8 @@ use crate::types::printable;
 /// Maximum prefix length in bytes. Cairn's keys need about 100 more bytes after the prefix.
 const PREFIX_MAX: usize = 512;
 
-pub(crate) fn is_plain(text: &str, more: &str) -> bool {
-    text.chars().all(|c| c.is_ascii_alphanumeric() || more.contains(c))
+pub(crate) fn is_plain(text: &str, extra: &str) -> bool {
+    text.chars().all(|c| c.is_ascii_alphanumeric() || extra.contains(c))
 }
 
 /// Returns the percent-decoded key prefix from the URL path, without leading or trailing slashes.
@@ -50,24 +50,24 @@ pub(crate) fn endpoint(value: &str, auth_help: &str) -> Result<Url> {
     if url.path() == "/" {
         return Ok(url);
     }
-    Err(wrong("has more than a host and a port"))
+    Err(invalid_endpoint("has more than a host and a port"))
 }
 
 /// Like [`endpoint`], but allows a path.
 fn server(value: &str, auth_help: &str) -> Result<Url> {
-    let Ok(url) = Url::parse(value) else { return Err(wrong("is not a URL")) };
+    let Ok(url) = Url::parse(value) else { return Err(invalid_endpoint("is not a URL")) };
     client::refuse_credentials(&url, auth_help)?;
     if !matches!(url.scheme(), "http" | "https") || url.host_str().is_none() {
-        return Err(wrong("is not http or https"));
+        return Err(invalid_endpoint("is not http or https"));
     }
     if url.query().is_some() || url.fragment().is_some() {
-        return Err(wrong("has more than a host and a port"));
+        return Err(invalid_endpoint("has more than a host and a port"));
     }
     Ok(url)
 }
 
-fn wrong(what: &str) -> Error {
-    usage(format!("the endpoint {what}: write endpoint=https://HOST or http://HOST:PORT"))
+fn invalid_endpoint(problem: &str) -> Error {
+    usage(format!("the endpoint {problem}: write endpoint=https://HOST or http://HOST:PORT"))
 }
 
 /// Returns the URL's host, with the port if it is not the default.
@@ -109,8 +109,8 @@ impl CommonSettings {
             "endpoint" => server(value, auth_help).map(|url| self.endpoint = Some(url)),
             "ca" => client::ca(value).map(|path| self.ca = Some(path)),
             "auth" => client::auth(value, auth_help).map(|source| self.auth = Some(source)),
-            "conditional" => flag(key, value).map(|yes| self.conditional = yes),
-            "packs" => flag(key, value).map(|yes| self.packs = yes),
+            "conditional" => flag(key, value).map(|enabled| self.conditional = enabled),
+            "packs" => flag(key, value).map(|enabled| self.packs = enabled),
             pack::PACK_SIZE => pack::size(value).map(|size| self.pack_size = size),
             _ => return None,
         })
@@ -133,17 +133,17 @@ impl CommonSettings {
         client::is_loopback(self.endpoint.as_ref().and_then(Url::host))
     }
 
-    /// Returns the endpoint's host, or the result of `usual` if no endpoint is set.
-    pub fn host(&self, usual: impl FnOnce() -> String) -> String {
-        self.endpoint.as_ref().map_or_else(usual, host)
+    /// Returns the endpoint's host, or the result of `default_host` if no endpoint is set.
+    pub fn host(&self, default_host: impl FnOnce() -> String) -> String {
+        self.endpoint.as_ref().map_or_else(default_host, host)
     }
 
     /// Returns whether the endpoint is the default, or an HTTPS host with one of the suffixes in
-    /// `ends`. A cloud's instance credentials must be sent only to that cloud.
-    pub fn is_at(&self, ends: &[&str]) -> bool {
+    /// `suffixes`. A cloud's instance credentials must be sent only to that cloud.
+    pub fn is_at(&self, suffixes: &[&str]) -> bool {
         let Some(endpoint) = &self.endpoint else { return true };
         let host = endpoint.host_str().unwrap_or_default();
-        endpoint.scheme() == "https" && ends.iter().any(|end| host.ends_with(end))
+        endpoint.scheme() == "https" && suffixes.iter().any(|suffix| host.ends_with(suffix))
     }
 
     /// Formats the backend's location for display.
@@ -156,16 +156,15 @@ impl CommonSettings {
     pub fn operator(
         &self,
         builder: impl Builder,
-        at: &str,
+        location: &str,
     ) -> Result<(Operator, Transport), BackendError> {
         let transport = Transport::open(self.ca.as_deref(), self.is_loopback())
             .map_err(BackendError::invalid)?;
-        let operator =
-            Operator::new(builder).map(|operator| (transport.serve(operator), transport));
-        operator.map_err(|error| {
-            let message = format!("{at}: {}", error.message());
+        let operator = Operator::new(builder).map_err(|error| {
+            let message = format!("{location}: {}", error.message());
             BackendError::new(ErrorKind::Invalid, message).caused_by(error)
-        })
+        })?;
+        Ok((transport.serve(operator), transport))
     }
 }
 

@@ -89,7 +89,7 @@ impl Store {
 pub(crate) trait Extension: Send + Sync {
     /// Returns the used and the available bytes, where known. The volume calls this at every probe
     /// interval, also while it is idle.
-    async fn room(&self, _: &OperationContext) -> opendal::Result<(Option<u64>, Option<u64>)> {
+    async fn space(&self, _: &OperationContext) -> opendal::Result<(Option<u64>, Option<u64>)> {
         Ok((None, None))
     }
 
@@ -121,10 +121,10 @@ pub(crate) enum VersionTags {
 
 impl VersionTags {
     /// Returns the version tag from the metadata of a stat or listing.
-    pub(crate) fn of(self, found: &Metadata) -> Option<String> {
+    pub(crate) fn of(self, metadata: &Metadata) -> Option<String> {
         let tag = match self {
-            Self::Etags => found.etag(),
-            Self::Versions => found.version(),
+            Self::Etags => metadata.etag(),
+            Self::Versions => metadata.version(),
             Self::None => None,
         };
         tag.map(str::to_owned)

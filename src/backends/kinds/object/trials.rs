@@ -29,8 +29,8 @@ impl Bucket {
         }
     }
 
-    fn misbehaves(&self, what: &str) -> BackendError {
-        BackendError::new(ErrorKind::Corrupt, format!("{} {what}", self.store.about.location))
+    fn misbehaves(&self, problem: &str) -> BackendError {
+        BackendError::new(ErrorKind::Corrupt, format!("{} {problem}", self.store.about.location))
     }
 
     async fn scratch_length(&self, key: &str) -> Result<Option<u64>> {

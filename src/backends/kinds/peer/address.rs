@@ -35,17 +35,17 @@ impl Address {
     /// Returns a message that describes the problem and the correct syntax.
     pub fn of(url: &Url) -> Result<Self> {
         client::refuse_credentials(url, AUTH_HELP)?;
-        let write = "write cairn://HOST:7180, where `cairn serve` listens";
-        let name = url.host_str().filter(|name| !name.is_empty()).ok_or_else(|| usage(write))?;
+        let syntax = "write cairn://HOST:7180, where `cairn serve` listens";
+        let name = url.host_str().filter(|name| !name.is_empty()).ok_or_else(|| usage(syntax))?;
         let is_member = url.scheme() == members::SCHEME;
         let host = if is_member {
             Host::Domain(name.to_owned())
         } else {
-            Host::parse(&name.to_ascii_lowercase()).map_err(|_| usage(write))?
+            Host::parse(&name.to_ascii_lowercase()).map_err(|_| usage(syntax))?
         };
 
         if !matches!(url.path(), "" | "/") {
-            return Err(usage(format!("a node has no folders: {write}")));
+            return Err(usage(format!("a node has no folders: {syntax}")));
         }
 
         let tls = url.scheme() == "cairn+https";

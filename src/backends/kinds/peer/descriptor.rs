@@ -52,10 +52,13 @@ impl BackendConfig for Address {
     }
 
     fn open(self: Box<Self>, context: OpenContext<'_>) -> Result<Arc<dyn Backend>, BackendError> {
-        let endpoint = match self.is_member.then(|| members::route(&self.host())).transpose()? {
-            Some(Route::Direct(store)) => return Ok(store),
-            Some(Route::Served(endpoint)) => Some(endpoint),
-            None => None,
+        let endpoint = if self.is_member {
+            match members::route(&self.host())? {
+                Route::Direct(store) => return Ok(store),
+                Route::Served(endpoint) => Some(endpoint),
+            }
+        } else {
+            None
         };
         Ok(Arc::new(PeerBackend::open(&self, endpoint, context.options)?))
     }

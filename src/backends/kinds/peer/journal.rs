@@ -6,7 +6,7 @@ use reqwest::Method;
 use serde_json::json;
 
 use super::wire::ASKED_MAX;
-use super::{NOTHING, PeerBackend, TEXT};
+use super::{PeerBackend, RequestBody};
 use crate::backends::error::{ErrorKind, Result};
 use crate::backends::journal::vote::{InSyncSet, Term, Vote, Voter};
 use crate::backends::journal::{JournalMode, JournalStore};
@@ -26,7 +26,7 @@ impl JournalStore for PeerBackend {
     }
 
     fn voter(&self) -> Option<&dyn Voter> {
-        self.journal.filter(|journal| journal.votes).map(|_| self as &dyn Voter)
+        if self.journal?.votes { Some(self) } else { None }
     }
 
     fn takes_records(&self) -> bool {
@@ -35,27 +35,27 @@ impl JournalStore for PeerBackend {
 
     async fn create_segment(&self, name: &str, data: Bytes) -> Result<bool> {
         self.refuse_writes()?;
-        let body = ("application/octet-stream", data);
-        self.way.parse(&self.ask(Method::PUT, &format!("v1/journal/{name}"), body).await?)
+        let body = RequestBody { content_type: "application/octet-stream", data };
+        self.node.parse(&self.call(Method::PUT, &format!("v1/journal/{name}"), body).await?)
     }
 
     async fn read_segment(&self, name: &str, len: u64) -> Result<Option<Bytes>> {
         let path = format!("v1/journal/{name}?length={len}");
-        match self.way.send(Method::GET, &path, NOTHING.0, NOTHING.1, None).await {
+        match self.node.send(Method::GET, &path, RequestBody::EMPTY, None).await {
             Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
-            response => self.way.read(response?, len as usize).await.map(Some),
+            response => self.node.read(response?, len as usize).await.map(Some),
         }
     }
 
     async fn list_segments(&self) -> Result<Vec<(String, u64)>> {
-        let response = self.way.send(Method::GET, "v1/journal", NOTHING.0, NOTHING.1, None).await?;
-        self.way.parse(&self.way.read(response, LISTING_MAX).await?)
+        let response = self.node.send(Method::GET, "v1/journal", RequestBody::EMPTY, None).await?;
+        self.node.parse(&self.node.read(response, LISTING_MAX).await?)
     }
 
     async fn delete_segments(&self, names: &[String]) -> Result<()> {
         self.refuse_writes()?;
         for part in names.chunks(ASKED_MAX) {
-            self.ask(Method::POST, "v1/trim", (TEXT, part.join("\n").into())).await?;
+            self.call(Method::POST, "v1/trim", RequestBody::text(part.join("\n").into())).await?;
         }
         Ok(())
     }
@@ -64,16 +64,19 @@ impl JournalStore for PeerBackend {
 #[async_trait]
 impl Voter for PeerBackend {
     fn bind(&self, term: Term) {
-        self.way.term.get_or_init(|| json!(term).to_string());
+        self.node.term.get_or_init(|| json!(term).to_string());
     }
 
     async fn read_vote(&self, volume: VolumeId) -> Result<Vote> {
-        self.way.parse(&self.ask(Method::GET, &format!("v1/votes/{volume}"), NOTHING).await?)
+        self.node.parse(
+            &self.call(Method::GET, &format!("v1/votes/{volume}"), RequestBody::EMPTY).await?,
+        )
     }
 
     async fn advance(&self, set: Option<&InSyncSet>) -> Result<Vote> {
         self.refuse_writes()?;
-        let body = ("application/json", json!(set).to_string().into());
-        self.way.parse(&self.ask(Method::POST, "v1/votes", body).await?)
+        let body =
+            RequestBody { content_type: "application/json", data: json!(set).to_string().into() };
+        self.node.parse(&self.call(Method::POST, "v1/votes", body).await?)
     }
 }

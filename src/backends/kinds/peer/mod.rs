@@ -25,8 +25,8 @@ use self::address::Address;
 pub use self::address::PORT;
 use self::members::Endpoint;
 use self::wire::{
-    ASKED_MAX, BODY_MAX, CAR, Description, ErrorBody, FORMAT, JournalSupport, Page, RAW, Role,
-    STORE, Stored,
+    ASKED_MAX, BODY_MAX, CAR, Description, ErrorBody, FORMAT, JournalSupport, Page, Role, STORE,
+    Stored,
 };
 use crate::backends::backend::{Backend, Capabilities, ListPage, Presence, Usage};
 use crate::backends::check;
@@ -47,11 +47,28 @@ use crate::types::{Block, Cid};
 /// A node that does not respond within this time is considered unreachable.
 const OPEN_DEADLINE: Duration = Duration::from_secs(9);
 /// Size limit for responses other than blocks. A listing page is about 700 KiB.
-const ANSWER_MAX: usize = 4 << 20;
+const RESPONSE_MAX: usize = 4 << 20;
 /// Size limit for error response bodies.
 const ERROR_BODY_MAX: usize = 64 << 10;
 /// Maximum bytes of blocks per upload request.
 const BYTES_PER_REQUEST: usize = BODY_MAX / 2;
+/// The bytes allowed for the length and the CID that precede a block in a CAR archive.
+const SECTION_OVERHEAD: usize = 64;
+
+/// The body of a request, with its media type.
+struct RequestBody {
+    content_type: &'static str,
+    data: Bytes,
+}
+
+impl RequestBody {
+    /// No body. Such a request has no `Content-Type` header.
+    const EMPTY: Self = Self { content_type: "", data: Bytes::new() };
+
+    fn text(data: Bytes) -> Self {
+        Self { content_type: "text/plain", data }
+    }
+}
 
 /// HTTP client for one storage node.
 #[derive(Clone)]
@@ -83,11 +100,12 @@ impl NodeClient {
     /// a program.
     fn new(address: &Address, endpoint: Option<&Endpoint>) -> Result<Self> {
         let at = address.shown();
-        let invalid = |why: String| BackendError::new(ErrorKind::Invalid, format!("{at}: {why}"));
-        let denied = |why: String| {
+        let invalid =
+            |reason: String| BackendError::new(ErrorKind::Invalid, format!("{at}: {reason}"));
+        let denied = |reason: String| {
             BackendError::new(
                 ErrorKind::Denied,
-                format!("{at}: cannot load the auth= token: {why}"),
+                format!("{at}: cannot load the auth= token: {reason}"),
             )
         };
 
@@ -119,8 +137,7 @@ impl NodeClient {
         &self,
         method: Method,
         path: &str,
-        kind: &'static str,
-        body: Bytes,
+        body: RequestBody,
         range: Option<String>,
     ) -> Result<Response> {
         let url = self.base.join(path).map_err(|error| {
@@ -139,52 +156,69 @@ impl NodeClient {
             request = request.header(RANGE, range);
         }
 
-        if !body.is_empty() {
-            request = request.header(CONTENT_TYPE, kind).body(body);
+        if !body.data.is_empty() {
+            request = request.header(CONTENT_TYPE, body.content_type).body(body.data);
         }
 
         admit_request().await;
-        let answer = self.queues.send(request).await.map_err(|error| self.cut(error))?;
-        let says = answer.headers().get(STORE).and_then(|store| store.to_str().ok());
-        let says: Option<Uuid> = says.and_then(|store| store.parse().ok());
-        let is_ok = answer.status().is_success();
-        if self.store.is_some_and(|store| says != Some(store)) && (is_ok || says.is_some()) {
-            let message = format!("{} is not the store that was opened: was it replaced?", self.at);
-            return Err(BackendError::new(ErrorKind::Unavailable, message));
+        let response =
+            self.queues.send(request).await.map_err(|error| self.transport_error(error))?;
+        self.check_store(&response)?;
+        if response.status().is_success() {
+            return Ok(response);
         }
-        if is_ok {
-            return Ok(answer);
+        Err(self.error_of(response, path).await)
+    }
+
+    /// Fails if the response may come from another store than the one that was opened. Only an error
+    /// response may lack the store's ID.
+    fn check_store(&self, response: &Response) -> Result<()> {
+        let Some(opened) = self.store else { return Ok(()) };
+        let header = response.headers().get(STORE).and_then(|store| store.to_str().ok());
+        let is_same_store = match header.and_then(|store| store.parse::<Uuid>().ok()) {
+            Some(reported) => reported == opened,
+            None => !response.status().is_success(),
+        };
+        if is_same_store {
+            return Ok(());
         }
 
-        let status = answer.status();
-        let wait = client::retry_after_ms(answer.headers());
-        let total = total_of(&answer);
+        let message = format!("{} is not the store that was opened: was it replaced?", self.at);
+        Err(BackendError::new(ErrorKind::Unavailable, message))
+    }
+
+    /// Reads the unsuccessful response to a request for `path`, and converts it to an error.
+    async fn error_of(&self, response: Response, path: &str) -> BackendError {
+        let status = response.status();
+        let retry_after_ms = client::retry_after_ms(response.headers());
+        let total = total_of(&response);
 
         // The request failed even if its error body cannot be read.
-        let said = self.read(answer, ERROR_BODY_MAX).await.unwrap_or_default();
-        let mut error = self.refused(status, &said);
-        error.retry_after_ms = wait;
+        let body = self.read(response, ERROR_BODY_MAX).await.unwrap_or_default();
+        let mut error = self.parse_error(status, &body);
+        error.retry_after_ms = retry_after_ms;
         if status == StatusCode::RANGE_NOT_SATISFIABLE {
             error.kind = ErrorKind::Invalid;
             let has = total.map(|total| format!(": it has {total} bytes")).unwrap_or_default();
             error.message = format!("{}: the requested range is outside {path}{has}", self.at);
         }
-        Err(error)
+        error
     }
 
-    fn cut(&self, error: reqwest::Error) -> BackendError {
-        let (cut, text) = TransportFailure::of(error);
-        if let Some(node) =
-            members::node_of(&self.at).filter(|_| cut.kind() == ErrorKind::Unavailable)
+    fn transport_error(&self, error: reqwest::Error) -> BackendError {
+        let (failure, text) = TransportFailure::of(error);
+        let kind = failure.kind();
+        if kind == ErrorKind::Unavailable
+            && let Some(node) = members::node_of(&self.at)
         {
-            return BackendError::new(cut.kind(), format!("cannot connect to node \"{node}\""));
+            return BackendError::new(kind, format!("cannot connect to node \"{node}\""));
         }
-        BackendError::new(cut.kind(), format!("{}: {text}; {}", self.at, cut.hint()))
+        BackendError::new(kind, format!("{}: {text}; {}", self.at, failure.hint()))
     }
 
     /// Converts an error response to a [`BackendError`].
-    fn refused(&self, status: StatusCode, said: &[u8]) -> BackendError {
-        if let Ok(ErrorBody { kind, message }) = serde_json::from_slice(said) {
+    fn parse_error(&self, status: StatusCode, body: &[u8]) -> BackendError {
+        if let Ok(ErrorBody { kind, message }) = serde_json::from_slice(body) {
             let message = format!("{} reported: {}", self.at, client::said(&message));
             return BackendError::new(wire::kind_of(&kind), message);
         }
@@ -202,15 +236,17 @@ impl NodeClient {
         BackendError::new(kind, format!("{} answered {status}: {advice}", self.at))
     }
 
-    /// Reads the whole response body. Fails if it exceeds `most` bytes.
-    async fn read(&self, mut answer: Response, most: usize) -> Result<Bytes> {
+    /// Reads the whole response body. Fails if it exceeds `max_bytes` bytes.
+    async fn read(&self, mut response: Response, max_bytes: usize) -> Result<Bytes> {
         let mut data = BytesMut::new();
         let mut transfer = Transfer::begin();
-        while let Some(piece) = answer.chunk().await.map_err(|error| self.cut(error))? {
+        while let Some(piece) =
+            response.chunk().await.map_err(|error| self.transport_error(error))?
+        {
             transfer.received(piece.len());
             admit_download(piece.len()).await;
-            if data.len() + piece.len() > most {
-                let message = format!("{} sent a response of more than {most} bytes", self.at);
+            if data.len() + piece.len() > max_bytes {
+                let message = format!("{} sent a response of more than {max_bytes} bytes", self.at);
                 return Err(BackendError::new(ErrorKind::Corrupt, message));
             }
             data.extend_from_slice(&piece);
@@ -228,8 +264,8 @@ impl NodeClient {
     }
 
     async fn about(&self) -> Result<Description> {
-        let answer = self.send(Method::GET, "v1/node", "", Bytes::new(), None).await?;
-        let description: Description = self.parse(&self.read(answer, ERROR_BODY_MAX).await?)?;
+        let response = self.send(Method::GET, "v1/node", RequestBody::EMPTY, None).await?;
+        let description: Description = self.parse(&self.read(response, ERROR_BODY_MAX).await?)?;
         let about = &description.about;
         if about.format > FORMAT {
             let message = format!(
@@ -243,13 +279,13 @@ impl NodeClient {
 }
 
 /// Returns the complete length from the `Content-Range` header (RFC 9110, 14.4).
-fn total_of(answer: &Response) -> Option<u64> {
-    answer.headers().get(CONTENT_RANGE)?.to_str().ok()?.rsplit_once('/')?.1.parse().ok()
+fn total_of(response: &Response) -> Option<u64> {
+    response.headers().get(CONTENT_RANGE)?.to_str().ok()?.rsplit_once('/')?.1.parse().ok()
 }
 
 /// A backend that stores blocks on a remote storage node.
 pub(crate) struct PeerBackend {
-    way: NodeClient,
+    node: NodeClient,
     capabilities: Capabilities,
     options: PlaceOptions,
     journal: Option<JournalSupport>,
@@ -266,18 +302,18 @@ impl PeerBackend {
         endpoint: Option<Endpoint>,
         options: PlaceOptions,
     ) -> Result<Self> {
-        let way = NodeClient::new(address, endpoint.as_ref())?;
-        let known = way.clone();
+        let node = NodeClient::new(address, endpoint.as_ref())?;
+        let template = node.clone();
         let address = address.clone();
         // Connections die with the runtime that created them, so the handshake uses its own client.
-        let ask = move || async move {
-            let client = http_client(&address, endpoint.as_ref(), &known.queues);
-            let client = client.map_err(|why| BackendError::new(ErrorKind::Invalid, why))?;
-            NodeClient { client, ..known }.about().await.map(|about| (about, address.machine()))
+        let handshake = move || async move {
+            let client = http_client(&address, endpoint.as_ref(), &template.queues);
+            let client = client.map_err(|reason| BackendError::new(ErrorKind::Invalid, reason))?;
+            NodeClient { client, ..template }.about().await.map(|about| (about, address.machine()))
         };
 
         let (Description { about, journal }, machine) =
-            client::block_on_open(&way.at, OPEN_DEADLINE, ask)?;
+            client::block_on_open(&node.at, OPEN_DEADLINE, handshake)?;
         let domain = format!("cairn:{machine}/{}", about.capabilities.failure_domain);
         let capabilities = Capabilities {
             // The node verifies blocks against their CIDs.
@@ -291,26 +327,28 @@ impl PeerBackend {
         };
 
         Ok(Self {
-            way: NodeClient { store: Some(about.store), ..way },
+            node: NodeClient { store: Some(about.store), ..node },
             capabilities,
             options,
             journal,
         })
     }
 
-    async fn ask(&self, method: Method, path: &str, body: (&'static str, Bytes)) -> Result<Bytes> {
-        let (kind, bytes) = body;
-        let answer = self.way.send(method, path, kind, bytes, None).await?;
-        self.way.read(answer, ANSWER_MAX).await
+    async fn call(&self, method: Method, path: &str, body: RequestBody) -> Result<Bytes> {
+        let response = self.node.send(method, path, body, None).await?;
+        self.node.read(response, RESPONSE_MAX).await
     }
 
     fn refuse_writes(&self) -> Result<()> {
-        self.options.refuse_writes(&self.way.at)
+        self.options.refuse_writes(&self.node.at)
     }
 
     async fn refuse_beyond_capacity(&self, bytes: u64) -> Result<()> {
-        let capacity = self.options.capacity.filter(|_| !may_use_reserve());
-        let Some(capacity) = capacity else { return Ok(()) };
+        let Some(capacity) = self.options.capacity else { return Ok(()) };
+        if may_use_reserve() {
+            return Ok(());
+        }
+
         let used = self.usage().await?.used_bytes.unwrap_or(0);
         if used.saturating_add(bytes) <= capacity {
             return Ok(());
@@ -318,7 +356,7 @@ impl PeerBackend {
 
         let message = format!(
             "{} holds {used} of the {capacity} bytes that its setting `capacity` allows",
-            self.way.at
+            self.node.at
         );
         Err(BackendError::new(ErrorKind::Full, message))
     }
@@ -326,7 +364,7 @@ impl PeerBackend {
     /// Encodes `blocks` as a CAR archive, preserving their order.
     fn car(&self, blocks: &[Block]) -> Result<Bytes> {
         let fail = |error: &dyn std::fmt::Display| {
-            BackendError::new(ErrorKind::Other, format!("{}: invalid CAR: {error}", self.way.at))
+            BackendError::new(ErrorKind::Other, format!("{}: invalid CAR: {error}", self.node.at))
         };
         let roots: Vec<Cid> = blocks.last().map(|block| block.cid).into_iter().collect();
         let mut car = encode_header(&roots).map_err(|error| fail(&error))?;
@@ -346,7 +384,7 @@ impl PeerBackend {
     }
 
     fn missing(&self, cid: &Cid) -> BackendError {
-        BackendError::new(ErrorKind::NotFound, format!("{} has no block {cid}", self.way.at))
+        BackendError::new(ErrorKind::NotFound, format!("{} has no block {cid}", self.node.at))
     }
 }
 
@@ -354,8 +392,19 @@ fn lines<'c>(cids: impl IntoIterator<Item = &'c Cid>) -> Bytes {
     cids.into_iter().flat_map(|cid| format!("{cid}\n").into_bytes()).collect()
 }
 
-const TEXT: &str = "text/plain";
-const NOTHING: (&str, Bytes) = ("", Bytes::new());
+/// Returns how many of the first `blocks` go into the next upload. It has at least one block.
+fn upload_len(blocks: &[Block]) -> usize {
+    let mut count = 0;
+    let mut bytes = 0;
+    for block in blocks.iter().take(ASKED_MAX) {
+        bytes += block.data.len() + SECTION_OVERHEAD;
+        if bytes > BYTES_PER_REQUEST {
+            break;
+        }
+        count += 1;
+    }
+    count.max(1)
+}
 
 #[async_trait]
 impl Backend for PeerBackend {
@@ -364,11 +413,11 @@ impl Backend for PeerBackend {
     }
 
     fn location(&self) -> String {
-        self.way.at.clone()
+        self.node.at.clone()
     }
 
     fn id(&self) -> Option<Uuid> {
-        self.way.store
+        self.node.store
     }
 
     fn capabilities(&self) -> Capabilities {
@@ -391,20 +440,14 @@ impl Backend for PeerBackend {
 
         let mut rest = blocks;
         while !rest.is_empty() {
-            let mut bytes = 0;
-            let fits = |block: &&Block| {
-                bytes += block.data.len() + 64;
-                bytes <= BYTES_PER_REQUEST
-            };
-
-            let count = rest.iter().take(ASKED_MAX).take_while(fits).count().max(1);
-            let (part, others) = rest.split_at(count);
-            let said = self.ask(Method::POST, "v1/blocks", (CAR, self.car(part)?)).await?;
-            let stored: Stored = self.way.parse(&said)?;
+            let (part, others) = rest.split_at(upload_len(rest));
+            let archive = RequestBody { content_type: CAR, data: self.car(part)? };
+            let body = self.call(Method::POST, "v1/blocks", archive).await?;
+            let stored: Stored = self.node.parse(&body)?;
             if stored.blocks != part.len() {
                 let message = format!(
                     "{} reported success but stored only {} of {} blocks",
-                    self.way.at,
+                    self.node.at,
                     stored.blocks,
                     part.len()
                 );
@@ -417,16 +460,19 @@ impl Backend for PeerBackend {
     }
 
     async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
-        if let Some(range) = range.clone().filter(|range| range.start >= range.end) {
+        // An HTTP request cannot express an empty or inverted range.
+        if let Some(range) = range.clone()
+            && range.start >= range.end
+        {
             let len = self.length(cid).await?;
             return check::range(cid, Some(range), len).map(|_| Bytes::new());
         }
 
         let path = format!("ipfs/{cid}?format=raw");
         let header = range.as_ref().map(|r| format!("bytes={}-{}", r.start, r.end - 1));
-        let answer = self.way.send(Method::GET, &path, RAW, Bytes::new(), header).await?;
-        let total = total_of(&answer);
-        let data = self.way.read(answer, Block::MAX_LEN).await?;
+        let response = self.node.send(Method::GET, &path, RequestBody::EMPTY, header).await?;
+        let total = total_of(&response);
+        let data = self.node.read(response, Block::MAX_LEN).await?;
         let Some(range) = range else { return Ok(data) };
         // The server truncates a range that extends past the end, so check it against the total
         // length.
@@ -435,20 +481,20 @@ impl Backend for PeerBackend {
             return Ok(data);
         }
 
-        let message = format!("block {cid} from {} is truncated", self.way.at);
+        let message = format!("block {cid} from {} is truncated", self.node.at);
         Err(BackendError::new(ErrorKind::Corrupt, message))
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         let mut found = Vec::with_capacity(cids.len());
         for part in cids.chunks(ASKED_MAX) {
-            let said = self.ask(Method::POST, "v1/has", (TEXT, lines(part))).await?;
-            let text = String::from_utf8_lossy(&said);
+            let body = self.call(Method::POST, "v1/has", RequestBody::text(lines(part))).await?;
+            let text = String::from_utf8_lossy(&body);
             let before = found.len();
             found.extend(text.lines().map_while(wire::presence_of));
             if found.len() - before != part.len() {
                 let message =
-                    format!("{} sent a response that does not match the request", self.way.at);
+                    format!("{} sent a response that does not match the request", self.node.at);
                 return Err(BackendError::new(ErrorKind::Other, message));
             }
         }
@@ -463,7 +509,7 @@ impl Backend for PeerBackend {
     async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.refuse_writes()?;
         for part in cids.chunks(ASKED_MAX) {
-            self.ask(Method::POST, "v1/delete", (TEXT, lines(part))).await?;
+            self.call(Method::POST, "v1/delete", RequestBody::text(lines(part))).await?;
         }
         Ok(())
     }
@@ -476,11 +522,12 @@ impl Backend for PeerBackend {
             path.push_str(&encoded);
         }
 
-        let page: Page = self.way.parse(&self.ask(Method::GET, &path, NOTHING).await?)?;
+        let page: Page =
+            self.node.parse(&self.call(Method::GET, &path, RequestBody::EMPTY).await?)?;
         let mut blocks = Vec::with_capacity(page.blocks.len());
         for (text, len) in page.blocks {
             let cid = text.parse().map_err(|error| {
-                let message = format!("{} lists `{}`: {error}", self.way.at, client::said(&text));
+                let message = format!("{} lists `{}`: {error}", self.node.at, client::said(&text));
                 BackendError::new(ErrorKind::Other, message)
             })?;
             blocks.push((cid, len));
@@ -492,18 +539,19 @@ impl Backend for PeerBackend {
         check::name(name)?;
         self.refuse_writes()?;
         let path = format!("v1/names/{name}");
-        self.ask(Method::PUT, &path, (TEXT, lines([cid]))).await.map(drop)
+        self.call(Method::PUT, &path, RequestBody::text(lines([cid]))).await.map(drop)
     }
 
     async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         let encoded: String = url::form_urlencoded::byte_serialize(prefix.as_bytes()).collect();
         let path = format!("v1/names?prefix={encoded}");
-        let said: Vec<(String, String)> =
-            self.way.parse(&self.ask(Method::GET, &path, NOTHING).await?)?;
-        let mut names = Vec::with_capacity(said.len());
-        for (name, text) in said {
+        let listed: Vec<(String, String)> =
+            self.node.parse(&self.call(Method::GET, &path, RequestBody::EMPTY).await?)?;
+        let mut names = Vec::with_capacity(listed.len());
+        for (name, text) in listed {
             let cid = text.parse().map_err(|error| {
-                let message = format!("{}: the name {}: {error}", self.way.at, client::said(&name));
+                let message =
+                    format!("{}: the name {}: {error}", self.node.at, client::said(&name));
                 BackendError::new(ErrorKind::Corrupt, message)
             })?;
             names.push((name, cid));
@@ -514,12 +562,12 @@ impl Backend for PeerBackend {
     async fn delete_name(&self, name: &str) -> Result<()> {
         check::name(name)?;
         self.refuse_writes()?;
-        self.ask(Method::DELETE, &format!("v1/names/{name}"), NOTHING).await.map(drop)
+        self.call(Method::DELETE, &format!("v1/names/{name}"), RequestBody::EMPTY).await.map(drop)
     }
 
     async fn usage(&self) -> Result<Usage> {
-        let said = self.ask(Method::GET, "v1/usage", NOTHING).await?;
-        let usage: Usage = self.way.parse(&said)?;
+        let body = self.call(Method::GET, "v1/usage", RequestBody::EMPTY).await?;
+        let usage: Usage = self.node.parse(&body)?;
         let Some(capacity) = self.options.capacity else { return Ok(usage) };
         let left = usage.used_bytes.map(|used| capacity.saturating_sub(used));
         Ok(Usage {
@@ -532,14 +580,14 @@ impl Backend for PeerBackend {
     async fn probe(&self) -> Result<()> {
         let path = if self.capabilities.read_only { "v1/usage" } else { "v1/probe" };
         let method = if self.capabilities.read_only { Method::GET } else { Method::POST };
-        self.ask(method, path, NOTHING).await.map(drop)
+        self.call(method, path, RequestBody::EMPTY).await.map(drop)
     }
 
     async fn compact(&self) -> Result<bool> {
         if !self.capabilities.delete {
             return Ok(false);
         }
-        let said = self.ask(Method::POST, "v1/compact", NOTHING).await?;
-        self.way.parse(&said)
+        let body = self.call(Method::POST, "v1/compact", RequestBody::EMPTY).await?;
+        self.node.parse(&body)
     }
 }

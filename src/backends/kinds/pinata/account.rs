@@ -34,7 +34,7 @@ pub(crate) struct PinataAccount {
     pub(super) shown: String,
     pub(super) domain: String,
     pub(super) options: PlaceOptions,
-    pub(super) unended: UnfinishedUploads,
+    pub(super) unfinished: UnfinishedUploads,
 }
 
 pub(super) async fn handshake(rpc: &Rpc) -> Result<()> {
@@ -51,8 +51,8 @@ impl PinataAccount {
     }
 
     /// Waits until the gateway serves the bundle's label.
-    async fn served(&self, bundle: &Bundle) -> Result<()> {
-        let (mut wait, until) = Self::serve_timeout();
+    async fn wait_until_served(&self, bundle: &Bundle) -> Result<()> {
+        let (mut backoff, deadline) = Self::serve_timeout();
         let denied_until = Instant::now() + GATEWAY_GRACE;
         loop {
             let refused = match self.read(&bundle.root, LABEL).await {
@@ -63,8 +63,8 @@ impl PinataAccount {
                 Err(error) if is_refused(&error) && Instant::now() < denied_until => Some(error),
                 Err(error) => return Err(error),
             };
-            if let Err(late) = self.pause(&mut wait, until, &bundle.root).await {
-                return Err(refused.unwrap_or(late));
+            if let Err(timeout) = self.pause(&mut backoff, deadline, &bundle.root).await {
+                return Err(refused.unwrap_or(timeout));
             }
         }
     }
@@ -93,19 +93,19 @@ impl NameStore for PinataAccount {
         let keyvalues = self.of_name(holder);
         let upload = Upload { kind: FileKind::Name, name: pin_name, root, keyvalues, archive };
         self.upload(&upload).await?;
-        self.ended(&root);
+        self.forget_upload(&root);
         Ok(())
     }
 
     async fn unpin(&self, holder: &Cid) -> Result<bool> {
-        let mut any = false;
+        let mut was_pinned = false;
         for (file, pin) in self.named("").await? {
             if pin.holder == *holder {
                 self.remove_file(&file.id).await?;
-                any = true;
+                was_pinned = true;
             }
         }
-        Ok(any)
+        Ok(was_pinned)
     }
 }
 
@@ -147,7 +147,7 @@ impl Account for PinataAccount {
 
     async fn fetch_entry(&self, entry: &Entry) -> Result<Option<Entry>> {
         let file = self.file(&entry.handle).await?;
-        Ok(file.as_ref().and_then(File::entry).filter(|now| now.root == entry.root))
+        Ok(file.as_ref().and_then(File::entry).filter(|current| current.root == entry.root))
     }
 
     async fn store(&self, bundle: &Bundle) -> Result<Entry> {
@@ -159,8 +159,8 @@ impl Account for PinataAccount {
             archive: bundle.archive()?,
         };
         let file = self.upload(&upload).await?;
-        self.served(bundle).await?;
-        self.ended(&bundle.root);
+        self.wait_until_served(bundle).await?;
+        self.forget_upload(&bundle.root);
         self.entry_of(&file)
     }
 

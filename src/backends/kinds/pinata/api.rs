@@ -109,13 +109,13 @@ fn path_of(id: &str) -> Result<String> {
 }
 
 impl PinataAccount {
-    /// Returns the metadata for a Cairn file of `kind`, extended with `more`.
-    pub(super) fn keyvalues(&self, kind: FileKind, more: &[(&str, &str)]) -> Value {
-        let mut all = json!({ KIND: kind.text(), FOLDER: self.folder_value() });
-        for (key, value) in more {
-            all[*key] = Value::from(*value);
+    /// Returns the metadata for a Cairn file of `kind`, extended with `extra`.
+    pub(super) fn keyvalues(&self, kind: FileKind, extra: &[(&str, &str)]) -> Value {
+        let mut keyvalues = json!({ KIND: kind.text(), FOLDER: self.folder_value() });
+        for (key, value) in extra {
+            keyvalues[*key] = Value::from(*value);
         }
-        all
+        keyvalues
     }
 
     /// Returns the metadata for a bundle.
@@ -142,7 +142,7 @@ impl PinataAccount {
     pub(super) async fn files(
         &self,
         kind: FileKind,
-        more: &[(&str, &str)],
+        extra: &[(&str, &str)],
         from: Option<&str>,
     ) -> Result<(Vec<File>, Option<String>)> {
         let of_kind = format!("keyvalues[{KIND}]");
@@ -154,7 +154,7 @@ impl PinataAccount {
             (of_kind.as_str(), kind.text()),
             (of_folder.as_str(), folder.as_str()),
         ];
-        arguments.extend(more);
+        arguments.extend(extra);
         arguments.extend(from.map(|from| ("pageToken", from)));
 
         let response = self.api.request(Method::GET, "files/public", &arguments, None).await?;
@@ -188,9 +188,9 @@ impl PinataAccount {
         let body = Some(("application/json", Body::from(text)));
         let path = path_of(id)?;
         let response = self.api.exchange(Method::PUT, &path, &[], &[], body).await?;
-        let now = response.json::<Data<File>>().await?.data;
-        let wanted = keyvalues.get(DEAD).and_then(Value::as_str);
-        if now.as_ref().is_some_and(|file| file.value(DEAD) != wanted) {
+        let updated = response.json::<Data<File>>().await?.data;
+        let expected = keyvalues.get(DEAD).and_then(Value::as_str);
+        if updated.as_ref().is_some_and(|file| file.value(DEAD) != expected) {
             let message = format!("{} did not store the dead list of {id}", self.shown);
             return Err(BackendError::new(ErrorKind::Other, message));
         }
@@ -209,32 +209,33 @@ impl PinataAccount {
     /// Returns the names that start with `prefix`, each with its file.
     pub(super) async fn named(&self, prefix: &str) -> Result<Vec<(File, NamePin)>> {
         let mut from = None::<String>;
-        let mut all = Vec::new();
-        let wanted = self.holders.pin_name(prefix);
+        let mut names = Vec::new();
+        let expected = self.holders.pin_name(prefix);
         loop {
             let (files, next) = self.files(FileKind::Name, &[], from.as_deref()).await?;
             for file in files {
-                let Some(name) = file.name.clone().filter(|name| name.starts_with(&wanted)) else {
+                let Some(name) = file.name.clone().filter(|name| name.starts_with(&expected))
+                else {
                     continue;
                 };
 
                 let holder = file.value(HOLDER).and_then(|text| text.parse::<Cid>().ok());
                 let pin = holder.and_then(|holder| self.holders.name_of(&name, &holder));
                 if let Some(pin) = pin {
-                    all.push((file, pin));
+                    names.push((file, pin));
                 } else {
                     tracing::warn!(id = file.id, name, "ignoring a file that is not a valid name");
                 }
             }
 
-            if all.len() > NAMES_MAX {
+            if names.len() > NAMES_MAX {
                 let message = format!("{} has more than {NAMES_MAX} names", self.shown);
                 return Err(BackendError::new(ErrorKind::Invalid, message));
             }
 
             match next {
                 Some(next) if from.as_ref() != Some(&next) => from = Some(next),
-                _ => return Ok(all),
+                _ => return Ok(names),
             }
         }
     }

@@ -18,7 +18,7 @@ use crate::backends::http::error::{
 pub(super) static API_HINTS: ErrorHints = ErrorHints {
     server: "Pinata's API",
     message: of_message,
-    answer: of_answer,
+    answer: of_response,
     refused: "nothing is listening: check api=",
     denied: "access denied: supply an API key that can read and write files (org:files:read, \
          org:files:write) with auth=file:/path",
@@ -68,7 +68,7 @@ fn reported(body: &[u8]) -> Option<String> {
     Some(text(error).unwrap_or_else(|| parts.join(": ")))
 }
 
-fn of_answer(
+fn of_response(
     at: &str,
     status: StatusCode,
     retry_after_ms: Option<u64>,
@@ -129,7 +129,7 @@ mod tests {
             (504, "", ErrorKind::Timeout, "proxy"),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
-            let error = of_answer("h", status, Some(7000), body.as_bytes());
+            let error = of_response("h", status, Some(7000), body.as_bytes());
             assert_eq!(error.kind, kind, "{status} {body}");
             assert!(error.message.contains(hint), "{error}");
             let has_retry_after = matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable);

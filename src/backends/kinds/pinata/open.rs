@@ -30,12 +30,10 @@ pub(crate) fn open(
 ) -> Result<BundleBackend<PinataAccount>> {
     let address = settings.api();
     let api = Rpc::new(&address)?;
-    let again = api.with_new_client(&address)?;
-    client::block_on_open(
-        api.at(),
-        HANDSHAKE_TIMEOUT,
-        move || async move { handshake(&again).await },
-    )?;
+    let handshake_rpc = api.with_new_client(&address)?;
+    client::block_on_open(api.at(), HANDSHAKE_TIMEOUT, move || async move {
+        handshake(&handshake_rpc).await
+    })?;
 
     let account = PinataAccount {
         uploads: Rpc::new(&settings.uploads())?,
@@ -45,7 +43,7 @@ pub(crate) fn open(
         shown: settings.shown(),
         domain: options.domain_or(&settings.failure_domain()),
         options,
-        unended: UnfinishedUploads::default(),
+        unfinished: UnfinishedUploads::default(),
         api,
     };
     BundleBackend::new(account, dir)

@@ -76,7 +76,7 @@ impl PinataSettings {
         }
 
         let folder = folder(url.host_str().unwrap_or_default())
-            .map_err(|why| usage(format!("the folder after pinata:// {why}")))?;
+            .map_err(|reason| usage(format!("the folder after pinata:// {reason}")))?;
         Ok(Self {
             folder,
             api: Address::of_setting(&API, "api", "https://api.pinata.cloud/v3")?,
@@ -126,12 +126,13 @@ impl BackendConfig for PinataSettings {
             "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
             "gateway_auth" => client::auth(value, "a gateway key")
                 .map(|source| self.gateway_auth = Some(source))
-                .map_err(|why| usage(format!("gateway_{why}"))),
-            "gateway" => {
-                Address::of_setting(&GATEWAY, key, value).map(|at| self.gateway = Some(at))
+                .map_err(|reason| usage(format!("gateway_{reason}"))),
+            "gateway" => Address::of_setting(&GATEWAY, key, value)
+                .map(|address| self.gateway = Some(address)),
+            "api" => Address::of_setting(&API, key, value).map(|address| self.api = address),
+            "uploads" => {
+                Address::of_setting(&UPLOADS, key, value).map(|address| self.uploads = address)
             }
-            "api" => Address::of_setting(&API, key, value).map(|at| self.api = at),
-            "uploads" => Address::of_setting(&UPLOADS, key, value).map(|at| self.uploads = at),
             "ca" => client::ca(value).map(|path| self.ca = Some(path)),
             _ => return None,
         };
@@ -240,9 +241,9 @@ mod tests {
             ("pinata://F%20?auth=env:J&gateway=https://g", "a-z"),
             ("pinata://f?auth=env:J&gateway=https://g&ca=pem", "absolute path"),
         ] {
-            let said = settings(bad).unwrap_err();
-            assert!(said.contains(hint), "{bad}: {said}");
-            assert!(!said.contains("hidden"), "{said}");
+            let message = settings(bad).unwrap_err();
+            assert!(message.contains(hint), "{bad}: {message}");
+            assert!(!message.contains("hidden"), "{message}");
         }
     }
 }

@@ -65,7 +65,7 @@ impl Upload<'_> {
     /// Returns the TUS `Upload-Metadata` header: keys with base64-encoded values.
     fn metadata(&self) -> String {
         let keyvalues = self.keyvalues.to_string();
-        let all = [
+        let fields = [
             ("filename", self.name),
             ("filetype", "application/vnd.ipld.car"),
             ("network", "public"),
@@ -73,7 +73,7 @@ impl Upload<'_> {
             ("keyvalues", &keyvalues),
         ];
         let pair = |(key, value): &(&str, &str)| format!("{key} {}", Base::Base64Pad.encode(value));
-        all.iter().map(pair).collect::<Vec<_>>().join(",")
+        fields.iter().map(pair).collect::<Vec<_>>().join(",")
     }
 }
 
@@ -102,51 +102,51 @@ fn part(pieces: &VecDeque<Bytes>, offset: u64, max: u64) -> VecDeque<Bytes> {
 }
 
 impl PinataAccount {
-    fn wrong(&self, message: &str) -> BackendError {
+    fn protocol_error(&self, message: &str) -> BackendError {
         BackendError::new(ErrorKind::Other, format!("{}: {message}", self.shown))
     }
 
     /// Uploads an archive, resuming an earlier attempt if there is one, and waits until Pinata
     /// reports the expected root CID. The gateway may lag behind. The upload stays resumable until
-    /// [`Self::ended`] is called.
+    /// [`Self::forget_upload`] is called.
     pub(super) async fn upload(&self, upload: &Upload<'_>) -> Result<File> {
-        let earlier = self.unended.lock().remove(&upload.root);
+        let earlier = self.unfinished.lock().remove(&upload.root);
         let id = match earlier {
             Some(UnfinishedUpload::File(id)) if self.file(&id).await?.is_some() => Some(id),
-            Some(UnfinishedUpload::Resumable(at)) => {
-                self.upload_resumable(upload, Some(at)).await?
+            Some(UnfinishedUpload::Resumable(url)) => {
+                self.upload_resumable(upload, Some(url)).await?
             }
             _ if upload.len() > SINGLE_REQUEST_MAX => self.upload_resumable(upload, None).await?,
-            _ => Some(self.whole(upload).await?),
+            _ => Some(self.upload_whole(upload).await?),
         };
 
-        let until = Instant::now() + SETTLE_TIMEOUT;
+        let deadline = Instant::now() + SETTLE_TIMEOUT;
         if let Some(id) = id {
             self.remember(upload.root, UnfinishedUpload::File(id.clone()));
-            return self.follow(&id, &upload.root, until).await;
+            return self.wait_for_cid(&id, &upload.root, deadline).await;
         }
 
-        let file = self.find(upload, until).await?;
+        let file = self.find(upload, deadline).await?;
         self.remember(upload.root, UnfinishedUpload::File(file.id.clone()));
         Ok(file)
     }
 
     /// Discards the resume state of the upload of `root`.
-    pub(super) fn ended(&self, root: &Cid) {
-        self.unended.lock().remove(root);
+    pub(super) fn forget_upload(&self, root: &Cid) {
+        self.unfinished.lock().remove(root);
     }
 
-    fn remember(&self, root: Cid, how: UnfinishedUpload) {
-        let mut unended = self.unended.lock();
+    fn remember(&self, root: Cid, progress: UnfinishedUpload) {
+        let mut unfinished = self.unfinished.lock();
         // Forgetting is safe: a forgotten archive is just uploaded again.
-        if unended.len() >= UNFINISHED_MAX {
-            unended.clear();
+        if unfinished.len() >= UNFINISHED_MAX {
+            unfinished.clear();
         }
-        unended.insert(root, how);
+        unfinished.insert(root, progress);
     }
 
     /// Uploads the archive in one multipart request and returns the file ID.
-    async fn whole(&self, upload: &Upload<'_>) -> Result<String> {
+    async fn upload_whole(&self, upload: &Upload<'_>) -> Result<String> {
         let keyvalues = upload.keyvalues.to_string();
         let fields = [
             ("network", "public"),
@@ -158,7 +158,7 @@ impl PinataAccount {
         let body = Some((CONTENT_TYPE, body));
         let response = self.uploads.exchange(Method::POST, "files", &[], &[], body).await?;
         let file = response.json::<Data<File>>().await?.data;
-        file.map(|file| file.id).ok_or_else(|| self.wrong("empty response to an upload"))
+        file.map(|file| file.id).ok_or_else(|| self.protocol_error("empty response to an upload"))
     }
 
     /// Uploads the archive in chunks, resuming at the URL `earlier` if possible. TUS reports no
@@ -170,45 +170,46 @@ impl PinataAccount {
     ) -> Result<Option<String>> {
         let len = upload.len();
         let known = match earlier {
-            Some(at) => self.offset_of(&at).await?.map(|offset| (at, offset)),
+            Some(url) => self.offset_of(&url).await?.map(|offset| (url, offset)),
             None => None,
         };
-        let (at, mut offset) = match known {
+        let (url, mut offset) = match known {
             Some(known) => known,
             None => (self.begin(upload, len).await?, 0),
         };
 
-        let mut failed = 0;
+        let mut failures = 0;
         while offset < len {
-            match self.piece(&at, upload, offset).await {
+            match self.upload_chunk(&url, upload, offset).await {
                 Ok(next) if next > offset && next <= len => {
                     offset = next;
-                    failed = 0;
+                    failures = 0;
                 }
                 Ok(next) => {
                     let message = format!(
                         "the offset of an upload of {len} bytes moved from {offset} to {next}"
                     );
-                    return Err(self.wrong(&message));
+                    return Err(self.protocol_error(&message));
                 }
                 Err(error) => {
-                    failed += 1;
-                    let is_passing = !matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied);
+                    failures += 1;
+                    let is_transient =
+                        !matches!(error.kind, ErrorKind::Invalid | ErrorKind::Denied);
                     // Let the next call resume this upload.
-                    if is_passing {
-                        self.remember(upload.root, UnfinishedUpload::Resumable(at.clone()));
+                    if is_transient {
+                        self.remember(upload.root, UnfinishedUpload::Resumable(url.clone()));
                     }
 
-                    if !is_passing || failed >= ATTEMPTS_MAX || error.retry_after_ms.is_some() {
+                    if !is_transient || failures >= ATTEMPTS_MAX || error.retry_after_ms.is_some() {
                         return Err(error);
                     }
-                    let Some(now) = self.offset_of(&at).await? else { return Err(error) };
-                    offset = now;
+                    let Some(stored) = self.offset_of(&url).await? else { return Err(error) };
+                    offset = stored;
                 }
             }
         }
 
-        self.ended(&upload.root);
+        self.forget_upload(&upload.root);
         Ok(None)
     }
 
@@ -220,19 +221,20 @@ impl PinataAccount {
         let headers =
             [RESUMABLE, (UPLOAD_LENGTH, len.as_str()), (UPLOAD_METADATA, metadata.as_str())];
         let response = self.uploads.exchange(Method::POST, "files", &[], &headers, None).await?;
-        let at = response.header("location").unwrap_or_default().to_owned();
+        let url = response.header("location").unwrap_or_default().to_owned();
         let base = self.uploads.base();
-        let to = base.join(&at).ok().filter(|_| !at.is_empty());
-        let origin = Url::origin(base);
-        let to = to.filter(|to| to.origin() == origin);
-        to.map(String::from)
-            .ok_or_else(|| self.wrong("the response to a resumable upload has no location"))
+        match base.join(&url) {
+            Ok(resolved) if !url.is_empty() && resolved.origin() == Url::origin(base) => {
+                Ok(resolved.into())
+            }
+            _ => Err(self.protocol_error("the response to a resumable upload has no location")),
+        }
     }
 
     /// Returns the offset of a TUS upload (`HEAD`), or `None` if the server does not know the
     /// upload.
-    async fn offset_of(&self, at: &str) -> Result<Option<u64>> {
-        let response = self.uploads.exchange(Method::HEAD, at, &[], &[RESUMABLE], None).await;
+    async fn offset_of(&self, url: &str) -> Result<Option<u64>> {
+        let response = self.uploads.exchange(Method::HEAD, url, &[], &[RESUMABLE], None).await;
         match response {
             Ok(response) => Ok(response.header(UPLOAD_OFFSET).and_then(|text| text.parse().ok())),
             // Servers report an unknown upload as 404, 410 or a bare 403. Restart it.
@@ -249,23 +251,25 @@ impl PinataAccount {
     }
 
     /// Uploads one chunk (TUS `PATCH`) and returns the new offset.
-    async fn piece(&self, at: &str, upload: &Upload<'_>, offset: u64) -> Result<u64> {
+    async fn upload_chunk(&self, url: &str, upload: &Upload<'_>, offset: u64) -> Result<u64> {
+        debug_assert!(offset < upload.len(), "a chunk starts beyond the end of the archive");
+
         let from = offset.to_string();
         let headers = [RESUMABLE, (HeaderName::from_static(UPLOAD_OFFSET), from.as_str())];
         let body = Body::wrap(ChunkedBody::new(part(&upload.archive, offset, CHUNK_BYTES)));
         let body = Some(("application/offset+octet-stream", body));
-        let response = self.uploads.exchange(Method::PATCH, at, &[], &headers, body).await?;
+        let response = self.uploads.exchange(Method::PATCH, url, &[], &headers, body).await?;
         if let Some(reported) = response.header("upload-cid")
             && reported != upload.root.to_string()
         {
-            return Err(self.other(&upload.root, reported));
+            return Err(self.root_mismatch(&upload.root, reported));
         }
 
         let next = response.header(UPLOAD_OFFSET).and_then(|text| text.parse().ok());
         Ok(next.unwrap_or_else(|| (offset + CHUNK_BYTES).min(upload.len())))
     }
 
-    fn other(&self, root: &Cid, reported: &str) -> BackendError {
+    fn root_mismatch(&self, root: &Cid, reported: &str) -> BackendError {
         let shown: String = reported.chars().take(100).collect();
         let message = format!(
             "{} returned `{}` for the archive of {root}; its blocks are not counted as stored",
@@ -276,47 +280,52 @@ impl PinataAccount {
     }
 
     /// Polls for the file of a resumable upload by its CID, since TUS reports no file ID.
-    async fn find(&self, upload: &Upload<'_>, until: Instant) -> Result<File> {
-        let mut wait = POLL_INTERVALS;
+    async fn find(&self, upload: &Upload<'_>, deadline: Instant) -> Result<File> {
+        let mut backoff = POLL_INTERVALS;
         loop {
             let mut files = self.files_of(upload.kind, &upload.root).await?;
             if let Some(file) = files.pop() {
                 return Ok(file);
             }
-            self.pause(&mut wait, until, &upload.root).await?;
+            self.pause(&mut backoff, deadline, &upload.root).await?;
         }
     }
 
     /// Polls until the file has a CID. Deletes the file and fails if the CID is not `root`.
-    async fn follow(&self, id: &str, root: &Cid, until: Instant) -> Result<File> {
-        let mut wait = POLL_INTERVALS;
+    async fn wait_for_cid(&self, id: &str, root: &Cid, deadline: Instant) -> Result<File> {
+        let mut backoff = POLL_INTERVALS;
         loop {
             let Some(file) = self.file(id).await? else {
-                self.ended(root);
+                self.forget_upload(root);
                 let message = format!(
                     "the archive of {root} was not imported: check that the account has a \
                          paid plan"
                 );
-                return Err(self.wrong(&message));
+                return Err(self.protocol_error(&message));
             };
 
             match file.root() {
                 Some(text) if text == root.to_string() => return Ok(file),
-                Some(other) => {
-                    let error = self.other(root, other);
-                    self.ended(root);
+                Some(reported) => {
+                    let error = self.root_mismatch(root, reported);
+                    self.forget_upload(root);
                     self.remove_file(id).await?;
                     return Err(error);
                 }
-                None => self.pause(&mut wait, until, root).await?,
+                None => self.pause(&mut backoff, deadline, root).await?,
             }
         }
     }
 
-    /// Sleeps for `wait` and doubles it, up to the maximum interval. Fails with `Timeout` if the
-    /// sleep would end after `until`.
-    pub(super) async fn pause(&self, wait: &mut Backoff, until: Instant, root: &Cid) -> Result<()> {
-        if Instant::now() + wait.delay() > until {
+    /// Sleeps for `backoff` and doubles it, up to the maximum interval. Fails with `Timeout` if the
+    /// sleep would end after `deadline`.
+    pub(super) async fn pause(
+        &self,
+        backoff: &mut Backoff,
+        deadline: Instant,
+        root: &Cid,
+    ) -> Result<()> {
+        if Instant::now() + backoff.delay() > deadline {
             let message = format!(
                 "{} received the archive of {root} but has not imported it after \
                  {SETTLE_TIMEOUT:?}; it will be checked again",
@@ -326,7 +335,7 @@ impl PinataAccount {
         }
 
         restart_deadline(tokio::time::Instant::now());
-        tokio::time::sleep(wait.advance()).await;
+        tokio::time::sleep(backoff.advance()).await;
         Ok(())
     }
 

@@ -69,7 +69,7 @@ pub(super) enum State {
     /// The service stores all of the data.
     Pinned,
     /// Pinning is queued or in progress.
-    Coming,
+    Pending,
     /// The service failed to pin the data.
     Failed,
 }
@@ -80,7 +80,7 @@ impl Request {
             "pinned" => State::Pinned,
             "failed" => State::Failed,
             // `queued`, `pinning` or an unrecognized status: the outcome is not known yet.
-            _ => State::Coming,
+            _ => State::Pending,
         }
     }
 
@@ -161,8 +161,8 @@ impl PinningBackend {
     ) -> Result<Request> {
         let origins = self.origins().await;
         let meta = len.map(|len| (LENGTH, len.to_string())).into_iter().collect();
-        let wanted = NewPin { cid: holder.to_string(), name, origins: &origins, meta };
-        let request: Request = self.rpc.post_json("pins", &wanted).await?.json().await?;
+        let new_pin = NewPin { cid: holder.to_string(), name, origins: &origins, meta };
+        let request: Request = self.rpc.post_json("pins", &new_pin).await?.json().await?;
         if request.cid().as_ref() != Some(holder) {
             let message = format!(
                 "{}: requested a pin of {holder}, but the service reports {}",
@@ -186,7 +186,7 @@ impl PinningBackend {
         name: &str,
         len: Option<u64>,
     ) -> Result<Request> {
-        self.end(failed).await?;
+        self.delete_request(failed).await?;
         self.request_pin(holder, name, len).await
     }
 
@@ -203,10 +203,10 @@ impl PinningBackend {
     }
 
     /// Returns the pin requests for each of `holders`, regardless of name or status.
-    pub(super) async fn seen(&self, holders: &[Cid]) -> Result<HashMap<Cid, Vec<Request>>> {
-        let mut all: HashMap<Cid, Vec<Request>> = HashMap::new();
-        for some in holders.chunks(CIDS_PER_REQUEST) {
-            let cids = some.iter().map(Cid::to_string).collect::<Vec<_>>().join(",");
+    pub(super) async fn requests_for(&self, holders: &[Cid]) -> Result<HashMap<Cid, Vec<Request>>> {
+        let mut by_holder: HashMap<Cid, Vec<Request>> = HashMap::new();
+        for chunk in holders.chunks(CIDS_PER_REQUEST) {
+            let cids = chunk.iter().map(Cid::to_string).collect::<Vec<_>>().join(",");
             let limit = LIST_LIMIT.to_string();
             let arguments =
                 [("cid", cids.as_str()), ("status", ALL_STATUSES), ("limit", limit.as_str())];
@@ -218,23 +218,23 @@ impl PinningBackend {
                      is unknown",
                     self.rpc.at(),
                     results.len(),
-                    some.len()
+                    chunk.len()
                 );
                 return Err(BackendError::new(ErrorKind::Other, message));
             }
 
             for request in results {
-                if let Some(id) = request.cid().filter(|id| some.contains(id)) {
-                    all.entry(id).or_default().push(request);
+                if let Some(id) = request.cid().filter(|id| chunk.contains(id)) {
+                    by_holder.entry(id).or_default().push(request);
                 }
             }
         }
 
-        Ok(all)
+        Ok(by_holder)
     }
 
     /// Deletes a pin request. Succeeds if it does not exist.
-    pub(super) async fn end(&self, request: &Request) -> Result<()> {
+    pub(super) async fn delete_request(&self, request: &Request) -> Result<()> {
         let path = path_of(&request.requestid);
         match self.rpc.request(Method::DELETE, &path, &[], None).await {
             Ok(response) => response.whole(1 << 16).await.map(drop),
@@ -244,32 +244,33 @@ impl PinningBackend {
     }
 
     /// Lists the pin requests created at or after `from`, ordered by creation time and CID. Keeps
-    /// those that `counts` accepts, and stops once it has more than `max`.
+    /// those that `is_wanted` accepts, and stops once it has more than `max`.
     ///
     /// A service reports the total count but returns only the newest matches, or an arbitrary
     /// subset (IPFS Cluster). The time window is therefore halved until one response covers it
     /// completely.
     pub(super) async fn list_from(
         &self,
-        which: &Filter<'_>,
+        filter: &Filter<'_>,
         from: i64,
         max: usize,
-        mut counts: impl FnMut(i64, &Cid) -> bool,
+        mut is_wanted: impl FnMut(i64, &Cid) -> bool,
     ) -> Result<Vec<(i64, Cid, Request)>> {
-        let soon = SystemTime::now() + Duration::from_hours(24);
-        let end = Timestamp::from_system(soon).as_nanos();
+        let tomorrow = SystemTime::now() + Duration::from_hours(24);
+        let end = Timestamp::from_system(tomorrow).as_nanos();
         let mut low = from;
         let mut width = end.saturating_sub(from).max(WINDOW_MIN);
         let mut found = Vec::new();
         while low < end {
             let high = low.saturating_add(width);
-            let (part, is_whole) = self.list_between(which, low, high).await?;
-            if is_whole {
-                found.extend(part.into_iter().filter(|(at, id, _)| counts(*at, id)));
+            let (part, is_complete) = self.list_between(filter, low, high).await?;
+            if is_complete {
+                found.extend(part.into_iter().filter(|(at, id, _)| is_wanted(*at, id)));
                 if found.len() > max {
                     break;
                 }
-                (low, width) = (high, width.saturating_mul(2));
+                low = high;
+                width = width.saturating_mul(2);
             } else if width <= WINDOW_MIN {
                 let message = format!(
                     "{} has more than {LIST_LIMIT} pins created at {}, so they cannot be paged \
@@ -286,19 +287,23 @@ impl PinningBackend {
         Ok(found)
     }
 
+    /// Lists the pin requests created in `low..high`, and returns whether the response had all of
+    /// them.
     async fn list_between(
         &self,
-        which: &Filter<'_>,
+        filter: &Filter<'_>,
         low: i64,
         high: i64,
     ) -> Result<(Vec<(i64, Cid, Request)>, bool)> {
+        debug_assert!(low < high, "the time window is empty");
+
         let after = date(low - MARGIN);
         let before = date(high.saturating_add(MARGIN));
         let limit = LIST_LIMIT.to_string();
         let arguments = [
-            ("name", which.name),
-            ("match", which.matching),
-            ("status", which.status),
+            ("name", filter.name),
+            ("match", filter.matching),
+            ("status", filter.status),
             ("after", &after),
             ("before", &before),
             ("limit", &limit),
@@ -306,7 +311,7 @@ impl PinningBackend {
 
         let Listed { count, results } = self.listed(&arguments).await?;
         let results = results.unwrap_or_default();
-        let is_whole = count <= results.len() as u64;
+        let is_complete = count <= results.len() as u64;
         let mut part = Vec::new();
         for request in results {
             let Some(created) = request.created() else {
@@ -318,13 +323,15 @@ impl PinningBackend {
                 return Err(BackendError::new(ErrorKind::Other, message));
             };
 
-            if let Some(id) = request.cid().filter(|_| (low..high).contains(&created)) {
+            if (low..high).contains(&created)
+                && let Some(id) = request.cid()
+            {
                 part.push((created, id, request));
             }
         }
 
         part.sort_by_key(|(created, id, _)| (*created, id.to_bytes()));
-        Ok((part, is_whole))
+        Ok((part, is_complete))
     }
 }
 
@@ -361,12 +368,12 @@ mod tests {
             "pin":{"cid":"bafkqaaa","name":"x","origins":[],"meta":{"cairn-length":"7"}},
             "delegates":["/ip4/1.2.3.4/tcp/4001/p2p/x"],"info":{"status_details":"waits"}}"#;
         let mut request: Request = serde_json::from_str(text).unwrap();
-        assert_eq!((request.state(), request.length()), (State::Coming, Some(7)));
+        assert_eq!((request.state(), request.length()), (State::Pending, Some(7)));
         assert_eq!((request.name(), request.details().as_str()), ("x", "waits"));
         assert_eq!(path_of(&request.requestid), "pins/a%20b%2Fc");
 
         for (status, state) in
-            [("pinning", State::Coming), ("pinned", State::Pinned), ("failed", State::Failed)]
+            [("pinning", State::Pending), ("pinned", State::Pinned), ("failed", State::Failed)]
         {
             status.clone_into(&mut request.status);
             assert_eq!(request.state(), state);

@@ -43,7 +43,7 @@ pub(super) struct Staging;
 
 impl Staging {
     /// Wraps an error from the staging node with its role for the service at `at`.
-    pub(super) fn says(error: BackendError, at: &str) -> BackendError {
+    pub(super) fn explain(error: BackendError, at: &str) -> BackendError {
         // A block missing from the staging node may still exist on the service.
         let kind = if error.kind == ErrorKind::NotFound { ErrorKind::Other } else { error.kind };
         let message =
@@ -65,9 +65,9 @@ pub struct PinningBackend {
     domain: String,
     pub(super) keep: bool,
     /// Whether the service runs on this machine and can reach the staging node over loopback.
-    pub(super) is_near: bool,
+    pub(super) is_local_service: bool,
     /// When the staging node last dialed the service's delegates.
-    pub(super) met: Mutex<Option<Instant>>,
+    pub(super) last_dial: Mutex<Option<Instant>>,
     put_locks: PutLocks,
 }
 
@@ -91,9 +91,9 @@ impl PinningBackend {
     ) -> Result<Self> {
         let address = &settings.address;
         let rpc = Rpc::new(address)?;
-        let again = rpc.with_new_client(address)?;
+        let handshake_rpc = rpc.with_new_client(address)?;
         client::block_on_open(rpc.at(), HANDSHAKE_TIMEOUT, move || async move {
-            handshake(&again).await
+            handshake(&handshake_rpc).await
         })?;
 
         let kubo = settings.kubo().map_err(BackendError::invalid)?;
@@ -102,7 +102,7 @@ impl PinningBackend {
         let staging = OnceCell::new();
         if create {
             let opened = KuboBackend::open(&kubo, PlaceOptions::default(), false, None);
-            let opened = opened.map_err(|error| Staging::says(error, rpc.at()))?;
+            let opened = opened.map_err(|error| Staging::explain(error, rpc.at()))?;
             staging.set(Arc::new(opened)).map_err(BackendError::invalid)?;
         }
 
@@ -110,8 +110,8 @@ impl PinningBackend {
             domain: options.domain_or(&address.failure_domain()),
             holders: Holders::at_service(&address.folder),
             keep: settings.keep,
-            is_near: address.is_loopback(),
-            met: Mutex::default(),
+            is_local_service: address.is_loopback(),
+            last_dial: Mutex::default(),
             put_locks: PutLocks::default(),
             rpc,
             gateway,
@@ -137,8 +137,8 @@ impl PinningBackend {
             let open = move || KuboBackend::open(&kubo, PlaceOptions::default(), false, None);
             let opened = tokio::task::spawn_blocking(open).await;
             let opened =
-                opened.map_err(|cut| BackendError::new(ErrorKind::Other, cut.to_string()))?;
-            opened.map(Arc::new).map_err(|error| Staging::says(error, self.rpc.at()))
+                opened.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?;
+            opened.map(Arc::new).map_err(|error| Staging::explain(error, self.rpc.at()))
         };
         self.staging.get_or_try_init(open).await
     }
@@ -153,15 +153,17 @@ impl NameStore for PinningBackend {
     async fn name_pins(&self, prefix: &str) -> Result<Vec<NamePin>> {
         let filter = self.holders.pin_name(prefix);
         // Include pending pins: their holder already encodes the name's target.
-        let which = Filter { name: &filter, matching: "partial", status: "queued,pinning,pinned" };
-        let requests = self.list_from(&which, 0, NAMES_MAX, |_, _| true).await?;
+        let selection =
+            Filter { name: &filter, matching: "partial", status: "queued,pinning,pinned" };
+        let requests = self.list_from(&selection, 0, NAMES_MAX, |_, _| true).await?;
         if requests.len() > NAMES_MAX {
             let message = format!("{} has more than {NAMES_MAX} names", self.rpc.at());
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
 
-        let names = requests.into_iter().filter(|(_, _, one)| one.name().starts_with(&filter));
-        Ok(names.filter_map(|(_, id, one)| self.holders.name_of(one.name(), &id)).collect())
+        let names =
+            requests.into_iter().filter(|(_, _, request)| request.name().starts_with(&filter));
+        Ok(names.filter_map(|(_, id, request)| self.holders.name_of(request.name(), &id)).collect())
     }
 
     async fn pin_name(&self, pin_name: &str, holder: &Cid, is_listed: bool) -> Result<()> {
@@ -207,7 +209,7 @@ impl Backend for PinningBackend {
 
     async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         self.refuse_writes()?;
-        let _alone = self.put_locks.lock_blocks(blocks).await;
+        let _put_guard = self.put_locks.lock_blocks(blocks).await;
         self.put_all(blocks).await
     }
 
@@ -216,7 +218,7 @@ impl Backend for PinningBackend {
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
-        self.check_block(cids).await
+        self.presence_of_all(cids).await
     }
 
     async fn delete(&self, cid: &Cid) -> Result<()> {

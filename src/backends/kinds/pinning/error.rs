@@ -15,7 +15,7 @@ use crate::backends::http::error::{ErrorHints, of_gateway_status, of_message, of
 pub(super) static HINTS: ErrorHints = ErrorHints {
     server: "a pinning service",
     message: of_message,
-    answer: of_answer,
+    answer: of_response,
     refused: "nothing is listening: check the host and port",
     denied: "access denied: supply your account's token with auth=file:/path",
     other: "not a Pinning Service API: use the base URL of the `pins` endpoint",
@@ -39,7 +39,7 @@ pub(super) static GATEWAY_HINTS: ErrorHints = ErrorHints {
 };
 
 #[derive(Debug, Deserialize)]
-struct Answer {
+struct ErrorBody {
     error: Reason,
 }
 
@@ -50,14 +50,14 @@ struct Reason {
     details: String,
 }
 
-fn of_answer(
+fn of_response(
     at: &str,
     status: StatusCode,
     retry_after_ms: Option<u64>,
     body: &[u8],
 ) -> BackendError {
     let mut error = of_status(&HINTS, at, status, retry_after_ms);
-    let Ok(Answer { error: Reason { reason, details } }) = serde_json::from_slice(body) else {
+    let Ok(ErrorBody { error: Reason { reason, details } }) = serde_json::from_slice(body) else {
         return error;
     };
 
@@ -105,7 +105,7 @@ mod tests {
             (507, ErrorKind::Full, "out of space"),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
-            let error = of_answer("h", status, Some(7000), b"<html>");
+            let error = of_response("h", status, Some(7000), b"<html>");
             assert_eq!(error.kind, kind, "{status}");
             assert!(error.message.contains(hint), "{error}");
             let has_retry_after = matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable);
@@ -127,7 +127,7 @@ mod tests {
         ] {
             let body = format!(r#"{{"error":{{"reason":"{reason}","details":"more"}}}}"#);
             let status = StatusCode::from_u16(status).unwrap();
-            let error = of_answer("h", status, Some(7000), body.as_bytes());
+            let error = of_response("h", status, Some(7000), body.as_bytes());
             assert_eq!(error.kind, kind, "{status} {reason}");
             assert!(error.message.contains(reason) && error.message.contains(hint), "{error}");
             assert_eq!(error.retry_after_ms, (status == 429).then_some(7000));

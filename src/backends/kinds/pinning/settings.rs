@@ -96,14 +96,14 @@ impl BackendConfig for PinningSettings {
         let result = match key {
             "folder" => folder(value)
                 .map(|folder| self.address.folder = folder)
-                .map_err(|why| usage(format!("folder={value}: it {why}"))),
+                .map_err(|reason| usage(format!("folder={value}: it {reason}"))),
             "kubo" => kubo(value).map(|kubo| self.kubo = Some(kubo)),
             "kubo_auth" => client::auth(value, AUTH_HELP)
                 .map(|source| self.kubo_auth = Some(source))
-                .map_err(|why| usage(format!("kubo_{why}"))),
+                .map_err(|reason| usage(format!("kubo_{reason}"))),
             "gateway" => Address::of_setting(&GATEWAY, key, value)
                 .map(|gateway| self.gateway = Some(gateway)),
-            "keep" => flag(key, value).map(|yes| self.keep = yes),
+            "keep" => flag(key, value).map(|enabled| self.keep = enabled),
             // Durability is the service's responsibility and cannot be overridden.
             "durable" => return None,
             _ => self.address.set(key, value)?,
@@ -193,9 +193,9 @@ mod tests {
             ("gateway=http://u:hidden@h", "auth=file:"),
             ("gateway=http://h&ca=/ca.pem", "pinning+https"),
         ] {
-            let said = settings(&format!("pinning+http://h?{bad}")).unwrap_err();
-            assert!(said.contains(hint), "{bad}: {said}");
-            assert!(!said.contains("hidden"), "{said}");
+            let message = settings(&format!("pinning+http://h?{bad}")).unwrap_err();
+            assert!(message.contains(hint), "{bad}: {message}");
+            assert!(!message.contains("hidden"), "{message}");
         }
         assert!(settings("pinning+https://").unwrap_err().contains("pins"));
     }

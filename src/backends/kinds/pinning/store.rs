@@ -53,7 +53,7 @@ struct Identity {
 fn best(requests: &[Request]) -> Option<&Request> {
     let rank = |request: &&Request| match request.state() {
         State::Pinned => 2,
-        State::Coming => 1,
+        State::Pending => 1,
         State::Failed => 0,
     };
     requests.iter().max_by_key(rank)
@@ -65,7 +65,7 @@ fn is_empty(id: &Cid) -> bool {
 }
 
 fn is_pinned(requests: Option<&Vec<Request>>) -> bool {
-    requests.is_some_and(|all| all.iter().any(|one| one.state() == State::Pinned))
+    requests.is_some_and(|requests| requests.iter().any(|request| request.state() == State::Pinned))
 }
 
 impl PinningBackend {
@@ -98,11 +98,12 @@ impl PinningBackend {
             }
         };
 
-        let here = |address: &String| {
+        let is_loopback = |address: &String| {
             ["/ip4/127.", "/ip6/::1/"].iter().any(|start| address.starts_with(start))
         };
-        let reached = known.into_iter().filter(|address| self.is_near || !here(address));
-        reached.take(ORIGINS).collect()
+        let reachable =
+            known.into_iter().filter(|address| self.is_local_service || !is_loopback(address));
+        reachable.take(ORIGINS).collect()
     }
 
     /// Uploads and pins `blocks`, children before their parents.
@@ -120,24 +121,24 @@ impl PinningBackend {
     async fn put_generation(&self, blocks: &[&Block]) -> Result<()> {
         let holders: Vec<Cid> =
             blocks.iter().map(|block| self.holder(&block.cid)).collect::<Result<_, _>>()?;
-        let seen = self.seen(&holders).await?;
-        let (due, there): (Vec<_>, Vec<_>) = blocks
+        let by_holder = self.requests_for(&holders).await?;
+        let (due, pinned): (Vec<_>, Vec<_>) = blocks
             .iter()
             .zip(holders)
             .map(|(block, holder)| (*block, holder))
-            .partition(|(_, holder)| !is_pinned(seen.get(holder)));
-        self.release_staged(there.iter().map(|(block, _)| block.cid).collect()).await;
+            .partition(|(_, holder)| !is_pinned(by_holder.get(holder)));
+        self.release_staged(pinned.iter().map(|(block, _)| block.cid).collect()).await;
         if due.is_empty() {
             return Ok(());
         }
 
         let staging = self.staging().await?;
         let staged: Vec<Block> = due.iter().map(|(block, _)| (*block).clone()).collect();
-        staging.put_many(&staged).await.map_err(|error| Staging::says(error, &self.at()))?;
+        staging.put_many(&staged).await.map_err(|error| Staging::explain(error, &self.at()))?;
         let queries: Vec<_> = due
             .iter()
             .map(|(block, holder)| {
-                let known = seen.get(holder).map(Vec::as_slice).unwrap_or_default();
+                let known = by_holder.get(holder).map(Vec::as_slice).unwrap_or_default();
                 self.ensure_requested(holder, block.data.len() as u64, best(known))
             })
             .collect();
@@ -149,16 +150,20 @@ impl PinningBackend {
         self.wait_until_pinned(&wanted, self.holders.block_name()).await?;
         if !self.keep {
             let cids: Vec<Cid> = staged.iter().map(|block| block.cid).collect();
-            staging.delete_many(&cids).await.map_err(|error| Staging::says(error, &self.at()))?;
+            staging
+                .delete_many(&cids)
+                .await
+                .map_err(|error| Staging::explain(error, &self.at()))?;
         }
         Ok(())
     }
 
     /// Releases staged blocks left behind by a put that timed out before the service pinned them.
     async fn release_staged(&self, cids: Vec<Cid>) {
-        let Some(staging) = self.staging.get().filter(|_| !self.keep && !cids.is_empty()) else {
+        if self.keep || cids.is_empty() {
             return;
-        };
+        }
+        let Some(staging) = self.staging.get() else { return };
         if let Err(error) = staging.delete_many(&cids).await {
             tracing::debug!(%error, "cannot release staged blocks on the Kubo node");
         }
@@ -185,7 +190,7 @@ impl PinningBackend {
     /// NATs and firewalls. Failures only surface as pins that never complete.
     async fn connect_delegates(&self, requests: &[Request]) {
         {
-            let mut last = self.met.lock();
+            let mut last = self.last_dial.lock();
             if last.is_some_and(|at: Instant| at.elapsed() < RECONNECT_INTERVAL) {
                 return;
             }
@@ -195,16 +200,16 @@ impl PinningBackend {
         let mut seen = HashSet::new();
         let addresses = requests.iter().flat_map(|request| &request.delegates);
         let addresses: Vec<&String> =
-            addresses.filter(|one| seen.insert(one.as_str())).take(DELEGATES).collect();
-        let goes = addresses.into_iter().map(|address| async move {
+            addresses.filter(|address| seen.insert(address.as_str())).take(DELEGATES).collect();
+        let dials = addresses.into_iter().map(|address| async move {
             let arguments = [("arg", address.as_str())];
             let pending = self.peer.request(Method::POST, "swarm/connect", &arguments, None);
-            let went = tokio::time::timeout(CONNECT_TIMEOUT, pending).await;
-            if !matches!(went, Ok(Ok(_))) {
+            let connected = tokio::time::timeout(CONNECT_TIMEOUT, pending).await;
+            if !matches!(connected, Ok(Ok(_))) {
                 tracing::debug!(address, "Kubo cannot connect to a delegate of the service");
             }
         });
-        join_all(goes).await;
+        join_all(dials).await;
     }
 
     /// Waits until every holder in `wanted` is pinned. Retries each failed pin once.
@@ -213,25 +218,28 @@ impl PinningBackend {
         wanted: &HashMap<Cid, u64>,
         name: &str,
     ) -> Result<()> {
-        let mut left: Vec<Cid> = wanted.keys().copied().collect();
-        left.sort_by_key(Cid::to_bytes);
-        let mut again = HashSet::new();
+        let mut pending: Vec<Cid> = wanted.keys().copied().collect();
+        pending.sort_by_key(Cid::to_bytes);
+        let mut retried = HashSet::new();
         let since = Instant::now();
         let mut pause = POLL_INTERVALS;
         loop {
-            let seen = self.seen(&left).await?;
-            left.retain(|holder| !is_pinned(seen.get(holder)));
-            if left.is_empty() {
+            let by_holder = self.requests_for(&pending).await?;
+            pending.retain(|holder| !is_pinned(by_holder.get(holder)));
+            if pending.is_empty() {
                 return Ok(());
             }
 
-            for holder in &left {
-                let Some(request) = seen.get(holder).and_then(|all| best(all)) else { continue };
+            for holder in &pending {
+                let Some(request) = by_holder.get(holder).and_then(|requests| best(requests))
+                else {
+                    continue;
+                };
                 if request.state() != State::Failed {
                     continue;
                 }
 
-                if !again.insert(*holder) {
+                if !retried.insert(*holder) {
                     let message = format!(
                         "{} could not pin a block: {}; check that it can reach the staging Kubo \
                          node",
@@ -241,7 +249,12 @@ impl PinningBackend {
                     return Err(BackendError::new(ErrorKind::Other, message));
                 }
 
-                let len = wanted.get(holder).copied().filter(|_| name == self.holders.block_name());
+                // Only the pin of a block records a length.
+                let len = if name == self.holders.block_name() {
+                    wanted.get(holder).copied()
+                } else {
+                    None
+                };
                 self.retry_pin(request, holder, name, len).await?;
             }
 
@@ -252,7 +265,7 @@ impl PinningBackend {
                      Kubo node)",
                     self.at(),
                     SETTLE_TIMEOUT.as_secs(),
-                    left.len(),
+                    pending.len(),
                     wanted.len()
                 );
                 return Err(BackendError::new(ErrorKind::Timeout, message));
@@ -267,8 +280,8 @@ impl PinningBackend {
     pub(super) async fn bytes(&self, id: &Cid) -> Result<Bytes> {
         if is_empty(id) {
             let holder = self.holder(id)?;
-            let is_there = is_pinned(self.seen(&[holder]).await?.get(&holder));
-            return if is_there { Ok(Bytes::new()) } else { Err(self.not_found(id)) };
+            let is_stored = is_pinned(self.requests_for(&[holder]).await?.get(&holder));
+            return if is_stored { Ok(Bytes::new()) } else { Err(self.not_found(id)) };
         }
 
         let path = format!("ipfs/{id}");
@@ -277,14 +290,14 @@ impl PinningBackend {
         let headers = [(ACCEPT, RAW), (CACHE_CONTROL, "only-if-cached")];
         let arguments = [("format", "raw")];
         let response = self.gateway.exchange(Method::GET, &path, &arguments, &headers, None).await;
-        let gone = match response {
+        let absence = match response {
             Ok(response) => return response.whole(RESPONSE_MAX).await,
             Err(error) if is_absent(&error) => error,
             Err(error) => return Err(error),
         };
 
         let holder = self.holder(id)?;
-        if !is_pinned(self.seen(&[holder]).await?.get(&holder)) {
+        if !is_pinned(self.requests_for(&[holder]).await?.get(&holder)) {
             return Err(self.not_found(id));
         }
 
@@ -292,7 +305,7 @@ impl PinningBackend {
             "{} reports block {id} as pinned, but the gateway does not have it ({}): check that \
              gateway= belongs to this service",
             self.at(),
-            gone.message
+            absence.message
         );
         Err(BackendError::new(ErrorKind::Unavailable, message))
     }
@@ -301,16 +314,18 @@ impl PinningBackend {
         BackendError::new(ErrorKind::NotFound, format!("{} has no block {id}", self.at()))
     }
 
-    pub(super) async fn check_block(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
+    pub(super) async fn presence_of_all(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
         let holders: Vec<Cid> = cids.iter().map(|id| self.holder(id)).collect::<Result<_, _>>()?;
         let mut distinct = HashSet::new();
         let pending: Vec<Cid> =
             holders.iter().filter(|holder| distinct.insert(**holder)).copied().collect();
-        let seen = self.seen(&pending).await?;
+        let by_holder = self.requests_for(&pending).await?;
         let probes: Vec<_> = cids
             .iter()
             .zip(&holders)
-            .map(|(id, holder)| self.presence_of(id, seen.get(holder).and_then(|all| best(all))))
+            .map(|(id, holder)| {
+                self.presence_of(id, by_holder.get(holder).and_then(|requests| best(requests)))
+            })
             .collect();
         all(CONCURRENCY, probes).await
     }
@@ -325,7 +340,7 @@ impl PinningBackend {
                 Err(error) if error.kind == ErrorKind::NotFound => Ok(Presence::Absent),
                 Err(error) => Err(error),
             },
-            (State::Coming, _) => Ok(Presence::Unknown),
+            (State::Pending, _) => Ok(Presence::Unknown),
             (State::Failed, _) => Ok(Presence::Absent),
         }
     }
@@ -338,7 +353,7 @@ impl PinningBackend {
         self.remove_requests(&holders).await?;
         match self.staging().await {
             Ok(staging) => {
-                staging.delete_many(&new).await.map_err(|e| Staging::says(e, &self.at()))
+                staging.delete_many(&new).await.map_err(|e| Staging::explain(e, &self.at()))
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot release staged blocks on the Kubo node");
@@ -352,20 +367,23 @@ impl PinningBackend {
     pub(super) async fn remove_requests(&self, holders: &[Cid]) -> Result<bool> {
         let since = Instant::now();
         let mut pause = POLL_INTERVALS;
-        let mut was = false;
+        let mut existed = false;
         loop {
-            let seen = self.seen(holders).await?;
-            let requests: Vec<&Request> = seen.values().flatten().collect();
+            let by_holder = self.requests_for(holders).await?;
+            let requests: Vec<&Request> = by_holder.values().flatten().collect();
             if requests.is_empty() {
-                return Ok(was);
+                return Ok(existed);
             }
 
-            was = true;
-            all(CONCURRENCY, requests.into_iter().map(|request| self.end(request)).collect())
-                .await?;
+            existed = true;
+            all(
+                CONCURRENCY,
+                requests.into_iter().map(|request| self.delete_request(request)).collect(),
+            )
+            .await?;
             if since.elapsed() >= SETTLE_TIMEOUT {
                 let message =
-                    format!("{}: {} pins did not complete in time", self.at(), seen.len());
+                    format!("{}: {} pins did not complete in time", self.at(), by_holder.len());
                 return Err(BackendError::new(ErrorKind::Timeout, message));
             }
             restart_deadline(tokio::time::Instant::now());
@@ -377,20 +395,21 @@ impl PinningBackend {
     pub(super) async fn page(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
         let limit = limit.clamp(1, PAGE_MAX);
         let last = from.map(cursor).transpose()?;
-        let which = Filter { name: self.holders.block_name(), matching: "exact", status: "pinned" };
-        let since = last.as_ref().map_or(0, |(at, _)| *at);
+        let filter =
+            Filter { name: self.holders.block_name(), matching: "exact", status: "pinned" };
+        let since = last.as_ref().map_or(0, |(created, _)| *created);
 
         // Thousands of pins may share a timestamp, and every page that starts at it receives them
         // all. Do not count those already listed, or the listing would appear to end early.
         let mut distinct = HashSet::new();
-        let is_new = |at: i64, holder: &Cid| {
-            let is_past = last.as_ref().is_none_or(|last| (at, holder.to_bytes()) > *last);
+        let is_new = |created: i64, holder: &Cid| {
+            let is_past = last.as_ref().is_none_or(|last| (created, holder.to_bytes()) > *last);
             is_past && self.block_at(holder).is_some() && distinct.insert(*holder)
         };
 
-        let found = self.list_from(&which, since, limit, is_new).await?;
+        let found = self.list_from(&filter, since, limit, is_new).await?;
         let mut page = ListPage::default();
-        for (at, holder, request) in found {
+        for (created, holder, request) in found {
             let Some((id, len)) = self.block_at(&holder) else { continue };
             if page.blocks.len() == limit {
                 return Ok(page);
@@ -402,7 +421,7 @@ impl PinningBackend {
                 None => self.bytes(&id).await?.len() as u64,
             };
             page.blocks.push((id, len));
-            page.next = Some(format!("{at}.{holder}"));
+            page.next = Some(format!("{created}.{holder}"));
         }
 
         page.next = None;
@@ -413,8 +432,8 @@ impl PinningBackend {
 /// Parses a cursor returned by [`PinningBackend::page`].
 fn cursor(text: &str) -> Result<(i64, Vec<u8>)> {
     let read = || {
-        let (at, holder) = text.split_once('.')?;
-        Some((at.parse().ok()?, holder.parse::<Cid>().ok()?.to_bytes()))
+        let (created, holder) = text.split_once('.')?;
+        Some((created.parse().ok()?, holder.parse::<Cid>().ok()?.to_bytes()))
     };
     read().ok_or_else(|| check::invalid_cursor(text))
 }

@@ -95,11 +95,11 @@ impl BackendConfig for RcloneSettings {
         let launcher = self.launcher()?;
         let kind = if self.account.is_some() { DRIVE.name } else { KIND.name };
         if let Some(config) = launcher.config.as_ref().filter(|config| !config.exists()) {
-            let next = match self.account {
+            let hint = match self.account {
                 Some(_) => format!("sign in with `cairn backend login '{location}'`"),
                 None => "correct config=".to_owned(),
             };
-            let message = format!("{location}: {} does not exist; {next}", config.display());
+            let message = format!("{location}: {} does not exist; {hint}", config.display());
             return Err(BackendError::new(ErrorKind::Denied, message));
         }
 

@@ -39,14 +39,13 @@ impl DriveLogin {
     pub fn of(spec: &BackendSpec) -> Result<Self, BackendError> {
         let parsed = parse(&spec.url).map_err(|error| invalid(error.to_string()))?;
         let settings = parsed.config.downcast_ref::<RcloneSettings>();
-        match settings
-            .filter(|one| one.account.is_some())
-            .map(RcloneSettings::launcher)
-            .transpose()?
+        if let Some(settings) = settings
+            && settings.account.is_some()
+            && let Launcher { program, config: Some(config) } = settings.launcher()?
         {
-            Some(Launcher { program, config: Some(config) }) => Ok(Self { program, config }),
-            _ => Err(invalid(format!("only Google Drive needs a sign-in: write {DRIVE_USAGE}"))),
+            return Ok(Self { program, config });
         }
+        Err(invalid(format!("only Google Drive needs a sign-in: write {DRIVE_USAGE}")))
     }
 
     /// Returns the file that stores the sign-in.

@@ -85,8 +85,16 @@ pub(super) struct Remote {
     deduplicating: tokio::sync::Mutex<()>,
 }
 
-fn other(message: String) -> BackendError {
+fn other_error(message: String) -> BackendError {
     BackendError::new(ErrorKind::Other, message)
+}
+
+/// Keeps the first entry of each key. Returns whether there were others.
+fn remove_duplicates(entries: &mut Vec<(String, u64)>) -> bool {
+    let count = entries.len();
+    let mut keys = HashSet::new();
+    entries.retain(|(key, _)| keys.insert(key.clone()));
+    entries.len() < count
 }
 
 impl Remote {
@@ -130,7 +138,7 @@ impl Remote {
             error: String,
         }
         admit_request().await;
-        let _permit = self.calls.acquire().await.map_err(|error| other(error.to_string()))?;
+        let _permit = self.calls.acquire().await.map_err(|error| other_error(error.to_string()))?;
         if self.login.is_paused() {
             return Err(of_text(&format!("401 Unauthorized {PAUSE_NOTE}"), is_upload));
         }
@@ -138,20 +146,24 @@ impl Remote {
         let (client, request) = request.build_split();
         let response = async { lost_requests::execute(&client, request?).await };
         let response = response.await.map_err(|error| {
-            other(format!("rclone did not respond: {}; retrying", TransportFailure::of(error).1))
+            other_error(format!(
+                "rclone did not respond: {}; retrying",
+                TransportFailure::of(error).1
+            ))
         })?;
         let status = response.status();
 
         // A download that breaks off says nothing about the stored object.
         let body = read_body(response, RESPONSE_MAX).await;
-        let body = body.map_err(|error| other(format!("rclone's response: {error}; retrying")))?;
+        let body =
+            body.map_err(|error| other_error(format!("rclone's response: {error}; retrying")))?;
         if status.is_success() {
             return Ok(Some(body));
         }
 
         let text = serde_json::from_slice::<Failed>(&body).map_or_else(
             |_| format!("{status}: {}", String::from_utf8_lossy(&body)),
-            |one| one.error,
+            |failed| failed.error,
         );
         if is_rejected_login(&text) {
             self.login.note_rejection();
@@ -175,7 +187,9 @@ impl Remote {
         let is_upload = method == "operations/copyfile";
         let body = self.send(request.body(arguments.to_string()), is_upload).await?;
         let parsed = body.map(|body| serde_json::from_slice(&body)).transpose();
-        parsed.map_err(|error| other(format!("rclone's response to {method} is invalid: {error}")))
+        parsed.map_err(|error| {
+            other_error(format!("rclone's response to {method} is invalid: {error}"))
+        })
     }
 
     async fn call<T: DeserializeOwned>(&self, method: &str, arguments: Value) -> Result<Option<T>> {
@@ -189,7 +203,9 @@ impl Remote {
         arguments: Value,
     ) -> Result<T> {
         let response = self.call(method, arguments).await?;
-        response.ok_or_else(|| other(format!("rclone: {method} found no file or folder; retrying")))
+        response.ok_or_else(|| {
+            other_error(format!("rclone: {method} found no file or folder; retrying"))
+        })
     }
 
     async fn entries(&self, folder: &str, recurse: bool) -> Result<Vec<(String, u64)>> {
@@ -218,25 +234,22 @@ impl Remote {
     /// Lists a folder. Drive allows several files or folders of one name, and a retried request can
     /// create them. They are merged, because reads would reach an arbitrary one.
     async fn distinct_entries(&self, folder: &str, recurse: bool) -> Result<Vec<(String, u64)>> {
-        let distinct = |mut entries: Vec<(String, u64)>| {
-            let count = entries.len();
-            let mut seen = HashSet::new();
-            entries.retain(|(key, _)| seen.insert(key.clone()));
-            (entries.len() == count, entries)
-        };
-        let (is_distinct, entries) = distinct(self.entries(folder, recurse).await?);
-        if is_distinct || !self.writable {
+        let mut entries = self.entries(folder, recurse).await?;
+        let had_duplicates = remove_duplicates(&mut entries);
+        if !had_duplicates || !self.writable {
             return Ok(entries);
         }
 
         self.deduplicate().await?;
-        Ok(distinct(self.entries(folder, recurse).await?).1)
+        let mut entries = self.entries(folder, recurse).await?;
+        remove_duplicates(&mut entries);
+        Ok(entries)
     }
 
     /// Merges folders of one name, and keeps the newest file of each name.
     async fn deduplicate(&self) -> Result<()> {
         restart_deadline(tokio::time::Instant::now() + DEDUPE_DEADLINE);
-        let _alone = self.deduplicating.lock().await;
+        let _guard = self.deduplicating.lock().await;
         tracing::info!(folder = self.fs, "merging files and folders with duplicate names");
         let launcher = &self.rclone.launcher;
         let mut command = tokio::process::Command::from(launcher.command());
@@ -244,11 +257,11 @@ impl Remote {
             .args(["dedupe", "--quiet", "--dedupe-mode=newest", "--", &self.fs])
             .kill_on_drop(true);
         let output = tokio::time::timeout(DEDUPE_DEADLINE, command.output()).await;
-        let output = output.unwrap_or_else(|late| Err(late.into()));
+        let output = output.unwrap_or_else(|elapsed| Err(elapsed.into()));
 
         // The server may have cached the ID of a folder that was merged into another.
         self.call::<IgnoredAny>("fscache/clear", json!({})).await?;
-        let output = output.map_err(|error| other(format!("rclone dedupe: {error}")))?;
+        let output = output.map_err(|error| other_error(format!("rclone dedupe: {error}")))?;
         let log = String::from_utf8_lossy(&output.stderr);
         if output.status.success() {
             Ok(())
@@ -294,7 +307,7 @@ impl Remote {
         };
         let staged = tokio::task::spawn_blocking(stage).await.unwrap_or_else(|e| Err(e.into()));
         let staged = staged.map_err(|error| {
-            other(format!("cannot stage an upload in {}: {error}", server.dir().display()))
+            other_error(format!("cannot stage an upload in {}: {error}", server.dir().display()))
         })?;
         let name = staged.path().file_name().unwrap_or_default().to_string_lossy();
 
@@ -307,7 +320,7 @@ impl Remote {
         };
         copied
             .map(drop)
-            .ok_or_else(|| other("rclone lost a file or folder during the upload".into()))
+            .ok_or_else(|| other_error("rclone lost a file or folder during the upload".into()))
     }
 }
 
@@ -352,17 +365,20 @@ impl Objects for Remote {
 
         self.clean_before(key).await?;
         if !self.needs_staging_name() || key.starts_with("tmp/") {
-            return self.upload(key, data).await.inspect_err(|error| {
-                if error.kind == ErrorKind::Full && error.retry_after_ms.is_some() {
-                    *self.upload_limit.lock() = Some((Instant::now(), error.message.clone()));
-                }
-            });
+            let uploaded = self.upload(key, data).await;
+            if let Err(error) = &uploaded
+                && error.kind == ErrorKind::Full
+                && error.retry_after_ms.is_some()
+            {
+                *self.upload_limit.lock() = Some((Instant::now(), error.message.clone()));
+            }
+            return uploaded;
         }
 
-        let aside = format!("tmp/NEW-{}", Uuid::new_v4().simple());
-        self.upload(&aside, data).await?;
+        let temporary = format!("tmp/NEW-{}", Uuid::new_v4().simple());
+        self.upload(&temporary, data).await?;
         let arguments =
-            json!({ "srcFs": self.fs, "srcRemote": aside, "dstFs": self.fs, "dstRemote": key });
+            json!({ "srcFs": self.fs, "srcRemote": temporary, "dstFs": self.fs, "dstRemote": key });
         self.call_existing::<IgnoredAny>("operations/movefile", arguments).await.map(drop)
     }
 
@@ -396,7 +412,7 @@ impl Objects for Remote {
 
 #[async_trait]
 impl Extension for Remote {
-    async fn room(&self, _: &OperationContext) -> opendal::Result<(Option<u64>, Option<u64>)> {
+    async fn space(&self, _: &OperationContext) -> opendal::Result<(Option<u64>, Option<u64>)> {
         #[derive(Default, Deserialize)]
         struct About {
             total: Option<u64>,
@@ -413,7 +429,11 @@ impl Extension for Remote {
             tracing::debug!(%error, "cannot query the free space");
             About::default()
         });
-        Ok((total.zip(free).map(|(total, free)| total.saturating_sub(free)), free))
+        let used = match (total, free) {
+            (Some(total), Some(free)) => Some(total.saturating_sub(free)),
+            _ => None,
+        };
+        Ok((used, free))
     }
 
     async fn probe(&self) -> Result<()> {
@@ -422,6 +442,6 @@ impl Extension for Remote {
             return Ok(());
         }
         Supervisor::kill(&server);
-        Err(other("rclone has stopped responding; restarting it".into()))
+        Err(other_error("rclone has stopped responding; restarting it".into()))
     }
 }

@@ -103,7 +103,7 @@ impl RcloneSettings {
         Some(match key {
             "program" => absolute(key, value).map(|path| self.program = Some(path)),
             "config" => absolute(key, value).map(|path| self.config = Some(path)),
-            "durable" => flag(key, value).map(|yes| self.durable = yes),
+            "durable" => flag(key, value).map(|enabled| self.durable = enabled),
             "account" if is_name && !value.is_empty() => {
                 self.account = Some(value.to_owned());
                 Ok(())
@@ -143,11 +143,13 @@ impl RcloneSettings {
     /// Returns how to run rclone. Each Drive account has a configuration file of its own.
     pub(super) fn launcher(&self) -> Result<Launcher, BackendError> {
         let mut config = self.config.clone();
-        if let (None, Some(account)) = (&config, &self.account) {
-            let set =
+        if config.is_none()
+            && let Some(account) = &self.account
+        {
+            let variable =
                 |name| std::env::var_os(name).filter(|dir| !dir.is_empty()).map(PathBuf::from);
             let dir =
-                set("XDG_CONFIG_HOME").or_else(|| Some(std::env::home_dir()?.join(".config")));
+                variable("XDG_CONFIG_HOME").or_else(|| Some(std::env::home_dir()?.join(".config")));
             let dir = dir.ok_or_else(|| {
                 let text = "the user has no home directory: name the file of the Drive sign-in with config=";
                 BackendError::new(ErrorKind::Invalid, text)

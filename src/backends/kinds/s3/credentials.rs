@@ -100,7 +100,7 @@ impl CommandExecute for Host {
         let mut command = tokio::process::Command::new(program);
         let output = command.args(args).stdin(Stdio::null()).kill_on_drop(true).output();
         let output = tokio::time::timeout(PROCESS_DEADLINE, output).await;
-        let output = output.unwrap_or_else(|late| Err(late.into())).map_err(|error| {
+        let output = output.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|error| {
             tracing::warn!(program, %error, "cannot run the credential_process");
             Error::unexpected(format!("cannot run {program}")).with_source(error)
         })?;

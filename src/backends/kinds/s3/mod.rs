@@ -137,8 +137,8 @@ impl S3Settings {
 
     fn style(&self) -> Style {
         // AWS is phasing out path style, while other stores rarely have a DNS name per bucket.
-        let usual = if self.common.endpoint.is_some() { Style::Path } else { Style::Virtual };
-        self.style.unwrap_or(usual)
+        let default = if self.common.endpoint.is_some() { Style::Path } else { Style::Virtual };
+        self.style.unwrap_or(default)
     }
 
     /// Returns the store's host, with the port if it is not the default.
@@ -161,7 +161,7 @@ impl S3Settings {
             let names = ["AWS_REGION", "AWS_DEFAULT_REGION"];
             names.iter().find_map(|name| std::env::var(name).ok()).filter(|name| !name.is_empty())
         };
-        let usual = || match &self.common.endpoint {
+        let default = || match &self.common.endpoint {
             Some(url) if url.host_str()?.ends_with(".r2.cloudflarestorage.com") => {
                 Some("auto".to_owned())
             }
@@ -169,7 +169,7 @@ impl S3Settings {
             None => None,
         };
 
-        self.region.clone().or_else(of_environment).or_else(usual).ok_or_else(|| {
+        self.region.clone().or_else(of_environment).or_else(default).ok_or_else(|| {
             let message = format!(
                 "{} specifies no region: add region= (such as eu-central-1), or set AWS_REGION",
                 self.identity()
@@ -216,11 +216,10 @@ impl S3Settings {
 
     /// Tests the lock, if there is one, on connections of its own.
     fn test_lock(&self, keys: Option<&Keys>, deadline: Duration) -> Result<(), BackendError> {
-        let Some(lock) =
-            self.lock.map(|_| self.store_and_lock(keys, true)).transpose()?.and_then(|both| both.1)
-        else {
+        if self.lock.is_none() {
             return Ok(());
-        };
+        }
+        let (_, Some(lock)) = self.store_and_lock(keys, true)? else { return Ok(()) };
         client::block_on_open(&self.location(), deadline, move || async move { lock.test().await })
     }
 
@@ -245,13 +244,14 @@ impl S3Settings {
         let transport = Transport::open(self.common.ca.as_deref(), self.common.is_loopback())
             .map_err(|reason| BackendError::new(ErrorKind::Invalid, reason))?;
         let credentials = || Credentials::new(keys, self.profile.as_deref(), self.is_aws());
-        let locking = self.lock.filter(|_| writable).map(|period| {
+        let lock_period = if writable { self.lock } else { None };
+        let locking = lock_period.map(|period| {
             let lock = Lock { period, mode: self.lock_mode.unwrap_or("COMPLIANCE") };
             let root = self.root_url(&endpoint);
             LockingTransport::new(transport.clone(), credentials(), &region, lock, root)
         });
 
-        let made = |class: Option<&str>| {
+        let build_operator = |class: Option<&str>| {
             let chain = ProvideCredentialChain::new().push(credentials());
             let mut builder = self.builder(&region, &endpoint).credential_provider_chain(chain);
             if let Some(class) = class {
@@ -269,8 +269,8 @@ impl S3Settings {
         };
 
         // Names and the marker are accessed often, so only blocks use the configured storage class.
-        let small = made(None)?;
-        let blocks = made(self.storage_class.as_deref())?;
+        let small = build_operator(None)?;
+        let blocks = build_operator(self.storage_class.as_deref())?;
         let lock = locking.map(|locking| ObjectLock::new(locking, small.clone(), self.location()));
         let store = Store {
             blocks,
@@ -366,8 +366,8 @@ impl S3Settings {
     /// Reads the keys from the `auth=` source, if one is set. Performs blocking I/O.
     fn keys(&self) -> Result<Option<Keys>, BackendError> {
         let Some(source) = &self.common.auth else { return Ok(None) };
-        let denied = |why: String| {
-            let message = format!("{}: cannot load the auth= keys: {why}", self.location());
+        let denied = |reason: String| {
+            let message = format!("{}: cannot load the auth= keys: {reason}", self.location());
             BackendError::new(ErrorKind::Denied, message)
         };
 
@@ -382,9 +382,9 @@ impl S3Settings {
 
 /// Parses `as_of=`. The URL is stored, so its meaning must not depend on when it is read.
 fn absolute_time(value: &str) -> Result<Timestamp> {
-    let at = |now| parse_time(value, Timestamp::from_system(now));
-    match at(SystemTime::now()) {
-        Ok(time) if at(SystemTime::UNIX_EPOCH) == Ok(time) => Ok(time),
+    let parse_at = |now| parse_time(value, Timestamp::from_system(now));
+    match parse_at(SystemTime::now()) {
+        Ok(time) if parse_at(SystemTime::UNIX_EPOCH) == Ok(time) => Ok(time),
         _ => Err(usage(format!(
             "as_of={value}: write a date and time, such as 2026-12-24T18:00:00Z"
         ))),

@@ -55,13 +55,14 @@ struct Folder {
 
 impl Folder {
     /// Adds a version or a delete marker. Of versions with the same time, the first is the newer.
-    fn add(&mut self, key: &str, time_ms: i64, about: &Metadata) {
+    fn add(&mut self, key: &str, time_ms: i64, metadata: &Metadata) {
         let history = self.keys.entry(key.to_owned()).or_default();
-        if about.is_deleted() {
+        if metadata.is_deleted() {
             history.deleted_ms = history.deleted_ms.max(Some(time_ms));
         } else if history.newest.as_ref().is_none_or(|newest| newest.written_ms < time_ms) {
-            let id = about.version().unwrap_or("null").to_owned();
-            history.newest = Some(Version { id, len: about.content_length(), written_ms: time_ms });
+            let id = metadata.version().unwrap_or("null").to_owned();
+            history.newest =
+                Some(Version { id, len: metadata.content_length(), written_ms: time_ms });
             self.last_write_ms = self.last_write_ms.max(time_ms);
         }
     }
@@ -74,22 +75,25 @@ impl Folder {
         let lock = format!("{BACKUP_NAMES}locks/exclusive-");
         let released =
             self.keys.keys().filter(|key| key.starts_with(&lock)).filter_map(|key| deleted(key));
-        let Some(pruned_ms) = released.filter(|at| *at < emptied_ms).max() else { return };
+        let Some(pruned_ms) = released.filter(|time_ms| *time_ms < emptied_ms).max() else {
+            return;
+        };
         self.keys.retain(|key, History { newest, deleted_ms }| {
             let written = newest.as_ref().map_or(0, |version| version.written_ms);
             !key.starts_with(BACKUP_NAMES)
-                || deleted_ms.is_none_or(|at| at <= written || at > pruned_ms)
+                || deleted_ms.is_none_or(|time_ms| time_ms <= written || time_ms > pruned_ms)
         });
     }
 
     /// Drops the keys that were deleted long before the last write, except among the last `spared`.
     fn prune(&mut self, spared: usize) {
-        let mut left = self.keys.len();
+        let mut remaining = self.keys.len();
         let horizon = self.last_write_ms - UNDELETE_WINDOW_MS;
         self.keys.retain(|_, History { newest, deleted_ms }| {
-            left -= 1;
+            remaining -= 1;
             let written = newest.as_ref().map_or(0, |version| version.written_ms);
-            left < spared || deleted_ms.is_none_or(|at| at < written || at >= horizon)
+            remaining < spared
+                || deleted_ms.is_none_or(|time_ms| time_ms < written || time_ms >= horizon)
         });
     }
 }
@@ -214,7 +218,9 @@ impl Objects for PastVersions {
     async fn list(&self, folder: &str, _: bool) -> Result<Vec<(String, u64)>> {
         let top = self.folder_of(folder).await?;
         let keys = top.keys.iter().filter(|(key, _)| key.starts_with(folder));
-        Ok(keys.filter_map(|(key, one)| Some((key.clone(), one.newest.as_ref()?.len))).collect())
+        Ok(keys
+            .filter_map(|(key, history)| Some((key.clone(), history.newest.as_ref()?.len)))
+            .collect())
     }
 }
 
@@ -239,9 +245,9 @@ mod tests {
             ("recent", 94, false),
             ("recent", 95, true),
         ] {
-            let mut about = MetadataBuilder::file(7);
-            about.is_deleted(is_deleted);
-            folder.add(key, minute * 60_000, &about.build());
+            let mut metadata = MetadataBuilder::file(7);
+            metadata.is_deleted(is_deleted);
+            folder.add(key, minute * 60_000, &metadata.build());
         }
 
         folder.prune(0);

@@ -21,7 +21,7 @@ use russh_sftp::client::RawSftpSession;
 use russh_sftp::client::error::Error;
 use russh_sftp::client::rawsession::SftpResult;
 use russh_sftp::protocol::{FileAttributes, OpenFlags, Packet, StatusCode};
-use tokio::sync::Mutex as Slot;
+use tokio::sync::Mutex as AsyncMutex;
 use uuid::Uuid;
 
 use super::error::Failure;
@@ -67,9 +67,9 @@ pub(super) struct Extensions {
 pub(super) struct Connection {
     session: RawSftpSession,
     child: Mutex<Child>,
-    words: Mutex<Option<ChildStderr>>,
+    stderr: Mutex<Option<ChildStderr>>,
     chunk: u64,
-    pub can: Extensions,
+    pub extensions: Extensions,
     is_broken: AtomicBool,
     responses: AtomicUsize,
 }
@@ -120,60 +120,67 @@ impl Connection {
             Ok((tokio::net::UnixStream::from_std(ours)?, OwnedFd::from(theirs)))
         };
 
-        let none = |error: std::io::Error| Failure::Broken(format!("cannot run ssh: {error}"));
-        let (ours, theirs) = pair().map_err(none)?;
+        let cannot_run =
+            |error: std::io::Error| Failure::Broken(format!("cannot run ssh: {error}"));
+        let (ours, theirs) = pair().map_err(cannot_run)?;
         let mut command = settings.command();
         // Use a separate process group so that Ctrl-C on a foreground mount does not kill `ssh`
         // while the mount is still writing.
         command.process_group(0);
-        command.stdin(Stdio::from(theirs.try_clone().map_err(none)?));
+        command.stdin(Stdio::from(theirs.try_clone().map_err(cannot_run)?));
         command.stdout(Stdio::from(theirs)).stderr(Stdio::piped());
 
         let mut child = command.spawn().map_err(|error| match error.kind() {
             IoKind::NotFound => Failure::NoSsh,
-            _ => none(error),
+            _ => cannot_run(error),
         })?;
         // `command` holds the child's end of the socket. Close it, or we would never see EOF.
         drop(command);
 
-        let words = child.stderr.take();
-        if let Some(words) = &words
-            && let Err(error) = rustix::io::ioctl_fionbio(words, true)
+        let stderr = child.stderr.take();
+        if let Some(stderr) = &stderr
+            && let Err(error) = rustix::io::ioctl_fionbio(stderr, true)
         {
-            return Err(none(error.into()));
+            return Err(cannot_run(error.into()));
         }
 
-        let mut link = Self {
+        let mut connection = Self {
             session: RawSftpSession::new(ours),
             child: Mutex::new(child),
-            words: Mutex::new(words),
+            stderr: Mutex::new(stderr),
             chunk: CHUNK,
-            can: Extensions { fsync: false, posix_rename: false, hard_link: false, statvfs: false },
+            extensions: Extensions {
+                fsync: false,
+                posix_rename: false,
+                hard_link: false,
+                statvfs: false,
+            },
             is_broken: AtomicBool::new(false),
             responses: AtomicUsize::new(0),
         };
-        link.session.set_timeout(SILENCE_TIMEOUT.as_secs());
+        connection.session.set_timeout(SILENCE_TIMEOUT.as_secs());
 
         // The first response comes after the login, which may be slower than the caller's timeout.
-        let version = progress::paused(link.session.init()).await;
-        let version = version.map_err(|error| link.failed(error))?;
-        let knows = |name: &str, version_: &str| {
-            version.extensions.get(name).is_some_and(|known| known == version_)
+        let version = progress::paused(connection.session.init()).await;
+        let version = version.map_err(|error| connection.failed(error))?;
+        let supports = |name: &str, revision: &str| {
+            version.extensions.get(name).is_some_and(|known| known == revision)
         };
-        link.can = Extensions {
-            fsync: knows("fsync@openssh.com", "1"),
-            posix_rename: knows("posix-rename@openssh.com", "1"),
-            hard_link: knows("hardlink@openssh.com", "1"),
-            statvfs: knows("statvfs@openssh.com", "2"),
+        connection.extensions = Extensions {
+            fsync: supports("fsync@openssh.com", "1"),
+            posix_rename: supports("posix-rename@openssh.com", "1"),
+            hard_link: supports("hardlink@openssh.com", "1"),
+            statvfs: supports("statvfs@openssh.com", "2"),
         };
 
-        if knows("limits@openssh.com", "1") {
-            let limits = link.session.limits().await.map_err(|error| link.failed(error))?;
-            let both = limits.max_read_len.min(limits.max_write_len);
-            link.chunk = if both == 0 { CHUNK } else { both.min(CHUNK_MAX) };
+        if supports("limits@openssh.com", "1") {
+            let limits =
+                connection.session.limits().await.map_err(|error| connection.failed(error))?;
+            let max_len = limits.max_read_len.min(limits.max_write_len);
+            connection.chunk = if max_len == 0 { CHUNK } else { max_len.min(CHUNK_MAX) };
         }
-        link.session.set_timeout(REQUEST_TIMEOUT_S);
-        Ok(link)
+        connection.session.set_timeout(REQUEST_TIMEOUT_S);
+        Ok(connection)
     }
 
     /// Runs `work`, and breaks the connection if the server stops answering meanwhile.
@@ -200,8 +207,8 @@ impl Connection {
     /// Returns what `ssh` wrote to stderr before it exited.
     fn exit_message(&self) -> String {
         let mut message = vec![0; STDERR_MAX];
-        let mut words = self.words.lock();
-        let read = words.as_mut().and_then(|words| words.read(&mut message).ok()).unwrap_or(0);
+        let mut stderr = self.stderr.lock();
+        let read = stderr.as_mut().and_then(|stderr| stderr.read(&mut message).ok()).unwrap_or(0);
         String::from_utf8_lossy(&message[..read]).trim().to_owned()
     }
 
@@ -223,7 +230,8 @@ impl Connection {
         }
     }
 
-    fn done<T>(&self, result: SftpResult<T>) -> Result<T, Failure> {
+    /// Records a response as progress, or converts its error.
+    fn observe<T>(&self, result: SftpResult<T>) -> Result<T, Failure> {
         if result.is_ok() {
             self.responses.fetch_add(1, Ordering::Relaxed);
             progress::report();
@@ -235,7 +243,7 @@ impl Connection {
     /// exist.
     pub async fn lstat(&self, path: &str) -> Result<Option<FileAttributes>, Failure> {
         let found = unless(self.session.lstat(path).await, StatusCode::NoSuchFile);
-        Ok(self.done(found)?.map(|found| found.attrs))
+        Ok(self.observe(found)?.map(|found| found.attrs))
     }
 
     /// Creates a directory. Succeeds if it already exists.
@@ -249,26 +257,26 @@ impl Connection {
                 }
                 Err(Failure::Status(status.status_code, status.error_message))
             }
-            other => self.done(other).map(drop),
+            other => self.observe(other).map(drop),
         }
     }
 
     /// Removes a file. Returns `false` if it did not exist.
     pub async fn remove(&self, path: &str) -> Result<bool, Failure> {
         let removed = unless(self.session.remove(path).await, StatusCode::NoSuchFile);
-        Ok(self.done(removed)?.is_some())
+        Ok(self.observe(removed)?.is_some())
     }
 
     /// Renames a file, replacing any existing target.
     pub async fn rename(&self, from: &str, to: &str) -> Result<(), Failure> {
-        let mut both = Vec::with_capacity(8 + from.len() + to.len());
+        let mut payload = Vec::with_capacity(8 + from.len() + to.len());
         for path in [from, to] {
-            both.extend_from_slice(&(path.len() as u32).to_be_bytes());
-            both.extend_from_slice(path.as_bytes());
+            payload.extend_from_slice(&(path.len() as u32).to_be_bytes());
+            payload.extend_from_slice(path.as_bytes());
         }
 
         // The standard version 3 rename fails if the target exists.
-        match self.done(self.session.extended("posix-rename@openssh.com", both).await)? {
+        match self.observe(self.session.extended("posix-rename@openssh.com", payload).await)? {
             Packet::Status(status) if status.status_code == StatusCode::Ok => Ok(()),
             Packet::Status(status) => {
                 Err(Failure::Status(status.status_code, status.error_message))
@@ -278,8 +286,8 @@ impl Connection {
     }
 
     /// Creates a hard link unless `to` exists. Returns `false` if the server has no hard links.
-    pub async fn link(&self, from: &str, to: &str) -> Result<bool, Failure> {
-        if !self.can.hard_link {
+    pub async fn hard_link(&self, from: &str, to: &str) -> Result<bool, Failure> {
+        if !self.extensions.hard_link {
             return Ok(false);
         }
 
@@ -291,18 +299,18 @@ impl Connection {
                 Err(Failure::Status(status.status_code, status.error_message))
             }
             // Older versions of rclone report success without creating the link.
-            other => Ok(self.done(other)?.is_some() && self.lstat(to).await?.is_some()),
+            other => Ok(self.observe(other)?.is_some() && self.lstat(to).await?.is_some()),
         }
     }
 
     /// Syncs a directory. `OpenSSH`'s server lets a directory be opened for reading like a file,
     /// and supports fsync on that handle.
     pub async fn sync_dir(self: &Arc<Self>, path: &str) -> Result<(), Failure> {
-        if !self.can.fsync {
+        if !self.extensions.fsync {
             return Ok(());
         }
         let folder = self.open(path, OpenFlags::READ).await?;
-        self.done(self.session.fsync(folder.id()).await)?;
+        self.observe(self.session.fsync(folder.id()).await)?;
         folder.close().await
     }
 
@@ -313,28 +321,30 @@ impl Connection {
         path: &str,
     ) -> Result<Option<Vec<(String, FileAttributes)>>, Failure> {
         let opened = unless(self.session.opendir(path).await, StatusCode::NoSuchFile);
-        let Some(opened) = self.done(opened)? else { return Ok(None) };
-        let folder = Handle { link: Arc::clone(self), id: Some(opened.handle), temporary: None };
+        let Some(opened) = self.observe(opened)? else { return Ok(None) };
+        let folder =
+            Handle { connection: Arc::clone(self), id: Some(opened.handle), temporary: None };
         let mut found = Vec::new();
         loop {
             let page = unless(self.session.readdir(folder.id()).await, StatusCode::Eof);
-            let Some(page) = self.done(page)? else { break };
-            let ours = page.files.into_iter().filter(|one| !matches!(&*one.filename, "." | ".."));
-            found.extend(ours.map(|one| (one.filename, one.attrs)));
+            let Some(page) = self.observe(page)? else { break };
+            let files =
+                page.files.into_iter().filter(|file| !matches!(&*file.filename, "." | ".."));
+            found.extend(files.map(|file| (file.filename, file.attrs)));
             if found.len() > ENTRIES_MAX {
                 return Err(Failure::TooMany);
             }
         }
 
         folder.close().await?;
-        found.sort_unstable_by(|one, two| one.0.cmp(&two.0));
+        found.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
         Ok(Some(found))
     }
 
     async fn open(self: &Arc<Self>, path: &str, flags: OpenFlags) -> Result<Handle, Failure> {
         let opened = self.session.open(path, flags, attributes(FILE_MODE)).await;
-        let id = Some(self.done(opened)?.handle);
-        Ok(Handle { link: Arc::clone(self), id, temporary: None })
+        let id = Some(self.observe(opened)?.handle);
+        Ok(Handle { connection: Arc::clone(self), id, temporary: None })
     }
 
     /// Reads a file, or the part of `range` that is within it, and returns the data and the file's
@@ -353,7 +363,7 @@ impl Connection {
             Err(Failure::Status(StatusCode::NoSuchFile, _)) => return Ok(None),
             other => other?,
         };
-        let found = self.done(self.session.fstat(file.id()).await)?.attrs;
+        let found = self.observe(self.session.fstat(file.id()).await)?.attrs;
         let len = found.size.unwrap_or(0);
         if !found.file_type().is_file() || len > max {
             file.close().await?;
@@ -364,24 +374,26 @@ impl Connection {
         let start = range.start.min(len);
         let end = range.end.min(len);
         let parts = (start..end).step_by(self.chunk as usize);
-        let reads = parts.map(|at| self.part(file.id(), at..end.min(at + self.chunk)));
+        let reads = parts.map(|offset| self.part(file.id(), offset..end.min(offset + self.chunk)));
         let reads: Vec<_> = reads.collect();
-        let parts: Vec<Bytes> = iter(reads).buffered(CONCURRENCY).try_collect().await?;
+        let mut parts: Vec<Bytes> = iter(reads).buffered(CONCURRENCY).try_collect().await?;
         file.close().await?;
 
-        let mut parts = parts;
         let bytes = if parts.len() == 1 { parts.remove(0) } else { parts.concat().into() };
         Ok(Some((bytes, len)))
     }
 
     async fn part(&self, handle: &str, range: Range<u64>) -> Result<Bytes, Failure> {
+        debug_assert!(range.end - range.start <= self.chunk, "a read exceeds the server's limit");
+
         let wanted = (range.end - range.start) as usize;
         let mut bytes = BytesMut::new();
         while bytes.len() < wanted {
-            let at = range.start + bytes.len() as u64;
+            let offset = range.start + bytes.len() as u64;
             let left = wanted - bytes.len();
-            let read = unless(self.session.read(handle, at, left as u32).await, StatusCode::Eof);
-            let Some(read) = self.done(read)? else { return Err(Failure::Short) };
+            let read =
+                unless(self.session.read(handle, offset, left as u32).await, StatusCode::Eof);
+            let Some(read) = self.observe(read)? else { return Err(Failure::Short) };
             if read.data.is_empty() || read.data.len() > left {
                 return Err(Failure::Short);
             }
@@ -403,18 +415,18 @@ impl Connection {
         file.temporary = Some(path.clone());
 
         let parts = (0..data.len()).step_by(self.chunk as usize);
-        let writes = parts.map(|at| {
-            let part = &data[at..data.len().min(at + self.chunk as usize)];
-            let written = self.session.write(file.id(), at as u64, part.to_vec());
-            async move { self.done(written.await) }
+        let writes = parts.map(|offset| {
+            let part = &data[offset..data.len().min(offset + self.chunk as usize)];
+            let written = self.session.write(file.id(), offset as u64, part.to_vec());
+            async move { self.observe(written.await) }
         });
         let writes: Vec<_> = writes.collect();
         iter(writes).buffered(CONCURRENCY).try_for_each(|_| async { Ok(()) }).await?;
-        if self.can.fsync {
-            self.done(self.session.fsync(file.id()).await)?;
+        if self.extensions.fsync {
+            self.observe(self.session.fsync(file.id()).await)?;
         }
 
-        let temporary = Temporary { link: Arc::clone(self), path: Some(path) };
+        let temporary = Temporary { connection: Arc::clone(self), path: Some(path) };
         file.temporary = None;
         file.close().await?;
         Ok(temporary)
@@ -423,12 +435,12 @@ impl Connection {
     /// Returns the capacity and free space of the filesystem that contains `path`, if the server
     /// reports them. Some servers announce the extension without implementing it.
     pub async fn disk(&self, path: &str) -> Result<Option<Disk>, Failure> {
-        if !self.can.statvfs {
+        if !self.extensions.statvfs {
             return Ok(None);
         }
 
         let reported = unless(self.session.statvfs(path).await, StatusCode::OpUnsupported);
-        let Some(reported) = self.done(reported)? else { return Ok(None) };
+        let Some(reported) = self.observe(reported)? else { return Ok(None) };
         let bytes = |blocks: u64| blocks.saturating_mul(reported.fragment_size);
         let used = reported.blocks.saturating_sub(reported.blocks_free);
         Ok(Some(Disk {
@@ -452,7 +464,7 @@ pub(super) struct Disk {
 /// An open remote handle. It is closed on drop, so that cancelled operations do not exhaust the
 /// server's limited handles.
 struct Handle {
-    link: Arc<Connection>,
+    connection: Arc<Connection>,
     id: Option<String>,
     /// Path of an incomplete file to delete on drop.
     temporary: Option<String>,
@@ -465,7 +477,7 @@ impl Handle {
 
     async fn close(mut self) -> Result<(), Failure> {
         let Some(id) = self.id.take() else { return Ok(()) };
-        self.link.done(self.link.session.close(id).await).map(drop)
+        self.connection.observe(self.connection.session.close(id).await).map(drop)
     }
 }
 
@@ -478,15 +490,15 @@ impl Drop for Handle {
         }
 
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let link = Arc::clone(&self.link);
+        let connection = Arc::clone(&self.connection);
         runtime.spawn(async move {
             if let Some(id) = id
-                && let Err(error) = link.session.close(id).await
+                && let Err(error) = connection.session.close(id).await
             {
                 tracing::debug!(%error, "cannot close a handle; it stays open until disconnect");
             }
             if let Some(path) = path {
-                drop(Temporary { link, path: Some(path) });
+                drop(Temporary { connection, path: Some(path) });
             }
         });
     }
@@ -494,7 +506,7 @@ impl Drop for Handle {
 
 /// A remote file in `tmp`. It is deleted on drop unless it was moved to its final name.
 pub(super) struct Temporary {
-    link: Arc<Connection>,
+    connection: Arc<Connection>,
     path: Option<String>,
 }
 
@@ -506,7 +518,7 @@ impl Temporary {
     /// Renames the file to `path`, replacing any existing file. The rename is not durable until the
     /// directory is synced.
     pub async fn move_to(mut self, path: &str) -> Result<(), (Self, Failure)> {
-        match self.link.rename(self.path(), path).await {
+        match self.connection.rename(self.path(), path).await {
             Ok(()) => {
                 self.path = None;
                 Ok(())
@@ -520,9 +532,9 @@ impl Drop for Temporary {
     fn drop(&mut self) {
         let Some(path) = self.path.take() else { return };
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        let link = Arc::clone(&self.link);
+        let connection = Arc::clone(&self.connection);
         runtime.spawn(async move {
-            if let Err(error) = link.remove(&path).await {
+            if let Err(error) = connection.remove(&path).await {
                 tracing::debug!(%error, "cannot remove a temporary file; it expires after a day");
             }
         });
@@ -532,7 +544,7 @@ impl Drop for Temporary {
 /// One slot of the connection pool.
 #[derive(Default)]
 struct PoolEntry {
-    link: Option<Arc<Connection>>,
+    connection: Option<Arc<Connection>>,
     /// Time and cause of the last failed connection attempt.
     failed: Option<(Instant, Failure)>,
 }
@@ -540,57 +552,59 @@ struct PoolEntry {
 /// The connections of one backend, opened on demand and used round-robin.
 pub(super) struct ConnectionPool {
     settings: SftpSettings,
-    lines: [Slot<PoolEntry>; POOL_SIZE],
+    slots: [AsyncMutex<PoolEntry>; POOL_SIZE],
     next: AtomicUsize,
 }
 
 impl ConnectionPool {
     pub fn new(settings: SftpSettings) -> Self {
-        Self { settings, lines: Default::default(), next: AtomicUsize::new(0) }
+        Self { settings, slots: Default::default(), next: AtomicUsize::new(0) }
     }
 
     /// Runs `work` on a pooled connection. `work` must be idempotent.
     ///
     /// If a reused connection turns out to be broken, retries on the next one. After a server
     /// outage, every idle connection is in that state.
-    pub async fn on<T, Doing>(&self, work: impl Fn(Arc<Connection>) -> Doing) -> Result<T, Failure>
+    pub async fn on<T, Work>(&self, work: impl Fn(Arc<Connection>) -> Work) -> Result<T, Failure>
     where
-        Doing: Future<Output = Result<T, Failure>>,
+        Work: Future<Output = Result<T, Failure>>,
     {
         for _ in 0..POOL_SIZE {
-            let (link, is_new) = self.link().await?;
-            match link.unless_silent(work(Arc::clone(&link))).await {
+            let (connection, is_new) = self.connection().await?;
+            match connection.unless_silent(work(Arc::clone(&connection))).await {
                 Err(Failure::Broken(_)) if !is_new => {}
                 other => return other,
             }
         }
-        let (link, _) = self.link().await?;
-        link.unless_silent(work(Arc::clone(&link))).await
+        let (connection, _) = self.connection().await?;
+        connection.unless_silent(work(Arc::clone(&connection))).await
     }
 
-    async fn link(&self) -> Result<(Arc<Connection>, bool), Failure> {
+    async fn connection(&self) -> Result<(Arc<Connection>, bool), Failure> {
         let requested = Instant::now();
-        let at = self.next.fetch_add(1, Ordering::Relaxed) % POOL_SIZE;
-        let mut line = progress::paused(self.lines[at].lock()).await;
-        if let Some(link) = line.link.as_ref().filter(|link| link.is_up()) {
-            return Ok((Arc::clone(link), false));
+        let index = self.next.fetch_add(1, Ordering::Relaxed) % POOL_SIZE;
+        let mut slot = progress::paused(self.slots[index].lock()).await;
+        if let Some(connection) = slot.connection.as_ref().filter(|connection| connection.is_up()) {
+            return Ok((Arc::clone(connection), false));
         }
 
         // Callers that waited for a failed attempt share its error instead of reconnecting.
-        if let Some((_, failure)) = line.failed.as_ref().filter(|(when, _)| *when >= requested) {
+        if let Some((_, failure)) =
+            slot.failed.as_ref().filter(|(failed_at, _)| *failed_at >= requested)
+        {
             return Err(failure.clone());
         }
 
         // Drop the old connection first, so that the pool never exceeds its size.
-        line.link = None;
+        slot.connection = None;
         match Connection::connect(&self.settings).await {
-            Ok(link) => {
-                let link = Arc::new(link);
-                line.link = Some(Arc::clone(&link));
-                Ok((link, true))
+            Ok(connection) => {
+                let connection = Arc::new(connection);
+                slot.connection = Some(Arc::clone(&connection));
+                Ok((connection, true))
             }
             Err(failure) => {
-                line.failed = Some((Instant::now(), failure.clone()));
+                slot.failed = Some((Instant::now(), failure.clone()));
                 Err(failure)
             }
         }

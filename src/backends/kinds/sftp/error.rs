@@ -150,8 +150,8 @@ impl From<Failure> for BackendError {
 }
 
 /// Converts a failure to a backend error of the form `cannot ACTION LOCATION: cause; hint`.
-pub(super) fn explain(at: &str, action: &str, failure: Failure) -> BackendError {
-    BackendError::from(failure).after(&format!("cannot {action} {at}"))
+pub(super) fn explain(location: &str, action: &str, failure: Failure) -> BackendError {
+    BackendError::from(failure).after(&format!("cannot {action} {location}"))
 }
 
 #[cfg(test)]

@@ -27,7 +27,7 @@ const FREE_SPACE_MARGIN: u64 = 1 << 20;
 
 /// The open remote directory of a backend.
 pub(super) struct RemoteDir {
-    pub links: ConnectionPool,
+    pub pool: ConnectionPool,
     /// Path of the directory, as sent to the server.
     pub root: String,
     /// Whether the directory is no backend, but holds files that were copied there.
@@ -48,15 +48,15 @@ struct Shard {
 }
 
 /// Checks that the server can store files safely. With `durable`, it need not flush them.
-fn check_extensions(link: &Connection, at: &str, durable: bool) -> Result<()> {
-    let message = if !link.can.posix_rename {
+fn check_extensions(connection: &Connection, location: &str, durable: bool) -> Result<()> {
+    let message = if !connection.extensions.posix_rename {
         format!(
-            "{at}: the server lacks atomic rename (posix-rename@openssh.com). Use OpenSSH's \
+            "{location}: the server lacks atomic rename (posix-rename@openssh.com). Use OpenSSH's \
              server or an rclone:// backend, or set read_only=1 to read the existing data"
         )
-    } else if !link.can.fsync && !durable {
+    } else if !connection.extensions.fsync && !durable {
         format!(
-            "{at}: the server lacks fsync (fsync@openssh.com), so a power failure may lose the \
+            "{location}: the server lacks fsync (fsync@openssh.com), so a power failure may lose the \
              last seconds of acknowledged writes. Set durable=1 in the URL to count its copies \
              anyway"
         )
@@ -73,68 +73,73 @@ pub(super) async fn open_or_create(
     create: bool,
     writable: bool,
 ) -> Result<Uuid> {
-    let at = &settings.shown();
+    let location = &settings.shown();
     let root = settings.folder();
-    let fail = |action: &'static str| move |failure| explain(at, action, failure);
+    let fail = |action: &'static str| move |failure| explain(location, action, failure);
     // Connections are tied to the runtime that created them, so this one is not pooled.
-    let link = &Arc::new(Connection::connect(settings).await.map_err(fail("reach"))?);
+    let connection = &Arc::new(Connection::connect(settings).await.map_err(fail("reach"))?);
     if writable {
-        check_extensions(link, at, settings.durable)?;
+        check_extensions(connection, location, settings.durable)?;
     }
 
-    let found = match marker(link, at, root).await? {
+    let found = match marker(connection, location, root).await? {
         Some(id) => id,
-        None if create && writable => initialise(link, at, root).await?,
-        None => return Err(no_marker(at, "mount its disk on the server if it is not mounted")),
+        None if create && writable => initialise(connection, location, root).await?,
+        None => {
+            return Err(no_marker(location, "mount its disk on the server if it is not mounted"));
+        }
     };
 
     if writable {
         // A tool that copied the backend may have skipped empty directories.
         for folder in &OWN_ENTRIES[..3] {
             let path = format!("{root}/{folder}");
-            link.make_dir(&path).await.map_err(fail("create the folders of"))?;
+            connection.make_dir(&path).await.map_err(fail("create the folders of"))?;
         }
-        link.sync_dir(root).await.map_err(fail("sync"))?;
-        remove_stale(link, root).await.map_err(fail("clear `tmp` of"))?;
+        connection.sync_dir(root).await.map_err(fail("sync"))?;
+        remove_stale(connection, root).await.map_err(fail("clear `tmp` of"))?;
     }
 
     Ok(found)
 }
 
 /// Returns the ID in the marker, or `None` if there is no marker.
-async fn marker(link: &Arc<Connection>, at: &str, root: &str) -> Result<Option<Uuid>> {
-    let mut found = marker_copy(link, at, &format!("{root}/{MARKER}")).await;
+async fn marker(connection: &Arc<Connection>, location: &str, root: &str) -> Result<Option<Uuid>> {
+    let mut found = marker_copy(connection, location, &format!("{root}/{MARKER}")).await;
     if is_lost(&found) {
-        found = either(found, marker_copy(link, at, &format!("{root}/{SECOND_MARKER}")).await);
+        found = either(
+            found,
+            marker_copy(connection, location, &format!("{root}/{SECOND_MARKER}")).await,
+        );
     }
     Ok(found?.map(|marker| marker.id))
 }
 
-async fn marker_copy(link: &Arc<Connection>, at: &str, path: &str) -> MarkerCopy {
-    match link.read(path, None, MARKER_MAX as u64).await {
-        Ok(Some((bytes, _))) => Marker::decode(&bytes, at).map(Some),
+async fn marker_copy(connection: &Arc<Connection>, location: &str, path: &str) -> MarkerCopy {
+    match connection.read(path, None, MARKER_MAX as u64).await {
+        Ok(Some((bytes, _))) => Marker::decode(&bytes, location).map(Some),
         Ok(None) => Ok(None),
-        Err(failure) => Err(explain(at, "read the marker of", failure)),
+        Err(failure) => Err(explain(location, "read the marker of", failure)),
     }
 }
 
 /// Durably creates the directory and any missing parents.
-async fn make_path(link: &Arc<Connection>, path: &str) -> Result<(), Failure> {
+async fn make_path(connection: &Arc<Connection>, path: &str) -> Result<(), Failure> {
     let mut missing = Vec::new();
-    let mut at = path;
-    while !at.is_empty() && link.lstat(at).await?.is_none() {
-        missing.push(at);
-        at = at.rsplit_once('/').map_or("", |(parent, _)| parent);
+    let mut ancestor = path;
+    while !ancestor.is_empty() && connection.lstat(ancestor).await?.is_none() {
+        missing.push(ancestor);
+        ancestor = ancestor.rsplit_once('/').map_or("", |(parent, _)| parent);
     }
 
     for path in missing.into_iter().rev() {
-        link.make_dir(path).await?;
+        connection.make_dir(path).await?;
         let parent = match path.rsplit_once('/') {
             Some(("", _)) => "/",
             Some((parent, _)) => parent,
             None => ".",
         };
-        link.sync_dir(parent).await?;
+        connection.sync_dir(parent).await?;
     }
 
     Ok(())
@@ -142,13 +147,14 @@ async fn make_path(link: &Arc<Connection>, path: &str) -> Result<(), Failure> {
 
 /// Initializes a backend in an empty directory, or completes an interrupted initialization. The
 /// marker is written last.
-async fn initialise(link: &Arc<Connection>, at: &str, root: &str) -> Result<Uuid> {
-    let fail = |failure| explain(at, "create a backend in", failure);
-    make_path(link, root).await.map_err(fail)?;
-    let there = link.entries(root).await.map_err(fail)?.unwrap_or_default();
-    if let Some((name, _)) = there.iter().find(|(name, _)| !OWN_ENTRIES.contains(&name.as_str())) {
+async fn initialise(connection: &Arc<Connection>, location: &str, root: &str) -> Result<Uuid> {
+    let fail = |failure| explain(location, "create a backend in", failure);
+    make_path(connection, root).await.map_err(fail)?;
+    let entries = connection.entries(root).await.map_err(fail)?.unwrap_or_default();
+    if let Some((name, _)) = entries.iter().find(|(name, _)| !OWN_ENTRIES.contains(&name.as_str()))
+    {
         let message = format!(
-            "{at} is not a backend and not empty (it contains `{}`): choose an empty or new \
+            "{location} is not a backend and not empty (it contains `{}`): choose an empty or new \
              folder",
             printable(name)
         );
@@ -156,32 +162,32 @@ async fn initialise(link: &Arc<Connection>, at: &str, root: &str) -> Result<Uuid
     }
 
     let tmp = format!("{root}/tmp");
-    link.make_dir(&tmp).await.map_err(fail)?;
-    let file = link.write(&tmp, &Marker::new().encode()?).await.map_err(fail)?;
+    connection.make_dir(&tmp).await.map_err(fail)?;
+    let file = connection.write(&tmp, &Marker::new().encode()?).await.map_err(fail)?;
     let target = format!("{root}/{MARKER}");
     // Concurrent creators must agree on one ID: the second link fails, and its creator reads the
     // first marker. Without hard links, the last writer wins.
-    if !link.link(file.path(), &target).await.map_err(fail)? {
+    if !connection.hard_link(file.path(), &target).await.map_err(fail)? {
         file.move_to(&target).await.map_err(|(_, failure)| fail(failure))?;
     }
 
-    link.sync_dir(root).await.map_err(fail)?;
-    marker(link, at, root).await?.ok_or_else(|| {
-        let message = format!("{at} does not return the {MARKER} that was just written");
+    connection.sync_dir(root).await.map_err(fail)?;
+    marker(connection, location, root).await?.ok_or_else(|| {
+        let message = format!("{location} does not return the {MARKER} that was just written");
         BackendError::new(ErrorKind::Unavailable, message)
     })
 }
 
 /// Removes files that a crash left in `tmp`. There is no way to check whether a file is in use, so
 /// only files older than a day are removed.
-async fn remove_stale(link: &Arc<Connection>, root: &str) -> Result<(), Failure> {
+async fn remove_stale(connection: &Arc<Connection>, root: &str) -> Result<(), Failure> {
     let tmp = format!("{root}/tmp");
     let now = Timestamp::from_system(SystemTime::now()).seconds;
-    for (name, found) in link.entries(&tmp).await?.unwrap_or_default() {
+    for (name, found) in connection.entries(&tmp).await?.unwrap_or_default() {
         let is_old = found.mtime.is_some_and(|time| i64::from(time) + STALE_AGE_S < now);
         if is_old && found.file_type().is_file() {
             tracing::info!(name = printable(&name), "removing a temporary file left by a crash");
-            link.remove(&format!("{tmp}/{name}")).await?;
+            connection.remove(&format!("{tmp}/{name}")).await?;
         }
     }
     Ok(())
@@ -192,7 +198,7 @@ impl RemoteDir {
     pub fn new(settings: SftpSettings, is_plain_folder: bool) -> Self {
         let root = settings.folder().to_owned();
         Self {
-            links: ConnectionPool::new(settings),
+            pool: ConnectionPool::new(settings),
             root,
             is_plain_folder,
             shards: Mutex::default(),
@@ -207,15 +213,16 @@ impl RemoteDir {
     /// checks for a read-only or full filesystem.
     pub async fn explain_write(&self, failure: Failure, len: u64) -> BackendError {
         if failure.is_unexplained() {
-            let probe = |link: Arc<Connection>| async move { link.disk(&self.root).await };
-            match self.links.on(probe).await {
+            let probe =
+                |connection: Arc<Connection>| async move { connection.disk(&self.root).await };
+            match self.pool.on(probe).await {
                 Ok(Some(disk)) if disk.is_read_only => {
-                    let what = "its filesystem is mounted read-only there";
-                    return BackendError::new(ErrorKind::ReadOnly, what);
+                    let message = "its filesystem is mounted read-only there";
+                    return BackendError::new(ErrorKind::ReadOnly, message);
                 }
                 Ok(Some(disk)) if disk.available < len.saturating_add(FREE_SPACE_MARGIN) => {
-                    let what = "its disk is full: free space there, or add a backend";
-                    return BackendError::new(ErrorKind::Full, what);
+                    let message = "its disk is full: free space there, or add a backend";
+                    return BackendError::new(ErrorKind::Full, message);
                 }
                 Ok(_) => {}
                 Err(failure) => tracing::debug!(%failure, "cannot query the remote free space"),
@@ -229,7 +236,7 @@ impl RemoteDir {
     /// durable until the directory is synced.
     pub async fn publish(
         &self,
-        link: &Arc<Connection>,
+        connection: &Arc<Connection>,
         file: Temporary,
         folder: &str,
         leaf: &str,
@@ -238,7 +245,7 @@ impl RemoteDir {
         self.shards.lock().entry(folder.to_owned()).or_default().renaming += 1;
         let moved = match file.move_to(&path).await {
             Err((file, failure)) if failure.is_missing() => {
-                match make_path(link, &self.path(folder)).await {
+                match make_path(connection, &self.path(folder)).await {
                     Ok(()) => file.move_to(&path).await.map_err(|(_, failure)| failure),
                     Err(failure) => Err(failure),
                 }
@@ -248,13 +255,14 @@ impl RemoteDir {
 
         let mut shards = self.shards.lock();
         let shard = shards.entry(folder.to_owned()).or_default();
+        debug_assert!(shard.renaming > 0, "a rename ended that had not begun");
         shard.renaming -= 1;
         shard.renames += 1;
         moved
     }
 
     /// Syncs a directory, unless it has had no renames since its last sync.
-    pub async fn sync(&self, link: &Arc<Connection>, folder: &str) -> Result<(), Failure> {
+    pub async fn sync(&self, connection: &Arc<Connection>, folder: &str) -> Result<(), Failure> {
         let renames = {
             let mut shards = self.shards.lock();
             let shard = shards.entry(folder.to_owned()).or_default();
@@ -264,9 +272,10 @@ impl RemoteDir {
             shard.renames
         };
 
-        let synced = link.sync_dir(&self.path(folder)).await;
+        let synced = connection.sync_dir(&self.path(folder)).await;
         let mut shards = self.shards.lock();
         let shard = shards.entry(folder.to_owned()).or_default();
+        debug_assert!(renames <= shard.renames, "a directory's rename count went backwards");
         match &synced {
             Ok(()) => shard.synced = shard.synced.max(Some(renames)),
             Err(Failure::Status(..)) => shard.is_suspect = true,

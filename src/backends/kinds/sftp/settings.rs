@@ -43,8 +43,8 @@ pub struct SftpSettings {
     pub(super) durable: bool,
 }
 
-fn is_plain(text: &str, more: &str) -> bool {
-    let plain = |c: char| c.is_ascii_alphanumeric() || more.contains(c);
+fn is_plain(text: &str, extra: &str) -> bool {
+    let plain = |c: char| c.is_ascii_alphanumeric() || extra.contains(c);
     !text.is_empty() && !text.starts_with('-') && text.chars().all(plain)
 }
 
@@ -102,14 +102,14 @@ impl SftpSettings {
 
     /// Applies a URL parameter. Returns `None` if `key` is not an SFTP setting.
     pub(crate) fn set(&mut self, key: &str, value: &str) -> Option<Result<()>> {
-        let place = match key {
+        let field = match key {
             "identity" => &mut self.identity,
             "config" => &mut self.config,
             "known_hosts" => &mut self.known_hosts,
-            "durable" => return Some(flag(key, value).map(|yes| self.durable = yes)),
+            "durable" => return Some(flag(key, value).map(|enabled| self.durable = enabled)),
             _ => return None,
         };
-        Some(file(key, value).map(|path| *place = Some(path)))
+        Some(file(key, value).map(|path| *field = Some(path)))
     }
 
     pub(super) fn folder(&self) -> &str {
@@ -140,8 +140,9 @@ impl SftpSettings {
     /// Returns whether both settings refer to the same directory. Home-relative paths match only
     /// for the same user.
     pub(crate) fn is_same_place(&self, other: &Self) -> bool {
-        let port = |one: &Self| one.port.unwrap_or(PORT);
-        let home = |one: &Self| (!one.folder.starts_with('/')).then(|| one.user.clone());
+        let port = |settings: &Self| settings.port.unwrap_or(PORT);
+        let home =
+            |settings: &Self| (!settings.folder.starts_with('/')).then(|| settings.user.clone());
         self.failure_domain() == other.failure_domain()
             && port(self) == port(other)
             && self.folder == other.folder

@@ -121,15 +121,16 @@ impl WebdavSettings {
     pub(crate) fn secret(&self) -> Result<Option<HeaderValue>, BackendError> {
         let Some(source) = &self.common.auth else { return Ok(None) };
         let secret = source.read_token().and_then(|secret| client::authorization(&secret));
-        let secret = secret.map_err(|why| {
-            let message = format!("{}: cannot load the auth= credentials: {why}", self.location());
+        let secret = secret.map_err(|reason| {
+            let message =
+                format!("{}: cannot load the auth= credentials: {reason}", self.location());
             BackendError::new(ErrorKind::Denied, message)
         })?;
 
-        let is_open = self.common.endpoint.as_ref().is_none_or(|url| url.scheme() == "http");
-        if is_open && !self.common.is_loopback() {
-            let at = self.location();
-            tracing::warn!(backend = %at, "credentials are sent unencrypted; use webdavs://");
+        let is_unencrypted = self.common.endpoint.as_ref().is_none_or(|url| url.scheme() == "http");
+        if is_unencrypted && !self.common.is_loopback() {
+            let location = self.location();
+            tracing::warn!(backend = %location, "credentials are sent unencrypted; use webdavs://");
         }
         Ok(Some(secret))
     }
@@ -164,18 +165,18 @@ impl WebdavSettings {
 
 #[async_trait]
 impl Extension for Dav {
-    async fn room(
+    async fn space(
         &self,
         context: &OperationContext,
     ) -> opendal::Result<(Option<u64>, Option<u64>)> {
-        Dav::room(self, context).await
+        Dav::space(self, context).await
     }
 }
 
 impl BackendConfig for WebdavSettings {
     fn set(&mut self, key: &str, value: &str) -> Option<Result<(), String>> {
         let result = match key {
-            "durable" => flag(key, value).map(|yes| self.durable = yes),
+            "durable" => flag(key, value).map(|enabled| self.durable = enabled),
             // The endpoint is part of the URL, and every server supports conditional creation.
             "endpoint" | "conditional" => return None,
             _ => self.common.set(key, value, AUTH_HELP)?,

@@ -93,16 +93,16 @@ pub(super) fn ends_with_error(xml: &str) -> bool {
 /// itself, and only its last component is compared with `folder`.
 pub(super) fn inside(folder: &str, resources: Vec<Resource>) -> Option<Vec<(String, Resource)>> {
     let last = |path: &str| path.rsplit('/').next().unwrap_or_default().to_owned();
-    let own = resources.iter().min_by_key(|one| one.path.len())?.path.clone();
+    let own = resources.iter().min_by_key(|resource| resource.path.len())?.path.clone();
     if last(&own) != last(folder.trim_end_matches('/')) {
         return None;
     }
 
-    let others = resources.into_iter().filter(|one| one.path != own);
-    let named = others.map(|one| {
-        let name = one.path.strip_prefix(&own)?.strip_prefix('/')?;
+    let others = resources.into_iter().filter(|resource| resource.path != own);
+    let named = others.map(|resource| {
+        let name = resource.path.strip_prefix(&own)?.strip_prefix('/')?;
         let is_name = !matches!(name, "" | "." | "..") && !name.contains('/');
-        is_name.then(|| (name.to_owned(), one.clone()))
+        is_name.then(|| (name.to_owned(), resource.clone()))
     });
     named.collect()
 }

@@ -26,7 +26,7 @@ use opendal::{
     OperationContext, Result,
 };
 use parking_lot::Mutex;
-use tokio::sync::Mutex as Turn;
+use tokio::sync::Mutex as AsyncMutex;
 use uuid::Uuid;
 
 use super::propfind::{Resource, ends_with_error, inside, resources};
@@ -66,7 +66,7 @@ struct Server {
     is_read_only: bool,
     /// Directories known to exist. The lock is held while creating one, because Apache rejects one
     /// of two concurrent `MKCOL` requests.
-    made: Turn<HashSet<String>>,
+    known_folders: AsyncMutex<HashSet<String>>,
 }
 
 impl fmt::Debug for Dav {
@@ -83,8 +83,8 @@ impl Builder for Dav {
     }
 }
 
-fn unexpected(what: &str) -> Error {
-    Error::new(ErrorKind::Unexpected, what)
+fn unexpected(message: &str) -> Error {
+    Error::new(ErrorKind::Unexpected, message)
 }
 
 fn unsupported() -> Error {
@@ -98,20 +98,27 @@ impl Dav {
         let host = host.trim_end_matches('/').to_owned();
         let login =
             secret.as_ref().map(|secret| Login::new(&format!("{host}{folder}"), secret.as_bytes()));
-        Self(Arc::new(Server { host, folder, secret, login, is_read_only, made: Turn::default() }))
+        Self(Arc::new(Server {
+            host,
+            folder,
+            secret,
+            login,
+            is_read_only,
+            known_folders: AsyncMutex::default(),
+        }))
     }
 
     /// Returns the server path for a path relative to the backend root.
-    fn at(&self, path: &str) -> String {
+    fn absolute(&self, path: &str) -> String {
         format!("{}{}", self.0.folder, path.trim_start_matches('/'))
     }
 
-    fn url(&self, at: &str) -> String {
-        format!("{}{}", self.0.host, percent_encode_path(at))
+    fn url(&self, server_path: &str) -> String {
+        format!("{}{}", self.0.host, percent_encode_path(server_path))
     }
 
-    fn request(&self, method: &str, at: &str) -> request::Builder {
-        let mut request = Request::builder().method(method).uri(self.url(at));
+    fn request(&self, method: &str, server_path: &str) -> request::Builder {
+        let mut request = Request::builder().method(method).uri(self.url(server_path));
         if matches!(method, "DELETE" | "MOVE") {
             // Nextcloud would keep deleted and overwritten files in the user's trash.
             request = request.header("X-NC-Skip-Trashbin", "true");
@@ -152,16 +159,16 @@ impl Dav {
     async fn find(
         &self,
         ctx: &OperationContext,
-        at: &str,
+        server_path: &str,
         depth: &'static str,
-        what: &'static str,
+        properties: &'static str,
     ) -> Result<Vec<Resource>> {
         let body = format!(
-            "<?xml version=\"1.0\" encoding=\"utf-8\"?><D:propfind xmlns:D=\"DAV:\"><D:prop>{what}\
+            "<?xml version=\"1.0\" encoding=\"utf-8\"?><D:propfind xmlns:D=\"DAV:\"><D:prop>{properties}\
              </D:prop></D:propfind>"
         );
         for _ in 0..LIST_ATTEMPTS {
-            let request = self.request("PROPFIND", at).header("Depth", depth);
+            let request = self.request("PROPFIND", server_path).header("Depth", depth);
             let request = request.header(CONTENT_TYPE, "application/xml");
             let response = self.send(ctx, request, Buffer::from(body.clone())).await?;
             let response = response.into_body().to_bytes();
@@ -173,38 +180,41 @@ impl Dav {
             }
         }
 
-        let text = format!("the server aborted its listing of {at}");
+        let text = format!("the server aborted its listing of {server_path}");
         Err(Failure::new(Cause::Status(500, String::new()), &text).into_library())
     }
 
     /// Creates a directory in the backend, along with any missing parents.
-    async fn make(&self, ctx: &OperationContext, folder: &str) -> Result<()> {
-        let mut made = self.0.made.lock().await;
-        if made.contains(folder) {
+    async fn create_folders(&self, ctx: &OperationContext, folder: &str) -> Result<()> {
+        let mut known_folders = self.0.known_folders.lock().await;
+        if known_folders.contains(folder) {
             return Ok(());
         }
 
-        let whole = self.at(folder);
+        let target = self.absolute(folder);
         let mut missing = Vec::new();
-        let mut at = whole.as_str();
-        while let Err(error) = self.make_one(ctx, at).await {
-            let above = at.trim_end_matches('/').rfind('/').map_or("/", |end| &at[..=end]);
-            if !matches!(status_of(&error), Some(404 | 409)) || above == "/" {
+        let mut server_path = target.as_str();
+        while let Err(error) = self.create_folder(ctx, server_path).await {
+            let parent = server_path
+                .trim_end_matches('/')
+                .rfind('/')
+                .map_or("/", |end| &server_path[..=end]);
+            if !matches!(status_of(&error), Some(404 | 409)) || parent == "/" {
                 return Err(error);
             }
-            missing.push(at);
-            at = above;
+            missing.push(server_path);
+            server_path = parent;
         }
 
-        for at in missing.into_iter().rev() {
-            self.make_one(ctx, at).await?;
+        for server_path in missing.into_iter().rev() {
+            self.create_folder(ctx, server_path).await?;
         }
-        made.insert(folder.to_owned());
+        known_folders.insert(folder.to_owned());
         Ok(())
     }
 
-    async fn make_one(&self, ctx: &OperationContext, at: &str) -> Result<()> {
-        match self.send(ctx, self.request("MKCOL", at), Buffer::new()).await {
+    async fn create_folder(&self, ctx: &OperationContext, server_path: &str) -> Result<()> {
+        match self.send(ctx, self.request("MKCOL", server_path), Buffer::new()).await {
             // 405 means that the directory already exists.
             Err(error) if status_of(&error) == Some(405) => Ok(()),
             other => other.map(drop),
@@ -218,23 +228,23 @@ impl Dav {
         data: Buffer,
         is_new: bool,
     ) -> Result<()> {
-        let mut busy = 0;
-        let mut is_again = false;
+        let mut lock_retries = 0;
+        let mut has_retried = false;
         loop {
-            let done = self.put_once(ctx, path, data.clone(), is_new).await;
-            match done.as_ref().err().and_then(status_of) {
+            let result = self.put_once(ctx, path, data.clone(), is_new).await;
+            match result.as_ref().err().and_then(status_of) {
                 // Another client is creating or removing this name.
-                Some(423) if busy < LOCKED_RETRIES => {
-                    busy += 1;
-                    tokio::time::sleep(LOCKED_BACKOFF * busy).await;
+                Some(423) if lock_retries < LOCKED_RETRIES => {
+                    lock_retries += 1;
+                    tokio::time::sleep(LOCKED_BACKOFF * lock_retries).await;
                 }
                 // Either a directory was removed, or an earlier `MOVE` succeeded but its response
                 // was lost. Retry once.
-                Some(403 | 404 | 409 | 500) if !is_again => {
-                    is_again = true;
-                    self.0.made.lock().await.clear();
+                Some(403 | 404 | 409 | 500) if !has_retried => {
+                    has_retried = true;
+                    self.0.known_folders.lock().await.clear();
                 }
-                _ => return done,
+                _ => return result,
             }
         }
     }
@@ -247,14 +257,14 @@ impl Dav {
         is_new: bool,
     ) -> Result<()> {
         let folder = path.rfind('/').map_or("", |end| &path[..=end]);
-        self.make(ctx, folder).await?;
+        self.create_folders(ctx, folder).await?;
         if folder == TMP {
-            return self.send(ctx, self.request("PUT", &self.at(path)), data).await.map(drop);
+            return self.send(ctx, self.request("PUT", &self.absolute(path)), data).await.map(drop);
         }
 
-        let aside = self.at(&format!("{folder}{NEW}{}", Uuid::new_v4().simple()));
-        let moved = match self.send(ctx, self.request("PUT", &aside), data).await {
-            Ok(_) => self.name(ctx, &aside, path, is_new).await,
+        let temporary = self.absolute(&format!("{folder}{NEW}{}", Uuid::new_v4().simple()));
+        let moved = match self.send(ctx, self.request("PUT", &temporary), data).await {
+            Ok(_) => self.move_into_place(ctx, &temporary, path, is_new).await,
             Err(error) => Err(error),
         };
 
@@ -262,21 +272,23 @@ impl Dav {
         // unknown, and any leftover is removed after a day. rclone 1.60 cannot list a folder that
         // has the remains of a refused upload.
         if moved.as_ref().err().and_then(status_of).is_some()
-            && let Err(error) = self.send(ctx, self.request("DELETE", &aside), Buffer::new()).await
+            && let Err(error) =
+                self.send(ctx, self.request("DELETE", &temporary), Buffer::new()).await
         {
             tracing::debug!(%error, "cannot delete a temporary upload; it expires after a day");
         }
         moved
     }
 
-    async fn name(
+    async fn move_into_place(
         &self,
         ctx: &OperationContext,
-        aside: &str,
+        temporary: &str,
         path: &str,
         is_new: bool,
     ) -> Result<()> {
-        let request = self.request("MOVE", aside).header("Destination", self.url(&self.at(path)));
+        let request =
+            self.request("MOVE", temporary).header("Destination", self.url(&self.absolute(path)));
         let request = request.header("Overwrite", if is_new { "F" } else { "T" });
         match self.send(ctx, request, Buffer::new()).await?.status().as_u16() {
             // Multi-Status reports per-resource failures and is not expected for a single file.
@@ -287,22 +299,22 @@ impl Dav {
 
     /// Lists one directory of the backend in key order. Subdirectories end with a slash.
     async fn folder(&self, ctx: &OperationContext, path: &str) -> Result<Vec<oio::Entry>> {
-        let at = self.at(path);
-        let found = match self.find(ctx, &at, "1", LIST_QUERY).await {
+        let server_path = self.absolute(path);
+        let found = match self.find(ctx, &server_path, "1", LIST_QUERY).await {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             other => other?,
         };
-        let found = inside(&at, found)
+        let found = inside(&server_path, found)
             .ok_or_else(|| unexpected("the response lists a different folder"))?;
         let (new, found): (Vec<_>, Vec<_>) =
             found.into_iter().partition(|(name, _)| name.starts_with(NEW));
-        self.remove_stale(ctx, &at, new).await;
+        self.remove_stale(ctx, &server_path, new).await;
 
         let folder = path.trim_start_matches('/');
         let mut entries: Vec<oio::Entry> = found
             .into_iter()
-            .map(|(name, one)| match one.len {
-                _ if one.is_folder => {
+            .map(|(name, resource)| match resource.len {
+                _ if resource.is_folder => {
                     Ok(oio::Entry::new(&format!("{folder}{name}/"), MetadataBuilder::dir().build()))
                 }
                 Some(len) => Ok(oio::Entry::new(
@@ -312,19 +324,24 @@ impl Dav {
                 None => Err(unexpected("a file without a length")),
             })
             .collect::<Result<_>>()?;
-        entries.sort_unstable_by(|one, two| one.path().cmp(two.path()));
+        entries.sort_unstable_by(|a, b| a.path().cmp(b.path()));
         Ok(entries)
     }
 
     /// Deletes temporary uploads that are older than [`STALE_AGE`].
-    async fn remove_stale(&self, ctx: &OperationContext, at: &str, new: Vec<(String, Resource)>) {
+    async fn remove_stale(
+        &self,
+        ctx: &OperationContext,
+        server_path: &str,
+        new: Vec<(String, Resource)>,
+    ) {
         let now = SystemTime::now();
-        for (name, one) in new {
-            let age = one.changed.and_then(|changed| now.duration_since(changed).ok());
+        for (name, resource) in new {
+            let age = resource.changed.and_then(|changed| now.duration_since(changed).ok());
             if self.0.is_read_only || age.is_none_or(|age| age < STALE_AGE) {
                 continue;
             }
-            let request = self.request("DELETE", &format!("{at}{name}"));
+            let request = self.request("DELETE", &format!("{server_path}{name}"));
             if let Err(error) = self.send(ctx, request, Buffer::new()).await {
                 tracing::debug!(%error, name, "cannot delete a stale upload; will retry later");
             }
@@ -351,24 +368,24 @@ impl Dav {
             let ctx = context.clone();
             async move {
                 let is_folder = entry.mode().is_dir();
-                let within =
+                let children =
                     if is_folder { Some(dav.folder(&ctx, entry.path()).await?) } else { None };
-                Ok::<_, Error>((entry, within))
+                Ok::<_, Error>((entry, children))
             }
         });
 
         let probed = stream::iter(probes).buffered(LIST_PREFETCH);
-        let files = probed.map_ok(move |(entry, within)| match within {
-            Some(within) => self.clone().walk(ctx.clone(), within, after.clone()),
+        let files = probed.map_ok(move |(entry, children)| match children {
+            Some(children) => self.clone().walk(ctx.clone(), children, after.clone()),
             None => stream::iter([Ok(entry)]).boxed(),
         });
         files.try_flatten().boxed()
     }
 
     /// Returns the used and available bytes, if the server reports them (RFC 4331).
-    pub async fn room(&self, ctx: &OperationContext) -> Result<(Option<u64>, Option<u64>)> {
+    pub async fn space(&self, ctx: &OperationContext) -> Result<(Option<u64>, Option<u64>)> {
         let found = self.find(ctx, &self.0.folder, "0", QUOTA_QUERY).await?;
-        Ok(found.first().map_or((None, None), |one| (one.used, one.available)))
+        Ok(found.first().map_or((None, None), |resource| (resource.used, resource.available)))
     }
 }
 
@@ -382,7 +399,7 @@ pub(crate) struct Call {
 
 impl oio::StreamRead for Call {
     async fn open(&self, range: BytesRange) -> Result<(RpRead, Box<dyn oio::ReadStreamDyn>)> {
-        let mut request = self.dav.request("GET", &self.dav.at(&self.path));
+        let mut request = self.dav.request("GET", &self.dav.absolute(&self.path));
         if !range.is_full() {
             request = request.header(RANGE, range.to_header());
         }
@@ -404,7 +421,7 @@ impl oio::OneShotWrite for Call {
 
 impl oio::OneShotDelete for Call {
     async fn delete_once(&self, path: String, _: OpDelete) -> Result<()> {
-        let request = self.dav.request("DELETE", &self.dav.at(&path));
+        let request = self.dav.request("DELETE", &self.dav.absolute(&path));
         self.dav.send(&self.ctx, request, Buffer::new()).await.map(drop)
     }
 }
@@ -453,8 +470,8 @@ impl Service for Dav {
     }
 
     async fn stat(&self, ctx: &OperationContext, path: &str, _: OpStat) -> Result<RpStat> {
-        let found = self.find(ctx, &self.at(path), "0", LIST_QUERY).await?;
-        let found = found.first().map(|one| (one.is_folder, one.len));
+        let found = self.find(ctx, &self.absolute(path), "0", LIST_QUERY).await?;
+        let found = found.first().map(|resource| (resource.is_folder, resource.len));
         match found {
             Some((true, _)) => Ok(RpStat::new(MetadataBuilder::dir().build())),
             Some((false, Some(len))) => Ok(RpStat::new(MetadataBuilder::file(len).build())),
@@ -479,10 +496,10 @@ impl Service for Dav {
         let ctx = ctx.clone();
         let path = path.to_owned();
         let after = args.start_after().map(Arc::from);
-        let is_deep = args.recursive();
+        let recursive = args.recursive();
         let first = async move {
             let entries = dav.folder(&ctx, &path).await?;
-            Ok::<_, Error>(if is_deep {
+            Ok::<_, Error>(if recursive {
                 dav.walk(ctx, entries, after)
             } else {
                 stream::iter(entries.into_iter().map(Ok)).boxed()
@@ -497,7 +514,7 @@ impl Service for Dav {
         path: &str,
         _: OpCreateDir,
     ) -> Result<RpCreateDir> {
-        self.make(ctx, path).await.map(|()| RpCreateDir::default())
+        self.create_folders(ctx, path).await.map(|()| RpCreateDir::default())
     }
 
     fn copy(&self, _: &OperationContext, _: &str, _: &str, _: OpCopy) -> Result<Self::Copier> {

@@ -59,7 +59,8 @@ fn gcs_verdict(request: &Parts, body: &[u8], response: &[u8]) -> Option<bool> {
     if has_query(request, "uploadType=multipart") {
         // The object is the last part, and ends at the closing boundary.
         let end = body.windows(4).rposition(|bytes| bytes == b"\r\n--")?;
-        data = &body[end.checked_sub(object["size"].as_str()?.parse().ok()?)?..end];
+        let size: usize = object["size"].as_str()?.parse().ok()?;
+        data = &body[end.checked_sub(size)?..end];
     }
     Some(object["md5Hash"].as_str()? == md5(data))
 }
@@ -97,7 +98,7 @@ impl Checksums {
 
     /// Returns whether `failure` may be the response to a request with two checksums.
     pub(super) fn may_refuse_both(failure: &Failure) -> bool {
-        matches!(&failure.what, Cause::Status(400, code) if code == "InvalidRequest" || code == "InvalidArgument")
+        matches!(&failure.cause, Cause::Status(400, code) if code == "InvalidRequest" || code == "InvalidArgument")
     }
 
     pub(super) fn note_refusal_of_both(&self) {

@@ -73,6 +73,7 @@ impl Concurrency {
 
         state.responses = 0;
         state.limit += 1;
+        debug_assert!(state.limit <= MAX_REQUESTS, "the limit rose above its maximum");
         match state.excess {
             0 => self.permits.add_permits(1),
             _ => state.excess -= 1,
@@ -98,8 +99,13 @@ impl Concurrency {
 impl Drop for Permit<'_> {
     fn drop(&mut self) {
         let mut state = self.concurrency.state.lock();
+        debug_assert!(state.in_flight > 0, "a request ended that was not in flight");
         state.in_flight -= 1;
-        if let Some(permit) = self.permit.take().filter(|_| state.excess > 0) {
+
+        // The permit returns while the lock is held, unless the limit has fallen.
+        if let Some(permit) = self.permit.take()
+            && state.excess > 0
+        {
             state.excess -= 1;
             permit.forget();
         }

@@ -74,10 +74,8 @@ impl Transport {
         operator.with_context(OperationContext::new().with_http_transport(transporter))
     }
 
-    async fn answer(
-        &self,
-        request: http::Request<Buffer>,
-    ) -> Result<http::Response<Bytes>, Failure> {
+    /// Sends a request with its checksums, and applies the corrections for particular servers.
+    async fn send(&self, request: http::Request<Buffer>) -> Result<http::Response<Bytes>, Failure> {
         let (mut parts, body) = request.into_parts();
         let body = body.to_bytes();
         let has_two_checksums = self.checksums.add_to(&mut parts, &body);
@@ -129,7 +127,7 @@ impl Transport {
             // A server may close the connection after a response without announcing it (MinIO and
             // s3s-fs do so when they reject a request before reading the body), and the next request
             // is then lost. Other connections in the pool may be in the same state.
-            if attempt == 1 && failure.what == Cause::NoAnswer(TransportFailure::Broken) {
+            if attempt == 1 && failure.cause == Cause::NoResponse(TransportFailure::Broken) {
                 avoids_pool = true;
                 continue;
             }
@@ -148,7 +146,8 @@ impl Transport {
         parts: &Parts,
         body: &Bytes,
     ) -> Result<http::Response<Bytes>, Failure> {
-        let unsent = |text: String| Failure::new(Cause::NoAnswer(TransportFailure::Unsent), &text);
+        let unsent =
+            |text: String| Failure::new(Cause::NoResponse(TransportFailure::Unsent), &text);
         let url = Url::parse(&parts.uri.to_string()).map_err(|error| unsent(error.to_string()))?;
         let is_head = parts.method == Method::HEAD;
         let body = checksums::as_sent(body);
@@ -171,28 +170,28 @@ impl Transport {
             _ => Some(concurrency.acquire().await.map_err(|error| unsent(error.to_string()))?),
         };
 
-        let answer = connections.queues.send(request).await.map_err(Failure::of_sending);
-        match &answer {
-            Ok(answer) if !matches!(answer.status().as_u16(), 429 | 503) => {
+        let response = connections.queues.send(request).await.map_err(Failure::of_sending);
+        match &response {
+            Ok(response) if !matches!(response.status().as_u16(), 429 | 503) => {
                 connections.note_response(&parts.uri);
             }
             _ => concurrency.note_refusal(),
         }
 
-        let answer = answer?;
-        let status = answer.status();
-        let headers = answer.headers().clone();
+        let response = response?;
+        let status = response.status();
+        let headers = response.headers().clone();
         if !status.is_server_error() && status != http::StatusCode::TOO_MANY_REQUESTS {
             progress::report();
             slot.complete();
         }
 
-        let refused = status.is_client_error()
+        let is_error = status.is_client_error()
             || status.is_server_error()
             || (status.is_redirection() && status != http::StatusCode::NOT_MODIFIED);
-        if refused {
+        if is_error {
             // The status is enough if the error body cannot be read.
-            let message = read_body(answer, ERROR_BODY_MAX).await.unwrap_or_default();
+            let message = read_body(response, ERROR_BODY_MAX).await.unwrap_or_default();
             return Err(Failure::of_status(status.as_u16(), &message, &headers));
         }
         if is_head && describes_archived_object(&headers) {
@@ -203,17 +202,18 @@ impl Transport {
         }
 
         let max = if parts.method == "PROPFIND" { FOLDER_MAX } else { RESPONSE_MAX };
-        let data = if is_head { Bytes::new() } else { read_body(answer, max).await? };
-        let mut response = http::Response::new(data);
-        (*response.status_mut(), *response.headers_mut()) = (status, headers);
-        Ok(response)
+        let data = if is_head { Bytes::new() } else { read_body(response, max).await? };
+        let mut buffered = http::Response::new(data);
+        *buffered.status_mut() = status;
+        *buffered.headers_mut() = headers;
+        Ok(buffered)
     }
 }
 
 fn is_worth_repeating(failure: &Failure, connections: &Connections) -> bool {
-    match failure.what {
-        Cause::NoAnswer(TransportFailure::Refused) => connections.concurrency.may_be_at_limit(),
-        _ => failure.is_passing(),
+    match failure.cause {
+        Cause::NoResponse(TransportFailure::Refused) => connections.concurrency.may_be_at_limit(),
+        _ => failure.is_transient(),
     }
 }
 
@@ -234,22 +234,25 @@ fn describes_archived_object(headers: &HeaderMap) -> bool {
 }
 
 /// Reads the whole body. Fails if it exceeds `max` bytes.
-pub(crate) async fn read_body(mut answer: reqwest::Response, max: usize) -> Result<Bytes, Failure> {
+pub(crate) async fn read_body(
+    mut response: reqwest::Response,
+    max: usize,
+) -> Result<Bytes, Failure> {
     let too_long =
         || Failure::new(Cause::TooLong, &format!("the response is longer than {max} bytes"));
-    let message = answer.content_length();
-    if message.is_some_and(|message| message > max as u64) {
+    let content_length = response.content_length();
+    if content_length.is_some_and(|content_length| content_length > max as u64) {
         return Err(too_long());
     }
 
     let mut data = buffers::Buffer::with_capacity(0);
     let mut transfer = Transfer::begin();
     loop {
-        let chunk = answer.chunk().await.map_err(Failure::of_reading)?;
+        let chunk = response.chunk().await.map_err(Failure::of_reading)?;
         let Some(chunk) = chunk else { return Ok(data.freeze()) };
         transfer.received(chunk.len());
         admit_download(chunk.len()).await;
-        if data.is_empty() && message == Some(chunk.len() as u64) {
+        if data.is_empty() && content_length == Some(chunk.len() as u64) {
             return Ok(chunk);
         }
         if data.len() + chunk.len() > max {
@@ -257,7 +260,7 @@ pub(crate) async fn read_body(mut answer: reqwest::Response, max: usize) -> Resu
         }
 
         if data.is_empty() {
-            data = buffers::Buffer::with_capacity(message.unwrap_or(0) as usize);
+            data = buffers::Buffer::with_capacity(content_length.unwrap_or(0) as usize);
         }
         data.extend_from_slice(&chunk);
     }
@@ -270,14 +273,14 @@ impl HttpTransport for Transport {
     ) -> opendal::Result<http::Response<HttpBody>> {
         let is_head = request.method() == Method::HEAD;
         let uri = request.uri().clone();
-        let answer = self.answer(request).await;
-        if answer.as_ref().is_err_and(Failure::is_archived) {
+        let response = self.send(request).await;
+        if response.as_ref().is_err_and(Failure::is_archived) {
             let text = "objects have moved to an archive tier and cannot be read, so their copies do not count";
             self.notices.raise(Topic::Archived, text);
         }
 
-        let answer = answer.map_err(Failure::into_library)?;
-        let (mut parts, data) = answer.into_parts();
+        let response = response.map_err(Failure::into_library)?;
+        let (mut parts, data) = response.into_parts();
         // opendal reads the request URI from the response extensions.
         parts.extensions.insert(uri);
         let size = (!is_head).then_some(data.len() as u64);
@@ -298,17 +301,17 @@ mod tests {
 
     use super::*;
 
-    /// Starts a server that sends one of `answers` per connection, and returns its URL. With
+    /// Starts a server that sends one of `responses` per connection, and returns its URL. With
     /// `abort`, each connection ends with a reset.
-    async fn each(answers: Vec<&'static [u8]>, abort: bool) -> String {
+    async fn each(responses: Vec<&'static [u8]>, abort: bool) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
-            for answer in answers {
+            for response in responses {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 let mut request = vec![0; 4096];
                 assert_ne!(stream.read(&mut request).await.unwrap(), 0);
-                stream.write_all(answer).await.unwrap();
+                stream.write_all(response).await.unwrap();
                 stream.flush().await.unwrap();
                 if abort {
                     stream.set_zero_linger().unwrap();
@@ -319,26 +322,26 @@ mod tests {
     }
 
     /// Serves the same response to every attempt.
-    async fn once(answer: &'static [u8], abort: bool) -> String {
-        each(vec![answer; ATTEMPTS as usize], abort).await
+    async fn once(response: &'static [u8], abort: bool) -> String {
+        each(vec![response; ATTEMPTS as usize], abort).await
     }
 
-    async fn ask(url: &str) -> Result<Bytes, Failure> {
+    async fn fetch_body(url: &str) -> Result<Bytes, Failure> {
         let transport = Transport::open(None, true).unwrap();
         let request = http::Request::get(url).body(Buffer::new()).unwrap();
-        transport.answer(request).await.map(http::Response::into_body)
+        transport.send(request).await.map(http::Response::into_body)
     }
 
     async fn fails(url: &str) -> Cause {
-        ask(url).await.unwrap_err().what
+        fetch_body(url).await.unwrap_err().cause
     }
 
     #[tokio::test]
     async fn incomplete_responses_are_reported() {
         let whole = once(b"HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nwhole", false).await;
-        assert_eq!(ask(&whole).await.unwrap(), "whole");
+        assert_eq!(fetch_body(&whole).await.unwrap(), "whole");
         let chunks = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nch\r\n4\r\nunks\r\n0\r\n\r\n";
-        assert_eq!(ask(&once(chunks, false).await).await.unwrap(), "chunks");
+        assert_eq!(fetch_body(&once(chunks, false).await).await.unwrap(), "chunks");
 
         let short = once(b"HTTP/1.1 200 OK\r\ncontent-length: 50\r\n\r\nshort", false).await;
         assert_eq!(fails(&short).await, Cause::Short);
@@ -347,10 +350,13 @@ mod tests {
 
         let long = once(b"HTTP/1.1 200 OK\r\ncontent-length: 99999999999\r\n\r\n", false).await;
         assert_eq!(fails(&long).await, Cause::TooLong);
-        assert_eq!(fails(&once(b"", false).await).await, Cause::NoAnswer(TransportFailure::Broken));
+        assert_eq!(
+            fails(&once(b"", false).await).await,
+            Cause::NoResponse(TransportFailure::Broken)
+        );
         assert_eq!(
             fails(&once(b"SSH-2.0-OpenSSH\r\n", false).await).await,
-            Cause::NoAnswer(TransportFailure::Broken)
+            Cause::NoResponse(TransportFailure::Broken)
         );
     }
 
@@ -361,10 +367,10 @@ mod tests {
         let busy = b"HTTP/1.1 503 no\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
         let short = b"HTTP/1.1 200 OK\r\ncontent-length: 50\r\n\r\nshort";
         let url = each(vec![b"", error, busy, short, whole], false).await;
-        assert_eq!(ask(&url).await.unwrap(), "whole");
+        assert_eq!(fetch_body(&url).await.unwrap(), "whole");
 
         let never = each(vec![b"", b"", b"", b"", b"", whole], false).await;
-        assert_eq!(fails(&never).await, Cause::NoAnswer(TransportFailure::Broken));
+        assert_eq!(fails(&never).await, Cause::NoResponse(TransportFailure::Broken));
         let full = b"HTTP/1.1 507 no\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
         let url = each(vec![full, whole], false).await;
         assert_eq!(fails(&url).await, Cause::Status(507, String::new()));
@@ -397,7 +403,7 @@ mod tests {
         });
 
         let transport = Transport::open(None, true).unwrap();
-        let get = || transport.answer(http::Request::get(&url).body(Buffer::new()).unwrap());
+        let get = || transport.send(http::Request::get(&url).body(Buffer::new()).unwrap());
         futures_util::future::try_join_all((0..POOLED).map(|_| get())).await.unwrap();
         assert_eq!(get().await.unwrap().into_body(), "whole");
     }
@@ -406,21 +412,21 @@ mod tests {
     async fn error_response_keeps_status_code_and_retry_after() {
         let message = b"HTTP/1.1 503 no\r\nretry-after: 2\r\ncontent-length: 79\r\n\r\n\
             <Error><Code>SlowDown</Code><Message>Reduce your request rate</Message></Error>";
-        let failure = ask(&once(message, false).await).await.unwrap_err();
-        assert_eq!(failure.what, Cause::Status(503, "SlowDown".into()));
+        let failure = fetch_body(&once(message, false).await).await.unwrap_err();
+        assert_eq!(failure.cause, Cause::Status(503, "SlowDown".into()));
         assert_eq!(failure.retry_after_ms, Some(2_000));
         assert_eq!(failure.text, "Reduce your request rate");
 
         // Redirects are not followed, because that would send the signature to another host.
         let moved = b"HTTP/1.1 307 no\r\nlocation: http://127.0.0.1:1/\r\nx-amz-bucket-region: r\r\ncontent-length: 0\r\n\r\n";
-        let failure = ask(&once(moved, false).await).await.unwrap_err();
-        assert_eq!(failure.what, Cause::Status(307, String::new()));
+        let failure = fetch_body(&once(moved, false).await).await.unwrap_err();
+        assert_eq!(failure.cause, Cause::Status(307, String::new()));
         assert!(failure.text.contains("region r"), "{failure}");
 
         // The status is still reported if the error body is truncated.
         let cut = b"HTTP/1.1 403 no\r\ncontent-length: 100\r\n\r\n<Error>";
-        let failure = ask(&once(cut, false).await).await.unwrap_err();
-        assert_eq!(failure.what, Cause::Status(403, String::new()));
+        let failure = fetch_body(&once(cut, false).await).await.unwrap_err();
+        assert_eq!(failure.cause, Cause::Status(403, String::new()));
     }
 
     #[tokio::test]
@@ -430,17 +436,17 @@ mod tests {
         drop(free);
         assert_eq!(
             fails(&format!("http://{nobody}/b")).await,
-            Cause::NoAnswer(TransportFailure::Refused)
+            Cause::NoResponse(TransportFailure::Refused)
         );
 
         // A DNS label longer than 63 bytes cannot be encoded, so the resolver sends no query.
         let unresolvable = format!("http://{}.invalid/b", "a".repeat(70));
-        assert_eq!(fails(&unresolvable).await, Cause::NoAnswer(TransportFailure::Name));
+        assert_eq!(fails(&unresolvable).await, Cause::NoResponse(TransportFailure::Name));
 
         let plain = once(b"HTTP/1.1 400 no\r\ncontent-length: 0\r\n\r\n", false).await;
         assert_eq!(
             fails(&plain.replace("http:", "https:")).await,
-            Cause::NoAnswer(TransportFailure::Plain)
+            Cause::NoResponse(TransportFailure::Plain)
         );
     }
 }

@@ -18,8 +18,8 @@ use crate::types::error::Result;
 /// A client that is built at its first use, because loading the certificates takes time.
 type LazyClient = LazyLock<Option<Client>, Box<dyn FnOnce() -> Option<Client> + Send>>;
 
-/// The connections that a server has answered on, and that others may therefore join.
-static ANSWERED: Mutex<Vec<Weak<Connections>>> = Mutex::new(Vec::new());
+/// The connections on which a server has responded, and that others may therefore join.
+static JOINABLE: Mutex<Vec<Weak<Connections>>> = Mutex::new(Vec::new());
 
 /// The clients for one server, and the limit of their requests in flight.
 pub(super) struct Connections {
@@ -46,9 +46,9 @@ impl Connections {
     pub fn note_response(self: &Arc<Self>, uri: &Uri) {
         self.concurrency.note_response();
         if self.origin.get().is_none() && self.origin.set(origin_of(uri)).is_ok() {
-            let mut answered = ANSWERED.lock();
-            answered.retain(|other| other.strong_count() > 0);
-            answered.push(Arc::downgrade(self));
+            let mut joinable = JOINABLE.lock();
+            joinable.retain(|other| other.strong_count() > 0);
+            joinable.push(Arc::downgrade(self));
         }
     }
 }
@@ -78,7 +78,7 @@ impl Pool {
     /// Replaces the `refused` connections by others to the server of `uri` that trust the same
     /// certificates. Returns false if this process has none.
     pub fn join_other(&self, refused: &Arc<Connections>, uri: &Uri) -> bool {
-        let mut answered = ANSWERED.lock();
+        let mut joinable = JOINABLE.lock();
         let mut current = self.0.lock();
         if !Arc::ptr_eq(&current, refused) {
             return true;
@@ -90,12 +90,12 @@ impl Pool {
                 && other.origin.get() == Some(&origin)
                 && other.ca == refused.ca
         };
-        let Some(other) = answered.iter().filter_map(Weak::upgrade).find(is_alternative) else {
+        let Some(other) = joinable.iter().filter_map(Weak::upgrade).find(is_alternative) else {
             return false;
         };
 
         // Otherwise the two could swap their connections.
-        answered.retain(|one| one.as_ptr() != Arc::as_ptr(refused));
+        joinable.retain(|connections| connections.as_ptr() != Arc::as_ptr(refused));
         *current = other;
         true
     }

@@ -74,7 +74,7 @@ mod tests {
             let entry = |code| format!("<Error><Key>k</Key><Code>{code}</Code></Error>");
             let entries: String = codes.iter().map(entry).collect();
             batch_deletion(format!("<DeleteResult>{entries}</DeleteResult>").into())
-                .map_err(|e| e.what)
+                .map_err(|e| e.cause)
         };
         assert_eq!(of(&["NoSuchKey", "NoSuchKey"]), of(&[]));
         assert_eq!(

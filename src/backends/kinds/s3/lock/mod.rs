@@ -21,7 +21,7 @@ pub(super) use self::transport::{Lock, LockingTransport};
 use self::transport::{SCRATCH, in_time, retain_until, unsent};
 use super::LOCK_PERIODS;
 use crate::backends::error::{BackendError, ErrorKind, Result};
-use crate::backends::kinds::object::error::{explain, status_of};
+use crate::backends::kinds::object::error::{Failure, explain, failure_of, status_of};
 
 /// The object that records the last complete renewal.
 const LAST_RENEWAL: &str = "tmp/lock-renewal";
@@ -30,7 +30,7 @@ const CLOCK_SKEW: Duration = Duration::from_mins(16);
 const NEEDS_LOCK: &str = "lock= needs a bucket with Object Lock enabled";
 const CONCURRENCY: usize = 8;
 
-fn at(seconds: u64) -> SystemTime {
+fn unix_time(seconds: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct Renewed {
 impl Renewed {
     /// Returns when the first lock ends.
     pub fn until(self) -> SystemTime {
-        retain_until(at(self.started), Duration::from_secs(self.period))
+        retain_until(unix_time(self.started), Duration::from_secs(self.period))
     }
 
     /// Returns the settings that ask for this lock.
@@ -66,7 +66,7 @@ impl Renewed {
 
     /// Returns when all objects must be renewed again.
     pub fn due(self) -> SystemTime {
-        at(self.started + self.period / 6)
+        unix_time(self.started + self.period / 6)
     }
 
     /// Returns whether this renewal makes one of all objects unnecessary. Under another period,
@@ -74,7 +74,7 @@ impl Renewed {
     fn covers(self, next: Self) -> bool {
         self.period == next.period
             && self.started.max(self.checked) <= next.started
-            && at(next.started) < self.due()
+            && unix_time(next.started) < self.due()
     }
 }
 
@@ -116,11 +116,13 @@ impl ObjectLock {
     pub async fn test(&self) -> Result<()> {
         let key = format!("{SCRATCH}lock-test-{}", Uuid::new_v4());
         let fail = |error| explain(&self.location, "test Object Lock in", error);
-        let until = at(now_s()) + CLOCK_SKEW + Duration::from_mins(4);
+        let until = unix_time(now_s()) + CLOCK_SKEW + Duration::from_mins(4);
         let version = self.transport.put_locked(&key, &key, until).await.map_err(|error| {
             let is_rejected = status_of(&error) == Some(400);
+            // `explain` gives the hint itself if the store names Object Lock.
+            let has_hint = failure_of(&error).is_some_and(Failure::is_about_object_lock);
             let mut error = fail(error);
-            if is_rejected && !error.message.contains(NEEDS_LOCK) {
+            if is_rejected && !has_hint {
                 error.message = format!("{error}; {NEEDS_LOCK}");
             }
             error
@@ -153,9 +155,10 @@ impl ObjectLock {
     ) -> opendal::Result<Option<&'static str>> {
         let transport = &self.transport;
         let later = until + Duration::from_mins(1);
-        let (Some(version), true) = (version, transport.retention(key).await? >= Some(until))
-        else {
-            return Ok(Some("ignores the lock of an upload"));
+        let is_locked = transport.retention(key).await? >= Some(until);
+        let version = match version {
+            Some(version) if is_locked => version,
+            _ => return Ok(Some("ignores the lock of an upload")),
         };
 
         transport.set_retention(key, later).await?;
@@ -194,7 +197,7 @@ impl ObjectLock {
         self.test().await?;
         let now = now_s();
         let period = self.transport.lock.period.as_secs();
-        let mut this = Renewed {
+        let mut renewal = Renewed {
             started: now,
             period,
             checked: now,
@@ -202,9 +205,9 @@ impl ObjectLock {
         };
 
         let mut since = None;
-        if let Some(last) = last.filter(|last| last.covers(this)) {
-            this.started = last.started;
-            since = at(last.started.max(last.checked)).checked_sub(CLOCK_SKEW);
+        if let Some(last) = last.filter(|last| last.covers(renewal)) {
+            renewal.started = last.started;
+            since = unix_time(last.started.max(last.checked)).checked_sub(CLOCK_SKEW);
         }
 
         let fail = |error| explain(&self.location, "renew the locks in", error);
@@ -216,9 +219,9 @@ impl ObjectLock {
             return Err(BackendError::new(ErrorKind::NotFound, text));
         }
 
-        let text = serde_json::to_vec(&this).map_err(unsent).map_err(fail)?;
+        let text = serde_json::to_vec(&renewal).map_err(unsent).map_err(fail)?;
         in_time(self.operator.write(LAST_RENEWAL, text)).await.map_err(fail)?;
-        Ok(this)
+        Ok(renewal)
     }
 
     /// Renews the objects that were written after `since`. Returns the number of all objects.
@@ -237,7 +240,10 @@ impl ObjectLock {
 
             count.fetch_add(1, Ordering::Relaxed);
             let written = written.map(|time| SystemTime::from(time.into_inner()));
-            if written.zip(since).is_some_and(|(written, since)| written < since) {
+            if let Some(written) = written
+                && let Some(since) = since
+                && written < since
+            {
                 return Ok(());
             }
 
@@ -254,7 +260,7 @@ impl ObjectLock {
 
     async fn renew_object(&self, key: &str) -> opendal::Result<()> {
         let transport = &self.transport;
-        let until = retain_until(at(now_s()), transport.lock.period);
+        let until = retain_until(unix_time(now_s()), transport.lock.period);
         let Err(error) = transport.set_retention(key, until).await else { return Ok(()) };
         match status_of(&error) {
             // The object was deleted after the listing.
@@ -286,6 +292,6 @@ mod tests {
         assert!(!on(100, 30).covers(on(100, 60)), "a longer lock applies at once");
         assert!(!on(100, 30).covers(on(100, 7)), "a shorter lock ends before the next renewal");
         assert!(!on(100, 30).covers(on(99, 30)), "a date in the future is not trusted");
-        assert_eq!(on(100, 40).until(), at(150 * 86_400));
+        assert_eq!(on(100, 40).until(), unix_time(150 * 86_400));
     }
 }

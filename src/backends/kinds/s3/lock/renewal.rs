@@ -53,8 +53,12 @@ pub(crate) struct Renewal {
 
 impl Renewal {
     pub fn new(lock: ObjectLock) -> Self {
-        let [has_renewed, rejects_uploads] = [false; 2].map(AtomicBool::new);
-        let state = State { lock, last: Mutex::default(), has_renewed, rejects_uploads };
+        let state = State {
+            lock,
+            last: Mutex::default(),
+            has_renewed: AtomicBool::new(false),
+            rejects_uploads: AtomicBool::new(false),
+        };
         Self { state: Arc::new(state), last_check: Mutex::default() }
     }
 }
@@ -69,12 +73,13 @@ impl Drop for Renewal {
 
 #[async_trait]
 impl Extension for Renewal {
-    async fn room(&self, _: &OperationContext) -> opendal::Result<(Option<u64>, Option<u64>)> {
+    /// Reports nothing. The volume calls this at every probe interval, so it starts the renewals.
+    async fn space(&self, _: &OperationContext) -> opendal::Result<(Option<u64>, Option<u64>)> {
         let mut last = self.last_check.lock();
-        if last
+        let is_due = last
             .as_ref()
-            .is_none_or(|(at, task)| task.is_finished() && at.elapsed() > CHECK_INTERVAL)
-        {
+            .is_none_or(|(started, task)| task.is_finished() && started.elapsed() > CHECK_INTERVAL);
+        if is_due {
             let state = Arc::clone(&self.state);
             let task = tokio::spawn(with_request_rate(request_rate(), async move {
                 let failure = state.renew_if_due().await.err().map(|error| error.message);

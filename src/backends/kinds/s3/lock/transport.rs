@@ -47,8 +47,8 @@ pub(super) fn unsent(cause: impl std::error::Error + Send + Sync + 'static) -> E
 }
 
 pub(super) async fn in_time<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
-    let late = || Err(Error::new(ErrorKind::Unexpected, "the request timed out"));
-    unless_stalled(REQUEST_DEADLINE, None, request).await.unwrap_or_else(late)
+    let timed_out = || Err(Error::new(ErrorKind::Unexpected, "the request timed out"));
+    unless_stalled(REQUEST_DEADLINE, None, request).await.unwrap_or_else(timed_out)
 }
 
 #[derive(Clone)]
@@ -157,9 +157,8 @@ impl HttpTransport for LockingTransport {
                 [MARKER, SECOND_MARKER].iter().any(|name| parts.uri.path().ends_with(name));
             let is_scratch = folder.ends_with("/tmp") && !is_marker;
             if parts.uri.query().is_none() && !is_scratch {
-                parts
-                    .headers
-                    .extend(self.lock_headers(retain_until(SystemTime::now(), self.lock.period))?);
+                let until = retain_until(SystemTime::now(), self.lock.period);
+                parts.headers.extend(self.lock_headers(until)?);
             }
         }
 
