@@ -67,6 +67,7 @@ fn shard(
         // The bitmap is big-endian: bit 0 is the lowest bit of the last byte.
         let byte_index = bitmap.len() - 1 - usize::from(bucket) / 8;
         bitmap[byte_index] |= 1 << (bucket % 8);
+
         links.push(if let [(_, only)] = group {
             PbLink {
                 cid: only.link.cid,

@@ -37,6 +37,7 @@ impl Holders {
         };
         let mut copies: Vec<Holder> = record.good_copies().map(holder).collect();
         copies.sort_unstable();
+
         let all_bad = copies.is_empty()
             && (record.has_copy(CopyState::Corrupt) || record.has_copy(CopyState::Lost));
         Self { copies, all_bad }

@@ -356,7 +356,6 @@ impl PinIndexes {
             if let Some(after) = after.filter(|after| **after >= *start) {
                 start = [after, &[0]].concat();
             }
-
             if start >= end {
                 continue;
             }

@@ -82,6 +82,7 @@ fn set_queue(
     if before == after {
         return;
     }
+
     tx.delta.queue(before, after);
     let key = keys::of_cid(keys::QUEUE, root);
     match after {
@@ -295,6 +296,7 @@ pub(super) fn commit_content(tx: &mut Tx<'_>, commit: &ContentCommit) -> Result<
         Ok(_) | Err(MetadataError::NotFound) => return Ok(false),
         Err(error) => return Err(error),
     };
+
     let changed = before.content != commit.root;
     if let Some(root) = &commit.root {
         if changed && commit.shared {

@@ -191,12 +191,12 @@ impl Stats {
         for (value, by) in sum.pins_by_state.iter_mut().zip(delta.pins_by_state) {
             add(value, by);
         }
-
         add(&mut sum.unverified, delta.unverified);
         add(&mut sum.queued, delta.queued);
         add(&mut sum.failed, delta.failed);
         add(&mut sum.corrupt, delta.corrupt);
         add(&mut sum.lost, delta.lost);
+
         for (id, (copies, bytes)) in &delta.backends {
             let entry = sum.backends.entry(id.clone()).or_default();
             add(&mut entry.0, *copies);
@@ -207,7 +207,6 @@ impl Stats {
         for id in &delta.distrusted {
             sum.trusted.remove(id);
         }
-
         for (id, (verified, claimed)) in &delta.trusted {
             let entry = sum.trusted.entry(id.clone()).or_default();
             add(&mut entry.0, *verified);

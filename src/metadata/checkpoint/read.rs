@@ -283,6 +283,7 @@ pub fn load_tables(base: &Path, deltas: &[PathBuf], tables: &[Table]) -> Result<
 
     let tables = tables.iter().map(|table| read_table(base, *table));
     let tables = tables.collect::<Result<Vec<_>, _>>()?;
+
     // Delta rows replace base rows in place. The remaining delta rows follow at the end, inodes
     // first, because directory entries refer to them.
     let mut stream = tables.into_iter().flatten();

@@ -62,6 +62,7 @@ impl Loader {
         self.points.load()?;
         self.chains.open_journal()?;
         let points = self.db.restore_points();
+
         // Versions may exist of inodes that have no row any more.
         let highest = highest.max(points.newest().map_or(0, |point| point.first_new_ino));
         let next = highest.saturating_add(RECOVERY_INO_GAP);

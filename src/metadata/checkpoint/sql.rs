@@ -193,7 +193,6 @@ fn database(is_over: &IsOver) -> Result<Connection, SqlError> {
         (Limit::SQLITE_LIMIT_VARIABLE_NUMBER, 100),
         (Limit::SQLITE_LIMIT_WORKER_THREADS, 0),
     ];
-
     for (limit, maximum) in limits {
         database.set_limit(limit, maximum)?;
     }
@@ -224,6 +223,7 @@ fn database(is_over: &IsOver) -> Result<Connection, SqlError> {
     database
         .execute_batch(&(pragmas + &schema.concat() + &views.concat()))
         .map_err(SqlError::Database)?;
+
     let is_over = Arc::clone(is_over);
     database.progress_handler(STEPS_PER_CANCEL_CHECK, Some(move || is_over()))?;
     Ok(database)
@@ -361,6 +361,7 @@ fn prepare_joins(database: &Connection, wanted: &Columns, query: &str) -> Result
             create_index(database, name, column)?;
         }
     }
+
     // Without statistics, the planner may prefer a temporary index on a column with few values.
     Ok(database.execute_batch("PRAGMA analysis_limit = 1000; ANALYZE")?)
 }

@@ -321,12 +321,14 @@ impl<'r> Cells<'r> {
     fn bad(&self) -> MetadataError {
         MetadataError::Checkpoint(format!("cannot decode a row of table {}", self.table.name()))
     }
+
     fn u64(&mut self) -> Result<u64> {
         match self.row.next() {
             Some(Cell::U64(value)) => Ok(value),
             _ => Err(self.bad()),
         }
     }
+
     /// Reads a column that older files lack, defaulting to 0.
     fn u64_or_0(&mut self) -> Result<u64> {
         match self.row.next() {
@@ -335,6 +337,7 @@ impl<'r> Cells<'r> {
             _ => Err(self.bad()),
         }
     }
+
     fn i64_or_0(&mut self) -> Result<i64> {
         match self.row.next() {
             Some(Cell::I64(value)) => Ok(value),
@@ -342,24 +345,29 @@ impl<'r> Cells<'r> {
             _ => Err(self.bad()),
         }
     }
+
     fn u32(&mut self) -> Result<u32> {
         match self.row.next() {
             Some(Cell::U32(value)) => Ok(value),
             _ => Err(self.bad()),
         }
     }
+
     fn u8(&mut self) -> Result<u8> {
         self.u32()?.try_into().map_err(|_| self.bad())
     }
+
     fn text(&mut self) -> Result<String> {
         self.str().map(Cow::into_owned)
     }
+
     fn str(&mut self) -> Result<Cow<'r, str>> {
         match self.row.next() {
             Some(Cell::Text(value)) => Ok(value),
             _ => Err(self.bad()),
         }
     }
+
     fn root(&mut self) -> Result<Option<Cid>> {
         match self.row.next() {
             Some(Cell::Null) => Ok(None),
@@ -367,12 +375,14 @@ impl<'r> Cells<'r> {
             _ => Err(self.bad()),
         }
     }
+
     fn bytes(&mut self) -> Result<Vec<u8>> {
         match self.row.next() {
             Some(Cell::Bytes(value)) => Ok(value.into_owned()),
             _ => Err(self.bad()),
         }
     }
+
     fn time(&mut self) -> Result<Timestamp> {
         match (self.row.next(), self.row.next()) {
             (Some(Cell::I64(seconds)), Some(Cell::U32(nanoseconds))) => {
@@ -381,13 +391,16 @@ impl<'r> Cells<'r> {
             _ => Err(self.bad()),
         }
     }
+
     fn cid(&mut self) -> Result<Cid> {
         self.root()?.ok_or_else(|| self.bad())
     }
+
     fn kind(&mut self) -> Result<FileKind> {
         let name = self.str()?;
         FileKind::from_name(&name).ok_or_else(|| self.bad())
     }
+
     fn word<T: serde::de::DeserializeOwned>(&mut self) -> Result<T> {
         let name = self.str()?;
         T::deserialize(StrDeserializer::<value::Error>::new(&name)).map_err(|_| self.bad())

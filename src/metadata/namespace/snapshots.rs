@@ -93,7 +93,6 @@ fn rename(tx: &mut Tx<'_>, from: &Name, to: &Name, now: Timestamp) -> Result<()>
     (directory.mtime, directory.ctime) = (now, now);
     tx.remove(dentry_key(folder, from));
     tx.put(dentry_key(folder, to), &dentry);
-
     let order = OrderRecord { name: to.clone(), ino: dentry.ino, kind: dentry.kind };
     tx.inner.put(&order_key(folder, dentry.cookie), &encode(&order));
     tx.put_inode(folder, &directory);

@@ -33,6 +33,7 @@ impl Browsing {
         if self.slots.len() > 4 * points.all.len() {
             self.slots.retain(|_, shown| points.get(shown.number).is_some());
         }
+
         let first = if shown.folder == Ino::POINTS_BY_TIME { Ino::POINT_SLOTS / 2 } else { 0 };
         let mut slot = (first + shown.number) % Ino::POINT_SLOTS;
         while *self.slots.entry(slot).or_insert(shown) != shown {

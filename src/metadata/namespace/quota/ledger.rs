@@ -15,6 +15,7 @@ use crate::metadata::namespace::limits::MAX_DEPTH;
 use crate::metadata::namespace::replay::is_replaying;
 use crate::metadata::records::{InodeRecord, damaged, decode, encode};
 use crate::types::{FileKind, Ino};
+
 /// Maximum number of quotas per volume. Each uses about 200 bytes of memory.
 pub(super) const MAX_QUOTAS: usize = 16_384;
 /// Number of directories whose quota chains are cached.
