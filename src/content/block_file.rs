@@ -65,6 +65,9 @@ impl BlockFile {
 
     /// Returns the file's root and its number of blocks, or `None` if it is empty.
     pub fn finish(self, sink: &mut Sink<'_>) -> Result<Option<(Link, u64)>, ContentError> {
-        (self.builder.blocks() > 0).then(|| self.builder.finish_counted(sink)).transpose()
+        if self.builder.blocks() == 0 {
+            return Ok(None);
+        }
+        Ok(Some(self.builder.finish_counted(sink)?))
     }
 }

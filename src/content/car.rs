@@ -42,8 +42,10 @@ struct HeaderMap {
     version: u64,
 }
 
-fn limited_roots<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<WideCid>>, D::Error> {
-    from.deserialize_option(Roots)
+fn limited_roots<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Vec<WideCid>>, D::Error> {
+    deserializer.deserialize_option(Roots)
 }
 
 struct Roots;
@@ -59,8 +61,8 @@ impl<'de> Visitor<'de> for Roots {
         Ok(None)
     }
 
-    fn visit_some<D: Deserializer<'de>>(self, from: D) -> Result<Self::Value, D::Error> {
-        from.deserialize_seq(self)
+    fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
+        deserializer.deserialize_seq(self)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {

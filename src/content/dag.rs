@@ -56,17 +56,20 @@ pub(super) fn inner(
 
 /// Encodes an interior node over `children` and returns its link and block.
 pub(super) fn encode_inner(profile: &Profile, children: &[Link]) -> (Link, Bytes) {
-    let links: Vec<PbLink> =
-        children.iter().map(|c| PbLink { cid: c.cid, name: Vec::new(), tsize: c.tsize }).collect();
-    let size = children.iter().fold(0u64, |sum, c| sum.saturating_add(c.size));
+    let links: Vec<PbLink> = children
+        .iter()
+        .map(|child| PbLink { cid: child.cid, name: Vec::new(), tsize: child.tsize })
+        .collect();
+    let size = children.iter().fold(0u64, |sum, child| sum.saturating_add(child.size));
     let unixfs = UnixFs {
         kind: TYPE_FILE,
         file_size: Some(size),
-        block_sizes: children.iter().map(|c| c.size).collect(),
+        block_sizes: children.iter().map(|child| child.size).collect(),
         ..UnixFs::default()
     };
     let block = encode(&links, &unixfs);
-    let tsize = children.iter().fold(block.len() as u64, |sum, c| sum.saturating_add(c.tsize));
+    let tsize =
+        children.iter().fold(block.len() as u64, |sum, child| sum.saturating_add(child.tsize));
     (Link { cid: node_cid(profile, &block), size, tsize }, Bytes::from(block))
 }
 
@@ -146,10 +149,10 @@ impl FileBuilder {
     pub fn finish_counted(mut self, sink: &mut Sink<'_>) -> Result<(Link, u64), ContentError> {
         let mut level = 0;
         loop {
-            let top = level + 1 == self.levels.len();
+            let is_top = level + 1 == self.levels.len();
             match self.levels[level].as_slice() {
-                [] if top => return empty(&self.profile, sink).map(|link| (link, 1)),
-                [only] if top => return Ok((*only, self.blocks)),
+                [] if is_top => return empty(&self.profile, sink).map(|link| (link, 1)),
+                [only] if is_top => return Ok((*only, self.blocks)),
                 [] => {}
                 _ => self.flush(level, sink)?,
             }

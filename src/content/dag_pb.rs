@@ -4,7 +4,7 @@
 //! specification. The output matches Kubo's: links precede the data, and every link has a hash, a
 //! name (even if empty) and a size.
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use crate::types::error::{Result, damaged};
 use crate::types::{Cid, WideCid};
@@ -179,7 +179,7 @@ impl Fields {
         let mut rest = self.rest.iter().copied();
         let value =
             read_varint(64, || rest.next().ok_or_else(|| damaged("truncated varint")), damaged)?;
-        drop(self.rest.split_to(varint_len(value) as usize));
+        self.rest.advance(varint_len(value) as usize);
         Ok(value)
     }
 
@@ -205,7 +205,7 @@ impl Fields {
                 let Some(bytes) = self.rest.first_chunk::<4>().copied() else {
                     return Err(damaged("truncated fixed32"));
                 };
-                drop(self.rest.split_to(4));
+                self.rest.advance(4);
                 Value::Fixed32(u32::from_le_bytes(bytes))
             }
             wire => return Err(damaged(format!("wire type {wire}"))),
@@ -230,7 +230,9 @@ pub(super) fn decode(bytes: &Bytes) -> Result<PbNode> {
             (2, Value::Bytes(_)) if links_ended => return Err(damaged("links around the data")),
             (2, Value::Bytes(link)) => {
                 let (link, inline) = decode_link(link)?;
-                node.long_inline.extend(inline.map(|block| (node.links.len(), block)));
+                if let Some(block) = inline {
+                    node.long_inline.push((node.links.len(), block));
+                }
                 node.links.push(link);
             }
             (field, _) => return Err(damaged(format!("unknown field {field} in PBNode"))),
@@ -278,13 +280,14 @@ fn decode_link(bytes: Bytes) -> Result<(PbLink, Option<Bytes>)> {
         }
     }
 
-    Ok((PbLink { cid: cid.ok_or_else(|| damaged("a link without a CID"))?, name, tsize }, inline))
+    let cid = cid.ok_or_else(|| damaged("a link without a CID"))?;
+    Ok((PbLink { cid, name, tsize }, inline))
 }
 
-fn once<T>(slot: &mut Option<T>, value: T, what: &str) -> Result<()> {
+fn set_once<T>(slot: &mut Option<T>, value: T, field_name: &str) -> Result<()> {
     match slot.replace(value) {
         None => Ok(()),
-        Some(_) => Err(damaged(format!("{what} occurs twice in UnixFS data"))),
+        Some(_) => Err(damaged(format!("{field_name} occurs twice in UnixFS data"))),
     }
 }
 
@@ -295,9 +298,9 @@ pub(super) fn decode_unixfs(bytes: &Bytes) -> Result<UnixFs> {
     let mut kind = None;
     while let Some((field, value)) = fields.next()? {
         match (field, value) {
-            (1, Value::Varint(value)) => once(&mut kind, value, "the type")?,
-            (2, Value::Bytes(data)) => once(&mut message.data, data, "the data")?,
-            (3, Value::Varint(size)) => once(&mut message.file_size, size, "the file size")?,
+            (1, Value::Varint(value)) => set_once(&mut kind, value, "the type")?,
+            (2, Value::Bytes(data)) => set_once(&mut message.data, data, "the data")?,
+            (3, Value::Varint(size)) => set_once(&mut message.file_size, size, "the file size")?,
             (4, Value::Varint(size)) => message.block_sizes.push(size),
             // A proto2 reader must accept the packed encoding of a repeated field too.
             (4, Value::Bytes(packed)) => {
@@ -306,13 +309,15 @@ pub(super) fn decode_unixfs(bytes: &Bytes) -> Result<UnixFs> {
                     message.block_sizes.push(sizes.varint()?);
                 }
             }
-            (5, Value::Varint(hash)) => once(&mut message.hash_type, hash, "the hash type")?,
-            (6, Value::Varint(fanout)) => once(&mut message.fanout, fanout, "the fanout")?,
+            (5, Value::Varint(hash)) => set_once(&mut message.hash_type, hash, "the hash type")?,
+            (6, Value::Varint(fanout)) => set_once(&mut message.fanout, fanout, "the fanout")?,
             (7, Value::Varint(mode)) => {
                 let mode = u32::try_from(mode).map_err(|_| damaged("a mode over 32 bits"))?;
-                once(&mut message.mode, mode, "the mode")?;
+                set_once(&mut message.mode, mode, "the mode")?;
             }
-            (8, Value::Bytes(time)) => once(&mut message.mtime, decode_time(time)?, "the mtime")?,
+            (8, Value::Bytes(time)) => {
+                set_once(&mut message.mtime, decode_time(time)?, "the mtime")?;
+            }
             (field, _) => return Err(damaged(format!("unknown field {field} in UnixFS data"))),
         }
     }

@@ -32,20 +32,28 @@ pub fn build_directory(
 
     let links: Vec<PbLink> = entries
         .into_iter()
-        .map(|e| PbLink { cid: e.link.cid, name: e.name.into_bytes(), tsize: e.link.tsize })
+        .map(|entry| PbLink {
+            cid: entry.link.cid,
+            name: entry.name.into_bytes(),
+            tsize: entry.link.tsize,
+        })
         .collect();
     let unixfs = UnixFs { kind: TYPE_DIRECTORY, ..UnixFs::default() };
     hamt::emit(profile, &links, &unixfs, sink)
 }
 
 fn estimate(profile: &Profile, entries: &[DirectoryEntry]) -> u64 {
-    let lens = entries
-        .iter()
-        .map(|e| (e.link.cid.encoded_len() as u64, e.name.len() as u64, e.link.tsize));
+    let lens = entries.iter().map(|entry| {
+        (entry.link.cid.encoded_len() as u64, entry.name.len() as u64, entry.link.tsize)
+    });
     match profile.estimate {
         // The data field of a directory without metadata takes 4 bytes.
-        DirectoryEstimate::Block => 4 + lens.map(|(c, n, t)| link_field_len(c, n, t)).sum::<u64>(),
-        DirectoryEstimate::Links => lens.map(|(c, n, _)| c + n).sum(),
+        DirectoryEstimate::Block => {
+            4 + lens
+                .map(|(cid_len, name_len, tsize)| link_field_len(cid_len, name_len, tsize))
+                .sum::<u64>()
+        }
+        DirectoryEstimate::Links => lens.map(|(cid_len, name_len, _)| cid_len + name_len).sum(),
     }
 }
 
@@ -70,13 +78,16 @@ pub(crate) fn read_present_shards(
     visit: &mut dyn FnMut(DirectoryEntry) -> Result<(), ContentError>,
 ) -> Result<(), ContentError> {
     let mut stack = vec![(*root, 0usize)];
-    let mut seen = HashSet::new();
+    let mut visited_shards = HashSet::new();
     while let Some((id, depth)) = stack.pop() {
         if depth > 16 {
             return Err(ContentError::TooDeep(*root));
         }
 
-        let block = inline_block(&id).map_or_else(|| load(&id), |block| Ok(Some(block)))?;
+        let block = match inline_block(&id) {
+            Some(block) => Some(block),
+            None => load(&id)?,
+        };
         let Some(block) = block else { continue };
         match parse_node(&id, &block)? {
             Node::Directory { entries, .. } if depth == 0 => {
@@ -86,14 +97,14 @@ pub(crate) fn read_present_shards(
             }
             Node::Shard { entries, shards, .. } => {
                 let has_links = !entries.is_empty() || !shards.is_empty();
-                if has_links && !seen.insert(xxhash_rust::xxh3::xxh3_128(&block)) {
+                if has_links && !visited_shards.insert(xxhash_rust::xxh3::xxh3_128(&block)) {
                     let reason = "a shard occurs twice in one directory".to_owned();
                     return Err(ContentError::Malformed { cid: id, codec: "hamt", reason });
                 }
                 for entry in entries {
                     visit(entry)?;
                 }
-                stack.extend(shards.iter().rev().map(|s| (s.cid, depth + 1)));
+                stack.extend(shards.iter().rev().map(|shard| (shard.cid, depth + 1)));
             }
             _ => {
                 let reason = "not a directory".to_owned();

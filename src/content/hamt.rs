@@ -60,7 +60,7 @@ fn shard(
     let mut rest = entries;
     while let Some((first, _)) = rest.first() {
         let bucket = first[level];
-        let count = rest.iter().take_while(|(h, _)| h[level] == bucket).count();
+        let count = rest.iter().take_while(|(hash, _)| hash[level] == bucket).count();
         let (group, tail) = rest.split_at(count);
         rest = tail;
 
@@ -101,9 +101,9 @@ pub(super) fn emit(
 ) -> Result<Link, ContentError> {
     let block = encode(links, unixfs);
     let id = node_cid(profile, &block);
-    let own = block.len() as u64;
+    let block_len = block.len() as u64;
     // Sizes in imported links are untrusted, so saturate instead of overflowing.
-    let tsize = links.iter().fold(own, |sum, link| sum.saturating_add(link.tsize));
+    let tsize = links.iter().fold(block_len, |sum, link| sum.saturating_add(link.tsize));
     let link = Link { cid: id, size: 0, tsize };
     sink(id, Bytes::from(block))?;
     Ok(link)

@@ -27,7 +27,7 @@ pub fn holes(
     zeros: &Zeros,
     load: &mut Load<'_>,
 ) -> Result<u64, ContentError> {
-    Holes { ranges, zeros, load, loaded: 0, known: HashMap::new() }.below(root, 0, 0)
+    Holes { ranges, zeros, load, loaded: 0, memoized: HashMap::new() }.below(root, 0, 0)
 }
 
 /// The state of one call to [`holes`].
@@ -37,7 +37,7 @@ struct Holes<'a, 'l> {
     load: &'a mut Load<'l>,
     loaded: u64,
     /// Memoized hole sizes of whole subtrees, keyed by CID and size.
-    pub(super) known: HashMap<(Cid, u64), u64>,
+    pub(super) memoized: HashMap<(Cid, u64), u64>,
 }
 
 impl Holes<'_, '_> {
@@ -50,10 +50,10 @@ impl Holes<'_, '_> {
         let end = offset.saturating_add(link.size);
         let first = self.ranges.partition_point(|range| range.end <= offset);
         let overlapping = self.ranges[first..].iter().take_while(|range| range.start < end);
-        let wanted: u64 = overlapping
+        let overlap: u64 = overlapping
             .map(|range| range.end.min(end).saturating_sub(range.start.max(offset)))
             .sum();
-        if wanted == 0 {
+        if overlap == 0 {
             return Ok(0);
         }
 
@@ -61,14 +61,14 @@ impl Holes<'_, '_> {
         // comparison.
         let is_raw = link.cid.codec() == cid::RAW;
         let is_cheap = is_raw && (depth == 0 || link.size >= self.zeros.profile.chunk_size.into());
-        let key = (wanted == link.size && !is_cheap).then_some((link.cid, link.size));
-        if let Some(known) = key.and_then(|key| self.known.get(&key)) {
-            return Ok(*known);
+        let key = (overlap == link.size && !is_cheap).then_some((link.cid, link.size));
+        if let Some(memoized) = key.and_then(|key| self.memoized.get(&key)) {
+            return Ok(*memoized);
         }
 
         let mut total = 0;
         if self.zeros.covers(link) {
-            total = wanted;
+            total = overlap;
         } else if !is_raw && self.loaded < MAX_NODES {
             if depth > MAX_FILE_DEPTH {
                 return Err(ContentError::TooDeep(link.cid));
@@ -76,15 +76,17 @@ impl Holes<'_, '_> {
 
             self.loaded += 1;
             let (inline, children) = file_node(link, self.load)?;
-            let mut at = offset.saturating_add(inline);
+            let mut child_offset = offset.saturating_add(inline);
             for child in &children {
-                total += self.below(child, at, depth + 1)?;
-                at = at.saturating_add(child.size);
+                total += self.below(child, child_offset, depth + 1)?;
+                child_offset = child_offset.saturating_add(child.size);
             }
         }
 
-        if let Some(key) = key.filter(|_| (self.known.len() as u64) < MAX_NODES) {
-            self.known.insert(key, total);
+        if let Some(key) = key
+            && (self.memoized.len() as u64) < MAX_NODES
+        {
+            self.memoized.insert(key, total);
         }
         Ok(total)
     }
@@ -116,12 +118,12 @@ pub fn seek(
 
     let rest = offset..root.size;
     let walked = runs(root, from_ref(&rest), Some(zeros), &mut load, &mut |run| {
-        let (at, end, is_hole) = match run {
+        let (start, end, is_hole) = match run {
             Run::Hole(range) => (range.start, range.end, true),
             Run::Leaf(span) => (span.offset, span.offset + span.len, false),
         };
         if is_hole == hole {
-            found = Some(at.max(offset));
+            found = Some(start.max(offset));
             return Ok(ControlFlow::Break(()));
         }
         reached = end;
@@ -132,6 +134,7 @@ pub fn seek(
         // The node limit was reached, so treat the rest as data.
         Err(_) if loaded > MAX_NODES => Ok(Some(if hole { root.size } else { reached })),
         Err(error) => Err(error),
-        Ok(()) => Ok(found.or(hole.then_some(root.size))),
+        Ok(()) if hole => Ok(Some(found.unwrap_or(root.size))),
+        Ok(()) => Ok(found),
     }
 }

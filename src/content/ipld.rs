@@ -46,11 +46,21 @@ pub(crate) fn is_known_codec(codec: u64) -> bool {
 
 /// Returns whether a block is meant as `UnixFS`. It may still break the rules of its type.
 pub(crate) fn is_unixfs(id: &Cid, data: &Bytes) -> bool {
-    let kinds = [TYPE_RAW, TYPE_DIRECTORY, TYPE_FILE, TYPE_SYMLINK, TYPE_HAMT];
-    // The type is the first field, and is readable even if a later one is invalid.
-    let kind = || dag_pb::decode_unixfs(&dag_pb::decode(data).ok()?.data.map(type_field)?).ok();
-    id.codec() == cid::RAW
-        || id.codec() == cid::DAG_PB && kind().is_some_and(|found| kinds.contains(&found.kind))
+    match id.codec() {
+        cid::RAW => true,
+        cid::DAG_PB => matches!(
+            unixfs_type(data),
+            Some(TYPE_RAW | TYPE_DIRECTORY | TYPE_FILE | TYPE_SYMLINK | TYPE_HAMT)
+        ),
+        _ => false,
+    }
+}
+
+/// Returns the `UnixFS` type of a dag-pb block. It is the first field, and is readable even if a
+/// later one is invalid.
+fn unixfs_type(block: &Bytes) -> Option<u64> {
+    let message = dag_pb::decode(block).ok()?.data?;
+    Some(dag_pb::decode_unixfs(&type_field(message)).ok()?.kind)
 }
 
 fn type_field(message: Bytes) -> Bytes {
@@ -77,7 +87,9 @@ fn pb_children(data: &Bytes) -> Result<Vec<Child>> {
 
     let unixfs = node.data.and_then(|data| dag_pb::decode_unixfs(&data).ok());
     if let Some(file) = unixfs.filter(|message| [TYPE_RAW, TYPE_FILE].contains(&message.kind)) {
-        children.iter_mut().zip(file.block_sizes).for_each(|(one, size)| one.size = Some(size));
+        for (child, size) in children.iter_mut().zip(file.block_sizes) {
+            child.size = Some(size);
+        }
     }
     Ok(children)
 }
@@ -104,7 +116,10 @@ fn cbor_children(mut rest: &[u8]) -> Result<Vec<Child>> {
     while expected > 0 {
         let (major, argument) =
             cbor_head(&mut rest).ok_or_else(|| damaged("an invalid or truncated item"))?;
-        let follows_tag = std::mem::replace(&mut is_link, major == 6 && argument == CBOR_LINK_TAG);
+        let follows_tag = is_link;
+        is_link = major == 6 && argument == CBOR_LINK_TAG;
+
+        // The major types 2 and 3 are strings, 4 is an array, 5 a map and 6 a tag.
         let nested = match major {
             2 | 3 => {
                 let bytes = rest
@@ -211,7 +226,8 @@ mod tests {
         for (codec, data) in [(cid::DAG_CBOR, cbor), (DAG_JSON, json.into_bytes())] {
             let id = cid::v1(codec, &cid::sha256(&data));
             let data = Bytes::from(data);
-            let found: Vec<Cid> = children(&id, &data).unwrap().iter().map(|one| one.cid).collect();
+            let found: Vec<Cid> =
+                children(&id, &data).unwrap().iter().map(|child| child.cid).collect();
             assert_eq!(found, [a, b]);
             assert_eq!(follow(&id, &data, &["k", "1", "below"]), PathEnd::Link(a, 2));
             assert_eq!(follow(&id, &data, &["m"]), PathEnd::Value);

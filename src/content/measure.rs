@@ -53,9 +53,9 @@ pub(crate) trait FileVisitor {
     }
 }
 
-struct Callbacks<'c, 'l> {
-    load: &'c mut Load<'l>,
-    raw_len: &'c mut dyn FnMut(&Cid) -> Result<u64, ContentError>,
+struct Callbacks<'fit, 'l> {
+    load: &'fit mut Load<'l>,
+    raw_len: &'fit mut dyn FnMut(&Cid) -> Result<u64, ContentError>,
 }
 
 impl FileVisitor for Callbacks<'_, '_> {
@@ -88,15 +88,17 @@ pub(crate) fn visit_file(
     visitor: &mut dyn FileVisitor,
 ) -> Result<Measured, ContentError> {
     let mut work =
-        Measure { visitor, known: HashMap::new(), prefix: Vec::new(), open_nodes_with_data: 0 };
+        Measure { visitor, measured: HashMap::new(), prefix: Vec::new(), open_nodes_with_data: 0 };
     let part = work.part(root, 0)?;
     let profiles = [Profile::UNIXFS_V1_2025, Profile::UNIXFS_V0_2015];
     let profile = profiles.into_iter().zip(part.fits).find_map(|(profile, fit)| {
         let Fit { depth, leaves, .. } = fit?;
         // A profile never produces a tree taller than necessary, or an empty last leaf.
-        let needed = depth == 0 || leaves > (profile.max_links as u64).saturating_pow(depth - 1);
-        let filled = leaves == part.size.div_ceil(u64::from(profile.chunk_size)).max(1);
-        (needed && filled).then_some(profile)
+        let is_minimal_depth =
+            depth == 0 || leaves > (profile.max_links as u64).saturating_pow(depth - 1);
+        let has_expected_leaves =
+            leaves == part.size.div_ceil(u64::from(profile.chunk_size)).max(1);
+        (is_minimal_depth && has_expected_leaves).then_some(profile)
     });
     let link = Link { cid: *root, size: part.size, tsize: part.tsize };
     Ok(Measured { link, blocks: part.blocks, profile })
@@ -123,7 +125,7 @@ struct Part {
 
 struct Measure<'m> {
     visitor: &'m mut dyn FileVisitor,
-    known: HashMap<Cid, Part>,
+    measured: HashMap<Cid, Part>,
     /// The completed children of the nodes that are being visited.
     prefix: Vec<Subtree>,
     /// No subtree holds the data that such a node has besides its links, so `prefix` has a gap.
@@ -136,8 +138,9 @@ fn malformed(id: &Cid, reason: impl Into<String>) -> ContentError {
 
 fn leaf_fit(profile: &Profile, id: &Cid, len: u64) -> Option<Fit> {
     let chunk = u64::from(profile.chunk_size);
-    let ours = matches_profile(profile, id) && (id.codec() == cid::RAW) == profile.raw_leaves;
-    (ours && len <= chunk).then_some(Fit { depth: 0, leaves: 1, full: len == chunk })
+    let is_of_profile =
+        matches_profile(profile, id) && (id.codec() == cid::RAW) == profile.raw_leaves;
+    (is_of_profile && len <= chunk).then_some(Fit { depth: 0, leaves: 1, full: len == chunk })
 }
 
 fn matches_profile(profile: &Profile, id: &Cid) -> bool {
@@ -147,10 +150,11 @@ fn matches_profile(profile: &Profile, id: &Cid) -> bool {
 fn inner_fit(profile: &Profile, id: &Cid, children: &[Option<Fit>]) -> Option<Fit> {
     let (last, before) = children.split_last()?;
     let last = (*last)?;
-    let same = |child: &Option<Fit>| child.is_some_and(|c| c.full && c.depth == last.depth);
+    let is_full_sibling =
+        |child: &Option<Fit>| child.is_some_and(|fit| fit.full && fit.depth == last.depth);
     if children.len() > profile.max_links
         || !matches_profile(profile, id)
-        || !before.iter().all(same)
+        || !before.iter().all(is_full_sibling)
     {
         return None;
     }
@@ -173,7 +177,7 @@ impl Measure<'_> {
             return Ok(Part { size: len, tsize: len, blocks: 1, fits });
         }
 
-        if let Some(part) = self.known.get(id) {
+        if let Some(part) = self.measured.get(id) {
             return Ok(*part);
         }
         if depth > MAX_DEPTH {
@@ -181,7 +185,10 @@ impl Measure<'_> {
         }
 
         let is_inline = inline.is_some();
-        let block = inline.map_or_else(|| self.visitor.load(id), Ok)?;
+        let block = match inline {
+            Some(block) => block,
+            None => self.visitor.load(id)?,
+        };
         let Node::File { data, links, size, metadata } = parse_node(id, &block)? else {
             return Err(malformed(id, "not a file or file chunk"));
         };
@@ -217,23 +224,28 @@ impl Measure<'_> {
             self.prefix.push(Subtree { link, blocks: child.blocks });
         }
 
+        debug_assert_eq!(
+            self.prefix.len(),
+            prefix_len + links.len(),
+            "a child left subtrees behind"
+        );
         self.open_nodes_with_data -= usize::from(!data.is_empty());
         self.prefix.truncate(prefix_len);
         if !is_inline {
             self.visitor.leave_node(id, block)?;
         }
 
-        let plain = metadata.mode.is_none() && metadata.mtime.is_none();
+        let is_plain = metadata.mode.is_none() && metadata.mtime.is_none();
         let mut fits = [None, None];
-        if plain && links.is_empty() {
+        if is_plain && links.is_empty() {
             fits = profiles.map(|profile| leaf_fit(&profile, id, size));
-        } else if plain && data.is_empty() {
+        } else if is_plain && data.is_empty() {
             for ((fit, profile), children) in fits.iter_mut().zip(&profiles).zip(&below) {
                 *fit = inner_fit(profile, id, children);
             }
         }
         let part = Part { size, tsize, blocks, fits };
-        self.known.insert(*id, part);
+        self.measured.insert(*id, part);
         Ok(part)
     }
 }

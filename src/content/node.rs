@@ -221,7 +221,7 @@ fn shard(node: PbNode, unixfs: &UnixFs, metadata: UnixFsMetadata) -> Result<Node
         last = Some(slot);
 
         // A big-endian integer whose leading zero bytes may be absent.
-        let byte = bitmap.len().checked_sub(slot / 8 + 1).and_then(|at| bitmap.get(at));
+        let byte = bitmap.len().checked_sub(slot / 8 + 1).and_then(|index| bitmap.get(index));
         if byte.is_none_or(|byte| byte >> (slot % 8) & 1 == 0) {
             return Err(damaged(format!("bucket {slot:X} is not in the bitmap")));
         }

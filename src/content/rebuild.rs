@@ -171,7 +171,8 @@ impl Rebuild<'_, '_, '_> {
             && end - start == self.shape.width.saturating_pow(level)
             && let Some(link) = self.zeros.full(level)
         {
-            return self.emit_zeros(level).map(|()| link);
+            self.emit_zeros(level)?;
+            return Ok(link);
         }
 
         if !self.changed.touches(start, end)
@@ -203,8 +204,8 @@ impl Rebuild<'_, '_, '_> {
     fn emit_zeros(&mut self, level: u32) -> Result<(), ContentError> {
         while self.emitted_levels < level {
             self.emitted_levels += 1;
-            if let (Some(link), Some(node)) =
-                (self.zeros.full(self.emitted_levels), self.zeros.node(self.emitted_levels))
+            if let Some(link) = self.zeros.full(self.emitted_levels)
+                && let Some(node) = self.zeros.node(self.emitted_levels)
             {
                 (self.sink)(link.cid, node.clone())?;
             }
@@ -213,18 +214,21 @@ impl Rebuild<'_, '_, '_> {
     }
 }
 
+/// Returns the link to node `index` of `level` in the previous tree, loading its ancestors as
+/// needed.
 fn old_link(
     old: &mut OldNode,
     level: u32,
     index: u64,
     load: &mut Load<'_>,
 ) -> Result<Link, ContentError> {
+    debug_assert!(level <= old.shape.depth, "the level is above the previous root");
     if level == old.shape.depth {
         return Ok(old.root);
     }
 
     let parent = index / old.shape.width;
-    if old.path.get(&(level + 1)).is_none_or(|(held, _)| *held != parent) {
+    if old.path.get(&(level + 1)).is_none_or(|(cached_index, _)| *cached_index != parent) {
         let link = old_link(old, level + 1, parent, load)?;
         let Node::File { data, links, .. } = parse_node(&link.cid, &load(&link.cid)?)? else {
             return Err(not_balanced(&link.cid, "an inner node is not a file node"));
@@ -235,8 +239,8 @@ fn old_link(
 
         // Leaves of different lengths can sum to the same size, so the tree is reusable only if
         // every child has the length expected at its position.
-        let fits = |(at, link): (u64, &Link)| {
-            let first = start + at * span;
+        let fits = |(position, link): (u64, &Link)| {
+            let first = start + position * span;
             let bytes = old.shape.offset(first + span) - old.shape.offset(first);
             let right_leaf = level > 0 || (link.cid.codec() == cid::RAW) == old.shape.raw_leaves;
             link.size == bytes && right_leaf

@@ -66,7 +66,7 @@ pub fn runs(
     load: &mut Load<'_>,
     visit: &mut dyn FnMut(Run) -> Result<ControlFlow<()>, ContentError>,
 ) -> Result<(), ContentError> {
-    let wanted = |start: u64, end: u64| {
+    let is_wanted = |start: u64, end: u64| {
         let next = ranges.get(ranges.partition_point(|range| range.end <= start));
         next.is_some_and(|range| range.start < end && !range.is_empty())
     };
@@ -76,22 +76,22 @@ pub fn runs(
         let end = offset.saturating_add(link.size);
         // Skip empty children. Otherwise a small DAG with shared children could cause unbounded
         // work.
-        let empty = link.size == 0 && depth > 0;
-        if empty || !wanted(offset, end) {
+        let is_empty_child = link.size == 0 && depth > 0;
+        if is_empty_child || !is_wanted(offset, end) {
             continue;
         }
         if depth > MAX_FILE_DEPTH {
             return Err(ContentError::TooDeep(root.cid));
         }
 
-        let known = if zeros.is_some_and(|zeros| zeros.covers(&link)) {
+        let run_from_link = if zeros.is_some_and(|zeros| zeros.covers(&link)) {
             Some(Run::Hole(offset..end))
         } else if link.cid.codec() == cid::RAW {
             Some(Run::Leaf(LeafSpan { cid: link.cid, offset, len: link.size }))
         } else {
             None
         };
-        if let Some(run) = known {
+        if let Some(run) = run_from_link {
             if visit(run)?.is_break() {
                 return Ok(());
             }
@@ -99,17 +99,17 @@ pub fn runs(
         }
 
         let (inline, links) = file_node(&link, load)?;
-        if inline > 0 && wanted(offset, offset + inline) {
+        if inline > 0 && is_wanted(offset, offset + inline) {
             let leaf = Run::Leaf(LeafSpan { cid: link.cid, offset, len: inline });
             if visit(leaf)?.is_break() {
                 return Ok(());
             }
         }
 
-        let mut at = end;
+        let mut child_offset = end;
         for child in links.iter().rev() {
-            at -= child.size;
-            stack.push((*child, at, depth + 1));
+            child_offset -= child.size;
+            stack.push((*child, child_offset, depth + 1));
         }
     }
 
@@ -121,7 +121,10 @@ pub(super) fn file_node(
     link: &Link,
     load: &mut Load<'_>,
 ) -> Result<(u64, Vec<Link>), ContentError> {
-    let block = inline_block(&link.cid).map_or_else(|| load(&link.cid), Ok)?;
+    let block = match inline_block(&link.cid) {
+        Some(block) => block,
+        None => load(&link.cid)?,
+    };
     let Node::File { data, links, size, .. } = parse_node(&link.cid, &block)? else {
         let reason = "not a file".to_owned();
         return Err(ContentError::Malformed { cid: link.cid, codec: "unixfs", reason });
@@ -157,19 +160,22 @@ pub fn walk_post_order(
         children: std::vec::IntoIter<Cid>,
     }
 
-    let mut seen = HashSet::new();
+    let mut visited = HashSet::new();
     let mut stack: Vec<Frame> = Vec::new();
-    let mut held = 0;
+    let mut path_bytes = 0;
     let mut next = Some(*root);
     loop {
         if let Some(id) = next.take()
-            && seen.insert(id)
+            && visited.insert(id)
         {
             let inline = inline_block(&id);
             if inline.is_some() || enter(&id)? {
-                let block = inline.map_or_else(|| load(&id), Ok)?;
-                held += block.len();
-                if stack.len() >= MAX_DEPTH || held > MAX_PATH_BYTES {
+                let block = match inline {
+                    Some(block) => block,
+                    None => load(&id)?,
+                };
+                path_bytes += block.len();
+                if stack.len() >= MAX_DEPTH || path_bytes > MAX_PATH_BYTES {
                     return Err(ContentError::TooDeep(*root));
                 }
                 let children = parse_node(&id, &block)?.children().into_iter();
@@ -180,11 +186,11 @@ pub fn walk_post_order(
         let Some(frame) = stack.last_mut() else { return Ok(()) };
         next = frame.children.next();
         if next.is_none()
-            && let Some(done) = stack.pop()
+            && let Some(finished) = stack.pop()
         {
-            held -= done.block.len();
-            if done.cid.hash().code() != cid::IDENTITY {
-                visit(&done.cid, &done.block)?;
+            path_bytes -= finished.block.len();
+            if finished.cid.hash().code() != cid::IDENTITY {
+                visit(&finished.cid, &finished.block)?;
             }
         }
     }

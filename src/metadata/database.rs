@@ -71,6 +71,34 @@ impl CommitState {
         self.epoch += 1;
         self.epoch
     }
+
+    /// Writes a dirty mark for each of the `rows`, except for inodes that are known to have one.
+    fn put_marks(&self, transaction: &mut dyn Transaction, rows: &[Vec<u8>]) {
+        let mut mark = keys::number(keys::MARK, self.epoch);
+        let prefix_len = mark.len();
+        for key in rows {
+            if let Some(ino) = ino_in(key)
+                && self.marked[ino as usize % MARK_CACHE_SLOTS] == (ino, self.epoch)
+            {
+                continue;
+            }
+            mark.truncate(prefix_len);
+            mark.extend_from_slice(key);
+            transaction.put(&mark, &[]);
+        }
+    }
+
+    /// Remembers the inodes among the `rows`, whose marks have been committed.
+    fn cache_marks(&mut self, rows: &[Vec<u8>]) {
+        for ino in rows.iter().filter_map(|key| ino_in(key)) {
+            self.marked[ino as usize % MARK_CACHE_SLOTS] = (ino, self.epoch);
+        }
+    }
+}
+
+/// Returns the inode number in `key`, if that is the key of an inode record.
+fn ino_in(key: &[u8]) -> Option<u64> {
+    if key.first() == Some(&keys::INODE) { keys::number_in(key) } else { None }
 }
 
 /// Adds the rows that follow from a transaction's own: their previous values for the restore points,
@@ -84,6 +112,7 @@ pub(crate) struct Database {
     journal: Mutex<Tracker>,
     /// Incremented after each commit is reflected in [`Database::stats`].
     commits: AtomicU64,
+    /// The inode numbers that are reserved in the engine and not allocated yet.
     numbers: Mutex<std::ops::Range<u64>>,
     quotas: Quotas,
     /// Replaced under the commit lock whenever a restore point changes.
@@ -195,8 +224,8 @@ impl Database {
         if voters.is_empty() {
             return record.is_elsewhere();
         }
-        record.good_copies().filter(|copy| voters.contains(&copy.backend)).count()
-            > voters.len() / 2
+        let on_voters = record.good_copies().filter(|copy| voters.contains(&copy.backend));
+        on_voters.count() > voters.len() / 2
     }
 
     /// Takes the commit lock.
@@ -260,9 +289,9 @@ impl Database {
     pub(super) fn run<T>(&self, mut body: impl FnMut(&mut Tx<'_>) -> Result<T>) -> Result<T> {
         for _ in 0..OPTIMISTIC_ATTEMPTS {
             self.engine.admit()?;
-            let mut begun = self.begin()?;
-            let (value, changes) = self.attempt(&mut begun, &mut body)?;
-            if self.commit(&mut self.commit_state.lock(), begun, &changes)? == Commit::Done {
+            let mut transaction = self.begin()?;
+            let (value, effects) = self.attempt(&mut transaction, &mut body)?;
+            if self.commit(&mut self.commit_state.lock(), transaction, &effects)? == Commit::Done {
                 return Ok(value);
             }
         }
@@ -276,25 +305,27 @@ impl Database {
     pub(super) fn run_locked<T>(
         &self,
         commit_state: &mut CommitState,
-        mut begun: OpenTransaction<'_>,
+        mut transaction: OpenTransaction<'_>,
         mut body: impl FnMut(&mut Tx<'_>) -> Result<T>,
     ) -> Result<T> {
-        let (value, changes) = self.attempt(&mut begun, &mut body)?;
+        debug_assert!(self.commit_state.is_locked(), "the caller does not hold the commit lock");
+        let (value, effects) = self.attempt(&mut transaction, &mut body)?;
         // No commit can race with this attempt, so the directory was already missing.
-        if let Some(directory) = changes.charges.stale {
+        if let Some(directory) = effects.charges.stale {
             return Err(detached_directory_error(directory));
         }
-        self.commit(commit_state, begun, &changes)?.require().map(|()| value)
+        self.commit(commit_state, transaction, &effects)?.require()?;
+        Ok(value)
     }
 
     /// Inserts many rows, with no other writer of the same rows. The counters follow separately,
     /// so that the commit lock stays free for other bulk loads.
     pub(super) fn run_bulk(&self, mut body: impl FnMut(&mut Tx<'_>) -> Result<()>) -> Result<()> {
-        let mut begun = self.begin_bulk()?;
-        let ((), changes) = self.attempt(&mut begun, &mut body)?;
-        begun.inner.commit()?.require()?;
+        let mut transaction = self.begin_bulk()?;
+        let ((), effects) = self.attempt(&mut transaction, &mut body)?;
+        transaction.inner.commit()?.require()?;
         self.run(|tx| {
-            tx.delta.clone_from(&changes.delta);
+            tx.delta.clone_from(&effects.delta);
             Ok(())
         })
     }
@@ -311,14 +342,15 @@ impl Database {
         Ok(OpenTransaction { inner: self.engine.begin()?, generation, points })
     }
 
+    /// Runs `body` once in `transaction`, without committing it.
     pub(super) fn attempt<T>(
         &self,
-        begun: &mut OpenTransaction<'_>,
+        transaction: &mut OpenTransaction<'_>,
         body: &mut impl FnMut(&mut Tx<'_>) -> Result<T>,
     ) -> Result<(T, SideEffects)> {
         let mut tx = Tx {
             db: self,
-            inner: begun.inner.as_mut(),
+            inner: transaction.inner.as_mut(),
             delta: StatsDelta::default(),
             charges: Charges::default(),
             marked: Vec::new(),
@@ -329,41 +361,31 @@ impl Database {
 
         let value = body(&mut tx)?;
         if !tx.is_repair {
-            (self.add_derived_rows)(&mut tx, &begun.points)?;
+            (self.add_derived_rows)(&mut tx, &transaction.points)?;
         }
 
         let Tx { delta, charges, marked, journal, .. } = tx;
         Ok((value, SideEffects { delta, charges, marked, journal }))
     }
 
+    /// Adds the dirty marks, quota usage and counters to `transaction`, and commits it. The state
+    /// in memory changes only if the commit succeeds.
     pub(super) fn commit(
         &self,
         commit_state: &mut CommitState,
-        begun: OpenTransaction<'_>,
-        changes: &SideEffects,
+        transaction: OpenTransaction<'_>,
+        effects: &SideEffects,
     ) -> Result<Commit> {
-        let OpenTransaction { mut inner, generation, points } = begun;
-        let SideEffects { delta, charges, marked, journal } = changes;
+        let OpenTransaction { mut inner, generation, points } = transaction;
+        let SideEffects { delta, charges, marked, journal } = effects;
         let has_stale_points = !marked.is_empty() && !Arc::ptr_eq(&points, &self.points.read());
         if has_stale_points || self.quotas.is_stale(generation, charges) {
             return Ok(Commit::Conflict);
         }
 
-        let mut mark = keys::number(keys::MARK, commit_state.epoch);
-        let epoch = commit_state.epoch;
-        let ino_in = |key: &Vec<u8>| keys::number_in(key).filter(|_| key[0] == keys::INODE);
-        for key in marked {
-            if ino_in(key).is_some_and(|ino| {
-                commit_state.marked[ino as usize % MARK_CACHE_SLOTS] == (ino, epoch)
-            }) {
-                continue;
-            }
-            mark.truncate(9);
-            mark.extend_from_slice(key);
-            inner.put(&mark, &[]);
-        }
-
+        commit_state.put_marks(inner.as_mut(), marked);
         let pending = self.quotas.prepare(charges, &mut |key, row| inner.put(key, row))?;
+
         // The counters row is written but never read in the transaction, so that updates to it do
         // not conflict.
         let stats = (!delta.is_empty()).then(|| commit_state.stats.plus(delta));
@@ -378,9 +400,7 @@ impl Database {
         let commit = inner.commit()?;
         if commit == Commit::Done {
             self.journal.lock().committed(marked, journal);
-            for ino in marked.iter().filter_map(ino_in) {
-                commit_state.marked[ino as usize % MARK_CACHE_SLOTS] = (ino, epoch);
-            }
+            commit_state.cache_marks(marked);
 
             if let Some(stats) = stats {
                 commit_state.stats = stats;
@@ -398,6 +418,7 @@ impl Database {
         Ok(commit)
     }
 
+    /// Returns the next inode number that will be allocated.
     pub fn numbers_from(&self) -> Ino {
         Ino(self.numbers.lock().start)
     }
@@ -431,7 +452,7 @@ impl Database {
         Ok(Ino(number))
     }
 
-    /// Keeps [`Self::next_ino`] from returning `ino`, which an earlier leader has given out.
+    /// Keeps [`Self::next_ino`] from returning `ino`, which an earlier leader has allocated.
     pub fn reserve_ino(&self, ino: Ino) -> Result<()> {
         if ino.is_frozen() {
             return Err(MetadataError::Invalid("the inode number is reserved"));

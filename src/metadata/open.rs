@@ -165,28 +165,7 @@ impl Namespace {
         if format == 0 {
             namespace.initialise(now)?;
         } else if format < FORMAT {
-            // This can be slow with a million pins.
-            let counted = if format < 10 {
-                namespace.pins.build_pin_indexes()?
-            } else {
-                StatsDelta::default()
-            };
-
-            // Raise the format, so that older versions never encounter rows that they cannot read.
-            namespace.db.run(|tx| {
-                if format < 5 {
-                    (tx.delta.corrupt, tx.delta.lost) = (counted.corrupt, counted.lost);
-                }
-
-                if format < 7 {
-                    tx.delta.adopt_recount(&counted);
-                }
-
-                tx.delta.touched = true;
-                tx.inner.put(keys::FORMAT, &encode(&FORMAT));
-                tx.inner.put(keys::EVENTS_SEALED, &encode(&events_sealed));
-                Ok(())
-            })?;
+            namespace.upgrade(format, events_sealed)?;
         }
 
         namespace.points.load()?;
@@ -194,6 +173,29 @@ impl Namespace {
         namespace.quota.open_quotas()?;
         namespace.holdings.open_coverage()?;
         Ok(namespace)
+    }
+
+    /// Builds the indexes and counters that a volume of the older `format` lacks.
+    fn upgrade(&self, format: u32, events_sealed: u64) -> Result<(), MetadataError> {
+        // This can be slow with a million pins.
+        let counted =
+            if format < 10 { self.pins.build_pin_indexes()? } else { StatsDelta::default() };
+
+        // Raise the format, so that older versions never encounter rows that they cannot read.
+        self.db.run(|tx| {
+            if format < 5 {
+                tx.delta.corrupt = counted.corrupt;
+                tx.delta.lost = counted.lost;
+            }
+            if format < 7 {
+                tx.delta.adopt_recount(&counted);
+            }
+
+            tx.delta.touched = true;
+            tx.inner.put(keys::FORMAT, &encode(&FORMAT));
+            tx.inner.put(keys::EVENTS_SEALED, &encode(&events_sealed));
+            Ok(())
+        })
     }
 
     fn initialise(&self, now: Timestamp) -> Result<(), MetadataError> {

@@ -67,8 +67,8 @@ pub struct InodeRecord {
 }
 
 impl InodeRecord {
-    /// Returns the ctime once data with this `mtime` is committed. An mtime that the record has
-    /// already was set by a call, to any value. Another is the time of a later write.
+    /// Returns the ctime once data with this `mtime` is committed. If the record has that mtime
+    /// already, a call has set it, to any value. Any other mtime is the time of a later write.
     pub(crate) fn ctime_with(&self, mtime: Timestamp) -> Timestamp {
         if mtime == self.mtime { self.ctime } else { self.ctime.max(mtime) }
     }
@@ -372,14 +372,15 @@ impl QueueRecord {
 
     /// Resets the retry state, so that the pin is due immediately.
     pub fn forget_failures(&mut self) {
-        (self.attempts, self.not_before) = (0, Timestamp::default());
+        self.attempts = 0;
+        self.not_before = Timestamp::default();
         self.tries.clear();
     }
 
     /// Returns the retry state for backend `id`, if an attempt failed there.
     #[must_use]
     pub fn tried(&self, id: &BackendId) -> Option<&TryRecord> {
-        self.tries.iter().find(|one| one.backend == *id)
+        self.tries.iter().find(|retry| retry.backend == *id)
     }
 }
 
@@ -413,8 +414,7 @@ impl ContentRecord {
     /// Returns whether the replica at `id` was released. Its blocks may still be stored there.
     #[must_use]
     pub fn is_given_up_at(&self, id: &BackendId) -> bool {
-        let given_up = |copy: &CopyRecord| copy.state == CopyState::Released;
-        self.copies.iter().any(|copy| copy.backend == *id && given_up(copy))
+        self.copies.iter().any(|copy| copy.backend == *id && copy.state == CopyState::Released)
     }
 
     /// Returns whether a backend holds a good replica.
@@ -496,16 +496,16 @@ pub(crate) fn decode<T: Stored>(key: &[u8], value: &[u8]) -> Result<T, MetadataE
         rest
     } else {
         let missing_fields = usize::from(version).checked_sub(1).and_then(|n| T::ADDED.get(n..));
-        let missing_fields = missing_fields.filter(|missing_fields| !missing_fields.is_empty());
-        let missing_fields = missing_fields
-            .ok_or_else(|| damaged(key, format!("unknown record version {version}")))?;
+        let Some(missing_fields @ [_, ..]) = missing_fields else {
+            return Err(damaged(key, format!("unknown record version {version}")));
+        };
         completed = [rest, &missing_fields.concat()].concat();
         &completed
     };
 
     match postcard::take_from_bytes(rest) {
         Ok((record, [])) => Ok(record),
-        Ok((_, left)) => Err(damaged(key, format!("{} trailing bytes", left.len()))),
+        Ok((_, trailing)) => Err(damaged(key, format!("{} trailing bytes", trailing.len()))),
         Err(error) => Err(damaged(key, error.to_string())),
     }
 }

@@ -79,15 +79,19 @@ impl Acl {
     /// three required entries appears once, that named entries have a mask, and that ids increase.
     fn is_valid(&self) -> bool {
         let count = |tag| self.0.iter().filter(|entry| entry.tag == tag).count();
-        let known = USER_OWNER | USER | GROUP_OWNER | GROUP | MASK | OTHER;
-        let sorted = self.0.is_sorted_by(|a, b| {
+        let known_tags = USER_OWNER | USER | GROUP_OWNER | GROUP | MASK | OTHER;
+        let is_sorted = self.0.is_sorted_by(|a, b| {
             a.tag < b.tag || (a.tag == b.tag && matches!(a.tag, USER | GROUP) && a.id < b.id)
         });
-        let named = count(USER) + count(GROUP) > 0;
-        sorted
-            && self.0.iter().all(|e| e.tag.is_power_of_two() && e.tag & known != 0 && e.perm <= 7)
+        let has_named_entries = count(USER) + count(GROUP) > 0;
+        let is_well_formed = |entry: &Entry| {
+            entry.tag.is_power_of_two() && entry.tag & known_tags != 0 && entry.perm <= 7
+        };
+
+        is_sorted
+            && self.0.iter().all(is_well_formed)
             && [USER_OWNER, GROUP_OWNER, OTHER].into_iter().all(|tag| count(tag) == 1)
-            && (!named || count(MASK) == 1)
+            && (!has_named_entries || count(MASK) == 1)
     }
 
     fn perm(&self, tag: u16) -> Option<u32> {
@@ -143,27 +147,27 @@ impl Acl {
     /// has all `wanted` permissions (rwx bits) on an object whose uid and gid are `owner`.
     #[must_use]
     pub fn allows(&self, (uid, groups): (u32, &[u32]), owner: (u32, u32), wanted: u32) -> bool {
-        let has = |perm: u32| perm & wanted == wanted;
+        let grants = |perm: u32| perm & wanted == wanted;
         let masked = |entry: &Entry| u32::from(entry.perm) & self.perm(MASK).unwrap_or(7);
-        if uid == owner.0 {
-            return has(self.perm(USER_OWNER).unwrap_or(0));
+        let (owner_uid, owner_gid) = owner;
+        if uid == owner_uid {
+            return grants(self.perm(USER_OWNER).unwrap_or(0));
         }
         if let Some(entry) = self.0.iter().find(|entry| entry.tag == USER && entry.id == uid) {
-            return has(masked(entry));
+            return grants(masked(entry));
         }
 
-        let of_groups = |entry: &&Entry| match entry.tag {
-            GROUP_OWNER => groups.contains(&owner.1),
+        let is_member = |entry: &&Entry| match entry.tag {
+            GROUP_OWNER => groups.contains(&owner_gid),
             GROUP => groups.contains(&entry.id),
             _ => false,
         };
-
-        let mut of_groups = self.0.iter().filter(of_groups).peekable();
-        if of_groups.peek().is_some() {
+        let mut group_entries = self.0.iter().filter(is_member).peekable();
+        if group_entries.peek().is_some() {
             // A single group must grant everything; permissions from several are not combined.
-            return of_groups.any(|entry| has(masked(entry)));
+            return group_entries.any(|entry| grants(masked(entry)));
         }
-        has(self.perm(OTHER).unwrap_or(0))
+        grants(self.perm(OTHER).unwrap_or(0))
     }
 
     /// Whether `wanted` is granted to every user but the owner, whatever their groups.

@@ -86,7 +86,10 @@ impl RangeChecksums {
 
     /// Returns whether `data` is intact. It must be whole ranges, from `offset` in the block.
     pub(crate) fn verify(&self, offset: usize, data: &[u8]) -> bool {
-        debug_assert!(offset.is_multiple_of(Self::RANGE_BYTES) && !data.is_empty());
+        debug_assert!(
+            offset.is_multiple_of(Self::RANGE_BYTES) && !data.is_empty(),
+            "the data does not consist of whole ranges"
+        );
         let first = offset / Self::RANGE_BYTES;
         let last = first + (data.len() - 1) / Self::RANGE_BYTES;
         let Some(expected) = self.prefixes.get(last) else { return false };

@@ -147,7 +147,8 @@ pub(crate) fn raw_alias(id: &Cid) -> Cid {
 pub(crate) fn other_version(id: &Cid) -> Option<Cid> {
     match id.version() {
         ::cid::Version::V0 => Some(Cid::new_v1(DAG_PB, *id.hash())),
-        ::cid::Version::V1 => Cid::new_v0(*id.hash()).ok().filter(|_| id.codec() == DAG_PB),
+        ::cid::Version::V1 if id.codec() == DAG_PB => Cid::new_v0(*id.hash()).ok(),
+        ::cid::Version::V1 => None,
     }
 }
 

@@ -110,11 +110,11 @@ impl FromStr for BackendId {
     type Err = InvalidBackendId;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let allowed =
+        let is_allowed =
             |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'-' | b'_' | b'.');
-        let starts =
+        let has_valid_start =
             text.bytes().next().is_some_and(|b| b.is_ascii_lowercase() || b.is_ascii_digit());
-        if starts && text.len() <= 64 && text.bytes().all(allowed) {
+        if has_valid_start && text.len() <= 64 && text.bytes().all(is_allowed) {
             Ok(Self(SmolStr::new(text)))
         } else {
             Err(InvalidBackendId(text.to_owned()))

@@ -127,8 +127,8 @@ fn quote(word: &[u8]) -> String {
 
     // A command substitution drops final newlines, which need the `$'...'` of POSIX.1-2024.
     let newlines = word.iter().rev().take_while(|byte| **byte == b'\n').count();
-    let escape = |(at, byte): (usize, &u8)| {
-        let is_option = at == 0 && *byte == b'-';
+    let escape = |(index, byte): (usize, &u8)| {
+        let is_option = index == 0 && *byte == b'-';
         if is_plain(byte) && !is_option {
             char::from(*byte).to_string()
         } else {

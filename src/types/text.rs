@@ -12,11 +12,11 @@ const PLAIN: &AsciiSet =
 pub fn printable(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     let mut escaped = text.escape_debug();
-    while let Some(one) = escaped.next() {
-        let escape = if one == '\\' { escaped.next() } else { None };
+    while let Some(character) = escaped.next() {
+        let escape = if character == '\\' { escaped.next() } else { None };
         match escape {
             Some(quote @ ('\'' | '"')) => shown.push(quote),
-            _ => shown.extend(std::iter::once(one).chain(escape)),
+            _ => shown.extend(std::iter::once(character).chain(escape)),
         }
     }
     shown
@@ -56,8 +56,8 @@ pub fn hex(bytes: &[u8]) -> String {
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut shown = String::with_capacity(digits.len() * 4 / 3);
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && (digits.len() - index).is_multiple_of(3) {
             shown.push(',');
         }
         shown.push(digit);
@@ -66,8 +66,8 @@ pub fn grouped(number: u64) -> String {
 }
 
 /// Formats a count with its singular or plural noun: `1 file`, `1,200 files`.
-pub(crate) fn counted(number: u64, one: &str, many: &str) -> String {
-    format!("{} {}", grouped(number), if number == 1 { one } else { many })
+pub(crate) fn counted(number: u64, singular: &str, plural: &str) -> String {
+    format!("{} {}", grouped(number), if number == 1 { singular } else { plural })
 }
 
 #[cfg(test)]

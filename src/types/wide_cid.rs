@@ -59,8 +59,8 @@ impl WideCid {
         let version = self.0.version();
         let codec = self.0.codec();
         let hash = self.0.hash();
-        let same = hash.resize().ok().and_then(|hash| Cid::new(version, codec, hash).ok());
-        same.unwrap_or_else(|| cid::v1(codec, &cid::sha256(hash.digest())))
+        let unchanged = hash.resize().ok().and_then(|hash| Cid::new(version, codec, hash).ok());
+        unchanged.unwrap_or_else(|| cid::v1(codec, &cid::sha256(hash.digest())))
     }
 }
 

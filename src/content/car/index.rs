@@ -133,7 +133,7 @@ pub(super) fn skip_zeros(input: &mut dyn Read) -> std::io::Result<bool> {
     loop {
         match input.read(&mut buffer) {
             Ok(0) => return Ok(true),
-            Ok(len) if buffer[..len].iter().fold(0, |all, byte| all | byte) != 0 => {
+            Ok(len) if buffer[..len].iter().fold(0, |bits, byte| bits | byte) != 0 => {
                 return Ok(false);
             }
             Err(error) if error.kind() != std::io::ErrorKind::Interrupted => return Err(error),

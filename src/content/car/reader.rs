@@ -74,12 +74,12 @@ struct Counted<R> {
 
 impl<R: Read> Counted<R> {
     fn exact(&mut self, buf: &mut [u8], inside: &'static str) -> Result<(), CarError> {
-        let mut done = 0;
-        while done < buf.len() {
-            match self.input.read(&mut buf[done..]) {
+        let mut filled = 0;
+        while filled < buf.len() {
+            match self.input.read(&mut buf[filled..]) {
                 Ok(0) => return Err(CarError::Truncated { offset: self.offset, inside }),
                 Ok(n) => {
-                    done += n;
+                    filled += n;
                     self.offset += n as u64;
                 }
                 Err(e) if e.kind() == ErrorKind::Interrupted => {}
@@ -190,15 +190,15 @@ impl<R: Read> CarReader<R> {
     }
 
     fn version_2(mut input: Counted<R>) -> Result<Self, CarError> {
-        let at = PRAGMA.len() as u64;
-        let bad = |reason: String| CarError::Malformed { offset: at, reason };
-        if input.offset != at {
+        let header_offset = PRAGMA.len() as u64;
+        let malformed = |reason: String| CarError::Malformed { offset: header_offset, reason };
+        if input.offset != header_offset {
             return Err(CarError::NotACar("invalid CARv2 pragma".into()));
         }
 
         let fields = input.bytes(V2_HEADER, "the CARv2 header")?;
-        let number = |at: usize| {
-            let bytes = fields[at..at + 8].iter().rev();
+        let number = |position: usize| {
+            let bytes = fields[position..position + 8].iter().rev();
             bytes.fold(0u64, |value, byte| (value << 8) | u64::from(*byte))
         };
         let data_offset = number(16);
@@ -206,13 +206,13 @@ impl<R: Read> CarReader<R> {
         let index_offset = number(32);
         let end = data_offset
             .checked_add(data_size)
-            .ok_or_else(|| bad("the data size overflows".into()))?;
+            .ok_or_else(|| malformed("the data size overflows".into()))?;
 
         if data_offset < V2_DATA_OFFSET {
-            return Err(bad(format!("the data offset {data_offset} is inside the header")));
+            return Err(malformed(format!("the data offset {data_offset} is inside the header")));
         }
         if index_offset != 0 && index_offset < end {
-            return Err(bad(format!(
+            return Err(malformed(format!(
                 "the index offset {index_offset} is inside the data, which ends at {end}"
             )));
         }
@@ -220,7 +220,7 @@ impl<R: Read> CarReader<R> {
         input.skip(data_offset - V2_DATA_OFFSET, "the padding before the data")?;
         let roots = roots_of(input.header_map()?)?;
         if input.offset > end {
-            return Err(bad(format!(
+            return Err(malformed(format!(
                 "the data size {data_size} is shorter than the data's header"
             )));
         }
@@ -294,7 +294,7 @@ impl<R: Read> CarReader<R> {
             _ => {}
         }
 
-        let bad = |reason: String| CarError::Malformed { offset: start, reason };
+        let malformed = |reason: String| CarError::Malformed { offset: start, reason };
         let len = self.input.varint()?;
         if len == 0 {
             let rest = self.end.map_or(u64::MAX, |end| end.saturating_sub(self.input.offset));
@@ -302,28 +302,31 @@ impl<R: Read> CarReader<R> {
                 self.input.offset = self.end.unwrap_or(start);
                 return Ok(None);
             }
-            return Err(bad("an empty section".into()));
+            return Err(malformed("an empty section".into()));
         }
 
         if len > Block::MAX_LEN as u64 + MAX_CID {
-            return Err(bad(format!(
+            return Err(malformed(format!(
                 "a section of {len} bytes; blocks have at most {}",
                 Block::MAX_LEN
             )));
         }
 
         if self.end.is_some_and(|end| self.input.offset + len > end) {
-            return Err(bad(format!("a section of {len} bytes extends past the end of the data")));
+            return Err(malformed(format!(
+                "a section of {len} bytes extends past the end of the data"
+            )));
         }
 
         let body = buffers::filled(len as usize, |buf| self.input.exact(buf, "a section"))?;
         let mut rest = &body[..];
-        let id = WideCid::read(&mut rest).map_err(|e| bad(format!("invalid CID: {e}")))?.narrow();
+        let id =
+            WideCid::read(&mut rest).map_err(|e| malformed(format!("invalid CID: {e}")))?.narrow();
         let data = body.slice(body.len() - rest.len()..);
         if data.len() > Block::MAX_LEN {
             let reason =
                 format!("block {id} has {} bytes; the limit is {}", data.len(), Block::MAX_LEN);
-            return Err(bad(reason));
+            return Err(malformed(reason));
         }
         Ok(Some((Section { cid: id, offset: start, data }, body)))
     }

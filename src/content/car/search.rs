@@ -38,43 +38,46 @@ fn candidate_at(bytes: &[u8]) -> Option<Candidate<'_>> {
     (data.len() <= Block::MAX_LEN).then_some(Candidate { cid, data, len: head + len })
 }
 
-/// Visits the intact sections anywhere in `input`, and gives up after `patience` bytes without one.
+/// Visits the intact sections anywhere in `input`, and stops after `max_gap` bytes without one.
 /// Returns whether the input was read to its end.
 pub(crate) fn find_sections<E>(
     mut input: impl Read,
-    patience: usize,
+    max_gap: usize,
     visit: &mut dyn FnMut(FoundSection) -> Result<(), E>,
 ) -> Result<bool, E> {
     let mut window = Vec::new();
     let mut window_offset = 0;
-    let mut at = 0;
+    let mut position = 0;
     let mut skipped = 0;
     let mut wasted = 0;
-    let mut is_whole = None;
+    // Set once the input has no more bytes: true at its end, and false after a read error.
+    let mut has_ended_cleanly = None;
 
-    while skipped <= patience {
-        if is_whole.is_none() && window.len() - at < MAX_SECTION {
-            window_offset += at as u64;
-            window.drain(..std::mem::take(&mut at));
-            is_whole = match input.by_ref().take(MAX_SECTION as u64).read_to_end(&mut window) {
-                Ok(MAX_SECTION) => None,
-                end => Some(end.is_ok()),
-            };
+    while skipped <= max_gap {
+        if has_ended_cleanly.is_none() && window.len() - position < MAX_SECTION {
+            window_offset += position as u64;
+            window.drain(..position);
+            position = 0;
+            has_ended_cleanly =
+                match input.by_ref().take(MAX_SECTION as u64).read_to_end(&mut window) {
+                    Ok(MAX_SECTION) => None,
+                    end => Some(end.is_ok()),
+                };
         }
-        if at == window.len() {
-            return Ok(is_whole == Some(true));
+        if position == window.len() {
+            return Ok(has_ended_cleanly == Some(true));
         }
 
-        let offset = window_offset + at as u64;
+        let offset = window_offset + position as u64;
         let is_affordable = wasted <= BASE_WASTE + offset.saturating_mul(WASTE_PER_BYTE);
-        if let Some(Candidate { cid, data, len }) = candidate_at(&window[at..])
+        if let Some(Candidate { cid, data, len }) = candidate_at(&window[position..])
             && is_affordable
         {
             match cid::verify(&cid, data) {
                 Verdict::Match => {
                     let block = Block { cid, data: Bytes::copy_from_slice(data) };
                     visit(FoundSection { block, offset, head_len: len - data.len() })?;
-                    at += len;
+                    position += len;
                     skipped = 0;
                     continue;
                 }
@@ -83,7 +86,7 @@ pub(crate) fn find_sections<E>(
             }
         }
 
-        at += 1;
+        position += 1;
         skipped += 1;
     }
 

@@ -58,7 +58,8 @@ pub(crate) struct CommP {
 impl CommP {
     fn push(&mut self, mut height: u8, mut node: TreeNode) {
         while let Some((_, left)) = self.peaks.pop_if(|peak| peak.0 == height) {
-            (height, node) = (height + 1, parent(&left, &node));
+            height += 1;
+            node = parent(&left, &node);
         }
         self.peaks.push((height, node));
     }
@@ -84,12 +85,15 @@ impl CommP {
             self.push_quad();
         }
 
-        let mut zeros = (0, [0; 32]);
+        // Pair the lowest peak with a subtree of zeros until a single root is left.
+        let mut zeros_height = 0;
+        let mut zeros_root = [0; 32];
         while let [.., _, (height, _)] = self.peaks[..] {
-            while zeros.0 < height {
-                zeros = (zeros.0 + 1, parent(&zeros.1, &zeros.1));
+            while zeros_height < height {
+                zeros_height += 1;
+                zeros_root = parent(&zeros_root, &zeros_root);
             }
-            self.push(height, zeros.1);
+            self.push(height, zeros_root);
         }
 
         let (height, root) = self.peaks.pop().unwrap_or_default();

@@ -129,10 +129,10 @@ impl PendingReceipt {
 /// Adds this thread's pending receipt to a transaction, if that makes its change.
 pub(in crate::metadata) fn add_pending_receipt(tx: &mut Tx<'_>) -> Result<()> {
     PENDING_RECEIPT.with_borrow(|pending| {
-        let Some(pending) = pending.as_ref().filter(|one| tx.marked.contains(&one.changed_row))
-        else {
+        let Some(pending) = pending else { return Ok(()) };
+        if !tx.marked.contains(&pending.changed_row) {
             return Ok(());
-        };
+        }
 
         let is_entry = pending.changed_row.first() == Some(&keys::DENTRY);
         let entry = if is_entry { tx.get::<DentryRecord>(&pending.changed_row)? } else { None };

@@ -47,13 +47,13 @@ impl Catalog {
     /// Returns one flag per commit. The flag is false if the inode's version has changed, the inode
     /// was deleted, or shared content has lost its last reference.
     pub fn commit_contents(&self, commits: &[ContentCommit]) -> Result<Vec<bool>> {
-        let mut done = Vec::with_capacity(commits.len());
+        let mut committed = Vec::with_capacity(commits.len());
         for page in commits.chunks(PAGE) {
             let flags: Result<Vec<bool>, _> =
                 self.db.run(|tx| page.iter().map(|commit| commit_content(tx, commit)).collect());
-            done.extend(flags?);
+            committed.extend(flags?);
         }
-        Ok(done)
+        Ok(committed)
     }
 
     /// Records the content of `commits` without attaching it to their files.
@@ -124,11 +124,8 @@ impl Catalog {
         for page in roots.chunks(PAGE) {
             self.db.run(|tx| {
                 for root in page {
-                    let Some(before) =
-                        tx.get::<ContentRecord>(&keys::of_cid(keys::CONTENT, root))?
-                    else {
-                        continue;
-                    };
+                    let key = keys::of_cid(keys::CONTENT, root);
+                    let Some(before) = tx.get::<ContentRecord>(&key)? else { continue };
                     let row: Option<QueueRecord> = tx.get(&keys::of_cid(keys::QUEUE, root))?;
                     update_content(tx, root, &before, row.as_ref(), change)?;
                 }
@@ -168,7 +165,7 @@ impl Catalog {
     ///
     /// Deletes the record if no backend holds a replica, or if it has had no local replica since
     /// before `oldest_s`. Returns the number of deleted records.
-    pub fn remove_unreferenced(&self, roots: &[Cid], (now_s, oldest_s): (i64, i64)) -> Result<u64> {
+    pub fn remove_unreferenced(&self, roots: &[Cid], now_s: i64, oldest_s: i64) -> Result<u64> {
         let mut removed = 0;
         for page in roots.chunks(PAGE) {
             removed += self.db.run(|tx| {
@@ -177,11 +174,13 @@ impl Catalog {
                     let key = keys::of_cid(keys::CONTENT, root);
                     let record: Option<ContentRecord> = tx.get(&key)?;
                     let Some(record) = record.filter(|record| record.refs == 0) else { continue };
-                    let here = record.copies.iter().any(|copy| copy.backend.is_local());
-                    if !record.is_elsewhere() || (!here && record.accessed_s < oldest_s) {
+                    let is_local = record.copies.iter().any(|copy| copy.backend.is_local());
+
+                    let is_expired = !is_local && record.accessed_s < oldest_s;
+                    if !record.is_elsewhere() || is_expired {
                         tx.remove(key);
                         count += 1;
-                    } else if here {
+                    } else if is_local {
                         // Drop the local replica. The content can still be restored from a backend
                         // for a while.
                         let mut after = record.clone();
@@ -204,11 +203,9 @@ impl Catalog {
         self.db.run(|tx| {
             for (root, at_s) in times {
                 let key = keys::of_cid(keys::CONTENT, root);
-                let record: Option<ContentRecord> = tx.get(&key)?;
-                let behind = |record: &ContentRecord| {
-                    record.refs > 0 && at_s.saturating_sub(record.accessed_s) >= apart_s
-                };
-                if let Some(mut record) = record.filter(behind) {
+                let Some(mut record) = tx.get::<ContentRecord>(&key)? else { continue };
+                let is_outdated = at_s.saturating_sub(record.accessed_s) >= apart_s;
+                if record.refs > 0 && is_outdated {
                     record.accessed_s = *at_s;
                     tx.inner.put(&key, &encode(&record));
                 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use serde::{Deserialize, Serialize};
 
-use crate::metadata::records::{ContentRecord, CopyState};
+use crate::metadata::records::{ContentRecord, CopyRecord, CopyState};
 use crate::types::{BackendId, Timestamp};
 
 /// A location with a good copy.
@@ -31,7 +31,7 @@ pub(crate) struct Holders {
 
 impl Holders {
     pub(crate) fn of(record: &ContentRecord, since: &TrustedSince) -> Self {
-        let holder = |copy: &crate::metadata::records::CopyRecord| Holder {
+        let holder = |copy: &CopyRecord| Holder {
             id: copy.backend.clone(),
             trusted: since.get(&copy.backend).is_none_or(|since| copy.at >= *since),
         };
@@ -63,6 +63,7 @@ pub(crate) struct Coverage(pub(super) BTreeMap<Holders, Tally>);
 impl Coverage {
     /// Adds (`sign` 1) or removes (`sign` -1) a referenced content record.
     pub(crate) fn count(&mut self, record: &ContentRecord, since: &TrustedSince, sign: i64) {
+        debug_assert!(sign == 1 || sign == -1, "a record is counted once, or removed once");
         let tally = Tally {
             files: sign * record.refs.cast_signed(),
             pins: sign,
@@ -134,8 +135,8 @@ impl FileCoverage {
             return self.table.sum(matches, |tally| tally.files);
         }
         let pins = self.table.sum(matches, |tally| tally.pins);
-        let is_all = pins == self.table.sum(|_| true, |tally| tally.pins);
-        if is_all { pins.max(self.current_files) } else { pins }
+        let matches_every_pin = pins == self.table.sum(|_| true, |tally| tally.pins);
+        if matches_every_pin { pins.max(self.current_files) } else { pins }
     }
 }
 

@@ -46,8 +46,10 @@ impl Holdings {
     pub fn stored_per_backend(&self) -> BTreeMap<BackendId, (u64, u64)> {
         let commit_state = self.db.lock();
         let mut stored = commit_state.stats().backends.clone();
-        for (holders, tally) in commit_state.coverage().0.iter().filter(|(_, t)| t.hole_bytes != 0)
-        {
+        for (holders, tally) in &commit_state.coverage().0 {
+            if tally.hole_bytes == 0 {
+                continue;
+            }
             for holder in &holders.copies {
                 if let Some((_, bytes)) = stored.get_mut(&holder.id) {
                     *bytes = bytes.saturating_add_signed(-tally.hole_bytes);
@@ -73,8 +75,8 @@ impl Holdings {
             (commit_state.stats().clone(), commit_state.coverage().clone())
         };
         let rows = coverage.0.into_iter().collect();
-        self.notes
-            .write(&Note::Coverage, &SavedCoverage { fingerprint: self.fingerprint(&stats)?, rows })
+        let saved = SavedCoverage { fingerprint: self.fingerprint(&stats)?, rows };
+        self.notes.write(&Note::Coverage, &saved)
     }
 
     /// Loads the saved table, or recounts it. No transaction may run meanwhile.

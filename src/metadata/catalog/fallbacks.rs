@@ -113,8 +113,13 @@ impl Fallbacks {
             let mut obsolete = Vec::new();
             for key in page {
                 let inode_key = [&[keys::INODE], &key[FALLBACKS.len()..]].concat();
-                let content = self.db.row::<InodeRecord>(&inode_key)?.and_then(|one| one.content);
-                if !content.as_ref().map_or(Ok(false), is_waiting)? {
+                let inode = self.db.row::<InodeRecord>(&inode_key)?;
+                let content = inode.and_then(|inode| inode.content);
+                let is_needed = match &content {
+                    Some(root) => is_waiting(root)?,
+                    None => false,
+                };
+                if !is_needed {
                     obsolete.push((key, inode_key, content));
                 }
             }
@@ -124,7 +129,9 @@ impl Fallbacks {
 
             self.db.run(|tx| {
                 for (key, inode_key, content) in &obsolete {
-                    if tx.get::<InodeRecord>(inode_key)?.and_then(|one| one.content) == *content {
+                    // A file whose content has changed meanwhile may need its row again.
+                    let inode = tx.get::<InodeRecord>(inode_key)?;
+                    if inode.and_then(|inode| inode.content) == *content {
                         tx.remove(key.clone());
                     }
                 }

@@ -44,7 +44,7 @@ pub(crate) enum Note<'a> {
     BlockCheck,
     /// The result of the last check that a recovery could start from a backend.
     RecoveryCheck(&'a BackendId),
-    /// How far the scrub has come with a backend's packs.
+    /// The progress of the scrub through a backend's packs.
     PackScrub(&'a BackendId),
     /// The inodes whose files this machine's cache never evicts.
     KeptPaths,

@@ -132,10 +132,12 @@ impl PinOrder {
                 vec![(key(from), key(to))]
             }
             Self::Waiting => vec![below(&[keys::AT_RISK, QUEUED])],
-            Self::ByRisk => [QUEUED, NOT_QUEUED].map(|waits| below(&[keys::AT_RISK, waits])).into(),
+            Self::ByRisk => {
+                [QUEUED, NOT_QUEUED].map(|section| below(&[keys::AT_RISK, section])).into()
+            }
             Self::InState(state) => {
-                let of = |waits| below(&[keys::AT_RISK, waits, *state as u8]);
-                vec![of(QUEUED_BY_STATE), of(NOT_QUEUED)]
+                let in_section = |section| below(&[keys::AT_RISK, section, *state as u8]);
+                vec![in_section(QUEUED_BY_STATE), in_section(NOT_QUEUED)]
             }
             Self::Damaged(state, None) => vec![below(&[keys::DAMAGED, *state as u8])],
             Self::Damaged(state, Some(id)) => vec![below(&damage_prefix(*state, id))],
@@ -201,16 +203,16 @@ fn held_prefix(id: &BackendId) -> Vec<u8> {
     [&[keys::HELD], id.as_str().as_bytes(), &[0]].concat()
 }
 
-fn sorted_prefix(by: u8, rank: u64) -> [u8; 10] {
+fn sorted_prefix(index: u8, rank: u64) -> [u8; 10] {
     let mut key = [keys::SORTED; 10];
-    key[1] = by;
+    key[1] = index;
     key[2..].copy_from_slice(&rank.to_be_bytes());
     key
 }
 
 /// Returns the key range for ranks `first..=last`, which is empty if `last < first`.
-fn sorted_range(by: u8, first: u64, last: u64) -> (Vec<u8>, Vec<u8>) {
-    (sorted_prefix(by, first).into(), keys::end_of(&sorted_prefix(by, last)))
+fn sorted_range(index: u8, first: u64, last: u64) -> (Vec<u8>, Vec<u8>) {
+    (sorted_prefix(index, first).into(), keys::end_of(&sorted_prefix(index, last)))
 }
 
 /// A pin's key in one index, without the trailing CID.
@@ -232,7 +234,7 @@ impl<'r> IndexEntry<'r> {
 
         let mut entries = Vec::with_capacity(4 + record.copies.len());
         entries.extend([Self::by_size(record), Self::by_age(record)]);
-        let at_risk = |waits, state| Self::AtRisk(waits, state, Risk::of(record, row));
+        let at_risk = |section, state| Self::AtRisk(section, state, Risk::of(record, row));
         if row.is_some() {
             entries.extend([at_risk(QUEUED, None), at_risk(QUEUED_BY_STATE, Some(record.pin))]);
         } else if record.pin != PinState::AtTarget {
@@ -263,12 +265,12 @@ impl<'r> IndexEntry<'r> {
     fn key(self, root: &[u8]) -> Vec<u8> {
         match self {
             Self::Damaged(state, id) => [&damage_prefix(state, id), root].concat(),
-            Self::AtRisk(waits, state, risk) => {
+            Self::AtRisk(section, state, risk) => {
                 let state = state.map(|state| state as u8);
-                [&[keys::AT_RISK, waits], state.as_slice(), &risk.bytes(), root].concat()
+                [&[keys::AT_RISK, section], state.as_slice(), &risk.bytes(), root].concat()
             }
             Self::Held(id) => [&held_prefix(id), root].concat(),
-            Self::Sorted(by, rank) => [&sorted_prefix(by, rank), root].concat(),
+            Self::Sorted(index, rank) => [&sorted_prefix(index, rank), root].concat(),
         }
     }
 }
@@ -286,11 +288,16 @@ pub(crate) fn all_keys(
 /// A content record and its queue row.
 pub(crate) type Indexed<'i> = (Option<&'i ContentRecord>, Option<&'i QueueRecord>);
 
+fn entries_of((record, row): Indexed<'_>) -> Vec<IndexEntry<'_>> {
+    record.map_or_else(Vec::new, |record| IndexEntry::all(record, row))
+}
+
 /// Updates a pin's index entries after a change. Normally a pin has risk entries only while it
 /// is queued.
 pub(crate) fn index_pin(tx: &mut Tx<'_>, root: &Cid, before: Indexed<'_>, after: Indexed<'_>) {
-    let [old, new] = [before, after]
-        .map(|(record, row)| record.map_or_else(Vec::new, |record| IndexEntry::all(record, row)));
+    let old = entries_of(before);
+    let new = entries_of(after);
+
     let root = cid::bytes(root);
     for entry in old.iter().filter(|entry| !new.contains(entry)) {
         tx.inner.delete(&entry.key(&root));
@@ -315,11 +322,11 @@ impl PinIndexes {
         let first = [keys::AT_RISK, QUEUED];
         let start = after.map_or_else(|| first.to_vec(), |after| [after, &[0]].concat());
         let page = self.db.snapshot()?.key_page(&start, &keys::end_of(&first), PAGE)?;
-        let named = |key: Vec<u8>| match order.root_in(&key) {
+        let with_root = |key: Vec<u8>| match order.root_in(&key) {
             Some(root) => Ok((key, root)),
             None => Err(damaged(&key, "invalid content ID")),
         };
-        page.into_iter().map(named).collect()
+        page.into_iter().map(with_root).collect()
     }
 
     /// Returns up to `limit` pins that match `wanted`, in key order, after the key `after`.
@@ -330,7 +337,8 @@ impl PinIndexes {
         &self,
         order: &PinOrder,
         after: Option<&[u8]>,
-        (limit, max_examined): (usize, usize),
+        limit: usize,
+        max_examined: usize,
         wanted: &mut dyn FnMut(&Cid, &ContentRecord) -> bool,
     ) -> Result<PinPage> {
         let mut page = PinPage::default();
@@ -346,14 +354,19 @@ impl PinIndexes {
                 let key = keys::of_cid(keys::CONTENT, &root);
                 reader.get(&key)?.map(|value| decode(&key, &value)).transpose()?
             };
-            if let Some(record) = record.filter(|record| record.refs > 0 && wanted(&root, record)) {
+            if let Some(record) = record
+                && record.refs > 0
+                && wanted(&root, &record)
+            {
                 page.pins.push(PinRow { root, record, key: key.to_vec() });
             }
             Ok(())
         };
 
         for (mut start, end) in order.ranges() {
-            if let Some(after) = after.filter(|after| **after >= *start) {
+            if let Some(after) = after
+                && *after >= *start
+            {
                 start = [after, &[0]].concat();
             }
             if start >= end {
@@ -384,19 +397,11 @@ impl PinIndexes {
         let since = backends::trusted_since(self.db.snapshot()?.as_ref())?;
         let pins = self.db.stats().pins;
         tracing::info!(pins, "upgrading an older volume: building the pin indexes");
+
+        // Clear the rows of an interrupted build. A version without these indexes may have changed
+        // content records since.
         for table in [keys::AT_RISK, keys::DAMAGED, keys::HELD, keys::SORTED] {
-            // Clear the rows of an interrupted build. A version without these indexes may have
-            // changed content records since.
-            let mut start = vec![table];
-            loop {
-                let page = self.db.snapshot()?.key_page(&start, &[table + 1], PAGE)?;
-                let Some(last) = page.last() else { break };
-                self.db.run(|tx| {
-                    page.iter().for_each(|key| tx.inner.delete(key));
-                    Ok(())
-                })?;
-                start = [last.as_slice(), &[0]].concat();
-            }
+            self.clear_table(table)?;
         }
 
         let mut start = vec![keys::CONTENT];
@@ -417,7 +422,22 @@ impl PinIndexes {
 
                 Ok(records)
             })?;
-            records.iter().for_each(|record| counted.content(None, Some(record), &since));
+            for record in &records {
+                counted.content(None, Some(record), &since);
+            }
+            start = [last.as_slice(), &[0]].concat();
+        }
+    }
+
+    fn clear_table(&self, table: u8) -> Result<()> {
+        let mut start = vec![table];
+        loop {
+            let page = self.db.snapshot()?.key_page(&start, &[table + 1], PAGE)?;
+            let Some(last) = page.last() else { return Ok(()) };
+            self.db.run(|tx| {
+                page.iter().for_each(|key| tx.inner.delete(key));
+                Ok(())
+            })?;
             start = [last.as_slice(), &[0]].concat();
         }
     }

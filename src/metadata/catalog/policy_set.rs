@@ -11,9 +11,11 @@ pub fn merge_policies(into: &mut Vec<u32>, other: &[u32]) {
     if into.as_slice() == other {
         return;
     }
-    let own = |numbers: &[u32]| numbers.is_empty().then_some(0);
-    let first = [own(into), own(other)].into_iter().flatten();
-    let all: BTreeSet<u32> =
-        first.chain(into.iter().copied()).chain(other.iter().copied()).collect();
-    *into = if all.iter().eq(&[0]) { Vec::new() } else { all.into_iter().collect() };
+
+    let mut merged: BTreeSet<u32> = into.iter().chain(other).copied().collect();
+    if into.is_empty() || other.is_empty() {
+        merged.insert(0);
+    }
+    let is_only_default = merged.iter().eq(&[0]);
+    *into = if is_only_default { Vec::new() } else { merged.into_iter().collect() };
 }

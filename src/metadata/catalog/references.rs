@@ -122,11 +122,11 @@ pub(crate) fn settled_content(tx: &Tx<'_>, inode: &InodeRecord) -> Result<Option
     Ok(if settled { Some(root) } else { inode.former })
 }
 
-/// Adds a reference to `root`, which a file referenced in the engine snapshot `moment`.
+/// Adds a reference to `root`, which a file referenced in the engine snapshot `snapshot`.
 pub(crate) fn share_content(
     tx: &mut Tx<'_>,
     root: &Cid,
-    moment: &dyn Reader,
+    snapshot: &dyn Reader,
     now: Timestamp,
 ) -> Result<()> {
     let key = keys::of_cid(keys::CONTENT, root);
@@ -140,7 +140,7 @@ pub(crate) fn share_content(
     // are checked again.
     let record = match &before {
         Some(record) => record.clone(),
-        None => match moment.get(&key)? {
+        None => match snapshot.get(&key)? {
             Some(value) => decode(&key, &value)?,
             None => {
                 return Err(damaged(
@@ -188,29 +188,30 @@ pub(crate) fn retain_content(tx: &mut Tx<'_>, root: &Cid, now: Option<Timestamp>
     Ok(true)
 }
 
-/// Attaches `root` to a file; `new` is true if the file had different content before. An
+/// Attaches `root` to a file; `is_new` is true if the file had different content before. An
 /// existing record keeps its replicas and gains the new ones. While it is referenced, its
 /// replica limits only increase.
 pub(crate) fn take_content(
     tx: &mut Tx<'_>,
     root: &Cid,
     commit: &ContentCommit,
-    new: bool,
+    is_new: bool,
 ) -> Result<()> {
     let before: Option<ContentRecord> = tx.get(&keys::of_cid(keys::CONTENT, root))?;
     let mut after =
         before.clone().unwrap_or_else(|| ContentRecord { refs: 0, ..commit.record.clone() });
-    after.refs += u64::from(new);
+    after.refs += u64::from(is_new);
     merge_copies(&mut after.copies, &commit.record.copies);
 
     // Unreferenced content carries no policy requirements from other files.
     let was_unreferenced = before.as_ref().is_some_and(|record| record.refs == 0);
-    let raised =
+    let is_raised =
         was_unreferenced || commit.record.target > after.target || commit.record.min > after.min;
     if was_unreferenced {
         after.policies.clone_from(&commit.record.policies);
-        (after.min, after.target, after.max) =
-            (commit.record.min, commit.record.target, commit.record.max);
+        after.min = commit.record.min;
+        after.target = commit.record.target;
+        after.max = commit.record.max;
     } else {
         merge_policies(&mut after.policies, &commit.record.policies);
         tx.db.prune_policies(&mut after.policies);
@@ -220,7 +221,7 @@ pub(crate) fn take_content(
     }
 
     after.holes = after.holes.max(commit.record.holes);
-    if raised {
+    if is_raised {
         // This state ignores backend replicas, so at worst it is too low. The replication queue
         // re-evaluates it.
         after.pin = commit.record.pin;
@@ -235,7 +236,7 @@ pub(crate) fn take_content(
         // Content that is new to the volume has no queue row.
         None => None,
     };
-    let short = matches!(after.pin, PinState::BelowMin | PinState::BelowTarget);
+    let lacks_replicas = matches!(after.pin, PinState::BelowMin | PinState::BelowTarget);
     // Writing a file requeues a cancelled replication.
     let needs_enqueue = row.as_ref().is_none_or(|row| row.cancelled);
 
@@ -244,10 +245,13 @@ pub(crate) fn take_content(
         0 => commit.mtime,
         seconds => Timestamp { seconds, nanoseconds: 0 },
     };
-    let new = (commit.enqueue && short && needs_enqueue).then(|| QueueRecord::new(since));
-    let new = new.or_else(|| row.clone());
-    set_queue(tx, root, row.as_ref(), new.as_ref());
-    index_pin(tx, root, (before.as_ref(), row.as_ref()), (Some(&after), new.as_ref()));
+    let new_row = if commit.enqueue && lacks_replicas && needs_enqueue {
+        Some(QueueRecord::new(since))
+    } else {
+        row.clone()
+    };
+    set_queue(tx, root, row.as_ref(), new_row.as_ref());
+    index_pin(tx, root, (before.as_ref(), row.as_ref()), (Some(&after), new_row.as_ref()));
     Ok(())
 }
 
@@ -308,14 +312,15 @@ pub(super) fn commit_content(tx: &mut Tx<'_>, commit: &ContentCommit) -> Result<
         take_content(tx, root, commit, changed)?;
     }
 
-    let is_all =
+    let has_every_change =
         |chain: Chain| !chain.is_sealed(&before) && chain.ends_at(commit.size, commit.mtime);
-    if chain_of(tx, commit.ino)?.is_some_and(is_all) {
+    if chain_of(tx, commit.ino)?.is_some_and(has_every_change) {
         tx.journal.unchanged.insert(commit.ino.0);
     }
 
     let mut inode = commit.applied_to(&before);
-    if let Some(root) = before.content.as_ref().filter(|_| changed)
+    if changed
+        && let Some(root) = &before.content
         && release_content(tx, root, inode.ctime.seconds)?
     {
         keep_displaced(tx, commit.ino, root, commit.ino, &before)?;
@@ -336,12 +341,12 @@ pub(crate) fn merge_copies(into: &mut Vec<CopyRecord>, new: &[CopyRecord]) {
         match into.iter_mut().find(|held| held.backend == copy.backend) {
             None => into.push(copy.clone()),
             Some(held) => {
-                let better = match held.state {
+                let is_better = match held.state {
                     CopyState::Lost | CopyState::Corrupt | CopyState::Released => true,
                     CopyState::Claimed => copy.state == CopyState::Verified,
                     CopyState::Verified => false,
                 };
-                if better {
+                if is_better {
                     held.clone_from(copy);
                 }
             }

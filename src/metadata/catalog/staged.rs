@@ -66,7 +66,10 @@ impl StagedRows {
         self.db.run(|tx| {
             tx.inode(ino)?;
             let header = keys::number(keys::STAGED, ino.0);
-            tx.inner.get(&header)?.ok_or_else(|| damaged(&header, "the record is missing"))?;
+            if tx.inner.get(&header)?.is_none() {
+                return Err(damaged(&header, "the record is missing"));
+            }
+
             tx.inner.put(&header, &encode(staged));
             for (leaf, pages) in &staged.pages {
                 let key = leaf_key(ino, *leaf);

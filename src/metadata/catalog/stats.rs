@@ -131,8 +131,11 @@ impl StatsDelta {
                 *bytes += sign * record.size.cast_signed();
                 if copy.at >= since.get(&copy.backend).copied().unwrap_or_default() {
                     let (verified, claimed) = self.trusted.entry(copy.backend.clone()).or_default();
-                    let is_verified = copy.state == CopyState::Verified;
-                    *if is_verified { verified } else { claimed } += sign;
+                    if copy.state == CopyState::Verified {
+                        *verified += sign;
+                    } else {
+                        *claimed += sign;
+                    }
                 }
 
                 let newest = self.newest.entry(copy.backend.clone()).or_default();
@@ -164,7 +167,8 @@ impl Stats {
     /// Returns whether the counters are equal. Ignores `newest`, which may reflect deleted
     /// replicas.
     pub(crate) fn agrees(mut self, mut other: Self) -> bool {
-        (self.newest, other.newest) = Default::default();
+        self.newest.clear();
+        other.newest.clear();
         self == other
     }
 
@@ -175,21 +179,21 @@ impl Stats {
     }
 
     fn merge_newest(&mut self, check_times: &BTreeMap<BackendId, Timestamp>) {
-        for (id, at) in check_times {
+        for (id, checked_at) in check_times {
             let newest = self.newest.entry(id.clone()).or_default();
-            *newest = (*at).max(*newest);
+            *newest = (*checked_at).max(*newest);
         }
     }
 
     pub(crate) fn plus(&self, delta: &StatsDelta) -> Self {
         let mut sum = self.clone();
-        let add = |value: &mut u64, by: i64| *value = value.saturating_add_signed(by);
+        let add = |value: &mut u64, change: i64| *value = value.saturating_add_signed(change);
         add(&mut sum.files, delta.files);
         add(&mut sum.directories, delta.directories);
         add(&mut sum.bytes, delta.bytes);
         add(&mut sum.pins, delta.pins);
-        for (value, by) in sum.pins_by_state.iter_mut().zip(delta.pins_by_state) {
-            add(value, by);
+        for (value, change) in sum.pins_by_state.iter_mut().zip(delta.pins_by_state) {
+            add(value, change);
         }
         add(&mut sum.unverified, delta.unverified);
         add(&mut sum.queued, delta.queued);
@@ -202,8 +206,8 @@ impl Stats {
             add(&mut entry.0, *copies);
             add(&mut entry.1, *bytes);
         }
-
         sum.backends.retain(|_, (copies, bytes)| *copies > 0 || *bytes > 0);
+
         for id in &delta.distrusted {
             sum.trusted.remove(id);
         }
@@ -212,8 +216,8 @@ impl Stats {
             add(&mut entry.0, *verified);
             add(&mut entry.1, *claimed);
         }
-
         sum.trusted.retain(|_, (verified, claimed)| *verified > 0 || *claimed > 0);
+
         for id in &delta.forgotten {
             sum.newest.remove(id);
         }

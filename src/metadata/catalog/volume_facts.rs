@@ -38,6 +38,7 @@ pub(crate) struct Departure {
 }
 
 component! {
+    /// The rows that describe the volume as a whole.
     pub(crate) struct VolumeFacts(db: &Arc<Database>) {
         db: Arc<Database> = Arc::clone(db),
     }

@@ -63,8 +63,11 @@ impl RowSet {
     }
 
     fn add(&mut self, changes: Vec<Change>, is_dirty: bool) {
-        let keyed = |change| Some((key_of(&change)?, (change, is_dirty)));
-        self.rows.extend(changes.into_iter().filter_map(keyed));
+        for change in changes {
+            if let Some(key) = key_of(&change) {
+                self.rows.insert(key, (change, is_dirty));
+            }
+        }
     }
 }
 
@@ -80,7 +83,7 @@ pub(crate) struct TreeUpdate<'u> {
 /// An update that is ready to become visible.
 pub(crate) struct PreparedUpdate<'n> {
     updater: &'n TreeUpdater,
-    begun: OpenTransaction<'n>,
+    transaction: OpenTransaction<'n>,
     effects: SideEffects,
     changes_points: bool,
 }
@@ -89,8 +92,8 @@ impl PreparedUpdate<'_> {
     /// # Errors
     /// `Contended` if one of its rows has changed since it was prepared.
     pub fn commit(self) -> Result<()> {
-        let Self { updater, begun, effects, changes_points } = self;
-        updater.db.commit(&mut updater.db.lock(), begun, &effects)?.require()?;
+        let Self { updater, transaction, effects, changes_points } = self;
+        updater.db.commit(&mut updater.db.lock(), transaction, &effects)?.require()?;
         if changes_points { updater.points.load() } else { Ok(()) }
     }
 }
@@ -121,10 +124,15 @@ impl BaseRows {
     /// Returns the next row if its key is at most `limit`.
     fn next_until(&mut self, limit: Option<&[u8]>) -> Result<Option<(Vec<u8>, Change)>> {
         let key = self.0.peek().and_then(|row| key_of(row.as_ref().ok()?));
-        if key.as_deref().zip(limit).is_some_and(|(key, limit)| key > limit) {
+        if let Some(key) = &key
+            && limit.is_some_and(|limit| key.as_slice() > limit)
+        {
             return Ok(None);
         }
-        Ok(key.zip(self.0.next().transpose()?))
+
+        // A row that failed to decode has no key. Taking it returns its error.
+        let change = self.0.next().transpose()?;
+        Ok(key.zip(change))
     }
 }
 
@@ -132,7 +140,7 @@ impl BaseRows {
 /// bulk transaction does not see its own writes.
 struct RowWriter<'w, 't> {
     tx: &'w mut Tx<'t>,
-    changing: &'w dyn Fn(Ino),
+    on_change: &'w dyn Fn(Ino),
     /// Directory positions that were written. A rename may reuse the position that it frees.
     positions: HashSet<(Ino, u64)>,
     highest_ino: u64,
@@ -169,12 +177,12 @@ impl RowWriter<'_, '_> {
         let is_linked = |row: &InodeRecord| row.kind != FileKind::Directory && row.nlink > 1;
         self.changes_links |= old.iter().chain(new).any(is_linked);
         if old.iter().chain(new).any(|row| row.nlink == 0) {
-            let orphan = new.filter(|row| row.nlink == 0).map(|_| &[1u8][..]);
-            self.set(&keys::number(keys::ORPHAN, ino.0), orphan);
+            let is_orphan = new.is_some_and(|row| row.nlink == 0);
+            self.set(&keys::number(keys::ORPHAN, ino.0), is_orphan.then_some(&[1u8][..]));
         }
 
         self.set(key, new.map(encode).as_deref());
-        (self.changing)(ino);
+        (self.on_change)(ino);
         Ok(())
     }
 
@@ -205,11 +213,11 @@ impl RowWriter<'_, '_> {
         if let Some(file) = Chain::ino_of(key) {
             let chain = new.map(|value| Chain::decode(key, value)).transpose()?;
             self.tx.journal.chains.push((file, chain));
-            (self.changing)(file);
+            (self.on_change)(file);
         } else if ino == OWNER {
             self.changes_points |= !is_client_row(key);
         } else {
-            (self.changing)(ino);
+            (self.on_change)(ino);
         }
 
         self.set(key, new);
@@ -249,6 +257,8 @@ impl RowWriter<'_, '_> {
         for (prefix, table) in TABLES {
             let mut theirs = BaseRows(read_table(base, table)?.peekable());
             let mut last = Vec::new();
+
+            // Takes the base's rows up to the key of one local row, or with `None` all that remain.
             let mut merge = |ours: Option<(&[u8], &[u8])>| {
                 let mut is_matched = false;
                 while let Some((key, change)) = theirs.next_until(ours.map(|(key, _)| key))? {
@@ -259,17 +269,25 @@ impl RowWriter<'_, '_> {
 
                     let value = ours.filter(|(own, _)| *own == key).map(|(_, value)| value);
                     is_matched |= value.is_some();
-                    let is_same = value.map(|value| self.has(&key, value, &change)).transpose()?;
-                    if is_same != Some(true) && !newer.rows.contains_key(&key) {
+                    let is_same = match value {
+                        Some(value) => self.has(&key, value, &change)?,
+                        None => false,
+                    };
+                    if !is_same && !newer.rows.contains_key(&key) {
                         self.write(&key, &change)?;
                     }
                     last = key;
                 }
 
-                match ours.filter(|(key, _)| !is_matched && !newer.rows.contains_key(*key)) {
-                    Some((key, _)) => change_of(key, None)?.map_or(Ok(()), |c| self.write(key, &c)),
-                    None => Ok(()),
+                // Delete a local row that is neither in the base nor among the newer rows.
+                if let Some((key, _)) = ours
+                    && !is_matched
+                    && !newer.rows.contains_key(key)
+                    && let Some(deletion) = change_of(key, None)?
+                {
+                    self.write(key, &deletion)?;
                 }
+                Ok(())
             };
             scan_in_batches(engine, &[prefix], &mut |key, value| merge(Some((key, value))))?;
             merge(None)?;
@@ -320,31 +338,32 @@ component! {
 }
 
 impl TreeUpdater {
-    /// Prepares an update. `changing` is called for each inode whose attributes it may change.
+    /// Prepares an update. `on_change` is called for each inode whose attributes it may change.
     pub fn prepare_update(
         &self,
         update: &TreeUpdate<'_>,
-        changing: &dyn Fn(Ino),
+        on_change: &dyn Fn(Ino),
     ) -> Result<PreparedUpdate<'_>> {
         self.db.engine().admit()?;
         let is_large = update.base.is_some() || update.rows.rows.len() > MAX_LOGGED_ROWS;
-        let mut begun = if is_large { self.db.begin_bulk()? } else { self.db.begin()? };
+        let mut transaction = if is_large { self.db.begin_bulk()? } else { self.db.begin()? };
         let has_queue = self.db.stats().queued > 0;
-        let (changes_points, effects) = self.db.attempt(&mut begun, &mut |tx| {
+        let (changes_points, effects) = self.db.attempt(&mut transaction, &mut |tx| {
             // The writer's rows include the versions that its restore points keep.
             tx.is_repair = true;
             let mut writer = RowWriter {
                 tx,
-                changing,
+                on_change,
                 positions: HashSet::new(),
                 highest_ino: Ino::ROOT.0,
                 has_queue,
                 changes_links: false,
                 changes_points: false,
             };
-            writer.apply(update).map(|()| writer.changes_points)
+            writer.apply(update)?;
+            Ok(writer.changes_points)
         })?;
-        Ok(PreparedUpdate { updater: self, begun, effects, changes_points })
+        Ok(PreparedUpdate { updater: self, transaction, effects, changes_points })
     }
 
     /// Sets the newest checkpoint that was started, which may be lower than before.

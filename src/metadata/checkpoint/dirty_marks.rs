@@ -16,7 +16,7 @@ use crate::metadata::engine::row_buffer::scan_in_batches;
 use crate::metadata::engine::scan::{Scan, continue_if};
 use crate::metadata::engine::traits::{Engine, Reader};
 use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::events::unsealed::EventRows;
+use crate::metadata::events::unsealed::{self, EventRows};
 use crate::metadata::journal::tracker::JournalCover;
 use crate::metadata::keys;
 use crate::metadata::records::{Stored, damaged, decode, encode};
@@ -47,9 +47,9 @@ pub(in crate::metadata) fn change_of(key: &[u8], value: Option<&[u8]>) -> Result
         value.map(|value| decode(key, value)).transpose()
     }
 
-    let short = || damaged(key, "the key is too short");
-    let ino = || keys::number_in(key).map(Ino).ok_or_else(short);
-    let rest = || keys::rest_of(key).ok_or_else(short);
+    let too_short = || damaged(key, "the key is too short");
+    let ino = || keys::number_in(key).map(Ino).ok_or_else(too_short);
+    let rest = || keys::rest_of(key).ok_or_else(too_short);
     Ok(Some(match key.first() {
         Some(&keys::INODE) => Change::Inode(ino()?, row(key, value)?),
         Some(&keys::DENTRY) => {
@@ -74,18 +74,18 @@ fn next_epoch(reader: &dyn Reader, from: u64) -> Result<Option<u64>> {
 /// Returns the epochs that have marks: normally one, plus one per failed checkpoint.
 fn epochs(reader: &dyn Reader, from: u64) -> Result<Vec<u64>> {
     let mut epochs = Vec::new();
-    let mut at = from;
-    while let Some(epoch) = next_epoch(reader, at)? {
+    let mut start = from;
+    while let Some(epoch) = next_epoch(reader, start)? {
         epochs.push(epoch);
-        at = epoch.saturating_add(1);
+        start = epoch.saturating_add(1);
     }
     Ok(epochs)
 }
 
 /// Returns the highest epoch that has marks, or else the first that is not checkpointed.
 pub(crate) fn last_epoch(engine: &dyn Engine) -> Result<u64> {
-    let taken = read_row(engine, keys::MARKS_TAKEN)?.unwrap_or(0);
-    Ok(epochs(engine.snapshot()?.as_ref(), taken)?.last().copied().unwrap_or(taken))
+    let checkpointed = read_row(engine, keys::MARKS_TAKEN)?.unwrap_or(0);
+    Ok(epochs(engine.snapshot()?.as_ref(), checkpointed)?.last().copied().unwrap_or(checkpointed))
 }
 
 /// Visits each row that is marked in `epochs` exactly once.
@@ -94,6 +94,7 @@ fn visit_marked(
     epochs: &[u64],
     visit: &mut dyn FnMut(Change) -> Result<()>,
 ) -> Result<()> {
+    debug_assert!(epochs.is_sorted(), "epochs are out of order");
     for (index, epoch) in epochs.iter().enumerate() {
         let later = &epochs[index + 1..];
         let end = keys::end_of(&keys::number(keys::MARK, *epoch));
@@ -103,18 +104,17 @@ fn visit_marked(
             for mark in &page {
                 let key =
                     keys::rest_of(mark).ok_or_else(|| damaged(mark, "the key is too short"))?;
-                let marked = |epoch: &u64| {
-                    let mut mark = keys::number(keys::MARK, *epoch);
-                    mark.extend_from_slice(key);
-                    reader.get(&mark).map(|found| found.is_some())
-                };
 
-                let mut again = false;
-                for epoch in later {
-                    again |= marked(epoch)?;
+                // A row that is marked several times is visited in its last epoch.
+                let mut is_marked_later = false;
+                for later_epoch in later {
+                    let later_mark = [&keys::number(keys::MARK, *later_epoch), key].concat();
+                    is_marked_later |= reader.get(&later_mark)?.is_some();
                 }
 
-                if !again && let Some(change) = change_of(key, reader.get(key)?.as_deref())? {
+                if !is_marked_later
+                    && let Some(change) = change_of(key, reader.get(key)?.as_deref())?
+                {
                     visit(change)?;
                 }
             }
@@ -133,14 +133,14 @@ fn visit_marked(
 /// Supplies the rows of checkpoints.
 pub(crate) struct DirtyMarks {
     /// The marks and events that durable checkpoints cover.
-    taken: Mutex<MarkToken>,
+    checkpointed: Mutex<MarkToken>,
     db: Arc<Database>,
     events: Arc<EventRows>,
 }
 
 impl DirtyMarks {
     pub fn open(db: &Arc<Database>, events: &Arc<EventRows>) -> Result<Arc<Self>> {
-        let taken = Mutex::new(MarkToken {
+        let checkpointed = Mutex::new(MarkToken {
             files: 0,
             bytes: 0,
             epoch: db.row(keys::MARKS_TAKEN)?.unwrap_or(0),
@@ -148,7 +148,7 @@ impl DirtyMarks {
             rows: 0,
             journal: JournalCover::default(),
         });
-        Ok(Arc::new(Self { taken, db: Arc::clone(db), events: Arc::clone(events) }))
+        Ok(Arc::new(Self { checkpointed, db: Arc::clone(db), events: Arc::clone(events) }))
     }
 
     /// Visits the rows of `tables` in one snapshot, until `visit` breaks. Each content record is
@@ -158,26 +158,29 @@ impl DirtyMarks {
         tables: &[Table],
         visit: &mut dyn FnMut(Change) -> ControlFlow<()>,
     ) -> Result<()> {
-        let mut kinds: Vec<u8> = Vec::new();
+        let mut prefixes: Vec<u8> = Vec::new();
         for table in tables {
-            let kind = match table {
+            let prefix = match table {
                 Table::Inodes => keys::INODE,
                 Table::Dentries => keys::DENTRY,
                 Table::Xattrs => keys::XATTR,
                 Table::Contents | Table::Copies => keys::CONTENT,
                 Table::Events => continue,
             };
-            if !kinds.contains(&kind) {
-                kinds.push(kind);
+            if !prefixes.contains(&prefix) {
+                prefixes.push(prefix);
             }
         }
 
         let snapshot = self.db.snapshot()?;
         let mut proceed = true;
-        for kind in kinds {
-            let start =
-                if kind == keys::XATTR { keys::number(kind, OWNER.0 + 1) } else { vec![kind] };
-            snapshot.try_scan::<MetadataError>(&start, &[kind + 1], |key, value| {
+        for prefix in prefixes {
+            let start = if prefix == keys::XATTR {
+                keys::number(prefix, OWNER.0 + 1)
+            } else {
+                vec![prefix]
+            };
+            snapshot.try_scan::<MetadataError>(&start, &[prefix + 1], |key, value| {
                 let change = change_of(key, Some(value))?;
                 proceed = change.is_none_or(|change| visit(change).is_continue());
                 Ok(continue_if(proceed))
@@ -204,10 +207,10 @@ impl DirtyMarks {
         only_marked: bool,
         visit: &mut dyn FnMut(Change) -> Result<()>,
     ) -> Result<MarkToken> {
-        let mut since = *self.taken.lock();
+        let mut since = *self.checkpointed.lock();
         // A base replaces the preceding deltas, so it must include their events.
-        let taken = if only_marked { since.events } else { 0 };
-        since.events = self.events.event_numbers().start.max(taken);
+        let first_event = if only_marked { since.events } else { 0 };
+        since.events = self.events.event_numbers().start.max(first_event);
         self.take_rows(&since, only_marked, visit)
     }
 
@@ -223,7 +226,7 @@ impl DirtyMarks {
 
     /// Returns a token since which the rows that were marked before `base` count as changed too.
     pub fn with_earlier_marks(&self, base: &MarkToken) -> MarkToken {
-        MarkToken { epoch: self.taken.lock().epoch, ..*base }
+        MarkToken { epoch: self.checkpointed.lock().epoch, ..*base }
     }
 
     fn take_rows(
@@ -248,29 +251,32 @@ impl DirtyMarks {
         };
 
         let mut rows = 0;
-        let mut count = |change| {
+        let mut count_and_visit = |change| {
             rows += 1;
             visit(change)
         };
         if only_marked {
             let reader = snapshot.as_ref();
-            visit_marked(reader, &epochs(reader, since.epoch)?, &mut count)?;
+            visit_marked(reader, &epochs(reader, since.epoch)?, &mut count_and_visit)?;
         } else {
+            // An open snapshot keeps all later writes in memory, so a base uses many short ones.
             drop(snapshot);
             let tables = [keys::INODE, keys::DENTRY, keys::XATTR, keys::CONTENT];
-            scan_in_batches(self.db.engine().as_ref(), &tables, &mut |key, value| {
-                change_of(key, Some(value))?.map_or(Ok(()), &mut count)
-            })?;
+            scan_in_batches(
+                self.db.engine().as_ref(),
+                &tables,
+                &mut |key, value| match change_of(key, Some(value))? {
+                    Some(change) => count_and_visit(change),
+                    None => Ok(()),
+                },
+            )?;
             snapshot = self.db.snapshot()?;
         }
 
         let reader = snapshot.as_ref();
-        crate::metadata::events::unsealed::between(
-            reader,
-            since.events,
-            token.events,
-            &mut |number, event| count(Change::Event(number, event)),
-        )?;
+        unsealed::between(reader, since.events, token.events, &mut |number, event| {
+            count_and_visit(Change::Event(number, event))
+        })?;
 
         token.rows = rows;
         drop(snapshot);
@@ -292,8 +298,8 @@ impl DirtyMarks {
     /// If no row has changed since the last checkpoint, lets the engine's log show that. A repair can
     /// then apply the log to that checkpoint (`redo_log`). Call it before the session's first change.
     pub fn anchor_log(&self) -> Result<()> {
-        let taken = self.taken.lock().epoch;
-        if next_epoch(self.db.snapshot()?.as_ref(), taken)?.is_some() {
+        let checkpointed = self.checkpointed.lock().epoch;
+        if next_epoch(self.db.snapshot()?.as_ref(), checkpointed)?.is_some() {
             return Ok(());
         }
 
@@ -318,10 +324,10 @@ impl DirtyMarks {
     /// Clears the marks covered by `token`. Call this once the checkpoint is durable. Rows that
     /// changed again are marked in a later epoch and stay dirty.
     pub fn clear_marks(&self, token: &MarkToken) -> Result<()> {
-        let taken = self.taken.lock().epoch;
+        let checkpointed = self.checkpointed.lock().epoch;
         let end = keys::number(keys::MARK, token.epoch);
         if !self.db.engine().expire(&[keys::MARK], &end) {
-            self.delete_marks(keys::number(keys::MARK, taken), &end)?;
+            self.delete_marks(keys::number(keys::MARK, checkpointed), &end)?;
         }
 
         self.db.run(|tx| {
@@ -330,9 +336,9 @@ impl DirtyMarks {
             Ok(())
         })?;
 
-        let mut taken = self.taken.lock();
-        taken.epoch = taken.epoch.max(token.epoch);
-        taken.events = taken.events.max(token.events);
+        let mut checkpointed = self.checkpointed.lock();
+        checkpointed.epoch = checkpointed.epoch.max(token.epoch);
+        checkpointed.events = checkpointed.events.max(token.events);
         Ok(())
     }
 
@@ -353,22 +359,22 @@ impl DirtyMarks {
     }
 
     pub fn has_marks(&self) -> Result<bool> {
-        let taken = *self.taken.lock();
-        self.has_changed_since(&taken)
+        let checkpointed = *self.checkpointed.lock();
+        self.has_changed_since(&checkpointed)
     }
 
     pub fn has_changed_since(&self, token: &MarkToken) -> Result<bool> {
-        let events = self.events.event_numbers().end > token.events;
-        Ok(events || next_epoch(self.db.snapshot()?.as_ref(), token.epoch)?.is_some())
+        let has_new_events = self.events.event_numbers().end > token.events;
+        Ok(has_new_events || next_epoch(self.db.snapshot()?.as_ref(), token.epoch)?.is_some())
     }
 
     /// Returns whether inodes, names or extended attributes changed since the marks were cleared,
     /// and before the snapshot of `until` if one is given. Events, replica states and restore points
     /// do not count.
     pub fn has_file_changes(&self, until: Option<&MarkToken>) -> Result<bool> {
-        let taken = self.taken.lock().epoch;
+        let checkpointed = self.checkpointed.lock().epoch;
         let snapshot = self.db.snapshot()?;
-        for epoch in epochs(snapshot.as_ref(), taken)? {
+        for epoch in epochs(snapshot.as_ref(), checkpointed)? {
             if until.is_some_and(|token| epoch >= token.epoch) {
                 break;
             }
@@ -386,9 +392,9 @@ impl DirtyMarks {
     }
 
     pub fn mark_count(&self) -> Result<u64> {
-        let taken = self.taken.lock().epoch;
+        let checkpointed = self.checkpointed.lock().epoch;
         let mut count = 0;
-        let start = keys::number(keys::MARK, taken);
+        let start = keys::number(keys::MARK, checkpointed);
         self.db.snapshot()?.scan(&start, &[keys::MARK + 1], &mut |_, _| {
             count += 1;
             ControlFlow::Continue(())

@@ -1,6 +1,6 @@
 //! Rows as lines of JSON, for journal records, which are too small for Parquet.
 //!
-//! A line has the shape of a delta's row: `{"table":"inodes","op":"put","inodes":{...}}`. Binary
+//! A line has the shape of a delta's row: `{"table":"inodes","op":"is_put","inodes":{...}}`. Binary
 //! columns are Base64.
 
 use std::io::Write;
@@ -15,9 +15,9 @@ use crate::metadata::error::MetadataError;
 /// Appends the lines of one change to `out`.
 pub(crate) fn encode_row(change: &Change, out: &mut Vec<u8>) -> Result<(), MetadataError> {
     let mut outcome = Ok(());
-    each_row(change, &mut |table, put, cells| {
+    each_row(change, &mut |table, is_put, cells| {
         if outcome.is_ok() {
-            outcome = write_line(out, table, put, cells);
+            outcome = write_line(out, table, is_put, cells);
         }
     });
     Ok(outcome?)
@@ -26,11 +26,11 @@ pub(crate) fn encode_row(change: &Change, out: &mut Vec<u8>) -> Result<(), Metad
 fn write_line(
     out: &mut Vec<u8>,
     table: Table,
-    put: bool,
+    is_put: bool,
     cells: &[Cell<'_>],
 ) -> std::io::Result<()> {
     let name = table.name();
-    let op = if put { "put" } else { "delete" };
+    let op = if is_put { "put" } else { "delete" };
     write!(out, r#"{{"table":"{name}","op":"{op}","{name}":"#)?;
 
     let mut separator = '{';
@@ -54,7 +54,7 @@ fn write_line(
 /// Decodes the output of [`encode_row`].
 pub(crate) fn decode_rows(lines: &[u8]) -> Result<Vec<Change>, MetadataError> {
     let invalid =
-        |why: &str| MetadataError::Checkpoint(format!("invalid row in the journal: {why}"));
+        |reason: &str| MetadataError::Checkpoint(format!("invalid row in the journal: {reason}"));
     let mut changes = Vec::new();
     for line in serde_json::Deserializer::from_slice(lines).into_iter::<Value>() {
         let line = line.map_err(|error| invalid(&error.to_string()))?;
@@ -72,7 +72,9 @@ pub(crate) fn decode_rows(lines: &[u8]) -> Result<Vec<Change>, MetadataError> {
 
         let (root, copy) = copy_of(row)?;
         match changes.last_mut() {
-            Some(Change::Content(of, Some(record))) if *of == root => record.copies.push(copy),
+            Some(Change::Content(content_root, Some(record))) if *content_root == root => {
+                record.copies.push(copy);
+            }
             _ => return Err(invalid("a copy row has no content row")),
         }
     }

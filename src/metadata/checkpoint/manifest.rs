@@ -109,23 +109,23 @@ impl Manifest {
             format: u32,
         }
 
-        let bad = |e: serde_json::Error| {
+        let undecodable = |e: serde_json::Error| {
             MetadataError::Checkpoint(format!("cannot decode the manifest: {e}"))
         };
-        let head: Head = serde_json::from_slice(bytes).map_err(bad)?;
+        let head: Head = serde_json::from_slice(bytes).map_err(undecodable)?;
         if head.format > FORMAT {
             return Err(MetadataError::TooNew { found: head.format, supported: FORMAT });
         }
-        serde_json::from_slice(bytes).map_err(bad)
+        serde_json::from_slice(bytes).map_err(undecodable)
     }
 
     /// Returns whether the base was written by a different writer than the manifest.
     #[must_use]
     pub fn has_inherited_base(&self) -> bool {
-        let own = [self.writer, self.writer.stream()].map(|id| id.to_string());
+        let own_ids = [self.writer, self.writer.stream()].map(|id| id.to_string());
         self.versions
             .iter()
-            .any(|(writer, last)| !own.contains(writer) && *last >= self.base.sequence)
+            .any(|(writer, last)| !own_ids.contains(writer) && *last >= self.base.sequence)
     }
 
     /// Returns the base files followed by the deltas.

@@ -53,10 +53,10 @@ impl MergedDeltas {
 
         for path in &self.paths {
             visit_delta(path, &Table::ALL, &mut |change| {
-                let left = key_of(&change).and_then(|key| self.occurrences.get_mut(&*key));
-                let Some(left) = left else { return Ok(()) };
-                *left -= 1;
-                if *left == 0 { writer.push(&change) } else { Ok(()) }
+                let remaining = key_of(&change).and_then(|key| self.occurrences.get_mut(&*key));
+                let Some(remaining) = remaining else { return Ok(()) };
+                *remaining -= 1;
+                if *remaining == 0 { writer.push(&change) } else { Ok(()) }
             })?;
         }
 

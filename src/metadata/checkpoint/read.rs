@@ -72,7 +72,8 @@ fn row_of(table: Table, columns: &[Option<ArrayRef>], row: usize) -> Option<Row<
     for ((name, kind), column) in table.columns().iter().zip(columns) {
         cells.push(match column {
             Some(array) => cell(array, *kind, row)?,
-            None => table.was_added(name).then_some(Cell::Null)?,
+            None if table.was_added(name) => Cell::Null,
+            None => return None,
         });
     }
     Some(cells)
@@ -124,15 +125,19 @@ pub fn read_table(dir: &Path, table: Table) -> Result<Rows> {
     Ok(Box::new(std::iter::from_fn(move || {
         let Some(row) = rows.next() else {
             // A leftover replica row means that the two files do not match.
-            let left = copies.next()?;
-            return Some(left.and_then(|_| Err(damaged(&path, "a copy row has no content row"))));
+            let leftover = copies.next()?;
+            return Some(
+                leftover.and_then(|_| Err(damaged(&path, "a copy row has no content row"))),
+            );
         };
 
         let joined = row.and_then(|change| {
             let Change::Content(root, Some(mut record)) = change else { return Ok(change) };
-            while let Some(next) = copies.next_if(|row| !matches!(row, Ok((of, _)) if *of != root))
+            // A row that failed to decode is taken too, so that its error is returned.
+            while let Some(row) = copies.next_if(|row| !matches!(row, Ok((cid, _)) if *cid != root))
             {
-                record.copies.push(next?.1);
+                let (_, copy) = row?;
+                record.copies.push(copy);
             }
             Ok(Change::Content(root, Some(record)))
         });
@@ -182,7 +187,7 @@ pub(super) fn visit_delta(
         let batch = batch.map_err(|e| damaged(path, e))?;
         let text =
             |name: &str| batch.column_by_name(name).and_then(|c| c.as_string_opt::<i32>().cloned());
-        let (Some(tables), Some(ops)) = (text("table"), text("op")) else {
+        let (Some(table_names), Some(ops)) = (text("table"), text("op")) else {
             return Err(damaged(path, "column `table` or `op` is missing"));
         };
 
@@ -191,7 +196,7 @@ pub(super) fn visit_delta(
             Some(columns_of(table, |name| part.column_by_name(name)))
         });
         for index in 0..batch.num_rows() {
-            let table = Table::from_name(tables.value(index))
+            let table = Table::from_name(table_names.value(index))
                 .ok_or_else(|| damaged(path, "unknown table"))?;
             if !wants(table) {
                 continue;
@@ -204,7 +209,7 @@ pub(super) fn visit_delta(
             if table == Table::Copies {
                 let (root, copy) = copy_of(row)?;
                 match &mut last {
-                    Some(Change::Content(of, Some(record))) if *of == root => {
+                    Some(Change::Content(cid, Some(record))) if *cid == root => {
                         record.copies.push(copy);
                     }
                     _ => return Err(damaged(path, "a copy row has no content row")),
@@ -212,14 +217,17 @@ pub(super) fn visit_delta(
                 continue;
             }
 
-            if let Some(complete) = last.replace(change_of(table, ops.value(index) == "put", row)?)
-            {
+            let change = change_of(table, ops.value(index) == "put", row)?;
+            if let Some(complete) = last.replace(change) {
                 visit(complete)?;
             }
         }
     }
 
-    last.map_or(Ok(()), visit)
+    if let Some(complete) = last {
+        visit(complete)?;
+    }
+    Ok(())
 }
 
 /// Streams the events of a base and its deltas, in order.
@@ -230,7 +238,7 @@ pub fn load_events(
     base: &Path,
     deltas: Vec<PathBuf>,
 ) -> Result<impl Iterator<Item = Result<(u64, EventRecord)>> + use<>> {
-    let of = |change| match change {
+    let event_of = |change| match change {
         Ok(Change::Event(number, event)) => Some(Ok((number, event))),
         Ok(_) => None,
         Err(error) => Some(Err(error)),
@@ -239,7 +247,7 @@ pub fn load_events(
         Ok(changes) => changes.into_iter().map(Ok).collect(),
         Err(error) => vec![Err(error)],
     });
-    Ok(read_table(base, Table::Events)?.chain(later).filter_map(of))
+    Ok(read_table(base, Table::Events)?.chain(later).filter_map(event_of))
 }
 
 /// Row key. A row in a later file replaces an earlier row with the same key.
@@ -298,20 +306,20 @@ pub fn load_tables(base: &Path, deltas: &[PathBuf], tables: &[Table]) -> Result<
                 Some(Ok(change)) if newer.is_empty() => return Some(Ok(change)),
                 Some(Ok(change)) => {
                     let replaced = key_of(&change).and_then(|key| newer.remove(&key));
-                    match replaced.unwrap_or(change) {
-                        gone if is_deletion(&gone) => {}
-                        kept => return Some(Ok(kept)),
+                    let latest = replaced.unwrap_or(change);
+                    if !is_deletion(&latest) {
+                        return Some(Ok(latest));
                     }
                 }
                 Some(Err(error)) => return Some(Err(error)),
                 None => {
-                    let mut left: Vec<Change> = newer
+                    let mut added: Vec<Change> = newer
                         .drain()
                         .map(|(_, change)| change)
                         .filter(|change| !is_deletion(change))
                         .collect();
-                    left.sort_by_key(|change| !matches!(change, Change::Inode(..)));
-                    rest = Some(left.into_iter());
+                    added.sort_by_key(|change| !matches!(change, Change::Inode(..)));
+                    rest = Some(added.into_iter());
                 }
             }
         }

@@ -6,7 +6,6 @@ use super::change::Change;
 use crate::metadata::catalog::backends::count_content;
 use crate::metadata::catalog::pins::index_pin;
 use crate::metadata::catalog::references::{ContentChange, update_content};
-use crate::metadata::catalog::stats::StatsDelta;
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::row_buffer::scan_in_batches;
 use crate::metadata::engine::scan::Scan;
@@ -48,13 +47,15 @@ impl Loader {
     /// `rows` must yield each row once, in its latest state. Rows are not marked dirty, because the
     /// checkpoint already contains them.
     pub fn load_rows(&self, rows: &mut dyn Iterator<Item = Result<Change>>) -> Result<u64> {
-        let mut highest = Ino::ROOT.0;
-        let mut linked = false;
+        let mut highest_ino = Ino::ROOT.0;
+        let mut has_hard_links = false;
+        // The rows can be read only once, so these are noted while the loader consumes them.
         let count = self.load_in_bulk(&mut rows.inspect(|change| {
             if let Ok(Change::Inode(ino, inode)) = change {
-                linked |= inode.iter().any(|row| row.kind != FileKind::Directory && row.nlink > 1);
+                has_hard_links |=
+                    inode.iter().any(|row| row.kind != FileKind::Directory && row.nlink > 1);
                 if !ino.is_frozen() {
-                    highest = highest.max(ino.0);
+                    highest_ino = highest_ino.max(ino.0);
                 }
             }
         }))?;
@@ -64,8 +65,8 @@ impl Loader {
         let points = self.db.restore_points();
 
         // Versions may exist of inodes that have no row any more.
-        let highest = highest.max(points.newest().map_or(0, |point| point.first_new_ino));
-        let next = highest.saturating_add(RECOVERY_INO_GAP);
+        let highest_ino = highest_ino.max(points.newest().map_or(0, |point| point.first_new_ino));
+        let next = highest_ino.saturating_add(RECOVERY_INO_GAP);
         self.db.run(|tx| {
             if points.last_number > 0 {
                 tx.inner.put(keys::FORMAT, &encode(&FORMAT_WITH_RESTORE_POINTS));
@@ -73,9 +74,9 @@ impl Loader {
             tx.inner.put(keys::NEXT_INO, &encode(&next));
             Ok(())
         })?;
-
         self.db.restart_numbers(next);
-        if linked {
+
+        if has_hard_links {
             self.count_links()?;
         }
         self.quota.recount_quotas()?;
@@ -154,9 +155,9 @@ fn load(tx: &mut Tx<'_>, change: &Change) -> Result<()> {
     match change {
         Change::Inode(ino, Some(inode)) => {
             // Replace the root of the empty tree.
-            let before = (*ino == Ino::ROOT).then(|| tx.inode(*ino)).transpose()?;
+            let before = if *ino == Ino::ROOT { Some(tx.inode(*ino)?) } else { None };
             if !ino.is_frozen() {
-                StatsDelta::inode(&mut tx.delta, before.as_ref(), Some(inode));
+                tx.delta.inode(before.as_ref(), Some(inode));
             }
             if inode.nlink == 0 {
                 tx.inner.put(&keys::number(keys::ORPHAN, ino.0), &[1]);

@@ -169,7 +169,7 @@ impl ToSql for Cell<'_> {
             Self::U64(n) => ValueRef::Integer(n.cast_signed()),
             Self::U32(n) => ValueRef::Integer(i64::from(*n)),
             Self::I64(n) => ValueRef::Integer(*n),
-            Self::Bool(is) => ValueRef::Integer(i64::from(*is)),
+            Self::Bool(flag) => ValueRef::Integer(i64::from(*flag)),
             Self::Text(text) => ValueRef::Text(text.as_bytes()),
             Self::Bytes(bytes) => ValueRef::Blob(bytes),
             Self::Null => ValueRef::Null,
@@ -177,6 +177,7 @@ impl ToSql for Cell<'_> {
     }
 }
 
+/// Creates a temporary database with empty tables, and with the limits for one query.
 fn database(is_over: &IsOver) -> Result<Connection, SqlError> {
     // An empty path opens a temporary file that is deleted when the connection or process ends.
     let mut database = Connection::open("").map_err(SqlError::Database)?;
@@ -239,7 +240,7 @@ fn mentions(query: &str, name: &str) -> bool {
 fn columns_of(database: &mut Connection, query: &str) -> Result<Columns, SqlError> {
     let found: Arc<Mutex<Columns>> = Arc::default();
     let read = Arc::clone(&found);
-    let note = move |context: AuthContext<'_>| {
+    let record_and_authorize = move |context: AuthContext<'_>| {
         if let AuthAction::Read { table_name, column_name } = context.action
             && let Some(table) = Table::from_name(&table_name.to_ascii_lowercase())
         {
@@ -251,7 +252,7 @@ fn columns_of(database: &mut Connection, query: &str) -> Result<Columns, SqlErro
         authorize_read_only(&context)
     };
 
-    database.authorizer(Some(note))?;
+    database.authorizer(Some(record_and_authorize))?;
     let statement = database.prepare(query)?;
     if statement.column_count() == 0 {
         return Err(SqlError::Question("only SELECT statements are allowed".into()));
@@ -272,12 +273,16 @@ fn columns_of(database: &mut Connection, query: &str) -> Result<Columns, SqlErro
         for table in TABLES.into_iter().filter(|table| mentions(query, table.name())) {
             let names = table.columns().iter().enumerate();
             let compared = names.filter(|(_, (name, _))| is_natural || mentions(query, name));
-            columns.entry(table.name()).or_default().extend(compared.map(|(at, _)| at).chain([0]));
+            columns
+                .entry(table.name())
+                .or_default()
+                .extend(compared.map(|(index, _)| index).chain([0]));
         }
     }
     Ok(columns)
 }
 
+/// Copies the `wanted` columns into `database`, from one snapshot of the metadata.
 fn fill(
     database: &Connection,
     namespace: &Namespace,
@@ -288,15 +293,15 @@ fn fill(
     let mut inserts = BTreeMap::new();
     for (table, columns) in wanted {
         let names = Table::from_name(table).map(Table::columns).unwrap_or_default();
-        let names: Vec<&str> = columns.iter().map(|at| names[*at].0).collect();
-        let marks = vec!["?"; names.len()].join(", ");
-        let insert = format!("INSERT INTO {table}({}) VALUES ({marks})", names.join(", "));
+        let names: Vec<&str> = columns.iter().map(|index| names[*index].0).collect();
+        let placeholders = vec!["?"; names.len()].join(", ");
+        let insert = format!("INSERT INTO {table}({}) VALUES ({placeholders})", names.join(", "));
         inserts.insert(*table, (columns, database.prepare(&insert)?));
     }
 
     let mut put = |table: Table, row: &[Cell<'_>]| -> Result<(), SqlError> {
         let Some((columns, insert)) = inserts.get_mut(table.name()) else { return Ok(()) };
-        let cells = columns.iter().map(|at| row.get(*at).unwrap_or(&Cell::Null));
+        let cells = columns.iter().map(|index| row.get(*index).unwrap_or(&Cell::Null));
         insert.execute(rusqlite::params_from_iter(cells))?;
         Ok(())
     };
@@ -315,7 +320,9 @@ fn fill(
                 return;
             }
 
-            outcome = match (table == Table::Copies).then(|| copies.next()).flatten() {
+            // The rows of `copies` come in the order of the record's replicas.
+            let copy = if table == Table::Copies { copies.next() } else { None };
+            outcome = match copy {
                 Some(copy) => {
                     let mut row = row.to_vec();
                     row[STATE_COLUMN] = Cell::Text(state_of(copy).into());
@@ -343,7 +350,8 @@ fn create_index(database: &Connection, table: &str, column: &str) -> Result<(), 
 /// Indexes the keys that were copied, and turns the views that `query` uses into tables.
 fn prepare_joins(database: &Connection, wanted: &Columns, query: &str) -> Result<(), SqlError> {
     for table in TABLES {
-        let names = wanted.get(table.name()).into_iter().flatten().map(|at| table.columns()[*at].0);
+        let names =
+            wanted.get(table.name()).into_iter().flatten().map(|index| table.columns()[*index].0);
         let is_named = mentions(query, table.name());
         let is_joined = |column: &&str| {
             (is_named && KEYS.contains(column)) || DERIVED_KEYS.contains(&(table, *column))
@@ -353,8 +361,10 @@ fn prepare_joins(database: &Connection, wanted: &Columns, query: &str) -> Result
         }
     }
 
-    for Derived { name, select, indexed } in DERIVED.iter().filter(|one| mentions(query, one.name))
-    {
+    for Derived { name, select, indexed } in &DERIVED {
+        if !mentions(query, name) {
+            continue;
+        }
         database.execute_batch(&format!("DROP VIEW {name}; CREATE TABLE {name} AS {select}"))?;
         let is_used = |column: &&&str| mentions(query, column) || mentions(query, "natural");
         for column in indexed.iter().filter(is_used) {
@@ -415,17 +425,18 @@ impl<'q> LoadedQuery<'q> {
         let mut statement = self.database.prepare(self.query)?;
         let columns: Vec<String> = statement.column_names().map(str::to_owned).collect();
         let mut answer = Answer { columns, rows: Vec::new(), more: false };
-        let mut found = statement.query([])?;
+
+        let mut rows = statement.query([])?;
         let mut bytes = 0;
-        while let Some(row) = found.next()? {
+        while let Some(row) = rows.next()? {
             if answer.rows.len() == limit || bytes >= MAX_RESULT_BYTES {
                 answer.more = true;
                 break;
             }
 
             let mut cells = Vec::with_capacity(answer.columns.len());
-            for at in 0..answer.columns.len() {
-                let cell = value(row.get_ref(at)?);
+            for index in 0..answer.columns.len() {
+                let cell = value(row.get_ref(index)?);
                 bytes += 8 + cell.as_str().map_or(0, str::len);
                 cells.push(cell);
             }

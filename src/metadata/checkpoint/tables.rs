@@ -195,34 +195,34 @@ fn escaped(bytes: &[u8]) -> Cell<'_> {
     Cell::Text(name_text(bytes))
 }
 
-/// Calls `each` for the row of `change`, then for each replica of a content record. The arguments
+/// Calls `visit` for the row of `change`, then for each replica of a content record. The arguments
 /// are the table, true for a put or false for a delete, and the cells. A delete has only its key
 /// cells.
-pub(super) fn each_row(change: &Change, each: &mut dyn FnMut(Table, bool, &[Cell<'_>])) {
+pub(super) fn each_row(change: &Change, visit: &mut dyn FnMut(Table, bool, &[Cell<'_>])) {
     use Cell::{Null, U32, U64};
 
     match change {
-        Change::Inode(ino, None) => each(Table::Inodes, false, &[U64(ino.0)]),
-        Change::Inode(ino, Some(inode)) => inode_row(*ino, inode, each),
+        Change::Inode(ino, None) => visit(Table::Inodes, false, &[U64(ino.0)]),
+        Change::Inode(ino, Some(inode)) => inode_row(*ino, inode, visit),
         Change::Dentry(parent, name, dentry) => {
             let name = name.as_bytes();
             let [ino, kind, cookie] = dentry.map_or([Null, Null, Null], |dentry| {
                 [U64(dentry.ino.0), text(dentry.kind.as_str()), U64(dentry.cookie)]
             });
             let row = [U64(parent.0), bytes(name), escaped(name), ino, kind, cookie];
-            each(Table::Dentries, dentry.is_some(), &row);
+            visit(Table::Dentries, dentry.is_some(), &row);
         }
         Change::Xattr(ino, name, value) => {
             let cell = value.as_deref().map_or(Null, bytes);
             let row = [U64(ino.0), bytes(name), escaped(name), cell];
-            each(Table::Xattrs, value.is_some(), &row);
+            visit(Table::Xattrs, value.is_some(), &row);
         }
         Change::Content(root, record) => {
             let root = cid::text(root);
             let Some(record) = record else {
-                return each(Table::Contents, false, &[text(&root)]);
+                return visit(Table::Contents, false, &[text(&root)]);
             };
-            content_row(&root, record, each);
+            content_row(&root, record, visit);
 
             for copy in &record.copies {
                 let row = [
@@ -233,7 +233,7 @@ pub(super) fn each_row(change: &Change, each: &mut dyn FnMut(Table, bool, &[Cell
                     U32(copy.at.nanoseconds),
                     text(copy.method.as_str()),
                 ];
-                each(Table::Copies, true, &row);
+                visit(Table::Copies, true, &row);
             }
         }
         Change::Event(number, event) => {
@@ -248,12 +248,12 @@ pub(super) fn each_row(change: &Change, each: &mut dyn FnMut(Table, bool, &[Cell
                 text(&event.backend),
                 U64(event.count),
             ];
-            each(Table::Events, true, &row);
+            visit(Table::Events, true, &row);
         }
     }
 }
 
-fn inode_row(ino: Ino, inode: &InodeRecord, each: &mut dyn FnMut(Table, bool, &[Cell<'_>])) {
+fn inode_row(ino: Ino, inode: &InodeRecord, visit: &mut dyn FnMut(Table, bool, &[Cell<'_>])) {
     use Cell::{I64, U32, U64};
 
     let root =
@@ -287,10 +287,14 @@ fn inode_row(ino: Ino, inode: &InodeRecord, each: &mut dyn FnMut(Table, bool, &[
         U64(inode.holes),
         root(inode.former),
     ];
-    each(Table::Inodes, true, &row);
+    visit(Table::Inodes, true, &row);
 }
 
-fn content_row(root: &str, record: &ContentRecord, each: &mut dyn FnMut(Table, bool, &[Cell<'_>])) {
+fn content_row(
+    root: &str,
+    record: &ContentRecord,
+    visit: &mut dyn FnMut(Table, bool, &[Cell<'_>]),
+) {
     use Cell::{I64, U32, U64};
 
     let row = [
@@ -308,7 +312,7 @@ fn content_row(root: &str, record: &ContentRecord, each: &mut dyn FnMut(Table, b
         I64(record.created_s),
         I64(record.accessed_s),
     ];
-    each(Table::Contents, true, &row);
+    visit(Table::Contents, true, &row);
 }
 
 /// Cursor over the cells of a row.
@@ -318,14 +322,14 @@ struct Cells<'r> {
 }
 
 impl<'r> Cells<'r> {
-    fn bad(&self) -> MetadataError {
+    fn undecodable(&self) -> MetadataError {
         MetadataError::Checkpoint(format!("cannot decode a row of table {}", self.table.name()))
     }
 
     fn u64(&mut self) -> Result<u64> {
         match self.row.next() {
             Some(Cell::U64(value)) => Ok(value),
-            _ => Err(self.bad()),
+            _ => Err(self.undecodable()),
         }
     }
 
@@ -334,7 +338,7 @@ impl<'r> Cells<'r> {
         match self.row.next() {
             Some(Cell::U64(value)) => Ok(value),
             Some(Cell::Null) => Ok(0),
-            _ => Err(self.bad()),
+            _ => Err(self.undecodable()),
         }
     }
 
@@ -342,19 +346,19 @@ impl<'r> Cells<'r> {
         match self.row.next() {
             Some(Cell::I64(value)) => Ok(value),
             Some(Cell::Null) => Ok(0),
-            _ => Err(self.bad()),
+            _ => Err(self.undecodable()),
         }
     }
 
     fn u32(&mut self) -> Result<u32> {
         match self.row.next() {
             Some(Cell::U32(value)) => Ok(value),
-            _ => Err(self.bad()),
+            _ => Err(self.undecodable()),
         }
     }
 
     fn u8(&mut self) -> Result<u8> {
-        self.u32()?.try_into().map_err(|_| self.bad())
+        self.u32()?.try_into().map_err(|_| self.undecodable())
     }
 
     fn text(&mut self) -> Result<String> {
@@ -364,22 +368,24 @@ impl<'r> Cells<'r> {
     fn str(&mut self) -> Result<Cow<'r, str>> {
         match self.row.next() {
             Some(Cell::Text(value)) => Ok(value),
-            _ => Err(self.bad()),
+            _ => Err(self.undecodable()),
         }
     }
 
     fn root(&mut self) -> Result<Option<Cid>> {
         match self.row.next() {
             Some(Cell::Null) => Ok(None),
-            Some(Cell::Text(root)) => Ok(Some(cid::parse(&root).ok_or_else(|| self.bad())?)),
-            _ => Err(self.bad()),
+            Some(Cell::Text(root)) => {
+                Ok(Some(cid::parse(&root).ok_or_else(|| self.undecodable())?))
+            }
+            _ => Err(self.undecodable()),
         }
     }
 
     fn bytes(&mut self) -> Result<Vec<u8>> {
         match self.row.next() {
             Some(Cell::Bytes(value)) => Ok(value.into_owned()),
-            _ => Err(self.bad()),
+            _ => Err(self.undecodable()),
         }
     }
 
@@ -388,22 +394,22 @@ impl<'r> Cells<'r> {
             (Some(Cell::I64(seconds)), Some(Cell::U32(nanoseconds))) => {
                 Ok(Timestamp { seconds, nanoseconds })
             }
-            _ => Err(self.bad()),
+            _ => Err(self.undecodable()),
         }
     }
 
     fn cid(&mut self) -> Result<Cid> {
-        self.root()?.ok_or_else(|| self.bad())
+        self.root()?.ok_or_else(|| self.undecodable())
     }
 
     fn kind(&mut self) -> Result<FileKind> {
         let name = self.str()?;
-        FileKind::from_name(&name).ok_or_else(|| self.bad())
+        FileKind::from_name(&name).ok_or_else(|| self.undecodable())
     }
 
     fn word<T: serde::de::DeserializeOwned>(&mut self) -> Result<T> {
         let name = self.str()?;
-        T::deserialize(StrDeserializer::<value::Error>::new(&name)).map_err(|_| self.bad())
+        T::deserialize(StrDeserializer::<value::Error>::new(&name)).map_err(|_| self.undecodable())
     }
 }
 
@@ -411,7 +417,7 @@ impl<'r> Cells<'r> {
 pub(super) fn copy_of(row: Row<'_>) -> Result<(Cid, CopyRecord)> {
     let mut cells = Cells { table: Table::Copies, row: row.into_iter() };
     let root = cells.cid()?;
-    let backend = cells.str()?.parse().map_err(|_| cells.bad())?;
+    let backend = cells.str()?.parse().map_err(|_| cells.undecodable())?;
     let state: CopyState = cells.word()?;
     let at = cells.time()?;
     let method: VerifyMethod = cells.word()?;
@@ -419,18 +425,18 @@ pub(super) fn copy_of(row: Row<'_>) -> Result<(Cid, CopyRecord)> {
 }
 
 /// Decodes a row of any table except `copies`. Content records are returned without replicas.
-pub(super) fn change_of(table: Table, put: bool, row: Row<'_>) -> Result<Change> {
+pub(super) fn change_of(table: Table, is_put: bool, row: Row<'_>) -> Result<Change> {
     let mut cells = Cells { table, row: row.into_iter() };
     Ok(match table {
         Table::Inodes => {
             let ino = Ino(cells.u64()?);
-            Change::Inode(ino, if put { Some(inode_of(&mut cells)?) } else { None })
+            Change::Inode(ino, if is_put { Some(inode_of(&mut cells)?) } else { None })
         }
         Table::Dentries => {
             let parent = Ino(cells.u64()?);
-            let name = Name::new(cells.bytes()?).map_err(|_| cells.bad())?;
-            cells.row.next();
-            let dentry = if put {
+            let name = Name::new(cells.bytes()?).map_err(|_| cells.undecodable())?;
+            cells.row.next(); // `name_text` is derived from `name`.
+            let dentry = if is_put {
                 Some(DentryRecord {
                     ino: Ino(cells.u64()?),
                     kind: cells.kind()?,
@@ -444,12 +450,12 @@ pub(super) fn change_of(table: Table, put: bool, row: Row<'_>) -> Result<Change>
         Table::Xattrs => {
             let ino = Ino(cells.u64()?);
             let name = cells.bytes()?;
-            cells.row.next();
-            Change::Xattr(ino, name, if put { Some(cells.bytes()?) } else { None })
+            cells.row.next(); // `name_text` is derived from `name`.
+            Change::Xattr(ino, name, if is_put { Some(cells.bytes()?) } else { None })
         }
         Table::Contents => {
             let root = cells.cid()?;
-            Change::Content(root, if put { Some(content_of(&mut cells)?) } else { None })
+            Change::Content(root, if is_put { Some(content_of(&mut cells)?) } else { None })
         }
         Table::Events => {
             let number = cells.u64()?;
@@ -477,7 +483,7 @@ pub(super) fn change_of(table: Table, put: bool, row: Row<'_>) -> Result<Change>
             };
             Change::Event(number, event)
         }
-        Table::Copies => return Err(cells.bad()),
+        Table::Copies => return Err(cells.undecodable()),
     })
 }
 
@@ -500,7 +506,7 @@ fn inode_of(cells: &mut Cells<'_>) -> Result<InodeRecord> {
         parent: Ino(cells.u64()?),
         has_xattrs: match cells.row.next() {
             Some(Cell::Bool(value)) => value,
-            _ => return Err(cells.bad()),
+            _ => return Err(cells.undecodable()),
         },
         policy: cells.text()?,
         entries: cells.u64()?,

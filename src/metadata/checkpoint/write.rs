@@ -92,35 +92,35 @@ impl ColumnBuilder {
     /// are defined together in `tables` and tested together.
     fn push(&mut self, cell: Option<&Cell<'_>>) {
         match (self, cell) {
-            (Self::U64(b), Some(Cell::U64(value))) => b.append_value(*value),
-            (Self::U32(b), Some(Cell::U32(value))) => b.append_value(*value),
-            (Self::I64(b), Some(Cell::I64(value))) => b.append_value(*value),
-            (Self::Text(b), Some(Cell::Text(value))) => b.append_value(value),
-            (Self::Bytes(b), Some(Cell::Bytes(value))) => b.append_value(value),
-            (Self::Bool(b), Some(Cell::Bool(value))) => b.append_value(*value),
+            (Self::U64(builder), Some(Cell::U64(value))) => builder.append_value(*value),
+            (Self::U32(builder), Some(Cell::U32(value))) => builder.append_value(*value),
+            (Self::I64(builder), Some(Cell::I64(value))) => builder.append_value(*value),
+            (Self::Text(builder), Some(Cell::Text(value))) => builder.append_value(value),
+            (Self::Bytes(builder), Some(Cell::Bytes(value))) => builder.append_value(value),
+            (Self::Bool(builder), Some(Cell::Bool(value))) => builder.append_value(*value),
             (column, _) => column.push_nulls(1),
         }
     }
 
     fn push_nulls(&mut self, count: usize) {
         match self {
-            Self::U64(b) => b.append_nulls(count),
-            Self::U32(b) => b.append_nulls(count),
-            Self::I64(b) => b.append_nulls(count),
-            Self::Text(b) => b.append_nulls(count),
-            Self::Bytes(b) => b.append_nulls(count),
-            Self::Bool(b) => b.append_nulls(count),
+            Self::U64(builder) => builder.append_nulls(count),
+            Self::U32(builder) => builder.append_nulls(count),
+            Self::I64(builder) => builder.append_nulls(count),
+            Self::Text(builder) => builder.append_nulls(count),
+            Self::Bytes(builder) => builder.append_nulls(count),
+            Self::Bool(builder) => builder.append_nulls(count),
         }
     }
 
     fn finish(&mut self) -> ArrayRef {
         match self {
-            Self::U64(b) => ArrayBuilder::finish(b),
-            Self::U32(b) => ArrayBuilder::finish(b),
-            Self::I64(b) => ArrayBuilder::finish(b),
-            Self::Text(b) => ArrayBuilder::finish(b),
-            Self::Bytes(b) => ArrayBuilder::finish(b),
-            Self::Bool(b) => ArrayBuilder::finish(b),
+            Self::U64(builder) => ArrayBuilder::finish(builder),
+            Self::U32(builder) => ArrayBuilder::finish(builder),
+            Self::I64(builder) => ArrayBuilder::finish(builder),
+            Self::Text(builder) => ArrayBuilder::finish(builder),
+            Self::Bytes(builder) => ArrayBuilder::finish(builder),
+            Self::Bool(builder) => ArrayBuilder::finish(builder),
         }
     }
 }
@@ -174,7 +174,7 @@ fn encoding(name: &str, kind: Kind) -> Option<Encoding> {
 }
 
 /// Applies the per-column encodings of `table`. `prefix` is the enclosing struct column, or empty.
-fn tuned(
+fn with_encodings(
     properties: WriterPropertiesBuilder,
     table: Table,
     prefix: &str,
@@ -204,13 +204,14 @@ fn properties(table: Option<Table>, sequence: u64) -> WriterProperties {
             pair("cairn.sequence", sequence.to_string()),
         ]));
     if let Some(table) = table {
-        return tuned(properties, table, "").build();
+        return with_encodings(properties, table, "").build();
     }
 
     // In a small delta, the statistics of 60 columns would be larger than the rows.
     let properties =
         properties.set_statistics_enabled(EnabledStatistics::None).set_offset_index_disabled(true);
-    Table::ALL.into_iter().fold(properties, |all, table| tuned(all, table, table.name())).build()
+    let add_table = |properties, table: Table| with_encodings(properties, table, table.name());
+    Table::ALL.into_iter().fold(properties, add_table).build()
 }
 
 /// A Parquet file that keeps a temporary name until it is complete and durable.
@@ -263,9 +264,9 @@ struct Encoder {
 
 impl Encoder {
     fn start(mut targets: Vec<OutputFile>) -> Result<Self> {
-        let (batches, taken) = sync_channel::<(usize, RecordBatch)>(MAX_QUEUED_BATCHES);
+        let (batches, receiver) = sync_channel::<(usize, RecordBatch)>(MAX_QUEUED_BATCHES);
         let encode = move || {
-            for (target, batch) in taken {
+            for (target, batch) in receiver {
                 targets[target].write(&batch)?;
             }
             Ok(targets)
@@ -275,8 +276,9 @@ impl Encoder {
     }
 
     fn send(&mut self, target: usize, batch: RecordBatch) -> Result<()> {
-        let sent = self.batches.as_ref().map(|batches| batches.send((target, batch)));
-        if matches!(sent, Some(Ok(()))) {
+        if let Some(batches) = &self.batches
+            && batches.send((target, batch)).is_ok()
+        {
             return Ok(());
         }
         // The channel closes when the thread fails. Join it to get the error.
@@ -286,8 +288,10 @@ impl Encoder {
 
     fn end(&mut self) -> Result<Vec<OutputFile>> {
         self.batches = None;
-        let ended = self.thread.take().map(JoinHandle::join);
-        ended.and_then(Result::ok).unwrap_or_else(|| Err(failed("the encoder has stopped")))
+        match self.thread.take().map(JoinHandle::join) {
+            Some(Ok(outcome)) => outcome,
+            Some(Err(_)) | None => Err(failed("the encoder has stopped")),
+        }
     }
 }
 
@@ -305,6 +309,7 @@ impl Drop for Encoder {
 /// Writes a base, with each table in `<dir>/<table>.parquet`. Buffers a few batches and one row
 /// group per table.
 pub struct BaseWriter {
+    /// The buffer of each table, and the number of rows that the table has so far.
     tables: Vec<(ColumnBuffer, u64)>,
     encoder: Encoder,
 }
@@ -330,8 +335,8 @@ impl BaseWriter {
     /// Fails with `Io` or `Checkpoint`.
     pub fn push(&mut self, change: &Change) -> Result<()> {
         let mut outcome = Ok(());
-        each_row(change, &mut |table, put, row| {
-            if put && outcome.is_ok() {
+        each_row(change, &mut |table, is_put, row| {
+            if is_put && outcome.is_ok() {
                 let (buffered, rows) = &mut self.tables[table as usize];
                 buffered.push(row);
                 *rows += 1;
@@ -351,11 +356,16 @@ impl BaseWriter {
         for (buffered, _) in &mut self.tables {
             flush(buffered, &mut self.encoder)?;
         }
-        let written = self.encoder.end()?.into_iter().zip(&self.tables).map(|(target, of)| {
+
+        let targets = self.encoder.end()?;
+        debug_assert_eq!(targets.len(), self.tables.len(), "a table has no file");
+        let mut written = Vec::with_capacity(targets.len());
+        for (target, (buffered, rows)) in targets.into_iter().zip(&self.tables) {
             let (path, bytes) = target.finish()?;
-            Ok(WrittenFile { path, table: of.0.table.name().to_owned(), rows: of.1, bytes })
-        });
-        written.collect()
+            let table = buffered.table.name().to_owned();
+            written.push(WrittenFile { path, table, rows: *rows, bytes });
+        }
+        Ok(written)
     }
 }
 
@@ -365,7 +375,7 @@ fn flush(buffered: &mut ColumnBuffer, encoder: &mut Encoder) -> Result<()> {
     encoder.send(buffered.table as usize, batch)
 }
 
-/// Writes a delta. The columns are `table`, `op` (`put` or `delete`) and one struct column per
+/// Writes a delta. The columns are `table`, `op` (`is_put` or `delete`) and one struct column per
 /// table; each row fills one of the struct columns.
 pub struct DeltaWriter {
     /// The output file, until an encoder thread takes it over.
@@ -373,18 +383,19 @@ pub struct DeltaWriter {
     encoder: Option<Encoder>,
     names: StringBuilder,
     ops: StringBuilder,
+    /// The buffer of each table, and which rows of the batch belong to that table.
     tables: Vec<(ColumnBuffer, NullBufferBuilder)>,
     buffered: usize,
     rows: u64,
 }
 
 fn delta_schema() -> Schema {
-    let mut all =
+    let mut columns =
         vec![Field::new("table", DataType::Utf8, false), Field::new("op", DataType::Utf8, false)];
-    all.extend(
+    columns.extend(
         Table::ALL.map(|table| Field::new(table.name(), DataType::Struct(fields(table)), true)),
     );
-    Schema::new(all)
+    Schema::new(columns)
 }
 
 impl DeltaWriter {
@@ -404,6 +415,7 @@ impl DeltaWriter {
     /// Notes that this delta, which accompanies a base, also has every change since `checkpoint`.
     /// Call it before the first row.
     pub(crate) fn continue_from(&mut self, checkpoint: u64) {
+        debug_assert_eq!(self.rows, 0, "the delta already has rows");
         if let Some(target) = &mut self.target {
             target.writer.append_key_value_metadata(KeyValue::new(
                 CONTINUES_KEY.to_owned(),
@@ -418,12 +430,12 @@ impl DeltaWriter {
     /// # Errors
     /// Fails with `Io` or `Checkpoint`.
     pub fn push(&mut self, change: &Change) -> Result<()> {
-        each_row(change, &mut |table, put, row| {
+        each_row(change, &mut |table, is_put, row| {
             self.names.append_value(table.name());
-            self.ops.append_value(if put { "put" } else { "delete" });
-            let (buffered, known) = &mut self.tables[table as usize];
-            known.append_n_nulls(self.buffered - buffered.rows);
-            known.append_non_null();
+            self.ops.append_value(if is_put { "put" } else { "delete" });
+            let (buffered, validity) = &mut self.tables[table as usize];
+            validity.append_n_nulls(self.buffered - buffered.rows);
+            validity.append_non_null();
             buffered.pad_to(self.buffered);
             buffered.push(row);
             self.buffered += 1;
@@ -444,11 +456,12 @@ impl DeltaWriter {
     fn flush(&mut self) -> Result<()> {
         let mut arrays: Vec<ArrayRef> =
             vec![Arc::new(self.names.finish()), Arc::new(self.ops.finish())];
-        for (buffered, known) in &mut self.tables {
-            known.append_n_nulls(self.buffered - buffered.rows);
+        for (buffered, validity) in &mut self.tables {
+            debug_assert!(buffered.rows <= self.buffered, "a table has more rows than its batch");
+            validity.append_n_nulls(self.buffered - buffered.rows);
             buffered.pad_to(self.buffered);
             let array =
-                StructArray::try_new(fields(buffered.table), buffered.take(), known.finish());
+                StructArray::try_new(fields(buffered.table), buffered.take(), validity.finish());
             arrays.push(Arc::new(array.map_err(failed)?));
         }
 

@@ -172,7 +172,9 @@ impl Drop for EmbeddedEngine {
         }
 
         self.tree.stop();
-        if self.flusher.take().is_some_and(|flusher| flusher.join().is_err()) {
+        if let Some(flusher) = self.flusher.take()
+            && flusher.join().is_err()
+        {
             tracing::error!("the metadata flush thread panicked");
         }
 
@@ -277,7 +279,8 @@ impl Transaction for EmbeddedTransaction<'_> {
             return Ok(Commit::Done);
         }
 
-        engine.space.admit(writes.iter().any(|(_, value)| value.is_none()))?;
+        let deletes_rows = writes.iter().any(|(_, value)| value.is_none());
+        engine.space.admit(deletes_rows)?;
         let write = |writes: &VersionedRows| engine.tree.commit(writes);
         if running.commit(&reads.into_inner(), writes, write)?.is_none() {
             metrics().metadata_conflicts.inc();

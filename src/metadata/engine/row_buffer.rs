@@ -27,18 +27,18 @@ impl RowBuffer {
         self.0.extend_from_slice(value.unwrap_or_default());
     }
 
-    /// Returns the row at offset `at` and the offset of the next row.
-    pub fn row_at(&self, at: usize) -> Option<(Row<'_>, usize)> {
-        let (row, rest) = first_row(self.0.get(at..)?)?;
+    /// Returns the row at offset `offset` and the offset of the next row.
+    pub fn row_at(&self, offset: usize) -> Option<(Row<'_>, usize)> {
+        let (row, rest) = first_row(self.0.get(offset..)?)?;
         Some((row, self.0.len() - rest.len()))
     }
 }
 
 fn first_row(bytes: &[u8]) -> Option<(Row<'_>, &[u8])> {
-    let (key, rest) = bytes.split_first_chunk()?;
-    let (value, rest) = rest.split_first_chunk()?;
-    let (key, rest) = rest.split_at_checked(u32::from_le_bytes(*key) as usize)?;
-    match u32::from_le_bytes(*value) {
+    let (key_len, rest) = bytes.split_first_chunk()?;
+    let (value_len, rest) = rest.split_first_chunk()?;
+    let (key, rest) = rest.split_at_checked(u32::from_le_bytes(*key_len) as usize)?;
+    match u32::from_le_bytes(*value_len) {
         TOMBSTONE => Some(((key, None), rest)),
         len => rest.split_at_checked(len as usize).map(|(value, rest)| ((key, Some(value)), rest)),
     }
@@ -56,22 +56,22 @@ pub(crate) fn scan_in_batches(
     tables: &[u8],
     visit: &mut dyn FnMut(&[u8], &[u8]) -> Result<(), MetadataError>,
 ) -> Result<(), MetadataError> {
-    let (sender, parts) = sync_channel(2);
+    let (sender, batches) = sync_channel(2);
     let read = move || {
         for table in tables {
             let mut start = Some(vec![*table]);
             while let Some(from) = start.take() {
-                let mut part = RowBuffer::default();
+                let mut batch = RowBuffer::default();
                 engine.snapshot()?.scan(&from, &[table + 1], &mut |key, value| {
-                    if part.0.len() >= SCAN_BATCH_BYTES {
+                    if batch.0.len() >= SCAN_BATCH_BYTES {
                         start = Some(key.to_vec());
                         return ControlFlow::Break(());
                     }
-                    part.push((key, Some(value)));
+                    batch.push((key, Some(value)));
                     ControlFlow::Continue(())
                 })?;
 
-                if sender.send(part).is_err() {
+                if sender.send(batch).is_err() {
                     return Ok(());
                 }
             }
@@ -80,12 +80,12 @@ pub(crate) fn scan_in_batches(
         Ok(())
     };
 
-    let take = move || {
-        for part in parts {
-            rows_in(&part.0).try_for_each(|(key, value)| visit(key, value.unwrap_or_default()))?;
+    let consume = move || {
+        for batch in batches {
+            rows_in(&batch.0).try_for_each(|(key, value)| visit(key, value.unwrap_or_default()))?;
         }
         Ok(())
     };
-    let (taken, read) = crate::runtime::side_by_side(take, read)?;
-    taken.and(read)
+    let (visited, read) = crate::runtime::side_by_side(consume, read)?;
+    visited.and(read)
 }

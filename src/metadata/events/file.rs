@@ -85,7 +85,7 @@ fn damaged(path: &Path, reason: impl std::fmt::Display) -> MetadataError {
 }
 
 fn schema() -> Arc<Schema> {
-    let text = |name: &str, null| Field::new(name, DataType::Utf8, null);
+    let text = |name: &str, is_nullable| Field::new(name, DataType::Utf8, is_nullable);
     let time = DataType::Timestamp(TimeUnit::Microsecond, Some("UTC".into()));
     Arc::new(Schema::new(vec![
         Field::new("number", DataType::UInt64, false),
@@ -122,9 +122,9 @@ fn summary_of(events: &[NumberedEvent]) -> Summary {
 }
 
 fn batch_of(events: &[NumberedEvent]) -> Result<RecordBatch> {
-    let texts = |of: &dyn Fn(&EventRecord) -> &str| -> ArrayRef {
+    let texts = |field: &dyn Fn(&EventRecord) -> &str| -> ArrayRef {
         let mut column = StringBuilder::new();
-        events.iter().for_each(|numbered| column.append_value(of(&numbered.event)));
+        events.iter().for_each(|numbered| column.append_value(field(&numbered.event)));
         Arc::new(column.finish())
     };
 
@@ -228,11 +228,11 @@ fn text<'b>(batch: &'b RecordBatch, name: &str) -> Option<&'b StringArray> {
 
 fn batches(
     path: &Path,
-    only: Option<&str>,
+    only_column: Option<&str>,
 ) -> Result<impl Iterator<Item = Result<RecordBatch>> + use<>> {
     let file = File::open(path)?;
     let builder = ParquetRecordBatchReaderBuilder::try_new(file).map_err(|e| damaged(path, e))?;
-    let mask = match only {
+    let mask = match only_column {
         Some(column) => ProjectionMask::columns(builder.parquet_schema(), [column]),
         None => ProjectionMask::all(),
     };
@@ -293,8 +293,8 @@ pub(super) fn read(path: &Path, query: &EventQuery) -> Result<Vec<NumberedEvent>
 
     let mut events = Vec::new();
     for batch in batches(path, None)? {
-        let all = decode(path, &batch?)?;
-        events.extend(all.into_iter().filter(|numbered| {
+        let decoded = decode(path, &batch?)?;
+        events.extend(decoded.into_iter().filter(|numbered| {
             query.after.is_none_or(|after| numbered.number > after) && query.wants(&numbered.event)
         }));
     }
@@ -322,8 +322,9 @@ pub fn check_events_of(path: &Path, file: &EventFile) -> Result<()> {
     summary(path)?;
     let events = read(path, &EventQuery::default())?;
     let sorted = events.is_sorted_by(|a, b| a.number < b.number);
-    let ends = (events.first().map(|e| e.number), events.last().map(|e| e.number));
-    if !sorted || ends != (Some(file.first), Some(file.last)) {
+    let first = events.first().map(|event| event.number);
+    let last = events.last().map(|event| event.number);
+    if !sorted || first != Some(file.first) || last != Some(file.last) {
         return Err(damaged(path, "its events do not match its file name"));
     }
     Ok(())

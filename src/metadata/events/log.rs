@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use super::file::{self, EventFile, Summary};
 use super::query::{EventPage, EventQuery, NumberedEvent, PageBuilder};
+use crate::metadata::engine::scan::continue_if;
 use crate::metadata::error::{MetadataError, Result};
 use crate::metadata::open::Namespace;
 use crate::runtime::if_exists;
@@ -47,7 +48,7 @@ pub struct EventLog {
 #[derive(Default)]
 struct Files {
     /// Oldest first.
-    all: Vec<EventFile>,
+    sealed: Vec<EventFile>,
     /// Cached summaries, keyed by first event number.
     summaries: HashMap<u64, Arc<Summary>>,
 }
@@ -67,12 +68,12 @@ impl EventLog {
             }
         }
 
-        let all: Vec<EventFile> = file::list(dir)?.into_iter().map(|(file, _)| file).collect();
-        if let Some(last) = all.last() {
+        let sealed: Vec<EventFile> = file::list(dir)?.into_iter().map(|(file, _)| file).collect();
+        if let Some(last) = sealed.last() {
             namespace.events_sealed(last.last.saturating_add(1))?;
         }
 
-        let files = Mutex::new(Files { all, summaries: HashMap::new() });
+        let files = Mutex::new(Files { sealed, summaries: HashMap::new() });
         Ok(Self { dir: dir.to_owned(), namespace, files, sealing: Mutex::new(()) })
     }
 
@@ -85,7 +86,7 @@ impl EventLog {
     /// Returns the sealed files, oldest first.
     #[must_use]
     pub fn files(&self) -> Vec<EventFile> {
-        self.files.lock().all.clone()
+        self.files.lock().sealed.clone()
     }
 
     /// Seals the unsealed events if they are numerous or old enough. Returns whether a file was
@@ -95,17 +96,17 @@ impl EventLog {
     /// Same as [`EventLog::seal`].
     pub fn seal_if_due(&self, now: Timestamp) -> Result<bool> {
         let rows = self.namespace.event_numbers();
-        let mut due = self.namespace.event_rows() >= SEAL_ROWS;
-        if !due && !rows.is_empty() {
+        let mut is_due = self.namespace.event_rows() >= SEAL_ROWS;
+        if !is_due && !rows.is_empty() {
             let mut oldest = None;
             self.namespace.visit_events(rows.start, &mut |_, event| {
                 oldest = Some(event.at);
                 ControlFlow::Break(())
             })?;
-            due = oldest.is_some_and(|at| is_older(at, now, SEAL_AGE));
+            is_due = oldest.is_some_and(|at| is_older(at, now, SEAL_AGE));
         }
 
-        if due { self.seal() } else { Ok(false) }
+        if is_due { self.seal() } else { Ok(false) }
     }
 
     /// Moves unsealed events into a new file, or returns false if there are none. Events appended
@@ -114,23 +115,19 @@ impl EventLog {
     /// # Errors
     /// Fails with `Io`, `Checkpoint` or `Storage`. No event is lost in that case.
     pub fn seal(&self) -> Result<bool> {
-        let _one = self.sealing.lock();
+        let _sealing = self.sealing.lock();
         let mut events = Vec::new();
         self.namespace.visit_events(
             self.namespace.event_numbers().start,
             &mut |number, event| {
                 events.push(NumberedEvent { number, event });
-                if events.len() < FILE_ROWS {
-                    ControlFlow::Continue(())
-                } else {
-                    ControlFlow::Break(())
-                }
+                continue_if(events.len() < FILE_ROWS)
             },
         )?;
 
         let Some(sealed) = file::write(&self.dir, &events)? else { return Ok(false) };
         let end = sealed.last.saturating_add(1);
-        self.files.lock().all.push(sealed);
+        self.files.lock().sealed.push(sealed);
         self.namespace.events_sealed(end)?;
         Ok(true)
     }
@@ -148,8 +145,8 @@ impl EventLog {
         let mut removed = 0;
         for file in files.iter().take(files.len().saturating_sub(1)) {
             // An unreadable file has no known age, so only the size limit removes it.
-            let old = self.summary(file).is_ok_and(|found| is_older(found.latest, now, age));
-            if !old && bytes <= keep.bytes {
+            let is_expired = self.summary(file).is_ok_and(|found| is_older(found.latest, now, age));
+            if !is_expired && bytes <= keep.bytes {
                 break;
             }
 
@@ -158,7 +155,7 @@ impl EventLog {
             removed += 1;
 
             let mut files = self.files.lock();
-            files.all.retain(|kept| kept.first != file.first);
+            files.sealed.retain(|kept| kept.first != file.first);
             files.summaries.remove(&file.first);
         }
 
@@ -166,8 +163,8 @@ impl EventLog {
     }
 
     fn summary(&self, file: &EventFile) -> Result<Arc<Summary>> {
-        if let Some(known) = self.files.lock().summaries.get(&file.first) {
-            return Ok(Arc::clone(known));
+        if let Some(cached) = self.files.lock().summaries.get(&file.first) {
+            return Ok(Arc::clone(cached));
         }
         let summary = Arc::new(file::summary(&self.dir.join(file.name()))?);
         self.files.lock().summaries.insert(file.first, Arc::clone(&summary));
@@ -184,21 +181,25 @@ impl EventLog {
         // missed.
         let (rows, next) = self.rows(query)?;
         let files = self.files();
-        let sealed = files.last().map(|file| file.last);
-        let rows: Vec<_> =
-            rows.into_iter().filter(|row| sealed.is_none_or(|last| row.number > last)).collect();
+        let last_sealed = files.last().map(|file| file.last);
+        let rows: Vec<_> = rows
+            .into_iter()
+            .filter(|row| last_sealed.is_none_or(|last| row.number > last))
+            .collect();
 
         let mut page = PageBuilder::new(query);
         let wanted = files.iter().filter(|file| query.after.is_none_or(|after| file.last > after));
         if query.after.is_some() {
+            // Page forward from the cursor: the files are older than the rows.
             for file in wanted {
                 if page.more {
                     break;
                 }
-                page.add(self.of_file(file, query)?);
+                page.add(self.read_file(file, query)?);
             }
             page.add(rows);
         } else {
+            // Page backward from the newest event.
             page.add(rows);
             for file in wanted.rev() {
                 if page.more {
@@ -208,7 +209,7 @@ impl EventLog {
                     page.more = true;
                     break;
                 }
-                page.add(self.of_file(file, query)?);
+                page.add(self.read_file(file, query)?);
             }
         }
 
@@ -222,7 +223,7 @@ impl EventLog {
         Ok(EventPage { events, next, more })
     }
 
-    fn of_file(&self, file: &EventFile, query: &EventQuery) -> Result<Vec<NumberedEvent>> {
+    fn read_file(&self, file: &EventFile, query: &EventQuery) -> Result<Vec<NumberedEvent>> {
         let path = self.dir.join(file.name());
         let found = self.summary(file).and_then(|summary| {
             if summary.may_match(query) { file::read(&path, query) } else { Ok(Vec::new()) }
@@ -247,14 +248,12 @@ impl EventLog {
         let numbers = self.namespace.event_numbers();
         let max_rows = query.limit() + 1;
         let mut found = std::collections::VecDeque::new();
-        let (start, forward) = match query.after {
-            Some(after) => (after.saturating_add(1), true),
-            None => (numbers.start, false),
-        };
+        let start = query.after.map_or(numbers.start, |after| after.saturating_add(1));
+        let forward = query.after.is_some();
 
-        let mut visited = numbers.end;
+        let mut end = numbers.end;
         self.namespace.visit_events(start, &mut |number, event| {
-            visited = visited.max(number.saturating_add(1));
+            end = end.max(number.saturating_add(1));
             if !query.wants(&event) {
                 return ControlFlow::Continue(());
             }
@@ -268,7 +267,7 @@ impl EventLog {
             found.push_back(NumberedEvent { number, event });
             ControlFlow::Continue(())
         })?;
-        Ok((found.into(), visited))
+        Ok((found.into(), end))
     }
 }
 

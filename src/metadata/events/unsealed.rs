@@ -61,11 +61,11 @@ pub(crate) struct EventRows {
 impl EventRows {
     /// Counts the rows. The next number is never one that a checkpoint or a file has used.
     pub fn open(db: &Arc<Database>, format: u32) -> Result<Arc<Self>> {
-        let taken: u64 = db.row(keys::EVENTS_TAKEN)?.unwrap_or(0);
+        let checkpointed: u64 = db.row(keys::EVENTS_TAKEN)?.unwrap_or(0);
         // Before format 4, an event's row was deleted once it was checkpointed.
-        let legacy_sealed = if format < 4 { taken } else { 0 };
+        let legacy_sealed = if format < 4 { checkpointed } else { 0 };
         let sealed = db.row::<u64>(keys::EVENTS_SEALED)?.unwrap_or(0).max(legacy_sealed).max(1);
-        let mut next = taken.max(sealed);
+        let mut next = checkpointed.max(sealed);
         let mut rows = 0;
         let start = keys::number(keys::EVENT, sealed);
         db.snapshot()?.scan(&start, &[keys::EVENT + 1], &mut |key, _| {
@@ -118,8 +118,10 @@ impl EventRows {
         Ok(dropped)
     }
 
+    /// Returns the range of numbers that the unsealed events have.
     pub fn event_numbers(&self) -> Range<u64> {
         let numbers = self.numbers.lock();
+        debug_assert!(numbers.sealed <= numbers.next, "an event was sealed before it had a number");
         numbers.sealed..numbers.next
     }
 
@@ -140,6 +142,7 @@ impl EventRows {
         })
     }
 
+    /// Deletes the rows of the events below `end`, which are now in a file.
     pub fn events_sealed(&self, end: u64) -> Result<()> {
         let start = {
             let mut numbers = self.numbers.lock();
@@ -150,8 +153,9 @@ impl EventRows {
             start
         };
 
-        let [first, last] = [start, end].map(|number| keys::number(keys::EVENT, number));
-        let page = self.db.snapshot()?.key_page(&first, &last, usize::MAX)?;
+        let start_key = keys::number(keys::EVENT, start);
+        let end_key = keys::number(keys::EVENT, end);
+        let page = self.db.snapshot()?.key_page(&start_key, &end_key, usize::MAX)?;
         for keys in page.chunks(PAGE as usize) {
             self.db.run(|tx: &mut Tx<'_>| {
                 keys.iter().for_each(|key| tx.inner.delete(key));
@@ -187,15 +191,15 @@ impl EventRows {
                 break;
             }
 
-            let of_rows = || page.iter().filter(|(number, _)| *number >= sealed);
+            let unsealed = || page.iter().filter(|(number, _)| *number >= sealed);
             self.db.run(|tx| {
-                for (number, event) in of_rows() {
+                for (number, event) in unsealed() {
                     tx.inner.put(&keys::number(keys::EVENT, *number), &encode(event));
                 }
                 Ok(())
             })?;
-            next = of_rows().fold(next, |next, (number, _)| next.max(number.saturating_add(1)));
-            count += of_rows().count() as u64;
+            next = unsealed().fold(next, |next, (number, _)| next.max(number.saturating_add(1)));
+            count += unsealed().count() as u64;
         }
 
         let next = next.saturating_add(RECOVERY_NUMBER_GAP);

@@ -1,5 +1,5 @@
-//! Reads and writes `history.parquet`. The columns are described in `src/docs/reference/formats.md`, "Volume
-//! folder".
+//! Reads and writes `history.parquet`. The columns are described in
+//! `src/docs/reference/formats.md`, "Volume folder".
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -20,7 +20,7 @@ use parquet::file::metadata::KeyValue;
 use parquet::file::properties::WriterProperties;
 
 use super::metric::Metric;
-use super::{Point, RESOLUTIONS, Series, SeriesKey};
+use super::{Point, RESOLUTIONS, Resolution, Series, SeriesKey};
 use crate::metadata::error::{MetadataError, Result};
 use crate::runtime::{if_exists, replace_file_with};
 
@@ -73,7 +73,7 @@ fn batch((metric, backend): &SeriesKey, step: i64, points: &[Point]) -> Result<R
 }
 
 /// Atomically replaces the file.
-pub(super) fn write(path: &Path, all: &BTreeMap<SeriesKey, Series>) -> Result<()> {
+pub(super) fn write(path: &Path, series_by_key: &BTreeMap<SeriesKey, Series>) -> Result<()> {
     let format = KeyValue::new(FORMAT_KEY.to_owned(), FORMAT.to_string());
     let properties = WriterProperties::builder()
         .set_compression(Compression::ZSTD(ZstdLevel::default()))
@@ -82,8 +82,8 @@ pub(super) fn write(path: &Path, all: &BTreeMap<SeriesKey, Series>) -> Result<()
 
     replace_file_with(path, 0o666, |out| {
         let mut writer = ArrowWriter::try_new(out, schema(), Some(properties)).map_err(failed)?;
-        for (name, series) in all {
-            for (points, (step, _)) in series.iter().zip(RESOLUTIONS) {
+        for (name, series) in series_by_key {
+            for (points, Resolution { step, .. }) in series.iter().zip(RESOLUTIONS) {
                 let points: Vec<Point> = points.iter().copied().collect();
                 writer.write(&batch(name, step, &points)?).map_err(failed)?;
             }
@@ -106,14 +106,16 @@ pub(super) fn read(path: &Path) -> Result<BTreeMap<SeriesKey, Series>> {
         return Err(MetadataError::TooNew { found: format, supported: FORMAT });
     }
 
-    let mut all = BTreeMap::new();
+    let mut series_by_key = BTreeMap::new();
     for batch in builder.build().map_err(failed)? {
-        take(&batch.map_err(failed)?, &mut all).ok_or_else(|| failed("a column is missing"))?;
+        add_batch(&batch.map_err(failed)?, &mut series_by_key)
+            .ok_or_else(|| failed("a column is missing"))?;
     }
-    Ok(all)
+    Ok(series_by_key)
 }
 
-fn take(batch: &RecordBatch, all: &mut BTreeMap<SeriesKey, Series>) -> Option<()> {
+/// Adds the points of a batch to their series. Returns `None` if a column is missing.
+fn add_batch(batch: &RecordBatch, series_by_key: &mut BTreeMap<SeriesKey, Series>) -> Option<()> {
     let metrics = batch.column_by_name("metric")?.as_string_opt::<i32>()?;
     let backends = batch.column_by_name("backend")?.as_string_opt::<i32>()?;
     let steps = batch.column_by_name("step_s")?.as_primitive_opt::<UInt32Type>()?;
@@ -121,17 +123,17 @@ fn take(batch: &RecordBatch, all: &mut BTreeMap<SeriesKey, Series>) -> Option<()
     let values = batch.column_by_name("value")?.as_primitive_opt::<Float64Type>()?;
     let samples = batch.column_by_name("samples")?.as_primitive_opt::<UInt32Type>()?;
     for row in 0..batch.num_rows() {
-        let step = RESOLUTIONS.iter().position(|(step, _)| *step == i64::from(steps.value(row)));
-        let (Some(metric), Some(step)) = (Metric::from_name(metrics.value(row)), step) else {
-            continue;
-        };
+        let step = i64::from(steps.value(row));
+        let level = RESOLUTIONS.iter().position(|resolution| resolution.step == step);
+        let Some(level) = level else { continue };
+        let Some(metric) = Metric::from_name(metrics.value(row)) else { continue };
 
         let backend = if backends.is_null(row) { "" } else { backends.value(row) };
         let count = samples.value(row);
         let sum = values.value(row) * f64::from(count);
         let start = times.value(row).div_euclid(1_000_000);
-        let series: &mut Series = all.entry((metric, backend.to_owned())).or_default();
-        series[step].push_back(Point { start, sum, count });
+        let series: &mut Series = series_by_key.entry((metric, backend.to_owned())).or_default();
+        series[level].push_back(Point { start, sum, count });
     }
 
     Some(())

@@ -20,10 +20,22 @@ use crate::types::Timestamp;
 
 /// File name in the volume folder.
 const FILE: &str = "history.parquet";
-/// Interval in seconds and number of points kept, covering one day, two weeks and two years.
-const RESOLUTIONS: [(i64, usize); 3] = [(60, 1440), (900, 1344), (43_200, 1460)];
+/// These cover one day, two weeks and two years.
+const RESOLUTIONS: [Resolution; 3] = [
+    Resolution { step: 60, max_points: 1440 },
+    Resolution { step: 900, max_points: 1344 },
+    Resolution { step: 43_200, max_points: 1460 },
+];
 /// Maximum number of series, each about 70 kB after two years. Further series are dropped.
 const MAX_SERIES: usize = 128;
+
+/// One level of detail at which every series is kept.
+#[derive(Clone, Copy)]
+struct Resolution {
+    /// The interval of one point, in seconds.
+    step: i64,
+    max_points: usize,
+}
 
 /// A metric and its backend id, which is empty for volume-wide metrics.
 type SeriesKey = (Metric, String);
@@ -46,7 +58,8 @@ impl Point {
 /// The points of one series at each resolution, oldest first.
 type Series = [VecDeque<Point>; RESOLUTIONS.len()];
 
-fn add(points: &mut VecDeque<Point>, (step, max_points): (i64, usize), at: i64, value: f64) {
+fn add_sample(points: &mut VecDeque<Point>, resolution: Resolution, at: i64, value: f64) {
+    let Resolution { step, max_points } = resolution;
     let start = at - at.rem_euclid(step);
     // If the clock was set back, discard the points that are now in the future.
     while points.back().is_some_and(|last| last.start > start) {
@@ -64,6 +77,22 @@ fn add(points: &mut VecDeque<Point>, (step, max_points): (i64, usize), at: i64, 
     while points.len() > max_points {
         points.pop_front();
     }
+}
+
+/// Merges points, which are in order, into intervals of `step` seconds.
+fn downsample<'p>(points: impl Iterator<Item = &'p Point>, step: i64) -> Vec<Point> {
+    let mut merged: Vec<Point> = Vec::new();
+    for point in points {
+        let start = point.start - point.start.rem_euclid(step);
+        match merged.last_mut() {
+            Some(last) if last.start == start => {
+                last.sum += point.sum;
+                last.count = last.count.saturating_add(point.count);
+            }
+            _ => merged.push(Point { start, ..*point }),
+        }
+    }
+    merged
 }
 
 /// The time range and resolution of a history query.
@@ -111,15 +140,15 @@ impl History {
     /// Records samples taken at `now`. Each is a metric, a backend id (empty for the volume) and a
     /// value.
     pub fn add(&self, now: Timestamp, measured: &[(Metric, &str, f64)]) {
-        let mut all = self.series.lock();
+        let mut series_by_key = self.series.lock();
         for (metric, backend, value) in measured {
             let name = (*metric, (*backend).to_owned());
-            if all.len() >= MAX_SERIES && !all.contains_key(&name) {
+            if series_by_key.len() >= MAX_SERIES && !series_by_key.contains_key(&name) {
                 continue;
             }
-            let series = all.entry(name).or_default();
-            for (points, step) in series.iter_mut().zip(RESOLUTIONS) {
-                add(points, step, now.seconds, *value);
+            let series = series_by_key.entry(name).or_default();
+            for (points, resolution) in series.iter_mut().zip(RESOLUTIONS) {
+                add_sample(points, resolution, now.seconds, *value);
             }
         }
     }
@@ -130,8 +159,8 @@ impl History {
     /// Fails if the file cannot be written.
     pub fn save(&self) -> Result<(), MetadataError> {
         // Write outside the lock, so that sampling does not wait for the disk.
-        let all = self.series.lock().clone();
-        file::write(&self.path, &all)
+        let series_by_key = self.series.lock().clone();
+        file::write(&self.path, &series_by_key)
     }
 
     /// Returns the interval in seconds and the series of `metrics`, or of all metrics if it is
@@ -139,39 +168,37 @@ impl History {
     #[must_use]
     pub fn ask(&self, metrics: &[Metric], query: &HistoryQuery) -> (i64, Vec<HistorySeries>) {
         let HistoryQuery { from, to, points: max_points } = *query;
-        let all = self.series.lock();
-        let now = all.values().filter_map(|series| series[0].back()).map(|last| last.start).max();
-        let reaches = |(step, kept): (i64, usize)| {
-            from >= now.unwrap_or(to) - step * i64::try_from(kept).unwrap_or(i64::MAX)
+        let series_by_key = self.series.lock();
+        let now = series_by_key
+            .values()
+            .filter_map(|series| series[0].back())
+            .map(|last| last.start)
+            .max();
+        let covers_range = |resolution: &Resolution| {
+            let kept = i64::try_from(resolution.max_points).unwrap_or(i64::MAX);
+            from >= now.unwrap_or(to) - resolution.step * kept
         };
-        let at =
-            RESOLUTIONS.iter().position(|step| reaches(*step)).unwrap_or(RESOLUTIONS.len() - 1);
-        let (step, _) = RESOLUTIONS[at];
+        let level = RESOLUTIONS.iter().position(covers_range).unwrap_or(RESOLUTIONS.len() - 1);
+        let step = RESOLUTIONS[level].step;
         let max_points = i64::try_from(max_points.max(1)).unwrap_or(i64::MAX);
 
         // Measure the span from the first sample, so that a young volume is not downsampled
         // needlessly.
-        let first = all.values().filter_map(|series| series[at].front()).map(|p| p.start).min();
+        let first = series_by_key
+            .values()
+            .filter_map(|series| series[level].front())
+            .map(|point| point.start)
+            .min();
         let span = to - first.map_or(from, |first| first.max(from));
-        let together = span.max(1) / step.saturating_mul(max_points) + 1;
-        let step = step * together;
-        let series = all
+        let merge_factor = span.max(1) / step.saturating_mul(max_points) + 1;
+        let step = step * merge_factor;
+
+        let series = series_by_key
             .iter()
             .filter(|((metric, _), _)| metrics.is_empty() || metrics.contains(metric))
             .map(|((metric, backend), series)| {
-                let wanted = series[at].iter().filter(|p| p.start > from - step && p.start <= to);
-                let mut points: Vec<Point> = Vec::new();
-                for point in wanted {
-                    let start = point.start - point.start.rem_euclid(step);
-                    match points.last_mut().filter(|last| last.start == start) {
-                        Some(last) => {
-                            last.sum += point.sum;
-                            last.count = last.count.saturating_add(point.count);
-                        }
-                        None => points.push(Point { start, ..*point }),
-                    }
-                }
-
+                let in_range = |point: &&Point| point.start > from - step && point.start <= to;
+                let points = downsample(series[level].iter().filter(in_range), step);
                 let points = points.iter().map(|point| (point.start, point.mean())).collect();
                 let newest = series[0].back().map_or(0.0, Point::mean);
                 HistorySeries { metric: *metric, backend: backend.clone(), newest, points }
@@ -244,7 +271,7 @@ mod tests {
         assert!(history.ask(&[Metric::Queue], &query(0, end)).1.is_empty());
 
         let kept: usize = history.series.lock().values().flatten().map(VecDeque::len).sum();
-        assert!(kept <= RESOLUTIONS.iter().map(|step| step.1).sum());
+        assert!(kept <= RESOLUTIONS.iter().map(|resolution| resolution.max_points).sum());
     }
 
     #[test]

@@ -61,18 +61,21 @@ impl RecordSource {
         self.db.journal().lag(replicated)
     }
 
-    /// Captures the next record, without the rows that checkpoint `held` contains. Unless `force` is
+    /// Captures the next record, without the rows that `checkpoint` contains. Unless `force` is
     /// set, changes to replica records alone need no record. Persist the engine before sending the
     /// record, and allow one caller at a time.
-    pub fn capture_record(&self, held: u64, force: bool) -> Result<Capture, MetadataError> {
+    pub fn capture_record(&self, checkpoint: u64, force: bool) -> Result<Capture, MetadataError> {
         self.db.engine().admit()?;
         let commit_state = self.db.lock();
         let mut journal = self.db.journal();
-        let NextRecord { sequence, previous, anchor, keys } = journal.next_record(held, force);
+        let NextRecord { sequence, previous, anchor, keys } =
+            journal.next_record(checkpoint, force);
         let mut capture = Capture { sequence, previous, anchor, rows: Vec::new() };
         if sequence == previous {
             return Ok(capture);
         }
+
+        debug_assert!(sequence > previous, "the journal's sequence went backwards");
 
         // From here on, a failure leaves a gap in the stream, which readers and writers detect.
         let version = serde_json::json!({ "writer": journal.stream(), "sequence": sequence });

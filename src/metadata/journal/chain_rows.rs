@@ -44,8 +44,8 @@ pub(crate) fn inherit_chain(tx: &mut Tx<'_>, ino: Ino, replaced: Ino) -> Result<
 /// Keeps recovery from falling back on content that is older than a chain that is ending. A
 /// newer content does that by itself once it is replicated, but an empty file does not.
 pub(super) fn supersede_chain(tx: &mut Tx<'_>, ino: Ino, chain: &Chain) -> Result<()> {
-    let inode = tx.get::<InodeRecord>(&keys::inode(ino))?;
-    if let Some(inode) = inode.filter(|one| one.content.is_none() && chain.is_sealed(one)) {
+    let Some(inode) = tx.get::<InodeRecord>(&keys::inode(ino))? else { return Ok(()) };
+    if inode.content.is_none() && chain.is_sealed(&inode) {
         tx.put_inode(ino, &InodeRecord { former: Some(cid::of_nothing()), ..inode });
         tx.journal.unchanged.insert(ino.0);
     }

@@ -30,12 +30,13 @@ component! {
 }
 
 impl Chains {
+    /// Loads the chain rows, and whether the note `Covered` exists, into the tracker.
     pub fn open_journal(&self) -> Result<()> {
         let mut rows = Vec::new();
         self.db.snapshot()?.each(CHAINS, |key, value| {
-            rows.extend(
-                Chain::ino_of(key).map(|ino| Chain::decode(key, value).map(|row| (ino, row))),
-            );
+            if let Some(ino) = Chain::ino_of(key) {
+                rows.push(Chain::decode(key, value).map(|chain| (ino, chain)));
+            }
         })?;
 
         let chains = rows.into_iter().collect::<Result<_, _>>()?;
@@ -64,11 +65,11 @@ impl Chains {
 
     /// Returns the chains of earlier sessions whose bytes are neither committed nor staged here.
     pub fn unreplayed_chains(&self) -> Result<BTreeMap<Ino, Chain>> {
-        let own = self.db.journal().stream();
+        let own_stream = self.db.journal().stream();
         let mut found = BTreeMap::new();
         for (ino, chain) in self.all() {
             // In this order, a concurrent commit is seen by one of the two lookups.
-            if Some(chain.stream) != own
+            if Some(chain.stream) != own_stream
                 && self.db.engine().get(&keys::number(keys::STAGED, ino.0))?.is_none()
                 && self.tree.linked_inode(ino)?.is_some_and(|inode| !chain.is_sealed(&inode))
             {
@@ -87,7 +88,8 @@ impl Chains {
         }
 
         for (ino, staged) in self.staging.staged()? {
-            if let Some(chain) = self.get(ino).filter(|one| one.ends_at(staged.size, staged.mtime))
+            if let Some(chain) = self.get(ino)
+                && chain.ends_at(staged.size, staged.mtime)
                 && self.tree.linked_inode(ino)?.is_some_and(|inode| !chain.is_sealed(&inode))
             {
                 found.push((ino, chain, staged));
@@ -99,7 +101,9 @@ impl Chains {
     /// Starts or extends a file's chain.
     pub fn put(&self, ino: Ino, chain: &Chain) -> Result<()> {
         self.db.run(|tx| {
-            if let Some(old) = chain_of(tx, ino)?.filter(|old| old.id != chain.id) {
+            if let Some(old) = chain_of(tx, ino)?
+                && old.id != chain.id
+            {
                 supersede_chain(tx, ino, &old)?;
             }
             set_chain(tx, ino, Some(chain.clone()))
@@ -113,8 +117,10 @@ impl Chains {
             if let Some(staged) = tx.get::<StagedRecord>(&key)? {
                 tx.inner.put(&key, &encode(&StagedRecord { mtime, ..staged }));
             }
-            chain_of(tx, ino)?
-                .map_or(Ok(()), |chain| set_chain(tx, ino, Some(Chain { mtime, ..chain })))
+            if let Some(chain) = chain_of(tx, ino)? {
+                set_chain(tx, ino, Some(Chain { mtime, ..chain }))?;
+            }
+            Ok(())
         })
     }
 

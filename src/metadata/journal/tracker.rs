@@ -31,7 +31,7 @@ pub(crate) struct JournalCover {
 #[derive(Debug, Clone, Copy)]
 struct EndedChains {
     /// The last record or checkpoint that may have their rows.
-    last_seen: u64,
+    last_snapshot: u64,
     /// The lowest [`Chain::after`] among them.
     after: u64,
 }
@@ -109,15 +109,16 @@ impl Tracker {
         self.checkpoint
     }
 
-    /// Advances to the next record, without the rows that checkpoint `held` contains. If none is
+    /// Advances to the next record, without the rows that `base_checkpoint` contains. If none is
     /// needed, its sequence equals the previous one.
-    pub(super) fn next_record(&mut self, held: u64, force: bool) -> NextRecord {
+    pub(super) fn next_record(&mut self, base_checkpoint: u64, force: bool) -> NextRecord {
         let previous = self.position;
         let sequence = previous.max(self.checkpoint) + 1;
-        let anchor = self.keys.as_ref().map_or(sequence, |_| self.anchor.max(held));
+        // If the changed rows are unknown, only a checkpoint after this record can supply them.
+        let anchor = if self.keys.is_some() { self.anchor.max(base_checkpoint) } else { sequence };
         self.anchor = anchor;
         if let Some(changed) = &mut self.keys {
-            changed.retain(|_, checkpoint| *checkpoint >= held);
+            changed.retain(|_, checkpoint| *checkpoint >= base_checkpoint);
             if !force && changed.keys().all(|key| key.first() == Some(&keys::CONTENT)) {
                 return NextRecord { sequence: previous, previous, anchor, keys: Vec::new() };
             }
@@ -125,7 +126,7 @@ impl Tracker {
 
         self.position = sequence;
         self.last_snapshot = sequence;
-        let keys = self.keys.replace([].into()).unwrap_or_default().into_keys().collect();
+        let keys = self.keys.replace(HashMap::new()).unwrap_or_default().into_keys().collect();
         NextRecord { sequence, previous, anchor, keys }
     }
 
@@ -134,19 +135,24 @@ impl Tracker {
         self.anchor = sequence;
     }
 
+    /// Records a commit that changed the rows `marked`.
     pub fn committed(&mut self, marked: &[Vec<u8>], effects: &JournalEffects) {
         for (ino, chain) in &effects.chains {
             match chain {
-                Some(chain) => drop(self.chains.insert(*ino, chain.clone())),
+                Some(chain) => {
+                    self.chains.insert(*ino, chain.clone());
+                }
                 None => self.end_chain(*ino),
             }
         }
 
         if let Some(keys) = &mut self.keys {
             keys.extend(marked.iter().map(|key| (key.clone(), self.checkpoint)));
+            if keys.len() > MAX_KEYS {
+                self.keys = None;
+            }
         }
 
-        self.keys.take_if(|keys| keys.len() > MAX_KEYS);
         if !effects.changes_files(marked) {
             return;
         }
@@ -162,16 +168,18 @@ impl Tracker {
     }
 
     fn end_chain(&mut self, ino: Ino) {
-        let own = self.chains.remove(&ino).filter(|chain| Some(chain.stream) == self.stream);
-        let Some(Chain { after, .. }) = own else { return };
-        let last_seen = self.last_snapshot;
-
-        match self.ended_chains.back_mut() {
-            Some(last) if last.last_seen == last_seen => last.after = last.after.min(after),
-            _ => self.ended_chains.push_back(EndedChains { last_seen, after }),
+        let Some(Chain { stream, after, .. }) = self.chains.remove(&ino) else { return };
+        if Some(stream) != self.stream {
+            return;
         }
 
-        // Merging the oldest two only asks more of a backend that is far behind.
+        let last_snapshot = self.last_snapshot;
+        match self.ended_chains.back_mut() {
+            Some(last) if last.last_snapshot == last_snapshot => last.after = last.after.min(after),
+            _ => self.ended_chains.push_back(EndedChains { last_snapshot, after }),
+        }
+
+        // Merging the oldest two is safe: a backend that lags far behind then needs more records.
         if self.ended_chains.len() > MAX_ENDED_CHAINS
             && let Some(oldest) = self.ended_chains.pop_front()
             && let Some(next) = self.ended_chains.front_mut()
@@ -183,14 +191,14 @@ impl Tracker {
     /// Like [`Self::oldest_chain`], for a copy of the tree as of the record or checkpoint `copied`,
     /// which may have chains that have ended since.
     pub fn oldest_chain_in(&self, copied: u64) -> Option<u64> {
-        let ended = self.ended_chains.iter().filter(|ended| ended.last_seen >= copied);
+        let ended = self.ended_chains.iter().filter(|ended| ended.last_snapshot >= copied);
         ended.map(|ended| ended.after).chain(self.oldest_chain()).min()
     }
 
     /// Returns the age of the oldest file change that no record or checkpoint has.
     pub fn uncaptured_age(&self) -> Option<Duration> {
-        let last = self.change_times.back().filter(|(after, _)| *after == self.last_snapshot);
-        last.map(|(_, at)| at.elapsed())
+        let (after, changed_at) = self.change_times.back()?;
+        if *after == self.last_snapshot { Some(changed_at.elapsed()) } else { None }
     }
 
     /// Returns the age of the oldest file change after the record or checkpoint `replicated`.

@@ -41,20 +41,21 @@ impl TreeNode {
 
     /// Compares the type and the data. The entries of directories are not examined.
     pub fn has_content_of(&self, other: &Self) -> bool {
-        let a = &self.inode;
-        let b = &other.inode;
-        (a.kind, &a.target, a.rdev) == (b.kind, &b.target, b.rdev)
-            && (self.is_directory() || a.content == b.content)
+        let ours = &self.inode;
+        let theirs = &other.inode;
+        (ours.kind, &ours.target, ours.rdev) == (theirs.kind, &theirs.target, theirs.rdev)
+            && (self.is_directory() || ours.content == theirs.content)
     }
 
     /// Compares mode, owner, extended attributes, policy rule and, except for a directory,
     /// modification time.
     pub fn has_attributes_of(&self, other: &Self) -> bool {
-        let a = &self.inode;
-        let b = &other.inode;
-        (a.mode, a.uid, a.gid, &self.xattrs) == (b.mode, b.uid, b.gid, &other.xattrs)
-            && a.policy == b.policy
-            && (self.is_directory() || a.mtime == b.mtime)
+        let ours = &self.inode;
+        let theirs = &other.inode;
+        (ours.mode, ours.uid, ours.gid, &self.xattrs)
+            == (theirs.mode, theirs.uid, theirs.gid, &other.xattrs)
+            && ours.policy == theirs.policy
+            && (self.is_directory() || ours.mtime == theirs.mtime)
     }
 }
 
@@ -75,6 +76,7 @@ pub(crate) enum Compared {
 
 /// The entries of one side of a directory, in name order.
 struct Entries {
+    /// `None` if this side is not a directory, or once all its entries have been read.
     directory: Option<Ino>,
     /// The rest of the current page, last name first.
     page: Vec<(Name, Ino)>,
@@ -88,10 +90,14 @@ impl Entries {
     }
 
     fn peek(&mut self, view: &TreeView<'_>) -> Result<Option<&Name>> {
-        if let Some(directory) = self.directory.filter(|_| self.page.is_empty()) {
+        if self.page.is_empty()
+            && let Some(directory) = self.directory
+        {
             self.page = view.entries_after(directory, self.after.as_ref())?;
             self.after = self.page.last().map(|(name, _)| name.clone());
-            self.directory = self.after.as_ref().map(|_| directory);
+            if self.page.is_empty() {
+                self.directory = None;
+            }
             self.page.reverse();
         }
         Ok(self.page.last().map(|(name, _)| name))
@@ -149,12 +155,15 @@ impl<'v> Comparison<'v> {
         self.names.truncate(self.open.len().saturating_sub(1));
         let Some(directory) = self.open.last_mut() else { return Ok(None) };
         let order = match (directory.old.peek(self.old)?, directory.new.peek(self.new)?) {
-            (None, None) => return Ok(self.open.pop().map(|done| Compared::Leave(done.pair))),
+            (None, None) => {
+                return Ok(self.open.pop().map(|finished| Compared::Leave(finished.pair)));
+            }
             (Some(_), None) => Ordering::Less,
             (None, Some(_)) => Ordering::Greater,
             (Some(old), Some(new)) => old.as_bytes().cmp(new.as_bytes()),
         };
 
+        // Take the lower name, or both if they are equal.
         let old = directory.old.page.pop_if(|_| order.is_le());
         let new = directory.new.page.pop_if(|_| order.is_ge());
         let pair = Pair {

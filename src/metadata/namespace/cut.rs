@@ -18,7 +18,10 @@ struct Overlay<'n> {
 
 impl Reader for Overlay<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        self.replaced.get(key).map_or_else(|| self.rows.get(key), |row| Ok(Some(row.clone())))
+        match self.replaced.get(key) {
+            Some(row) => Ok(Some(row.clone())),
+            None => self.rows.get(key),
+        }
     }
 
     fn scan(

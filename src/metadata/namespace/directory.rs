@@ -107,19 +107,19 @@ impl Tree {
         }
 
         let snapshot = self.db.snapshot()?;
-        let mut at = ino;
+        let mut current = ino;
         let mut parts = Vec::new();
-        let mut left = names;
-        while at != Ino::ROOT {
+        let mut budget = names;
+        while current != Ino::ROOT {
             if parts.len() == MAX_DEPTH {
                 return Err(damaged(&keys::inode(ino), "its parents form a cycle"));
             }
-            if at == Ino::SNAPSHOTS {
+            if current == Ino::SNAPSHOTS {
                 parts.push(super::limits::SNAPSHOTS_FOLDER.to_vec());
                 break;
             }
 
-            let inode = self.inode(at)?;
+            let inode = self.inode(current)?;
             if inode.nlink == 0 {
                 return Ok(None);
             }
@@ -127,18 +127,18 @@ impl Tree {
             let prefix = keys::number(keys::DENTRY, inode.parent.0);
             let mut found = None;
             snapshot.scan(&prefix, &keys::end_of(&prefix), &mut |key, value| {
-                if decode::<DentryRecord>(key, value).is_ok_and(|dentry| dentry.ino == at) {
+                if decode::<DentryRecord>(key, value).is_ok_and(|dentry| dentry.ino == current) {
                     found = keys::rest_of(key).map(<[u8]>::to_vec);
                     return ControlFlow::Break(());
                 }
-                let has_budget = left > 0;
-                left = left.saturating_sub(1);
+                let has_budget = budget > 0;
+                budget = budget.saturating_sub(1);
                 continue_if(has_budget)
             })?;
 
             let Some(name) = found else { return Ok(None) };
             parts.push(name);
-            at = inode.parent;
+            current = inode.parent;
         }
 
         let mut path = Vec::new();
@@ -213,7 +213,8 @@ impl Tree {
     pub fn linked_inode(&self, ino: Ino) -> Result<Option<InodeRecord>> {
         match self.inode(ino) {
             Err(MetadataError::NotFound) => Ok(None),
-            inode => inode.map(|inode| (inode.nlink > 0).then_some(inode)),
+            Err(error) => Err(error),
+            Ok(inode) => Ok((inode.nlink > 0).then_some(inode)),
         }
     }
 

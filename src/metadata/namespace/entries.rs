@@ -63,14 +63,14 @@ pub struct Removed {
 pub(super) const SETGID: u32 = 0o2000;
 
 pub(crate) fn new_inode(node: &NewNode) -> InodeRecord {
-    let directory = node.kind == FileKind::Directory;
+    let is_directory = node.kind == FileKind::Directory;
     InodeRecord {
         kind: node.kind,
         mode: node.mode & 0o7777,
         uid: node.uid,
         gid: node.gid,
         rdev: node.rdev,
-        nlink: if directory { 2 } else { 1 },
+        nlink: if is_directory { 2 } else { 1 },
         size: node.target.len() as u64,
         atime: node.now,
         mtime: node.now,
@@ -83,7 +83,7 @@ pub(crate) fn new_inode(node: &NewNode) -> InodeRecord {
         has_xattrs: false,
         policy: String::new(),
         entries: 0,
-        next_cookie: if directory { FIRST_COOKIE } else { 0 },
+        next_cookie: if is_directory { FIRST_COOKIE } else { 0 },
         version: 0,
         holes: 0,
         former: None,
@@ -103,10 +103,14 @@ pub(super) fn inherit(
     inode.parent = parent;
     if directory.mode & SETGID != 0 {
         inode.gid = directory.gid;
-        inode.mode |= if node.kind == FileKind::Directory { SETGID } else { 0 };
+        if node.kind == FileKind::Directory {
+            inode.mode |= SETGID;
+        }
     }
 
-    if let Some(umask) = node.umask.filter(|_| node.kind != FileKind::Symlink) {
+    if node.kind != FileKind::Symlink
+        && let Some(umask) = node.umask
+    {
         super::acl::inherit(tx, parent, directory, ino, &mut inode, umask)?;
     }
     Ok(inode)
@@ -165,18 +169,20 @@ pub(super) fn remove_entry(
 ) {
     directory.entries = directory.entries.saturating_sub(1);
     directory.size = directory.size.saturating_sub(name.as_bytes().len() as u64);
-    directory.nlink -= u32::from(dentry.kind == FileKind::Directory && directory.nlink > 2);
+    if dentry.kind == FileKind::Directory && directory.nlink > 2 {
+        directory.nlink -= 1;
+    }
     directory.mtime = now;
     directory.ctime = now;
     tx.remove(dentry_key(parent, name));
     tx.inner.delete(&order_key(parent, dentry.cookie));
 }
 
-/// Adjusts by `by` the number of links to `ino` in `parent`, and returns the new count. Only
+/// Adjusts by `change` the number of links to `ino` in `parent`, and returns the new count. Only
 /// hard-linked inodes have these rows.
-pub(super) fn count_link(tx: &mut Tx<'_>, ino: Ino, parent: Ino, by: i32) -> Result<u32> {
+pub(super) fn count_link(tx: &mut Tx<'_>, ino: Ino, parent: Ino, change: i32) -> Result<u32> {
     let key = keys::under(keys::PARENT, ino, &parent.0.to_be_bytes());
-    let count = tx.get::<u32>(&key)?.unwrap_or(0).saturating_add_signed(by);
+    let count = tx.get::<u32>(&key)?.unwrap_or(0).saturating_add_signed(change);
     if count == 0 {
         tx.inner.delete(&key);
     } else {
@@ -201,9 +207,14 @@ pub(super) fn unlink_inode(
         charge_orphan(tx, ino, &stored)?;
     } else {
         inode.nlink -= 1;
-        let left = count_link(tx, ino, parent, -1)?;
-        let other = tx.first_key_with_prefix(&keys::number(keys::PARENT, ino.0))?;
-        if let Some(key) = other.filter(|_| left == 0 || inode.nlink == 1) {
+        let links_in_parent = count_link(tx, ino, parent, -1)?;
+
+        // The recorded parent must be a directory that still has a link. An inode with a single
+        // link has no rows of parents.
+        let first_parent = tx.first_key_with_prefix(&keys::number(keys::PARENT, ino.0))?;
+        if let Some(key) = first_parent
+            && (links_in_parent == 0 || inode.nlink == 1)
+        {
             inode.parent = keys::second_number_in(&key).map_or(inode.parent, Ino);
             if inode.nlink == 1 {
                 tx.inner.delete(&key);
@@ -309,8 +320,9 @@ impl Entries {
     /// Removes a directory entry that does not refer to a directory. Immutable and append-only flags
     /// do not prevent this, so that a recovery can drop a lost file.
     pub fn unlink(&self, parent: Ino, name: &Name, now: Timestamp) -> Result<Removed> {
-        overriding_flags(|| self.unlink_unused(parent, name, now, &mut |_| false))
-            .map(|(removed, _)| removed)
+        let (removed, _) =
+            overriding_flags(|| self.unlink_unused(parent, name, now, &mut |_| false))?;
+        Ok(removed)
     }
 
     /// Like [`Self::unlink`], but also reaps the inode if this was its last link and `unused`
@@ -402,13 +414,16 @@ impl Entries {
             // Read, so that a concurrent change of the charge conflicts with this one.
             tx.inner.get(&key)?;
 
-            let chain = match charged.then(|| tx.inode(inode.parent)) {
-                None => QuotaChain::default(),
-                Some(Ok(parent)) if parent.kind == FileKind::Directory && parent.nlink > 0 => {
-                    quotas_in(tx, inode.parent)?
+            let chain = if charged {
+                match tx.inode(inode.parent) {
+                    Ok(parent) if parent.kind == FileKind::Directory && parent.nlink > 0 => {
+                        quotas_in(tx, inode.parent)?
+                    }
+                    Ok(_) | Err(MetadataError::NotFound) => quotas_in(tx, Ino::ROOT)?,
+                    Err(error) => return Err(error),
                 }
-                Some(Ok(_) | Err(MetadataError::NotFound)) => quotas_in(tx, Ino::ROOT)?,
-                Some(Err(error)) => return Err(error),
+            } else {
+                QuotaChain::default()
             };
             tx.inner.put(&key, &orphan_row(&chain));
             charge_move(tx, ino, &inode, chain, true)

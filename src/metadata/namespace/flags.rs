@@ -56,7 +56,14 @@ impl InodeFlags {
     }
 
     pub fn letters(self) -> Vec<u8> {
-        self.immutable.then_some(b'i').into_iter().chain(self.append_only.then_some(b'a')).collect()
+        let mut letters = Vec::new();
+        if self.immutable {
+            letters.push(b'i');
+        }
+        if self.append_only {
+            letters.push(b'a');
+        }
+        letters
     }
 
     /// Reads the bits of `FS_IOC_GETFLAGS`, ignoring those of other flags.

@@ -39,15 +39,15 @@ component! {
 }
 
 impl InodeEditor {
-    pub fn set_attributes(&self, ino: Ino, set: &SetAttributes) -> Result<InodeRecord> {
+    pub fn set_attributes(&self, ino: Ino, attributes: &SetAttributes) -> Result<InodeRecord> {
         self.update_inode(ino, &mut |inode| {
-            inode.mode = set.mode.map_or(inode.mode, |mode| mode & 0o7777);
-            inode.uid = set.uid.unwrap_or(inode.uid);
-            inode.gid = set.gid.unwrap_or(inode.gid);
-            inode.atime = set.atime.unwrap_or(inode.atime);
-            inode.mtime = set.mtime.unwrap_or(inode.mtime);
-            inode.ctime = set.ctime.unwrap_or(inode.ctime);
-            inode.btime = set.btime.unwrap_or(inode.btime);
+            inode.mode = attributes.mode.map_or(inode.mode, |mode| mode & 0o7777);
+            inode.uid = attributes.uid.unwrap_or(inode.uid);
+            inode.gid = attributes.gid.unwrap_or(inode.gid);
+            inode.atime = attributes.atime.unwrap_or(inode.atime);
+            inode.mtime = attributes.mtime.unwrap_or(inode.mtime);
+            inode.ctime = attributes.ctime.unwrap_or(inode.ctime);
+            inode.btime = attributes.btime.unwrap_or(inode.btime);
             Ok(())
         })
     }
@@ -77,11 +77,11 @@ impl InodeEditor {
     /// justify a checkpoint.
     pub fn set_access_times(&self, times: &[(Ino, Timestamp, Timestamp)]) -> Result<()> {
         self.db.run(|tx| {
-            for (ino, was, now) in times {
+            for (ino, old, new) in times {
                 let key = keys::inode(*ino);
                 let row: Option<InodeRecord> = tx.get(&key)?;
-                if let Some(inode) = row.filter(|inode| inode.atime == *was) {
-                    tx.inner.put(&key, &encode(&InodeRecord { atime: *now, ..inode }));
+                if let Some(inode) = row.filter(|inode| inode.atime == *old) {
+                    tx.inner.put(&key, &encode(&InodeRecord { atime: *new, ..inode }));
                 }
             }
             Ok(())
@@ -101,6 +101,7 @@ impl InodeEditor {
 
 /// Removes the rows of an orphan.
 pub(super) fn reap(tx: &mut Tx<'_>, ino: Ino, inode: &InodeRecord) -> Result<()> {
+    debug_assert_eq!(inode.nlink, 0, "an inode that has a name is being reaped");
     if inode.has_xattrs {
         for (key, _) in tx.below(&keys::number(keys::XATTR, ino.0))? {
             tx.remove(key);

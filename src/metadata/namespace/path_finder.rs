@@ -57,7 +57,7 @@ impl PathFinder {
                 Some(Cached::Found(entry)) if self.content_of(&entry)? == Some(root) => {
                     entries.push((root, entry));
                 }
-                Some(Cached::Missed(at)) if at.elapsed() < RETRY_MISS => {}
+                Some(Cached::Missed(missed_at)) if missed_at.elapsed() < RETRY_MISS => {}
                 _ if self.namespace.content(&root)?.is_some_and(|record| record.refs > 0) => {
                     self.cache.insert(root, Cached::Missed(Instant::now()));
                     wanted.insert(root, 1);
@@ -109,17 +109,17 @@ impl PathFinder {
             let parent = parent.strip_suffix(b"/").unwrap_or(&parent);
             for (root, (_, name)) in self.names_in(directory, files)? {
                 let path = printable_path(&[parent, b"/", name.as_bytes()].concat());
-                let known = paths.entry(root).or_default();
-                if (known.len() as u64) < limit && !known.contains(&path) {
-                    known.push(path);
+                let root_paths = paths.entry(root).or_default();
+                if (root_paths.len() as u64) < limit && !root_paths.contains(&path) {
+                    root_paths.push(path);
                 }
             }
         }
 
         let in_snapshot =
             |path: &str| path.split('/').nth(1).map(str::as_bytes) == Some(SNAPSHOTS_FOLDER);
-        for known in paths.values_mut() {
-            known.sort_unstable_by(|a, b| (in_snapshot(a), a).cmp(&(in_snapshot(b), b)));
+        for root_paths in paths.values_mut() {
+            root_paths.sort_unstable_by(|a, b| (in_snapshot(a), a).cmp(&(in_snapshot(b), b)));
         }
         Ok(paths)
     }
@@ -130,7 +130,9 @@ impl PathFinder {
         let mut roots = Vec::new();
         for (_, root) in self.namespace.waiting_page(None)?.into_iter().take(limit) {
             let record = self.namespace.content(&root)?;
-            roots.extend(record.is_some_and(|one| one.pin == PinState::BelowMin).then_some(root));
+            if record.is_some_and(|record| record.pin == PinState::BelowMin) {
+                roots.push(root);
+            }
         }
         Ok(roots)
     }
@@ -157,10 +159,10 @@ impl PathFinder {
             if let Change::Inode(ino, Some(inode)) = row
                 && let Some(root) = inode.content
                 && inode.nlink > 0
-                && let Some(left) = wanted.get_mut(&root)
+                && let Some(remaining) = wanted.get_mut(&root)
             {
-                *left = left.saturating_sub(1);
-                if *left == 0 {
+                *remaining = remaining.saturating_sub(1);
+                if *remaining == 0 {
                     wanted.remove(&root);
                 }
                 found.entry(inode.parent).or_default().insert(ino, root);
@@ -185,7 +187,9 @@ impl PathFinder {
         {
             for (name, entry) in page.entries {
                 after = entry.cookie;
-                found.extend(files.remove(&entry.ino).map(|root| (root, (directory, name))));
+                if let Some(root) = files.remove(&entry.ino) {
+                    found.push((root, (directory, name)));
+                }
             }
             if page.last || files.is_empty() {
                 break;

@@ -95,7 +95,9 @@ impl TreeCheck {
 
         let Some((directory, after)) = self.unlisted.pop() else { return Ok(Some(true)) };
         let page = tree.read_directory(directory, after, PAGE)?;
-        if let Some((_, last)) = page.entries.last().filter(|_| !page.last) {
+        if !page.last
+            && let Some((_, last)) = page.entries.last()
+        {
             self.unlisted.push((directory, last.cookie));
         }
         self.unchecked.extend(page.entries.iter().map(|(_, entry)| entry.ino));
@@ -106,11 +108,18 @@ impl TreeCheck {
 impl Tree {
     /// Returns the inode's access ACL, or the equivalent of its mode.
     fn access_list(&self, ino: Ino, record: &InodeRecord) -> Result<Acl> {
-        let stored = match record.has_xattrs.then(|| self.get_xattr(ino, acl::ACCESS)) {
-            None | Some(Err(MetadataError::NoAttribute)) => None,
-            Some(value) => Acl::parse(&value?),
-        };
-        Ok(stored.filter(|list| !list.is_empty()).unwrap_or_else(|| Acl::of_mode(record.mode)))
+        if record.has_xattrs {
+            let stored = match self.get_xattr(ino, acl::ACCESS) {
+                Err(MetadataError::NoAttribute) => None,
+                value => Acl::parse(&value?),
+            };
+            if let Some(list) = stored
+                && !list.is_empty()
+            {
+                return Ok(list);
+            }
+        }
+        Ok(Acl::of_mode(record.mode))
     }
 
     /// Removes from a snapshot's copy of `top` each permission class that could let in a user
@@ -123,10 +132,10 @@ impl Tree {
     ) -> Result<()> {
         let original = self.inode(top)?;
         let has_named_entries = !self.access_list(top, &original)?.is_minimal();
-        let mut at = original.parent;
+        let mut ancestor_ino = original.parent;
         for _ in 0..MAX_DEPTH {
             // The root is on the path to the snapshot too.
-            if top == Ino::ROOT || at == Ino::ROOT {
+            if top == Ino::ROOT || ancestor_ino == Ino::ROOT {
                 let stored = xattrs.iter_mut().find(|(name, _)| name == acl::ACCESS);
                 if let Some((_, value)) = stored
                     && let Some(mut list) = Acl::parse(value)
@@ -137,8 +146,8 @@ impl Tree {
                 return Ok(());
             }
 
-            let ancestor = self.inode(at)?;
-            let list = self.access_list(at, &ancestor)?;
+            let ancestor = self.inode(ancestor_ino)?;
+            let list = self.access_list(ancestor_ino, &ancestor)?;
             if !list.allows_anyone(Principal::SEARCH) {
                 let same_group = ancestor.gid == copy.gid && !has_named_entries;
                 let group_enters = same_group && list.is_minimal() && ancestor.mode & 0o010 != 0;
@@ -146,11 +155,11 @@ impl Tree {
                 // An owner without an account is in no group.
                 let owner = User::find(&copy.uid.to_string())
                     .unwrap_or_else(|_| Arc::new(User { uid: copy.uid, groups: Vec::new() }));
-                if !Principal::User(owner).may(self, at, &ancestor, Principal::SEARCH)? {
+                if !Principal::User(owner).may(self, ancestor_ino, &ancestor, Principal::SEARCH)? {
                     copy.mode &= !0o700;
                 }
             }
-            at = ancestor.parent;
+            ancestor_ino = ancestor.parent;
         }
 
         Err(damaged(&keys::inode(top), "its parents form a cycle"))

@@ -82,147 +82,248 @@ impl Renamer {
             _ => None,
         };
 
+        let from = EntryName { parent: from.0, name: from.1 };
+        let to = EntryName { parent: to.0, name: to.1 };
+
         self.db.run(|tx| {
-            let source: DentryRecord =
-                tx.get(&dentry_key(from.0, from.1))?.ok_or(MetadataError::NotFound)?;
-            let target: Option<DentryRecord> = tx.get(&dentry_key(to.0, to.1))?;
-            let mut old = tx.directory(from.0)?;
-            let mut new = if from.0 == to.0 { old.clone() } else { tx.directory(to.0)? };
-            if new.nlink == 0 {
-                return Err(MetadataError::NotFound);
-            }
+            let Some(mut rename) = Rename::load(tx, from, to, mode, now)? else { return Ok(None) };
+            rename.check_flags(tx)?;
+            rename.check_loops(tx)?;
+            rename.check_replacement(tx)?;
+            rename.charge_quotas(tx)?;
+            rename.check_link_limits()?;
 
-            match (&target, mode) {
-                (Some(_), RenameMode::NoReplace) => return Err(MetadataError::Exists),
-                (None, RenameMode::Exchange) => return Err(MetadataError::NotFound),
-                // Both names refer to the same inode, so POSIX requires a no-op.
-                (Some(existing), _) if existing.ino == source.ino => return Ok(None),
-                _ => {}
-            }
-
-            flags_of(tx, from.0, &old)?.permit_change()?;
-            match target {
-                Some(_) => flags_of(tx, to.0, &new)?.permit_change()?,
-                None => flags_of(tx, to.0, &new)?.permit_addition()?,
-            }
-
-            if from.0 != to.0 {
-                let directory = |kind| kind == FileKind::Directory;
-                if directory(source.kind) {
-                    refuse_loop(tx, source.ino, to.0)?;
-                }
-                if mode == RenameMode::Exchange
-                    && let Some(existing) = target.filter(|t| directory(t.kind))
-                {
-                    refuse_loop(tx, existing.ino, from.0)?;
-                }
-            }
-
-            if let Some(existing) = target.filter(|_| mode.replaces()) {
-                match (source.kind == FileKind::Directory, existing.kind == FileKind::Directory) {
-                    (true, false) => return Err(MetadataError::NotADirectory(existing.ino)),
-                    (false, true) => return Err(MetadataError::IsADirectory(existing.ino)),
-                    (true, true) if tx.directory(existing.ino)?.entries > 0 => {
-                        return Err(MetadataError::NotEmpty(existing.ino));
-                    }
-                    _ => {}
-                }
-            }
-
-            let same = from.0 == to.0;
-            if !same && tx.db.has_quotas() {
-                charge_rename(tx, from.0, source.ino, to.0)?;
-                if let (Some(existing), RenameMode::Exchange) = (&target, mode) {
-                    charge_rename(tx, to.0, existing.ino, from.0)?;
-                }
-            }
-
-            let more = |kind, replaced: Option<FileKind>| {
-                kind == FileKind::Directory && replaced != Some(FileKind::Directory) && !same
-            };
-            if more(source.kind, target.map(|t| t.kind)) && new.nlink >= MAX_LINKS {
-                return Err(MetadataError::TooManyLinks(to.0));
-            }
-            if mode == RenameMode::Exchange
-                && target.is_some_and(|existing| more(existing.kind, Some(source.kind)))
-                && old.nlink >= MAX_LINKS
-            {
-                return Err(MetadataError::TooManyLinks(from.0));
-            }
-
-            remove_entry(tx, from.0, &mut old, from.1, &source, now);
-            if same {
-                new = old.clone();
-            }
-
-            if let Some(existing) = &target {
-                remove_entry(tx, to.0, &mut new, to.1, existing, now);
-            }
-
-            // A replaced name, or an inode that stays in its directory, keeps its cookie. A
-            // concurrent readdir then sees each once, and a loop that renames the entries it reads
-            // terminates.
-            match target.map(|existing| existing.cookie).or(same.then_some(source.cookie)) {
-                Some(cookie) => {
-                    add_entry_at(tx, to.0, &mut new, to.1, DentryRecord { cookie, ..source }, now);
-                }
-                None => add_entry(tx, to.0, &mut new, to.1, source.ino, source.kind, now),
-            }
-
-            if same {
-                old = new.clone();
-            }
-
-            let mut removed = None;
-            match (&target, mode) {
-                (Some(existing), RenameMode::Exchange) => {
-                    let entry = DentryRecord { cookie: source.cookie, ..*existing };
-                    add_entry_at(tx, from.0, &mut old, from.1, entry, now);
-                    if same {
-                        new = old.clone();
-                    }
-                    move_inode(tx, existing.ino, to.0, from.0, now, None)?;
-                }
-                (Some(existing), _) => removed = Some(unlink_inode(tx, existing.ino, to.0, now)?),
-                (None, _) => {}
-            }
-
+            rename.move_entry(tx);
+            let removed = rename.displace_target(tx)?;
             if let Some((ino, node)) = &whiteout {
-                let gid = if old.mode & SETGID == 0 { node.gid } else { old.gid };
-                let inode = InodeRecord { parent: from.0, gid, ..new_inode(node) };
-                add_entry(tx, from.0, &mut old, from.1, *ino, inode.kind, now);
-                charge_new(tx, from.0, &inode)?;
-                tx.put_inode(*ino, &inode);
-                tx.delta.inode(None, Some(&inode));
+                rename.add_whiteout(tx, *ino, node)?;
             }
+            rename.put_directories(tx);
 
-            tx.put_inode(from.0, &old);
-            if !same {
-                tx.put_inode(to.0, &new);
-            }
-
+            let moved = rename.source.ino;
             let former = match &removed {
-                Some(Removed { ino, inode, .. }) if inode.nlink == 0 => {
-                    inherit_chain(tx, source.ino, *ino)?;
-                    let former = settled_content(tx, inode)?;
-                    if let Some(former) = &former {
-                        keep_displaced(tx, source.ino, former, *ino, inode)?;
-                    }
-                    former
-                }
+                Some(removed) if removed.inode.nlink == 0 => inherit_history(tx, moved, removed)?,
                 _ => None,
             };
+            move_inode(tx, moved, from.parent, to.parent, now, former)?;
 
-            move_inode(tx, source.ino, from.0, to.0, now, former)?;
             if walk {
-                request_walk(tx, source.ino);
-                if let (Some(existing), RenameMode::Exchange) = (&target, mode) {
-                    request_walk(tx, existing.ino);
+                request_walk(tx, moved);
+                if let Some(exchanged) = rename.exchanged() {
+                    request_walk(tx, exchanged.ino);
                 }
             }
             Ok(removed)
         })
     }
+}
+
+/// A name in a directory.
+#[derive(Clone, Copy)]
+struct EntryName<'n> {
+    parent: Ino,
+    name: &'n Name,
+}
+
+/// One attempt at a rename, with the rows that its transaction has read.
+struct Rename<'n> {
+    from: EntryName<'n>,
+    to: EntryName<'n>,
+    mode: RenameMode,
+    now: Timestamp,
+    source: DentryRecord,
+    /// The entry that has the new name so far.
+    target: Option<DentryRecord>,
+    old_directory: InodeRecord,
+    /// `None` if the entry stays in its directory.
+    other_directory: Option<InodeRecord>,
+}
+
+impl<'n> Rename<'n> {
+    /// Reads the entries and their directories. Returns `None` if there is nothing to do.
+    fn load(
+        tx: &Tx<'_>,
+        from: EntryName<'n>,
+        to: EntryName<'n>,
+        mode: RenameMode,
+        now: Timestamp,
+    ) -> Result<Option<Self>> {
+        let source: DentryRecord =
+            tx.get(&dentry_key(from.parent, from.name))?.ok_or(MetadataError::NotFound)?;
+        let target: Option<DentryRecord> = tx.get(&dentry_key(to.parent, to.name))?;
+        let old_directory = tx.directory(from.parent)?;
+        let other_directory =
+            if from.parent == to.parent { None } else { Some(tx.directory(to.parent)?) };
+        let rename = Self { from, to, mode, now, source, target, old_directory, other_directory };
+        if rename.new_directory().nlink == 0 {
+            return Err(MetadataError::NotFound);
+        }
+
+        match (target, mode) {
+            (Some(_), RenameMode::NoReplace) => Err(MetadataError::Exists),
+            (None, RenameMode::Exchange) => Err(MetadataError::NotFound),
+            // Both names refer to the same inode, so POSIX requires a no-op.
+            (Some(target), _) if target.ino == source.ino => Ok(None),
+            _ => Ok(Some(rename)),
+        }
+    }
+
+    fn is_within_directory(&self) -> bool {
+        self.other_directory.is_none()
+    }
+
+    fn new_directory(&self) -> &InodeRecord {
+        self.other_directory.as_ref().unwrap_or(&self.old_directory)
+    }
+
+    /// Returns the entry that moves in the opposite direction, if this is an exchange.
+    fn exchanged(&self) -> Option<DentryRecord> {
+        if self.mode == RenameMode::Exchange { self.target } else { None }
+    }
+
+    fn check_flags(&self, tx: &Tx<'_>) -> Result<()> {
+        flags_of(tx, self.from.parent, &self.old_directory)?.permit_change()?;
+        let flags = flags_of(tx, self.to.parent, self.new_directory())?;
+        if self.target.is_some() { flags.permit_change() } else { flags.permit_addition() }
+    }
+
+    fn check_loops(&self, tx: &Tx<'_>) -> Result<()> {
+        if self.is_within_directory() {
+            return Ok(());
+        }
+
+        if self.source.kind == FileKind::Directory {
+            refuse_loop(tx, self.source.ino, self.to.parent)?;
+        }
+        if let Some(exchanged) = self.exchanged()
+            && exchanged.kind == FileKind::Directory
+        {
+            refuse_loop(tx, exchanged.ino, self.from.parent)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that a directory replaces only an empty directory, and nothing else replaces one.
+    fn check_replacement(&self, tx: &Tx<'_>) -> Result<()> {
+        let Some(target) = self.target else { return Ok(()) };
+        if !self.mode.replaces() {
+            return Ok(());
+        }
+
+        match (self.source.kind == FileKind::Directory, target.kind == FileKind::Directory) {
+            (true, false) => Err(MetadataError::NotADirectory(target.ino)),
+            (false, true) => Err(MetadataError::IsADirectory(target.ino)),
+            (true, true) if tx.directory(target.ino)?.entries > 0 => {
+                Err(MetadataError::NotEmpty(target.ino))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn charge_quotas(&self, tx: &mut Tx<'_>) -> Result<()> {
+        if self.is_within_directory() || !tx.db.has_quotas() {
+            return Ok(());
+        }
+
+        charge_rename(tx, self.from.parent, self.source.ino, self.to.parent)?;
+        if let Some(exchanged) = self.exchanged() {
+            charge_rename(tx, self.to.parent, exchanged.ino, self.from.parent)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that a directory that gains a subdirectory can have another link.
+    fn check_link_limits(&self) -> Result<()> {
+        if self.is_within_directory() {
+            return Ok(());
+        }
+
+        let source_is_directory = self.source.kind == FileKind::Directory;
+        let target_is_directory =
+            self.target.is_some_and(|target| target.kind == FileKind::Directory);
+        if source_is_directory && !target_is_directory && self.new_directory().nlink >= MAX_LINKS {
+            return Err(MetadataError::TooManyLinks(self.to.parent));
+        }
+
+        let returns_directory = self.mode == RenameMode::Exchange && target_is_directory;
+        if returns_directory && !source_is_directory && self.old_directory.nlink >= MAX_LINKS {
+            return Err(MetadataError::TooManyLinks(self.from.parent));
+        }
+        Ok(())
+    }
+
+    /// Removes the entries of both names, and adds the source under the new one.
+    fn move_entry(&mut self, tx: &mut Tx<'_>) {
+        let Self { from, to, source, target, now, .. } = *self;
+
+        // A replaced name, or an inode that stays in its directory, keeps its cookie. A concurrent
+        // readdir then sees each once, and a loop that renames the entries it reads terminates.
+        let kept_cookie = match target {
+            Some(target) => Some(target.cookie),
+            None if self.is_within_directory() => Some(source.cookie),
+            None => None,
+        };
+
+        remove_entry(tx, from.parent, &mut self.old_directory, from.name, &source, now);
+        let directory = self.other_directory.as_mut().unwrap_or(&mut self.old_directory);
+        if let Some(target) = &target {
+            remove_entry(tx, to.parent, directory, to.name, target, now);
+        }
+
+        match kept_cookie {
+            Some(cookie) => {
+                let entry = DentryRecord { cookie, ..source };
+                add_entry_at(tx, to.parent, directory, to.name, entry, now);
+            }
+            None => add_entry(tx, to.parent, directory, to.name, source.ino, source.kind, now),
+        }
+    }
+
+    /// Gives the target the old name in an exchange. Otherwise unlinks it, and returns it.
+    fn displace_target(&mut self, tx: &mut Tx<'_>) -> Result<Option<Removed>> {
+        let Self { from, to, now, .. } = *self;
+        let Some(target) = self.target else { return Ok(None) };
+        if self.mode != RenameMode::Exchange {
+            return Ok(Some(unlink_inode(tx, target.ino, to.parent, now)?));
+        }
+
+        let entry = DentryRecord { cookie: self.source.cookie, ..target };
+        add_entry_at(tx, from.parent, &mut self.old_directory, from.name, entry, now);
+        move_inode(tx, target.ino, to.parent, from.parent, now, None)?;
+        Ok(None)
+    }
+
+    /// Creates the whiteout `node` under the old name.
+    fn add_whiteout(&mut self, tx: &mut Tx<'_>, ino: Ino, node: &NewNode) -> Result<()> {
+        let EntryName { parent, name } = self.from;
+        let directory = &mut self.old_directory;
+        let gid = if directory.mode & SETGID == 0 { node.gid } else { directory.gid };
+        let inode = InodeRecord { gid, parent, ..new_inode(node) };
+
+        add_entry(tx, parent, directory, name, ino, inode.kind, self.now);
+        charge_new(tx, parent, &inode)?;
+        tx.put_inode(ino, &inode);
+        tx.delta.inode(None, Some(&inode));
+        Ok(())
+    }
+
+    fn put_directories(&self, tx: &mut Tx<'_>) {
+        tx.put_inode(self.from.parent, &self.old_directory);
+        if let Some(directory) = &self.other_directory {
+            tx.put_inode(self.to.parent, directory);
+        }
+    }
+}
+
+/// Lets a recovery of the file `ino` fall back on the file that it has replaced. Returns the
+/// content to fall back on.
+fn inherit_history(tx: &mut Tx<'_>, ino: Ino, replaced: &Removed) -> Result<Option<Cid>> {
+    inherit_chain(tx, ino, replaced.ino)?;
+    let former = settled_content(tx, &replaced.inode)?;
+    if let Some(former) = &former {
+        keep_displaced(tx, ino, former, replaced.ino, &replaced.inode)?;
+    }
+    Ok(former)
 }
 
 fn whiteout(uid: u32, gid: u32, now: Timestamp) -> NewNode {
@@ -233,15 +334,15 @@ fn whiteout(uid: u32, gid: u32, now: Timestamp) -> NewNode {
 
 /// Fails if moving `moved` into `into` would make a directory its own ancestor.
 fn refuse_loop(tx: &Tx<'_>, moved: Ino, into: Ino) -> Result<()> {
-    let mut at = into;
+    let mut ancestor = into;
     for _ in 0..MAX_DEPTH {
-        if at == moved {
+        if ancestor == moved {
             return Err(MetadataError::Invalid("cannot move a directory into itself"));
         }
-        if at == Ino::ROOT {
+        if ancestor == Ino::ROOT {
             return Ok(());
         }
-        at = tx.inode(at)?.parent;
+        ancestor = tx.inode(ancestor)?.parent;
     }
 
     Err(damaged(&keys::inode(into), "its parents form a cycle"))

@@ -1,7 +1,9 @@
-//! Exempts a thread from flags and quotas while it repeats what a cluster's last leader has permitted.
+//! Exempts a thread from flags and quotas while it repeats what a cluster's last leader has
+//! permitted.
 //!
-//! Each file's changes are replayed by themselves. So a replay can pass through a size that the quota
-//! had room for only at the time, or meet a flag or a limit that was set later.
+//! Each file's changes are replayed separately from those of other files. A replay can therefore
+//! pass through a size that fitted the quota only at the time, or meet a flag or a limit that was
+//! set later.
 
 use std::cell::Cell;
 

@@ -69,15 +69,16 @@ impl SnapshotNote {
             format: u32,
         }
 
-        let bad = |error: serde_json::Error| damaged(NOTE_XATTR, error.to_string());
-        let head: Head = serde_json::from_slice(bytes).map_err(bad)?;
+        let undecodable = |error: serde_json::Error| damaged(NOTE_XATTR, error.to_string());
+        let head: Head = serde_json::from_slice(bytes).map_err(undecodable)?;
         if head.format > FORMAT {
             return Err(MetadataError::TooNew { found: head.format, supported: FORMAT });
         }
-        serde_json::from_slice(bytes).map_err(bad)
+        serde_json::from_slice(bytes).map_err(undecodable)
     }
 }
 
+/// Returns the name that a snapshot has while it is being created or removed.
 fn hidden(name: &Name) -> Result<Name> {
     let bytes = [&b"."[..], name.as_bytes()].concat();
     Name::new(bytes).map_err(|_| MetadataError::Invalid("the snapshot name is too long"))
@@ -88,9 +89,12 @@ fn rename(tx: &mut Tx<'_>, from: &Name, to: &Name, now: Timestamp) -> Result<()>
     let folder = Ino::SNAPSHOTS;
     let mut directory = tx.directory(folder)?;
     let dentry: DentryRecord = tx.get(&dentry_key(folder, from))?.ok_or(MetadataError::NotFound)?;
-    let longer = to.as_bytes().len() as u64;
-    directory.size = (directory.size + longer).saturating_sub(from.as_bytes().len() as u64);
-    (directory.mtime, directory.ctime) = (now, now);
+    let old_len = from.as_bytes().len() as u64;
+    let new_len = to.as_bytes().len() as u64;
+    directory.size = (directory.size + new_len).saturating_sub(old_len);
+    directory.mtime = now;
+    directory.ctime = now;
+
     tx.remove(dentry_key(folder, from));
     tx.put(dentry_key(folder, to), &dentry);
     let order = OrderRecord { name: to.clone(), ino: dentry.ino, kind: dentry.kind };
@@ -145,17 +149,18 @@ impl SnapshotTrees {
     pub fn create_snapshot(
         &self,
         name: &Name,
-        (top, path): (Ino, &str),
+        top: Ino,
+        path: &str,
         now: Timestamp,
         progress: CopyProgress<'_>,
     ) -> Result<SnapshotNote> {
         self.create_snapshot_of(&self.views.now()?, name, top, path, now, progress)
     }
 
-    /// Like [`Self::create_snapshot`], of the tree in `moment`.
+    /// Like [`Self::create_snapshot`], of the tree in `view`.
     pub fn create_snapshot_of(
         &self,
-        moment: &TreeView<'_>,
+        view: &TreeView<'_>,
         name: &Name,
         top: Ino,
         path: &str,
@@ -166,7 +171,7 @@ impl SnapshotTrees {
             return Err(MetadataError::Invalid("a snapshot name cannot start with a dot"));
         }
 
-        let _one = self.lock();
+        let _changing = self.lock();
         self.clear_unfinished()?;
         if self.tree.lookup(Ino::SNAPSHOTS, name).is_ok() {
             return Err(MetadataError::Exists);
@@ -178,28 +183,18 @@ impl SnapshotTrees {
         let hidden = hidden(name)?;
         let number = self.reserve_snapshot(now)?;
         let numbers = InodeNumbering::Snapshot(number);
-        let copier = TreeCopier::new(self.copy_rows(), moment, numbers, now, progress);
+        let copier = TreeCopier::new(self.copy_rows(), view, numbers, now, progress);
         let slot = EntrySlot { parent: Ino::SNAPSHOTS, name: hidden.clone(), cookie: number };
-        let made = copier.copy(top, slot).and_then(|(copied, counts)| {
+        let created = copier.copy(top, slot).and_then(|(copied, counts)| {
             let TreeCounts { files, directories, bytes } = counts;
             let path = path.to_owned();
             let note =
                 SnapshotNote { format: FORMAT, created: now, path, files, directories, bytes };
-            let text = serde_json::to_vec(&note)
-                .map_err(|error| MetadataError::Storage(error.to_string()))?;
-            self.db.run(|tx| {
-                let inode = tx.inode(copied)?;
-                let key = keys::under(keys::XATTR, copied, NOTE_XATTR);
-                tx.inner.put(&key, &text);
-                tx.marked.push(key);
-                tx.put_inode(copied, &InodeRecord { has_xattrs: true, ..inode });
-                rename(tx, &hidden, name, now)
-            })?;
-
+            self.publish(copied, &hidden, name, &note)?;
             Ok(note)
         });
 
-        if made.is_err()
+        if created.is_err()
             && let Err(error) = self.clear_unfinished()
         {
             tracing::warn!(
@@ -208,11 +203,25 @@ impl SnapshotTrees {
             );
         }
 
-        made
+        created
+    }
+
+    /// Attaches the note to a completely copied snapshot, and gives it its visible name.
+    fn publish(&self, top: Ino, hidden: &Name, name: &Name, note: &SnapshotNote) -> Result<()> {
+        let json =
+            serde_json::to_vec(note).map_err(|error| MetadataError::Storage(error.to_string()))?;
+        self.db.run(|tx| {
+            let inode = tx.inode(top)?;
+            let key = keys::under(keys::XATTR, top, NOTE_XATTR);
+            tx.inner.put(&key, &json);
+            tx.marked.push(key);
+            tx.put_inode(top, &InodeRecord { has_xattrs: true, ..inode });
+            rename(tx, hidden, name, note.created)
+        })
     }
 
     pub fn remove_snapshot(&self, name: &Name, now: Timestamp) -> Result<()> {
-        let _one = self.lock();
+        let _changing = self.lock();
         self.clear_unfinished()?;
         if name.as_bytes().starts_with(b".") || !self.tree.has_snapshots()? {
             return Err(MetadataError::NotFound);
@@ -227,7 +236,8 @@ impl SnapshotTrees {
     pub fn copy_tree(
         &self,
         top: Ino,
-        (parent, name): (Ino, &Name),
+        parent: Ino,
+        name: &Name,
         now: Timestamp,
         progress: CopyProgress<'_>,
     ) -> Result<(Ino, TreeCounts)> {
@@ -253,7 +263,8 @@ impl SnapshotTrees {
             flags_of(tx, parent, &directory)?.permit_addition()?;
             let cookie = directory.next_cookie.max(FIRST_COOKIE);
             directory.next_cookie = cookie + 1;
-            (directory.mtime, directory.ctime) = (now, now);
+            directory.mtime = now;
+            directory.ctime = now;
             tx.put_inode(parent, &directory);
             Ok(cookie)
         })?;
@@ -271,9 +282,9 @@ impl SnapshotTrees {
     fn reserve_snapshot(&self, now: Timestamp) -> Result<u64> {
         self.db.run(|tx| {
             let key = keys::inode(Ino::SNAPSHOTS);
-            let known: Option<InodeRecord> = tx.get(&key)?;
+            let existing: Option<InodeRecord> = tx.get(&key)?;
             let root = tx.inode(Ino::ROOT)?;
-            let mut directory = known.unwrap_or_else(|| {
+            let mut directory = existing.unwrap_or_else(|| {
                 new_inode(&NewNode {
                     kind: FileKind::Directory,
                     mode: 0o755,
@@ -300,11 +311,13 @@ impl SnapshotTrees {
     /// Deletes incomplete snapshots left by a crash. Does nothing while a snapshot is being created
     /// or removed.
     pub fn finish_snapshots(&self) -> Result<()> {
-        self.changing.try_lock().map_or(Ok(()), |_one| self.clear_unfinished())
+        let Some(_changing) = self.changing.try_lock() else { return Ok(()) };
+        self.clear_unfinished()
     }
 
     /// Deletes partially created and partially removed snapshots.
     pub fn clear_unfinished(&self) -> Result<()> {
+        debug_assert!(self.changing.is_locked(), "a snapshot in progress could be deleted");
         if !self.tree.has_snapshots()? {
             return Ok(());
         }

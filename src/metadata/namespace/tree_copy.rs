@@ -68,8 +68,12 @@ impl Restoration {
 
     /// Returns whether a file is left out, and records it if so.
     pub fn skips(&mut self, deltas: &DeltaRows, ino: Ino, inode: &InodeRecord) -> Result<bool> {
-        let root = inode.content.filter(|_| inode.kind == FileKind::File);
-        let Some((root, sources)) = root.zip(self.sources.as_ref()) else { return Ok(false) };
+        let Some(sources) = &self.sources else { return Ok(false) };
+        let Some(root) = inode.content else { return Ok(false) };
+        if inode.kind != FileKind::File {
+            return Ok(false);
+        }
+
         match deltas.availability(&root, sources.as_ref())? {
             Availability::Readable => return Ok(false),
             Availability::Unreachable(backends) => {
@@ -106,7 +110,7 @@ struct Entry {
     slot: EntrySlot,
     ino: Ino,
     /// The inode is hard-linked and may already have been copied under another name.
-    linked: bool,
+    is_hard_linked: bool,
     inode: InodeRecord,
     xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
@@ -146,17 +150,21 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
     /// Copies `top` and everything below it to `slot`. Returns the copy's inode number and totals.
     pub fn copy(mut self, top: Ino, slot: EntrySlot) -> Result<(Ino, TreeCounts)> {
         let copied = self.add(top, self.from.inode(top)?, slot)?;
-        if let (InodeNumbering::Snapshot(_), Some(entry)) =
-            (&self.numbers, self.entries.first_mut())
-        {
-            self.rows.tree.restrict_to_ancestors(top, &mut entry.inode, &mut entry.xattrs)?;
-        }
-
-        if let (InodeNumbering::Live(_, restoration), Some(entry)) =
-            (&mut self.numbers, self.entries.first_mut())
-            && let Some(rule) = restoration.top_rule.take()
-        {
-            entry.inode.policy = rule;
+        if let Some(entry) = self.entries.first_mut() {
+            match &mut self.numbers {
+                InodeNumbering::Snapshot(_) => {
+                    self.rows.tree.restrict_to_ancestors(
+                        top,
+                        &mut entry.inode,
+                        &mut entry.xattrs,
+                    )?;
+                }
+                InodeNumbering::Live(_, restoration) => {
+                    if let Some(rule) = restoration.top_rule.take() {
+                        entry.inode.policy = rule;
+                    }
+                }
+            }
         }
 
         while let Some((from, to)) = self.stack.pop() {
@@ -179,26 +187,27 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
         Ok((copied, self.counts))
     }
 
-    fn number_of(&mut self, ino: Ino, linked: bool) -> Result<Ino> {
+    fn number_of(&mut self, ino: Ino, is_hard_linked: bool) -> Result<Ino> {
         match &mut self.numbers {
             InodeNumbering::Snapshot(number) => Ok(ino.in_snapshot(*number)),
-            InodeNumbering::Live(_, Restoration { links: given, .. }) => {
-                if let Some(known) = given.get(&ino) {
-                    return Ok(*known);
+            InodeNumbering::Live(_, Restoration { links: copied_links, .. }) => {
+                if let Some(copied) = copied_links.get(&ino) {
+                    return Ok(*copied);
                 }
                 let new = self.rows.db.next_ino()?;
-                if linked {
-                    given.insert(ino, new);
+                if is_hard_linked {
+                    copied_links.insert(ino, new);
                 }
                 Ok(new)
             }
         }
     }
 
-    fn add(&mut self, ino: Ino, row: InodeRecord, slot: EntrySlot) -> Result<Ino> {
+    /// Queues the copy of one inode for the next write, and returns its new number.
+    fn add(&mut self, ino: Ino, mut row: InodeRecord, slot: EntrySlot) -> Result<Ino> {
         let is_directory = row.kind == FileKind::Directory;
-        let linked = !is_directory && row.nlink > 1;
-        let new = self.number_of(ino, linked)?;
+        let is_hard_linked = !is_directory && row.nlink > 1;
+        let new = self.number_of(ino, is_hard_linked)?;
         let mut xattrs = Vec::new();
         if row.has_xattrs {
             xattrs = self.from.xattrs(ino)?;
@@ -206,8 +215,8 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
             xattrs.extend(origin.map(|value| (ORIGIN.to_vec(), value)));
         }
 
-        let mut row = row;
-        if let Some(root) = row.content.filter(|_| is_directory)
+        if is_directory
+            && let Some(root) = row.content
             && !self.rows.deltas.is_stored(&root)?
         {
             // The directory's imported blocks have expired, so it gets a new CID.
@@ -222,7 +231,9 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
             ..row
         };
         if is_directory {
-            (inode.entries, inode.size, inode.next_cookie) = (0, 0, FIRST_COOKIE);
+            inode.entries = 0;
+            inode.size = 0;
+            inode.next_cookie = FIRST_COOKIE;
             self.stack.push((ino, new));
         }
 
@@ -230,7 +241,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
             inode.ctime = self.now;
         }
 
-        self.entries.push(Entry { slot, ino: new, linked, inode, xattrs });
+        self.entries.push(Entry { slot, ino: new, is_hard_linked, inode, xattrs });
         if self.entries.len() == PAGE {
             self.write()?;
         }
@@ -239,6 +250,7 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
 
     fn write(&mut self) -> Result<()> {
         let entries = std::mem::take(&mut self.entries);
+        debug_assert!(entries.len() <= PAGE, "a page of copies is too large");
         let below = match self.numbers {
             InodeNumbering::Snapshot(_) => None,
             InodeNumbering::Live(below, _) => Some(below),
@@ -246,10 +258,10 @@ impl<'c, 'p> TreeCopier<'c, 'p> {
 
         let from = self.from.rows.as_ref();
         let now = self.now;
-        let made = self.rows.db.run(|tx| put_all(tx, &entries, from, now, below))?;
-        self.counts.files += made.files;
-        self.counts.directories += made.directories;
-        self.counts.bytes += made.bytes;
+        let written = self.rows.db.run(|tx| put_all(tx, &entries, from, now, below))?;
+        self.counts.files += written.files;
+        self.counts.directories += written.directories;
+        self.counts.bytes += written.bytes;
         (self.progress)(&self.counts)
     }
 }
@@ -279,9 +291,9 @@ fn put_all(
             put_name(tx, directory, entry);
         }
 
-        let known = if entry.linked { tx.get(&keys::inode(entry.ino))? } else { None };
-        match known {
-            Some(known) => put_link(tx, entry, known)?,
+        let copied = if entry.is_hard_linked { tx.get(&keys::inode(entry.ino))? } else { None };
+        match copied {
+            Some(copied) => put_link(tx, entry, copied)?,
             None => put_node(tx, entry, from, now, below, &mut counts)?,
         }
     }
@@ -307,12 +319,12 @@ fn put_name(tx: &mut Tx<'_>, directory: &mut InodeRecord, entry: &Entry) {
 }
 
 /// Adds a hard link to an inode that was already copied.
-fn put_link(tx: &mut Tx<'_>, entry: &Entry, known: InodeRecord) -> Result<()> {
-    if known.nlink == 1 {
-        count_link(tx, entry.ino, known.parent, 1)?;
+fn put_link(tx: &mut Tx<'_>, entry: &Entry, copied: InodeRecord) -> Result<()> {
+    if copied.nlink == 1 {
+        count_link(tx, entry.ino, copied.parent, 1)?;
     }
     count_link(tx, entry.ino, entry.slot.parent, 1)?;
-    tx.put_inode(entry.ino, &InodeRecord { nlink: known.nlink + 1, ..known });
+    tx.put_inode(entry.ino, &InodeRecord { nlink: copied.nlink + 1, ..copied });
     Ok(())
 }
 

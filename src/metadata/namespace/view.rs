@@ -15,7 +15,8 @@ use crate::types::{Cid, Ino, Name};
 /// Maximum number of entries returned per call.
 const PAGE: usize = 512;
 
-/// The tree as it was when the view was created, or at a restore point. The engine retains old rows while it exists.
+/// The tree as it was when the view was created, or at a restore point. The engine retains old rows
+/// while it exists.
 pub(crate) struct TreeView<'n> {
     pub(super) rows: Box<dyn Reader + 'n>,
 }
@@ -27,13 +28,13 @@ impl<'n> TreeView<'n> {
 
     /// Resolves a path below `top` without following symbolic links.
     pub fn resolve(&self, top: Ino, names: &[Name]) -> Result<Option<Ino>> {
-        let mut at = top;
+        let mut current = top;
         for name in names {
-            let key = keys::under(keys::DENTRY, at, name.as_bytes());
+            let key = keys::under(keys::DENTRY, current, name.as_bytes());
             let Some(value) = self.rows.get(&key)? else { return Ok(None) };
-            at = decode::<DentryRecord>(&key, &value)?.ino;
+            current = decode::<DentryRecord>(&key, &value)?.ino;
         }
-        Ok(Some(at))
+        Ok(Some(current))
     }
 
     /// Visits the entries of a directory in name order, until `visit` breaks.
@@ -45,7 +46,12 @@ impl<'n> TreeView<'n> {
         let mut after = None;
         loop {
             let mut page = self.entries_after(directory, after.as_ref())?;
-            if page.iter().any(|(name, ino)| visit(name, *ino).is_break()) || page.len() < PAGE {
+            for (name, ino) in &page {
+                if visit(name, *ino).is_break() {
+                    return Ok(());
+                }
+            }
+            if page.len() < PAGE {
                 return Ok(());
             }
             after = page.pop().map(|(name, _)| name);
@@ -65,8 +71,11 @@ impl<'n> TreeView<'n> {
             let parent = self.inode(ino)?.parent;
             let mut found = None;
             self.each_entry(parent, &mut |name, child| {
-                found = (child == ino).then(|| name.clone());
-                if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                if child != ino {
+                    return ControlFlow::Continue(());
+                }
+                found = Some(name.clone());
+                ControlFlow::Break(())
             })?;
             let Some(name) = found else { return Ok(None) };
             names.push(name);
@@ -103,7 +112,7 @@ impl<'n> TreeView<'n> {
             directory = self.inode(directory)?.parent;
         }
 
-        // Too deep to tell, and a file too many does no harm.
+        // The tree is too deep to decide. Including a file by mistake does no harm.
         Ok(true)
     }
 

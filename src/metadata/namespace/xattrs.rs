@@ -21,13 +21,13 @@ pub(super) fn is_internal(name: &[u8]) -> bool {
 /// Returns all of an inode's attributes that are visible to applications.
 pub(super) fn all_of(reader: &dyn Reader, ino: Ino) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
     let prefix = keys::number(keys::XATTR, ino.0);
-    let mut all = Vec::new();
+    let mut attributes = Vec::new();
     reader.each(&prefix, |key, value| {
         if !is_internal(&key[9..]) {
-            all.push((key[9..].to_vec(), value.to_vec()));
+            attributes.push((key[9..].to_vec(), value.to_vec()));
         }
     })?;
-    Ok(all)
+    Ok(attributes)
 }
 
 const SETGID: u32 = 0o2000;
@@ -108,15 +108,15 @@ impl XattrEditor {
     ) -> Result<()> {
         self.db.run(|tx| {
             let mut inode = tx.inode(ino)?;
-            let access = name == acl::ACCESS;
-            if access && !list.is_empty() {
+            let is_access_acl = name == acl::ACCESS;
+            if is_access_acl && !list.is_empty() {
                 inode.mode = inode.mode & !0o777 | list.mode();
                 if drop_setgid {
                     inode.mode &= !SETGID;
                 }
             }
 
-            if list.is_empty() || (access && list.is_minimal()) {
+            if list.is_empty() || (is_access_acl && list.is_minimal()) {
                 let key = keys::under(keys::XATTR, ino, name);
                 if tx.inner.get(&key)?.is_some() {
                     tx.remove(key);

@@ -318,7 +318,7 @@ impl Namespace {
         roots: &[Cid],
         (now_s, oldest_s): (i64, i64),
     ) -> Result<u64, MetadataError> {
-        self.catalog.remove_unreferenced(roots, (now_s, oldest_s))
+        self.catalog.remove_unreferenced(roots, now_s, oldest_s)
     }
 
     /// Merges `new` replicas into `into`. An existing replica on the same backend is replaced if it
@@ -338,6 +338,6 @@ impl Namespace {
         (limit, max_examined): (usize, usize),
         wanted: &mut dyn FnMut(&Cid, &ContentRecord) -> bool,
     ) -> Result<PinPage, MetadataError> {
-        self.pins.pins_page(order, after, (limit, max_examined), wanted)
+        self.pins.pins_page(order, after, limit, max_examined, wanted)
     }
 }

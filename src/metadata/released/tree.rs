@@ -315,7 +315,7 @@ impl Namespace {
         now: Timestamp,
         progress: CopyProgress<'_>,
     ) -> Result<SnapshotNote, MetadataError> {
-        self.snapshots.create_snapshot(name, (top, path), now, progress)
+        self.snapshots.create_snapshot(name, top, path, now, progress)
     }
 
     /// Copies `top` and everything below it into the live tree under an unused name. The content
@@ -331,6 +331,6 @@ impl Namespace {
         now: Timestamp,
         progress: CopyProgress<'_>,
     ) -> Result<(Ino, TreeCounts), MetadataError> {
-        self.snapshots.copy_tree(top, (parent, name), now, progress)
+        self.snapshots.copy_tree(top, parent, name, now, progress)
     }
 }

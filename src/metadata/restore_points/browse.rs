@@ -35,7 +35,8 @@ struct BrowsingReader<'n> {
 /// Returns the inode of a row that exists only by translation.
 fn browsed_ino(key: &[u8]) -> Option<Ino> {
     let is_tree = matches!(key.first(), Some(&(keys::INODE | keys::DENTRY | keys::XATTR)));
-    keys::number_in(key).map(Ino).filter(|ino| is_tree && ino.is_in_restore_points())
+    let ino = Ino(keys::number_in(key)?);
+    (is_tree && ino.is_in_restore_points()).then_some(ino)
 }
 
 /// Returns `key` with the inode number `ino`.
@@ -86,6 +87,7 @@ impl BrowsingReader<'_> {
     fn point_of(&self, ino: Ino) -> Option<(u64, Ino, PointReader<&dyn Reader>)> {
         let slot = ino.point_slot()?;
         let ShownPoint { folder, number } = self.views.browsing.lock().point_in(slot)?;
+        // A slot outlives its point.
         self.views.db.restore_points().get(number)?;
         Some((slot, folder, PointReader { rows: self.rows.as_ref(), number }))
     }
@@ -178,6 +180,10 @@ impl Views {
     /// nobody chose to keep it.
     fn folder_of_points(&self, ino: Ino) -> Result<InodeRecord> {
         let newest = self.db.restore_points().all.last().map(|point| point.created);
+        let changed_at = match newest {
+            Some(created) => created,
+            None => self.now()?.inode(Ino::ROOT)?.ctime,
+        };
         let folder = new_inode(&NewNode {
             kind: FileKind::Directory,
             mode: 0o500,
@@ -186,7 +192,7 @@ impl Views {
             umask: None,
             rdev: 0,
             target: Vec::new(),
-            now: newest.map_or_else(|| self.now()?.inode(Ino::ROOT).map(|root| root.ctime), Ok)?,
+            now: changed_at,
         });
 
         let parent = if ino == Ino::POINTS_BY_TIME { Ino::RESTORE_POINTS } else { Ino::ROOT };
@@ -195,8 +201,8 @@ impl Views {
     }
 
     fn entry_at(&self, folder: Ino, number: u64, points: &Points) -> DentryRecord {
-        let ino =
-            Ino::ROOT.in_point(self.browsing.lock().slot_of(ShownPoint { folder, number }, points));
+        let slot = self.browsing.lock().slot_of(ShownPoint { folder, number }, points);
+        let ino = Ino::ROOT.in_point(slot);
         DentryRecord { ino, kind: FileKind::Directory, cookie: FIRST_COOKIE + number }
     }
 
@@ -245,23 +251,28 @@ impl Views {
         let view = self.now()?;
         let mut page = DirectoryPage { entries: Vec::new(), last: true };
         while page.last {
-            let read = view.dentries_after(ino, name.as_ref())?;
-            name = read.last().map(|(name, _)| name.clone());
+            let batch = view.dentries_after(ino, name.as_ref())?;
+            name = batch.last().map(|(name, _)| name.clone());
             if name.is_none() {
                 break;
             }
 
-            for (name, dentry) in read {
+            for (name, dentry) in batch {
                 cookie += 1;
-                if cookie > after && page.entries.len() < limit {
+                if cookie <= after {
+                    continue;
+                }
+                if page.entries.len() < limit {
                     page.entries.push((name, DentryRecord { cookie, ..dentry }));
-                } else if cookie > after {
+                } else {
                     page.last = false;
                 }
             }
         }
 
-        if let Some((name, dentry)) = page.entries.first().filter(|_| !page.last) {
+        if !page.last
+            && let Some((name, dentry)) = page.entries.first()
+        {
             self.browsing.lock().add_cursor(ino, dentry.cookie, name.clone());
         }
         Ok(page)

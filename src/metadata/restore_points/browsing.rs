@@ -29,6 +29,7 @@ pub(crate) struct Browsing {
 }
 
 impl Browsing {
+    /// Returns the slot of a point, and assigns one if it has none.
     pub(super) fn slot_of(&mut self, shown: ShownPoint, points: &Points) -> u64 {
         if self.slots.len() > 4 * points.all.len() {
             self.slots.retain(|_, shown| points.get(shown.number).is_some());
@@ -36,6 +37,7 @@ impl Browsing {
 
         let first = if shown.folder == Ino::POINTS_BY_TIME { Ino::POINT_SLOTS / 2 } else { 0 };
         let mut slot = (first + shown.number) % Ino::POINT_SLOTS;
+        // Probe linearly for a slot that has this point or is free.
         while *self.slots.entry(slot).or_insert(shown) != shown {
             slot = (slot + 1) % Ino::POINT_SLOTS;
         }
@@ -48,8 +50,13 @@ impl Browsing {
 
     /// Returns the last known entry of `directory` up to `cookie`.
     pub(super) fn cursor_before(&self, directory: Ino, cookie: u64) -> Option<(u64, Name)> {
-        let before = self.cursors.iter().filter(|(ino, at, _)| *ino == directory && *at <= cookie);
-        before.max_by_key(|(_, at, _)| *at).map(|(_, at, name)| (*at, name.clone()))
+        let before = self
+            .cursors
+            .iter()
+            .filter(|(ino, entry_cookie, _)| *ino == directory && *entry_cookie <= cookie);
+        before
+            .max_by_key(|(_, entry_cookie, _)| *entry_cookie)
+            .map(|(_, entry_cookie, name)| (*entry_cookie, name.clone()))
     }
 
     pub(super) fn add_cursor(&mut self, directory: Ino, cookie: u64, name: Name) {

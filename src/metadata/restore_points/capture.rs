@@ -75,6 +75,7 @@ pub(super) fn replace_version(
     point: &RestorePoint,
     commit: &ContentCommit,
 ) -> Result<u64> {
+    debug_assert!(point.number > 0, "point numbers start at 1");
     let row = &keys::inode(commit.ino);
     let key = VersionKey { row, number: point.number };
     let stored = tx.inner.get(&key.encode())?;
@@ -87,6 +88,7 @@ pub(super) fn replace_version(
         decode(row, old.row.ok_or_else(|| damaged(row, "the row is missing"))?)?;
 
     let earlier = VersionKey { row, number: point.number - 1 };
+    // Earlier points that saw the replaced version need it under the previous number.
     let is_seen = points.seeing(earlier, 0).next().is_some();
     let is_kept = is_seen && tx.inner.get(&earlier.encode())?.is_none();
     if let Some(root) = &inode.content {

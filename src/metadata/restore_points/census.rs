@@ -28,6 +28,7 @@ fn add(counts: &mut FileCounts, point: &RestorePoint) {
 }
 
 component! {
+    /// Counts the files of each restore point that are lost or unreadable.
     pub(crate) struct PointCensus(
         db: &Arc<Database>,
         versions: &Arc<Versions>,
@@ -41,11 +42,11 @@ component! {
 
 impl PointCensus {
     /// Counts the files of each point that have since been overwritten or deleted, and for which
-    /// `counts` is true. A point sees one version of a file, so none is counted twice. It reads the
-    /// versions, and not the tree.
+    /// `is_counted` is true. A point sees one version of a file, so none is counted twice. It
+    /// reads the versions, and not the tree.
     pub fn lost_files(
         &self,
-        counts: &dyn Fn(&InodeRecord, &RestorePoint) -> bool,
+        is_counted: &dyn Fn(&InodeRecord, &RestorePoint) -> bool,
     ) -> Result<FileCounts> {
         let mut lost = FileCounts::new();
         self.versions.each_seen_version::<MetadataError>(&mut |version| {
@@ -57,7 +58,7 @@ impl PointCensus {
                 return Ok(());
             }
 
-            let points = version.seeing.iter().filter(|point| counts(&version.inode, point));
+            let points = version.seeing.iter().filter(|point| is_counted(&version.inode, point));
             points.for_each(|point| add(&mut lost, point));
             Ok(())
         })?;
@@ -88,7 +89,10 @@ impl PointCensus {
         rows.try_scan::<MetadataError>(&[keys::INODE], &[keys::INODE + 1], |row, value| {
             let inode: InodeRecord = decode(row, value)?;
             let is_in_tree = is_linked_file(&inode) && versioned_ino(row).is_some();
-            if is_in_tree && inode.content.as_ref().map_or(Ok(false), is_unreadable)? {
+            if is_in_tree
+                && let Some(root) = &inode.content
+                && is_unreadable(root)?
+            {
                 visit(&inode)?;
 
                 // The points after the file's last version see its present row.

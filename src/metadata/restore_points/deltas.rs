@@ -48,7 +48,13 @@ impl Stored for VersionDelta {}
 impl VersionDelta {
     /// Returns the contents to which the row holds a reference.
     pub fn references(&self) -> impl Iterator<Item = Cid> {
-        std::iter::once(self.data).chain(self.base.filter(|_| self.has_base_reference))
+        let base = if self.has_base_reference { self.base } else { None };
+        std::iter::once(self.data).chain(base)
+    }
+
+    /// Returns the base if this is the first delta of its chain, which alone can refer to it.
+    fn own_base(&self) -> Option<Cid> {
+        if self.previous.is_none() { self.base } else { None }
     }
 }
 
@@ -125,10 +131,10 @@ impl DeltaRows {
         let mut chain = Vec::new();
         let mut next = Some(*root);
         while let Some(root) = next {
-            let delta = self.version_delta(&root)?;
-            let Some(delta) = delta.filter(|_| chain.len() < MAX_DELTA_CHAIN) else {
+            let Some(delta) = self.version_delta(&root)? else { return Ok(None) };
+            if chain.len() >= MAX_DELTA_CHAIN {
                 return Ok(None);
-            };
+            }
             next = delta.previous;
             chain.push(delta);
         }
@@ -171,7 +177,7 @@ impl DeltaRows {
         now: Timestamp,
     ) -> Result<bool> {
         self.db.run(|tx| {
-            let base = delta.base.filter(|_| delta.previous.is_none());
+            let base = delta.own_base();
             if let Some(base) = &base
                 && !retain_content(tx, base, Some(now))?
             {
@@ -197,7 +203,7 @@ impl DeltaRows {
         now: Timestamp,
         is_local: &dyn Fn(&Cid) -> Result<bool>,
     ) -> Result<bool> {
-        let _one = self.versions.exclude_sweeps();
+        let _sweeping = self.versions.exclude_sweeps();
         let before = self.db.restore_points();
         let deltas = self.version_deltas()?;
         if deltas.is_empty() || before.unfinished.is_some() {
@@ -205,10 +211,8 @@ impl DeltaRows {
         }
 
         let needed = self.needed_deltas(&deltas)?;
-        let is_elsewhere = |root: &Cid| {
-            Ok::<_, MetadataError>(
-                self.catalog.content(root)?.is_some_and(|record| record.is_elsewhere()),
-            )
+        let is_elsewhere = |root: &Cid| -> Result<bool> {
+            Ok(self.catalog.content(root)?.is_some_and(|record| record.is_elsewhere()))
         };
 
         for (root, delta) in &deltas {
@@ -217,7 +221,7 @@ impl DeltaRows {
                 is_kept &= is_elsewhere(&content)? || is_local(&content)?;
             }
 
-            let wants_base = match delta.base.filter(|_| delta.previous.is_none()) {
+            let wants_base = match delta.own_base() {
                 Some(base) => needed.by_pinned.contains(root) || !is_elsewhere(&base)?,
                 None => false,
             };
@@ -225,24 +229,33 @@ impl DeltaRows {
                 continue;
             }
 
-            self.db.run(|tx| match is_kept {
-                _ if self.db.restore_points().last_number != before.last_number => Ok(()),
-                true => toggle_base_reference(tx, root, delta, now),
-                false => remove_delta(tx, root, delta, now),
+            self.db.run(|tx| {
+                // A point that has begun meanwhile may rely on this row.
+                if self.db.restore_points().last_number != before.last_number {
+                    return Ok(());
+                }
+                if is_kept {
+                    toggle_base_reference(tx, root, delta, now)
+                } else {
+                    remove_delta(tx, root, delta, now)
+                }
             })?;
         }
 
         Ok(self.db.restore_points().last_number == before.last_number)
     }
 
+    /// Returns those of the `deltas` that are in the chain of a version that some point sees.
     fn needed_deltas(&self, deltas: &HashMap<Cid, VersionDelta>) -> Result<Needed> {
         let points = self.db.restore_points();
         let mut predecessor = Predecessor::default();
         let mut needed = Needed::default();
         let add_chain = |roots: &mut HashSet<Cid>, mut next: Option<Cid>| {
             while let Some((root, delta)) = next.and_then(|root| deltas.get_key_value(&root)) {
-                let is_new = roots.insert(*root);
-                next = delta.previous.filter(|_| is_new);
+                if !roots.insert(*root) {
+                    break;
+                }
+                next = delta.previous;
             }
         };
 
@@ -252,7 +265,9 @@ impl DeltaRows {
             if let Some(is_pinned) = seeing.map(RestorePoint::is_pinned).max() {
                 let root = version.content(key.row);
                 add_chain(&mut needed.by_any, root);
-                add_chain(&mut needed.by_pinned, root.filter(|_| is_pinned));
+                if is_pinned {
+                    add_chain(&mut needed.by_pinned, root);
+                }
             }
             Ok(())
         })?;

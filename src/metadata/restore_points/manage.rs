@@ -86,8 +86,9 @@ impl RestorePoints {
         }
 
         let removed = self.db.edit_points(|tx, points, _| {
-            let chosen = |point: &mut RestorePoint| !point.held && numbers.contains(&point.number);
-            let removed: Vec<RestorePoint> = points.all.extract_if(.., chosen).collect();
+            let is_removed =
+                |point: &mut RestorePoint| !point.held && numbers.contains(&point.number);
+            let removed: Vec<RestorePoint> = points.all.extract_if(.., is_removed).collect();
             let count = removed.len() as u64;
 
             for point in removed {
@@ -120,7 +121,8 @@ impl RestorePoints {
             let point = point.ok_or(MetadataError::NotFound)?;
             point.kept_until_s = until_s;
             point.lost_files = lost_files;
-            put_point(tx, point).map(|()| point.clone())
+            put_point(tx, point)?;
+            Ok(point.clone())
         })
     }
 
@@ -128,7 +130,8 @@ impl RestorePoints {
     pub fn mark_judged(&self, last: u64) -> Result<()> {
         self.db.edit_points(|tx, points, _| {
             for point in &mut points.all {
-                if point.number <= last && !std::mem::replace(&mut point.is_judged, true) {
+                if point.number <= last && !point.is_judged {
+                    point.is_judged = true;
                     put_point(tx, point)?;
                 }
             }
@@ -172,7 +175,8 @@ impl RestorePoints {
         if points.all.iter().all(|point| point.is_pinned() && point.kept_until_s == 0) {
             return Ok(());
         }
-        // Not by `run`, whose commits count as activity.
+
+        // This bypasses `Database::run`, whose commits count as activity.
         transact(self.db.engine().as_ref(), |tx| {
             tx.put(keys::MOUNTED_SECONDS, &encode(&points.clock.seconds()));
             Ok(())
@@ -260,9 +264,12 @@ impl RestorePoints {
         }
 
         self.db.edit_points(|tx, points, _| {
-            let begun = points.unfinished.take_if(|one| one.number == point.number);
-            point.is_incomplete = begun.ok_or(MetadataError::NotFound)?.is_incomplete;
-            if let Some(previous) = points.all.last_mut().filter(|previous| previous.end.is_none())
+            let unfinished =
+                points.unfinished.take_if(|unfinished| unfinished.number == point.number);
+            point.is_incomplete = unfinished.ok_or(MetadataError::NotFound)?.is_incomplete;
+
+            if let Some(previous) = points.all.last_mut()
+                && previous.end.is_none()
                 && !point.is_unlisted
             {
                 previous.end_at(&point);
@@ -276,7 +283,7 @@ impl RestorePoints {
         Ok(point)
     }
 
-    /// Gives up the unfinished point.
+    /// Discards the unfinished point.
     pub fn abandon(&self) -> Result<()> {
         self.versions.request_sweep();
         self.db.edit_points(|_, points, _| {

@@ -102,7 +102,9 @@ impl NeededContents {
         let rows = self.db.snapshot()?;
         rows.try_scan(&[keys::INODE], &[keys::INODE + 1], |key, value| {
             let inode: InodeRecord = decode(key, value)?;
-            if let Some((successor, former)) = inode.content.zip(inode.former) {
+            if let Some(successor) = inode.content
+                && let Some(former) = inode.former
+            {
                 let ino = Ino(keys::number_in(key).unwrap_or_default());
                 for root in [former].iter().chain(&fallbacks_in(rows.as_ref(), ino)?) {
                     visit(root, &[Need::Fallback { successor: &successor }])?;

@@ -27,7 +27,8 @@ impl<'n, R: Deref<Target = dyn Reader + 'n>> PointReader<R> {
     /// Returns up to [`PAGE`] of the rows in `start..end` that have changed since the point.
     fn earlier(&self, start: &[u8], end: &[u8]) -> Result<Vec<EarlierRow>> {
         let mut page = Vec::<EarlierRow>::new();
-        let [from, to] = [start, end].map(|key| [VERSIONS, key].concat());
+        let from = [VERSIONS, start].concat();
+        let to = [VERSIONS, end].concat();
         self.rows.try_scan::<MetadataError>(&from, &to, |encoded, value| {
             let key = VersionKey::decode(encoded)?;
             let is_known = page.last().is_some_and(|(row, _)| row == key.row);
@@ -43,7 +44,8 @@ impl<'n, R: Deref<Target = dyn Reader + 'n>> PointReader<R> {
 
 impl<'n, R: Deref<Target = dyn Reader + 'n>> Reader for PointReader<R> {
     fn get(&self, row: &[u8]) -> Result<Option<Vec<u8>>> {
-        let [start, end] = [self.number, u64::MAX].map(|number| VersionKey { row, number });
+        let start = VersionKey { row, number: self.number };
+        let end = VersionKey { row, number: u64::MAX };
         if versioned_ino(row).is_some()
             && let Some((_, value)) = self.rows.first(&start.encode(), &end.encode())?
         {
@@ -66,12 +68,20 @@ impl<'n, R: Deref<Target = dyn Reader + 'n>> Reader for PointReader<R> {
         let mut start = start.to_vec();
         loop {
             let page = self.earlier(&start, end)?;
-            let last = page.last().filter(|_| page.len() == PAGE);
-            let until = last.map_or_else(|| end.to_vec(), |(row, _)| [row, &[0][..]].concat());
-            let mut earlier = page.iter().peekable();
-            let mut emit = |key: &[u8], value: Option<&[u8]>| {
-                value.map_or(ControlFlow::Continue(()), |value| visit(key, value))
+            // A full page covers the range only up to its last row.
+            let is_full = page.len() == PAGE;
+            let until = match page.last() {
+                Some((row, _)) if is_full => [row, &[0][..]].concat(),
+                _ => end.to_vec(),
             };
+
+            let mut earlier = page.iter().peekable();
+            let mut emit = |key: &[u8], value: Option<&[u8]>| match value {
+                Some(value) => visit(key, value),
+                None => ControlFlow::Continue(()),
+            };
+
+            // Merge the page with the current rows. The flag stays set if `visit` breaks.
             let mut is_stopped = false;
             self.rows.scan(&start, &until, &mut |key, current| {
                 is_stopped = true;
@@ -84,10 +94,16 @@ impl<'n, R: Deref<Target = dyn Reader + 'n>> Reader for PointReader<R> {
                 ControlFlow::Continue(())
             })?;
 
-            if is_stopped
-                || earlier.any(|(row, value)| emit(row, value.as_deref()).is_break())
-                || last.is_none()
-            {
+            if is_stopped {
+                return Ok(());
+            }
+            for (row, value) in earlier {
+                if emit(row, value.as_deref()).is_break() {
+                    return Ok(());
+                }
+            }
+
+            if !is_full {
                 return Ok(());
             }
             start = until;

@@ -254,7 +254,8 @@ impl Points {
 /// Returns the inode of a row that has versions: an inode, entry or attribute of the live tree.
 pub(crate) fn versioned_ino(key: &[u8]) -> Option<u64> {
     let is_tree = matches!(key.first(), Some(&(keys::INODE | keys::DENTRY | keys::XATTR)));
-    keys::number_in(key).filter(|ino| is_tree && *ino != OWNER.0 && !Ino(*ino).is_frozen())
+    let ino = keys::number_in(key)?;
+    (is_tree && ino != OWNER.0 && !Ino(ino).is_frozen()).then_some(ino)
 }
 
 /// The key of a version. Versions sort by row, and then by number.
@@ -289,7 +290,9 @@ pub(crate) struct Version<'v> {
 
 impl<'v> Version<'v> {
     pub fn encode(self) -> Vec<u8> {
-        self.row.map_or(vec![0], |row| [&[1 + u8::from(self.has_reference)], row].concat())
+        let Some(row) = self.row else { return vec![0] };
+        let tag: u8 = if self.has_reference { 2 } else { 1 };
+        [&[tag], row].concat()
     }
 
     pub fn decode(key: &[u8], value: &'v [u8]) -> Result<Self> {
@@ -302,8 +305,10 @@ impl<'v> Version<'v> {
 
     /// Returns the inode, if this is a version of the row `key` in which one existed.
     pub fn inode(self, key: &[u8]) -> Result<Option<InodeRecord>> {
-        let row = self.row.filter(|_| key.first() == Some(&keys::INODE));
-        row.map(|row| decode(key, row)).transpose()
+        if key.first() != Some(&keys::INODE) {
+            return Ok(None);
+        }
+        self.row.map(|row| decode(key, row)).transpose()
     }
 
     /// Returns the content of [`Version::inode`]. A damaged inode has none, so that it blocks

@@ -55,7 +55,7 @@ fn seen_by(points: &Points, key: VersionKey<'_>, previous: u64) -> SeenBy {
 }
 
 /// Deletes a version, or makes its reference match the points that see it.
-fn settle(tx: &mut Tx<'_>, key: &[u8], seen: SeenBy, now: Timestamp) -> Result<()> {
+fn reconcile_version(tx: &mut Tx<'_>, key: &[u8], seen: SeenBy, now: Timestamp) -> Result<()> {
     let Some(value) = tx.inner.get(key)? else { return Ok(()) };
     let mut version = Version::decode(key, &value)?;
     match (version.content(VersionKey::decode(key)?.row), version.has_reference) {
@@ -97,10 +97,10 @@ impl Versions {
         self.sweeping.lock()
     }
 
-    /// Brings the versions in line with the points, if one was removed, held or released since the
+    /// Reconciles the versions with the points, if one was removed, held or released since the
     /// last sweep. It reads every version, and stops early once `is_cancelled`.
     pub fn sweep_versions(&self, now: Timestamp, is_cancelled: &dyn Fn() -> bool) -> Result<()> {
-        let _one = self.sweeping.lock();
+        let _sweeping = self.sweeping.lock();
         if !self.is_sweep_due.swap(false, Ordering::AcqRel) {
             return Ok(());
         }
@@ -113,29 +113,32 @@ impl Versions {
 
     /// Returns whether the sweep reached the end.
     fn sweep_pages(&self, now: Timestamp, is_cancelled: &dyn Fn() -> bool) -> Result<bool> {
+        debug_assert!(self.sweeping.is_locked(), "sweeps are not serialized");
         let points = self.db.restore_points();
         let end = keys::end_of(VERSIONS);
         let mut start = VERSIONS.to_vec();
         let mut predecessor = Predecessor::default();
         while !is_cancelled() {
             let page = self.db.snapshot()?.page(&start, &end, PAGE)?;
-            let mut unsettled = Vec::new();
+            let mut outdated = Vec::new();
             for (encoded, value) in &page {
                 let key = VersionKey::decode(encoded)?;
                 let version = Version::decode(encoded, value)?;
                 let seen = seen_by(&points, key, predecessor.advance(key));
-                let is_wanted = seen == SeenBy::Pinned && version.content(key.row).is_some();
+                let needs_reference = seen == SeenBy::Pinned && version.content(key.row).is_some();
                 // A higher number belongs to a point that was created during the sweep.
                 if key.number <= points.last_number
-                    && (seen == SeenBy::None || version.has_reference != is_wanted)
+                    && (seen == SeenBy::None || version.has_reference != needs_reference)
                 {
-                    unsettled.push((encoded, seen));
+                    outdated.push((encoded, seen));
                 }
             }
 
-            if !unsettled.is_empty() {
+            if !outdated.is_empty() {
                 self.db.run(|tx| {
-                    unsettled.iter().try_for_each(|(key, seen)| settle(tx, key, *seen, now))
+                    outdated
+                        .iter()
+                        .try_for_each(|(key, seen)| reconcile_version(tx, key, *seen, now))
                 })?;
             }
 
@@ -167,7 +170,11 @@ impl Versions {
             seeing.clear();
             seeing.extend(points.seeing(key, predecessor.advance(key)));
             let Ok(Some(inode)) = version.inode(key.row) else { return Ok(()) };
-            let Some(root) = inode.content.filter(|_| !seeing.is_empty()) else { return Ok(()) };
+            let Some(root) = inode.content else { return Ok(()) };
+            if seeing.is_empty() {
+                return Ok(());
+            }
+
             let ino = Ino(keys::number_in(key.row).unwrap_or(0));
             visit(SeenVersion { ino, root, inode, seeing: &seeing })
         })
@@ -206,8 +213,9 @@ impl Versions {
                     && Version::decode(key, value)?.row.is_some()
                 {
                     let name = keys::rest_of(row).and_then(|name| Name::new(name).ok());
-                    let entry = keys::number_in(row).zip(name);
-                    let (parent, name) = entry.ok_or_else(|| damaged(key, "it names no entry"))?;
+                    let (Some(parent), Some(name)) = (keys::number_in(row), name) else {
+                        return Err(damaged(key, "it names no entry"));
+                    };
                     visit(point, Ino(parent), name)?;
                 }
             }

@@ -151,19 +151,20 @@ impl WholeRows {
 
     /// Visits the contents that a backend needs for the files that have changed since the point
     /// `number`. For a version that is stored as deltas, those are the deltas and their base, unless
-    /// `is_there` says that the backend has the version's own blocks.
+    /// `has_blocks` says that the backend has the version's own blocks.
     pub fn each_changed_content(
         &self,
         number: u64,
-        is_there: &dyn Fn(&Cid) -> Result<bool>,
+        has_blocks: &dyn Fn(&Cid) -> Result<bool>,
         visit: &mut dyn FnMut(&Cid) -> Result<()>,
     ) -> Result<()> {
         self.versions.each_seen_version(&mut |version| {
-            if version.inode.nlink == 0 || version.seeing.iter().all(|one| one.number != number) {
+            if version.inode.nlink == 0 || version.seeing.iter().all(|point| point.number != number)
+            {
                 return Ok(());
             }
             match self.deltas.ingredients(&version.root)? {
-                Some(ingredients) if !is_there(&version.root)? => {
+                Some(ingredients) if !has_blocks(&version.root)? => {
                     ingredients.iter().try_for_each(&mut *visit)
                 }
                 _ => visit(&version.root),

@@ -126,14 +126,17 @@ impl Encoder {
     }
 
     fn write(&mut self, batch: RecordBatch) -> io::Result<()> {
-        if self.running.as_ref().is_some_and(|(sender, _)| sender.send(batch).is_ok()) {
+        if let Some((sender, _)) = &self.running
+            && sender.send(batch).is_ok()
+        {
             return Ok(());
         }
         // The thread ends early only with an error.
-        self.stop().and(Err(io::ErrorKind::BrokenPipe.into()))
+        self.stop()?;
+        Err(io::ErrorKind::BrokenPipe.into())
     }
 
-    /// Waits for the batches so far. The file has no footer yet, so no reader takes it for whole.
+    /// Waits for the batches so far. The file has no footer yet, so no reader accepts it.
     fn stop(&mut self) -> io::Result<ArrowWriter<File>> {
         let (sender, thread) = self.running.take().ok_or(io::ErrorKind::BrokenPipe)?;
         drop(sender);

@@ -9,7 +9,7 @@ use crate::types::wide_cid::WideCid;
 /// Splits a reference into its CID and the path below it, which has no outer slashes.
 fn split(text: &str) -> Option<(WideCid, String)> {
     // The `cid` crate skips everything before `/ipfs/`, and base64 has slashes of its own.
-    let bare = |text: &str| WideCid::parse(text).filter(|_| !text.contains("/ipfs/"));
+    let bare = |text: &str| if text.contains("/ipfs/") { None } else { WideCid::parse(text) };
     let first_segment = |text: &str| {
         let text = text.split(['?', '#']).next()?;
         let (id, path) = text.split_once('/').unwrap_or((text, ""));
@@ -22,13 +22,15 @@ fn split(text: &str) -> Option<(WideCid, String)> {
         Some((bare(id)?, url.path().trim_matches('/').to_owned()))
     };
 
+    if let Some(id) = bare(text) {
+        return Some((id, String::new()));
+    }
+
     let after_prefix = ["ipfs://ipfs/", "ipfs://", "IPFS://", "ipfs:", "ipfs/"]
         .iter()
         .find_map(|prefix| text.strip_prefix(prefix))
         .or_else(|| Some(text.split_once("/ipfs/")?.1));
-    (bare(text).map(|id| (id, String::new())))
-        .or_else(subdomain)
-        .or_else(|| first_segment(after_prefix.unwrap_or(text)))
+    subdomain().or_else(|| first_segment(after_prefix.unwrap_or(text)))
 }
 
 fn trimmed(text: &str) -> &str {

@@ -26,7 +26,8 @@ pub(crate) fn decode_text(bytes: &[u8]) -> Result<String> {
 fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-    text.ok()
-        .filter(|_| rest.is_empty())
-        .ok_or_else(|| "the text is not valid UTF-16; save the file as UTF-8".into())
+    match text {
+        Ok(text) if rest.is_empty() => Ok(text),
+        _ => Err("the text is not valid UTF-16; save the file as UTF-8".into()),
+    }
 }

@@ -7,6 +7,7 @@ pub(super) const AMBIGUOUS_COMMA: &str =
 const AMBIGUOUS_POINT: &str =
     "the point is ambiguous; write a whole number without a thousands separator";
 const NOT_A_NUMBER: &str = "expected a number";
+const NOT_WHOLE: &str = "expected a whole number";
 const TOO_LARGE: &str = "it is too large";
 /// Further decimal places are ignored: they are below one byte in the largest unit.
 const MAX_DECIMALS: usize = 18;
@@ -31,8 +32,8 @@ impl Decimal {
         let (whole, decimals) = text.split_once('.').unwrap_or((text, ""));
         let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
         let groups: Vec<&str> = whole.split(is_separator).collect();
-        if !groups.iter().all(|group| is_digits(group)) || !text.bytes().any(|b| b.is_ascii_digit())
-        {
+        let has_digit = text.bytes().any(|byte| byte.is_ascii_digit());
+        if !has_digit || !groups.iter().all(|group| is_digits(group)) {
             return Err(NOT_A_NUMBER);
         }
         if !is_digits(decimals) {
@@ -58,7 +59,7 @@ impl Decimal {
             return Err(AMBIGUOUS_POINT);
         }
         if !fractional && decimals.bytes().any(|digit| digit != b'0') {
-            return Err("expected a whole number");
+            return Err(NOT_WHOLE);
         }
 
         let whole = format!("0{}", groups.concat()).parse().map_err(|_| TOO_LARGE)?;
@@ -87,7 +88,7 @@ pub(crate) fn parse_count(text: &str) -> Result<u64> {
     Decimal::parse(text, false)
         .and_then(|number| number.times(1))
         .map_err(|cause| match cause {
-            NOT_A_NUMBER | "expected a whole number" => format!("`{text}` is not a whole number"),
+            NOT_A_NUMBER | NOT_WHOLE => format!("`{text}` is not a whole number"),
             cause => format!("`{text}` is not a valid number: {cause}"),
         })
         .map_err(usage)

@@ -25,8 +25,10 @@ fn unit_bytes(unit: &str) -> Option<u64> {
         let rest = unit.strip_prefix(letter);
         if matches!(rest, Some("" | "i" | "ib")) || word == Some(binary) {
             Some(1024_u64.pow(power))
+        } else if rest == Some("b") || word == Some(decimal) {
+            Some(1000_u64.pow(power))
         } else {
-            (rest == Some("b") || word == Some(decimal)).then(|| 1000_u64.pow(power))
+            None
         }
     })
 }
@@ -35,7 +37,11 @@ fn unit_bytes(unit: &str) -> Option<u64> {
 pub(crate) fn size_in_bytes(text: &str) -> Result<u64, &'static str> {
     let text = text.trim().to_ascii_lowercase();
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    let factor = unit_bytes(unit).filter(|_| !number.is_empty()).ok_or(SIZE_SYNTAX)?;
+    if number.is_empty() {
+        return Err(SIZE_SYNTAX);
+    }
+
+    let factor = unit_bytes(unit).ok_or(SIZE_SYNTAX)?;
     Decimal::parse(number.trim_end(), factor > 1)?.times(factor)
 }
 

@@ -87,8 +87,11 @@ fn absolute(text: &str) -> Option<SignedDuration> {
 
     // A civil time ignores an offset, so it is only used for text without one.
     let clock = text.split_once('T').map_or("", |(_, clock)| clock);
-    let civil = text.strip_suffix('Z').unwrap_or(&text).parse::<DateTime>().ok();
-    civil.filter(|_| !clock.contains(['+', '-'])).map(|time| time.duration_since(EPOCH))
+    if clock.contains(['+', '-']) {
+        return None;
+    }
+    let civil = text.strip_suffix('Z').unwrap_or(&text).parse::<DateTime>().ok()?;
+    Some(civil.duration_since(EPOCH))
 }
 
 /// Returns a date, with or without a time of day, if `text` is one and names no zone.
@@ -97,7 +100,7 @@ pub(crate) fn civil_time(text: &str) -> Option<DateTime> {
     let text = text.trim().to_ascii_uppercase();
     let clock = text.split_once(['T', ' ']).map_or("", |(_, clock)| clock);
     let has_zone = clock.contains(['+', '-', 'Z', 'U', 'G', '[']) || text.ends_with('Z');
-    EPOCH.checked_add(as_utc).ok().filter(|_| !has_zone)
+    if has_zone { None } else { EPOCH.checked_add(as_utc).ok() }
 }
 
 /// Formats the time of a saved state for a response. It is rounded up to whole seconds, so that it
@@ -129,8 +132,8 @@ pub(crate) fn exact_local_time(rfc3339: &str) -> String {
 }
 
 fn format_locally(rfc3339: &str, format: &str) -> String {
-    rfc3339.parse::<jiff::Timestamp>().map_or_else(
-        |_| rfc3339.to_owned(),
-        |time| time.to_zoned(jiff::tz::TimeZone::system()).strftime(format).to_string(),
-    )
+    match rfc3339.parse::<jiff::Timestamp>() {
+        Ok(time) => time.to_zoned(jiff::tz::TimeZone::system()).strftime(format).to_string(),
+        Err(_) => rfc3339.to_owned(),
+    }
 }

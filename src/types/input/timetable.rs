@@ -39,6 +39,10 @@ impl Timetable {
     }
 
     fn at(&self, minute: u32) -> Bandwidth {
+        debug_assert!(
+            self.changes.is_sorted_by_key(|(start, _)| *start),
+            "the timetable is out of order"
+        );
         let started = self.changes.iter().rfind(|(start, _)| *start <= minute);
         started.or(self.changes.last()).map(|(_, limits)| *limits).unwrap_or_default()
     }
@@ -120,7 +124,8 @@ impl FromStr for Timetable {
             }
             let limits = bandwidth(limits)?;
             let days = day.map_or(0..=6, |day| day..=day);
-            changes.extend(days.map(|one| (one * MINUTES_PER_DAY + minute, day.is_some(), limits)));
+            let names_day = day.is_some();
+            changes.extend(days.map(|day| (day * MINUTES_PER_DAY + minute, names_day, limits)));
         }
 
         // At the same time, an entry that names the day wins.

@@ -64,7 +64,8 @@ impl Strategy {
 
     fn detect() -> Self {
         let pairs = Kernel::with_sha_instructions();
-        let vectors = Kernel::named("avx512").or(Kernel::named("avx2").filter(|_| pairs.is_none()));
+        let avx2 = if pairs.is_none() { Kernel::named("avx2") } else { None };
+        let vectors = Kernel::named("avx512").or(avx2);
         let vector_load = if pairs.is_some() { MIN_VECTOR_LOAD_WITH_SHA } else { MIN_VECTOR_LOAD };
 
         // Without optimisation, as in the unit tests, the kernels are 200 times slower.
@@ -112,13 +113,14 @@ impl Strategy {
 
         // The longest message that is left leads a batch, unless the others are too short for that.
         let mut digests = vec![[0; 32]; messages.len()];
-        let mut done = 0;
-        while done < sorted.len() {
-            let left = &sorted[done..];
-            let batch = self.batchers.iter().flatten().find_map(|batcher| batcher.digests(left));
-            for digest in batch.unwrap_or_else(|| vec![self.digest(left[0])]) {
-                digests[order[done]] = digest;
-                done += 1;
+        let mut hashed = 0;
+        while hashed < sorted.len() {
+            let remaining = &sorted[hashed..];
+            let batch =
+                self.batchers.iter().flatten().find_map(|batcher| batcher.digests(remaining));
+            for digest in batch.unwrap_or_else(|| vec![self.digest(remaining[0])]) {
+                digests[order[hashed]] = digest;
+                hashed += 1;
             }
         }
         digests
@@ -151,15 +153,21 @@ pub(crate) fn of_zeros(len: usize) -> [u8; 32] {
     let steps = (len / STEP.len()).min(MAX_STEPS);
     let mut states = STATES.lock();
     while states.len() <= steps {
-        let mut next = states.last().cloned();
-        next.iter_mut().for_each(|state| state.update(&STEP));
-        states.push(next.unwrap_or_else(|| Context::new(&SHA256)));
+        let next = match states.last() {
+            Some(last) => {
+                let mut next = last.clone();
+                next.update(&STEP);
+                next
+            }
+            None => Context::new(&SHA256),
+        };
+        states.push(next);
     }
 
     let mut state = states[steps].clone();
     drop(states);
-    for done in (steps * STEP.len()..len).step_by(STEP.len()) {
-        state.update(&STEP[..STEP.len().min(len - done)]);
+    for hashed in (steps * STEP.len()..len).step_by(STEP.len()) {
+        state.update(&STEP[..STEP.len().min(len - hashed)]);
     }
 
     let mut digest = [0; 32];
@@ -170,7 +178,10 @@ pub(crate) fn of_zeros(len: usize) -> [u8; 32] {
 /// Returns how many messages of `len` bytes a caller should gather for [`digests`].
 pub(crate) fn batch_len(len: usize) -> usize {
     let widest = Strategy::current().batchers.into_iter().flatten().next();
-    widest.filter(|_| len >= MIN_BATCHED_BYTES).map_or(1, |batcher| batcher.kernel.lanes())
+    match widest {
+        Some(batcher) if len >= MIN_BATCHED_BYTES => batcher.kernel.lanes(),
+        _ => 1,
+    }
 }
 
 #[cfg(test)]

@@ -82,11 +82,11 @@ fn declared_type(column: &rusqlite::Column<'_>) -> ColumnType {
 
 /// Numbers the names that repeat an earlier one, since most readers refuse those.
 fn distinct_names<'n>(names: impl Iterator<Item = &'n str>) -> Vec<String> {
-    let mut taken = HashSet::new();
+    let mut used_names = HashSet::new();
     let mut distinct = |name: &str| {
         let mut candidate = name.to_owned();
         let mut number = 1;
-        while !taken.insert(candidate.to_lowercase()) {
+        while !used_names.insert(candidate.to_lowercase()) {
             number += 1;
             candidate = format!("{name}_{number}");
         }
@@ -109,9 +109,11 @@ impl LoadedQuery<'_> {
 
         let mut rows = statement.query([])?;
         while let Some(row) = rows.next()? {
-            let values = (0..names.len()).map(|at| row.get_ref(at).map(Spooled::of));
+            let values = (0..names.len()).map(|index| row.get_ref(index).map(Spooled::of));
             let values = values.collect::<Result<Vec<_>, _>>()?;
-            kinds.iter_mut().zip(&values).for_each(|(kind, value)| *kind = value.widen(*kind));
+            for (kind, value) in kinds.iter_mut().zip(&values) {
+                *kind = value.widen(*kind);
+            }
 
             let encoded = postcard::to_stdvec(&values).map_err(cannot_write)?;
             spooled_bytes += encoded.len() as u64;

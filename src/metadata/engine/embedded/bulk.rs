@@ -28,7 +28,9 @@ impl<'e> BulkTransaction<'e> {
     fn push(&mut self, row: Row<'_>) {
         if is_block_index_key(row.0) {
             self.rows = Err(io::Error::other("the block index does not support bulk writes"));
-        } else if let Ok(Err(error)) = self.rows.as_mut().map(|rows| rows.push(row)) {
+        } else if let Ok(sorter) = &mut self.rows
+            && let Err(error) = sorter.push(row)
+        {
             self.rows = Err(error);
         }
     }
@@ -77,7 +79,8 @@ impl Transaction for BulkTransaction<'_> {
             // Ingested tables are durable immediately. Flush first, so that no earlier commit can
             // be lost or replayed over them.
             engine.tree.flush_all()?;
-            tables.finish().map(|()| Commit::Done).map_err(|error| storage_error(&error))
+            tables.finish().map_err(|error| storage_error(&error))?;
+            Ok(Commit::Done)
         })
     }
 }

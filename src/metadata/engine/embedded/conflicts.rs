@@ -39,12 +39,15 @@ impl ReadSet {
     /// a create that races with a commit of hundreds of files holds the lock only for its own few
     /// keys.
     fn intersects(&self, written: &VersionedRows) -> bool {
-        let mut sides = [&self.keys, written];
-        sides.sort_by_key(|keys| keys.len());
+        let (smaller, larger) = if self.keys.len() <= written.len() {
+            (&self.keys, written)
+        } else {
+            (written, &self.keys)
+        };
         let is_written = |(start, end): &(Slice, Slice)| {
             written.iter().any(|(key, _)| (&**start..&**end).contains(&key))
         };
-        sides[0].iter().any(|(key, _)| sides[1].get(key, LATEST).is_some())
+        smaller.iter().any(|(key, _)| larger.get(key, LATEST).is_some())
             || self.ranges.iter().any(is_written)
     }
 }
@@ -83,10 +86,10 @@ pub(super) struct ActiveTransaction<'c> {
 }
 
 impl ConflictDetector {
-    /// Begins a transaction on the snapshot that `take` returns.
-    pub fn begin<S>(&self, take: impl FnOnce() -> S) -> (ActiveTransaction<'_>, S) {
+    /// Begins a transaction on the snapshot that `take_snapshot` returns.
+    pub fn begin<S>(&self, take_snapshot: impl FnOnce() -> S) -> (ActiveTransaction<'_>, S) {
         let mut state = self.state.lock();
-        let snapshot = take();
+        let snapshot = take_snapshot();
         let snapshot_commits = state.commits;
         *state.running.entry(snapshot_commits).or_default() += 1;
         drop(state);
@@ -102,9 +105,9 @@ impl ConflictDetector {
     }
 
     /// Takes a snapshot while nothing is being committed.
-    pub fn between_commits<S>(&self, take: impl FnOnce() -> S) -> S {
+    pub fn between_commits<S>(&self, take_snapshot: impl FnOnce() -> S) -> S {
         let _state = self.state.lock();
-        take()
+        take_snapshot()
     }
 }
 
@@ -122,6 +125,10 @@ impl State {
             return;
         }
 
+        debug_assert!(
+            self.written.back().is_none_or(|last| last.number < self.commits),
+            "write sets are out of order"
+        );
         let bytes = rows.bytes() + COMMIT_OVERHEAD_BYTES;
         self.bytes += bytes;
         self.written.push_back(WriteSet { number: self.commits, rows: Arc::clone(rows), bytes });
@@ -141,12 +148,13 @@ impl State {
             }
         }
 
+        // Drop the write sets that every running transaction has in its snapshot.
         let oldest = self
             .running
             .first_key_value()
             .map_or(u64::MAX, |(snapshot_commits, _)| *snapshot_commits);
-        while let Some(seen) = self.written.pop_front_if(|written| written.number <= oldest) {
-            self.bytes -= seen.bytes;
+        while let Some(obsolete) = self.written.pop_front_if(|written| written.number <= oldest) {
+            self.bytes -= obsolete.bytes;
         }
     }
 }

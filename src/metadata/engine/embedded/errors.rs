@@ -70,10 +70,11 @@ pub(super) fn io_error(error: io::Error) -> MetadataError {
     storage_error(&error.into())
 }
 
-/// Returns the error for a file whose synced bytes are corrupt from offset `at` on.
-pub(super) fn damaged(path: &Path, at: u64) -> MetadataError {
+/// Returns the error for a file whose synced bytes are corrupt from `offset` on.
+pub(super) fn damaged(path: &Path, offset: u64) -> MetadataError {
     MetadataError::Unopenable(format!(
-        "{} is damaged at byte {at}: synced data from this offset on differs from what was written",
+        "{} is damaged at byte {offset}: synced data from this offset on differs from what was \
+         written",
         path.display()
     ))
 }

@@ -15,7 +15,7 @@ use fjall::compaction::filter::{
 #[derive(Clone, Default)]
 pub(super) struct ExpiredRange {
     keys: Arc<Mutex<Option<Range<Slice>>>>,
-    ended: Arc<AtomicBool>,
+    is_aborted: Arc<AtomicBool>,
 }
 
 impl ExpiredRange {
@@ -26,7 +26,7 @@ impl ExpiredRange {
     /// Makes running compactions fail, since fjall cannot cancel them. Their input tables are
     /// unchanged, but the engine accepts no more writes.
     pub fn abort_compactions(&self) {
-        self.ended.store(true, Ordering::Relaxed);
+        self.is_aborted.store(true, Ordering::Relaxed);
     }
 
     /// Returns a function that assigns this filter to every keyspace.
@@ -43,18 +43,18 @@ impl Factory for ExpiredRange {
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
         let keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        Box::new(Filter { keys, ended: Arc::clone(&self.ended) })
+        Box::new(Filter { keys, is_aborted: Arc::clone(&self.is_aborted) })
     }
 }
 
 struct Filter {
     keys: Option<Range<Slice>>,
-    ended: Arc<AtomicBool>,
+    is_aborted: Arc<AtomicBool>,
 }
 
 impl CompactionFilter for Filter {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> CompactionFilterResult {
-        if self.ended.load(Ordering::Relaxed) {
+        if self.is_aborted.load(Ordering::Relaxed) {
             return Err(std::io::Error::other(
                 "compaction cancelled; it runs again at the next open",
             )

@@ -29,7 +29,7 @@ pub(super) struct ExternalSorter {
     file: File,
     written: u64,
     runs: Vec<VecDeque<Chunk>>,
-    held: RowBuffer,
+    buffered: RowBuffer,
     /// Offsets of the buffered rows, grouped by the first two key bytes. Rows of one table or index
     /// mostly arrive in order, so sorting each group separately is nearly free.
     starts: BTreeMap<u16, Vec<u32>>,
@@ -38,19 +38,26 @@ pub(super) struct ExternalSorter {
 impl ExternalSorter {
     /// Creates a sorter that spills to an unnamed file in `dir`.
     pub fn new(dir: &Path) -> io::Result<Self> {
-        let (runs, held, starts) = Default::default();
-        Ok(Self { file: tempfile::tempfile_in(dir)?, written: 0, runs, held, starts })
+        Ok(Self {
+            file: tempfile::tempfile_in(dir)?,
+            written: 0,
+            runs: Vec::new(),
+            buffered: RowBuffer::default(),
+            starts: BTreeMap::new(),
+        })
     }
 
     pub fn push(&mut self, row: Row<'_>) -> io::Result<()> {
-        let first = u16::from_be_bytes([0, 1].map(|at| row.0.get(at).copied().unwrap_or(0)));
-        self.starts.entry(first).or_default().push(self.held.0.len() as u32);
-        self.held.push(row);
-        if self.held.0.len() < RUN_BYTES { Ok(()) } else { self.spill() }
+        let key_byte = |index: usize| row.0.get(index).copied().unwrap_or(0);
+        let group = u16::from_be_bytes([key_byte(0), key_byte(1)]);
+        self.starts.entry(group).or_default().push(self.buffered.0.len() as u32);
+        self.buffered.push(row);
+        if self.buffered.0.len() < RUN_BYTES { Ok(()) } else { self.spill() }
     }
 
+    /// Sorts the buffered rows, and appends them to the file as one run.
     fn spill(&mut self) -> io::Result<()> {
-        let row = |start: &u32| self.held.row_at(*start as usize).map(|(row, _)| row);
+        let row = |start: &u32| self.buffered.row_at(*start as usize).map(|(row, _)| row);
         for starts in self.starts.values_mut() {
             starts.sort_by_key(|start| row(start).map(|(key, _)| key));
         }
@@ -60,6 +67,7 @@ impl ExternalSorter {
         let mut chunks = VecDeque::new();
         let mut chunk = RowBuffer::default();
         while let Some(row) = rows.next() {
+            // The sort is stable, so the last of several rows with one key is the newest.
             if rows.peek().is_none_or(|later| later.0 != row.0) {
                 chunk.push(row);
             }
@@ -74,7 +82,7 @@ impl ExternalSorter {
         }
 
         self.runs.push(chunks);
-        self.held.0.clear();
+        self.buffered.0.clear();
         self.starts.clear();
         file.flush()
     }
@@ -87,7 +95,7 @@ impl ExternalSorter {
         self.spill()?;
         let newest_first = self.runs.into_iter().rev();
         let mut cursors: Vec<Cursor> = newest_first
-            .map(|chunks| Cursor { chunks, rows: RowBuffer::default(), at: 0 })
+            .map(|chunks| Cursor { chunks, rows: RowBuffer::default(), position: 0 })
             .collect();
         let mut heads = BinaryHeap::new();
         for (age, cursor) in cursors.iter_mut().enumerate() {
@@ -98,14 +106,19 @@ impl ExternalSorter {
         while let Some(mut head) = heads.peek_mut() {
             let Reverse((key, age)) = &mut *head;
             let cursor = &mut cursors[*age];
-            if let Some(row) = cursor.take().filter(|_| *key != last) {
+            // Of equal keys, the heap yields the one from the newest run first.
+            if let Some(row) = cursor.next_row()
+                && *key != last
+            {
                 visit(row)?;
             }
 
             std::mem::swap(key, &mut last);
             match cursor.key(&self.file)? {
                 Some(next) => next.clone_into(key),
-                None => drop(PeekMut::pop(head)),
+                None => {
+                    PeekMut::pop(head);
+                }
             }
         }
 
@@ -117,13 +130,13 @@ impl ExternalSorter {
 struct Cursor {
     chunks: VecDeque<Chunk>,
     rows: RowBuffer,
-    at: usize,
+    position: usize,
 }
 
 impl Cursor {
     /// Returns the key of the next row, loading a chunk if needed.
     fn key(&mut self, file: &File) -> io::Result<Option<&[u8]>> {
-        if self.at == self.rows.0.len()
+        if self.position == self.rows.0.len()
             && let Some(chunk) = self.chunks.pop_front()
         {
             self.rows.0.resize(chunk.len, 0);
@@ -133,15 +146,15 @@ impl Cursor {
                     "data read back from the disk differs from what was written",
                 ));
             }
-            self.at = 0;
+            self.position = 0;
         }
 
-        Ok(self.rows.row_at(self.at).map(|((key, _), _)| key))
+        Ok(self.rows.row_at(self.position).map(|((key, _), _)| key))
     }
 
-    fn take(&mut self) -> Option<Row<'_>> {
-        let (row, next) = self.rows.row_at(self.at)?;
-        self.at = next;
+    fn next_row(&mut self) -> Option<Row<'_>> {
+        let (row, next) = self.rows.row_at(self.position)?;
+        self.position = next;
         Some(row)
     }
 }

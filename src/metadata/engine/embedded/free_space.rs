@@ -44,25 +44,25 @@ impl FreeSpace {
 
     /// Fails with `NoSpace` if the disk is too full for a commit. Commits that delete rows may use
     /// part of the reserve.
-    pub(super) fn admit(&self, removes: bool) -> Result<(), MetadataError> {
-        let known = self.free.load(Ordering::Relaxed);
+    pub(super) fn admit(&self, deletes_rows: bool) -> Result<(), MetadataError> {
+        let last_free = self.free.load(Ordering::Relaxed);
         let number = self.commits.fetch_add(1, Ordering::Relaxed);
-        let due = number.is_multiple_of(COMMITS_PER_PROBE);
-        let free = if due || known < RESERVE_BYTES {
+        let is_probe_due = number.is_multiple_of(COMMITS_PER_PROBE);
+        let free = if is_probe_due || last_free < RESERVE_BYTES {
             // If the probe fails, assume there is space. The log write will report a full disk.
             let free = (self.probe)().unwrap_or(u64::MAX);
             self.free.store(free, Ordering::Relaxed);
             free
         } else {
-            known
+            last_free
         };
 
         let is_reclaiming = || Arc::strong_count(&self.reclaimers) > 1;
-        let wanted = if removes || number < self.startup_commits || is_reclaiming() {
+        let reserve = if deletes_rows || number < self.startup_commits || is_reclaiming() {
             DELETE_RESERVE_BYTES
         } else {
             RESERVE_BYTES
         };
-        if free < wanted { Err(MetadataError::NoSpace) } else { Ok(()) }
+        if free < reserve { Err(MetadataError::NoSpace) } else { Ok(()) }
     }
 }

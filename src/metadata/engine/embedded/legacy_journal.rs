@@ -47,8 +47,9 @@ const TRAILER: [u8; 4] = [b'F', b'J', b'L', 3];
 const PERSIST_KEY: &[u8; 8] = b"Fpersist";
 /// Maximum bytes after the last complete batch that are searched for marks.
 const MAX_SEARCH_BYTES: u64 = 32 << 20;
-/// Timeout and poll interval for flushing the journal to tables.
-const FOLD_WAIT: (Duration, Duration) = (Duration::from_mins(5), Duration::from_millis(2));
+/// Time limit for flushing the journal to tables.
+const FOLD_TIMEOUT: Duration = Duration::from_mins(5);
+const FOLD_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Truncates the newest journal in `dir` after its last complete batch. Call this before opening
 /// fjall.
@@ -60,18 +61,20 @@ pub(super) fn trim(dir: &Path) -> Result<(), MetadataError> {
     let Some(path) = newest(dir).map_err(io_error)? else {
         // Without a journal fjall would restart its sequence numbers at 0, and snapshots would see
         // no tables.
-        let gone =
-            MetadataError::Unopenable(format!("the journal in {} is missing", dir.display()));
-        return if dir.join("version").exists() { Err(gone) } else { Ok(()) };
+        if dir.join("version").exists() {
+            let text = format!("the journal in {} is missing", dir.display());
+            return Err(MetadataError::Unopenable(text));
+        }
+        return Ok(());
     };
 
     let mut file = File::open(&path).map_err(io_error)?;
-    let (whole, mark) = scan_complete_batches(&file).map_err(io_error)?;
-    let tail = whole..end_of_data(&file, whole).map_err(io_error)?;
+    let (intact_end, mark) = scan_complete_batches(&file).map_err(io_error)?;
+    let tail = intact_end..end_of_data(&file, intact_end).map_err(io_error)?;
     if tail.is_empty() {
         Ok(())
     } else if is_damage(&mut file, tail.clone(), mark).map_err(io_error)? {
-        Err(damaged(&path, whole))
+        Err(damaged(&path, intact_end))
     } else {
         set_aside(&path, tail).map_err(io_error)
     }
@@ -81,20 +84,25 @@ pub(super) fn trim(dir: &Path) -> Result<(), MetadataError> {
 /// replayed over newer tables. If this is interrupted, the journal is either intact or no longer
 /// needed.
 #[expect(clippy::disallowed_methods, reason = "fjall does not signal a finished flush")]
-pub(super) fn fold(dir: &Path, database: &Database, all: [&Keyspace; 2]) -> fjall::Result<()> {
-    for keyspace in all {
+pub(super) fn fold(
+    dir: &Path,
+    database: &Database,
+    keyspaces: [&Keyspace; 2],
+) -> fjall::Result<()> {
+    for keyspace in keyspaces {
         keyspace.rotate_memtable()?;
     }
 
     let start = Instant::now();
-    while database.journal_count() > 1 || all.iter().any(|one| one.tree.sealed_memtable_count() > 0)
+    while database.journal_count() > 1
+        || keyspaces.iter().any(|keyspace| keyspace.tree.sealed_memtable_count() > 0)
     {
         // Surfaces a failure of fjall's worker thread.
         database.persist(PersistMode::Buffer)?;
-        if start.elapsed() > FOLD_WAIT.0 {
+        if start.elapsed() > FOLD_TIMEOUT {
             return Err(io::Error::from(io::ErrorKind::TimedOut).into());
         }
-        std::thread::sleep(FOLD_WAIT.1);
+        std::thread::sleep(FOLD_POLL_INTERVAL);
     }
 
     match newest(dir)? {
@@ -108,10 +116,11 @@ fn newest(dir: &Path) -> io::Result<Option<PathBuf>> {
     let mut newest: Option<(u64, PathBuf)> = None;
     for entry in entries {
         let path = entry?.path();
-        let number = path
-            .extension()
-            .filter(|extension| *extension == "jnl")
-            .and_then(|_| path.file_stem()?.to_str()?.parse().ok());
+        if path.extension().is_none_or(|extension| extension != "jnl") {
+            continue;
+        }
+
+        let number = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
         if let Some(number) = number
             && newest.as_ref().is_none_or(|(highest, _)| number > *highest)
         {
@@ -125,14 +134,14 @@ fn newest(dir: &Path) -> io::Result<Option<PathBuf>> {
 /// Returns the end offset of the last complete batch, and the last mark before it.
 fn scan_complete_batches(file: &File) -> io::Result<(u64, Option<u64>)> {
     let length = file.metadata()?.len();
-    let mut input = Input { from: BufReader::with_capacity(1 << 18, file), at: 0, length };
-    let mut whole = 0;
+    let mut input = Input { from: BufReader::with_capacity(1 << 18, file), offset: 0, length };
+    let mut intact_end = 0;
     let mut mark = None;
     while let Some(found) = batch(&mut input)? {
-        whole = input.at;
+        intact_end = input.offset;
         mark = found.mark.or(mark);
     }
-    Ok((whole, mark))
+    Ok((intact_end, mark))
 }
 
 /// Returns whether intact marks in `tail` prove that its first bad byte had been synced. `before`
@@ -142,19 +151,22 @@ fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Resu
     file.seek(SeekFrom::Start(tail.start))?;
     (&*file).take((tail.end - tail.start).min(MAX_SEARCH_BYTES)).read_to_end(&mut bytes)?;
 
-    let mut at = 0;
+    let mut offset = 0;
     let mut first = None;
-    while let Some(rest) = bytes.get(at..).filter(|rest| !rest.is_empty()) {
-        let mut input = Input { from: rest, at: 0, length: rest.len() as u64 };
-        let Some(found) = (if rest[0] == START { batch(&mut input)? } else { None }) else {
-            at += 1;
+    while let Some(rest) = bytes.get(offset..).filter(|rest| !rest.is_empty()) {
+        let mut input = Input { from: rest, offset: 0, length: rest.len() as u64 };
+        let found = if rest[0] == START { batch(&mut input)? } else { None };
+        let Some(found) = found else {
+            offset += 1;
             continue;
         };
 
-        at += input.at as usize;
+        offset += input.offset as usize;
         let Some(mark) = found.mark else { continue };
         // The preceding mark is beyond the bad byte and was synced.
-        if before.is_some_and(|before| mark >= before + 2) || first.is_some_and(|f| mark > f) {
+        if before.is_some_and(|before| mark >= before + 2)
+            || first.is_some_and(|first| mark > first)
+        {
             return Ok(true);
         }
         first.get_or_insert(mark);
@@ -167,7 +179,7 @@ fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Resu
 fn end_of_data(mut file: &File, from: u64) -> io::Result<u64> {
     file.seek(SeekFrom::Start(from))?;
     let mut buffer = vec![0; 1 << 18];
-    let mut at = from;
+    let mut offset = from;
     let mut last = from;
     loop {
         let read = file.read(&mut buffer)?;
@@ -175,15 +187,16 @@ fn end_of_data(mut file: &File, from: u64) -> io::Result<u64> {
             return Ok(last);
         }
         if let Some(index) = buffer.iter().take(read).rposition(|byte| *byte != 0) {
-            last = at + index as u64 + 1;
+            last = offset + index as u64 + 1;
         }
-        at += read as u64;
+        offset += read as u64;
     }
 }
 
+/// A reader that knows its length, so that a truncated entry is not an I/O error.
 struct Input<R> {
     from: R,
-    at: u64,
+    offset: u64,
     length: u64,
 }
 
@@ -195,17 +208,17 @@ impl<R: Read> Input<R> {
     }
 
     fn fill(&mut self, bytes: &mut [u8]) -> io::Result<bool> {
-        if self.length - self.at < bytes.len() as u64 {
+        if self.length - self.offset < bytes.len() as u64 {
             return Ok(false);
         }
         self.from.read_exact(bytes)?;
-        self.at += bytes.len() as u64;
+        self.offset += bytes.len() as u64;
         Ok(true)
     }
 
     /// Hashes the next `count` bytes, or returns false if fewer remain.
     fn hash(&mut self, mut count: u64, hasher: &mut Xxh3) -> io::Result<bool> {
-        if self.length - self.at < count {
+        if self.length - self.offset < count {
             return Ok(false);
         }
 
@@ -244,7 +257,11 @@ fn batch<R: Read>(input: &mut Input<R>) -> io::Result<Option<Batch>> {
                 hasher.update(&[ITEM]);
                 hasher.update(&head);
                 let [_, _, _, _, _, _, _, _, _, _, k0, k1, _, _, _, _, v0, v1, v2, v3] = head;
-                if ([k0, k1], [v0, v1, v2, v3]) == ([8, 0], [8, 0, 0, 0]) {
+                let key_len = u16::from_le_bytes([k0, k1]);
+                let stored_len = u32::from_le_bytes([v0, v1, v2, v3]);
+
+                // Only an item of this shape can be a persist mark.
+                if key_len == 8 && stored_len == 8 {
                     let Some(row) = input.take::<16>()? else { return Ok(None) };
                     hasher.update(&row);
                     let (key, value) = row.split_at(8);
@@ -254,9 +271,7 @@ fn batch<R: Read>(input: &mut Input<R>) -> io::Result<Option<Batch>> {
                     continue;
                 }
 
-                let rest = u64::from(u16::from_le_bytes([k0, k1]))
-                    + u64::from(u32::from_le_bytes([v0, v1, v2, v3]));
-                if !input.hash(rest, &mut hasher)? {
+                if !input.hash(u64::from(key_len) + u64::from(stored_len), &mut hasher)? {
                     return Ok(None);
                 }
             }
@@ -271,6 +286,6 @@ fn batch<R: Read>(input: &mut Input<R>) -> io::Result<Option<Batch>> {
     }
 
     let Some([END, hash @ .., t0, t1, t2, t3]) = input.take::<13>()? else { return Ok(None) };
-    let good = [t0, t1, t2, t3] == TRAILER && u64::from_le_bytes(hash) == hasher.finish();
-    Ok(good.then_some(Batch { mark }))
+    let is_intact = [t0, t1, t2, t3] == TRAILER && u64::from_le_bytes(hash) == hasher.finish();
+    Ok(is_intact.then_some(Batch { mark }))
 }

@@ -57,7 +57,7 @@ pub(super) struct LsmTree {
 struct Memtable {
     rows: RwLock<VersionedRows>,
     /// Total size of all memtables, including those that only snapshots keep alive.
-    all_bytes: Arc<AtomicU64>,
+    total_bytes: Arc<AtomicU64>,
 }
 
 #[derive(Default)]
@@ -73,8 +73,8 @@ pub(super) fn is_block_index_key(key: &[u8]) -> bool {
 }
 
 impl Memtable {
-    fn new(bytes: u64, all_bytes: Arc<AtomicU64>) -> Arc<Self> {
-        Arc::new(Self { rows: VersionedRows::with_capacity(bytes as usize, 0).into(), all_bytes })
+    fn new(bytes: u64, total_bytes: Arc<AtomicU64>) -> Arc<Self> {
+        Arc::new(Self { rows: VersionedRows::with_capacity(bytes as usize, 0).into(), total_bytes })
     }
 
     /// Applies a commit atomically with respect to readers.
@@ -82,20 +82,20 @@ impl Memtable {
         let mut rows = self.rows.write();
         let before = rows.bytes();
         commit.into_iter().for_each(|row| rows.put(row));
-        self.all_bytes.fetch_add((rows.bytes() - before) as u64, Ordering::Relaxed);
+        self.total_bytes.fetch_add((rows.bytes() - before) as u64, Ordering::Relaxed);
     }
 
     /// Seals this memtable at log position `end` and returns a successor with a capacity of
     /// `bytes`.
     fn seal(&self, end: u64, bytes: u64) -> Arc<Self> {
         self.apply([(LOG_KEY, Some(&end.to_be_bytes()[..]))]);
-        Self::new(bytes, Arc::clone(&self.all_bytes))
+        Self::new(bytes, Arc::clone(&self.total_bytes))
     }
 }
 
 impl Drop for Memtable {
     fn drop(&mut self) {
-        self.all_bytes.fetch_sub(self.rows.get_mut().bytes() as u64, Ordering::Relaxed);
+        self.total_bytes.fetch_sub(self.rows.get_mut().bytes() as u64, Ordering::Relaxed);
     }
 }
 
@@ -159,14 +159,14 @@ impl LsmTree {
 
     /// Returns the total size of all memtables, in bytes.
     pub fn bytes(&self) -> u64 {
-        self.memtables.read()[0].all_bytes.load(Ordering::Relaxed)
+        self.memtables.read()[0].total_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the latest committed value of `key`.
     pub fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let memtables = Arc::clone(&self.memtables.read());
         let below = || self.keyspace(key).get(key).map_err(|error| self.read_error(&error));
-        value_in(memtables.iter().map(|one| (one, LATEST)), key, below)
+        value_in(memtables.iter().map(|memtable| (memtable, LATEST)), key, below)
     }
 
     /// Takes a snapshot. Must not be called during a commit.
@@ -211,11 +211,19 @@ impl LsmTree {
         self.wait_for_flush(0)
     }
 
+    /// Seals the newest memtable and its log file, and hands them to the flusher.
     fn rotate(&self) -> Result<()> {
         let end = self.log.rotate()?;
         let next = self.memtables.read()[0].seal(end, self.memtable_bytes);
         Arc::make_mut(&mut self.memtables.write()).push_front(next);
-        self.sealed.lock().ends.push_back(end);
+
+        let mut sealed = self.sealed.lock();
+        debug_assert!(
+            sealed.ends.back().is_none_or(|last| *last < end),
+            "log positions went backwards"
+        );
+        sealed.ends.push_back(end);
+        drop(sealed);
         self.changed.notify_all();
         Ok(())
     }
@@ -241,22 +249,22 @@ impl LsmTree {
             let mut sealed = self.sealed.lock();
             self.changed
                 .wait_while(&mut sealed, |sealed| sealed.ends.is_empty() && !sealed.stopped);
-            let Some(end) = sealed.ends.front().copied().filter(|_| !sealed.stopped) else {
+            if sealed.stopped {
                 return;
-            };
+            }
+            let Some(&end) = sealed.ends.front() else { return };
             drop(sealed);
 
             let Some(oldest) = self.memtables.read().back().cloned() else { return };
             // Fjall has many assertions. Catch a panic, so that waiting threads learn that the
             // flusher has stopped.
-            let written = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
                 self.log.sync()?;
                 self.ingest(&oldest).map_err(|error| storage_error(&error))
             }));
 
-            if let Err(error) = written
-                .unwrap_or(Err(MetadataError::Invalid("internal error in the metadata engine")))
-            {
+            let panicked = MetadataError::Invalid("internal error in the metadata engine");
+            if let Err(error) = outcome.unwrap_or(Err(panicked)) {
                 tracing::error!(
                     %error,
                     "cannot flush metadata tables; commits are refused, and the log keeps all data"
@@ -268,7 +276,8 @@ impl LsmTree {
             Arc::make_mut(&mut self.memtables.write()).pop_back();
             drop(oldest);
             self.log.remove_before(end);
-            self.sealed.lock().ends.pop_front();
+            let flushed = self.sealed.lock().ends.pop_front();
+            debug_assert_eq!(flushed, Some(end), "memtables were flushed out of order");
             self.changed.notify_all();
         }
     }
@@ -278,13 +287,13 @@ impl LsmTree {
     fn ingest(&self, memtable: &Memtable) -> fjall::Result<()> {
         let rows = memtable.rows.read();
         let keyspaces = [&self.blocks, &self.rows];
-        let mut all = [None, None];
+        let mut ingestions = [None, None];
         for (key, value) in rows.sorted() {
-            let which = usize::from(!is_block_index_key(key));
+            let index = usize::from(!is_block_index_key(key));
             // Start ingestion lazily: an empty one would leave a file behind.
-            let tables = match &mut all[which] {
+            let tables = match &mut ingestions[index] {
                 Some(tables) => tables,
-                none => none.insert(keyspaces[which].start_ingestion()?),
+                none => none.insert(keyspaces[index].start_ingestion()?),
             };
             match value {
                 Some(value) => tables.write(key, value)?,
@@ -292,15 +301,18 @@ impl LsmTree {
             }
         }
 
-        for (keyspace, tables) in keyspaces.into_iter().zip(all) {
+        for (keyspace, tables) in keyspaces.into_iter().zip(ingestions) {
             self.wait_for_compaction(keyspace)?;
             if let Some(tables) = tables {
                 tables.finish()?;
             }
             // Delete the tables that compactions have replaced. Fjall does this only after flushing
             // its own memtables.
-            let unseen = self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
-            keyspace.tree.get_version_history_lock().maintenance(keyspace.path(), unseen)?;
+            let obsolete_below = self.database.supervisor.snapshot_tracker.get_seqno_safe_to_gc();
+            keyspace
+                .tree
+                .get_version_history_lock()
+                .maintenance(keyspace.path(), obsolete_below)?;
         }
 
         Ok(())

@@ -15,7 +15,7 @@ use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::records::decode;
 
-/// How much of the changes after a checkpoint [`redo_log`] has brought back.
+/// How much of the changes after a checkpoint [`redo_log`] has restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Redone {
     /// The log does not reach back to the checkpoint.
@@ -30,7 +30,7 @@ pub(crate) enum Redone {
 struct Run {
     number: usize,
     begins_before: bool,
-    has_noted_it: bool,
+    has_noted_checkpoint: bool,
 }
 
 /// Returns the number of the last run that spans the snapshot of `checkpoint`, and of the last of all.
@@ -45,10 +45,10 @@ fn spanning_run(dir: &Path, checkpoint: u64) -> Result<(Option<usize>, usize)> {
         if let Some((key, Some(value))) = rows_in(rows).find(|(key, _)| *key == keys::CHECKPOINT) {
             let noted: u64 = decode(key, value)?;
             run.begins_before |= noted <= checkpoint;
-            run.has_noted_it |= noted >= checkpoint;
+            run.has_noted_checkpoint |= noted >= checkpoint;
         }
         let clears_marks = rows_in(rows).any(|(key, _)| key == keys::MARKS_TAKEN);
-        if clears_marks && run.begins_before && run.has_noted_it {
+        if clears_marks && run.begins_before && run.has_noted_checkpoint {
             spanning = Some(number);
         }
         Ok(())

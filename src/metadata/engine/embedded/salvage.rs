@@ -30,7 +30,8 @@ impl EmbeddedEngine {
     fn is_part_intact(&self, is_block_index: bool) -> Result<bool> {
         match self.scan_part(is_block_index, &mut |_, _| ControlFlow::Continue(())) {
             Err(_) if self.damage().is_some() => Ok(false),
-            scanned => scanned.map(|()| true),
+            Err(error) => Err(error),
+            Ok(()) => Ok(true),
         }
     }
 
@@ -49,8 +50,8 @@ impl EmbeddedEngine {
         self.tree.damage.clear().map_err(io_error)
     }
 
-    /// Copies everything but the block index into the new engine `to`.
-    pub(crate) fn copy_rows(&self, to: &Self) -> Result<()> {
+    /// Copies everything but the block index into the new engine `target`.
+    pub(crate) fn copy_rows(&self, target: &Self) -> Result<()> {
         let mut batch = Vec::new();
         let mut bytes = 0;
         let mut outcome = Ok(());
@@ -63,12 +64,13 @@ impl EmbeddedEngine {
 
             if bytes >= BATCH_BYTES {
                 bytes = 0;
-                outcome = to.put_all(&std::mem::take(&mut batch));
+                outcome = target.put_all(&std::mem::take(&mut batch));
             }
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         })?;
 
-        outcome.and_then(|()| to.put_all(&batch))
+        outcome?;
+        target.put_all(&batch)
     }
 
     fn put_all(&self, rows: &[(Vec<u8>, Vec<u8>)]) -> Result<()> {

@@ -2,7 +2,8 @@
 //!
 //! Rows are appended to one buffer and indexed by hash. A snapshot is a watermark: a length of that
 //! buffer. Keys are sorted lazily, and only for the tables (first key bytes) that are scanned.
-//! `src/docs/design/metadata.md` gives the cost of keeping all keys sorted.
+//! Keeping all keys sorted, as fjall's skip lists do, was among the largest costs of creating a
+//! file. See "The write-ahead log" in `src/docs/design/metadata.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow, Deref};
@@ -21,9 +22,10 @@ use crate::metadata::error::MetadataError;
 const KEY_BYTES: usize = 96;
 /// Previous-version offset of a key's first version.
 const NONE: u32 = u32::MAX;
-/// Initial and maximum number of keys per scan page. The first page is small, because many scans
-/// need only one row.
-const PAGE: (usize, usize) = (4, 256);
+/// Keys in the first page of a scan. It is small, because many scans need only one row.
+const FIRST_PAGE_KEYS: usize = 4;
+/// Later pages grow up to this many keys.
+const MAX_PAGE_KEYS: usize = 256;
 /// The watermark that sees all versions.
 pub(super) const LATEST: usize = usize::MAX;
 
@@ -31,7 +33,7 @@ pub(super) const LATEST: usize = usize::MAX;
 static SEED: LazyLock<u64> = LazyLock::new(|| fastrand::u64(..));
 
 /// Callback that receives each key and value of a scan.
-pub(super) type Visit<'v> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'v;
+pub(super) type Visit<'version> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'version;
 
 /// An append-only store of row versions. Must stay below 4 GiB.
 #[derive(Default)]
@@ -42,35 +44,39 @@ pub(super) struct VersionedRows {
     order: Mutex<Order>,
 }
 
+/// The entry of one key in the hash index, which points to its newest version.
 #[derive(Clone, Copy)]
 struct Slot {
     hash: u32,
-    at: u32,
+    offset: u32,
 }
 
+/// The keys that scans have needed so far, in order.
 #[derive(Default)]
 struct Order {
     keys: BTreeSet<(KeyPrefix, Slice)>,
     /// For each table, the watermark up to which its keys are in `keys`.
-    until: BTreeMap<u8, usize>,
+    sorted_until: BTreeMap<u8, usize>,
 }
 
 /// The first 16 bytes of a key. They decide nearly all comparisons without following a pointer.
 type KeyPrefix = (u64, u64);
 
 struct Version<'r> {
-    at: usize,
+    offset: usize,
+    /// Offset of the key's previous version, or [`NONE`].
     older: u32,
     row: Row<'r>,
+    /// Offset of the version that follows in the buffer, of whichever key.
     next: usize,
 }
 
-fn head(key: &[u8]) -> KeyPrefix {
-    let mut head = [0; 16];
+fn key_prefix(key: &[u8]) -> KeyPrefix {
+    let mut bytes = [0; 16];
     let len = key.len().min(16);
-    head[..len].copy_from_slice(&key[..len]);
-    let head = u128::from_be_bytes(head);
-    ((head >> 64) as u64, head as u64)
+    bytes[..len].copy_from_slice(&key[..len]);
+    let number = u128::from_be_bytes(bytes);
+    ((number >> 64) as u64, number as u64)
 }
 
 fn hash(key: &[u8]) -> u32 {
@@ -82,14 +88,16 @@ fn spread(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
 }
 
-fn version_at(versions: &RowBuffer, at: usize) -> Option<Version<'_>> {
-    let older = u32::from_le_bytes(*versions.0.get(at..)?.first_chunk()?);
-    versions.row_at(at + 4).map(|(row, next)| Version { at, older, row, next })
+fn version_at(versions: &RowBuffer, offset: usize) -> Option<Version<'_>> {
+    let older = u32::from_le_bytes(*versions.0.get(offset..)?.first_chunk()?);
+    versions.row_at(offset + 4).map(|(row, next)| Version { offset, older, row, next })
 }
 
 impl Slot {
     fn matches_key(self, versions: &RowBuffer, key: &[u8], hash: u32) -> bool {
-        self.hash == hash && version_at(versions, self.at as usize).is_some_and(|v| v.row.0 == key)
+        self.hash == hash
+            && version_at(versions, self.offset as usize)
+                .is_some_and(|version| version.row.0 == key)
     }
 }
 
@@ -118,12 +126,12 @@ impl VersionedRows {
 
     /// Adds a version of a row.
     pub fn put(&mut self, row: Row<'_>) {
-        let slot = Slot { hash: hash(row.0), at: self.watermark() as u32 };
+        let slot = Slot { hash: hash(row.0), offset: self.watermark() as u32 };
         let versions = &self.versions;
         let is_same = |other: &Slot| other.matches_key(versions, row.0, slot.hash);
         let older = match self.newest.entry(spread(slot.hash), is_same, |other| spread(other.hash))
         {
-            Entry::Occupied(mut entry) => std::mem::replace(entry.get_mut(), slot).at,
+            Entry::Occupied(mut entry) => std::mem::replace(entry.get_mut(), slot).offset,
             Entry::Vacant(entry) => {
                 entry.insert(slot);
                 NONE
@@ -139,8 +147,8 @@ impl VersionedRows {
         let hash = hash(key);
         let slot =
             self.newest.find(spread(hash), |slot| slot.matches_key(&self.versions, key, hash))?;
-        let mut version = version_at(&self.versions, slot.at as usize)?;
-        while version.at >= watermark {
+        let mut version = version_at(&self.versions, slot.offset as usize)?;
+        while version.offset >= watermark {
             version = version_at(&self.versions, version.older as usize)?;
         }
         Some(version.row)
@@ -158,22 +166,28 @@ impl VersionedRows {
 
     /// Iterates over the newest version of each row in key order.
     pub fn sorted(&self) -> impl Iterator<Item = Row<'_>> {
-        let row = |at: u32| version_at(&self.versions, at as usize).map(|version| version.row);
-        let sort_entry = |slot: &Slot| Some((head(row(slot.at)?.0), slot.at));
+        let row =
+            |offset: u32| version_at(&self.versions, offset as usize).map(|version| version.row);
+        let sort_entry = |slot: &Slot| Some((key_prefix(row(slot.offset)?.0), slot.offset));
         let mut sort_entries = Vec::with_capacity(self.len());
         sort_entries.extend(self.newest.iter().filter_map(sort_entry));
         sort_entries.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| row(a.1).cmp(&row(b.1))));
-        sort_entries.into_iter().filter_map(move |(_, at)| row(at))
+        sort_entries.into_iter().filter_map(move |(_, offset)| row(offset))
     }
 
     /// Adds to `order` the keys that the tables of `start..end` gained since their last scan.
     fn sort_new_keys(&self, order: &mut Order, start: &[u8], end: &[u8]) {
         let table_of = |key: &[u8]| key.first().copied().unwrap_or(0);
-        for table in table_of(start)..=table_of(end).saturating_sub(u8::from(end.len() == 1)) {
-            let from = order.until.insert(table, self.watermark()).unwrap_or(0);
-            let new = self.since(from).filter(|version| version.older == NONE).map(|v| v.row.0);
+        // An end of one byte excludes every key of the table that it names.
+        let last_table = table_of(end).saturating_sub(u8::from(end.len() == 1));
+        for table in table_of(start)..=last_table {
+            let from = order.sorted_until.insert(table, self.watermark()).unwrap_or(0);
+            let new = self
+                .since(from)
+                .filter(|version| version.older == NONE)
+                .map(|version| version.row.0);
             let keys = new.filter(|key| table_of(key) == table);
-            order.keys.extend(keys.map(|key| (head(key), key.into())));
+            order.keys.extend(keys.map(|key| (key_prefix(key), key.into())));
         }
     }
 }
@@ -186,33 +200,41 @@ struct Cursor<'k, F> {
     range: (&'k [u8], &'k [u8]),
     /// Start of the next page, or `None` at the end.
     from: Option<Bound<(KeyPrefix, Slice)>>,
-    len: usize,
+    /// Number of keys to read for the next page.
+    page_keys: usize,
     page: RowBuffer,
-    at: usize,
+    offset: usize,
 }
 
 impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
+    /// Returns the next row and the offset after it, reading another page if needed.
     fn peek(&mut self) -> Option<(Row<'_>, usize)> {
-        while self.at == self.page.0.len() {
+        while self.offset == self.page.0.len() {
             let from = self.from.take()?;
             let rows = (self.rows)();
             let mut order = rows.order.lock();
-            if self.len == PAGE.0 {
+            if self.page_keys == FIRST_PAGE_KEYS {
                 let (start, end) = self.range;
                 rows.sort_new_keys(&mut order, start, end);
             }
 
             self.page.0.clear();
-            self.at = 0;
+            self.offset = 0;
             let keys = order.keys.range((from, Bound::Unbounded));
-            for (count, key) in (1..=self.len).zip(keys.take_while(|key| &*key.1 < self.range.1)) {
-                rows.get(&key.1, self.watermark).into_iter().for_each(|row| self.page.push(row));
-                self.from = (count == self.len).then(|| Bound::Excluded(key.clone()));
+            let keys = keys.take_while(|(_, key)| &**key < self.range.1);
+            for (count, key) in (1..=self.page_keys).zip(keys) {
+                if let Some(row) = rows.get(&key.1, self.watermark) {
+                    self.page.push(row);
+                }
+                // Only a full page can be followed by another.
+                if count == self.page_keys {
+                    self.from = Some(Bound::Excluded(key.clone()));
+                }
             }
-            self.len = (self.len * 4).min(PAGE.1);
+            self.page_keys = (self.page_keys * 4).min(MAX_PAGE_KEYS);
         }
 
-        self.page.row_at(self.at)
+        self.page.row_at(self.offset)
     }
 
     /// Visits this layer's rows up to the lower layer's row `below`, then `below` itself unless
@@ -225,15 +247,20 @@ impl<R: Deref<Target = VersionedRows>, F: Fn() -> R> Cursor<'_, F> {
         while let Some(((key, value), next)) = self.peek()
             && below.is_none_or(|below| key <= below.0)
         {
-            let hides = below.is_some_and(|below| key == below.0);
-            value.map_or(ControlFlow::Continue(()), |value| visit(key, value))?;
-            self.at = next;
-            if hides {
+            let is_shadowed = below.is_some_and(|below| key == below.0);
+            if let Some(value) = value {
+                visit(key, value)?;
+            }
+            self.offset = next;
+            if is_shadowed {
                 return ControlFlow::Continue(());
             }
         }
 
-        below.map_or(ControlFlow::Continue(()), |(key, value)| visit(key, value))
+        match below {
+            Some((key, value)) => visit(key, value),
+            None => ControlFlow::Continue(()),
+        }
     }
 }
 
@@ -246,9 +273,16 @@ pub(super) fn scan_over<R: Deref<Target = VersionedRows>>(
     lower: impl FnOnce(&mut Visit<'_>) -> Result<(), MetadataError>,
     visit: &mut Visit<'_>,
 ) -> Result<(), MetadataError> {
-    let from = Some(Bound::Included((head(range.0), range.0.into())));
-    let mut upper =
-        Cursor { rows, watermark, range, from, len: PAGE.0, page: RowBuffer::default(), at: 0 };
+    let from = Some(Bound::Included((key_prefix(range.0), range.0.into())));
+    let mut upper = Cursor {
+        rows,
+        watermark,
+        range,
+        from,
+        page_keys: FIRST_PAGE_KEYS,
+        page: RowBuffer::default(),
+        offset: 0,
+    };
     if upper.peek().is_none() {
         return lower(visit);
     }
@@ -259,6 +293,7 @@ pub(super) fn scan_over<R: Deref<Target = VersionedRows>>(
         flow
     })?;
     if flow.is_continue() {
+        // Visit the rows after the last one of `lower`. The scan ends here even without a break.
         let (ControlFlow::Continue(()) | ControlFlow::Break(())) = upper.visit_to(None, visit);
     }
     Ok(())

@@ -2,9 +2,9 @@
 //! commit).
 //!
 //! The log is a single stream of records, split into files named after the position of their first
-//! byte. `src/docs/reference/formats.md` describes the format. Each record stores the position up to which the
-//! stream was durable when it was written. This distinguishes corruption of acknowledged data from
-//! the torn tail that a power failure leaves.
+//! byte. `src/docs/reference/formats.md` describes the format. Each record stores the position up
+//! to which the stream was durable when it was written. This distinguishes corruption of
+//! acknowledged data from the torn tail that a power failure leaves.
 
 #[cfg(any(test, fuzzing))]
 pub(super) mod fuzz;
@@ -82,21 +82,21 @@ fn checksum(bytes: &[u8], position: u64) -> [u8; 8] {
 }
 
 /// Parses the record at the start of `bytes`. Returns `None` unless it is intact and its durable
-/// position is at least `at_least`.
-fn parse_record(bytes: &[u8], position: u64, at_least: u64) -> Option<Record<'_>> {
+/// position is at least `min_durable`.
+fn parse_record(bytes: &[u8], position: u64, min_durable: u64) -> Option<Record<'_>> {
     let (&[VERSION, l0, l1, l2, l3, ref durable @ ..], rest) =
         bytes.split_first_chunk::<HEADER_BYTES>()?
     else {
         return None;
     };
-    if !(at_least..=position).contains(&u64::from_le_bytes(*durable)) {
+    if !(min_durable..=position).contains(&u64::from_le_bytes(*durable)) {
         return None;
     }
 
     let (rows, rest) = rest.split_at_checked(u32::from_le_bytes([l0, l1, l2, l3]) as usize)?;
-    let summed = HEADER_BYTES + rows.len();
-    let is_whole = *rest.first_chunk()? == checksum(&bytes[..summed], position);
-    is_whole.then_some(Record { rows, len: summed + 8 })
+    let checksummed_len = HEADER_BYTES + rows.len();
+    let is_intact = *rest.first_chunk()? == checksum(&bytes[..checksummed_len], position);
+    is_intact.then_some(Record { rows, len: checksummed_len + 8 })
 }
 
 fn path_of(dir: &Path, start: u64) -> PathBuf {
@@ -138,15 +138,20 @@ pub(super) fn set_aside(path: &Path, tail: Range<u64>) -> io::Result<()> {
 /// corruption and changes nothing.
 fn truncate_torn_tail(dir: &Path, start: u64, end: u64, later: &[u64]) -> Result<()> {
     let mut tails = Vec::new();
-    for (first, whole) in later.iter().map(|first| (*first, 0)).chain([(start, end - start)]) {
-        let path = path_of(dir, first);
+    let later_files = later.iter().map(|file_start| (*file_start, 0));
+    for (file_start, intact_len) in later_files.chain([(start, end - start)]) {
+        let path = path_of(dir, file_start);
         let bytes = std::fs::read(&path).map_err(io_error)?;
         let len = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
-        if (whole..len).any(|at| parse_record(&bytes[at as usize..], first + at, end + 1).is_some())
-        {
+
+        // A record whose durable position is past `end` shows that the bytes at `end` were synced.
+        let proves_sync = |offset: u64| {
+            parse_record(&bytes[offset as usize..], file_start + offset, end + 1).is_some()
+        };
+        if (intact_len..len).any(proves_sync) {
             return Err(damaged(&path_of(dir, start), end - start));
         }
-        tails.push((path, whole..len, first != start));
+        tails.push((path, intact_len..len, file_start != start));
     }
 
     for (path, tail, is_later) in tails {
@@ -235,7 +240,10 @@ impl Wal {
 
     fn lock_unpoisoned(&self) -> Result<MutexGuard<'_, State>> {
         let state = self.state.lock();
-        state.failed.as_deref().map(poisoned_error).map_or(Ok(state), Err)
+        if let Some(reason) = &state.failed {
+            return Err(poisoned_error(reason));
+        }
+        Ok(state)
     }
 
     /// Replaces the current file, for fault injection, and returns the previous one.
@@ -280,9 +288,11 @@ impl Wal {
     /// Starts a new file and returns its start position. The current file must not be empty.
     pub fn rotate(&self) -> Result<u64> {
         let state = &mut *self.lock_unpoisoned()?;
+        debug_assert!(state.end > state.start, "the current log file is empty");
         let file = File::create_new(path_of(&self.dir, state.end)).map_err(io_error)?;
         state.unsynced.push(std::mem::replace(&mut state.file, Arc::new(file)));
-        (state.start, state.zeroed) = (state.end, state.end);
+        state.start = state.end;
+        state.zeroed = state.end;
         Ok(state.start)
     }
 
@@ -291,12 +301,13 @@ impl Wal {
     /// error only once.
     pub fn sync(&self) -> Result<()> {
         let mut state = self.state.lock();
-        let wanted = (state.end, state.start);
+        let wanted_end = state.end;
+        let wanted_start = state.start;
         loop {
             if let Some(reason) = &state.failed {
                 return Err(poisoned_error(reason));
             }
-            if state.durable >= wanted.0 && state.durable_name_start >= wanted.1 {
+            if state.durable >= wanted_end && state.durable_name_start >= wanted_start {
                 return Ok(());
             }
             if state.is_syncing {
@@ -308,7 +319,7 @@ impl Wal {
             state.preallocate_zeros();
             let end = state.end;
             let start = state.start;
-            let is_named = state.durable_name_start == state.start;
+            let is_name_durable = state.durable_name_start == state.start;
             let mut files = std::mem::take(&mut state.unsynced);
             files.push(Arc::clone(&state.file));
 
@@ -316,10 +327,14 @@ impl Wal {
                 failpoint::reach("metadata.persist.begun");
                 files.iter().try_for_each(|file| file.sync_data())?;
                 failpoint::reach("metadata.persist.ended");
-                if is_named { Ok(()) } else { self.folder.sync_all() }
+                if is_name_durable { Ok(()) } else { self.folder.sync_all() }
             });
             match result {
-                Ok(()) => (state.durable, state.durable_name_start) = (end, start),
+                Ok(()) => {
+                    debug_assert!(end >= state.durable, "the durable position went backwards");
+                    state.durable = end;
+                    state.durable_name_start = start;
+                }
                 Err(error) => state.failed = Some(format!("a sync failed: {error}")),
             }
 
@@ -341,8 +356,8 @@ impl Wal {
     /// deletions are retried on the next call.
     pub fn remove_before(&self, position: u64) {
         let removed = list_file_starts(&self.dir).and_then(|starts| {
-            let mut done = starts.into_iter().filter(|start| *start < position);
-            done.try_for_each(|start| std::fs::remove_file(path_of(&self.dir, start)))
+            let mut flushed = starts.into_iter().filter(|start| *start < position);
+            flushed.try_for_each(|start| std::fs::remove_file(path_of(&self.dir, start)))
         });
         if let Err(error) = removed {
             tracing::warn!(

@@ -46,6 +46,14 @@ struct LinkSummary {
     next_cookie: u64,
 }
 
+/// The references to one content that a pass has found.
+struct References {
+    count: u64,
+    /// The first file that refers to it.
+    ino: Ino,
+}
+
+/// The state of one check, which reads a single snapshot.
 struct Checker<'c> {
     reader: &'c dyn Reader,
     report: &'c mut dyn FnMut(Problem),
@@ -82,15 +90,15 @@ impl Fsck {
         // A partially created or removed snapshot would appear inconsistent.
         let _snapshots = self.snapshots.lock();
         self.snapshots.clear_unfinished()?;
-        let kept = self.snapshots.snapshots().unwrap_or_default().into_iter();
-        let frozen: u64 = kept.map(|(_, _, note)| note.files + note.directories).sum();
+        let snapshots = self.snapshots.snapshots().unwrap_or_default().into_iter();
+        let frozen: u64 = snapshots.map(|(_, _, note)| note.files + note.directories).sum();
         let (snapshot, stats) = {
             let commit_state = self.db.lock();
             (self.db.snapshot()?, commit_state.stats().clone())
         };
 
         let max_items = stats.pins.max(stats.files.saturating_add(stats.directories + frozen));
-        let mut check = Checker {
+        let mut checker = Checker {
             reader: snapshot.as_ref(),
             report,
             fixes: Fixes::default(),
@@ -102,21 +110,21 @@ impl Fsck {
             pass: 0,
         };
 
-        for pass in 0..check.passes {
-            check.pass = pass;
-            check.tree()?;
+        for pass in 0..checker.passes {
+            checker.pass = pass;
+            checker.check_tree()?;
         }
 
-        check.indexes()?;
-        check.pin_indexes()?;
-        check.numbers()?;
-        check.check_cycles()?;
-        check.quotas()?;
-        if !Stats::default().plus(&check.delta).agrees(stats) {
-            check.report_problem(Problem::Counters);
+        checker.check_ownerless_rows()?;
+        checker.check_pin_indexes()?;
+        checker.check_inode_numbers()?;
+        checker.check_cycles()?;
+        checker.check_quotas()?;
+        if !Stats::default().plus(&checker.delta).agrees(stats) {
+            checker.report_problem(Problem::Counters);
         }
 
-        let Checker { fixes, found, repairable, .. } = check;
+        let Checker { fixes, found, repairable, .. } = checker;
         drop(snapshot);
         if repair && repairable > 0 {
             self.repairer.repair(fixes)?;
@@ -129,11 +137,13 @@ impl Fsck {
 impl Checker<'_> {
     fn report_problem(&mut self, problem: Problem) {
         self.found += 1;
-        self.repairable += u64::from(problem.is_repairable());
+        if problem.is_repairable() {
+            self.repairable += 1;
+        }
         (self.report)(problem);
     }
 
-    fn index(&mut self, key: &[u8], what: &'static str) {
+    fn report_index(&mut self, key: &[u8], what: &'static str) {
         self.report_problem(Problem::Index { key: key.escape_ascii().to_string(), what });
     }
 
@@ -165,79 +175,102 @@ impl Checker<'_> {
         self.is_in_pass(number.map_or(0, u64::from_be_bytes))
     }
 
-    /// Calls `each` for every row of a table, stopping at the first error.
+    /// Calls `visit` for every row of a table, stopping at the first error.
     fn each(
         &mut self,
         table: u8,
-        each: &mut dyn FnMut(&mut Self, &[u8], &[u8]) -> Result<()>,
+        visit: &mut dyn FnMut(&mut Self, &[u8], &[u8]) -> Result<()>,
     ) -> Result<()> {
-        self.reader.try_each(&[table], |key, value| each(self, key, value))
+        self.reader.try_each(&[table], |key, value| visit(self, key, value))
     }
 
     /// Cross-checks the entries, inodes and content records of the current pass.
-    fn tree(&mut self) -> Result<()> {
-        self.each(keys::ORDER, &mut Self::order)?;
-        let mut named: HashMap<u64, LinkSummary> = HashMap::new();
-        self.each(keys::DENTRY, &mut |check, key, value| check.name(key, value, &mut named))?;
+    fn check_tree(&mut self) -> Result<()> {
+        self.each(keys::ORDER, &mut Self::check_order_row)?;
+        let mut summaries: HashMap<u64, LinkSummary> = HashMap::new();
+        self.each(keys::DENTRY, &mut |checker, key, value| {
+            checker.check_entry(key, value, &mut summaries)
+        })?;
 
-        let mut refs: HashMap<Cid, (u64, Ino)> = HashMap::new();
-        self.each(keys::INODE, &mut |check, key, value| {
-            let Some(inode) = check.row::<InodeRecord>(key, value) else { return Ok(()) };
+        let mut refs: HashMap<Cid, References> = HashMap::new();
+        self.each(keys::INODE, &mut |checker, key, value| {
+            let Some(inode) = checker.row::<InodeRecord>(key, value) else { return Ok(()) };
             let ino = Ino(keys::number_in(key).unwrap_or(0));
-            if check.pass == 0 && !ino.is_frozen() {
-                check.delta.inode(None, Some(&inode));
+            if checker.pass == 0 && !ino.is_frozen() {
+                checker.delta.inode(None, Some(&inode));
             }
 
-            if let Some(root) = inode.content.filter(|root| check.is_content_in_pass(root)) {
-                refs.entry(root).or_insert((0, ino)).0 += 1;
+            if let Some(root) = inode.content.filter(|root| checker.is_content_in_pass(root)) {
+                count_reference(&mut refs, root, ino);
             }
 
-            if check.is_in_pass(ino.0) {
-                check.links(ino, &inode, &named.remove(&ino.0).unwrap_or_default())?;
+            if checker.is_in_pass(ino.0) {
+                checker.check_links(ino, &inode, &summaries.remove(&ino.0).unwrap_or_default())?;
             }
             Ok(())
         })?;
 
-        self.version_references(&mut refs)?;
-        self.each(keys::CONTENT, &mut |check, key, value| {
-            let Ok(root) = Cid::try_from(&key[1..]) else {
-                check.report_problem(Problem::Damaged(key.escape_ascii().to_string()));
-                return Ok(());
-            };
-            if !check.is_content_in_pass(&root) {
-                return Ok(());
-            }
-
-            let found = refs.remove(&root).map_or(0, |(count, _)| count);
-            let Some(record) = check.row::<ContentRecord>(key, value) else { return Ok(()) };
-            check.delta.content(None, Some(&record), &check.trusted_since);
-            if found != record.refs {
-                check.report_problem(Problem::ReferenceCount { root, found, said: record.refs });
-                if found == 0 {
-                    // Unreferenced content is not a pin, so drop its index rows.
-                    for key in check.pin_keys(&root, &record)? {
-                        check.fixes.remove(&key);
-                    }
-                }
-                check.fixes.put(key, encode(&ContentRecord { refs: found, ..record.clone() }));
-            }
-
-            check.pin(&root, &ContentRecord { refs: found, ..record })
+        self.check_version_references(&mut refs)?;
+        self.each(keys::CONTENT, &mut |checker, key, value| {
+            checker.check_content(key, value, &mut refs)
         })?;
 
-        for (root, (_, ino)) in refs {
+        for (root, References { ino, .. }) in refs {
             self.report_problem(Problem::UnknownContent { ino, root });
         }
         Ok(())
     }
 
+    /// Checks a content record against the references that were found, and removes those from
+    /// `refs`.
+    fn check_content(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        refs: &mut HashMap<Cid, References>,
+    ) -> Result<()> {
+        let Ok(root) = Cid::try_from(&key[1..]) else {
+            self.report_problem(Problem::Damaged(key.escape_ascii().to_string()));
+            return Ok(());
+        };
+        if !self.is_content_in_pass(&root) {
+            return Ok(());
+        }
+
+        let found = refs.remove(&root).map_or(0, |references| references.count);
+        let Some(record) = self.row::<ContentRecord>(key, value) else { return Ok(()) };
+        self.delta.content(None, Some(&record), &self.trusted_since);
+        if found != record.refs {
+            self.report_problem(Problem::ReferenceCount { root, found, said: record.refs });
+            if found == 0 {
+                // Unreferenced content is not a pin, so drop its index rows.
+                for key in self.pin_keys(&root, &record)? {
+                    self.fixes.remove(&key);
+                }
+            }
+            self.fixes.put(key, encode(&ContentRecord { refs: found, ..record.clone() }));
+        }
+
+        self.check_pin_rows(&root, &ContentRecord { refs: found, ..record })
+    }
+
     /// Counts the references that earlier versions of files hold.
-    fn version_references(&mut self, refs: &mut HashMap<Cid, (u64, Ino)>) -> Result<()> {
-        let counted = each_inode_version(self.reader, &mut |key, version| {
+    fn check_version_references(&mut self, refs: &mut HashMap<Cid, References>) -> Result<()> {
+        match self.count_version_references(refs) {
+            Err(error @ MetadataError::Damaged { .. }) => {
+                self.report_problem(Problem::Damaged(error.to_string()));
+                Ok(())
+            }
+            outcome => outcome,
+        }
+    }
+
+    fn count_version_references(&mut self, refs: &mut HashMap<Cid, References>) -> Result<()> {
+        each_inode_version::<MetadataError>(self.reader, &mut |key, version| {
             match version.inode(key.row).map(|inode| inode.and_then(|inode| inode.content)) {
                 Ok(Some(root)) if version.has_reference && self.is_content_in_pass(&root) => {
                     let ino = Ino(keys::number_in(key.row).unwrap_or(0));
-                    refs.entry(root).or_insert((0, ino)).0 += 1;
+                    count_reference(refs, root, ino);
                 }
                 Err(error) if self.pass == 0 => {
                     self.report_problem(Problem::Damaged(format!("in a restore point, {error}")));
@@ -246,27 +279,21 @@ impl Checker<'_> {
             }
 
             Ok(())
-        });
+        })?;
 
-        let counted = counted.and_then(|()| load_deltas(self.reader)).map(|deltas| {
-            for delta in deltas.values() {
-                for root in delta.references().filter(|root| self.is_content_in_pass(root)) {
-                    refs.entry(root).or_insert((0, delta.ino)).0 += 1;
-                }
+        for delta in load_deltas(self.reader)?.values() {
+            for root in delta.references().filter(|root| self.is_content_in_pass(root)) {
+                count_reference(refs, root, delta.ino);
             }
-        });
-        if let Err(error @ MetadataError::Damaged { .. }) = &counted {
-            self.report_problem(Problem::Damaged(error.to_string()));
-            return Ok(());
         }
-        counted
+        Ok(())
     }
 
     /// Checks that all index rows of a pin exist.
-    fn pin(&mut self, root: &Cid, record: &ContentRecord) -> Result<()> {
+    fn check_pin_rows(&mut self, root: &Cid, record: &ContentRecord) -> Result<()> {
         for key in self.pin_keys(root, record)? {
             if self.reader.get(&key)?.is_none() {
-                self.index(&key, "missing");
+                self.report_index(&key, "missing");
                 self.fixes.put(&key, Vec::new());
             }
         }
@@ -280,30 +307,17 @@ impl Checker<'_> {
     }
 
     /// Finds pin index rows that belong to no pin.
-    fn pin_indexes(&mut self) -> Result<()> {
+    fn check_pin_indexes(&mut self) -> Result<()> {
         for (table, order) in [
             (keys::AT_RISK, PinOrder::ByRisk),
             (keys::DAMAGED, PinOrder::Damaged(CopyState::Corrupt, None)),
             (keys::HELD, PinOrder::At(BackendId::local())),
             (keys::SORTED, PinOrder::BySize(0..=u64::MAX)),
         ] {
-            self.each(table, &mut |check, key, _| {
-                let root = order.root_in(key);
-                let wanted = match &root {
-                    Some(root) => {
-                        let content = keys::of_cid(keys::CONTENT, root);
-                        let record = check.reader.get(&content)?;
-                        match record.and_then(|value| decode(&content, &value).ok()) {
-                            Some(record) => check.pin_keys(root, &record)?,
-                            None => Vec::new(),
-                        }
-                    }
-                    None => Vec::new(),
-                };
-
-                if !wanted.iter().any(|wanted| wanted == key) {
-                    check.index(key, "stale");
-                    check.fixes.remove(key);
+            self.each(table, &mut |checker, key, _| {
+                if !checker.belongs_to_pin(&order, key)? {
+                    checker.report_index(key, "stale");
+                    checker.fixes.remove(key);
                 }
                 Ok(())
             })?;
@@ -312,11 +326,20 @@ impl Checker<'_> {
         Ok(())
     }
 
+    /// Returns whether `key`, in the index of `order`, is one that its pin should have.
+    fn belongs_to_pin(&self, order: &PinOrder, key: &[u8]) -> Result<bool> {
+        let Some(root) = order.root_in(key) else { return Ok(false) };
+        let content_key = keys::of_cid(keys::CONTENT, &root);
+        let Some(value) = self.reader.get(&content_key)? else { return Ok(false) };
+        let Ok(record) = decode(&content_key, &value) else { return Ok(false) };
+        Ok(self.pin_keys(&root, &record)?.iter().any(|expected| expected == key))
+    }
+
     /// Checks that a directory order row has a matching entry.
-    fn order(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
+    fn check_order_row(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         let (Some(parent), Some(cookie)) = (keys::number_in(key), keys::second_number_in(key))
         else {
-            self.index(key, "stale");
+            self.report_index(key, "stale");
             self.fixes.remove(key);
             return Ok(());
         };
@@ -333,7 +356,7 @@ impl Checker<'_> {
             None => None,
         };
         if dentry.is_none_or(|dentry| dentry.cookie != cookie) {
-            self.index(key, "stale");
+            self.report_index(key, "stale");
             // If the entry exists, checking it recreates the order row.
             self.fixes.remove(key);
         }
@@ -341,11 +364,11 @@ impl Checker<'_> {
     }
 
     /// Checks a directory entry and counts it for its directory and its inode.
-    fn name(
+    fn check_entry(
         &mut self,
         key: &[u8],
         value: &[u8],
-        named: &mut HashMap<u64, LinkSummary>,
+        summaries: &mut HashMap<u64, LinkSummary>,
     ) -> Result<()> {
         let name = keys::rest_of(key).and_then(|name| Name::new(name).ok());
         let (Some(parent), Some(name)) = (keys::number_in(key), name) else {
@@ -384,13 +407,13 @@ impl Checker<'_> {
             }
 
             if is_in_pass {
-                count_entry(named.entry(parent.0).or_default(), &name, &dentry);
+                count_entry(summaries.entry(parent.0).or_default(), &name, &dentry);
             }
             return Ok(());
         };
 
         if child_in_pass {
-            let child = named.entry(dentry.ino.0).or_default();
+            let child = summaries.entry(dentry.ino.0).or_default();
             child.names += 1;
             child.parent = parent.0;
         }
@@ -399,106 +422,126 @@ impl Checker<'_> {
             return Ok(());
         }
 
-        let right = DentryRecord { kind: inode.kind, ..dentry };
-        if right.kind != dentry.kind {
+        let corrected = DentryRecord { kind: inode.kind, ..dentry };
+        if corrected.kind != dentry.kind {
             let text = name.as_bytes().escape_ascii().to_string();
             self.report_problem(Problem::Kind { parent, name: text, ino: dentry.ino });
-            self.fixes.put(key, encode(&right));
+            self.fixes.put(key, encode(&corrected));
         }
 
         let order = order_key(parent, dentry.cookie);
-        let wanted = encode(&OrderRecord { name: name.clone(), ino: dentry.ino, kind: right.kind });
-        let held = self.reader.get(&order)?;
-        if held.as_ref() != Some(&wanted) {
-            self.index(&order, if held.is_some() { "wrong" } else { "missing" });
-            self.fixes.put(&order, wanted);
+        let expected =
+            encode(&OrderRecord { name: name.clone(), ino: dentry.ino, kind: corrected.kind });
+        let stored = self.reader.get(&order)?;
+        if stored.as_ref() != Some(&expected) {
+            self.report_index(&order, if stored.is_some() { "wrong" } else { "missing" });
+            self.fixes.put(&order, expected);
         }
-        count_entry(named.entry(parent.0).or_default(), &name, &right);
+        count_entry(summaries.entry(parent.0).or_default(), &name, &corrected);
         Ok(())
     }
 
     /// Checks an inode record against the directory entries.
-    fn links(&mut self, ino: Ino, inode: &InodeRecord, named: &LinkSummary) -> Result<()> {
-        let directory = inode.kind == FileKind::Directory;
+    fn check_links(&mut self, ino: Ino, inode: &InodeRecord, summary: &LinkSummary) -> Result<()> {
+        let is_directory = inode.kind == FileKind::Directory;
         // These two inodes have no directory entry.
-        let top = matches!(ino, Ino::ROOT | Ino::SNAPSHOTS);
-        let names = named.names + u32::from(top);
+        let is_top = matches!(ino, Ino::ROOT | Ino::SNAPSHOTS);
+        let names = summary.names + u32::from(is_top);
         let orphan_key = keys::number(keys::ORPHAN, ino.0);
-        let orphan = self.reader.get(&orphan_key)?.is_some();
-        let mut right = inode.clone();
+        let has_orphan_row = self.reader.get(&orphan_key)?.is_some();
+        let mut corrected = inode.clone();
         if names == 0 && inode.nlink > 0 {
             self.report_problem(Problem::Nameless { ino, said: inode.nlink });
             self.fixes.rescue(ino);
         }
 
-        let links = match (names, directory) {
+        let links = match (names, is_directory) {
             (0, _) => inode.nlink,
-            (_, true) => 2 + named.subdirectories,
+            (_, true) => 2 + summary.subdirectories,
             (names, false) => names,
         };
         if links != inode.nlink {
             self.report_problem(Problem::LinkCount { ino, found: links, said: inode.nlink });
-            right.nlink = links;
+            corrected.nlink = links;
         }
 
-        if orphan != (right.nlink == 0) {
-            self.index(&orphan_key, if orphan { "stale" } else { "missing" });
-            if orphan {
-                self.fixes.remove(&orphan_key);
-            } else {
-                self.fixes.put(&orphan_key, vec![1]);
-            }
+        if has_orphan_row && links > 0 {
+            self.report_index(&orphan_key, "stale");
+            self.fixes.remove(&orphan_key);
+        } else if !has_orphan_row && links == 0 {
+            self.report_index(&orphan_key, "missing");
+            self.fixes.put(&orphan_key, vec![1]);
         }
 
-        if directory {
-            if names > 1 {
-                self.report_problem(Problem::Directory {
-                    ino,
-                    reason: "it has multiple directory entries",
-                });
-            }
-
-            if (named.entries, named.bytes) != (inode.entries, inode.size) {
-                let found = named.entries;
-                let said = inode.entries;
-                self.report_problem(Problem::EntryCount { ino, found, said });
-                (right.entries, right.size) = (named.entries, named.bytes);
-            }
-
-            if inode.next_cookie < named.next_cookie.max(FIRST_COOKIE) {
-                self.index(&keys::inode(ino), "wrong (the next readdir cookie is too low)");
-                right.next_cookie = named.next_cookie.max(FIRST_COOKIE);
-            }
+        if is_directory {
+            self.check_directory(ino, &mut corrected, names, summary);
         }
 
         let parents = self.parents_of(ino)?;
-        let several = !directory && links > 1;
-        let listed = parents.contains_key(&named.parent) && parents.contains_key(&inode.parent.0);
-        if several && (parents.values().sum::<u64>() != u64::from(links) || !listed) {
-            self.index(&keys::number(keys::PARENT, ino.0), "wrong");
+        let is_hard_linked = !is_directory && links > 1;
+        let are_parents_listed =
+            parents.contains_key(&summary.parent) && parents.contains_key(&inode.parent.0);
+        let is_total_right = parents.values().sum::<u64>() == u64::from(links);
+        if is_hard_linked && !(is_total_right && are_parents_listed) {
+            self.report_index(&keys::number(keys::PARENT, ino.0), "wrong");
             self.fixes.relink(ino, &parents);
-        } else if !several && !parents.is_empty() {
-            self.index(&keys::number(keys::PARENT, ino.0), "stale");
+        } else if !is_hard_linked && !parents.is_empty() {
+            self.report_index(&keys::number(keys::PARENT, ino.0), "stale");
             self.fixes.relink(ino, &parents);
         }
 
-        if (names == 1 || several && !listed) && !top && inode.parent.0 != named.parent {
-            let found = Ino(named.parent);
+        // A hard-linked inode may record any of its listed parents.
+        let needs_found_parent = names == 1 || (is_hard_linked && !are_parents_listed);
+        if needs_found_parent && !is_top && inode.parent.0 != summary.parent {
+            let found = Ino(summary.parent);
             self.report_problem(Problem::Parent { ino, found, said: inode.parent });
-            right.parent = found;
+            corrected.parent = found;
         }
 
         let prefix = keys::number(keys::XATTR, ino.0);
-        let xattrs = self.reader.first(&prefix, &keys::end_of(&prefix))?.is_some();
-        if xattrs != inode.has_xattrs {
-            self.index(&keys::inode(ino), "inconsistent with the inode's extended attributes");
-            right.has_xattrs = xattrs;
+        let has_xattrs = self.reader.first(&prefix, &keys::end_of(&prefix))?.is_some();
+        if has_xattrs != inode.has_xattrs {
+            self.report_index(
+                &keys::inode(ino),
+                "inconsistent with the inode's extended attributes",
+            );
+            corrected.has_xattrs = has_xattrs;
         }
 
-        if right != *inode {
-            self.fixes.put(&keys::inode(ino), encode(&right));
+        if corrected != *inode {
+            self.fixes.put(&keys::inode(ino), encode(&corrected));
         }
         Ok(())
+    }
+
+    /// Checks the fields that only a directory has, and corrects them in `inode`.
+    fn check_directory(
+        &mut self,
+        ino: Ino,
+        inode: &mut InodeRecord,
+        names: u32,
+        summary: &LinkSummary,
+    ) {
+        if names > 1 {
+            let reason = "it has multiple directory entries";
+            self.report_problem(Problem::Directory { ino, reason });
+        }
+
+        if summary.entries != inode.entries || summary.bytes != inode.size {
+            self.report_problem(Problem::EntryCount {
+                ino,
+                found: summary.entries,
+                said: inode.entries,
+            });
+            inode.entries = summary.entries;
+            inode.size = summary.bytes;
+        }
+
+        let next_cookie = summary.next_cookie.max(FIRST_COOKIE);
+        if inode.next_cookie < next_cookie {
+            self.report_index(&keys::inode(ino), "wrong (the next readdir cookie is too low)");
+            inode.next_cookie = next_cookie;
+        }
     }
 
     fn parents_of(&self, ino: Ino) -> Result<HashMap<u64, u64>> {
@@ -512,64 +555,71 @@ impl Checker<'_> {
     }
 
     /// Finds rows that belong to a missing inode or content record.
-    fn indexes(&mut self) -> Result<()> {
+    fn check_ownerless_rows(&mut self) -> Result<()> {
         for table in [keys::ORPHAN, keys::STAGED, keys::XATTR, keys::PARENT] {
-            self.each(table, &mut |check, key, _| {
+            self.each(table, &mut |checker, key, _| {
                 let Some(ino) = keys::number_in(key).map(Ino) else { return Ok(()) };
                 let is_restore_point = table == keys::XATTR && ino == OWNER;
-                if !is_restore_point && check.reader.get(&keys::inode(ino))?.is_none() {
-                    check.index(key, "stale");
-                    check.fixes.remove(key);
+                if !is_restore_point && checker.reader.get(&keys::inode(ino))?.is_none() {
+                    checker.report_index(key, "stale");
+                    checker.fixes.remove(key);
                 }
                 Ok(())
             })?;
         }
 
-        self.each(keys::QUEUE, &mut |check, key, value| {
-            let Some(row) = check.row::<QueueRecord>(key, value) else { return Ok(()) };
-            check.delta.queue(None, Some(&row));
+        self.each(keys::QUEUE, &mut |checker, key, value| {
+            let Some(row) = checker.row::<QueueRecord>(key, value) else { return Ok(()) };
+            checker.delta.queue(None, Some(&row));
             let mut content = key.to_vec();
             content[0] = keys::CONTENT;
-            let record = check.reader.get(&content)?;
-            let record = record.and_then(|v| decode::<ContentRecord>(&content, &v).ok());
+            let record = checker.reader.get(&content)?;
+            let record = record.and_then(|value| decode::<ContentRecord>(&content, &value).ok());
             if record.is_none_or(|record| record.refs == 0) {
-                check.index(key, "stale");
-                check.fixes.remove(key);
+                checker.report_index(key, "stale");
+                checker.fixes.remove(key);
             }
             Ok(())
         })
     }
 
     /// Checks that no inode number can be allocated twice.
-    fn numbers(&mut self) -> Result<()> {
+    fn check_inode_numbers(&mut self) -> Result<()> {
         let mut highest = 0;
         self.each(keys::INODE, &mut |_, key, _| {
-            let live = keys::number_in(key).filter(|ino| !Ino(*ino).is_frozen());
-            highest = live.unwrap_or(highest);
+            if let Some(ino) = keys::number_in(key)
+                && !Ino(ino).is_frozen()
+            {
+                highest = ino;
+            }
             Ok(())
         })?;
 
-        let said = match self.reader.get(keys::NEXT_INO)? {
+        let recorded = match self.reader.get(keys::NEXT_INO)? {
             Some(value) => self.row(keys::NEXT_INO, &value).unwrap_or(0),
             None => Ino::ROOT.0 + 1,
         };
-        if highest >= said {
-            self.report_problem(Problem::NextNumber { highest: Ino(highest), said });
+        if highest >= recorded {
+            self.report_problem(Problem::NextNumber { highest: Ino(highest), said: recorded });
             self.fixes.put(keys::NEXT_INO, encode(&(highest.saturating_add(1))));
         }
         Ok(())
     }
 
     /// Checks the recorded quota usage. A repair recounts it along with the counters.
-    fn quotas(&mut self) -> Result<()> {
+    fn check_quotas(&mut self) -> Result<()> {
         let text = |usage: Option<UsageRecord>| match usage {
             Some(UsageRecord { counted: false, .. }) => "not counted yet".to_owned(),
             Some(usage) => format!("{} bytes and {} inodes", usage.bytes, usage.inodes),
             None => "none".to_owned(),
         };
-        for (ino, (found, said)) in manage::compare(self.reader)? {
-            if found != said {
-                self.report_problem(Problem::Quota { ino, found: text(found), said: text(said) });
+        for (ino, (found, recorded)) in manage::compare(self.reader)? {
+            if found != recorded {
+                self.report_problem(Problem::Quota {
+                    ino,
+                    found: text(found),
+                    said: text(recorded),
+                });
             }
         }
         Ok(())
@@ -578,7 +628,7 @@ impl Checker<'_> {
     /// Finds directories whose ancestors form a cycle instead of reaching the root.
     fn check_cycles(&mut self) -> Result<()> {
         let mut rooted: HashSet<u64> = HashSet::new();
-        self.each(keys::INODE, &mut |check, key, value| {
+        self.each(keys::INODE, &mut |checker, key, value| {
             let Ok(inode) = decode::<InodeRecord>(key, value) else { return Ok(()) };
             let Some(ino) = keys::number_in(key) else { return Ok(()) };
             if inode.kind != FileKind::Directory || inode.nlink == 0 {
@@ -589,23 +639,24 @@ impl Checker<'_> {
                 rooted.clear();
             }
 
-            let mut at = ino;
+            let mut ancestor = ino;
             let mut path = vec![ino];
-            while at != Ino::ROOT.0 && !rooted.contains(&at) && path.len() <= MAX_DEPTH {
-                match check.inode(Ino(at))? {
-                    Some(inode) => at = inode.parent.0,
+            while ancestor != Ino::ROOT.0 && !rooted.contains(&ancestor) && path.len() <= MAX_DEPTH
+            {
+                match checker.inode(Ino(ancestor))? {
+                    Some(inode) => ancestor = inode.parent.0,
                     // A missing parent is reported elsewhere, as a wrong parent or a missing name.
                     None => return Ok(()),
                 }
 
-                if at == ino {
-                    check.report_problem(Problem::Directory {
+                if ancestor == ino {
+                    checker.report_problem(Problem::Directory {
                         ino: Ino(ino),
                         reason: "it is its own ancestor",
                     });
                     return Ok(());
                 }
-                path.push(at);
+                path.push(ancestor);
             }
 
             if path.len() <= MAX_DEPTH {
@@ -614,6 +665,10 @@ impl Checker<'_> {
             Ok(())
         })
     }
+}
+
+fn count_reference(refs: &mut HashMap<Cid, References>, root: Cid, ino: Ino) {
+    refs.entry(root).or_insert(References { count: 0, ino }).count += 1;
 }
 
 fn count_entry(directory: &mut LinkSummary, name: &Name, dentry: &DentryRecord) {

@@ -58,8 +58,8 @@ impl Fixes {
         }
     }
 
-    pub fn relink(&mut self, ino: Ino, wrong: &HashMap<u64, u64>) {
-        for parent in wrong.keys() {
+    pub fn relink(&mut self, ino: Ino, recorded_parents: &HashMap<u64, u64>) {
+        for parent in recorded_parents.keys() {
             self.remove(&keys::under(keys::PARENT, ino, &parent.to_be_bytes()));
         }
         if self.relinks.len() < MAX_FIXES {
@@ -124,8 +124,8 @@ impl Repairer {
 
         let mut counts: HashMap<(Ino, u64), u32> = HashMap::new();
         self.db.snapshot()?.each(&[keys::DENTRY], |key, value| {
-            if let (Some(parent), Ok(dentry)) =
-                (keys::number_in(key), decode::<DentryRecord>(key, value))
+            if let Some(parent) = keys::number_in(key)
+                && let Ok(dentry) = decode::<DentryRecord>(key, value)
                 && inodes.contains(&dentry.ino)
             {
                 *counts.entry((dentry.ino, parent)).or_default() += 1;
@@ -225,6 +225,8 @@ impl Repairer {
         let stats = Stats::default().plus(&delta).after(commit_state.stats());
         let mut inner = self.db.engine().begin()?;
         inner.put(keys::STATS, &encode(&stats));
-        inner.commit()?.require().map(|()| commit_state.reset(stats, delta.coverage))
+        inner.commit()?.require()?;
+        commit_state.reset(stats, delta.coverage);
+        Ok(())
     }
 }

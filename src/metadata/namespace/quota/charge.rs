@@ -14,11 +14,14 @@ fn has_quotas(tx: &Tx<'_>) -> bool {
     tx.db.quotas().generation() > 0
 }
 
+/// Returns `chain`. If there is none, because `directory` has been deleted, the transaction is
+/// marked stale, so that it does not commit.
 fn chain_or_stale(tx: &mut Tx<'_>, chain: Option<QuotaChain>, directory: Ino) -> QuotaChain {
-    chain.unwrap_or_else(|| {
-        tx.charges.stale = Some(directory);
-        Arc::clone(&tx.db.quotas().none)
-    })
+    if let Some(chain) = chain {
+        return chain;
+    }
+    tx.charges.stale = Some(directory);
+    Arc::clone(&tx.db.quotas().none)
 }
 
 /// Returns the quotas that apply inside a directory.

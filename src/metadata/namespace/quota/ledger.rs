@@ -33,8 +33,8 @@ pub(crate) struct Amount {
 
 impl Amount {
     pub fn of(inode: &InodeRecord) -> Self {
-        let file = inode.kind == FileKind::File;
-        Self { bytes: if file { inode.size.cast_signed() } else { 0 }, inodes: 1 }
+        let is_file = inode.kind == FileKind::File;
+        Self { bytes: if is_file { inode.size.cast_signed() } else { 0 }, inodes: 1 }
     }
 
     pub fn add(&mut self, other: Self, sign: i64) {
@@ -62,13 +62,14 @@ impl Quota {
 
     /// Returns whether adding `bytes` and `inodes` would exceed a limit. Only growth is refused.
     fn would_exceed(&self, bytes: i64, inodes: i64) -> bool {
-        let over = |limit: Option<u64>, now: i64, more: i64| {
-            more > 0 && limit.is_some_and(|limit| i128::from(now) + i128::from(more) > limit.into())
+        let exceeds = |limit: Option<u64>, used: i64, added: i64| {
+            added > 0
+                && limit.is_some_and(|limit| i128::from(used) + i128::from(added) > limit.into())
         };
         self.counted
             && !is_replaying()
-            && (over(self.limits.bytes, self.used.bytes + self.staged, bytes)
-                || over(self.limits.inodes, self.used.inodes, inodes))
+            && (exceeds(self.limits.bytes, self.used.bytes + self.staged, bytes)
+                || exceeds(self.limits.inodes, self.used.inodes, inodes))
     }
 
     pub(super) fn usage(&self, ino: Ino) -> QuotaUsage {
@@ -131,6 +132,7 @@ impl Quotas {
 
     /// Invalidates all cached chains. The caller must hold the commit lock and the table lock.
     pub fn invalidate_chains(&self, table: &mut QuotaTable) {
+        debug_assert!(self.table.is_locked(), "the caller does not hold the table lock");
         table.moves += 1;
         self.generation.fetch_add(1, Ordering::AcqRel);
         self.chains.clear();
@@ -142,8 +144,8 @@ impl Quotas {
         if generation == 0 {
             return Ok(Some(Arc::clone(&self.none)));
         }
-        if let Some((of, chain)) = self.chains.get(&directory)
-            && of == generation
+        if let Some((cached_generation, chain)) = self.chains.get(&directory)
+            && cached_generation == generation
         {
             return Ok(Some(chain));
         }
@@ -194,18 +196,19 @@ pub(super) fn find_quota_chain(
     directory: Ino,
     is_quota: &dyn Fn(Ino) -> bool,
 ) -> Result<Option<QuotaChain>> {
-    let mut at = directory;
+    let mut ancestor = directory;
     let mut chain = Vec::new();
     for _ in 0..MAX_DEPTH {
-        if is_quota(at) {
-            chain.push(at);
+        if is_quota(ancestor) {
+            chain.push(ancestor);
         }
-        if at == Ino::ROOT {
+        if ancestor == Ino::ROOT {
             return Ok(Some(chain.into()));
         }
-        let key = keys::inode(at);
+
+        let key = keys::inode(ancestor);
         let Some(row) = get(&key)? else { return Ok(None) };
-        at = decode::<InodeRecord>(&key, &row)?.parent;
+        ancestor = decode::<InodeRecord>(&key, &row)?.parent;
     }
 
     Err(damaged(&keys::inode(directory), "its parents form a cycle"))
@@ -287,9 +290,11 @@ impl Quotas {
         let touched: BTreeSet<&Ino> = charges.amounts.keys().chain(staged.keys()).collect();
         let mut after: Vec<(Ino, Quota)> = Vec::new();
         for ino in touched {
-            let Some(quota) = table.quotas.get(ino).filter(|_| !charges.gone.contains(ino)) else {
+            let Some(quota) = table.quotas.get(ino) else { continue };
+            if charges.gone.contains(ino) {
                 continue;
-            };
+            }
+
             let amount = charges.amounts.get(ino).copied().unwrap_or_default();
             let moved = staged.get(ino).copied().unwrap_or_default();
             if !charges.forced && quota.would_exceed(amount.bytes + moved, amount.inodes) {
@@ -348,7 +353,8 @@ impl QuotaTable {
             return false;
         }
         for entry in self.staged.values_mut().filter(|entry| entry.chain.contains(&ino)) {
-            entry.chain = entry.chain.iter().copied().filter(|at| *at != ino).collect();
+            entry.chain =
+                entry.chain.iter().copied().filter(|directory| *directory != ino).collect();
         }
         true
     }
@@ -376,33 +382,35 @@ impl QuotaTable {
         }
         Ok(())
     }
-}
 
-impl QuotaTable {
+    /// Sets the staged growth of a file to `growth`, which is `added` bytes more than before.
+    /// Unless `forced`, fails if that exceeds a quota of `chain`.
     pub(super) fn stage(
         &mut self,
         ino: Ino,
         chain: QuotaChain,
-        more: i64,
+        added: i64,
         growth: i64,
         forced: bool,
     ) -> Result<()> {
         // An orphan row may list quotas that have been removed. Drop them from the staged entry,
         // because a quota that is set again adopts only the entries that do not list it.
-        let chain = if chain.iter().all(|at| self.quotas.contains_key(at)) {
+        let chain = if chain.iter().all(|directory| self.quotas.contains_key(directory)) {
             chain
         } else {
-            chain.iter().copied().filter(|at| self.quotas.contains_key(at)).collect()
+            chain.iter().copied().filter(|directory| self.quotas.contains_key(directory)).collect()
         };
 
-        let full = |at: &&Ino| self.quotas.get(at).is_some_and(|quota| quota.would_exceed(more, 0));
-        if let Some(full) = chain.iter().find(full).filter(|_| !forced) {
+        let is_full = |directory: &&Ino| {
+            self.quotas.get(directory).is_some_and(|quota| quota.would_exceed(added, 0))
+        };
+        if !forced && let Some(full) = chain.iter().find(is_full) {
             return Err(MetadataError::QuotaExceeded(*full));
         }
 
-        for at in chain.iter() {
-            if let Some(quota) = self.quotas.get_mut(at) {
-                quota.staged += more;
+        for directory in chain.iter() {
+            if let Some(quota) = self.quotas.get_mut(directory) {
+                quota.staged += added;
             }
         }
 

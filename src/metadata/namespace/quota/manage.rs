@@ -25,15 +25,12 @@ pub(crate) type Counts = BTreeMap<Ino, Amount>;
 pub(crate) fn count(reader: &dyn Reader, is_quota: &dyn Fn(Ino) -> bool) -> Result<Counts> {
     let get = getter(reader);
     let get: Getter<'_> = &get;
-    let mut known: HashMap<Ino, Option<QuotaChain>> = HashMap::new();
+    let mut cached_chains: HashMap<Ino, Option<QuotaChain>> = HashMap::new();
     let mut counts = Counts::new();
-    let one = |key: &[u8], value: &[u8]| -> Result<()> {
+    let count_inode = |key: &[u8], value: &[u8]| -> Result<()> {
         // Damaged rows are not counted; `check` reports them.
-        let (Some(ino), Ok(inode)) =
-            (keys::number_in(key).map(Ino), decode::<InodeRecord>(key, value))
-        else {
-            return Ok(());
-        };
+        let Some(ino) = keys::number_in(key).map(Ino) else { return Ok(()) };
+        let Ok(inode) = decode::<InodeRecord>(key, value) else { return Ok(()) };
         if ino == Ino::ROOT || ino.is_frozen() {
             return Ok(());
         }
@@ -42,11 +39,11 @@ pub(crate) fn count(reader: &dyn Reader, is_quota: &dyn Fn(Ino) -> bool) -> Resu
             let key = keys::number(keys::ORPHAN, ino.0);
             let row = get(&key)?.unwrap_or_else(|| vec![1]);
             Some(orphan_quotas(&key, &row)?.into())
-        } else if let Some(chain) = known.get(&inode.parent) {
+        } else if let Some(chain) = cached_chains.get(&inode.parent) {
             chain.clone()
         } else {
-            if known.len() == MAX_CACHED_CHAINS {
-                known.clear();
+            if cached_chains.len() == MAX_CACHED_CHAINS {
+                cached_chains.clear();
             }
 
             let chain = match find_quota_chain(get, inode.parent, is_quota) {
@@ -54,39 +51,49 @@ pub(crate) fn count(reader: &dyn Reader, is_quota: &dyn Fn(Ino) -> bool) -> Resu
                 Err(MetadataError::Damaged { .. }) => None,
                 found => found?,
             };
-            known.insert(inode.parent, chain.clone());
+            cached_chains.insert(inode.parent, chain.clone());
             chain
         };
 
-        for at in chain.iter().flat_map(|chain| chain.iter()).filter(|at| is_quota(**at)) {
-            counts.entry(*at).or_default().add(Amount::of(&inode), 1);
+        for directory in
+            chain.iter().flat_map(|chain| chain.iter()).filter(|directory| is_quota(**directory))
+        {
+            counts.entry(*directory).or_default().add(Amount::of(&inode), 1);
         }
         Ok(())
     };
-    reader.try_each(&[keys::INODE], one)?;
+    reader.try_each(&[keys::INODE], count_inode)?;
     Ok(counts)
 }
 
 /// Reads all quota limits from the directories' extended attributes.
 fn all_limits(reader: &dyn Reader) -> Result<BTreeMap<Ino, QuotaLimits>> {
-    let mut all = BTreeMap::new();
+    let mut limits_by_ino = BTreeMap::new();
     reader.scan(&[keys::XATTR], &[keys::XATTR + 1], &mut |key, value| {
         if keys::rest_of(key) == Some(XATTR)
-            && let (Some(ino), Some(limits)) = (keys::number_in(key), parse(key, value))
+            && let Some(ino) = keys::number_in(key)
+            && let Some(limits) = parse(key, value)
         {
-            all.insert(Ino(ino), limits);
+            limits_by_ino.insert(Ino(ino), limits);
         }
-        if all.len() < MAX_QUOTAS { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        if limits_by_ino.len() < MAX_QUOTAS {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
     })?;
-    Ok(all)
+    Ok(limits_by_ino)
 }
 
 /// Finds every quota in the tree, and counts its usage.
 pub(super) fn count_quotas(reader: &dyn Reader) -> Result<BTreeMap<Ino, Quota>> {
-    let all = all_limits(reader)?;
-    let counts =
-        if all.is_empty() { Counts::new() } else { count(reader, &|ino| all.contains_key(&ino))? };
-    let quotas = all.into_iter().map(|(ino, limits)| {
+    let limits_by_ino = all_limits(reader)?;
+    let counts = if limits_by_ino.is_empty() {
+        Counts::new()
+    } else {
+        count(reader, &|ino| limits_by_ino.contains_key(&ino))?
+    };
+    let quotas = limits_by_ino.into_iter().map(|(ino, limits)| {
         let used = counts.get(&ino).copied().unwrap_or_default();
         (ino, Quota { limits, used, staged: 0, counted: true })
     });
@@ -120,7 +127,7 @@ impl QuotaManager {
     /// Loads the quotas, and recounts them if a crash interrupted a count.
     pub fn open_quotas(&self) -> Result<()> {
         let rows = self.db.snapshot()?.below(&[keys::USAGE])?;
-        let mut again = false;
+        let mut needs_recount = false;
         let mut found: HashMap<Ino, Quota> = HashMap::new();
         for (key, value) in &rows {
             let Some(ino) = keys::number_in(key).map(Ino) else { continue };
@@ -135,11 +142,11 @@ impl QuotaManager {
                     };
                     found.insert(ino, Quota { limits, used, staged: 0, counted: true });
                 }
-                _ => again = true,
+                _ => needs_recount = true,
             }
         }
 
-        if again {
+        if needs_recount {
             return self.recount_quotas();
         }
 
@@ -154,26 +161,26 @@ impl QuotaManager {
     /// Recounts and stores the usage of every quota. There must be no staged growth, so no file may
     /// be open for writing.
     pub fn recount_quotas(&self) -> Result<()> {
-        let _one = self.db.quotas().changing.lock();
+        let _changing = self.db.quotas().changing.lock();
         self.db.engine().admit()?;
-        let _sequenced = self.db.lock();
+        let _commit_lock = self.db.lock();
         let snapshot = self.db.snapshot()?;
         let reader = snapshot.as_ref();
-        let all = count_quotas(reader)?;
+        let quotas = count_quotas(reader)?;
         let mut inner = self.db.engine().begin()?;
         reader.each(&[keys::USAGE], |key, _| inner.delete(key))?;
 
         let mut found = HashMap::new();
-        for (ino, quota) in all {
+        for (ino, quota) in quotas {
             inner.put(&usage_key(ino), &quota.row());
             found.insert(ino, quota);
         }
 
         inner.commit()?.require()?;
         let mut table = self.db.quotas().table();
-        let had = !table.quotas.is_empty();
+        let had_quotas = !table.quotas.is_empty();
         table.quotas = found;
-        if had || !table.quotas.is_empty() {
+        if had_quotas || !table.quotas.is_empty() {
             self.db.quotas().invalidate_chains(&mut table);
         }
         Ok(())
@@ -191,26 +198,26 @@ impl QuotaManager {
         now: Timestamp,
         stage: &mut dyn FnMut() -> Result<()>,
     ) -> Result<()> {
-        let _one = self.db.quotas().changing.lock();
+        let _changing = self.db.quotas().changing.lock();
         self.db.engine().admit()?;
         let snapshot = {
             // Hold the commit lock, so that nothing changes between creating the quota and taking
             // the snapshot to count.
             let mut commit_state = self.db.lock();
-            let (known, quotas) = {
+            let (existing, quotas) = {
                 let table = self.db.quotas().table();
                 (table.quotas.get(&ino).copied(), table.quotas.len())
             };
-            if known.is_none() && quotas >= MAX_QUOTAS {
+            if existing.is_none() && quotas >= MAX_QUOTAS {
                 return Err(MetadataError::TooManyQuotas(MAX_QUOTAS));
             }
-            if let Some(counted) = known.filter(|known| known.counted) {
+            if let Some(counted) = existing.filter(|existing| existing.counted) {
                 let quota = Quota { limits, ..counted };
                 return self.put_quota(&mut commit_state, ino, Some(quota), now);
             }
 
             // An existing uncounted quota was left by a failed count. Start over.
-            let staged = known.map_or(0, |known| known.staged);
+            let staged = existing.map_or(0, |existing| existing.staged);
             let quota = Quota { limits, used: Amount::default(), staged, counted: false };
             self.put_quota(&mut commit_state, ino, Some(quota), now)
                 .and_then(|()| self.db.snapshot())
@@ -222,9 +229,9 @@ impl QuotaManager {
         });
         if counted.is_err() {
             let mut commit_state = self.db.lock();
-            let left =
+            let is_uncounted =
                 self.db.quotas().table().quotas.get(&ino).is_some_and(|quota| !quota.counted);
-            if left && let Err(error) = self.put_quota(&mut commit_state, ino, None, now) {
+            if is_uncounted && let Err(error) = self.put_quota(&mut commit_state, ino, None, now) {
                 tracing::warn!(
                     %error, %ino,
                     "cannot roll back an uncounted quota; it is not enforced"
@@ -237,9 +244,10 @@ impl QuotaManager {
 
     /// Adds the usage in a snapshot to a new quota, and starts enforcing it.
     fn count_quota(&self, ino: Ino, reader: &dyn Reader) -> Result<()> {
-        let counted = count(reader, &|at| at == ino)?.remove(&ino).unwrap_or_default();
+        let counted =
+            count(reader, &|directory| directory == ino)?.remove(&ino).unwrap_or_default();
         self.db.engine().admit()?;
-        let _sequenced = self.db.lock();
+        let _commit_lock = self.db.lock();
         let mut table = self.db.quotas().table();
         // The directory may have been deleted.
         let Some(quota) = table.quotas.get_mut(&ino) else { return Ok(()) };
@@ -255,7 +263,7 @@ impl QuotaManager {
     }
 
     pub fn remove_quota(&self, ino: Ino, now: Timestamp) -> Result<()> {
-        let _one = self.db.quotas().changing.lock();
+        let _changing = self.db.quotas().changing.lock();
         self.db.engine().admit()?;
         let mut commit_state = self.db.lock();
         if !self.db.quotas().table().quotas.contains_key(&ino) {
@@ -272,6 +280,7 @@ impl QuotaManager {
         quota: Option<Quota>,
         now: Timestamp,
     ) -> Result<()> {
+        debug_assert!(self.db.quotas().changing.is_locked(), "quota changes are not serialized");
         self.db.run_locked(commit_state, self.db.begin()?, |tx| {
             let mut inode = tx.directory(ino)?;
             let key = limits_key(ino);
@@ -306,29 +315,30 @@ impl QuotaManager {
         }
 
         if !quota.counted {
-            let get: Getter<'_> = &|key| self.db.engine().get(key);
-            table.adopt_staged(ino, &|file| {
-                let key = keys::inode(file);
-                let Some(row) = get(&key)? else { return Ok(false) };
-                let inode: InodeRecord = decode(&key, &row)?;
-                if inode.kind == FileKind::Directory {
-                    return Ok(false);
-                }
+            table.adopt_staged(ino, &|file| self.is_charged_to(file, ino))?;
+        }
+        Ok(())
+    }
 
-                if inode.nlink == 0 {
-                    // As in `count`, an orphan is charged to the quotas that it had when it was
-                    // unlinked.
-                    let key = keys::number(keys::ORPHAN, file.0);
-                    let Some(row) = get(&key)? else { return Ok(false) };
-                    return Ok(orphan_quotas(&key, &row)?.contains(&ino));
-                }
-
-                let chain = find_quota_chain(get, inode.parent, &|at| at == ino)?;
-                Ok(chain.is_some_and(|chain| !chain.is_empty()))
-            })?;
+    /// Returns whether a file with staged growth counts towards the quota of `directory`.
+    fn is_charged_to(&self, file: Ino, directory: Ino) -> Result<bool> {
+        let get: Getter<'_> = &|key| self.db.engine().get(key);
+        let key = keys::inode(file);
+        let Some(row) = get(&key)? else { return Ok(false) };
+        let inode: InodeRecord = decode(&key, &row)?;
+        if inode.kind == FileKind::Directory {
+            return Ok(false);
         }
 
-        Ok(())
+        if inode.nlink == 0 {
+            // As in `count`, an orphan is charged to the quotas that it had when it was unlinked.
+            let key = keys::number(keys::ORPHAN, file.0);
+            let Some(row) = get(&key)? else { return Ok(false) };
+            return Ok(orphan_quotas(&key, &row)?.contains(&directory));
+        }
+
+        let chain = find_quota_chain(get, inode.parent, &|ancestor| ancestor == directory)?;
+        Ok(chain.is_some_and(|chain| !chain.is_empty()))
     }
 }
 
@@ -344,18 +354,18 @@ pub(crate) fn compare(reader: &dyn Reader) -> Result<UsageComparison> {
         }
     })?;
 
-    let all = all_limits(reader)?;
-    if all.is_empty() {
+    let limits_by_ino = all_limits(reader)?;
+    if limits_by_ino.is_empty() {
         return Ok(compared);
     }
 
-    let counts = count(reader, &|ino| all.contains_key(&ino))?;
-    for ino in all.keys() {
+    let counts = count(reader, &|ino| limits_by_ino.contains_key(&ino))?;
+    for ino in limits_by_ino.keys() {
         let used = counts.get(ino).copied().unwrap_or_default();
         let bytes = used.bytes.cast_unsigned();
         let inodes = used.inodes.cast_unsigned();
-        let wanted = UsageRecord { bytes, inodes, counted: true };
-        compared.entry(*ino).or_default().0 = Some(wanted);
+        let expected = UsageRecord { bytes, inodes, counted: true };
+        compared.entry(*ino).or_default().0 = Some(expected);
     }
     Ok(compared)
 }

@@ -24,7 +24,8 @@ pub struct QuotaLimits {
 impl fmt::Display for QuotaLimits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts = [("bytes", self.bytes), ("inodes", self.inodes)];
-        let texts = parts.iter().filter_map(|(name, n)| n.map(|n| format!("{name}={n}")));
+        let texts =
+            parts.iter().filter_map(|(name, limit)| limit.map(|limit| format!("{name}={limit}")));
         f.write_str(&texts.collect::<Vec<_>>().join(","))
     }
 }
@@ -35,13 +36,13 @@ impl FromStr for QuotaLimits {
     fn from_str(text: &str) -> Result<Self, String> {
         let mut limits = Self::default();
         for part in text.split(',').filter(|part| !part.is_empty()) {
-            let bad = || format!("invalid quota limit `{part}`");
-            let (name, number) = part.split_once('=').ok_or_else(bad)?;
-            let number = Some(number.parse().map_err(|_| bad())?);
+            let invalid = || format!("invalid quota limit `{part}`");
+            let (name, number) = part.split_once('=').ok_or_else(invalid)?;
+            let number = Some(number.parse().map_err(|_| invalid())?);
             match name {
                 "bytes" => limits.bytes = number,
                 "inodes" => limits.inodes = number,
-                _ => return Err(bad()),
+                _ => return Err(invalid()),
             }
         }
 

@@ -89,21 +89,28 @@ impl QuotaMeter {
             _ => self.db.quotas().chain_of(get, ino, &inode)?,
         };
         let table = self.db.quotas().table();
-        let usage = |at: &Ino| table.quotas.get(at).map(|quota| quota.usage(*at));
+        let usage =
+            |directory: &Ino| table.quotas.get(directory).map(|quota| quota.usage(*directory));
         Ok(chain.iter().flat_map(|chain| chain.iter()).filter_map(usage).collect())
     }
 
     /// Like [`Self::quotas_at`], for a follower, which does not track quotas.
     pub fn count_quotas_at(&self, ino: Ino) -> Result<Vec<QuotaUsage>> {
-        let all = self.count_all()?;
+        let quotas = self.count_all()?;
         let path =
             find_quota_chain(&|key| self.db.engine().get(key), ino, &|_| true)?.unwrap_or_default();
-        Ok(path.iter().filter_map(|at| all.get(at).map(|quota| quota.usage(*at))).collect())
+        Ok(path
+            .iter()
+            .filter_map(|directory| quotas.get(directory).map(|quota| quota.usage(*directory)))
+            .collect())
     }
 
     /// Like [`Self::quotas_below`], for a follower.
     pub fn count_quotas_below(&self, ino: Ino) -> Result<Vec<QuotaUsage>> {
-        self.keep_below(ino, self.count_all()?.iter().map(|(at, quota)| quota.usage(*at)).collect())
+        self.keep_below(
+            ino,
+            self.count_all()?.iter().map(|(directory, quota)| quota.usage(*directory)).collect(),
+        )
     }
 
     fn count_all(&self) -> Result<BTreeMap<Ino, Quota>> {
@@ -111,17 +118,23 @@ impl QuotaMeter {
     }
 
     pub fn quotas_below(&self, ino: Ino) -> Result<Vec<QuotaUsage>> {
-        let mut all: Vec<QuotaUsage> =
-            self.db.quotas().table().quotas.iter().map(|(at, quota)| quota.usage(*at)).collect();
-        all.sort_by_key(|quota| quota.ino);
-        self.keep_below(ino, all)
+        let mut quotas: Vec<QuotaUsage> = self
+            .db
+            .quotas()
+            .table()
+            .quotas
+            .iter()
+            .map(|(directory, quota)| quota.usage(*directory))
+            .collect();
+        quotas.sort_by_key(|quota| quota.ino);
+        self.keep_below(ino, quotas)
     }
 
-    fn keep_below(&self, ino: Ino, all: Vec<QuotaUsage>) -> Result<Vec<QuotaUsage>> {
+    fn keep_below(&self, ino: Ino, quotas: Vec<QuotaUsage>) -> Result<Vec<QuotaUsage>> {
         let mut below = Vec::new();
-        for quota in all {
+        for quota in quotas {
             let get: Getter<'_> = &|key| self.db.engine().get(key);
-            let path = find_quota_chain(get, quota.ino, &|at| at == ino)?;
+            let path = find_quota_chain(get, quota.ino, &|directory| directory == ino)?;
             if path.is_some_and(|path| !path.is_empty()) {
                 below.push(quota);
             }

@@ -33,7 +33,9 @@ pub fn fuzz_log(dir: &Path, mut input: &[u8]) -> Result<(), MetadataError> {
                 let len = (len as u32).to_le_bytes();
                 let record = [&[VERSION][..], &len, &durable, bytes].concat();
                 file.extend(record.iter().copied().chain(checksum(&record, position)));
-                intact.extend((!is_damaged).then(|| bytes.to_vec()));
+                if !is_damaged {
+                    intact.push(bytes.to_vec());
+                }
             }
             2 if !file.is_empty() => {
                 std::fs::write(path_of(dir, start), std::mem::take(&mut file)).map_err(io_error)?;

@@ -29,7 +29,9 @@ pub(in crate::metadata::engine::embedded) fn each_commit(
                 offset += 1;
                 continue;
             };
-            gaps += usize::from(expected.is_some_and(|expected| expected != position));
+            if expected.is_some_and(|expected| expected != position) {
+                gaps += 1;
+            }
             visit(gaps, record.rows)?;
             offset += record.len;
             expected = Some(start + offset as u64);
