@@ -84,6 +84,7 @@ pub(crate) async fn download<R: IntoMessage>(
         (CONTENT_TYPE, HeaderValue::from_static(media_type)),
         (CONTENT_DISPOSITION, HeaderValue::from_str(&file).map_err(|error| failed(&error))?),
     ];
+
     let first = tokio::time::timeout(FIRST_CHUNK_WAIT, receiver.recv()).await;
     if matches!(first, Ok(None)) {
         writing.await.map_err(|join_error| failed(&join_error))??;

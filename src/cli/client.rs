@@ -418,6 +418,7 @@ impl Target {
             Ok(message) => message,
             Err(failure) => return Some(Err(failure)),
         };
+
         let mut failure = None;
         let mut forward =
             |value| decode(value).map_err(|e| failure = Some(e)).is_ok_and(&mut *item);
@@ -439,6 +440,7 @@ impl Target {
         let message = Message::new(request)?;
         let terminated = termination_flag()?;
         let handler = offline(self.open(intent_of(request))?);
+
         let mut failure = None;
         let mut forward =
             |value| decode(value).map_err(|e| failure = Some(e)).is_ok_and(&mut *item);

@@ -5,7 +5,6 @@ use std::process::ExitCode;
 
 use super::args::tree::{ParseError, command, parse};
 use super::exit::finish;
-
 use super::verbs::run;
 
 /// Runs `cairn` or `mount.cairn`.

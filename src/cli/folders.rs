@@ -35,7 +35,6 @@ fn folder_of(volume: PathBuf) -> Option<Folder> {
 /// Returns the folders in the order of their paths.
 pub(super) fn own_folders() -> Vec<Folder> {
     let volumes: BTreeSet<PathBuf> = remembered_volumes().map(present_volume).collect();
-
     let mut folders: Vec<Folder> = volumes.into_iter().filter_map(folder_of).collect();
     folders.sort_by(|one, other| one.path.cmp(&other.path));
     folders

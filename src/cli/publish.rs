@@ -156,6 +156,7 @@ fn upload(
     let import =
         move || wait(&bridge, UPLOAD_TIMEOUT, kubo.take_in(OwnedFd::from(from), is_complete));
     let uploader = Worker::new("cairn-publish").spawn(import).map_err(failed)?;
+
     let export =
         Export { path: inner, fd: to.as_raw_fd(), version: 1, metadata: false, salvage: false };
     let written = target.call(&export, output);

@@ -52,7 +52,6 @@ impl Frame {
             } else {
                 write!(path, "M{x:.1} {y:.1}h0")
             };
-
             // Writing to a `String` cannot fail.
             written.unwrap_or_default();
         }

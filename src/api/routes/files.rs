@@ -172,6 +172,7 @@ pub(super) async fn get(
     let of = request.uri().path().strip_prefix("/api/files/");
     let info_path = of.and_then(|path| path.strip_suffix("/info"));
     let info_path: Option<Vec<u8>> = info_path.map(|path| percent_decode_str(path).collect());
+
     let rest = request.uri().path_and_query().map_or("/", |rest| rest.as_str());
     let rest = rest.strip_prefix("/api").unwrap_or(rest).to_owned();
     let uri: Uri = rest

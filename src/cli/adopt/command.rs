@@ -349,7 +349,6 @@ fn conclude(
     )];
     lines.extend((state == VolumeState::Ok).then(|| format!("Its state is ok. {summary}")));
     let config = Settings::load(volume).map_err(usage)?;
-
     // A disk that is always attached is likely to be lost with the machine.
     let is_attached = |spec: &&BackendSpec| spec.path().is_some() && !spec.is_removable();
     let is_share =

@@ -97,6 +97,7 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     ];
     plan.extend(describe_users(folder)?);
     confirm(&plan, request.yes)?;
+
     std::env::set_current_dir("/").map_err(failed)?;
     let again = Suggestion::cairn("leave").path(folder).on(volume);
     stop_on_signal(format!("no file is lost; continue with {again}"))?;

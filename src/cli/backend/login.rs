@@ -56,6 +56,7 @@ fn ask_for_client() -> Result<PathBuf> {
             "no OAuth client was given\n{STEPS}\nhint: pass its file with --client"
         )));
     }
+
     eprint!("{STEPS}\n\nPath of the JSON file: ");
     let mut line = String::new();
     std::io::stdin().read_line(&mut line).map_err(failed)?;

@@ -493,7 +493,6 @@ fn spawn(
     if let Some(level) = level {
         command.arg("--log-level").arg(level);
     }
-
     if let Some(format) = format {
         command.arg("--log-format").arg(if format == LogFormat::Json { "json" } else { "text" });
     }
