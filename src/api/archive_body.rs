@@ -1,6 +1,6 @@
 //! Streams the archive or file that a request writes as an HTTP response body.
 
-use std::io::Read;
+use std::io::{PipeReader, Read};
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
@@ -26,6 +26,27 @@ fn failed(error: &dyn std::fmt::Display) -> Problem {
     Problem::new(ProblemCode::Failed, error.to_string())
 }
 
+/// Sends what is written to the pipe in chunks, until it ends or fails.
+fn forward_chunks(mut pipe: PipeReader, sender: &mpsc::Sender<std::io::Result<Bytes>>) {
+    loop {
+        let mut chunk = vec![0; CHUNK_BYTES];
+        let chunk = match pipe.read(&mut chunk) {
+            Ok(0) => return,
+            Ok(len) => {
+                chunk.truncate(len);
+                Ok(chunk.into())
+            }
+            Err(error) => Err(error),
+        };
+
+        let is_last = chunk.is_err();
+        // If the client disconnected, closing the pipe stops the request.
+        if sender.blocking_send(chunk).is_err() || is_last {
+            return;
+        }
+    }
+}
+
 /// [`download`] for a CAR archive.
 pub(crate) async fn archive<R: IntoMessage>(
     provider: &Provider,
@@ -46,38 +67,20 @@ pub(crate) async fn download<R: IntoMessage>(
     request: impl FnOnce(i32) -> R,
 ) -> Result<Response, Problem> {
     let permit = provider.transfers()?;
-    let (mut from, to) = std::io::pipe().map_err(|error| failed(&error))?;
-    let message = request(to.as_raw_fd()).into_message()?;
+    let (reader, writer) = std::io::pipe().map_err(|error| failed(&error))?;
+    let message = request(writer.as_raw_fd()).into_message()?;
     let handler = provider.handler();
     let pid = i32::try_from(std::process::id()).map_err(|error| failed(&error))?;
     let writing = tokio::task::spawn_blocking(move || {
         // Keep the write end open until the request has reopened it.
-        let to = to;
+        let writer = writer;
         let written = handler.call(&message, pid, &mut |_| {});
-        drop(to);
+        drop(writer);
         written
     });
 
     let (sender, mut receiver) = mpsc::channel::<std::io::Result<Bytes>>(BUFFERED_CHUNKS);
-    tokio::task::spawn_blocking(move || {
-        loop {
-            let mut chunk = vec![0; CHUNK_BYTES];
-            let chunk = match from.read(&mut chunk) {
-                Ok(0) => return,
-                Ok(len) => {
-                    chunk.truncate(len);
-                    Ok(chunk.into())
-                }
-                Err(error) => Err(error),
-            };
-
-            let is_last = chunk.is_err();
-            // If the client disconnected, closing the pipe stops the request.
-            if sender.blocking_send(chunk).is_err() || is_last {
-                return;
-            }
-        }
-    });
+    tokio::task::spawn_blocking(move || forward_chunks(reader, &sender));
 
     let file = disposition_text(true, file_name);
     let headers = [

@@ -67,10 +67,10 @@ impl ChangeRequest {
         self,
         provider: &Arc<Provider>,
         role: Role,
-        what: &str,
+        description: &str,
         request: impl IntoMessage,
     ) -> Result<Response, Problem> {
-        self.submit_with(provider, role, what, request, |result| {
+        self.submit_with(provider, role, description, request, |result| {
             Ok(Succeeded { success: true, result })
         })
         .await
@@ -82,10 +82,10 @@ impl ChangeRequest {
         self,
         provider: &Arc<Provider>,
         role: Role,
-        what: &str,
+        description: &str,
         request: impl IntoMessage,
     ) -> Result<Response, Problem> {
-        self.submit_with(provider, role, what, request, Ok::<Value, _>).await
+        self.submit_with(provider, role, description, request, Ok::<Value, _>).await
     }
 
     /// Like [`ChangeRequest::submit`], but a 200 response has what `respond` makes of the result.
@@ -93,18 +93,18 @@ impl ChangeRequest {
         self,
         provider: &Arc<Provider>,
         role: Role,
-        what: &str,
+        description: &str,
         request: impl IntoMessage,
         respond: impl FnOnce(R) -> Result<T, Problem> + Send,
     ) -> Result<Response, Problem> {
         self.caller.need(role)?;
         let fingerprint = self.fingerprint.as_deref();
         let key = self.key.as_deref().map(|key| IdempotencyKey { key, fingerprint });
-        match provider.change(&self.caller, what, request, key).await? {
+        match provider.change(&self.caller, description, request, key).await? {
             Changed::Done(value) => Ok(Json(respond(decode(value)?)?).into_response()),
             Changed::Runs(job) => {
-                let at = format!("/api/jobs/{}", job.id);
-                Ok((StatusCode::ACCEPTED, [(LOCATION, at)], Json(job)).into_response())
+                let location = format!("/api/jobs/{}", job.id);
+                Ok((StatusCode::ACCEPTED, [(LOCATION, location)], Json(job)).into_response())
             }
         }
     }

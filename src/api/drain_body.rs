@@ -61,15 +61,17 @@ impl http_body::Body for DrainOnDrop {
 
 impl Drop for DrainOnDrop {
     fn drop(&mut self) {
-        let left = self.body.take().filter(|body| !self.expects_continue && !body.is_end_stream());
-        // Without a runtime, the connection is already closed.
-        let (Some(body), Ok(runtime)) = (left, tokio::runtime::Handle::try_current()) else {
+        let Some(body) = self.body.take() else { return };
+        if self.expects_continue || body.is_end_stream() {
             return;
-        };
+        }
+        // Without a runtime, the connection is already closed.
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
+
         runtime.spawn(async move {
             let mut rest = body.into_data_stream();
             let mut read = 0;
-            let forget = async {
+            let discard = async {
                 while let Some(Ok(piece)) = rest.next().await
                     && read < MAX_DRAIN_BYTES
                 {
@@ -78,7 +80,7 @@ impl Drop for DrainOnDrop {
             };
 
             // A client that keeps sending past the limits has its connection closed.
-            tokio::time::timeout(DRAIN_TIMEOUT, forget).await.unwrap_or_default();
+            tokio::time::timeout(DRAIN_TIMEOUT, discard).await.unwrap_or_default();
         });
     }
 }

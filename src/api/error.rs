@@ -142,8 +142,10 @@ fn general_failure(failure: Error) -> Problem {
             usage(failure).hint("check the path; GET /api/tree lists a directory")
         }
         Some(PathError::ReadOnly) => {
-            let usual = "use a path outside .snapshots, on a volume that is mounted read-write";
-            Problem::new(ProblemCode::Busy, failure.problem()).hint(failure.hint().unwrap_or(usual))
+            let default_hint =
+                "use a path outside .snapshots, on a volume that is mounted read-write";
+            Problem::new(ProblemCode::Busy, failure.problem())
+                .hint(failure.hint().unwrap_or(default_hint))
         }
         Some(PathError::QuotaExceeded) => Problem::new(ProblemCode::TooLarge, failure)
             .hint("delete files or raise the quota; GET /api/quotas lists the quotas"),
@@ -169,7 +171,10 @@ impl From<Error> for Problem {
             ErrorCode::Denied => ProblemCode::Forbidden,
         };
         let has_own_hint = matches!(code, ProblemCode::Busy | ProblemCode::Forbidden);
-        let hint = failure.hint().filter(|_| has_own_hint).unwrap_or(code.hint()).to_owned();
+        let hint = match failure.hint() {
+            Some(own) if has_own_hint => own.to_owned(),
+            _ => code.hint().to_owned(),
+        };
         Self::new(code, failure).hint(hint)
     }
 }
@@ -181,7 +186,7 @@ impl IntoResponse for Problem {
             tracing::warn!(code = self.code.as_str(), detail = %self.detail, "a request failed");
         }
 
-        let later = matches!(self.code, ProblemCode::TooMany | ProblemCode::Ending);
+        let is_retryable = matches!(self.code, ProblemCode::TooMany | ProblemCode::Ending);
         // Strings and numbers always serialize.
         let body = serde_json::to_vec(&self).unwrap_or_default();
         let mut response = (status, body).into_response();
@@ -191,7 +196,7 @@ impl IntoResponse for Problem {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         }
 
-        if later {
+        if is_retryable {
             headers.insert(RETRY_AFTER, HeaderValue::from(RETRY_AFTER_S));
         }
         response
@@ -212,7 +217,8 @@ mod tests {
 
     #[test]
     fn busy_error_keeps_its_own_hint() {
-        let error = crate::types::error::busy("there is no leader\nhint: see the cluster's status");
+        let error =
+            crate::types::error::busy("there is no leader").with_hint("see the cluster's status");
         assert_eq!(Problem::from(error).hint, "see the cluster's status");
     }
 

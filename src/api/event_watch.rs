@@ -47,7 +47,7 @@ impl EventWatch {
 
     fn forward_events(&self, handler: &dyn Handler) {
         let query = EventQuery { limit: 1, ..EventQuery::default() };
-        let mut wanted = true;
+        let mut has_subscribers = true;
         let mut forward = |item: Option<_>| {
             match item.map(decode::<Event>) {
                 Some(Ok(event)) => {
@@ -56,13 +56,13 @@ impl EventWatch {
                 Some(Err(failure)) => tracing::debug!(%failure, "ignoring an undecodable event"),
                 None => {}
             }
-            wanted = self.has_subscribers();
-            wanted
+            has_subscribers = self.has_subscribers();
+            has_subscribers
         };
 
         let ended = Message::new(&ListEvents { query, follow: true })
             .and_then(|message| handler.call_stream(&message, &mut forward).transpose());
-        if !wanted {
+        if !has_subscribers {
             return;
         }
 

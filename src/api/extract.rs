@@ -17,9 +17,9 @@ use crate::types::input::time::parse_time;
 
 /// Returns the problem for a value that `axum` could not deserialize. Its message is a generic
 /// sentence, a colon and the cause.
-fn undecodable(what: &str, message: &str) -> Problem {
+fn undecodable(part: &str, message: &str) -> Problem {
     let cause = message.split_once(": ").map_or(message, |(_, cause)| cause);
-    usage(format!("invalid {what}: {cause}"))
+    usage(format!("invalid {part}: {cause}"))
 }
 
 /// Returns the problem for a body that is too large or was cut off.
@@ -67,7 +67,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
         let (parts, body) = request.into_parts();
         let body = Bytes::from_request(Request::from_parts(parts.clone(), body), state).await;
         let body = body.map_err(unreadable_body)?;
-        let given = match body.trim_ascii().first() {
+        let decoded = match body.trim_ascii().first() {
             None => Json::<T>::from_bytes(b"{}"),
             Some(b'{') => {
                 Json::from_request(Request::from_parts(parts, Body::from(body)), state).await
@@ -76,11 +76,11 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for JsonBody<T> {
             Some(_) => return Err(usage("invalid request body: expected a JSON object")),
         };
 
-        let Json(given) = given.map_err(|error| match error.status() {
+        let Json(decoded) = decoded.map_err(|error| match error.status() {
             StatusCode::UNSUPPORTED_MEDIA_TYPE => usage(error.body_text()),
             _ => undecodable("request body", &error.body_text()),
         })?;
-        Ok(Self(given))
+        Ok(Self(decoded))
     }
 }
 

@@ -87,10 +87,11 @@ pub(super) struct IdempotencyKey<'k> {
     pub fingerprint: Option<&'k str>,
 }
 
+/// `None` while the job is running.
 type JobResult = Option<Result<Value>>;
 
 struct JobEntry {
-    shown: Job,
+    job: Job,
     /// Caller name and idempotency key. A retry must also match `request_hash`.
     key: Option<(String, String)>,
     request_hash: String,
@@ -100,7 +101,7 @@ struct JobEntry {
 /// The jobs started since the daemon started, oldest first.
 #[derive(Default)]
 pub(super) struct Jobs {
-    all: Arc<Mutex<VecDeque<JobEntry>>>,
+    entries: Arc<Mutex<VecDeque<JobEntry>>>,
 }
 
 /// The outcome of submitting a change.
@@ -117,23 +118,57 @@ fn now() -> String {
     humantime::format_rfc3339_seconds(now.to_system()).to_string()
 }
 
-fn change(all: &Mutex<VecDeque<JobEntry>>, id: &str, change: impl FnOnce(&mut Job)) {
-    if let Some(entry) = all.lock().iter_mut().find(|entry| entry.shown.id == id) {
-        change(&mut entry.shown);
+fn update_job(entries: &Mutex<VecDeque<JobEntry>>, id: &str, update: impl FnOnce(&mut Job)) {
+    if let Some(entry) = entries.lock().iter_mut().find(|entry| entry.job.id == id) {
+        update(&mut entry.job);
     }
+}
+
+/// Runs the request of the job `id`, and records its progress and its result there.
+fn execute(
+    handler: &dyn Handler,
+    message: &Message,
+    entries: &Mutex<VecDeque<JobEntry>>,
+    id: &str,
+) -> Result<Value> {
+    let result = handler.call(message, 0, &mut |report| {
+        let ProgressReport { what, done, total } = report;
+        update_job(entries, id, |job| job.progress = Some(JobProgress { what, done, total }));
+    });
+
+    update_job(entries, id, |job| {
+        debug_assert!(job.state == JobState::Running, "the job has ended twice");
+        job.ended = Some(now());
+        job.progress = None;
+        match &result {
+            Ok(value) => {
+                job.state = JobState::Done;
+                job.answer = Some(value.clone());
+            }
+            Err(failure) => {
+                job.state = JobState::Failed;
+                job.problem = Some(failure.to_string());
+            }
+        }
+    });
+    result
 }
 
 impl Jobs {
     /// Returns all retained jobs, newest first.
     pub fn list(&self) -> Vec<Job> {
-        self.all.lock().iter().rev().map(|entry| entry.shown.clone()).collect()
+        self.entries.lock().iter().rev().map(|entry| entry.job.clone()).collect()
     }
 
     /// Returns the job with this ID.
     pub fn get(&self, id: &str) -> Result<Job, Problem> {
-        let found =
-            self.all.lock().iter().find(|entry| entry.shown.id == id).map(|e| e.shown.clone());
-        found.ok_or_else(|| {
+        let job = self
+            .entries
+            .lock()
+            .iter()
+            .find(|entry| entry.job.id == id)
+            .map(|entry| entry.job.clone());
+        job.ok_or_else(|| {
             let text = format!("job `{id}` not found: the ID is unknown or has expired");
             Problem::new(ProblemCode::NotFound, text).hint("GET /api/jobs lists them")
         })
@@ -155,7 +190,7 @@ impl Jobs {
             let hint = "to end a drain, move or pause, send its `stop` or `resume` request";
             return Err(Problem::new(ProblemCode::Busy, text).hint(hint));
         }
-        self.all.lock().retain(|entry| entry.shown.id != id);
+        self.entries.lock().retain(|entry| entry.job.id != id);
         Ok(())
     }
 
@@ -164,7 +199,7 @@ impl Jobs {
         &self,
         handler: &Arc<dyn Handler>,
         caller: &Caller,
-        what: &str,
+        description: &str,
         message: Message,
         key: Option<IdempotencyKey<'_>>,
     ) -> Result<(String, watch::Receiver<JobResult>), Problem> {
@@ -178,10 +213,10 @@ impl Jobs {
         }
 
         let key = key.map(|key| (caller.name.clone(), key.to_owned()));
-        let mut all = self.all.lock();
-        if let Some(known) = all.iter().find(|entry| key.is_some() && entry.key == key) {
+        let mut entries = self.entries.lock();
+        if let Some(known) = entries.iter().find(|entry| key.is_some() && entry.key == key) {
             if known.request_hash == request_hash {
-                return Ok((known.shown.id.clone(), known.ended.clone()));
+                return Ok((known.job.id.clone(), known.ended.clone()));
             }
             let text = "the Idempotency-Key was already used for a different request";
             return Err(
@@ -189,23 +224,23 @@ impl Jobs {
             );
         }
 
-        let running = all.iter().filter(|entry| entry.shown.state == JobState::Running).count();
+        let running = entries.iter().filter(|entry| entry.job.state == JobState::Running).count();
         if running >= MAX_RUNNING {
             let text = format!("{MAX_RUNNING} jobs are already running");
             return Err(Problem::new(ProblemCode::TooMany, text).hint("GET /api/jobs shows them"));
         }
 
-        if all.len() >= MAX_RETAINED
-            && let Some(oldest) = all.iter().position(|e| e.shown.state != JobState::Running)
+        if entries.len() >= MAX_RETAINED
+            && let Some(oldest) = entries.iter().position(|e| e.job.state != JobState::Running)
         {
-            all.remove(oldest);
+            entries.remove(oldest);
         }
 
         let id = uuid::Uuid::now_v7().simple().to_string();
         let (sender, ended) = watch::channel(None);
-        let shown = Job {
+        let job = Job {
             id: id.clone(),
-            what: what.to_owned(),
+            what: description.to_owned(),
             who: caller.name.clone(),
             state: JobState::Running,
             began: now(),
@@ -214,32 +249,15 @@ impl Jobs {
             answer: None,
             problem: None,
         };
-        all.push_back(JobEntry { shown, key, request_hash, ended: ended.clone() });
-        drop(all);
+        entries.push_back(JobEntry { job, key, request_hash, ended: ended.clone() });
+        debug_assert!(entries.len() <= MAX_RETAINED, "no finished job could be evicted");
+        drop(entries);
 
         let handler = Arc::clone(handler);
-        let jobs = Arc::clone(&self.all);
-        let job = id.clone();
+        let entries = Arc::clone(&self.entries);
+        let job_id = id.clone();
         tokio::task::spawn_blocking(move || {
-            let result = handler.call(&message, 0, &mut |report| {
-                let ProgressReport { what, done, total } = report;
-                change(&jobs, &job, |shown| {
-                    shown.progress = Some(JobProgress { what, done, total });
-                });
-            });
-            change(&jobs, &job, |shown| {
-                (shown.ended, shown.progress) = (Some(now()), None);
-                match &result {
-                    Ok(value) => {
-                        (shown.state, shown.answer) = (JobState::Done, Some(value.clone()));
-                    }
-                    Err(failure) => {
-                        (shown.state, shown.problem) =
-                            (JobState::Failed, Some(failure.to_string()));
-                    }
-                }
-            });
-
+            let result = execute(handler.as_ref(), &message, &entries, &job_id);
             // `send_replace` succeeds even if no receiver is left.
             sender.send_replace(Some(result));
         });
@@ -252,10 +270,10 @@ impl Jobs {
         &self,
         handler: &Arc<dyn Handler>,
         caller: &Caller,
-        what: &str,
+        description: &str,
         message: Message,
     ) -> Result<Job, Problem> {
-        let (id, mut ended) = self.begin(handler, caller, what, message, None)?;
+        let (id, mut ended) = self.begin(handler, caller, description, message, None)?;
         // The job's state reports the outcome whether or not the wait times out.
         drop(tokio::time::timeout(SYNC_WAIT, ended.wait_for(Option::is_some)).await);
         self.get(&id)
@@ -270,13 +288,13 @@ impl Jobs {
         &self,
         handler: &Arc<dyn Handler>,
         caller: &Caller,
-        what: &str,
+        description: &str,
         message: Message,
         key: Option<IdempotencyKey<'_>>,
     ) -> Result<Changed, Problem> {
-        let (id, mut ended) = self.begin(handler, caller, what, message, key)?;
-        let soon = tokio::time::timeout(SYNC_WAIT, ended.wait_for(Option::is_some)).await;
-        match soon.map(|ended| ended.map(|ended| ended.clone())) {
+        let (id, mut ended) = self.begin(handler, caller, description, message, key)?;
+        let waited = tokio::time::timeout(SYNC_WAIT, ended.wait_for(Option::is_some)).await;
+        match waited.map(|ended| ended.map(|ended| ended.clone())) {
             Ok(Ok(Some(result))) => Ok(Changed::Done(result?)),
             Ok(_) => {
                 let text = "the job was aborted; see daemon.log for the cause";

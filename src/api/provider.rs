@@ -195,8 +195,8 @@ impl Provider {
         };
 
         match tokio::time::timeout(DEADLINE, work).await {
-            Ok(Ok(answer)) => answer.map_err(Problem::from),
-            Ok(Err(cut)) => Err(Problem::new(ProblemCode::Failed, cut.to_string())),
+            Ok(Ok(response)) => response.map_err(Problem::from),
+            Ok(Err(error)) => Err(Problem::new(ProblemCode::Failed, error.to_string())),
             Err(_) => {
                 let text = format!("no response within {} s", DEADLINE.as_secs());
                 Err(Problem::new(ProblemCode::Timeout, text))
@@ -232,31 +232,33 @@ impl Provider {
     pub(super) async fn change(
         &self,
         caller: &Caller,
-        what: &str,
+        description: &str,
         request: impl IntoMessage,
         key: Option<IdempotencyKey<'_>>,
     ) -> Result<Changed, Problem> {
         let message = request.into_message()?.sent_over_http();
         check_change(caller, &message)?;
-        self.jobs.change(&self.handler, caller, what, message, key).await
+        self.jobs.change(&self.handler, caller, description, message, key).await
     }
 
     /// Checks that the caller may make this change, then calls [`Jobs::run_job`].
     pub(super) async fn run_job(
         &self,
         caller: &Caller,
-        what: &str,
+        description: &str,
         request: impl IntoMessage,
     ) -> Result<Job, Problem> {
         let message = request.into_message()?.sent_over_http();
         check_change(caller, &message)?;
-        self.jobs.run_job(&self.handler, caller, what, message).await
+        self.jobs.run_job(&self.handler, caller, description, message).await
     }
 
     /// Records a change, its caller and its outcome in the audit log.
-    pub(super) async fn audit(&self, who: String, what: String, outcome: String) {
+    pub(super) async fn audit(&self, caller_name: String, description: String, outcome: String) {
         let handler = Arc::clone(&self.handler);
-        let work = tokio::task::spawn_blocking(move || handler.audit(&who, &what, &outcome));
+        let work = tokio::task::spawn_blocking(move || {
+            handler.audit(&caller_name, &description, &outcome);
+        });
         if let Err(cut) = work.await {
             tracing::error!(%cut, "cannot record a change in the audit log");
         }

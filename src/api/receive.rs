@@ -24,20 +24,20 @@ const BUFFERED_CHUNKS: usize = 4;
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Returns the error for a truncated body.
-fn cut() -> Error {
+fn truncated_body() -> Error {
     Error::new(ErrorCode::Usage, "the request body is incomplete; it was discarded")
 }
 
 /// Writes all chunks to `upload` and finishes it. Fails if the body is truncated.
 pub(super) fn write_all(
     mut upload: Box<dyn Upload>,
-    pieces: &mut mpsc::Receiver<Option<Bytes>>,
+    chunks: &mut mpsc::Receiver<Option<Bytes>>,
 ) -> Result<Written> {
     loop {
-        match pieces.blocking_recv() {
+        match chunks.blocking_recv() {
             Some(Some(data)) => upload.write(&data)?,
             Some(None) => return Ok(upload.finish()?),
-            None => return Err(cut()),
+            None => return Err(truncated_body()),
         }
     }
 }
@@ -46,27 +46,29 @@ pub(super) fn write_all(
 /// body; if the channel closes without one, the body was truncated.
 pub(super) async fn receive<T: Send + 'static, E>(
     provider: &Provider,
-    mut pieces: impl Stream<Item = Result<Bytes, E>> + Unpin,
+    mut chunks: impl Stream<Item = Result<Bytes, E>> + Unpin,
     write: impl FnOnce(&mut mpsc::Receiver<Option<Bytes>>) -> Result<T> + Send + 'static,
 ) -> Result<T, Problem> {
     let _permit = provider.transfers()?;
     let (sender, mut receiver) = mpsc::channel::<Option<Bytes>>(BUFFERED_CHUNKS);
     let written = tokio::task::spawn_blocking(move || write(&mut receiver));
     loop {
-        let piece = match tokio::time::timeout(IDLE_TIMEOUT, pieces.next()).await {
-            Ok(Some(Ok(piece))) => Some(piece),
+        let chunk = match tokio::time::timeout(IDLE_TIMEOUT, chunks.next()).await {
+            Ok(Some(Ok(chunk))) => Some(chunk),
             Ok(None) => None,
             Ok(Some(Err(_))) | Err(_) => break,
         };
-        let is_last = piece.is_none();
+        let is_last = chunk.is_none();
         // A closed channel means that the writer failed; its result carries the error.
-        if sender.send(piece).await.is_err() || is_last {
+        if sender.send(chunk).await.is_err() || is_last {
             break;
         }
     }
+
+    // If the body broke off, the writer now sees a closed channel and discards the upload.
     drop(sender);
     let written = written.await;
-    Ok(written.map_err(|cut| Problem::new(ProblemCode::Failed, cut.to_string()))??)
+    Ok(written.map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))??)
 }
 
 /// Returns a part's file name without the directories that some clients prepend (RFC 7578, 4.2), or
@@ -90,8 +92,11 @@ pub(super) async fn form(
     headers: &HeaderMap,
     body: Body,
 ) -> Result<Vec<Info>, Problem> {
-    let kind = headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
-    let boundary = multer::parse_boundary(kind).map_err(|_| {
+    let content_type = headers
+        .get(CONTENT_TYPE)
+        .and_then(|content_type| content_type.to_str().ok())
+        .unwrap_or_default();
+    let boundary = multer::parse_boundary(content_type).map_err(|_| {
         let text = "Content-Type must be multipart/form-data with a boundary";
         Problem::new(ProblemCode::MediaType, text).hint("curl -F file=@NAME; or PUT a single file")
     })?;
@@ -114,7 +119,7 @@ pub(super) async fn form(
                 let problem = Problem::new(ProblemCode::Usage, format!("invalid form: {error}"));
                 return Err(with_added(&added, problem));
             }
-            Err(_) => return Err(with_added(&added, cut().into())),
+            Err(_) => return Err(with_added(&added, truncated_body().into())),
         };
         if part.file_name().is_none() {
             let field = printable(part.name().unwrap_or_default());
@@ -138,8 +143,8 @@ pub(super) async fn form(
         let handler = provider.handler();
         let expected = expected.clone();
         let access = access.clone();
-        let written = receive(provider, part, move |pieces| {
-            write_all(handler.upload(&path, expected, &access)?, pieces)
+        let written = receive(provider, part, move |chunks| {
+            write_all(handler.upload(&path, expected, &access)?, chunks)
         });
         match written.await {
             Ok(written) => added.push(decode(written.info)?),

@@ -19,9 +19,9 @@ struct CachedResponse {
     /// Sequence number of the computation that produced this response.
     number: u64,
     /// Client activity counters, sampled before the computation started.
-    seen: Option<Seen>,
-    at: Instant,
-    answer: Result<Bytes, Problem>,
+    activity: Option<Seen>,
+    started: Instant,
+    response: Result<Bytes, Problem>,
 }
 
 /// Caches the latest response. A caller never receives a response that misses a client change
@@ -29,42 +29,46 @@ struct CachedResponse {
 #[derive(Default)]
 pub(crate) struct ResponseCache {
     /// Number of computations started.
-    begun: AtomicU64,
+    computations: AtomicU64,
     /// `None` until the first computation finishes.
     last: Mutex<Option<CachedResponse>>,
 }
 
 impl ResponseCache {
-    /// Returns the result of `make`, or a shared result. A result is shared if its computation
-    /// started after this call, or if it is younger than [`TTL`] and `seen` has not changed.
+    /// Returns the result of `compute`, or a shared result. A result is shared if its computation
+    /// started after this call, or if it is younger than [`TTL`] and `activity` has not changed.
     ///
     /// # Errors
-    /// Returns the error of `make` to all waiting callers. Otherwise they would each run into the
+    /// Returns the error of `compute` to all waiting callers. Otherwise they would each run into the
     /// timeout in turn.
     pub async fn get(
         &self,
-        seen: &(dyn Fn() -> Option<Seen> + Sync),
-        make: impl AsyncFnOnce() -> Result<Bytes, Problem>,
+        activity: &(dyn Fn() -> Option<Seen> + Sync),
+        compute: impl AsyncFnOnce() -> Result<Bytes, Problem>,
     ) -> Result<Bytes, Problem> {
-        let before = self.begun.load(Ordering::Acquire);
-        let current = seen();
+        let started_before = self.computations.load(Ordering::Acquire);
+        let current = activity();
         let mut last = self.last.lock().await;
         if let Some(cached) = &*last {
             let is_fresh = current.is_some()
-                && cached.seen == current
-                && cached.answer.is_ok()
-                && cached.at.elapsed() < TTL;
-            if cached.number > before || is_fresh {
-                return cached.answer.clone();
+                && cached.activity == current
+                && cached.response.is_ok()
+                && cached.started.elapsed() < TTL;
+            if cached.number > started_before || is_fresh {
+                return cached.response.clone();
             }
         }
 
-        let number = self.begun.fetch_add(1, Ordering::AcqRel) + 1;
-        let seen = seen();
-        let at = Instant::now();
-        let answer = make().await;
-        *last = Some(CachedResponse { number, seen, at, answer: answer.clone() });
-        answer
+        let number = self.computations.fetch_add(1, Ordering::AcqRel) + 1;
+        debug_assert!(
+            last.as_ref().is_none_or(|cached| cached.number < number),
+            "the number of computations went backwards"
+        );
+        let activity = activity();
+        let started = Instant::now();
+        let response = compute().await;
+        *last = Some(CachedResponse { number, activity, started, response: response.clone() });
+        response
     }
 }
 
@@ -81,7 +85,7 @@ mod tests {
         let shared = ResponseCache::default();
         let cached = AtomicU64::new(0);
         let go = Notify::new();
-        let ask = || {
+        let request = || {
             shared.get(&|| None, async || {
                 let number = cached.fetch_add(1, Ordering::Relaxed);
                 go.notified().await;
@@ -93,20 +97,20 @@ mod tests {
             // The first computation has started, so its result may be stale for later callers.
             tokio::task::yield_now().await;
             go.notify_one();
-            let answers = join_all((0..5).map(|_| ask()));
+            let answers = join_all((0..5).map(|_| request()));
             let again = async {
                 tokio::task::yield_now().await;
                 go.notify_one();
             };
             tokio::join!(answers, again).0
         };
-        let (first, later) = tokio::join!(ask(), later);
+        let (first, later) = tokio::join!(request(), later);
         assert_eq!(first.unwrap(), "0");
         assert!(later.into_iter().all(|answer| answer.unwrap() == "1"));
 
         // With no concurrent request, the response is recomputed.
         go.notify_one();
-        assert_eq!(ask().await.unwrap(), "2");
+        assert_eq!(request().await.unwrap(), "2");
 
         let fails = async || Err(Problem::new(ProblemCode::Failed, "no"));
         assert!(shared.get(&|| None, fails).await.is_err());
@@ -118,7 +122,7 @@ mod tests {
         let cached = AtomicU64::new(0);
         let done = AtomicU64::new(0);
         let seen = || Some([0, done.load(Ordering::Relaxed), 0]);
-        let ask = async || {
+        let request = async || {
             let make = async || {
                 let number = cached.fetch_add(1, Ordering::Relaxed);
                 if number == 3 {
@@ -129,13 +133,13 @@ mod tests {
             };
             shared.get(&seen, make).await.unwrap()
         };
-        assert_eq!((ask().await, ask().await), ("0".into(), "0".into()));
+        assert_eq!((request().await, request().await), ("0".into(), "0".into()));
 
         done.fetch_add(1, Ordering::Relaxed);
-        assert_eq!((ask().await, ask().await), ("1".into(), "1".into()));
+        assert_eq!((request().await, request().await), ("1".into(), "1".into()));
         tokio::time::advance(TTL).await;
-        assert_eq!((ask().await, ask().await), ("2".into(), "2".into()));
+        assert_eq!((request().await, request().await), ("2".into(), "2".into()));
         tokio::time::advance(TTL).await;
-        assert_eq!((ask().await, ask().await), ("3".into(), "4".into()));
+        assert_eq!((request().await, request().await), ("3".into(), "4".into()));
     }
 }

@@ -16,7 +16,7 @@ pub fn router(provider: Arc<Provider>) -> Router {
     let guard = from_fn_with_state(Arc::clone(&provider), super::auth::middleware::guard);
     let routes = super::routes::router()
         .merge(super::dashboard::router())
-        .fallback(super::dashboard::nothing)
+        .fallback(super::dashboard::not_found)
         .method_not_allowed_fallback(super::routes::no_such_method)
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(guard)

@@ -81,8 +81,8 @@ fn field_names(schema: &RefOr<Schema>, schemas: &Schemas) -> Vec<String> {
     let variants = match schema {
         RefOr::Ref(reference) => {
             let wanted = reference.ref_location.rsplit('/').next();
-            let found = schemas.iter().find(|(name, _)| Some(name.as_str()) == wanted);
-            return found.map(|(_, schema)| field_names(schema, schemas)).unwrap_or_default();
+            let named = schemas.iter().find(|(name, _)| Some(name.as_str()) == wanted);
+            return named.map(|(_, schema)| field_names(schema, schemas)).unwrap_or_default();
         }
         RefOr::T(Schema::Object(object)) => return object.properties.keys().cloned().collect(),
         RefOr::T(Schema::OneOf(one_of)) => &one_of.items,
@@ -123,10 +123,13 @@ fn decode(pair: &str) -> (Cow<'_, str>, Cow<'_, str>) {
 
 impl DeclaredInput {
     fn of(method: &Method, path: &str, operation: &Operation, schemas: &Schemas) -> Self {
-        let parameters = operation.parameters.iter().flatten().filter_map(|one| match one {
-            RefOr::T(one) if one.parameter_in == ParameterIn::Query => Some(one.name.clone()),
-            _ => None,
-        });
+        let parameters =
+            operation.parameters.iter().flatten().filter_map(|parameter| match parameter {
+                RefOr::T(parameter) if parameter.parameter_in == ParameterIn::Query => {
+                    Some(parameter.name.clone())
+                }
+                _ => None,
+            });
         let body = match &operation.request_body {
             None => DeclaredBody::Absent,
             Some(_) if OPEN_BODIES.contains(&path) => DeclaredBody::Open,
@@ -143,8 +146,8 @@ impl DeclaredInput {
         }
     }
 
-    /// Fails if the unknown input `name` must not be ignored. `what` is its kind, for the message.
-    fn check_ignorable(&self, what: &str, name: &str, is_false: bool) -> Result<(), Problem> {
+    /// Fails if the unknown input `name` must not be ignored. `kind` says what it is, for the message.
+    fn check_ignorable(&self, kind: &str, name: &str, is_false: bool) -> Result<(), Problem> {
         let has = |names: &[String]| self.is_change && names.iter().any(|known| known == name);
         let reason = if has(&self.fields) {
             "it belongs in the JSON body"
@@ -157,10 +160,10 @@ impl DeclaredInput {
         } else {
             return Ok(());
         };
-        Err(self.refusal(what, name, reason))
+        Err(self.refusal(kind, name, reason))
     }
 
-    fn refusal(&self, what: &str, name: &str, reason: &str) -> Problem {
+    fn refusal(&self, kind: &str, name: &str, reason: &str) -> Problem {
         let parameters = match self.parameters.as_slice() {
             [] => "no query parameters".to_owned(),
             names => format!("the query parameters {}", names.join(", ")),
@@ -168,7 +171,7 @@ impl DeclaredInput {
         let body = if self.body == DeclaredBody::Absent { "no" } else { "a" };
         let name = printable(name);
         usage(format!(
-            "unknown {what} `{name}`: {reason}; the route takes {body} request body, and {parameters}"
+            "unknown {kind} `{name}`: {reason}; the route takes {body} request body, and {parameters}"
         ))
     }
 

@@ -42,15 +42,15 @@ pub(super) enum CacheVerb {
 
 pub(super) fn cache(verb: CacheVerb, output: &Output) -> Result<()> {
     match verb {
-        CacheVerb::Warm(of) => warm(of, false, output),
-        CacheVerb::Keep(of) => warm(of, true, output),
-        CacheVerb::Drop(of) => evict(of, output),
+        CacheVerb::Warm(arguments) => warm(arguments, false, output),
+        CacheVerb::Keep(arguments) => warm(arguments, true, output),
+        CacheVerb::Drop(arguments) => evict(arguments, output),
         CacheVerb::Ls { target } => list(target, output),
     }
 }
 
-fn warm(of: CachePath, keep: bool, output: &Output) -> Result<()> {
-    let (target, path) = Target::of_path_in(&of.path, of.volume)?;
+fn warm(arguments: CachePath, keep: bool, output: &Output) -> Result<()> {
+    let (target, path) = Target::of_path_in(&arguments.path, arguments.volume)?;
     let cached = target.call(&WarmCache { path, keep }, output)?;
     let state = if keep { "is kept on this disk" } else { "is on this disk" };
     let files = counted(cached.files, "file", "files");
@@ -59,8 +59,8 @@ fn warm(of: CachePath, keep: bool, output: &Output) -> Result<()> {
     Ok(())
 }
 
-fn evict(of: CachePath, output: &Output) -> Result<()> {
-    let (target, path) = Target::of_path_in(&of.path, of.volume)?;
+fn evict(arguments: CachePath, output: &Output) -> Result<()> {
+    let (target, path) = Target::of_path_in(&arguments.path, arguments.volume)?;
     let dropped = target.call(&DropFromCache { path }, output)?;
     let text = format!("Evicted {} of {}.", ByteSize(dropped.evicted_bytes), dropped.path);
     output.sentence(&dropped, &text);
@@ -76,16 +76,16 @@ fn evict(of: CachePath, output: &Output) -> Result<()> {
 
 fn list(target: MountOrVolume, output: &Output) -> Result<()> {
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
-    let found = target.call(&ListKept {}, output)?;
-    if found.kept.is_empty() {
-        output.lines(&found, &[]);
+    let listing = target.call(&ListKept {}, output)?;
+    if listing.kept.is_empty() {
+        output.lines(&listing, &[]);
         output.note("nothing is kept; keep a folder for offline use with `cairn cache keep PATH`");
         return Ok(());
     }
 
     let mut table =
         Table::new(&["PATH", "FILES", "SIZE", "NOT DOWNLOADED"]).right_align(&[1, 2, 3]);
-    for kept in &found.kept {
+    for kept in &listing.kept {
         table.row(vec![
             kept.path.clone(),
             grouped(kept.files),
@@ -94,8 +94,8 @@ fn list(target: MountOrVolume, output: &Output) -> Result<()> {
         ]);
     }
 
-    output.lines(&found, &table.lines());
-    if found.kept.iter().any(|kept| kept.missing_files > 0) {
+    output.lines(&listing, &table.lines());
+    if listing.kept.iter().any(|kept| kept.missing_files > 0) {
         output.note(
             "some files cannot be read offline yet; download them with `cairn cache keep PATH`",
         );

@@ -41,11 +41,11 @@ pub(super) fn cid(
     let mut lines = Vec::new();
     for path in paths {
         // The volume's CID uses the volume's profile and includes hidden files.
-        let is_known = requested.is_none() && !no_hidden;
+        let uses_volume_cid = requested.is_none() && !no_hidden;
         let (known, on_disk) = match &volume {
-            None => (if is_known { cid_in_mount(path)? } else { None }, path.clone()),
+            None => (if uses_volume_cid { cid_in_mount(path)? } else { None }, path.clone()),
             Some(_) => match Target::of_path_in(path, volume.clone())? {
-                (target, inner) if is_known => {
+                (target, inner) if uses_volume_cid => {
                     (Some(target.call(&GetCid { path: inner }, output)?.cid), path.clone())
                 }
                 (target, inner) => {
@@ -59,15 +59,7 @@ pub(super) fn cid(
         let profile = requested.unwrap_or(Profile::UNIXFS_V1_2025);
         let cid = match known {
             Some(cid) => cid,
-            None => cid_on_disk(&on_disk, &profile, no_hidden, &mut Hashed::new(&on_disk, output))?
-                .ok_or_else(|| {
-                    usage(format!(
-                        "{} is a device, pipe or socket, which UnixFS cannot represent",
-                        path.display()
-                    ))
-                })?
-                .cid
-                .to_string(),
+            None => hash_argument(path, &on_disk, &profile, no_hidden, output)?,
         };
         lines.push(format!("{cid}  {}", printable(&path.display().to_string())));
         rows.push(CidRow { path: path.display().to_string(), cid });
@@ -75,6 +67,24 @@ pub(super) fn cid(
 
     output.lines(&rows, &lines);
     Ok(())
+}
+
+/// Computes the CID of the argument `typed`, which is at `on_disk`, with a progress display.
+fn hash_argument(
+    typed: &Path,
+    on_disk: &Path,
+    profile: &Profile,
+    no_hidden: bool,
+    output: &Output,
+) -> Result<String> {
+    let mut hashed = Hashed::new(on_disk, output);
+    let Some(link) = cid_on_disk(on_disk, profile, no_hidden, &mut hashed)? else {
+        return Err(usage(format!(
+            "{} is a device, pipe or socket, which UnixFS cannot represent",
+            typed.display()
+        )));
+    };
+    Ok(link.cid.to_string())
 }
 
 /// Returns the CID that the mount reports for `path`, or `None` if it is not in a mount.
@@ -124,9 +134,11 @@ impl Hashed {
     }
 }
 
+/// A directory whose entries are being hashed.
 struct Frame {
     name: String,
-    rest: Vec<PathBuf>,
+    /// The entries that are still to be hashed.
+    pending: Vec<PathBuf>,
     built: Vec<DirectoryEntry>,
 }
 
@@ -156,14 +168,14 @@ fn leaf_of(path: &Path, profile: &Profile, hashed: &mut Hashed) -> Result<Option
 }
 
 fn frame(path: &Path, name: String, no_hidden: bool) -> Result<Frame> {
-    let mut rest = Vec::new();
+    let mut pending = Vec::new();
     for entry in std::fs::read_dir(path).map_err(|e| failure(path, e))? {
         let entry = entry.map_err(|e| failure(path, e))?;
         if !(no_hidden && entry.file_name().as_bytes().starts_with(b".")) {
-            rest.push(entry.path());
+            pending.push(entry.path());
         }
     }
-    Ok(Frame { name, rest, built: Vec::new() })
+    Ok(Frame { name, pending, built: Vec::new() })
 }
 
 /// Computes the CID of `path` by reading it. Returns `None` for devices, pipes and sockets.
@@ -173,17 +185,18 @@ fn cid_on_disk(
     no_hidden: bool,
     hashed: &mut Hashed,
 ) -> Result<Option<Link>> {
-    let directory = |path: &Path| std::fs::symlink_metadata(path).is_ok_and(|meta| meta.is_dir());
-    if !directory(path) {
+    let is_directory =
+        |path: &Path| std::fs::symlink_metadata(path).is_ok_and(|meta| meta.is_dir());
+    if !is_directory(path) {
         return leaf_of(path, profile, hashed);
     }
 
     let mut stack = vec![frame(path, String::new(), no_hidden)?];
     loop {
         let Some(top) = stack.last_mut() else { return Ok(None) };
-        if let Some(child) = top.rest.pop() {
+        if let Some(child) = top.pending.pop() {
             let name = escape_name(child.file_name().unwrap_or_default().as_bytes());
-            if directory(&child) {
+            if is_directory(&child) {
                 stack.push(frame(&child, name, no_hidden)?);
             } else if let Some(link) = leaf_of(&child, profile, hashed)? {
                 top.built.push(DirectoryEntry { name, link });

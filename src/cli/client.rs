@@ -80,11 +80,11 @@ fn not_permitted(path: &Path) -> Option<Error> {
         fuse_mounts().into_iter().rfind(|mount| absolute.starts_with(&mount.mountpoint))?;
     is_denied(&holder.volume).then(|| {
         not_found(format!(
-            "no permission to use {}, the volume directory of {}\nhint: run this as the user who \
-             mounted it",
+            "no permission to use {}, the volume directory of {}",
             printable(&holder.volume.to_string_lossy()),
             printable(&path.to_string_lossy())
         ))
+        .with_hint("run this as the user who mounted it")
     })
 }
 
@@ -92,12 +92,12 @@ fn not_permitted(path: &Path) -> Option<Error> {
 fn not_mounted(path: &Path) -> Option<Error> {
     let volume = remembered(path).filter(|volume| Identity::exists(volume))?;
     let mount = Suggestion::cairn("mount").path(path.canonicalize().ok()?).on(&volume);
-    let reason = match Transition::refuse_any(&volume) {
-        Ok(()) => format!("\nhint: mount it with {mount}, or name its volume with --volume DIR"),
-        Err(refusal) => format!(": {refusal}"),
-    };
-    let text = format!("{} is not mounted{reason}", printable(&path.to_string_lossy()));
-    Some(not_found(text))
+    let problem = format!("{} is not mounted", printable(&path.to_string_lossy()));
+    Some(match Transition::refuse_any(&volume) {
+        Ok(()) => not_found(problem)
+            .with_hint(format!("mount it with {mount}, or name its volume with --volume DIR")),
+        Err(refusal) => not_found(format!("{problem}: {refusal}")),
+    })
 }
 
 /// Maximum number of mounts that an error lists.
@@ -106,31 +106,35 @@ const LISTED_MOUNTS: usize = 10;
 /// Adds the mounted volumes, and how to name one, to the error for a volume that was not found.
 pub(super) fn volume_not_found(problem: &str) -> Error {
     let mounts = mounts();
-    let mut lines = vec![printable(problem)];
+    let error = not_found(printable(problem));
     if mounts.is_empty() {
-        lines.push(
-            "hint: no volume is mounted; mount one, or name a volume directory with --volume DIR"
-                .into(),
+        return error.with_hint(
+            "no volume is mounted; mount one, or name a volume directory with --volume DIR",
         );
-    } else {
-        lines.push("hint: name a volume with --volume DIR, or run the command inside its mount; these are mounted:".into());
     }
 
-    lines.extend(mounts.iter().take(LISTED_MOUNTS).map(
-        |MountEntry { mountpoint, volume, .. }| {
-            printable(&format!("  {}  (volume {})", mountpoint.display(), volume.display()))
-        },
-    ));
-
+    let advice = "name a volume with --volume DIR, or run the command inside its mount";
+    let mut lines = vec![format!("{advice}; these are mounted:")];
+    for MountEntry { mountpoint, volume, .. } in mounts.iter().take(LISTED_MOUNTS) {
+        lines.push(printable(&format!(
+            "  {}  (volume {})",
+            mountpoint.display(),
+            volume.display()
+        )));
+    }
     if mounts.len() > LISTED_MOUNTS {
         lines.push(format!("  and {} more", mounts.len() - LISTED_MOUNTS));
     }
-    not_found(lines.join("\n"))
+    error.with_hint(lines.join("\n"))
 }
 
 /// Returns whether two paths lead to the same directory.
-pub(super) fn is_same_directory(one: &Path, other: &Path) -> bool {
-    one == other || one.canonicalize().is_ok_and(|one| other.canonicalize().is_ok_and(|o| o == one))
+pub(super) fn is_same_directory(left: &Path, right: &Path) -> bool {
+    if left == right {
+        return true;
+    }
+    let Ok(left) = left.canonicalize() else { return false };
+    right.canonicalize().is_ok_and(|right| right == left)
 }
 
 /// Returns a path from the volume's root in the form that requests use: no leading slash.
@@ -160,17 +164,17 @@ pub(super) fn holder_of(absolute: &Path) -> Option<(PathBuf, Vec<u8>)> {
     });
 
     // The innermost mount wins, and the newest of those on one mountpoint.
-    let holder = holders.max_by_key(|(below, _)| std::cmp::Reverse(below.as_os_str().len()));
-    holder.map(|(below, mount)| {
-        let is_top = below.as_os_str().is_empty();
-        let inner = if is_top { mount.root } else { mount.root.join(below) };
-        (mount.volume, inner.into_os_string().into_vec())
-    })
+    let (below, mount) =
+        holders.max_by_key(|(below, _)| std::cmp::Reverse(below.as_os_str().len()))?;
+    let is_top = below.as_os_str().is_empty();
+    let inner = if is_top { mount.root } else { mount.root.join(below) };
+    Some((mount.volume, inner.into_os_string().into_vec()))
 }
 
 fn volume_of_working_directory() -> Option<PathBuf> {
     // A deleted working directory is in no mount.
-    Some(mount_containing(Path::new(".")).ok()??.0)
+    let (volume, _) = mount_containing(Path::new(".")).ok()??;
+    Some(volume)
 }
 
 /// Returns why a directory shows no volume. It reads no identity, which may be another user's.
@@ -178,23 +182,23 @@ fn missing_identity(dir: &Path) -> Option<Error> {
     if Identity::exists(dir) { None } else { Identity::load(dir).err().map(Error::from) }
 }
 
-const MONITORING_PATIENCE: Duration = Duration::from_secs(12);
+const MONITORING_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The volume that receives a command.
 pub(super) struct Target {
     volume: PathBuf,
     /// How long a request waits for a daemon that is hung.
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Target {
     fn new(volume: PathBuf) -> Self {
-        Self { volume, patience: Duration::MAX }
+        Self { volume, timeout: Duration::MAX }
     }
 
     /// Makes requests fail soon if the daemon is hung, as a check of the volume's health must.
     pub fn for_monitoring(self) -> Self {
-        Self { patience: MONITORING_PATIENCE, ..self }
+        Self { timeout: MONITORING_TIMEOUT, ..self }
     }
 
     /// Returns the volume that contains `path`, and the path relative to the volume root. A volume
@@ -209,12 +213,15 @@ impl Target {
         }
 
         // A symlink outside any mount can only be meant as its target.
-        let resolved = path.canonicalize().ok().map(|target| Self::try_of_path(&target));
-        resolved.transpose()?.flatten().ok_or_else(|| {
-            not_permitted(&path).or_else(|| not_mounted(&path)).unwrap_or_else(|| {
-                volume_not_found(&format!("{} is not in a cairn mount", path.display()))
-            })
-        })
+        if let Ok(resolved) = path.canonicalize()
+            && let Some(found) = Self::try_of_path(&resolved)?
+        {
+            return Ok(found);
+        }
+
+        Err(not_permitted(&path).or_else(|| not_mounted(&path)).unwrap_or_else(|| {
+            volume_not_found(&format!("{} is not in a cairn mount", path.display()))
+        }))
     }
 
     /// Resolves a command's path argument together with `--volume`.
@@ -233,7 +240,8 @@ impl Target {
             (Some(Component::CurDir | Component::ParentDir), found) => found,
             // Every relative path is in a mount if the working directory is.
             (Some(Component::Normal(_)), _) if volume_of_working_directory().is_some() => None,
-            (_, found) => found.filter(|_| !target.mounted_path_exists(&inner)),
+            (_, Some(_)) if target.mounted_path_exists(&inner) => None,
+            (_, found) => found,
         };
         match in_mount {
             Some((holder, inner)) => Ok((target.agreeing_with(&holder, path)?, inner)),
@@ -325,17 +333,19 @@ impl Target {
             return Ok(self);
         }
         Err(usage(format!(
-            "{} belongs to the volume {}, but --volume names {}\nhint: name only one of them",
+            "{} belongs to the volume {}, but --volume names {}",
             printable(&path.to_string_lossy()),
             holder.display(),
             self.volume.display()
-        )))
+        ))
+        .with_hint("name only one of them"))
     }
 
     /// Returns where the root of the volume is mounted.
     pub fn mountpoint(&self) -> Option<PathBuf> {
-        let mut whole = mounts().into_iter().filter(|mount| mount.root.as_os_str().is_empty());
-        let mount = whole.find(|mount| is_same_directory(&mount.volume, &self.volume));
+        let mut root_mounts =
+            mounts().into_iter().filter(|mount| mount.root.as_os_str().is_empty());
+        let mount = root_mounts.find(|mount| is_same_directory(&mount.volume, &self.volume));
         mount.map(|mount| mount.mountpoint)
     }
 
@@ -343,8 +353,11 @@ impl Target {
     pub fn dead_mount(&self) -> Option<PathBuf> {
         // A daemon has the lock from before its mount until after its unmount, and either may happen
         // meanwhile.
-        let is_unlocked = || !Lock::is_held(&self.volume);
-        is_unlocked().then(|| self.mountpoint()).flatten().filter(|_| is_unlocked())
+        if Lock::is_held(&self.volume) {
+            return None;
+        }
+        let mountpoint = self.mountpoint()?;
+        if Lock::is_held(&self.volume) { None } else { Some(mountpoint) }
     }
 
     fn mounted_path_exists(&self, inner: &Path) -> bool {
@@ -389,7 +402,7 @@ impl Target {
         let mut bar = output.progress();
         let mut progress = |report| bar.show(&report);
         let response =
-            send_within(&self.volume, &message, self.patience, &mut progress, &mut |_| true);
+            send_within(&self.volume, &message, self.timeout, &mut progress, &mut |_| true);
         if let Some(response) = response {
             bar.clear();
             return decode(response?);
@@ -420,10 +433,12 @@ impl Target {
         };
 
         let mut failure = None;
-        let mut forward =
-            |value| decode(value).map_err(|e| failure = Some(e)).is_ok_and(&mut *item);
+        let mut forward = |value| forward_item::<R>(value, item, &mut failure);
         let response = send(&self.volume, &message, &mut |_| {}, &mut forward)?;
-        Some(failure.map_or_else(|| decode(response?), Err))
+        Some(match failure {
+            Some(failure) => Err(failure),
+            None => response.and_then(decode),
+        })
     }
 
     /// Like [`Target::subscribe`]. If no daemon is running, executes the request in this process
@@ -442,13 +457,32 @@ impl Target {
         let handler = offline(self.open(intent_of(request))?);
 
         let mut failure = None;
-        let mut forward =
-            |value| decode(value).map_err(|e| failure = Some(e)).is_ok_and(&mut *item);
+        let mut forward = |value| forward_item::<R>(value, item, &mut failure);
         let response = handler.call_stream(&message, &mut |value| {
             value.is_none_or(&mut forward) && !terminated.load(Ordering::Acquire)
         });
         handler.close()?;
-        failure.map_or_else(|| decode(response.unwrap_or(Ok(Value::Null))?), Err)
+
+        if let Some(failure) = failure {
+            return Err(failure);
+        }
+        decode(response.unwrap_or(Ok(Value::Null))?)
+    }
+}
+
+/// Decodes one item of a stream and passes it to `item`. Returns whether the stream goes on. An item
+/// that cannot be decoded ends it, and leaves its error in `failure`.
+fn forward_item<R: StreamRequest>(
+    value: Value,
+    item: &mut dyn FnMut(R::Item) -> bool,
+    failure: &mut Option<Error>,
+) -> bool {
+    match decode(value) {
+        Ok(decoded) => item(decoded),
+        Err(error) => {
+            *failure = Some(error);
+            false
+        }
     }
 }
 

@@ -15,8 +15,8 @@ pub fn main() -> ExitCode {
     }
 
     let words: Vec<OsString> = std::env::args_os().collect();
-    let called = words.first().map(std::path::Path::new).and_then(|path| path.file_name());
-    let words = match called.and_then(|name| name.to_str()) {
+    let program_name = words.first().map(std::path::Path::new).and_then(|path| path.file_name());
+    let words = match program_name.and_then(|name| name.to_str()) {
         Some("mount.cairn" | "mount.fuse.cairn") => {
             match super::mount::helper::translate(&words[1..]) {
                 Ok(Some(words)) => words,

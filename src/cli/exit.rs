@@ -30,10 +30,10 @@ pub(super) fn on_termination(mut handle: impl FnMut(i32) + Send + 'static) -> Re
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(failed)?;
 
-    let inside = runtime.enter();
+    let runtime_context = runtime.enter();
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
-    drop(inside);
+    drop(runtime_context);
 
     let wait = move || {
         loop {

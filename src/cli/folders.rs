@@ -36,6 +36,6 @@ fn folder_of(volume: PathBuf) -> Option<Folder> {
 pub(super) fn own_folders() -> Vec<Folder> {
     let volumes: BTreeSet<PathBuf> = remembered_volumes().map(present_volume).collect();
     let mut folders: Vec<Folder> = volumes.into_iter().filter_map(folder_of).collect();
-    folders.sort_by(|one, other| one.path.cmp(&other.path));
+    folders.sort_by(|left, right| left.path.cmp(&right.path));
     folders
 }

@@ -87,10 +87,10 @@ pub(super) fn token(verb: TokenVerb, output: &Output) -> Result<()> {
     match verb {
         TokenVerb::Create { name, target, role, lasts, user } => {
             let lasts_s = lasts.map(|lasts| lasts.as_secs());
-            let made = format!("created the {} token \"{}\"", role.as_str(), printable(&name));
+            let summary = format!("created the {} token \"{}\"", role.as_str(), printable(&name));
             let created = call(target, &CreateToken { name, role, lasts_s, user }, output)?;
             output.text(&created, "token");
-            output.note(&format!("{made}; save it now, because it will not be shown again"));
+            output.note(&format!("{summary}; save it now, because it will not be shown again"));
         }
         TokenVerb::Ls { target } => {
             let list = call(target, &ListTokens {}, output)?;

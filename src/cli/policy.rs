@@ -76,19 +76,20 @@ fn print_policies(list: &Policies, output: &Output) {
     }
 }
 
-fn show(of: Option<PathBuf>, at: MountOrVolume, output: &Output) -> Result<()> {
+fn show(path_or_name: Option<PathBuf>, selection: MountOrVolume, output: &Output) -> Result<()> {
     // An existing path takes precedence over a policy name, unless a mount follows it;
     // `./archive` is always a path.
     let is_name = |text: &&str| {
-        check_name(text).is_ok() && (at.mountpoint.is_some() || !Path::new(text).exists())
+        check_name(text).is_ok() && (selection.mountpoint.is_some() || !Path::new(text).exists())
     };
-    let name = of.as_deref().and_then(Path::to_str).filter(is_name).map(str::to_owned);
-    let volume = match at.mountpoint {
-        None => at.volume,
-        mount => Some(Target::of_volume_or_path(mount, at.volume)?.volume().to_owned()),
+    let name = path_or_name.as_deref().and_then(Path::to_str).filter(is_name).map(str::to_owned);
+    let volume = match selection.mountpoint {
+        None => selection.volume,
+        mount => Some(Target::of_volume_or_path(mount, selection.volume)?.volume().to_owned()),
     };
 
-    let (target, path) = match of.filter(|_| name.is_none()) {
+    let path = if name.is_some() { None } else { path_or_name };
+    let (target, path) = match path {
         Some(dir) if is_volume_directory(&dir) => {
             (Target::of_volume_or_path(Some(dir), volume)?, None)
         }
@@ -155,11 +156,15 @@ fn set(
             };
             output.lines(change, &[text]);
             note_unknown(&change.unknown_backends, output);
-            change.warning.iter().for_each(|warning| output.note(&format!("warning: {warning}")));
+            if let Some(warning) = &change.warning {
+                output.note(&format!("warning: {warning}"));
+            }
         }
         PolicyChange::Volume(change) => {
             output.lines(change, &[format!("Set the volume's policy: {}", change.policy)]);
-            change.warning.iter().for_each(|warning| output.note(&format!("warning: {warning}")));
+            if let Some(warning) = &change.warning {
+                output.note(&format!("warning: {warning}"));
+            }
             if let Some(policy) = &change.root_policy {
                 output.note(&format!(
                     "a rule on / overrides it, so files get {policy}; remove that rule with {}",
@@ -222,8 +227,9 @@ fn explanation_lines(explanation: &PolicyExplanation) -> Vec<String> {
     }
 
     lines.push(format!("Policy:   {}", printable(&explanation.policy)));
-    let shared = explanation.content.as_ref().filter(|one| one.policy != explanation.policy);
-    if let Some(content) = shared {
+    if let Some(content) = &explanation.content
+        && content.policy != explanation.policy
+    {
         lines.push(format!("Applied:  {}", printable(&content.policy)));
         lines.push(format!("          (combined for {} with this content)", files(content.files)));
     }

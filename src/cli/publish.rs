@@ -84,12 +84,11 @@ fn find_kubo(target: &Target, to: &str, output: &Output) -> Result<BackendSpec> 
         return BackendSpec::parse(to, &[]).map_err(|error| usage(error.to_string()));
     }
 
-    let all = target.call(&ListBackends {}, output)?;
-    let url =
-        all.iter().find(|backend| backend.id == to).map(|backend| &backend.url).ok_or_else(
-            || not_found(format!("backend `{to}` not found; see `cairn backend list`")),
-        )?;
-    BackendSpec::parse(url, &[]).map_err(|error| usage(error.to_string()))
+    let locations = target.call(&ListBackends {}, output)?;
+    let Some(backend) = locations.iter().find(|backend| backend.id == to) else {
+        return Err(not_found(format!("backend `{to}` not found; see `cairn backend list`")));
+    };
+    BackendSpec::parse(&backend.url, &[]).map_err(|error| usage(error.to_string()))
 }
 
 pub(super) fn publish(request: &Publish, output: &Output) -> Result<()> {
@@ -149,19 +148,19 @@ fn upload(
     bridge: &Bridge,
     output: &Output,
 ) -> Result<Cid> {
-    let (from, to) = std::io::pipe().map_err(failed)?;
+    let (reader, writer) = std::io::pipe().map_err(failed)?;
     let (complete, is_complete) = tokio::sync::oneshot::channel();
     let kubo = Arc::clone(kubo);
     let bridge = bridge.clone();
     let import =
-        move || wait(&bridge, UPLOAD_TIMEOUT, kubo.take_in(OwnedFd::from(from), is_complete));
+        move || wait(&bridge, UPLOAD_TIMEOUT, kubo.take_in(OwnedFd::from(reader), is_complete));
     let uploader = Worker::new("cairn-publish").spawn(import).map_err(failed)?;
 
     let export =
-        Export { path: inner, fd: to.as_raw_fd(), version: 1, metadata: false, salvage: false };
+        Export { path: inner, fd: writer.as_raw_fd(), version: 1, metadata: false, salvage: false };
     let written = target.call(&export, output);
-    let is_abandoned = has_no_reader(&to);
-    drop(to);
+    let is_abandoned = has_no_reader(&writer);
+    drop(writer);
 
     if written.is_ok() {
         // If the uploader has already stopped, its result carries the error.

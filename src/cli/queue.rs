@@ -111,14 +111,15 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<()> {
             output.sentence(&response, &text);
         }
         QueueVerb::Retry { named } => {
-            let (target, mut all) = resolve_selectors(&named.of, named.volume)?;
-            if all.iter().any(is_root) {
-                all.clear();
+            let (target, mut selectors) = resolve_selectors(&named.of, named.volume)?;
+            if selectors.iter().any(is_root) {
+                selectors.clear();
             }
 
             let merge =
                 |total: &mut PinsRetried, batch: PinsRetried| total.contents += batch.contents;
-            let total = call_in_batches(&target, all, output, |of| RetryQueued { of }, merge)?;
+            let total =
+                call_in_batches(&target, selectors, output, |of| RetryQueued { of }, merge)?;
             let text = match total.contents {
                 0 => "There is nothing to retry.".to_owned(),
                 count => format!("Retrying the replication of {} now.", files(count)),
@@ -126,12 +127,13 @@ pub(super) fn queue(verb: QueueVerb, output: &Output) -> Result<()> {
             output.sentence(&total, &text);
         }
         QueueVerb::Cancel { named } => {
-            let (target, all) = resolve_exact_selectors(named)?;
+            let (target, selectors) = resolve_exact_selectors(named)?;
             let merge = |total: &mut PinsCancelled, batch: PinsCancelled| {
                 total.contents += batch.contents;
                 total.cancelled += batch.cancelled;
             };
-            let total = call_in_batches(&target, all, output, |of| CancelQueued { of }, merge)?;
+            let total =
+                call_in_batches(&target, selectors, output, |of| CancelQueued { of }, merge)?;
             let text = match total.cancelled {
                 0 => "There is nothing to cancel: no selected file is queued.".to_owned(),
                 count => format!(

@@ -14,33 +14,33 @@ use crate::types::error::Result;
 use crate::types::input::number::parse_count;
 use crate::types::{ByteSize, grouped};
 
-fn target(of: QuotaPath) -> Result<(Target, Vec<u8>)> {
-    match of.path {
-        Some(path) => Target::of_path_in(&path, of.volume),
-        None => Ok((Target::of_volume(of.volume)?, Vec::new())),
+fn target(selection: QuotaPath) -> Result<(Target, Vec<u8>)> {
+    match selection.path {
+        Some(path) => Target::of_path_in(&path, selection.volume),
+        None => Ok((Target::of_volume(selection.volume)?, Vec::new())),
     }
 }
 
 pub(super) fn quota(verb: QuotaVerb, output: &Output) -> Result<()> {
     match verb {
-        QuotaVerb::Set { target: of, size, inodes } => {
-            let (target, path) = target(of)?;
+        QuotaVerb::Set { target: selection, size, inodes } => {
+            let (target, path) = target(selection)?;
             let bytes = size.map(|size| size.0);
             let quota = target.call(&SetQuota { path, bytes, inodes }, output)?;
             let mut lines = vec![format!("Set the quota of {}.", quota.path)];
             lines.extend(table(std::slice::from_ref(&quota)));
             output.lines(&quota, &lines);
         }
-        QuotaVerb::Show { target: of } => {
-            let (target, path) = target(of)?;
+        QuotaVerb::Show { target: selection } => {
+            let (target, path) = target(selection)?;
             print_quotas(&target.call(&ShowQuotas { path }, output)?, output);
         }
-        QuotaVerb::Ls { target: of } => {
-            let (target, path) = target(of)?;
+        QuotaVerb::Ls { target: selection } => {
+            let (target, path) = target(selection)?;
             print_quotas(&target.call(&ListQuotas { path }, output)?, output);
         }
-        QuotaVerb::Remove { target: of } => {
-            let (target, path) = target(of)?;
+        QuotaVerb::Remove { target: selection } => {
+            let (target, path) = target(selection)?;
             let removed = target.call(&RemoveQuota { path }, output)?;
             output.sentence(&removed, &format!("Removed the quota of {}.", removed.path));
         }
@@ -49,12 +49,12 @@ pub(super) fn quota(verb: QuotaVerb, output: &Output) -> Result<()> {
     Ok(())
 }
 
-fn print_quotas(found: &Quotas, output: &Output) {
-    if found.quotas.is_empty() {
-        output.lines(found, &[]);
+fn print_quotas(listing: &Quotas, output: &Output) {
+    if listing.quotas.is_empty() {
+        output.lines(listing, &[]);
         output.note("no quotas; set one with `cairn quota set PATH --size 10GiB`");
     } else {
-        output.lines(found, &table(&found.quotas));
+        output.lines(listing, &table(&listing.quotas));
     }
 }
 

@@ -34,9 +34,8 @@ pub(super) fn copy_out(
 
     let mountpoint = target.mountpoint().ok_or_else(|| {
         let mount = Suggestion::cairn("mount MOUNTPOINT").on(target.volume());
-        usage(format!(
-            "a restore to a path outside the volume needs its root mounted\nhint: run {mount}"
-        ))
+        usage("a restore to a path outside the volume needs its root mounted")
+            .with_hint(format!("run {mount}"))
     })?;
 
     let LocatedVersion { path, report } = target.call(request, output)?;
@@ -69,18 +68,23 @@ pub(super) fn copy_out(
     let copied = copied.map_err(|error| {
         failed(format!("{shown} is incomplete, and may contain truncated files: {error}"))
     })?;
-    let done = RestoredPath { path: shown, files: copied.files, bytes: copied.bytes, ..report };
+    let restored = RestoredPath { path: shown, files: copied.files, bytes: copied.bytes, ..report };
 
     if status.success() {
         // The page cache still had the files, or a backend has returned since the check.
-        return Ok(RestoredPath { lost: Vec::new(), lost_files: 0, unreachable_files: 0, ..done });
+        return Ok(RestoredPath {
+            lost: Vec::new(),
+            lost_files: 0,
+            unreachable_files: 0,
+            ..restored
+        });
     }
-    if done.lost_files > 0 && copied.truncated <= done.lost_files {
-        return Ok(done);
+    if restored.lost_files > 0 && copied.truncated <= restored.lost_files {
+        return Ok(restored);
     }
     // `cp` has named each file that it could not copy.
     let state = if to.symlink_metadata().is_ok() { "is incomplete" } else { "was not created" };
-    Err(failed(format!("{} {state}, for the reasons above", done.path)))
+    Err(failed(format!("{} {state}, for the reasons above", restored.path)))
 }
 
 /// Returns the form of a path through one of this process's descriptors that its child can use.
@@ -88,9 +92,9 @@ fn for_child(path: &Path) -> PathBuf {
     let own = Path::new("/proc/self");
     let absolute = own.read_link().map(|id| Path::new("/proc").join(id));
     let below = path.as_os_str().as_bytes().strip_prefix(b"/proc/self/");
-    match absolute.ok().zip(below) {
-        Some((own, below)) => own.join(OsStr::from_bytes(below)),
-        None => path.to_owned(),
+    match (absolute, below) {
+        (Ok(own), Some(below)) => own.join(OsStr::from_bytes(below)),
+        _ => path.to_owned(),
     }
 }
 
@@ -107,7 +111,9 @@ struct Staging {
 impl Staging {
     fn beside(to: &Path) -> io::Result<Self> {
         let to = std::path::absolute(to)?;
-        let (parent, name) = to.parent().zip(to.file_name()).ok_or(io::ErrorKind::InvalidInput)?;
+        let (Some(parent), Some(name)) = (to.parent(), to.file_name()) else {
+            return Err(io::ErrorKind::InvalidInput.into());
+        };
         let parent = Directory::open(parent)?;
 
         let mut builder = tempfile::Builder::new();
@@ -127,14 +133,14 @@ impl Staging {
     fn publish(self) -> io::Result<()> {
         let Some(copy) = if_exists(open_entry(&self.copy()))? else { return Ok(()) };
         let opened = descriptor_path(&copy);
-        let found = opened.metadata()?;
+        let metadata = opened.metadata()?;
         // A directory must be writable to get another parent.
-        let is_sealed = found.is_dir() && found.mode() & 0o200 == 0;
+        let is_sealed = metadata.is_dir() && metadata.mode() & 0o200 == 0;
         if is_sealed {
-            fs::set_permissions(&opened, fs::Permissions::from_mode(found.mode() | 0o200))?;
+            fs::set_permissions(&opened, fs::Permissions::from_mode(metadata.mode() | 0o200))?;
         }
         rename_new(&self.copy(), &self.parent.entry(&self.name))?;
-        if is_sealed { fs::set_permissions(&opened, found.permissions()) } else { Ok(()) }
+        if is_sealed { fs::set_permissions(&opened, metadata.permissions()) } else { Ok(()) }
     }
 }
 

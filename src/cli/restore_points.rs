@@ -101,18 +101,20 @@ fn version_row(version: &PathVersion) -> Vec<String> {
 
 pub(super) fn versions(arguments: Versions, output: &Output) -> Result<()> {
     let (target, path) = locate(arguments.path.as_deref(), arguments.volume)?;
-    let found = target.call(&ListVersions { path }, output)?;
+    let listing = target.call(&ListVersions { path }, output)?;
     let mut table = Table::new(&["AT", "TIME", "MODIFIED", "SIZE", "CONTENT"]).right_align(&[3]);
-    found.versions.iter().for_each(|version| table.row(version_row(version)));
-    output.lines(&found, &table.lines());
+    for version in &listing.versions {
+        table.row(version_row(version));
+    }
+    output.lines(&listing, &table.lines());
 
-    if found.interval_s == 0 {
+    if listing.interval_s == 0 {
         output.note(
             "automatic restore points are off; turn them on with `cairn config set \
              restore_points.interval_s=5m`",
         );
-    } else if found.versions.len() == 1 {
-        let interval = format_duration(Duration::from_secs(found.interval_s));
+    } else if listing.versions.len() == 1 {
+        let interval = format_duration(Duration::from_secs(listing.interval_s));
         output.note(&format!("no earlier version; restore points are {interval} apart"));
     }
 
@@ -146,59 +148,62 @@ pub(super) fn diff(arguments: Diff, output: &Output) -> Result<()> {
     // selects a volume.
     let is_path = || to.contains('/') || Target::of_volume(volume.clone()).is_err();
     if path.is_none() && Path::new(&to).exists() && is_path() {
-        return Err(usage(format!(
-            "the second time is missing\nhint: run {}",
-            Suggestion::cairn("diff").arg(&from).words("now").path(&to)
-        )));
+        let command = Suggestion::cairn("diff").arg(&from).words("now").path(&to);
+        return Err(usage("the second time is missing").with_hint(format!("run {command}")));
     }
 
     check_time_zone(Some(&from)).and(check_time_zone(Some(&to)))?;
     let (target, path) = locate(path.as_deref(), volume)?;
     let request = CompareTrees { from, to, path, limit };
-    let found = match target.call(&request, output) {
+    let comparison = match target.call(&request, output) {
         Err(failure) if failure.code == ErrorCode::NotFound => {
             let from = oldest_state_after(&target, &request.from, output)?.ok_or(failure)?;
-            let found = target.call(&CompareTrees { from, ..request }, output)?;
+            let comparison = target.call(&CompareTrees { from, ..request }, output)?;
             output.note("no restore point is that old, so the comparison starts at the oldest one");
-            found
+            comparison
         }
-        found => found?,
+        comparison => comparison?,
     };
 
-    output.lines(&found, &found.changes.iter().map(change_line).collect::<Vec<_>>());
-    let [added, removed, modified, attributes] =
-        [found.added, found.removed, found.modified, found.attributes].map(grouped);
+    output.lines(&comparison, &comparison.changes.iter().map(change_line).collect::<Vec<_>>());
+    let added = grouped(comparison.added);
+    let removed = grouped(comparison.removed);
+    let modified = grouped(comparison.modified);
+    let attributes = grouped(comparison.attributes);
     output.note(&format!(
         "from {} to {}: {added} added, {removed} removed, {modified} modified, {attributes} with \
          other attributes",
-        describe(&found.from),
-        describe(&found.to)
+        describe(&comparison.from),
+        describe(&comparison.to)
     ));
 
-    if found.added + found.removed + found.modified + found.attributes > u64::from(limit) {
+    if comparison.added + comparison.removed + comparison.modified + comparison.attributes
+        > u64::from(limit)
+    {
         output.note("not all of them are listed; raise --limit, or name a subdirectory");
     }
     Ok(())
 }
 
 /// Describes a restore, except for how to undo it.
-pub(super) fn restored_lines(done: &RestoredPath) -> Vec<String> {
-    let path = &done.path;
-    let from = describe(&done.from);
-    let is_unchanged = done.files + done.directories + done.removed + done.lost_files == 0;
-    let mut lines = vec![if is_unchanged && done.blocked == 0 {
+pub(super) fn restored_lines(restored: &RestoredPath) -> Vec<String> {
+    let path = &restored.path;
+    let from = describe(&restored.from);
+    let is_unchanged =
+        restored.files + restored.directories + restored.removed + restored.lost_files == 0;
+    let mut lines = vec![if is_unchanged && restored.blocked == 0 {
         format!("{path} already has every file that it had at {from}.")
     } else {
-        let files = counted(done.files, "file", "files");
-        format!("Restored {path} as of {from}: {files}, {}.", ByteSize(done.bytes))
+        let files = counted(restored.files, "file", "files");
+        format!("Restored {path} as of {from}: {files}, {}.", ByteSize(restored.bytes))
     }];
 
     let counts = [
-        (done.replaced, "Replaced", "existing file", "existing files", ""),
-        (done.removed, "Deleted", "newer name", "newer names", ""),
-        (done.kept, "Kept", "newer name", "newer names", "; --delete removes them"),
+        (restored.replaced, "Replaced", "existing file", "existing files", ""),
+        (restored.removed, "Deleted", "newer name", "newer names", ""),
+        (restored.kept, "Kept", "newer name", "newer names", "; --delete removes them"),
         (
-            done.blocked,
+            restored.blocked,
             "Kept",
             "directory",
             "directories",
@@ -206,32 +211,31 @@ pub(super) fn restored_lines(done: &RestoredPath) -> Vec<String> {
         ),
     ];
 
-    for (count, verb, one, many, rest) in counts.into_iter().filter(|(count, ..)| *count > 0) {
-        lines.push(format!("{verb} {}{rest}.", counted(count, one, many)));
+    for (count, verb, singular, plural, remark) in
+        counts.into_iter().filter(|(count, ..)| *count > 0)
+    {
+        lines.push(format!("{verb} {}{remark}.", counted(count, singular, plural)));
     }
     lines
 }
 
 /// Fails if a restore had to leave out files.
-pub(super) fn restore_outcome(done: &RestoredPath) -> Result<()> {
-    if done.lost_files == 0 {
+pub(super) fn restore_outcome(restored: &RestoredPath) -> Result<()> {
+    if restored.lost_files == 0 {
         return Ok(());
     }
 
-    let hint = match done.unreachable_files {
+    let hint = match restored.unreachable_files {
         0 => "look for them in a backup",
         _ => "attach that backend, and restore again",
     };
-    let outcome = match done.files {
+    let outcome = match restored.files {
         0 => "no file was restored",
         _ => "everything else was restored",
     };
 
-    Err(damaged(format!(
-        "{}; {outcome}\n  {}\nhint: {hint}",
-        done.omission(),
-        done.lost.join("\n  ")
-    )))
+    let problem = format!("{}; {outcome}\n  {}", restored.omission(), restored.lost.join("\n  "));
+    Err(damaged(problem).with_hint(hint))
 }
 
 /// Resolves a second path argument, which must be in the same volume as the first.
@@ -252,27 +256,31 @@ pub(super) fn restore(arguments: Restore, output: &Output) -> Result<()> {
     let Restore { path: typed, at, to, delete, volume } = arguments;
     check_time_zone(at.as_deref())?;
     let (target, path) = Target::of_destination(&typed, volume.clone())?;
-    if let Some(to) = to.as_deref().filter(|_| volume.is_none()) {
+    if volume.is_none()
+        && let Some(to) = to.as_deref()
+    {
         let to = expand_home(to.to_owned()).map_err(usage)?;
         if mount_containing(&to)?
             .is_none_or(|(holder, _)| !is_same_directory(&holder, target.volume()))
         {
-            let done = copy_out(&target, &LocateVersion { path, at }, &to, output)?;
-            output.lines(&done, &restored_lines(&done));
-            return restore_outcome(&done);
+            let restored = copy_out(&target, &LocateVersion { path, at }, &to, output)?;
+            output.lines(&restored, &restored_lines(&restored));
+            return restore_outcome(&restored);
         }
     }
 
     let to = destination(&target, to.as_deref(), volume.clone())?;
-    let done = target.call(&RestorePath { path, at, to, delete }, output)?;
-    let mut lines = restored_lines(&done);
-    if let Some(undo) = done.undo.as_ref().filter(|_| done.replaced + done.removed > 0) {
+    let restored = target.call(&RestorePath { path, at, to, delete }, output)?;
+    let mut lines = restored_lines(&restored);
+    if let Some(undo) = &restored.undo
+        && restored.replaced + restored.removed > 0
+    {
         let undo =
             Suggestion::cairn("restore").path(&typed).words("--at").arg(undo).words("--delete");
         let undo = if volume.is_some() { undo.on(target.volume()) } else { undo };
         lines.push(format!("To undo this: {}", undo.line()));
     }
 
-    output.lines(&done, &lines);
-    restore_outcome(&done)
+    output.lines(&restored, &lines);
+    restore_outcome(&restored)
 }

@@ -138,12 +138,14 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
         || arguments.passphrase_file.is_some();
     if !has_keys && arguments.to.is_some() && super::owner::was_set(PASSPHRASE_VARIABLE) {
         return Err(usage(format!(
-            "a schedule cannot use {PASSPHRASE_VARIABLE}, so its backups would not be encrypted\n\
-             hint: pass --passphrase-file FILE, or unset the variable"
-        )));
+            "a schedule cannot use {PASSPHRASE_VARIABLE}, so its backups would not be encrypted"
+        ))
+        .with_hint("pass --passphrase-file FILE, or unset the variable"));
     }
 
-    if let Some(text) = arguments.to.as_deref().filter(|_| arguments.task == ScheduleTask::Backup) {
+    if arguments.task == ScheduleTask::Backup
+        && let Some(text) = arguments.to.as_deref()
+    {
         Location::refuse_encrypt_setting(text, has_keys)?;
         if !has_keys {
             let remedy = "pass --passphrase-file or --encrypt-to";
@@ -155,8 +157,10 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
     let location = match arguments.to.as_deref().map(Location::parse).transpose()? {
         Some(Location::Directory(path)) => absolute(Some(path))?,
         Some(Location::Backend(url)) => {
-            let warning = public_warning(&BackendSpec::parse(&url, &[]).map_err(usage)?);
-            warning.iter().filter(|_| !has_keys).for_each(|warning| output.note(warning));
+            let spec = BackendSpec::parse(&url, &[]).map_err(usage)?;
+            if !has_keys && let Some(warning) = public_warning(&spec) {
+                output.note(&warning);
+            }
             Some(url)
         }
         None => None,
@@ -169,7 +173,7 @@ fn add(arguments: Add, output: &Output) -> Result<()> {
         task: arguments.task,
         every: arguments.every,
         at: arguments.at,
-        path: (!path.is_empty()).then(|| text_of([b"/", &path[..]].concat())).transpose()?,
+        path: if path.is_empty() { None } else { Some(text_of([b"/", &path[..]].concat())?) },
         target: location,
         compress: arguments.compress.map(Into::into),
         exclude,
@@ -211,13 +215,13 @@ fn table(schedules: &[ScheduleStatus]) -> Vec<String> {
         let spec = &status.schedule;
         let last = status.history.last();
         let at = spec.at.as_ref().map(|at| format!(" at {at}")).unwrap_or_default();
-        let next = status.running.as_ref().map_or_else(
-            || local_time(&status.next),
-            |run| match run.total.and_then(|total| (run.done * 100).checked_div(total)) {
+        let next = match &status.running {
+            None => local_time(&status.next),
+            Some(run) => match run.total.and_then(|total| (run.done * 100).checked_div(total)) {
                 Some(percent) => format!("running ({percent} %)"),
                 None => "running".to_owned(),
             },
-        );
+        };
 
         table.row(vec![
             spec.name.clone(),
@@ -277,14 +281,14 @@ pub(super) fn schedule(verb: ScheduleVerb, output: &Output) -> Result<()> {
             }
         }
         ScheduleVerb::History(Named { name, target }) => {
-            let all = find(target)?.call(&ListSchedules {}, output)?.schedules;
-            let status =
-                all.iter().find(|one| one.schedule.name == name.trim()).ok_or_else(|| {
-                    let name = printable(&name);
-                    not_found(format!(
-                        "there is no schedule `{name}`; `cairn schedule ls` lists them"
-                    ))
-                })?;
+            let schedules = find(target)?.call(&ListSchedules {}, output)?.schedules;
+            let Some(status) = schedules.iter().find(|status| status.schedule.name == name.trim())
+            else {
+                let name = printable(&name);
+                return Err(not_found(format!(
+                    "there is no schedule `{name}`; `cairn schedule ls` lists them"
+                )));
+            };
             output.lines(status, &history(status));
         }
         ScheduleVerb::Run(Named { name, target }) => {
@@ -298,10 +302,10 @@ pub(super) fn schedule(verb: ScheduleVerb, output: &Output) -> Result<()> {
             output.sentence(&run, &text);
         }
         ScheduleVerb::Rm(Named { name, target }) => {
-            let done = find(target)?.call(&RemoveSchedule { name }, output)?;
-            output.sentence(&done, &format!("Removed schedule \"{}\".", done.removed));
-            if done.snapshots > 0 {
-                let snapshots = counted(done.snapshots, "snapshot stays", "snapshots stay");
+            let response = find(target)?.call(&RemoveSchedule { name }, output)?;
+            output.sentence(&response, &format!("Removed schedule \"{}\".", response.removed));
+            if response.snapshots > 0 {
+                let snapshots = counted(response.snapshots, "snapshot stays", "snapshots stay");
                 output.note(&format!("its {snapshots} until `cairn snapshot rm`"));
             }
         }

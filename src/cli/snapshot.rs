@@ -120,10 +120,10 @@ fn is_directory_argument(word: &str) -> Result<bool> {
     let Ok(implied) = Target::of_volume(None) else { return Ok(true) };
     let quoted = shell_word(word);
     let volume = shell_word(&crate::types::named_path(implied.volume()).to_string_lossy());
-    Err(usage(format!(
-        "`{}` can be a snapshot name or a volume\nhint: for the volume, run `cairn snapshot create \
-         --volume {quoted}`; for the name, add `--volume {volume}`",
-        printable(word)
+    let problem = format!("`{}` can be a snapshot name or a volume", printable(word));
+    Err(usage(problem).with_hint(format!(
+        "for the volume, run `cairn snapshot create --volume {quoted}`; for the name, add \
+         `--volume {volume}`"
     )))
 }
 

@@ -20,7 +20,7 @@ pub(crate) fn sync(path: Option<PathBuf>, volume: Option<PathBuf>, output: &Outp
         return Err(Error::new(ErrorCode::Degraded, text.clone()));
     }
 
-    let what = match synced.path.trim_start_matches('/') {
+    let subject = match synced.path.trim_start_matches('/') {
         "" => "the volume".to_owned(),
         path => format!("/{}", printable_once(path)),
     };
@@ -35,6 +35,6 @@ pub(crate) fn sync(path: Option<PathBuf>, volume: Option<PathBuf>, output: &Outp
             "it is saved on this disk, and the durability level waits for no other copy"
         }
     };
-    output.sentence(&synced, &format!("Synced {what}: {reached}."));
+    output.sentence(&synced, &format!("Synced {subject}: {reached}."));
     Ok(())
 }

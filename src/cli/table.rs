@@ -15,6 +15,10 @@ impl Table {
 
     /// Aligns these columns, counted from 0, to the right.
     pub fn right_align(mut self, columns: &[usize]) -> Self {
+        debug_assert!(
+            columns.iter().all(|column| *column < self.rows[0].len()),
+            "an aligned column has no header"
+        );
         self.right_aligned = columns.to_vec();
         self
     }

@@ -355,7 +355,7 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
     let level = arguments.log_level.as_deref();
     let usage = |text: String| Error::new(ErrorCode::Usage, text);
     if !matches!(arguments.verb, Verb::Mount(_)) {
-        let usual = match arguments.verb {
+        let default_filter = match arguments.verb {
             Verb::Serve(_) => "info",
             // The report has each warning, with its fix.
             Verb::Doctor(_) => "error",
@@ -367,7 +367,7 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
             }
             _ => "warn",
         };
-        init_logging(level.unwrap_or(usual), arguments.log_format.unwrap_or_default())
+        init_logging(level.unwrap_or(default_filter), arguments.log_format.unwrap_or_default())
             .map_err(usage)?;
 
         // A server's log and a log that was configured explicitly stay complete.
@@ -378,7 +378,7 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
     }
 
     let output = Output::new(arguments.json);
-    let done = match arguments.verb {
+    let result = match arguments.verb {
         Verb::Adopt(request) => super::adopt::command::adopt(&request, &output),
         Verb::Leave(request) => super::adopt::leave::leave(&request, &output),
         Verb::Init(init) => super::volume::setup::init(&init, &output),
@@ -458,5 +458,5 @@ pub(super) fn run(arguments: Arguments, tree: fn() -> clap::Command) -> Result<(
             Ok(())
         }
     };
-    done.map_err(|failure| output.failure(&failure))
+    result.map_err(|failure| output.failure(&failure))
 }

@@ -117,8 +117,8 @@ impl Auth {
 
     fn caller_for_digest(&self, sha256: &str) -> Result<Option<Caller>> {
         let now = self.clock.now();
-        let found = self.tokens.find(sha256)?.filter(|token| token.holds(now));
-        Ok(found.map(|token| {
+        let valid = self.tokens.find(sha256)?.filter(|token| token.holds(now));
+        Ok(valid.map(|token| {
             let name = format!("{TOKEN_PREFIX}{}", token.name);
             Caller { name, role: token.role, user: token.user }
         }))
@@ -146,6 +146,7 @@ impl Auth {
         Ok(secret)
     }
 
+    /// Starts a session, and returns its secret. `token` is the digest of the token that it ends with.
     pub(super) fn begin(&self, caller: Caller, token: Option<String>) -> Result<Secret> {
         let secret = secret("session")?;
         let now = self.clock.now();
@@ -154,20 +155,19 @@ impl Auth {
         Ok(secret)
     }
 
-    /// Starts a session from a sign-in code or a token. Returns `None` if `given` is not valid.
+    /// Starts a session from a sign-in code or a token. Returns `None` if `secret` is not valid.
     ///
     /// # Errors
     /// Fails if the token file cannot be read.
-    pub fn sign_in(&self, given: &str) -> Result<Option<Secret>, Failure> {
-        let sha256 = token_digest(given);
+    pub fn sign_in(&self, secret: &str) -> Result<Option<Secret>, Failure> {
+        let sha256 = token_digest(secret);
         let offered = self.sign_ins.lock().take(&sha256, self.clock.now());
         if let Some(caller) = offered {
-            return Ok(self.begin(caller, None).map(Some)?);
+            return Ok(Some(self.begin(caller, None)?));
         }
-        match self.caller_for_digest(&sha256)? {
-            Some(caller) => Ok(self.begin(caller, Some(sha256)).map(Some)?),
-            None => Ok(None),
-        }
+
+        let Some(caller) = self.caller_for_digest(&sha256)? else { return Ok(None) };
+        Ok(Some(self.begin(caller, Some(sha256))?))
     }
 
     /// Returns the caller of `session`, or `None` if the session or its token is no longer valid.
@@ -175,8 +175,8 @@ impl Auth {
     /// # Errors
     /// Fails if the token file cannot be read.
     pub fn of_session(&self, session: &str) -> Result<Option<Caller>, Failure> {
-        let found = self.sessions.lock().find(&token_digest(session), self.clock.now());
-        match found {
+        let entry = self.sessions.lock().find(&token_digest(session), self.clock.now());
+        match entry {
             Some((_, Some(token))) => Ok(self.caller_for_digest(&token)?),
             Some((caller, None)) => Ok(Some(caller)),
             None => Ok(None),
@@ -186,7 +186,7 @@ impl Auth {
     /// Ends a session.
     pub fn sign_out(&self, session: &str) {
         // Signing out of an expired session is not an error.
-        drop(self.sessions.lock().take(&token_digest(session), self.clock.now()));
+        self.sessions.lock().take(&token_digest(session), self.clock.now());
     }
 }
 

@@ -29,31 +29,33 @@ struct Unlocked {
     holder: Holder,
     location: String,
     key: TypedKey,
-    used: Instant,
+    last_used: Instant,
 }
 
+/// The unlocked keys, the most recently added one first.
 #[derive(Default)]
 pub(crate) struct BackupKeys(Mutex<VecDeque<Unlocked>>);
 
 impl BackupKeys {
     pub fn get(&self, holder: Holder, location: &str, now: Instant) -> Option<TypedKey> {
-        let mut all = self.0.lock();
-        all.retain(|one| now.duration_since(one.used) < IDLE_LIMIT);
-        let found = all.iter_mut().find(|one| one.holder == holder && one.location == location)?;
-        found.used = now;
-        Some(found.key.clone())
+        let mut keys = self.0.lock();
+        keys.retain(|entry| now.duration_since(entry.last_used) < IDLE_LIMIT);
+        let unlocked =
+            keys.iter_mut().find(|entry| entry.holder == holder && entry.location == location)?;
+        unlocked.last_used = now;
+        Some(unlocked.key.clone())
     }
 
     pub fn insert(&self, holder: Holder, location: String, key: TypedKey, now: Instant) {
-        let mut all = self.0.lock();
-        all.retain(|one| one.holder != holder || one.location != location);
-        all.push_front(Unlocked { holder, location, key, used: now });
-        all.truncate(CAPACITY);
+        let mut keys = self.0.lock();
+        keys.retain(|entry| entry.holder != holder || entry.location != location);
+        keys.push_front(Unlocked { holder, location, key, last_used: now });
+        keys.truncate(CAPACITY);
     }
 
     /// Forgets all keys of a holder.
     pub fn forget(&self, holder: Holder) {
-        self.0.lock().retain(|one| one.holder != holder);
+        self.0.lock().retain(|entry| entry.holder != holder);
     }
 }
 

@@ -74,19 +74,18 @@ fn is_same_origin(headers: &HeaderMap, server: &Authority) -> bool {
     let port = |authority: &Authority, scheme: &str| {
         authority.port_u16().unwrap_or(if scheme == "https" { 443 } else { 80 })
     };
-    origin.is_some_and(|origin| {
-        let scheme = origin.scheme_str().unwrap_or_default();
-        origin.authority().is_some_and(|from| {
-            from.host().eq_ignore_ascii_case(server.host())
-                && port(from, scheme) == port(server, scheme)
-        })
-    })
+
+    let Some(origin) = origin else { return false };
+    let Some(source) = origin.authority() else { return false };
+    let scheme = origin.scheme_str().unwrap_or_default();
+    source.host().eq_ignore_ascii_case(server.host())
+        && port(source, scheme) == port(server, scheme)
 }
 
 /// Returns the session secret from the cookie named `cookie`.
 pub(crate) fn session_cookie<'h>(headers: &'h HeaderMap, cookie: &str) -> Option<&'h str> {
-    let all = headers.get_all(COOKIE).iter().filter_map(|value| value.to_str().ok());
-    all.flat_map(|value| value.split(';')).find_map(|part| {
+    let values = headers.get_all(COOKIE).iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(';')).find_map(|part| {
         part.trim().split_once('=').filter(|(name, _)| *name == cookie).map(|(_, value)| value)
     })
 }
@@ -103,11 +102,9 @@ fn caller(provider: &Provider, headers: &HeaderMap) -> Result<Option<(Caller, bo
 
 /// Returns whether a read must show every write that was acknowledged before it, even on a follower.
 fn wants_latest(headers: &HeaderMap) -> Result<bool, Problem> {
-    match headers
-        .get("cairn-consistency")
-        .map(|value| value.as_bytes().to_ascii_lowercase())
-        .as_deref()
-    {
+    let consistency =
+        headers.get("cairn-consistency").map(|value| value.as_bytes().to_ascii_lowercase());
+    match consistency.as_deref() {
         None | Some(b"local") => Ok(false),
         Some(b"latest") => Ok(true),
         Some(_) => {
@@ -131,13 +128,13 @@ async fn authorize(
         return Err(Problem::new(ProblemCode::UnknownHost, text));
     }
 
-    let changes =
+    let is_mutation =
         !matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE);
     let cross_origin =
         || Problem::new(ProblemCode::CrossOrigin, "cross-origin write request rejected");
     if is_public(&path) {
         // Other public routes reject mutating methods themselves.
-        if changes && path.starts_with("/sign-") && !is_same_origin(headers, &server) {
+        if is_mutation && path.starts_with("/sign-") && !is_same_origin(headers, &server) {
             return Err(cross_origin());
         }
         return Ok(next.run(request).await);
@@ -153,7 +150,7 @@ async fn authorize(
             .hint("send fewer requests, or raise http.rate in cairn.toml and remount"));
     }
 
-    if !changes {
+    if !is_mutation {
         check_route(&caller, request.method(), &path)?;
         if wants_latest(headers)? {
             provider.call(AwaitLatest {}).await?;
@@ -171,21 +168,21 @@ async fn authorize(
     let allowed = check_route(&caller, request.method(), &path);
     let mut query = request.uri().query().unwrap_or_default().split('&');
     let note = if query.any(|part| part == "dry_run=true") { " (dry run)" } else { "" };
-    let who = caller.name.clone();
-    let what = format!("{} {path}{note}", request.method());
+    let caller_name = caller.name.clone();
+    let operation = format!("{} {path}{note}", request.method());
     request.extensions_mut().insert(caller);
 
     let provider = Arc::clone(provider);
     // Run in a task so that the request is audited even if the client disconnects.
-    let answered = tokio::spawn(async move {
+    let task = tokio::spawn(async move {
         let response = match allowed {
             Ok(()) => next.run(request).await,
             Err(problem) => problem.into_response(),
         };
-        provider.audit(who, what, response.status().to_string()).await;
+        provider.audit(caller_name, operation, response.status().to_string()).await;
         response
     });
-    answered.await.map_err(|cut| Problem::new(ProblemCode::Failed, cut.to_string()))
+    task.await.map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))
 }
 
 impl Caller {
@@ -226,6 +223,12 @@ pub(crate) fn wants_page(path: &str, headers: &HeaderMap) -> bool {
     !path.starts_with("/api/") && accepts.is_some_and(|accept| accept.contains("text/html"))
 }
 
+fn is_upload(request: &Request) -> bool {
+    let path = request.uri().path();
+    matches!(*request.method(), Method::PUT | Method::PATCH | Method::POST)
+        && (path.starts_with("/api/files/") || path.starts_with("/api/uploads"))
+}
+
 /// Applies the concurrency limit, timeout, authorization and security headers to every request.
 pub(crate) async fn guard(
     State(provider): State<Arc<Provider>>,
@@ -235,26 +238,19 @@ pub(crate) async fn guard(
     let request = drain_on_drop(request);
     let is_page = wants_page(request.uri().path(), request.headers());
     let is_pinning = request.uri().path().starts_with("/psa/");
-    let answer = match provider.requests.try_acquire() {
+    let result = match provider.requests.try_acquire() {
         Err(_) => Err(Problem::new(ProblemCode::TooMany, "too many concurrent requests")),
         // Uploads have a timeout per chunk instead of per request.
-        Ok(_permit)
-            if matches!(*request.method(), Method::PUT | Method::PATCH | Method::POST)
-                && ["/api/files/", "/api/uploads"]
-                    .iter()
-                    .any(|start| request.uri().path().starts_with(start)) =>
-        {
-            authorize(&provider, request, next).await
-        }
+        Ok(_permit) if is_upload(&request) => authorize(&provider, request, next).await,
         Ok(_permit) => {
             match tokio::time::timeout(DEADLINE, authorize(&provider, request, next)).await {
-                Ok(answer) => answer,
+                Ok(result) => result,
                 Err(_) => Err(Problem::new(ProblemCode::Timeout, "the request timed out")),
             }
         }
     };
 
-    let mut response = match answer {
+    let mut response = match result {
         Ok(response) => response,
         Err(problem) if is_page && problem.code == ProblemCode::Unauthenticated => {
             (StatusCode::SEE_OTHER, [(LOCATION, "/sign-in")]).into_response()

@@ -16,12 +16,13 @@ const MAX_CALLERS: usize = 1024;
 pub(crate) struct RateLimiter {
     /// Sustained requests per second per caller; 0 disables the limit.
     per_second: u64,
-    tokens: Mutex<HashMap<String, (TokenBucket, Instant)>>,
+    /// Each caller's bucket, and the time up to which it has been refilled.
+    buckets: Mutex<HashMap<String, (TokenBucket, Instant)>>,
 }
 
 impl RateLimiter {
     pub fn new(per_second: u32) -> Self {
-        Self { per_second: u64::from(per_second), tokens: Mutex::default() }
+        Self { per_second: u64::from(per_second), buckets: Mutex::default() }
     }
 
     /// Counts a request, or returns how long to wait if the caller is over its limit.
@@ -30,25 +31,25 @@ impl RateLimiter {
             return Ok(());
         }
 
-        let filled = |(mut bucket, since): (TokenBucket, Instant)| {
+        let refilled = |(mut bucket, since): (TokenBucket, Instant)| {
             bucket.refill(now.saturating_duration_since(since));
             bucket
         };
 
-        let mut all = self.tokens.lock();
-        if all.len() >= MAX_CALLERS && !all.contains_key(caller) {
-            all.retain(|_, one| !filled(*one).is_full());
+        let mut buckets = self.buckets.lock();
+        if buckets.len() >= MAX_CALLERS && !buckets.contains_key(caller) {
+            buckets.retain(|_, entry| !refilled(*entry).is_full());
         }
 
         let full = || TokenBucket::new(self.per_second, self.per_second * BURST_S);
-        let mut bucket = all.get(caller).map_or_else(full, |one| filled(*one));
+        let mut bucket = buckets.get(caller).map_or_else(full, |entry| refilled(*entry));
         let wait = bucket.time_until(1);
         if !wait.is_zero() {
             return Err(wait);
         }
 
         bucket.take(1);
-        all.insert(caller.to_owned(), (bucket, now));
+        buckets.insert(caller.to_owned(), (bucket, now));
         Ok(())
     }
 }
@@ -82,6 +83,6 @@ mod tests {
             let now = start + Duration::from_secs(n as u64);
             rate_limiter.acquire(&n.to_string(), now).unwrap();
         }
-        assert!(rate_limiter.tokens.lock().len() <= MAX_CALLERS);
+        assert!(rate_limiter.buckets.lock().len() <= MAX_CALLERS);
     }
 }

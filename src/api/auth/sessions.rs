@@ -21,6 +21,7 @@ pub(super) struct SessionTable {
 
 impl SessionTable {
     pub fn new(capacity: usize) -> Self {
+        debug_assert!(capacity > 0, "a table without capacity has no oldest session to evict");
         Self { capacity, sessions: Vec::new() }
     }
 
@@ -38,6 +39,7 @@ impl SessionTable {
             self.sessions.remove(0);
         }
         self.sessions.push(Session { sha256, caller, token, expires });
+        debug_assert!(self.sessions.len() <= self.capacity, "the table outgrew its capacity");
     }
 
     fn position(&self, sha256: &str, now: Timestamp) -> Option<usize> {
@@ -54,7 +56,7 @@ impl SessionTable {
 
     /// Removes an unexpired session and returns its caller.
     pub fn take(&mut self, sha256: &str, now: Timestamp) -> Option<Caller> {
-        let at = self.position(sha256, now)?;
-        Some(self.sessions.remove(at).caller)
+        let index = self.position(sha256, now)?;
+        Some(self.sessions.remove(index).caller)
     }
 }

@@ -34,7 +34,11 @@ const ALL_METHODS: [&str; 3] = ["/api/replication/operation", "/api/uploads", "/
 const ALL_METHODS_BELOW: [&str; 3] = ["/api/files/", "/api/uploads/", "/files/"];
 
 fn check(caller: &Caller, allowed: bool) -> Result<(), Problem> {
-    let Some(user) = caller.user.as_ref().filter(|_| !allowed) else { return Ok(()) };
+    let Some(user) = &caller.user else { return Ok(()) };
+    if allowed {
+        return Ok(());
+    }
+
     let text = format!("{} is restricted to user {user}, but this covers all files", caller.name);
     Err(Problem::new(ProblemCode::Forbidden, text)
         .hint("use a token that was created without --user, or read files at /api/files/PATH"))

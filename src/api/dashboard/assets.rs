@@ -35,16 +35,18 @@ pub(super) static SCRIPTS: LazyLock<Vec<String>> = LazyLock::new(|| {
 });
 
 fn address(name: &str) -> String {
-    let bytes = FILES.iter().find(|file| file.0 == name).map_or("", |file| file.2);
+    let asset = FILES.iter().find(|(known, ..)| *known == name);
+    debug_assert!(asset.is_some(), "no asset is named {name}");
+    let bytes = asset.map_or("", |(.., content)| *content);
     let hash = hex(&sha256(bytes.as_bytes())[..6]);
     format!("/assets/{name}?{hash}")
 }
 
 /// Serves `GET /assets/NAME`.
 pub(super) async fn asset(PathParam(name): PathParam) -> Response {
-    let Some((_, kind, bytes)) = FILES.iter().find(|file| file.0 == name) else {
+    let Some((_, kind, bytes)) = FILES.iter().find(|(known, ..)| *known == name) else {
         return Problem::new(ProblemCode::NotFound, "asset not found").into_response();
     };
-    let keep = "public, max-age=31536000, immutable";
-    ([(CONTENT_TYPE, *kind), (CACHE_CONTROL, keep)], *bytes).into_response()
+    let cache_control = "public, max-age=31536000, immutable";
+    ([(CONTENT_TYPE, *kind), (CACHE_CONTROL, cache_control)], *bytes).into_response()
 }

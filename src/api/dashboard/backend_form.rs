@@ -62,7 +62,7 @@ pub(super) fn form(id: &str, fields: &Fields) -> Markup {
 
 /// Returns the submitted settings that differ from those in `url`, and marks the invalid ones.
 pub(super) fn parse_form(url: &str, fields: &mut Fields) -> BTreeMap<String, String> {
-    let submitted = names().map(|key| (key.to_owned(), fields.one(key).to_owned()));
+    let submitted = names().map(|key| (key.to_owned(), fields.value(key).to_owned()));
     let changes: BTreeMap<_, _> =
         submitted.filter(|(key, value)| *value != url_setting(url, key)).collect();
 

@@ -7,7 +7,8 @@ use maud::{Markup, html};
 use super::components::unix_moment;
 
 /// Width and height of the drawing, which is scaled to fit its container.
-const SIZE: (f64, f64) = (1000.0, 200.0);
+const WIDTH: f64 = 1000.0;
+const HEIGHT: f64 = 200.0;
 /// Number of line colours. Further lines are dashed.
 const COLOURS: usize = 6;
 
@@ -31,20 +32,20 @@ pub(super) struct Frame {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "the error is far below one pixel")]
-fn share(part: i64, all: i64) -> f64 {
-    part as f64 / all.max(1) as f64
+fn share(part: i64, total: i64) -> f64 {
+    part as f64 / total.max(1) as f64
 }
 
 impl Frame {
-    fn path(&self, points: &[(i64, f64)], most: f64) -> String {
-        let (width, height) = SIZE;
+    fn path(&self, points: &[(i64, f64)], scale: f64) -> String {
+        debug_assert!(scale > 0.0, "a scale of zero gives no coordinates");
         let mut path = String::new();
         let mut last: Option<i64> = None;
-        for (at, value) in points {
-            let x = (share(at - self.from, self.to - self.from) * width).clamp(0.0, width);
-            let y = height - value / most * height;
-            let is_contiguous = last.is_some_and(|last| at - last <= 2 * self.step);
-            last = Some(*at);
+        for (time, value) in points {
+            let x = (share(time - self.from, self.to - self.from) * WIDTH).clamp(0.0, WIDTH);
+            let y = HEIGHT - value / scale * HEIGHT;
+            let is_contiguous = last.is_some_and(|last| time - last <= 2 * self.step);
+            last = Some(*time);
 
             // `h0` makes an isolated point visible as a dot.
             let written = if is_contiguous {
@@ -59,16 +60,20 @@ impl Frame {
         path
     }
 
-    /// Renders a chart scaled from zero to the maximum value. `shown` formats a value with its
-    /// unit.
-    pub fn chart(&self, title: &str, lines: &[Line<'_>], shown: fn(f64) -> String) -> Markup {
+    /// Renders a chart scaled from zero to the maximum value. `format_value` adds a value's unit.
+    pub fn chart(
+        &self,
+        title: &str,
+        lines: &[Line<'_>],
+        format_value: fn(f64) -> String,
+    ) -> Markup {
         let values = lines.iter().flat_map(|line| line.points).map(|(_, value)| *value);
-        let most = values.fold(0.0, f64::max);
-        let scale = if most > 0.0 { most } else { 1.0 };
+        let maximum = values.fold(0.0, f64::max);
+        let scale = if maximum > 0.0 { maximum } else { 1.0 };
         html! {
             figure.chart {
                 figcaption { (title) }
-                p.scale { (shown(most)) }
+                p.scale { (format_value(maximum)) }
                 svg viewBox="0 -4 1000 208" preserveAspectRatio="none" aria-hidden="true" {
                     path.grid d="M0 0H1000M0 100H1000M0 200H1000" {}
                     @for line in lines {
@@ -80,7 +85,7 @@ impl Frame {
                     @for line in lines {
                         li {
                             span class={ "dot " (class(line.colour)) } {}
-                            (line.name) ": " (shown(line.newest))
+                            (line.name) ": " (format_value(line.newest))
                         }
                     }
                 }
@@ -102,18 +107,18 @@ pub(super) fn slope(points: &[(i64, f64)]) -> Option<f64> {
         return None;
     }
 
-    let at = |second: i64| share(second - first, 1);
+    let elapsed = |second: i64| share(second - first, 1);
     let count = share(i64::try_from(points.len()).ok()?, 1);
-    let mean_at = points.iter().map(|(second, _)| at(*second)).sum::<f64>() / count;
+    let mean_elapsed = points.iter().map(|(second, _)| elapsed(*second)).sum::<f64>() / count;
     let mean = points.iter().map(|(_, value)| value).sum::<f64>() / count;
-    let mut up = 0.0;
-    let mut across = 0.0;
+    let mut covariance = 0.0;
+    let mut variance = 0.0;
     for (second, value) in points {
-        let deviation = at(*second) - mean_at;
-        up += deviation * (value - mean);
-        across += deviation * deviation;
+        let deviation = elapsed(*second) - mean_elapsed;
+        covariance += deviation * (value - mean);
+        variance += deviation * deviation;
     }
-    (across > 0.0).then(|| up / across)
+    (variance > 0.0).then(|| covariance / variance)
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use crate::runtime::Mount;
 use crate::types::{ByteSize, Timestamp, grouped, path_in_url};
 
 /// Number of characters of a message shown before it is collapsed.
-const DETAIL: usize = 120;
+const COLLAPSED_CHARS: usize = 120;
 
 /// Formats a byte count with a unit.
 pub(super) fn bytes(bytes: u64) -> String {
@@ -63,7 +63,7 @@ pub(super) fn badge(class: &str, word: &str) -> Markup {
 
 /// Renders an abbreviated CID, with the full value in its `title`.
 pub(super) fn cid(cid: &str) -> Markup {
-    let short = match (cid.get(..8), cid.len().checked_sub(6).and_then(|at| cid.get(at..))) {
+    let short = match (cid.get(..8), cid.len().checked_sub(6).and_then(|start| cid.get(start..))) {
         (Some(first), Some(last)) if cid.len() > 20 => format!("{first}…{last}"),
         _ => cid.to_owned(),
     };
@@ -91,8 +91,10 @@ pub(super) fn capital(text: &str) -> String {
 
 /// Renders a hint as a sentence, with a capital letter and a full stop.
 pub(super) fn sentence(text: &str) -> Markup {
+    // Responses and jobs carry an error as one text, with its hint on the last line.
+    let one_line = text.replace("\nhint: ", "; ");
     // A leading backticked command keeps its case.
-    html! { (words(&capital(&text.replace("\nhint: ", "; ")))) @if !text.ends_with(['.', '?']) { "." } }
+    html! { (words(&capital(&one_line))) @if !text.ends_with(['.', '?']) { "." } }
 }
 
 /// Renders a path from a response as a link to its page. A path with escapes or replacement
@@ -147,11 +149,11 @@ pub(super) fn encryption_badge(is_encrypted: bool) -> Markup {
     if is_encrypted { badge("good", "encrypted") } else { badge("warn", "not encrypted") }
 }
 
-/// Renders a backend's failure domain, with a warning if others in `all` share it.
-pub(super) fn failure_domain(backend: &Location, all: &[Location]) -> Markup {
+/// Renders a backend's failure domain, with a warning if other `locations` share it.
+pub(super) fn failure_domain(backend: &Location, locations: &[Location]) -> Markup {
     let Some(domain) = &backend.domain else { return html! { "–" } };
     let others =
-        all.iter().filter(|other| other.id != backend.id && other.domain == backend.domain);
+        locations.iter().filter(|other| other.id != backend.id && other.domain == backend.domain);
     let others: Vec<&str> = others.map(|other| other.id.as_str()).collect();
     html! {
         (domain_name(domain, &Mount::all().unwrap_or_default()))
@@ -164,9 +166,9 @@ pub(super) fn failure_domain(backend: &Location, all: &[Location]) -> Markup {
 /// Renders a message. A long one is collapsed to its beginning or, if it is a chain of errors, to
 /// its last clause, which has the advice.
 pub(super) fn detail(text: &str) -> Markup {
-    let start = text.char_indices().nth(DETAIL).and_then(|(end, _)| text.get(..end));
+    let start = text.char_indices().nth(COLLAPSED_CHARS).and_then(|(end, _)| text.get(..end));
     let advice = text.rsplit_once("; ").map(|(_, last)| last);
-    let advice = advice.filter(|last| text.starts_with("cannot ") && last.len() <= DETAIL);
+    let advice = advice.filter(|last| text.starts_with("cannot ") && last.len() <= COLLAPSED_CHARS);
     html! {
         @if let Some(start) = start {
             details {
@@ -226,25 +228,25 @@ pub(super) fn number(column: &str, value: impl Render) -> Markup {
 }
 
 /// Renders a submit button that posts `do=action`.
-pub(super) fn button(action: &str, words: &str) -> Markup {
-    html! { button type="submit" name="do" value=(action) { (words) } }
+pub(super) fn button(action: &str, label: &str) -> Markup {
+    html! { button type="submit" name="do" value=(action) { (label) } }
 }
 
 /// Like [`button`], for the main action of a form.
-pub(super) fn primary_button(action: &str, words: &str) -> Markup {
-    html! { button.first type="submit" name="do" value=(action) { (words) } }
+pub(super) fn primary_button(action: &str, label: &str) -> Markup {
+    html! { button.first type="submit" name="do" value=(action) { (label) } }
 }
 
 /// Like [`button`], for an action that deletes data or reduces its protection.
-pub(super) fn danger_button(action: &str, words: &str) -> Markup {
-    html! { button.danger type="submit" name="do" value=(action) { (words) } }
+pub(super) fn danger_button(action: &str, label: &str) -> Markup {
+    html! { button.danger type="submit" name="do" value=(action) { (label) } }
 }
 
 /// Renders the buttons of a confirmation page.
-pub(super) fn confirm_or_cancel(action: &str, words: &str, back: &str) -> Markup {
+pub(super) fn confirm_or_cancel(action: &str, label: &str, back: &str) -> Markup {
     html! {
         p.actions {
-            button.danger.first type="submit" name="do" value=(action) { (words) }
+            button.danger.first type="submit" name="do" value=(action) { (label) }
             a.button href=(back) { "Cancel" }
         }
     }
@@ -265,10 +267,10 @@ pub(super) fn backend_style(backend: &Location) -> (&'static str, &'static str) 
     match backend.state {
         BackendState::Down if Removable::of(&backend.url).is_some() => ("plain", "offline"),
         BackendState::Down => ("bad", "unreachable"),
-        _ if backend.is(|one| one.draining) => ("warn", "draining"),
-        _ if backend.is(|one| one.paused) => ("warn", "paused"),
+        _ if backend.is(|details| details.draining) => ("warn", "draining"),
+        _ if backend.is(|details| details.paused) => ("warn", "paused"),
         BackendState::ReadOnly => ("warn", "read-only"),
-        _ if backend.is(|one| one.read_only) => ("warn", "read-only"),
+        _ if backend.is(|details| details.read_only) => ("warn", "read-only"),
         BackendState::Full => ("bad", "full"),
         BackendState::Degraded => ("warn", "degraded"),
         BackendState::Up => ("good", "up"),
@@ -277,8 +279,8 @@ pub(super) fn backend_style(backend: &Location) -> (&'static str, &'static str) 
 
 /// Renders the badges that say whether a backend is encrypted or public.
 pub(super) fn privacy_badges(locations: &[Location], id: &str) -> Markup {
-    let found = locations.iter().find(|location| location.id == id);
-    let (encryption, is_public) = found.map(Location::privacy).unwrap_or_default();
+    let location = locations.iter().find(|location| location.id == id);
+    let (encryption, is_public) = location.map(Location::privacy).unwrap_or_default();
     html! {
         @if let Some(state) = encryption {
             " " (match state {
@@ -314,21 +316,31 @@ pub(super) fn event_style(severity: Severity) -> (&'static str, &'static str) {
     }
 }
 
-/// Renders a stacked bar with a legend. Each part is (CSS class, label, count, link).
-pub(super) fn shares(parts: &[(&str, &str, u64, &str)]) -> Markup {
-    let all = parts.iter().map(|part| part.2).sum::<u64>().max(1);
+/// One part of a stacked bar.
+pub(super) struct Share<'a> {
+    /// The CSS class that gives it its colour.
+    pub class: &'a str,
+    pub label: &'a str,
+    pub count: u64,
+    /// The target of its entry in the legend.
+    pub link: &'a str,
+}
+
+/// Renders a stacked bar with a legend.
+pub(super) fn shares(parts: &[Share<'_>]) -> Markup {
+    let total = parts.iter().map(|part| part.count).sum::<u64>().max(1);
     // Give nonzero parts a minimum width so that they stay visible.
-    let width = |count: u64| if count == 0 { 0 } else { (count * 1000 / all).max(6) };
-    let from = |number: usize| parts[..number].iter().map(|part| width(part.2)).sum::<u64>();
+    let width = |count: u64| if count == 0 { 0 } else { (count * 1000 / total).max(6) };
+    let offset = |index: usize| parts[..index].iter().map(|part| width(part.count)).sum::<u64>();
     html! {
         svg.shares viewBox="0 0 1000 10" preserveAspectRatio="none" aria-hidden="true" {
-            @for (number, (class, _, count, _)) in parts.iter().enumerate() {
-                rect class=(class) x=(from(number)) y="0" width=(width(*count)) height="10" {}
+            @for (index, part) in parts.iter().enumerate() {
+                rect class=(part.class) x=(offset(index)) y="0" width=(width(part.count)) height="10" {}
             }
         }
         ul.legend {
-            @for (class, word, count, to) in parts.iter().filter(|part| part.2 > 0) {
-                li { span class={ "dot " (class) } {} a href=(to) { (grouped(*count)) " " (word) } }
+            @for Share { class, label, count, link } in parts.iter().filter(|part| part.count > 0) {
+                li { span class={ "dot " (class) } {} a href=(link) { (grouped(*count)) " " (label) } }
             }
         }
     }
@@ -348,7 +360,8 @@ pub(super) fn used(backend: &Location) -> Markup {
 
 /// Formats a backend's read latency, or a dash if none has been measured.
 pub(super) fn read_time(backend: &Location) -> String {
-    match backend.backend().filter(|one| !one.answers_by_ms.is_empty()).map(|one| one.latency_ms) {
+    let measured = backend.backend().filter(|details| !details.answers_by_ms.is_empty());
+    match measured.map(|details| details.latency_ms) {
         Some(0) => "under 1 ms".to_owned(),
         Some(ms) => format!("{} ms", grouped(ms)),
         None => "–".to_owned(),
@@ -400,7 +413,9 @@ mod tests {
 
     #[test]
     fn tiny_share_stays_visible() {
-        let shown = shares(&[("bad", "lost", 1, "/"), ("good", "safe", 999_999, "/")]).0;
+        let lost = Share { class: "bad", label: "lost", count: 1, link: "/" };
+        let safe = Share { class: "good", label: "safe", count: 999_999, link: "/" };
+        let shown = shares(&[lost, safe]).0;
         assert!(shown.contains("width=\"6\"") && shown.contains("999,999 safe"), "{shown}");
     }
 }

@@ -41,29 +41,29 @@ impl Fields {
     }
 
     /// Returns the first value of `name`, trimmed, or an empty string if it is absent.
-    pub fn one(&self, name: &str) -> &str {
+    pub fn value(&self, name: &str) -> &str {
         self.raw(name).map_or("", str::trim)
     }
 
-    /// Like [`Fields::one`], but returns `None` for an empty value.
-    pub fn some(&self, name: &str) -> Option<String> {
-        Some(self.one(name)).filter(|value| !value.is_empty()).map(str::to_owned)
+    /// Like [`Fields::value`], but returns `None` for an empty value.
+    pub fn non_empty(&self, name: &str) -> Option<String> {
+        Some(self.value(name)).filter(|value| !value.is_empty()).map(str::to_owned)
     }
 
     /// Returns all values of `name`.
-    pub fn all(&self, name: &str) -> Vec<String> {
+    pub fn values_of(&self, name: &str) -> Vec<String> {
         let named = self.values.iter().filter(|(known, _)| known == name);
         named.map(|(_, value)| value.clone()).collect()
     }
 
     /// Returns the percent-decoded bytes of a hidden path field.
     pub fn path(&self, name: &str) -> Vec<u8> {
-        percent_decode_str(self.one(name)).collect()
+        percent_decode_str(self.value(name)).collect()
     }
 
     /// Encodes the non-empty values of `names` as a query string.
     pub fn query(&self, names: &[&str]) -> String {
-        let filled = names.iter().filter_map(|name| Some((name, self.some(name)?)));
+        let filled = names.iter().filter_map(|name| Some((name, self.non_empty(name)?)));
         Serializer::new(String::new()).extend_pairs(filled).finish()
     }
 
@@ -73,7 +73,13 @@ impl Fields {
         name: &str,
         parser: impl FnOnce(&str) -> Result<T, E>,
     ) -> Option<T> {
-        parser(&self.some(name)?).map_err(|error| self.reject(name, error.to_string())).ok()
+        match parser(&self.non_empty(name)?) {
+            Ok(value) => Some(value),
+            Err(error) => {
+                self.reject(name, error.to_string());
+                None
+            }
+        }
     }
 
     /// Drops a value, so that the form does not show it again.
@@ -107,7 +113,7 @@ impl Fields {
 
     /// Returns the error page for an unknown `do` action.
     pub fn unknown(&self) -> ErrorPage {
-        let text = format!("unknown action `{}`", self.one("do").escape_debug());
+        let text = format!("unknown action `{}`", self.value("do").escape_debug());
         Problem::new(ProblemCode::Usage, text).hint("go back and use a button on the page").into()
     }
 }

@@ -79,7 +79,7 @@ impl<'a> Input<'a> {
             select id=(name) name=(name) aria-describedby=(self.described_by(fields))
                 aria-invalid=[fields.error(name).map(|_| "true")] {
                 @for (value, label) in choices {
-                    option value=(value) selected[fields.one(name) == *value] { (label) }
+                    option value=(value) selected[fields.value(name) == *value] { (label) }
                 }
             }
         };
@@ -88,14 +88,14 @@ impl<'a> Input<'a> {
 
     /// Renders one checkbox per value.
     pub fn checkboxes(self, fields: &Fields, values: &[&str]) -> Markup {
-        let chosen = fields.all(self.name);
+        let chosen = fields.values_of(self.name);
         html! {
             fieldset aria-describedby=(self.described_by(fields)) {
                 legend { (self.label) }
                 @for value in values {
                     label.choice {
                         input type="checkbox" name=(self.name) value=(value)
-                            checked[chosen.iter().any(|one| one == value)]
+                            checked[chosen.iter().any(|choice| choice == value)]
                             aria-invalid=[fields.error(self.name).map(|_| "true")];
                         " " (value)
                     }

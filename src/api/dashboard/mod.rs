@@ -26,4 +26,4 @@ pub(super) mod router;
 mod settings_form;
 mod view;
 
-pub(super) use self::router::{nothing, router};
+pub(super) use self::router::{not_found, router};

@@ -123,54 +123,61 @@ fn with<R: DeserializeOwned, O: Into<Outcome>>(
     job: &Job,
     describe: impl FnOnce(&R) -> O,
 ) -> Option<Outcome> {
-    Some(describe(&R::deserialize(job.answer.as_ref()?).ok()?).into())
+    let response = R::deserialize(job.answer.as_ref()?).ok()?;
+    Some(describe(&response).into())
 }
 
 /// Returns `None` for a job that the dashboard did not start.
 fn describe(job: &Job) -> Option<Outcome> {
     match Action::from_label(&job.what)? {
         Action::CreateFolder => {
-            with(job, |done: &EditedFiles| format!("Created the folder {}.", done.path))
+            with(job, |response: &EditedFiles| format!("Created the folder {}.", response.path))
         }
-        Action::Rename => with(job, |done: &EditedFiles| {
-            format!("Renamed {} to {}.", done.path, done.to.as_deref().unwrap_or_default())
+        Action::Rename => with(job, |response: &EditedFiles| {
+            format!("Renamed {} to {}.", response.path, response.to.as_deref().unwrap_or_default())
         }),
-        Action::PromoteNode => with(job, |done: &Promoted| {
-            format!("Node {} is the leader, in epoch {}.", done.leader, done.epoch)
+        Action::PromoteNode => with(job, |response: &Promoted| {
+            format!("Node {} is the leader, in epoch {}.", response.leader, response.epoch)
         }),
         Action::RemoveNode => {
-            with(job, |done: &Left| format!("Node {} has left the cluster.", done.node))
+            with(job, |response: &Left| format!("Node {} has left the cluster.", response.node))
         }
         Action::Delete => with(job, deleted),
         Action::Replicate => with(job, replicated),
         Action::Verify => with(job, verified),
-        Action::Retry => with(job, |done: &PinsRetried| match done.contents {
+        Action::Retry => with(job, |response: &PinsRetried| match response.contents {
             0 => "Nothing was waiting for a retry.".to_owned(),
             count => format!("Retrying {} now.", pins(count)),
         }),
-        Action::Postpone => with(job, |done: &PinsCancelled| match done.cancelled {
+        Action::Postpone => with(job, |response: &PinsCancelled| match response.cancelled {
             0 => "Nothing was postponed: no selected pin is waiting for copies.".to_owned(),
             count => format!("Postponed the replication of {} for a day.", pins(count)),
         }),
         Action::Unpin => with(job, unpinned),
         Action::CountFiles => with(job, reports::map),
-        Action::Pause => with(job, |done: &QueuePauses| format!("Paused {}.", scope(done))),
-        Action::Resume => with(job, |done: &QueuePauses| format!("Resumed {}.", scope(done))),
+        Action::Pause => with(job, |response: &QueuePauses| format!("Paused {}.", scope(response))),
+        Action::Resume => {
+            with(job, |response: &QueuePauses| format!("Resumed {}.", scope(response)))
+        }
         Action::Heal => with(job, healed),
         Action::Checkpoint => with(job, checkpointed),
         Action::TestBackend => with(job, tested),
         Action::AddBackend => with(job, added),
-        Action::SetBackend => with(job, |done: &ChangedBackend| {
-            let text = match done.changed.len() {
-                0 => format!("The settings of {} are unchanged.", done.id),
-                _ => format!("Saved the settings of {}.", done.id),
+        Action::SetBackend => with(job, |response: &ChangedBackend| {
+            let text = match response.changed.len() {
+                0 => format!("The settings of {} are unchanged.", response.id),
+                _ => format!("Saved the settings of {}.", response.id),
             };
-            Outcome::from(text).warn(done.warning.clone())
+            Outcome::from(text).warn(response.warning.clone())
         }),
         Action::RecoverBackend => with(job, recovered),
         Action::EjectBackend => with(job, ejected),
-        Action::SetReadOnly => with(job, |done: &ReadOnlyState| {
-            format!("{} is now {}.", done.id, if done.read_only { "read-only" } else { "writable" })
+        Action::SetReadOnly => with(job, |response: &ReadOnlyState| {
+            format!(
+                "{} is now {}.",
+                response.id,
+                if response.read_only { "read-only" } else { "writable" }
+            )
         }),
         Action::Drain => with(job, drained),
         Action::RemoveBackend => with(job, removed),
@@ -180,50 +187,52 @@ fn describe(job: &Job) -> Option<Outcome> {
         }),
         Action::Rebalance => with(job, rebalanced),
         Action::SetPolicy | Action::PreviewPolicy => with(job, policy_set),
-        Action::DefinePolicy => with(job, |done: &DefinedPolicy| {
-            Outcome::from(format!("Saved the policy {}.", done.name))
-                .warn(unknown_backends(&done.unknown_backends))
+        Action::DefinePolicy => with(job, |response: &DefinedPolicy| {
+            Outcome::from(format!("Saved the policy {}.", response.name))
+                .warn(unknown_backends(&response.unknown_backends))
         }),
         Action::RemovePolicy => {
-            with(job, |done: &RemovedPolicy| format!("Removed the policy {}.", done.name))
+            with(job, |response: &RemovedPolicy| format!("Removed the policy {}.", response.name))
         }
-        Action::SetSettings => with(job, |done: &ChangedSettings| {
-            let later = done.at_next_mount.iter();
+        Action::SetSettings => with(job, |response: &ChangedSettings| {
+            let later = response.at_next_mount.iter();
             Outcome::from("Saved the settings.".to_owned())
                 .warn(later.map(|key| format!("`{key}` takes effect at the next mount.")))
-                .warn(done.warning.clone())
+                .warn(response.warning.clone())
         }),
-        Action::CreateSnapshot => with(job, |done: &Snapshot| {
-            format!("Created the snapshot {} with {}.", done.name, files(done.files))
+        Action::CreateSnapshot => with(job, |response: &Snapshot| {
+            format!("Created the snapshot {} with {}.", response.name, files(response.files))
         }),
-        Action::RestoreSnapshot => {
-            with(job, |done: &RestoredTree| restored(done.files, done.bytes, &done.path))
-        }
-        Action::RemoveSnapshot => {
-            with(job, |done: &RemovedSnapshot| format!("Deleted the snapshot {}.", done.removed))
-        }
-        Action::HoldSnapshot => with(job, |done: &Snapshot| {
-            format!("{} is {}.", done.name, if done.held { "held" } else { "released" })
+        Action::RestoreSnapshot => with(job, |response: &RestoredTree| {
+            restored(response.files, response.bytes, &response.path)
+        }),
+        Action::RemoveSnapshot => with(job, |response: &RemovedSnapshot| {
+            format!("Deleted the snapshot {}.", response.removed)
+        }),
+        Action::HoldSnapshot => with(job, |response: &Snapshot| {
+            format!("{} is {}.", response.name, if response.held { "held" } else { "released" })
         }),
         Action::RestoreVersion => with(job, restored_version),
-        Action::RestoreTrash => with(job, |done: &RestoredFile| restored(1, done.size, &done.path)),
+        Action::RestoreTrash => {
+            with(job, |response: &RestoredFile| restored(1, response.size, &response.path))
+        }
         Action::RestoreTrashPath => with(job, restored_from_trash),
-        Action::SetSchedule => {
-            with(job, |done: &ScheduleStatus| format!("Saved the schedule {}.", done.schedule.name))
-        }
-        Action::RunSchedule => with(job, |done: &ScheduleRun| match done.result {
-            RunResult::Skipped => format!("Nothing has changed since {}.", done.detail),
-            _ => format!("The run has finished: {} ({}).", done.detail, bytes(done.bytes)),
+        Action::SetSchedule => with(job, |response: &ScheduleStatus| {
+            format!("Saved the schedule {}.", response.schedule.name)
         }),
-        Action::RemoveSchedule => {
-            with(job, |done: &RemovedSchedule| format!("Deleted the schedule {}.", done.removed))
-        }
+        Action::RunSchedule => with(job, |response: &ScheduleRun| match response.result {
+            RunResult::Skipped => format!("Nothing has changed since {}.", response.detail),
+            _ => format!("The run has finished: {} ({}).", response.detail, bytes(response.bytes)),
+        }),
+        Action::RemoveSchedule => with(job, |response: &RemovedSchedule| {
+            format!("Deleted the schedule {}.", response.removed)
+        }),
         Action::CreateBackup => with(job, backed_up),
         Action::VerifyBackups => with(job, verified_backups),
         Action::DrillBackup => with(job, drilled),
-        Action::HoldBackup => {
-            with(job, |done: &ChangedBackup| format!("{} is {}.", done.id, done.state.as_str()))
-        }
+        Action::HoldBackup => with(job, |response: &ChangedBackup| {
+            format!("{} is {}.", response.id, response.state.as_str())
+        }),
         Action::RestoreBackup => with(job, restored_backup),
     }
 }
@@ -232,18 +241,21 @@ fn restored(count: u64, size: u64, path: &str) -> String {
     format!("Restored {} ({}) to /{}.", files(count), bytes(size), path.trim_start_matches('/'))
 }
 
-fn restored_from_trash(done: &RestoredFiles) -> Outcome {
+fn restored_from_trash(response: &RestoredFiles) -> Outcome {
     let skipped =
-        |omission: String| format!("{}: {}.", capital(&omission), done.skipped.join(", "));
-    Outcome::from(restored(done.files, done.bytes, &done.path)).warn(done.omission().map(skipped))
+        |omission: String| format!("{}: {}.", capital(&omission), response.skipped.join(", "));
+    Outcome::from(restored(response.files, response.bytes, &response.path))
+        .warn(response.omission().map(skipped))
 }
 
-fn restored_version(done: &RestoredPath) -> Outcome {
+fn restored_version(response: &RestoredPath) -> Outcome {
+    let has_overwritten = response.replaced + response.removed > 0;
+    let undo = if has_overwritten { response.undo.as_ref() } else { None };
     let text = html! {
         p.whole {
-            (restored(done.files, done.bytes, &done.path))
-            @if done.removed > 0 { " Deleted " (counted(done.removed, "newer entry", "newer entries")) "." }
-            @if let Some(name) = done.undo.as_ref().filter(|_| done.replaced + done.removed > 0) {
+            (restored(response.files, response.bytes, &response.path))
+            @if response.removed > 0 { " Deleted " (counted(response.removed, "newer entry", "newer entries")) "." }
+            @if let Some(name) = undo {
                 " The previous files are in " a href={ "/past?at=" (path_in_url(name.as_bytes())) } { (name) } "."
             }
         }
@@ -251,43 +263,50 @@ fn restored_version(done: &RestoredPath) -> Outcome {
 
     let blocked = format!(
         "{} not restored, because a folder has the name.",
-        counted(done.blocked, "file was", "files were")
+        counted(response.blocked, "file was", "files were")
     );
-    let lost = format!("{}: {}.", capital(&done.omission()), done.lost.join(", "));
+    let lost = format!("{}: {}.", capital(&response.omission()), response.lost.join(", "));
     Outcome::from(text)
-        .warn((done.blocked > 0).then_some(blocked))
-        .warn((done.lost_files > 0).then_some(lost))
+        .warn((response.blocked > 0).then_some(blocked))
+        .warn((response.lost_files > 0).then_some(lost))
 }
 
-fn backed_up(done: &Created) -> Outcome {
-    let files = files(done.files);
-    let written = bytes(done.written_bytes);
-    let privacy = if done.encrypted { "encrypted" } else { "not encrypted" };
-    Outcome::from(format!("Backed up {files} as {}, and wrote {written}, {privacy}.", done.id))
-        .with_problems("Not backed up:", &done.unreadable)
+fn backed_up(response: &Created) -> Outcome {
+    let files = files(response.files);
+    let written = bytes(response.written_bytes);
+    let privacy = if response.encrypted { "encrypted" } else { "not encrypted" };
+    Outcome::from(format!("Backed up {files} as {}, and wrote {written}, {privacy}.", response.id))
+        .with_problems("Not backed up:", &response.unreadable)
 }
 
-fn verified_backups(done: &Verified) -> Outcome {
-    let whole = done.backups.iter().filter(|backup| backup.is_whole()).count() as u64;
-    let all = counted(done.backups.len() as u64, "backup", "backups");
-    let text = format!("Read {}. No damage found in {whole} of {all}.", bytes(done.bytes_read));
-    let outcome = Outcome::from(text).with_problems("Damaged:", &done.damaged_parts);
-    done.backups.iter().fold(outcome, |outcome, backup| {
+fn verified_backups(response: &Verified) -> Outcome {
+    let whole = response.backups.iter().filter(|backup| backup.is_whole()).count() as u64;
+    let total = counted(response.backups.len() as u64, "backup", "backups");
+    let text =
+        format!("Read {}. No damage found in {whole} of {total}.", bytes(response.bytes_read));
+    let outcome = Outcome::from(text).with_problems("Damaged:", &response.damaged_parts);
+    response.backups.iter().fold(outcome, |outcome, backup| {
         outcome
             .with_problems(&format!("{} cannot restore", backup.id), &backup.affected)
             .with_problems(&format!("In {}, only Cairn can restore", backup.id), &backup.lost_nodes)
     })
 }
 
-fn drilled(done: &Restored) -> Outcome {
-    Outcome::from(format!("Restored and checked {} ({}).", files(done.files), bytes(done.bytes)))
-        .with_problems("Damaged:", &done.damaged)
-        .with_problems("Not restored:", &done.failed)
+fn drilled(response: &Restored) -> Outcome {
+    Outcome::from(format!(
+        "Restored and checked {} ({}).",
+        files(response.files),
+        bytes(response.bytes)
+    ))
+    .with_problems("Damaged:", &response.damaged)
+    .with_problems("Not restored:", &response.failed)
 }
 
-fn restored_backup(done: &ImportedBackup) -> Outcome {
-    let text = restored(done.files, done.bytes, &done.path);
-    Outcome::from(text).with_problems("Damaged:", &done.damaged).with_problems("At", &done.warnings)
+fn restored_backup(response: &ImportedBackup) -> Outcome {
+    let text = restored(response.files, response.bytes, &response.path);
+    Outcome::from(text)
+        .with_problems("Damaged:", &response.damaged)
+        .with_problems("At", &response.warnings)
 }
 
 fn pins(count: u64) -> String {
@@ -302,161 +321,171 @@ fn copies(count: u64) -> String {
     counted(count, "copy", "copies")
 }
 
-fn deleted(done: &EditedFiles) -> String {
-    match done.entries.saturating_sub(1) {
-        0 => format!("Deleted {}.", done.path),
+fn deleted(response: &EditedFiles) -> String {
+    match response.entries.saturating_sub(1) {
+        0 => format!("Deleted {}.", response.path),
         inside => {
-            format!("Deleted {} and {} in it.", done.path, counted(inside, "entry", "entries"))
+            format!("Deleted {} and {} in it.", response.path, counted(inside, "entry", "entries"))
         }
     }
 }
 
-fn replicated(done: &PinsReplicated) -> Outcome {
-    let complete = done.complete.unwrap_or_default();
+fn replicated(response: &PinsReplicated) -> Outcome {
+    let complete = response.complete.unwrap_or_default();
     let have = counted(complete, "pin has", "pins have");
-    let text = match &done.to {
+    let text = match &response.to {
         Some(backend) => format!("{have} a copy on {backend}."),
         None => format!("{have} the target number of copies."),
     };
-    let left = done.contents.saturating_sub(complete);
+    let left = response.contents.saturating_sub(complete);
     let warning = || format!("{} could not be copied yet; Activity shows why.", pins(left));
     Outcome::from(text).warn((left > 0).then(warning))
 }
 
-fn verified(done: &PinsVerified) -> Outcome {
-    let intact = copies(done.verified + done.audited);
+fn verified(response: &PinsVerified) -> Outcome {
+    let intact = copies(response.verified + response.audited);
     let repaired =
-        || format!("{} failed verification and had to be repaired.", copies(done.repaired));
-    Outcome::from(format!("Verified {intact} of {}.", pins(done.contents)))
-        .warn((done.repaired > 0).then(repaired))
+        || format!("{} failed verification and had to be repaired.", copies(response.repaired));
+    Outcome::from(format!("Verified {intact} of {}.", pins(response.contents)))
+        .warn((response.repaired > 0).then(repaired))
 }
 
-fn unpinned(done: &PinsUnpinned) -> String {
-    let what = match done.unpinned.as_slice() {
+fn unpinned(response: &PinsUnpinned) -> String {
+    let subject = match response.unpinned.as_slice() {
         [only] => only.path.clone(),
-        all => files(all.len() as u64),
+        several => files(several.len() as u64),
     };
-    format!("Unpinned {what}. One copy is kept; to undo this, clear the file's policy override.")
+    format!("Unpinned {subject}. One copy is kept; to undo this, clear the file's policy override.")
 }
 
-fn scope(done: &QueuePauses) -> String {
-    done.backend.as_ref().map_or_else(|| "replication".into(), |id| format!("replication to {id}"))
+fn scope(response: &QueuePauses) -> String {
+    response
+        .backend
+        .as_ref()
+        .map_or_else(|| "replication".into(), |id| format!("replication to {id}"))
 }
 
-fn healed(done: &HealReport) -> Outcome {
-    let text = if done.healed == 0 && done.left == 0 && done.cannot.is_empty() {
+fn healed(response: &HealReport) -> Outcome {
+    let text = if response.healed == 0 && response.left == 0 && response.cannot.is_empty() {
         "No pin needed repair.".to_owned()
     } else {
         format!(
             "Repaired {}; {} still need copies.",
-            pins(done.healed),
-            grouped(done.below_min + done.below_target)
+            pins(response.healed),
+            grouped(response.below_min + response.below_target)
         )
     };
 
-    let blocked = done.cannot.iter();
+    let blocked = response.cannot.iter();
     Outcome::from(text).warn(
-        blocked.map(|one| format!("{} cannot be repaired: {}.", pins(one.contents), one.reason)),
+        blocked
+            .map(|group| format!("{} cannot be repaired: {}.", pins(group.contents), group.reason)),
     )
 }
 
-fn checkpointed(done: &CheckpointStatus) -> Outcome {
-    let locations: Vec<String> = done.places.iter().map(ToString::to_string).collect();
-    Outcome::from(format!("Checkpoint {} is stored on {}.", done.sequence, locations.join(", ")))
-        .warn(done.refused.iter().cloned())
+fn checkpointed(response: &CheckpointStatus) -> Outcome {
+    let locations: Vec<String> = response.places.iter().map(ToString::to_string).collect();
+    Outcome::from(format!(
+        "Checkpoint {} is stored on {}.",
+        response.sequence,
+        locations.join(", ")
+    ))
+    .warn(response.refused.iter().cloned())
 }
 
-fn tested(done: &BackendTestReport) -> String {
-    let total: f64 = done.steps.iter().map(|step| step.ms).sum();
-    let passed =
-        format!("The backend passed all {} steps of the test in {total:.0} ms.", done.steps.len());
-    done.warnings.iter().fold(passed, |text, warning| format!("{text} Warning: {warning}."))
+fn tested(response: &BackendTestReport) -> String {
+    let total: f64 = response.steps.iter().map(|step| step.ms).sum();
+    let passed = format!(
+        "The backend passed all {} steps of the test in {total:.0} ms.",
+        response.steps.len()
+    );
+    response.warnings.iter().fold(passed, |text, warning| format!("{text} Warning: {warning}."))
 }
 
-fn added(done: &AddedBackend) -> Outcome {
-    let id = &done.id;
-    let text = if done.moved {
+fn added(response: &AddedBackend) -> Outcome {
+    let id = &response.id;
+    let text = if response.moved {
         format!("Found the backend {id} at its new address.")
     } else {
         format!("Added the backend {id}. Copies are uploaded in the background.")
     };
 
-    let shared = done.same_place_as.as_ref().map(|other| {
+    let shared = response.same_place_as.as_ref().map(|other| {
         format!(
             "{id} is on the same disk or in the same failure domain as {other}. One failure can \
              destroy both, so their copies count as one."
         )
     });
-    Outcome::from(text).warn(shared).warn(done.warning.clone())
+    Outcome::from(text).warn(shared).warn(response.warning.clone())
 }
 
-fn recovered(done: &RecoveredBackend) -> Outcome {
-    let id = &done.id;
-    if done.state == Some(BackendState::Down) {
+fn recovered(response: &RecoveredBackend) -> Outcome {
+    let id = &response.id;
+    if response.state == Some(BackendState::Down) {
         return Outcome::from(html! {}).warn([format!("{id} is still unreachable.")]);
     }
-    let verified = copies(done.proven);
-    let waiting = grouped(done.waiting);
+    let verified = copies(response.proven);
+    let waiting = grouped(response.waiting);
     Outcome::from(format!("{id} is reachable: {verified} verified, {waiting} still to verify."))
-        .warn((done.bad > 0).then(|| format!("{} failed verification.", copies(done.bad))))
+        .warn((response.bad > 0).then(|| format!("{} failed verification.", copies(response.bad))))
 }
 
-fn ejected(done: &EjectedBackend) -> Outcome {
-    let id = &done.id;
-    if !done.ejected {
+fn ejected(response: &EjectedBackend) -> Outcome {
+    let id = &response.id;
+    if !response.ejected {
         return format!("{id} is in use again.").into();
     }
     Outcome::from(format!("Ejected {id}. Its disk can be unmounted.")).warn(
-        (!done.complete).then(|| "it cannot restore every current file by itself.".to_owned()),
+        (!response.complete).then(|| "it cannot restore every current file by itself.".to_owned()),
     )
 }
 
-fn drained(done: &DrainReport) -> String {
-    let id = &done.id;
-    if !done.draining {
+fn drained(response: &DrainReport) -> String {
+    let id = &response.id;
+    if !response.draining {
         return format!("Stopped draining {id}. It accepts new copies again.");
     }
-    if done.copies_left == 0 {
+    if response.copies_left == 0 {
         return format!("{id} is empty and can be removed.");
     }
 
-    let eta = done.eta_s.filter(|seconds| *seconds > 0);
+    let eta = response.eta_s.filter(|seconds| *seconds > 0);
     let eta = eta.map_or_else(String::new, |eta| format!(", about {}", format_duration(eta)));
-    format!("Started draining {id}: {} left to move{eta}.", copies(done.copies_left))
+    format!("Started draining {id}: {} left to move{eta}.", copies(response.copies_left))
 }
 
-fn removed(done: &RemovedBackend) -> Outcome {
-    let lost = done.last_copies_given_up;
+fn removed(response: &RemovedBackend) -> Outcome {
+    let lost = response.last_copies_given_up;
     let warning = || {
         format!(
             "it held the last verified copy of {}: {}.",
             pins(lost),
-            done.given_up_paths.join(", ")
+            response.given_up_paths.join(", ")
         )
     };
 
-    let versions = (done.given_up_versions > 0).then(|| {
-        let versions = counted(done.given_up_versions, "earlier version", "earlier versions");
+    let versions = (response.given_up_versions > 0).then(|| {
+        let versions = counted(response.given_up_versions, "earlier version", "earlier versions");
         format!("the restore points have lost {versions}.")
     });
-    Outcome::from(format!("Removed the backend {}.", done.id))
+    Outcome::from(format!("Removed the backend {}.", response.id))
         .warn((lost > 0).then(warning))
         .warn(versions)
 }
 
-fn rebalanced(done: &RebalanceReport) -> Outcome {
-    let job = &done.migration.job;
+fn rebalanced(response: &RebalanceReport) -> Outcome {
+    let job = &response.migration.job;
     let text = match job.left + job.moved {
         0 => "No copies need to move.".to_owned(),
         count => format!("Moving {} ({}).", copies(count), bytes(job.left_bytes + job.moved_bytes)),
     };
-    let skipped = done.room_not_known.iter();
+    let skipped = response.room_not_known.iter();
     Outcome::from(text)
         .warn(skipped.map(|id| format!("{id} was skipped: its free space is unknown.")))
 }
 
-fn policy_set(done: &PolicyChange) -> Outcome {
-    match done {
+fn policy_set(response: &PolicyChange) -> Outcome {
+    match response {
         PolicyChange::Preview(preview) => reports::preview(preview).into(),
         PolicyChange::Volume(change) => {
             Outcome::from("Saved the volume policy.".to_owned()).warn(change.warning.clone())

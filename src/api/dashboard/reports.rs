@@ -19,7 +19,7 @@ pub(super) fn map(report: &PinMap) -> Markup {
         ("#Older", "warn"),
     ];
 
-    let strength = |part: u64, all: u64| match part * 10 / all.max(1) {
+    let strength = |part: u64, total: u64| match part * 10 / total.max(1) {
         _ if part == 0 => "",
         0..=2 => "faint",
         3..=7 => "half",
@@ -27,12 +27,12 @@ pub(super) fn map(report: &PinMap) -> Markup {
     };
 
     let path = report.path.trim_end_matches('/');
-    let head_of: Vec<&str> =
+    let headings: Vec<&str> =
         ["Name", "#Files"].into_iter().chain(COLUMNS.iter().map(|column| column.0)).collect();
     html! {
         p { "Counted " (counted(report.files, "file", "files")) " by number of copies and time of last verification." }
         table.heat {
-            (head(&head_of))
+            (head(&headings))
             tbody {
                 @for row in &report.rows {
                     @let name = &row.name;

@@ -52,7 +52,7 @@ impl IntoResponse for ErrorPage {
             p { (sentence(hint)) }
             p { a href="/" { "Go to the overview" } }
         };
-        let is_known = problem.code != ProblemCode::Unauthenticated;
-        (problem.code.status(), frame("Problem", None, is_known, &body)).into_response()
+        let is_signed_in = problem.code != ProblemCode::Unauthenticated;
+        (problem.code.status(), frame("Problem", None, is_signed_in, &body)).into_response()
     }
 }

@@ -19,7 +19,7 @@ use crate::api::error::{Problem, ProblemCode};
 use crate::api::provider::Provider;
 
 /// Responds with 404 for an unknown path, as HTML or JSON depending on the client.
-pub(crate) async fn nothing(uri: Uri, headers: HeaderMap) -> Response {
+pub(crate) async fn not_found(uri: Uri, headers: HeaderMap) -> Response {
     let problem = Problem::new(ProblemCode::NotFound, "page or endpoint not found");
     if wants_page(uri.path(), &headers) {
         return ErrorPage(problem.hint("use the navigation links above")).into_response();
@@ -32,19 +32,19 @@ pub(crate) fn router() -> Router<Arc<Provider>> {
     Router::new()
         .route("/", get(overview::overview))
         .route("/files", get(files::files).post(files::upload))
-        .route("/files/folder", get(file_edits::ask_folder).post(file_edits::create_folder))
-        .route("/files/rename", get(file_edits::ask_rename).post(file_edits::rename))
-        .route("/files/delete", get(file_edits::ask_delete).post(file_edits::delete))
+        .route("/files/folder", get(file_edits::new_folder_form).post(file_edits::create_folder))
+        .route("/files/rename", get(file_edits::rename_form).post(file_edits::rename))
+        .route("/files/delete", get(file_edits::delete_form).post(file_edits::delete))
         .route("/file", get(file::file).post(file::change))
         .route("/pins", get(pins::pins).post(pin::change))
         .route("/pins/{cid}", get(pin::pin))
         .route("/snapshots", get(snapshots::snapshots).post(snapshots::change))
         .route("/backups", get(schedules::backups).post(schedules::change))
-        .route("/backups/new", get(create::ask).post(create::create))
+        .route("/backups/new", get(create::form_page).post(create::create))
         .route("/backups/download", get(target::download))
         .route("/backups/target", get(target::target).post(target::change))
         .route("/versions", get(versions::versions).post(restore::restore))
-        .route("/restore", get(restore::ask))
+        .route("/restore", get(restore::preview_page))
         .route("/deleted", get(deleted::deleted))
         .route("/past", get(browse::browse))
         .route("/trash", get(trash::trash).post(trash::restore))
@@ -52,14 +52,14 @@ pub(crate) fn router() -> Router<Arc<Provider>> {
         .route("/backends", get(backends::backends).post(backends::change))
         .route("/backends/add", get(add_backend::choose).post(add_backend::add))
         .route("/backends/{id}", get(backend::backend).post(backend::change))
-        .route("/backends/{id}/drain", get(drain::ask))
+        .route("/backends/{id}/drain", get(drain::preview_page))
         .route("/backends/{id}/remove", get(backend::removal))
         .route("/policies", get(policies::policies).post(policies::change))
         .route("/activity", get(activity::activity).post(activity::change))
         .route("/events", get(events::events))
         .route("/trends", get(trends::trends).post(trends::change))
         .route("/api", get(reference::reference))
-        .route("/sign-in", get(sign_in::ask).post(sign_in::begin))
+        .route("/sign-in", get(sign_in::form_page).post(sign_in::begin))
         .route("/sign-out", post(sign_in::end))
         .route("/assets/{name}", get(super::assets::asset))
 }

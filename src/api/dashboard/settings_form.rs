@@ -233,7 +233,9 @@ pub(super) fn parse_form(fields: &mut Fields, current: &VolumeSettings) -> SetSe
         }
         let check = |value: String| Settings::check_value(input.name, &value).map(|()| value);
         match kind.parse(text).and_then(check) {
-            Ok(value) => values.extend([(input.name.to_owned(), value)]),
+            Ok(value) => {
+                values.insert(input.name.to_owned(), value);
+            }
             Err(error) => fields.reject(input.name, error),
         }
     }
@@ -265,14 +267,14 @@ mod tests {
 
         let current: VolumeSettings = serde_json::from_value(stored.clone()).unwrap();
         let mut fields = values(&current);
-        assert_eq!(fields.one("replication.grace_s"), "15m");
-        assert_eq!(fields.one("capacity.alarm_bytes"), "50GB");
+        assert_eq!(fields.value("replication.grace_s"), "15m");
+        assert_eq!(fields.value("capacity.alarm_bytes"), "50GB");
 
         for (input, kind) in settings() {
             let (section, name) = input.name.split_once('.').unwrap();
             let known = &stored[section][name];
             let known = known.as_str().map_or_else(|| known.to_string(), str::to_owned);
-            assert_eq!(kind.parse(fields.one(input.name)), Ok(known), "{name}");
+            assert_eq!(kind.parse(fields.value(input.name)), Ok(known), "{name}");
         }
         assert!(parse_form(&mut fields, &current).values.is_empty() && fields.is_valid());
     }

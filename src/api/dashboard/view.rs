@@ -115,12 +115,12 @@ impl View {
 
     /// Redirects to `page`, which shows the results of `jobs`.
     pub fn redirect(page: &str, jobs: &[Job]) -> Response {
-        let mut to = page.to_owned();
+        let mut location = page.to_owned();
         for job in jobs {
-            let separator = if to.contains('?') { "&" } else { "?" };
-            to.extend([separator, "job=", &job.id]);
+            let separator = if location.contains('?') { "&" } else { "?" };
+            location.extend([separator, "job=", &job.id]);
         }
-        (StatusCode::SEE_OTHER, [(LOCATION, to)]).into_response()
+        (StatusCode::SEE_OTHER, [(LOCATION, location)]).into_response()
     }
 
     /// Wraps `body` in the layout, preceded by the results of the requested jobs.
@@ -138,15 +138,20 @@ pub(super) fn layout(title: &str, caller: Option<&Caller>, body: &Markup) -> Mar
     frame(title, caller, caller.is_some(), body)
 }
 
-/// Like [`layout`]. `is_known` controls whether the navigation and footer are shown.
-pub(super) fn frame(title: &str, caller: Option<&Caller>, is_known: bool, body: &Markup) -> Markup {
-    document(title, caller, is_known, None, body)
+/// Like [`layout`]. `is_signed_in` controls whether the navigation and footer are shown.
+pub(super) fn frame(
+    title: &str,
+    caller: Option<&Caller>,
+    is_signed_in: bool,
+    body: &Markup,
+) -> Markup {
+    document(title, caller, is_signed_in, None, body)
 }
 
 fn document(
     title: &str,
     caller: Option<&Caller>,
-    is_known: bool,
+    is_signed_in: bool,
     folder: Option<&Path>,
     body: &Markup,
 ) -> Markup {
@@ -177,10 +182,10 @@ fn document(
                             button type="submit" { "Sign out" }
                         }
                     }
-                    @if is_known { (navigation(title, caller)) }
+                    @if is_signed_in { (navigation(title, caller)) }
                 }
                 main id="main" tabindex="-1" { (body) }
-                @if is_known { (footer()) }
+                @if is_signed_in { (footer()) }
             }
         }
     }
@@ -189,10 +194,10 @@ fn document(
 fn navigation(title: &str, caller: Option<&Caller>) -> Markup {
     let is_allowed =
         |path: &str| caller.is_none_or(|caller| check_route(caller, &Method::GET, path).is_ok());
-    let has_title = |pages: &[(&str, &str)]| pages.iter().any(|page| page.1 == title);
-    let siblings = TABS.iter().filter(|tab| has_title(tab.1)).flat_map(|tab| tab.1);
+    let has_title = |pages: &[(&str, &str)]| pages.iter().any(|(_, name)| *name == title);
+    let siblings = TABS.iter().filter(|(_, pages)| has_title(pages)).flat_map(|(_, pages)| *pages);
     let siblings: Vec<_> = siblings
-        .filter(|page| is_allowed(page.0) && (page.1 != CLUSTER || title == CLUSTER))
+        .filter(|(path, name)| is_allowed(path) && (*name != CLUSTER || title == CLUSTER))
         .collect();
     html! {
         nav aria-label="Sections" {

@@ -57,12 +57,12 @@ pub(super) async fn add_or_change(
 ) -> Result<Response, Problem> {
     change.need(Role::Admin)?;
     let backend = backend.validate(Some(id.clone()))?;
-    let (what, request) = if backend.url.is_none() && !backend.settings.is_empty() {
+    let (description, request) = if backend.url.is_none() && !backend.settings.is_empty() {
         ("configure a backend", SetBackend { id, values: backend.settings }.into_message()?)
     } else {
         ("add a backend", AddBackend { url: backend.into_url()? }.into_message()?)
     };
-    change.submit_with_success(&provider, Role::Admin, what, request).await
+    change.submit_with_success(&provider, Role::Admin, description, request).await
 }
 
 /// The backend to test.
@@ -96,8 +96,8 @@ pub(super) async fn show(
     State(provider): ProviderState,
     PathParam(id): PathParam,
 ) -> JsonResult<Location> {
-    let all = provider.call(ListBackends {}).await?;
-    all.into_iter().find(|location| location.id == id).map(Json).ok_or_else(|| {
+    let locations = provider.call(ListBackends {}).await?;
+    locations.into_iter().find(|location| location.id == id).map(Json).ok_or_else(|| {
         Problem::new(ProblemCode::NotFound, format!("there is no backend `{id}`"))
             .hint("GET /api/replication/backends lists them")
     })

@@ -17,14 +17,17 @@ use crate::api::receive::{receive, write_all};
 use crate::protocol::operations::archive::Export;
 use crate::protocol::operations::info::Info;
 
+/// Returns the newest CAR version, which is the default.
 pub(super) fn newest() -> u8 {
     2
 }
 
 /// Rejects an unsupported CAR version.
 pub(super) fn check(version: u8) -> Result<(), Problem> {
-    let known = (1..=newest()).contains(&version);
-    known.then_some(()).ok_or_else(|| Problem::new(ProblemCode::Usage, "version must be 1 or 2"))
+    if !(1..=newest()).contains(&version) {
+        return Err(Problem::new(ProblemCode::Usage, "version must be 1 or 2"));
+    }
+    Ok(())
 }
 
 /// The path to export and the archive options.
@@ -79,8 +82,8 @@ pub(super) async fn import(
     caller.need_all_files()?;
     let path = path.unwrap_or_default();
     let handler = provider.handler();
-    let written = receive(&provider, body.into_data_stream(), move |pieces| {
-        write_all(handler.unpack(&path)?, pieces)
+    let written = receive(&provider, body.into_data_stream(), move |chunks| {
+        write_all(handler.unpack(&path)?, chunks)
     });
     Ok((StatusCode::CREATED, Json(written.await?.info)).into_response())
 }

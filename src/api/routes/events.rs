@@ -101,6 +101,41 @@ fn last_event_id(headers: &HeaderMap) -> Option<u64> {
     headers.get("last-event-id")?.to_str().ok()?.trim().parse().ok()
 }
 
+/// Sends the events that match `query` as they occur, until the client or the volume is gone.
+async fn forward_events(
+    provider: &Provider,
+    mut query: EventQuery,
+    sender: &mpsc::Sender<Result<SseEvent, Infallible>>,
+) {
+    let mut event_watch = provider.follow();
+    loop {
+        event_watch.mark_unchanged();
+
+        // The volume is being unmounted. The client reconnects to the next daemon.
+        let Ok(page) = read_page(provider, query.clone()).await else { return };
+        for event in &page.events {
+            let data = match encode(event) {
+                Ok(data) => data.to_string(),
+                Err(failure) => return tracing::error!(%failure, "cannot encode an event"),
+            };
+            let message = SseEvent::default().id(event.number.to_string()).data(data);
+            if sender.send(Ok(message)).await.is_err() {
+                return;
+            }
+        }
+
+        query.after = Some(page.next);
+        if page.more {
+            continue;
+        }
+
+        tokio::select! {
+            _ = tokio::time::timeout(POLL_INTERVAL, event_watch.changed()) => {}
+            () = sender.closed() => return,
+        }
+    }
+}
+
 /// Stream events as Server-Sent Events, starting now, at `since`, or after `after` or
 /// Last-Event-ID. The stream ends after `limit` events.
 #[utoipa::path(get, path = "/api/events/stream", tag = "events", params(EventsParams), responses((status = 200, body = Event, content_type = "text/event-stream")))]
@@ -127,36 +162,10 @@ pub(super) async fn follow(
         read_page(&provider, query.clone()).await?;
     }
 
-    let (sender, mut receiver) = mpsc::channel::<Result<SseEvent, Infallible>>(BUFFERED_EVENTS);
+    let (sender, mut receiver) = mpsc::channel(BUFFERED_EVENTS);
     tokio::spawn(async move {
         let _permit = permit;
-        let mut event_watch = provider.follow();
-        loop {
-            event_watch.mark_unchanged();
-
-            // The volume is being unmounted. The client reconnects to the next daemon.
-            let Ok(page) = read_page(&provider, query.clone()).await else { return };
-            for event in &page.events {
-                let data = match encode(event) {
-                    Ok(data) => data.to_string(),
-                    Err(failure) => return tracing::error!(%failure, "cannot encode an event"),
-                };
-                let sent = SseEvent::default().id(event.number.to_string()).data(data);
-                if sender.send(Ok(sent)).await.is_err() {
-                    return;
-                }
-            }
-
-            query.after = Some(page.next);
-            if page.more {
-                continue;
-            }
-
-            tokio::select! {
-                _ = tokio::time::timeout(POLL_INTERVAL, event_watch.changed()) => {}
-                () = sender.closed() => return,
-            }
-        }
+        forward_events(&provider, query, &sender).await;
     });
 
     let events =

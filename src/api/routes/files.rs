@@ -169,8 +169,8 @@ pub(super) async fn get(
 ) -> Result<Response, Problem> {
     caller.need(Role::Operator)?;
     let files = provider.files.of(caller.access());
-    let of = request.uri().path().strip_prefix("/api/files/");
-    let info_path = of.and_then(|path| path.strip_suffix("/info"));
+    let encoded_path = request.uri().path().strip_prefix("/api/files/");
+    let info_path = encoded_path.and_then(|path| path.strip_suffix("/info"));
     let info_path: Option<Vec<u8>> = info_path.map(|path| percent_decode_str(path).collect());
 
     let rest = request.uri().path_and_query().map_or("/", |rest| rest.as_str());
@@ -185,7 +185,9 @@ pub(super) async fn get(
 
     // The router is infallible: errors are returned as responses.
     let Ok(response) = files.oneshot(request).await;
-    if let Some(path) = info_path.filter(|_| response.status() == StatusCode::NOT_FOUND) {
+    if response.status() == StatusCode::NOT_FOUND
+        && let Some(path) = info_path
+    {
         let info = provider.call_as(&caller, GetInfo { path }).await?;
         return Ok((Extension(params.unused(Served::Info)), Json(info)).into_response());
     }
@@ -228,8 +230,8 @@ pub(super) struct PutParams {
     replace: Option<bool>,
 }
 
-/// Returns the precondition in `If-Match` (RFC 9110, 13.1.1), or `or` if the header is absent.
-pub(crate) fn expected(headers: &HeaderMap, or: Expected) -> Result<Expected, Problem> {
+/// Returns the precondition in `If-Match` (RFC 9110, 13.1.1), or `default` if the header is absent.
+pub(crate) fn expected(headers: &HeaderMap, default: Expected) -> Result<Expected, Problem> {
     let mut tags = Vec::new();
     for value in headers.get_all(IF_MATCH) {
         let value = value
@@ -240,7 +242,7 @@ pub(crate) fn expected(headers: &HeaderMap, or: Expected) -> Result<Expected, Pr
     }
 
     Ok(match tags.as_slice() {
-        [] => or,
+        [] => default,
         [any] if any == "*" => Expected::Something,
         _ => Expected::Tagged(tags),
     })
@@ -263,8 +265,8 @@ pub(super) async fn put(
         return Err(Problem::new(ProblemCode::Usage, "format must be car or omitted"));
     }
 
-    let replaced = if replace == Some(true) { Expected::Whatever } else { Expected::Nothing };
-    let expected = expected(&headers, replaced)?;
+    let default = if replace == Some(true) { Expected::Whatever } else { Expected::Nothing };
+    let expected = expected(&headers, default)?;
     if is_archive && expected != Expected::Nothing {
         return Err(Problem::new(ProblemCode::Usage, "an import cannot overwrite; use a new path"));
     }
@@ -277,19 +279,20 @@ pub(super) async fn put(
     }
 
     let access = caller.access();
-    let written = receive(&provider, body.into_data_stream(), move |pieces| {
+    let written = receive(&provider, body.into_data_stream(), move |chunks| {
         let upload = if is_archive {
             handler.unpack(&path)
         } else {
             handler.upload(&path, expected, &access)
         };
-        write_all(upload?, pieces)
+        write_all(upload?, chunks)
     });
 
     let written = written.await?;
-    let at = HeaderValue::from_str(uri.path()).unwrap_or(HeaderValue::from_static("/api/files/"));
+    let location =
+        HeaderValue::from_str(uri.path()).unwrap_or(HeaderValue::from_static("/api/files/"));
     let status = if written.is_new { StatusCode::CREATED } else { StatusCode::OK };
-    let mut response = (status, [(LOCATION, at)], Json(written.info)).into_response();
+    let mut response = (status, [(LOCATION, location)], Json(written.info)).into_response();
     if let Some(tag) = written.tag.and_then(|tag| tag.parse().ok()) {
         response.headers_mut().insert(ETAG, tag);
     }

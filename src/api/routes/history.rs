@@ -43,12 +43,18 @@ pub(super) async fn history(
         return Err(Problem::new(ProblemCode::Usage, format!("points must be 1 to {MAX_POINTS}")));
     }
 
-    let at =
-        |name, text: Option<&str>| time_parameter(name, text).map(|at| at.map(|at| at.seconds));
+    let seconds = |name, text: Option<&str>| -> Result<_, Problem> {
+        Ok(time_parameter(name, text)?.map(|time| time.seconds))
+    };
     let request = GetHistory {
-        metrics: params.metric.iter().flat_map(|all| all.split(',')).map(str::to_owned).collect(),
-        from: at("from", params.from.as_deref())?,
-        to: at("to", params.to.as_deref())?,
+        metrics: params
+            .metric
+            .iter()
+            .flat_map(|names| names.split(','))
+            .map(str::to_owned)
+            .collect(),
+        from: seconds("from", params.from.as_deref())?,
+        to: seconds("to", params.to.as_deref())?,
         points,
     };
     provider.call(request).await.map(Json)

@@ -42,8 +42,8 @@ pub struct CheckedNode {
 }
 
 async fn nodes(provider: &Provider) -> Result<Vec<Backend>, Problem> {
-    let all = provider.call(ListBackends {}).await?;
-    let nodes: Vec<_> = all.iter().filter(|backend| backend.kind == KIND).collect();
+    let locations = provider.call(ListBackends {}).await?;
+    let nodes: Vec<_> = locations.iter().filter(|backend| backend.kind == KIND).collect();
     Ok(decode(encode(&nodes)?)?)
 }
 

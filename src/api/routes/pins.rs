@@ -51,12 +51,12 @@ impl Pins {
     }
 
     fn required_selectors(self) -> Result<Vec<What>, Problem> {
-        let all = self.selectors()?;
-        if all.is_empty() {
+        let selectors = self.selectors()?;
+        if selectors.is_empty() {
             let text = "no pins specified: send {\"cids\": [..]} or {\"paths\": [..]}";
             return Err(Problem::new(ProblemCode::Usage, text));
         }
-        Ok(all)
+        Ok(selectors)
     }
 }
 
@@ -137,17 +137,18 @@ pub(super) struct ReplicationResult {
 }
 
 impl ReplicateOptions {
+    /// Returns the job description and the request.
     fn into_request(self, of: Vec<What>) -> Result<(&'static str, Message), Problem> {
-        const WHAT: &str = "replicate pins";
+        const DESCRIPTION: &str = "replicate pins";
 
         let Self { to, target_backends, force, wait, backend_name, action } = self;
         check_action(action.as_deref(), &["replicate"])?;
         let mut backends = match (to, target_backends, backend_name) {
             (to, None, None) if !force => {
                 let request = ReplicatePins { of, to, wait: wait.unwrap_or(false) };
-                return Ok((WHAT, request.into_message()?));
+                return Ok((DESCRIPTION, request.into_message()?));
             }
-            (one, None, None) | (None, None, one) => Vec::from_iter(one),
+            (single, None, None) | (None, None, single) => Vec::from_iter(single),
             (None, Some(several), None) => several,
             _ => return Err(usage("to, target_backends and backend_name are mutually exclusive")),
         };
@@ -158,7 +159,7 @@ impl ReplicateOptions {
         if force && !wait {
             return Err(usage("force cannot be combined with `\"wait\": false`"));
         }
-        Ok((WHAT, ReplicateToBackends { of, backends, verify: force, wait }.into_message()?))
+        Ok((DESCRIPTION, ReplicateToBackends { of, backends, verify: force, wait }.into_message()?))
     }
 }
 
@@ -171,8 +172,9 @@ pub(super) async fn replicate(
 ) -> Result<Response, Problem> {
     let ReplicateRequest { cids, paths, to, target_backends, force, wait } = body;
     let options = ReplicateOptions { to, target_backends, force, wait, ..Default::default() };
-    let (what, request) = options.into_request(Pins { cids, paths }.required_selectors()?)?;
-    change.submit_with_success(&provider, Role::Operator, what, request).await
+    let (description, request) =
+        options.into_request(Pins { cids, paths }.required_selectors()?)?;
+    change.submit_with_success(&provider, Role::Operator, description, request).await
 }
 
 /// Create the missing copies of one pin now, or add copies on given backends (operator).
@@ -183,8 +185,8 @@ pub(super) async fn replicate_one(
     PathParam(cid): PathParam,
     JsonBody(options): JsonBody<ReplicateOptions>,
 ) -> Result<Response, Problem> {
-    let (what, request) = options.into_request(vec![What::Cid(cid)])?;
-    change.submit_with_success(&provider, Role::Operator, what, request).await
+    let (description, request) = options.into_request(vec![What::Cid(cid)])?;
+    change.submit_with_success(&provider, Role::Operator, description, request).await
 }
 
 /// The pins to unpin, and options.
@@ -213,7 +215,8 @@ async fn submit_unpin(
     change: ChangeRequest,
     request: Unpin,
 ) -> Result<Response, Problem> {
-    let needs_files = !request.files && request.of.iter().any(|one| matches!(one, What::Cid(_)));
+    let needs_files =
+        !request.files && request.of.iter().any(|selector| matches!(selector, What::Cid(_)));
     change.submit(provider, Role::Admin, "unpin", request).await.map_err(|problem| {
         if needs_files && problem.code == ProblemCode::Usage {
             return problem.hint("to unpin every file that has a CID, send {\"files\": true}");

@@ -85,8 +85,10 @@ impl Filter {
 
         let time = |text: Option<String>| {
             let Some(text) = text else { return Ok(None) };
-            let at = time_of(&text).ok_or_else(|| usage("before and after must be RFC 3339 times"));
-            at.map(|at| Some(at.as_nanos()))
+            match time_of(&text) {
+                Some(time) => Ok(Some(time.as_nanos())),
+                None => Err(usage("before and after must be RFC 3339 times")),
+            }
         };
         let meta: Option<BTreeMap<String, String>> =
             self.meta.map(|meta| serde_json::from_str(&meta)).transpose().map_err(|error| {

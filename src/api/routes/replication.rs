@@ -35,8 +35,8 @@ pub(super) async fn status(
     }
 
     let handler = provider.handler();
-    let seen = || handler.seen();
-    let cached = provider.status.get(&seen, async || {
+    let activity = || handler.seen();
+    let cached = provider.status.get(&activity, async || {
         let status = provider.call(GetStatus {}).await?;
         Ok(encode(&status)?.to_string().into())
     });
@@ -85,7 +85,8 @@ pub(super) async fn pins(
     VolumePath(path): VolumePath,
     QueryParams(params): QueryParams<PinsParams>,
 ) -> JsonResult<<ListPins as Request>::Response> {
-    let prefix = match (path.filter(|_| params.path.is_some()), params.cid) {
+    let path = if params.path.is_some() { path } else { None };
+    let prefix = match (path, params.cid) {
         (Some(_), Some(_)) => {
             return Err(Problem::new(ProblemCode::Usage, "path and cid are mutually exclusive"));
         }

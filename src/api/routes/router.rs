@@ -33,7 +33,7 @@ use crate::api::unknown_input::{DocumentedRoute, filtered};
 struct Document;
 
 fn documented_routes() -> OpenApiRouter<Arc<Provider>> {
-    let all: Vec<DocumentedRoute> = vec![
+    let documented: Vec<DocumentedRoute> = vec![
         routes!(super::health::healthz),
         routes!(super::health::readyz),
         routes!(super::health::metrics),
@@ -123,7 +123,7 @@ fn documented_routes() -> OpenApiRouter<Arc<Provider>> {
         routes!(tokens::revoke),
     ];
     let empty = OpenApiRouter::with_openapi(Document::openapi());
-    all.into_iter().map(filtered).fold(empty, OpenApiRouter::routes)
+    documented.into_iter().map(filtered).fold(empty, OpenApiRouter::routes)
 }
 
 /// Returns the router for all API routes.

@@ -195,13 +195,13 @@ impl Settings {
             patch.set(key, key, text)?;
         }
 
-        let now = &current.values;
-        let values = with_values(now, self.values.unwrap_or_default())?;
-        patch.set_policy("values", &values, now)?;
+        let current_policy = &current.values;
+        let values = with_values(current_policy, self.values.unwrap_or_default())?;
+        patch.set_policy("values", &values, current_policy)?;
         if let Some(text) = &self.policy {
             // The text omits options at their defaults, so it may be valid only with `values`.
-            let wanted = now.overridden_by(text).or_else(|_| values.overridden_by(text));
-            patch.set_policy("policy", &wanted.map_err(usage)?, now)?;
+            let wanted = current_policy.overridden_by(text).or_else(|_| values.overridden_by(text));
+            patch.set_policy("policy", &wanted.map_err(usage)?, current_policy)?;
         }
 
         add_section(&mut patch, "replication", &self.replication, &current.replication)?;

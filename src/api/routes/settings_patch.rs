@@ -70,8 +70,11 @@ impl SettingsPatch {
         wanted: &Policy,
         current: &Policy,
     ) -> Result<(), Problem> {
-        for ((key, value), (_, now)) in wanted.parts().into_iter().zip(current.parts()) {
-            if value != now {
+        for ((key, value), (current_key, current_value)) in
+            wanted.parts().into_iter().zip(current.parts())
+        {
+            debug_assert!(key == current_key, "two policies list their parts in different orders");
+            if value != current_value {
                 self.insert(field, key, value)?;
             }
         }

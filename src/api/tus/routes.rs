@@ -72,21 +72,21 @@ fn number(headers: &HeaderMap, name: &HeaderName) -> Result<u64, Problem> {
 
 /// Returns the decoded value of `name` from `Upload-Metadata` (`name BASE64,name BASE64`).
 fn metadata(headers: &HeaderMap, name: &str) -> Option<Vec<u8>> {
-    let all = headers.get("upload-metadata")?.to_str().ok()?;
-    let mut pairs = all.split(',').map(|pair| pair.trim().split_once(' ').unwrap_or((pair, "")));
+    let header = headers.get("upload-metadata")?.to_str().ok()?;
+    let mut pairs = header.split(',').map(|pair| pair.trim().split_once(' ').unwrap_or((pair, "")));
     let (_, value) = pairs.find(|(key, _)| key.trim() == name)?;
     Base::Base64Pad.decode(value.trim()).ok()
 }
 
-fn tus_response(status: StatusCode, offset: Option<&UploadProgress>) -> Response {
+fn tus_response(status: StatusCode, progress: Option<&UploadProgress>) -> Response {
     let mut response = status.into_response();
     let headers = response.headers_mut();
     headers.insert(RESUMABLE, HeaderValue::from_static(VERSION));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    if let Some(offset) = offset {
-        headers.insert(UPLOAD_OFFSET, offset.received.into());
-        headers.insert(UPLOAD_LENGTH, offset.length.into());
-        if let Ok(expires) = httpdate::fmt_http_date(offset.expires).parse() {
+    if let Some(progress) = progress {
+        headers.insert(UPLOAD_OFFSET, progress.received.into());
+        headers.insert(UPLOAD_LENGTH, progress.length.into());
+        if let Ok(expires) = httpdate::fmt_http_date(progress.expires).parse() {
             headers.insert(UPLOAD_EXPIRES, expires);
         }
     }
@@ -102,18 +102,18 @@ async fn append(
     from: u64,
     body: Body,
 ) -> Result<Response, Problem> {
-    let with = Arc::clone(provider);
-    let of = id.clone();
-    let written = receive(provider, body.into_data_stream(), move |pieces| {
-        let mut upload = with.partial.take(&of, from)?;
-        while let Some(Some(data)) = pieces.blocking_recv() {
+    let shared = Arc::clone(provider);
+    let upload_id = id.clone();
+    let written = receive(provider, body.into_data_stream(), move |chunks| {
+        let mut upload = shared.partial.take(&upload_id, from)?;
+        while let Some(Some(data)) = chunks.blocking_recv() {
             upload.write(&data)?;
         }
 
         upload.sync()?;
         let received = upload.received();
         if upload.is_complete() {
-            let written = upload.finish(&*with.handler(), &access)?;
+            let written = upload.finish(&*shared.handler(), &access)?;
             return Ok((received, Some(written)));
         }
         Ok((received, None))
@@ -121,9 +121,9 @@ async fn append(
 
     let (received, written) = written.await?;
     if let Some(written) = written {
-        let ended =
+        let complete =
             UploadProgress { received, length: received, expires: std::time::SystemTime::now() };
-        let mut response = tus_response(StatusCode::NO_CONTENT, Some(&ended));
+        let mut response = tus_response(StatusCode::NO_CONTENT, Some(&complete));
         response.headers_mut().remove(UPLOAD_EXPIRES);
         if let Some(tag) = written.tag.and_then(|tag| tag.parse().ok()) {
             response.headers_mut().insert(axum::http::header::ETAG, tag);
@@ -161,29 +161,30 @@ pub(crate) async fn begin(
     let path = metadata(&headers, "path").or_else(|| metadata(&headers, "filename"));
     let path = path.ok_or_else(|| usage("Upload-Metadata has neither `path` nor `filename`"))?;
     let replaces = metadata(&headers, "replace").is_some_and(|value| value == b"true");
-    let or = if replaces { Expected::Whatever } else { Expected::Nothing };
-    let about = UploadInfo::new(path, length, expected(&headers, or)?);
-    let with = Arc::clone(&provider);
-    let of = caller.access();
-    let begun = tokio::task::spawn_blocking(move || {
+    let default = if replaces { Expected::Whatever } else { Expected::Nothing };
+    let info = UploadInfo::new(path, length, expected(&headers, default)?);
+    let shared = Arc::clone(&provider);
+    let access = caller.access();
+    let created = tokio::task::spawn_blocking(move || {
         // Check the destination now, so that the client does not upload data only to be rejected.
-        drop(with.handler().upload(&about.path, about.expected.clone(), &of)?);
-        with.partial.begin(&about)
+        drop(shared.handler().upload(&info.path, info.expected.clone(), &access)?);
+        shared.partial.begin(&info)
     });
 
-    let id = begun.await.map_err(|cut| Problem::new(ProblemCode::Failed, cut.to_string()))??;
-    let at = format!("/api/uploads/{id}");
-    let has_piece = headers.get(CONTENT_TYPE).is_some_and(|kind| kind == CHUNK_MEDIA_TYPE);
-    let mut response = if has_piece || length == 0 {
-        append(&provider, caller.access(), id, 0, if has_piece { body } else { Body::empty() })
+    let id =
+        created.await.map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))??;
+    let location = format!("/api/uploads/{id}");
+    let has_chunk = headers.get(CONTENT_TYPE).is_some_and(|kind| kind == CHUNK_MEDIA_TYPE);
+    let mut response = if has_chunk || length == 0 {
+        append(&provider, caller.access(), id, 0, if has_chunk { body } else { Body::empty() })
             .await?
     } else {
         tus_response(StatusCode::CREATED, Some(&provider.partial.offset(&id)?))
     };
 
     *response.status_mut() = StatusCode::CREATED;
-    if let Ok(at) = at.parse() {
-        response.headers_mut().insert(LOCATION, at);
+    if let Ok(location) = location.parse() {
+        response.headers_mut().insert(LOCATION, location);
     }
     Ok(response)
 }

@@ -93,13 +93,13 @@ fn remove_if_present(folder: &Path) -> io::Result<()> {
     if_exists(fs::remove_dir_all(folder)).map(drop)
 }
 
-fn about(folder: &Path) -> io::Result<UploadInfo> {
-    let about: UploadInfo = serde_json::from_slice(&fs::read(folder.join("about.json"))?)?;
-    if about.format > FORMAT {
+fn read_info(folder: &Path) -> io::Result<UploadInfo> {
+    let info: UploadInfo = serde_json::from_slice(&fs::read(folder.join("about.json"))?)?;
+    if info.format > FORMAT {
         let text = format!("{} was created by a newer cairn; use that version", folder.display());
         return Err(io::Error::new(ErrorKind::InvalidData, text));
     }
-    Ok(about)
+    Ok(info)
 }
 
 /// Returns the durable length of an upload and the time of its last sync.
@@ -139,12 +139,12 @@ impl UploadStore {
     /// Removes expired uploads and returns the number of unfinished ones.
     fn remove_expired(&self) -> io::Result<usize> {
         let Some(entries) = if_exists(fs::read_dir(&self.dir))? else { return Ok(0) };
-        let mut left = 0;
+        let mut unfinished = 0;
         let mut finished = Vec::new();
         for entry in entries {
             let folder = entry?.path();
             let id = folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            let late =
+            let is_expired =
                 |(_, since): (u64, SystemTime)| since.elapsed().is_ok_and(|age| age > EXPIRY);
             let busy = self.busy.lock();
             let is_busy = busy.contains(&id);
@@ -152,10 +152,10 @@ impl UploadStore {
             drop(busy);
 
             // An upload with unreadable state is incomplete or damaged, so it is removed too.
-            if !is_busy && state.is_none_or(late) {
+            if !is_busy && state.is_none_or(is_expired) {
                 remove_if_present(&folder)?;
             } else if is_busy || folder.join("data").exists() {
-                left += 1;
+                unfinished += 1;
             } else {
                 finished.push((state.map(|(_, since)| since), folder));
             }
@@ -165,14 +165,14 @@ impl UploadStore {
         for (_, folder) in finished.iter().rev().skip(MAX_FINISHED) {
             remove_if_present(folder)?;
         }
-        Ok(left)
+        Ok(unfinished)
     }
 
     /// Creates an upload and returns its ID.
     ///
     /// # Errors
     /// Returns `Busy` if there are too many uploads or too little free space.
-    pub fn begin(&self, about: &UploadInfo) -> Result<String> {
+    pub fn begin(&self, info: &UploadInfo) -> Result<String> {
         let busy = |text: String| Err(Error::new(ErrorCode::Busy, text));
         if self.remove_expired().map_err(failed)? >= MAX_UPLOADS {
             return busy(format!("{MAX_UPLOADS} uploads are in progress; finish or delete one"));
@@ -180,8 +180,8 @@ impl UploadStore {
 
         fs::create_dir_all(&self.dir).map_err(failed)?;
         let free = DiskSpace::at(&self.dir).map_err(failed)?.available;
-        if about.length > free {
-            let length = about.length;
+        if info.length > free {
+            let length = info.length;
             return busy(format!("the upload needs {length} bytes, but only {free} are available"));
         }
 
@@ -190,15 +190,15 @@ impl UploadStore {
 
         // The lock stops a concurrent sweep from removing the half-created directory.
         let _lock = self.lock(id.clone())?;
-        let made = || {
+        let create_files = || {
             fs::create_dir(&folder)?;
-            write_new(&folder.join("about.json"), &serde_json::to_vec(about)?)?;
+            write_new(&folder.join("about.json"), &serde_json::to_vec(info)?)?;
             write_new(&folder.join("data"), &[])?;
             write_new(&folder.join("synced"), &0u64.to_le_bytes())?;
             sync_dir(&folder)?;
             sync_dir(&self.dir)
         };
-        made().map_err(failed)?;
+        create_files().map_err(failed)?;
         Ok(id)
     }
 
@@ -209,7 +209,7 @@ impl UploadStore {
     pub fn offset(&self, id: &str) -> Result<UploadProgress> {
         let (folder, _) = self.folder(id)?;
         let (received, since) = synced(&folder).map_err(failed)?;
-        let length = about(&folder).map_err(failed)?.length;
+        let length = read_info(&folder).map_err(failed)?.length;
         Ok(UploadProgress { received, length, expires: since + EXPIRY })
     }
 
@@ -223,7 +223,7 @@ impl UploadStore {
         // Check again: another connection may have finished it before the lock was taken.
         let (folder, _) = self.folder(id)?;
         let (received, _) = synced(&folder).map_err(failed)?;
-        let about = about(&folder).map_err(failed)?;
+        let info = read_info(&folder).map_err(failed)?;
         if !folder.join("data").exists() {
             return Err(Error::new(ErrorCode::Busy, "the upload has already finished"));
         }
@@ -233,20 +233,13 @@ impl UploadStore {
             return Err(Error::new(ErrorCode::Busy, text));
         }
 
-        let mut data = File::options().read(true).write(true).open(folder.join("data"));
-        if let Ok(data) = &mut data {
-            // Discard bytes written after the last recorded sync.
-            data.set_len(received).and_then(|()| data.seek(SeekFrom::End(0))).map_err(failed)?;
-        }
+        let mut data =
+            File::options().read(true).write(true).open(folder.join("data")).map_err(failed)?;
+        // Discard bytes written after the last recorded sync.
+        data.set_len(received).map_err(failed)?;
+        data.seek(SeekFrom::End(0)).map_err(failed)?;
 
-        Ok(ActiveUpload {
-            _lock: lock,
-            folder,
-            data: data.map_err(failed)?,
-            about,
-            received,
-            synced: received,
-        })
+        Ok(ActiveUpload { _lock: lock, folder, data, info, received, synced: received })
     }
 
     /// Deletes an upload.
@@ -267,7 +260,8 @@ struct UploadLock<'u> {
 
 impl Drop for UploadLock<'_> {
     fn drop(&mut self) {
-        self.busy.lock().remove(&self.id);
+        let was_locked = self.busy.lock().remove(&self.id);
+        debug_assert!(was_locked, "the upload was unlocked twice");
     }
 }
 
@@ -276,7 +270,7 @@ pub(crate) struct ActiveUpload<'u> {
     _lock: UploadLock<'u>,
     folder: PathBuf,
     data: File,
-    about: UploadInfo,
+    info: UploadInfo,
     received: u64,
     synced: u64,
 }
@@ -287,11 +281,12 @@ impl ActiveUpload<'_> {
     /// # Errors
     /// Returns `Usage` if the data exceeds the declared length. Also fails on I/O errors.
     pub fn write(&mut self, data: &[u8]) -> Result<()> {
+        debug_assert!(self.synced <= self.received, "more bytes were synced than received");
         let received = self.received + data.len() as u64;
-        if received > self.about.length {
+        if received > self.info.length {
             return Err(usage(format!(
                 "the upload exceeds its declared {} bytes",
-                self.about.length
+                self.info.length
             )));
         }
 
@@ -308,12 +303,10 @@ impl ActiveUpload<'_> {
     /// # Errors
     /// Fails on I/O errors.
     pub fn sync(&mut self) -> Result<()> {
-        let sure = self.received.min(self.about.length.saturating_sub(1));
-        let said = || {
-            self.data.sync_data()?;
-            replace_file(&self.folder.join("synced"), &sure.to_le_bytes(), 0o600)
-        };
-        said().map_err(failed)?;
+        let recorded = self.received.min(self.info.length.saturating_sub(1));
+        self.data.sync_data().map_err(failed)?;
+        replace_file(&self.folder.join("synced"), &recorded.to_le_bytes(), 0o600)
+            .map_err(failed)?;
         self.synced = self.received;
         Ok(())
     }
@@ -325,7 +318,7 @@ impl ActiveUpload<'_> {
 
     /// Returns whether all bytes have been received.
     pub fn is_complete(&self) -> bool {
-        self.received == self.about.length
+        self.received == self.info.length
     }
 
     /// Copies the upload into the filesystem. On failure the upload is kept, and the client can
@@ -334,16 +327,17 @@ impl ActiveUpload<'_> {
     /// # Errors
     /// Returns the errors of [`Handler::upload`].
     pub fn finish(mut self, handler: &dyn Handler, access: &Access) -> Result<Written> {
-        let ended = self.put(handler, access);
+        debug_assert!(self.is_complete(), "an incomplete upload was finished");
+        let result = self.copy_into_volume(handler, access);
         // `Degraded` means that the file was created, with fewer copies than its policy requires.
-        let is_there = match &ended {
+        let is_created = match &result {
             Ok(_) => true,
             Err(failure) => failure.code == ErrorCode::Degraded,
         };
-        let removed = if is_there {
-            replace_file(&self.folder.join("synced"), &self.about.length.to_le_bytes(), 0o600)
+        let removed = if is_created {
+            replace_file(&self.folder.join("synced"), &self.info.length.to_le_bytes(), 0o600)
                 .and_then(|()| fs::remove_file(self.folder.join("data")))
-        } else if self.about.length == 0 {
+        } else if self.info.length == 0 {
             fs::remove_dir_all(&self.folder)
         } else {
             Ok(())
@@ -352,17 +346,17 @@ impl ActiveUpload<'_> {
         if let Err(error) = removed {
             tracing::warn!(%error, "cannot remove the staged upload; it expires in a day");
         }
-        ended
+        result
     }
 
-    fn put(&mut self, handler: &dyn Handler, access: &Access) -> Result<Written> {
-        let mut upload = handler.upload(&self.about.path, self.about.expected.clone(), access)?;
+    fn copy_into_volume(&mut self, handler: &dyn Handler, access: &Access) -> Result<Written> {
+        let mut upload = handler.upload(&self.info.path, self.info.expected.clone(), access)?;
         self.data.rewind().map_err(failed)?;
-        let mut piece = vec![0; READ_BYTES];
+        let mut buffer = vec![0; READ_BYTES];
         loop {
-            match self.data.read(&mut piece).map_err(failed)? {
+            match self.data.read(&mut buffer).map_err(failed)? {
                 0 => return Ok(upload.finish()?),
-                len => upload.write(&piece[..len])?,
+                len => upload.write(&buffer[..len])?,
             }
         }
     }
@@ -376,9 +370,9 @@ mod tests {
     fn upload_resumes_after_restart_and_rejects_excess_data() {
         let dir = tempfile::tempdir().unwrap();
         let uploads = || UploadStore::new(dir.path().join("uploads"));
-        let about = UploadInfo::new(b"d/\xff".to_vec(), 10, Expected::Nothing);
+        let info = UploadInfo::new(b"d/\xff".to_vec(), 10, Expected::Nothing);
         let first = uploads();
-        let id = first.begin(&about).unwrap();
+        let id = first.begin(&info).unwrap();
         let mut upload = first.take(&id, 0).unwrap();
         upload.write(b"abcd").unwrap();
         assert!(first.take(&id, 0).is_err_and(|error| error.code == ErrorCode::Busy));
@@ -413,15 +407,15 @@ mod tests {
     fn upload_store_enforces_ids_expiry_and_count() {
         let dir = tempfile::tempdir().unwrap();
         let uploads = UploadStore::new(dir.path().join("uploads"));
-        let about = UploadInfo::new(b"a".to_vec(), 1, Expected::Whatever);
+        let info = UploadInfo::new(b"a".to_vec(), 1, Expected::Whatever);
         assert!(uploads.offset("../..").is_err_and(|error| error.code == ErrorCode::NotFound));
 
-        let ids: Vec<String> = (0..MAX_UPLOADS).map(|_| uploads.begin(&about).unwrap()).collect();
-        assert!(uploads.begin(&about).is_err_and(|error| error.code == ErrorCode::Busy));
+        let ids: Vec<String> = (0..MAX_UPLOADS).map(|_| uploads.begin(&info).unwrap()).collect();
+        assert!(uploads.begin(&info).is_err_and(|error| error.code == ErrorCode::Busy));
 
         let old = File::open(uploads.dir.join(&ids[0]).join("synced")).unwrap();
         old.set_modified(SystemTime::now() - EXPIRY * 2).unwrap();
-        uploads.begin(&about).unwrap();
+        uploads.begin(&info).unwrap();
         assert!(uploads.offset(&ids[0]).is_err());
         assert!(uploads.offset(&ids[1]).is_ok());
 
@@ -435,8 +429,8 @@ mod tests {
     #[test]
     fn reads_uploads_of_older_versions() {
         let golden = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/upload-1.json");
-        let about: UploadInfo = serde_json::from_slice(&fs::read(golden).unwrap()).unwrap();
+        let info: UploadInfo = serde_json::from_slice(&fs::read(golden).unwrap()).unwrap();
         let tags = vec!["\"2-17-5\"".to_owned()];
-        assert_eq!(about, UploadInfo::new(b"d/file".to_vec(), 5, Expected::Tagged(tags)));
+        assert_eq!(info, UploadInfo::new(b"d/file".to_vec(), 5, Expected::Tagged(tags)));
     }
 }

@@ -11,7 +11,10 @@ use crate::types::printable;
 pub(super) fn describe_users(folder: &Path) -> Result<Option<String>> {
     let mut users = Findings::default();
     let watchers = watchers_of(folder).map_err(failed)?;
-    watchers.into_iter().chain(uses_below(folder)).for_each(|one| users.add(one));
+    for user in watchers.into_iter().chain(uses_below(folder)) {
+        users.add(user);
+    }
+
     Ok((!users.is_empty()).then(|| {
         format!(
             "These programs will see the files disappear. Stop any that syncs the folder:{users}"
@@ -21,8 +24,8 @@ pub(super) fn describe_users(folder: &Path) -> Result<Option<String>> {
 
 /// Returns the line of a plan about the bind mounts that will not show the new mount.
 pub(super) fn describe_bind_mounts(folder: &Path) -> Result<Option<String>> {
-    let own = Mount::all().map_err(failed)?;
-    let Some(holder) = Mount::containing(folder, &own) else { return Ok(None) };
+    let own_mounts = Mount::all().map_err(failed)?;
+    let Some(holder) = Mount::containing(folder, &own_mounts) else { return Ok(None) };
     let in_filesystem = holder.root.join(folder.strip_prefix(&holder.point).map_err(failed)?);
     let is_left_behind = |mount: &&Mount| {
         let binds_ancestor = in_filesystem.starts_with(&mount.root) && mount.is_private;
@@ -30,7 +33,7 @@ pub(super) fn describe_bind_mounts(folder: &Path) -> Result<Option<String>> {
     };
 
     let mut binds = Findings::default();
-    for mount in own.iter().filter(is_left_behind).filter(|mount| *mount != holder) {
+    for mount in own_mounts.iter().filter(is_left_behind).filter(|mount| *mount != holder) {
         binds.add(printable(&mount.point.to_string_lossy()));
     }
     for (process, mounts) in other_mount_tables() {

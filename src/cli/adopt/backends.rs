@@ -27,8 +27,8 @@ pub(super) fn resolved(path: &Path) -> Result<PathBuf> {
 
 /// Returns the filesystem that holds `path`, or will hold it.
 pub(super) fn device_of(path: &Path) -> Result<u64> {
-    let found = std::fs::metadata(existing(path));
-    Ok(found.map_err(|error| failed(format!("{}: {error}", path.display())))?.dev())
+    let metadata = std::fs::metadata(existing(path));
+    Ok(metadata.map_err(|error| failed(format!("{}: {error}", path.display())))?.dev())
 }
 
 fn disks_at(path: &Path) -> Result<BTreeSet<String>> {
@@ -57,22 +57,22 @@ fn dependencies(spec: &BackendSpec) -> Result<BTreeSet<String>> {
 
 /// Parses the URLs of the backends that are not `known` yet. `/mnt/usb/cairn` is called `usb`.
 pub(super) fn new_backends(urls: &[String], known: &[BackendSpec]) -> Result<Vec<BackendSpec>> {
-    let mut all = known.to_vec();
+    let mut specs = known.to_vec();
     for url in urls {
-        let alone = BackendSpec::parse(url, &[]).map_err(usage)?;
-        if all.iter().any(|other| other.is_same_backend(&alone)) {
+        let unnamed = BackendSpec::parse(url, &[]).map_err(usage)?;
+        if specs.iter().any(|other| other.is_same_backend(&unnamed)) {
             continue;
         }
 
-        let taken: Vec<_> = all.iter().map(|other| other.id.clone()).collect();
+        let taken: Vec<_> = specs.iter().map(|other| other.id.clone()).collect();
         let spec = BackendSpec::parse(url, &taken).map_err(usage)?;
         spec.check_parent().map_err(usage)?;
         let disk = spec.disk_name().filter(|name| !name.is_local() && !taken.contains(name));
         let id = BackendSpec::given_id(url).map_err(usage)?.or(disk).unwrap_or(spec.id);
-        all.push(BackendSpec { id, url: spec.url });
+        specs.push(BackendSpec { id, url: spec.url });
     }
 
-    Ok(all.split_off(known.len()))
+    Ok(specs.split_off(known.len()))
 }
 
 pub(super) fn url_with_id(spec: &BackendSpec) -> String {
@@ -98,13 +98,13 @@ pub(super) fn attainable_policy(
     if independent == 0 {
         return Err(usage(
             "no backend is on another disk or machine than the volume, so nothing would protect the \
-             files\nhint: name one with --backend URL; if it is a USB disk, check that it is mounted",
-        ));
+             files",
+        ).with_hint("name one with --backend URL; if it is a USB disk, check that it is mounted"));
     }
 
-    let usual = Policy::default();
-    let target = usual.target.min(independent.saturating_add((role != LocalRole::Cache).into()));
-    Ok(Policy { min: usual.min.min(target), target, ..usual })
+    let default = Policy::default();
+    let target = default.target.min(independent.saturating_add((role != LocalRole::Cache).into()));
+    Ok(Policy { min: default.min.min(target), target, ..default })
 }
 
 /// Adds the settings that suit a new backend, unless its URL has them: `complete=1`, `removable=1` on

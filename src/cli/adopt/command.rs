@@ -102,9 +102,9 @@ struct Extras {
 impl Extras {
     /// Asks before the move, which may take hours.
     fn choose(request: &Adopt, folder: &Path, volume: &Path) -> Result<Self> {
-        let asks = !request.yes && is_interactive();
-        let autostart = request.autostart || asks && wants_autostart(folder)?;
-        Ok(Self { autostart, snapshots: asks && wants_snapshots(volume)? })
+        let may_prompt = !request.yes && is_interactive();
+        let autostart = request.autostart || may_prompt && wants_autostart(folder)?;
+        Ok(Self { autostart, snapshots: may_prompt && wants_snapshots(volume)? })
     }
 }
 
@@ -164,7 +164,8 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     report_exceptions(&moved, output);
 
     if renew(folder).is_err() {
-        for user in uses_below(folder).iter().filter(|one| one.kind == UseKind::WorkingDirectory) {
+        for user in uses_below(folder).iter().filter(|user| user.kind == UseKind::WorkingDirectory)
+        {
             output.note(&format!(
                 "warning: {user}; until it enters the folder again, its new files lie beneath the \
                  mount, hidden and unprotected"
@@ -172,14 +173,18 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
         }
     }
     drop(reopened);
-    if let Err(error) = Directory::open(folder).and_then(|at| AdoptedFolder::close(volume, &at)) {
+    if let Err(error) =
+        Directory::open(folder).and_then(|directory| AdoptedFolder::close(volume, &directory))
+    {
         output.note(&format!("warning: the folder will look empty while unmounted: {error}"));
     }
 
     // With its unit enabled, the folder is mounted through that. It is mounted after a failure too.
     let enabled = if extras.autostart { enable_autostart(folder, volume) } else { Ok(()) };
     mount_existing(volume, folder, output).map_err(|failure| failure.with_hint(&hint))?;
-    shell_note.iter().for_each(|note| output.note(note));
+    if let Some(note) = &shell_note {
+        output.note(note);
+    }
     conclude(&extras, folder, volume, &moved, output).and(enabled)
 }
 
@@ -210,8 +215,8 @@ fn check_mounted(request: &Adopt, folder: &Path, volume: &Path) -> Result<()> {
     Target::of_volume_or_path(Some(folder.to_owned()), request.volume.clone())?;
     Transition::Left.refuse(volume)?;
     let busy = |hint: String| {
-        let text = format!("{} is already a mount\nhint: {hint}", shown(folder));
-        Err(Error::new(ErrorCode::Busy, text))
+        let problem = format!("{} is already a mount", shown(folder));
+        Err(Error::new(ErrorCode::Busy, problem).with_hint(hint))
     };
     if let Some(hidden) = HiddenFiles::of(volume) {
         return busy(format!("{} {}", hidden.problem(), hidden.remedy(volume)));
@@ -276,14 +281,14 @@ fn set_up(plan: &Plan, output: &Output) -> Result<()> {
     let values = [(MOUNT_FLAGS_KEY.to_owned(), AccessConfig::mount_flags_text(&flags))].into();
     Config::set(dir, &values).map_err(failed)?;
 
-    let least = alarm_bytes(&plan.survey);
+    let least_alarm = alarm_bytes(&plan.survey);
     let alarms = [
         ("capacity.alarm_bytes", config.capacity.alarm_bytes),
         ("capacity.local_alarm_bytes", config.capacity.local_alarm_bytes),
     ];
-    let too_low = alarms.iter().filter(|(_, limit)| !exists && limit.0 < least);
+    let too_low = alarms.iter().filter(|(_, limit)| !exists && limit.0 < least_alarm);
     let values: BTreeMap<_, _> =
-        too_low.map(|(key, _)| ((*key).into(), least.to_string())).collect();
+        too_low.map(|(key, _)| ((*key).into(), least_alarm.to_string())).collect();
     if !values.is_empty() {
         let request = SetSettings { values, policy: String::new() };
         Target::of_volume(Some(dir.clone()))?.call(&request, output)?;
@@ -347,7 +352,10 @@ fn conclude(
         counted(files, "regular file", "regular files"),
         ByteSize(bytes)
     )];
-    lines.extend((state == VolumeState::Ok).then(|| format!("Its state is ok. {summary}")));
+    if state == VolumeState::Ok {
+        lines.push(format!("Its state is ok. {summary}"));
+    }
+
     let config = Settings::load(volume).map_err(usage)?;
     // A disk that is always attached is likely to be lost with the machine.
     let is_attached = |spec: &&BackendSpec| spec.path().is_some() && !spec.is_removable();
@@ -368,6 +376,6 @@ fn conclude(
     if state == VolumeState::Ok {
         return Ok(());
     }
-    let text = format!("the state is not ok: {summary}\nhint: {}", next_step.unwrap_or_default());
-    Err(Error::new(ErrorCode::Degraded, text))
+    let problem = format!("the state is not ok: {summary}");
+    Err(Error::new(ErrorCode::Degraded, problem).with_hint(next_step.unwrap_or_default()))
 }

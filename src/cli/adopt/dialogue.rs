@@ -54,10 +54,10 @@ pub(super) fn refuse_shared(volume: &Path) -> Result<()> {
         return Ok(());
     }
     Err(usage(format!(
-        "{} is a follower or a node of a cluster, so other machines can change its files\n\
-         hint: copy the files through the mount, with `rsync -aHAX`",
+        "{} is a follower or a node of a cluster, so other machines can change its files",
         shown(volume)
-    )))
+    ))
+    .with_hint("copy the files through the mount, with `rsync -aHAX`"))
 }
 
 /// Fails if the folder has the work directory of a move that the command does not know of.
@@ -66,9 +66,8 @@ pub(super) fn refuse_unknown_move(folder: &Path) -> Result<()> {
     if work.symlink_metadata().is_err() {
         return Ok(());
     }
-    Err(usage(format!(
-        "another move of this folder has not finished\nhint: see README.txt in {}; if the folder had \
-         another path then, rename it back first",
+    Err(usage("another move of this folder has not finished").with_hint(format!(
+        "see README.txt in {}; if the folder had another path then, rename it back first",
         shown(&work)
     )))
 }
@@ -102,10 +101,10 @@ pub(super) fn stop_on_signal(hint: String) -> Result<()> {
         }
 
         print_stderr("\ncairn: stopping after the files that are being compared");
-        let later = hint.clone();
+        let hint_for_worker = hint.clone();
         let stop = move || {
             let _guard = SET_ASIDE.lock();
-            exit(signal, &later)
+            exit(signal, &hint_for_worker)
         };
         if Worker::new("cairn-stop").run(stop).is_err() {
             exit(signal, &hint);
@@ -125,7 +124,10 @@ pub(super) fn with_volume<T>(
     let mut bar = output.progress();
     let result = work(&volume, &mut |report| bar.show(&report));
     let closed = volume.close();
-    result.and_then(|value| Ok(closed.map(|()| value)?))
+
+    let value = result?;
+    closed?;
+    Ok(value)
 }
 
 pub(super) fn report_exceptions(moved: &Moved, output: &Output) {
@@ -142,7 +144,7 @@ pub(super) fn report_exceptions(moved: &Moved, output: &Output) {
 
 /// Returns a note for the shell that started this command inside the folder.
 pub(super) fn stale_directory_note(folder: &Path) -> Option<String> {
-    let current = std::env::current_dir().ok().filter(|at| at.starts_with(folder))?;
+    let current = std::env::current_dir().ok().filter(|dir| dir.starts_with(folder))?;
     let command = Suggestion::program("cd").path(current);
     Some(format!("this shell is still in the former directory; run {command} to see the files"))
 }

@@ -63,11 +63,9 @@ fn volume_of(request: &Leave, folder: &Path, is_mounted: bool) -> Result<Target>
 
     let Some(volume) = remembered(folder) else {
         refuse_unknown_move(folder)?;
-        return Err(not_found(format!(
-            "{} is a plain folder\nhint: if it belongs to a volume that is not mounted, name that \
-             with --volume DIR",
-            shown(folder)
-        )));
+        return Err(not_found(format!("{} is a plain folder", shown(folder))).with_hint(
+            "if it belongs to a volume that is not mounted, name that with --volume DIR",
+        ));
     };
     Target::of_volume(Some(with_same_owner(folder, &volume)?))
 }
@@ -99,8 +97,8 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     confirm(&plan, request.yes)?;
 
     std::env::set_current_dir("/").map_err(failed)?;
-    let again = Suggestion::cairn("leave").path(folder).on(volume);
-    stop_on_signal(format!("no file is lost; continue with {again}"))?;
+    let leave_command = Suggestion::cairn("leave").path(folder).on(volume);
+    stop_on_signal(format!("no file is lost; continue with {leave_command}"))?;
 
     let cannot_record = |error| failed(format!("cannot record the folder's volume: {error}"));
     remember(folder, volume).map_err(cannot_record)?;
@@ -123,16 +121,16 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
             move_out::leave(volume, folder, progress)
         })
         .map_err(|failure| {
-            failure.with_hint(format!("fix the cause, then continue with {again}"))
+            failure.with_hint(format!("fix the cause, then continue with {leave_command}"))
         })?;
     }
 
     forget(folder).map_err(cannot_record)?;
     report_exceptions(&moved, output);
-    let adopt = Suggestion::cairn("adopt").path(folder).on(volume);
+    let adopt_command = Suggestion::cairn("adopt").path(folder).on(volume);
     let lines = [
         format!("{} is a plain folder again.", shown(folder)),
-        format!("To protect it again with the same backends, run {adopt}."),
+        format!("To protect it again with the same backends, run {adopt_command}."),
         format!("Delete {} and the backends when you no longer need their copies.", shown(volume)),
     ];
 

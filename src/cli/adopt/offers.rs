@@ -54,8 +54,11 @@ pub(crate) fn describe_autostart(folder: &Path, volume: &Path) -> Result<String>
 
 /// Asks, unless the volume takes snapshots already. It need not exist yet.
 pub(crate) fn wants_snapshots(volume: &Path) -> Result<bool> {
-    let schedules = Settings::load(volume).map(|all| all.schedules).unwrap_or_default();
-    if schedules.iter().any(|one| one.task == ScheduleTask::Snapshot || one.name == SCHEDULE_NAME) {
+    let schedules = Settings::load(volume).map(|settings| settings.schedules).unwrap_or_default();
+    if schedules
+        .iter()
+        .any(|schedule| schedule.task == ScheduleTask::Snapshot || schedule.name == SCHEDULE_NAME)
+    {
         return Ok(false);
     }
     propose(&format!("Keep a snapshot of each day for {KEPT_DAYS} days?")).map_err(failed)

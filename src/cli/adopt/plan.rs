@@ -59,11 +59,11 @@ fn can_return(volume: &Path, folder: &Path, urls: &[String]) -> bool {
         return false;
     }
 
-    let known = Settings::load(volume).map(|all| all.config.backends).unwrap_or_default();
+    let known = Settings::load(volume).map(|settings| settings.config.backends).unwrap_or_default();
     // The user may have deleted the backend, to start over.
     let is_its_backend = |url: &String| {
         BackendSpec::parse(url, &[]).is_ok_and(|spec| {
-            known.iter().any(|one| one.is_same_backend(&spec))
+            known.iter().any(|backend| backend.is_same_backend(&spec))
                 && open_plain(&spec.read_only(), false).is_ok()
         })
     };
@@ -89,7 +89,8 @@ fn former_role(config: &Config) -> LocalRole {
 pub(super) fn choose_volume(folder: &Path, urls: &[String]) -> Result<PathBuf> {
     // The folder that had this path may have moved on with its parent.
     let is_its_own = |volume: &PathBuf| {
-        volume.is_dir() && AdoptedFolder::of_volume(volume).is_none_or(|one| one.is_at(folder))
+        volume.is_dir()
+            && AdoptedFolder::of_volume(volume).is_none_or(|adopted| adopted.is_at(folder))
     };
     if let Some(known) = remembered(folder).filter(is_its_own) {
         return with_same_owner(folder, &known);
@@ -100,22 +101,22 @@ pub(super) fn choose_volume(folder: &Path, urls: &[String]) -> Result<PathBuf> {
     let in_home = data.join("cairn").join(name);
     let hidden = beside::name_for(name);
     let is_root = rustix::process::geteuid().is_root();
-    let mut above = folder.ancestors().skip(1).map(|directory| directory.join(&hidden));
-    let beside = above.find(|path| !is_root || !is_replaceable(path));
+    let mut candidates = folder.ancestors().skip(1).map(|directory| directory.join(&hidden));
+    let beside = candidates.find(|path| !is_root || !is_replaceable(path));
     let suits = |path: &Path| -> Result<bool> {
         Ok(device_of(path)? == device_of(folder)?
             && !overlaps(path, folder).map_err(failed)?
             && rustix::fs::access(existing(path), rustix::fs::Access::WRITE_OK).is_ok())
     };
 
-    let first = match beside {
+    let preferred = match beside {
         Some(beside) if !suits(&in_home)? && suits(&beside)? && check_folder(&beside).is_ok() => {
             beside
         }
         _ => in_home,
     };
 
-    let mut unused = first.clone();
+    let mut unused = preferred.clone();
     let mut number = 1;
     let mut former = None;
     while unused.exists() {
@@ -123,7 +124,7 @@ pub(super) fn choose_volume(folder: &Path, urls: &[String]) -> Result<PathBuf> {
             former = Some(unused.clone());
         }
         number += 1;
-        unused.clone_from(&first);
+        unused.clone_from(&preferred);
         unused.as_mut_os_string().push(format!("-{number}"));
     }
 
@@ -145,13 +146,14 @@ fn is_resumed(folder: &Path, volume: &Path) -> Result<bool> {
     if let Some(other) = remembered(folder).filter(|other| !is_same_directory(other, volume)) {
         Transition::Adopting.refuse(&other)?;
     }
-    refuse_unknown_move(folder).map(|()| false)
+    refuse_unknown_move(folder)?;
+    Ok(false)
 }
 
 fn available(path: &Path) -> Result<u64> {
-    let room =
+    let space =
         DiskSpace::at(existing(path)).map_err(|e| failed(format!("{}: {e}", shown(path))))?;
-    Ok(room.available)
+    Ok(space.available)
 }
 
 fn compare(volume: &Path, folder: &Path, is_return: bool, output: &Output) -> Result<Overlap> {
@@ -202,23 +204,18 @@ impl Plan {
         refuse_shared(&volume)?;
 
         let is_resumed = is_resumed(&folder, &volume)?;
-        let config = Identity::exists(&volume).then(|| Settings::load(&volume)).transpose();
-        let config = config.map_err(usage)?.map(|all| all.config);
-        let mut backends = config.as_ref().map(|one| one.backends.clone()).unwrap_or_default();
+        let config = if Identity::exists(&volume) {
+            Some(Settings::load(&volume).map_err(usage)?.config)
+        } else {
+            None
+        };
+        let mut backends =
+            config.as_ref().map(|config| config.backends.clone()).unwrap_or_default();
         let added = new_backends(urls, &backends)?;
-        for path in backends.iter().chain(&added).filter_map(BackendSpec::path) {
-            if overlaps(&path, &folder).map_err(failed)? {
-                return Err(usage(format!(
-                    "the backend {} and the folder {} lie inside each other; choose a backend on \
-                     another disk",
-                    shown(&path),
-                    shown(&folder)
-                )));
-            }
-        }
-
+        let all_backends = [&backends[..], &added[..]].concat();
+        refuse_overlapping_backends(&folder, &all_backends)?;
         if !is_resumed {
-            refuse_own_needs(&folder, &[&backends[..], &added[..]].concat())?;
+            refuse_own_needs(&folder, &all_backends)?;
         }
 
         let is_return = has_left(&volume, &folder);
@@ -230,7 +227,7 @@ impl Plan {
         let role = role.unwrap_or(LocalRole::Replica);
         let policy = match config.as_ref().map(Config::policy) {
             Some(own) if is_resumed || own != Policy::default() => own,
-            _ => attainable_policy(&volume, role, &[&backends[..], &added[..]].concat())?,
+            _ => attainable_policy(&volume, role, &all_backends)?,
         };
         if config.is_none() {
             refuse_used_backends(urls, &folder, &volume)?;
@@ -241,21 +238,27 @@ impl Plan {
         survey.refuse_obstacles()?;
         survey.refuse_writers()?;
         drop(bar);
-        let compares = config.is_some() && !is_resumed && (is_return || survey.files > 0);
-        let overlap = compares.then(|| compare(&volume, &folder, is_return, output)).transpose()?;
+
+        let needs_comparison = config.is_some() && !is_resumed && (is_return || survey.files > 0);
+        let overlap = if needs_comparison {
+            Some(compare(&volume, &folder, is_return, output)?)
+        } else {
+            None
+        };
 
         let added = added.iter().map(|spec| with_defaults(spec, alarm_bytes(&survey)));
         let added: Vec<BackendSpec> = added.collect::<Result<_, _>>()?;
         backends.extend(added.iter().cloned());
-        let duplicated = if device_of(&volume)? == device_of(&folder)? {
+
+        let duplicated_bytes = if device_of(&volume)? == device_of(&folder)? {
             survey.bytes.min(survey.largest_bytes + survey.unfreed_bytes)
         } else if role == LocalRole::Cache {
             survey.largest_bytes
         } else {
             survey.bytes
         };
+        let needed_bytes = duplicated_bytes + RESERVE_BYTES;
 
-        let needed_bytes = duplicated + RESERVE_BYTES;
         let unexamined = |error| failed(format!("{}: {error}", shown(&folder)));
         let mount_flags = crate::fuse::restrictions_of(&folder).map_err(unexamined)?;
         let encryption = encryption_of(&folder).map_err(unexamined)?;
@@ -291,8 +294,10 @@ impl Plan {
         }
 
         let is_whole = encryption_of(&self.folder).map_err(failed)?.is_some();
-        let encrypted =
-            self.survey.encrypted.as_ref().filter(|_| !is_whole).unwrap_or(&self.folder);
+        let encrypted = match &self.survey.encrypted {
+            Some(part) if !is_whole => part,
+            _ => &self.folder,
+        };
         Ok(Some(format!(
             "{} is encrypted with {product}, but the volume {} would hold its files in plaintext",
             shown(encrypted),
@@ -302,12 +307,12 @@ impl Plan {
 
     /// Fails if a new adoption would decrypt files.
     pub fn refuse_decryption(&self) -> Result<()> {
-        match self.decryption()?.filter(|_| !self.is_resumed) {
-            Some(problem) => Err(usage(problem).with_hint(
+        match self.decryption()? {
+            Some(problem) if !self.is_resumed => Err(usage(problem).with_hint(
                 "choose an encrypted directory with --volume DIR, or accept that with \
                  --allow-plaintext; encrypt=1 protects only a backend",
             )),
-            None => Ok(()),
+            _ => Ok(()),
         }
     }
 
@@ -335,27 +340,34 @@ impl Plan {
         let free = available(&self.volume)?;
         if free < self.needed_bytes {
             return Err(failed(format!(
-                "the volume {} needs {} of free space, and its disk has {}\nhint: free some space, \
-                 or choose another disk with --volume DIR; with --local-role cache, that disk need \
-                 not hold all files",
+                "the volume {} needs {} of free space, and its disk has {}",
                 shown(&self.volume),
                 ByteSize(self.needed_bytes),
                 ByteSize(free)
-            )));
+            ))
+            .with_hint(
+                "free some space, or choose another disk with --volume DIR; with --local-role \
+                 cache, that disk need not hold all files",
+            ));
         }
 
-        if let Some(free) = free_inodes(existing(&self.volume)).filter(|free| *free < VOLUME_INODES)
+        if let Some(free) = free_inodes(existing(&self.volume))
+            && free < VOLUME_INODES
         {
             return Err(failed(format!(
-                "the volume {} needs {VOLUME_INODES} free inodes, and its disk has {free}\nhint: \
-                 delete some files there, or choose another disk with --volume DIR",
+                "the volume {} needs {VOLUME_INODES} free inodes, and its disk has {free}",
                 shown(&self.volume)
-            )));
+            ))
+            .with_hint("delete some files there, or choose another disk with --volume DIR"));
         }
 
         let locations = self.backends.len() + usize::from(role != LocalRole::Cache);
         let each_holds_all = locations <= self.policy.target.into();
-        for path in self.added.iter().filter(|_| each_holds_all).filter_map(BackendSpec::path) {
+        if !each_holds_all {
+            return Ok(());
+        }
+
+        for path in self.added.iter().filter_map(BackendSpec::path) {
             let free = available(&path)?;
             if free < self.survey.bytes {
                 return Err(failed(format!(
@@ -454,6 +466,21 @@ impl Plan {
 /// Returns the lowest capacity alarm that leaves the folder room to grow.
 pub(super) fn alarm_bytes(survey: &Survey) -> u64 {
     survey.bytes.saturating_mul(2)
+}
+
+/// Fails if a backend lies inside the folder, or the folder inside a backend.
+fn refuse_overlapping_backends(folder: &Path, backends: &[BackendSpec]) -> Result<()> {
+    for path in backends.iter().filter_map(BackendSpec::path) {
+        if overlaps(&path, folder).map_err(failed)? {
+            return Err(usage(format!(
+                "the backend {} and the folder {} lie inside each other; choose a backend on \
+                 another disk",
+                shown(&path),
+                shown(folder)
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn refuse_used_backends(urls: &[String], folder: &Path, volume: &Path) -> Result<()> {

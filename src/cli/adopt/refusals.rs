@@ -54,11 +54,13 @@ pub(super) fn refuse_other_folders_volume(
     };
 
     Err(usage(format!(
-        "{} is the volume of {owner}, whose files would appear in {}\nhint: leave out --volume, and \
-         the folder gets a volume of its own; to join the two, add --merge",
+        "{} is the volume of {owner}, whose files would appear in {}",
         shown(volume),
         shown(folder)
-    )))
+    ))
+    .with_hint(
+        "leave out --volume, and the folder gets a volume of its own; to join the two, add --merge",
+    ))
 }
 
 /// Returns the files that a backend's credentials come from, as far as its URL shows them.
@@ -82,8 +84,9 @@ fn credential_files(spec: &BackendSpec) -> Vec<PathBuf> {
     }
 
     if sources.is_empty() {
-        let usual = USUAL_CREDENTIALS.iter().filter(|(scheme, _)| spec.url.starts_with(scheme));
-        files.extend(usual.filter_map(|(_, place)| Some(home.as_ref()?.join(place))));
+        let for_scheme =
+            USUAL_CREDENTIALS.iter().filter(|(scheme, _)| spec.url.starts_with(scheme));
+        files.extend(for_scheme.filter_map(|(_, relative)| Some(home.as_ref()?.join(relative))));
     }
     files.retain(|file| file.exists());
     files
@@ -112,9 +115,10 @@ pub(super) fn refuse_own_needs(folder: &Path, backends: &[BackendSpec]) -> Resul
     for (path, role, remedy) in needs {
         if resolved(&path)?.starts_with(folder) {
             return Err(usage(format!(
-                "the folder holds {}, the {role}, which its mount needs first\nhint: {remedy}",
+                "the folder holds {}, the {role}, which its mount needs first",
                 shown(&path)
-            )));
+            ))
+            .with_hint(remedy));
         }
     }
     Ok(())
@@ -134,11 +138,14 @@ pub(super) fn rehearse(folder: &Path) -> Result<()> {
     };
     rehearsal.map_err(|error| {
         failed(format!(
-            "a trial mount at {} was refused, so nothing was changed: {}\nhint: a container needs \
-             CAP_SYS_ADMIN; an AppArmor profile may confine fusermount3 to /home, /mnt and /media",
+            "a trial mount at {} was refused, so nothing was changed: {}",
             shown(folder),
             error.to_string().trim_end()
         ))
+        .with_hint(
+            "a container needs CAP_SYS_ADMIN; an AppArmor profile may confine fusermount3 to \
+             /home, /mnt and /media",
+        )
     })
 }
 

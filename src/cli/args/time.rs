@@ -16,25 +16,27 @@ fn compare_readings(text: &str, zone: &TimeZone, now: Timestamp) -> Result<Optio
     let (Ok(utc), Ok(local)) = (civil.to_zoned(TimeZone::UTC), civil.to_zoned(zone.clone())) else {
         return Ok(None);
     };
-    let [utc_s, local_s] = [&utc, &local].map(|time| time.timestamp().as_second());
+    let utc_s = utc.timestamp().as_second();
+    let local_s = local.timestamp().as_second();
     if utc_s == local_s {
         return Ok(None);
     }
 
-    let here = local_time(&rfc3339(Timestamp { seconds: utc_s, nanoseconds: 0 }));
-    let read = format!("{} has no time zone, so it is read as UTC, which is {here}", text.trim());
-    let instead = format!("for local time, write '{}'", local.strftime("%F %T %:z"));
+    let as_local = local_time(&rfc3339(Timestamp { seconds: utc_s, nanoseconds: 0 }));
+    let reading =
+        format!("{} has no time zone, so it is read as UTC, which is {as_local}", text.trim());
+    let advice = format!("for local time, write '{}'", local.strftime("%F %T %:z"));
     if utc_s > now.seconds && local_s <= now.seconds {
-        return Err(usage(format!("{read} and in the future\nhint: {instead}")));
+        return Err(usage(format!("{reading} and in the future")).with_hint(advice));
     }
-    Ok(Some(format!("{read}; {instead}")))
+    Ok(Some(format!("{reading}; {advice}")))
 }
 
 /// Checks an argument that may be a time.
 pub(in crate::cli) fn check_time_zone(text: Option<&str>) -> Result<()> {
+    let Some(text) = text else { return Ok(()) };
     let now = Timestamp::from_system(SystemTime::now());
-    let note = text.map_or(Ok(None), |text| compare_readings(text, &TimeZone::system(), now));
-    if let Some(note) = note.map_err(usage)? {
+    if let Some(note) = compare_readings(text, &TimeZone::system(), now)? {
         print_stderr(format_args!("cairn: {note}"));
     }
     Ok(())

@@ -252,9 +252,10 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
         BackendVerb::Show { id, volume } => {
             let locations = Target::of_volume(volume)?.call(&ListBackends {}, output)?;
             let ids = || locations.iter().map(|location| location.id.as_str());
-            let found = locations.iter().find(|location| location.id == id);
-            let found = found.ok_or_else(|| unknown_backend(&id, ids()))?;
-            output.lines(found, &detail_lines(found));
+            let Some(location) = locations.iter().find(|location| location.id == id) else {
+                return Err(unknown_backend(&id, ids()));
+            };
+            output.lines(location, &detail_lines(location));
         }
         BackendVerb::Remove { id, force, volume } => {
             let response = Target::of_volume(volume)?.call(&RemoveBackend { id, force }, output)?;
@@ -329,21 +330,21 @@ pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
 
 /// Returns the volume if `word` is an existing mountpoint or volume directory.
 pub(super) fn volume_named_by(word: &str) -> Option<Target> {
-    let found = Target::of_path(Path::new(word)).ok();
-    found.filter(|(_, inner)| inner.is_empty()).map(|(target, _)| target)
+    let (target, inner) = Target::of_path(Path::new(word)).ok()?;
+    inner.is_empty().then_some(target)
 }
 
 fn replace(
     mut request: ReplaceBackend,
     id: Option<&BackendId>,
-    at: MountOrVolume,
+    selection: MountOrVolume,
     output: &Output,
 ) -> Result<()> {
     // A mount or a volume cannot be a backend, so in the place of the URL it names the volume.
-    let mount = at
+    let mount = selection
         .mountpoint
         .or_else(|| request.url.take_if(|url| volume_named_by(url).is_some()).map(PathBuf::from));
-    let target = Target::of_volume_or_path(mount, at.volume)?;
+    let target = Target::of_volume_or_path(mount, selection.volume)?;
     request.url = request.url.map(|url| absolute(&url, id)).transpose()?;
     ensure_keys_of(&target, &request.url, output)?;
 
@@ -380,20 +381,24 @@ fn set(id: String, mut words: Vec<String>, volume: Option<PathBuf>, output: &Out
     }
 
     let target = Target::of_volume_or_path(mount, volume)?;
-    let specs = Settings::load(target.volume()).map(|all| all.config.backends).unwrap_or_default();
+    let specs = Settings::load(target.volume())
+        .map(|settings| settings.config.backends)
+        .unwrap_or_default();
     // The volume reports an unknown backend or an invalid setting.
     let old = specs.iter().find(|spec| spec.id.as_str() == request.id);
     let new = old.and_then(|old| old.with(&request.values).ok());
-    let converts = new.as_ref().is_some_and(BackendSpec::is_encrypted)
+    let starts_encrypting = new.as_ref().is_some_and(BackendSpec::is_encrypted)
         && !old.is_some_and(BackendSpec::is_encrypted);
-    if converts {
+    if starts_encrypting {
         ensure_keys_of(&target, new.as_ref().map(|spec| &spec.url), output)?;
     }
 
     let response = target.call(&request, output)?;
     output.lines(&response, &[text::changed(&response)]);
-    response.warning.iter().for_each(|warning| output.note(&format!("warning: {warning}")));
-    if converts {
+    if let Some(warning) = &response.warning {
+        output.note(&format!("warning: {warning}"));
+    }
+    if starts_encrypting {
         output.note(
             "new data is encrypted now, and a mount encrypts the rest in the background; `cairn \
              key sync --wait` waits for that",
@@ -450,9 +455,13 @@ fn print_added(added: &AddedBackend, output: &Output) {
         ));
     }
 
-    // At a terminal, the user has just confirmed that warning.
-    let is_new = |note: &&String| !is_interactive() || !note.contains("plaintext");
-    added.notes.iter().filter(is_new).for_each(|note| output.note(note));
+    for note in &added.notes {
+        // At a terminal, the user has just confirmed that warning.
+        let is_confirmed = is_interactive() && note.contains("plaintext");
+        if !is_confirmed {
+            output.note(note);
+        }
+    }
     if let Some(warning) = &added.warning {
         output.note(&format!("warning: {warning}"));
     }

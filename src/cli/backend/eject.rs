@@ -36,7 +36,9 @@ struct OtherBackend {
 
 /// Returns the filesystem of an existing path.
 fn filesystem_of(path: &Path) -> Option<String> {
-    Some(Mount::containing(&path.canonicalize().ok()?, &Mount::all().ok()?)?.device.clone())
+    let path = path.canonicalize().ok()?;
+    let mounts = Mount::all().ok()?;
+    Some(Mount::containing(&path, &mounts)?.device.clone())
 }
 
 fn backends_of(target: &Target) -> Result<Vec<BackendSpec>> {
@@ -59,23 +61,23 @@ fn is_named(spec: &BackendSpec, name: &str) -> bool {
 
 /// Returns a mounted folder with a backend that `name` stands for.
 fn folder_with(name: &str) -> Result<Option<Target>> {
-    let mut found: Option<(Target, Option<String>)> = None;
+    let mut candidate: Option<(Target, Option<String>)> = None;
     for Folder { target, .. } in mounted_folders() {
         let backends = backends_of(&target)?;
         let Some(spec) = backends.iter().find(|spec| is_named(spec, name)) else { continue };
 
         let disk = disk_of(spec, &target);
-        match &found {
+        match &candidate {
             Some((_, Some(other))) if disk.as_ref().is_some_and(|disk| disk != other) => {
                 return Err(usage(format!("{} stands for several disks", printable(name)))
                     .with_hint("name the path at which the disk is mounted"));
             }
             Some((_, Some(_))) => {}
-            _ => found = Some((target, disk)),
+            _ => candidate = Some((target, disk)),
         }
     }
 
-    Ok(found.map(|(target, _)| target))
+    Ok(candidate.map(|(target, _)| target))
 }
 
 /// Ejects the backends that `folder` has on `disk`.
@@ -97,7 +99,9 @@ fn eject_from(
     for spec in backends {
         let id = spec.id.to_string();
         // It is ejected already, or is another disk that takes turns at this path.
-        let is_down = locations.iter().any(|one| one.id == id && one.state == BackendState::Down);
+        let is_down = locations
+            .iter()
+            .any(|location| location.id == id && location.state == BackendState::Down);
         if is_down != request.undo {
             continue;
         }
@@ -133,10 +137,11 @@ pub(super) fn eject(
         Err(error) if is_implied && error.code == ErrorCode::NotFound => {
             folder_with(&request.id)?.ok_or(error)?
         }
-        Ok(usual)
-            if is_implied && !backends_of(&usual)?.iter().any(|one| is_named(one, &request.id)) =>
+        Ok(implied)
+            if is_implied
+                && !backends_of(&implied)?.iter().any(|spec| is_named(spec, &request.id)) =>
         {
-            folder_with(&request.id)?.unwrap_or(usual)
+            folder_with(&request.id)?.unwrap_or(implied)
         }
         target => target?,
     };
@@ -149,39 +154,41 @@ pub(super) fn eject(
     let mut others = Vec::new();
     let mut failure = None;
     let is_other = |folder: &Folder| !is_same_directory(folder.target.volume(), target.volume());
-    for (folder, disk) in mounted_folders().filter(is_other).zip(disk.iter().cycle()) {
+    for folder in mounted_folders().filter(is_other) {
+        let Some(disk) = &disk else { break };
         match eject_from(&folder, disk, &request, output.is_json()) {
-            Ok(backends) => others.extend(backends.into_iter().map(|backend| {
-                warn_unless_removable(&backend, &folder.target, output);
-                OtherBackend { folder: shown(&folder.path), backend }
-            })),
+            Ok(backends) => {
+                for backend in backends {
+                    warn_unless_removable(&backend, &folder.target, output);
+                    others.push(OtherBackend { folder: shown(&folder.path), backend });
+                }
+            }
             Err(error) => {
-                failure.get_or_insert(
-                    error.after(&format!("{} uses the disk too", shown(&folder.path))),
-                );
+                let context = format!("{} uses the disk too", shown(&folder.path));
+                failure.get_or_insert(error.after(&context));
             }
         }
     }
 
-    let is_alone = others.is_empty();
-    let mut lines = vec![text::ejected(&named, is_alone && failure.is_none())];
-    if !is_alone {
-        lines[0] = format!(
-            "{}: {}",
-            shown(&target.mountpoint().unwrap_or(target.volume().into())),
-            lines[0]
-        );
+    let ejected = Ejected { named, others };
+    output.lines(&ejected, &describe(&ejected, &target, failure.is_none()));
+    failure.map_or(Ok(()), Err)
+}
 
-        lines.extend(
-            others
-                .iter()
-                .map(|one| format!("{}: {}", one.folder, text::ejected(&one.backend, false))),
-        );
-        lines.extend(
-            (named.ejected && failure.is_none()).then(|| "The disk can be unmounted.".to_owned()),
-        );
+/// Returns one line for each backend. `is_disk_free` means that no other folder failed to eject it.
+fn describe(ejected: &Ejected, target: &Target, is_disk_free: bool) -> Vec<String> {
+    let Ejected { named, others } = ejected;
+    if others.is_empty() {
+        return vec![text::ejected(named, is_disk_free)];
     }
 
-    output.lines(&Ejected { named, others }, &lines);
-    failure.map_or(Ok(()), Err)
+    let folder = target.mountpoint().unwrap_or(target.volume().into());
+    let mut lines = vec![format!("{}: {}", shown(&folder), text::ejected(named, false))];
+    for other in others {
+        lines.push(format!("{}: {}", other.folder, text::ejected(&other.backend, false)));
+    }
+    if named.ejected && is_disk_free {
+        lines.push("The disk can be unmounted.".to_owned());
+    }
+    lines
 }

@@ -52,9 +52,8 @@ pub(super) fn login(url: &str, client: Option<PathBuf>, output: &Output) -> Resu
 
 fn ask_for_client() -> Result<PathBuf> {
     if !std::io::stdin().is_terminal() {
-        return Err(usage(format!(
-            "no OAuth client was given\n{STEPS}\nhint: pass its file with --client"
-        )));
+        let problem = format!("no OAuth client was given\n{STEPS}");
+        return Err(usage(problem).with_hint("pass its file with --client"));
     }
 
     eprint!("{STEPS}\n\nPath of the JSON file: ");

@@ -24,7 +24,10 @@ fn summary(report: &MigrationReport) -> String {
 
     let moved = format!("{} ({})", copies(job.moved), ByteSize(job.moved_bytes));
     let left = format!("{} ({})", copies(job.left), ByteSize(job.left_bytes));
-    let replaced = job.from.as_ref().zip(job.to.as_ref()).filter(|_| job.kind == "replace");
+    let replaced = match (&job.from, &job.to) {
+        (Some(old), Some(new)) if job.kind == "replace" => Some((old, new)),
+        _ => None,
+    };
     let is_idle = job.left == 0 && job.moved == 0 && job.waits.is_empty();
     match replaced {
         _ if report.stopped => format!("Stopped moving copies {route}, after {moved}."),

@@ -12,9 +12,11 @@ use crate::types::{ByteSize, grouped, printable, readable_url};
 /// Returns the text of the `state` column, in which a mode takes precedence over the health.
 fn state_label(backend: &Location) -> &'static str {
     match backend.state {
-        _ if backend.is(|one| one.draining) => "draining",
-        state if backend.is(|one| one.read_only) && state != BackendState::Down => "read_only",
-        _ if backend.is(|one| one.paused) => "paused",
+        _ if backend.is(|details| details.draining) => "draining",
+        state if backend.is(|details| details.read_only) && state != BackendState::Down => {
+            "read_only"
+        }
+        _ if backend.is(|details| details.paused) => "paused",
         _ if backend.is_cache() => "cache",
         BackendState::Up => "up",
         BackendState::Degraded => "degraded",
@@ -37,7 +39,7 @@ fn remarks(backend: &Location) -> Vec<String> {
         remarks.push(printable(&backend.last_error));
     }
 
-    if backend.is(|one| one.stopped) {
+    if backend.is(|details| details.stopped) {
         remarks.push("reached its stop= threshold and accepts no new copies".into());
     }
 
@@ -49,7 +51,8 @@ fn remarks(backend: &Location) -> Vec<String> {
             ByteSize(cache.waits_for_copies_bytes),
             ByteSize(cache.waits_for_proof_bytes),
         ));
-        remarks.extend(cache.above_budget.iter().map(|why| format!("{why}; writes continue")));
+        remarks
+            .extend(cache.above_budget.iter().map(|reason| format!("{reason}; writes continue")));
     }
 
     if !backend.is_counted() {
@@ -107,22 +110,25 @@ pub(crate) fn print_table(locations: &[Location]) {
 /// Formats the text output of `cairn backend show`.
 pub(super) fn detail_lines(backend: &Location) -> Vec<String> {
     let details = backend.backend();
-    let of = backend.capacity_bytes.map(|bytes| format!(" of {}", ByteSize(bytes)));
-    let storage = details.map(|one| &one.cost_per_month).filter(|cost| *cost != "0");
-    let requests = details.map(|one| &one.spent_this_month).filter(|cost| *cost != "0");
-    let latency = details.map(|one| one.latency_ms).filter(|ms| *ms > 0);
+    let of_capacity = backend.capacity_bytes.map(|bytes| format!(" of {}", ByteSize(bytes)));
+    let storage = details.map(|details| &details.cost_per_month).filter(|cost| *cost != "0");
+    let requests = details.map(|details| &details.spent_this_month).filter(|cost| *cost != "0");
+    let latency = details.map(|details| details.latency_ms).filter(|ms| *ms > 0);
     let rows = [
         ("Backend", Some(format!("{} ({})", backend.id, backend.kind))),
         ("URL", Some(shown_url(&backend.url))),
         ("State", Some(state_label(backend).to_owned())),
         ("Encryption", backend.privacy().0.map(|state| state.as_str().to_owned())),
         ("Failure domain", backend.domain.as_deref().map(printable)),
-        ("Tier", details.and_then(|one| one.tier.as_deref()).map(printable)),
+        ("Tier", details.and_then(|details| details.tier.as_deref()).map(printable)),
         ("Copies", Some(grouped(backend.copies))),
-        ("Used", Some(format!("{}{}", ByteSize(backend.used_bytes), of.unwrap_or_default()))),
+        (
+            "Used",
+            Some(format!("{}{}", ByteSize(backend.used_bytes), of_capacity.unwrap_or_default())),
+        ),
         ("Latency", latency.map(|ms| format!("{ms} ms"))),
         ("Storage cost", storage.map(|cost| format!("{cost} a month"))),
-        ("Request cost", requests.map(|s| format!("{s} this month"))),
+        ("Request cost", requests.map(|cost| format!("{cost} this month"))),
     ];
 
     let rows = rows.into_iter().filter_map(|(label, value)| Some((label, value?)));

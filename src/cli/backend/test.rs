@@ -32,7 +32,9 @@ pub(super) fn test(
     let mut lines = table.lines();
     lines.push(format!("{} passed all {} steps.", shown_url(&report.url), report.steps.len()));
     output.lines(&report, &lines);
-    report.warnings.iter().for_each(|warning| output.note(&format!("warning: {warning}")));
+    for warning in &report.warnings {
+        output.note(&format!("warning: {warning}"));
+    }
     Ok(())
 }
 

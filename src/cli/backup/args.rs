@@ -359,9 +359,11 @@ impl KeyArguments {
                 }
                 Err(_) if owner::was_set(PASSPHRASE_VARIABLE) => {
                     return Err(usage(format!(
-                        "root does not pass {PASSPHRASE_VARIABLE} to the volume's owner\n\
-                         hint: to give that user the passphrase, run `printenv \
-                         {PASSPHRASE_VARIABLE} | cairn ... --passphrase-file /dev/stdin`"
+                        "root does not pass {PASSPHRASE_VARIABLE} to the volume's owner"
+                    ))
+                    .with_hint(format!(
+                        "to give that user the passphrase, run `printenv {PASSPHRASE_VARIABLE} | \
+                         cairn ... --passphrase-file /dev/stdin`"
                     )));
                 }
                 value => value.ok(),

@@ -76,7 +76,8 @@ pub(in crate::cli) fn with_progress<T>(
 /// Warns of a target that is lost together with the volume directory.
 pub(crate) fn warn_of_shared_disk(target: &Location, volume: &Target, output: &Output) {
     let Location::Directory(path) = target else { return };
-    let device = |path: &Path| path.ancestors().find_map(|one| Some(one.metadata().ok()?.dev()));
+    let device =
+        |path: &Path| path.ancestors().find_map(|ancestor| Some(ancestor.metadata().ok()?.dev()));
     if device(path) == device(volume.volume()) {
         output.note(&format!(
             "warning: {target} is on the same disk as the volume, and would be lost with it; if it \
@@ -87,18 +88,21 @@ pub(crate) fn warn_of_shared_disk(target: &Location, volume: &Target, output: &O
 
 /// Returns the folders of this user's mounted volumes, and of `named` or else the default volume.
 fn known_volumes(named: Option<&Target>) -> impl Iterator<Item = PathBuf> {
-    let named = named.map_or_else(default_volume, |one| one.volume().to_owned());
-    let all = mounts().into_iter().map(|mount| mount.volume).chain([named]);
-    all.filter(|dir| Identity::exists(dir)).filter_map(|dir| own_volume(&dir).ok())
+    let named = named.map_or_else(default_volume, |target| target.volume().to_owned());
+    let dirs = mounts().into_iter().map(|mount| mount.volume).chain([named]);
+    dirs.filter(|dir| Identity::exists(dir)).filter_map(|dir| own_volume(&dir).ok())
 }
 
 fn renew(from: &str, stop: bool, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let target = Location::parse(from)?;
     let named = volume.map(|dir| Target::of_volume(Some(dir))).transpose()?;
-    let mut users = known_volumes(named.as_ref()).map(|dir| LockedTargets::of(&dir));
+    let records = known_volumes(named.as_ref()).map(|dir| LockedTargets::of(&dir));
     if stop {
-        let was_known =
-            users.try_fold(false, |found, one| one.forget(&target).map(|known| found || known))?;
+        let mut was_known = false;
+        for record in records {
+            was_known |= record.forget(&target)?;
+        }
+
         match locks::stop(&target) {
             Ok(had_lock) if had_lock || was_known => {}
             Ok(_) => {
@@ -116,7 +120,10 @@ fn renew(from: &str, stop: bool, volume: Option<PathBuf>, output: &Output) -> Re
     }
 
     let renewed = locks::renew(&target)?;
-    users.for_each(|one| one.note_renewal(&target, renewed));
+    for record in records {
+        record.note_renewal(&target, renewed);
+    }
+
     let until = humantime::format_rfc3339_seconds(renewed.until()).to_string();
     output.sentence(&RenewedLocks { locked_until: Some(&until) }, &text::locked(&until));
     Ok(())
@@ -145,9 +152,11 @@ fn drill_backups(
         output.lines(&drilled, &text::drilled(&drilled, target.has_met_archived()));
 
         let is_source = |dir: &PathBuf| {
-            Identity::load(dir).is_ok_and(|one| one.id.to_string() == manifest.volume)
+            Identity::load(dir).is_ok_and(|identity| identity.id.to_string() == manifest.volume)
         };
-        if let Some(dir) = known_volumes(None).find(is_source).filter(|_| outcome.is_ok()) {
+        if let Some(dir) = known_volumes(None).find(is_source)
+            && outcome.is_ok()
+        {
             BackupLog::of(&dir).note_drill(&BackupRecord::of_drill(
                 &manifests[..=position],
                 &arguments.location()?,
@@ -195,14 +204,11 @@ fn create(arguments: Create, output: &Output) -> Result<()> {
     warn_of_shared_disk(&request.target, &volume, output);
 
     if created.unreadable.count > 0 {
-        return Err(Error::new(
-            ErrorCode::Damaged,
-            format!(
-                "the backup is incomplete: {} could not be read from the volume\nhint: check \
-                 `cairn status`, then back up again",
-                counted(created.unreadable.count, "file", "files")
-            ),
-        ));
+        let files = counted(created.unreadable.count, "file", "files");
+        let problem =
+            format!("the backup is incomplete: {files} could not be read from the volume");
+        return Err(Error::new(ErrorCode::Damaged, problem)
+            .with_hint("check `cairn status`, then back up again"));
     }
 
     Ok(())
@@ -236,8 +242,8 @@ fn files(target: &Repository, at: Option<&str>, path: &[u8], output: &Output) ->
 /// Returns the volume whose mount contains a path, which need not exist.
 fn volume_of(path: &Path) -> Result<Option<PathBuf>> {
     let existing = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok());
-    let found = existing.map(|path| mount_containing(&path)).transpose()?.flatten();
-    Ok(found.map(|(volume, _)| volume))
+    let Some(existing) = existing else { return Ok(None) };
+    Ok(mount_containing(&existing)?.map(|(volume, _)| volume))
 }
 
 /// Checks, before anything is restored, that the destination's volume has the backend `id`.
@@ -252,7 +258,10 @@ fn set_quota(directory: &Path, limits: &str, output: &Output) -> Result<()> {
     let QuotaLimits { bytes, inodes } = limits.parse().map_err(failed)?;
     let directory = directory.canonicalize().map_err(failed)?;
     // The files are restored, so root must not repeat the command as another user.
-    volume_of(&directory)?.iter().try_for_each(|dir| own_volume(dir).map(drop))?;
+    if let Some(dir) = volume_of(&directory)? {
+        own_volume(&dir)?;
+    }
+
     let (volume, path) = Target::of_path(&directory)?;
     volume.call(&SetQuota { path, bytes, inodes }, output).map(drop)
 }
@@ -297,7 +306,10 @@ fn restore(arguments: Restore, output: &Output) -> Result<()> {
         }
     }
 
-    let synced = mount.map_or(Ok(()), |mount| mount.await_copies(&options.destination, output));
+    let synced = match mount {
+        Some(mount) => mount.await_copies(&options.destination, output),
+        None => Ok(()),
+    };
     output.lines(
         &restored,
         &text::restored(&restored, &manifest, &options.destination, target.has_met_archived()),
@@ -317,14 +329,10 @@ fn restore(arguments: Restore, output: &Output) -> Result<()> {
 fn restore_outcome(restored: &Restored) -> Result<()> {
     let paths = |count| counted(count, "path", "paths");
     if restored.damaged.count > 0 {
-        return Err(Error::new(
-            ErrorCode::Damaged,
-            format!(
-                "the backup cannot supply {}; everything else was restored\nhint: `cairn backup \
-                 verify` shows which other backups are whole",
-                paths(restored.damaged.count)
-            ),
-        ));
+        let missing = paths(restored.damaged.count);
+        let problem = format!("the backup cannot supply {missing}; everything else was restored");
+        return Err(Error::new(ErrorCode::Damaged, problem)
+            .with_hint("`cairn backup verify` shows which other backups are whole"));
     }
 
     if restored.failed.count > 0 {
@@ -394,13 +402,15 @@ pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<()> {
             let scratch = expand_home(scratch.unwrap_or_else(std::env::temp_dir)).map_err(usage)?;
             drill_backups(&target, at.as_deref(), &scratch, output)
         }
-        BackupVerb::Hold(one) => {
-            change(&one, BackupChange::Held, output, |target, id| target.set_hold(id, true))
+        BackupVerb::Hold(backup) => {
+            change(&backup, BackupChange::Held, output, |target, id| target.set_hold(id, true))
         }
-        BackupVerb::Release(one) => {
-            change(&one, BackupChange::Released, output, |target, id| target.set_hold(id, false))
+        BackupVerb::Release(backup) => {
+            change(&backup, BackupChange::Released, output, |target, id| target.set_hold(id, false))
         }
-        BackupVerb::Rm(one) => change(&one, BackupChange::Removed, output, Repository::remove),
+        BackupVerb::Rm(backup) => {
+            change(&backup, BackupChange::Removed, output, Repository::remove)
+        }
         BackupVerb::Renew { from, stop, volume } => renew(&from, stop, volume, output),
         BackupVerb::Unlock { from } => {
             let removed_locks = Repository::unlock(&Location::parse(&from)?)?;

@@ -32,8 +32,9 @@ pub(super) struct Mount {
 
 /// Returns the path of a directory from the root of its volume.
 fn path_in_volume(canonical: &Path) -> Result<Vec<u8>> {
-    let found = holder_of(canonical).map(|(_, inner)| inner);
-    found.ok_or_else(|| failed("the destination is no longer in a mount"))
+    let (_, inner) =
+        holder_of(canonical).ok_or_else(|| failed("the destination is no longer in a mount"))?;
+    Ok(inner)
 }
 
 impl Mount {

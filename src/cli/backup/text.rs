@@ -153,13 +153,13 @@ pub(super) fn verified(verified: &Verified, has_archived: bool) -> Vec<String> {
     }
 
     let whole = verified.backups.iter().filter(|backup| backup.is_whole()).count();
-    let all = counted(verified.backups.len() as u64, "backup", "backups");
+    let total = counted(verified.backups.len() as u64, "backup", "backups");
     lines.push(match verified.backups.len() - whole {
-        0 => format!("No damage found in {} of {all}.", grouped(whole as u64)),
+        0 => format!("No damage found in {} of {total}.", grouped(whole as u64)),
         damaged if has_archived => {
-            format!("{} of {all} cannot be read in full now.", grouped(damaged as u64))
+            format!("{} of {total} cannot be read in full now.", grouped(damaged as u64))
         }
-        damaged => format!("Damage found in {} of {all}.", grouped(damaged as u64)),
+        damaged => format!("Damage found in {} of {total}.", grouped(damaged as u64)),
     });
     lines
 }

@@ -83,23 +83,23 @@ fn export_pieces(
     }
 
     let opened = File::open(directory.itself()).map_err(|e| failure(dir, e))?;
-    let done =
+    let exported =
         target.call(&ExportPieces { path: inner, fd: opened.as_raw_fd(), piece_size }, output)?;
 
     // The directory may be new too.
     rustix::fs::syncfs(&opened).map_err(|error| failure(dir, error.into()))?;
-    let pieces = counted(done.pieces, "piece", "pieces");
-    let padded = ByteSize(done.padded_bytes);
+    let pieces = counted(exported.pieces, "piece", "pieces");
+    let padded = ByteSize(exported.padded_bytes);
     let lines = [
         format!(
             "Exported {} as {pieces} ({}, padded {padded}).",
             shown(path),
-            ByteSize(done.bytes)
+            ByteSize(exported.bytes)
         ),
-        cid_line(&done.cid),
+        cid_line(&exported.cid),
         format!("Manifest: {}", shown(&dir.join(MANIFEST_NAME))),
     ];
-    output.lines(&done, &lines);
+    output.lines(&exported, &lines);
     Ok(())
 }
 

@@ -93,40 +93,39 @@ pub(super) fn extract(arguments: &ExtractArguments, output: &Output) -> Result<(
     let options = Options { destination, paths, overwrite: arguments.overwrite };
     // A signal ends the extraction by an error, so that the incomplete file is deleted.
     let terminated = termination_flag()?;
-    let done = with_progress(output, Some(&terminated), |progress| {
+    let extracted = with_progress(output, Some(&terminated), |progress| {
         extract::extract(&tree, &options, progress)
     })?;
 
-    let files = counted(done.files, "file", "files");
+    let files = counted(extracted.files, "file", "files");
     let to = shown(&options.destination);
-    output.lines(&done, &[format!("Extracted {files} ({}) to {to}.", ByteSize(done.bytes))]);
-    print_problems("warning:", &done.warnings, output);
-    print_problems("cannot create", &done.failed, output);
-    let absent = (!done.not_found.is_empty()).then(|| {
-        format!(
-            "the archive has no `{}`\nhint: `cairn car ls --paths` lists what it has",
-            done.not_found.join("`, no `")
-        )
-    });
+    output.lines(
+        &extracted,
+        &[format!("Extracted {files} ({}) to {to}.", ByteSize(extracted.bytes))],
+    );
+    print_problems("warning:", &extracted.warnings, output);
+    print_problems("cannot create", &extracted.failed, output);
 
-    let is_worse = done.damaged.count > 0 || done.failed.count > 0;
-    if let Some(text) = absent.as_ref().filter(|_| is_worse) {
-        output.note(text);
+    let absent = (!extracted.not_found.is_empty()).then(|| {
+        not_found(format!("the archive has no `{}`", extracted.not_found.join("`, no `")))
+            .with_hint("`cairn car ls --paths` lists what it has")
+    });
+    // Only one error is returned, so absent paths become a note if there is a worse one.
+    let has_worse_error = extracted.damaged.count > 0 || extracted.failed.count > 0;
+    if has_worse_error && let Some(error) = &absent {
+        output.note(&error.to_string());
     }
 
-    salvage_outcome(
-        &done.damaged,
-        if done.failed.count > 0 { "intact" } else { "extracted" },
-        output,
-    )?;
+    let rest = if extracted.failed.count > 0 { "intact" } else { "extracted" };
+    salvage_outcome(&extracted.damaged, rest, output)?;
 
-    if done.failed.count > 0 {
+    if extracted.failed.count > 0 {
         return Err(failed(format!(
             "{} not created",
-            counted(done.failed.count, "path was", "paths were")
+            counted(extracted.failed.count, "path was", "paths were")
         )));
     }
-    absent.map_or(Ok(()), |text| Err(not_found(text)))
+    absent.map_or(Ok(()), Err)
 }
 
 /// A row of `cairn car ls --paths --json`. The fields are sorted, like the keys of all JSON output.
@@ -171,11 +170,8 @@ pub(super) fn list_paths(inputs: &Inputs<'_>, output: &Output) -> Result<()> {
         };
 
         if !row.path.is_empty() && !output.printed_json(&row) {
-            line(&format!(
-                "{}{}",
-                row.path,
-                if node.kind == FileKind::Directory { "/" } else { "" }
-            ));
+            let slash = if node.kind == FileKind::Directory { "/" } else { "" };
+            line(&format!("{}{slash}", row.path));
         }
         Ok(0)
     });

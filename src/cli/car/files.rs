@@ -25,24 +25,24 @@ pub(super) fn archives_in(arguments: &[PathBuf]) -> Result<Vec<PathBuf>> {
             continue;
         }
 
-        let mut found = Vec::new();
+        let mut in_directory = Vec::new();
         for entry in path.read_dir().map_err(|e| failure(path, e))? {
             let entry = entry.map_err(|e| failure(path, e))?;
             let name = entry.file_name().to_string_lossy().to_lowercase();
             // macOS leaves `._NAME` beside each file on a foreign disk.
             if SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) && !name.starts_with("._") {
-                found.push(entry.path());
+                in_directory.push(entry.path());
             }
         }
 
-        if found.is_empty() {
+        if in_directory.is_empty() {
             return Err(not_found(format!(
                 "{} has no files named *.car, *.car.zst or *.car.gz",
                 shown(path)
             )));
         }
-        found.sort();
-        archives.extend(found);
+        in_directory.sort();
+        archives.extend(in_directory);
     }
 
     Ok(archives)

@@ -59,18 +59,18 @@ fn open(file: &Path, volume: &Path) -> Result<OwnedFd> {
 }
 
 fn through_pipe(mut input: impl Read + Send + 'static, name: String) -> Result<OwnedFd> {
-    let (from, mut to) = std::io::pipe().map_err(failed)?;
+    let (reader, mut writer) = std::io::pipe().map_err(failed)?;
     // The thread is not joined: it stops at end of input or when the process exits.
     // A broken pipe means that the import has ended. After any other failure, it goes on to
     // report a truncated archive, so the cause is printed first.
-    let copy = move || match copy_through_memory(&mut input, &mut to) {
+    let copy = move || match copy_through_memory(&mut input, &mut writer) {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
             print_stderr(format_args!("cannot read {name}: {error}"));
         }
         _ => {}
     };
     Worker::new("cairn-input").run(copy).map_err(failed)?;
-    Ok(from.into())
+    Ok(reader.into())
 }
 
 pub(in crate::cli) fn import(arguments: ImportArguments, output: &Output) -> Result<()> {

@@ -82,15 +82,20 @@ impl Inputs<'_> {
 
         for file in &files {
             let is_stdin = file == Path::new("-");
-            let found = std::fs::metadata(file).ok().filter(|found| found.is_file() && !is_stdin);
-            let total = found.map(|found| found.len());
+            let total = match std::fs::metadata(file) {
+                Ok(metadata) if metadata.is_file() && !is_stdin => Some(metadata.len()),
+                _ => None,
+            };
             let report = ProgressReport { what: "bytes verified".into(), done: 0, total };
             let mut input = Measured { input: open(file)?, display: output.progress(), report };
-            let added =
-                scanner.add(&mut input, total.map(|_| Rereadable::Path(file.clone())), &mut |_| {});
-            added
-                .and_then(|()| if files.len() > 1 { scanner.require_intact() } else { Ok(()) })
+
+            let rereadable = total.map(|_| Rereadable::Path(file.clone()));
+            scanner
+                .add(&mut input, rereadable, &mut |_| {})
                 .map_err(|e| archive_failure(file, &e))?;
+            if files.len() > 1 {
+                scanner.require_intact().map_err(|e| archive_failure(file, &e))?;
+            }
         }
 
         let roots = match tolerance {

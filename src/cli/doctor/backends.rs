@@ -107,15 +107,15 @@ fn check_backend(
 ) -> Finding {
     let name = format!("backend {}", spec.id);
     let check = Check(&name);
-    let is_marked = known.is_some_and(|known| known.is(|one| one.read_only));
+    let is_marked = known.is_some_and(|known| known.is(|details| details.read_only));
     let read_only = is_marked || spec.is_read_only();
-    let daemon = known.filter(|_| is_mounted);
+    let daemon = if is_mounted { known } else { None };
     if let Some(node) = node_of(&spec.url) {
         return check_node_store(&name, node, daemon);
     }
 
-    let probed = match probe(if read_only { spec.read_only() } else { spec.clone() }, keys.clone())
-    {
+    let spec_to_probe = if read_only { spec.read_only() } else { spec.clone() };
+    let probed = match probe(spec_to_probe, keys.clone()) {
         Ok(probed) => probed,
         Err(error) => return check.error(&error, &fix_for(spec, &error)),
     };
@@ -149,8 +149,9 @@ fn check_backend(
 fn shared_domains(locations: &[Location]) -> Vec<Finding> {
     let mut by_domain = BTreeMap::<&str, Vec<&str>>::new();
     for location in locations {
-        let is_cache = location.is_cache();
-        if let Some(domain) = location.domain.as_deref().filter(|_| !is_cache) {
+        if !location.is_cache()
+            && let Some(domain) = location.domain.as_deref()
+        {
             by_domain.entry(domain).or_default().push(&location.id);
         }
     }
@@ -167,7 +168,7 @@ fn shared_domains(locations: &[Location]) -> Vec<Finding> {
 }
 
 /// Checks every configured backend. `locations` is empty if the status is not available.
-pub(super) fn all(
+pub(super) fn check_all(
     specs: &[BackendSpec],
     locations: &[Location],
     safety: Option<&Safety>,

@@ -59,8 +59,11 @@ pub(crate) fn doctor(arguments: Doctor, output: &Output) -> Result<()> {
             checks.push(Check("volume").ok("none was named, so only this machine was checked"));
         }
         (Err(failure), named) => {
-            let unreadable = named.filter(|_| failure.code == ErrorCode::Failed);
-            checks.extend(unreadable.as_deref().map(directory::permissions));
+            if failure.code == ErrorCode::Failed
+                && let Some(dir) = &named
+            {
+                checks.push(directory::permissions(dir));
+            }
             let recover = Suggestion::cairn("recover --from URL --volume DIR");
             let fix = format!("if its disk is not mounted, mount it; if it is lost, run {recover}");
             checks.push(Check("volume").error(failure, &fix));
@@ -96,7 +99,7 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
         directory::mount(dir),
     ];
     let config = match Settings::load(dir) {
-        Ok(all) => all.config,
+        Ok(settings) => settings.config,
         Err(error) => {
             checks.push(Check("settings").error(error, "correct that line, or remove it"));
             return checks;
@@ -109,10 +112,11 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
     let locations = status.as_ref().map_or(&[][..], |status| &status.backends);
 
     // A follower that cannot be elected needs no write access.
-    let follows = |status: &VolumeStatus| status.safety.iter().any(|all| all.following.is_some());
+    let follows =
+        |status: &VolumeStatus| status.safety.iter().any(|safety| safety.following.is_some());
     let only_reads = status.as_ref().is_ok_and(follows) && !can_be_elected(target, output);
     let as_used = |spec: &BackendSpec| if only_reads { spec.read_only() } else { spec.clone() };
-    checks.extend(backends::all(
+    checks.extend(backends::check_all(
         &config.backends.iter().map(as_used).collect::<Vec<_>>(),
         locations,
         status.as_ref().ok().and_then(|status| status.safety.as_ref()),
@@ -131,21 +135,28 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
     checks.extend(cluster(target, is_mounted, output));
 
     // Only a mount that has just responded is entered.
-    let responding = target.mountpoint().filter(|_| is_mounted && status.is_ok());
-    checks.extend(responding.and_then(|mountpoint| directory::file_owner(dir, &mountpoint)));
+    if is_mounted
+        && status.is_ok()
+        && let Some(mountpoint) = target.mountpoint()
+    {
+        checks.extend(directory::file_owner(dir, &mountpoint));
+    }
 
-    // They may be the status's verdict already.
-    let is_new = |hidden: &Finding| checks.iter().all(|one| one.detail != hidden.detail);
+    // The check of the files may have reported the hidden ones already.
+    let is_new = |hidden: &Finding| checks.iter().all(|check| check.detail != hidden.detail);
     let hidden = directory::hidden_files(dir).filter(is_new);
     checks.extend(hidden);
     checks
 }
 
 fn cluster(target: &Target, is_mounted: bool, output: &Output) -> Vec<Finding> {
-    // The other checks report a daemon that does not respond.
-    let Some(Ok(Some(cluster))) = is_mounted.then(|| target.call(&GetCluster {}, output)) else {
+    if !is_mounted {
         return Vec::new();
-    };
+    }
+    // The other checks report a daemon that does not respond.
+    let Ok(Some(cluster)) = target.call(&GetCluster {}, output) else { return Vec::new() };
+
+    // The daemon sends each warning as one text, with its remedy after the last semicolon.
     let finding = |warning: &String| {
         let (detail, fix) = warning.rsplit_once("; ").unwrap_or((warning, "see the cluster guide"));
         Check("cluster").warning(detail, fix)
@@ -179,8 +190,9 @@ fn lines(report: &Report) -> Vec<String> {
             Outcome::Problem => "PROBLEM",
         };
         lines.push(format!("{label:7}  {check:width$}  {}", one_line(detail)));
-        lines
-            .extend(fix.iter().map(|fix| format!("{:9}{:width$}  fix: {}", "", "", one_line(fix))));
+        if let Some(fix) = fix {
+            lines.push(format!("{:9}{:width$}  fix: {}", "", "", one_line(fix)));
+        }
     }
 
     if report.problems == 0 {

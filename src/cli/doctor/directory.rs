@@ -21,8 +21,8 @@ const LOW_BYTES: u64 = 2 << 30;
 pub(super) fn permissions(dir: &Path) -> Finding {
     let check = Check("permissions");
     let shown = crate::cli::output::shown(dir);
-    let found = match std::fs::metadata(dir) {
-        Ok(found) => found,
+    let metadata = match std::fs::metadata(dir) {
+        Ok(metadata) => metadata,
         Err(error) => {
             let fix = "run cairn as the user who owns the volume";
             return check.problem(format!("cannot access {shown}: {error}"), fix);
@@ -46,7 +46,7 @@ pub(super) fn permissions(dir: &Path) -> Finding {
         return check.problem(format!("this user cannot write to {}", path.display()), fix);
     }
 
-    let mode = found.mode() & 0o777;
+    let mode = metadata.mode() & 0o777;
     if mode & 0o077 != 0 {
         let detail = format!("{shown} has mode {mode:o}, so other users may read the stored data");
         return check

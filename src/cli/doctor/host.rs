@@ -31,7 +31,8 @@ pub(super) fn is_clock_synchronised() -> Option<bool> {
         command.args(["show", "--property=NTPSynchronized", "--value"]).stdin(Stdio::null());
         command.output().ok()
     };
-    match within(TIMEDATECTL_TIMEOUT, query).ok()???.stdout.trim_ascii() {
+    let Ok(Some(Some(output))) = within(TIMEDATECTL_TIMEOUT, query) else { return None };
+    match output.stdout.trim_ascii() {
         b"yes" => Some(true),
         b"no" => Some(false),
         _ => None,

@@ -183,7 +183,7 @@ impl KeyCommand<'_> {
         remembered_states(self.target.volume(), &self.specs)
     }
 
-    fn print(&self, done: Option<String>, backends: &[EncryptedBackend]) -> Result<()> {
+    fn print(&self, summary: Option<String>, backends: &[EncryptedBackend]) -> Result<()> {
         let keyring = self.keyring()?;
         let epoch = keyring.epoch();
         let post_quantum = keyring.post_quantum;
@@ -203,14 +203,11 @@ impl KeyCommand<'_> {
                 SlotKind::Recovery => "recovery key",
             };
 
-            let key =
-                recipient.filter(|_| label.is_empty()).map(|key| key.chars().take(62).collect());
-            slots.row(vec![
-                (*id).into(),
-                kind.into(),
-                created.clone(),
-                key.unwrap_or_else(|| printable(label)),
-            ]);
+            let label = match recipient {
+                Some(key) if label.is_empty() => key.chars().take(62).collect(),
+                _ => printable(label),
+            };
+            slots.row(vec![(*id).into(), kind.into(), created.clone(), label]);
         }
 
         let mut states = Table::new(&["BACKEND", "STATE", "SLOTS"]);
@@ -219,7 +216,7 @@ impl KeyCommand<'_> {
             states.row(vec![backend.id.clone(), backend.encryption.as_str().into(), slots.into()]);
         }
 
-        let mut lines: Vec<String> = done.into_iter().chain(slots.lines()).collect();
+        let mut lines: Vec<String> = summary.into_iter().chain(slots.lines()).collect();
         lines.push(format!(
             "\nKey epoch {epoch}{}. Fingerprint: {}",
             if post_quantum { ", post-quantum" } else { "" },
@@ -247,28 +244,24 @@ impl KeyCommand<'_> {
             "the keyring is saved in the volume, but not on the backends; run `cairn key sync`";
         let backends = synced.map_err(|error| error.with_hint(hint))?;
         self.print(change, &backends)?;
-        let problem = |backend: &EncryptedBackend| {
-            match (&backend.error, backend.encryption) {
-            (Some(error), _) => Some(format!("backend \"{}\" was not updated: {error}", backend.id)),
-            (None, state) => (wait && state != EncryptionState::Encrypted).then(|| {
-                format!(
-                    "backend \"{}\" still has old data, in a damaged block or in the journal of an open file",
-                    backend.id
-                )
-            }),
-        }
-        };
 
-        let problems: Vec<String> = backends.iter().filter_map(problem).collect();
+        let mut problems = Vec::new();
+        for EncryptedBackend { id, error, encryption, .. } in &backends {
+            if let Some(error) = error {
+                problems.push(format!("backend \"{id}\" was not updated: {error}"));
+            } else if wait && *encryption != EncryptionState::Encrypted {
+                problems.push(format!(
+                    "backend \"{id}\" still has old data, in a damaged block or in the journal of \
+                     an open file"
+                ));
+            }
+        }
         if problems.is_empty() {
             return Ok(());
         }
 
-        let text = format!(
-            "{}\nhint: a mount keeps trying; so does `cairn key sync`",
-            problems.join("; ")
-        );
-        Err(Error::new(ErrorCode::Degraded, text))
+        Err(Error::new(ErrorCode::Degraded, problems.join("; "))
+            .with_hint("a mount keeps trying; so does `cairn key sync`"))
     }
 
     fn add(&self, request: &AddKey) -> Result<()> {
@@ -281,7 +274,8 @@ impl KeyCommand<'_> {
             Some(_) => {}
         }
 
-        let post_quantum = existing.as_ref().map_or(request.post_quantum, |own| own.post_quantum);
+        let post_quantum =
+            existing.as_ref().map_or(request.post_quantum, |keyring| keyring.post_quantum);
         let label = &request.label;
         let slot = match &request.recipient {
             Some(recipient) => Some(NewSlot::recipient(recipient, label)),
@@ -304,14 +298,17 @@ impl KeyCommand<'_> {
 
         let added = edit.added().last().map(|new| format!("Added slot {}.", new.slot.id));
         edit_keys(&self.target, edit, self.output)?;
-        recovery.iter().for_each(print_recovery_key);
+        if let Some(key) = &recovery {
+            print_recovery_key(key);
+        }
         self.sync(added, false)
     }
 
     fn export(&self, file: &Path) -> Result<()> {
         let keyring = self.keyring()?;
-        let text = keyring
-            .export(keyring.post_quantum || self.specs.iter().any(|spec| is_public(&spec.url)));
+        let post_quantum =
+            keyring.post_quantum || self.specs.iter().any(|spec| is_public(&spec.url));
+        let text = keyring.export(post_quantum);
         if file == Path::new("-") {
             line(text.expose().trim_end());
             return Ok(());
@@ -324,12 +321,14 @@ impl KeyCommand<'_> {
             })
             .map_err(|error| failed(format!("cannot write {}: {error}", shown(file))))?;
 
-        let done = format!(
+        let summary = format!(
             "Wrote the keys to {}. They open the encrypted backends until the next rotation.",
             shown(file)
         );
-        self.output
-            .sentence(&serde_json::json!({ "file": shown(file), "epoch": keyring.epoch() }), &done);
+        self.output.sentence(
+            &serde_json::json!({ "file": shown(file), "epoch": keyring.epoch() }),
+            &summary,
+        );
         Ok(())
     }
 
@@ -343,26 +342,24 @@ impl KeyCommand<'_> {
         let mut unlocked = false;
         let mut refusal = None;
         for spec in named.map_or_else(|| self.specs.clone(), |spec| vec![spec]) {
-            match keys::key_files(&spec) {
-                Ok(files) if files.is_empty() => {}
-                Ok(files) => {
-                    match keys::unlock(&files, &self.keys, &|| options.credential(), trust) {
-                        Ok(Some(dropped)) => {
-                            unlocked = true;
-                            for Slot { id, label, .. } in dropped {
-                                self.output.note(&format!(
-                                "slot {} ({}) was in only one of the two keyrings, and was left out; unless it \
-                                 was removed on purpose, run `cairn key add` again",
-                                printable(&id),
-                                printable(if label.is_empty() { "no label" } else { &label })
-                            ));
-                            }
-                        }
-                        Ok(None) => return Err(keys::credential_needed()),
-                        Err(failure) => refusal = Some((spec.id, failure)),
+            let files = match keys::key_files(&spec) {
+                Ok(files) if files.is_empty() => continue,
+                Ok(files) => files,
+                Err(error) => {
+                    print_stderr(format_args!("cairn: backend \"{}\": {error}", spec.id));
+                    continue;
+                }
+            };
+
+            match keys::unlock(&files, &self.keys, &|| options.credential(), trust) {
+                Ok(Some(dropped)) => {
+                    unlocked = true;
+                    for slot in &dropped {
+                        self.note_dropped(slot);
                     }
                 }
-                Err(error) => print_stderr(format_args!("cairn: backend \"{}\": {error}", spec.id)),
+                Ok(None) => return Err(keys::credential_needed()),
+                Err(failure) => refusal = Some((spec.id, failure)),
             }
         }
 
@@ -377,5 +374,14 @@ impl KeyCommand<'_> {
             }
             None => Err(not_found("no reachable backend has a key file")),
         }
+    }
+
+    fn note_dropped(&self, Slot { id, label, .. }: &Slot) {
+        self.output.note(&format!(
+            "slot {} ({}) was in only one of the two keyrings, and was left out; unless it was \
+             removed on purpose, run `cairn key add` again",
+            printable(id),
+            printable(if label.is_empty() { "no label" } else { label })
+        ));
     }
 }

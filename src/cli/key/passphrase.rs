@@ -15,7 +15,7 @@ use crate::types::error::{Result, failed, usage};
 
 const HEADING: &str = "Encryption";
 /// A typed passphrase with fewer characters gets a warning.
-const SHORT: usize = 12;
+const SHORT_PASSPHRASE_CHARS: usize = 12;
 
 #[derive(Debug, Default, Args)]
 pub(crate) struct PassphraseOptions {
@@ -45,8 +45,10 @@ impl PassphraseOptions {
     fn configured(&self) -> Result<Option<Passphrase>> {
         let source = self.passphrase_file.clone().map(SecretSource::File);
         let source = source.or_else(|| self.passphrase_command.clone().map(SecretSource::Command));
-        let read = |source| Passphrase::read(&source).map(Some);
-        source.map_or_else(Passphrase::in_environment, read).map_err(usage)
+        match source {
+            Some(source) => Passphrase::read(&source).map(Some).map_err(usage),
+            None => Passphrase::in_environment().map_err(usage),
+        }
     }
 
     /// Returns the passphrase for a new slot. A prompt asks twice.
@@ -56,12 +58,12 @@ impl PassphraseOptions {
         }
 
         let first = prompt("New passphrase for the encrypted backends: ")?.ok_or_else(|| {
-            usage(
-                "encryption needs a passphrase\nhint: set CAIRN_PASSPHRASE, CAIRN_PASSPHRASE_FILE \
-                 or CAIRN_PASSPHRASE_COMMAND, or use an age key: `cairn key add --recipient age1...`",
+            usage("encryption needs a passphrase").with_hint(
+                "set CAIRN_PASSPHRASE, CAIRN_PASSPHRASE_FILE or CAIRN_PASSPHRASE_COMMAND, or use \
+                 an age key: `cairn key add --recipient age1...`",
             )
         })?;
-        if first.given().chars().count() < SHORT {
+        if first.given().chars().count() < SHORT_PASSPHRASE_CHARS {
             print_stderr(
                 "cairn: warning: anyone who can read a backend can guess a passphrase this short; \
                  press Ctrl-C to choose a longer one",

@@ -11,19 +11,19 @@ use crate::types::error::{Result, failed};
 
 /// Returns the backends of a volume. The command itself reports a file that cannot be read.
 fn backends_of(dir: &Path) -> Vec<BackendSpec> {
-    Settings::load(dir).map(|all| all.config.backends).unwrap_or_default()
+    Settings::load(dir).map(|settings| settings.config.backends).unwrap_or_default()
 }
 
 /// Returns the warnings for the backends at `urls`, which join those of the volume in `dir`.
 fn plaintext_warnings<'u>(dir: &Path, urls: impl IntoIterator<Item = &'u String>) -> Vec<String> {
-    let mut all = backends_of(dir);
-    let known = all.len();
+    let mut specs = backends_of(dir);
+    let known = specs.len();
     for spec in urls.into_iter().filter_map(|url| BackendSpec::parse(url, &[]).ok()) {
-        if all.iter().all(|known| !known.is_same_backend(&spec)) {
-            all.push(spec);
+        if specs.iter().all(|known| !known.is_same_backend(&spec)) {
+            specs.push(spec);
         }
     }
-    all[known..].iter().filter_map(|spec| plaintext_warning(spec, &all)).collect()
+    specs[known..].iter().filter_map(|spec| plaintext_warning(spec, &specs)).collect()
 }
 
 /// At a terminal, fails unless the user accepts the warnings for `urls`.
@@ -31,23 +31,31 @@ pub(crate) fn confirm_plaintext<'u>(
     dir: &Path,
     urls: impl IntoIterator<Item = &'u String>,
 ) -> Result<()> {
-    for warning in plaintext_warnings(dir, urls).into_iter().filter(|_| is_interactive()) {
+    if !is_interactive() {
+        return Ok(());
+    }
+
+    for warning in plaintext_warnings(dir, urls) {
         print_stderr(format_args!("cairn: warning: {warning}"));
         if !ask("Store plaintext there?").map_err(failed)? {
-            return Err(failed(
-                "no backend was added\nhint: to encrypt it, add encrypt=1 to its URL",
-            ));
+            return Err(
+                failed("no backend was added").with_hint("to encrypt it, add encrypt=1 to its URL")
+            );
         }
     }
     Ok(())
 }
 
-/// Like [`confirm_plaintext`], and prints the warnings elsewhere.
+/// Like [`confirm_plaintext`], but still prints the warnings if there is no terminal.
 pub(crate) fn warn_of_plaintext(dir: &Path, urls: &[String]) -> Result<()> {
-    for warning in plaintext_warnings(dir, urls).into_iter().filter(|_| !is_interactive()) {
+    if is_interactive() {
+        return confirm_plaintext(dir, urls);
+    }
+
+    for warning in plaintext_warnings(dir, urls) {
         print_stderr(format_args!("cairn: warning: {warning}"));
     }
-    confirm_plaintext(dir, urls)
+    Ok(())
 }
 
 /// Warns that a backup without keys is plaintext, if the user may believe otherwise.
@@ -55,13 +63,13 @@ pub(crate) fn warn_of_plaintext_backup(dir: &Path, remedy: &str, output: &Output
     let variable = BACKEND_VARIABLES.into_iter().find(|name| was_set(name));
     let guesses = ["CAIRN_BACKUP_PASSPHRASE_FILE", "CAIRN_BACKUP_PASSPHRASE_COMMAND"];
     let guess = guesses.into_iter().find(|name| was_set(name));
-    let reason = match variable.or(guess) {
-        Some(name) if variable.is_none() => format!("{name} has no effect"),
-        Some(name) => format!("{name} is for backends"),
-        None if backends_of(dir).iter().any(BackendSpec::is_encrypted) => {
+    let reason = match (variable, guess) {
+        (Some(name), _) => format!("{name} is for backends"),
+        (None, Some(name)) => format!("{name} has no effect"),
+        (None, None) if backends_of(dir).iter().any(BackendSpec::is_encrypted) => {
             "the keys of the encrypted backends do not apply to it".to_owned()
         }
-        None => return,
+        (None, None) => return,
     };
 
     output.note(&format!(

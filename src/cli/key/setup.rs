@@ -104,9 +104,9 @@ fn create_if_needed<'u>(
         specs.iter().find(|spec| key_files(spec).is_ok_and(|files| !files.is_empty()))
     {
         let url = shell_word(&spec.url);
-        return Err(usage(format!(
-            "{url} already holds an encrypted volume\nhint: to get it back, run `cairn recover \
-             --from {url}`; if it is this volume's, run `cairn key unlock --from {url}`"
+        return Err(usage(format!("{url} already holds an encrypted volume")).with_hint(format!(
+            "to get it back, run `cairn recover --from {url}`; if it is this volume's, run `cairn \
+             key unlock --from {url}`"
         )));
     }
 

@@ -1,7 +1,7 @@
 //! glibc allocator tuning that keeps the daemon within its memory budget.
 //!
 //! The allocator reads these settings from the environment at startup, so they must be set before
-//! the daemon is executed. `src/docs/design/interfaces.md` records the savings of each.
+//! the daemon is executed. `src/docs/design/interfaces.md` ("The allocator") explains the choice.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;

@@ -35,14 +35,12 @@ impl Choice {
                     chosen(with_same_identity(mountpoint, &last)?)
                 }
                 Some(last) => Err(missing(mountpoint, &last)),
-                None => Err(usage(format!(
-                    "{} remembers no volume\nhint: mount it once with --volume DIR",
-                    shown(mountpoint)
-                ))),
+                None => Err(usage(format!("{} remembers no volume", shown(mountpoint)))
+                    .with_hint("mount it once with --volume DIR")),
             };
         }
 
-        let usual = volume_dir(named)?;
+        let candidate = volume_dir(named)?;
         let is_named = named.is_some()
             || std::env::var_os("CAIRN_VOLUME").is_some_and(|dir| !dir.is_empty())
             || [&request.follow, &request.cluster, &options.follow, &options.cluster]
@@ -51,24 +49,28 @@ impl Choice {
         let falls_to_default = !is_named && request.backends.is_empty() && !options.create;
         if falls_to_default
             && last.is_none()
-            && mountpoint.metadata().is_ok_and(|at| is_closed(&at))
+            && mountpoint.metadata().is_ok_and(|metadata| is_closed(&metadata))
         {
             return Err(not_found(format!(
-                "{} is closed like the mountpoint of an adopted folder, but remembers no volume\n\
-                 hint: name its volume with --volume DIR; to create an empty one, use -o create",
+                "{} is closed like the mountpoint of an adopted folder, but remembers no volume",
                 shown(mountpoint)
-            )));
+            ))
+            .with_hint(
+                "name its volume with --volume DIR; to create an empty one, use -o create",
+            ));
         }
 
-        let Some(last) = last.filter(|last| !is_named && !is_same_directory(last, &usual)) else {
-            return chosen(usual);
+        let Some(last) = last.filter(|last| !is_named && !is_same_directory(last, &candidate))
+        else {
+            return chosen(candidate);
         };
 
         // Any other volume would make an adopted folder look empty.
-        let is_adopted = AdoptedFolder::of_volume(&last).is_some_and(|one| one.is_at(mountpoint))
+        let is_adopted = AdoptedFolder::of_volume(&last)
+            .is_some_and(|folder| folder.is_at(mountpoint))
             || was_adopted(&last, mountpoint)
             || Transition::Adopting.folder(&last).is_ok_and(|folder| folder.is_some());
-        match (Identity::exists(&usual) && !is_adopted, Identity::exists(&last)) {
+        match (Identity::exists(&candidate) && !is_adopted, Identity::exists(&last)) {
             (true, true) => {
                 print_stderr(format_args!(
                     "cairn: warning: mounting the default volume, but {} was last the mountpoint of \
@@ -77,13 +79,13 @@ impl Choice {
                     shown(&last),
                     Suggestion::cairn("mount").path(mountpoint).on(&last)
                 ));
-                Ok(Self { volume: usual, is_guest: true })
+                Ok(Self { volume: candidate, is_guest: true })
             }
             (false, true) => chosen(with_same_owner(mountpoint, &last)?),
             (false, false) if request.backends.is_empty() && !options.create => {
                 Err(missing(mountpoint, &last))
             }
-            (_, false) => chosen(usual),
+            (_, false) => chosen(candidate),
         }
     }
 
@@ -100,10 +102,13 @@ impl Choice {
 
 fn missing(mountpoint: &Path, volume: &Path) -> Error {
     not_found(format!(
-        "{} is the mountpoint of the volume {}, which is missing\nhint: if its disk is not mounted, \
-         mount it; if it is lost, run {}; to create an empty volume, use -o create",
+        "{} is the mountpoint of the volume {}, which is missing",
         shown(mountpoint),
-        shown(volume),
+        shown(volume)
+    ))
+    .with_hint(format!(
+        "if its disk is not mounted, mount it; if it is lost, run {}; to create an empty volume, \
+         use -o create",
         Suggestion::cairn("recover --from URL").on(volume)
     ))
 }

@@ -7,8 +7,9 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command as Process, Stdio};
+use std::process::{Child, Command as Process, Stdio};
 use std::sync::Arc;
+use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
 use serde::Serialize;
@@ -75,11 +76,12 @@ pub(crate) fn mount(
 
     let result = mount_with_options(request, level, format, output);
     let is_unit = request.remembered && request.foreground;
-    if let Some(failure) = result.as_ref().err().filter(|_| is_unit) {
+    let Err(failure) = &result else { return result };
+    if is_unit {
         report_failure(&request.mountpoint, failure);
     }
 
-    if let (Err(failure), Some(ready)) = (&result, &request.ready) {
+    if let Some(ready) = &request.ready {
         // Forward the error for the parent to print; this process's stderr is the log file.
         let text = format!(
             "{} {}\n",
@@ -180,19 +182,7 @@ fn mount_with_options(
             output.sentence(&mounted, &text);
         }
 
-        if !mode.read_only && (!request.quiet || !request.backends.is_empty()) {
-            warn_of_shared_devices(&dir);
-        }
-
-        if !request.quiet {
-            warn_of_foreign_owner(&mountpoint, &dir, output);
-        }
-
-        if store.is_some() && !request.quiet {
-            warn_of_too_few_stores(&dir, output);
-        } else if !mode.read_only && !request.quiet {
-            warn_of_unmet_policy(&dir, output);
-        }
+        warn_of_setup(request, &dir, &mountpoint, &mode, store.as_deref(), output);
         return Ok(());
     }
 
@@ -219,6 +209,30 @@ fn mount_with_options(
     run_mount_with(&mount, &start, &sharing)
 }
 
+/// Prints the warnings that follow a background mount. `store` is that of a cluster's node.
+fn warn_of_setup(
+    request: &Mount,
+    dir: &Path,
+    mountpoint: &Path,
+    mode: &VolumeMode,
+    store: Option<&Path>,
+    output: &Output,
+) {
+    if !mode.read_only && (!request.quiet || !request.backends.is_empty()) {
+        warn_of_shared_devices(dir);
+    }
+    if request.quiet {
+        return;
+    }
+
+    warn_of_foreign_owner(mountpoint, dir, output);
+    if store.is_some() {
+        warn_of_too_few_stores(dir, output);
+    } else if !mode.read_only {
+        warn_of_unmet_policy(dir, output);
+    }
+}
+
 /// Refuses an unusable mountpoint before a volume is created or taken from its owner.
 pub(crate) fn check_mountpoint(volume: &Path, mountpoint: &Path) -> Result<()> {
     if crate::backends::overlaps(volume, mountpoint).map_err(failed)? {
@@ -242,19 +256,18 @@ pub(crate) fn check_mountpoint(volume: &Path, mountpoint: &Path) -> Result<()> {
 }
 
 pub(crate) fn missing_volume(dir: &Path) -> Error {
-    not_found(format!(
-        "{} is not a cairn volume\nhint: if its disk is not mounted, mount it; if it is lost, \
-         run `cairn recover`; to create an empty volume, use the option `create`",
-        dir.display()
-    ))
+    not_found(format!("{} is not a cairn volume", dir.display())).with_hint(
+        "if its disk is not mounted, mount it; if it is lost, run `cairn recover`; to create an \
+         empty volume, use the option `create`",
+    )
 }
 
 /// Returns the directory of the volume mounted at `mountpoint`.
 pub(crate) fn mounted_volume(mountpoint: &Path) -> Result<PathBuf> {
-    let found = mounts().into_iter().rev().find(|mount| mount.mountpoint == mountpoint);
-    found
-        .map(|mount| mount.volume)
-        .ok_or_else(|| not_found(format!("{} is not a cairn mount", mountpoint.display())))
+    match mounts().into_iter().rev().find(|mount| mount.mountpoint == mountpoint) {
+        Some(mount) => Ok(mount.volume),
+        None => Err(not_found(format!("{} is not a cairn mount", mountpoint.display()))),
+    }
 }
 
 /// Mounts an existing volume read-only, in the background.
@@ -308,25 +321,25 @@ fn remount(request: &Mount, options: &Options) -> Result<()> {
     let mountpoint = std::path::absolute(&request.mountpoint).map_err(failed)?;
     let dir = mounted_volume(&mountpoint)?;
     // Only root can remount. Another user's mount always has these flags, and must not lose them.
-    let (dir, kept) = match ownership(&dir)? {
+    let (dir, kept_flags) = match ownership(&dir)? {
         Ownership::Own(dir) => {
-            let kept = Settings::load(&dir).map_err(usage)?.access.mount_flags();
-            (dir, kept.unwrap_or_default())
+            let kept_flags = Settings::load(&dir).map_err(usage)?.access.mount_flags();
+            (dir, kept_flags.unwrap_or_default())
         }
         Ownership::Other(_) => (dir, vec!["nosuid", "nodev"]),
     };
 
     let kernel = MountOptions {
         read_only: request.read_only || options.read_only,
-        kernel_options: crate::fuse::with_restrictions(&options.kernel, &kept),
+        kernel_options: crate::fuse::with_restrictions(&options.kernel, &kept_flags),
         ..MountOptions::default()
     };
     let notify_daemon = || {
         let read_only = kernel.read_only;
         let access_times = options.access_times();
         let message = Message::new(&Remount { read_only, access_times })?;
-        let gone = || failed(format!("{}: daemon not responding", mountpoint.display()));
-        send(&dir, &message, &mut |_| {}, &mut |_| true).ok_or_else(gone)?
+        let no_response = || failed(format!("{}: daemon not responding", mountpoint.display()));
+        send(&dir, &message, &mut |_| {}, &mut |_| true).ok_or_else(no_response)?
     };
 
     // The daemon may refuse to become writable, so it is asked before the kernel. For a read-only
@@ -457,39 +470,7 @@ fn spawn(
     // The binary may be installed as `mount.cairn`, and it dispatches on `argv[0]`.
     command.arg0("cairn").arg("mount").arg(mountpoint);
     command.arg("--volume").arg(named_path(dir)).arg("--foreground").arg("--ready").arg(&ready);
-    if request.read_only {
-        command.arg("--read-only");
-    }
-
-    if request.take_over {
-        command.arg("--take-over");
-    }
-
-    if request.no_cluster {
-        command.arg("--no-cluster");
-    }
-
-    let sharing = [
-        ("--follow", request.follow.clone()),
-        ("--poll", request.poll.map(|time| format!("{}ms", time.as_millis()))),
-        ("--cluster", request.cluster.clone()),
-        ("--role", request.role.map(|role| role.as_str().to_owned())),
-    ];
-    command
-        .args(sharing.into_iter().filter_map(|(flag, value)| Some(format!("{flag}={}", value?))));
-    for option in &request.options {
-        command.arg("-o").arg(option);
-    }
-
-    if let Some(store) = store {
-        // The path is absolute, because the daemon has another working directory.
-        command.arg("--store").arg(store);
-    }
-
-    if let Some(address) = request.http.http {
-        command.arg("--http").arg(address.to_string());
-    }
-
+    forward_options(&mut command, request, store);
     if let Some(level) = level {
         command.arg("--log-level").arg(level);
     }
@@ -506,9 +487,52 @@ fn spawn(
         .stderr(log)
         .process_group(0);
 
-    let mut child = command.spawn().map_err(cannot("start the daemon", &binary))?;
+    let child = command.spawn().map_err(cannot("start the daemon", &binary))?;
+    let status = read_status(reader).map_err(cannot("wait for the daemon", &binary))?;
+    await_ready(child, &status, mountpoint, &log_path)
+}
+
+/// Repeats the options of `request` on the daemon's command line.
+fn forward_options(command: &mut Process, request: &Mount, store: Option<&Path>) {
+    if request.read_only {
+        command.arg("--read-only");
+    }
+    if request.take_over {
+        command.arg("--take-over");
+    }
+    if request.no_cluster {
+        command.arg("--no-cluster");
+    }
+
+    let sharing = [
+        ("--follow", request.follow.clone()),
+        ("--poll", request.poll.map(|time| format!("{}ms", time.as_millis()))),
+        ("--cluster", request.cluster.clone()),
+        ("--role", request.role.map(|role| role.as_str().to_owned())),
+    ];
+    for (flag, value) in sharing {
+        if let Some(value) = value {
+            command.arg(format!("{flag}={value}"));
+        }
+    }
+    for option in &request.options {
+        command.arg("-o").arg(option);
+    }
+
+    if let Some(store) = store {
+        // The path is absolute, because the daemon has another working directory.
+        command.arg("--store").arg(store);
+    }
+    if let Some(address) = request.http.http {
+        command.arg("--http").arg(address.to_string());
+    }
+}
+
+/// Starts a thread that prints the daemon's notices. The first other line of the `ready` pipe is the
+/// daemon's status, which the returned channel receives.
+fn read_status(reader: File) -> std::io::Result<Receiver<String>> {
     let (sender, receiver) = std::sync::mpsc::channel();
-    let read_status = move || {
+    let read_lines = move || {
         let lines = BufReader::new(reader).split(b'\n').map_while(Result::ok);
         for line in lines.map(|line| String::from_utf8_lossy(&line).replace(LINE_BREAK, "\n")) {
             match line.strip_prefix(NOTICE) {
@@ -519,10 +543,17 @@ fn spawn(
         Ok(())
     };
 
-    Worker::new("cairn-ready")
-        .spawn(read_status)
-        .map_err(cannot("wait for the daemon", &binary))?;
+    Worker::new("cairn-ready").spawn(read_lines)?;
+    Ok(receiver)
+}
 
+/// Waits until the daemon has sent its status, or has exited without one.
+fn await_ready(
+    mut child: Child,
+    receiver: &Receiver<String>,
+    mountpoint: &Path,
+    log_path: &Path,
+) -> Result<()> {
     let mut ended = None;
     loop {
         if let Ok(text) = receiver.recv_timeout(Duration::from_millis(100)) {

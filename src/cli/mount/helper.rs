@@ -112,11 +112,8 @@ fn enter_namespace(namespace: &OsStr) -> Result<()> {
         Ok(move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Mount))?)
     });
     entered.map_err(|error| {
-        failed(format!(
-            "cannot enter the mount namespace {}: {error}\n\
-             hint: -N requires root and the PID of a running process or its namespace file",
-            path.display()
-        ))
+        failed(format!("cannot enter the mount namespace {}: {error}", path.display()))
+            .with_hint("-N requires root and the PID of a running process or its namespace file")
     })
 }
 
@@ -136,15 +133,12 @@ pub(crate) fn translate(words: &[OsString]) -> Result<Option<Vec<OsString>>> {
     let volume = absolute(volume)?;
     let mountpoint = absolute(mountpoint)?;
     if call.sloppy {
-        call.options.retain(|word| {
-            let supported = Options::default().set(word).is_ok();
-            if !supported {
-                print_stderr(format_args!(
-                    "cairn: warning: ignoring the unsupported option `{word}`"
-                ));
-            }
-            supported
-        });
+        let (supported, unsupported): (Vec<_>, Vec<_>) =
+            call.options.into_iter().partition(|word| Options::default().set(word).is_ok());
+        for word in unsupported {
+            print_stderr(format_args!("cairn: warning: ignoring the unsupported option `{word}`"));
+        }
+        call.options = supported;
     }
 
     let options = Options::parse(&call.options)?;
@@ -175,7 +169,9 @@ pub(crate) fn translate(words: &[OsString]) -> Result<Option<Vec<OsString>>> {
     }
 
     let mut line = ["cairn", "mount", "--must-exist"].map(OsString::from).to_vec();
-    line.extend((!call.verbose).then(|| OsString::from("--quiet")));
+    if !call.verbose {
+        line.push("--quiet".into());
+    }
     line.extend([mountpoint.into_os_string(), "--volume".into(), volume.into()]);
     line.extend(call.options.iter().flat_map(|word| ["-o", word].map(OsString::from)));
     Ok(Some(line))

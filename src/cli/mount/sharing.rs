@@ -132,7 +132,7 @@ pub(super) fn prepare_shared(
 ) -> Result<()> {
     let unlock = UnlockOptions::default();
     let local = request.local.change();
-    let ask = || unlock.credential();
+    let get_credential = || unlock.credential();
     if let Sharing::Cluster(options) = sharing {
         if let Some(store) = options.store.as_ref().and_then(BackendSpec::path) {
             refuse_overlap(&store, dir, Some(&request.mountpoint))
@@ -141,8 +141,14 @@ pub(super) fn prepare_shared(
 
         // A local copy counts only while its node leads.
         let role = local.role.or((!Identity::exists(dir)).then_some(LocalRole::Cache));
-        let joining =
-            Joining { dir, options, backends: &request.backends, local, ask: &ask, start };
+        let joining = Joining {
+            dir,
+            options,
+            backends: &request.backends,
+            local,
+            ask: &get_credential,
+            start,
+        };
         let prepared =
             joining.prepare(|backends| prepare_volume(backends, LocalChange { role, ..local }));
 
@@ -154,10 +160,16 @@ pub(super) fn prepare_shared(
     }
 
     let followed = followed(request, options);
-    if let Some(from) = followed.filter(|_| !Identity::exists(dir)) {
+    if let Some(from) = followed
+        && !Identity::exists(dir)
+    {
         let volume_id = request.volume_id.as_deref().map(str::parse).transpose();
         let volume_id = volume_id.map_err(|error| usage(format!("--volume-id: {error}")))?;
-        create_follower(dir, &RecoverOptions { from: from.clone(), volume_id, local }, &ask)?;
+        create_follower(
+            dir,
+            &RecoverOptions { from: from.clone(), volume_id, local },
+            &get_credential,
+        )?;
         return set_credentials(dir, &request.backends);
     }
     set_credentials(dir, followed.into_iter().chain(&request.backends))

@@ -57,8 +57,9 @@ fn may_use_shell_credentials(spec: &BackendSpec) -> bool {
     if !sources.is_empty() {
         return sources.iter().any(|source| !source.contains("=file:"));
     }
-    let mut usual = CREDENTIAL_VARIABLES.iter().filter(|(scheme, _)| spec.url.starts_with(scheme));
-    usual.any(|(_, start)| variables().any(|name| name.starts_with(start)))
+    let mut for_scheme =
+        CREDENTIAL_VARIABLES.iter().filter(|(scheme, _)| spec.url.starts_with(scheme));
+    for_scheme.any(|(_, prefix)| variables().any(|name| name.starts_with(prefix)))
 }
 
 /// Fails unless the unit's mount is as good as one from this shell.
@@ -71,8 +72,8 @@ fn check_mount(volume: &Path, output: &Output) -> Result<()> {
     let locations = target.call(&ListBackends {}, output)?;
     let specs = Settings::load(volume).map_err(usage)?.config.backends;
     for spec in specs.iter().filter(|spec| may_use_shell_credentials(spec)) {
-        let found = locations.iter().find(|one| one.id == spec.id.as_str());
-        if found.is_some_and(|one| one.state == BackendState::Down) {
+        let location = locations.iter().find(|location| location.id == spec.id.as_str());
+        if location.is_some_and(|location| location.state == BackendState::Down) {
             let set = Suggestion::cairn("backend set").arg(&spec.id).words("auth=file:FILE");
             return Err(failed(format!(
                 "it cannot reach backend \"{}\", and does not see this shell's environment; if the \
@@ -91,16 +92,19 @@ fn check_mount(volume: &Path, output: &Output) -> Result<()> {
 pub(super) fn mount_through_unit(request: &Mount, volume: &Path, output: &Output) -> bool {
     let Ok(mountpoint) = request.mountpoint.canonicalize() else { return false };
     let Some(unit) = Unit::of(&mountpoint).ok().filter(Unit::is_enabled) else { return false };
-    let is_its_volume = remembered(&mountpoint).is_some_and(|own| is_same_directory(&own, volume));
+    let is_its_volume =
+        remembered(&mountpoint).is_some_and(|last| is_same_directory(&last, volume));
     if !has_systemd() || !is_its_volume || !is_plain(request) {
         return false;
     }
 
-    let started = unit.start().map_err(failed);
-    let Err(error) =
-        started.and_then(|()| check_mount(volume, output).inspect_err(|_| unit.stop()))
-    else {
-        return true;
+    let error = match unit.start() {
+        Ok(()) => {
+            let Err(error) = check_mount(volume, output) else { return true };
+            unit.stop();
+            error
+        }
+        Err(error) => failed(error),
     };
     output.note(&format!(
         "warning: mounting without {}, so nothing restarts the daemon: {error}",
@@ -112,15 +116,15 @@ pub(super) fn mount_through_unit(request: &Mount, volume: &Path, output: &Output
 /// Shows the failure of a unit's mount on the desktop, once however often the unit is restarted.
 pub(super) fn report_failure(mountpoint: &Path, failure: &Error) {
     let is_served =
-        mounts().iter().any(|one| one.mountpoint == mountpoint && Lock::is_held(&one.volume));
-    let directory = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
-    let Some(directory) = directory.filter(|_| !is_served && desktop::has_session_bus()) else {
+        mounts().iter().any(|mount| mount.mountpoint == mountpoint && Lock::is_held(&mount.volume));
+    let Some(directory) = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from) else { return };
+    if is_served || !desktop::has_session_bus() {
         return;
-    };
+    }
 
     let digest = blake3::hash(mountpoint.as_os_str().as_bytes());
     let marker = directory.join(format!("cairn-{}.failed", &digest.to_hex()[..32]));
-    let age = marker.metadata().and_then(|found| found.modified()).map(|time| time.elapsed());
+    let age = marker.metadata().and_then(|metadata| metadata.modified()).map(|time| time.elapsed());
     let is_known = matches!(age, Ok(Ok(age)) if age < SAME_FAILURE_WITHIN);
 
     let name = printable(&mountpoint.file_name().unwrap_or_default().to_string_lossy());

@@ -41,8 +41,10 @@ pub(crate) fn has_systemd() -> bool {
 /// Fails if a unit of root would run a program that another user can change.
 pub(crate) fn check_program() -> Result<()> {
     let program = program_path().map_err(failed)?;
-    let found = fs::metadata(&program).map_err(failed)?;
-    if !is_system() || found.uid() == 0 && found.mode() & 0o022 == 0 && !is_replaceable(&program) {
+    let metadata = fs::metadata(&program).map_err(failed)?;
+    if !is_system()
+        || metadata.uid() == 0 && metadata.mode() & 0o022 == 0 && !is_replaceable(&program)
+    {
         return Ok(());
     }
     let problem =

@@ -42,8 +42,8 @@ enum UnmountOutcome {
 impl UnmountOutcome {
     fn describe(&self, volume: &Path) -> String {
         match self {
-            Self::Unmounted(Unmounted { mountpoint: Some(at), .. }) => {
-                format!("Unmounted {}.", printable(at))
+            Self::Unmounted(Unmounted { mountpoint: Some(mountpoint), .. }) => {
+                format!("Unmounted {}.", printable(mountpoint))
             }
             Self::Unmounted(_) => format!("Stopped serving {}.", shown(volume)),
             Self::Detached { mountpoint, .. } => format!(
@@ -60,7 +60,7 @@ fn volume_to_unmount(path: Option<PathBuf>, volume: Option<PathBuf>) -> Result<P
     if let Some(path) = &path {
         let is_root = |path: &Path| {
             mount_containing(path)
-                .is_ok_and(|found| found.is_some_and(|(_, inner)| inner.is_empty()))
+                .is_ok_and(|holder| holder.is_some_and(|(_, inner)| inner.is_empty()))
         };
         if !is_root(path) && !path.canonicalize().is_ok_and(|path| is_root(&path)) {
             if !Identity::exists(path) {
@@ -120,7 +120,10 @@ pub(crate) fn umount(
     };
 
     // The daemon may have been one of an earlier release.
-    mountpoint.inspect(|mountpoint| AdoptedFolder::recognize(&dir, mountpoint));
+    if let Some(mountpoint) = &mountpoint {
+        AdoptedFolder::recognize(&dir, mountpoint);
+    }
+
     await_exit(&dir)?;
     output.sentence(&outcome, &outcome.describe(&dir));
     if let UnmountOutcome::Unmounted(Unmounted { note: Some(note), .. }) = &outcome {
@@ -138,7 +141,10 @@ fn unmount_moved(
     output: &Output,
 ) -> Option<Unmounted> {
     let is_refused = refusal.code == ErrorCode::Busy && AdoptedFolder::of_volume(dir).is_none();
-    let mountpoint = mountpoint.filter(|path| is_refused && remembered(path).is_none())?;
+    let mountpoint = mountpoint?;
+    if !is_refused || remembered(mountpoint).is_some() {
+        return None;
+    }
 
     let status = Target::of_volume(Some(dir.to_owned())).ok()?.call(&GetStatus {}, output).ok()?;
     crate::fuse::unmount(mountpoint, false).ok()?;
@@ -184,10 +190,11 @@ pub(crate) fn unmount_volume(dir: &Path, mountpoint: &Path) -> Result<()> {
 
     crate::fuse::unmount(mountpoint, false).map_err(|error| {
         let mut users = Findings::default();
-        uses_below(mountpoint).iter().for_each(|one| users.add(one));
-        busy(format!(
-            "{error}{users}\nhint: close these programs, and change shells to another directory"
-        ))
+        for user in uses_below(mountpoint) {
+            users.add(user);
+        }
+        busy(format!("{error}{users}"))
+            .with_hint("close these programs, and change shells to another directory")
     })?;
     await_exit(dir)
 }

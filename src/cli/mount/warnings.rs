@@ -71,7 +71,7 @@ pub(super) fn warn_of_shared_devices(dir: &Path) {
     let Some(Ok(mut locations)) = response.map(|value| decode::<Vec<Location>>(value?)) else {
         return;
     };
-    if Settings::load(dir).is_ok_and(|all| all.config.store.role == LocalRole::Cache) {
+    if Settings::load(dir).is_ok_and(|settings| settings.config.store.role == LocalRole::Cache) {
         locations.retain(|location| location.id != BackendId::local().as_str());
     }
 
@@ -105,7 +105,8 @@ pub(super) fn warn_of_unmet_policy(dir: &Path, output: &Output) {
         .ok()
         .and_then(|message| send(dir, &message, &mut |_| {}, &mut |_| true));
     let Some(Ok(status)) = response.map(|value| decode::<VolumeStatus>(value?)) else { return };
-    let is_cache = Settings::load(dir).is_ok_and(|all| all.config.store.role == LocalRole::Cache);
+    let is_cache =
+        Settings::load(dir).is_ok_and(|settings| settings.config.store.role == LocalRole::Cache);
     let copies = status.places;
     if copies < status.wanted_places && copies > u64::from(!is_cache) {
         let policy = format!("min={},target={copies}", copies.min(2));

@@ -76,7 +76,7 @@ impl OutputFile {
     /// Returns whether standard output carries the data, so that nothing else may be printed there.
     pub fn is_stdout(&self) -> bool {
         let Kind::Stream(file) = &self.kind else { return false };
-        let identity = |fd| rustix::fs::fstat(fd).ok().map(|found| (found.st_dev, found.st_ino));
+        let identity = |fd| rustix::fs::fstat(fd).ok().map(|stat| (stat.st_dev, stat.st_ino));
         identity(file.as_fd()) == identity(io::stdout().as_fd())
     }
 
@@ -110,8 +110,8 @@ fn resolve(path: &Path) -> Result<Kind> {
             || failed(format!("{} is a directory; give -o a file name", shown(path)));
         let name = next.file_name().ok_or_else(is_directory)?.to_owned();
         let entry = if_exists(open_entry(&directory.entry(&name))).map_err(fail)?.map(File::from);
-        let found = entry.as_ref().map(File::metadata).transpose().map_err(fail)?;
-        if found.as_ref().is_some_and(fs::Metadata::is_dir) {
+        let metadata = entry.as_ref().map(File::metadata).transpose().map_err(fail)?;
+        if metadata.as_ref().is_some_and(fs::Metadata::is_dir) {
             return Err(is_directory());
         }
         if next.as_os_str().as_bytes().ends_with(b"/") {
@@ -127,15 +127,16 @@ fn resolve(path: &Path) -> Result<Kind> {
             )));
         }
 
-        let Some((entry, found)) = entry.zip(found).filter(|(_, found)| !found.is_file()) else {
-            return Ok(Kind::Regular { directory, name });
+        let (entry, metadata) = match (entry, metadata) {
+            (Some(entry), Some(metadata)) if !metadata.is_file() => (entry, metadata),
+            _ => return Ok(Kind::Regular { directory, name }),
         };
-        if !found.is_symlink() {
-            if !is_trusted(found.uid()) {
+        if !metadata.is_symlink() {
+            if !is_trusted(metadata.uid()) {
                 return Err(failed(format!(
                     "{} is a pipe or device of user {}; if you mean it, use `-o -` and redirect that",
                     shown(path),
-                    found.uid()
+                    metadata.uid()
                 )));
             }
 
@@ -158,7 +159,9 @@ fn resolve(path: &Path) -> Result<Kind> {
 
         let text = rustix::fs::readlinkat(&entry, "", Vec::new()).map_err(|e| fail(e.into()))?;
         next = directory.entry(std::ffi::OsStr::from_bytes(text.as_bytes()));
-        link_owners.extend(Some(found.uid()).filter(|uid| !is_trusted(*uid)));
+        if !is_trusted(metadata.uid()) {
+            link_owners.push(metadata.uid());
+        }
         link_directory = Some(directory);
     }
 
@@ -182,8 +185,10 @@ fn replace<T>(
     // A file without a name is in no tree that is being exported, and does not outlive a signal.
     let unnamed = options.clone().custom_flags(libc::O_TMPFILE).open(directory.itself()).ok();
     let is_unnamed = unnamed.is_some();
-    let out = unnamed.map_or_else(|| options.create_new(true).open(&temporary), Ok);
-    let out = out.map_err(cannot_write)?;
+    let out = match unnamed {
+        Some(file) => file,
+        None => options.create_new(true).open(&temporary).map_err(cannot_write)?,
+    };
 
     // A daemon must not hold a file in its own mount (`runtime::own_mount`).
     let mount = Mount::of_device(out.metadata().map_err(cannot_write)?.dev());
@@ -229,14 +234,14 @@ fn sync_if_possible(file: &File) -> io::Result<()> {
 /// Copies through a pipe. The daemon reopens the descriptor that it is given, which would lose the
 /// offset of a redirected stream (`>> all.car`), and fail for a tape that is open.
 fn write_through<T>(path: &Path, mut out: File, write: impl FnOnce(i32) -> Result<T>) -> Result<T> {
-    let (mut from, to) = io::pipe().map_err(failed)?;
+    let (mut reader, writer) = io::pipe().map_err(failed)?;
     let copy = Worker::new("cairn-output").spawn(move || {
-        copy_through_memory(&mut from, &mut out).and_then(|_| sync_if_possible(&out))
+        copy_through_memory(&mut reader, &mut out).and_then(|_| sync_if_possible(&out))
     });
     let copy = copy.map_err(failed)?;
 
-    let written = write(to.as_raw_fd());
-    drop(to);
+    let written = write(writer.as_raw_fd());
+    drop(writer);
     // A failure of the copy breaks the pipe, so it is the cause of the writer's.
     let copied = copy.join().map_err(|_| failed("the output thread panicked"))?;
     let name = if path == Path::new("-") { Path::new("standard output") } else { path };

@@ -47,10 +47,13 @@ impl Advance {
 /// Shows a stall on a terminal. Work that hangs sends no report that could.
 fn watch_for_stall(bar: &WeakProgressBar, advance: &Weak<Mutex<Option<Advance>>>) {
     while !Shutdown::default().wait(SHORTEST_SAMPLE)
-        && let Some((bar, advance)) = bar.upgrade().zip(advance.upgrade())
+        && let Some(bar) = bar.upgrade()
+        && let Some(advance) = advance.upgrade()
     {
         let stall = advance.lock().as_ref().and_then(|advance| advance.stall(Instant::now()));
-        if let Some(text) = stall.filter(|_| !bar.is_finished()) {
+        if let Some(text) = stall
+            && !bar.is_finished()
+        {
             bar.set_message(text);
         }
     }
@@ -149,14 +152,12 @@ impl Progress {
         if now < self.next_update? {
             return None;
         }
-        self.interval = (self.interval * 2).clamp(
-            REDRAW_INTERVAL,
-            match self.bar {
-                Some(_) => REDRAW_INTERVAL,
-                None => LONGEST_INTERVAL,
-            },
-        );
+
+        let longest = if self.bar.is_some() { REDRAW_INTERVAL } else { LONGEST_INTERVAL };
+        self.interval = (self.interval * 2).clamp(REDRAW_INTERVAL, longest);
         self.next_update = Some(now + self.interval);
+
+        debug_assert!(report.done >= phase.done, "a falling count must start a new phase");
         let stall = advance.stall(now);
         stall.or_else(|| Some(describe(report, report.done - phase.done, now - phase.started)))
     }
@@ -176,9 +177,11 @@ impl Drop for Progress {
 }
 
 /// Splits off the rate and time left that an operation measured itself and appended to its label.
-fn split_pace(what: &str) -> (&str, Option<&str>) {
-    let start = what.find("/s, ").and_then(|rate| what[..rate].rfind(", "));
-    start.map_or((what, None), |at| (&what[..at], Some(&what[at..])))
+fn split_pace(label: &str) -> (&str, Option<&str>) {
+    match label.find("/s, ").and_then(|rate| label[..rate].rfind(", ")) {
+        Some(start) => (&label[..start], Some(&label[start..])),
+        None => (label, None),
+    }
 }
 
 /// Formats a report, given that `advanced` items were completed in the last `elapsed`. A label that

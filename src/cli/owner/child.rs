@@ -18,8 +18,11 @@ const NO_GROUP: u32 = 65534;
 /// Becomes the volume's owner for good, if this process is such a child. It must have only one
 /// thread, and no open file of its own.
 pub(in crate::cli) fn drop_privileges() -> Result<()> {
-    let wanted = std::env::var(USER_VARIABLE).ok();
-    let Some(user) = wanted.filter(|_| rustix::process::geteuid().is_root()) else { return Ok(()) };
+    let Ok(user) = std::env::var(USER_VARIABLE) else { return Ok(()) };
+    if !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+
     let cannot =
         |cause: &dyn std::fmt::Display| failed(format!("cannot become user {user}: {cause}"));
     let uid = user.parse().map_err(|error| cannot(&error))?;

@@ -49,16 +49,18 @@ pub(super) fn enter_volume(dir: &Path) -> Result<PathBuf> {
         Ownership::Own(path) => return Ok(path),
         Ownership::Other(owner) => owner,
     };
-    match COMMAND_LINE.get().filter(|_| rustix::process::geteuid().is_root()) {
-        Some(words) => std::process::exit(parent::run_as(owner, dir, words)?),
-        None => Err(foreign_volume(dir, owner)),
+    match COMMAND_LINE.get() {
+        Some(words) if rustix::process::geteuid().is_root() => {
+            std::process::exit(parent::run_as(owner, dir, words)?)
+        }
+        _ => Err(foreign_volume(dir, owner)),
     }
 }
 
 /// Like [`enter_volume`], for a command that creates the volume if it is missing.
 pub(super) fn enter_or_reserve(dir: &Path) -> Result<PathBuf> {
     if Identity::exists(dir) {
-        // A filesystem without permissions often lacks more, which no mount option would mend.
+        // A filesystem without permissions often lacks more, which no mount option would repair.
         return enter_volume(dir).or_else(|refusal| check_folder(dir).and(Err(refusal)));
     }
     // This comes first, so that a refusal leaves no directory behind.

@@ -50,8 +50,10 @@ pub(super) fn run_as(owner: u32, dir: &Path, words: &[OsString]) -> Result<i32> 
 
 fn start(owner: u32, dir: &Path, words: &[OsString]) -> io::Result<Child> {
     let mut command = Command::new(program_path()?);
-    let here = std::env::current_dir().unwrap_or_else(|_| "/".into());
-    command.arg0("cairn").args(words.iter().skip(1).map(|word| without_parents(word, &here)));
+    let working_directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
+    command
+        .arg0("cairn")
+        .args(words.iter().skip(1).map(|word| without_parents(word, &working_directory)));
 
     command.env_clear().env("PATH", SEARCH_PATH).env(USER_VARIABLE, owner.to_string());
     command.env("CAIRN_VOLUME", std::path::absolute(dir)?);
@@ -84,19 +86,22 @@ fn names_input(word: &OsStr) -> bool {
 }
 
 /// Resolves a path such as `../file` in `word`, since the user may be unable to enter the working
-/// directory `here`. The path can be the value of `--option=`.
-fn without_parents(word: &OsStr, here: &Path) -> OsString {
+/// directory. The path can be the value of `--option=`.
+fn without_parents(word: &OsStr, working_directory: &Path) -> OsString {
     let bytes = word.as_bytes();
-    let separator =
-        bytes.iter().position(|byte| *byte == b'=').filter(|_| bytes.starts_with(b"--"));
-    let (option, value) = bytes.split_at(separator.map_or(0, |at| at + 1));
+    let value_start = match bytes.iter().position(|byte| *byte == b'=') {
+        Some(separator) if bytes.starts_with(b"--") => separator + 1,
+        _ => 0,
+    };
+    let (option, value) = bytes.split_at(value_start);
     let path = Path::new(OsStr::from_bytes(value));
     let levels = path.components().take_while(|part| *part == Component::ParentDir).count();
     if levels == 0 {
         return word.to_owned();
     }
 
-    let mut resolved = here.ancestors().nth(levels).unwrap_or(Path::new("/")).to_owned();
+    let mut resolved =
+        working_directory.ancestors().nth(levels).unwrap_or(Path::new("/")).to_owned();
     resolved.extend(path.components().skip(levels));
     let mut word = OsStr::from_bytes(option).to_owned();
     word.push(resolved);
@@ -186,8 +191,9 @@ fn copy_ready(streams: &mut Vec<Stream>, buffer: &mut [u8]) -> io::Result<bool> 
     };
     let ready: Vec<bool> = waits.iter().map(|wait| !wait.revents().is_empty()).collect();
 
-    for (index, _) in ready.iter().enumerate().rev().filter(|(_, is_ready)| **is_ready) {
-        if !streams[index].copy(buffer)? {
+    // Backwards, so that a removal shifts no stream that is still to be copied.
+    for (index, is_ready) in ready.iter().enumerate().rev() {
+        if *is_ready && !streams[index].copy(buffer)? {
             streams.remove(index);
         }
     }

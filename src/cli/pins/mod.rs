@@ -168,10 +168,10 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<()> {
         }
         PinVerb::Status { named } => status(named, output)?,
         PinVerb::Verify { named, backend, audit, older_than, wait } => {
-            let (target, all) = resolve_selectors(&named.of, named.volume)?;
+            let (target, selectors) = resolve_selectors(&named.of, named.volume)?;
             let older_s = older_than.map(seconds_since);
             let request = |of| VerifyPins { of, backend: backend.clone(), audit, older_s, wait };
-            let total = call_in_batches(&target, all, output, request, |total, batch| {
+            let total = call_in_batches(&target, selectors, output, request, |total, batch| {
                 add_verified(total, &batch);
             })?;
             output.lines(&total, &text::verified_lines(&total));
@@ -191,17 +191,17 @@ pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<()> {
             }
         }
         PinVerb::Replicate { named, to, wait } => {
-            let (target, all) = resolve_selectors(&named.of, named.volume)?;
+            let (target, selectors) = resolve_selectors(&named.of, named.volume)?;
             let request = |of| ReplicatePins { of, to: to.clone(), wait };
-            let total = call_in_batches(&target, all, output, request, |total, batch| {
+            let total = call_in_batches(&target, selectors, output, request, |total, batch| {
                 add_replicated(total, &batch);
             })?;
             output.lines(&total, &[text::replicated_line(&total)]);
         }
         PinVerb::Unpin { named, files, dry_run } => {
-            let (target, all) = resolve_exact_selectors(named)?;
+            let (target, selectors) = resolve_exact_selectors(named)?;
             let request = |of| Unpin { of, files, dry_run };
-            let total = call_in_batches(&target, all, output, request, add_unpinned)?;
+            let total = call_in_batches(&target, selectors, output, request, add_unpinned)?;
             output.lines(&total, &text::unpinned_lines(&total));
             if dry_run {
                 output.note("this was a dry run: nothing was changed");
@@ -250,16 +250,16 @@ fn list(target: &Target, request: ListPins, output: &Output) -> Result<()> {
 }
 
 fn status(selection: PinSelection, output: &Output) -> Result<()> {
-    let (target, mut all) = resolve_selectors(&selection.of, selection.volume)?;
+    let (target, mut selectors) = resolve_selectors(&selection.of, selection.volume)?;
     // A mount alone asks for the volume's totals; after other selectors it only names the volume.
-    all.retain(|selector| !is_root(selector));
+    selectors.retain(|selector| !is_root(selector));
     let merge = |total: &mut PinStatus, batch: PinStatus| {
         if let PinStatus::Selected { pins } = total {
             pins.extend(batch.into_pins());
         }
     };
 
-    let status = call_in_batches(&target, all, output, |of| GetPinStatus { of }, merge)?;
+    let status = call_in_batches(&target, selectors, output, |of| GetPinStatus { of }, merge)?;
     let lines = match &status {
         PinStatus::Totals(totals) => text::totals_lines(totals),
         PinStatus::Selected { pins } => {
@@ -275,12 +275,12 @@ fn add_unpinned(total: &mut PinsUnpinned, batch: PinsUnpinned) {
     total.files += batch.files;
     total.bytes += batch.bytes;
     total.files_kept += batch.files_kept;
-    for more in batch.released {
-        if let Some(known) = total.released.iter_mut().find(|known| known.id == more.id) {
-            known.copies += more.copies;
-            known.bytes += more.bytes;
+    for released in batch.released {
+        if let Some(known) = total.released.iter_mut().find(|known| known.id == released.id) {
+            known.copies += released.copies;
+            known.bytes += released.bytes;
         } else {
-            total.released.push(more);
+            total.released.push(released);
         }
     }
 }

@@ -51,7 +51,7 @@ pub(crate) fn is_volume_directory(path: &Path) -> bool {
     matches!(mount_containing(path), Ok(None)) && Identity::exists(path)
 }
 
-/// Resolves a path to its volume and its place there. A volume directory stands for the root.
+/// Resolves a path to its volume and the path within it. A volume directory stands for the root.
 fn resolve_path(path: &Path, volume: Option<PathBuf>) -> Result<(Target, Vec<u8>)> {
     if is_volume_directory(path) {
         return Ok((Target::of_volume_or_path(Some(path.to_owned()), volume)?, Vec::new()));
@@ -68,12 +68,16 @@ pub(super) fn parse_selector(
     allow_prefix: bool,
 ) -> Result<(Option<Target>, What)> {
     let path = Path::new(text);
-    if let Some(inner) = path.strip_prefix("./").ok().filter(|_| volume.is_some()) {
+    if volume.is_some()
+        && let Ok(inner) = path.strip_prefix("./")
+    {
         return Ok((None, What::Path(inner.as_os_str().as_bytes().to_vec())));
     }
 
-    let is_cid = |text: &&str| is_cid_reference(text) || allow_prefix && !text.contains('/');
-    if let Some(cid) = text.to_str().filter(is_cid).filter(|_| path.symlink_metadata().is_err()) {
+    if let Some(cid) = text.to_str()
+        && (is_cid_reference(cid) || allow_prefix && !cid.contains('/'))
+        && path.symlink_metadata().is_err()
+    {
         return Ok((None, What::Cid(cid.to_owned())));
     }
 
@@ -88,39 +92,44 @@ pub(crate) fn is_root(selector: &What) -> bool {
 
 /// Parses selectors and returns them with their volume. Fails if they span several volumes.
 pub(crate) fn resolve_selectors(
-    of: &[OsString],
+    words: &[OsString],
     volume: Option<PathBuf>,
 ) -> Result<(Target, Vec<What>)> {
-    let (of, volume) = match of {
-        [selectors @ .., last] if !selectors.is_empty() && is_volume_directory(last.as_ref()) => {
+    let (words, volume) = match words {
+        [before @ .., last] if !before.is_empty() && is_volume_directory(last.as_ref()) => {
             let target = Target::of_volume_or_path(Some(last.into()), volume)?;
-            (selectors, Some(target.volume().to_owned()))
+            (before, Some(target.volume().to_owned()))
         }
-        _ => (of, volume),
+        _ => (words, volume),
     };
 
-    let mut found: Option<Target> = None;
-    let mut all = Vec::with_capacity(of.len());
-    for text in of {
+    let mut holder: Option<Target> = None;
+    let mut selectors = Vec::with_capacity(words.len());
+    for text in words {
         let (target, selector) = parse_selector(text, volume.as_ref(), false)?;
         if let Some(target) = target {
-            if found.as_ref().is_some_and(|found| found.volume() != target.volume()) {
+            if holder.as_ref().is_some_and(|holder| holder.volume() != target.volume()) {
                 return Err(usage("the paths are in different volumes; name one volume at a time"));
             }
-            found = Some(target);
+            holder = Some(target);
         }
-        all.push(selector);
+        selectors.push(selector);
     }
 
     // After CIDs, a mount only says where to find them. It does not select every file.
-    if let [cids @ .., last] = all.as_slice()
+    if let [cids @ .., last] = selectors.as_slice()
         && is_root(last)
         && !cids.is_empty()
         && cids.iter().all(|selector| matches!(selector, What::Cid(_)))
     {
-        all.pop();
+        selectors.pop();
     }
-    Ok((found.map_or_else(|| Target::of_volume(volume), Ok)?, all))
+
+    let target = match holder {
+        Some(target) => target,
+        None => Target::of_volume(volume)?,
+    };
+    Ok((target, selectors))
 }
 
 /// Like [`resolve_selectors`], for a verb that reduces protection. A mount among other paths is
@@ -128,38 +137,38 @@ pub(crate) fn resolve_selectors(
 pub(crate) fn resolve_exact_selectors(
     selection: RequiredPinSelection,
 ) -> Result<(Target, Vec<What>)> {
-    let (target, all) = resolve_selectors(&selection.of, selection.volume)?;
-    if all.iter().any(is_root) && !all.iter().all(is_root) {
+    let (target, selectors) = resolve_selectors(&selection.of, selection.volume)?;
+    if selectors.iter().any(is_root) && !selectors.iter().all(is_root) {
         return Err(usage(
             "the mountpoint selects every file, not only the other paths; leave it out, or name \
              it alone",
         ));
     }
-    Ok((target, all))
+    Ok((target, selectors))
 }
 
 /// Splits selectors into batches of about [`MAX_REQUEST_BYTES`]. Returns at least one batch.
-fn batches(all: Vec<What>) -> Vec<Vec<What>> {
-    let mut parts = Vec::new();
-    let mut part = Vec::new();
+fn batches(selectors: Vec<What>) -> Vec<Vec<What>> {
+    let mut batches = Vec::new();
+    let mut batch = Vec::new();
     let mut bytes = 0;
-    for selector in all {
+    for selector in selectors {
         bytes += match &selector {
             What::Path(path) => path.len(),
             What::Cid(text) => text.len(),
         };
-        part.push(selector);
+        batch.push(selector);
         if bytes >= MAX_REQUEST_BYTES {
-            parts.push(std::mem::take(&mut part));
+            batches.push(std::mem::take(&mut batch));
             bytes = 0;
         }
     }
 
     // An empty selection means all pins, so it is sent only if the user selected nothing.
-    if !part.is_empty() || parts.is_empty() {
-        parts.push(part);
+    if !batch.is_empty() || batches.is_empty() {
+        batches.push(batch);
     }
-    parts
+    batches
 }
 
 /// Sends one request per batch of selectors, and merges the later responses into the first.

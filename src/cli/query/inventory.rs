@@ -69,8 +69,8 @@ impl Inventory {
 
         let progress = output.progress();
         progress.step("loading the newest checkpoint and checking the backends");
-        let ask = || progress.suspend(|| self.unlock.credential());
-        let recovery = recover(&dir, &options, Wanted::Newest, &ask)?;
+        let get_credential = || progress.suspend(|| self.unlock.credential());
+        let recovery = recover(&dir, &options, Wanted::Newest, &get_credential)?;
         drop(progress);
 
         let path = from_root(self.path.as_deref().unwrap_or(Path::new("")));
@@ -91,20 +91,20 @@ fn report_gaps(recovery: &Recovery, output: &Output) -> Result<()> {
     }
 
     let unsent = &recovery.recovered.unsent;
-    for (count, what) in [
+    for (count, effect) in [
         (unsent.earlier.count, "listed in an earlier version, because no backend has the latest"),
         (unsent.missing.count, "left out, because no backend has the data"),
         (recovery.unreadable.files, "listed, but cannot be read from the reachable backends"),
     ] {
         if count > 0 {
-            output.note(&format!("{} {what}", counted(count, "file is", "files are")));
+            output.note(&format!("{} {effect}", counted(count, "file is", "files are")));
         }
     }
 
     if recovery.has_lost_data() {
         let text = "the inventory was written, but the backends have lost or damaged some of the \
-                    volume's data\nhint: `cairn recover` names the files";
-        return Err(damaged(text));
+                    volume's data";
+        return Err(damaged(text).with_hint("`cairn recover` names the files"));
     }
     Ok(())
 }

@@ -18,8 +18,11 @@ pub(super) struct TableFile {
 impl TableFile {
     pub fn open(path: &Path) -> Result<Self> {
         let inner_extension = path.file_stem().map(Path::new).and_then(Path::extension);
-        let is_parquet = path.extension().is_some_and(|end| end.eq_ignore_ascii_case("parquet"));
-        if inner_extension.is_some_and(|end| end.eq_ignore_ascii_case("csv")) && !is_parquet {
+        let is_parquet =
+            path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("parquet"));
+        if inner_extension.is_some_and(|extension| extension.eq_ignore_ascii_case("csv"))
+            && !is_parquet
+        {
             let problem = format!("{} would get Parquet, not compressed CSV", shown(path));
             return Err(usage(problem).with_hint("pipe the output of `-o -` into a compressor"));
         }
@@ -33,7 +36,8 @@ impl TableFile {
         request: impl FnOnce(i32, TableFormat) -> Result<SavedTable>,
     ) -> Result<()> {
         let is_stdout = self.file.is_stdout();
-        let is_csv = self.path.extension().is_some_and(|end| end.eq_ignore_ascii_case("csv"));
+        let is_csv =
+            self.path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("csv"));
         let (format, name) = if is_csv || self.path == Path::new("-") {
             (TableFormat::Csv, "CSV")
         } else {
@@ -44,12 +48,13 @@ impl TableFile {
         if !is_stdout {
             let rows = counted(saved.rows, "row", "rows");
             let mut lines = vec![format!("Wrote {rows} to {} as {name}.", shown(&self.path))];
-            lines.extend(
-                saved
-                    .at
-                    .iter()
-                    .map(|at| format!("They show {} of {}.", at.name, exact_local_time(&at.time))),
-            );
+            if let Some(moment) = &saved.at {
+                lines.push(format!(
+                    "They show {} of {}.",
+                    moment.name,
+                    exact_local_time(&moment.time)
+                ));
+            }
             output.lines(&saved, &lines);
         }
         Ok(())

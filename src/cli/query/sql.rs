@@ -35,24 +35,23 @@ pub(in crate::cli) struct Query {
 }
 
 /// Query timeout. It bounds how long other queries wait, even if the client has disconnected.
-const SECONDS: u32 = 300;
+const TIMEOUT_S: u32 = 300;
 
 pub(in crate::cli) fn query(request: Query, output: &Output) -> Result<()> {
-    let at = request.target;
-    let target = Target::of_volume_or_path(at.mountpoint, at.volume)?;
+    let target = Target::of_volume_or_path(request.target.mountpoint, request.target.volume)?;
     if let Some(path) = &request.output {
         let sql = request.sql;
         let save = |fd, format| target.call(&SaveQuery { sql, fd, format }, output);
         return TableFile::open(path)?.save(output, save);
     }
 
-    let query = RunQuery { sql: request.sql, limit: request.limit, seconds: SECONDS };
-    let found = target.call(&query, output)?;
-    output.lines(&found, &table(&found));
-    if found.rows.is_empty() {
+    let query = RunQuery { sql: request.sql, limit: request.limit, seconds: TIMEOUT_S };
+    let result = target.call(&query, output)?;
+    output.lines(&result, &table(&result));
+    if result.rows.is_empty() {
         output.note("the query returned no rows");
     }
-    if found.more {
+    if result.more {
         output.note(
             "more rows are available; raise --limit, narrow the query, or write all with -o FILE",
         );
@@ -61,20 +60,20 @@ pub(in crate::cli) fn query(request: Query, output: &Output) -> Result<()> {
 }
 
 /// Formats a query result as a table with a header row and right-aligned numbers.
-fn table(found: &Found) -> Vec<String> {
+fn table(result: &Found) -> Vec<String> {
     let text = |cell: &Value| match cell {
         Value::String(text) => printable(text),
         Value::Null => String::new(),
         other => other.to_string(),
     };
-    let rows = &found.rows;
-    let is_number = |at: &usize| {
-        rows.iter().any(|row| row[*at].is_number())
-            && rows.iter().all(|row| row[*at].is_number() || row[*at].is_null())
+    let rows = &result.rows;
+    let is_number = |column: &usize| {
+        rows.iter().any(|row| row[*column].is_number())
+            && rows.iter().all(|row| row[*column].is_number() || row[*column].is_null())
     };
 
-    let numbers: Vec<usize> = (0..found.columns.len()).filter(is_number).collect();
-    let header: Vec<String> = found.columns.iter().map(|name| printable(name)).collect();
+    let numbers: Vec<usize> = (0..result.columns.len()).filter(is_number).collect();
+    let header: Vec<String> = result.columns.iter().map(|name| printable(name)).collect();
     let header: Vec<&str> = header.iter().map(String::as_str).collect();
     let mut table = Table::new(&header).right_align(&numbers);
     for row in rows {

@@ -31,6 +31,8 @@ const WRAP_WIDTH: usize = 80;
 /// Without `--verbose`, the maximum rows of the backend table, and of every other list.
 const MAX_BACKENDS: usize = 6;
 const MAX_ITEMS: usize = 2;
+/// A shorter replication lag is not mentioned.
+const MIN_SHOWN_LAG_MS: u64 = 100;
 
 pub(crate) fn status(
     target: MountOrVolume,
@@ -113,8 +115,10 @@ impl Report<'_> {
     fn print_verdict(&self) {
         let status = self.status;
         let conditions = || self.safety().into_iter().flat_map(|safety| &safety.conditions);
-        let serious = conditions().filter(|one| one.kind.state() == VolumeState::AtRisk);
-        let names: Vec<String> = serious.map(|one| one.kind.as_str().to_uppercase()).collect();
+        let serious =
+            conditions().filter(|condition| condition.kind.state() == VolumeState::AtRisk);
+        let names: Vec<String> =
+            serious.map(|condition| condition.kind.as_str().to_uppercase()).collect();
         let names = if names.is_empty() || !self.verbose {
             String::new()
         } else {
@@ -124,8 +128,8 @@ impl Report<'_> {
         let state = if self.verbose { status.state.as_str() } else { state_label(status) };
         self.field("state", &format!("{state}{names}"));
         self.field("", &status.summary);
-        let others = conditions().filter(|one| !status.summary.contains(&one.detail));
-        self.list("", others.map(|one| one.detail.clone()));
+        let others = conditions().filter(|condition| !status.summary.contains(&condition.detail));
+        self.list("", others.map(|condition| condition.detail.clone()));
         if let Some(next_step) = &status.next_step {
             self.field("next step", next_step);
         }
@@ -190,24 +194,24 @@ impl Report<'_> {
         };
 
         let VolumeStatus { last_backup, last_drill, .. } = self.status;
-        if last_backup.is_some() || last_drill.is_some() || self.verbose {
-            self.field(
-                "last backup",
-                &last_backup.as_ref().map_or("none".into(), |one| describe(one, "to")),
-            );
-            self.field(
-                "last drill",
-                &last_drill.as_ref().map_or("none".into(), |one| describe(one, "from")),
-            );
+        if last_backup.is_none() && last_drill.is_none() && !self.verbose {
+            return;
         }
+
+        let backup = last_backup.as_ref().map(|record| describe(record, "to"));
+        let drill = last_drill.as_ref().map(|record| describe(record, "from"));
+        self.field("last backup", backup.as_deref().unwrap_or("none"));
+        self.field("last drill", drill.as_deref().unwrap_or("none"));
     }
 
     /// Prints the oldest of the backends' last successful checks.
     fn print_recovery_check(&self) {
         let backends = || self.safety().into_iter().flat_map(|safety| &safety.backends);
-        let oldest = backends().filter_map(|one| one.recovery_checked.as_ref()).min();
-        let unchecked: Vec<&str> =
-            backends().filter(|one| one.recovery_checked.is_none()).map(|one| &*one.id).collect();
+        let oldest = backends().filter_map(|backend| backend.recovery_checked.as_ref()).min();
+        let unchecked: Vec<&str> = backends()
+            .filter(|backend| backend.recovery_checked.is_none())
+            .map(|backend| &*backend.id)
+            .collect();
         let text = match (oldest.map(|time| local_time(time)), unchecked.join(", ")) {
             (Some(time), ids) if ids.is_empty() => format!("last check passed {time}"),
             (Some(time), ids) => format!("last check passed {time}; none yet for {ids}"),
@@ -222,7 +226,9 @@ impl Report<'_> {
         let backends = self.safety().into_iter().flat_map(|safety| &safety.backends);
         let shown = backends.filter(|backend| self.verbose || !backend.complete);
         let describe = |backend: &BackendCoverage| {
-            let is_down = |one: &Location| one.id == backend.id && one.state == BackendState::Down;
+            let is_down = |location: &Location| {
+                location.id == backend.id && location.state == BackendState::Down
+            };
             let remark =
                 if self.status.backends.iter().any(is_down) { ", when it is back," } else { "" };
             Some(format!("{}{remark} {}", backend.id, backend.whole.as_ref()?))
@@ -263,7 +269,7 @@ impl Report<'_> {
     }
 
     fn print_counters(&self) {
-        let VolumeStatus { files, bytes, policy, queue, moves, .. } = self.status;
+        let VolumeStatus { files, bytes, policy, .. } = self.status;
         self.field("files", &format!("{} ({})", grouped(*files), ByteSize(*bytes)));
         if self.verbose {
             self.field("policy", policy);
@@ -278,13 +284,18 @@ impl Report<'_> {
         let locks = self.safety().into_iter().flat_map(|safety| &safety.locks);
         self.list(
             "locked",
-            locks.map(|one| format!("until {}: {}", local_time(&one.until), one.name)),
+            locks.map(|lock| format!("until {}: {}", local_time(&lock.until), lock.name)),
         );
         if let Some(following) = self.safety().and_then(|safety| safety.following.as_ref()) {
             return self.field("following", &following.to_string());
         }
         self.print_copies();
+        self.print_pending_work();
+    }
 
+    /// Prints the queue, the changes that no backend has yet, and the running moves.
+    fn print_pending_work(&self) {
+        let VolumeStatus { queue, moves, .. } = self.status;
         let mut parts = vec![match (queue.pending, queue.failed) {
             (0, 0) => "empty".to_owned(),
             (pending, _) if self.unplugged().next().is_some() => {
@@ -295,20 +306,28 @@ impl Report<'_> {
             }
         }];
 
-        parts.extend(self.safety().and_then(|safety| safety.backlog).map(|one| one.to_string()));
-        parts.extend(queue.paused.then(|| "PAUSED (`cairn queue resume`)".to_owned()));
-        parts.extend((!queue.automatic).then(|| "manual healing (`cairn heal`)".to_owned()));
+        if let Some(backlog) = self.safety().and_then(|safety| safety.backlog) {
+            parts.push(backlog.to_string());
+        }
+        if queue.paused {
+            parts.push("PAUSED (`cairn queue resume`)".to_owned());
+        }
+        if !queue.automatic {
+            parts.push("manual healing (`cairn heal`)".to_owned());
+        }
         self.field("queue", &parts.join("; "));
-        if let Some(safety) = self.safety().filter(|safety| safety.unreplicated.files > 0) {
-            self.field("open files", &safety.unreplicated.to_string());
-        }
 
-        if let Some(ms) = self.safety().map(|safety| safety.lag_ms).filter(|ms| *ms >= 100) {
-            self.field("lag", &format!("replication is {} behind", lag_text(ms)));
-        }
-
-        if let Some(count) = self.safety().map(|safety| safety.journal_files).filter(|n| *n > 0) {
-            self.field("journal", &format!("holds changes to {}", counted(count, "file", "files")));
+        if let Some(safety) = self.safety() {
+            if safety.unreplicated.files > 0 {
+                self.field("open files", &safety.unreplicated.to_string());
+            }
+            if safety.lag_ms >= MIN_SHOWN_LAG_MS {
+                self.field("lag", &format!("replication is {} behind", lag_text(safety.lag_ms)));
+            }
+            if safety.journal_files > 0 {
+                let files = counted(safety.journal_files, "file", "files");
+                self.field("journal", &format!("holds changes to {files}"));
+            }
         }
 
         let moves = moves.iter().map(|job| {
@@ -324,7 +343,8 @@ impl Report<'_> {
     fn print_backends(&self) {
         let mut backends = self.status.backends.clone();
         for cache in backends.iter().filter_map(Location::cache) {
-            let excess = cache.above_budget.as_ref().map(|why| format!("; {why}; writes continue"));
+            let excess =
+                cache.above_budget.as_ref().map(|reason| format!("; {reason}; writes continue"));
             let limit = ByteSize(cache.budget_bytes);
             self.field("cache", &format!("limit {limit}{}", excess.unwrap_or_default()));
         }
@@ -335,7 +355,8 @@ impl Report<'_> {
             backends.truncate(MAX_BACKENDS);
         }
 
-        let is_any_encrypted = self.status.backends.iter().any(|one| one.privacy().0.is_some());
+        let is_any_encrypted =
+            self.status.backends.iter().any(|backend| backend.privacy().0.is_some());
         let mut headers = vec!["BACKEND", "STATE", "COPIES", "USED", "RESTORES ALONE"];
         headers.extend(is_any_encrypted.then_some("ENCRYPTION"));
 
@@ -347,15 +368,18 @@ impl Report<'_> {
                 state_of(backend, self.unplugged().any(|id| id == backend.id)),
                 grouped(backend.copies),
                 ByteSize(backend.used_bytes).to_string(),
-                or_dash(coverage.find(|one| one.id == backend.id)),
+                or_dash(coverage.find(|entry| entry.id == backend.id)),
             ];
-            let location = self.status.backends.iter().find(|one| one.id == backend.id);
-            row.extend(location.filter(|_| is_any_encrypted).map(encryption_label));
+            if is_any_encrypted {
+                row.push(encryption_label(backend));
+            }
             table.row(row);
         }
 
         line("");
-        table.lines().iter().for_each(|row| line(row));
+        for row in table.lines() {
+            line(&row);
+        }
         if omitted > 0 {
             line(&format!("(+{omitted} more: --verbose)"));
         }
@@ -414,10 +438,13 @@ fn state_of(backend: &Location, is_unplugged: bool) -> String {
 
     let modes = [
         (backend.cache().is_some(), "cache"),
-        (backend.is(|one| one.draining), "draining"),
-        (backend.is(|one| one.read_only) && backend.state != BackendState::ReadOnly, "read_only"),
-        (backend.is(|one| one.paused), "paused"),
-        (backend.is(|one| one.stopped), "at stop= limit"),
+        (backend.is(|details| details.draining), "draining"),
+        (
+            backend.is(|details| details.read_only) && backend.state != BackendState::ReadOnly,
+            "read_only",
+        ),
+        (backend.is(|details| details.paused), "paused"),
+        (backend.is(|details| details.stopped), "at stop= limit"),
         (!backend.is_counted(), "not counted"),
     ];
     let modes = modes.into_iter().filter_map(|(applies, name)| applies.then_some(name));

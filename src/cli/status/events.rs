@@ -58,7 +58,8 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<()> 
 
     let names_file = target.mountpoint.as_ref().is_some_and(|path| path.is_file());
     let (target, subject) = if let Some(path) = path {
-        locate(&path, target).map(|(target, subject)| (target, Some(subject)))?
+        let (target, subject) = locate(&path, target)?;
+        (target, Some(subject))
     } else {
         if names_file {
             output.note("showing the whole volume; --path FILE shows the events of one file");
@@ -147,8 +148,8 @@ pub(crate) fn test_hooks(volume: Option<PathBuf>, output: &Output) -> Result<()>
 
     let failed = hooks.iter().filter(|hook| hook.outcome != "ok").count();
     if failed > 0 {
-        let all = counted(hooks.len() as u64, "hook", "hooks");
-        let text = format!("{failed} of {all} failed; correct {} and retry", config.display());
+        let total = counted(hooks.len() as u64, "hook", "hooks");
+        let text = format!("{failed} of {total} failed; correct {} and retry", config.display());
         return Err(Error::new(ErrorCode::Failed, text));
     }
 
@@ -200,12 +201,10 @@ pub(crate) struct EventsArguments {
 }
 
 fn severity(text: &str) -> Result<Severity> {
-    Severity::from_name(text)
-        .ok_or_else(|| {
-            let names = Severity::ALL.map(Severity::as_str).join(", ");
-            format!("expected one of: {names}")
-        })
-        .map_err(usage)
+    Severity::from_name(text).ok_or_else(|| {
+        let names = Severity::ALL.map(Severity::as_str).join(", ");
+        usage(format!("expected one of: {names}"))
+    })
 }
 
 #[derive(Debug, Subcommand)]

@@ -94,9 +94,9 @@ pub(super) fn has_folders() -> bool {
 }
 
 pub(crate) fn status_of_all(check: bool, output: &Output) -> Result<()> {
-    let all = Folders { folders: in_parallel(&own_folders(), Row::of) };
-    if all.folders.is_empty() {
-        output.lines(&all, &[]);
+    let listing = Folders { folders: in_parallel(&own_folders(), Row::of) };
+    if listing.folders.is_empty() {
+        output.lines(&listing, &[]);
         output.note("you have no folder yet; protect one with `cairn adopt FOLDER --backend URL`");
         return Ok(());
     }
@@ -104,7 +104,7 @@ pub(crate) fn status_of_all(check: bool, output: &Output) -> Result<()> {
     let mut table =
         Table::new(&["FOLDER", "STATE", "FILES", "SIZE", "SUMMARY"]).right_align(&[2, 3]);
     let mut steps = Vec::new();
-    for row in &all.folders {
+    for row in &listing.folders {
         table.row(vec![
             row.folder.clone(),
             row.label.to_owned(),
@@ -116,16 +116,18 @@ pub(crate) fn status_of_all(check: bool, output: &Output) -> Result<()> {
         steps.extend(step.map(|step| format!("{}: {step}", row.folder)));
     }
 
-    output.lines(&all, &table.lines());
-    steps.iter().for_each(|step| output.note(step));
+    output.lines(&listing, &table.lines());
+    for step in &steps {
+        output.note(step);
+    }
 
-    let codes: Vec<ErrorCode> = all.folders.iter().filter_map(|row| row.code).collect();
+    let codes: Vec<ErrorCode> = listing.folders.iter().filter_map(|row| row.code).collect();
     let worst = codes.iter().max_by_key(|code| crate::cli::exit::exit_code(**code));
-    match worst.filter(|_| check) {
-        Some(code) => {
+    match worst {
+        Some(code) if check => {
             let folders = counted(codes.len() as u64, "folder is", "folders are");
             Err(Error::new(*code, format!("{folders} not ok")))
         }
-        None => Ok(()),
+        _ => Ok(()),
     }
 }

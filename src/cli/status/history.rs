@@ -57,11 +57,12 @@ fn row(series: &Series) -> Vec<String> {
 
 pub(crate) fn history(arguments: HistoryArguments, output: &Output) -> Result<()> {
     let HistoryArguments { target, metrics, since, until } = arguments;
-    let at = |flag, text: Option<String>| {
-        text.map(|text| time(flag, &text).map(|at| at.seconds)).transpose()
+    let seconds_of = |flag, text: Option<String>| {
+        text.map(|text| time(flag, &text).map(|parsed| parsed.seconds)).transpose()
     };
-    let from = at("since", since)?;
-    let to = at("until", until)?;
+    let from = seconds_of("since", since)?;
+    let to = seconds_of("until", until)?;
+
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
     let request = GetHistory { metrics, from, to, points: HISTORY_POINTS };
     let history = target.call(&request, output)?;
@@ -73,7 +74,9 @@ pub(crate) fn history(arguments: HistoryArguments, output: &Output) -> Result<()
 
     let headers = ["METRIC", "BACKEND", "FIRST", "LATEST", "MIN", "MAX"];
     let mut table = Table::new(&headers).right_align(&[2, 3, 4, 5]);
-    history.series.iter().for_each(|series| table.row(row(series)));
+    for series in &history.series {
+        table.row(row(series));
+    }
     output.lines(&history, &table.lines());
     Ok(())
 }

@@ -29,7 +29,9 @@ fn report_dead_mount(status: &mut VolumeStatus, mountpoint: &Path, volume: &Path
         status.summary = format!("{problem} {}", status.summary);
     }
 
-    status.safety.iter_mut().for_each(|safety| safety.awaits_disk = false);
+    if let Some(safety) = &mut status.safety {
+        safety.awaits_disk = false;
+    }
     let mount = Suggestion::cairn("mount").path(mountpoint).on(volume);
     status.next_step = Some(format!("Run {mount}; daemon.log in the volume may have the cause."));
 }

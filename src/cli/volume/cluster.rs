@@ -86,9 +86,9 @@ pub(crate) fn cluster(verb: ClusterVerb, output: &Output) -> Result<()> {
                 )
             })?;
             output.lines(&status, &describe(&status));
-            match first_problem(&status).filter(|_| check) {
-                Some(problem) => Err(Error::new(ErrorCode::Degraded, problem)),
-                None => Ok(()),
+            match first_problem(&status) {
+                Some(problem) if check => Err(Error::new(ErrorCode::Degraded, problem)),
+                _ => Ok(()),
             }
         }
         ClusterVerb::Promote { target, node, force } => {
@@ -170,9 +170,9 @@ fn describe(status: &ClusterStatus) -> Vec<String> {
         None => format!("Cluster \"{name}\" has no leader, so no node can write."),
     }];
 
-    lines.extend(
-        status.etcd_error.iter().map(|error| format!("This node holds no lease: {error}.")),
-    );
+    if let Some(error) = &status.etcd_error {
+        lines.push(format!("This node holds no lease: {error}."));
+    }
     lines.extend(status.stores_sentence().map(|text| printable(&text)));
     lines.extend(status.failover_sentence().map(|text| printable(&text)));
 
@@ -181,12 +181,13 @@ fn describe(status: &ClusterStatus) -> Vec<String> {
             .right_align(&[4, 5]);
     for node in &status.nodes {
         let own = if node.id == status.node { " (this)" } else { "" };
+        let lag_ms = if node.state == NodeState::Leader { None } else { node.lag_ms };
         table.row(vec![
             format!("{}{own}", printable(&node.id)),
             node.role.as_str().to_owned(),
             node.state.as_str().to_owned(),
             or_dash(node.health.map(VolumeState::as_str)),
-            or_dash(node.lag_ms.filter(|_| node.state != NodeState::Leader).map(lag_text)),
+            or_dash(lag_ms.map(lag_text)),
             or_dash(node.epoch),
             or_dash(node.address.as_ref()),
             or_dash(node.can_lead_text()),
@@ -202,7 +203,9 @@ fn describe(status: &ClusterStatus) -> Vec<String> {
 
     let warnings = status.warnings.iter().map(|warning| format!("warning: {}", printable(warning)));
     let problems: Vec<String> = problems.chain(warnings).collect();
-    lines.extend((!problems.is_empty()).then(String::new));
-    lines.extend(problems);
+    if !problems.is_empty() {
+        lines.push(String::new());
+        lines.extend(problems);
+    }
     lines
 }

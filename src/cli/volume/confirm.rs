@@ -60,7 +60,7 @@ fn review(target: &Target) -> Result<String> {
 
     details.iter().for_each(print_stderr);
     if has_lost_terminal() {
-        return Err(usage("nothing was enabled\nhint: confirm these as the volume's owner"));
+        return Err(usage("nothing was enabled").with_hint("confirm these as the volume's owner"));
     }
     if !ask("Enable all of these?").map_err(failed)? {
         return Err(failed("nothing was enabled"));
@@ -79,31 +79,31 @@ fn make_change(target: &Target, change: BackendChange, output: &Output) -> Resul
 }
 
 pub(super) fn confirm(target: &Target, discard: bool, output: &Output) -> Result<()> {
-    let asks = !discard && (is_interactive() || has_lost_terminal());
-    let reviewed = asks.then(|| review(target)).transpose()?;
-    let mut done = target.call(&ConfirmSettings { discard, reviewed }, output)?;
+    let needs_review = !discard && (is_interactive() || has_lost_terminal());
+    let reviewed = if needs_review { Some(review(target)?) } else { None };
+    let mut report = target.call(&ConfirmSettings { discard, reviewed }, output)?;
 
     let mut outcome = Ok(());
-    for change in std::mem::take(&mut done.backend_changes) {
+    for change in std::mem::take(&mut report.backend_changes) {
         let name = Unconfirmed::describe(&change);
         match make_change(target, change, output) {
-            Ok(()) => done.enabled.push(name),
+            Ok(()) => report.enabled.push(name),
             Err(error) => {
-                done.not_restored.push(format!("{name} ({})", error.one_line()));
+                report.not_restored.push(format!("{name} ({})", error.one_line()));
                 outcome = Err(failed("a backend could not be changed"));
             }
         }
     }
 
     let mut lines = [
-        labelled("Enabled", &done.enabled),
-        labelled("Discarded", &done.discarded),
-        to_set_up(&done.not_restored),
+        labelled("Enabled", &report.enabled),
+        labelled("Discarded", &report.discarded),
+        to_set_up(&report.not_restored),
     ]
     .concat();
     if lines.is_empty() {
         lines.push(NOTHING.to_owned());
     }
-    output.lines(&done, &lines);
+    output.lines(&report, &lines);
     outcome
 }

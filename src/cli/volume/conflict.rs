@@ -19,7 +19,7 @@ use crate::protocol::operations::status::cluster::GetCluster;
 use crate::protocol::operations::status::safety::ConflictSummary;
 use crate::types::error::{Result, busy};
 use crate::types::input::time::local_time;
-use crate::types::{ByteSize, counted, grouped};
+use crate::types::{ByteSize, counted, grouped, named_path};
 use crate::volume::identity::Lock;
 
 #[derive(Debug, Subcommand)]
@@ -77,17 +77,17 @@ pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<()> {
     let find = |target: MountOrVolume| Target::of_volume_or_path(target.mountpoint, target.volume);
     match verb {
         ConflictVerb::Ls { target } => {
-            let found = find(target)?.call(&ListConflicts {}, output)?;
-            let mut lines = match found.conflicts.as_slice() {
+            let listing = find(target)?.call(&ListConflicts {}, output)?;
+            let mut lines = match listing.conflicts.as_slice() {
                 [] => vec!["The volume has no conflict.".to_owned()],
                 conflicts => table(conflicts),
             };
-            if !found.leftovers.is_empty() {
+            if !listing.leftovers.is_empty() {
                 let heading = "Former leaders left unacknowledged changes, which expire:";
                 lines.extend([String::new(), heading.to_owned()]);
-                lines.extend(table(&found.leftovers));
+                lines.extend(table(&listing.leftovers));
             }
-            output.lines(&found, &lines);
+            output.lines(&listing, &lines);
         }
         ConflictVerb::Show { target, id, mount: Some(mountpoint), .. } => {
             let volume = find(target)?.call(&CheckoutConflict { id }, output)?.volume;
@@ -111,11 +111,14 @@ pub(crate) fn conflict(verb: ConflictVerb, output: &Output) -> Result<()> {
                     target.call(&AdoptConflict { id }, output)?
                 }
                 Side::Theirs => {
-                    return Err(busy(format!(
-                        "cannot replace the files of a mounted volume\nhint: unmount it, then run \
-                         this command with --volume {}",
-                        target.volume().display()
-                    )));
+                    let dir = named_path(target.volume());
+                    let hint = format!(
+                        "unmount it, then run this command with --volume {}",
+                        dir.display()
+                    );
+                    return Err(
+                        busy("cannot replace the files of a mounted volume").with_hint(hint)
+                    );
                 }
             };
 
@@ -172,7 +175,7 @@ fn differences(comparison: &Comparison) -> Vec<String> {
 
     let listed = comparison.differences.iter();
     let mut lines: Vec<String> =
-        listed.map(|one| format!("{:12} {}", word(one.difference), one.path)).collect();
+        listed.map(|entry| format!("{:12} {}", word(entry.difference), entry.path)).collect();
     match comparison.total - lines.len() as u64 {
         0 if lines.is_empty() => lines.push("Names, contents, owners and modes are equal.".into()),
         0 => {}

@@ -7,8 +7,8 @@ use crate::types::error::{Result, failed};
 use crate::types::{Suggestion, printable};
 use crate::volume::recovery::existing_volumes;
 
-/// Warns if `backends` already hold a volume. With `ask`, a user at a terminal must confirm.
-pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], ask: bool) -> Result<()> {
+/// Warns if `backends` already hold a volume. With `confirm`, a user at a terminal must confirm.
+pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], confirm: bool) -> Result<()> {
     let existing = existing_volumes(backends)?;
     for (url, volume) in &existing {
         print_stderr(format_args!(
@@ -28,12 +28,9 @@ pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], ask: bool) -> Re
         ));
     }
 
-    if existing.is_empty()
-        || !ask
-        || !is_interactive()
-        || output::ask("Create a new, empty volume anyway?").map_err(failed)?
-    {
-        return Ok(());
+    let needs_consent = confirm && !existing.is_empty() && is_interactive();
+    if needs_consent && !output::ask("Create a new, empty volume anyway?").map_err(failed)? {
+        return Err(failed("no volume was created"));
     }
-    Err(failed("no volume was created"))
+    Ok(())
 }

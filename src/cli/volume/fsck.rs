@@ -44,17 +44,17 @@ fn describe(report: &FsckReport, target: &Target, may_lack_files: bool) -> Vec<S
         lines.push(format!("  (only the first {SHOWN_PROBLEMS} are shown)"));
     }
 
-    lines.extend(report.reclaimable_bytes.filter(|bytes| *bytes > 0).map(|bytes| {
-        if may_lack_files {
-            return format!(
-                "{} of local data belongs to no file, and may be that of lost changes. A mount \
-                 deletes it in time, so copy the volume's directory first if you need it.",
-                ByteSize(bytes)
-            );
-        }
+    let Some(bytes @ 1..) = report.reclaimable_bytes else { return lines };
+    let size = ByteSize(bytes);
+    if may_lack_files {
+        lines.push(format!(
+            "{size} of local data belongs to no file, and may be that of lost changes. A mount \
+             deletes it in time, so copy the volume's directory first if you need it."
+        ));
+    } else {
         let gc = Suggestion::cairn("gc --run").on(target.volume());
-        format!("{} of local data is unreferenced; {gc} frees it.", ByteSize(bytes))
-    }));
+        lines.push(format!("{size} of local data is unreferenced; {gc} frees it."));
+    }
     lines
 }
 
@@ -68,7 +68,10 @@ fn rebuild_if_damaged(target: &Target, output: &Output) -> Result<Option<Rebuilt
         Tables::Repaired(description) => Rebuilt { description, may_lack_files: false },
         Tables::Damaged => repair_metadata(target.volume())?,
         Tables::Intact => match target.open(Intent::Inspect) {
-            Ok(volume) => return Ok(volume.close().map(|()| None)?),
+            Ok(volume) => {
+                volume.close()?;
+                return Ok(None);
+            }
             Err(failure) if failure.code == ErrorCode::Damaged => repair_metadata(target.volume())?,
             Err(failure) => return Err(failure),
         },

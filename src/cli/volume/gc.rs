@@ -93,6 +93,10 @@ fn has_garbage(pass: &GcPass) -> bool {
     }
 }
 
+fn has_deleted_from_backend(pass: &GcPass) -> bool {
+    matches!(pass, GcPass::Backend { collected, .. } if collected.deleted_blocks > 0)
+}
+
 fn describe(pass: &GcPass, run: bool) -> String {
     match pass {
         GcPass::Failed { backend, error } => {
@@ -143,7 +147,7 @@ fn describe_counts(id: &str, counts: &Collected, run: bool) -> String {
         parts.push(format!("keeping {} until other copies are verified again", copies(count)));
     }
 
-    if let Some(seconds) = counts.next_due_s.filter(|at| *at > SystemClock.now().seconds) {
+    if let Some(seconds) = counts.next_due_s.filter(|due| *due > SystemClock.now().seconds) {
         parts.push(format!("the next grace period ends at {}", format_time(seconds)));
     }
 
@@ -190,8 +194,7 @@ pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<()> {
         output.note(&format!("removed {points}"));
     }
 
-    let has_deleted = |pass: &GcPass| matches!(pass, GcPass::Backend { collected, .. } if collected.deleted_blocks > 0);
-    if report.locations.iter().any(has_deleted) {
+    if report.locations.iter().any(has_deleted_from_backend) {
         output.note(match request.auth {
             Some(_) => "to free the space of replaced packs, run this again after an hour",
             None => "a mount frees the space of replaced packs after an hour",
@@ -241,28 +244,29 @@ fn restore_path(
 ) -> Result<()> {
     let (target, path) = Target::of_destination(source, volume.clone())?;
     let to = destination(&target, to, volume)?;
-    let done = target.call(&RestoreTrashPath { path, to }, output)?;
-    let files = counted(done.files, "file", "files");
-    let path = done.path.trim_start_matches('/');
-    let mut lines = vec![format!("Restored {files} ({}) to /{path}.", ByteSize(done.bytes))];
-    if done.directories > 0 {
-        let directories = counted(done.directories, "directory", "directories");
+    let restored = target.call(&RestoreTrashPath { path, to }, output)?;
+    let files = counted(restored.files, "file", "files");
+    let path = restored.path.trim_start_matches('/');
+    let mut lines = vec![format!("Restored {files} ({}) to /{path}.", ByteSize(restored.bytes))];
+    if restored.directories > 0 {
+        let directories = counted(restored.directories, "directory", "directories");
         lines.push(format!("Created {directories}."));
     }
 
-    if done.existing > 0 {
-        let files = counted(done.existing, "file exists and was", "files exist and were");
+    if restored.existing > 0 {
+        let files = counted(restored.existing, "file exists and was", "files exist and were");
         lines.push(format!("{files} not replaced."));
     }
 
-    output.lines(&done, &lines);
-    if done.directories > 0 {
+    output.lines(&restored, &lines);
+    if restored.directories > 0 {
         output.note("the trash may lack the latest changes, and has files that were deleted earlier, such as \
              lock files; `cairn versions PATH` lists the states of one moment");
     }
 
-    let Some(omission) = done.omission() else { return Ok(()) };
-    let text = format!("{omission}; everything else was restored\n  {}", done.skipped.join("\n  "));
+    let Some(omission) = restored.omission() else { return Ok(()) };
+    let text =
+        format!("{omission}; everything else was restored\n  {}", restored.skipped.join("\n  "));
     Err(damaged(text).with_hint("attach any backend that is missing, and restore again"))
 }
 

@@ -35,7 +35,7 @@ const SYSTEM_DIRECTORIES: [&str; 10] =
     ["/bin", "/boot", "/dev", "/etc", "/lib", "/lib64", "/run", "/sbin", "/usr", "/var/spool"];
 
 /// Returns whether the recovery may ask questions.
-pub(super) fn converses(output: &Output) -> bool {
+pub(super) fn may_prompt(output: &Output) -> bool {
     !output.is_json() && is_interactive() && std::io::stdout().is_terminal()
 }
 
@@ -66,13 +66,13 @@ fn name_of(url: &str, recorded: Option<&str>) -> Result<PathBuf> {
 /// Returns a path for a recovered volume, where an adoption would put it.
 pub(super) fn unused_volume(url: &str, recorded: Option<&str>) -> Result<PathBuf> {
     let data = base_directory("XDG_DATA_HOME", ".local/share").map_err(failed)?;
-    let first = data.join("cairn").join(name_of(url, recorded)?);
-    let mut unused = first.clone();
+    let preferred = data.join("cairn").join(name_of(url, recorded)?);
+    let mut unused = preferred.clone();
     let mut number = 1;
     // The directory of an interrupted recovery is used again.
     while Identity::exists(&unused) {
         number += 1;
-        unused.clone_from(&first);
+        unused.clone_from(&preferred);
         unused.as_mut_os_string().push(format!("-{number}"));
     }
     Ok(unused)
@@ -91,7 +91,8 @@ fn folder_using(url: &str) -> Option<PathBuf> {
     let spec = BackendSpec::parse(url, &[]).ok()?;
     let uses_it = |folder: &Folder| {
         let settings = Settings::load(folder.target.volume());
-        settings.is_ok_and(|all| all.backends.iter().any(|known| known.is_same_place(&spec)))
+        settings
+            .is_ok_and(|settings| settings.backends.iter().any(|known| known.is_same_place(&spec)))
     };
     own_folders().into_iter().find(uses_it).map(|folder| folder.path)
 }
@@ -125,7 +126,7 @@ pub(super) fn choose_folders(
     let mut listing = vec![format!("{source} is not a backend itself, but holds these folders:")];
     for held in folders {
         listing.push(format!("  {}", describe(held)?));
-        if !converses(output) {
+        if !may_prompt(output) {
             let mut command = recovery_command(&held.url);
             if let Some(id) = held.volume {
                 command = command.words("--volume-id").arg(id);
@@ -136,7 +137,7 @@ pub(super) fn choose_folders(
 
     let top = BackendSpec::parse(&request.from, &[]).ok().and_then(|spec| spec.path());
     listing.extend(top.as_deref().and_then(unreadable_below));
-    if !converses(output) {
+    if !may_prompt(output) {
         return Err(failed(listing.join("\n")));
     }
     listing.iter().for_each(print_stderr);
@@ -144,7 +145,9 @@ pub(super) fn choose_folders(
     // The failure of one folder must not keep the user from the others.
     let mut outcome = None;
     for held in folders {
-        if let Some(folder) = folder_using(&held.url).filter(|_| !request.names_volume()) {
+        if let Some(folder) = folder_using(&held.url)
+            && !request.names_volume()
+        {
             print_stderr(format_args!("\n{} is on this machine already.", shown(&folder)));
             outcome.get_or_insert(Ok(()));
             continue;
@@ -158,11 +161,19 @@ pub(super) fn choose_folders(
             return recovered;
         }
 
-        let recovered = recovered.map_err(|error| {
-            print_stderr(format_args!("cairn: {error}"));
-            Error::new(error.code, "not every folder is back; see above")
-        });
-        outcome = Some(outcome.unwrap_or(Ok(())).and(recovered));
+        match recovered {
+            Ok(()) => {
+                outcome.get_or_insert(Ok(()));
+            }
+            Err(error) => {
+                print_stderr(format_args!("cairn: {error}"));
+                // The first failure determines the exit code.
+                if !matches!(outcome, Some(Err(_))) {
+                    outcome =
+                        Some(Err(Error::new(error.code, "not every folder is back; see above")));
+                }
+            }
+        }
     }
 
     outcome.unwrap_or_else(|| Err(failed("nothing was recovered")))
@@ -180,7 +191,7 @@ pub(super) fn settle_owner(
     }
     let question =
         format!("The files belong to uid {}, which is not yours. Take them over?", owner.uid);
-    let is_wanted = is_requested || converses(output) && propose(&question).map_err(failed)?;
+    let is_wanted = is_requested || may_prompt(output) && propose(&question).map_err(failed)?;
     if !is_wanted {
         print_stderr(format_args!("cairn: {}", foreign_owner_advice(owner, dir)));
         return Ok(());
@@ -201,9 +212,18 @@ fn obstacle(folder: &Path, dir: &Path) -> Option<&'static str> {
         return Some("belongs to another volume");
     }
 
-    let found = folder.metadata().ok()?;
+    let metadata = folder.metadata().ok()?;
     let is_empty = || folder.read_dir().is_ok_and(|mut entries| entries.next().is_none());
-    (!found.is_dir() || !is_closed(&found) && !is_empty()).then_some("is not empty")
+    (!metadata.is_dir() || !is_closed(&metadata) && !is_empty()).then_some("is not empty")
+}
+
+/// Creates `folder` as the mountpoint of the volume `dir`, and returns its canonical path.
+fn create_mountpoint(folder: &Path, dir: &Path) -> Result<PathBuf> {
+    let created = Directory::create_all(folder, 0o777)
+        .and_then(|directory| directory.canonical_path())
+        .map_err(failed)?;
+    check_mountpoint(dir, &created)?;
+    Ok(created)
 }
 
 /// Asks for a mountpoint until the user names a usable one, and creates it. `None` means no mount.
@@ -212,10 +232,8 @@ fn choose_mountpoint(mut folder: PathBuf, dir: &Path) -> Result<Option<PathBuf>>
     loop {
         let mut problem = obstacle(&folder, dir).map(str::to_owned);
         if is_chosen && problem.is_none() {
-            let made = Directory::create_all(&folder, 0o777).and_then(|made| made.canonical_path());
-            match made.map_err(failed).and_then(|made| check_mountpoint(dir, &made).map(|()| made))
-            {
-                Ok(made) => return Ok(Some(made)),
+            match create_mountpoint(&folder, dir) {
+                Ok(created) => return Ok(Some(created)),
                 Err(error) => problem = Some(format!("cannot be used ({})", error.problem())),
             }
         }
@@ -247,7 +265,8 @@ fn choose_mountpoint(mut folder: PathBuf, dir: &Path) -> Result<Option<PathBuf>>
 /// Offers the schedules, hooks and tokens that the recovery has disabled, or else daily snapshots.
 fn offer_schedules(target: &Target, output: &Output) -> Result<()> {
     let disabled = Protections::disabled(target.volume())?;
-    let snapshots = disabled.schedules.iter().filter(|one| one.task == ScheduleTask::Snapshot);
+    let snapshots =
+        disabled.schedules.iter().filter(|schedule| schedule.task == ScheduleTask::Snapshot);
 
     // Anything but a snapshot can run a program or send data, so its default answer is no.
     if disabled.len() > snapshots.count() {
@@ -275,14 +294,14 @@ pub(super) fn offer_mount(
     dir: &Path,
     output: &Output,
 ) -> Result<bool> {
-    let usual = match proposed_path(recorded) {
+    let proposed = match proposed_path(recorded) {
         Some(path) => path,
         None => expand_home(Path::new("~").join(name_of(url, None)?)).map_err(usage)?,
     };
     print_stderr(
         "A mount makes this machine the one that writes. Say no if another one still does.",
     );
-    let Some(folder) = choose_mountpoint(usual, dir)? else { return Ok(false) };
+    let Some(folder) = choose_mountpoint(proposed, dir)? else { return Ok(false) };
     let autostart = wants_autostart(&folder)?;
 
     // Here the user sees a wait for the previous owner, or its refusal. A unit would only log them.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use serde::Serialize;
 
-use super::new_machine::{choose_folders, converses, offer_mount, settle_owner, unused_volume};
+use super::new_machine::{choose_folders, may_prompt, offer_mount, settle_owner, unused_volume};
 use super::setup::volume_dir;
 use super::whole_state::{self, WholeReport};
 use crate::backends::BackendSpec;
@@ -94,7 +94,7 @@ fn options_of(request: &Recover) -> Result<RecoverOptions> {
 pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
     let options = options_of(request)?;
     let mut dir = volume_dir(request.volume.as_ref())?;
-    if !request.names_volume() && converses(output) && Identity::exists(&dir) {
+    if !request.names_volume() && may_prompt(output) && Identity::exists(&dir) {
         dir = unused_volume(&request.from, None)?;
     }
 
@@ -120,8 +120,9 @@ fn recover_into(
 
     let progress = output.progress();
     progress.step("loading the newest checkpoint and checking the backends");
-    let ask = || progress.suspend(|| request.unlock.credential());
-    let recovery = crate::volume::recovery::recover(&dir, options, request.wanted(), &ask)?;
+    let get_credential = || progress.suspend(|| request.unlock.credential());
+    let recovery =
+        crate::volume::recovery::recover(&dir, options, request.wanted(), &get_credential)?;
     drop(progress);
     print_repeats();
 
@@ -138,17 +139,17 @@ fn recover_into(
     let Unsent { earlier, missing } = &recovered.unsent;
     let readable = recovery.files.saturating_sub(unreadable.files + recovery.removed_files);
     let display_dir = crate::types::named_path(&dir).display().to_string();
-    let whole = recovery.wholeness.whole.as_ref().filter(|_| request.whole);
+    let whole = request.whole_state(&recovery);
     let at = request.at.as_deref().or(whole.map(|state| state.name.as_str()));
     let restored = at.map(|at| go_back(&dir, at, output)).transpose()?;
-    if let Some(undo) = whole.and(restored.as_ref()).and_then(|done| done.undo.as_deref()) {
+    if whole.is_some()
+        && let Some(RestoredPath { undo: Some(undo), .. }) = &restored
+    {
         whole_state::keep_newest_state(&dir, undo)?;
     }
 
-    let fetched = request
-        .full
-        .then(|| Target::of_volume(Some(dir.clone()))?.call(&FetchAll {}, output))
-        .transpose();
+    // A failed download is returned only after the report.
+    let fetched = if request.full { fetch_all(&dir, output).map(Some) } else { Ok(None) };
     if let Ok(fetched) = &fetched {
         let summary = RecoveryReport {
             volume: recovered.manifest.volume,
@@ -207,7 +208,7 @@ fn recover_into(
     let outcome = outcome_of(request, &recovery, restored.as_ref(), &dir, output);
     let folder = recovery.folder.as_deref();
     // After damage, the user should read the report before anything else happens.
-    if outcome.is_ok() && converses(output) && offer_mount(&options.from, folder, &dir, output)? {
+    if outcome.is_ok() && may_prompt(output) && offer_mount(&options.from, folder, &dir, output)? {
         return Ok(());
     }
 
@@ -221,6 +222,10 @@ fn recover_into(
     outcome
 }
 
+fn fetch_all(dir: &Path, output: &Output) -> Result<Fetched> {
+    Target::of_volume(Some(dir.to_owned()))?.call(&FetchAll {}, output)
+}
+
 /// Fails if the recovered volume is not all that the user can expect.
 fn outcome_of(
     request: &Recover,
@@ -229,8 +234,10 @@ fn outcome_of(
     dir: &Path,
     output: &Output,
 ) -> Result<()> {
-    restored.map_or(Ok(()), restore_outcome)?;
-    if let Some(state) = recovery.wholeness.whole.as_ref().filter(|_| request.whole) {
+    if let Some(restored) = restored {
+        restore_outcome(restored)?;
+    }
+    if let Some(state) = request.whole_state(recovery) {
         return whole_state::outcome_of_whole(state);
     }
 
@@ -240,8 +247,8 @@ fn outcome_of(
 
     if recovery.has_lost_data() {
         let text = "the volume was recovered and can be mounted, but the backends have lost or \
-                    damaged some of its data\nhint: restore what is missing from a backup";
-        return Err(damaged(text));
+                    damaged some of its data";
+        return Err(damaged(text).with_hint("restore what is missing from a backup"));
     }
     Ok(())
 }
@@ -331,14 +338,15 @@ fn report(recovery: &Recovery, dir: &Path) {
 
 /// Prints the last line. Files count as readable only once their bytes were checked.
 fn report_count(found: u64, total: u64, is_verified: bool) {
-    let what = if is_verified { "readable files" } else { "files found, but not verified" };
-    print_stderr(format_args!("cairn: {what}: {} of {}", grouped(found), grouped(total)));
+    let description = if is_verified { "readable files" } else { "files found, but not verified" };
+    print_stderr(format_args!("cairn: {description}: {} of {}", grouped(found), grouped(total)));
 }
 
 fn report_whole_files(state: &WholeState, is_verified: bool) {
-    let what = if state.unreadable_files == 0 { "this is" } else { "this is what is left of" };
+    let description =
+        if state.unreadable_files == 0 { "this is" } else { "this is what is left of" };
     print_stderr(format_args!(
-        "cairn: {what} the last whole state, as of {}",
+        "cairn: {description} the last whole state, as of {}",
         whole_state::time_of(state)
     ));
     report_count(state.files.saturating_sub(state.unreadable_files), state.files, is_verified);
@@ -404,12 +412,19 @@ fn report_files(recovery: &Recovery, dir: &Path, readable: u64, is_verified: boo
     report_count(readable, recovery.files, is_verified);
 }
 
+/// Prints the first of `total` files, and where to find the others.
 fn list(lines: impl ExactSizeIterator<Item = String>, total: u64, dir: &Path) {
     let more = total - lines.len() as u64;
-    lines.for_each(|line| print_stderr(format_args!("  {line}")));
+    for line in lines {
+        print_stderr(format_args!("  {line}"));
+    }
     if more > 0 {
-        let all = LossList::path_in(dir);
-        print_stderr(format_args!("  and {} more; all are in {}", grouped(more), shown(&all)));
+        let full_list = LossList::path_in(dir);
+        print_stderr(format_args!(
+            "  and {} more; all are in {}",
+            grouped(more),
+            shown(&full_list)
+        ));
     }
 }
 
@@ -447,6 +462,11 @@ pub(crate) struct Recover {
 impl Recover {
     fn wanted(&self) -> Wanted {
         if self.whole { Wanted::Whole } else { Wanted::Newest }
+    }
+
+    /// Returns the last whole state, if `--whole` asks for it and it is not the newest one.
+    fn whole_state<'r>(&self, recovery: &'r Recovery) -> Option<&'r WholeState> {
+        if self.whole { recovery.wholeness.whole.as_ref() } else { None }
     }
 
     pub(super) fn names_volume(&self) -> bool {

@@ -224,10 +224,10 @@ fn config_show(volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let mut rows = Vec::new();
     let mut lines = Vec::new();
     for (key, origin) in &origins {
-        let value = key
-            .split_once('.')
-            .map(|(section, key)| values[section][key].clone())
-            .unwrap_or_default();
+        let value = match key.split_once('.') {
+            Some((section, name)) => values[section][name].clone(),
+            None => Value::Null,
+        };
         lines.push(format!("{key} = {value}  # {origin}"));
         rows.push(Setting { key: key.clone(), value, origin: *origin });
     }

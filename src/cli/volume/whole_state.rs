@@ -1,4 +1,4 @@
-//! What `cairn recover` says and does about the last whole state.
+//! The part of `cairn recover` that concerns the last whole state: the newest one that lacks no file.
 
 use std::path::Path;
 

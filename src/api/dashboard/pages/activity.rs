@@ -107,18 +107,20 @@ fn queue_section(queue: &QueueListing, status: &VolumeStatus) -> Markup {
 fn queue_row(item: &QueueItem, outages: &Outages) -> Markup {
     let pin = with_current_path(ListedPin { path: None, details: item.details.clone() });
     let row = item.details.queue.as_ref();
-    let why = row.map(|row| if row.reason.is_empty() { &row.waits } else { &row.reason });
+    let reason = row.map(|row| if row.reason.is_empty() { &row.waits } else { &row.reason });
     html! {
         tr {
             th scope="row" { (pin_name(&pin)) }
             (number("Copies", outages.count(&pin)))
             (cell("Transfers", html! {
                 @for work in &item.work {
-                    (badge("plain", &format!("{} {}{}", if work.job == "send" { "upload to" } else { &work.job }, work.backend, if work.in_hand { "" } else { ", pending" }))) " "
+                    @let verb = if work.job == "send" { "upload to" } else { &work.job };
+                    @let remark = if work.in_hand { "" } else { ", pending" };
+                    (badge("plain", &format!("{verb} {}{remark}", work.backend))) " "
                 }
             }))
             (number("Time left", item.eta_s.map_or_else(|| "unknown".to_owned(), format_duration)))
-            (cell("Reason", why.map_or("", String::as_str)))
+            (cell("Reason", reason.map_or("", String::as_str)))
         }
     }
 }
@@ -138,7 +140,7 @@ fn job_table(jobs: &[Job]) -> Markup {
                                     JobState::Failed => { (badge("bad", "failed")) p.lines { (words(job.problem.as_deref().unwrap_or_default())) } },
                                     JobState::Running => {
                                         (badge("warn", "running")) " "
-                                        @if let Some(now) = &job.progress { (progress(&now.what, now.done, now.total)) " " (now.what) }
+                                        @if let Some(report) = &job.progress { (progress(&report.what, report.done, report.total)) " " (report.what) }
                                     },
                                 }
                             }))
@@ -154,7 +156,7 @@ fn job_table(jobs: &[Job]) -> Markup {
 
 /// Handles `POST /activity`: queue controls, heal and checkpoint.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
-    let (action, message) = match fields.one("do") {
+    let (action, message) = match fields.value("do") {
         "pause" => (Action::Pause, PauseQueue { backend: None }.into_message()),
         "resume" => (Action::Resume, ResumeQueue { backend: None }.into_message()),
         "retry" => (Action::Retry, RetryQueued { of: Vec::new() }.into_message()),

@@ -93,10 +93,12 @@ impl KindForm {
         };
 
         let mut keys: Vec<_> =
-            self.settings(false).chain(self.advanced()).map(|one| one.key).collect();
-        keys.sort_by_key(|key| fields.some(key).is_none());
-        let is_candidate =
-            |key| fields.some(key).is_some() || self.settings(false).any(|one| one.key == key);
+            self.settings(false).chain(self.advanced()).map(|setting| setting.key).collect();
+        keys.sort_by_key(|key| fields.non_empty(key).is_none());
+        let is_candidate = |key| {
+            fields.non_empty(key).is_some()
+                || self.settings(false).any(|setting| setting.key == key)
+        };
         let culprit = keys.iter().find(|key| reason(**key).is_none()).or_else(|| {
             keys.iter()
                 .find(|key| is_candidate(**key) && reason(**key).as_ref() != Some(&error.reason))
@@ -107,14 +109,14 @@ impl KindForm {
 
     /// Converts the address field to a URL. It may hold a whole URL, and settings after a `?`.
     fn address(&self, fields: &Fields) -> Result<String> {
-        let typed = fields.one("place");
+        let typed = fields.value("place");
         let known = |text: &str| {
             let mut schemes = self.schemes.iter().map(|(scheme, _)| *scheme);
             schemes.find(|scheme| scheme.eq_ignore_ascii_case(text))
         };
-        let scheme = known(fields.one("scheme")).unwrap_or(self.name());
+        let scheme = known(fields.value("scheme")).unwrap_or(self.name());
         if typed.starts_with(['/', '~']) {
-            let settings = typed.find('?').filter(|at| typed[*at..].contains('='));
+            let settings = typed.find('?').filter(|start| typed[*start..].contains('='));
             let (path, settings) = typed.split_at(settings.unwrap_or(typed.len()));
             let path = path_in_url(parse_path(path)?.as_os_str().as_bytes());
             return Ok(format!("{scheme}://{path}{settings}"));
@@ -139,7 +141,7 @@ impl KindForm {
         let mut query = Serializer::new(String::new());
         for setting in self.settings(false).chain(self.advanced()) {
             let example = (setting.key == toggled).then(|| setting.example.to_owned());
-            if let Some(value) = fields.some(setting.key).xor(example) {
+            if let Some(value) = fields.non_empty(setting.key).xor(example) {
                 query.append_pair(setting.key, &value);
             }
         }
@@ -184,8 +186,11 @@ pub(crate) async fn choose(view: View, Query(params): Query<KindParams>) -> Page
 
 /// Returns the help for a drop-down list, if the setting is documented as `1` or `0`.
 fn flag_help(setting: &Setting) -> Option<String> {
-    let yes = setting.help.strip_prefix("Set to 1 ").map(|rest| format!("Choose Yes {rest}"));
-    yes.or_else(|| setting.help.strip_prefix("Set to 0 ").map(|rest| format!("Choose No {rest}")))
+    if let Some(rest) = setting.help.strip_prefix("Set to 1 ") {
+        return Some(format!("Choose Yes {rest}"));
+    }
+    let rest = setting.help.strip_prefix("Set to 0 ")?;
+    Some(format!("Choose No {rest}"))
 }
 
 fn input(kind: &BackendKind, setting: &Setting, fields: &Fields) -> Markup {
@@ -221,7 +226,7 @@ fn page(view: &View, form: &KindForm, fields: &Fields, outcome: &Markup) -> Mark
             }
             (address.example(kind.address_example).required().text(fields))
             @for setting in form.settings(false) { (input(kind, setting, fields)) }
-            details open[form.advanced().any(|setting| fields.some(setting.key).is_some() || fields.error(setting.key).is_some())] {
+            details open[form.advanced().any(|setting| fields.non_empty(setting.key).is_some() || fields.error(setting.key).is_some())] {
                 summary { "Advanced settings" }
                 @for setting in form.advanced() { (input(kind, setting, fields)) }
             }
@@ -235,22 +240,24 @@ fn page(view: &View, form: &KindForm, fields: &Fields, outcome: &Markup) -> Mark
 /// Handles `POST /backends/add`: tests or adds the backend.
 pub(crate) async fn add(view: View, mut fields: Fields) -> FormResult {
     view.caller.need(Role::Admin)?;
-    let form = KindForm::find(fields.one("kind"))?;
+    let form = KindForm::find(fields.value("kind"))?;
     let Some(url) = form.url(&mut fields) else {
         return Ok(rejected(page(&view, &form, &fields, &html! {})));
     };
-    let job = match fields.one("do") {
+    let job = match fields.value("do") {
         "test" => view.run(Action::TestBackend, TestBackend { url, make: true }).await?,
         "add" => view.run(Action::AddBackend, AddBackend { url }).await?,
         _ => return Err(fields.unknown()),
     };
-    if job.problem.is_none() && fields.one("do") == "add" {
+    if job.problem.is_none() && fields.value("do") == "add" {
         return Ok(View::redirect("/backends", &[job]));
     }
 
-    let directory = fields.some("place").filter(|place| place.starts_with('/'));
-    if let Some((problem, directory)) = job.problem.as_ref().zip(directory)
-        && problem.contains(&directory)
+    // A failure that names the directory is shown at its field.
+    let address = fields.value("place");
+    if let Some(problem) = &job.problem
+        && address.starts_with('/')
+        && problem.contains(address)
     {
         fields.reject("place", problem.as_str());
         return Ok(rejected(page(&view, &form, &fields, &html! {})));

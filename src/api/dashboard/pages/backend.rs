@@ -28,8 +28,8 @@ use crate::replication::BackendState;
 use crate::types::{grouped, readable_url};
 
 async fn find(view: &View, id: &str) -> Result<Location, Problem> {
-    let all = view.call(ListBackends {}).await?;
-    all.into_iter().find(|backend| backend.id == id).ok_or_else(|| {
+    let locations = view.call(ListBackends {}).await?;
+    locations.into_iter().find(|backend| backend.id == id).ok_or_else(|| {
         Problem::new(ProblemCode::NotFound, format!("there is no backend `{id}`"))
             .hint("it may have been removed; the Backends page lists the current ones")
     })
@@ -52,7 +52,7 @@ async fn page(view: &View, backend: &Location, settings: &Fields, notice: &Marku
         div #state data-live {
             p { (badge(class, word)) (privacy_badges(&locations, id)) " " code.whole { (readable_url(&backend.url)) } }
             @if !backend.last_error.is_empty() { p.notice.bad.lines { (sentence(&backend.last_error)) } }
-            @if backend.is(|one| one.draining) {
+            @if backend.is(|details| details.draining) {
                 p.notice.warn {
                     (counted(backend.copies, "pin is", "pins are")) " still on this backend. Copies move automatically; "
                     "you can remove the backend once it is empty."
@@ -72,7 +72,7 @@ async fn page(view: &View, backend: &Location, settings: &Fields, notice: &Marku
     Ok(view.page("Backends", &body))
 }
 
-fn facts(backend: &Location, all: &[Location]) -> Markup {
+fn facts(backend: &Location, locations: &[Location]) -> Markup {
     let speed = |name: &str, ms: Option<u64>| {
         ms.map(|ms| fact(name, format!("{} ms", grouped(ms)))).unwrap_or_default()
     };
@@ -81,12 +81,12 @@ fn facts(backend: &Location, all: &[Location]) -> Markup {
         dl.facts {
             (fact("Copies", grouped(backend.copies)))
             (fact("Used", used(backend)))
-            (explained_fact("Failure domain", failure_domain(backend, all), "Storage that can fail together."))
-            @if let Some(tier) = details.and_then(|one| one.tier.as_ref()) { (fact("Tier", tier)) }
+            (explained_fact("Failure domain", failure_domain(backend, locations), "Storage that can fail together."))
+            @if let Some(tier) = details.and_then(|details| details.tier.as_ref()) { (fact("Tier", tier)) }
             (fact("Read latency", read_time(backend)))
-            (speed("Download time per MiB", details.and_then(|one| one.read_mib_ms)))
-            (speed("Upload time per MiB", details.and_then(|one| one.send_mib_ms)))
-            (fact("Monthly cost", price(backend.backend().map(|one| &*one.cost_per_month))))
+            (speed("Download time per MiB", details.and_then(|details| details.read_mib_ms)))
+            (speed("Upload time per MiB", details.and_then(|details| details.send_mib_ms)))
+            (fact("Monthly cost", price(details.map(|details| &*details.cost_per_month))))
             @if let Some(BackendDetails { month, errors, .. }) = details {
                 (fact("Usage this month", format!("{}, {} read", counted(month.requests, "request", "requests"), bytes(month.read_bytes))))
                 (fact("Errors since mount", grouped(errors.values().sum())))
@@ -104,13 +104,13 @@ fn actions(view: &View, backend: &Location) -> Markup {
         form.actions method="post" action={ "/backends/" (backend.id) } {
             (button("test", "Test"))
             (button("recover", "Reconnect and verify"))
-            (either(backend.is(|one| one.paused), ("pause", "Pause"), ("resume", "Resume")))
+            (either(backend.is(|details| details.paused), ("pause", "Pause"), ("resume", "Resume")))
             @if view.may(Role::Admin) {
                 @if Removable::of(&backend.url).is_some() {
                     (either(backend.state == BackendState::Down, ("eject", "Eject"), ("undo_eject", "Use again")))
                 }
-                (either(backend.is(|one| one.read_only), ("read_only", "Make read-only"), ("writable", "Make writable")))
-                @if backend.is(|one| one.draining) {
+                (either(backend.is(|details| details.read_only), ("read_only", "Make read-only"), ("writable", "Make writable")))
+                @if backend.is(|details| details.draining) {
                     (button("stop_drain", "Stop draining"))
                 } @else {
                     a.button.danger href={ "/backends/" (backend.id) "/drain" } { "Drain…" }
@@ -144,7 +144,7 @@ pub(crate) async fn removal(view: View, PathParam(id): PathParam) -> Page {
 pub(crate) async fn change(view: View, PathParam(id): PathParam, fields: Fields) -> FormResult {
     let backend = find(&view, &id).await?;
     let back = format!("/backends/{id}");
-    let (action, request) = match fields.one("do") {
+    let (action, request) = match fields.value("do") {
         "test" => {
             (Action::TestBackend, TestBackend { url: backend.url, make: false }.into_message())
         }
@@ -162,7 +162,7 @@ pub(crate) async fn change(view: View, PathParam(id): PathParam, fields: Fields)
         }
         "set" => return configure(&view, &backend, fields).await,
         "remove" => {
-            let request = RemoveBackend { id, force: fields.one("force") == "1" };
+            let request = RemoveBackend { id, force: fields.value("force") == "1" };
             return view.change(Action::RemoveBackend, request, "/backends").await;
         }
         _ => return Err(fields.unknown()),

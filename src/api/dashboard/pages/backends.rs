@@ -58,12 +58,11 @@ pub(crate) async fn backends(view: View) -> Page {
 }
 
 fn table(locations: &[Location], can_choose: bool) -> Markup {
-    let all = locations;
     html! {
         table {
             (head(&["Name", "State", "#Copies", "#Used", "Failure domain", "#Read latency", "#Monthly cost"]))
             tbody {
-                @for backend in all {
+                @for backend in locations {
                     tr {
                         th scope="row" {
                             @if can_choose {
@@ -77,9 +76,9 @@ fn table(locations: &[Location], can_choose: bool) -> Markup {
                         (cell("State", backend_state(backend)))
                         (number("Copies", grouped(backend.copies)))
                         (number("Used", used(backend)))
-                        (cell("Failure domain", failure_domain(backend, all)))
+                        (cell("Failure domain", failure_domain(backend, locations)))
                         (number("Read latency", read_time(backend)))
-                        (number("Monthly cost", price(backend.backend().map(|one| &*one.cost_per_month))))
+                        (number("Monthly cost", price(backend.backend().map(|details| &*details.cost_per_month))))
                     }
                 }
             }
@@ -89,8 +88,8 @@ fn table(locations: &[Location], can_choose: bool) -> Markup {
 
 /// Handles `POST /backends`: simulates a loss, drains backends or starts a rebalance.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
-    let ids = fields.all("id");
-    match fields.one("do") {
+    let ids = fields.values_of("id");
+    match fields.value("do") {
         "rebalance" => {
             let request = Rebalance { wait: false, dry_run: false, stop: false };
             view.change(Action::Rebalance, request, "/backends").await

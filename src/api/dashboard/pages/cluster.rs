@@ -27,7 +27,7 @@ pub(crate) async fn cluster(view: View, query: Fields) -> Page {
     let content = if let Some(status) = view.call(GetCluster {}).await? {
         overview(&status, view.may(Role::Admin))
     } else if let Some(following) =
-        view.call(GetStatus {}).await?.safety.and_then(|all| all.following)
+        view.call(GetStatus {}).await?.safety.and_then(|safety| safety.following)
     {
         html! {
             p { "This mount follows another machine, without a cluster. It is " (following) "." }
@@ -78,7 +78,7 @@ fn row(node: &ClusterNode, is_own: bool, can_change: bool) -> Markup {
     };
 
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "–".to_owned());
-    let lag = node.lag_ms.filter(|_| node.state != NodeState::Leader).map(lag_text);
+    let lag = if node.state == NodeState::Leader { None } else { node.lag_ms.map(lag_text) };
     html! {
         tr {
             th scope="row" { (node.id) @if is_own { " " span.quiet { "(this node)" } } }
@@ -120,8 +120,8 @@ fn promote_form(node: &str) -> Markup {
 
 /// Handles `POST /cluster`.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
-    let node = Some(fields.one("node").to_owned());
-    match fields.one("do") {
+    let node = Some(fields.value("node").to_owned());
+    match fields.value("do") {
         "promote" => {
             view.change(Action::PromoteNode, PromoteNode { node, force: false }, "/cluster").await
         }

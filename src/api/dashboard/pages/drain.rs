@@ -14,7 +14,7 @@ use crate::protocol::operations::backend::migration::{DrainBackend, DrainPreview
 use crate::types::grouped;
 
 /// Serves `GET /backends/ID/drain`.
-pub(crate) async fn ask(view: View, PathParam(id): PathParam) -> Page {
+pub(crate) async fn preview_page(view: View, PathParam(id): PathParam) -> Page {
     confirm(&view, &[id]).await
 }
 

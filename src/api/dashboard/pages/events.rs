@@ -61,12 +61,12 @@ fn title(kind: &str) -> String {
 
 /// Events, oldest first, and whether older ones may match.
 #[derive(Default)]
-struct Found {
+struct Matches {
     events: Vec<Event>,
     more: bool,
 }
 
-impl Found {
+impl Matches {
     /// Keeps the newest events. Those of one instant stay together, because pages end at a time.
     fn shortened(mut self) -> Self {
         let Some(last) = self.events.iter().nth_back(SHORT_PAGE - 1) else { return self };
@@ -75,9 +75,9 @@ impl Found {
     }
 }
 
-async fn list(view: &View, query: EventQuery) -> Result<Found, Problem> {
+async fn list(view: &View, query: EventQuery) -> Result<Matches, Problem> {
     let page = view.call(ListEvents::page(query)).await?.into_page()?;
-    Ok(Found { events: page.events, more: page.more })
+    Ok(Matches { events: page.events, more: page.more })
 }
 
 /// Returns the CID of the file at `path`, under which the events of its copies are recorded.
@@ -101,12 +101,12 @@ async fn cid_of(view: &View, path: &str) -> Result<Option<String>, Problem> {
         Err(problem) if matches!(problem.code, ProblemCode::NotFound | ProblemCode::Usage) => None,
         Err(problem) => return Err(problem),
     };
-    let is_that_file = |found: &str| found.trim_matches('/') == path.trim_matches('/');
+    let is_that_file = |other: &str| other.trim_matches('/') == path.trim_matches('/');
     Ok(pin.filter(|pin| pin.path.as_deref().is_some_and(is_that_file)).map(|pin| pin.details.cid))
 }
 
 /// Finds the events that mention `term`, or that concern the file whose path it is.
-async fn search(view: &View, term: &str, query: EventQuery) -> Result<Found, Problem> {
+async fn search(view: &View, term: &str, query: EventQuery) -> Result<Matches, Problem> {
     let root = cid_of(view, term).await?;
     let lower = term.to_lowercase();
     let mentions = |text: &str| {
@@ -121,13 +121,13 @@ async fn search(view: &View, term: &str, query: EventQuery) -> Result<Found, Pro
     let mut by_number: BTreeMap<u64, Event> = matching.map(|event| (event.number, event)).collect();
     let mut more = false;
     for subject in [Some(term.to_owned()), root].into_iter().flatten() {
-        let found = list(view, EventQuery { subject: Some(subject), ..query.clone() }).await?;
-        more |= found.more;
-        by_number.extend(found.events.into_iter().map(|event| (event.number, event)));
+        let by_subject = list(view, EventQuery { subject: Some(subject), ..query.clone() }).await?;
+        more |= by_subject.more;
+        by_number.extend(by_subject.events.into_iter().map(|event| (event.number, event)));
     }
 
     let older = by_number.len().saturating_sub(PAGE_SIZE);
-    Ok(Found { events: by_number.into_values().skip(older).collect(), more: more || older > 0 })
+    Ok(Matches { events: by_number.into_values().skip(older).collect(), more: more || older > 0 })
 }
 
 /// Serves `GET /events`.
@@ -139,7 +139,7 @@ pub(crate) async fn events(view: View, mut fields: Fields) -> FormResult {
     let mut kinds = vec![("", "All but HTTP requests"), ("all", "All")];
     kinds.extend(titles.iter().map(|(title, kind)| (*kind, title.as_str())));
 
-    let term = fields.some("subject");
+    let term = fields.non_empty("subject");
     let now = Timestamp::from_system(SystemTime::now());
     let query = EventQuery {
         since: fields.parse("since", |text| parse_time(text, now)),
@@ -151,31 +151,34 @@ pub(crate) async fn events(view: View, mut fields: Fields) -> FormResult {
         },
         severity: fields
             .parse("severity", |text| Severity::from_name(text).ok_or("unknown severity")),
-        backend: fields.some("backend"),
+        backend: fields.non_empty("backend"),
         limit: PAGE_SIZE,
         ..EventQuery::default()
     };
 
-    if query.since.zip(query.until).is_some_and(|(since, until)| since > until) {
+    if let (Some(since), Some(until)) = (query.since, query.until)
+        && since > until
+    {
         fields.reject("until", "the time range ends before it begins");
     }
 
-    let found = match &term {
-        _ if !fields.is_valid() => Ok(Found::default()),
+    let matches = match &term {
+        _ if !fields.is_valid() => Ok(Matches::default()),
         Some(term) => search(&view, term, query).await,
         None => list(&view, query).await,
     };
-    let found = match found {
+    let matches = match matches {
         Err(problem) if problem.code == ProblemCode::NotFound => {
             fields.reject("backend", problem.detail);
-            Found::default()
+            Matches::default()
         }
-        found => found?.shortened(),
+        matches => matches?.shortened(),
     };
 
-    let here =
+    let first_page =
         format!("/events?{}", fields.query(&["subject", "severity", "kind", "backend", "since"]));
     let export = fields.query(&["severity", "backend", "since"]);
+    let continues_at = if matches.more { matches.events.first() } else { None };
     let body = html! {
         h1 { "Events" }
         form method="get" action="/events" role="search" {
@@ -195,15 +198,15 @@ pub(crate) async fn events(view: View, mut fields: Fields) -> FormResult {
         }
         @if fields.is_valid() {
             div #events data-live[term.is_none()] {
-                @if found.events.is_empty() { p.empty { "No events match." } } @else { (table(&found.events)) }
+                @if matches.events.is_empty() { p.empty { "No events match." } } @else { (table(&matches.events)) }
             }
             @if term.is_some() {
                 p.help { "Beyond the latest " (grouped(TEXT_SEARCH_WINDOW as u64)) " events, only a full path or a CID matches." }
             }
             p.pager {
-                @if fields.some("until").is_some() { a href=(here) { "Newest" } }
-                @if let Some(oldest) = found.events.first().filter(|_| found.more) {
-                    a rel="next" href={ (here) "&until=" (oldest.time) } { "Older" }
+                @if fields.non_empty("until").is_some() { a href=(first_page) { "Newest" } }
+                @if let Some(oldest) = continues_at {
+                    a rel="next" href={ (first_page) "&until=" (oldest.time) } { "Older" }
                 }
                 @if term.is_none() {
                     a href={ "/api/events?limit=10000&" (export) } download="events.json" { "Export as JSON" }
@@ -227,13 +230,17 @@ struct Description {
 /// as the subject, and the detail begins with that file's path or with a list of pins.
 fn describe(event: &Event) -> Description {
     // An alarm's detail begins with its type, which the rest says in words.
-    let typed = event.detail.split_once(": ").filter(|_| event.kind.starts_with("alarm_"));
-    let text = typed.map_or(event.detail.as_str(), |(_, text)| text);
+    let text = match event.detail.split_once(": ") {
+        Some((_, text)) if event.kind.starts_with("alarm_") => text,
+        _ => event.detail.as_str(),
+    };
     let (start, rest) = text.split_once(": ").unwrap_or((text, ""));
     let is_pin = Cid::try_from(event.subject.as_str()).is_ok();
-    let batch =
-        start.split_once(' ').filter(|(_, noun)| ["contents", "pins", "files"].contains(noun));
-    let batch = batch.and_then(|(count, _)| parse_count(count).ok()).filter(|_| is_pin);
+    let batch = match start.split_once(' ') {
+        Some((count, "contents" | "pins" | "files")) if is_pin => parse_count(count).ok(),
+        _ => None,
+    };
+
     let link = html! { a.pin href={ "/pins/" (event.subject) } { (cid(&event.subject)) } };
     let (subject, details) = match batch {
         Some(count) => (

@@ -90,14 +90,14 @@ async fn gateway_link(view: &View, pin: &Pin, cid: &str, name: &str) -> Result<M
     let is_stored = |state| matches!(state, CopyStatus::Claimed | CopyStatus::Verified);
     let good = pin.copies.iter().filter(|copy| is_stored(copy.state));
     let holders: Vec<&str> = good.filter_map(|copy| copy.backend.as_deref()).collect();
-    let all = view.call(ListBackends {}).await?;
-    let is_public = |one: &Location| {
-        crate::backends::kind_named(&one.kind).is_some_and(|kind| kind.is_on_ipfs)
-            && matches!(one.privacy(), (None, true))
-            && one.state != BackendState::Down
-            && holders.contains(&one.id.as_str())
+    let locations = view.call(ListBackends {}).await?;
+    let is_public = |location: &Location| {
+        crate::backends::kind_named(&location.kind).is_some_and(|kind| kind.is_on_ipfs)
+            && matches!(location.privacy(), (None, true))
+            && location.state != BackendState::Down
+            && holders.contains(&location.id.as_str())
     };
-    if gateway.is_empty() || !all.iter().any(is_public) {
+    if gateway.is_empty() || !locations.iter().any(is_public) {
         return Ok(Markup::default());
     }
 
@@ -175,13 +175,13 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
     let path = fields.path("path");
     let back = format!("/file?path={}", path_in_url(&path));
     let of = vec![What::Path(path.clone())];
-    match fields.one("do") {
+    match fields.value("do") {
         "replicate" => {
             view.change(Action::Replicate, ReplicatePins { of, to: None, wait: true }, &back).await
         }
         "verify" => view.change(Action::Verify, VerifyPins::all_replicas(of), &back).await,
         "policy" => {
-            let text = fields.one("text").to_owned();
+            let text = fields.value("text").to_owned();
             let request = SetPolicy { path: Some(path.clone()), text, dry_run: false };
             let job = view.run(Action::SetPolicy, request).await?;
             let Some(problem) = job.problem else { return Ok(View::redirect(&back, &[job])) };

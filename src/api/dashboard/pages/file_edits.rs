@@ -38,12 +38,12 @@ fn as_text(bytes: &[u8]) -> String {
 /// Returns the bytes of a field. An unedited field yields `original`, which it may be unable to show.
 fn edited(fields: &Fields, name: &str, original: &[u8]) -> Vec<u8> {
     let is_unchanged = fields.raw(name).is_none_or(|text| text == as_text(original));
-    if is_unchanged { original.to_vec() } else { fields.one(name).into() }
+    if is_unchanged { original.to_vec() } else { fields.value(name).into() }
 }
 
 /// Runs an edit with the caller's permissions, and records its path in the audit log.
 async fn run(view: &View, action: Action, path: &[u8], edit: FileEdit) -> Result<Job, Problem> {
-    let what = match &edit {
+    let operation = match &edit {
         FileEdit::CreateDirectory => "create folder".to_owned(),
         FileEdit::Rename { to } => format!("rename to /{}", printable_path(to)),
         FileEdit::Delete { .. } => "delete".to_owned(),
@@ -51,7 +51,7 @@ async fn run(view: &View, action: Action, path: &[u8], edit: FileEdit) -> Result
 
     let request = EditFiles { path: path.to_vec(), edit, user: view.caller.user.clone() };
     let job = view.run(action, request).await?;
-    let outcome = if job.problem.is_some() { format!("{what} (failed)") } else { what };
+    let outcome = if job.problem.is_some() { format!("{operation} (failed)") } else { operation };
     let subject = format!("/{}", printable_path(path).trim_start_matches('/'));
     view.provider.audit(view.caller.name.clone(), subject, outcome).await;
     Ok(job)
@@ -73,7 +73,7 @@ fn folder_page(view: &View, directory: &[u8], fields: &Fields) -> Markup {
 }
 
 /// Serves `GET /files/folder?path=`.
-pub(crate) async fn ask_folder(view: View, VolumePath(path): VolumePath) -> Page {
+pub(crate) async fn new_folder_form(view: View, VolumePath(path): VolumePath) -> Page {
     view.caller.need(Role::Admin)?;
     Ok(folder_page(&view, &path.unwrap_or_default(), &Fields::default()))
 }
@@ -86,7 +86,7 @@ pub(crate) async fn create_folder(
 ) -> FormResult {
     view.caller.need(Role::Admin)?;
     let directory = path.unwrap_or_default();
-    let problem = match Name::new(fields.one("name")) {
+    let problem = match Name::new(fields.value("name")) {
         Err(invalid) => invalid.to_string(),
         Ok(name) => {
             let path = join(&directory, name.as_bytes());
@@ -119,7 +119,7 @@ fn rename_page(view: &View, path: &[u8], fields: &Fields) -> Markup {
 }
 
 /// Serves `GET /files/rename?path=`.
-pub(crate) async fn ask_rename(view: View, VolumePath(path): VolumePath) -> Page {
+pub(crate) async fn rename_form(view: View, VolumePath(path): VolumePath) -> Page {
     view.caller.need(Role::Admin)?;
     let path = path.unwrap_or_default();
     let (directory, name) = split(&path);
@@ -171,7 +171,7 @@ pub(crate) async fn rename(
 }
 
 /// Serves `GET /files/delete?path=`: a confirmation that shows what a folder contains.
-pub(crate) async fn ask_delete(view: View, VolumePath(path): VolumePath) -> Page {
+pub(crate) async fn delete_form(view: View, VolumePath(path): VolumePath) -> Page {
     view.caller.need(Role::Admin)?;
     let path = path.unwrap_or_default();
     let (directory, name) = split(&path);
@@ -217,7 +217,7 @@ pub(crate) async fn ask_delete(view: View, VolumePath(path): VolumePath) -> Page
 /// Handles `POST /files/delete?path=`.
 pub(crate) async fn delete(view: View, VolumePath(path): VolumePath, fields: Fields) -> FormResult {
     let path = path.unwrap_or_default();
-    let recursive = match fields.one("do") {
+    let recursive = match fields.value("do") {
         "delete" => false,
         "delete_all" => true,
         _ => return Err(fields.unknown()),

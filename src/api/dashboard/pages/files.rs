@@ -105,18 +105,19 @@ pub(super) async fn search(
         order: None,
     };
 
-    let mut found = view.call(request(PAGE_SIZE, after)).await?;
+    let mut listing = view.call(request(PAGE_SIZE, after)).await?;
     for _ in 1..SEARCH_ROUNDS {
-        let left = PAGE_SIZE.saturating_sub(u16::try_from(found.entries.len()).unwrap_or(u16::MAX));
-        if left == 0 || found.next.is_none() {
+        let remaining =
+            PAGE_SIZE.saturating_sub(u16::try_from(listing.entries.len()).unwrap_or(u16::MAX));
+        if remaining == 0 || listing.next.is_none() {
             break;
         }
-        let more = view.call(request(left, found.next.take())).await?;
-        found.entries.extend(more.entries);
-        found.next = more.next;
+        let page = view.call(request(remaining, listing.next.take())).await?;
+        listing.entries.extend(page.entries);
+        listing.next = page.next;
     }
 
-    Ok(found)
+    Ok(listing)
 }
 
 /// Serves `GET /files?path=&name=&sort=&after=`.
@@ -148,9 +149,11 @@ async fn page(
     let href = path_in_url(path);
     let term = path_in_url(name.as_bytes());
     let sort = path_in_url(params.sort.as_bytes());
-    let here = format!("/files?path={href}&name={term}&sort={sort}");
-    let next =
-        listing.next.as_ref().map(|next| format!("{here}&after={}", path_in_url(next.as_bytes())));
+    let first_page = format!("/files?path={href}&name={term}&sort={sort}");
+    let next = listing
+        .next
+        .as_ref()
+        .map(|next| format!("{first_page}&after={}", path_in_url(next.as_bytes())));
     let is_live = listing.total.is_some_and(|total| total <= MAX_LIVE_ENTRIES);
     let can_edit = view.may(Role::Admin) && !is_in_snapshots(path);
     let entries: Vec<Entry> = listing.entries.into_iter().map(Entry::from).collect();
@@ -186,7 +189,7 @@ async fn page(
                 @if let Some(total) = listing.total { p.quiet { (counted(total, "entry", "entries")) } }
             }
         }
-        (pager(params.after.as_ref().map(|_| here.as_str()), next.as_deref()))
+        (pager(params.after.as_ref().map(|_| first_page.as_str()), next.as_deref()))
         @if has_past && order.is_some() {
             section #deleted data-live[is_live] { (deleted_section(view, path).await) }
         } @else if has_past {

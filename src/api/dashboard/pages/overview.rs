@@ -7,7 +7,7 @@ use maud::{Markup, html};
 use super::events::{event_list, kinds_without_requests};
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{
-    ago, backend_style, badge, bytes, capital, cell, counted, detail, explained_fact, fact,
+    Share, ago, backend_style, badge, bytes, capital, cell, counted, detail, explained_fact, fact,
     format_duration, head, number, privacy_badges, progress, read_time, sentence, shares, used,
     volume_style, words,
 };
@@ -31,7 +31,7 @@ const CLUSTER_WAIT: Duration = Duration::from_secs(1);
 /// Serves `GET /`.
 pub(crate) async fn overview(view: View) -> Page {
     let status = view.call(GetStatus {}).await?;
-    let recovery = status.safety.as_ref();
+    let safety = status.safety.as_ref();
     let query = EventQuery {
         severity: Some(Severity::Notice),
         kinds: kinds_without_requests(),
@@ -54,7 +54,7 @@ pub(crate) async fn overview(view: View) -> Page {
         volume_style(status.state)
     };
 
-    let end = status.summary.find(". ").map_or(status.summary.len(), |at| at + 1);
+    let end = status.summary.find(". ").map_or(status.summary.len(), |stop| stop + 1);
     let (verdict, causes) = status.summary.split_at(end);
     let body = html! {
         div #state data-live {
@@ -63,12 +63,12 @@ pub(crate) async fn overview(view: View) -> Page {
             @if !causes.is_empty() { p { (words(causes)) } }
             @if let Some(step) = &status.next_step { p.next { strong { "Next step: " } (sentence(step)) } }
             (alarms(&status.alarms))
-            @if let Some(recovery) = recovery { (unplugged_disks(recovery)) }
-            @if let Some(recovery) = recovery {
-                @if recovery.unreplicated.files > 0 { p { "Open files: " (recovery.unreplicated) "." } }
-                @for warning in &recovery.warnings { p.notice.warn { (sentence(warning)) } }
-                @for note in &recovery.notes { p.notice { (sentence(note)) } }
-                @for hold in &recovery.holds { p { "Held restore point: " (hold) "." } }
+            @if let Some(safety) = safety {
+                (unplugged_disks(safety))
+                @if safety.unreplicated.files > 0 { p { "Open files: " (safety.unreplicated) "." } }
+                @for warning in &safety.warnings { p.notice.warn { (sentence(warning)) } }
+                @for note in &safety.notes { p.notice { (sentence(note)) } }
+                @for hold in &safety.holds { p { "Held restore point: " (hold) "." } }
             }
             @if is_empty {
                 p { "Copy files into the mount, or " a href="/files" { "upload them here" } "." }
@@ -83,12 +83,12 @@ pub(crate) async fn overview(view: View) -> Page {
             }
         }
         div #pins data-live {
-            @if status.pins.total > 0 { (safety(&status)) }
+            @if status.pins.total > 0 { (copy_states(&status)) }
             (moves(&status.moves))
         }
         section #places data-live aria-labelledby="backends" {
             h2 #backends { "Backends" }
-            (backends(&status.backends, recovery))
+            (backends(&status.backends, safety))
             @if status.backends.len() == 1 {
                 p { "All data is only on this disk. " a href="/backends/add" { "Add a backend" } " for a second copy." }
             }
@@ -103,20 +103,20 @@ pub(crate) async fn overview(view: View) -> Page {
     Ok(view.page("Overview", &body))
 }
 
-/// Renders the last whole state of each removable disk that is away.
+/// Renders the last whole state of each removable disk that is unplugged.
 fn unplugged_disks(safety: &Safety) -> Markup {
-    let is_away = |id: &str| safety.unplugged.iter().any(|disk| disk.id == id);
+    let is_unplugged = |id: &str| safety.unplugged.iter().any(|disk| disk.id == id);
     html! {
-        @for disk in safety.backends.iter().filter(|backend| is_away(&backend.id)) {
+        @for disk in safety.backends.iter().filter(|backend| is_unplugged(&backend.id)) {
             @if let Some(whole) = &disk.whole { p { "Disk “" (disk.id) "” " (whole) "." } }
         }
     }
 }
 
 /// Renders the active alarms with their advice.
-fn alarms(all: &[Alarm]) -> Markup {
+fn alarms(active: &[Alarm]) -> Markup {
     html! {
-        @for alarm in all {
+        @for alarm in active {
             div.notice.bad {
                 p.whole { strong { "Alarm: " } (sentence(&alarm.detail)) }
                 p { (sentence(&alarm.advice)) " " span.quiet { "Started " (ago(&alarm.since)) "." } }
@@ -139,7 +139,10 @@ pub(super) async fn cluster_link(view: &View, status: &VolumeStatus) -> Result<M
     let has_cluster = async {
         // Only a cluster responds slowly, when it waits for a node that is down.
         let response = tokio::time::timeout(CLUSTER_WAIT, view.call(GetCluster {})).await;
-        response.map_or(Ok(true), |cluster| cluster.map(|found| found.is_some()))
+        match response {
+            Ok(cluster) => cluster.map(|status| status.is_some()),
+            Err(_) => Ok(true),
+        }
     };
     let is_shown = view.caller.user.is_none() && (follows || has_cluster.await?);
     Ok(html! { @if is_shown { a.button href="/cluster" { "Cluster" } } })
@@ -184,8 +187,8 @@ fn facts(status: &VolumeStatus, shows_paths: bool) -> Markup {
 }
 
 /// Formats a share, rounded down so that only a complete one shows as 100%.
-fn percent(part: u64, all: u64) -> String {
-    let tenths = part.saturating_mul(1000) / all.max(1);
+fn percent(part: u64, total: u64) -> String {
+    let tenths = part.saturating_mul(1000) / total.max(1);
     match tenths % 10 {
         0 => format!("{}%", tenths / 10),
         rest => format!("{}.{rest}%", tenths / 10),
@@ -207,16 +210,16 @@ fn efficiency(status: &VolumeStatus) -> Markup {
     explained_fact("Fully copied", value, help)
 }
 
-fn safety(status: &VolumeStatus) -> Markup {
+fn copy_states(status: &VolumeStatus) -> Markup {
     let pins = &status.pins;
     let too_few = if status.awaits_disk() { "warn" } else { "bad" };
     html! {
         h2 { "Copies of the files" }
         (shares(&[
-            (too_few, "with too few copies", pins.below_min, "/pins?state=below_min"),
-            ("warn", "with fewer than wanted", pins.below_target, "/pins?state=below_target"),
-            ("good", "with all copies", pins.at_target, "/pins?state=at_target"),
-            ("plain", "with more than wanted", pins.over_max, "/pins?state=over_max"),
+            Share { class: too_few, label: "with too few copies", count: pins.below_min, link: "/pins?state=below_min" },
+            Share { class: "warn", label: "with fewer than wanted", count: pins.below_target, link: "/pins?state=below_target" },
+            Share { class: "good", label: "with all copies", count: pins.at_target, link: "/pins?state=at_target" },
+            Share { class: "plain", label: "with more than wanted", count: pins.over_max, link: "/pins?state=over_max" },
         ]))
         @if pins.total != status.files {
             p.help { "Equal files count once, and empty ones not at all. Versions that snapshots keep count too." }
@@ -225,33 +228,33 @@ fn safety(status: &VolumeStatus) -> Markup {
 }
 
 /// Renders the progress of replica migrations.
-pub(crate) fn moves(all: &[Move]) -> Markup {
+pub(crate) fn moves(jobs: &[Move]) -> Markup {
     html! {
-        @for one in all {
+        @for job in jobs {
             p {
-                (capital(&one.what)) ": "
-                (progress(&one.what, one.moved, Some(one.moved + one.left)))
-                " files, " (bytes(one.left_bytes)) " remaining."
+                (capital(&job.what)) ": "
+                (progress(&job.what, job.moved, Some(job.moved + job.left)))
+                " files, " (bytes(job.left_bytes)) " remaining."
             }
         }
     }
 }
 
-fn backends(all: &[Location], recovery: Option<&Safety>) -> Markup {
+fn backends(locations: &[Location], safety: Option<&Safety>) -> Markup {
     html! {
         table {
             (head(&["Name", "State", "Privacy", "Can restore alone", "#Copies", "#Used", "#Read latency"]))
             tbody {
-                @for backend in all {
+                @for backend in locations {
                     tr {
                         th scope="row" { a href={ "/backends/" (backend.id) } { (backend.id) } }
                         (cell("State", backend_state(backend)))
-                        (cell("Privacy", privacy_badges(all, &backend.id)))
+                        (cell("Privacy", privacy_badges(locations, &backend.id)))
                         (cell("Can restore alone", html! {
-                            @for coverage in recovery.iter().flat_map(|safety| &safety.backends).filter(|one| one.id == backend.id) {
+                            @for coverage in safety.iter().flat_map(|safety| &safety.backends).filter(|entry| entry.id == backend.id) {
                                 (coverage)
                                 @if let Some(whole) = &coverage.whole { div.help { "It " (whole) "." } }
-                                @if let Some(at) = &coverage.recovery_checked { div.help { "Recovery check passed " (ago(at)) } }
+                                @if let Some(checked) = &coverage.recovery_checked { div.help { "Recovery check passed " (ago(checked)) } }
                             }
                         }))
                         (number("Copies", grouped(backend.copies)))

@@ -81,15 +81,16 @@ pub(crate) async fn pin(view: View, PathParam(id): PathParam) -> Page {
 
 /// Handles `POST /pins`: applies an action to the selected pins.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
-    let cids = fields.all("cid");
+    let cids = fields.values_of("cid");
     if cids.is_empty() {
         let problem = Problem::new(ProblemCode::Usage, "no pins selected");
         return Err(problem.hint("go back and select at least one").into());
     }
 
     let of: Vec<What> = cids.iter().cloned().map(What::Cid).collect();
-    let back = Some(fields.one("back")).filter(|back| back.starts_with("/pins")).unwrap_or("/pins");
-    match (fields.some("to"), fields.one("do")) {
+    let back =
+        Some(fields.value("back")).filter(|back| back.starts_with("/pins")).unwrap_or("/pins");
+    match (fields.non_empty("to"), fields.value("do")) {
         (to @ Some(_), _) | (to, "replicate") => {
             view.change(Action::Replicate, ReplicatePins { of, to, wait: true }, back).await
         }

@@ -68,7 +68,7 @@ const ORDERS: &[(&str, &str)] =
 
 /// One page of results.
 #[derive(Default)]
-struct Found {
+struct Matches {
     pins: Vec<Pin>,
     /// Paths of the folders whose names match the search.
     folders: Vec<String>,
@@ -85,9 +85,11 @@ pub(super) fn backend_choices(backends: &[Location]) -> Vec<(&str, &str)> {
 pub(super) fn choice(fields: &mut Fields, name: &str, choices: &[(&str, &str)]) -> Option<String> {
     fields.parse(name, |text| {
         let is_known = choices.iter().any(|(value, _)| *value == text);
-        is_known
-            .then(|| text.to_owned())
-            .ok_or_else(|| format!("`{text}` is not one of the choices"))
+        if is_known {
+            Ok(text.to_owned())
+        } else {
+            Err(format!("`{text}` is not one of the choices"))
+        }
     })
 }
 
@@ -96,7 +98,9 @@ fn parse_filters(fields: &mut Fields, backends: &[Location]) -> ListPins {
     let size = |text: &str| text.parse::<ByteSize>().map(|size| size.0);
     let min_size = fields.parse("min_size", size);
     let max_size = fields.parse("max_size", size);
-    if min_size.zip(max_size).is_some_and(|(min, max)| min > max) {
+    if let (Some(min), Some(max)) = (min_size, max_size)
+        && min > max
+    {
         fields.reject("max_size", "the maximum is smaller than the minimum");
     }
 
@@ -112,7 +116,7 @@ fn parse_filters(fields: &mut Fields, backends: &[Location]) -> ListPins {
         until_s: until.map(|time| Timestamp::from_system(time).seconds),
         sort: choice(fields, "sort", ORDERS),
         limit: PAGE_SIZE,
-        after: fields.some("after"),
+        after: fields.non_empty("after"),
     }
 }
 
@@ -134,7 +138,7 @@ pub(super) fn with_current_path(mut pin: ListedPin) -> Pin {
 }
 
 /// Repeats `request` until a page is full, because each response covers a bounded number of pins.
-async fn list(view: &View, mut request: ListPins) -> Result<Found, Problem> {
+async fn list(view: &View, mut request: ListPins) -> Result<Matches, Problem> {
     let mut pins = Vec::new();
     for _ in 0..ROUNDS {
         let page = view.call(request.clone()).await?;
@@ -147,31 +151,32 @@ async fn list(view: &View, mut request: ListPins) -> Result<Found, Problem> {
         }
     }
 
-    Ok(Found { pins, folders: Vec::new(), next: request.after })
+    Ok(Matches { pins, folders: Vec::new(), next: request.after })
 }
 
 /// Finds the files whose names contain `name` and whose pins pass the filters of `request`.
-async fn list_by_name(view: &View, name: &str, request: ListPins) -> Result<Found, Problem> {
+async fn list_by_name(view: &View, name: &str, request: ListPins) -> Result<Matches, Problem> {
     let listing = files::search(view, b"", name, request.after.clone()).await?;
-    let mut found = Found { next: listing.next, ..Found::default() };
+    let mut matches = Matches { next: listing.next, ..Matches::default() };
     for entry in listing.entries {
         let path: Vec<u8> = percent_decode_str(&entry.href).collect();
         if entry.kind == "directory" {
-            found.folders.push(format!("/{}", String::from_utf8_lossy(&path)));
+            matches.folders.push(format!("/{}", String::from_utf8_lossy(&path)));
         } else if entry.pin.is_some() {
-            let one = ListPins { prefix: Some(What::Path(path)), after: None, ..request.clone() };
-            match view.call(one).await {
+            let for_path =
+                ListPins { prefix: Some(What::Path(path)), after: None, ..request.clone() };
+            match view.call(for_path).await {
                 // The file was deleted during the search.
                 Err(problem) if problem.code == ProblemCode::NotFound => {}
-                page => found.pins.extend(page?.pins.into_iter().map(with_current_path)),
+                page => matches.pins.extend(page?.pins.into_iter().map(with_current_path)),
             }
         }
     }
 
-    Ok(found)
+    Ok(matches)
 }
 
-async fn find(view: &View, term: &str, mut request: ListPins) -> Result<Found, Problem> {
+async fn find(view: &View, term: &str, mut request: ListPins) -> Result<Matches, Problem> {
     if term.is_empty() || is_cid_prefix(term) {
         request.prefix = (!term.is_empty()).then(|| What::Cid(term.to_owned()));
         return list(view, request).await;
@@ -179,7 +184,7 @@ async fn find(view: &View, term: &str, mut request: ListPins) -> Result<Found, P
 
     // Files are found in tree order, so only the page can be sorted.
     let sort = request.sort.take();
-    let mut found = if term.contains('/') {
+    let mut matches = if term.contains('/') {
         request.prefix = Some(What::Path(term.trim_matches('/').into()));
         list(view, request).await?
     } else {
@@ -187,22 +192,22 @@ async fn find(view: &View, term: &str, mut request: ListPins) -> Result<Found, P
     };
 
     match sort.as_deref() {
-        Some("size") => found.pins.sort_by_key(|pin| Reverse(pin.size)),
-        Some(_) => found.pins.sort_by(|a, b| a.created.cmp(&b.created)),
+        Some("size") => matches.pins.sort_by_key(|pin| Reverse(pin.size)),
+        Some(_) => matches.pins.sort_by(|a, b| a.created.cmp(&b.created)),
         None => {}
     }
-    Ok(found)
+    Ok(matches)
 }
 
 /// Serves `GET /pins`.
 pub(crate) async fn pins(view: View, mut fields: Fields) -> FormResult {
     let backends = view.call(ListBackends {}).await?;
     let request = parse_filters(&mut fields, &backends);
-    let term = fields.one("find").to_owned();
-    let mut found = Found::default();
+    let term = fields.value("find").to_owned();
+    let mut matches = Matches::default();
     if fields.is_valid() {
         match find(&view, &term, request).await {
-            Ok(page) => found = page,
+            Ok(page) => matches = page,
             Err(problem) if problem.code == ProblemCode::NotFound => {
                 fields.reject("find", format!("there is no file or folder `{term}`"));
             }
@@ -215,27 +220,30 @@ pub(crate) async fn pins(view: View, mut fields: Fields) -> FormResult {
 
     let filters = fields.query(&[&FOLDED[..], &["state"]].concat());
     let address = |term: &str| format!("/pins?find={}&{filters}", path_in_url(term.as_bytes()));
-    let here = address(&term);
-    let is_first_page = fields.some("after").is_none();
-    if let ([], [folder], None, true) =
-        (&found.pins[..], &found.folders[..], &found.next, is_first_page)
+    let first_page = address(&term);
+    let is_first_page = fields.non_empty("after").is_none();
+    let is_only_page = is_first_page && matches.next.is_none();
+    // A search that finds nothing but one folder leads to the pins in it.
+    if is_only_page
+        && matches.pins.is_empty()
+        && let [folder] = matches.folders.as_slice()
     {
         return Ok(View::redirect(&address(folder), &[]));
     }
 
-    let next = found.next.as_ref().map(|next| format!("{here}&after={next}"));
+    let next = matches.next.as_ref().map(|next| format!("{first_page}&after={next}"));
     let body = html! {
         h1 { "Pins" }
         p.quiet { "A pin tracks the data of a file and its copies. Identical files share one pin." }
         (search_form(&fields, &backends))
-        @if !found.folders.is_empty() {
-            p.whole { "Matching folders:" @for folder in &found.folders { " " a href=(address(folder)) { (folder) } } }
+        @if !matches.folders.is_empty() {
+            p.whole { "Matching folders:" @for folder in &matches.folders { " " a href=(address(folder)) { (folder) } } }
         }
-        @if !found.pins.is_empty() {
+        @if !matches.pins.is_empty() {
             form #bulk method="post" action="/pins" {
-                input type="hidden" name="back" value=(here);
+                input type="hidden" name="back" value=(first_page);
                 @if view.may(Role::Operator) { (tools(&view, &backends)) }
-                (table(&found.pins, view.may(Role::Operator), &Outages::of(&backends)))
+                (table(&matches.pins, view.may(Role::Operator), &Outages::of(&backends)))
             }
         } @else if fields.is_valid() {
             p.empty {
@@ -244,7 +252,7 @@ pub(crate) async fn pins(view: View, mut fields: Fields) -> FormResult {
                 @else { "No files match. " a href="/pins" { "Show all pins" } }
             }
         }
-        (pager((!is_first_page).then_some(here.as_str()), next.as_deref()))
+        (pager((!is_first_page).then_some(first_page.as_str()), next.as_deref()))
     };
     let page = view.page("Pins", &body);
     Ok(if fields.is_valid() { page.into_response() } else { rejected(page) })

@@ -115,7 +115,7 @@ fn policy_values(policy: &Policy) -> Fields {
 fn policy_text(fields: &mut Fields) -> String {
     let mut previous = None;
     for (Input { name, .. }, noun) in COUNTS.into_iter().zip(["minimum", "target", "maximum"]) {
-        let count = parse_count(fields.one(name))
+        let count = parse_count(fields.value(name))
             .ok()
             .filter(|count| (1..=u64::from(MAX_COPIES)).contains(count));
         match (count, previous) {
@@ -132,15 +132,15 @@ fn policy_text(fields: &mut Fields) -> String {
 
     for name in single_names() {
         if fields.error(name).is_none()
-            && let Err(error) = Policy::check_option(name, fields.one(name))
+            && let Err(error) = Policy::check_option(name, fields.value(name))
         {
             fields.reject(name, error);
         }
     }
 
-    let singles = single_names().map(|name| format!("{name}={}", fields.one(name)));
-    let lists =
-        BACKEND_LISTS.map(|Input { name, .. }| format!("{name}={}", fields.all(name).join("/")));
+    let singles = single_names().map(|name| format!("{name}={}", fields.value(name)));
+    let lists = BACKEND_LISTS
+        .map(|Input { name, .. }| format!("{name}={}", fields.values_of(name).join("/")));
     singles.chain(lists).collect::<Vec<_>>().join(",")
 }
 
@@ -167,7 +167,7 @@ async fn page(view: &View, submitted: Submitted) -> Page {
     let saved = policy_values(&current.values);
     let policy = submitted.policy.as_ref().unwrap_or(&saved);
     let is_open = policy.has_error_in(advanced_names())
-        || advanced_names().any(|name| policy.all(name) != saved.all(name));
+        || advanced_names().any(|name| policy.values_of(name) != saved.values_of(name));
 
     let settings = submitted.settings.unwrap_or_else(|| settings_form::values(&current));
     let is_admin = view.may(Role::Admin);
@@ -247,13 +247,13 @@ fn named(policies: &Policies, form: Option<&Fields>) -> Markup {
 /// Handles `POST /policies`: previews or applies changes to policies and settings.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
     view.caller.need(Role::Admin)?;
-    match fields.one("do") {
+    match fields.value("do") {
         "preview" => set_policy(&view, Action::PreviewPolicy, fields).await,
         "apply" => set_policy(&view, Action::SetPolicy, fields).await,
         "settings" => set_settings(&view, fields).await,
         "define" => define(&view, fields).await,
         "remove" => {
-            let request = RemovePolicy { name: fields.one("name").to_owned() };
+            let request = RemovePolicy { name: fields.value("name").to_owned() };
             view.change(Action::RemovePolicy, request, "/policies").await
         }
         _ => Err(fields.unknown()),
@@ -297,8 +297,8 @@ async fn set_settings(view: &View, mut fields: Fields) -> FormResult {
 }
 
 async fn define(view: &View, mut fields: Fields) -> FormResult {
-    let name = fields.one("name").to_owned();
-    let text = fields.one("text").to_owned();
+    let name = fields.value("name").to_owned();
+    let text = fields.value("text").to_owned();
     if let Err(error) = check_name(&name) {
         fields.reject("name", error.to_string());
     } else {

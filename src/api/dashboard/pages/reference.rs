@@ -47,17 +47,17 @@ fn operation(method: &str, path: &str, operation: &Value) -> Markup {
             p { (words(text(operation, "summary"))) " " (words(text(operation, "description"))) }
             @if !parameters.is_empty() {
                 dl {
-                    @for one in parameters {
-                        dt { code { (text(one, "name")) } " " span.quiet { (kind(&one["schema"])) } }
-                        dd { (words(text(one, "description"))) }
+                    @for parameter in parameters {
+                        dt { code { (text(parameter, "name")) } " " span.quiet { (kind(&parameter["schema"])) } }
+                        dd { (words(text(parameter, "description"))) }
                     }
                 }
             }
             @if let Some(body) = body_of(&operation["requestBody"]["content"]) {
                 p { "Request body: " code { (body) } "." }
             }
-            @if let Some(answer) = body_of(&operation["responses"]["200"]["content"]) {
-                p { "Response: " code { (answer) } "." }
+            @if let Some(response) = body_of(&operation["responses"]["200"]["content"]) {
+                p { "Response: " code { (response) } "." }
             }
         }
     }
@@ -68,9 +68,9 @@ pub(crate) async fn reference(Extension(caller): Extension<Caller>) -> Markup {
     let document = document();
     let mut groups: BTreeMap<&str, Vec<Markup>> = BTreeMap::new();
     for (path, item) in document["paths"].as_object().into_iter().flatten() {
-        for (method, one) in item.as_object().into_iter().flatten() {
-            let tag = one["tags"][0].as_str().unwrap_or("other");
-            groups.entry(tag).or_default().push(operation(method, path, one));
+        for (method, definition) in item.as_object().into_iter().flatten() {
+            let tag = definition["tags"][0].as_str().unwrap_or("other");
+            groups.entry(tag).or_default().push(operation(method, path, definition));
         }
     }
 
@@ -83,7 +83,7 @@ pub(crate) async fn reference(Extension(caller): Extension<Caller>) -> Markup {
         @for (tag, operations) in &groups {
             details.reference {
                 summary { (capital(tag)) " " span.quiet { "(" (operations.len()) ")" } }
-                @for one in operations { (one) }
+                @for rendered in operations { (rendered) }
             }
         }
         h2 { "Types" }
@@ -94,9 +94,9 @@ pub(crate) async fn reference(Extension(caller): Extension<Caller>) -> Markup {
                     summary { code { (name) } }
                     p { (words(text(schema, "description"))) }
                     dl {
-                        @for (field, of) in schema["properties"].as_object().into_iter().flatten() {
-                            dt { code { (field) } " " span.quiet { (kind(of)) } }
-                            dd { (words(text(of, "description"))) }
+                        @for (field, property) in schema["properties"].as_object().into_iter().flatten() {
+                            dt { code { (field) } " " span.quiet { (kind(property)) } }
+                            dd { (words(text(property, "description"))) }
                         }
                     }
                 }

@@ -57,8 +57,8 @@ fn cookie(provider: &Provider, value: &str, lasts_s: u64) -> Result<HeaderValue,
         .map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))
 }
 
-fn signed_in(provider: &Provider, given: &str) -> Result<Option<Response>, ErrorPage> {
-    let session = provider.auth.sign_in(given).map_err(Problem::from)?;
+fn signed_in(provider: &Provider, secret: &str) -> Result<Option<Response>, ErrorPage> {
+    let session = provider.auth.sign_in(secret).map_err(Problem::from)?;
     let Some(session) = session else { return Ok(None) };
     let cookie = cookie(provider, session.expose(), SESSION.as_secs())?;
 
@@ -68,14 +68,15 @@ fn signed_in(provider: &Provider, given: &str) -> Result<Option<Response>, Error
         h1 { "Signed in" }
         p { a href="/" { "Continue to the overview" } }
     };
-    let on = HeaderValue::from_static("0; url=/");
+    let refresh = HeaderValue::from_static("0; url=/");
     Ok(Some(
-        ([(SET_COOKIE, cookie), (REFRESH, on)], layout("Signed in", None, &body)).into_response(),
+        ([(SET_COOKIE, cookie), (REFRESH, refresh)], layout("Signed in", None, &body))
+            .into_response(),
     ))
 }
 
 /// Serves `GET /sign-in[?once=..]`: shows the form, or redeems a sign-in code.
-pub(crate) async fn ask(
+pub(crate) async fn form_page(
     State(provider): ProviderState,
     QueryParams(offered): QueryParams<SignInParams>,
 ) -> Result<Response, ErrorPage> {
@@ -88,11 +89,11 @@ pub(crate) async fn ask(
 /// Handles `POST /sign-in`: starts a session from a token.
 pub(crate) async fn begin(
     State(provider): ProviderState,
-    Form(given): Form<SignInForm>,
+    Form(submitted): Form<SignInForm>,
 ) -> Result<Response, ErrorPage> {
     let text = "This token is invalid or has expired.";
     let refused = || (StatusCode::FORBIDDEN, form(Some(text))).into_response();
-    Ok(signed_in(&provider, given.token.trim())?.unwrap_or_else(refused))
+    Ok(signed_in(&provider, submitted.token.trim())?.unwrap_or_else(refused))
 }
 
 /// Handles `POST /sign-out`: ends the session and clears its cookie.
@@ -104,7 +105,8 @@ pub(crate) async fn end(
         provider.auth.sign_out(session);
         provider.backup_keys.forget(Holder::of(&headers, Some(session)));
     }
-    let gone = cookie(&provider, "", 0)?;
-    let to = HeaderValue::from_static("/sign-in");
-    Ok((StatusCode::SEE_OTHER, [(SET_COOKIE, gone), (LOCATION, to)]).into_response())
+    let expired_cookie = cookie(&provider, "", 0)?;
+    let location = HeaderValue::from_static("/sign-in");
+    Ok((StatusCode::SEE_OTHER, [(SET_COOKIE, expired_cookie), (LOCATION, location)])
+        .into_response())
 }

@@ -32,13 +32,12 @@ const DESTINATION: Input =
         .required();
 
 fn path(fields: &Fields, name: &str) -> Vec<u8> {
-    fields.one(name).trim_matches('/').into()
+    fields.value(name).trim_matches('/').into()
 }
 
 async fn find(view: &View, name: &str) -> Result<Snapshot, Problem> {
-    let all = view.call(ListSnapshots {}).await?.snapshots;
-    let found = all.into_iter().find(|snapshot| snapshot.name == name);
-    found.ok_or_else(|| {
+    let snapshots = view.call(ListSnapshots {}).await?.snapshots;
+    snapshots.into_iter().find(|snapshot| snapshot.name == name).ok_or_else(|| {
         Problem::new(ProblemCode::NotFound, format!("there is no snapshot `{name}`"))
     })
 }
@@ -57,12 +56,12 @@ pub(crate) async fn snapshots(view: View, query: Fields) -> Page {
 }
 
 async fn list_page(view: &View, fields: &Fields) -> Page {
-    let all = view.call(ListSnapshots {}).await?.snapshots;
+    let snapshots = view.call(ListSnapshots {}).await?.snapshots;
     let body = html! {
         h1 { "Snapshots" }
         p.quiet { "A snapshot is a read-only copy of a folder at one moment. It shares unchanged data with the current files." }
         div #snapshots data-live {
-            @if all.is_empty() { p.empty { "No snapshots yet." } } @else { (table(&all, view.may(Role::Admin))) }
+            @if snapshots.is_empty() { p.empty { "No snapshots yet." } } @else { (table(&snapshots, view.may(Role::Admin))) }
         }
         @if view.may(Role::Admin) {
             h2 { "New snapshot" }
@@ -75,13 +74,13 @@ async fn list_page(view: &View, fields: &Fields) -> Page {
     Ok(view.page("Snapshots", &body))
 }
 
-fn table(all: &[Snapshot], can_change: bool) -> Markup {
+fn table(snapshots: &[Snapshot], can_change: bool) -> Markup {
     let columns = ["Name", "Created", "Folder", "#Files", "#Size", "#Actions"];
     html! {
         table.files {
             (head(&columns[..if can_change { 6 } else { 5 }]))
             tbody {
-                @for snapshot in all.iter().rev() {
+                @for snapshot in snapshots.iter().rev() {
                     @let name = &snapshot.name;
                     @let encoded = path_in_url(name.as_bytes());
                     tr {
@@ -158,16 +157,18 @@ async fn delete_page(view: &View, name: &str) -> Page {
 /// Handles `POST /snapshots`.
 pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
     let name = fields.raw("snapshot").unwrap_or_default().to_owned();
-    match fields.one("do") {
+    match fields.value("do") {
         "create" => {
             let request =
-                CreateSnapshot { name: fields.some("name"), path: path(&fields, "folder") };
+                CreateSnapshot { name: fields.non_empty("name"), path: path(&fields, "folder") };
             let job = view.run(Action::CreateSnapshot, request).await?;
             let Some(problem) = job.problem else {
                 return Ok(View::redirect("/snapshots", &[job]));
             };
+
+            // An error about the folder starts with its path.
             let is_about_folder = fields
-                .some("folder")
+                .non_empty("folder")
                 .is_some_and(|folder| problem.starts_with(folder.trim_matches('/')));
             fields.reject(
                 if is_about_folder { "folder" } else { "name" },

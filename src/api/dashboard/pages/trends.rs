@@ -20,12 +20,19 @@ use crate::protocol::operations::status::report::GetStatus;
 use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::types::{Timestamp, grouped};
 
-/// Key, label and length in seconds of each selectable time range.
-const SPANS: &[(&str, &str, i64)] = &[
-    ("day", "24 hours", 86_400),
-    ("week", "7 days", 7 * 86_400),
-    ("month", "30 days", 30 * 86_400),
-    ("year", "a year", 365 * 86_400),
+/// A time range that the user can select.
+struct Span {
+    /// The value of the query parameter.
+    key: &'static str,
+    label: &'static str,
+    seconds: i64,
+}
+
+const SPANS: &[Span] = &[
+    Span { key: "day", label: "24 hours", seconds: 86_400 },
+    Span { key: "week", label: "7 days", seconds: 7 * 86_400 },
+    Span { key: "month", label: "30 days", seconds: 30 * 86_400 },
+    Span { key: "year", label: "a year", seconds: 365 * 86_400 },
 ];
 /// Minimum total file size for the storage ratio. Below it, preallocated space dominates.
 const MIN_BYTES_FOR_RATIO: f64 = 100_000_000.0;
@@ -81,11 +88,11 @@ fn number(value: f64) -> String {
 
 /// Serves `GET /trends?span=`.
 pub(crate) async fn trends(view: View, Query(params): Query<TrendParams>) -> Page {
-    let chosen = SPANS.iter().find(|span| span.0 == params.span).unwrap_or(&SPANS[0]);
+    let chosen = SPANS.iter().find(|span| span.key == params.span).unwrap_or(&SPANS[0]);
     let now = Timestamp::from_system(std::time::SystemTime::now()).seconds;
     let request = GetHistory {
         metrics: Vec::new(),
-        from: Some(now - chosen.2),
+        from: Some(now - chosen.seconds),
         to: Some(now),
         points: HISTORY_POINTS,
     };
@@ -97,14 +104,14 @@ pub(crate) async fn trends(view: View, Query(params): Query<TrendParams>) -> Pag
         h1 { "Trends" }
         nav.tabs aria-label="Time" {
             @for span in SPANS {
-                a href={ "/trends?span=" (span.0) } aria-current=[(span.0 == chosen.0).then_some("page")] { (span.1) }
+                a href={ "/trends?span=" (span.key) } aria-current=[(span.key == chosen.key).then_some("page")] { (span.label) }
             }
         }
         div #trends data-live {
             @if history.series.is_empty() {
                 p.empty { "No data yet. The first samples arrive within a minute." }
             } @else {
-                (forecasts(&history, &status, chosen.1))
+                (forecasts(&history, &status, chosen.label))
                 div.charts {
                     @for chart in CHARTS { (render_chart(&history, &status, chart)) }
                     @if let Some((newest, points)) = stored(&history) {
@@ -127,7 +134,7 @@ pub(crate) async fn trends(view: View, Query(params): Query<TrendParams>) -> Pag
 
 /// Handles `POST /trends`: computes the per-directory pin map.
 pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
-    if fields.one("do") != "map" {
+    if fields.value("do") != "map" {
         return Err(fields.unknown());
     }
     let request = MapPins { path: fields.path("path") };
@@ -138,7 +145,8 @@ pub(crate) async fn change(view: View, fields: Fields) -> FormResult {
 #[expect(clippy::cast_precision_loss, reason = "a chart needs no more than 15 digits")]
 fn add_current_values(history: &mut History, status: &VolumeStatus) {
     for series in &mut history.series {
-        let backend = status.backends.iter().find(|one| series.backend.as_ref() == Some(&one.id));
+        let backend =
+            status.backends.iter().find(|backend| series.backend.as_ref() == Some(&backend.id));
         let current = match (series.metric.as_str(), backend) {
             ("files", _) => status.files,
             ("file_bytes", _) => status.bytes,
@@ -150,7 +158,7 @@ fn add_current_values(history: &mut History, status: &VolumeStatus) {
         };
 
         series.newest = current as f64;
-        series.points.retain(|(at, _)| *at < history.to);
+        series.points.retain(|(time, _)| *time < history.to);
         series.points.push((history.to, series.newest));
     }
 }
@@ -178,24 +186,26 @@ fn frame(history: &History) -> Frame {
 /// Returns the current and historical ratio of stored bytes to file bytes. Replication raises the
 /// ratio and deduplication lowers it.
 fn stored(history: &History) -> Option<(f64, Vec<(i64, f64)>)> {
-    let of = |metric: &'static str| history.series.iter().filter(move |one| one.metric == metric);
-    let files = of("file_bytes").next().filter(|files| files.newest >= MIN_BYTES_FOR_RATIO)?;
-    let mut taken: BTreeMap<i64, f64> = BTreeMap::new();
-    for (at, bytes) in of("backend_bytes").flat_map(|series| &series.points) {
-        *taken.entry(*at).or_default() += bytes;
+    let series_of =
+        |metric: &'static str| history.series.iter().filter(move |series| series.metric == metric);
+    let files =
+        series_of("file_bytes").next().filter(|files| files.newest >= MIN_BYTES_FOR_RATIO)?;
+    let mut stored_at: BTreeMap<i64, f64> = BTreeMap::new();
+    for (time, bytes) in series_of("backend_bytes").flat_map(|series| &series.points) {
+        *stored_at.entry(*time).or_default() += bytes;
     }
 
-    let ratio = |(at, bytes): &(i64, f64)| Some((*at, taken.get(at)? / bytes));
+    let ratio = |(time, bytes): &(i64, f64)| Some((*time, stored_at.get(time)? / bytes));
     let points =
         files.points.iter().filter(|(_, bytes)| *bytes >= MIN_BYTES_FOR_RATIO).filter_map(ratio);
-    let newest = of("backend_bytes").map(|series| series.newest).sum::<f64>() / files.newest;
+    let newest = series_of("backend_bytes").map(|series| series.newest).sum::<f64>() / files.newest;
     Some((newest, points.collect()))
 }
 
 fn render_chart(
     history: &History,
     status: &VolumeStatus,
-    (title, metrics, shown): &Chart,
+    (title, metrics, format_value): &Chart,
 ) -> Markup {
     let mut lines = Vec::new();
     for (metric, name) in *metrics {
@@ -212,25 +222,25 @@ fn render_chart(
     if lines.is_empty() {
         html! {}
     } else {
-        frame(history).chart(title, &lines, *shown)
+        frame(history).chart(title, &lines, *format_value)
     }
 }
 
-/// Returns the seconds until `left` reaches zero at a rate of `less` per second, if that is within
+/// Returns the seconds until `left` reaches zero at `rate` per second, if that is within
 /// the forecast horizon.
-fn until(left: f64, less: f64) -> Option<f64> {
-    (less > 0.0).then(|| left / less).filter(|seconds| *seconds < FORECAST_HORIZON_S)
+fn until(left: f64, rate: f64) -> Option<f64> {
+    (rate > 0.0).then(|| left / rate).filter(|seconds| *seconds < FORECAST_HORIZON_S)
 }
 
 /// Renders when each capacity limit will be reached, soonest first.
 fn forecasts(history: &History, status: &VolumeStatus, span: &str) -> Markup {
-    let mut all: Vec<(f64, String)> = Vec::new();
+    let mut limits: Vec<(f64, String)> = Vec::new();
     let mut is_known = false;
     for series in &history.series {
         let Some(growth) = slope(&series.points) else { continue };
         let last = series.newest;
         is_known = true;
-        let (left, what) = match (series.metric.as_str(), &series.backend) {
+        let (left, event) = match (series.metric.as_str(), &series.backend) {
             ("backend_free_bytes", Some(backend)) => {
                 (until(last, -growth), format!("{backend} will be full"))
             }
@@ -244,18 +254,20 @@ fn forecasts(history: &History, status: &VolumeStatus, span: &str) -> Markup {
             }
             _ => continue,
         };
-        all.extend(left.map(|seconds| (seconds, what)));
+        if let Some(seconds) = left {
+            limits.push((seconds, event));
+        }
     }
 
-    all.sort_by(|a, b| a.0.total_cmp(&b.0));
+    limits.sort_by(|a, b| a.0.total_cmp(&b.0));
     html! {
         @if !is_known {
             p.quiet { "A capacity forecast appears here after an hour of measurements." }
-        } @else if all.is_empty() {
+        } @else if limits.is_empty() {
             p { "No backend will be full within ten years at the growth rate of the last " (span) "." }
         } @else {
             p { "At the growth rate of the last " (span) ":" }
-            ul { @for (seconds, what) in &all { li { (what) " in about " (format_duration(whole(*seconds))) } } }
+            ul { @for (seconds, event) in &limits { li { (event) " in about " (format_duration(whole(*seconds))) } } }
         }
     }
 }

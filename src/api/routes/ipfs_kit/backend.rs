@@ -116,7 +116,8 @@ impl BackendDescription {
             ("priority", self.priority.map(|priority| priority.to_string())),
             ("read_only", self.enabled.map(|enabled| if enabled { "" } else { "1" }.to_owned())),
         ] {
-            if value.is_some_and(|value| settings.insert(key.to_owned(), value).is_some()) {
+            let Some(value) = value else { continue };
+            if settings.insert(key.to_owned(), value).is_some() {
                 return Err(usage(format!("the setting `{key}` is given twice")));
             }
         }

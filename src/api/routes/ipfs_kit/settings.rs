@@ -75,10 +75,10 @@ impl IpfsKitSettings {
 
     /// Removes the fields that repeat the `current` settings.
     pub fn without_unchanged(self, current: &VolumeSettings) -> Self {
-        let now = Self::of(current);
+        let in_effect = Self::of(current);
         macro_rules! changed {
             ($($field:ident),*) => {
-                Self { $($field: if self.$field == now.$field { None } else { self.$field }),* }
+                Self { $($field: if self.$field == in_effect.$field { None } else { self.$field }),* }
             };
         }
 

@@ -232,6 +232,18 @@ impl BackupOperation {
     }
 }
 
+/// Returns whether the result of any backup operation, and each backup in it, lists no problem.
+fn is_sound(result: &serde_json::Value) -> bool {
+    const PROBLEM_LISTS: [&str; 6] =
+        ["unreadable", "damaged", "damaged_parts", "failed", "affected", "lost_nodes"];
+
+    let lists_no_problem = |report: &serde_json::Value| {
+        PROBLEM_LISTS.iter().all(|list| report[*list]["count"].as_u64().unwrap_or(0) == 0)
+    };
+    let backups = result["backups"].as_array().map_or(&[][..], Vec::as_slice);
+    lists_no_problem(result) && backups.iter().all(lists_no_problem)
+}
+
 /// Run a backup operation: create, restore, list, verify, drill, prune, hold, release or remove.
 #[utoipa::path(post, path = "/api/backup/operation", tag = "backup", request_body = BackupOperation, responses((status = 200, body = Value), (status = 202, body = Job)))]
 pub(crate) async fn operate(
@@ -240,14 +252,7 @@ pub(crate) async fn operate(
     JsonBody(operation): JsonBody<BackupOperation>,
 ) -> Result<Response, Problem> {
     let (role, description, request) = operation.into_request()?;
-    let check = |result: serde_json::Value| {
-        let count = |of: &serde_json::Value, list: &str| of[list]["count"].as_u64().unwrap_or(0);
-        let lists = ["unreadable", "damaged", "damaged_parts", "failed", "affected", "lost_nodes"];
-        let is_sound = |report| lists.iter().all(|list| count(report, list) == 0);
-        let backups = result["backups"].as_array().map_or(&[][..], Vec::as_slice);
-        let success = is_sound(&result) && backups.iter().all(is_sound);
-        Ok(Checked { success, result })
-    };
+    let check = |result: serde_json::Value| Ok(Checked { success: is_sound(&result), result });
     change.submit_with(&provider, role, description, request, check).await
 }
 

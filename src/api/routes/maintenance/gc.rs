@@ -79,8 +79,8 @@ pub(crate) async fn collect(
         return Err(usage("`no_grace` requires `\"run\": true`"));
     }
 
-    let (role, what) =
+    let (role, description) =
         if run { (Role::Admin, "collect garbage") } else { (Role::Operator, "find garbage") };
     let request = CollectGarbage { id: backend, run, no_grace, abandon_whole: false, auth: None };
-    change.submit(&provider, role, what, request).await
+    change.submit(&provider, role, description, request).await
 }

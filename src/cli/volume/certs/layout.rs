@@ -28,7 +28,8 @@ impl Layout {
     pub fn remove(&mut self, name: &str) -> Result<()> {
         let position = self.machines.iter().position(|machine| machine.name == name);
         let position = position.ok_or_else(|| {
-            let known: Vec<&str> = self.machines.iter().map(|one| one.name.as_str()).collect();
+            let known: Vec<&str> =
+                self.machines.iter().map(|member| member.name.as_str()).collect();
             not_found(format!(
                 "the cluster has no machine `{}`; its machines: {}",
                 printable(name),
@@ -50,11 +51,11 @@ impl Layout {
             }
             Some(known) => {
                 return Err(usage(format!(
-                    "the cluster already has the machine {}={}\nhint: give each machine its own name \
-                     and address; to replace that one, add --remove {0}",
-                    known.name,
-                    known.at(known.client_port)
-                )));
+                    "the cluster already has the machine {}={}",
+known.name, known.at(known.client_port)
+)).with_hint(format!(
+"give each machine its own name and address; to replace that one, add --remove {}", known.name
+)));
             }
         }
 
@@ -71,11 +72,14 @@ impl Layout {
 
     /// Returns the members that etcd has once `machine` is one of them.
     fn members_with(&self, machine: &Machine) -> String {
-        let position = self.machines.iter().position(|one| one == machine).unwrap_or(0);
-        let members =
-            self.machines.iter().enumerate().filter(|(at, one)| !one.joins || *at <= position);
+        let position = self.machines.iter().position(|member| member == machine).unwrap_or(0);
+        let members = self
+            .machines
+            .iter()
+            .enumerate()
+            .filter(|(index, member)| !member.joins || *index <= position);
         let members: Vec<String> =
-            members.map(|(_, one)| format!("{}={}", one.name, one.peer_url())).collect();
+            members.map(|(_, member)| format!("{}={}", member.name, member.peer_url())).collect();
         members.join(",")
     }
 
@@ -121,7 +125,7 @@ impl Layout {
 
     fn cluster_url(&self, machine: &Machine) -> String {
         let members: Vec<String> =
-            self.machines.iter().map(|one| one.at(one.client_port)).collect();
+            self.machines.iter().map(|member| member.at(member.client_port)).collect();
         let folder = self.installed(machine);
         let mut settings = Vec::new();
         for (key, file) in [("ca", "ca.pem"), ("cert", "node.pem"), ("key", "node.key")] {

@@ -33,10 +33,10 @@ impl FromStr for Machine {
                 .with_hint("write [NAME=]ADDRESS[:PORT[:PEER_PORT]], such as a=10.0.0.1 or nas.lan")
         };
 
-        let (name, rest) = text
-            .trim()
-            .split_once('=')
-            .map_or((None, text.trim()), |(name, rest)| (Some(name), rest));
+        let (name, rest) = match text.trim().split_once('=') {
+            Some((name, rest)) => (Some(name), rest),
+            None => (None, text.trim()),
+        };
         if rest.contains("://") {
             return Err(invalid("it is a URL, not an address"));
         }
@@ -46,8 +46,10 @@ impl FromStr for Machine {
 
         let rest =
             if rest.parse::<std::net::Ipv6Addr>().is_ok() { &format!("[{rest}]") } else { rest };
-        let host_end =
-            rest.find(']').map_or_else(|| rest.find(':').unwrap_or(rest.len()), |at| at + 1);
+        let host_end = match rest.find(']') {
+            Some(bracket) => bracket + 1,
+            None => rest.find(':').unwrap_or(rest.len()),
+        };
         let (host, ports) = rest.split_at(host_end);
 
         let host = Host::parse(host).map_err(|_| invalid("it has no valid address"))?;

@@ -116,7 +116,9 @@ pub(super) fn certs(request: &Certs, output: &Output) -> Result<()> {
     let is_new = stored.is_none();
     let mut layout = layout_for(request, dir, stored)?;
 
-    request.remove.iter().try_for_each(|name| layout.remove(name))?;
+    for name in &request.remove {
+        layout.remove(name)?;
+    }
     let mut added = Vec::new();
     for host in &request.hosts {
         let machine = Machine { joins: !is_new, ..host.parse()? };
@@ -147,18 +149,18 @@ fn write_folders(
 ) -> Result<Vec<String>> {
     let cannot = cannot_use(dir);
     let top = Directory::create_all(dir, 0o700).map_err(&cannot)?;
-    let own = top.private(authority::FOLDER.as_ref()).map_err(&cannot)?;
+    let authority_dir = top.private(authority::FOLDER.as_ref()).map_err(&cannot)?;
     let read = |name: &str| {
         let path = dir.join(authority::FOLDER).join(name);
-        std::fs::read_to_string(own.entry(name)).map_err(cannot_use(&path))
+        std::fs::read_to_string(authority_dir.entry(name)).map_err(cannot_use(&path))
     };
 
-    let key = (!is_new).then(|| read("ca.key")).transpose()?;
+    let key = if is_new { None } else { Some(read("ca.key")?) };
     let authority = Authority::new(&layout.cluster, key.as_deref())?;
     if is_new {
         let identity = authority.identity()?;
-        write(&own, "ca.key", &identity.key).map_err(&cannot)?;
-        write(&own, "ca.pem", &identity.certificate).map_err(&cannot)?;
+        write(&authority_dir, "ca.key", &identity.key).map_err(&cannot)?;
+        write(&authority_dir, "ca.pem", &identity.certificate).map_err(&cannot)?;
     }
     let trusted = read("ca.pem")?;
 
@@ -179,12 +181,14 @@ fn write_folders(
             files.extend([("node.key", node.key), ("node.pem", node.certificate)]);
             issued.push(machine.name.clone());
         }
-        files.iter().try_for_each(|(name, text)| write(&folder, name, text)).map_err(&cannot)?;
+        for (name, text) in &files {
+            write(&folder, name, text).map_err(&cannot)?;
+        }
     }
 
     // Last, so that the same command completes an interrupted run.
     let json = serde_json::to_string_pretty(layout).map_err(failed)?;
-    write(&own, LAYOUT_FILE, &json).map_err(&cannot)?;
+    write(&authority_dir, LAYOUT_FILE, &json).map_err(&cannot)?;
     Ok(issued)
 }
 

@@ -68,21 +68,24 @@ pub(super) async fn admit(
             view.call(AddBackupFolder { path: path.clone(), must_exist }).await?;
             Ok((path, view.call(request).await?))
         }
-        about => Ok((path, about?)),
+        description => Ok((path, description?)),
     }
 }
 
 /// Serves `GET /backups/new?folder=`. It proposes the newest backup folder.
-pub(crate) async fn ask(view: View, query: Fields) -> Page {
+pub(crate) async fn form_page(view: View, query: Fields) -> Page {
     view.caller.need(Action::CreateBackup.role())?;
     let newest = view.call(ListSchedules {}).await?.folders.pop();
-    let Some(folder) = query.some("folder").or(newest) else {
+    let Some(folder) = query.non_empty("folder").or(newest) else {
         return page(&view, &Fields::default()).await;
     };
 
     // Its disk may be absent now. Submitting the form reports that.
-    let about = view.call(DescribeTarget { target: TargetName::Path(folder.clone()) }).await.ok();
-    let encryption = about.and_then(|about| about.encryption).unwrap_or(Encryption::Passphrase);
+    let description =
+        view.call(DescribeTarget { target: TargetName::Path(folder.clone()) }).await.ok();
+    let encryption = description
+        .and_then(|description| description.encryption)
+        .unwrap_or(Encryption::Passphrase);
     page(
         &view,
         &Fields::of([("folder", folder), ("encryption", choice_of(&encryption).0.to_owned())]),
@@ -119,7 +122,7 @@ async fn page(view: &View, fields: &Fields) -> Page {
 
 /// Returns the public key in a field. Anything else is removed, because it may be a private key.
 pub(super) fn recipient_in(fields: &mut Fields, name: &str) -> String {
-    let text = fields.one(name).to_owned();
+    let text = fields.value(name).to_owned();
     if TypedKey::Recipient(text.clone()).credentials().check().is_err() {
         fields.remove(name);
         fields.reject(name, "enter an age public key, which starts with `age1`");
@@ -128,11 +131,11 @@ pub(super) fn recipient_in(fields: &mut Fields, name: &str) -> String {
 }
 
 fn key_in(fields: &mut Fields) -> Option<TypedKey> {
-    match fields.one("encryption") {
+    match fields.value("encryption") {
         "none" => None,
         "recipient" => Some(TypedKey::Recipient(recipient_in(fields, "recipient"))),
         _ => {
-            if fields.some("passphrase").is_none() {
+            if fields.non_empty("passphrase").is_none() {
                 fields.reject("passphrase", "enter a passphrase, or choose no encryption");
             }
             fields.raw("passphrase").map(|text| TypedKey::Passphrase(text.to_owned()))
@@ -143,7 +146,7 @@ fn key_in(fields: &mut Fields) -> Option<TypedKey> {
 /// Returns the request, or marks the invalid fields.
 async fn parse_form(view: &View, fields: &mut Fields) -> Option<ExportBackup> {
     let key = key_in(fields);
-    let path: Vec<u8> = fields.one("path").into();
+    let path: Vec<u8> = fields.value("path").into();
     let listing = ListFiles { path: path.clone(), name: None, limit: 1, after: None, order: None };
     if let Err(problem) = view.call(listing).await {
         fields.reject("path", problem.detail);
@@ -153,14 +156,18 @@ async fn parse_form(view: &View, fields: &mut Fields) -> Option<ExportBackup> {
         return None;
     }
 
-    let admitted = admit(view, fields.one("folder"), false).await;
-    let (folder, about) =
-        admitted.map_err(|problem| fields.reject("folder", problem.detail)).ok()?;
-    match about.encryption.as_ref().map(choice_of) {
-        Some((choice, words)) if choice != fields.one("encryption") => {
+    let (folder, description) = match admit(view, fields.value("folder"), false).await {
+        Ok(admitted) => admitted,
+        Err(problem) => {
+            fields.reject("folder", problem.detail);
+            return None;
+        }
+    };
+    match description.encryption.as_ref().map(choice_of) {
+        Some((choice, state)) if choice != fields.value("encryption") => {
             fields.reject(
                 "encryption",
-                format!("the backups there are {words}; choose that, or a new folder"),
+                format!("the backups there are {state}; choose that, or a new folder"),
             );
         }
         None if matches!(key, Some(TypedKey::Passphrase(_)))

@@ -64,7 +64,7 @@ const ENCRYPT_TO: Input = Input::new(
 pub(crate) async fn backups(view: View, query: Fields) -> Page {
     let Some(name) = query.raw("delete") else {
         // A backup that has just been started names its folder.
-        let notice = html! { @if query.some("folder").is_some() { (Target::of(&view, &query).await?.disk_warning()) } };
+        let notice = html! { @if query.non_empty("folder").is_some() { (Target::of(&view, &query).await?.disk_warning()) } };
         return page(&view, &Fields::default(), &notice).await;
     };
 
@@ -104,7 +104,7 @@ async fn page(view: &View, fields: &Fields, notice: &Markup) -> Page {
             (history(&schedules))
         }
         @if view.may(Role::Admin) {
-            details open[fields.one("do") == "add"] { summary { "Add a schedule" } (form(fields)) }
+            details open[fields.value("do") == "add"] { summary { "Add a schedule" } (form(fields)) }
         }
     };
     Ok(view.page("Backups", &body))
@@ -117,6 +117,10 @@ fn result(run: &ScheduleRun) -> Markup {
         RunResult::Failed | RunResult::Damaged => "bad",
     };
     badge(class, run.result.as_str())
+}
+
+fn has_keys(spec: &ScheduleSpec) -> bool {
+    !spec.encrypt_to.is_empty() || spec.identity.is_some() || spec.passphrase_file.is_some()
 }
 
 fn table(view: &View, schedules: &[ScheduleStatus]) -> Markup {
@@ -137,7 +141,7 @@ fn table(view: &View, schedules: &[ScheduleStatus]) -> Markup {
                         (cell("Target", html! {
                             @if let Ok(target) = spec.location() {
                                 a.whole href=(url_of(&TargetName::Schedule(spec.name.clone()))) { (target) }
-                                " " (encryption_badge(!spec.encrypt_to.is_empty() || spec.identity.is_some() || spec.passphrase_file.is_some()))
+                                " " (encryption_badge(has_keys(spec)))
                             } @else { a href="/snapshots" { "Snapshots" } }
                         }))
                         (cell("Last run", html! {
@@ -225,25 +229,24 @@ fn parse_form(fields: &mut Fields) -> ScheduleSpec {
         });
 
     ScheduleSpec {
-        name: fields.one("name").to_owned(),
+        name: fields.value("name").to_owned(),
         task: fields.parse("task", ScheduleTask::parse).unwrap_or_default(),
-        every: fields.one("every").to_owned(),
-        at: fields.some("at"),
-        path: fields.some("path"),
-        target: fields.some("target"),
-        encrypt_to: fields
-            .some("encrypt_to")
-            .map(|_| recipient_in(fields, "encrypt_to"))
-            .into_iter()
-            .collect(),
-        sample: fields.some("sample"),
+        every: fields.value("every").to_owned(),
+        at: fields.non_empty("at"),
+        path: fields.non_empty("path"),
+        target: fields.non_empty("target"),
+        encrypt_to: match fields.non_empty("encrypt_to") {
+            Some(_) => vec![recipient_in(fields, "encrypt_to")],
+            None => Vec::new(),
+        },
+        sample: fields.non_empty("sample"),
         keep_last,
         keep_hourly,
         keep_daily,
         keep_weekly,
         keep_monthly,
         keep_yearly,
-        keep_within: fields.some("keep_within"),
+        keep_within: fields.non_empty("keep_within"),
         ..ScheduleSpec::default()
     }
 }
@@ -267,42 +270,50 @@ async fn admit_target(
 
 /// Handles `POST /backups`.
 pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
-    let name = fields.one("schedule").to_owned();
-    match fields.one("do") {
+    let name = fields.value("schedule").to_owned();
+    match fields.value("do") {
         "run" => view.change(Action::RunSchedule, RunSchedule { name }, "/backups").await,
         "delete" => view.change(Action::RemoveSchedule, RemoveSchedule { name }, "/backups").await,
         "open" => {
             view.caller.need(Role::Admin)?;
-            let admitted = admit(&view, fields.one("folder"), true).await;
+            let admitted = admit(&view, fields.value("folder"), true).await;
             match admitted {
                 Ok((path, _)) => return Ok(View::redirect(&url_of(&TargetName::Path(path)), &[])),
                 Err(problem) => fields.reject("folder", problem.detail),
             }
             Ok(rejected(page(&view, &fields, &html! {}).await?))
         }
-        "add" => {
-            view.caller.need(Action::SetSchedule.role())?;
-            let schedule = parse_form(&mut fields);
-            if fields.is_valid() && is_owner(&view) {
-                admit_target(&view, &schedule, &mut fields).await?;
-            }
-
-            if fields.is_valid() {
-                let job =
-                    view.run(Action::SetSchedule, SetSchedule { schedule, replace: false }).await?;
-                let Some(problem) = &job.problem else {
-                    return Ok(View::redirect("/backups", &[job]));
-                };
-                let problem = problem.replace("\nhint: ", "; ").replace(", or add --replace", "");
-                match problem.split_once(": ") {
-                    Some(("keep", cause)) => fields.reject("keep_last", cause),
-                    Some((key, cause)) if fields.raw(key).is_some() => fields.reject(key, cause),
-                    _ => fields.reject("target", &problem),
-                }
-            }
-
-            Ok(rejected(page(&view, &fields, &html! {}).await?))
-        }
+        "add" => add(&view, fields).await,
         _ => Err(fields.unknown()),
+    }
+}
+
+/// Saves a new schedule, or shows the form again with its errors.
+async fn add(view: &View, mut fields: Fields) -> FormResult {
+    view.caller.need(Action::SetSchedule.role())?;
+    let schedule = parse_form(&mut fields);
+    if fields.is_valid() && is_owner(view) {
+        admit_target(view, &schedule, &mut fields).await?;
+    }
+
+    if fields.is_valid() {
+        let job = view.run(Action::SetSchedule, SetSchedule { schedule, replace: false }).await?;
+        let Some(problem) = &job.problem else {
+            return Ok(View::redirect("/backups", &[job]));
+        };
+        reject_field(&mut fields, problem);
+    }
+
+    Ok(rejected(page(view, &fields, &html! {}).await?))
+}
+
+/// Marks the field that `problem` starts with, as in `every: ...`, or else the target.
+fn reject_field(fields: &mut Fields, problem: &str) {
+    // The form has no such option.
+    let problem = problem.replace(", or add --replace", "");
+    match problem.split_once(": ") {
+        Some(("keep", cause)) => fields.reject("keep_last", cause),
+        Some((key, cause)) if fields.raw(key).is_some() => fields.reject(key, cause),
+        _ => fields.reject("target", &problem),
     }
 }

@@ -39,7 +39,7 @@ fn parameter(name: &str, href: &str) -> String {
 /// that restores the path `restore`.
 pub(crate) async fn target(view: View, query: Fields) -> Page {
     let target = Target::of(&view, &query).await?;
-    match (query.some("backup"), query.raw("restore")) {
+    match (query.non_empty("backup"), query.raw("restore")) {
         _ if target.is_locked() => Ok(target.unlock_page(&view, &query)),
         (None, _) => list_page(&view, &target).await,
         (Some(id), None) => browse_page(&view, &target.name, &id, &query).await,
@@ -62,8 +62,8 @@ pub(crate) async fn download(
     }
 
     let path = path.unwrap_or_default();
-    let at = query.some("backup");
-    let as_tar = query.one("format") == "tar";
+    let at = query.non_empty("backup");
+    let as_tar = query.value("format") == "tar";
     let mut name = String::from_utf8_lossy(&split(&path).1).into_owned();
     if as_tar {
         name = format!("{}.tar", if name.is_empty() { "backup" } else { name.as_str() });
@@ -74,10 +74,10 @@ pub(crate) async fn download(
 }
 
 async fn list_page(view: &View, opened: &Target) -> Page {
-    let Target { name: target, about } = opened;
+    let Target { name: target, description } = opened;
     let backups = match view.call(ListBackups { target: target.clone(), backend: None }).await {
         // Another disk, with another key, is at that path now.
-        Err(problem) if about.needs_key && problem.code == ProblemCode::Usage => {
+        Err(problem) if description.needs_key && problem.code == ProblemCode::Usage => {
             return Ok(opened.unlock_page(view, &Fields::default()));
         }
         listed => listed?.backups,
@@ -85,8 +85,8 @@ async fn list_page(view: &View, opened: &Target) -> Page {
 
     let query = query_of(target);
     let body = html! {
-        h1 { "Backups in " (about.location) }
-        @if let Some(encryption) = &about.encryption { p { (encryption_badge(*encryption != Encryption::None)) } }
+        h1 { "Backups in " (description.location) }
+        @if let Some(encryption) = &description.encryption { p { (encryption_badge(*encryption != Encryption::None)) } }
         (opened.disk_warning())
         @if view.may(Role::Operator) {
             form.actions method="post" action="/backups/target" {
@@ -95,10 +95,10 @@ async fn list_page(view: &View, opened: &Target) -> Page {
                     a.button href={ "/backups/new?" (query) } { "Back up now…" }
                 }
                 @if !backups.is_empty() { (button("verify", "Verify all")) }
-                @if about.needs_key { (button("lock", "Lock")) }
+                @if description.needs_key { (button("lock", "Lock")) }
             }
         }
-        @if !about.nested.is_empty() { (folder_links(&about.nested)) }
+        @if !description.nested.is_empty() { (folder_links(&description.nested)) }
         @else if backups.is_empty() { p.empty { "No backups yet." } } @else {
             table.files {
                 (head(&["Created", "Folder", "#Files", "#Size", "State", "#Actions"]))
@@ -245,19 +245,19 @@ async fn restore_page(
 /// Handles `POST /backups/target`.
 pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
     let target = Target::of(&view, &fields).await?;
-    if fields.one("do") == "unlock" {
+    if fields.value("do") == "unlock" {
         return target.unlock(&view, fields).await;
     }
 
     // A schedule's public key suffices to add a backup.
-    if target.is_locked() && fields.one("do") != "create" {
+    if target.is_locked() && fields.value("do") != "create" {
         return Ok(rejected(target.unlock_page(&view, &fields)));
     }
 
     let target = target.name;
-    let id = fields.one("backup").to_owned();
+    let id = fields.value("backup").to_owned();
     let back = url_of(&target);
-    match fields.one("do") {
+    match fields.value("do") {
         "lock" => {
             view.provider.backup_keys.forget(view.holder);
             Ok(View::redirect(&back, &[]))
@@ -287,12 +287,12 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
                 target: target.clone(),
                 at: Some(id.clone()),
                 path: path.clone(),
-                to: Some(fields.one("to").into()),
+                to: Some(fields.value("to").into()),
                 backend: None,
             };
             let job = view.run(Action::RestoreBackup, request).await?;
             let Some(problem) = job.problem else {
-                return Ok(show_result(fields.one("to").as_bytes(), job));
+                return Ok(show_result(fields.value("to").as_bytes(), job));
             };
             fields.reject("to", format!("cannot restore it: {problem}"));
             Ok(rejected(restore_page(&view, &target, &id, &path, Some(&fields)).await?))

@@ -44,8 +44,10 @@ pub(super) fn hidden(target: &TargetName) -> Markup {
 }
 
 pub(super) fn target_in(fields: &Fields) -> TargetName {
-    let folder = || TargetName::Path(fields.one("folder").to_owned());
-    fields.some("schedule").map_or_else(folder, TargetName::Schedule)
+    match fields.non_empty("schedule") {
+        Some(name) => TargetName::Schedule(name),
+        None => TargetName::Path(fields.value("folder").to_owned()),
+    }
 }
 
 pub(super) fn folder_links(folders: &[String]) -> Markup {
@@ -58,33 +60,35 @@ pub(super) fn folder_links(folders: &[String]) -> Markup {
 pub(super) struct Target {
     /// With the caller's key, if it needs one and has been unlocked.
     pub name: TargetName,
-    pub about: TargetDescription,
+    pub description: TargetDescription,
 }
 
 impl Target {
     pub async fn of(view: &View, fields: &Fields) -> Result<Self, Problem> {
         let mut name = target_in(fields);
-        let about = view.call(DescribeTarget { target: name.clone() }).await?;
-        let key = view.provider.backup_keys.get(view.holder, &about.location, Instant::now());
-        if let Some(key) = key.filter(|_| about.needs_key) {
+        let description = view.call(DescribeTarget { target: name.clone() }).await?;
+        let key = view.provider.backup_keys.get(view.holder, &description.location, Instant::now());
+        if description.needs_key
+            && let Some(key) = key
+        {
             name = TargetName::WithKey(Box::new(name), key);
         }
-        Ok(Self { name, about })
+        Ok(Self { name, description })
     }
 
     pub fn is_locked(&self) -> bool {
-        self.about.needs_key && !matches!(self.name, TargetName::WithKey(..))
+        self.description.needs_key && !matches!(self.name, TargetName::WithKey(..))
     }
 
     fn has_passphrase(&self) -> bool {
-        self.about.encryption == Some(Encryption::Passphrase)
+        self.description.encryption == Some(Encryption::Passphrase)
     }
 
     pub fn disk_warning(&self) -> Markup {
         html! {
-            @if self.about.is_on_volume_disk {
+            @if self.description.is_on_volume_disk {
                 p.notice.warn.whole {
-                    (self.about.location) " is on the same disk as the volume, and would be lost with it. "
+                    (self.description.location) " is on the same disk as the volume, and would be lost with it. "
                     "If it should be on another disk, check that this is mounted."
                 }
             }
@@ -95,7 +99,7 @@ impl Target {
         let label =
             if self.has_passphrase() { "Passphrase" } else { "Private key (AGE-SECRET-KEY-…)" };
         let body = html! {
-            h1 { "Backups in " (self.about.location) }
+            h1 { "Backups in " (self.description.location) }
             p { "These backups are encrypted." @if !view.may(Role::Admin) { " An admin can unlock them." } }
             @if view.may(Role::Admin) {
                 form.stack method="post" action="/backups/target" {
@@ -116,9 +120,8 @@ impl Target {
             TypedKey::Passphrase(typed.to_owned())
         } else {
             // A pasted identity file starts with comments, and has lost its line ends.
-            TypedKey::Identity(
-                typed[typed.find("AGE-SECRET-KEY-").unwrap_or(0)..].trim().to_owned(),
-            )
+            let start = typed.find("AGE-SECRET-KEY-").unwrap_or(0);
+            TypedKey::Identity(typed[start..].trim().to_owned())
         };
 
         let target = TargetName::WithKey(Box::new(target_in(&fields)), key.clone());
@@ -126,15 +129,15 @@ impl Target {
             Ok(_) => {
                 view.provider.backup_keys.insert(
                     view.holder,
-                    self.about.location,
+                    self.description.location,
                     key,
                     Instant::now(),
                 );
                 Ok(View::redirect(&url_of(&self.name), &[]))
             }
             Err(problem) if problem.code == ProblemCode::Usage => {
-                let what = if self.has_passphrase() { "passphrase" } else { "key" };
-                fields.reject("key", format!("this {what} does not open the backups"));
+                let noun = if self.has_passphrase() { "passphrase" } else { "key" };
+                fields.reject("key", format!("this {noun} does not open the backups"));
                 Ok(rejected(self.unlock_page(view, &fields)))
             }
             Err(problem) => Err(problem.into()),

@@ -21,19 +21,21 @@ pub(crate) async fn browse(view: View, VolumePath(path): VolumePath, query: Fiel
     let path = path.unwrap_or_else(|| query.path("in"));
     let request = BrowsePast {
         path: path.clone(),
-        at: query.some("at"),
-        after: query.some("after"),
+        at: query.non_empty("at"),
+        after: query.non_empty("after"),
         limit: PAGE_SIZE,
     };
-    let found = view.call(request).await?;
-    if query.one("at") == "now" && found.exists_now {
+    let listing = view.call(request).await?;
+    if query.value("at") == "now" && listing.exists_now {
         return Ok(View::redirect(&listing_url(&path), &[]));
     }
 
-    let at = Some(found.at.name.as_str());
-    let here = address("/past", &path, at);
-    let next =
-        found.next.as_ref().map(|next| format!("{here}&after={}", path_in_url(next.as_bytes())));
+    let at = Some(listing.at.name.as_str());
+    let first_page = address("/past", &path, at);
+    let next = listing
+        .next
+        .as_ref()
+        .map(|next| format!("{first_page}&after={}", path_in_url(next.as_bytes())));
     let parts = components(&path);
     let body = html! {
         @if let Some((own, parents)) = parts.split_last() {
@@ -48,22 +50,22 @@ pub(crate) async fn browse(view: View, VolumePath(path): VolumePath, query: Fiel
             h1 { "Files" }
         }
         (time_picker(&view, &path, at).await)
-        @if let Some(shown_at) = &found.shown_at {
+        @if let Some(shown_at) = &listing.shown_at {
             p.notice.warn {
-                "This is the folder as of " (moment(&found.at.time)) ". "
-                @if found.exists_now { a href=(listing_url(&path)) { "Show the current files" } } @else { "It no longer exists." }
+                "This is the folder as of " (moment(&listing.at.time)) ". "
+                @if listing.exists_now { a href=(listing_url(&path)) { "Show the current files" } } @else { "It no longer exists." }
             }
             @if view.may(Role::Admin) { p.actions { a.button href=(address("/restore", &path, at)) { "Restore this folder…" } } }
-            @if found.entries.is_empty() { p.empty { "The folder was empty." } } @else {
+            @if listing.entries.is_empty() { p.empty { "The folder was empty." } } @else {
                 table.files.compact {
                     (head(&["Name", "#Size", "Modified", "#Actions"]))
-                    tbody { @for entry in &found.entries { (row(&view, entry, at, shown_at)) } }
+                    tbody { @for entry in &listing.entries { (row(&view, entry, at, shown_at)) } }
                 }
             }
         } @else {
             p.empty { "There is no such folder at this time." }
         }
-        (pager(query.raw("after").map(|_| here.as_str()), next.as_deref()))
+        (pager(query.raw("after").map(|_| first_page.as_str()), next.as_deref()))
     };
     Ok(view.page("Files", &body).into_response())
 }

@@ -17,39 +17,40 @@ const MAX_LIMIT: u16 = 3200;
 
 /// Serves `GET /deleted?path=&name=&limit=`.
 pub(crate) async fn deleted(view: View, VolumePath(directory): VolumePath, query: Fields) -> Page {
-    let limit = query.one("limit").parse().unwrap_or(FIRST_LIMIT).clamp(1, MAX_LIMIT);
-    let request = ListDeleted { directory: directory.clone(), name: query.some("name"), limit };
-    let found = view.call(request).await?;
+    let limit = query.value("limit").parse().unwrap_or(FIRST_LIMIT).clamp(1, MAX_LIMIT);
+    let request =
+        ListDeleted { directory: directory.clone(), name: query.non_empty("name"), limit };
+    let listing = view.call(request).await?;
     let body = html! {
         h1 { "Deleted files" @if let Some(path) = &directory { " in /" (printable_path(path).trim_start_matches('/')) } }
         div.tools {
             form.search method="get" action="/deleted" role="search" {
                 label.hidden for="name" { "Full or partial name" }
-                input #name type="search" name="name" value=(query.one("name")) placeholder="Search by name";
+                input #name type="search" name="name" value=(query.value("name")) placeholder="Search by name";
                 button type="submit" { "Search" }
             }
         }
-        @if !found.paths.is_empty() {
-            (deleted_table(&view, &found.paths))
-        } @else if found.is_recording {
-            p.empty { "The restore points have no deleted file" @if query.some("name").is_some() { " of that name" } "." }
+        @if !listing.paths.is_empty() {
+            (deleted_table(&view, &listing.paths))
+        } @else if listing.is_recording {
+            p.empty { "The restore points have no deleted file" @if query.non_empty("name").is_some() { " of that name" } "." }
         }
-        @if found.has_more && limit < MAX_LIMIT {
+        @if listing.has_more && limit < MAX_LIMIT {
             p { a href={
                 "/deleted?limit=" (limit * 4) "&" (query.query(&["name"]))
                 @if let Some(path) = &directory { "&path=" (path_in_url(path)) }
             } { "Show more" } }
-        } @else if found.has_more {
+        } @else if listing.has_more {
             p { "There are more. Search by name to find them." }
         }
-        @if found.is_recording {
+        @if listing.is_recording {
             p.quiet {
                 "A file that existed only briefly may be in the " a href="/trash" { "trash" } ", and an older one in a "
                 a href="/snapshots" { "snapshot" } " or a " a href="/backups" { "backup" } "."
             }
         } @else {
             p.notice.warn { (sentence("automatic restore points are off (`restore_points.interval_s`), so recent deletions are only in the trash")) }
-            (trash::section(&view, None, query.one("name")).await?)
+            (trash::section(&view, None, query.value("name")).await?)
         }
     };
     Ok(view.page("Deleted files", &body))

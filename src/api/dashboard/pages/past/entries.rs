@@ -26,8 +26,8 @@ pub(super) fn address(page: &str, path: &[u8], at: Option<&str>) -> String {
 }
 
 /// Stands in for a part that failed, so that the current files can still be browsed.
-fn unavailable(what: &str, problem: &Problem) -> Markup {
-    html! { p.notice.warn { (sentence(&format!("cannot list {what}: {}", problem.detail))) } }
+fn unavailable(subject: &str, problem: &Problem) -> Markup {
+    html! { p.notice.warn { (sentence(&format!("cannot list {subject}: {}", problem.detail))) } }
 }
 
 /// Renders the control that shows a folder at another time than `at`, which defaults to now.
@@ -41,27 +41,27 @@ pub(crate) async fn time_picker(view: &View, path: &[u8], at: Option<&str>) -> M
 
 fn picker(moments: &[Moment], path: &[u8], at: Option<&str>) -> Markup {
     let chosen =
-        moments.iter().position(|one| Some(one.name.as_str()) == at).unwrap_or(moments.len());
+        moments.iter().position(|moment| Some(moment.name.as_str()) == at).unwrap_or(moments.len());
     let stride = moments.len().div_ceil(NEARBY_MOMENTS);
     let offered = moments.iter().enumerate().rev().filter(|(position, _)| {
         position.abs_diff(chosen) <= NEARBY_MOMENTS || position.is_multiple_of(stride)
     });
-    let later = moments.get(chosen + 1).map_or("now", |one| one.name.as_str());
+    let later = moments.get(chosen + 1).map_or("now", |moment| moment.name.as_str());
     html! {
         form.actions.picker method="get" action="/past" {
             input type="hidden" name="in" value=(path_in_url(path));
             label for="at" { "As of" }
             select #at name="at" {
                 option value="now" { "Now" }
-                @for (position, one) in offered {
-                    @let is_automatic = one.name.rsplit_once('-').is_some_and(|(kind, _)| kind == AUTOMATIC);
-                    option value=(one.name) data-time=(one.time) selected[position == chosen] {
-                        (moment_text(&one.time)) @if !is_automatic { " · " (one.name) }
+                @for (position, moment) in offered {
+                    @let is_automatic = moment.name.rsplit_once('-').is_some_and(|(kind, _)| kind == AUTOMATIC);
+                    option value=(moment.name) data-time=(moment.time) selected[position == chosen] {
+                        (moment_text(&moment.time)) @if !is_automatic { " · " (moment.name) }
                     }
                 }
             }
             button type="submit" { "Show" }
-            @if let Some(one) = moments[..chosen].last() { a href=(address("/past", path, Some(&one.name))) { "← Earlier" } }
+            @if let Some(moment) = moments[..chosen].last() { a href=(address("/past", path, Some(&moment.name))) { "← Earlier" } }
             @if chosen < moments.len() { a href=(address("/past", path, Some(later))) { "Later →" } }
         }
     }
@@ -112,11 +112,11 @@ pub(crate) async fn deleted_section(view: &View, path: &[u8]) -> Markup {
     let request =
         ListDeleted { directory: Some(path.to_vec()), name: None, limit: DELETED_IN_FOLDER };
     match view.call(request).await {
-        Ok(found) if found.paths.is_empty() => html! {},
-        Ok(found) => html! {
+        Ok(listing) if listing.paths.is_empty() => html! {},
+        Ok(listing) => html! {
             h2 { "Deleted from this folder" }
-            (deleted_table(view, &found.paths))
-            @if found.has_more { p { a href=(address("/deleted", path, None)) { "Show more" } } }
+            (deleted_table(view, &listing.paths))
+            @if listing.has_more { p { a href=(address("/deleted", path, None)) { "Show more" } } }
         },
         Err(problem) => unavailable("the deleted files", &problem),
     }

@@ -32,8 +32,8 @@ pub(crate) fn show_result(path: &[u8], job: Job) -> Response {
 }
 
 /// Serves `GET /restore?path=&at=`.
-pub(crate) async fn ask(view: View, VolumePath(path): VolumePath, query: Fields) -> Page {
-    page(&view, &path.unwrap_or_default(), query.some("at"), None).await
+pub(crate) async fn preview_page(view: View, VolumePath(path): VolumePath, query: Fields) -> Page {
+    page(&view, &path.unwrap_or_default(), query.non_empty("at"), None).await
 }
 
 fn describe(effect: Effect, paths: &AffectedPaths) -> Markup {
@@ -79,7 +79,8 @@ pub(super) async fn page(
     let back = if destination.is_taken { listing_url(&split(path).0) } else { "/deleted".into() };
     let suggested = Fields::of([("to", destination.unused)]);
     let has = |effect: Effect| preview.effects.contains_key(&effect);
-    let changes = preview.is_partial || preview.effects.keys().any(|one| *one != Effect::Lost);
+    let has_changes =
+        preview.is_partial || preview.effects.keys().any(|effect| *effect != Effect::Lost);
     let shown = printable_path(path);
     let shown = shown.trim_matches('/');
     let source = html! {
@@ -101,9 +102,9 @@ pub(super) async fn page(
             @if has(Effect::Newer) || has(Effect::Blocked) {
                 label.choice { input type="checkbox" name="delete" value="1"; " Delete the newer files and folders instead of keeping them" }
             }
-            @if changes && destination.is_taken { p.quiet { "The current state is saved as a restore point first, so you can go back to it." } }
+            @if has_changes && destination.is_taken { p.quiet { "The current state is saved as a restore point first, so you can go back to it." } }
             p.actions {
-                @if changes { (primary_button("restore", if destination.is_taken { "Restore in place" } else { "Restore" })) }
+                @if has_changes { (primary_button("restore", if destination.is_taken { "Restore in place" } else { "Restore" })) }
                 a.button href=(back) { "Cancel" }
             }
         }
@@ -121,19 +122,21 @@ pub(super) async fn page(
 
 /// Handles `POST /versions`.
 pub(crate) async fn restore(view: View, mut fields: Fields) -> FormResult {
-    let to = match fields.one("do") {
-        "restore" => fields.some("to"),
-        "copy" => Some(fields.one("to").to_owned()),
+    let to = match fields.value("do") {
+        "restore" => fields.non_empty("to"),
+        "copy" => Some(fields.value("to").to_owned()),
         _ => return Err(fields.unknown()),
     };
 
     let to = to.map(String::into_bytes);
     let path = fields.path("path");
-    let at = fields.some("at");
-    let delete = fields.one("delete") == "1";
+    let at = fields.non_empty("at");
+    let delete = fields.value("delete") == "1";
     let request = RestorePath { path: path.clone(), at: at.clone(), to: to.clone(), delete };
     let job = view.run(Action::RestoreVersion, request).await?;
-    if let Some(problem) = job.problem.as_ref().filter(|_| to.is_some()) {
+    if to.is_some()
+        && let Some(problem) = &job.problem
+    {
         fields.reject("to", format!("cannot restore it: {problem}"));
         return Ok(rejected(page(&view, &path, at, Some(&fields)).await?));
     }

@@ -25,7 +25,7 @@ const ROUNDS: usize = 10;
 /// Serves `GET /trash?name=&after=`, or with `cid=` and the last known path in `was=` the form that
 /// restores that content.
 pub(crate) async fn trash(view: View, query: Fields) -> Page {
-    if query.some("cid").is_some() {
+    if query.non_empty("cid").is_some() {
         return restore_page(&view, &query).await;
     }
 
@@ -35,7 +35,7 @@ pub(crate) async fn trash(view: View, query: Fields) -> Page {
             "The content of deleted and overwritten files stays here until garbage collection removes it. "
             a href="/deleted" { "Deleted files" } " also restores whole folders."
         }
-        (section(&view, query.some("after"), query.one("name")).await?)
+        (section(&view, query.non_empty("after"), query.value("name")).await?)
     };
     Ok(view.page("Trash", &body))
 }
@@ -46,8 +46,8 @@ pub(super) async fn section(
     mut after: Option<String>,
     name: &str,
 ) -> Result<Markup, Problem> {
-    let here = format!("/trash?name={}", path_in_url(name.as_bytes()));
-    let first = after.as_ref().map(|_| here.as_str());
+    let first_page = format!("/trash?name={}", path_in_url(name.as_bytes()));
+    let first = after.as_ref().map(|_| first_page.as_str());
     let term = name.to_lowercase();
     let mut entries: Vec<TrashEntry> = Vec::new();
     for _ in 0..ROUNDS {
@@ -63,7 +63,7 @@ pub(super) async fn section(
     }
 
     entries.sort_by_key(|entry| Reverse(entry.deleted_s));
-    let next = after.map(|after| format!("{here}&after={after}"));
+    let next = after.map(|after| format!("{first_page}&after={after}"));
     Ok(html! {
         @if entries.is_empty() {
             p.empty { @if next.is_some() { "Nothing so far. Continue on the next page." } @else { "Nothing was found in the trash." } }
@@ -78,15 +78,15 @@ pub(super) async fn section(
 }
 
 fn row(view: &View, entry: &TrashEntry) -> Markup {
-    let was = entry.path.as_deref().unwrap_or(&entry.cid);
+    let last_path = entry.path.as_deref().unwrap_or(&entry.cid);
     html! {
         tr {
-            th scope="row" { @if entry.path.is_some() { (was) } @else { "Unknown " (cid(was)) } }
+            th scope="row" { @if entry.path.is_some() { (last_path) } @else { "Unknown " (cid(last_path)) } }
             (number("Size", bytes(entry.size)))
             (cell("Deleted", html! { @if entry.deleted_s > 0 { (unix_moment(entry.deleted_s)) } }))
             (number("", html! {
                 @if view.may(Role::Admin) {
-                    a href={ "/trash?cid=" (entry.cid) "&was=" (path_in_url(was.as_bytes())) } aria-label={ "Restore " (was) } { "Restore…" }
+                    a href={ "/trash?cid=" (entry.cid) "&was=" (path_in_url(last_path.as_bytes())) } aria-label={ "Restore " (last_path) } { "Restore…" }
                 }
             }))
         }
@@ -95,19 +95,20 @@ fn row(view: &View, entry: &TrashEntry) -> Markup {
 
 async fn restore_page(view: &View, fields: &Fields) -> Page {
     view.caller.need(Action::RestoreTrash.role())?;
-    let was = fields.raw("was").unwrap_or_default();
+    let last_path = fields.raw("was").unwrap_or_default();
     // A partial or escaped path does not identify the file.
-    let is_exact = was.starts_with('/') && !was.contains(['\\', char::REPLACEMENT_CHARACTER]);
-    let path = if is_exact { was } else { fields.one("cid") };
+    let is_exact =
+        last_path.starts_with('/') && !last_path.contains(['\\', char::REPLACEMENT_CHARACTER]);
+    let path = if is_exact { last_path } else { fields.value("cid") };
     let destination = view.call(SuggestDestination { path: path.into() }).await?;
     let suggested = Fields::of([("to", destination.unused)]);
     let source = html! {
-        input type="hidden" name="cid" value=(fields.one("cid"));
-        input type="hidden" name="was" value=(was);
+        input type="hidden" name="cid" value=(fields.value("cid"));
+        input type="hidden" name="was" value=(last_path);
     };
 
     let body = html! {
-        h1 { "Restore " (was) "?" }
+        h1 { "Restore " (last_path) "?" }
         @if is_exact && !destination.is_taken {
             form method="post" action="/trash" {
                 (source)
@@ -128,17 +129,20 @@ async fn restore_page(view: &View, fields: &Fields) -> Page {
 
 /// Handles `POST /trash`.
 pub(crate) async fn restore(view: View, mut fields: Fields) -> FormResult {
-    match (fields.one("do"), fields.raw("was")) {
-        ("restore", Some(was)) => {
-            let request = RestoreTrashPath { path: was.into(), to: None };
-            Ok(show_result(was.as_bytes(), view.run(Action::RestoreTrashPath, request).await?))
+    match (fields.value("do"), fields.raw("was")) {
+        ("restore", Some(last_path)) => {
+            let request = RestoreTrashPath { path: last_path.into(), to: None };
+            Ok(show_result(
+                last_path.as_bytes(),
+                view.run(Action::RestoreTrashPath, request).await?,
+            ))
         }
         ("copy", _) => {
             let request =
-                RestoreTrash { cid: fields.one("cid").into(), path: fields.one("to").into() };
+                RestoreTrash { cid: fields.value("cid").into(), path: fields.value("to").into() };
             let job = view.run(Action::RestoreTrash, request).await?;
             let Some(problem) = &job.problem else {
-                return Ok(show_result(fields.one("to").as_bytes(), job));
+                return Ok(show_result(fields.value("to").as_bytes(), job));
             };
             fields.reject("to", format!("cannot restore it: {problem}"));
             Ok(rejected(restore_page(&view, &fields).await?))

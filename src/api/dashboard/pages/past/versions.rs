@@ -21,14 +21,14 @@ fn url_of(path: &[u8]) -> String {
     format!("/versions?path={}", path_in_url(path))
 }
 
-fn table(view: &View, path: &[u8], found: &Versions) -> Markup {
+fn table(view: &View, path: &[u8], listing: &Versions) -> Markup {
     let can_restore = view.may(Role::Admin);
     let columns = ["As of", "Restore point", "Modified", "#Size", "Content", "#Actions"];
     html! {
         table.files {
             (head(&columns[..if can_restore { 6 } else { 5 }]))
             tbody {
-                @for (position, version) in found.versions.iter().rev().enumerate() {
+                @for (position, version) in listing.versions.iter().rev().enumerate() {
                     @let at = &version.at;
                     tr {
                         th scope="row" { @if position == 0 { "Now" } @else { (moment(&at.time)) } }
@@ -55,7 +55,7 @@ fn table(view: &View, path: &[u8], found: &Versions) -> Markup {
                 }
             }
         }
-        @if found.interval_s == 0 {
+        @if listing.interval_s == 0 {
             p.quiet { (sentence("automatic restore points are off; turn them on with `cairn config set restore_points.interval_s=5m`")) }
         }
     }
@@ -72,21 +72,21 @@ pub(crate) async fn section(
             html! { h2 { "Versions" } p { a href=(url_of(path)) { "Earlier states of this folder" } } },
         );
     }
-    let found = view.call(ListVersions { path: path.to_vec() }).await?;
-    Ok(html! { h2 { "Versions" } (table(view, path, &found)) })
+    let listing = view.call(ListVersions { path: path.to_vec() }).await?;
+    Ok(html! { h2 { "Versions" } (table(view, path, &listing)) })
 }
 
 /// Serves `GET /versions?path=`, or with `at=NAME` the form that restores that version.
 pub(crate) async fn versions(view: View, VolumePath(path): VolumePath, query: Fields) -> Page {
     let path = path.unwrap_or_default();
-    if let Some(at) = query.some("at") {
+    if let Some(at) = query.non_empty("at") {
         return restore::page(&view, &path, Some(at), None).await;
     }
 
-    let found = view.call(ListVersions { path: path.clone() }).await?;
+    let listing = view.call(ListVersions { path: path.clone() }).await?;
     let body = html! {
-        h1.whole { "Versions of " (found.path) }
-        (table(&view, &path, &found))
+        h1.whole { "Versions of " (listing.path) }
+        (table(&view, &path, &listing))
         form.stack method="get" action="/versions" {
             (PATH.text(&Fields::default()))
             p.actions { button type="submit" { "Show versions" } }
