@@ -97,6 +97,7 @@ impl PointMaker {
     pub fn unchanged_state(&self) -> Result<Option<u64>> {
         let mut state = self.point.lock();
         self.finish_begun(&mut state)?;
+
         let is_written = state.writes != self.bursts.writes();
         Ok(self.points.unchanged_state()?.filter(|_| !is_written))
     }

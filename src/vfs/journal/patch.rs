@@ -107,7 +107,6 @@ impl Patcher {
         if !state.staging().is_some_and(Staging::fits_record) {
             sync(state)?;
         }
-
         self.flusher.record_staged(node, state)?;
         self.budget.account_dirty_bytes(state);
         failpoint::reach("journal.patch.staged");

@@ -119,7 +119,6 @@ impl Sealer {
                 self.record_in_background()?;
             }
         }
-
         Ok(())
     }
 

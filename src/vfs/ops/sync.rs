@@ -124,6 +124,7 @@ impl Syncs {
             if let Some((syncing, wanted)) = &mut in_progress {
                 return step(syncing, *wanted);
             }
+
             let handle = syncs.handles.get(id)?;
             handle.deliver()?;
             let wanted = wanted(&handle).filter(|_| !syncs.following.is_following());

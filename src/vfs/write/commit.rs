@@ -654,6 +654,7 @@ impl Committer {
             let permit = permits.acquire().await;
             let fetched = wait.await;
             drop(permit);
+
             // If the volume is gone, the waiters see their channels close.
             let Some(committer) = committer.upgrade() else { return };
             request.waiters = committer.blocked_commits.take_waiters(ino);

@@ -74,6 +74,7 @@ impl IntervalFlush {
         if self.options.read_only {
             return Ok(());
         }
+
         let weak = Arc::downgrade(self);
         let tick = move || Some(weak.upgrade()?.commit_tick(intervals, Instant::now()));
         self.commit_timer.start(intervals, tick)

@@ -53,6 +53,7 @@ impl CommitTimer {
                 if *stopped {
                     return;
                 }
+
                 let Some(result) = tick() else { return };
                 if let (Err(error), false) = (&result, failing) {
                     tracing::error!(%error, "cannot flush the metadata; a crash loses recent changes");

@@ -47,6 +47,7 @@ impl StrandedFiles {
         if ino.map_or(held.is_empty(), |ino| !held.contains(&ino)) {
             return Ok(());
         }
+
         let text =
             "a damaged file awaits its repair from an unreachable backend; see `cairn status`";
         Err(VfsError::Latched(VfsError::from(Errno::IO).errno(), text.to_owned()))

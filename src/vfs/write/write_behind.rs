@@ -182,6 +182,7 @@ impl LeafHasher {
             index.checked_sub(STREAM_LEAVES).and_then(|old| self.uncacheable_leaf(&mut state, old)),
         );
         drop(state);
+
         uncacheable.iter().for_each(LeafReader::uncache);
         self.builder.count_hashed(link.size);
     }
