@@ -86,23 +86,27 @@ impl ActiveVfs {
             return false;
         };
         let Ok(record) = vfs.attributes.get(ino) else { return false };
-        let before = opened.get(&ino);
+
+        let last_open = opened.get(&ino);
         opened.insert(ino, (record.version, record.ctime));
-        let appends = self.appends.as_ref().filter(|_| !vfs.base.following.is_following());
-        appends.is_some_and(|appends| appends.note_open(ino, &record))
-            || before == Some((record.version, record.ctime))
+        if !vfs.base.following.is_following()
+            && let Some(appends) = &self.appends
+            && appends.note_open(ino, &record)
+        {
+            return true;
+        }
+        last_open == Some((record.version, record.ctime))
     }
 
     /// Returns whether another machine may have changed an open file and set its mtime back, so
     /// that the kernel would keep its pages.
     fn hides_change(&self, ino: Ino, record: &InodeRecord) -> bool {
-        self.opened.as_ref().is_some_and(|opened| {
-            let vfs = self.get();
-            record.mtime != record.ctime
-                && vfs.base.following.is_following()
-                && vfs.shared.nodes.get(ino).is_some()
-                && opened.get(&ino) != Some((record.version, record.ctime))
-        })
+        let Some(opened) = &self.opened else { return false };
+        let vfs = self.get();
+        record.mtime != record.ctime
+            && vfs.base.following.is_following()
+            && vfs.shared.nodes.get(ino).is_some()
+            && opened.get(&ino) != Some((record.version, record.ctime))
     }
 
     fn entry(&self, ino: Ino, record: InodeRecord, may_keep: bool) -> Entry {
@@ -153,6 +157,20 @@ impl ActiveVfs {
         let created = vfs.create(parent, name, &NewNode { now: vfs.shared.clock.now(), ..node })?;
         vfs.orphans.add_reference(created.ino);
         Ok(self.entry(created.ino, created.inode, true))
+    }
+
+    fn create_and_open(
+        &self,
+        parent: Ino,
+        name: &Name,
+        node: NewNode,
+        options: OpenOptions,
+    ) -> Result<(Entry, Opened)> {
+        let entry = self.make_referenced(parent, name, node)?;
+        // The kernel learns of the reference only if the open succeeds.
+        let id =
+            self.get().open_file(entry.ino, options).inspect_err(|_| self.forget(entry.ino, 1))?;
+        Ok((entry, self.opened(id)))
     }
 
     /// Serves a request that locks a file's state. While the file is being committed or a block is
@@ -206,18 +224,19 @@ impl ActiveVfs {
             vfs.orphans.reference(ino).ok()??
         };
 
-        Some(self.entry(
-            ino,
-            record,
-            is_cacheable(directory, &listed.name) && vfs.may_keep(ino, seen),
-        ))
+        let may_keep = is_cacheable(directory, &listed.name) && vfs.may_keep(ino, seen);
+        Some(self.entry(ino, record, may_keep))
     }
 
     /// Moves the kernel's references and the open files to `new`, which then serves all requests.
     pub fn replace(&self, new: Arc<Vfs>) {
         let mut current = self.current.write();
         new.take_over_from(&current);
-        self.appends.iter().for_each(Appends::clear);
+        if let Some(appends) = &self.appends {
+            appends.clear();
+        }
+
+        // The requests that wait for a commit or for patches continue on the new filesystem.
         std::mem::replace(&mut *current, new).base.locks.wake_readers();
     }
 }
@@ -281,7 +300,7 @@ impl Operations for ActiveVfs {
     fn revalidate(&self, ino: Ino) -> Response<Entry> {
         match self.attributes(ino) {
             Response::Ready(Ok(entry)) if self.hides_change(ino, &entry.record) => {
-                // A different mtime makes the kernel drop the pages, and `stat` asks again.
+                // A different mtime makes the kernel drop the pages, and `stat` sends a new request.
                 let record = InodeRecord { mtime: entry.record.ctime, ..entry.record };
                 Response::Ready(Ok(Entry { record, times: CacheTimes::default(), ..entry }))
             }
@@ -328,13 +347,7 @@ impl Operations for ActiveVfs {
         _: bool,
     ) -> Response<(Entry, Opened)> {
         let options = OpenOptions { truncate: false, ..options };
-        Response::Ready(self.make_referenced(parent, name, node).and_then(|entry| {
-            let id = self
-                .get()
-                .open_file(entry.ino, options)
-                .inspect_err(|_| self.forget(entry.ino, 1))?;
-            Ok((entry, self.opened(id)))
-        }))
+        Response::Ready(self.create_and_open(parent, name, node, options))
     }
 
     fn create_unnamed(
@@ -352,7 +365,9 @@ impl Operations for ActiveVfs {
 
     fn link(&self, ino: Ino, parent: Ino, name: Name) -> Response<Entry> {
         self.change_inode(ino, move |vfs| {
-            vfs.link(ino, parent, &name).inspect(|_| vfs.orphans.add_reference(ino))
+            let record = vfs.link(ino, parent, &name)?;
+            vfs.orphans.add_reference(ino);
+            Ok(record)
         })
     }
 
@@ -401,11 +416,11 @@ impl Operations for ActiveVfs {
 
     fn read(&self, at: Position, len: usize) -> Response<Bytes> {
         self.retrying(move |vfs| {
-            let mut read = 0;
+            let mut read_len = 0;
             let buffer = buffers::filled(len, |buffer| {
-                vfs.read(at.handle, at.offset, buffer).map(|count| read = count)
+                vfs.read(at.handle, at.offset, buffer).map(|count| read_len = count)
             })?;
-            Ok(buffer.slice(..read))
+            Ok(buffer.slice(..read_len))
         })
     }
 
@@ -434,7 +449,7 @@ impl Operations for ActiveVfs {
 
         let wait = match attempt(&vfs, data) {
             Ok(Step::Wait(wait)) => wait,
-            ended => return Response::Ready(ended.map(drop)),
+            result => return Response::Ready(result.map(drop)),
         };
 
         // `data` borrows the request buffer, so a write that has to wait needs its own copy.

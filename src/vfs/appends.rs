@@ -38,7 +38,8 @@ struct Tracked {
 
 impl Tracked {
     fn recent_end(&self) -> Option<u64> {
-        self.last_write.filter(|(at, _)| at.elapsed() < QUIET).map(|(_, end)| end)
+        let (time, end) = self.last_write?;
+        (time.elapsed() < QUIET).then_some(end)
     }
 }
 
@@ -65,7 +66,8 @@ impl Appends {
 
     pub fn note_write(&self, ino: Ino, offset: u64, len: usize) {
         let is_partial = !offset.is_multiple_of(MIN_PAGE_BYTES);
-        if let Some(file) = self.0.get(&ino).filter(|file| is_partial || file.last_write.is_some())
+        if let Some(file) = self.0.get(&ino)
+            && (is_partial || file.last_write.is_some())
         {
             let last_write = Some((Instant::now(), offset.saturating_add(len as u64)));
             self.0.insert(ino, Tracked { last_write, ..file });

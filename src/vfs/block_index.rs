@@ -110,7 +110,9 @@ impl BlockIndex for EngineIndex {
         checksums: &HashMap<Cid, Checksum>,
     ) -> Result<(), StoreError> {
         self.write_rows(changes, |cid, row| {
-            row.extend(checksums.get(cid).into_iter().flat_map(|whole| whole.0.to_be_bytes()));
+            if let Some(checksum) = checksums.get(cid) {
+                row.extend(checksum.0.to_be_bytes());
+            }
         })
     }
 
@@ -135,14 +137,15 @@ impl BlockIndex for EngineIndex {
     }
 
     fn page(&self, after: Option<&Cid>, limit: usize) -> Result<Vec<(Cid, Location)>, StoreError> {
-        let start = after.map_or_else(
-            || vec![keys::BLOCK],
-            |cid| {
+        // With a zero byte appended, a key becomes the smallest one after itself.
+        let start = match after {
+            Some(cid) => {
                 let mut key = keys::of_cid(keys::BLOCK, cid);
                 key.push(0);
                 key
-            },
-        );
+            }
+            None => vec![keys::BLOCK],
+        };
 
         let mut rows = Vec::new();
         let snapshot = self.engine.snapshot().map_err(failed)?;
@@ -166,7 +169,9 @@ impl BlockIndex for EngineIndex {
         snapshot
             .scan(&[keys::PACK], &[keys::PACK + 1], &mut |key, value| {
                 let len = value.try_into().map(u64::from_be_bytes);
-                if let (Some(id), Ok(len)) = (keys::number_in(key), len) {
+                if let Some(id) = keys::number_in(key)
+                    && let Ok(len) = len
+                {
                     marks.push(IndexMark { segment: SegmentId(id), len });
                 }
                 ControlFlow::Continue(())

@@ -42,19 +42,14 @@ pub(super) fn open_inodes(thread: u32) -> Vec<Ino> {
         .collect();
     let inode = |entry: std::fs::DirEntry| {
         let text = read_to_string(entry.path()).ok()?;
-        field(&text, "ino:")
-            .parse()
-            .ok()
-            .filter(|_| mounts.contains(&field(&text, "mnt_id:")))
-            .map(Ino)
+        if !mounts.contains(&field(&text, "mnt_id:")) {
+            return None;
+        }
+        field(&text, "ino:").parse().ok().map(Ino)
     };
 
-    read_dir(format!("/proc/{thread}/fdinfo"))
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter_map(inode)
-        .collect()
+    let Ok(descriptors) = read_dir(format!("/proc/{thread}/fdinfo")) else { return Vec::new() };
+    descriptors.flatten().filter_map(inode).collect()
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -92,8 +87,8 @@ impl Caller {
 
     /// Returns the primary and the supplementary groups.
     pub fn groups(&self) -> Vec<u32> {
-        if let Some(known) = &self.credentials {
-            return known.groups.clone();
+        if let Some(credentials) = &self.credentials {
+            return credentials.groups.clone();
         }
         let listed = status(self.pid, "Groups:");
         self.gid
@@ -106,8 +101,8 @@ impl Caller {
     /// capabilities(7)). Root inside a container counts as an ordinary user.
     pub fn keeps_privileges(&self) -> bool {
         const FSETID: u64 = 1 << 4;
-        if let Some(known) = &self.credentials {
-            return known.keeps_privileges;
+        if let Some(credentials) = &self.credentials {
+            return credentials.keeps_privileges;
         }
         self.is_root()
             && u64::from_str_radix(&status(self.pid, "CapEff:"), 16).unwrap_or(0) & FSETID != 0

@@ -120,27 +120,34 @@ impl Vfs {
             vfs.write.committer.start()?;
             return Ok(vfs);
         }
-        vfs.write.recovery.replay_patches()?;
 
-        // A read-only mount must show what a replicated level has acknowledged.
-        if !vfs.shared.options.read_only || vfs.shared.namespace.chains.count() > 0 {
-            vfs.write.recovery.adopt_staged()?;
-        }
-
-        if !vfs.shared.options.read_only {
-            for ino in vfs.shared.namespace.orphans()? {
-                if !vfs.shared.namespace.clients.is_kept(ino)? {
-                    vfs.shared.namespace.reap(ino)?;
-                }
-            }
-        }
-
+        vfs.recover()?;
         vfs.write.committer.start()?;
         vfs.write.hasher.start()?;
         if !vfs.shared.options.read_only {
             vfs.base.policies.start_walks()?;
         }
         Ok(vfs)
+    }
+
+    /// Adopts the files that a crash left uncommitted, and deletes its orphans.
+    fn recover(&self) -> Result<()> {
+        let namespace = &self.shared.namespace;
+        self.write.recovery.replay_patches()?;
+
+        // A read-only mount must show what a replicated level has acknowledged.
+        if !self.is_read_only() || namespace.chains.count() > 0 {
+            self.write.recovery.adopt_staged()?;
+        }
+
+        if !self.is_read_only() {
+            for ino in namespace.orphans()? {
+                if !namespace.clients.is_kept(ino)? {
+                    namespace.reap(ino)?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether the filesystem was opened read-only.
@@ -231,19 +238,20 @@ impl Vfs {
             tracing::warn!(%error, "cannot save the state of the restore points");
         }
 
+        // Every step runs even if an earlier one has failed, and the first failure is returned.
         let committed = self.write.committer.commit_all();
         self.shared.commit_queue.stop();
         self.base.policies.stop_walks();
-        let kept =
+        let recorded =
             if committed.is_err() { self.write.committer.record_uncommitted() } else { Ok(()) };
         self.shared.journal.stop();
-        let result = committed
-            .and(kept)
-            .and(self.write.sealer.release_chains(self.shared.namespace.chains.all(), false));
+        let released = self.write.sealer.release_chains(self.shared.namespace.chains.all(), false);
 
         // No batch limit, so that every pending access time is written.
-        let written = self.base.read_times.write_access_times(usize::MAX);
-        result.and(written).and(self.base.read_times.write_reads())?;
+        let wrote_atimes = self.base.read_times.write_access_times(usize::MAX);
+        let wrote_reads = self.base.read_times.write_reads();
+
+        committed.and(recorded).and(released).and(wrote_atimes).and(wrote_reads)?;
         self.write.flusher.persist()
     }
 
@@ -267,11 +275,11 @@ impl Vfs {
             .take_over(&old.shared.handles, |handle| self.files.reopen(&old.files, handle));
 
         // A new leader may have applied further changes, or lack some.
-        for before in old.shared.nodes.all() {
-            let ino = before.ino;
-            let is_same = |now: Arc<Node>| {
-                now.row().content == before.row().content
-                    && before.pending.get().is_none()
+        for old_node in old.shared.nodes.all() {
+            let ino = old_node.ino;
+            let is_same = |node: Arc<Node>| {
+                node.row().content == old_node.row().content
+                    && old_node.pending.get().is_none()
                     && [old, self].iter().all(|vfs| vfs.base.following.patched(ino).is_none())
             };
             if !self.shared.nodes.get(ino).is_none_or(is_same) {
@@ -301,9 +309,12 @@ impl Vfs {
     /// # Errors
     /// Fails on a metadata error. A requested walk then continues in the background.
     pub fn converge(&self, ino: Ino, progress: &mut dyn FnMut(u64)) -> Result<u64> {
-        let done =
+        let walked =
             self.write.committer.commit_all().and_then(|()| self.base.policies.walk(ino, progress));
-        done.inspect_err(|_| self.base.policies.resume_walks())
+        if walked.is_err() {
+            self.base.policies.resume_walks();
+        }
+        walked
     }
 
     /// Returns the CID of the content at one moment, which is after everything written before the

@@ -46,12 +46,15 @@ impl Node {
         {
             record.holes = record.size.saturating_sub(data);
         }
-        *self.snapshot.lock() = Some(record);
+
+        let previous = self.snapshot.lock().replace(record);
+        debug_assert!(previous.is_none(), "a file is marked busy twice");
     }
 
     /// Drops the snapshot. Must be called before the state is unlocked.
     pub fn clear_busy(&self) {
-        *self.snapshot.lock() = None;
+        let snapshot = self.snapshot.lock().take();
+        debug_assert!(snapshot.is_some(), "the file was not marked busy");
     }
 
     /// Returns whether the file is being committed or synced.
@@ -66,12 +69,23 @@ impl Node {
             return Ok(state);
         }
         let snapshot = self.snapshot.lock().clone();
-        snapshot.map_or_else(|| Ok(self.state.read()), Err)
+        match snapshot {
+            Some(record) => Err(record),
+            None => Ok(self.state.read()),
+        }
     }
 
     /// Returns the inode record as readers see it.
     pub fn row(&self) -> InodeRecord {
-        self.read_or_snapshot().map_or_else(|snapshot| snapshot, |state| state.record().clone())
+        match self.read_or_snapshot() {
+            Ok(state) => state.record().clone(),
+            Err(snapshot) => snapshot,
+        }
+    }
+
+    /// Returns whether the file is neither open nor queued for a commit.
+    fn is_idle(&self) -> bool {
+        self.opens.load(Ordering::Acquire) == 0 && !self.queued.load(Ordering::Acquire)
     }
 }
 
@@ -96,11 +110,11 @@ impl Failures {
         if self.reported { self.count } else { self.count.saturating_sub(1) }
     }
 
-    /// Returns the last failure if the handle that owns `seen` has not seen it. Without a handle,
+    /// Returns the last failure if the handle that owns `seen_count` has not seen it. Without a handle,
     /// returns it if it was never reported.
-    pub fn deliver(&mut self, seen: Option<&AtomicU64>) -> Result<()> {
-        let is_new = match seen {
-            Some(seen) => seen.swap(self.count, Ordering::AcqRel) < self.count,
+    pub fn deliver(&mut self, seen_count: Option<&AtomicU64>) -> Result<()> {
+        let is_new = match seen_count {
+            Some(seen_count) => seen_count.swap(self.count, Ordering::AcqRel) < self.count,
             None => self.is_unreported(),
         };
         match &self.last {
@@ -113,8 +127,8 @@ impl Failures {
     }
 
     /// Records that the handle received the failure by another route.
-    pub fn mark_reported(&mut self, seen: &AtomicU64) {
-        seen.store(self.count, Ordering::Release);
+    pub fn mark_reported(&mut self, seen_count: &AtomicU64) {
+        seen_count.store(self.count, Ordering::Release);
         self.reported = true;
     }
 
@@ -158,7 +172,7 @@ impl NodeTable {
         }
 
         let state = NodeState::new(load()?);
-        let fresh = Arc::new(Node {
+        let node = Arc::new(Node {
             ino,
             state: RwLock::new(state),
             opens: AtomicU32::new(0),
@@ -169,17 +183,16 @@ impl NodeTable {
             failures: Mutex::default(),
             snapshot: Mutex::default(),
         });
-        Ok(Arc::clone(self.shard(ino).lock().entry(ino).or_insert(fresh)))
+        Ok(Arc::clone(self.shard(ino).lock().entry(ino).or_insert(node)))
     }
 
     /// Removes `node` if it is closed, clean and otherwise unreferenced.
     pub fn retire(&self, node: &Arc<Node>) {
         let mut shard = self.shard(node.ino).lock();
-        let idle = node.opens.load(Ordering::Acquire) == 0 && !node.queued.load(Ordering::Acquire);
         // Only the table and the caller hold a reference.
-        if idle && Arc::strong_count(node) <= 2 {
-            let clean = node.state.try_read().is_some_and(|state| !state.is_dirty());
-            if clean && !node.failures.lock().is_unreported() {
+        if node.is_idle() && Arc::strong_count(node) <= 2 {
+            let is_clean = node.state.try_read().is_some_and(|state| !state.is_dirty());
+            if is_clean && !node.failures.lock().is_unreported() {
                 shard.remove(&node.ino);
             }
         }
@@ -190,10 +203,8 @@ impl NodeTable {
     pub fn sweep(&self) {
         for shard in &self.shards {
             shard.lock().retain(|_, node| {
-                let idle = node.opens.load(Ordering::Acquire) == 0
-                    && !node.queued.load(Ordering::Acquire)
-                    && Arc::strong_count(node) == 1;
-                !idle
+                let is_unused = node.is_idle() && Arc::strong_count(node) == 1;
+                !is_unused
                     || node.state.try_read().is_none_or(|state| state.is_dirty())
                     || node.failures.lock().is_unreported()
             });

@@ -128,11 +128,17 @@ impl NodeState {
 
     /// Updates this file's shares of the volume's dirty memory and owed disk space.
     pub fn account(&mut self, memory_total: &AtomicU64, owed_total: &AtomicU64) {
-        let held = self.staging().map_or(0, Staging::memory_bytes);
+        let memory = self.staging().map_or(0, Staging::memory_bytes);
         let owed = self.staging().map_or(0, Staging::owed_bytes);
-        memory_total.fetch_add(held.wrapping_sub(self.charged), Ordering::Relaxed);
-        owed_total.fetch_add(owed.wrapping_sub(self.owed), Ordering::Relaxed);
-        self.charged = held;
+
+        // The difference wraps around if a share shrinks, so that the addition subtracts it.
+        let previous_memory =
+            memory_total.fetch_add(memory.wrapping_sub(self.charged), Ordering::Relaxed);
+        let previous_owed = owed_total.fetch_add(owed.wrapping_sub(self.owed), Ordering::Relaxed);
+        debug_assert!(previous_memory >= self.charged, "the dirty memory lacks a file's share");
+        debug_assert!(previous_owed >= self.owed, "the owed disk space lacks a file's share");
+
+        self.charged = memory;
         self.owed = owed;
     }
 
@@ -146,11 +152,13 @@ impl NodeState {
         Ok(self.flags.unwrap_or_default())
     }
 
-    /// Makes the file dirty, with the size of its staged data. `at` becomes its mtime and ctime.
-    pub fn changed(&mut self, at: Option<Timestamp>) {
+    /// Makes the file dirty, with the size of its staged data. `time` becomes its mtime and ctime.
+    pub fn changed(&mut self, time: Option<Timestamp>) {
         self.record.size = self.staging().map_or(self.record.size, Staging::len);
-        self.record.mtime = at.unwrap_or(self.record.mtime);
-        self.record.ctime = at.unwrap_or(self.record.ctime);
+        if let Some(time) = time {
+            self.record.mtime = time;
+            self.record.ctime = time;
+        }
         self.dirty = true;
     }
 
@@ -174,6 +182,8 @@ impl NodeState {
 
     /// Follows [`Self::take_staging`], with the commit that replaced the content, if any.
     pub fn mark_clean(&mut self, commit: Option<&ContentCommit>) {
+        debug_assert!(self.staging.is_none(), "a file with staged data is marked clean");
+
         self.forget_leaves();
         self.dirty = false;
         self.recorded = false;
@@ -214,9 +224,11 @@ impl NodeState {
     /// Returns whether this read should try to build the leaf list. Attempts back off exponentially
     /// while DAG nodes of a large file are not available locally.
     pub fn may_list(&self) -> bool {
-        self.staging.is_none()
-            && self.leaves.is_none()
-            && self.unlisted_reads.fetch_add(1, Ordering::Relaxed).wrapping_add(1).is_power_of_two()
+        if self.staging.is_some() || self.leaves.is_some() {
+            return false;
+        }
+        let reads = self.unlisted_reads.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
+        reads.is_power_of_two()
     }
 
     /// Applies a changed stored record, preserving the size and times of staged writes.

@@ -37,16 +37,17 @@ impl DirtyBudget {
         self.changes.load(Ordering::Acquire)
     }
 
+    /// Returns the bytes in the changed leaves of all files, and the bytes that are staged in memory.
     pub fn dirty_bytes(&self) -> (u64, u64) {
-        let leaf = u64::from(self.options.profile.chunk_size);
-        let staged = |node: &Arc<Node>| {
+        let leaf_size = u64::from(self.options.profile.chunk_size);
+        let staged_bytes = |node: &Arc<Node>| {
             // Skip a locked file: the lock holder is committing it.
             let state = node.state.try_read()?;
             let staging = state.staging()?;
             let leaves: u64 = staging.dirty_runs().iter().map(|run| run.end - run.start).sum();
-            Some(staging.len().min(leaves.saturating_mul(leaf)))
+            Some(staging.len().min(leaves.saturating_mul(leaf_size)))
         };
-        let dirty = self.nodes.all().iter().filter_map(staged).sum();
+        let dirty = self.nodes.all().iter().filter_map(staged_bytes).sum();
         (dirty, self.memory_bytes())
     }
 
@@ -82,13 +83,8 @@ impl DirtyBudget {
     }
 
     pub fn staging_options(&self) -> StagingOptions {
-        StagingOptions {
-            memory_limit: self
-                .options
-                .memory_file_bytes
-                .min(u64::from(self.options.profile.chunk_size)),
-            leaf_size: u64::from(self.options.profile.chunk_size),
-        }
+        let leaf_size = u64::from(self.options.profile.chunk_size);
+        StagingOptions { memory_limit: self.options.memory_file_bytes.min(leaf_size), leaf_size }
     }
 
     /// Charges quotas for a file that is, or is about to be, `len` bytes long.

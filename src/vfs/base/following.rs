@@ -48,7 +48,7 @@ struct Following {
 struct LastState {
     record: InodeRecord,
     patched: Option<Arc<PatchedFile>>,
-    until: Instant,
+    expiry: Instant,
 }
 
 component! {
@@ -85,9 +85,8 @@ impl FollowedTree {
 
     /// Returns whether a follower's tree was read since the last call, or has an open file.
     pub fn take_use(&self) -> bool {
-        self.following.as_ref().is_some_and(|following| {
-            following.was_read.swap(false, Ordering::Relaxed) || self.handles.count() > 0
-        })
+        let Some(following) = &self.following else { return false };
+        following.was_read.swap(false, Ordering::Relaxed) || self.handles.count() > 0
     }
 
     /// Returns the patches of a follower's file, if its data must be read from them.
@@ -99,23 +98,28 @@ impl FollowedTree {
 
     /// Returns the stored record of an inode. On a follower, it may have just been deleted.
     pub fn stored_record(&self, ino: Ino) -> Result<InodeRecord, MetadataError> {
-        let deleted = || Some(self.following.as_ref()?.deleted.read().get(&ino)?.record.clone());
         match self.tree.inode(ino) {
-            Err(MetadataError::NotFound) => deleted()
-                .map(|last| InodeRecord { nlink: 0, ..last })
-                .ok_or(MetadataError::NotFound),
+            Err(MetadataError::NotFound) => self.deleted_record(ino).ok_or(MetadataError::NotFound),
             record => record,
         }
     }
 
+    fn deleted_record(&self, ino: Ino) -> Option<InodeRecord> {
+        let following = self.following.as_ref()?;
+        let last = following.deleted.read().get(&ino)?.record.clone();
+        Some(InodeRecord { nlink: 0, ..last })
+    }
+
     /// Remembers the inodes that the last update has deleted.
     fn note_deletions(&self, following: &Following) -> Result<(), MetadataError> {
+        debug_assert!(following.barrier.is_locked_exclusive(), "an update is published unlocked");
+
         let now = Instant::now();
         let mut deleted = following.deleted.write();
-        deleted.retain(|_, last| last.until > now);
+        deleted.retain(|_, last| last.expiry > now);
         for (ino, last) in std::mem::take(&mut *following.changing.lock()) {
             if deleted.len() < MAX_DELETED && self.tree.linked_inode(ino)?.is_none() {
-                deleted.insert(ino, LastState { until: now + DELETED_TIME, ..last });
+                deleted.insert(ino, LastState { expiry: now + DELETED_TIME, ..last });
             }
         }
         Ok(())
@@ -141,13 +145,13 @@ impl FollowedTree {
     fn reload_open_files(&self, files: &mut PatchedFiles) -> Result<Vec<Ino>, MetadataError> {
         let mut changed = Vec::new();
         for node in self.nodes.all() {
-            let known = node.row();
+            let old_record = node.row();
             let record = match self.tree.inode(node.ino) {
-                Err(MetadataError::NotFound) => InodeRecord { nlink: 0, ..known.clone() },
+                Err(MetadataError::NotFound) => InodeRecord { nlink: 0, ..old_record.clone() },
                 record => record?,
             };
             if record.nlink == 0
-                && record.version == known.version
+                && record.version == old_record.version
                 && let Some(patched) = self.patched(node.ino)
             {
                 files.entry(node.ino).or_insert(patched);
@@ -156,10 +160,10 @@ impl FollowedTree {
             let old_patches = self.patched(node.ino);
             let has_new_patches =
                 files.get(&node.ino).map(Arc::as_ptr) != old_patches.as_ref().map(Arc::as_ptr);
-            if has_new_patches || record.content != known.content {
+            if has_new_patches || record.content != old_record.content {
                 changed.push(node.ino);
             }
-            if record != known {
+            if record != old_record {
                 node.state.write().apply_stored_record(record);
             }
         }
@@ -186,7 +190,7 @@ impl TreeReader for FollowedTree {
         {
             changing.insert(
                 ino,
-                LastState { record, patched: self.patched(ino), until: Instant::now() },
+                LastState { record, patched: self.patched(ino), expiry: Instant::now() },
             );
         }
     }

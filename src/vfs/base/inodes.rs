@@ -54,30 +54,34 @@ impl Inodes {
     }
 
     /// Locks the stripes of two directories, in a fixed order to avoid deadlock.
-    pub fn two_stripes(&self, a: Ino, b: Ino) -> (MutexGuard<'_, ()>, Option<MutexGuard<'_, ()>>) {
-        let x = (a.0 as usize) % STRIPES;
-        let y = (b.0 as usize) % STRIPES;
-        match x.cmp(&y) {
-            std::cmp::Ordering::Equal => (self.stripes[x].lock(), None),
-            std::cmp::Ordering::Less => (self.stripes[x].lock(), Some(self.stripes[y].lock())),
-            std::cmp::Ordering::Greater => {
-                let first = self.stripes[y].lock();
-                (self.stripes[x].lock(), Some(first))
-            }
+    pub fn two_stripes(
+        &self,
+        from: Ino,
+        to: Ino,
+    ) -> (MutexGuard<'_, ()>, Option<MutexGuard<'_, ()>>) {
+        let from_stripe = (from.0 as usize) % STRIPES;
+        let to_stripe = (to.0 as usize) % STRIPES;
+        if from_stripe == to_stripe {
+            return (self.stripes[from_stripe].lock(), None);
         }
+
+        let lower = self.stripes[from_stripe.min(to_stripe)].lock();
+        let higher = self.stripes[from_stripe.max(to_stripe)].lock();
+        (lower, Some(higher))
     }
 
+    /// Returns the in-memory state of an inode, and loads it if there is none.
     pub fn node(&self, ino: Ino) -> Result<Arc<Node>> {
         if let Some(node) = self.nodes.get(ino) {
             return Ok(node);
         }
 
         loop {
-            let seen = self.inode_cache.version(ino);
+            let version = self.inode_cache.version(ino);
             let record = self.record(ino)?;
             // Insert under the version lock, so that a stale record is never published.
             let guard = self.inode_cache.lock(ino);
-            if guard.version() == seen {
+            if guard.version() == version {
                 return self.nodes.get_or_load(ino, || Ok(record));
             }
         }
@@ -92,9 +96,9 @@ impl Inodes {
             return Ok(record);
         }
 
-        let seen = self.inode_cache.version(ino);
+        let version = self.inode_cache.version(ino);
         let record = self.following.stored_record(ino)?;
-        self.inode_cache.insert(ino, record.clone(), seen);
+        self.inode_cache.insert(ino, record.clone(), version);
         Ok(record)
     }
 
@@ -119,12 +123,14 @@ impl Inodes {
 
     /// Waits for the changes of directories that are in progress.
     pub fn await_directory_changes(&self) {
-        self.stripes.iter().for_each(|stripe| drop(stripe.lock()));
+        for stripe in &self.stripes {
+            drop(stripe.lock());
+        }
     }
 
     /// Invalidates the CIDs of a directory and its ancestors.
     pub fn invalidate_directory_cids(&self, directory: Ino) -> Result<()> {
-        self.directory_cids.invalidate_path(directory, |at| Ok(self.record(at)?.parent))
+        self.directory_cids.invalidate_path(directory, |ino| Ok(self.record(ino)?.parent))
     }
 
     /// Invalidates all cached directory CIDs. The next request recomputes a CID and stores its DAG
@@ -160,6 +166,7 @@ impl Inodes {
 
     /// [`Self::flags`] for the write path, which reads the attribute only once.
     pub fn flags_of_locked(&self, node: &Node, state: &mut NodeState) -> Result<InodeFlags> {
+        debug_assert!(node.state.is_locked_exclusive(), "the file is not locked");
         Ok(state.flags_or(|| self.tree.flags(node.ino))?)
     }
 

@@ -74,7 +74,8 @@ impl FileLocks {
     /// # Errors
     /// Aborts the work in the scope if the file is busy.
     pub fn refuse_busy(&self, ino: Ino) -> Result<()> {
-        self.nodes.get(ino).map_or(Ok(()), |node| self.refuse_if_busy(&node))
+        let Some(node) = self.nodes.get(ino) else { return Ok(()) };
+        self.refuse_if_busy(&node)
     }
 
     /// Like [`Self::refuse_busy`], but by name. A missing name is left for the operation itself to
@@ -87,20 +88,23 @@ impl FileLocks {
         if !self.has_busy_files() || !can_defer() {
             return Ok(());
         }
-        let found = self.tree.lookup(parent, name);
-        found.map_or(Ok(()), |dentry| self.refuse_busy(dentry.ino))
+        let Ok(dentry) = self.tree.lookup(parent, name) else { return Ok(()) };
+        self.refuse_busy(dentry.ino)
     }
 
     /// Calls [`Node::mark_busy`] and counts the node as busy.
     pub fn mark_busy(&self, node: &Node, state: &NodeState) {
+        debug_assert!(node.state.is_locked_exclusive(), "a file is marked busy without its lock");
         self.busy_nodes.fetch_add(1, Ordering::Release);
         node.mark_busy(state);
     }
 
     /// Calls [`Node::clear_busy`] and stops counting the node as busy.
     pub fn clear_busy(&self, node: &Node) {
+        debug_assert!(node.state.is_locked_exclusive(), "a file was unlocked while it was busy");
         node.clear_busy();
-        self.busy_nodes.fetch_sub(1, Ordering::Release);
+        let previous_count = self.busy_nodes.fetch_sub(1, Ordering::Release);
+        debug_assert!(previous_count > 0, "the count of busy files has underflowed");
     }
 
     fn refuse_if_busy(&self, node: &Node) -> Result<()> {

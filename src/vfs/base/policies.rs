@@ -45,12 +45,17 @@ fn digest_prefix(root: &Cid) -> u64 {
     u64::from_be_bytes(bytes)
 }
 
+fn has_one_name(record: &InodeRecord) -> bool {
+    record.nlink <= 1 || record.kind == FileKind::Directory
+}
+
 /// A policy walk in progress.
 struct Walk<'v> {
     policies: &'v Policies,
-    whole: bool,
+    /// The walk starts at the root, so it visits every file that uses a pin.
+    is_from_root: bool,
     /// Digest prefixes of the shared pins visited so far.
-    seen: HashSet<u64>,
+    visited: HashSet<u64>,
     batch: HashMap<Cid, Assignment>,
     contents: u64,
 }
@@ -61,11 +66,17 @@ impl Walk<'_> {
             merge_policies(&mut known.numbers, &numbers);
             return Ok(());
         }
-        let first = !self.seen.contains(&digest_prefix(&root));
-        let whole = self.whole && first && self.seen.len() < MAX_SHARED_CONTENTS;
+
+        let is_first_visit = !self.visited.contains(&digest_prefix(&root));
+        let whole = self.is_from_root && is_first_visit && self.visited.len() < MAX_SHARED_CONTENTS;
         self.batch.insert(root, Assignment { numbers, whole });
-        self.contents += u64::from(first);
-        if self.batch.len() == BATCH_CONTENTS { self.write() } else { Ok(()) }
+        self.contents += u64::from(is_first_visit);
+
+        debug_assert!(self.batch.len() <= BATCH_CONTENTS, "a full batch was not written");
+        if self.batch.len() == BATCH_CONTENTS {
+            self.write()?;
+        }
+        Ok(())
     }
 
     fn write(&mut self) -> Result<()> {
@@ -73,8 +84,8 @@ impl Walk<'_> {
             return Err(Errno::SHUTDOWN.into());
         }
         let shared = self.policies.replicator.assign(&std::mem::take(&mut self.batch))?;
-        if self.whole && self.seen.len() < MAX_SHARED_CONTENTS {
-            self.seen.extend(shared.iter().map(digest_prefix));
+        if self.is_from_root && self.visited.len() < MAX_SHARED_CONTENTS {
+            self.visited.extend(shared.iter().map(digest_prefix));
         }
         Ok(())
     }
@@ -160,13 +171,13 @@ impl Policies {
     /// Returns the rules set on an inode and its ancestors, root first, each with the inode that it
     /// is set on.
     pub fn rules_at(&self, ino: Ino) -> Result<Vec<(Ino, String)>> {
-        Self::rules_by(ino, |at| self.inodes.record(at))
+        Self::rules_by(ino, |current| self.inodes.record(current))
     }
 
     /// Like `rules_at`, but bypasses the caches. A walk can start before the caches see a new rule,
     /// and would then complete its request using the old one.
     fn rules_stored(&self, ino: Ino) -> Result<Vec<String>> {
-        match Self::rules_by(ino, |at| Ok(self.tree.inode(at)?)) {
+        match Self::rules_by(ino, |current| Ok(self.tree.inode(current)?)) {
             Err(VfsError::Metadata(MetadataError::NotFound)) => Ok(Vec::new()),
             rules => Ok(rules?.into_iter().map(|(_, rule)| rule).collect()),
         }
@@ -175,16 +186,16 @@ impl Policies {
     fn rules_by(ino: Ino, load: impl Fn(Ino) -> Result<InodeRecord>) -> Result<Vec<(Ino, String)>> {
         let mut rules = Vec::new();
         let mut next = Some(ino);
-        while let Some(at) = next {
-            let inode = match load(at) {
+        while let Some(current) = next {
+            let inode = match load(current) {
                 // The directory was deleted while the file is still open, so it contributes no
                 // rules.
-                Err(VfsError::Metadata(MetadataError::NotFound)) if at != ino => break,
+                Err(VfsError::Metadata(MetadataError::NotFound)) if current != ino => break,
                 other => other?,
             };
-            next = (at != Ino::ROOT).then_some(inode.parent);
+            next = (current != Ino::ROOT).then_some(inode.parent);
             if !inode.policy.is_empty() {
-                rules.push((at, inode.policy));
+                rules.push((current, inode.policy));
             }
         }
 
@@ -193,15 +204,15 @@ impl Policies {
     }
 
     fn rules(&self, directory: Option<Ino>, text: &str) -> Result<Vec<String>> {
-        let above = match directory {
-            Some(at) => match self.rules_at(at) {
+        let inherited = match directory {
+            Some(current) => match self.rules_at(current) {
                 Err(VfsError::Metadata(MetadataError::NotFound)) => Vec::new(),
                 other => other?,
             },
             None => Vec::new(),
         };
 
-        let mut rules: Vec<String> = above.into_iter().map(|(_, rule)| rule).collect();
+        let mut rules: Vec<String> = inherited.into_iter().map(|(_, rule)| rule).collect();
         if !text.is_empty() {
             rules.push(text.to_owned());
         }
@@ -242,18 +253,18 @@ impl Policies {
             return Ok(Vec::new());
         }
 
-        let above = |directory| Self::rules_in(view, directory);
-        match self.numbers_by(ino, record, above) {
+        let rules_of = |directory| Self::rules_in(view, directory);
+        match self.numbers_by(ino, record, rules_of) {
             // Only the current tree knows all directories of a file with several names.
             Err(VfsError::Metadata(MetadataError::NotFound)) => {
-                self.numbers_by(ino, &InodeRecord { nlink: 1, ..record.clone() }, above)
+                self.numbers_by(ino, &InodeRecord { nlink: 1, ..record.clone() }, rules_of)
             }
             numbers => numbers,
         }
     }
 
     fn rules_in(view: &TreeView<'_>, ino: Ino) -> Result<Vec<String>> {
-        let load = |at| Ok(view.find_inode(at)?.ok_or(MetadataError::NotFound)?);
+        let load = |current| Ok(view.find_inode(current)?.ok_or(MetadataError::NotFound)?);
         Ok(Self::rules_by(ino, load)?.into_iter().map(|(_, rule)| rule).collect())
     }
 
@@ -295,30 +306,28 @@ impl Policies {
         Ok(Some(rule))
     }
 
-    /// Like `policy_numbers`, with `above` supplying the rules in effect in a directory.
+    /// Like `policy_numbers`, with `rules_of` supplying the rules in effect in a directory.
     fn numbers_by(
         &self,
         ino: Ino,
         record: &InodeRecord,
-        above: impl Fn(Ino) -> Result<Vec<String>>,
+        rules_of: impl Fn(Ino) -> Result<Vec<String>>,
     ) -> Result<Vec<u32>> {
-        let parents = match record.nlink {
-            links if links <= 1 || record.kind == FileKind::Directory => vec![record.parent],
-            _ => self.tree.parents(ino)?,
-        };
+        let parents =
+            if has_one_name(record) { vec![record.parent] } else { self.tree.parents(ino)? };
 
         let mut numbers: Option<Vec<u32>> = None;
         for parent in parents {
-            let mut rules = above(parent)?;
+            let mut rules = rules_of(parent)?;
             if !record.policy.is_empty() {
                 rules.push(record.policy.clone());
             }
 
             let number = self.number_of(&self.options.mount_rule, &rules)?;
-            let one = if number == 0 { Vec::new() } else { vec![number] };
+            let name_numbers = if number == 0 { Vec::new() } else { vec![number] };
             match &mut numbers {
-                Some(all) => merge_policies(all, &one),
-                None => numbers = Some(one),
+                Some(merged) => merge_policies(merged, &name_numbers),
+                None => numbers = Some(name_numbers),
             }
         }
 
@@ -337,12 +346,13 @@ impl Policies {
     pub fn reapply_policy_after_move(
         &self,
         inos: &[Ino],
-        dirs: (Ino, Ino),
+        old_parent: Ino,
+        new_parent: Ino,
         due: bool,
     ) -> Result<()> {
         // The walk for a rule that was set concurrently may have missed these inodes.
         if !due {
-            if !self.have_different_rules(dirs.0, dirs.1)? {
+            if !self.have_different_rules(old_parent, new_parent)? {
                 return Ok(());
             }
             for ino in inos {
@@ -390,9 +400,9 @@ impl Policies {
 
     /// Evaluates all pins of a tree that was just recovered; the filesystem must be closed
     /// afterwards. The pins have the volume's policy, so the pending walk runs only if some inode
-    /// has a rule (`ruled`).
-    pub fn converge_recovered(&self, ruled: bool) -> Result<()> {
-        if ruled {
+    /// has a rule.
+    pub fn converge_recovered(&self, has_rules: bool) -> Result<()> {
+        if has_rules {
             self.walk_due()?;
         }
 
@@ -448,10 +458,14 @@ impl Policies {
     pub fn walk(&self, top: Ino, progress: &mut dyn FnMut(u64)) -> Result<u64> {
         let due = self.policy_rows.walks_due()?;
         let token = due.into_iter().find(|(ino, _)| *ino == top).map(|(_, token)| token);
-        let whole = top == Ino::ROOT;
-        let seen = HashSet::new();
-        let batch = HashMap::new();
-        let mut walk = Walk { policies: self, whole, seen, batch, contents: 0 };
+
+        let mut walk = Walk {
+            policies: self,
+            is_from_root: top == Ino::ROOT,
+            visited: HashSet::new(),
+            batch: HashMap::new(),
+            contents: 0,
+        };
         match self.tree.inode(top) {
             Ok(inode) if inode.kind == FileKind::Directory => {
                 self.walk_file(&mut walk, top, &inode, Some(&Arc::new(self.rules_stored(top)?)))?;
@@ -477,13 +491,13 @@ impl Policies {
     ) -> Result<()> {
         let mut stack = vec![(top, Arc::new(self.rules_stored(top)?))];
         while let Some((directory, rules)) = stack.pop() {
-            let mut after = 0;
+            let mut cookie = 0;
             loop {
-                let page = match self.tree.read_directory(directory, after, 1024) {
+                let page = match self.tree.read_directory(directory, cookie, 1024) {
                     Err(MetadataError::NotFound) => break,
                     other => other?,
                 };
-                after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
+                cookie = page.entries.last().map_or(cookie, |(_, dentry)| dentry.cookie);
 
                 for (_, dentry) in &page.entries {
                     let inode = match self.tree.inode(dentry.ino) {
@@ -491,14 +505,14 @@ impl Policies {
                         other => other?,
                     };
 
-                    let mut below = Arc::clone(&rules);
+                    let mut child_rules = Arc::clone(&rules);
                     if !inode.policy.is_empty() {
-                        Arc::make_mut(&mut below).push(inode.policy.clone());
+                        Arc::make_mut(&mut child_rules).push(inode.policy.clone());
                     }
 
-                    self.walk_file(walk, dentry.ino, &inode, Some(&below))?;
+                    self.walk_file(walk, dentry.ino, &inode, Some(&child_rules))?;
                     if inode.kind == FileKind::Directory {
-                        stack.push((dentry.ino, below));
+                        stack.push((dentry.ino, child_rules));
                     }
                 }
 
@@ -525,13 +539,12 @@ impl Policies {
         rules: Option<&Arc<Vec<String>>>,
     ) -> Result<()> {
         let Some(root) = inode.content else { return Ok(()) };
-        let numbers = match rules.filter(|_| inode.nlink <= 1 || inode.kind == FileKind::Directory)
-        {
-            Some(rules) => match self.number_of("", rules)? {
+        let numbers = match rules {
+            Some(rules) if has_one_name(inode) => match self.number_of("", rules)? {
                 0 => Vec::new(),
                 number => vec![number],
             },
-            None => self.numbers_by(ino, inode, |parent| self.rules_stored(parent))?,
+            _ => self.numbers_by(ino, inode, |parent| self.rules_stored(parent))?,
         };
         walk.content(root, numbers)
     }
@@ -540,8 +553,7 @@ impl Policies {
     /// policy change.
     pub fn follow_policies(&self, inos: impl Iterator<Item = Ino>) {
         for ino in inos {
-            let followed = self.policy_rows.request_walk(ino);
-            if let Err(error) = followed {
+            if let Err(error) = self.policy_rows.request_walk(ino) {
                 tracing::warn!(%error, %ino, "cannot request a walk; a file may keep its old policy");
             }
         }
@@ -560,11 +572,11 @@ impl Policies {
         let text = std::str::from_utf8(value).map_err(|_| Errno::INVAL)?;
         // C programs often count the terminator, and a value read from a file may have a BOM.
         let text = text.trim_matches(['\0', '\u{feff}']).trim();
-        let set = self.set_policy_at(ino, text);
-        if let Err(error @ VfsError::InvalidPolicy(_)) = &set {
+        let result = self.set_policy_at(ino, text);
+        if let Err(error @ VfsError::InvalidPolicy(_)) = &result {
             tracing::info!(%error, %ino, "rejected an invalid policy");
         }
-        set
+        result
     }
 
     pub fn needs_copies(&self, node: &Node) -> bool {

@@ -26,6 +26,29 @@ struct Shared {
     changed: Condvar,
 }
 
+impl Shared {
+    /// Waits until a walk is requested or `timeout` has passed. Returns false once the walker is
+    /// stopped.
+    fn await_request(&self, timeout: Option<Duration>) -> bool {
+        let mut wake = self.wake.lock();
+        while !wake.requested && !wake.stopped {
+            let Some(timeout) = timeout else {
+                self.changed.wait(&mut wake);
+                continue;
+            };
+            if self.changed.wait_for(&mut wake, timeout).timed_out() {
+                break;
+            }
+        }
+
+        if wake.stopped {
+            return false;
+        }
+        wake.requested = false;
+        true
+    }
+}
+
 /// Schedules the tree walks that apply policy changes.
 #[derive(Default)]
 pub(super) struct PolicyWalker {
@@ -72,37 +95,18 @@ impl PolicyWalker {
         self.shared.wake.lock().requested = true;
         let shared = Arc::clone(&self.shared);
         let work = move || {
-            let mut pause = None;
-            loop {
-                {
-                    let mut wake = shared.wake.lock();
-                    while !wake.requested && !wake.stopped {
-                        match pause {
-                            Some(pause)
-                                if shared.changed.wait_for(&mut wake, pause).timed_out() =>
-                            {
-                                break;
-                            }
-                            Some(_) => {}
-                            None => shared.changed.wait(&mut wake),
-                        }
-                    }
-
-                    if wake.stopped {
-                        return;
-                    }
-                    wake.requested = false;
-                }
-
+            let mut retry_delay = None;
+            while shared.await_request(retry_delay) {
                 let Some(walked) = walk() else { return };
                 if shared.wake.lock().stopped {
                     return;
                 }
 
-                pause = walked.err().map(|error| {
+                retry_delay = None;
+                if let Err(error) = walked {
                     tracing::warn!(%error, "cannot apply policy changes to existing files; retrying");
-                    RETRY_DELAY
-                });
+                    retry_delay = Some(RETRY_DELAY);
+                }
             }
         };
         Worker::new("cairn-policy").run(work)

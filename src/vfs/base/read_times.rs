@@ -10,7 +10,7 @@
 //! loses them. The write does not mark the record as changed, so the time reaches a checkpoint only
 //! with the record's next change.
 //!
-//! Tracks when each pin was last read, for tiers that move replicas by access time (`by=access`).
+//! It also tracks when each pin was last read, for tiers that move replicas by access time (`by=access`).
 //! Nothing is tracked unless a policy has such a tier.
 //!
 //! As with atime, opening a file for reading counts as a read. One time per pin is buffered in
@@ -85,8 +85,9 @@ impl ReadTimes {
             return false;
         }
 
-        let pending = self.pending_atimes.put(ino, PendingAtime { stored: record.atime, now });
-        if pending >= MAX_PENDING_ATIMES
+        let pending_count =
+            self.pending_atimes.put(ino, PendingAtime { stored: record.atime, now });
+        if pending_count >= MAX_PENDING_ATIMES
             && let Err(error) = self.write_access_times(1)
         {
             tracing::warn!(%error, "cannot write access times");
@@ -112,9 +113,10 @@ impl ReadTimes {
                 return Ok(());
             }
 
-            let rows: Vec<_> = page.iter().map(|(ino, a)| (*ino, a.stored, a.now)).collect();
+            let rows: Vec<_> =
+                page.iter().map(|(ino, access)| (*ino, access.stored, access.now)).collect();
             self.inode_editor.set_access_times(&rows)?;
-            let mut done = Vec::with_capacity(page.len());
+            let mut written = Vec::with_capacity(page.len());
             for (ino, access) in page {
                 self.inode_cache.invalidate(ino);
                 if let Some(node) = self.nodes.get(ino) {
@@ -122,13 +124,13 @@ impl ReadTimes {
                     let Some(mut state) = node.state.try_write() else { continue };
                     state.advance_atime(access.stored, access.now);
                 }
-                done.push((ino, access));
+                written.push((ino, access));
             }
 
-            if done.is_empty() {
+            if written.is_empty() {
                 return Ok(());
             }
-            self.pending_atimes.remove_written(&done);
+            self.pending_atimes.remove_written(&written);
         }
 
         Ok(())

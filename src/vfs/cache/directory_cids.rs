@@ -87,13 +87,13 @@ impl DirectoryCidCache {
             return Ok(());
         }
 
-        let mut at = directory;
+        let mut ancestor = directory;
         loop {
-            self.links.remove(&at);
-            if at == Ino::ROOT {
+            self.links.remove(&ancestor);
+            if ancestor == Ino::ROOT {
                 return Ok(());
             }
-            at = parent_of(at)?;
+            ancestor = parent_of(ancestor)?;
         }
     }
 

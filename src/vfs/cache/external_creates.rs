@@ -45,9 +45,14 @@ impl ExternalCreates {
         // The version rises first, so that a lookup that misses the entry sees the new version.
         self.version.fetch_add(1, Ordering::SeqCst);
         let mut active = self.active.write();
-        if let Some(at) = active.iter().position(|other| *other == scope) {
-            active.swap_remove(at);
-            self.count.fetch_sub(1, Ordering::SeqCst);
+        if let Some(position) = active.iter().position(|other| *other == scope) {
+            active.swap_remove(position);
+            let previous_count = self.count.fetch_sub(1, Ordering::SeqCst);
+            debug_assert_eq!(
+                previous_count,
+                active.len() as u64 + 1,
+                "the creations are miscounted"
+            );
         }
     }
 
@@ -57,15 +62,15 @@ impl ExternalCreates {
 
     /// Whether the kernel may cache attributes that were read at version `seen`.
     pub fn may_cache(&self, ino: Ino, seen: u64) -> bool {
-        let affected = self.count.load(Ordering::SeqCst) > 0
+        let is_affected = self.count.load(Ordering::SeqCst) > 0
             && self.active.read().iter().any(|scope| ino == scope.parent || ino >= scope.first_ino);
-        !affected && self.version() == seen
+        !is_affected && self.version() == seen
     }
 
     /// How long the kernel may cache a lookup that failed at version `seen`, if at all.
     pub fn negative_lease(&self, directory: Ino, name: &[u8], seen: u64) -> Option<Duration> {
         // In this order, a concurrent creation either finds the lease or is found here.
-        let lease = self.negative_dentries.miss(directory, name, Instant::now());
-        lease.filter(|_| self.may_cache(directory, seen))
+        let lease = self.negative_dentries.miss(directory, name, Instant::now())?;
+        self.may_cache(directory, seen).then_some(lease)
     }
 }

@@ -78,7 +78,9 @@ impl InodeCache {
 
     /// Invalidates every record, including those that are being loaded.
     pub fn invalidate_all(&self) {
-        self.versions.iter().for_each(|version| *version.lock() += 1);
+        for version in &self.versions {
+            *version.lock() += 1;
+        }
         self.records.clear();
     }
 

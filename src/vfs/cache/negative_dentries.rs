@@ -25,7 +25,7 @@ struct Slot {
     /// Hash of the name whose lookup failed last.
     missed: u64,
     /// Expiry of the last lease on any name in this slot.
-    until: Option<Instant>,
+    expiry: Option<Instant>,
 }
 
 /// A hash table of failed lookups and their leases.
@@ -50,16 +50,19 @@ impl NegativeDentries {
     /// looked up once before it is created.
     pub fn miss(&self, directory: Ino, name: &[u8], now: Instant) -> Option<Duration> {
         let (mut slot, hash) = self.slot(directory, name);
-        (std::mem::replace(&mut slot.missed, hash) == hash).then(|| {
-            slot.until = slot.until.max(Some(now + LEASE + GRACE));
-            LEASE
-        })
+        if slot.missed != hash {
+            slot.missed = hash;
+            return None;
+        }
+
+        slot.expiry = slot.expiry.max(Some(now + LEASE + GRACE));
+        Some(LEASE)
     }
 
     /// Returns how long the kernel may still report that the name does not exist.
     pub fn left(&self, directory: Ino, name: &[u8], now: Instant) -> Duration {
-        let until = self.slot(directory, name).0.until;
-        until.unwrap_or(now).saturating_duration_since(now)
+        let expiry = self.slot(directory, name).0.expiry;
+        expiry.unwrap_or(now).saturating_duration_since(now)
     }
 }
 

@@ -67,6 +67,7 @@ impl PendingAtimes {
         }
     }
 
+    /// Adds or replaces the pending time of `ino`, and returns the number of pending times.
     pub fn put(&self, ino: Ino, access: PendingAtime) -> usize {
         let mut pending = self.pending.lock();
         pending.insert(ino, access);
@@ -84,9 +85,9 @@ impl PendingAtimes {
             .collect()
     }
 
-    pub fn remove_written(&self, done: &[(Ino, PendingAtime)]) {
+    pub fn remove_written(&self, written: &[(Ino, PendingAtime)]) {
         let mut pending = self.pending.lock();
-        for (ino, access) in done {
+        for (ino, access) in written {
             if pending.get(ino) == Some(access) {
                 pending.remove(ino);
             }
@@ -97,15 +98,15 @@ impl PendingAtimes {
     /// Returns whether the write delay has expired. If so, the next access starts a new delay.
     pub fn is_due(&self, now: Timestamp) -> bool {
         let mut since = self.since.lock();
-        let due = since.is_some_and(|since| {
+        let is_due = since.is_some_and(|since| {
             let waited = now.seconds.saturating_sub(since.seconds);
             // Also due if the clock was set back.
             !(0..WRITE_DELAY_S).contains(&waited)
         });
-        if due {
+        if is_due {
             *since = None;
         }
-        due
+        is_due
     }
 
     pub fn set_mode(&self, mode: AccessTimes) {

@@ -48,13 +48,18 @@ impl PendingReads {
     }
 
     pub fn next_batch(&self) -> Vec<(Cid, i64)> {
-        self.pending.lock().iter().take(READ_BATCH_ROWS).map(|(root, at)| (*root, *at)).collect()
+        self.pending
+            .lock()
+            .iter()
+            .take(READ_BATCH_ROWS)
+            .map(|(root, read_s)| (*root, *read_s))
+            .collect()
     }
 
     pub fn remove_written(&self, page: &[(Cid, i64)]) {
         let mut pending = self.pending.lock();
-        for (root, at) in page {
-            if pending.get(root) == Some(at) {
+        for (root, read_s) in page {
+            if pending.get(root) == Some(read_s) {
                 pending.remove(root);
             }
         }
@@ -72,8 +77,8 @@ impl PendingReads {
 impl ReadThrottle {
     /// Whether a read at `now_s` is to be reported. If so, it becomes the last reported one.
     pub fn should_report(&self, now_s: i64) -> bool {
-        let before = self.0.load(Ordering::Relaxed);
-        if (0..READ_RESOLUTION_S).contains(&now_s.saturating_sub(before)) {
+        let reported_s = self.0.load(Ordering::Relaxed);
+        if (0..READ_RESOLUTION_S).contains(&now_s.saturating_sub(reported_s)) {
             return false;
         }
         self.0.store(now_s, Ordering::Relaxed);

@@ -75,9 +75,9 @@ impl References {
 
         if counts.iter().all(|count| *count == 0) {
             shard.counts.remove(&group);
-            let wanted = (shard.counts.len() * 2).max(MIN_CAPACITY);
-            if shard.counts.capacity() > wanted * 4 {
-                shard.counts.shrink_to(wanted);
+            let target_capacity = (shard.counts.len() * 2).max(MIN_CAPACITY);
+            if shard.counts.capacity() > target_capacity * 4 {
+                shard.counts.shrink_to(target_capacity);
             }
         }
         shard.orphans.remove(&ino)

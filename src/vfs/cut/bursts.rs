@@ -25,7 +25,7 @@ const NEW_FILES: u64 = 3;
 const MAX_PERMITS: u32 = 30;
 const PERMIT_INTERVAL: Duration = Duration::from_mins(1);
 
-/// How surely a change starts a burst.
+/// How strongly a change suggests that a burst begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BurstSign {
     Strong,
@@ -63,7 +63,9 @@ pub(crate) struct IntendedLosses<'b>(&'b Bursts);
 
 impl Drop for IntendedLosses<'_> {
     fn drop(&mut self) {
-        self.0.state.lock().restores -= 1;
+        let mut state = self.0.state.lock();
+        debug_assert!(state.restores > 0, "more restores have ended than begun");
+        state.restores -= 1;
     }
 }
 
@@ -135,8 +137,12 @@ impl Bursts {
         let quiet = (*self.quiet.get()?)?;
         let age_s = time.seconds.saturating_sub(record.mtime.seconds);
         let is_at_rest = record.size > 0 && age_s > quiet.as_secs().cast_signed();
-        (is_at_rest && is_first(&mut self.state.lock().overwritten, Instant::now(), quiet))
-            .then_some(BurstSign::Weak)
+        if !is_at_rest {
+            return None;
+        }
+
+        let starts_series = is_first(&mut self.state.lock().overwritten, Instant::now(), quiet);
+        starts_series.then_some(BurstSign::Weak)
     }
 
     /// Returns whether the rate limit allows another point before a burst.
@@ -151,9 +157,9 @@ impl Bursts {
 
     fn take_permit_at(&self, sign: BurstSign, now: Instant) -> bool {
         let mut state = self.state.lock();
-        let replenished = state.replenished_after_permit(sign, now);
-        state.replenished = replenished.or(state.replenished);
-        replenished.is_some()
+        let Some(replenished) = state.replenished_after_permit(sign, now) else { return false };
+        state.replenished = Some(replenished);
+        true
     }
 
     /// Declares the losses that follow to be what the user asked for.

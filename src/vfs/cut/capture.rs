@@ -31,8 +31,11 @@ pub(super) struct FrozenData {
 }
 
 fn freeze(state: &mut NodeState) -> Option<CapturedFile> {
-    let is_dirty = state.is_dirty();
-    let staging = state.staging_mut().filter(|_| is_dirty)?.freeze();
+    if !state.is_dirty() {
+        return None;
+    }
+
+    let staging = state.staging_mut()?.freeze();
     let hashes = state.hashes_mut().of(staging.id()).iter();
     let current = hashes.filter(|(leaf, hash)| staging.generation(**leaf) == hash.generation);
     let known = current.map(|(leaf, hash)| (*leaf, hash.link)).collect();
@@ -45,7 +48,7 @@ struct Files {
     /// Inodes from this number on were created after the cut.
     first_new: u64,
     /// `None` stands for a file whose stored record was up to date.
-    seen: HashMap<Ino, Option<CapturedFile>>,
+    captured: HashMap<Ino, Option<CapturedFile>>,
 }
 
 /// The cuts that have not seen every dirty file yet.
@@ -65,7 +68,7 @@ impl Captures {
         for files in self.active.read().iter() {
             let mut files = files.lock();
             if ino.0 < files.first_new
-                && let Entry::Vacant(entry) = files.seen.entry(ino)
+                && let Entry::Vacant(entry) = files.captured.entry(ino)
             {
                 entry.insert(file());
             }
@@ -85,36 +88,40 @@ impl Captures {
 
 /// The capture of one cut. Dropping it ends the capture.
 pub(super) struct Capture {
-    all: Arc<Captures>,
+    captures: Arc<Captures>,
     files: Arc<Mutex<Files>>,
 }
 
 impl Capture {
-    pub fn new(all: &Arc<Captures>) -> Self {
-        Self { all: Arc::clone(all), files: Arc::default() }
+    pub fn new(captures: &Arc<Captures>) -> Self {
+        Self { captures: Arc::clone(captures), files: Arc::default() }
     }
 
     /// Must be called at the moment of the cut, while no metadata can be committed.
     pub fn begin(&self, first_new: Ino) {
         self.files.lock().first_new = first_new.0;
-        let mut active = self.all.active.write();
+        let mut active = self.captures.active.write();
+        debug_assert!(
+            !active.iter().any(|files| Arc::ptr_eq(files, &self.files)),
+            "a capture has begun twice"
+        );
         active.push(Arc::clone(&self.files));
-        self.all.count.store(active.len(), Ordering::SeqCst);
+        self.captures.count.store(active.len(), Ordering::SeqCst);
     }
 
     /// Ends the capture, and returns the files that were dirty.
     pub fn into_files(self) -> Vec<(Ino, CapturedFile)> {
         let files = Arc::clone(&self.files);
         drop(self);
-        let seen = std::mem::take(&mut files.lock().seen);
-        seen.into_iter().filter_map(|(ino, file)| Some((ino, file?))).collect()
+        let captured = std::mem::take(&mut files.lock().captured);
+        captured.into_iter().filter_map(|(ino, file)| Some((ino, file?))).collect()
     }
 }
 
 impl Drop for Capture {
     fn drop(&mut self) {
-        let mut active = self.all.active.write();
+        let mut active = self.captures.active.write();
         active.retain(|files| !Arc::ptr_eq(files, &self.files));
-        self.all.count.store(active.len(), Ordering::SeqCst);
+        self.captures.count.store(active.len(), Ordering::SeqCst);
     }
 }

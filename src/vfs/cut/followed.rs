@@ -55,7 +55,9 @@ impl FollowerCuts {
 
             let mut files = Vec::new();
             for (ino, file) in patched {
-                files.extend(record_below(&view, ino, top)?.map(|row| (ino, row, file)));
+                if let Some(row) = record_below(&view, ino, top)? {
+                    files.push((ino, row, file));
+                }
             }
 
             let Some((ino, ..)) = files.iter().find(|(.., file)| file.missing_since.is_some())
@@ -93,8 +95,11 @@ impl FollowerCuts {
         let size = file.chain.size;
 
         // The leaves of another profile cannot be reused.
-        let base = file.base().map_or(Ok(None), |root| self.catalog.content(&root))?;
-        let base = base.filter(|base| base.profile.is_empty());
+        let base = match file.base() {
+            Some(root) => self.catalog.content(&root)?.filter(|base| base.profile.is_empty()),
+            None => None,
+        };
+
         let staged = file.changed_leaves(leaf_size, base.is_none());
         let mut changes = Changed { leaves: BTreeMap::new(), zeros: staged.zeros };
         for index in staged.data {
@@ -105,7 +110,7 @@ impl FollowerCuts {
         }
 
         let record = InodeRecord {
-            content: file.base().filter(|_| base.is_some()),
+            content: if base.is_some() { file.base() } else { None },
             profile: String::new(),
             holes: base.map_or(0, |base| base.holes),
             mtime: file.chain.mtime,

@@ -99,7 +99,8 @@ impl PointMaker {
         self.finish_begun(&mut state)?;
 
         let is_written = state.writes != self.bursts.writes();
-        Ok(self.points.unchanged_state()?.filter(|_| !is_written))
+        let unchanged_state = self.points.unchanged_state()?;
+        Ok(if is_written { None } else { unchanged_state })
     }
 
     /// Creates an unlisted point, unless the newest point has the present state.
@@ -110,7 +111,11 @@ impl PointMaker {
         drop(state);
 
         let newest = self.points.list().newest_finished().map(|point| point.number);
-        if is_written || !newest.map_or(Ok(false), |number| self.points.is_current(number))? {
+        let is_current = match newest {
+            Some(number) if !is_written => self.points.is_current(number)?,
+            _ => false,
+        };
+        if !is_current {
             self.create(PointKind::Unlisted)?;
         }
         Ok(())
@@ -133,7 +138,8 @@ impl PointMaker {
     }
 
     fn before_burst(self: &Arc<Self>, sign: Option<BurstSign>) {
-        if let Some(Err(error)) = sign.map(|sign| self.begin_point_before_burst(sign)) {
+        let Some(sign) = sign else { return };
+        if let Err(error) = self.begin_point_before_burst(sign) {
             tracing::warn!(%error, "cannot create a restore point before a burst of changes");
         }
     }
@@ -193,8 +199,10 @@ impl PointMaker {
     /// false if that was reached.
     fn finish_quickly(self: &Arc<Self>) -> Result<bool> {
         let maker = Arc::clone(self);
-        let finished = within(QUICK_DEADLINE, move || maker.finish());
-        Ok(finished.map_err(ReplicationError::Io)?.transpose()?.is_some())
+        match within(QUICK_DEADLINE, move || maker.finish()).map_err(ReplicationError::Io)? {
+            Some(finished) => finished.map(|()| true),
+            None => Ok(false),
+        }
     }
 
     /// Only one point can be in progress. Unless the previous one is quickly finished, it has to
@@ -217,10 +225,13 @@ impl PointMaker {
             state = relocked;
         }
 
-        if state.begun.is_none()
-            && (state.writes != bursts.writes() || self.points.unchanged_state()?.is_none())
-            && bursts.take_permit(sign)
-        {
+        if state.begun.is_some() {
+            return Ok(());
+        }
+
+        let has_changed =
+            state.writes != bursts.writes() || self.points.unchanged_state()?.is_none();
+        if has_changed && bursts.take_permit(sign) {
             state.begun = Some(self.begin_point(PointKind::BeforeBurst)?);
             state.is_quick = is_quick;
             self.replicator.registry().activity().note();
@@ -248,12 +259,9 @@ impl PointMaker {
         state: &mut PointState,
         BegunPoint { point, capture, writes, hold }: BegunPoint,
     ) -> Result<RestorePoint> {
-        let finished = self.seal_point(&point, capture, &mut state.deltas).and_then(|sealed| {
-            self.cuts.sync_sealed(&sealed)?;
-            let point = self.points.finish(point, &sealed)?;
-            self.replicator.submit(&roots_of(&sealed));
-            Ok(point)
-        });
+        debug_assert!(state.begun.is_none(), "two restore points are in progress");
+
+        let finished = self.store_point(point, capture, &mut state.deltas);
         drop(hold);
 
         let Ok(point) = finished else {
@@ -266,6 +274,20 @@ impl PointMaker {
         Ok(point)
     }
 
+    /// Seals the point's dirty files, records the point, and queues their content for replication.
+    fn store_point(
+        &self,
+        point: RestorePoint,
+        capture: Capture,
+        tips: &mut ChainTips,
+    ) -> Result<RestorePoint> {
+        let sealed = self.seal_point(&point, capture, tips)?;
+        self.cuts.sync_sealed(&sealed)?;
+        let point = self.points.finish(point, &sealed)?;
+        self.replicator.submit(&roots_of(&sealed));
+        Ok(point)
+    }
+
     fn seal_point(
         &self,
         point: &RestorePoint,
@@ -275,25 +297,23 @@ impl PointMaker {
         let files = self.cuts.end_capture(capture);
         let view = self.views.at(point.number)?;
         let mut sealed = Vec::new();
-        let earlier = if point.is_pinned() { ChainTips::new() } else { std::mem::take(tips) };
-        let mut deltas = DeltaWriter::new(&self.deltas, earlier);
+        let previous_tips = if point.is_pinned() { ChainTips::new() } else { std::mem::take(tips) };
+        let mut deltas = DeltaWriter::new(&self.deltas, previous_tips);
         for (ino, file) in files {
             let Some(row) = record_below(&view, ino, Ino::ROOT)? else { continue };
-            sealed.push(match self.cuts.seal(&view, ino, &row, file) {
+            let commit = match self.cuts.seal(&view, ino, &row, file) {
                 Ok(SealedFile { commit, .. }) if point.is_pinned() => commit,
                 // The file's own commit has queued its content.
                 Ok(SealedFile { commit, edit: None }) => ContentCommit { enqueue: false, ..commit },
-                Ok(SealedFile { commit, edit: Some(edit) }) => {
-                    match deltas.add(&commit, &edit) {
-                        Ok(true) => without_replicas(commit),
-                        Ok(false) => commit,
-                        Err(error) => {
-                            let file = self.inodes.event_subject(ino);
-                            tracing::warn!(file, %error, "cannot store a delta; uploading whole blocks");
-                            commit
-                        }
+                Ok(SealedFile { commit, edit: Some(edit) }) => match deltas.add(&commit, &edit) {
+                    Ok(true) => without_replicas(commit),
+                    Ok(false) => commit,
+                    Err(error) => {
+                        let file = self.inodes.event_subject(ino);
+                        tracing::warn!(file, %error, "cannot store a delta; uploading whole blocks");
+                        commit
                     }
-                }
+                },
                 // One such file must not leave all others without restore points.
                 Err(error) if !point.is_pinned() => {
                     let file = self.inodes.event_subject(ino);
@@ -301,7 +321,8 @@ impl PointMaker {
                     self.lost_content(ino, &row)
                 }
                 Err(error) => return Err(error),
-            });
+            };
+            sealed.push(commit);
         }
 
         tips.extend(deltas.into_tips());

@@ -12,7 +12,7 @@ use crate::metadata::{Catalog, ContentCommit, Database, InodeRecord, TreeView, V
 use crate::runtime::Clock;
 use crate::store::{LocalStore, StagedLeaves};
 use crate::types::macros::component;
-use crate::types::{Cid, Ino};
+use crate::types::{Cid, Ino, SegmentId};
 use crate::vfs::base::Base;
 use crate::vfs::base::inodes::Inodes;
 use crate::vfs::base::policies::Policies;
@@ -77,12 +77,13 @@ impl Cuts {
         file: CapturedFile,
     ) -> Result<SealedFile> {
         // The file may have been moved or deleted since.
-        let numbers = self.policies.policy_numbers_in(view, ino, row)?;
+        let policy_numbers = self.policies.policy_numbers_in(view, ino, row)?;
         match file {
-            CapturedFile::Committed(commit) => {
-                Ok(SealedFile { commit: self.builder.with_policy(*commit, numbers), edit: None })
-            }
-            CapturedFile::Frozen(data) => self.seal_frozen(ino, numbers, *data),
+            CapturedFile::Committed(commit) => Ok(SealedFile {
+                commit: self.builder.with_policy(*commit, policy_numbers),
+                edit: None,
+            }),
+            CapturedFile::Frozen(data) => self.seal_frozen(ino, policy_numbers, *data),
         }
     }
 
@@ -93,13 +94,58 @@ impl Cuts {
         Ok(self.store.sync_appended()?)
     }
 
-    fn seal_frozen(&self, ino: Ino, numbers: Vec<u32>, data: FrozenData) -> Result<SealedFile> {
-        let is_foreign = !data.record.profile.is_empty();
-        let StagedLeaves { data: dirty, zeros } = data.staging.leaves_to_commit(is_foreign)?;
+    fn seal_frozen(
+        &self,
+        ino: Ino,
+        policy_numbers: Vec<u32>,
+        data: FrozenData,
+    ) -> Result<SealedFile> {
+        let changes = self.store_frozen_leaves(&data)?;
+
+        let FrozenData { record, staging, .. } = data;
+        let id = staging.id();
+        let original_size = staging.original_size();
+        let size = staging.len();
+        let mut hashes = Vec::with_capacity(changes.leaves.len());
+        for (&index, &link) in &changes.leaves {
+            let generation = staging.generation(index);
+            hashes.push((index, LeafHash { generation, link, checksums: None }));
+        }
+        staging.confirm()?;
+        self.share_hashes(ino, id, hashes);
+
+        let rebuild = Rebuild { ino, record: &record, original_size, size, changes: &changes };
+        let commit = self.builder.store_nodes(&rebuild, policy_numbers)?;
+        let edit = SealedEdit { base: record, base_size: original_size, changes };
+        Ok(SealedFile { commit, edit: Some(edit) })
+    }
+
+    /// Gives the hashes to the live file, so that its own commit need not hash these leaves again.
+    fn share_hashes(&self, ino: Ino, staging: SegmentId, hashes: Vec<(u64, LeafHash)>) {
+        if self.options.profile.raw_leaves
+            && let Some(node) = self.nodes.get(ino)
+            && let Some(mut state) = node.state.try_write()
+            && state.staging().is_some_and(|live| live.id() == staging)
+        {
+            let known = state.hashes_mut().of(staging);
+            for (index, hash) in hashes {
+                if known.get(&index).is_none_or(|newest| newest.generation < hash.generation) {
+                    known.insert(index, hash);
+                }
+            }
+        }
+    }
+
+    /// Hashes and stores the changed leaves, in parallel when there are many.
+    fn store_frozen_leaves(&self, data: &FrozenData) -> Result<Changed> {
+        let has_other_profile = !data.record.profile.is_empty();
+        let StagedLeaves { data: dirty, zeros } =
+            data.staging.leaves_to_commit(has_other_profile)?;
+
         let threads = self.options.hash_threads.min(dirty.len() / LEAVES_PER_THREAD).max(1);
         let parts: Vec<&[u64]> = dirty.chunks(dirty.len().div_ceil(threads).max(1)).collect();
         let store = |part: &&[u64]| -> Result<Vec<(u64, Link)>> {
-            part.iter().map(|index| Ok((*index, self.store_frozen_leaf(&data, *index)?))).collect()
+            part.iter().map(|index| Ok((*index, self.store_frozen_leaf(data, *index)?))).collect()
         };
         let stored = match parts.as_slice() {
             [only] => vec![store(only)],
@@ -110,41 +156,7 @@ impl Cuts {
         for part in stored {
             changes.leaves.extend(part?);
         }
-
-        let FrozenData { record, staging, .. } = data;
-        let id = staging.id();
-        let original_size = staging.original_size();
-        let size = staging.len();
-        let hashes: Vec<(u64, LeafHash)> = changes
-            .leaves
-            .iter()
-            .map(|(at, link)| {
-                (
-                    *at,
-                    LeafHash { generation: staging.generation(*at), link: *link, checksums: None },
-                )
-            })
-            .collect();
-        staging.confirm()?;
-
-        // The file's own commit need not hash these leaves again.
-        if self.options.profile.raw_leaves
-            && let Some(node) = self.nodes.get(ino)
-            && let Some(mut state) = node.state.try_write()
-            && state.staging().is_some_and(|live| live.id() == id)
-        {
-            let known = state.hashes_mut().of(id);
-            for (index, hash) in hashes {
-                if known.get(&index).is_none_or(|newest| newest.generation < hash.generation) {
-                    known.insert(index, hash);
-                }
-            }
-        }
-
-        let rebuild = Rebuild { ino, record: &record, original_size, size, changes: &changes };
-        let commit = self.builder.store_nodes(&rebuild, numbers)?;
-        let edit = SealedEdit { base: record, base_size: original_size, changes };
-        Ok(SealedFile { commit, edit: Some(edit) })
+        Ok(changes)
     }
 
     fn store_frozen_leaf(&self, data: &FrozenData, index: u64) -> Result<Link> {
@@ -175,7 +187,9 @@ impl Cuts {
 
     /// Like [`Self::cut`], after the caller has called [`Committer::commit_closed_files`].
     pub fn cut_now(&self, top: Ino) -> Result<Cut<'_>> {
-        if let Some(follower) = self.follower.as_ref().filter(|_| !top.is_in_restore_points()) {
+        if let Some(follower) = &self.follower
+            && !top.is_in_restore_points()
+        {
             return follower.cut(top);
         }
 

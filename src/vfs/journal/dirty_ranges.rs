@@ -20,8 +20,12 @@ pub(crate) struct DirtyRanges {
 
 impl DirtyRanges {
     pub fn wrote(&mut self, range: Range<u64>) {
+        if self.unknown {
+            return;
+        }
+
+        debug_assert!(self.ranges.len() < MAX_RANGES, "the ranges were not merged at their limit");
         match self.ranges.last_mut() {
-            _ if self.unknown => {}
             Some(last) if last.end == range.start => last.end = range.end,
             _ => self.ranges.push(range),
         }
@@ -44,6 +48,10 @@ impl DirtyRanges {
 
     /// Returns the changes to a file of `size` bytes, of which `base_size` overlay committed content.
     pub fn edit(&self, size: u64, base_size: u64) -> Option<Edit> {
+        if self.unknown {
+            return None;
+        }
+
         let overlay_end = base_size.next_multiple_of(PAGE);
         let widen = |range: &Range<u64>| {
             let start =
@@ -54,10 +62,11 @@ impl DirtyRanges {
         };
         let mut ranges = self.ranges.iter().filter(|range| !range.is_empty()).map(widen).collect();
         merge(&mut ranges);
-        (!self.unknown).then(|| Edit { keep: self.keep.unwrap_or(size), size, ranges })
+        Some(Edit { keep: self.keep.unwrap_or(size), size, ranges })
     }
 }
 
+/// Sorts the ranges, drops the empty ones, and joins those that touch.
 fn merge(ranges: &mut Vec<Range<u64>>) {
     ranges.retain(|range| !range.is_empty());
     ranges.sort_unstable_by_key(|range| range.start);

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::metadata::{Chain, Chains};
+use crate::metadata::{Chain, Chains, InodeRecord};
 use crate::replication::{Edit, Journal, Quorum, Replicator};
 use crate::runtime::failpoint;
 use crate::store::Staging;
@@ -28,6 +28,12 @@ use crate::vfs::write::staged::Flusher;
 const SMALL_PATCH_BYTES: u64 = 1 << 20;
 /// The limit for a change that fills less than half of the leaves that it touches.
 const SCATTERED_PATCH_BYTES: u64 = 4 << 20;
+/// A file is sealed if that uploads at most this many times the bytes written, or `CHEAP_BYTES`.
+const MAX_AMPLIFICATION: u64 = 2;
+const CHEAP_BYTES: u64 = 4 << 20;
+/// The scrub does not read the journal, so no change stays there for longer.
+const MAX_AGE: Duration = Duration::from_hours(6);
+const LOCK_WAIT: Duration = Duration::from_millis(100);
 
 pub(crate) enum Patched {
     /// The chain has all of the file's changes.
@@ -72,38 +78,38 @@ impl Patcher {
         }
 
         let state = &mut *node.state.write();
-        let staging = state.staging().filter(|staging| !staging.is_empty());
+        let Some(staging) = state.staging() else { return Ok(Patched::Unsuitable) };
         // A file with several names has several policies.
-        let Some(staging) = staging.filter(|_| state.is_dirty() && state.record().nlink == 1)
-        else {
+        if staging.is_empty() || !state.is_dirty() || state.record().nlink != 1 {
             return Ok(Patched::Unsuitable);
-        };
-
-        let edit = state.unjournaled().edit(staging.len(), staging.base_size());
-        let Some(edit) =
-            edit.filter(|edit| self.is_suitable(edit, quorum, state.chain().is_some()))
-        else {
-            return Ok(Patched::Unsuitable);
-        };
-        if let Some(base) = &state.record().content
-            && self.journal.progress(base, &quorum.policy)?.is_none_or(|at| at.have < at.want)
-        {
-            return Ok(Patched::NeedsBase);
         }
-        if let Some(chain) = state.chain().filter(|_| node.pending.is_journaled()) {
+
+        let Some(edit) = state.unjournaled().edit(staging.len(), staging.base_size()) else {
+            return Ok(Patched::Unsuitable);
+        };
+        if !self.is_suitable(&edit, quorum, state.chain().is_some()) {
+            return Ok(Patched::Unsuitable);
+        }
+
+        // A patch is useless without the content that it applies to.
+        if let Some(base) = &state.record().content {
+            let copies = self.journal.progress(base, &quorum.policy)?;
+            if copies.is_none_or(|copies| copies.have < copies.want) {
+                return Ok(Patched::NeedsBase);
+            }
+        }
+        if let Some(chain) = state.chain()
+            && node.pending.is_journaled()
+        {
             return Ok(Patched::Added(chain.clone()));
         }
 
-        let base = self.reader.base_of(state.record(), staging.original_size());
-        let mut data = vec![0; edit.bytes() as usize];
-        let mut rest = data.as_mut_slice();
-        for range in &edit.ranges {
-            let part;
-            (part, rest) = rest.split_at_mut((range.end - range.start) as usize);
-            staging.read_at(range.start, part, &base)?;
-        }
+        let data = self.read_changed_bytes(state.record(), staging, &edit)?;
 
-        state.staging_mut().into_iter().for_each(Staging::allow_large_row);
+        // The local disk comes first: a backend must never have a change that it lacks.
+        if let Some(staging) = state.staging_mut() {
+            staging.allow_large_row();
+        }
         if !state.staging().is_some_and(Staging::fits_record) {
             sync(state)?;
         }
@@ -123,26 +129,50 @@ impl Patcher {
         Ok(Patched::Added(chain))
     }
 
+    /// Returns the bytes in the ranges of `edit`, one range after the other.
+    fn read_changed_bytes(
+        &self,
+        record: &InodeRecord,
+        staging: &Staging,
+        edit: &Edit,
+    ) -> Result<Vec<u8>> {
+        let base = self.reader.base_of(record, staging.original_size());
+        let mut data = vec![0; edit.bytes() as usize];
+        let mut rest = data.as_mut_slice();
+        for range in &edit.ranges {
+            debug_assert!(range.end <= staging.len(), "a patch reaches beyond the end of its file");
+            let (buffer, tail) = rest.split_at_mut((range.end - range.start) as usize);
+            staging.read_at(range.start, buffer, &base)?;
+            rest = tail;
+        }
+        Ok(data)
+    }
+
+    /// Returns whether `edit` should become a patch instead of a commit.
     fn is_suitable(&self, edit: &Edit, quorum: &Quorum, has_chain: bool) -> bool {
         let bytes = edit.bytes();
-        let leaf = u64::from(self.options.profile.chunk_size);
+        let leaf_size = u64::from(self.options.profile.chunk_size);
         if bytes > SCATTERED_PATCH_BYTES {
             return false;
         }
 
-        let mut leaves: Vec<u64> =
-            edit.ranges.iter().flat_map(|at| at.start / leaf..at.end.div_ceil(leaf)).collect();
+        let mut leaves: Vec<u64> = edit
+            .ranges
+            .iter()
+            .flat_map(|range| range.start / leaf_size..range.end.div_ceil(leaf_size))
+            .collect();
         leaves.dedup();
-        let is_small = bytes < SMALL_PATCH_BYTES || bytes * 2 < leaves.len() as u64 * leaf;
-        let touched = leaves.iter().map(|index| edit.size.saturating_sub(index * leaf).min(leaf));
+        let is_small = bytes < SMALL_PATCH_BYTES || bytes * 2 < leaves.len() as u64 * leaf_size;
+        let touched =
+            leaves.iter().map(|index| edit.size.saturating_sub(index * leaf_size).min(leaf_size));
         // A commit would also upload the leaves of the earlier patches.
-        let leaf_bytes = touched.sum::<u64>().max(if has_chain { leaf } else { 0 });
+        let leaf_bytes = touched.sum::<u64>().max(if has_chain { leaf_size } else { 0 });
         is_small && self.journal.takes_data(quorum, bytes, leaf_bytes)
     }
 
     /// Puts all changes of a file that is due for replication into the journal, if that is much
     /// cheaper or faster than a commit. Returns false if the file must be committed. One that is
-    /// being synced stays due, and is looked at again in the next tick.
+    /// being synced stays due, and is checked again in the next tick.
     pub fn defer_seal(&self, node: &Node, changes: &Changes, now: Instant) -> Result<bool> {
         let is_old = now.saturating_duration_since(changes.dirty_since) >= MAX_AGE;
         if is_old || changes.closed.is_some() {
@@ -156,8 +186,8 @@ impl Patcher {
 
         let Some(state) = node.state.try_read_for(LOCK_WAIT) else { return Ok(true) };
         let Some(staging) = state.staging() else { return Ok(false) };
-        let leaves =
-            staging.leaves_to_commit(!state.record().profile.is_empty())?.data.len() as u64;
+        let has_other_profile = !state.record().profile.is_empty();
+        let leaves = staging.leaves_to_commit(has_other_profile)?.data.len() as u64;
         drop(state);
         let leaf_bytes = leaves * u64::from(self.options.profile.chunk_size);
 
@@ -167,9 +197,13 @@ impl Patcher {
             return Ok(false);
         }
 
-        let patched =
-            self.patch_node(node, &quorum, |state| self.flusher.sync_staging(node, state))?;
-        let Patched::Added(chain) = patched else { return Ok(matches!(patched, Patched::Busy)) };
+        let sync = |state: &mut NodeState| self.flusher.sync_staging(node, state);
+        let chain = match self.patch_node(node, &quorum, sync)? {
+            Patched::Added(chain) => chain,
+            Patched::Busy => return Ok(true),
+            Patched::NeedsBase | Patched::Unsuitable => return Ok(false),
+        };
+
         self.flusher.persisting(|| Ok(self.journal.flush(Some(&chain))?))?;
         if !self.journal.reaches_every_backend(&chain) {
             return Ok(false);
@@ -178,13 +212,6 @@ impl Patcher {
         Ok(true)
     }
 }
-
-/// A file is sealed if that uploads at most this many times the bytes written, or `CHEAP_BYTES`.
-const MAX_AMPLIFICATION: u64 = 2;
-const CHEAP_BYTES: u64 = 4 << 20;
-/// The scrub does not read the journal, so no change stays there for longer.
-const MAX_AGE: Duration = Duration::from_hours(6);
-const LOCK_WAIT: Duration = Duration::from_millis(100);
 
 /// Returns whether the leaves that writes have touched are far larger than those writes.
 pub(in crate::vfs) fn is_costly_to_upload(leaf_bytes: u64, written: u64) -> bool {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use crate::metadata::{Chain, Chains, RecordSource, Tree};
 use crate::replication::{Checkpointer, Journal, Replicator};
-use crate::runtime::{Shutdown, Worker, failpoint};
+use crate::runtime::{Clock, Shutdown, Worker, failpoint};
 use crate::types::Ino;
 use crate::types::macros::component;
 use crate::vfs::base::Base;
@@ -22,6 +22,7 @@ use crate::vfs::node::{Node, NodeTable};
 use crate::vfs::shared::Shared;
 use crate::vfs::write::commit::Committer;
 use crate::vfs::write::commit_queue::CommitQueue;
+use crate::vfs::write::pending::Changes;
 
 const TICK: Duration = Duration::from_millis(250);
 /// Closed files are sealed when none has been closed for `QUIET`, or when they reach a limit.
@@ -47,6 +48,7 @@ component! {
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         checkpointer: Arc<Checkpointer> = Arc::clone(&shared.checkpointer),
         journal: Arc<Journal> = Arc::clone(&shared.journal),
+        clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
         commit_queue: Arc<CommitQueue> = Arc::clone(&shared.commit_queue),
         locks: Arc<FileLocks> = Arc::clone(&base.locks),
@@ -60,36 +62,38 @@ impl Sealer {
     pub fn start(self: &Arc<Self>, shutdown: Shutdown) -> std::io::Result<()> {
         let weak = Arc::downgrade(self);
         let activity = self.replicator.registry().activity().clone();
+        let clock = Arc::clone(&self.clock);
         Worker::new("cairn-seal").run(move || {
-            let mut checkpointed = Instant::now();
-            let mut failing = false;
+            let mut last_checkpoint = clock.instant();
+            let mut was_failing = false;
             while !activity.pause(&shutdown, TICK) {
-                let Some(sealer) =
-                    weak.upgrade().filter(|sealer| !sealer.commit_queue.is_stopped())
-                else {
+                let Some(sealer) = weak.upgrade() else { return };
+                if sealer.commit_queue.is_stopped() {
                     return;
-                };
-                let result = sealer.seal_tick(&mut checkpointed);
-                if let (Err(error), false) = (&result, failing) {
+                }
+
+                let result = sealer.seal_tick(&mut last_checkpoint);
+                if let Err(error) = &result
+                    && !was_failing
+                {
                     tracing::error!(%error, "cannot update the journal; retrying");
                 }
-                failing = result.is_err();
+                was_failing = result.is_err();
             }
         })
     }
 
-    fn seal_tick(&self, checkpointed: &mut Instant) -> Result<()> {
+    fn seal_tick(&self, last_checkpoint: &mut Instant) -> Result<()> {
         let chains = self.chains.all();
-        let is_large = self.journal.is_large() && checkpointed.elapsed() >= CHECKPOINT_INTERVAL;
-        let seal_all = self.journal.take_interrupted() || is_large;
+        let must_trim = self.journal.is_large() && self.may_checkpoint(*last_checkpoint);
+        let seal_all = self.journal.take_interrupted() || must_trim;
+
         let mut nodes: Vec<_> = chains.keys().filter_map(|ino| self.nodes.get(*ino)).collect();
         if !seal_all {
-            nodes.retain(|node| {
-                node.pending.get().is_some_and(|one| one.closed.is_some() && !one.commit_queued)
-            });
+            let awaits_seal = |changes: Changes| changes.closed.is_some() && !changes.commit_queued;
+            nodes.retain(|node| node.pending.get().is_some_and(awaits_seal));
         }
-
-        if seal_all || is_batch_due(&nodes) {
+        if seal_all || self.is_batch_due(&nodes) {
             for node in &nodes {
                 node.pending.update(|changes| changes.commit_queued = true);
                 self.committer.commit_later(node);
@@ -99,25 +103,40 @@ impl Sealer {
         if chains.is_empty() {
             self.sealing_is_slow.store(false, Ordering::Relaxed);
         }
-
         self.release_chains(chains, false)?;
-        let fills_gap = checkpointed.elapsed() >= CHECKPOINT_INTERVAL
+
+        let fills_gap = self.may_checkpoint(*last_checkpoint)
             && self.is_checkpoint_due.swap(false, Ordering::Relaxed);
         if seal_all || fills_gap {
-            *checkpointed = Instant::now();
+            *last_checkpoint = self.clock.instant();
             self.checkpointer.write_local()?;
         }
 
-        // Also drops the change times that have been replicated.
+        self.record_if_due()
+    }
+
+    fn may_checkpoint(&self, last_checkpoint: Instant) -> bool {
+        self.clock.instant() - last_checkpoint >= CHECKPOINT_INTERVAL
+    }
+
+    /// Returns whether the `closed` files should be sealed now, instead of waiting for more.
+    fn is_batch_due(&self, closed: &[Arc<Node>]) -> bool {
+        let files: Vec<_> = closed.iter().filter_map(|node| node.pending.get()).collect();
+        is_batch_due_at(&files, self.clock.instant())
+    }
+
+    /// Writes a record if the changes that no record has would otherwise exceed the batching delay.
+    fn record_if_due(&self) -> Result<()> {
+        // Called for its side effect: it drops the change times that have been replicated.
         self.journal.lag();
-        if let Some((age, delay)) =
-            self.record_source.uncaptured_age().zip(self.journal.batching_delay())
-        {
-            self.replicator.registry().activity().note();
-            // Uploads take the whole delay once more, after the commit.
-            if age + TICK >= delay / 2 {
-                self.record_in_background()?;
-            }
+
+        let Some(age) = self.record_source.uncaptured_age() else { return Ok(()) };
+        let Some(delay) = self.journal.batching_delay() else { return Ok(()) };
+        self.replicator.registry().activity().note();
+
+        // Uploads take the whole delay once more, after the commit.
+        if age + TICK >= delay / 2 {
+            self.record_in_background()?;
         }
         Ok(())
     }
@@ -169,13 +188,17 @@ impl Sealer {
 
     fn is_obsolete(&self, ino: Ino, chain: &Chain, acknowledging: bool) -> Result<bool> {
         let Some(inode) = self.tree.linked_inode(ino)? else { return Ok(true) };
-        let Some(root) = inode.content.filter(|_| chain.is_sealed(&inode)) else {
-            return Ok(chain.is_sealed(&inode));
-        };
+        if !chain.is_sealed(&inode) {
+            return Ok(false);
+        }
+        let Some(root) = inode.content else { return Ok(true) };
+
         let policy = self.policies.policy_of_locked(&inode)?;
-        let Some(at) = self.journal.progress(&root, &policy)? else { return Ok(false) };
+        let Some(copies) = self.journal.progress(&root, &policy)? else { return Ok(false) };
+        let meets_level = copies.have >= copies.want;
         let is_outdated = acknowledging && !chain.ends_at(inode.size, inode.mtime);
-        Ok(at.have >= at.want && (is_outdated || at.held >= at.reachable.min(policy.target.into())))
+        let has_due_copies = copies.held >= copies.reachable.min(policy.target.into());
+        Ok(meets_level && (is_outdated || has_due_copies))
     }
 
     /// Seals the closed files in the journal, and waits briefly until their blocks reach the policy's
@@ -192,16 +215,17 @@ impl Sealer {
         let chains = self.chains.all();
         let nodes = chains.keys().filter_map(|ino| self.nodes.get(*ino));
         let closed =
-            nodes.filter(|node| node.pending.get().is_some_and(|one| one.closed.is_some()));
+            nodes.filter(|node| node.pending.get().is_some_and(|changes| changes.closed.is_some()));
         let commits: Vec<_> = closed.map(|node| self.committer.begin_commit(&node)).collect();
         let settle = async {
             futures_util::future::try_join_all(commits).await?;
             for (ino, chain) in &chains {
-                let inode = self.tree.linked_inode(*ino)?.filter(|inode| chain.is_sealed(inode));
-                if let Some((root, inode)) = inode.and_then(|inode| Some((inode.content?, inode))) {
-                    self.replicator
-                        .level_of_write(&root, &self.policies.policy_of_locked(&inode)?)
-                        .await?;
+                if let Some(inode) = self.tree.linked_inode(*ino)?
+                    && chain.is_sealed(&inode)
+                    && let Some(root) = inode.content
+                {
+                    let policy = self.policies.policy_of_locked(&inode)?;
+                    self.replicator.level_of_write(&root, &policy).await?;
                 }
             }
 
@@ -217,10 +241,37 @@ impl Sealer {
     }
 }
 
-fn is_batch_due(closed: &[Arc<Node>]) -> bool {
-    let changes: Vec<_> = closed.iter().filter_map(|node| node.pending.get()).collect();
-    changes.len() >= BATCH_FILES
-        || changes.iter().map(|one| one.written).sum::<u64>() >= BATCH_BYTES
-        || changes.iter().any(|one| one.uncommitted_since.elapsed() >= BATCH_AGE)
-        || changes.iter().all(|one| one.closed.is_some_and(|at| at.elapsed() >= QUIET))
+fn is_batch_due_at(files: &[Changes], now: Instant) -> bool {
+    let is_quiet = |closed: Instant| now.saturating_duration_since(closed) >= QUIET;
+    files.len() >= BATCH_FILES
+        || files.iter().map(|changes| changes.written).sum::<u64>() >= BATCH_BYTES
+        || files.iter().any(|changes| changes.age(now) >= BATCH_AGE)
+        || files.iter().all(|changes| changes.closed.is_some_and(is_quiet))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{BATCH_AGE, QUIET, is_batch_due_at};
+    use crate::runtime::{Clock, PausedClock};
+    use crate::vfs::write::pending::Pending;
+
+    #[test]
+    fn batch_is_due_after_a_pause_or_at_its_age_limit() {
+        let clock = PausedClock::new();
+        let file = Pending::default();
+        let close = || file.update(|changes| changes.closed = Some(clock.instant()));
+        let is_due = || is_batch_due_at(file.get().as_slice(), clock.instant());
+
+        file.changed(clock.instant());
+        close();
+        assert!(!is_due());
+        clock.advance(QUIET);
+        assert!(is_due());
+
+        close();
+        assert!(!is_due());
+        clock.advance(BATCH_AGE);
+        close();
+        assert!(is_due());
+    }
 }

@@ -134,7 +134,7 @@ impl Attributes {
 
     fn own_attributes(&self, ino: Ino) -> Result<InodeRecord> {
         // Fetch the pending atime first: if it is written in between, the record has it.
-        let waiting = self.read_times.pending_atime(ino);
+        let pending_atime = self.read_times.pending_atime(ino);
         if let Some(node) = self.nodes.get(ino) {
             let mut record = match node.read_or_snapshot() {
                 Ok(state) => {
@@ -153,12 +153,12 @@ impl Attributes {
                     snapshot
                 }
             };
-            overlay_atime(waiting, &mut record);
+            overlay_atime(pending_atime, &mut record);
             return Ok(record);
         }
 
         let mut record = self.inodes.record(ino)?;
-        overlay_atime(waiting, &mut record);
+        overlay_atime(pending_atime, &mut record);
         Ok(record)
     }
 
@@ -174,35 +174,46 @@ impl Attributes {
         }
 
         if let Some(size) = set.size {
-            let node = self.inodes.node(ino)?;
-            match node.row().kind {
-                FileKind::File => {}
-                FileKind::Directory => return Err(rustix::io::Errno::ISDIR.into()),
-                _ => return Err(rustix::io::Errno::INVAL.into()),
-            }
+            self.set_size(ino, size, set.handle)?;
+        }
+        self.update_record(ino, set)?;
+        self.get(ino)
+    }
 
-            self.writer.truncate_node(&node, size, None)?;
-            if let Some(id) = set.handle {
-                self.handles.get(id)?.note_write();
-            }
-
-            if node.opens.load(Ordering::Acquire) == 0 {
-                self.committer.commit_later(&node);
-            }
+    fn set_size(&self, ino: Ino, size: u64, handle: Option<HandleId>) -> Result<()> {
+        let node = self.inodes.node(ino)?;
+        match node.row().kind {
+            FileKind::File => {}
+            FileKind::Directory => return Err(rustix::io::Errno::ISDIR.into()),
+            _ => return Err(rustix::io::Errno::INVAL.into()),
         }
 
+        self.writer.truncate_node(&node, size, None)?;
+        if let Some(id) = handle {
+            self.handles.get(id)?.note_write();
+        }
+
+        // No close will commit a file that is not open.
+        if node.opens.load(Ordering::Acquire) == 0 {
+            self.committer.commit_later(&node);
+        }
+        Ok(())
+    }
+
+    /// Applies the mode, owner and times of `set` to the stored record and to the open file.
+    fn update_record(&self, ino: Ino, set: &SetAttr) -> Result<()> {
         let now = self.clock.now();
         let time = |time: Option<Option<Timestamp>>| time.map(|time| time.unwrap_or(now));
         let atime = time(set.atime);
         let mtime = time(set.mtime);
         let owner_changes = set.uid.is_some() || set.gid.is_some();
-        let rows = set.mode.is_some()
+        let changes_record = set.mode.is_some()
             || owner_changes
             || set.no_privileges
             || atime.is_some()
             || mtime.is_some();
-        if !rows {
-            return self.get(ino);
+        if !changes_record {
+            return Ok(());
         }
 
         // Hold the state lock. A concurrent commit would overwrite this mtime, and its content
@@ -233,7 +244,9 @@ impl Attributes {
         })?;
 
         self.inode_cache.invalidate(ino);
-        if let (Some(node), Some(mut state)) = (&node, state.take()) {
+        if let Some(node) = &node
+            && let Some(mut state) = state.take()
+        {
             state.apply_stored_record(row);
             if let Some(mtime) = mtime {
                 state.set_mtime(mtime);
@@ -241,7 +254,7 @@ impl Attributes {
                     self.chains.set_mtime(ino, mtime)?;
                 } else if state.is_dirty() {
                     // The staged record has an mtime of its own.
-                    node.pending.changed();
+                    node.pending.changed(self.clock.instant());
                 }
             }
         } else {
@@ -249,17 +262,19 @@ impl Attributes {
             self.inodes.reload(&[ino])?;
         }
 
-        self.get(ino)
+        Ok(())
     }
 
     pub fn has_privileges(&self, ino: Ino) -> Result<bool> {
-        let file = |row: &InodeRecord| row.kind == FileKind::File && privileges(row.mode) != 0;
-        if let Some(node) = self.nodes.get(ino) {
-            return Ok(node
-                .read_or_snapshot()
-                .map_or_else(|snapshot| file(&snapshot), |state| file(state.record())));
+        let is_privileged =
+            |row: &InodeRecord| row.kind == FileKind::File && privileges(row.mode) != 0;
+        let Some(node) = self.nodes.get(ino) else {
+            return Ok(is_privileged(&self.inodes.record(ino)?));
+        };
+        match node.read_or_snapshot() {
+            Ok(state) => Ok(is_privileged(state.record())),
+            Err(snapshot) => Ok(is_privileged(&snapshot)),
         }
-        Ok(file(&self.inodes.record(ino)?))
     }
 
     /// Clears setuid and setgid before an unprivileged write, and invalidates the kernel's cached
@@ -281,16 +296,16 @@ impl Attributes {
         // Dirty data in memory will need disk space too.
         let owed = self.budget.owed_bytes();
         let available = usage.available_bytes.saturating_sub(owed);
-        let places = self.replicator.registry().locations();
-        let behind_cache = if places.is_local_cache() {
-            places.storable_bytes(&self.replicator.policies().base())
+        let locations = self.replicator.registry().locations();
+        let free_on_backends = if locations.is_local_cache() {
+            locations.storable_bytes(&self.replicator.policies().base())
         } else {
             None
         };
 
-        let on_voters = self.replicator.voter_space().room();
-        let limit = on_voters.filter(|room| *room < behind_cache.unwrap_or(available));
-        let (capacity, available) = match limit.or(behind_cache) {
+        let free_on_voters = self.replicator.voter_space().room();
+        let limit = free_on_voters.filter(|free| *free < free_on_backends.unwrap_or(available));
+        let (capacity, available) = match limit.or(free_on_backends) {
             Some(free) => (stats.bytes.saturating_add(free), free),
             None => (usage.capacity_bytes, available),
         };
@@ -312,7 +327,8 @@ impl Attributes {
                 let left = limit.saturating_sub(quota.bytes);
                 stat.available = stat.available.min(left);
                 if limit < stat.capacity {
-                    (stat.capacity, stat.free) = (limit, left);
+                    stat.capacity = limit;
+                    stat.free = left;
                 }
             }
 
@@ -389,7 +405,7 @@ impl Attributes {
     pub fn restrict_to(&self, ino: Ino, old: &TreeNode) -> Result<bool> {
         let present = self.inodes.record(ino)?;
         let has_acl = self.tree.list_xattrs(ino)?.iter().any(|name| name == acl::ACCESS);
-        let list = has_acl.then(|| self.tree.get_xattr(ino, acl::ACCESS)).transpose()?;
+        let list = if has_acl { Some(self.tree.get_xattr(ino, acl::ACCESS)?) } else { None };
         let saved = old.xattrs.iter().find(|(name, _)| name == acl::ACCESS).map(|(_, list)| list);
         let has_same_users =
             (present.uid, present.gid) == (old.inode.uid, old.inode.gid) && list.as_ref() == saved;
@@ -402,7 +418,8 @@ impl Attributes {
         let mode =
             SetAttributes { mode: Some(present.mode & !removed), ..SetAttributes::default() };
         self.inode_editor.set_attributes(ino, &mode)?;
-        self.inodes.invalidate_attributes(ino).map(|()| true)
+        self.inodes.invalidate_attributes(ino)?;
+        Ok(true)
     }
 
     /// Gives a directory the mode, owner, extended attributes, policy rule and modification time of

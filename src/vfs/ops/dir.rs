@@ -124,18 +124,19 @@ impl Directories {
 
     fn create_as(&self, ino: Ino, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {
         let _stripe = self.inodes.stripe(parent);
-        let [seen, child_seen] = [parent, ino].map(|ino| self.inode_cache.version(ino));
+        let parent_version = self.inode_cache.version(parent);
+        let child_version = self.inode_cache.version(ino);
         let created = self.entries.create_as(ino, parent, name, node)?;
         if node.kind == FileKind::File {
             self.bursts.note_new_file();
             // Cache the record, because an open usually follows.
-            self.inode_cache.insert(ino, created.inode.clone(), child_seen);
+            self.inode_cache.insert(ino, created.inode.clone(), child_version);
         }
 
         match &created.directory {
             // The kernel requests the directory's attributes next.
             Some(row) if self.nodes.get(parent).is_none() => {
-                self.inode_cache.replace(parent, row.clone(), seen);
+                self.inode_cache.replace(parent, row.clone(), parent_version);
             }
             _ => self.inodes.reload(&[parent])?,
         }
@@ -191,7 +192,7 @@ impl Directories {
         self.access.refuse_read_only(&[ino, parent])?;
         self.locks.refuse_busy(ino)?;
         let _stripe = self.inodes.stripe(parent);
-        let other = self.inodes.record(ino)?.parent;
+        let old_parent = self.inodes.record(ino)?.parent;
         self.entries.link(ino, parent, name, self.clock.now())?;
         self.inodes.reload(&[ino, parent])?;
 
@@ -203,7 +204,7 @@ impl Directories {
             self.committer.commit_later(&node);
         }
 
-        self.policies.reapply_policy_after_move(&[ino], (other, parent), false)?;
+        self.policies.reapply_policy_after_move(&[ino], old_parent, parent, false)?;
         self.inodes.invalidate_directory_cids(parent)?;
         self.attributes.get(ino)
     }
@@ -216,14 +217,15 @@ impl Directories {
         let _stripe = self.inodes.stripe(parent);
 
         // Hold the version lock, so that a concurrent open sees the change and reloads the record.
-        let mut held = None;
-        let unused = &mut |ino| {
-            held = None;
-            held = Some(self.inode_cache.lock(ino));
+        let mut version_guard = None;
+        let is_unused = &mut |ino| {
+            // If this runs again, the earlier guard must be released first.
+            version_guard = None;
+            version_guard = Some(self.inode_cache.lock(ino));
             self.nodes.get(ino).is_none() && !self.orphans.has_references()
         };
-        let unlinked = self.entries.unlink_unused(parent, name, self.clock.now(), unused);
-        if let (Some(mut guard), Ok((removed, _))) = (held, &unlinked) {
+        let unlinked = self.entries.unlink_unused(parent, name, self.clock.now(), is_unused);
+        if let (Some(mut guard), Ok((removed, _))) = (version_guard, &unlinked) {
             guard.invalidate(removed.ino);
         }
 
@@ -249,18 +251,22 @@ impl Directories {
     }
 
     pub fn rename(&self, from: (Ino, &Name), to: (Ino, &Name), mode: RenameMode) -> Result<()> {
-        self.access.refuse_read_only(&[from.0, to.0])?;
-        self.locks.refuse_busy_name(from.0, from.1)?;
-        self.locks.refuse_busy_name(to.0, to.1)?;
+        let (old_parent, old_name) = from;
+        let (new_parent, new_name) = to;
+        self.access.refuse_read_only(&[old_parent, new_parent])?;
+        self.locks.refuse_busy_name(old_parent, old_name)?;
+        self.locks.refuse_busy_name(new_parent, new_name)?;
         if matches!(mode, RenameMode::Replace) {
             self.commit_replacement(from, to)?;
-            self.restore_points.before_unlink(to.0, to.1);
+            self.restore_points.before_unlink(new_parent, new_name);
         }
 
-        let _stripes = self.inodes.two_stripes(from.0, to.0);
-        let walk = self.policies.have_different_rules(from.0, to.0)?;
-        let removed = self.renamer.rename_and_walk(from, to, mode, self.clock.now(), walk)?;
-        let mut changed = vec![from.0, to.0];
+        let _stripes = self.inodes.two_stripes(old_parent, new_parent);
+        let needs_walk = self.policies.have_different_rules(old_parent, new_parent)?;
+        let removed = self.renamer.rename_and_walk(from, to, mode, self.clock.now(), needs_walk)?;
+
+        // An exchange has moved two inodes, and any other rename one.
+        let mut changed = vec![old_parent, new_parent];
         for (parent, name) in [from, to] {
             match self.tree.lookup(parent, name) {
                 Err(MetadataError::NotFound) => {}
@@ -269,9 +275,11 @@ impl Directories {
         }
 
         self.inodes.reload(&changed)?;
-        self.policies.reapply_policy_after_move(&changed[2..], (from.0, to.0), walk)?;
-        self.inodes.invalidate_directory_cids(from.0)?;
-        self.inodes.invalidate_directory_cids(to.0)?;
+        let moved = &changed[2..];
+        self.policies.reapply_policy_after_move(moved, old_parent, new_parent, needs_walk)?;
+        self.inodes.invalidate_directory_cids(old_parent)?;
+        self.inodes.invalidate_directory_cids(new_parent)?;
+
         match removed {
             Some(removed) => self.orphans.after_unlink(removed),
             None => Ok(()),
@@ -282,18 +290,17 @@ impl Directories {
     /// Otherwise the rename could become durable first, and a crash would leave an empty file.
     /// If the commit fails, so does the rename, and the target keeps its content.
     fn commit_replacement(&self, from: (Ino, &Name), to: (Ino, &Name)) -> Result<()> {
-        let ino = |(parent, name)| match self.tree.lookup(parent, name) {
+        let lookup = |(parent, name)| match self.tree.lookup(parent, name) {
             Err(MetadataError::NotFound) => Ok(None),
             entry => entry.map(|entry| Some(entry.ino)),
         };
-        let Some(node) = ino(from)?.and_then(|source| self.nodes.get(source)) else {
-            return Ok(());
-        };
+        let Some(source) = lookup(from)? else { return Ok(()) };
+        let Some(node) = self.nodes.get(source) else { return Ok(()) };
         if node.pending.get().is_none_or(|changes| changes.journaled) {
             return Ok(());
         }
 
-        match ino(to)? {
+        match lookup(to)? {
             Some(target) if self.inodes.record(target)?.size > 0 => {
                 self.replicator.block_on(self.committer.begin_commit(&node))
             }
@@ -311,8 +318,8 @@ impl Directories {
             let limit = if cookie == 0 { FIRST_PAGE_ENTRIES } else { PAGE_ENTRIES };
             let page = self.read_directory(ino, cookie, limit)?;
             cookie = page.last().map_or(cookie, |entry| entry.cookie);
-            let last = page.len() < limit;
-            if page.into_iter().any(&mut is_full) || last {
+            let is_last = page.len() < limit;
+            if page.into_iter().any(&mut is_full) || is_last {
                 return Ok(());
             }
         }
@@ -341,23 +348,18 @@ impl Directories {
         }
 
         let page = self.tree.read_directory(ino, cookie.max(DOT_DOT), limit)?;
-        entries.extend(page.entries.into_iter().map(
-            |(name, DentryRecord { ino, kind, cookie })| DirEntry {
-                name: name.into_bytes(),
-                ino,
-                kind,
-                cookie,
-            },
-        ));
+        for (name, DentryRecord { ino, kind, cookie }) in page.entries {
+            entries.push(DirEntry { name: name.into_bytes(), ino, kind, cookie });
+        }
         Ok(entries)
     }
 
     pub fn resolve(&self, path: &[Name]) -> Result<Ino> {
-        let mut at = Ino::ROOT;
+        let mut ino = Ino::ROOT;
         for name in path {
-            at = self.tree.lookup(at, name)?.ino;
+            ino = self.tree.lookup(ino, name)?.ino;
         }
-        Ok(at)
+        Ok(ino)
     }
 
     /// Removes a file or an empty directory without the kernel's knowledge. The kernel would keep

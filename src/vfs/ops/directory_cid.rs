@@ -117,25 +117,30 @@ impl CidCalculator {
                 }));
             }
 
-            if !std::mem::replace(&mut is_committed, true)
-                && let Some(node) = cids.nodes.get(ino)
-            {
-                return Ok(Step::wait(cids.committer.begin_commit(&node)));
+            if !is_committed {
+                is_committed = true;
+                if let Some(node) = cids.nodes.get(ino) {
+                    return Ok(Step::wait(cids.committer.begin_commit(&node)));
+                }
             }
 
-            if cids.following.patched(ino).is_some_and(|file| !file.is_sealed) {
-                let text = "the writer has not computed the CID of a changed file yet; try again";
-                return Err(VfsError::Latched(
-                    crate::vfs::error::Errno(libc::EAGAIN),
-                    text.to_owned(),
-                ));
-            }
-
-            let view = cids.views.now()?;
-            let record = view.find_inode(ino)?.map_or_else(|| cids.inodes.record(ino), Ok)?;
-            let link = cids.leaf_link(&view, ino, &record)?;
-            link.map(Step::Done).ok_or_else(|| Errno::INVAL.into())
+            cids.committed_link(ino).map(Step::Done)
         }
+    }
+
+    /// Returns the link to the committed content of a file or symlink.
+    fn committed_link(&self, ino: Ino) -> Result<Link> {
+        if self.following.patched(ino).is_some_and(|file| !file.is_sealed) {
+            let text = "the writer has not computed the CID of a changed file yet; try again";
+            return Err(VfsError::Latched(crate::vfs::error::Errno(libc::EAGAIN), text.to_owned()));
+        }
+
+        let view = self.views.now()?;
+        let record = match view.find_inode(ino)? {
+            Some(record) => record,
+            None => self.inodes.record(ino)?,
+        };
+        self.leaf_link(&view, ino, &record)?.ok_or_else(|| Errno::INVAL.into())
     }
 
     /// Computes a directory's CID on a thread of its own, which stops if the future is dropped.
@@ -147,15 +152,15 @@ impl CidCalculator {
         let permit = self.directory_cids.walk_permit();
         async move {
             let permit = permit.await.map_err(|_| Errno::SHUTDOWN)?;
-            let (done, ended) = oneshot::channel();
+            let (sender, receiver) = oneshot::channel();
             let walk = move || {
-                let link = cids.cached_link(ino, &|| done.is_closed());
+                let link = cids.cached_link(ino, &|| sender.is_closed());
                 drop((cids, permit));
                 // The caller may have been interrupted.
-                drop(done.send(link));
+                drop(sender.send(link));
             };
             Worker::new("cairn-cid").run(walk).map_err(|e| VfsError::Replication(e.into()))?;
-            ended.await.map_err(|_| Errno::IO)?
+            receiver.await.map_err(|_| Errno::IO)?
         }
     }
 
@@ -208,15 +213,16 @@ impl CidCalculator {
         record: &InodeRecord,
     ) -> Result<Option<WideCid>> {
         let profile = &self.options.profile;
-        let own = match (record.kind, record.content) {
+        let own_cid = match (record.kind, record.content) {
             (FileKind::File, Some(root)) => root,
             (FileKind::File, None) => leaf(profile, &[]).0.cid,
             (FileKind::Symlink, _) => symlink(profile, &record.target).0.cid,
             _ => return Ok(None),
         };
         let applies = |origin: &Origin| origin.state == Origin::state_of(record.content.as_ref());
-        let imported = view.origin(ino, record)?.filter(applies).and_then(|one| one.wide_cid());
-        Ok(Some(imported.unwrap_or_else(|| own.into())))
+        let imported =
+            view.origin(ino, record)?.filter(applies).and_then(|origin| origin.wide_cid());
+        Ok(Some(imported.unwrap_or_else(|| own_cid.into())))
     }
 
     /// Returns the link to the content of a file or symlink, or `None` for a special file.
@@ -262,7 +268,9 @@ impl CidCalculator {
         let origin = view.origin(ino, record)?.filter(|origin| origin.state == state());
         let Some(origin) = origin else { return Ok(None) };
         let cid = origin.wide_cid().ok_or(Errno::IO)?.narrow();
-        if let Some(block) = origin.block.filter(|_| inline_block(&cid).is_none()) {
+        if let Some(block) = origin.block
+            && inline_block(&cid).is_none()
+        {
             let data = BASE64.decode(block.as_bytes()).map_err(|_| Errno::IO)?.into();
             self.store.append(&[Block { cid, data }])?;
         }
@@ -280,9 +288,9 @@ impl CidCalculator {
     ) -> Result<Link> {
         let state = || {
             let mut digest = EntriesDigest::default();
-            entries
-                .iter()
-                .for_each(|entry| digest.add(&unescape_name(&entry.name), &entry.link.cid));
+            for entry in &entries {
+                digest.add(&unescape_name(&entry.name), &entry.link.cid);
+            }
             digest.state()
         };
         let record = view.find_inode(ino)?.ok_or(MetadataError::NotFound)?;
@@ -310,7 +318,7 @@ impl CidCalculator {
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Link> {
         let version_for =
-            |ino| cache.filter(|scope| !scope.excluded.contains(&ino)).map(|s| s.version);
+            |ino| cache.filter(|scope| !scope.excluded.contains(&ino)).map(|scope| scope.version);
         let cached = |ino| self.directory_cids.get_since(ino, version_for(ino)?);
         if let Some(link) = cached(top) {
             return Ok(link);
@@ -338,8 +346,9 @@ impl CidCalculator {
                 if unreadable.contains(&ino) {
                     continue;
                 }
-                let link = self.leaf_link(view, ino, &view.inode(ino)?)?;
-                frame.built.extend(link.map(|link| DirectoryEntry { name, link }));
+                if let Some(link) = self.leaf_link(view, ino, &view.inode(ino)?)? {
+                    frame.built.push(DirectoryEntry { name, link });
+                }
             } else if let Some(link) = cached(ino) {
                 frame.built.push(DirectoryEntry { name, link });
             } else {

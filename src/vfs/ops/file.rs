@@ -120,19 +120,20 @@ impl OpenFiles {
         let handle = Arc::new(handle);
         let id = self.handles.insert(Arc::clone(&handle));
         if options.truncate {
-            let cut = self.writer.truncate_node(&handle.node, 0, Some(&handle.failures_seen));
-            if cut.is_err() {
+            if let Err(error) =
+                self.writer.truncate_node(&handle.node, 0, Some(&handle.failures_seen))
+            {
                 self.release(id)?;
+                return Err(error);
             }
-            cut?;
             handle.changed();
         }
 
         // Reads from the page cache never reach the daemon, so the open counts as a read. The
         // kernel must then be notified that its cached atime is stale.
         if !options.write && !options.no_access_time {
-            let moved = self.read_times.note_access(ino, &handle.node.row());
-            if moved {
+            let has_new_atime = self.read_times.note_access(ino, &handle.node.row());
+            if has_new_atime {
                 self.kernel.invalidate_attributes(ino);
             }
         }
@@ -179,13 +180,15 @@ impl OpenFiles {
         offset: u64,
         buf: &mut [u8],
     ) -> Result<usize> {
-        let at = offset..offset.saturating_add(buf.len() as u64).min(state.record().size);
+        let range = offset..offset.saturating_add(buf.len() as u64).min(state.record().size);
         let result = self.reader.read_state(state, offset, buf);
-        if let (None, Some(root)) = (state.staging(), state.record().content) {
+        if state.staging().is_none()
+            && let Some(root) = state.record().content
+        {
             let leaves = state.leaves();
             let source = PrefetchSource { root, size: state.record().size, leaves };
             let missed = result.is_err() && DemandFetch::has_missing_blocks();
-            self.reader.read_ahead(&handle.readahead, &source, &at, missed);
+            self.reader.read_ahead(&handle.readahead, &source, &range, missed);
         }
         result
     }
@@ -193,8 +196,11 @@ impl OpenFiles {
     pub fn seek(&self, id: HandleId, offset: u64, hole: bool) -> Result<u64> {
         let handle = self.handles.get(id)?;
         if let Some(size) = self.following.patched(handle.node.ino).map(|file| file.chain.size) {
-            let found = (offset < size).then_some(if hole { size } else { offset });
-            return found.ok_or_else(|| Errno::NXIO.into());
+            // A patched file counts as having no holes.
+            if offset >= size {
+                return Err(Errno::NXIO.into());
+            }
+            return Ok(if hole { size } else { offset });
         }
 
         let state = self.locks.read_node(&handle.node)?;
@@ -247,27 +253,37 @@ impl OpenFiles {
         let len = len.min(MAX_COPY_BYTES);
         let mut buffer =
             vec![0; COPY_BUFFER_BYTES.min(usize::try_from(len).unwrap_or(COPY_BUFFER_BYTES))];
-        let mut done = 0;
-        while done < len {
-            let part = buffer.len().min((len - done) as usize);
-            let copied = self.read(from, from_offset + done, &mut buffer[..part]).and_then(|n| {
-                if n > 0 {
-                    self.writer.write(to, to_offset + done, &buffer[..n])?;
-                }
-                Ok(n as u64)
-            });
-
-            match copied {
+        let mut total = 0;
+        while total < len {
+            let chunk_len = buffer.len().min((len - total) as usize);
+            let chunk = &mut buffer[..chunk_len];
+            match self.copy_chunk(from, from_offset + total, to, to_offset + total, chunk) {
                 Ok(0) => break,
-                Ok(n) => done += n,
+                Ok(copied) => total += copied,
                 // A latched commit failure is reported only once, so it must not be dropped.
                 Err(error @ VfsError::Latched(..)) => return Err(error),
-                Err(_) if done > 0 => break,
+                Err(_) if total > 0 => break,
                 Err(error) => return Err(error),
             }
         }
 
-        Ok(done)
+        Ok(total)
+    }
+
+    /// Copies at most as many bytes as `buffer` holds, and returns their number.
+    fn copy_chunk(
+        &self,
+        from: HandleId,
+        from_offset: u64,
+        to: HandleId,
+        to_offset: u64,
+        buffer: &mut [u8],
+    ) -> Result<u64> {
+        let len = self.read(from, from_offset, buffer)?;
+        if len > 0 {
+            self.writer.write(to, to_offset, &buffer[..len])?;
+        }
+        Ok(len as u64)
     }
 
     pub fn release(&self, id: HandleId) -> Result<()> {
@@ -275,21 +291,22 @@ impl OpenFiles {
         let node = Arc::clone(&handle.node);
         drop(handle);
 
-        let last = node.opens.fetch_sub(1, Ordering::AcqRel) == 1;
-        if !last {
+        let previous_opens = node.opens.fetch_sub(1, Ordering::AcqRel);
+        debug_assert!(previous_opens > 0, "a file is closed more often than it was opened");
+        if previous_opens != 1 {
             return Ok(());
         }
 
-        let (gone, dirty) = match node.read_or_snapshot() {
+        let (is_unlinked, is_dirty) = match node.read_or_snapshot() {
             Ok(state) => (state.record().nlink == 0, state.is_dirty()),
             // The file is busy. The committer retires it once no work is left.
             Err(snapshot) => (snapshot.nlink == 0, true),
         };
-        if gone && !self.following.is_following() {
+        if is_unlinked && !self.following.is_following() {
             return self.orphans.release_orphan(node.ino);
         }
 
-        if dirty {
+        if is_dirty {
             self.committer.commit_closed(&node);
         } else {
             self.nodes.retire(&node);
@@ -346,19 +363,19 @@ impl OpenFiles {
                 files.access.refuse_read_only(&[ino])?;
             }
 
-            let (done, ended) = oneshot::channel();
+            let (sender, receiver) = oneshot::channel();
             let files = Arc::clone(&files);
             let rebuild = move || {
-                let retained = files.deltas.rebuild_browsed(ino, &|| done.is_closed());
+                let retained = files.deltas.rebuild_browsed(ino, &|| sender.is_closed());
                 drop(files);
                 // The caller may have been interrupted.
-                drop(done.send(retained));
+                drop(sender.send(retained));
             };
             Worker::new("cairn-rebuild").run(rebuild).map_err(|e| VfsError::Content(e.into()))?;
 
             let rebuilt = Arc::clone(&rebuilt);
             Ok(Step::wait(async move {
-                let retained = ended.await.map_err(|_| Errno::IO)??;
+                let retained = receiver.await.map_err(|_| Errno::IO)??;
                 *rebuilt.lock() = Some(retained);
                 Ok(())
             }))
@@ -367,11 +384,10 @@ impl OpenFiles {
 
     /// Returns whether the handle appends to a file that permits nothing else.
     pub fn may_only_append(&self, id: HandleId) -> bool {
-        self.handles.get(id).is_ok_and(|handle| {
-            handle.options.write
-                && handle.options.append
-                && self.inodes.flags(handle.node.ino).map_or(true, |flags| flags.append_only)
-        })
+        let Ok(handle) = self.handles.get(id) else { return false };
+        handle.options.write
+            && handle.options.append
+            && self.inodes.flags(handle.node.ino).map_or(true, |flags| flags.append_only)
     }
 
     /// Creates and opens a file without a name (`O_TMPFILE`), with one kernel reference.

@@ -63,8 +63,8 @@ impl Making {
         let grafts = &self.grafts;
         grafts.access.refuse_read_only(&[parent])?;
 
-        // Until it has its ACL and its group, the mode would let in the wrong users. The ACL
-        // brings the rest of the mode.
+        // Until it has its ACL and its group, the mode would let in the wrong users. Setting
+        // the ACL restores the rest of the mode.
         let has_acl = xattrs.iter().any(|(key, _)| key == acl::ACCESS);
         let mode = if has_acl || times.mode.is_some() { node.mode & !0o077 } else { node.mode };
         let created = grafts.entries.create(parent, name, &NewNode { mode, ..node.clone() })?;
@@ -110,11 +110,8 @@ impl Making {
         grafts.xattr_editor.set_origin(ino, origin)?;
         grafts.inodes.reload(&[ino])?;
         let inode = grafts.tree.inode(ino)?;
-        grafts.inodes.invalidate_directory_cids(if inode.kind == FileKind::Directory {
-            ino
-        } else {
-            inode.parent
-        })
+        let directory = if inode.kind == FileKind::Directory { ino } else { inode.parent };
+        grafts.inodes.invalidate_directory_cids(directory)
     }
 
     /// Sets the policy of a new inode, from its text form.

@@ -85,7 +85,9 @@ impl Orphans {
 
     /// Drops all kernel references; an unmount sends no FORGET.
     pub fn forget_all(&self) {
-        self.references.clear().into_iter().for_each(|ino| self.release_forgotten(ino));
+        for ino in self.references.clear() {
+            self.release_forgotten(ino);
+        }
     }
 
     /// FORGET has no reply that could carry an error.

@@ -53,14 +53,14 @@ impl Snapshots {
         let roots = self.cuts.keep_sealed(&cut)?;
         let path = self.tree.path_of(top)?.ok_or(MetadataError::NotFound)?;
         let path = printable_path(&path);
-        let made =
+        let created =
             self.snapshot_trees.create_snapshot_of(&cut.view, name, top, &path, cut.time, progress);
         self.replicator.submit(&roots);
         self.snapshots_changed();
 
-        let made = made?;
+        let created = created?;
         self.db.persist()?;
-        Ok(made)
+        Ok(created)
     }
 
     pub fn remove_snapshot(&self, name: &Name) -> Result<(), VfsError> {

@@ -10,14 +10,13 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
 
 use rustix::io::Errno;
 
 use crate::metadata::{Catalog, Chain, Chains, Tree, VolumeFacts};
 use crate::replication::{
-    Checkpointer, Journal, Level, Patience, Policy, Quorum, Receipt, ReplicationError, Replicator,
-    WaitOn, WriteResult,
+    Checkpointer, Journal, Level, Patience, Quorum, Receipt, ReplicationError, Replicator, WaitOn,
+    WriteResult,
 };
 use crate::runtime::{Clock, Step, failpoint};
 use crate::store::Staging;
@@ -60,7 +59,7 @@ struct SyncRequest {
     quorum: Quorum,
     stage: Stage,
     /// The root whose replicas were last waited for.
-    copied: Option<Cid>,
+    awaited_root: Option<Cid>,
     rounds: u32,
     busy_waits: u32,
 }
@@ -92,45 +91,49 @@ component! {
 impl Syncs {
     pub fn flush_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> Next + Send + use<> {
         // Later writes through a duplicate descriptor are left to that descriptor's close.
-        self.sync_steps(id, Handle::unflushed, |syncing, changes| {
-            let next = syncing.flush()?;
+        self.sync_steps(id, Handle::unflushed, |request, changes| {
+            let next = request.flush()?;
             // An `O_TMPFILE` file must be flushed again after it is linked.
-            if matches!(next, Step::Done(())) && !syncing.is_linkable() {
-                syncing.handle.mark_flushed(changes);
+            if matches!(next, Step::Done(())) && !request.is_linkable() {
+                request.handle.mark_flushed(changes);
             }
             Ok(next)
         })
     }
 
     pub fn fsync_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> Next + Send + use<> {
-        self.sync_steps(id, |_| Some(()), |syncing, ()| syncing.fsync())
+        self.sync_steps(id, |_| Some(()), |request, ()| request.fsync())
     }
 
     /// Like an `fsync`, but puts the data into blocks even if it is small or the file has no name.
     pub fn seal_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> Next + Send + use<> {
-        self.sync_steps(id, |_| Some(()), |syncing, ()| syncing.seal())
+        self.sync_steps(id, |_| Some(()), |request, ()| request.seal())
     }
 
-    /// Calls `wanted` once, before the first step, and passes its result to every step.
+    /// Calls `prepare` once, before the first step, and passes its result to every step. `None` means
+    /// that there is nothing to sync.
     fn sync_steps<T: Copy + Send>(
         self: &Arc<Self>,
         id: HandleId,
-        wanted: fn(&Handle) -> Option<T>,
+        prepare: fn(&Handle) -> Option<T>,
         step: fn(&mut SyncRequest, T) -> Next,
     ) -> impl FnMut() -> Next + Send + use<T> {
         let syncs = Arc::clone(self);
         let mut in_progress = None;
         move || {
-            if let Some((syncing, wanted)) = &mut in_progress {
-                return step(syncing, *wanted);
+            if let Some((request, prepared)) = &mut in_progress {
+                return step(request, *prepared);
             }
 
             let handle = syncs.handles.get(id)?;
             handle.deliver()?;
-            let wanted = wanted(&handle).filter(|_| !syncs.following.is_following());
-            let Some(wanted) = wanted else { return Ok(Step::Done(())) };
-            let (syncing, _) = in_progress.insert((SyncRequest::new(&syncs, handle)?, wanted));
-            step(syncing, wanted)
+            let Some(prepared) = prepare(&handle) else { return Ok(Step::Done(())) };
+            if syncs.following.is_following() {
+                return Ok(Step::Done(()));
+            }
+
+            let (request, _) = in_progress.insert((SyncRequest::new(&syncs, handle)?, prepared));
+            step(request, prepared)
         }
     }
 
@@ -156,8 +159,10 @@ impl Syncs {
             }
             let quorum = match &mut quorum {
                 Some(quorum) => quorum,
-                none => none
-                    .insert(Quorum { policy: syncs.policies.policy_of(ino)?, with_metadata: true }),
+                slot @ None => {
+                    let policy = syncs.policies.policy_of(ino)?;
+                    slot.insert(Quorum { policy, with_metadata: true })
+                }
             };
             names.step(&syncs, quorum)
         }
@@ -178,27 +183,19 @@ impl Syncs {
         let mut worst = WriteResult::TargetAchieved;
         let mut stack = vec![ino];
         let mut done = 0;
-        while let Some(at) = stack.pop() {
-            if let Some(error) = failures.remove(&at) {
-                return Err(self.committer.naming_file(at, error));
+        while let Some(current) = stack.pop() {
+            if let Some(error) = failures.remove(&current) {
+                return Err(self.committer.naming_file(current, error));
             }
 
-            let inode = self.inodes.record(at)?;
+            let inode = self.inodes.record(current)?;
             if inode.kind == FileKind::Directory {
-                let mut after = 0;
-                loop {
-                    let page = self.tree.read_directory(at, after, 1024)?;
-                    stack.extend(page.entries.iter().map(|(_, dentry)| dentry.ino));
-                    after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
-                    if page.last {
-                        break;
-                    }
-                }
+                self.push_children(current, &mut stack)?;
             }
 
             if let Some(root) = &inode.content {
                 let level =
-                    self.replicator.level_with(root, &self.policies.policy_of(at)?, patience);
+                    self.replicator.level_with(root, &self.policies.policy_of(current)?, patience);
                 worst = worst.max(self.replicator.block_on(level)?);
             }
             done += 1;
@@ -207,7 +204,20 @@ impl Syncs {
 
         self.sealer.release_chains(self.chains.all(), true)?;
         before_metadata();
-        Ok(worst.max(self.checkpointer.acknowledge_with(&self.policies.policy_of(ino)?, patience)?))
+        let policy = self.policies.policy_of(ino)?;
+        Ok(worst.max(self.checkpointer.acknowledge_with(&policy, patience)?))
+    }
+
+    fn push_children(&self, directory: Ino, stack: &mut Vec<Ino>) -> Result<()> {
+        let mut cookie = 0;
+        loop {
+            let page = self.tree.read_directory(directory, cookie, 1024)?;
+            stack.extend(page.entries.iter().map(|(_, dentry)| dentry.ino));
+            cookie = page.entries.last().map_or(cookie, |(_, dentry)| dentry.cookie);
+            if page.last {
+                return Ok(());
+            }
+        }
     }
 
     pub fn waits_on_close(&self, ino: Ino) -> Result<bool> {
@@ -222,20 +232,13 @@ impl Syncs {
     }
 
     pub fn close_waits(&self, id: HandleId) -> bool {
-        self.handles.get(id).is_ok_and(|handle| {
-            let waits = |policy: Policy| policy.wait_on == WaitOn::Close;
-            handle.options.write && self.policies.policy_of(handle.node.ino).map_or(true, waits)
-        })
+        let Ok(handle) = self.handles.get(id) else { return false };
+        handle.options.write && self.waits_on_close(handle.node.ino).unwrap_or(true)
     }
 
     pub fn flush_waits(&self, id: HandleId) -> bool {
-        self.handles.get(id).is_ok_and(|handle| {
-            handle.unflushed().is_some()
-                && self
-                    .policies
-                    .policy_of(handle.node.ino)
-                    .is_ok_and(|p| p.wait_on == WaitOn::Close)
-        })
+        let Ok(handle) = self.handles.get(id) else { return false };
+        handle.unflushed().is_some() && self.waits_on_close(handle.node.ino).unwrap_or(false)
     }
 
     /// Returns a function that turns a failed wait for `bytes` of file data into ENOSPC, if full
@@ -258,10 +261,10 @@ impl Syncs {
     fn sync_staged(&self, handle: &Handle) -> Result<bool> {
         let node = &handle.node;
         let mut state = node.state.write();
-        let again = state.note_sync();
+        let was_synced = state.note_sync();
         let is_row = state.staging().is_some_and(Staging::is_row);
         if !state.staging().is_some_and(Staging::fits_record) {
-            if state.staging().is_none_or(|s| !again && s.is_in_memory()) {
+            if state.staging().is_none_or(|staging| !was_synced && staging.is_in_memory()) {
                 return Ok(false);
             }
             self.flusher.sync_bytes_of(handle, &mut state)?;
@@ -273,7 +276,7 @@ impl Syncs {
         failpoint::reach("vfs.fsync.recorded");
         self.budget.account_dirty_bytes(&mut state);
         drop(state);
-        if is_row && !again {
+        if is_row && !was_synced {
             self.committer.commit_later(node);
         }
         Ok(true)
@@ -290,7 +293,7 @@ impl SyncRequest {
             handle,
             quorum,
             stage: Stage::Begin,
-            copied: None,
+            awaited_root: None,
             rounds: 0,
             busy_waits: 0,
         })
@@ -313,8 +316,10 @@ impl SyncRequest {
         }
 
         let next = self.replicate()?;
-        if let (Step::Done(()), Stage::Journaled(_)) = (&next, &self.stage) {
-            self.handle.node.pending.update(|changes| changes.closed = Some(Instant::now()));
+        if matches!(next, Step::Done(())) && matches!(self.stage, Stage::Journaled(_)) {
+            // The sealer commits the file later, in a batch with other closed ones.
+            let now = self.syncs.clock.instant();
+            self.handle.node.pending.update(|changes| changes.closed = Some(now));
         }
         Ok(next)
     }
@@ -372,13 +377,12 @@ impl SyncRequest {
                     return Ok(Step::Done(()));
                 }
                 Stage::Committed => {
-                    if let Some(wait) = self.copies()? {
+                    if let Some(wait) = self.wait_for_replicas()? {
                         return Ok(wait);
                     }
 
-                    self.syncs
-                        .sealer
-                        .release_chains(self.syncs.chains.get(ino).map(|one| (ino, one)), true)?;
+                    let chain = self.syncs.chains.get(ino).map(|chain| (ino, chain));
+                    self.syncs.sealer.release_chains(chain, true)?;
 
                     // Without a journal, a checkpoint for each `close` would cost too much.
                     if !self.quorum.with_metadata && !self.syncs.journal.serves(&self.quorum) {
@@ -388,7 +392,8 @@ impl SyncRequest {
                         return Ok(Step::Done(()));
                     }
 
-                    if self.copied.is_none() && self.quorum.with_metadata && !self.is_local() {
+                    if self.awaited_root.is_none() && self.quorum.with_metadata && !self.is_local()
+                    {
                         self.syncs.catalog.settle_empty(ino)?;
                     }
                     self.stage = Stage::Naming(NameSync::Begin);
@@ -406,21 +411,24 @@ impl SyncRequest {
             return Ok(self.commit());
         }
 
-        let mut ended = self.syncs.locks.watch_commits();
+        let mut commits = self.syncs.locks.watch_commits();
         match self.syncs.patcher.patch(&self.handle, &self.quorum)? {
             Patched::Added(chain) => {
                 let wait = RecordWait::default();
                 self.stage = Stage::Journaled(wait.clone());
                 wait.begin(&self.syncs, &self.quorum, Some(&chain))
             }
-            Patched::NeedsBase => Ok(self.copies()?.unwrap_or_else(|| self.commit())),
+            Patched::NeedsBase => match self.wait_for_replicas()? {
+                Some(wait) => Ok(wait),
+                None => Ok(self.commit()),
+            },
             // A commit would upload every leaf that the journal has changes of.
             Patched::Busy if self.busy_waits < MAX_ROUNDS => {
                 self.busy_waits += 1;
                 let node = Arc::clone(&self.handle.node);
                 Ok(Step::wait(async move {
                     // An error means that the volume is closed, which the retry reports.
-                    drop(ended.wait_for(|_| !node.is_busy()).await);
+                    drop(commits.wait_for(|_| !node.is_busy()).await);
                     Ok(())
                 }))
             }
@@ -453,7 +461,11 @@ impl SyncRequest {
         let handle = Arc::clone(&self.handle);
         let committed = self.syncs.committer.begin_commit(&handle.node);
         Step::wait(async move {
-            committed.await.inspect_err(|_| handle.mark_reported())?;
+            if let Err(error) = committed.await {
+                // This call reports the failure, so the handle's next one must not repeat it.
+                handle.mark_reported();
+                return Err(error);
+            }
             failpoint::reach("vfs.fsync.committed");
             Ok(())
         })
@@ -466,18 +478,18 @@ impl SyncRequest {
     /// Returns whether the file's content differs from the one last waited for, as after another
     /// writer's commit.
     fn is_replaced(&self) -> bool {
-        !self.is_local() && self.content() != self.copied
+        !self.is_local() && self.content() != self.awaited_root
     }
 
     /// Returns a wait for the replicas of the file's current content, or `None` if no wait is
     /// needed.
-    fn copies(&mut self) -> Result<Option<Step<(), VfsError>>> {
+    fn wait_for_replicas(&mut self) -> Result<Option<Step<(), VfsError>>> {
         if !self.is_replaced() {
             return Ok(None);
         }
 
-        self.copied = self.content();
-        let Some(root) = self.copied else { return Ok(None) };
+        self.awaited_root = self.content();
+        let Some(root) = self.awaited_root else { return Ok(None) };
         self.rounds += 1;
         if self.rounds > MAX_ROUNDS {
             let text = "concurrent writers replace the file faster than it can be replicated";
@@ -499,6 +511,7 @@ impl SyncRequest {
     }
 }
 
+/// The result of one step of a sync.
 pub(crate) type Next = Result<Step<(), VfsError>>;
 
 /// The outcome of a wait for a record, for the step that follows it.
@@ -548,11 +561,9 @@ impl NameSync {
 }
 
 fn checkpoint(syncs: &Syncs, quorum: &Quorum) -> Next {
-    let Some(sequence) =
-        syncs.flusher.persisting(|| Ok(syncs.checkpointer.record(&quorum.policy)?))?
-    else {
-        return Ok(Step::Done(()));
-    };
+    let recorded = syncs.flusher.persisting(|| Ok(syncs.checkpointer.record(&quorum.policy)?))?;
+    let Some(sequence) = recorded else { return Ok(Step::Done(())) };
+
     let reached = syncs.checkpointer.reached(sequence, &quorum.policy);
     let explain = syncs.explainer(quorum, 0);
     // A checkpoint that is only queued is reported through the volume's status.

@@ -90,12 +90,9 @@ impl FileWriter {
 
         // The kernel does not know that a file is append-only, so it lets `fcntl` end append mode.
         let must_append = handle.options.append && flags.append_only;
-        let at = if must_append || appends.unwrap_or(handle.options.append) {
-            state.record().size
-        } else {
-            offset
-        };
-        self.write_to(&handle, &mut state, at, data)
+        let is_append = must_append || appends.unwrap_or(handle.options.append);
+        let offset = if is_append { state.record().size } else { offset };
+        self.write_to(&handle, &mut state, offset, data)
     }
 
     /// Writes back pages that were modified through a memory mapping. The kernel sends them on any
@@ -114,18 +111,22 @@ impl FileWriter {
         &self,
         handle: &Handle,
         state: &mut NodeState,
-        at: u64,
+        offset: u64,
         data: &[u8],
     ) -> Result<u64> {
-        let cost = self.budget.cost_of(state, at, data.len() as u64);
+        let cost = self.budget.cost_of(state, offset, data.len() as u64);
         self.backpressure.refuse_until_evicted(cost)?;
         self.budget.admit(cost)?;
-        let end = at.saturating_add(data.len() as u64);
+
+        let end = offset.saturating_add(data.len() as u64);
         let len = end.max(state.record().size);
-        self.change(&handle.node, state, len, |staging, base| staging.write_at(at, data, base))?;
-        state.unjournaled_mut().wrote(at..end);
+        self.change(&handle.node, state, len, |staging, base| {
+            staging.write_at(offset, data, base)
+        })?;
+
+        state.unjournaled_mut().wrote(offset..end);
         handle.node.pending.update(|changes| changes.written += data.len() as u64);
-        self.hasher.note_written(&handle.node, state, at, data.len() as u64);
+        self.hasher.note_written(&handle.node, state, offset, data.len() as u64);
         handle.note_write();
         Ok(state.record().size)
     }
@@ -145,34 +146,34 @@ impl FileWriter {
 
         self.bursts.note_write();
         let record = state.record().clone();
-        let resized = len != record.size;
-        if resized {
+        let is_resized = len != record.size;
+        if is_resized {
             self.budget.count_growth(node.ino, state, len, false)?;
         }
 
-        let fresh = state.staging().is_none();
+        let is_new_staging = state.staging().is_none();
         let staging = state
             .staging_or(|| self.store.stage(node.ino, record.size, self.budget.staging_options()));
         let base = self.reader.base_of(&record, staging.original_size());
 
         // Spill first: a failure after the change would leave it partly applied.
         let in_memory = self.budget.memory_bytes() + self.hash_queue.retained.bytes();
-        let over = in_memory > self.options.dirty_bytes;
-        let spilled = if over { staging.spill() } else { Ok(()) };
+        let is_over_budget = in_memory > self.options.dirty_bytes;
+        let spilled = if is_over_budget { staging.spill() } else { Ok(()) };
         let result = spilled.and_then(|()| apply(staging, &base));
         if let Err(error) = result {
-            if fresh && let Some(staging) = state.take_staging() {
+            if is_new_staging && let Some(staging) = state.take_staging() {
                 // Nothing changed, so the committed content is still complete.
                 staging.discard()?;
             } else {
                 state.unjournaled_mut().invalidate();
                 self.undo_growth(state);
                 if state.is_dirty() {
-                    node.pending.changed();
+                    node.pending.changed(self.clock.instant());
                 }
             }
 
-            if resized {
+            if is_resized {
                 self.budget.count_growth(node.ino, state, state.record().size, true)?;
             }
             self.budget.account_dirty_bytes(state);
@@ -181,7 +182,7 @@ impl FileWriter {
 
         self.budget.account_dirty_bytes(state);
         state.changed(Some(self.clock.now()));
-        node.pending.changed();
+        node.pending.changed(self.clock.instant());
         Ok(())
     }
 
@@ -189,10 +190,11 @@ impl FileWriter {
     /// the record takes the staging's size.
     fn undo_growth(&self, state: &mut NodeState) {
         let record = state.record().clone();
-        let Some(staging) = state.staging_mut().filter(|staging| staging.len() > record.size)
-        else {
+        let Some(staging) = state.staging_mut() else { return };
+        if staging.len() <= record.size {
             return;
-        };
+        }
+
         let base = self.reader.base_of(&record, staging.original_size());
         if let Err(error) = staging.set_len(record.size, &base) {
             tracing::warn!(%error, "cannot undo a failed write; the file keeps its new size");
@@ -205,16 +207,16 @@ impl FileWriter {
         &self,
         node: &Arc<Node>,
         size: u64,
-        seen: Option<&AtomicU64>,
+        failures_seen: Option<&AtomicU64>,
     ) -> Result<()> {
         self.awaited.refuse(node.ino)?;
         if size > 0 {
-            node.failures.lock().deliver(seen)?;
+            node.failures.lock().deliver(failures_seen)?;
         }
 
-        let before = node.row();
-        if size < before.size {
-            self.restore_points.before_removal(&before);
+        let record = node.row();
+        if size < record.size {
+            self.restore_points.before_removal(&record);
         }
         let mut state = self.locks.write_node(node)?;
         if state.record().size == size
@@ -235,21 +237,24 @@ impl FileWriter {
     }
 
     pub fn fallocate(&self, id: HandleId, range: Range<u64>, mode: i32) -> Result<()> {
-        use rustix::fs::FallocateFlags as F;
+        use rustix::fs::FallocateFlags as Flags;
 
-        let flags = F::from_bits_retain(mode.cast_unsigned());
+        let flags = Flags::from_bits_retain(mode.cast_unsigned());
         let handle = self.handles.get(id)?;
         if !handle.options.write {
             return Err(Errno::BADF.into());
         }
 
         self.access.refuse_fenced()?;
-        let keep = flags.contains(F::KEEP_SIZE);
         handle.deliver()?;
+
+        let keep_size = flags.contains(Flags::KEEP_SIZE);
+        let operation = flags - Flags::KEEP_SIZE;
+        let only_allocates = operation.is_empty();
 
         let mut state = self.locks.write_node(&handle.node)?;
         let protection = self.inodes.flags_of_locked(&handle.node, &mut state)?;
-        if (flags - F::KEEP_SIZE).is_empty() {
+        if only_allocates {
             protection.permit_addition()?;
             let len = range.end.saturating_sub(range.start);
             self.budget.admit(self.budget.cost_of(&state, range.start, len))?;
@@ -258,22 +263,24 @@ impl FileWriter {
         }
 
         let size = state.record().size;
-        let len = if keep || range.is_empty() { size } else { size.max(range.end) };
+        let len = if keep_size || range.is_empty() { size } else { size.max(range.end) };
         let node = &handle.node;
-        let changed = match flags - F::KEEP_SIZE {
-            f if f.is_empty() => {
-                self.change(node, &mut state, len, |s, base| s.allocate(range, keep, base))
+        let changed = match operation {
+            _ if only_allocates => self.change(node, &mut state, len, |staging, base| {
+                staging.allocate(range, keep_size, base)
+            }),
+            Flags::PUNCH_HOLE if keep_size => {
+                self.change(node, &mut state, len, |staging, base| {
+                    staging.zero_range(range, true, base)
+                })
             }
-            F::PUNCH_HOLE if keep => {
-                self.change(node, &mut state, len, |s, base| s.zero_range(range, true, base))
-            }
-            F::ZERO_RANGE => {
-                self.change(node, &mut state, len, |s, base| s.zero_range(range, keep, base))
-            }
+            Flags::ZERO_RANGE => self.change(node, &mut state, len, |staging, base| {
+                staging.zero_range(range, keep_size, base)
+            }),
             _ => Err(Errno::OPNOTSUPP.into()),
         };
 
-        if changed.is_ok() && !(flags - F::KEEP_SIZE).is_empty() {
+        if changed.is_ok() && !only_allocates {
             // A patch cannot describe a hole.
             state.unjournaled_mut().invalidate();
         }
@@ -281,6 +288,8 @@ impl FileWriter {
         changed
     }
 
+    /// Gives the empty file `target` the committed content of `source`, without copying it. Returns
+    /// its size, or `None` if the data must be copied instead, as when it is longer than `len`.
     pub fn share_content(
         &self,
         source: &Arc<Node>,
@@ -307,15 +316,19 @@ impl FileWriter {
         // The replica limits come from the destination's policy.
         let policy = self.policies.policy_of_locked(state.record())?;
         let pin = self.replicator.judge(&policy, &content.copies);
-        let min = policy.min;
-        let target_copies = policy.target;
-        let max = policy.max;
+
         let commit = ContentCommit {
             shared: true,
             ino: target.ino,
             version: state.record().version,
             root: Some(root),
-            record: ContentRecord { min, target: target_copies, max, pin, ..content },
+            record: ContentRecord {
+                min: policy.min,
+                target: policy.target,
+                max: policy.max,
+                pin,
+                ..content
+            },
             enqueue: self.replicator.wants_copies(&policy),
             size: record.size,
             mtime: self.clock.now(),

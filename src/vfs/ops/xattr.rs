@@ -76,13 +76,13 @@ impl Xattrs {
         let mut link = self.cids.link_steps(ino);
         let name = name.strip_prefix(VIRTUAL_PREFIX).unwrap_or_default().to_vec();
         move || {
-            let content = match name.as_slice() {
+            let needs_commit = match name.as_slice() {
                 b"cid" => true,
                 // A directory has no replicas of its own.
                 b"copies" => xattrs.inodes.record(ino)?.kind != FileKind::Directory,
                 _ => false,
             };
-            if !content {
+            if !needs_commit {
                 return xattrs.virtual_xattr(ino, &name).map(Step::Done);
             }
 
@@ -158,16 +158,7 @@ impl Xattrs {
     /// Returns the value of `user.cairn.state`: the local state (`clean`, `dirty`, `staged` or
     /// `error`), the pin state, and the replication status as `cairn pin status` shows it.
     fn state_text(&self, ino: Ino) -> Result<String> {
-        let local = self.nodes.get(ino).map_or("clean", |node| {
-            let state = node.state.read();
-            match () {
-                () if node.failures.lock().is_unreported() => "error",
-                () if state.is_recorded() => "staged",
-                () if state.is_dirty() => "dirty",
-                () => "clean",
-            }
-        });
-
+        let local = self.local_state(ino);
         let Some(root) = self.inodes.record(ino)?.content else { return Ok(local.to_owned()) };
         let Some(content) = self.catalog.content(&root)? else { return Ok(local.to_owned()) };
         let pin = match content.pin {
@@ -180,6 +171,20 @@ impl Xattrs {
         let shown = self.replicator.show_pins(&[(root, content)])?;
         let status = shown.first().map_or("", |shown| shown.status.as_str());
         Ok(format!("{local} {pin} {status}"))
+    }
+
+    fn local_state(&self, ino: Ino) -> &'static str {
+        let Some(node) = self.nodes.get(ino) else { return "clean" };
+        let state = node.state.read();
+        if node.failures.lock().is_unreported() {
+            "error"
+        } else if state.is_recorded() {
+            "staged"
+        } else if state.is_dirty() {
+            "dirty"
+        } else {
+            "clean"
+        }
     }
 
     pub fn set_xattr(
@@ -203,7 +208,7 @@ impl Xattrs {
         }
 
         // Other `system.` attributes belong to the kernel or are undefined.
-        if !NAMESPACES.iter().any(|space| name.starts_with(space)) {
+        if !NAMESPACES.iter().any(|prefix| name.starts_with(prefix)) {
             return Err(Errno::OPNOTSUPP.into());
         }
         if name == b"user.cairn.policy" {

@@ -137,33 +137,44 @@ impl ContentReader {
             return self.read_leaf(&root.cid, offset, buf);
         }
 
-        let end = offset + buf.len() as u64;
-        if let Some(listed) = listed {
-            let first = listed.partition_point(|span| span.offset + span.len <= offset);
-            let last = listed.partition_point(|span| span.offset < end);
-            let listed = || listed[first..last].iter();
-            // Ranges without a listed leaf are holes.
-            let covered: u64 =
-                listed().map(|s| (s.offset + s.len).min(end) - s.offset.max(offset)).sum();
-            if covered < end - offset {
-                buf.fill(0);
-            }
+        match listed {
+            Some(leaves) => self.read_by_list(leaves, offset, buf),
+            None => self.read_by_walk(root, offset, buf),
+        }
+    }
 
-            let mut missing = Ok(());
-            // Read backwards, because the preceding request may still be verifying the first leaf.
-            for span in listed().rev() {
-                match self.read_span(span, offset, buf) {
-                    Err(error) if DemandFetch::can_collect_more(&error) => {
-                        missing = missing.and(Err(error));
-                    }
-                    read => read?,
-                }
-            }
-            return missing;
+    /// Reads a range of a file whose non-zero `leaves` are known.
+    fn read_by_list(&self, leaves: &[LeafSpan], offset: u64, buf: &mut [u8]) -> Result<()> {
+        let end = offset + buf.len() as u64;
+        let first = leaves.partition_point(|span| span.offset + span.len <= offset);
+        let last = leaves.partition_point(|span| span.offset < end);
+        let overlapping = &leaves[first..last];
+
+        // Ranges without a listed leaf are holes.
+        let overlap = |span: &LeafSpan| (span.offset + span.len).min(end) - span.offset.max(offset);
+        if overlapping.iter().map(overlap).sum::<u64>() < end - offset {
+            buf.fill(0);
         }
 
-        let mut failure = None;
+        // Read backwards, because the preceding request may still be verifying the first leaf.
         let mut missing = Ok(());
+        for span in overlapping.iter().rev() {
+            match self.read_span(span, offset, buf) {
+                Err(error) if DemandFetch::can_collect_more(&error) => {
+                    missing = missing.and(Err(error));
+                }
+                read => read?,
+            }
+        }
+        missing
+    }
+
+    /// Reads a range of a file by walking its DAG.
+    fn read_by_walk(&self, root: &Link, offset: u64, buf: &mut [u8]) -> Result<()> {
+        let end = offset + buf.len() as u64;
+        // The walk carries only a `ContentError`, so the errors of reads are kept beside it.
+        let mut failure = None;
+        let mut first_missing = None;
         let zeros = Some(&*self.zeros);
         let range = offset..end;
         let walked =
@@ -181,7 +192,7 @@ impl ContentReader {
                 match read {
                     Ok(()) => Ok(ControlFlow::Continue(())),
                     Err(error) if DemandFetch::can_collect_more(&error) => {
-                        missing = std::mem::replace(&mut missing, Ok(())).and(Err(error));
+                        first_missing.get_or_insert(error);
                         Ok(ControlFlow::Continue(()))
                     }
                     Err(error) => {
@@ -191,9 +202,13 @@ impl ContentReader {
                 }
             });
 
-        match failure {
+        if let Some(error) = failure {
+            return Err(error);
+        }
+        walked?;
+        match first_missing {
             Some(error) => Err(error),
-            None => Ok(walked?).and(missing),
+            None => Ok(()),
         }
     }
 
@@ -241,7 +256,8 @@ impl ContentReader {
     /// `None` while DAG nodes are missing locally, so that a partial read of a large file waits
     /// only for the nodes on its path.
     pub fn leaves_of(&self, record: &InodeRecord) -> Result<Option<Arc<Vec<LeafSpan>>>> {
-        record.content.map_or(Ok(None), |root| self.list_leaves(root, record.size, record.holes))
+        let Some(root) = record.content else { return Ok(None) };
+        self.list_leaves(root, record.size, record.holes)
     }
 
     /// [`Self::leaves_of`] for a content of `size` bytes, of which `hole_bytes` are known to be holes.
@@ -259,18 +275,18 @@ impl ContentReader {
         let link = Link { cid: root, size, tsize: 0 };
         let mut list = Vec::new();
         let zeros = Some(&*self.zeros);
-        let all = 0..size;
-        let mut absent = false;
+        let whole_file = 0..size;
+        let mut is_node_missing = false;
         let load = &mut |id: &Cid| {
-            let here = self.replicator.here(id);
-            let here = here.map_err(|error| ContentError::Io(std::io::Error::other(error)))?;
-            absent |= here.is_none();
-            here.ok_or(ContentError::Missing(*id))
+            let block = self.replicator.here(id);
+            let block = block.map_err(|error| ContentError::Io(std::io::Error::other(error)))?;
+            is_node_missing |= block.is_none();
+            block.ok_or(ContentError::Missing(*id))
         };
 
         let mut holes = 0;
         let mut too_many = false;
-        let walked = runs(&link, from_ref(&all), zeros, load, &mut |run| {
+        let walked = runs(&link, from_ref(&whole_file), zeros, load, &mut |run| {
             match run {
                 Run::Leaf(span) => list.push(span),
                 Run::Hole(_) => holes += 1,
@@ -281,7 +297,7 @@ impl ContentReader {
         });
 
         match walked {
-            Err(_) if absent => Ok(None),
+            Err(_) if is_node_missing => Ok(None),
             Ok(()) if too_many => Ok(None),
             walked => Ok(walked.map(|()| Some(Arc::new(list)))?),
         }
@@ -302,7 +318,10 @@ impl ContentReader {
         let record = self.inodes.record(ino)?;
         let Some(spans) = self.leaves_of(&record)? else { return Ok(None) };
         let leaf = |span: &LeafSpan| {
-            let len = span.len.try_into().ok().filter(|_| span.cid.codec() == cid::RAW)?;
+            if span.cid.codec() != cid::RAW {
+                return None;
+            }
+            let len = span.len.try_into().ok()?;
             Some(SealedLeaf { cid: span.cid, offset: span.offset, len })
         };
         let Some(leaves) = spans.iter().map(leaf).collect::<Option<Vec<_>>>() else {
@@ -318,8 +337,8 @@ impl ContentReader {
             return Ok(staging.read_at(offset, buf, &base)?);
         }
 
-        let want = state.record().size.saturating_sub(offset).min(buf.len() as u64) as usize;
-        let buf = &mut buf[..want];
+        let len = state.record().size.saturating_sub(offset).min(buf.len() as u64) as usize;
+        let buf = &mut buf[..len];
         match &state.record().content {
             Some(root) => {
                 self.store.note_read(root);
@@ -330,24 +349,25 @@ impl ContentReader {
             None => buf.fill(0),
         }
 
-        Ok(want)
+        Ok(len)
     }
 
-    /// Records an attempted read of `at`, and prefetches the range that is likely to be read next.
+    /// Records an attempted read of `range`, and prefetches the range that is likely to be read next.
     pub fn read_ahead(
         &self,
         readahead: &Readahead,
         source: &PrefetchSource<'_>,
-        at: &Range<u64>,
+        range: &Range<u64>,
         missed: bool,
     ) {
         let leaf = u64::from(self.options.profile.chunk_size);
-        let Some(batch) = readahead.next_batch(at, source.size, leaf, missed) else { return };
+        let Some(batch) = readahead.next_batch(range, source.size, leaf, missed) else { return };
         let replica_locations =
             readahead.locations(source.root, || self.locations_of(&source.root));
         let upcoming = readahead.upcoming(&self.store);
-        let (until, sent) = self.prefetch_batch(source, &batch, &replica_locations, upcoming);
-        readahead.record_prefetch(&batch, until, sent);
+        let (reached, has_fetched) =
+            self.prefetch_batch(source, &batch, &replica_locations, upcoming);
+        readahead.record_prefetch(&batch, reached, has_fetched);
         readahead.limit_to(self.store.readahead_share());
     }
 
@@ -368,61 +388,67 @@ impl ContentReader {
         replica_locations: &ReplicaLocations,
         upcoming: Option<&UpcomingLeaves>,
     ) -> (u64, bool) {
-        let mut sent = false;
-        let mut send = |wanted: Wanted| {
+        let mut has_fetched = false;
+        let mut prefetch = |wanted: Wanted| {
             // Leave local disk errors for the read itself to report.
             if self.replicator.is_here(&wanted.cid).unwrap_or(true) {
                 return true;
             }
-            sent = true;
+            has_fetched = true;
             self.replicator.ahead(&wanted, false)
         };
 
         let wanted =
             |cid: Cid| Wanted { whereabouts: replica_locations.clone(), ..Wanted::new(cid) };
-        let mut until = batch.end;
-        let mut span = |span: &LeafSpan| {
+        let mut reached = batch.end;
+        let mut prefetch_leaf = |span: &LeafSpan| {
             let wanted = Wanted { bytes: span.len, ..wanted(span.cid) };
-            if span.offset < batch.start || send(wanted) {
-                upcoming.inspect(|list| list.push(span.offset..span.offset + span.len, span.cid));
+            if span.offset < batch.start || prefetch(wanted) {
+                if let Some(upcoming) = upcoming {
+                    upcoming.push(span.offset..span.offset + span.len, span.cid);
+                }
                 return ControlFlow::Continue(());
             }
-            until = span.offset;
+            reached = span.offset;
             ControlFlow::Break(())
         };
 
-        if let Some(leaves) = source.leaves.filter(|_| !self.needs_nodes_for_downloads()) {
+        if let Some(leaves) = source.leaves
+            && !self.needs_nodes_for_downloads()
+        {
             let first = leaves.partition_point(|span| span.offset < batch.start);
             for leaf in leaves[first..].iter().take_while(|span| span.offset < batch.end) {
-                if span(leaf).is_break() {
+                if prefetch_leaf(leaf).is_break() {
                     break;
                 }
             }
-            return (until, sent);
+            return (reached, has_fetched);
         }
 
         let link = Link { cid: source.root, size: source.size, tsize: 0 };
-        let mut node = None;
+        let mut missing_node = None;
         let mut load = |id: &Cid| {
             if let Ok(Some(data)) = self.replicator.here(id) {
                 return Ok(data);
             }
-            node = Some(*id);
+            missing_node = Some(*id);
             Err(ContentError::Missing(*id))
         };
 
         let walked = runs(&link, from_ref(batch), Some(&self.zeros), &mut load, &mut |run| {
             Ok(match run {
-                Run::Leaf(leaf) => span(&leaf),
+                Run::Leaf(leaf) => prefetch_leaf(&leaf),
                 Run::Hole(_) => ControlFlow::Continue(()),
             })
         });
-        if let (Err(_), Some(node)) = (walked, node) {
+        if walked.is_err()
+            && let Some(missing_node) = missing_node
+        {
             // The node's children are unknown until the node itself is fetched.
-            send(wanted(node));
-            until = batch.start;
+            prefetch(wanted(missing_node));
+            reached = batch.start;
         }
-        (until, sent)
+        (reached, has_fetched)
     }
 
     /// Reads a follower's file from its patches. Returns `None` if it has none.

@@ -60,6 +60,14 @@ pub(crate) fn can_defer() -> bool {
     SCOPE.with_borrow(Option::is_some)
 }
 
+/// Returns how many blocks this thread's work lacks, or `None` unless it waits for blocks.
+fn missing_block_count() -> Option<usize> {
+    SCOPE.with_borrow(|scope| match &scope.as_ref()?.missing {
+        Some(Missing::Blocks(blocks)) => Some(blocks.len()),
+        _ => None,
+    })
+}
+
 /// Records what the work is to wait for. The caller must then fail it.
 pub(crate) fn defer(missing: Missing) {
     SCOPE.with_borrow_mut(|scope| {
@@ -91,7 +99,7 @@ impl DemandFetch {
         SCOPE.set(Some(Scope { fetched: fetched.clone(), missing: None }));
         let guard = ScopeGuard;
         let result = work();
-        let missing = SCOPE.with_borrow_mut(|scope| scope.as_mut().and_then(|s| s.missing.take()));
+        let missing = SCOPE.with_borrow_mut(|scope| scope.as_mut()?.missing.take());
         drop(guard);
 
         let missing_blocks = match (result, missing) {
@@ -113,8 +121,18 @@ impl DemandFetch {
             }
         };
 
-        let again = fetched.note_missing(&missing_blocks);
-        if again && fetched.has_permit() {
+        self.wait_for_blocks(fetched, missing_blocks)
+    }
+
+    /// Returns the wait after which `missing_blocks` are in the store, or else in `fetched`.
+    fn wait_for_blocks<T>(
+        &self,
+        fetched: &FetchedBlocks,
+        missing_blocks: Vec<Wanted>,
+    ) -> Result<Step<T, VfsError>> {
+        // A block that is missing again was not kept, neither by the store nor by this request.
+        let is_missing_again = fetched.note_missing(&missing_blocks);
+        if is_missing_again && fetched.has_permit() {
             return Err(StoreError::NoSpace.into());
         }
 
@@ -126,20 +144,20 @@ impl DemandFetch {
             if !fetched.has_permit() {
                 // Fetch into the store first, so that waiting requests hold blocks in memory only
                 // during the transfer.
-                if !again {
+                if !is_missing_again {
                     let fetches = missing_blocks
                         .iter()
                         .map(|wanted| replicator.await_readable(wanted.clone()));
                     try_join_all(fetches).await?;
 
-                    let mut kept = true;
+                    let mut are_all_local = true;
                     for wanted in &missing_blocks {
                         let id = &wanted.cid;
-                        kept =
-                            kept && (replicator.downloaded(id).is_some() || store.contains(id)?);
+                        are_all_local = are_all_local
+                            && (replicator.downloaded(id).is_some() || store.contains(id)?);
                     }
 
-                    if kept {
+                    if are_all_local {
                         return Ok(());
                     }
                 }
@@ -160,13 +178,13 @@ impl DemandFetch {
     /// available locally.
     pub fn load(&self, id: &Cid) -> Result<Bytes, ContentError> {
         let failed = |error| ContentError::Io(std::io::Error::other(error));
-        let in_scope = SCOPE.with_borrow(|scope| scope.as_ref().map(|s| s.fetched.get(id)));
-        match in_scope {
-            None => return self.replicator.fetch(id).map_err(failed),
-            Some(Some(data)) => return Ok(data),
-            Some(None) => {}
+        if !can_defer() {
+            return self.replicator.fetch(id).map_err(failed);
         }
 
+        if let Some(data) = SCOPE.with_borrow(|scope| scope.as_ref()?.fetched.get(id)) {
+            return Ok(data);
+        }
         if let Some(data) = self.replicator.downloaded(id) {
             return Ok(data);
         }
@@ -185,19 +203,13 @@ impl DemandFetch {
     /// Returns whether `error` is a missing block and the scope can wait for more. The read then
     /// continues, so that all its missing blocks are fetched together.
     pub fn can_collect_more(error: &VfsError) -> bool {
-        matches!(error, VfsError::Content(ContentError::Missing(_))) && SCOPE.with_borrow(|scope| {
-            matches!(
-                scope.as_ref().and_then(|scope| scope.missing.as_ref()),
-                Some(Missing::Blocks(missing_blocks)) if missing_blocks.len() < MAX_MISSING_BLOCKS
-            )
-        })
+        matches!(error, VfsError::Content(ContentError::Missing(_)))
+            && missing_block_count().is_some_and(|count| count < MAX_MISSING_BLOCKS)
     }
 
     /// Returns whether the current [`Self::with_fetched`] scope has found missing blocks.
     pub fn has_missing_blocks() -> bool {
-        SCOPE.with_borrow(|scope| {
-            matches!(scope.as_ref().and_then(|s| s.missing.as_ref()), Some(Missing::Blocks(_)))
-        })
+        missing_block_count().is_some()
     }
 
     /// Starts fetching the scope's missing blocks from the given replica locations.

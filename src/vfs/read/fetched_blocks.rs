@@ -23,7 +23,7 @@ pub struct FetchedBlocks(Arc<Mutex<State>>);
 struct State {
     kept: VecDeque<(Cid, Bytes)>,
     bytes: usize,
-    seen: HashSet<Cid>,
+    ever_missing: HashSet<Cid>,
     /// The permit to keep blocks in memory.
     permit: Option<OwnedSemaphorePermit>,
 }
@@ -43,16 +43,20 @@ impl FetchedBlocks {
         blocks.bytes += data.len();
         blocks.kept.push_back((id, data));
         while blocks.bytes > MAX_KEPT_BYTES && blocks.kept.len() > 1 {
-            let gone = blocks.kept.pop_front().map_or(0, |(_, data)| data.len());
-            blocks.bytes -= gone;
+            let dropped_bytes = blocks.kept.pop_front().map_or(0, |(_, data)| data.len());
+            debug_assert!(blocks.bytes >= dropped_bytes, "a kept block was not counted");
+            blocks.bytes -= dropped_bytes;
         }
     }
 
     /// Records that blocks are missing. Returns whether any of them was missing before.
     pub(super) fn note_missing(&self, missing_blocks: &[Wanted]) -> bool {
         let mut blocks = self.0.lock();
-        let new = missing_blocks.iter().filter(|wanted| blocks.seen.insert(wanted.cid)).count();
-        new < missing_blocks.len()
+        let mut is_repeated = false;
+        for wanted in missing_blocks {
+            is_repeated |= !blocks.ever_missing.insert(wanted.cid);
+        }
+        is_repeated
     }
 
     /// Allows this request to keep blocks in memory.

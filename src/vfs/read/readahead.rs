@@ -2,8 +2,8 @@
 //!
 //! The algorithm follows the kernel's (mm/readahead.c). The second consecutive read prefetches one
 //! leaf. Each time the reader enters the most recent window, a window four times as large is
-//! requested after it. Once the window has its full size, it is requested ever earlier. A seek or a close ends the sequence: fetches in flight complete and are kept, but no
-//! more are started.
+//! requested after it. Once the window has its full size, it is requested ever earlier. A seek or a
+//! close ends the sequence: fetches in flight complete and are kept, but no more are started.
 //!
 //! In a cache, the window and its lead stay within the reader's share (`store::cache::upcoming`).
 //!
@@ -46,15 +46,15 @@ impl Readahead {
     /// Records a read, and returns the range to prefetch, if any. See [`SequentialStream::read`].
     pub fn next_batch(
         &self,
-        at: &Range<u64>,
+        range: &Range<u64>,
         size: u64,
         leaf: u64,
         missed: bool,
     ) -> Option<Range<u64>> {
         if let Some(Some(upcoming)) = self.upcoming.get() {
-            upcoming.advance_to(at.start);
+            upcoming.advance_to(range.start);
         }
-        self.stream.lock().read(at, size, leaf, missed)
+        self.stream.lock().read(range, size, leaf, missed)
     }
 
     /// Returns the list of the leaves that a cache should keep for this reader.
@@ -101,7 +101,7 @@ struct SequentialStream {
     /// End offset of the prefetches so far.
     requested: u64,
     /// A read that reaches this offset triggers the next batch.
-    mark: u64,
+    trigger_offset: u64,
     local_batches: u32,
     /// The reader's share of a cache, in bytes.
     share: Option<u64>,
@@ -118,25 +118,31 @@ impl SequentialStream {
 
     /// Records a read of a file of `size` bytes with leaves of `leaf` bytes, and returns the range
     /// to prefetch, if any. `missed` says that part of the read was not local.
-    fn read(&mut self, at: &Range<u64>, size: u64, leaf: u64, missed: bool) -> Option<Range<u64>> {
+    fn read(
+        &mut self,
+        range: &Range<u64>,
+        size: u64,
+        leaf: u64,
+        missed: bool,
+    ) -> Option<Range<u64>> {
         self.cold |= missed;
-        let len = at.end.saturating_sub(at.start);
-        let back = if self.window > 0 { REORDER_TOLERANCE } else { len };
-        let follows = self.started
-            && at.start <= self.next.saturating_add(self.window.max(len))
-            && at.start.saturating_add(back) >= self.next;
-        if !follows {
-            *self = Self { started: true, cold: self.cold, next: at.end, ..Self::default() };
+        let len = range.end.saturating_sub(range.start);
+        let tolerance = if self.window > 0 { REORDER_TOLERANCE } else { len };
+        let is_sequential = self.started
+            && range.start <= self.next.saturating_add(self.window.max(len))
+            && range.start.saturating_add(tolerance) >= self.next;
+        if !is_sequential {
+            *self = Self { started: true, cold: self.cold, next: range.end, ..Self::default() };
             return None;
         }
 
         // This also covers a retry of the same read.
-        if at.end <= self.next {
+        if range.end <= self.next {
             return None;
         }
 
-        self.next = at.end;
-        if !self.cold || self.next < self.mark {
+        self.next = range.end;
+        if !self.cold || self.next < self.trigger_offset {
             return None;
         }
 
@@ -153,27 +159,32 @@ impl SequentialStream {
             to -= to % ALIGNMENT;
         }
         let to = to.min(size);
-        self.mark = from.saturating_sub(self.lead);
-        (from < to).then(|| {
-            self.requested = to;
-            from..to
-        })
+        self.trigger_offset = from.saturating_sub(self.lead);
+        if from >= to {
+            return None;
+        }
+
+        self.requested = to;
+        Some(from..to)
     }
 
     /// Records that `batch` is local or in flight up to `until`. `sent` says that some of it had to
     /// be fetched.
     fn record_prefetch(&mut self, batch: &Range<u64>, until: u64, sent: bool) {
+        debug_assert!(until <= batch.end, "a prefetch reaches beyond its batch");
+
         if until < batch.end {
             // Memory was short. Resume once enough is free again for a full request.
             self.requested = until;
             let pause = self.next + (self.window / 2).min(until.saturating_sub(self.next) / 2);
-            self.mark = pause.max(until.saturating_sub(self.lead + self.window));
+            self.trigger_offset = pause.max(until.saturating_sub(self.lead + self.window));
         } else if sent {
             self.local_batches = 0;
         } else {
             self.local_batches += 1;
             if self.local_batches >= MAX_LOCAL_BATCHES {
-                (self.cold, self.local_batches) = (false, 0);
+                self.cold = false;
+                self.local_batches = 0;
             }
         }
     }
@@ -191,8 +202,8 @@ mod tests {
     fn read_on(stream: &mut SequentialStream, from: u64, step: u64, steps: u64) -> Vec<Range<u64>> {
         let reads = (0..steps).map(|n| from + n * step..(from + (n + 1) * step).min(SIZE));
         let mut requested = Vec::new();
-        for at in reads {
-            if let Some(batch) = stream.read(&at, SIZE, LEAF, true) {
+        for range in reads {
+            if let Some(batch) = stream.read(&range, SIZE, LEAF, true) {
                 stream.record_prefetch(&batch, batch.end, true);
                 requested.push(batch);
             }
@@ -245,10 +256,10 @@ mod tests {
         for n in 0..1000 {
             // Far from the previous read.
             let start = n * 7919 % (SIZE / 4096) * 4096;
-            let at = start..start + 4096;
-            assert_eq!(stream.read(&at, SIZE, LEAF, true), None, "{at:?}");
+            let range = start..start + 4096;
+            assert_eq!(stream.read(&range, SIZE, LEAF, true), None, "{range:?}");
             assert_eq!(
-                stream.read(&at, SIZE, LEAF, false),
+                stream.read(&range, SIZE, LEAF, false),
                 None,
                 "a repeated read prefetches nothing"
             );

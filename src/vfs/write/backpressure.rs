@@ -2,7 +2,7 @@
 //!
 //! Only committed, uploaded and verified data can be evicted, and that includes the beginning of the
 //! file being written. A wait therefore runs in *rounds*: each commits the dirty files, and ends
-//! once the work that was queued at its start is done and the evictor has looked again. After several
+//! once the work that was queued at its start is done and the evictor has run again. After several
 //! rounds that freed nothing, writes go on until the disk is full.
 
 use std::sync::Arc;
@@ -42,18 +42,26 @@ struct State {
     stall: Option<Stall>,
 }
 
+/// The end of a wait that freed nothing.
 struct Stall {
-    at: Instant,
+    since: Instant,
+    /// The total of uploaded bytes at that time.
     bytes_sent: u64,
 }
 
-struct Round {
-    /// Counts the rounds since the store last shrank.
-    number: u32,
+/// The rounds since the store last shrank.
+#[derive(Clone, Copy)]
+struct Streak {
+    rounds: u32,
     /// The smallest size of the store during them.
     least_used: u64,
     /// When the first of them began.
-    shrank_at: Instant,
+    started: Instant,
+}
+
+struct Round {
+    /// Includes this round.
+    streak: Streak,
     /// The commits that it has requested and that have not ended.
     commits: Vec<Receiver<CommitOutcome>>,
     /// The contents of the replication queue at its start that are still there.
@@ -102,68 +110,64 @@ impl Backpressure {
         self.is_waiting.store(true, Ordering::Relaxed);
         let mut state = self.state.lock();
         let bytes_sent = self.replicator.progress().bytes_sent;
-        let persists =
-            |stall: &Stall| stall.at.elapsed() < STALL_PAUSE && stall.bytes_sent == bytes_sent;
-        if state.stall.as_ref().is_some_and(persists) {
+        if let Some(stall) = &state.stall
+            && stall.since.elapsed() < STALL_PAUSE
+            && stall.bytes_sent == bytes_sent
+        {
             return Ok(false);
         }
 
         let passes = self.store.request_eviction();
         let used = self.store.usage()?.used_bytes;
-        let queues = self.replicator.machine().queues();
-        let mut number = 1;
-        let mut least_used = used;
-        let mut shrank_at = Instant::now();
+        let mut streak = Streak { rounds: 1, least_used: used, started: Instant::now() };
         if let Some(round) = &mut state.round {
-            let queues = queues.lock();
-            while round.queued.pop_if(|root| !queues.is_busy(root)).is_some() {}
-            drop(queues);
-
-            // A failure is latched in its file.
-            round.commits.retain_mut(|commit| commit.try_recv() == Err(TryRecvError::Empty));
-            if !round.commits.is_empty() || !round.queued.is_empty() || self.locks.has_busy_files()
-            {
-                round.busy_at = Instant::now();
-                round.passes = passes;
-            }
-
-            // The first of two passes may have begun while the work was running.
-            if passes < round.passes + 2 && round.busy_at.elapsed() < EVICTOR_DEADLINE {
+            if self.is_running(round, passes) {
                 return Ok(true);
             }
-
-            if used >= round.least_used {
-                number = round.number + 1;
-                least_used = round.least_used;
-                shrank_at = round.shrank_at;
+            if used >= round.streak.least_used {
+                streak = Streak { rounds: round.streak.rounds + 1, ..round.streak };
             }
         }
 
-        // After an outage, the uploads must also be verified before anything is evicted.
-        let has_awaited_backend = number > MAX_ROUNDS + 1;
-        let awaits_backend = || {
-            state.stall.as_ref().is_none_or(|stall| stall.bytes_sent != bytes_sent)
-                && shrank_at.elapsed() < OUTAGE_PATIENCE
-                && (has_awaited_backend || self.db.stats().queued > 0)
-        };
-        if number > MAX_ROUNDS && !awaits_backend() {
+        if streak.rounds > MAX_ROUNDS && !self.awaits_backend(&state, streak, bytes_sent) {
             tracing::warn!("the cache's disk is nearly full, and nothing can be evicted");
-            *state = State { round: None, stall: Some(Stall { at: Instant::now(), bytes_sent }) };
+            let stall = Stall { since: Instant::now(), bytes_sent };
+            *state = State { round: None, stall: Some(stall) };
             return Ok(false);
         }
 
-        let queued = queues.lock().all_in_hand();
+        let queued = self.replicator.machine().queues().lock().all_in_hand();
         let commits = self.commit_dirty_files();
-        state.round = Some(Round {
-            number,
-            least_used,
-            shrank_at,
-            commits,
-            queued,
-            busy_at: Instant::now(),
-            passes,
-        });
+        state.round = Some(Round { streak, commits, queued, busy_at: Instant::now(), passes });
         Ok(true)
+    }
+
+    /// Drops the finished work from a round, and returns whether the round goes on. `passes` is the
+    /// number of the evictor's passes so far.
+    fn is_running(&self, round: &mut Round, passes: u64) -> bool {
+        let queues = self.replicator.machine().queues().lock();
+        while round.queued.pop_if(|root| !queues.is_busy(root)).is_some() {}
+        drop(queues);
+
+        // A failure is latched in its file.
+        round.commits.retain_mut(|commit| commit.try_recv() == Err(TryRecvError::Empty));
+        if !round.commits.is_empty() || !round.queued.is_empty() || self.locks.has_busy_files() {
+            round.busy_at = Instant::now();
+            round.passes = passes;
+        }
+
+        // The first of two passes may have begun while the work was running.
+        passes < round.passes + 2 && round.busy_at.elapsed() < EVICTOR_DEADLINE
+    }
+
+    /// Returns whether the rounds go on beyond [`MAX_ROUNDS`], because a backend may come back.
+    fn awaits_backend(&self, state: &State, streak: Streak, bytes_sent: u64) -> bool {
+        let is_new_outage = state.stall.as_ref().is_none_or(|stall| stall.bytes_sent != bytes_sent);
+        // After an outage, the uploads must also be verified before anything is evicted.
+        let has_awaited_backend = streak.rounds > MAX_ROUNDS + 1;
+        is_new_outage
+            && streak.started.elapsed() < OUTAGE_PATIENCE
+            && (has_awaited_backend || self.db.stats().queued > 0)
     }
 
     /// Requests a commit of each dirty file that has a name. The caller may hold the lock of one.
@@ -173,9 +177,9 @@ impl Backpressure {
                 && !self.tree.inode(node.ino).is_ok_and(|row| row.nlink == 0)
         };
         let commit = |node| {
-            let (done, ended) = oneshot::channel();
-            self.commit_queue.push(node, Some(done));
-            ended
+            let (waiter, outcome) = oneshot::channel();
+            self.commit_queue.push(node, Some(waiter));
+            outcome
         };
         self.nodes.all().iter().filter(is_dirty).map(commit).collect()
     }

@@ -31,12 +31,12 @@ impl BlockedCommits {
     /// being fetched; that fetch then notifies these waiters too.
     pub fn register(&self, ino: Ino, waiters: &mut Vec<CommitWaiter>) -> bool {
         match self.files.lock().entry(ino) {
-            Entry::Occupied(mut others) => {
-                others.get_mut().append(waiters);
+            Entry::Occupied(mut entry) => {
+                entry.get_mut().append(waiters);
                 false
             }
-            Entry::Vacant(none) => {
-                none.insert(std::mem::take(waiters));
+            Entry::Vacant(entry) => {
+                entry.insert(std::mem::take(waiters));
                 true
             }
         }
@@ -44,7 +44,9 @@ impl BlockedCommits {
 
     /// Returns the waiters that were registered for a file whose fetch has ended.
     pub fn take_waiters(&self, ino: Ino) -> Vec<CommitWaiter> {
-        self.files.lock().remove(&ino).unwrap_or_default()
+        let waiters = self.files.lock().remove(&ino);
+        debug_assert!(waiters.is_some(), "a fetch has ended that was not registered");
+        waiters.unwrap_or_default()
     }
 
     /// The semaphore that limits concurrent fetches. It is never closed.

@@ -9,29 +9,26 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
-use std::time::Instant;
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use parking_lot::RwLockWriteGuard;
 use tokio::sync::oneshot;
 
 use super::blocked_commits::BlockedCommits;
 use super::commit_queue::{CommitQueue, CommitRequest, notify_waiters};
-use super::content_builder::{ContentBuilder, Rebuild};
+use super::content_builder::ContentBuilder;
+use super::file_hasher::{FileHasher, HashedFile};
 use super::hash_queue::HashQueue;
-use super::leaf_hashes::LeafHashes;
 use super::retry_schedule::RetrySchedule;
 use super::staged::Flusher;
-use super::write_behind::{HashedLeaf, LeafHasher};
-use crate::content::{Changed, Link, Zeros};
+use super::write_behind::LeafHasher;
 use crate::metadata::{Catalog, ContentCommit, MetadataError, QuotaMeter, Tree};
 use crate::replication::Replicator;
-use crate::runtime::{Step, failpoint};
-use crate::store::{LocalStore, PackTicket, SealedLeaf, StagedLeaves, Staging};
+use crate::runtime::{Clock, Step, failpoint};
+use crate::store::{LocalStore, SealedLeaf, Staging};
 use crate::telemetry;
 use crate::types::macros::component;
-use crate::types::{Block, Checksum, Cid, Ino, RangeChecksums};
+use crate::types::{Block, Cid, Ino, RangeChecksums};
 use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
 use crate::vfs::base::inodes::Inodes;
@@ -46,23 +43,13 @@ use crate::vfs::error::{Result, VfsError};
 use crate::vfs::node::{Node, NodeTable};
 use crate::vfs::node_state::NodeState;
 use crate::vfs::options::VfsOptions;
-use crate::vfs::read::content::ContentReader;
 use crate::vfs::read::demand_fetch::DemandFetch;
 use crate::vfs::shared::Shared;
 
-/// The result of hashing one file.
-struct HashedFile {
-    commit: ContentCommit,
-    /// Blocks to append to the pack.
-    blocks: Vec<Block>,
-    /// Leaves that stay in the staging file.
-    sealed: Vec<SealedLeaf>,
-    /// The checksums of the large ones among them.
-    checksums: Vec<(Cid, RangeChecksums)>,
-    /// The pack position that covers the blocks already appended.
-    appended: PackTicket,
-}
+/// A file of a batch, with the write lock of its state.
+type LockedFile<'n> = (&'n Arc<Node>, RwLockWriteGuard<'n, NodeState>);
 
+/// The loop of a commit thread. It also does the periodic work that has no thread of its own.
 fn run_committer(weak: &Weak<Committer>) {
     loop {
         let Some(committer) = weak.upgrade() else { return };
@@ -70,13 +57,29 @@ fn run_committer(weak: &Weak<Committer>) {
         committer.read_times.write_due_reads();
         committer.retry_due();
         committer.sweep_due();
-        match committer.commit_queue.take(CommitQueue::batch_bytes(committer.options.commit_bytes))
-        {
+
+        let max_bytes = CommitQueue::batch_bytes(committer.options.commit_bytes);
+        match committer.commit_queue.take(max_bytes) {
             Some(batch) => committer.commit_batch(batch),
             None if committer.commit_queue.is_stopped() => return,
             None => {}
         }
     }
+}
+
+/// Merges the requests for the same file, and lets their files be queued again.
+fn merge_requests(requests: Vec<CommitRequest>) -> BTreeMap<Ino, CommitRequest> {
+    let mut merged: BTreeMap<Ino, CommitRequest> = BTreeMap::new();
+    for request in requests {
+        request.node.queued.store(false, Ordering::Release);
+        match merged.entry(request.node.ino) {
+            Entry::Occupied(mut entry) => entry.get_mut().waiters.extend(request.waiters),
+            Entry::Vacant(entry) => {
+                entry.insert(request);
+            }
+        }
+    }
+    merged
 }
 
 component! {
@@ -96,7 +99,7 @@ component! {
         store: Arc<LocalStore> = Arc::clone(&shared.store),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         options: Arc<VfsOptions> = Arc::clone(&shared.options),
-        zeros: Arc<Zeros> = Arc::clone(&shared.zeros),
+        clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
         inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
         directory_cids: Arc<DirectoryCidCache> = Arc::clone(&shared.directory_cids),
@@ -110,9 +113,8 @@ component! {
         read_times: Arc<ReadTimes> = Arc::clone(&base.read_times),
         policies: Arc<Policies> = Arc::clone(&base.policies),
         fetch: Arc<DemandFetch> = Arc::clone(&base.fetch),
-        reader: Arc<ContentReader> = Arc::clone(&base.reader),
-        builder: Arc<ContentBuilder> = Arc::clone(builder),
-        hasher: Arc<LeafHasher> = Arc::clone(hasher),
+        file_hasher: Arc<FileHasher> = FileHasher::new(shared, base, builder, hasher),
+        leaf_hasher: Arc<LeafHasher> = Arc::clone(hasher),
         flusher: Arc<Flusher> = Arc::clone(flusher),
     }
 }
@@ -134,18 +136,21 @@ impl Committer {
     /// Queues a file for commit without waiting for the result.
     pub fn commit_later(&self, node: &Arc<Node>) {
         self.commit_queue.push(node, None);
-        if self.budget.memory_bytes() > self.options.dirty_bytes / 2 {
+        if self.is_short_of_memory() {
             self.commit_queue.expedite();
         }
     }
 
     /// Queues a closed file for commit, or leaves it to the sealer if the journal has its changes.
     pub fn commit_closed(&self, node: &Arc<Node>) {
-        node.pending.update(|changes| changes.closed = Some(Instant::now()));
-        let is_short = self.budget.memory_bytes() > self.options.dirty_bytes / 2;
-        if is_short || !node.pending.is_journaled() {
+        node.pending.update(|changes| changes.closed = Some(self.clock.instant()));
+        if self.is_short_of_memory() || !node.pending.is_journaled() {
             self.commit_later(node);
         }
+    }
+
+    fn is_short_of_memory(&self) -> bool {
+        self.budget.memory_bytes() > self.options.dirty_bytes / 2
     }
 
     /// Queues a dirty file for commit. The future resolves when the file is durable locally.
@@ -153,15 +158,15 @@ impl Committer {
         &self,
         node: &Arc<Node>,
     ) -> impl Future<Output = Result<()>> + Send + use<> {
-        let begun = node.state.read().is_dirty().then(|| {
-            let (done, ended) = oneshot::channel();
-            self.commit_queue.push(node, Some(done));
-            ended
+        let outcome = node.state.read().is_dirty().then(|| {
+            let (waiter, outcome) = oneshot::channel();
+            self.commit_queue.push(node, Some(waiter));
+            outcome
         });
 
         async move {
-            let Some(ended) = begun else { return Ok(()) };
-            match ended.await {
+            let Some(outcome) = outcome else { return Ok(()) };
+            match outcome.await {
                 Ok(Ok(())) => Ok(()),
                 Ok(Err((errno, text))) => Err(VfsError::Latched(errno, text)),
                 // The committer has stopped.
@@ -203,142 +208,202 @@ impl Committer {
         }
     }
 
+    /// Commits a batch of files, and notifies those who wait for them. The failure of one file does
+    /// not stop the others.
     fn commit_batch(self: &Arc<Self>, requests: Vec<CommitRequest>) {
-        let mut nodes: BTreeMap<Ino, CommitRequest> = BTreeMap::new();
-        for request in requests {
-            request.node.queued.store(false, Ordering::Release);
-            match nodes.entry(request.node.ino) {
-                Entry::Occupied(mut entry) => entry.get_mut().waiters.extend(request.waiters),
-                Entry::Vacant(entry) => drop(entry.insert(request)),
-            }
-        }
-
-        for request in nodes.values() {
+        let mut requests = merge_requests(requests);
+        for request in requests.values() {
             Self::start_writeback(request);
         }
 
         // Write-behind keeps uploading while it hashes, and does not block the files' writers.
-        self.hash_queue.finish(self.hasher.hash_batch_len(), |node| nodes.contains_key(&node));
-        let policies = self.policies.policy_changes();
+        let batch_len = self.leaf_hasher.hash_batch_len();
+        self.hash_queue.finish(batch_len, |ino| requests.contains_key(&ino));
+        let policy_changes = self.policies.policy_changes();
 
         // Protects the blocks from garbage collection until their records are written.
-        let commit = self.store.begin_commit();
+        let gc_guard = self.store.begin_commit();
+        let nodes: Vec<_> = requests.values().map(|request| Arc::clone(&request.node)).collect();
+        let mut locked = self.lock_files(&nodes);
 
-        // Lock in inode order, so that two batches cannot deadlock.
-        let batch: Vec<Arc<Node>> = nodes.values().map(|r| Arc::clone(&r.node)).collect();
-        let mut locked: Vec<(&Arc<Node>, RwLockWriteGuard<'_, NodeState>)> =
-            batch.iter().map(|node| (node, node.state.write())).collect();
-        for (node, state) in &locked {
-            self.locks.mark_busy(node, state);
-        }
-
-        let mut failures: BTreeMap<Ino, VfsError> = BTreeMap::new();
-        let mut hashed: BTreeMap<Ino, HashedFile> = BTreeMap::new();
-        let mut waits = Vec::new();
-        for (node, state) in &mut locked {
-            let Some(request) = nodes.get(&node.ino) else { continue };
-            // An unlinked file is committed only if a caller waits for it.
-            let wanted = !request.waiters.is_empty();
-            if !state.is_dirty() || (state.record().nlink == 0 && !wanted) {
-                continue;
-            }
-
-            match self.fetch.with_fetched(&request.fetched, || self.hash(node, state)) {
-                Ok(Step::Done(result)) => match Self::sync_unsealed(state, &result) {
-                    Ok(()) => drop(hashed.insert(node.ino, result)),
-                    Err(error) => drop(failures.insert(node.ino, error)),
-                },
-                Ok(Step::Wait(wait)) => waits.push((node.ino, wait)),
-                Err(error) => drop(failures.insert(node.ino, error)),
-            }
-        }
-
-        for (ino, wait) in waits {
-            if let Some(request) = nodes.remove(&ino) {
-                self.commit_after_fetch(wait, request);
-            }
-        }
+        let mut failures = BTreeMap::new();
+        let hashed = self.hash_files(&mut locked, &mut requests, &mut failures);
         failpoint::reach("vfs.commit.hashed");
 
-        let committed = self.make_durable(&mut locked, &hashed);
-        let mut roots = Vec::new();
-        match committed {
-            Ok(flags) => {
-                for ((ino, result), kept) in hashed.iter().zip(flags) {
-                    let Ok(at) = locked.binary_search_by_key(ino, |(node, _)| node.ino) else {
-                        continue;
-                    };
-                    let (node, state) = &mut locked[at];
-                    let kept = match kept {
-                        Ok(kept) => kept,
-                        Err(error) => {
-                            failures.insert(*ino, error);
-                            continue;
-                        }
-                    };
-                    if !kept && !self.is_gone(*ino) {
-                        // Only the committer sets an inode's content, so this should not happen. If
-                        // it does, keep the staged data.
-                        failures.insert(*ino, rustix::io::Errno::IO.into());
-                        continue;
-                    }
-
-                    if let Err(error) = self.finish_commit(state, &result.commit, kept) {
-                        failures.insert(*ino, error);
-                    }
-
-                    if !state.is_dirty() {
-                        node.pending.clear();
-                    }
-
-                    if kept && result.commit.enqueue {
-                        roots.extend(result.commit.root);
-                    }
-                }
-            }
+        let roots = match self.make_durable(&mut locked, &hashed) {
+            Ok(applied) => self.finish_files(&mut locked, &hashed, applied, &mut failures),
             Err(error) => {
                 let errno = error.errno();
                 let text = error.to_string();
                 for ino in hashed.keys() {
                     failures.insert(*ino, VfsError::Latched(errno, text.clone()));
                 }
+                Vec::new()
+            }
+        };
+        self.schedule_retries(&locked, &failures);
+
+        // Invalidate directory CIDs before other threads can see the files as clean.
+        self.invalidate_directory_cids(&hashed);
+        self.unlock_files(locked);
+        drop(nodes);
+        drop(gc_guard);
+
+        // The new records have the policies that were in force when their files were hashed.
+        if self.policies.policy_changes() != policy_changes {
+            self.policies.follow_policies(hashed.keys().copied());
+        }
+        self.replicator.submit(&roots);
+
+        for request in requests.values() {
+            self.correct_holes(&request.node);
+        }
+        self.complete_requests(requests, &failures);
+    }
+
+    /// Locks the files of a batch and marks them as busy. They must be in inode order, so that two
+    /// batches cannot deadlock.
+    fn lock_files<'n>(&self, nodes: &'n [Arc<Node>]) -> Vec<LockedFile<'n>> {
+        debug_assert!(
+            nodes.is_sorted_by(|left, right| left.ino < right.ino),
+            "a batch is not locked in inode order"
+        );
+
+        let locked: Vec<LockedFile<'n>> =
+            nodes.iter().map(|node| (node, node.state.write())).collect();
+        for (node, state) in &locked {
+            self.locks.mark_busy(node, state);
+        }
+        locked
+    }
+
+    fn unlock_files(&self, locked: Vec<LockedFile<'_>>) {
+        for (node, _) in &locked {
+            self.locks.clear_busy(node);
+        }
+        drop(locked);
+        self.locks.wake_readers();
+    }
+
+    /// Hashes the files that need a commit. A file whose base content has to be fetched first is
+    /// removed from `requests`, and joins a later batch.
+    fn hash_files(
+        self: &Arc<Self>,
+        locked: &mut [LockedFile<'_>],
+        requests: &mut BTreeMap<Ino, CommitRequest>,
+        failures: &mut BTreeMap<Ino, VfsError>,
+    ) -> BTreeMap<Ino, HashedFile> {
+        let mut hashed = BTreeMap::new();
+        let mut fetches = Vec::new();
+        for (node, state) in locked {
+            let ino = node.ino;
+            let Some(request) = requests.get(&ino) else { continue };
+            // An unlinked file is committed only if a caller waits for it.
+            let is_awaited = !request.waiters.is_empty();
+            if !state.is_dirty() || (state.record().nlink == 0 && !is_awaited) {
+                continue;
+            }
+
+            match self.fetch.with_fetched(&request.fetched, || self.file_hasher.hash(ino, state)) {
+                Ok(Step::Done(file)) => {
+                    if let Err(error) = Self::sync_unsealed(state, &file) {
+                        failures.insert(ino, error);
+                    } else {
+                        hashed.insert(ino, file);
+                    }
+                }
+                Ok(Step::Wait(fetch)) => fetches.push((ino, fetch)),
+                Err(error) => {
+                    failures.insert(ino, error);
+                }
             }
         }
 
-        for (node, state) in &locked {
+        for (ino, fetch) in fetches {
+            if let Some(request) = requests.remove(&ino) {
+                self.commit_after_fetch(fetch, request);
+            }
+        }
+        hashed
+    }
+
+    /// Marks the files as clean after [`Self::make_durable`], whose result is `applied`. Returns
+    /// the roots that need replicas.
+    fn finish_files(
+        &self,
+        locked: &mut [LockedFile<'_>],
+        hashed: &BTreeMap<Ino, HashedFile>,
+        applied: Vec<Result<bool>>,
+        failures: &mut BTreeMap<Ino, VfsError>,
+    ) -> Vec<Cid> {
+        debug_assert_eq!(applied.len(), hashed.len(), "a hashed file has no result");
+
+        let mut roots = Vec::new();
+        for ((&ino, file), result) in hashed.iter().zip(applied) {
+            let Ok(position) = locked.binary_search_by_key(&ino, |(node, _)| node.ino) else {
+                continue;
+            };
+            let (node, state) = &mut locked[position];
+
+            let is_applied = match result {
+                Ok(is_applied) => is_applied,
+                Err(error) => {
+                    failures.insert(ino, error);
+                    continue;
+                }
+            };
+            if !is_applied && !self.is_deleted(ino) {
+                // Only the committer sets an inode's content, so this should not happen. If it
+                // does, keep the staged data.
+                failures.insert(ino, rustix::io::Errno::IO.into());
+                continue;
+            }
+
+            if let Err(error) = self.finish_commit(state, &file.commit, is_applied) {
+                failures.insert(ino, error);
+            }
+            if !state.is_dirty() {
+                node.pending.clear();
+            }
+            if is_applied && file.commit.enqueue {
+                roots.extend(file.commit.root);
+            }
+        }
+
+        roots
+    }
+
+    /// Schedules a retry for each file that failed, and ends the retries of those that need none.
+    fn schedule_retries(&self, locked: &[LockedFile<'_>], failures: &BTreeMap<Ino, VfsError>) {
+        for (node, state) in locked {
             if let Some(error) = failures.get(&node.ino) {
                 self.commit_failed(node, error);
             } else if !state.is_dirty() || state.record().nlink == 0 {
                 self.retries.ended(node.ino);
             }
         }
+    }
 
-        // Invalidate directory CIDs before other threads can see the files as clean.
+    fn invalidate_directory_cids(&self, hashed: &BTreeMap<Ino, HashedFile>) {
         for ino in hashed.keys() {
             if let Err(error) = self.inodes.content_changed(*ino) {
                 tracing::warn!(%error, %ino, "cannot invalidate a file's parent CIDs; clearing the cache");
                 self.directory_cids.clear();
             }
         }
+    }
 
-        for (node, _) in &locked {
-            self.locks.clear_busy(node);
-        }
-        drop(locked);
-        self.locks.wake_readers();
-        drop(batch);
-        drop(commit);
-        if self.policies.policy_changes() != policies {
-            self.policies.follow_policies(hashed.keys().copied());
-        }
-
-        self.replicator.submit(&roots);
-        for request in nodes.values() {
-            self.correct_holes(&request.node);
-        }
-
-        for (ino, CommitRequest { node, waiters, .. }) in nodes {
-            let outcome = failures.get(&ino).map_or(Ok(()), |e| Err((e.errno(), e.to_string())));
+    /// Sends each file's outcome to its waiters, and drops the nodes that are now idle.
+    fn complete_requests(
+        &self,
+        requests: BTreeMap<Ino, CommitRequest>,
+        failures: &BTreeMap<Ino, VfsError>,
+    ) {
+        for (ino, CommitRequest { node, waiters, .. }) in requests {
+            let outcome = match failures.get(&ino) {
+                Some(error) => Err((error.errno(), error.to_string())),
+                None => Ok(()),
+            };
             notify_waiters(waiters, &outcome);
             self.nodes.retire(&node);
         }
@@ -347,7 +412,9 @@ impl Committer {
     /// Lets the disk write a file's data while it is hashed.
     fn start_writeback(request: &CommitRequest) {
         let Some(state) = request.node.state.try_read() else { return };
-        if let Some(staging) = state.staging().filter(|_| state.record().nlink > 0) {
+        if state.record().nlink > 0
+            && let Some(staging) = state.staging()
+        {
             staging.start_writeback();
         }
     }
@@ -356,72 +423,87 @@ impl Committer {
     /// differs from the committed one.
     fn correct_holes(&self, node: &Node) {
         let reported_holes = node.reported_holes.swap(u64::MAX, Ordering::AcqRel);
-        let wrong = reported_holes != u64::MAX
+        let may_differ = reported_holes != u64::MAX
             && node.state.try_read().is_none_or(|state| state.record().holes != reported_holes);
-        if wrong {
+        if may_differ {
             self.kernel.invalidate_attributes(node.ino);
         }
     }
 
-    fn is_gone(&self, ino: Ino) -> bool {
+    fn is_deleted(&self, ino: Ino) -> bool {
         match self.tree.inode(ino) {
             Ok(row) => row.nlink == 0,
             Err(error) => matches!(error, MetadataError::NotFound),
         }
     }
 
-    /// Makes the blocks durable with one flush, then writes the records in one transaction.
+    /// Makes the blocks durable with one flush, then writes the records in one transaction. Returns
+    /// for each hashed file whether its inode got the new root.
     fn make_durable(
         &self,
-        locked: &mut [(&Arc<Node>, RwLockWriteGuard<'_, NodeState>)],
+        locked: &mut [LockedFile<'_>],
         hashed: &BTreeMap<Ino, HashedFile>,
     ) -> Result<Vec<Result<bool>>> {
         let blocks: Vec<Block> =
-            hashed.values().flat_map(|result| result.blocks.iter().cloned()).collect();
-        let hashed_ahead = hashed.values().map(|result| result.appended).max().unwrap_or_default();
-        let ticket = self.store.append(&blocks)?.max(hashed_ahead);
+            hashed.values().flat_map(|file| file.blocks.to_append.iter().cloned()).collect();
+        let earlier_ticket =
+            hashed.values().map(|file| file.blocks.appended).max().unwrap_or_default();
+        let ticket = self.store.append(&blocks)?.max(earlier_ticket);
         failpoint::reach("vfs.commit.appended");
 
+        self.seal_staging_files(locked, hashed)?;
+        failpoint::reach("vfs.commit.sealed");
+
+        self.store.sync(ticket)?;
+        failpoint::reach("vfs.commit.durable");
+
+        let commits: Vec<ContentCommit> = hashed.values().map(|file| file.commit.clone()).collect();
+        let applied = match self.catalog.commit_contents(&commits) {
+            Ok(applied) => applied.into_iter().map(Ok).collect(),
+            // Retry individually, so that a damaged or over-quota record does not fail the others.
+            Err(_) if commits.len() > 1 => {
+                commits.iter().map(|commit| self.commit_alone(commit)).collect()
+            }
+            Err(error) => return Err(error.into()),
+        };
+        failpoint::reach("vfs.commit.committed");
+        Ok(applied)
+    }
+
+    /// Turns the staging files that hold leaves into segments of the local store.
+    fn seal_staging_files(
+        &self,
+        locked: &mut [LockedFile<'_>],
+        hashed: &BTreeMap<Ino, HashedFile>,
+    ) -> Result<()> {
         let mut sealed: Vec<(&mut Staging, Vec<SealedLeaf>)> = Vec::new();
-        for (node, state) in locked.iter_mut() {
-            if let (Some(result), Some(staging)) = (hashed.get(&node.ino), state.staging_mut())
-                && !result.sealed.is_empty()
+        for (node, state) in locked {
+            if let Some(file) = hashed.get(&node.ino)
+                && let Some(staging) = state.staging_mut()
+                && !file.blocks.sealed.is_empty()
             {
-                sealed.push((staging, result.sealed.clone()));
+                sealed.push((staging, file.blocks.sealed.clone()));
             }
         }
 
         let checksums: HashMap<Cid, RangeChecksums> =
-            hashed.values().flat_map(|result| result.checksums.iter().cloned()).collect();
+            hashed.values().flat_map(|file| file.blocks.checksums.iter().cloned()).collect();
         self.store.seal_with_checksums(&mut sealed, &checksums)?;
-        failpoint::reach("vfs.commit.sealed");
-        self.store.sync(ticket)?;
-        failpoint::reach("vfs.commit.durable");
-
-        let commits: Vec<ContentCommit> =
-            hashed.values().map(|result| result.commit.clone()).collect();
-        let flags = match self.catalog.commit_contents(&commits) {
-            Ok(flags) => flags.into_iter().map(Ok).collect(),
-            // Retry individually, so that a damaged or over-quota record does not fail the others.
-            Err(_) if commits.len() > 1 => commits.iter().map(|one| self.commit_one(one)).collect(),
-            Err(error) => return Err(error.into()),
-        };
-        failpoint::reach("vfs.commit.committed");
-        Ok(flags)
+        Ok(())
     }
 
     /// Syncs a staging file that does not become a segment. Its data was read back for hashing, so
     /// a writeback error must be detected.
-    fn sync_unsealed(state: &mut NodeState, result: &HashedFile) -> Result<()> {
+    fn sync_unsealed(state: &mut NodeState, file: &HashedFile) -> Result<()> {
         match state.staging_mut() {
-            Some(staging) if result.sealed.is_empty() => Ok(staging.sync_bytes()?),
+            Some(staging) if file.blocks.sealed.is_empty() => Ok(staging.sync_bytes()?),
             _ => Ok(()),
         }
     }
 
-    fn commit_one(&self, commit: &ContentCommit) -> Result<bool> {
-        let flags = self.catalog.commit_contents(std::slice::from_ref(commit))?;
-        Ok(flags == [true])
+    fn commit_alone(&self, commit: &ContentCommit) -> Result<bool> {
+        let applied = self.catalog.commit_contents(std::slice::from_ref(commit))?;
+        Ok(applied == [true])
     }
 
     /// Discards the staged data and marks the file clean once the inode has its new root.
@@ -429,7 +511,7 @@ impl Committer {
         &self,
         state: &mut NodeState,
         commit: &ContentCommit,
-        kept: bool,
+        is_applied: bool,
     ) -> Result<()> {
         self.captures.committed(commit);
         state.set_chain(None);
@@ -440,150 +522,17 @@ impl Committer {
         failpoint::reach("vfs.commit.settled");
         telemetry::metrics().vfs_commits.inc();
 
-        let before = state.record().content;
-        state.mark_clean(kept.then_some(commit));
+        let old_root = state.record().content;
+        state.mark_clean(is_applied.then_some(commit));
         self.inode_cache.invalidate(commit.ino);
-        if !kept {
+        if !is_applied {
             self.quota_meter.stage_growth(commit.ino, 0, true)?;
-        } else if let Some((old, new)) = before.zip(commit.root) {
-            self.replicator.note_edit(old, new);
+        } else if let Some(old_root) = old_root
+            && let Some(new_root) = commit.root
+        {
+            self.replicator.note_edit(old_root, new_root);
         }
         Ok(())
-    }
-
-    /// Hashes the changed leaves of a file. On failure, such as a missing block, the hashes
-    /// computed so far are kept for the retry.
-    fn hash(&self, node: &Arc<Node>, state: &mut NodeState) -> Result<HashedFile> {
-        let mut hashes = std::mem::take(state.hashes_mut());
-        let hashed = self.hash_with(node, state, &mut hashes);
-        if hashed.is_err() {
-            *state.hashes_mut() = hashes;
-        }
-        hashed
-    }
-
-    fn hash_with(
-        &self,
-        node: &Arc<Node>,
-        state: &mut NodeState,
-        hashes: &mut LeafHashes,
-    ) -> Result<HashedFile> {
-        let record = state.record().clone();
-        let numbers = self.policies.policy_numbers(node.ino, &record)?;
-        let Some(staging) = state.staging_mut() else {
-            // Only times changed.
-            let content = match &record.content {
-                Some(root) => self.catalog.content(root)?,
-                None => None,
-            };
-
-            let link =
-                Link { cid: record.content.unwrap_or_default(), size: record.size, tsize: 0 };
-            let fallback = self.builder.new_record(numbers, &link, 1, true, &record.profile);
-            let commit = ContentCommit {
-                shared: false,
-                ino: node.ino,
-                version: record.version,
-                root: record.content,
-                record: content.unwrap_or(fallback),
-                enqueue: false,
-                size: record.size,
-                mtime: record.mtime,
-            };
-
-            return Ok(HashedFile {
-                commit,
-                blocks: Vec::new(),
-                sealed: Vec::new(),
-                checksums: Vec::new(),
-                appended: PackTicket::default(),
-            });
-        };
-
-        let profile = self.options.profile;
-        let mut blocks = Vec::new();
-        let mut sealed = Vec::new();
-        let mut checksums = Vec::new();
-        let base = self.reader.base_of(&record, staging.original_size());
-        let foreign = !record.profile.is_empty();
-        let leaf_size = u64::from(profile.chunk_size);
-
-        // After a failed sync, the data read back may differ from the data written.
-        staging.check_poison()?;
-        let StagedLeaves { data: dirty, zeros } = staging.leaves_to_commit(foreign)?;
-        if staging.len() > leaf_size && staging.is_in_memory() && !dirty.is_empty() {
-            staging.spill()?;
-        }
-
-        for index in &dirty {
-            staging.complete_leaf(*index, &base)?;
-        }
-
-        let known = hashes.of(staging.id());
-        let in_file = !staging.is_in_memory() && profile.raw_leaves;
-        let mut changes = Changed { leaves: BTreeMap::new(), zeros };
-        if !changes.zeros.is_empty()
-            && let Some(link) = self.zeros.full(0)
-        {
-            blocks.push(Block { cid: link.cid, data: self.zeros.leaf_block() });
-        }
-
-        let mut seen = std::collections::HashSet::new();
-        let mut appended = PackTicket::default();
-
-        // Leaves that do not stay in the staging file are appended to the pack in chunks, which
-        // bounds memory use for a file of any size.
-        let leaves_per_append =
-            (CommitQueue::batch_bytes(self.options.commit_bytes) / leaf_size).max(1);
-        let leaves_per_append = if in_file { dirty.len() } else { leaves_per_append as usize };
-        for part in dirty.chunks(leaves_per_append.max(1)) {
-            if !blocks.is_empty() {
-                appended = self.store.append(&std::mem::take(&mut blocks))?.max(appended);
-            }
-
-            for HashedLeaf { index, hash, block } in
-                self.hasher.hash_leaves(staging, part, known)?
-            {
-                let link = hash.link;
-                if seen.insert(link.cid) {
-                    match block {
-                        Some(data) => blocks.push(Block { cid: link.cid, data }),
-                        None if in_file => {
-                            if Checksum::is_kept_for(link.size as usize) {
-                                checksums.extend(hash.checksums.clone().map(|of| (link.cid, of)));
-                            }
-                            known.insert(index, hash);
-                            let offset = index * leaf_size;
-                            let len = link.size as u32;
-                            sealed.push(SealedLeaf { cid: link.cid, offset, len });
-                        }
-                        None => {
-                            let mut data = Vec::new();
-                            staging.read_leaf(index, &mut data)?;
-                            blocks.push(Block { cid: link.cid, data: Bytes::from(data) });
-                        }
-                    }
-                }
-                changes.leaves.insert(index, link);
-            }
-        }
-
-        self.punch_zero_leaves(staging, &changes)?;
-        let original_size = staging.original_size();
-        let size = staging.len();
-        let rebuild =
-            Rebuild { ino: node.ino, record: &record, original_size, size, changes: &changes };
-        let (commit, nodes) = self.builder.rebuild_content(&rebuild, numbers)?;
-        blocks.extend(nodes);
-        Ok(HashedFile { commit, blocks, sealed, checksums, appended })
-    }
-
-    /// Frees the space of zero leaves, preallocated or written, before the staging file becomes a
-    /// segment.
-    fn punch_zero_leaves(&self, staging: &Staging, changes: &Changed) -> Result<()> {
-        let chunk = u64::from(self.options.profile.chunk_size);
-        let data = changes.leaves.iter().filter(|(_, link)| !self.zeros.covers(link));
-        Ok(staging.give_back(data.map(|(at, link)| at * chunk..at * chunk + link.size))?)
     }
 
     /// Periodically drops unused nodes.
@@ -613,15 +562,15 @@ impl Committer {
     /// # Errors
     /// Returns the first failure, after trying every file.
     pub fn record_uncommitted(&self) -> Result<()> {
-        let mut first = Ok(());
+        let mut result = Ok(());
         for node in self.nodes.all() {
-            let kept = self.record_node(&node);
-            if let Err(error) = &kept {
+            let recorded = self.record_node(&node);
+            if let Err(error) = &recorded {
                 tracing::error!(ino = %node.ino, %error, "cannot save a file at shutdown; its uncommitted writes are lost");
             }
-            first = first.and(kept);
+            result = result.and(recorded);
         }
-        first
+        result
     }
 
     fn record_node(&self, node: &Arc<Node>) -> Result<()> {
@@ -658,9 +607,13 @@ impl Committer {
             // If the volume is gone, the waiters see their channels close.
             let Some(committer) = committer.upgrade() else { return };
             request.waiters = committer.blocked_commits.take_waiters(ino);
-            let Err(error) = fetched else { return committer.commit_queue.push_request(request) };
-            committer.commit_failed(&request.node, &error);
-            notify_waiters(request.waiters, &Err((error.errno(), error.to_string())));
+            match fetched {
+                Ok(()) => committer.commit_queue.push_request(request),
+                Err(error) => {
+                    committer.commit_failed(&request.node, &error);
+                    notify_waiters(request.waiters, &Err((error.errno(), error.to_string())));
+                }
+            }
         });
     }
 

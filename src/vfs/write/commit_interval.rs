@@ -18,6 +18,7 @@ use super::commit::Committer;
 use super::commit_timer::{CommitIntervals, CommitTimer, TICKS};
 use super::pending::Changes;
 use super::staged::Flusher;
+use crate::runtime::Clock;
 use crate::types::macros::component;
 use crate::vfs::base::Base;
 use crate::vfs::base::budget::DirtyBudget;
@@ -58,6 +59,7 @@ component! {
         patcher: &Arc<Patcher>,
     ) {
         commit_timer: CommitTimer = CommitTimer::default(),
+        clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
         options: Arc<VfsOptions> = Arc::clone(&shared.options),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
         budget: Arc<DirtyBudget> = Arc::clone(&base.budget),
@@ -76,7 +78,10 @@ impl IntervalFlush {
         }
 
         let weak = Arc::downgrade(self);
-        let tick = move || Some(weak.upgrade()?.commit_tick(intervals, Instant::now()));
+        let tick = move || {
+            let flush = weak.upgrade()?;
+            Some(flush.commit_tick(intervals, flush.clock.instant()))
+        };
         self.commit_timer.start(intervals, tick)
     }
 
@@ -85,10 +90,11 @@ impl IntervalFlush {
         self.commit_timer.stop();
     }
 
-    /// The failure of one file is latched in that file, and does not stop the others.
+    /// Does the work of one tick. The failure of one file is latched in that file, and does not stop
+    /// the others.
     pub fn commit_tick(&self, intervals: CommitIntervals, now: Instant) -> Result<(), VfsError> {
         let flush_age = intervals.local / TICKS * FLUSH_AFTER_TICKS;
-        let mut persisted = Instant::now();
+        let mut persisted_at = self.clock.instant();
         for (node, changes) in self.changed_files() {
             if changes.unflushed_since.is_some_and(|since| now - since >= flush_age) {
                 self.flush_timed(&node, &changes);
@@ -104,9 +110,9 @@ impl IntervalFlush {
             }
 
             // Thousands of open files must not delay the metadata.
-            if persisted.elapsed() >= intervals.local / TICKS {
+            if self.clock.instant() - persisted_at >= intervals.local / TICKS {
                 self.flusher.persist()?;
-                persisted = Instant::now();
+                persisted_at = self.clock.instant();
             }
         }
 
@@ -143,33 +149,40 @@ impl IntervalFlush {
         let synced = if needs_sync { self.flusher.sync_staging(node, &mut state) } else { Ok(()) };
         let recorded = synced.and_then(|()| self.flusher.record_staged(node, &mut state));
         self.budget.account_dirty_bytes(&mut state);
-        match recorded {
-            Ok(()) => {}
-            Err(_) if changes.flush_failed => {}
-            Err(error) => {
-                tracing::error!(ino = %node.ino, %error, "cannot flush an open file; its bytes are kept");
-                node.failures.lock().add(error.errno(), error.to_string());
-                node.pending.update(|changes| changes.flush_failed = true);
-            }
+
+        // Every tick tries again, but only the first failure is reported.
+        if let Err(error) = recorded
+            && !changes.flush_failed
+        {
+            tracing::error!(ino = %node.ino, %error, "cannot flush an open file; its bytes are kept");
+            node.failures.lock().add(error.errno(), error.to_string());
+            node.pending.update(|changes| changes.flush_failed = true);
         }
     }
 
     pub fn uncommitted(&self) -> Uncommitted {
-        self.uncommitted_at(Instant::now(), self.commit_timer.intervals())
+        self.uncommitted_at(self.clock.instant(), self.commit_timer.intervals())
     }
 
     pub fn uncommitted_at(&self, now: Instant, intervals: Option<&CommitIntervals>) -> Uncommitted {
-        let limit = intervals.map_or(Duration::MAX, |all| (all.replication + all.local) * 2);
+        let overdue_age = match intervals {
+            Some(intervals) => (intervals.replication + intervals.local) * 2,
+            None => Duration::MAX,
+        };
+
         let mut total = Uncommitted::default();
         for (node, changes) in self.changed_files().filter(|(_, changes)| !changes.journaled) {
-            let closed = changes.closed.map(|at| now.saturating_duration_since(at));
-            total.oldest_closed = total.oldest_closed.max(closed.unwrap_or_default());
             total.files += 1;
             total.bytes += changes.written;
             total.acknowledged |= changes.acknowledged;
             total.oldest = total.oldest.max(changes.age(now));
-            total.overdue +=
-                u64::from(changes.age(now) > limit && self.policies.needs_copies(&node));
+            if let Some(closed) = changes.closed {
+                total.oldest_closed =
+                    total.oldest_closed.max(now.saturating_duration_since(closed));
+            }
+            if changes.age(now) > overdue_age && self.policies.needs_copies(&node) {
+                total.overdue += 1;
+            }
         }
 
         total

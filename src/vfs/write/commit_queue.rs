@@ -31,7 +31,7 @@ const MIN_CAPACITY: usize = 2048;
 const MAX_CAPACITY: usize = 8192;
 /// Bytes of the budget for commits per queued file, whose node takes about a third of that.
 const BUDGET_PER_FILE: u64 = 4096;
-/// With this few free places, commit immediately instead of waiting for a larger batch.
+/// With this few free slots, commit immediately instead of waiting for a larger batch.
 const HEADROOM_FILES: usize = 4 * BATCH_FILES;
 const MAX_BACKPRESSURE_WAIT: Duration = Duration::from_secs(2);
 
@@ -61,8 +61,35 @@ impl Queue {
     /// Returns the remaining batching delay, or `None` if a batch is due.
     fn delay(&self) -> Option<Duration> {
         let is_nearly_full = self.waiting.len() + HEADROOM_FILES >= self.capacity;
-        let is_due = self.urgent || self.stopped || is_nearly_full;
-        self.delay.left(Instant::now()).filter(|_| !is_due)
+        if self.urgent || self.stopped || is_nearly_full {
+            return None;
+        }
+        self.delay.left(Instant::now())
+    }
+
+    /// Removes the next batch from the front. A large file is a batch of its own, and a file that is
+    /// locked counts as large.
+    fn pop_batch(&mut self, max_bytes: u64) -> Vec<CommitRequest> {
+        let mut batch = Vec::new();
+        let mut memory_bytes: u64 = 0;
+        while let Some(request) = self.waiting.pop_front() {
+            let mut is_large = true;
+            if let Some(state) = request.node.state.try_read() {
+                is_large = state.record().size > LARGE_BYTES;
+                memory_bytes += state.memory_bytes();
+            }
+            if (is_large || memory_bytes > max_bytes) && !batch.is_empty() {
+                self.waiting.push_front(request);
+                break;
+            }
+
+            batch.push(request);
+            if is_large || batch.len() == BATCH_FILES {
+                break;
+            }
+        }
+
+        batch
     }
 }
 
@@ -116,12 +143,14 @@ impl CommitQueue {
         self.wake.notify_all();
     }
 
+    /// Queues a file. Without a `waiter`, this does nothing if the file is already queued, and blocks
+    /// while the queue is full.
     pub fn push(&self, node: &Arc<Node>, waiter: Option<CommitWaiter>) {
-        if waiter.is_none() && node.queued.swap(true, Ordering::AcqRel) {
-            return;
-        }
-
         if waiter.is_none() {
+            let was_queued = node.queued.swap(true, Ordering::AcqRel);
+            if was_queued {
+                return;
+            }
             self.wait_for_capacity();
         }
 
@@ -137,10 +166,10 @@ impl CommitQueue {
     /// the disk may be stuck.
     fn wait_for_capacity(&self) {
         let mut queue = self.queue.lock();
-        let until = Instant::now() + MAX_BACKPRESSURE_WAIT;
+        let deadline = Instant::now() + MAX_BACKPRESSURE_WAIT;
         // The queue is not drained until the threads have started.
         while queue.waiting.len() >= queue.capacity && queue.started && !queue.stopped {
-            if self.space_freed.wait_until(&mut queue, until).timed_out() {
+            if self.space_freed.wait_until(&mut queue, deadline).timed_out() {
                 return;
             }
         }
@@ -181,25 +210,10 @@ impl CommitQueue {
             self.wake.wait_for(&mut queue, left);
         }
 
-        let mut batch: Vec<CommitRequest> = Vec::new();
-        let mut bytes: u64 = 0;
-        while let Some(request) = queue.waiting.pop_front() {
-            let known = request.node.state.try_read().map(|s| (s.record().size, s.memory_bytes()));
-            let large = known.is_none_or(|(size, _)| size > LARGE_BYTES);
-            bytes += known.map_or(0, |(_, held)| held);
-            if (large || bytes > max_bytes) && !batch.is_empty() {
-                queue.waiting.push_front(request);
-                break;
-            }
-
-            batch.push(request);
-            if large || batch.len() == BATCH_FILES {
-                break;
-            }
-        }
-
+        let batch = queue.pop_batch(max_bytes);
         if queue.waiting.is_empty() {
-            (queue.delay, queue.urgent) = (BatchDelay::default(), false);
+            queue.delay = BatchDelay::default();
+            queue.urgent = false;
         } else {
             self.wake.notify_one();
         }

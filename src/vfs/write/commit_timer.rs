@@ -47,7 +47,7 @@ impl CommitTimer {
         let stop = Arc::clone(&self.stop);
         let run = move || {
             let mut stopped = stop.requested.lock();
-            let mut failing = false;
+            let mut was_failing = false;
             while !*stopped {
                 stop.changed.wait_for(&mut stopped, intervals.local / TICKS);
                 if *stopped {
@@ -55,10 +55,12 @@ impl CommitTimer {
                 }
 
                 let Some(result) = tick() else { return };
-                if let (Err(error), false) = (&result, failing) {
+                if let Err(error) = &result
+                    && !was_failing
+                {
                     tracing::error!(%error, "cannot flush the metadata; a crash loses recent changes");
                 }
-                failing = result.is_err();
+                was_failing = result.is_err();
             }
         };
         Worker::new("cairn-interval").run(run)

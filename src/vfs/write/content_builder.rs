@@ -47,7 +47,7 @@ pub struct GraftContent {
 }
 
 component! {
-    /// Makes content, but gives it to no inode.
+    /// Builds content. Attaching it to an inode is left to the caller.
     pub(crate) struct ContentBuilder(shared: &Shared, base: &Base) {
         hashed_bytes: AtomicU64 = AtomicU64::default(),
         catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
@@ -67,16 +67,23 @@ impl ContentBuilder {
     pub fn changed_nodes(
         &self,
         rebuild: &Rebuild<'_>,
-        numbers: Vec<u32>,
+        policy_numbers: Vec<u32>,
     ) -> Result<(ContentCommit, Vec<Block>)> {
-        let (commit, mut nodes) = self.rebuild_content(rebuild, numbers)?;
-        let zero_leaf = self.zeros.full(0).filter(|_| !rebuild.changes.zeros.is_empty());
-        nodes.extend(zero_leaf.map(|link| Block { cid: link.cid, data: self.zeros.leaf_block() }));
+        let (commit, mut nodes) = self.rebuild_content(rebuild, policy_numbers)?;
+        if let Some(link) = self.zeros.full(0)
+            && !rebuild.changes.zeros.is_empty()
+        {
+            nodes.push(Block { cid: link.cid, data: self.zeros.leaf_block() });
+        }
         Ok((commit, nodes))
     }
 
-    pub fn store_nodes(&self, rebuild: &Rebuild<'_>, numbers: Vec<u32>) -> Result<ContentCommit> {
-        let (commit, nodes) = self.changed_nodes(rebuild, numbers)?;
+    pub fn store_nodes(
+        &self,
+        rebuild: &Rebuild<'_>,
+        policy_numbers: Vec<u32>,
+    ) -> Result<ContentCommit> {
+        let (commit, nodes) = self.changed_nodes(rebuild, policy_numbers)?;
         self.store.append(&nodes)?;
         Ok(commit)
     }
@@ -103,7 +110,7 @@ impl ContentBuilder {
     pub fn rebuild_content(
         &self,
         &Rebuild { ino, record, original_size, size, changes }: &Rebuild<'_>,
-        numbers: Vec<u32>,
+        policy_numbers: Vec<u32>,
     ) -> Result<(ContentCommit, Vec<Block>)> {
         let profile = self.options.profile;
         let base = match &record.content {
@@ -114,7 +121,7 @@ impl ContentBuilder {
         };
 
         // The unchanged parts are local only if the base content was.
-        let whole = base.as_ref().is_none_or(|(_, base)| base.is_here());
+        let is_all_local = base.as_ref().is_none_or(|(_, base)| base.is_here());
         let base_verified_at = base.as_ref().and_then(|(_, base)| {
             base.good_copies().find(|copy| copy.backend.is_local()).map(|copy| copy.at)
         });
@@ -124,7 +131,7 @@ impl ContentBuilder {
         metrics.vfs_leaves_hashed.inc_by(changes.leaves.len() as u64);
 
         let mut nodes = Vec::new();
-        let (root, count, holes) = if size == 0 {
+        let (root, block_count, holes) = if size == 0 {
             (None, 0, 0)
         } else {
             let rebuilt = rebuild(
@@ -145,13 +152,17 @@ impl ContentBuilder {
         };
         let link = root.unwrap_or(Link { cid: Cid::default(), size: 0, tsize: 0 });
 
-        // The leaves that stay were not read, so the scrub must still come to them in time.
-        let mut content =
-            ContentRecord { holes, ..self.new_record(numbers.clone(), &link, count, whole, "") };
+        // The unchanged leaves were not read, so they keep their time of verification for the scrub.
+        let mut content = ContentRecord {
+            holes,
+            ..self.new_record(policy_numbers.clone(), &link, block_count, is_all_local, "")
+        };
         let old_leaves = original_size.min(size).div_ceil(profile.chunk_size.into());
         let keeps_leaves = (changes.leaves.range(..old_leaves).count() as u64) < old_leaves;
-        if let Some(at) = base_verified_at.filter(|_| keeps_leaves) {
-            content.copies.iter_mut().for_each(|copy| copy.at = at);
+        if keeps_leaves && let Some(verified_at) = base_verified_at {
+            for copy in &mut content.copies {
+                copy.at = verified_at;
+            }
         }
 
         let commit = ContentCommit {
@@ -160,7 +171,7 @@ impl ContentBuilder {
             version: record.version,
             root: root.map(|root| root.cid),
             // Content that is not fully local has no replica yet.
-            enqueue: self.wants_copies(&numbers) || !whole,
+            enqueue: self.wants_copies(&policy_numbers) || !is_all_local,
             record: content,
             size,
             mtime: record.mtime,
@@ -168,15 +179,15 @@ impl ContentBuilder {
         Ok((commit, nodes))
     }
 
-    /// Returns `commit` under the policies `numbers`.
-    pub fn with_policy(&self, commit: ContentCommit, numbers: Vec<u32>) -> ContentCommit {
-        let policy = self.replicator.policies().of(&numbers);
+    /// Returns `commit` under the policies `policy_numbers`.
+    pub fn with_policy(&self, commit: ContentCommit, policy_numbers: Vec<u32>) -> ContentCommit {
+        let policy = self.replicator.policies().of(&policy_numbers);
         let record = ContentRecord {
             min: policy.min,
             target: policy.target,
             max: policy.max,
             pin: self.replicator.judge(&policy, &commit.record.copies),
-            policies: numbers,
+            policies: policy_numbers,
             ..commit.record
         };
 
@@ -191,46 +202,55 @@ impl ContentBuilder {
     /// plus the new holes. The cost is proportional to the change.
     fn holes_after(
         &self,
-        before: u64,
+        old_holes: u64,
         old: Option<&Link>,
         changes: &Changed,
         size: u64,
     ) -> Result<u64> {
-        let chunk = u64::from(self.options.profile.chunk_size);
-        let of_leaves = changes.leaves.values().filter(|link| self.zeros.covers(link));
-        let of_runs = changes.zeros.iter().map(|run| (run.end - run.start) * chunk);
-        let new: u64 = of_leaves.map(|link| link.size).sum::<u64>() + of_runs.sum::<u64>();
-        let Some(old) = old.filter(|_| before > 0) else { return Ok(new) };
-        let mut leaves: Vec<Range<u64>> = changes.leaves.keys().map(|at| *at..at + 1).collect();
-        leaves.extend(changes.zeros.iter().cloned());
-        leaves.sort_by_key(|run| run.start);
+        let leaf_size = u64::from(self.options.profile.chunk_size);
+        let zero_leaves = changes.leaves.values().filter(|link| self.zeros.covers(link));
+        let zero_runs = changes.zeros.iter().map(|run| (run.end - run.start) * leaf_size);
+        let new_holes = zero_leaves.map(|link| link.size).sum::<u64>() + zero_runs.sum::<u64>();
+        let Some(old) = old else { return Ok(new_holes) };
+        if old_holes == 0 {
+            return Ok(new_holes);
+        }
 
-        let mut ranges: Vec<Range<u64>> = Vec::new();
-        let cut = size.min(old.size)..old.size;
-        for range in leaves.iter().map(|run| run.start * chunk..run.end * chunk).chain([cut]) {
-            match ranges.last_mut() {
+        let mut changed_runs: Vec<Range<u64>> =
+            changes.leaves.keys().map(|index| *index..index + 1).collect();
+        changed_runs.extend(changes.zeros.iter().cloned());
+        changed_runs.sort_by_key(|run| run.start);
+
+        // Merge the byte ranges of the old content that were overwritten or truncated.
+        let overwritten = changed_runs.iter().map(|run| run.start * leaf_size..run.end * leaf_size);
+        let truncated = size.min(old.size)..old.size;
+        let mut replaced: Vec<Range<u64>> = Vec::new();
+        for range in overwritten.chain([truncated]) {
+            match replaced.last_mut() {
                 Some(last) if range.start <= last.end => last.end = last.end.max(range.end),
-                _ => ranges.push(range),
+                _ => replaced.push(range),
             }
         }
 
-        let gone = holes(old, &ranges, &self.zeros, &mut |id| self.fetch.load(id))?;
-        Ok(before.saturating_sub(gone) + new)
+        let removed_holes = holes(old, &replaced, &self.zeros, &mut |id| self.fetch.load(id))?;
+        Ok(old_holes.saturating_sub(removed_holes) + new_holes)
     }
 
-    fn wants_copies(&self, numbers: &[u32]) -> bool {
-        self.replicator.wants_copies(&self.replicator.policies().of(numbers))
+    fn wants_copies(&self, policy_numbers: &[u32]) -> bool {
+        self.replicator.wants_copies(&self.replicator.policies().of(policy_numbers))
     }
 
+    /// Returns the record of content that was just written. `is_all_local` says that the local store
+    /// has all of its blocks.
     pub fn new_record(
         &self,
-        numbers: Vec<u32>,
+        policy_numbers: Vec<u32>,
         link: &Link,
         blocks: u64,
-        whole: bool,
+        is_all_local: bool,
         profile: &str,
     ) -> ContentRecord {
-        let policy = self.replicator.policies().of(&numbers);
+        let policy = self.replicator.policies().of(&policy_numbers);
         let now: Timestamp = self.clock.now();
         let local = CopyRecord {
             backend: BackendId::local(),
@@ -240,8 +260,8 @@ impl ContentBuilder {
         };
 
         // Data in a local cache does not count as a replica.
-        let counts = whole && !self.replicator.registry().is_local_cache();
-        let copies = if counts { vec![local] } else { Vec::new() };
+        let is_replica = is_all_local && !self.replicator.registry().is_local_cache();
+        let copies = if is_replica { vec![local] } else { Vec::new() };
         ContentRecord {
             size: link.size,
             tsize: link.tsize,
@@ -254,7 +274,7 @@ impl ContentBuilder {
             pin: self.replicator.judge(&policy, &copies),
             copies,
             holes: 0,
-            policies: numbers,
+            policies: policy_numbers,
             created_s: now.seconds,
             accessed_s: now.seconds,
         }
@@ -268,7 +288,7 @@ impl ContentBuilder {
         content: &GraftContent,
         mtime: Timestamp,
     ) -> Result<ContentCommit> {
-        let numbers = self.policies.policy_numbers(ino, record)?;
+        let policy_numbers = self.policies.policy_numbers(ino, record)?;
         // If the holes cannot be counted, assume none; the figure may be too low. Leaves that are
         // dag-pb blocks look like nodes, and are not worth downloading for it.
         let has_other_leaves = !content.profile.is_empty() || !self.options.profile.raw_leaves;
@@ -279,17 +299,17 @@ impl ContentBuilder {
             self.fetch.load(id)
         };
 
-        let all = 0..content.link.size;
-        let holes = holes(&content.link, &[all], &self.zeros, &mut load).unwrap_or_default();
-        let enqueue = self.wants_copies(&numbers);
-        let counted =
-            self.new_record(numbers, &content.link, content.blocks, true, &content.profile);
+        let whole_file = 0..content.link.size;
+        let holes = holes(&content.link, &[whole_file], &self.zeros, &mut load).unwrap_or_default();
+        let enqueue = self.wants_copies(&policy_numbers);
+        let content_record =
+            self.new_record(policy_numbers, &content.link, content.blocks, true, &content.profile);
         Ok(ContentCommit {
             shared: false,
             ino,
             version: record.version,
             root: Some(content.link.cid),
-            record: ContentRecord { holes, ..counted },
+            record: ContentRecord { holes, ..content_record },
             enqueue,
             size: content.link.size,
             mtime,

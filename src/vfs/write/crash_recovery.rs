@@ -21,7 +21,7 @@ use crate::metadata::{
     StagedRecord, StagedRows, Tree,
 };
 use crate::replication::{Checkpointer, Replicator, SavedPatches, restore_fallback, unseal};
-use crate::runtime::failpoint;
+use crate::runtime::{Clock, failpoint};
 use crate::store::{LocalStore, Staging, StoreError};
 use crate::types::macros::component;
 use crate::types::{Cid, FileKind, Ino, SegmentId, Timestamp};
@@ -54,6 +54,7 @@ component! {
         store: Arc<LocalStore> = Arc::clone(&shared.store),
         replicator: Arc<Replicator> = Arc::clone(&shared.replicator),
         checkpointer: Arc<Checkpointer> = Arc::clone(&shared.checkpointer),
+        clock: Arc<dyn Clock> = Arc::clone(&shared.clock),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
         captures: Arc<Captures> = Arc::clone(&shared.captures),
         inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
@@ -105,16 +106,17 @@ impl CrashRecovery {
         let staged_chains = self.chains.staged_chains()?;
         for ino in self.stranded.held() {
             let is_rewritten = self.nodes.get(ino).is_some_and(|node| node.state.read().is_dirty());
-            let found = staged_chains.iter().find(|(one, ..)| *one == ino && !is_rewritten);
-            if let Some((_, chain, staged)) = found {
+            let staged_chain = staged_chains.iter().find(|(owner, ..)| *owner == ino);
+            if !is_rewritten && let Some((_, chain, staged)) = staged_chain {
                 if self.can_rebuild(ino, chain, staged, patches)? {
                     self.rebuild_staged(ino, chain, staged, patches)?;
                 } else if !is_final {
                     continue;
                 }
 
-                for (_, staged) in self.staged_rows.staged()?.iter().filter(|(one, _)| *one == ino)
-                {
+                // A rebuild has replaced the record, so read it again.
+                let records = self.staged_rows.staged()?;
+                for (_, staged) in records.iter().filter(|(owner, _)| *owner == ino) {
                     self.adopt_record(ino, staged, false)?;
                 }
 
@@ -192,9 +194,7 @@ impl CrashRecovery {
         let staged = self.record_replayed(node.ino, chain, &replayed)?;
         drop(replayed);
 
-        let sizes = (staged.size, staged.base_size, state.record().size);
-        let options = self.budget.staging_options();
-        let staging = self.store.adopt(node.ino, sizes, &staged.pages, options)?;
+        let staging = self.open_staging(node.ino, &staged, state.record().size)?;
         self.adopt_staging(node, state, staging, chain.mtime)
     }
 
@@ -207,17 +207,30 @@ impl CrashRecovery {
         staged: &StagedRecord,
         patches: &SavedPatches,
     ) -> Result<bool> {
-        let saved = patches.of(chain.id).len() as u64;
-        if Staging::has_bytes(&staged.pages) || saved == 0 || saved + 1 < chain.patches {
+        let saved_count = patches.of(chain.id).len() as u64;
+        if Staging::has_bytes(&staged.pages) || saved_count == 0 || saved_count + 1 < chain.patches
+        {
             return Ok(false);
         }
-        if saved >= chain.patches {
-            return Ok(saved == chain.patches);
+        if saved_count >= chain.patches {
+            return Ok(saved_count == chain.patches);
         }
 
-        let sizes = (staged.size, staged.base_size, self.tree.inode(ino)?.size);
-        let local = self.store.adopt(ino, sizes, &staged.pages, self.budget.staging_options());
-        Ok(!local.is_ok_and(|staging| staging.damage().is_none()))
+        // Only the last patch is missing, so the local data is better unless it is damaged.
+        let local = self.open_staging(ino, staged, self.tree.inode(ino)?.size);
+        let is_intact = local.is_ok_and(|staging| staging.damage().is_none());
+        Ok(!is_intact)
+    }
+
+    /// Opens the data that `staged` records, on top of a committed content of `original_size` bytes.
+    fn open_staging(
+        &self,
+        ino: Ino,
+        staged: &StagedRecord,
+        original_size: u64,
+    ) -> Result<Staging, StoreError> {
+        let sizes = (staged.size, staged.base_size, original_size);
+        self.store.adopt(ino, sizes, &staged.pages, self.budget.staging_options())
     }
 
     /// Replaces a file's staged bytes by those of its whole chain, and reports a difference.
@@ -259,8 +272,7 @@ impl CrashRecovery {
         ranges: impl Iterator<Item = &'r Range<u64>>,
     ) -> Result<bool> {
         let inode = self.tree.inode(ino)?;
-        let sizes = (staged.size, staged.base_size, inode.size);
-        let local = self.store.adopt(ino, sizes, &staged.pages, self.budget.staging_options())?;
+        let local = self.open_staging(ino, staged, inode.size)?;
         if local.damage().is_some() {
             return Ok(false);
         }
@@ -293,9 +305,9 @@ impl CrashRecovery {
             let data = patches.data(saved)?;
             let mut rest = data.as_slice();
             for range in &saved.edit.ranges {
-                let part;
-                (part, rest) = rest.split_at((range.end - range.start) as usize);
-                staging.write_at(range.start, part, &base)?;
+                let (bytes, tail) = rest.split_at((range.end - range.start) as usize);
+                staging.write_at(range.start, bytes, &base)?;
+                rest = tail;
             }
         }
 
@@ -371,8 +383,12 @@ impl CrashRecovery {
     /// because its content cannot be read.
     fn is_stuck_on_its_base(&self, node: &Arc<Node>) -> bool {
         let has_base = node.state.read().staging().is_some_and(|staging| staging.base_size() > 0);
-        let commit = || self.replicator.block_on(self.committer.begin_commit(node));
-        has_base && commit().is_err_and(|error| error.errno().0 == Errno::IO.raw_os_error())
+        if !has_base {
+            return false;
+        }
+
+        let committed = self.replicator.block_on(self.committer.begin_commit(node));
+        committed.is_err_and(|error| error.errno().0 == Errno::IO.raw_os_error())
     }
 
     /// Drops the changes to a content that has been replaced, and the errors that they have caused.
@@ -457,9 +473,8 @@ impl CrashRecovery {
             Err(error) => return Err(error.into()),
         };
 
-        let sizes = (staged.size, staged.base_size, record.size);
-        let found = self.store.adopt(ino, sizes, &staged.pages, self.budget.staging_options());
-        if is_repairable && !found.as_ref().is_ok_and(|staging| staging.damage().is_none()) {
+        let opened = self.open_staging(ino, staged, record.size);
+        if is_repairable && !opened.as_ref().is_ok_and(|staging| staging.damage().is_none()) {
             self.stranded.hold(ino);
             let detail = "its synced data is damaged on this disk; it cannot be opened until the \
                           backends are reachable or removed";
@@ -471,7 +486,7 @@ impl CrashRecovery {
             return Ok(id);
         }
 
-        let mut staging = match found {
+        let mut staging = match opened {
             // A missing staging file must not make other files unreadable. Keep the record, so
             // that the next mount adopts the file if it is restored.
             Err(StoreError::Io { path, source }) if source.kind() == ErrorKind::NotFound => {
@@ -483,7 +498,7 @@ impl CrashRecovery {
                 self.replicator.events().emit(EventKind::WriteLost, &subject, &detail);
                 return Ok(None);
             }
-            found => found?,
+            opened => opened?,
         };
 
         if let Some(Range { start, end }) = staging.damage() {
@@ -521,9 +536,10 @@ impl CrashRecovery {
     ) -> Result<()> {
         let size = staging.len();
         state.adopt(staging, mtime);
-        node.pending.changed();
+        node.pending.changed(self.clock.instant());
         node.pending.update(|changes| {
-            (changes.acknowledged, changes.written) = (true, size);
+            changes.acknowledged = true;
+            changes.written = size;
         });
         self.budget.count_growth(node.ino, state, state.record().size, true)?;
 

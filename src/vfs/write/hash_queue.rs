@@ -69,26 +69,26 @@ impl Queue {
         })
     }
 
-    fn take_batch(&mut self, mut room: u64) -> Job {
+    fn take_batch(&mut self, mut free_slots: u64) -> Job {
         let mut batch = Vec::new();
-        while room > 0
+        while free_slots > 0
             && let Some(mut range) = self.ranges.pop_front()
         {
-            let end = range.leaves.end.min(range.leaves.start + room);
+            let end = range.leaves.end.min(range.leaves.start + free_slots);
             if end < range.leaves.end {
                 let leaves = end..range.leaves.end;
                 let node = Weak::clone(&range.node);
-                let rest = LeafRange { node, leaves, since: Instant::now(), ..range };
+                let remainder = LeafRange { node, leaves, since: Instant::now(), ..range };
                 // Files take turns, so that a long backlog does not starve the others.
-                if rest.is_awaited {
-                    self.ranges.push_front(rest);
+                if remainder.is_awaited {
+                    self.ranges.push_front(remainder);
                 } else {
-                    self.ranges.push_back(rest);
+                    self.ranges.push_back(remainder);
                 }
                 range.leaves.end = end;
             }
 
-            room -= end - range.leaves.start;
+            free_slots -= end - range.leaves.start;
             batch.push(range);
         }
 
@@ -125,7 +125,9 @@ impl Shared {
                     }
                     return Some(job);
                 }
-                Some(due) => drop(self.wake.wait_until(&mut queue, due)),
+                Some(due) => {
+                    self.wake.wait_until(&mut queue, due);
+                }
                 None => self.wake.wait(&mut queue),
             }
         }
@@ -158,6 +160,8 @@ impl HashQueue {
 
     /// Queues leaves for hashing. If the queue is full, they are left to the commit.
     pub fn push(&self, node: &Arc<Node>, leaves: Range<u64>) {
+        debug_assert!(!leaves.is_empty(), "an empty range of leaves is queued");
+
         let mut queue = self.shared.queue.lock();
         let precedes = |range: &&mut LeafRange| {
             std::ptr::eq(range.node.as_ptr(), Arc::as_ptr(node))
@@ -194,6 +198,8 @@ impl HashQueue {
         }
 
         queue.ranges.make_contiguous().sort_by_key(|range| !range.is_awaited);
+
+        // Wait until the awaited ranges have been taken, and then for the batches started so far.
         let mut last_batch = None;
         loop {
             if queue.ranges.front().is_some_and(|range| range.is_awaited) {
@@ -227,7 +233,11 @@ impl HashQueue {
                     match job {
                         Job::Hash(number, batch) => {
                             hash(&batch);
-                            shared.queue.lock().running.remove(&number);
+                            let files = shared.queue.lock().running.remove(&number);
+                            debug_assert!(
+                                files.is_some(),
+                                "a batch has ended that was not running"
+                            );
                             shared.batch_ended.notify_all();
                         }
                         Job::Free(file) => drop(file),

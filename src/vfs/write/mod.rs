@@ -10,6 +10,7 @@ pub(super) mod commit_queue;
 pub(super) mod commit_timer;
 pub(super) mod content_builder;
 pub(super) mod crash_recovery;
+mod file_hasher;
 pub(super) mod hash_queue;
 pub(super) mod leaf_hashes;
 pub(super) mod pending;

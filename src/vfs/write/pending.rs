@@ -1,7 +1,7 @@
 //! The age and size of a file's uncommitted changes.
 //!
 //! They have a lock of their own, so that the commit timer and `cairn status` can read them while
-//! a commit holds the file's state.
+//! a commit holds the file's state. All instants come from the injected clock.
 
 use std::time::{Duration, Instant};
 
@@ -46,11 +46,11 @@ impl Pending {
     }
 
     /// Notes a change of the file's bytes, size or mtime.
-    pub fn changed(&self) {
+    pub fn changed(&self, now: Instant) {
         let mut pending = self.0.lock();
         let changes = pending.get_or_insert_with(|| Changes {
-            dirty_since: Instant::now(),
-            uncommitted_since: Instant::now(),
+            dirty_since: now,
+            uncommitted_since: now,
             unflushed_since: None,
             written: 0,
             acknowledged: false,
@@ -59,8 +59,10 @@ impl Pending {
             journaled: false,
             closed: None,
         });
-        changes.unflushed_since.get_or_insert_with(Instant::now);
-        (changes.journaled, changes.closed) = (false, None);
+
+        changes.unflushed_since.get_or_insert(now);
+        changes.journaled = false;
+        changes.closed = None;
     }
 
     pub fn is_journaled(&self) -> bool {

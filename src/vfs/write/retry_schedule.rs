@@ -16,6 +16,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(crate) struct RetrySchedule {
     files: Mutex<BTreeMap<Ino, Retry>>,
+    /// The length of `files`, so that a commit takes no lock while it is empty.
     count: AtomicUsize,
     last_sweep: Mutex<Option<Instant>>,
 }
@@ -28,7 +29,9 @@ struct Retry {
 impl RetrySchedule {
     pub fn failed(&self, ino: Ino) {
         let mut files = self.files.lock();
-        let retry = files.entry(ino).and_modify(|retry| _ = retry.backoff.advance());
+        let retry = files.entry(ino).and_modify(|retry| {
+            retry.backoff.advance();
+        });
         let retry = retry.or_insert(Retry { due: Instant::now(), backoff: DELAYS });
         retry.due = Instant::now() + retry.backoff.delay();
         self.count.store(files.len(), Ordering::Release);
@@ -50,18 +53,20 @@ impl RetrySchedule {
 
         let now = Instant::now();
         let mut files = self.files.lock();
-        let due = files.iter_mut().filter(|(_, retry)| retry.due <= now);
-        due.map(|(ino, retry)| {
-            retry.due = now + retry.backoff.delay();
-            *ino
-        })
-        .collect()
+        let mut due = Vec::new();
+        for (ino, retry) in files.iter_mut() {
+            if retry.due <= now {
+                retry.due = now + retry.backoff.delay();
+                due.push(*ino);
+            }
+        }
+        due
     }
 
     /// Runs `sweep` if its interval has passed and no other thread is running it.
     pub fn sweep_if_due(&self, sweep: impl FnOnce()) {
         if let Some(mut last_sweep) = self.last_sweep.try_lock()
-            && last_sweep.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL)
+            && last_sweep.is_none_or(|last| last.elapsed() >= SWEEP_INTERVAL)
         {
             *last_sweep = Some(Instant::now());
             sweep();

@@ -33,7 +33,10 @@ impl Flusher {
     /// Makes the staging file durable. `stat` and `open` do not wait for it.
     pub fn sync_staging(&self, node: &Node, state: &mut NodeState) -> Result<()> {
         self.locks.mark_busy(node, state);
-        let synced = state.staging_mut().map_or(Ok(()), Staging::sync);
+        let synced = match state.staging_mut() {
+            Some(staging) => staging.sync(),
+            None => Ok(()),
+        };
         self.locks.clear_busy(node);
         self.locks.wake_readers();
         Ok(synced?)
@@ -43,11 +46,12 @@ impl Flusher {
     pub fn sync_bytes_of(&self, handle: &Handle, state: &mut NodeState) -> Result<()> {
         let node = &handle.node;
         let synced = self.sync_staging(node, state);
-        synced.inspect_err(|error| {
+        if let Err(error) = &synced {
             let mut failures = node.failures.lock();
             failures.add(error.errno(), error.to_string());
             failures.mark_reported(&handle.failures_seen);
-        })
+        }
+        synced
     }
 
     /// Makes all metadata durable.
@@ -61,19 +65,20 @@ impl Flusher {
     /// Runs `persist`, which makes all metadata durable, then removes the staging files that the
     /// metadata no longer references.
     pub fn persisting<T>(&self, persist: impl FnOnce() -> Result<T>) -> Result<T> {
-        let mut unnamed = Vec::new();
+        // Decide before the flush, which then makes the absence of each reference durable.
+        let mut unreferenced = Vec::new();
         for aside in self.store.take_aside() {
             let header = self.staged_rows.staged_page(aside.ino, Staging::HEADER_LEAF);
             match header {
                 Ok(header) if header.as_ref().is_none_or(|page| !aside.is_named_by(page)) => {
-                    unnamed.push(aside);
+                    unreferenced.push(aside);
                 }
                 _ => self.store.keep_aside(aside),
             }
         }
 
         let result = persist();
-        for aside in unnamed {
+        for aside in unreferenced {
             if result.is_err() {
                 self.store.keep_aside(aside);
                 continue;
@@ -84,7 +89,9 @@ impl Flusher {
                     failpoint::reach("store.staging.aside_removed");
                     // Free it in the background, so that a sync does not wait for an unrelated
                     // file.
-                    unlinked.into_iter().for_each(|file| self.hash_queue.free(file));
+                    if let Some(file) = unlinked {
+                        self.hash_queue.free(file);
+                    }
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot remove an unused staging file; leaving it for GC");
@@ -103,10 +110,12 @@ impl Flusher {
         let Some(staging) = state.staging_mut() else { return Ok(()) };
         let size = staging.len();
         let base_size = if staging.is_row() { 0 } else { staging.base_size() };
-        let with = |pages| StagedRecord { size, base, base_size, mtime, pages };
+        let record_with = |pages| StagedRecord { size, base, base_size, mtime, pages };
         staging.record(|pages| match pages {
-            StagedPages::All(pages) => self.staged_rows.put_staged(ino, &with(pages)),
-            StagedPages::Changed(pages) => self.staged_rows.put_staged_pages(ino, &with(pages)),
+            StagedPages::All(pages) => self.staged_rows.put_staged(ino, &record_with(pages)),
+            StagedPages::Changed(pages) => {
+                self.staged_rows.put_staged_pages(ino, &record_with(pages))
+            }
         })?;
 
         state.note_recorded();

@@ -44,7 +44,11 @@ impl StrandedFiles {
     /// Fails if `ino` is held, or with `None` if any file is.
     pub fn refuse_held(&self, ino: Option<Ino>) -> Result<()> {
         let held = self.held.lock();
-        if ino.map_or(held.is_empty(), |ino| !held.contains(&ino)) {
+        let is_held = match ino {
+            Some(ino) => held.contains(&ino),
+            None => !held.is_empty(),
+        };
+        if !is_held {
             return Ok(());
         }
 

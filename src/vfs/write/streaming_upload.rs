@@ -40,7 +40,9 @@ impl RetainedLeaves {
 
 impl Drop for RetainedLeaf {
     fn drop(&mut self) {
-        self.total.fetch_sub(self.data.len() as u64, Ordering::Relaxed);
+        let len = self.data.len() as u64;
+        let previous_total = self.total.fetch_sub(len, Ordering::Relaxed);
+        debug_assert!(previous_total >= len, "more leaves are released than were retained");
     }
 }
 
@@ -68,7 +70,8 @@ impl LeafRun {
 
 impl Source for LeafRun {
     fn read(&self, id: &Cid) -> Result<Bytes, BackendError> {
-        let invalid = |why: String| BackendError::new(ErrorKind::Invalid, format!("{id}: {why}"));
+        let invalid =
+            |reason: String| BackendError::new(ErrorKind::Invalid, format!("{id}: {reason}"));
         let leaf = self
             .0
             .get(id)
@@ -78,8 +81,10 @@ impl Source for LeafRun {
         }
 
         let bytes = leaf.reader.read().map_err(|error| invalid(error.to_string()))?;
-        let same = Checksum::of(&bytes) == leaf.checksum;
-        same.then_some(bytes).ok_or_else(|| invalid("the block changed after it was hashed".into()))
+        if Checksum::of(&bytes) != leaf.checksum {
+            return Err(invalid("the block changed after it was hashed".into()));
+        }
+        Ok(bytes)
     }
 }
 
@@ -108,6 +113,8 @@ impl StreamingUpload {
         leaf: StagedLeaf,
         send: impl FnOnce(&Arc<Leaves>) -> bool,
     ) -> Vec<LeafReader> {
+        debug_assert!(self.next.0.len() < RUN_LEAVES, "a full run was not submitted");
+
         self.next.0.insert(leaf.link.cid, leaf);
         if self.next.0.len() == RUN_LEAVES {
             let run = Arc::new(std::mem::take(&mut self.next));
@@ -115,10 +122,10 @@ impl StreamingUpload {
             self.submitted.push(SubmittedRun { to_all: send(&leaves), leaves, run });
         }
 
+        // The uploads of a run hold weak references to its leaves until they end.
+        let has_ended = |submitted: &mut SubmittedRun| Arc::weak_count(&submitted.leaves) == 0;
         let mut uncacheable = Vec::new();
-        for ended in
-            self.submitted.extract_if(.., |submitted| Arc::weak_count(&submitted.leaves) == 0)
-        {
+        for ended in self.submitted.extract_if(.., has_ended) {
             if ended.to_all {
                 uncacheable.extend(ended.run.0.values().map(|leaf| leaf.reader.clone()));
             }

@@ -92,20 +92,22 @@ impl LeafHasher {
     /// Queues the leaves that a write completed for hashing, if a caller will wait for their hashes
     /// or they belong to a long stream.
     pub fn note_written(&self, node: &Arc<Node>, state: &mut NodeState, start: u64, len: u64) {
-        let sequential = state.hashes().run.end == start;
-        let first = if sequential { state.hashes().run.start } else { start };
-        state.hashes_mut().run = first..start + len;
-        let size = u64::from(self.options.profile.chunk_size);
-        let filled = start / size..(start + len) / size;
-        let staged = state.staging().is_some_and(|staging| !staging.is_in_memory());
-        if !sequential || !staged || filled.is_empty() || !self.options.profile.raw_leaves {
+        let is_sequential = state.hashes().run.end == start;
+        let run_start = if is_sequential { state.hashes().run.start } else { start };
+        debug_assert!(run_start <= start, "a run of writes ends before it starts");
+        state.hashes_mut().run = run_start..start + len;
+
+        let leaf_size = u64::from(self.options.profile.chunk_size);
+        let filled = start / leaf_size..(start + len) / leaf_size;
+        let is_in_file = state.staging().is_some_and(|staging| !staging.is_in_memory());
+        if !is_sequential || !is_in_file || filled.is_empty() || !self.options.profile.raw_leaves {
             return;
         }
 
-        let waits = self.policies.policy_of_locked(state.record()).is_ok_and(|policy| {
+        let is_awaited = self.policies.policy_of_locked(state.record()).is_ok_and(|policy| {
             policy.level != Level::LocalDurability || policy.wait_on == WaitOn::Close
         });
-        if !waits && start - first < STREAM_LEAVES * size {
+        if !is_awaited && start - run_start < STREAM_LEAVES * leaf_size {
             return;
         }
         self.hash_queue.push(node, filled);
@@ -152,25 +154,30 @@ impl LeafHasher {
         })
     }
 
+    /// Keeps the hash of a leaf for the commit, unless the leaf has changed since it was read, and
+    /// adds the leaf to the streaming upload.
     fn record_hash(&self, leaf: WrittenLeaf, link: Link) {
         let WrittenLeaf { node, index, staging: id, reader, bytes, checksums, awaited } = leaf;
         let generation = reader.generation();
-        let awaited = awaited.filter(|_| !self.zeros.covers(&link));
-        let mut state = node.state.write();
-        let same =
-            state.staging().is_some_and(|s| s.id() == id && s.generation(index) == generation);
+        let upload_policy = if self.zeros.covers(&link) { None } else { awaited };
 
+        let mut state = node.state.write();
+        let is_unchanged = state
+            .staging()
+            .is_some_and(|staging| staging.id() == id && staging.generation(index) == generation);
         let mut uncacheable = Vec::new();
-        if same {
+        if is_unchanged {
             let checksum = checksums.whole();
             let hash = LeafHash { generation, link, checksums: Some(checksums) };
             let previous = state.hashes_mut().of(id).insert(index, hash);
             // Upload each leaf only once, or a file that is overwritten repeatedly would fill the
             // backends.
-            if let Some(policy) = awaited.filter(|_| previous.is_none()) {
+            if previous.is_none()
+                && let Some(policy) = upload_policy
+            {
                 let in_memory = self.budget.memory_bytes();
-                let room = (self.options.dirty_bytes / 2).saturating_sub(in_memory);
-                let retained = self.hash_queue.retained.retain(bytes, room);
+                let memory_limit = (self.options.dirty_bytes / 2).saturating_sub(in_memory);
+                let retained = self.hash_queue.retained.retain(bytes, memory_limit);
                 let leaf = StagedLeaf { index, link, reader, checksum, retained };
                 let size = state.record().size;
                 let send = |run: &_| self.replicator.send_early(&policy, size, run);
@@ -178,9 +185,9 @@ impl LeafHasher {
             }
         }
 
-        uncacheable.extend(
-            index.checked_sub(STREAM_LEAVES).and_then(|old| self.uncacheable_leaf(&mut state, old)),
-        );
+        if let Some(old_index) = index.checked_sub(STREAM_LEAVES) {
+            uncacheable.extend(self.uncacheable_leaf(&mut state, old_index));
+        }
         drop(state);
 
         uncacheable.iter().for_each(LeafReader::uncache);
@@ -190,10 +197,10 @@ impl LeafHasher {
     /// Returns the file's policy if it makes a close or sync wait for backends.
     fn awaits_copies(&self, state: &NodeState) -> Option<Policy> {
         let policy = self.policies.policy_of_locked(state.record()).ok()?;
-        let local = matches!(policy.level, Level::LocalDurability | Level::Progressive);
+        let is_local = matches!(policy.level, Level::LocalDurability | Level::Progressive);
         // An unlinked file is never replicated, and a hard-linked file has the policies of all its
         // names.
-        (!local && state.record().nlink == 1 && self.replicator.wants_copies(&policy))
+        (!is_local && state.record().nlink == 1 && self.replicator.wants_copies(&policy))
             .then_some(policy)
     }
 
@@ -214,11 +221,11 @@ impl LeafHasher {
         dirty: &[u64],
         known: &BTreeMap<u64, LeafHash>,
     ) -> Result<Vec<HashedLeaf>> {
-        let mut all = Vec::with_capacity(dirty.len());
+        let mut leaves = Vec::with_capacity(dirty.len());
         let mut unknown = Vec::new();
         for &index in dirty {
             match known.get(&index).filter(|hash| hash.generation == staging.generation(index)) {
-                Some(hash) => all.push(HashedLeaf { index, hash: hash.clone(), block: None }),
+                Some(hash) => leaves.push(HashedLeaf { index, hash: hash.clone(), block: None }),
                 None => unknown.push(index),
             }
         }
@@ -236,11 +243,11 @@ impl LeafHasher {
             parts => crate::runtime::in_parallel(parts, hash_part),
         };
         for part in hashed {
-            all.extend(part?.into_iter().flatten());
+            leaves.extend(part?.into_iter().flatten());
         }
 
-        all.sort_by_key(|leaf| leaf.index);
-        Ok(all)
+        leaves.sort_by_key(|leaf| leaf.index);
+        Ok(leaves)
     }
 
     fn hash_batch(&self, staging: &Staging, indexes: &[u64]) -> Result<Vec<HashedLeaf>> {
@@ -258,17 +265,18 @@ impl LeafHasher {
         let data: Vec<&[u8]> = buffers.iter().map(AsRef::as_ref).collect();
         let encoded = encode_leaves(profile, &data);
         let in_memory = staging.is_in_memory();
-        let hashed =
-            |((&index, buffer), (link, block)): ((&u64, Buffer), (Link, Option<Bytes>))| {
-                let checksums = (!in_memory).then(|| RangeChecksums::of(&buffer));
-                let hash = LeafHash { generation: staging.generation(index), link, checksums };
-                // Keep an in-memory leaf for the pack, to avoid reading it twice.
-                HashedLeaf {
-                    index,
-                    hash,
-                    block: block.or_else(|| in_memory.then(|| buffer.freeze())),
-                }
-            };
-        Ok(indexes.iter().zip(buffers).zip(encoded).map(hashed).collect())
+        debug_assert_eq!(encoded.len(), indexes.len(), "a leaf was not hashed");
+
+        let mut leaves = Vec::with_capacity(indexes.len());
+        for ((&index, buffer), (link, mut block)) in indexes.iter().zip(buffers).zip(encoded) {
+            let checksums = (!in_memory).then(|| RangeChecksums::of(&buffer));
+            let hash = LeafHash { generation: staging.generation(index), link, checksums };
+            // Keep an in-memory leaf for the pack, to avoid reading it twice.
+            if block.is_none() && in_memory {
+                block = Some(buffer.freeze());
+            }
+            leaves.push(HashedLeaf { index, hash, block });
+        }
+        Ok(leaves)
     }
 }

@@ -32,8 +32,8 @@ pub(super) struct LeafEdit {
     pub ranges: Vec<Range<u32>>,
 }
 
-pub(super) fn damaged(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("a restore point's delta {what}"))
+pub(super) fn damaged(problem: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("a restore point's delta {problem}"))
 }
 
 impl LeafEdit {
@@ -65,8 +65,10 @@ impl LeafEdit {
         leaf.resize(self.size as usize, 0);
         for range in &self.ranges {
             let target = leaf.get_mut(range.start as usize..range.end as usize);
-            let parts = target.zip(data.split_at_checked(range.len()));
-            let (target, (bytes, rest)) = parts.ok_or_else(|| damaged("has an invalid range"))?;
+            let source = data.split_at_checked(range.len());
+            let (Some(target), Some((bytes, rest))) = (target, source) else {
+                return Err(damaged("has an invalid range"));
+            };
             target.copy_from_slice(bytes);
             data = rest;
         }
@@ -94,10 +96,10 @@ impl Index {
     pub fn decode(bytes: &[u8], leaf_size: u32) -> io::Result<Self> {
         let fits =
             |edit: &LeafEdit| edit.size <= leaf_size && edit.data_len() <= edit.size as usize;
-        let index = postcard::from_bytes::<Self>(bytes).ok();
-        index
-            .filter(|index| index.leaves.iter().all(fits))
-            .ok_or_else(|| damaged("has no valid index"))
+        match postcard::from_bytes::<Self>(bytes) {
+            Ok(index) if index.leaves.iter().all(fits) => Ok(index),
+            _ => Err(damaged("has no valid index")),
+        }
     }
 }
 

@@ -8,8 +8,9 @@ mod format;
 mod rebuild;
 mod write;
 
-pub(super) use self::write::DeltaWriter;
 use std::sync::Arc;
+
+pub(super) use self::write::DeltaWriter;
 
 use crate::metadata::{Catalog, DeltaRows};
 use crate::replication::Replicator;

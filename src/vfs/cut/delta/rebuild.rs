@@ -17,7 +17,7 @@ use crate::vfs::cut::record_below;
 use crate::vfs::error::{Result, VfsError};
 use crate::vfs::write::content_builder::Rebuild;
 
-/// Tells a rebuild that its caller no longer waits.
+/// Returns true once the caller of a rebuild no longer waits.
 type IsCancelled<'c> = &'c dyn Fn() -> bool;
 
 fn invalid(error: io::Error) -> VfsError {
@@ -70,12 +70,12 @@ impl Chain<'_> {
         for delta in 0..self.steps.len() {
             let index = self.index(delta)?;
             changes.zeros = index.zeros;
-            let mut next = 0;
+            let mut next_offset = 0;
             for edit in index.leaves {
                 let size = u64::from(edit.size);
                 changes.leaves.insert(edit.index, Link { cid: edit.cid, size, tsize: size });
-                let offset = next;
-                next += edit.data_len() as u64;
+                let offset = next_offset;
+                next_offset += edit.data_len() as u64;
                 edits.entry(edit.index).or_default().push(StoredEdit { edit, delta, offset });
             }
         }
@@ -133,8 +133,11 @@ impl Chain<'_> {
 impl Deltas {
     /// Returns the content of a file that is shown below `.restore-points`.
     fn browsed_content(&self, ino: Ino) -> Result<Option<(Cid, InodeRecord)>> {
-        let record = ino.is_in_restore_points().then(|| self.inodes.record(ino)).transpose()?;
-        Ok(record.and_then(|record| Some((record.content?, record))))
+        if !ino.is_in_restore_points() {
+            return Ok(None);
+        }
+        let record = self.inodes.record(ino)?;
+        Ok(record.content.map(|root| (root, record)))
     }
 
     /// Returns whether opening a file may download its deltas. The open itself reports any error.
@@ -152,7 +155,8 @@ impl Deltas {
         let Some((root, record)) = self.browsed_content(ino)? else { return Ok(None) };
         let Some(deltas) = self.delta_rows.deltas_to_rebuild(&root)? else { return Ok(None) };
         let chain = Chain { deltas: self, steps: &deltas, is_cancelled };
-        Ok(Some(chain.rebuild(ino, &record)?.1))
+        let (_, retained) = chain.rebuild(ino, &record)?;
+        Ok(Some(retained))
     }
 
     /// Rebuilds the files at or below `top` that are stored as deltas. `view` is a restore point, or
@@ -183,7 +187,8 @@ impl Deltas {
                 && let Some(deltas) = chain_of(&root)?
             {
                 let chain = Chain { deltas: self, steps: &deltas, is_cancelled };
-                commits.push(chain.rebuild(ino, &record)?.0);
+                let (commit, _) = chain.rebuild(ino, &record)?;
+                commits.push(commit);
             }
         }
 
@@ -215,9 +220,9 @@ impl Deltas {
                 // Otherwise the restored file would have no replica until its upload.
                 self.replicator.fetch_all(&[cid])?;
                 let link = Link { cid, size: commit.size, tsize: commit.record.tsize };
-                let whole =
+                let local_record =
                     self.builder.new_record(Vec::new(), &link, commit.record.blocks, true, "");
-                commit.record.copies = whole.copies;
+                commit.record.copies = local_record.copies;
             }
 
             let numbers =

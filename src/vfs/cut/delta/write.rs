@@ -19,13 +19,13 @@ const CACHE_DIVISOR: u64 = 4;
 pub(in crate::vfs::cut) struct DeltaWriter<'v> {
     deltas: &'v Deltas,
     /// Those of the previous point.
-    earlier: ChainTips,
+    previous_tips: ChainTips,
     tips: ChainTips,
 }
 
 impl<'v> DeltaWriter<'v> {
-    pub fn new(deltas: &'v Deltas, earlier: ChainTips) -> Self {
-        Self { deltas, earlier, tips: ChainTips::new() }
+    pub fn new(deltas: &'v Deltas, previous_tips: ChainTips) -> Self {
+        Self { deltas, previous_tips, tips: ChainTips::new() }
     }
 
     pub fn into_tips(self) -> ChainTips {
@@ -41,9 +41,12 @@ impl<'v> DeltaWriter<'v> {
             return Ok(false);
         }
 
-        let tip = self.earlier.remove(&commit.ino);
+        let tip = self.previous_tips.remove(&commit.ino);
         if let Some(known) = deltas.delta_rows.version_delta(&root)? {
-            self.tips.extend(tip.filter(|tip| tip.root == root).map(|tip| (commit.ino, tip)));
+            // This version already has a delta, so the chain does not grow.
+            if let Some(tip) = tip.filter(|tip| tip.root == root) {
+                self.tips.insert(commit.ino, tip);
+            }
             let is_complete = deltas.delta_rows.deltas_to_rebuild(&root)?.is_some();
             return Ok(is_complete && known.ino == commit.ino);
         }
@@ -78,6 +81,7 @@ impl<'v> DeltaWriter<'v> {
             retained: deltas.store.retain(leaves.values().map(|link| link.cid).collect()),
             leaves,
         };
+        debug_assert!(tip.length <= MAX_DELTA_CHAIN, "a chain of deltas has grown too long");
         self.tips.insert(commit.ino, tip);
         Ok(true)
     }
@@ -102,8 +106,8 @@ fn is_worth_a_delta(deltas: &Deltas, commit: &ContentCommit, edit: &SealedEdit) 
 
     let fits =
         deltas.store.lasting_bytes()?.is_none_or(|bytes| leaf_bytes <= bytes / CACHE_DIVISOR);
-    let is_known =
-        commit.root.map_or(Ok(true), |root| deltas.catalog.is_stored_in_blocks(&root))?;
+    let Some(root) = commit.root else { return Ok(false) };
+    let is_known = deltas.catalog.is_stored_in_blocks(&root)?;
     Ok(fits && !is_known)
 }
 
@@ -150,7 +154,9 @@ struct NewContent<'v> {
 impl NewContent<'_> {
     fn store_leaves(&mut self, is_end: bool) -> Result<()> {
         let leaf_size = self.deltas.options.profile.chunk_size as usize;
-        while self.buffer.len() >= if is_end { 1 } else { leaf_size } {
+        // Only the last leaf may be partial.
+        let min_len = if is_end { 1 } else { leaf_size };
+        while self.buffer.len() >= min_len {
             let rest = self.buffer.split_off(leaf_size.min(self.buffer.len()));
             let link = self.deltas.builder.store_leaf(std::mem::replace(&mut self.buffer, rest))?;
             self.stored.leaves.insert(self.stored.leaves.len() as u64, link);

@@ -1,0 +1,241 @@
+//! The first step of a commit: turns the staged data of one file into blocks and a content record.
+//!
+//! A leaf takes one of two routes into the local store. If it is a plain range of a staging file, it
+//! stays there, and that file becomes a segment. Every other block is appended to the pack. Nothing
+//! here is durable yet; the committer flushes the blocks of a whole batch at once.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::commit_queue::CommitQueue;
+use super::content_builder::{ContentBuilder, Rebuild};
+use super::leaf_hashes::{LeafHash, LeafHashes};
+use super::write_behind::{HashedLeaf, LeafHasher};
+use crate::content::{Changed, Link, Zeros};
+use crate::metadata::{Catalog, ContentCommit, InodeRecord};
+use crate::store::{LocalStore, PackTicket, SealedLeaf, StagedLeaves, Staging};
+use crate::types::macros::component;
+use crate::types::{Block, Checksum, Cid, Ino, RangeChecksums};
+use crate::vfs::base::Base;
+use crate::vfs::base::policies::Policies;
+use crate::vfs::error::Result;
+use crate::vfs::node_state::NodeState;
+use crate::vfs::options::VfsOptions;
+use crate::vfs::read::content::ContentReader;
+use crate::vfs::shared::Shared;
+
+/// The result of hashing one file.
+pub(super) struct HashedFile {
+    pub commit: ContentCommit,
+    pub blocks: NewBlocks,
+}
+
+/// The blocks that must be durable before a file's inode gets its new root.
+#[derive(Default)]
+pub(super) struct NewBlocks {
+    /// Blocks that still have to be appended to the pack.
+    pub to_append: Vec<Block>,
+    /// The pack position that covers the blocks already appended.
+    pub appended: PackTicket,
+    /// Leaves that stay in the staging file.
+    pub sealed: Vec<SealedLeaf>,
+    /// The checksums of the large ones among them.
+    pub checksums: Vec<(Cid, RangeChecksums)>,
+}
+
+component! {
+    /// Hashes files for the committer, which holds their locks.
+    pub(super) struct FileHasher(
+        shared: &Shared,
+        base: &Base,
+        builder: &Arc<ContentBuilder>,
+        leaf_hasher: &Arc<LeafHasher>,
+    ) {
+        catalog: Arc<Catalog> = Arc::clone(&shared.namespace.catalog),
+        store: Arc<LocalStore> = Arc::clone(&shared.store),
+        options: Arc<VfsOptions> = Arc::clone(&shared.options),
+        zeros: Arc<Zeros> = Arc::clone(&shared.zeros),
+        policies: Arc<Policies> = Arc::clone(&base.policies),
+        reader: Arc<ContentReader> = Arc::clone(&base.reader),
+        builder: Arc<ContentBuilder> = Arc::clone(builder),
+        leaf_hasher: Arc<LeafHasher> = Arc::clone(leaf_hasher),
+    }
+}
+
+impl FileHasher {
+    /// Hashes the changed leaves of a file. On failure, such as a missing block, the hashes
+    /// computed so far are kept for the retry.
+    pub fn hash(&self, ino: Ino, state: &mut NodeState) -> Result<HashedFile> {
+        debug_assert!(state.is_dirty(), "a clean file is being hashed");
+
+        let mut hashes = std::mem::take(state.hashes_mut());
+        let hashed = self.hash_with(ino, state, &mut hashes);
+        if hashed.is_err() {
+            *state.hashes_mut() = hashes;
+        }
+        hashed
+    }
+
+    fn hash_with(
+        &self,
+        ino: Ino,
+        state: &mut NodeState,
+        hashes: &mut LeafHashes,
+    ) -> Result<HashedFile> {
+        let record = state.record().clone();
+        let policy_numbers = self.policies.policy_numbers(ino, &record)?;
+        let Some(staging) = state.staging_mut() else {
+            let commit = self.commit_of_times(ino, &record, policy_numbers)?;
+            return Ok(HashedFile { commit, blocks: NewBlocks::default() });
+        };
+
+        let StagedLeaves { data: dirty, zeros } = self.complete_leaves(staging, &record)?;
+        let known = hashes.of(staging.id());
+        let mut changes = Changed { leaves: BTreeMap::new(), zeros };
+        let mut blocks = self.hash_dirty_leaves(staging, &dirty, known, &mut changes)?;
+        self.punch_zero_leaves(staging, &changes)?;
+
+        let rebuild = Rebuild {
+            ino,
+            record: &record,
+            original_size: staging.original_size(),
+            size: staging.len(),
+            changes: &changes,
+        };
+        let (commit, interior_nodes) = self.builder.rebuild_content(&rebuild, policy_numbers)?;
+        blocks.to_append.extend(interior_nodes);
+        Ok(HashedFile { commit, blocks })
+    }
+
+    /// Returns the commit of a file of which only the times have changed.
+    fn commit_of_times(
+        &self,
+        ino: Ino,
+        record: &InodeRecord,
+        policy_numbers: Vec<u32>,
+    ) -> Result<ContentCommit> {
+        let content = match &record.content {
+            Some(root) => self.catalog.content(root)?,
+            None => None,
+        };
+        let link = Link { cid: record.content.unwrap_or_default(), size: record.size, tsize: 0 };
+        let fallback = self.builder.new_record(policy_numbers, &link, 1, true, &record.profile);
+
+        Ok(ContentCommit {
+            shared: false,
+            ino,
+            version: record.version,
+            root: record.content,
+            record: content.unwrap_or(fallback),
+            enqueue: false,
+            size: record.size,
+            mtime: record.mtime,
+        })
+    }
+
+    /// Returns the leaves to commit, after filling their unwritten parts from the base content.
+    fn complete_leaves(&self, staging: &mut Staging, record: &InodeRecord) -> Result<StagedLeaves> {
+        let base = self.reader.base_of(record, staging.original_size());
+        // Content of another profile is chunked differently, so none of its leaves can stay.
+        let has_other_profile = !record.profile.is_empty();
+
+        // After a failed sync, the data read back may differ from the data written.
+        staging.check_poison()?;
+        let leaves = staging.leaves_to_commit(has_other_profile)?;
+
+        if staging.len() > self.leaf_size() && staging.is_in_memory() && !leaves.data.is_empty() {
+            staging.spill()?;
+        }
+        for index in &leaves.data {
+            staging.complete_leaf(*index, &base)?;
+        }
+        Ok(leaves)
+    }
+
+    /// Hashes those of the `dirty` leaves that are not `known`, and adds all of them to `changes`.
+    /// Returns their blocks, each of them once.
+    fn hash_dirty_leaves(
+        &self,
+        staging: &Staging,
+        dirty: &[u64],
+        known: &mut BTreeMap<u64, LeafHash>,
+        changes: &mut Changed,
+    ) -> Result<NewBlocks> {
+        let mut blocks = NewBlocks::default();
+        if !changes.zeros.is_empty()
+            && let Some(link) = self.zeros.full(0)
+        {
+            blocks.to_append.push(Block { cid: link.cid, data: self.zeros.leaf_block() });
+        }
+
+        // Leaves that do not stay in the staging file are appended to the pack in chunks, which
+        // bounds memory use for a file of any size.
+        let stays_in_file = !staging.is_in_memory() && self.options.profile.raw_leaves;
+        let leaves_per_append = if stays_in_file {
+            dirty.len()
+        } else {
+            (CommitQueue::batch_bytes(self.options.commit_bytes) / self.leaf_size()) as usize
+        };
+
+        let mut distinct_cids = HashSet::new();
+        for indexes in dirty.chunks(leaves_per_append.max(1)) {
+            if !blocks.to_append.is_empty() {
+                let ticket = self.store.append(&std::mem::take(&mut blocks.to_append))?;
+                blocks.appended = ticket.max(blocks.appended);
+            }
+
+            let leaves = self.leaf_hasher.hash_leaves(staging, indexes, known)?;
+            for HashedLeaf { index, hash, block } in leaves {
+                let cid = hash.link.cid;
+                changes.leaves.insert(index, hash.link);
+                if !distinct_cids.insert(cid) {
+                    continue;
+                }
+
+                match block {
+                    Some(data) => blocks.to_append.push(Block { cid, data }),
+                    None if stays_in_file => {
+                        blocks.keep_in_file(&hash, index * self.leaf_size());
+                        known.insert(index, hash);
+                    }
+                    None => {
+                        let mut data = Vec::new();
+                        staging.read_leaf(index, &mut data)?;
+                        blocks.to_append.push(Block { cid, data: Bytes::from(data) });
+                    }
+                }
+            }
+        }
+
+        Ok(blocks)
+    }
+
+    /// Frees the space of zero leaves, preallocated or written, before the staging file becomes a
+    /// segment.
+    fn punch_zero_leaves(&self, staging: &Staging, changes: &Changed) -> Result<()> {
+        let leaf_size = self.leaf_size();
+        let data_leaves = changes.leaves.iter().filter(|(_, link)| !self.zeros.covers(link));
+        let data_ranges =
+            data_leaves.map(|(index, link)| index * leaf_size..index * leaf_size + link.size);
+        Ok(staging.give_back(data_ranges)?)
+    }
+
+    fn leaf_size(&self) -> u64 {
+        u64::from(self.options.profile.chunk_size)
+    }
+}
+
+impl NewBlocks {
+    /// Adds a leaf that stays in the staging file at `offset`.
+    fn keep_in_file(&mut self, hash: &LeafHash, offset: u64) {
+        let Link { cid, size, .. } = hash.link;
+        if Checksum::is_kept_for(size as usize)
+            && let Some(checksums) = &hash.checksums
+        {
+            self.checksums.push((cid, checksums.clone()));
+        }
+        self.sealed.push(SealedLeaf { cid, offset, len: size as u32 });
+    }
+}
