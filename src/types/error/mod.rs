@@ -78,9 +78,10 @@ impl Error {
     /// Creates an error from its text, in which other error types put their hint on a last line.
     pub(crate) fn new(code: ErrorCode, text: impl Into<String>) -> Self {
         let text = super::pinned::with_named_paths(text.into());
-        let (message, hint) = text
-            .split_once(HINT)
-            .map_or((&*text, None), |(one, hint)| (one, Some(hint.to_owned())));
+        let (message, hint) = match text.split_once(HINT) {
+            Some((message, hint)) => (message, Some(hint.to_owned())),
+            None => (text.as_str(), None),
+        };
         Self { code, condition: None, message: message.to_owned(), hint, source: None }
     }
 
@@ -98,6 +99,7 @@ impl Error {
 
     /// Adds a next step, after any that the error has.
     pub(crate) fn with_hint(self, hint: impl fmt::Display) -> Self {
+        let hint = super::pinned::with_named_paths(hint.to_string());
         let earlier = self.hint.map(|earlier| earlier + HINT).unwrap_or_default();
         Self { hint: Some(format!("{earlier}{hint}")), ..self }
     }
@@ -159,6 +161,16 @@ mod tests {
             (ErrorCode::Busy, "cannot prune: locked", Some("wait"))
         );
         assert!(failed(error).source.unwrap().is::<std::io::Error>());
+    }
+
+    #[test]
+    fn hint_shows_a_pinned_path_by_name() {
+        let directory = std::fs::File::open("/").unwrap();
+        let name = std::path::Path::new("/home/ann/photos");
+        let pinned = crate::types::pinned::pin_directory(directory.into(), (0, 1), name);
+
+        let error = failed("it is locked").with_hint(format!("remove {}/lock", pinned.display()));
+        assert_eq!(error.hint(), Some("remove /home/ann/photos/lock"));
     }
 
     #[test]
