@@ -179,7 +179,6 @@ impl Attributes {
         for name in vfs.list_xattrs(ino)?.iter().filter(|name| !self.xattrs.contains_key(*name)) {
             vfs.remove_xattr(ino, name)?;
         }
-
         for (name, value) in &self.xattrs {
             vfs.set_xattr(ino, name, value, (false, false))?;
         }

@@ -309,6 +309,7 @@ impl Ledger {
             FROM links twin WHERE twin.inode = links.inode AND twin.state = ?1))
             ORDER BY links.id LIMIT 1";
         let twins = "inode = ? AND state = ? ORDER BY links.id";
+
         let mut items = Vec::new();
         let mut cost = 0;
         let mut count = 0;

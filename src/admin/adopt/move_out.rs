@@ -274,11 +274,13 @@ impl<'d> Departure<'d> {
         if self.failed.is_empty() {
             self.folder.remove_work_directory().map_err(cannot("clean up", &top))?;
         }
+
         ledger.bottom_up(|row| {
             let finished = if_present(self.finish_directory(&row));
             finished.map(drop).map_err(cannot("finish", &top.join(&row.path)))
         })?;
         self.sync()?;
+
         if self.failed.is_empty() {
             return Ok(());
         }

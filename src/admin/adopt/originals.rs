@@ -217,6 +217,7 @@ impl Originals<'_> {
         let aside = Aside::new(self.folder, self.begin_removal(items)?);
         let batch = items.iter().map(|item| self.set_aside(item, &aside));
         let batch: Vec<SetAside<'_>> = batch.collect::<Result<_, _>>()?;
+
         let vfs = &self.volume.vfs;
         let verdicts = map_files(&batch, |one| match one.copy {
             Some(copy) => aside.compare(vfs, &one.moved, copy),

@@ -52,7 +52,6 @@ impl Pending {
             protects(places, &copy.backend)
                 && matches!(places.standing(copy), Some((_, Standing::Good | Standing::Stale)))
         };
-
         let is_verified = |copy: &CopyRecord| {
             copy.is_proven()
                 && Some(copy.at) >= self.absent_at

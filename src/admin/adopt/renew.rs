@@ -25,7 +25,6 @@ pub(crate) fn renew(folder: &Path) -> io::Result<()> {
 
     let mut builder = tempfile::Builder::new();
     builder.prefix(".cairn-").permissions(fs::Permissions::from_mode(0o700));
-
     let mut temporary = builder.tempdir_in(parent.itself())?;
     let new = parent.private(temporary.path().file_name().unwrap_or_default())?;
     // The parent's owner may have put another of root's directories there, to be given it.

@@ -36,9 +36,9 @@ impl Operation for SimulateLoss {
             let local = BackendId::local();
             gone.push(if id == local.as_str() { local } else { known_backend(volume, id)? });
         }
-
         gone.sort();
         gone.dedup();
+
         let machine = volume.replicator.machine();
         let locations = machine.locations();
         let mut loss = Loss::new(&gone, &machine.moment(&locations));

@@ -80,6 +80,7 @@ pub(super) fn prepare(
             .registry
             .change(spec.clone(), Err(Condition::Unplugged.error("another disk is at its path")));
     }
+
     let marker = open_plain(&new, true).map_err(failed)?.backend.id();
     let marker = marker.ok_or_else(|| failed("the new backend has no marker"))?;
     let mut pinned = Url::parse(&new.pinned(marker).url).map_err(failed)?;

@@ -73,6 +73,7 @@ impl Operation for Export {
             let interruption = Interruption::of_client(volume, client);
             unreadable = read_all(volume, &cut.view, ino, &interruption, progress)?;
         }
+
         let is_file = cut.view.inode(ino).map_err(failed)?.kind != FileKind::Directory;
         if let Some(problem) = unreadable.paths.first.first().filter(|_| is_file) {
             return Err(damaged(format!("{display_path}: {}", problem.reason)));
@@ -199,7 +200,6 @@ impl Operation for ExportPieces {
             interruption.check()?;
             blocks::fetch(volume, id).map_err(|e| archive::io_error(&e))
         };
-
         let mut prefetch = |id: &Cid, len| blocks::prefetch(volume, id, len);
         let written = write_pieces(
             &dir,

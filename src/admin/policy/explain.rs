@@ -22,6 +22,7 @@ impl Operation for ExplainPolicy {
         let base = default.overridden_by(&volume.policy_override).map_err(failed)?;
         let texts: Vec<String> = path_rules.iter().map(|(_, rule)| rule.clone()).collect();
         let resolved = book.resolve(&base, &texts);
+
         let volume_rule =
             |from: &str, text| AppliedRule { from: from.to_owned(), text, on_path: None };
         let mut steps = vec![(volume_rule("cairn.toml", default.to_string()), default)];

@@ -168,6 +168,7 @@ fn restore_parents(
                 let old = old.transpose().map_err(failed)?.flatten();
                 let old = old.ok_or_else(|| fail(MetadataError::NotFound.into()))?;
                 let old = TreeNode::load(view, old).map_err(failed)?;
+
                 let parents = parents[..depth].to_vec();
                 let what = path_of(names);
                 let entry = EntryPath { parents, parent: at, name: name.clone(), what };

@@ -220,9 +220,9 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     if !volume.registry.is_local_cache() {
         domains.push(volume.registry.domain_of(&BackendId::local()));
     }
-
     domains.sort();
     domains.dedup();
+
     volume.registry.settle_spending();
     let ((costs, ceiling), used_up) = {
         let backend_table = volume.registry.backend_table().read();

@@ -177,6 +177,7 @@ impl Elector {
         let view = node.view();
         registered_backends(&view, &volume).map_or(Ok(()), |list| volume.learn_backends(list))?;
         volume.registry.voting.learn(view.in_sync.as_ref());
+
         let is_vacant = view.leader.is_none() || view.is_led_by(&node.id);
         progress.vacant = is_vacant.then(|| match progress.vacant {
             Some((epoch, since)) if epoch == view.epoch => (epoch, since),
