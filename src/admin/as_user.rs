@@ -29,7 +29,7 @@ pub(crate) fn execute(
     message: &Message,
     run: impl FnOnce() -> Result<Value>,
 ) -> Result<Value> {
-    let who = principal(&Access::User(user.to_owned()))?;
+    let caller = principal(&Access::User(user.to_owned()))?;
     let refusal = || {
         let text = format!(
             "this request covers all files, but the token is bound to user {user}; use a token \
@@ -41,30 +41,30 @@ pub(crate) fn execute(
     match message.name() {
         ListBackends::NAME | GetHistory::NAME => {}
         GetStatus::NAME => return encode(&redact_status(decode(run()?)?)),
-        GetInfo::NAME => check_readable(volume, &who, &message.decode::<GetInfo>()?.path)?,
+        GetInfo::NAME => check_readable(volume, &caller, &message.decode::<GetInfo>()?.path)?,
         ExplainPolicy::NAME => {
-            check_readable(volume, &who, &message.decode::<ExplainPolicy>()?.path)?;
+            check_readable(volume, &caller, &message.decode::<ExplainPolicy>()?.path)?;
         }
         GetPinStatus::NAME => {
             for selector in message.decode::<GetPinStatus>()?.of {
                 let What::Path(path) = selector else { return Err(refusal()) };
-                check_readable(volume, &who, &path)?;
+                check_readable(volume, &caller, &path)?;
             }
         }
         ListFiles::NAME => {
             let request: ListFiles = message.decode()?;
-            let (names, what) = split_path(&request.path)?;
-            let top = find_as(volume, &who, Ino::ROOT, &names, Principal::SEARCH, &what)?;
+            let (names, shown) = split_path(&request.path)?;
+            let top = find_as(volume, &caller, Ino::ROOT, &names, Principal::SEARCH, &shown)?;
             let record = volume.namespace.inode(top).map_err(failed)?;
             if record.kind == FileKind::Directory
-                && !who.may(&volume.namespace.tree, top, &record, LIST).map_err(failed)?
+                && !caller.may(&volume.namespace.tree, top, &record, LIST).map_err(failed)?
             {
-                return Err(denied(&what));
+                return Err(denied(&shown));
             }
 
             let mut page: FileListing = decode(run()?)?;
             for entry in std::mem::take(&mut page.entries) {
-                page.entries.extend(filter_entry(volume, &who, top, names.len(), entry)?);
+                page.entries.extend(filter_entry(volume, &caller, top, names.len(), entry)?);
             }
             return encode(&page);
         }
@@ -75,34 +75,34 @@ pub(crate) fn execute(
 }
 
 /// Requires read access to the whole subtree, because a path's CID depends on everything below it.
-fn check_readable(volume: &Volume, who: &Principal, path: &[u8]) -> Result<()> {
-    let (names, what) = split_path(path)?;
-    let ino = find_as(volume, who, Ino::ROOT, &names, Principal::SEARCH, &what)?;
-    if who.may_read_all(&volume.namespace.tree, ino).map_err(failed)? {
+fn check_readable(volume: &Volume, caller: &Principal, path: &[u8]) -> Result<()> {
+    let (names, shown) = split_path(path)?;
+    let ino = find_as(volume, caller, Ino::ROOT, &names, Principal::SEARCH, &shown)?;
+    if caller.may_read_all(&volume.namespace.tree, ino).map_err(failed)? {
         return Ok(());
     }
-    Err(denied(&what))
+    Err(denied(&shown))
 }
 
 /// Drops an entry that listing the directories below `top` would not reveal, and the CID of a
 /// file that cannot be read. `depth` is the number of names in the path of `top`.
 fn filter_entry(
     volume: &Volume,
-    who: &Principal,
+    caller: &Principal,
     top: Ino,
     depth: usize,
     mut entry: ListedEntry,
 ) -> Result<Option<ListedEntry>> {
     let path: Vec<u8> = percent_decode_str(&entry.href).collect();
-    let (names, what) = split_path(&path)?;
+    let (names, shown) = split_path(&path)?;
     let below = names.get(depth..).unwrap_or_default();
-    let ino = match find_as(volume, who, top, below, LIST, &what) {
+    let ino = match find_as(volume, caller, top, below, LIST, &shown) {
         Err(error) if matches!(error.code, ErrorCode::Denied | ErrorCode::NotFound) => {
             return Ok(None);
         }
         ino => ino?,
     };
-    if entry.pin.is_some() && !who.may_read_all(&volume.namespace.tree, ino).map_err(failed)? {
+    if entry.pin.is_some() && !caller.may_read_all(&volume.namespace.tree, ino).map_err(failed)? {
         entry.pin = None;
     }
     Ok(Some(entry))

@@ -45,7 +45,11 @@ fn in_batches(
     let mut bytes = 0;
     let mut add = |root: &Cid| {
         let record = volume.namespace.content(root).map_err(failed)?;
-        let Some(record) = record.filter(|_| !is_self_contained(root)) else { return Ok(()) };
+        let Some(record) = record else { return Ok(()) };
+        if is_self_contained(root) {
+            return Ok(());
+        }
+
         roots.push(*root);
         bytes += record.stored_bytes();
         total = Amount { files: total.files + 1, bytes: total.bytes + record.stored_bytes() };
@@ -61,7 +65,9 @@ fn in_batches(
         outcome = add(root);
         if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
     });
-    walked.map_err(failed).and(outcome)?;
+    walked.map_err(failed)?;
+    outcome?;
+
     if !roots.is_empty() {
         work(&roots, total)?;
     }
@@ -76,24 +82,22 @@ fn require_cache(volume: &Volume) -> Result<()> {
     if volume.store.budget().is_some() {
         return Ok(());
     }
-    Err(usage(
-        "the local store is a replica, which keeps every file\nhint: make it a cache with `cairn \
-         mount --local-role cache`",
-    ))
+    Err(usage("the local store is a replica, which keeps every file")
+        .with_hint("make it a cache with `cairn mount --local-role cache`"))
 }
 
 fn is_at_or_below(volume: &Volume, ino: Ino, top: Ino) -> Result<bool> {
     /// Ends the walk in a damaged tree.
     const MAX_DEPTH: usize = 4096;
 
-    let mut at = ino;
+    let mut ancestor = ino;
     for _ in 0..MAX_DEPTH {
-        if at == top || at == Ino::ROOT {
+        if ancestor == top || ancestor == Ino::ROOT {
             break;
         }
-        at = volume.namespace.inode(at).map_err(failed)?.parent;
+        ancestor = volume.namespace.inode(ancestor).map_err(failed)?.parent;
     }
-    Ok(at == top)
+    Ok(ancestor == top)
 }
 
 /// Resolves a path, and returns it as `cache ls` shows it.
@@ -146,12 +150,11 @@ fn refuse_beyond_cache(volume: &Volume, path: &str, bytes: u64, kept: &KeptAroun
         return Ok(());
     }
 
-    Err(failed(format!(
-        "{path} has {}, and the cache has room for {}\nhint: mount with a larger --cache-size, free \
-         disk space, or drop what `cairn cache ls` lists",
-        ByteSize(bytes),
-        ByteSize(capacity.saturating_sub(others))
-    )))
+    let available = ByteSize(capacity.saturating_sub(others));
+    let problem = format!("{path} has {}, and the cache has room for {available}", ByteSize(bytes));
+    Err(failed(problem).with_hint(
+        "mount with a larger --cache-size, free disk space, or drop what `cairn cache ls` lists",
+    ))
 }
 
 fn report(progress: Progress<'_>, what: &str, done: Amount, total: Amount) {
@@ -166,7 +169,8 @@ fn download(
     interruption: &Interruption,
     progress: &mut dyn FnMut(u64),
 ) -> Result<Result<(), ReplicationError>> {
-    let read_bytes = || volume.registry.statuses().iter().map(|one| one.read_bytes).sum::<u64>();
+    let read_bytes =
+        || volume.registry.statuses().iter().map(|status| status.read_bytes).sum::<u64>();
     let before = read_bytes();
     let cancel = Cancel::default();
     let mut verdict = Ok(());
@@ -280,7 +284,7 @@ impl Operation for ListKept {
             kept.push(KeptPath { path: path_of(volume, ino)?, files, bytes, missing_files });
         }
 
-        kept.sort_by(|one, other| one.path.cmp(&other.path));
+        kept.sort_by(|a, b| a.path.cmp(&b.path));
         Ok(KeptInCache { kept })
     }
 }

@@ -23,8 +23,8 @@ fn referenced_bytes(volume: &Volume) -> Result<u64> {
         let page = volume.namespace.contents_page(after.as_ref(), 1024).map_err(failed)?;
         let Some((last, _)) = page.last() else { return Ok(bytes) };
         after = Some(*last);
-        let used = page.iter().filter(|(_, record)| record.refs > 0);
-        bytes = used.map(|(_, record)| record.size).fold(bytes, u64::saturating_add);
+        let referenced = page.iter().filter(|(_, record)| record.refs > 0);
+        bytes = referenced.map(|(_, record)| record.size).fold(bytes, u64::saturating_add);
     }
 }
 
@@ -101,9 +101,9 @@ impl Operation for FetchAll {
             let page = volume.namespace.contents_page(after.as_ref(), 256).map_err(failed)?;
             let Some((last, _)) = page.last() else { break };
             after = Some(*last);
-            let used: Vec<_> = page.iter().filter(|(_, record)| record.refs > 0).collect();
+            let referenced: Vec<_> = page.iter().filter(|(_, record)| record.refs > 0).collect();
             // Fetch in chunks to report progress.
-            for chunk in used.chunks(32) {
+            for chunk in referenced.chunks(32) {
                 let roots: Vec<Cid> = chunk.iter().map(|(root, _)| *root).collect();
                 match volume.replicator.fetch_all(&roots) {
                     Ok(count) => blocks += count,

@@ -43,10 +43,11 @@ pub(crate) const OPERATIONS: &[Registered] = &[
 
 impl Operation for ListConflicts {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Conflicts> {
-        let all = volume.checkpointer.diverged_heads();
-        let list =
-            |wanted| all.iter().filter(|one| one.is_leftover == wanted).map(summary).collect();
-        Ok(Conflicts { conflicts: list(false), leftovers: list(true) })
+        let heads = volume.checkpointer.diverged_heads();
+        Ok(Conflicts {
+            conflicts: heads.iter().filter(|head| !head.is_leftover).map(summary).collect(),
+            leftovers: heads.iter().filter(|head| head.is_leftover).map(summary).collect(),
+        })
     }
 }
 
@@ -178,7 +179,9 @@ fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
     complete_folder(&dir, lock, &recovered, &cache)?;
 
     // Its mount is another process, which must find the nodes' stores.
-    RememberedCluster::load(&volume.dir)?.map_or(Ok(()), |cluster| cluster.save(&dir))?;
+    if let Some(cluster) = RememberedCluster::load(&volume.dir)? {
+        cluster.save(&dir)?;
+    }
     Ok(dir)
 }
 
@@ -199,10 +202,8 @@ pub(crate) fn compare(volume: &Volume, request: &CompareConflict) -> Result<Comp
         found: Comparison::default(),
     };
 
-    let start = [walk.mine, walk.theirs].map(|tree| resolve(tree, &names));
-    let [mine, theirs] = start;
-    let mine = mine.map_err(failed)?;
-    let theirs = theirs.map_err(failed)?;
+    let mine = resolve(walk.mine, &names).map_err(failed)?;
+    let theirs = resolve(walk.theirs, &names).map_err(failed)?;
     if mine.is_none() && theirs.is_none() {
         return Err(not_found(format!("neither side has {display_path}")));
     }
@@ -221,9 +222,12 @@ fn child(tree: &Namespace, directory: Ino, name: &Name) -> Result<Option<Ino>, M
 }
 
 fn resolve(tree: &Namespace, names: &[Name]) -> Result<Option<Ino>, MetadataError> {
-    names
-        .iter()
-        .try_fold(Some(Ino::ROOT), |at, name| at.map_or(Ok(None), |at| child(tree, at, name)))
+    let mut ino = Ino::ROOT;
+    for name in names {
+        let Some(next) = child(tree, ino, name)? else { return Ok(None) };
+        ino = next;
+    }
+    Ok(Some(ino))
 }
 
 /// Walks two trees side by side.
@@ -270,7 +274,8 @@ impl Walk<'_> {
         let a = mine.map(|ino| self.mine.inode(ino)).transpose()?;
         let b = theirs.map(|ino| self.theirs.inode(ino)).transpose()?;
         let is_directory = |inode: &InodeRecord| inode.kind == FileKind::Directory;
-        let content = |one: &InodeRecord| (one.kind, one.content, one.target.clone(), one.rdev);
+        let content =
+            |inode: &InodeRecord| (inode.kind, inode.content, inode.target.clone(), inode.rdev);
 
         // Patches have no CID until they are replayed.
         let chain = theirs.and_then(|ino| self.theirs.chains.get(ino));
@@ -279,7 +284,8 @@ impl Walk<'_> {
             _ => content(a) != content(b),
         };
 
-        let attributes = |one: &InodeRecord| (one.mode, one.uid, one.gid, one.policy.clone());
+        let attributes =
+            |inode: &InodeRecord| (inode.mode, inode.uid, inode.gid, inode.policy.clone());
         let difference = match (&a, &b) {
             (Some(_), None) => Some(Difference::OnlyMine),
             (None, Some(_)) => Some(Difference::OnlyTheirs),
@@ -288,12 +294,18 @@ impl Walk<'_> {
             _ => None,
         };
 
-        let directories = a.iter().chain(&b).all(is_directory);
-        let descend = mine.zip(theirs).filter(|_| directories).map(|(a, b)| (path.clone(), a, b));
+        let only_directories = a.iter().chain(&b).all(is_directory);
+        let descend = match (mine, theirs) {
+            (Some(mine), Some(theirs)) if only_directories => Some((path.clone(), mine, theirs)),
+            _ => None,
+        };
+
         if let Some(difference) = difference {
             self.found.total += 1;
             if self.found.differences.len() < self.limit {
-                path.extend(directories.then_some(b'/'));
+                if only_directories {
+                    path.push(b'/');
+                }
                 self.found
                     .differences
                     .push(DifferingPath { difference, path: printable_path(&path) });

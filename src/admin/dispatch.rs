@@ -70,7 +70,8 @@ fn operations() -> impl Iterator<Item = &'static Registered> {
 
 /// Returns whether a request is for one of these operations and may write to the backends.
 pub(crate) fn writes(message: &Message) -> bool {
-    operations().any(|one| one.name == message.name() && !(one.is_read_only)(message))
+    operations()
+        .any(|operation| operation.name == message.name() && !(operation.is_read_only)(message))
 }
 
 /// Runs a request with the permissions of the volume's owner.
@@ -78,7 +79,8 @@ pub(crate) fn dispatch(message: &Message, context: Context<'_>) -> Result<Value>
     let found = operations().find(|operation| operation.name == message.name());
     // A request sees the pins and replicas of the files that were closed before it.
     context.volume.vfs.seal_closed_files();
-    (found.ok_or_else(|| message.unknown())?.run)(message, context)
+    let operation = found.ok_or_else(|| message.unknown())?;
+    (operation.run)(message, context)
 }
 
 #[cfg(test)]

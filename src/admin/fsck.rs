@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::ops::ControlFlow;
+use std::path::Path;
 
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::content::{Profile, import_file};
+use crate::content::{ContentError, Profile, import_file, walk_post_order};
 use crate::metadata::checkpoint::{Manifest, load_checkpoint};
 use crate::metadata::{ContentRecord, MetadataError, check_event_file};
 use crate::protocol::handler::{Progress, ProgressReport};
@@ -100,9 +101,11 @@ pub(super) fn fsck(volume: &Volume, request: &Fsck, progress: Progress<'_>) -> R
         return Err(busy(text));
     }
     if volume.follower.is_some() {
-        let text = "a follower's folder holds no data of its own, and lacks indexes that a writer has\n\
-                    hint: run the check on the writer; replace a damaged follower with a new folder";
-        return Err(usage(text));
+        let text =
+            "a follower's folder holds no data of its own, and lacks indexes that a writer has";
+        return Err(usage(text).with_hint(
+            "run the check on the writer; replace a damaged follower with a new folder",
+        ));
     }
 
     let mut report = Report::default();
@@ -113,7 +116,10 @@ pub(super) fn fsck(volume: &Volume, request: &Fsck, progress: Progress<'_>) -> R
     let problems =
         volume.namespace.check(repair, &mut |problem| report.add(format!("metadata: {problem}")));
     let problems = problems.map_err(failed)?;
-    report.repaired += if repair { problems } else { 0 };
+    if repair {
+        report.repaired += problems;
+    }
+
     check_blocks(volume, request, &mut report, progress)?;
     check_contents(volume, deep, &mut report, progress)?;
     check_checkpoints(volume, repair, &mut report)?;
@@ -128,8 +134,8 @@ pub(super) fn fsck(volume: &Volume, request: &Fsck, progress: Progress<'_>) -> R
             "run `cairn fsck --repair` to repair from other copies"
         };
         let problems = counted(remaining, "problem", "problems");
-        let text = format!("the volume has {problems}:\n  {}\nhint: {hint}", report.summary());
-        return Err(Error::new(ErrorCode::Damaged, text));
+        let text = format!("the volume has {problems}:\n  {}", report.summary());
+        return Err(Error::new(ErrorCode::Damaged, text).with_hint(hint));
     }
 
     Ok(FsckReport {
@@ -169,16 +175,16 @@ fn check_blocks(
     report: &mut Report,
     progress: Progress<'_>,
 ) -> Result<()> {
-    let mut bad = Vec::new();
+    let mut damaged_blocks = Vec::new();
     // An estimate: the store's files also hold headers and deleted blocks.
-    let total = deep.then(|| volume.store.usage().ok()).flatten().map(|usage| usage.used_bytes);
+    let total = if deep { volume.store.usage().ok().map(|usage| usage.used_bytes) } else { None };
     volume
         .store
         .verify(
             deep,
             &mut |problem| {
                 report.add(format!("store: {}", problem.error));
-                bad.push(problem.cid);
+                damaged_blocks.push(problem.cid);
             },
             &mut |blocks, bytes| {
                 let (what, done) =
@@ -189,7 +195,7 @@ fn check_blocks(
         .map_err(failed)?;
 
     if repair {
-        for id in bad {
+        for id in damaged_blocks {
             // Without an index entry, the fetch downloads the block from another replica and stores
             // it.
             volume.store.apply(&[IndexChange::Remove(id)]).map_err(failed)?;
@@ -206,6 +212,11 @@ fn check_blocks(
 /// Returns whether the pin may be only partly cached. `check_blocks` has covered its local blocks.
 fn is_cached(volume: &Volume, record: &ContentRecord) -> bool {
     volume.store.budget().is_some() && record.good_copies().next().is_some()
+}
+
+fn load_all_blocks(volume: &Volume, root: &Cid) -> Result<(), ContentError> {
+    let mut load = |id: &Cid| volume.replicator.fetch(id).map_err(|_| ContentError::Missing(*id));
+    walk_post_order(root, &mut |_| Ok(true), &mut load, &mut |_, _| Ok(()))
 }
 
 /// Checks that every referenced pin is in the local store or has another replica.
@@ -237,21 +248,12 @@ fn check_contents(
             let is_local = volume.store.contains(root).map_err(failed)?;
             if !is_local && record.good_copies().all(|copy| copy.backend.is_local()) {
                 add(*root, "it is not in the store and has no other copy".into());
-            } else if deep && is_local && !is_cached(volume, record) {
-                let loaded = crate::content::walk_post_order(
-                    root,
-                    &mut |_| Ok(true),
-                    &mut |id| {
-                        volume
-                            .replicator
-                            .fetch(id)
-                            .map_err(|_| crate::content::ContentError::Missing(*id))
-                    },
-                    &mut |_, _| Ok(()),
-                );
-                if let Err(error) = loaded {
-                    add(*root, error.to_string());
-                }
+            } else if deep
+                && is_local
+                && !is_cached(volume, record)
+                && let Err(error) = load_all_blocks(volume, root)
+            {
+                add(*root, error.to_string());
             }
             done += 1;
         }
@@ -301,41 +303,40 @@ fn check_events(volume: &Volume, repair: bool, report: &mut Report) {
     }
 }
 
+/// Compares the files of a checkpoint with their CIDs, and reads all its rows.
+fn verify_checkpoint(dir: &Path, manifest_path: &Path) -> Result<(), String> {
+    let bytes = std::fs::read(manifest_path).map_err(|e| e.to_string())?;
+    let manifest = Manifest::decode(&bytes).map_err(|e| e.to_string())?;
+    for file in manifest.files() {
+        let path = dir.join(Manifest::local_name(file));
+        let mut opened = File::open(&path).map_err(|e| format!("{}: {e}", path.display()))?;
+        let actual = import_file(&Profile::UNIXFS_V1_2025, &mut opened, &mut |_, _| Ok(()))
+            .map_err(|e| e.to_string())?;
+        if actual.cid.to_string() != file.cid {
+            return Err(format!("{} does not match its CID", path.display()));
+        }
+    }
+
+    let base = dir.join(format!("base-{:012}", manifest.base.sequence));
+    let deltas: Vec<_> =
+        manifest.deltas.iter().map(|file| dir.join(Manifest::local_name(file))).collect();
+    for row in load_checkpoint(&base, &deltas).map_err(|e| e.to_string())? {
+        row.map_err(|e| e.to_string())?;
+    }
+    Ok(())
+}
+
 /// Checks that the newest local checkpoint matches its CIDs and can be loaded.
 fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Result<()> {
     let dir = volume.dir.join("checkpoints");
-    let paths = std::fs::read_dir(&dir).map_err(failed)?.map(|entry| entry.map(|one| one.path()));
+    let paths =
+        std::fs::read_dir(&dir).map_err(failed)?.map(|entry| entry.map(|entry| entry.path()));
     let mut manifests: Vec<_> = paths.collect::<Result<_, _>>().map_err(failed)?;
     manifests.retain(|path| path.extension().is_some_and(|ext| ext == "json"));
     manifests.sort();
 
     let Some(newest) = manifests.last() else { return Ok(()) };
-    let checked = std::fs::read(newest)
-        .map_err(|e| e.to_string())
-        .and_then(|bytes| Manifest::decode(&bytes).map_err(|e| e.to_string()))
-        .and_then(|manifest| {
-            for file in manifest.files() {
-                let path = dir.join(Manifest::local_name(file));
-                let mut bytes =
-                    File::open(&path).map_err(|e| format!("{}: {e}", path.display()))?;
-                let found = import_file(&Profile::UNIXFS_V1_2025, &mut bytes, &mut |_, _| Ok(()))
-                    .map_err(|e| e.to_string())?;
-                if found.cid.to_string() != file.cid {
-                    return Err(format!("{} does not match its CID", path.display()));
-                }
-            }
-
-            let base = dir.join(format!("base-{:012}", manifest.base.sequence));
-            let deltas: Vec<_> =
-                manifest.deltas.iter().map(|file| dir.join(Manifest::local_name(file))).collect();
-            let rows = load_checkpoint(&base, &deltas).map_err(|e| e.to_string())?;
-            for row in rows {
-                row.map_err(|e| e.to_string())?;
-            }
-            Ok(())
-        });
-
-    if let Err(reason) = checked {
+    if let Err(reason) = verify_checkpoint(&dir, newest) {
         report.add(format!("checkpoint {}: {reason}", newest.display()));
         if repair {
             volume.checkpointer.checkpoint(true).map_err(failed)?;

@@ -45,15 +45,16 @@ pub(crate) fn gc(
         Some(id) if id == "local" => vec![BackendId::local()],
         Some(id) => vec![known_backend(volume, id)?],
         None => {
-            let all = volume.registry.specs().into_iter().map(|spec| spec.id);
+            let backends = volume.registry.specs().into_iter().map(|spec| spec.id);
             // An unplugged disk is collected when it returns.
-            let all = all.filter(|id| !volume.registry.is_unplugged(id));
-            std::iter::once(BackendId::local()).chain(all).collect()
+            let present = backends.filter(|id| !volume.registry.is_unplugged(id));
+            std::iter::once(BackendId::local()).chain(present).collect()
         }
     };
-    let other_keys = request.auth.as_deref().zip(ids.first());
-    let other_keys = other_keys.map(|(source, id)| OtherKeys::install(volume, id, source));
-    let _other_keys = other_keys.transpose()?;
+    let _other_keys = match (request.auth.as_deref(), ids.first()) {
+        (Some(source), Some(id)) => Some(OtherKeys::install(volume, id, source)?),
+        _ => None,
+    };
 
     if run {
         // A pass writes a checkpoint before it frees anything.
@@ -131,7 +132,9 @@ fn kept_for_whole_states(volume: &Volume, ids: &[BackendId]) -> Result<BTreeMap<
     let mut kept = BTreeMap::new();
     for id in ids.iter().filter(|id| volume.namespace.whole.lacking_count(id) > 0) {
         let bytes = volume.whole_points.superseded_bytes(id).map_err(failed)?;
-        kept.extend((bytes > 0).then(|| (id.to_string(), bytes)));
+        if bytes > 0 {
+            kept.insert(id.to_string(), bytes);
+        }
     }
     Ok(kept)
 }

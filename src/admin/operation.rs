@@ -40,7 +40,7 @@ pub(crate) struct Registered {
 /// Returns the table entry for the operation `O`.
 pub(crate) const fn register<O: Operation>() -> Registered {
     let is_read_only =
-        |message: &Message| message.decode::<O>().ok().is_none_or(|one| one.is_read_only());
+        |message: &Message| message.decode::<O>().ok().is_none_or(|request| request.is_read_only());
     Registered { name: O::NAME, run: serve::<O>, is_read_only }
 }
 

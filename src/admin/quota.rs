@@ -41,19 +41,22 @@ fn describe(volume: &Volume, usage: &QuotaUsage) -> Result<Quota> {
     })
 }
 
-fn describe_all(volume: &Volume, path: String, found: &[QuotaUsage]) -> Result<Quotas> {
-    let quotas = found.iter().map(|usage| describe(volume, usage)).collect::<Result<_, _>>()?;
+fn describe_all(volume: &Volume, path: String, usages: &[QuotaUsage]) -> Result<Quotas> {
+    let quotas = usages.iter().map(|usage| describe(volume, usage)).collect::<Result<_, _>>()?;
     Ok(Quotas { path, quotas })
 }
 
 impl Operation for SetQuota {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Quota> {
         let (ino, path) = resolve(volume, &self.path)?;
-        let all = volume.namespace.quotas_at(ino).map_err(|e| vfs_failure(e.into(), &path))?;
-        let current = all.iter().find(|quota| quota.ino == ino).map(|quota| quota.limits);
+        let quotas = volume.namespace.quotas_at(ino).map_err(|e| vfs_failure(e.into(), &path))?;
+        let current = quotas.iter().find(|quota| quota.ino == ino).map(|quota| quota.limits);
         let current = current.unwrap_or_default();
-        let limit =
-            |given: Option<u64>, current| given.map_or(current, |n| Some(n).filter(|n| *n > 0));
+        let limit = |given: Option<u64>, current| match given {
+            None => current,
+            Some(0) => None,
+            Some(limit) => Some(limit),
+        };
         let limits = QuotaLimits {
             bytes: limit(self.bytes, current.bytes),
             inodes: limit(self.inodes, current.inodes),
@@ -75,13 +78,13 @@ impl Operation for ShowQuotas {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Quotas> {
         let (ino, path) = resolve(volume, &self.path)?;
         let meter = &volume.namespace.quota_meter;
-        let found = if volume.follower.is_some() {
+        let usages = if volume.follower.is_some() {
             meter.count_quotas_at(ino)
         } else {
             meter.quotas_at(ino)
         };
-        let found = found.map_err(|e| vfs_failure(e.into(), &path))?;
-        describe_all(volume, path, &found)
+        let usages = usages.map_err(|e| vfs_failure(e.into(), &path))?;
+        describe_all(volume, path, &usages)
     }
 }
 
@@ -89,13 +92,13 @@ impl Operation for ListQuotas {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Quotas> {
         let (ino, path) = resolve(volume, &self.path)?;
         let meter = &volume.namespace.quota_meter;
-        let found = if volume.follower.is_some() {
+        let usages = if volume.follower.is_some() {
             meter.count_quotas_below(ino)
         } else {
             meter.quotas_below(ino)
         };
-        let found = found.map_err(|e| vfs_failure(e.into(), &path))?;
-        describe_all(volume, path, &found)
+        let usages = usages.map_err(|e| vfs_failure(e.into(), &path))?;
+        describe_all(volume, path, &usages)
     }
 }
 

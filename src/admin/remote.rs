@@ -40,7 +40,7 @@ fn opened_backend(volume: &Volume, message: &Message) -> Result<Option<BackendSp
         }
         CollectGarbage::NAME => {
             let CollectGarbage { id, auth, .. } = message.decode()?;
-            let Some((id, source)) = id.zip(auth) else { return Ok(None) };
+            let (Some(id), Some(source)) = (id, auth) else { return Ok(None) };
             let known = volume.registry.spec_of(&known_backend(volume, &id)?);
             return known.map(|spec| with_keys_of(&spec, &source)).transpose();
         }
@@ -49,17 +49,17 @@ fn opened_backend(volume: &Volume, message: &Message) -> Result<Option<BackendSp
     url.map(|url| BackendSpec::parse(&url, &[]).map_err(usage)).transpose()
 }
 
-/// Returns the sources of `wanted` that no backend or schedule uses for the same servers.
-fn new_sources(volume: &Volume, settings: &Settings, wanted: &BackendSpec) -> Vec<String> {
+/// Returns the sources of `requested` that no backend or schedule uses for the same servers.
+fn new_sources(volume: &Volume, settings: &Settings, requested: &BackendSpec) -> Vec<String> {
     let targets = settings.schedules.iter().filter_map(|spec| spec.target.as_deref());
     let targets = targets.filter_map(|url| BackendSpec::parse(url, &[]).ok());
     let configured = volume.registry.specs().into_iter().chain(targets);
     let known: Vec<String> = configured
-        .filter(|spec| spec.has_servers_of(wanted))
+        .filter(|spec| spec.has_servers_of(requested))
         .flat_map(|spec| spec.local_sources())
         .collect();
 
-    let mut sources = wanted.local_sources();
+    let mut sources = requested.local_sources();
     sources.retain(|source| !known.contains(source));
     sources
 }
@@ -78,9 +78,9 @@ fn refuse_owner_settings(message: &Message) -> Result<()> {
 /// Fails if the request of an HTTP client names something that the owner has not allowed.
 pub(crate) fn admit_http(volume: &Volume, message: &Message) -> Result<()> {
     refuse_owner_settings(message)?;
-    let Some(wanted) = opened_backend(volume, message)? else { return Ok(()) };
+    let Some(requested) = opened_backend(volume, message)? else { return Ok(()) };
     let settings = settings(volume)?;
-    let sources = new_sources(volume, &settings, &wanted);
+    let sources = new_sources(volume, &settings, &requested);
     let Some(source) = sources.iter().find(|source| !settings.access.allows_source(source)) else {
         return Ok(());
     };
@@ -108,8 +108,8 @@ pub(crate) fn admit_forwarded(
     if is_trusted {
         return Ok(());
     }
-    let Some(wanted) = opened_backend(volume, message)? else { return Ok(()) };
-    let Some(source) = new_sources(volume, &settings(volume)?, &wanted).pop() else {
+    let Some(requested) = opened_backend(volume, message)? else { return Ok(()) };
+    let Some(source) = new_sources(volume, &settings(volume)?, &requested).pop() else {
         return Ok(());
     };
 
@@ -120,7 +120,7 @@ pub(crate) fn admit_forwarded(
         _ => return Err(denied("this operation cannot be forwarded".to_owned())),
     };
     Unconfirmed::hold_change(&volume.dir, change)?;
-    record_event(volume, EventKind::SettingChanged, wanted.id.as_str(), Unconfirmed::EVENT);
+    record_event(volume, EventKind::SettingChanged, requested.id.as_str(), Unconfirmed::EVENT);
 
     let problem = format!(
         "the change waits for confirmation, because it names {} and etcd is open",

@@ -58,8 +58,8 @@ impl Operation for SetSettings {
 impl Operation for ConfirmSettings {
     fn run(self, Context { volume, client, .. }: Context<'_>) -> Result<ConfirmedSettings> {
         if client == 0 {
-            let text = "settings cannot be confirmed over HTTP\nhint: use `cairn config confirm`";
-            return Err(Error::new(ErrorCode::Denied, text));
+            let text = "settings cannot be confirmed over HTTP";
+            return Err(Error::new(ErrorCode::Denied, text).with_hint("use `cairn config confirm`"));
         }
         let mut confirmed = ConfirmedSettings::default();
         settle_received(volume, &self, &mut confirmed)?;
@@ -76,12 +76,13 @@ fn settle_received(
     confirmed: &mut ConfirmedSettings,
 ) -> Result<()> {
     let set = |key: &str, text| change(volume, &[(key.to_owned(), text)].into()).map(drop);
-    let all = Unconfirmed::settle(&volume.dir, request.discard, request.reviewed.as_deref(), &set)?;
-    let names = all.protections().names();
+    let pending =
+        Unconfirmed::settle(&volume.dir, request.discard, request.reviewed.as_deref(), &set)?;
+    let names = pending.protections().names();
     if request.discard {
         confirmed.discarded.extend(names);
-        confirmed.discarded.extend(all.backend_changes.iter().map(Unconfirmed::describe));
-        confirmed.discarded.extend(all.describe_credentials());
+        confirmed.discarded.extend(pending.backend_changes.iter().map(Unconfirmed::describe));
+        confirmed.discarded.extend(pending.describe_credentials());
         return Ok(());
     }
 
@@ -94,13 +95,13 @@ fn settle_received(
     confirmed.enabled.extend(names);
 
     // The node keeps trying, and the cluster's status has the cause.
-    if !all.credentials.is_empty()
+    if !pending.credentials.is_empty()
         && let Err(error) = adopt_confirmed(volume)
     {
         tracing::warn!(%error, "cannot use a confirmed source of credentials yet");
     }
-    confirmed.enabled.extend(all.describe_credentials());
-    confirmed.backend_changes = all.backend_changes;
+    confirmed.enabled.extend(pending.describe_credentials());
+    confirmed.backend_changes = pending.backend_changes;
     Ok(())
 }
 
@@ -110,19 +111,19 @@ fn settle_recovered(
     discard: bool,
     confirmed: &mut ConfirmedSettings,
 ) -> Result<()> {
-    let mut all = Protections::disabled(&volume.dir)?;
+    let mut pending = Protections::disabled(&volume.dir)?;
     if discard {
-        confirmed.discarded.extend(all.names());
+        confirmed.discarded.extend(pending.names());
     } else {
-        all = all.enable(&volume.dir)?;
-        volume.hooks.add(&all.hooks);
-        for name in all.names() {
+        pending = pending.enable(&volume.dir)?;
+        volume.hooks.add(&pending.hooks);
+        for name in pending.names() {
             record_event(volume, EventKind::SettingChanged, &name, "confirmed after a recovery");
             confirmed.enabled.push(name);
         }
     }
 
-    confirmed.not_restored = all.omitted;
+    confirmed.not_restored = pending.omitted;
     Protections::default().store_disabled(&volume.dir)
 }
 

@@ -85,7 +85,7 @@ fn refuse_read_only(volume: &Volume) -> Result<()> {
 }
 
 /// Applies a change of the points to the references that they hold, durably.
-fn settle(volume: &Volume) -> Result<()> {
+fn apply_point_changes(volume: &Volume) -> Result<()> {
     RestorePointKeeper::new(volume).sweep()?;
     volume.namespace.engine().persist().map_err(failed)
 }
@@ -103,7 +103,7 @@ impl Operation for HoldSnapshot {
         refuse_read_only(volume)?;
         let _hold = volume.store.hold();
         volume.namespace.points.hold(point.number, self.held).map_err(failed)?;
-        settle(volume)?;
+        apply_point_changes(volume)?;
         Ok(describe_point(&RestorePoint { held: self.held, ..point }))
     }
 }
@@ -160,9 +160,9 @@ impl Operation for CreateSnapshot {
 
 impl Operation for ListSnapshots {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Snapshots> {
-        let all = volume.namespace.snapshots().map_err(failed)?;
+        let manual = volume.namespace.snapshots().map_err(failed)?;
         let mut snapshots: Vec<_> =
-            all.iter().map(|(name, _, note)| describe(name, note)).collect();
+            manual.iter().map(|(name, _, note)| describe(name, note)).collect();
         let points = volume.namespace.points.list();
         for point in points.all.iter().filter(|point| point.is_pinned()).map(describe_point) {
             let position = snapshots.partition_point(|earlier| earlier.created <= point.created);
@@ -174,8 +174,8 @@ impl Operation for ListSnapshots {
 
 fn find(volume: &Volume, text: &str) -> Result<(Name, Ino, SnapshotNote)> {
     let name = parse_name(text)?;
-    let all = volume.namespace.snapshots().map_err(failed)?;
-    all.into_iter().find(|(known, ..)| *known == name).ok_or_else(|| {
+    let snapshots = volume.namespace.snapshots().map_err(failed)?;
+    snapshots.into_iter().find(|(known, ..)| *known == name).ok_or_else(|| {
         not_found(format!("there is no snapshot `{text}`; `cairn snapshot ls` lists them"))
     })
 }
@@ -188,7 +188,8 @@ impl Operation for ShowSnapshot {
                 volume.namespace.versions.each_file_version::<MetadataError>(&mut |version| {
                     if version.points == 1 && version.newest.number == point.number {
                         let record = volume.namespace.content(&version.root)?;
-                        let record = record.filter(|one| one.refs == u64::from(point.is_pinned()));
+                        let record =
+                            record.filter(|record| record.refs == u64::from(point.is_pinned()));
                         exclusive_bytes += record.map_or(0, |record| record.size);
                     }
                     Ok(())
@@ -216,13 +217,13 @@ impl Operation for RemoveSnapshot {
         if let Some(point) = find_point(volume, text) {
             refuse_read_only(volume)?;
             if volume.namespace.points.remove(&[point.number]).map_err(failed)? == 0 {
-                return Err(usage(format!(
-                    "snapshot `{text}` is held\nhint: run {} first",
-                    Suggestion::cairn("snapshot release").arg(point.name()).on(&volume.dir)
-                )));
+                let release =
+                    Suggestion::cairn("snapshot release").arg(point.name()).on(&volume.dir);
+                return Err(usage(format!("snapshot `{text}` is held"))
+                    .with_hint(format!("run {release} first")));
             }
 
-            settle(volume)?;
+            apply_point_changes(volume)?;
             record_event(volume, EventKind::SnapshotRemoved, text, "");
             return Ok(RemovedSnapshot { removed: self.name });
         }
@@ -243,16 +244,16 @@ impl Operation for RestoreSnapshot {
     fn run(self, context: Context<'_>) -> Result<RestoredTree> {
         if find_point(context.volume, &self.name).is_some() {
             let Self { name, path, to } = self;
-            let done =
+            let restored =
                 RestorePath { path, at: Some(name), to: Some(to), delete: false }.run(context)?;
-            return require_all_files(done);
+            return require_all_files(restored);
         }
         let Context { volume, mountpoint, progress, .. } = context;
         let text = self.name.as_str();
         let (_, root_ino, _) = find(volume, text)?;
         let (names, display_path) = split_path(&self.path)?;
-        let source = names.iter().try_fold(root_ino, |at, name| {
-            volume.namespace.lookup(at, name).map(|dentry| dentry.ino)
+        let source = names.iter().try_fold(root_ino, |parent, name| {
+            volume.namespace.lookup(parent, name).map(|dentry| dentry.ino)
         });
         let source = source
             .map_err(|error| vfs_failure(error.into(), &format!("{display_path} in `{text}`")))?;
@@ -273,19 +274,20 @@ impl Operation for RestoreSnapshot {
             })?;
 
         let TreeCounts { files, directories, bytes } = counts;
-        let mut done = RestoredPath { path, files, directories, bytes, ..RestoredPath::default() };
-        report_lost_files(&view, source, &names, &restoration, &mut done)?;
-        require_all_files(done)
+        let mut restored =
+            RestoredPath { path, files, directories, bytes, ..RestoredPath::default() };
+        report_lost_files(&view, source, &names, &restoration, &mut restored)?;
+        require_all_files(restored)
     }
 }
 
 /// Fails if a restore has left out files.
-fn require_all_files(done: RestoredPath) -> Result<RestoredTree> {
-    if done.lost_files > 0 {
-        let path = &done.path;
-        let omission = done.omission();
-        let lost = done.lost.join("\n  ");
-        let hint = match done.unreachable_files {
+fn require_all_files(restored: RestoredPath) -> Result<RestoredTree> {
+    if restored.lost_files > 0 {
+        let path = &restored.path;
+        let omission = restored.omission();
+        let lost = restored.lost.join("\n  ");
+        let hint = match restored.unreachable_files {
             0 => "look for them in a backup",
             _ => "attach that backend, and restore again to another destination",
         };
@@ -293,6 +295,6 @@ fn require_all_files(done: RestoredPath) -> Result<RestoredTree> {
         return Err(damaged(text).with_hint(hint));
     }
 
-    let RestoredPath { path, files, directories, bytes, .. } = done;
+    let RestoredPath { path, files, directories, bytes, .. } = restored;
     Ok(RestoredTree { path, files, directories, bytes })
 }

@@ -78,7 +78,9 @@ impl DaemonState {
         }
 
         let volume = self.volume()?;
-        if let Some(node) = self.node().filter(|_| message.name() == GetStats::NAME) {
+        if message.name() == GetStats::NAME
+            && let Some(node) = self.node()
+        {
             node.update_gauges(&volume);
         }
 
@@ -110,8 +112,11 @@ impl DaemonState {
                 message.serve(|request| remount(&volume, mountpoint.is_some(), &request))
             }
             Unmount::NAME => message.serve(|request| {
-                umount(&volume, mountpoint, &request, progress)
-                    .inspect(|_| self.stop_signal.begin())
+                let unmounted = umount(&volume, mountpoint, &request, progress);
+                if unmounted.is_ok() {
+                    self.stop_signal.begin();
+                }
+                unmounted
             }),
             _ => {
                 let context =
@@ -122,15 +127,23 @@ impl DaemonState {
 
         if response.is_ok() && CHANGE_SETTINGS.contains(&message.name()) {
             volume.checkpointer.publish_settings();
-            self.node().inspect(|node| super::cluster::settings::announce(node));
+            if let Some(node) = self.node() {
+                super::cluster::settings::announce(node);
+            }
         }
 
-        if let Some(node) = self.node().filter(|_| message.name() == GetStatus::NAME) {
+        if message.name() == GetStatus::NAME
+            && let Some(node) = self.node()
+        {
             let mut status: VolumeStatus = decode(response?)?;
-            status.safety.iter_mut().for_each(|safety| safety.warnings.extend(node.warnings()));
+            if let Some(safety) = &mut status.safety {
+                safety.warnings.extend(node.warnings());
+            }
             return encode(&status);
         }
-        if let Some(node) = self.node().filter(|_| message.name() == EditKeys::NAME) {
+        if message.name() == EditKeys::NAME
+            && let Some(node) = self.node()
+        {
             response?;
             return encode(&EditedKeys { outdated_nodes: node.announce_keys() });
         }

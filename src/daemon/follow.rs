@@ -18,7 +18,8 @@ pub(crate) struct SlotGuard<'c>(pub &'c AtomicUsize);
 
 impl Drop for SlotGuard<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::AcqRel);
+        let occupied = self.0.fetch_sub(1, Ordering::AcqRel);
+        debug_assert!(occupied > 0, "a slot was released that nobody had taken");
     }
 }
 
@@ -59,7 +60,8 @@ impl DaemonState {
             // A file that is written while it is followed gets a new CID.
             let commits = Some(volume.namespace.commits());
             if resolved_at != commits {
-                (contents, resolved_at) = (resolve_filter(&volume, &query)?, commits);
+                contents = resolve_filter(&volume, &query)?;
+                resolved_at = commits;
             }
             drop(volume);
 

@@ -100,7 +100,7 @@ impl Source for BlockSource {
             result
         };
         let read = tokio::task::spawn_blocking(read).await;
-        read.unwrap_or_else(|cut| Err(BackendError::new(ErrorKind::Other, cut.to_string())))
+        read.unwrap_or_else(|error| Err(BackendError::new(ErrorKind::Other, error.to_string())))
     }
 
     fn hold(&self) -> Option<Box<dyn Any + Send>> {
@@ -131,7 +131,8 @@ pub(super) fn backend_error(error: VfsError) -> BackendError {
 
 impl FileTree {
     fn principal(&self) -> Result<Principal, BackendError> {
-        principal(&self.access).map_err(|why| BackendError::new(ErrorKind::Denied, why.to_string()))
+        principal(&self.access)
+            .map_err(|error| BackendError::new(ErrorKind::Denied, error.to_string()))
     }
 
     fn denied(&self) -> BackendError {
@@ -148,9 +149,9 @@ impl FileTree {
         volume: &Volume,
         ino: Ino,
         record: &InodeRecord,
-        wanted: u32,
+        permissions: u32,
     ) -> Result<(), BackendError> {
-        let may = self.principal()?.may(&volume.namespace.tree, ino, record, wanted);
+        let may = self.principal()?.may(&volume.namespace.tree, ino, record, permissions);
         if may.map_err(|error| backend_error(error.into()))? { Ok(()) } else { Err(self.denied()) }
     }
 
@@ -179,37 +180,37 @@ impl FileTree {
 
     /// Resolves a path, following symbolic links that stay inside the volume.
     fn walk(&self, volume: &Volume, path: &[u8]) -> Result<(Ino, InodeRecord), BackendError> {
-        let none = || BackendError::new(ErrorKind::NotFound, "no such file");
+        let not_found = || BackendError::new(ErrorKind::NotFound, "no such file");
         let parts = |path: &[u8]| -> Vec<Vec<u8>> {
             path.split(|byte| *byte == b'/').rev().map(<[u8]>::to_vec).collect()
         };
 
-        let mut at = Ino::ROOT;
+        let mut ino = Ino::ROOT;
         let mut record = volume.vfs.attributes(Ino::ROOT).map_err(backend_error)?;
-        let mut todo = parts(path);
-        let mut above = Vec::new();
+        let mut remaining = parts(path);
+        let mut ancestors = Vec::new();
         let mut links = 0;
-        while let Some(part) = todo.pop() {
+        while let Some(part) = remaining.pop() {
             if part.is_empty() || part == b"." {
                 continue;
             }
             if record.kind != FileKind::Directory {
-                return Err(none());
+                return Err(not_found());
             }
             if part == b".." {
                 // `..` must not escape the volume root.
-                at = above.pop().ok_or_else(none)?;
-                record = volume.vfs.attributes(at).map_err(backend_error)?;
+                ino = ancestors.pop().ok_or_else(not_found)?;
+                record = volume.vfs.attributes(ino).map_err(backend_error)?;
                 continue;
             }
 
-            self.may(volume, at, &record, Principal::SEARCH)?;
+            self.may(volume, ino, &record, Principal::SEARCH)?;
             if part.starts_with(HIDDEN.as_bytes()) {
-                return Err(none());
+                return Err(not_found());
             }
 
-            let name = Name::new(part).map_err(|_| none())?;
-            let found = volume.vfs.namespace().lookup(at, &name);
+            let name = Name::new(part).map_err(|_| not_found())?;
+            let found = volume.vfs.namespace().lookup(ino, &name);
             let found = found.map_err(|error| backend_error(error.into()))?.ino;
             let next = volume.vfs.attributes(found).map_err(backend_error)?;
             if next.kind == FileKind::Symlink {
@@ -218,15 +219,16 @@ impl FileTree {
                     let message = "the symlink points outside the volume or forms a loop";
                     return Err(BackendError::new(ErrorKind::NotFound, message));
                 }
-                todo.extend(parts(&next.target));
+                remaining.extend(parts(&next.target));
                 continue;
             }
 
-            above.push(at);
-            (at, record) = (found, next);
+            ancestors.push(ino);
+            ino = found;
+            record = next;
         }
 
-        Ok((at, record))
+        Ok((ino, record))
     }
 }
 
@@ -250,8 +252,8 @@ impl Tree for FileTree {
             let found = if is_link || entry.name.starts_with(HIDDEN.as_bytes()) {
                 None
             } else if entry.kind == FileKind::Symlink {
-                let at = [path, b"/", &entry.name[..]].concat();
-                self.walk(&volume, &at).ok().and_then(|(ino, record)| found(ino, &record))
+                let link = [path, b"/", &entry.name[..]].concat();
+                self.walk(&volume, &link).ok().and_then(|(ino, record)| found(ino, &record))
             } else {
                 match volume.vfs.attributes(entry.ino).map_err(backend_error) {
                     // The entry was removed concurrently.
@@ -365,7 +367,9 @@ impl DaemonState {
             )));
         }
 
-        let volume = self.volume().map(|_| self.volume_ref())?;
+        // This fails if the volume is being unmounted.
+        self.volume()?;
+        let volume = self.volume_ref();
         let access = if request.all { Access::All } else { Access::Others };
         let gateway = gateway_of(volume.clone(), access);
         let policy = (!request.all).then(|| public_cids(volume, Arc::clone(&gateway.source)));

@@ -130,9 +130,12 @@ impl DaemonState {
     /// In a cluster, waits until the backends have the changes to the tree, so that a failover keeps
     /// them.
     fn replicate_tree(&self, volume: &Volume) -> Result<()> {
-        let sync = |_| volume.vfs.sync_directory(Ino::ROOT);
-        self.node()
-            .map_or(Ok(()), sync)
+        if self.node().is_none() {
+            return Ok(());
+        }
+        volume
+            .vfs
+            .sync_directory(Ino::ROOT)
             .map_err(|error| vfs_failure(error, "replicating the change"))
     }
 
@@ -150,32 +153,34 @@ impl DaemonState {
 
         let changes = || matches!(placement(message), Placement::Leader | Placement::OnlyOnLeader);
         if response.is_ok() && self.node().is_some() && changes() {
-            let volume = self.volume()?;
-            if runs_local_schedule(&volume, message)? {
-                return response;
-            }
+            self.replicate_change(message)?;
+        }
+        response
+    }
 
-            if adds_contents(message) {
-                await_backlog(&volume.replicator).map_err(|error| {
-                    failed(error).after("the change is made, but a failover could undo it")
-                })?;
-            }
-
-            if changes_tree(message) {
-                self.replicate_tree(&volume)?;
-            } else if volume.registry.voting.has_voters()
-                && volume.registry.voting.obstacle().is_none()
-            {
-                volume
-                    .checkpointer
-                    .acknowledge(&Policy { level: Level::Progressive, ..Policy::default() })
-                    .map_err(failed)?;
-            } else {
-                volume.checkpointer.checkpoint_within(false, CHECKPOINT_WAIT).map_err(failed)?;
-            }
+    /// Waits until the change that `message` has made would survive a failover.
+    fn replicate_change(&self, message: &Message) -> Result<()> {
+        let volume = self.volume()?;
+        if runs_local_schedule(&volume, message)? {
+            return Ok(());
         }
 
-        response
+        if adds_contents(message) {
+            await_backlog(&volume.replicator).map_err(|error| {
+                failed(error).after("the change is made, but a failover could undo it")
+            })?;
+        }
+
+        let voting = &volume.registry.voting;
+        if changes_tree(message) {
+            self.replicate_tree(&volume)?;
+        } else if voting.has_voters() && voting.obstacle().is_none() {
+            let policy = Policy { level: Level::Progressive, ..Policy::default() };
+            volume.checkpointer.acknowledge(&policy).map_err(failed)?;
+        } else {
+            volume.checkpointer.checkpoint_within(false, CHECKPOINT_WAIT).map_err(failed)?;
+        }
+        Ok(())
     }
 
     pub(super) fn upload_here(&self, target: &UploadTarget) -> Result<Box<dyn Upload>> {
@@ -200,8 +205,11 @@ impl DaemonState {
             return self.upload_here(&target);
         };
         let state = self.weak_self.clone();
-        let finished =
-            move || state.upgrade().into_iter().for_each(|state| state.show_own_change());
+        let finished = move || {
+            if let Some(state) = state.upgrade() {
+                state.show_own_change();
+            }
+        };
         node.forward_upload(target, Box::new(finished))
     }
 }
@@ -301,7 +309,11 @@ impl Handler for DaemonState {
         let access = access.clone();
         let target = UploadTarget { path: path.to_vec(), expected, access, is_archive: false };
         match self.forwarder(&printable_path(path))? {
-            Some(node) => Ok(node.forward_removal(target).map(|()| self.show_own_change())?),
+            Some(node) => {
+                node.forward_removal(target)?;
+                self.show_own_change();
+                Ok(())
+            }
             None => Ok(self.remove_here(&target)?),
         }
     }

@@ -55,7 +55,9 @@ fn url(address: SocketAddr, serve: &Serve, hosts: &[String]) -> String {
     let scheme = if serve.tls.is_some() { "https" } else { "http" };
     let port = address.port();
     // Certificates are issued for host names, not addresses.
-    if let Some(host) = hosts.first().filter(|_| serve.tls.is_some()) {
+    if serve.tls.is_some()
+        && let Some(host) = hosts.first()
+    {
         return format!("{scheme}://{host}:{port}");
     }
 
@@ -88,10 +90,12 @@ pub(super) fn start(
     listen: Option<SocketAddr>,
 ) -> Result<Option<JoinHandle<()>>> {
     let config = &volume.config.http;
-    let Some(listen) = listen.map_or_else(|| config.address().map_err(usage), |at| Ok(Some(at)))?
-    else {
-        return Ok(None);
+    let listen = match listen {
+        Some(listen) => Some(listen),
+        None => config.address().map_err(usage)?,
     };
+    let Some(listen) = listen else { return Ok(None) };
+
     let (thread, url) = listen_at(daemon_state, volume, listen, &Shutdown::default())?;
     *daemon_state.url.lock() = Some(url);
     Ok(Some(thread))
@@ -119,8 +123,8 @@ fn listen_at(
     };
 
     let handler = Arc::clone(daemon_state) as Arc<dyn Handler>;
-    let of = daemon_state.volume_ref();
-    let files = Files::new(move |access| node::files(gateway_of(of.clone(), access)));
+    let volume_ref = daemon_state.volume_ref();
+    let files = Files::new(move |access| node::files(gateway_of(volume_ref.clone(), access)));
     let provider = Provider::new(
         handler,
         Arc::clone(&daemon_state.auth),
@@ -132,14 +136,15 @@ fn listen_at(
     let folder = daemon_state.mountpoint.as_ref().unwrap_or(&volume.dir);
     let app = api::router(Arc::new(provider.for_folder(named_path(folder))));
     let (sender, receiver) = sync_channel(1);
-    let until = Arc::clone(daemon_state);
+    let state = Arc::clone(daemon_state);
     let ended = ended.clone();
     let options = serve.clone();
     let serving = move || {
         // The receiver is gone if the mount was abandoned in the meantime.
         let report = |result| sender.send(result).unwrap_or_default();
-        let keep_serving = || !ended.is_triggered() && until.volume.lock().is_some();
-        if let Err(error) = serve_routes(app, &options, |at| report(Ok(at)), keep_serving) {
+        let keep_serving = || !ended.is_triggered() && state.volume.lock().is_some();
+        if let Err(error) = serve_routes(app, &options, |address| report(Ok(address)), keep_serving)
+        {
             tracing::error!(%error, "the HTTP server failed; the API and the dashboard are unavailable");
             report(Err(error.message));
         }
@@ -156,8 +161,8 @@ fn listen_at(
     Ok((thread, url))
 }
 
-fn time(at: Timestamp) -> String {
-    humantime::format_rfc3339_seconds(at.to_system()).to_string()
+fn time(timestamp: Timestamp) -> String {
+    humantime::format_rfc3339_seconds(timestamp.to_system()).to_string()
 }
 
 fn summarize(token: &Token) -> TokenSummary {
@@ -292,7 +297,10 @@ impl DaemonState {
     /// Implements `cairn open`: returns a one-time sign-in URL for the dashboard.
     pub(super) fn sign_in_url(&self) -> Result<SignInUrl> {
         let served = self.url.lock().clone();
-        let url = served.map_or_else(|| self.url_on_demand(), Ok)?;
+        let url = match served {
+            Some(url) => url,
+            None => self.url_on_demand()?,
+        };
         let once = self.auth.offer()?;
         let address = format!("{url}/sign-in?once={}", once.expose());
         Ok(SignInUrl { url: address, lasts_s: SIGN_IN.as_secs() })
@@ -311,7 +319,9 @@ mod tests {
             tokens: None,
             insecure: false,
         };
-        let of = |serve: &Serve, at: &str, hosts: &[String]| url(at.parse().unwrap(), serve, hosts);
+        let of = |serve: &Serve, address: &str, hosts: &[String]| {
+            url(address.parse().unwrap(), serve, hosts)
+        };
         let hosts = ["nas.lan".to_owned()];
         assert_eq!(of(&serve, "0.0.0.0:7182", &hosts), "http://127.0.0.1:7182");
         assert_eq!(of(&serve, "[::]:7182", &[]), "http://[::1]:7182");

@@ -88,7 +88,7 @@ struct RequestFile {
 pub(crate) struct PinRequestQueue {
     path: PathBuf,
     /// Loaded on first use.
-    all: Mutex<Option<Vec<StoredRequest>>>,
+    stored: Mutex<Option<Vec<StoredRequest>>>,
     added_signal: Condvar,
     /// Whether the worker thread has been started.
     worker_started: AtomicBool,
@@ -141,9 +141,9 @@ fn name_matches(name: &str, wanted: &str, matching: NameMatch) -> bool {
     }
 }
 
-fn is_same_cid(one: &str, other: &str) -> bool {
-    match (parse_cid(one), parse_cid(other)) {
-        (Ok(one), Ok(other)) => one.narrow().hash() == other.narrow().hash(),
+fn is_same_cid(first: &str, second: &str) -> bool {
+    match (parse_cid(first), parse_cid(second)) {
+        (Ok(first), Ok(second)) => first.narrow().hash() == second.narrow().hash(),
         _ => false,
     }
 }
@@ -156,11 +156,18 @@ impl StoredRequest {
     fn matches(&self, filter: &RequestFilter) -> bool {
         let name = self.pin.name.as_deref().unwrap_or_default();
         let meta = self.pin.meta.as_ref();
-        (filter.cids.is_empty() || filter.cids.iter().any(|cid| is_same_cid(cid, &self.pin.cid)))
-            && filter.name.as_ref().is_none_or(|wanted| name_matches(name, wanted, filter.matching))
-            // A pinned request is reported as failed once its files have changed.
-            && (filter.states.contains(&self.state)
-                || self.state == RequestState::Pinned && filter.states.contains(&RequestState::Failed))
+        let has_cid =
+            filter.cids.is_empty() || filter.cids.iter().any(|cid| is_same_cid(cid, &self.pin.cid));
+        let has_name =
+            filter.name.as_ref().is_none_or(|wanted| name_matches(name, wanted, filter.matching));
+        // A pinned request is reported as failed once its files have changed.
+        let may_have_failed =
+            self.state == RequestState::Pinned && filter.states.contains(&RequestState::Failed);
+        let has_state = filter.states.contains(&self.state) || may_have_failed;
+
+        has_cid
+            && has_name
+            && has_state
             && filter.before.is_none_or(|before| self.created < before)
             && filter.after.is_none_or(|after| self.created > after)
             && filter.meta.iter().all(|(key, value)| meta.and_then(|m| m.get(key)) == Some(value))
@@ -184,30 +191,27 @@ impl StoredRequest {
 
 impl PinRequestQueue {
     pub fn new(volume: &Path) -> Self {
-        let path = volume.join("pin-requests.json");
-        let all = Mutex::default();
-        let addresses = Mutex::default();
         Self {
-            path,
-            all,
+            path: volume.join("pin-requests.json"),
+            stored: Mutex::default(),
             added_signal: Condvar::new(),
             worker_started: AtomicBool::default(),
-            addresses,
+            addresses: Mutex::default(),
         }
     }
 
     fn with<T>(&self, work: impl FnOnce(&[StoredRequest]) -> T) -> Result<T> {
-        let mut all = self.all.lock();
-        if all.is_none() {
-            *all = Some(read(&self.path)?);
+        let mut requests = self.stored.lock();
+        if requests.is_none() {
+            *requests = Some(read(&self.path)?);
         }
-        Ok(work(all.get_or_insert_default()))
+        Ok(work(requests.get_or_insert_default()))
     }
 
     /// Applies `work` to the requests atomically: both in memory and on disk, or not at all.
     fn change<T>(&self, work: impl FnOnce(&mut Vec<StoredRequest>) -> Result<T>) -> Result<T> {
-        let mut all = self.all.lock();
-        let mut requests = match all.take() {
+        let mut stored = self.stored.lock();
+        let mut requests = match stored.take() {
             Some(requests) => requests,
             None => read(&self.path)?,
         };
@@ -219,14 +223,15 @@ impl PinRequestQueue {
             replace_file(&self.path, &text.map_err(failed)?, 0o600).map_err(failed)?;
             Ok(value)
         });
-        *all = Some(if changed.is_ok() { requests } else { before });
+        *stored = Some(if changed.is_ok() { requests } else { before });
         changed
     }
 
     fn set(&self, id: &str, change: impl FnOnce(&mut StoredRequest)) -> Result<()> {
-        self.change(|all| {
-            let request = all.iter_mut().find(|request| request.id == id);
-            request.map(change).ok_or_else(|| not_found(id))
+        self.change(|requests| {
+            let request = requests.iter_mut().find(|request| request.id == id);
+            change(request.ok_or_else(|| not_found(id))?);
+            Ok(())
         })
     }
 
@@ -246,17 +251,20 @@ impl PinRequestQueue {
     /// Returns the Kubo node's addresses, which clients should connect to.
     fn delegates(&self, volume: &Volume) -> Vec<String> {
         let mut known = self.addresses.lock();
-        if let Some((_, all)) =
-            known.as_ref().filter(|(since, _)| since.elapsed() < ADDRESS_CACHE_TTL)
+        if let Some((since, addresses)) = &*known
+            && since.elapsed() < ADDRESS_CACHE_TTL
         {
-            return all.clone();
+            return addresses.clone();
         }
 
         let addresses = Self::retriever(volume).and_then(|kubo| {
             volume.bridge.wait(ADDRESS_DEADLINE, kubo.addresses()).map_err(failed)?.map_err(failed)
         });
         match addresses {
-            Ok(all) => known.insert((Instant::now(), all)).1.clone(),
+            Ok(addresses) => {
+                *known = Some((Instant::now(), addresses.clone()));
+                addresses
+            }
             Err(error) => {
                 tracing::debug!(%error, "cannot get the Kubo node's addresses");
                 Vec::new()
@@ -288,7 +296,7 @@ impl PinRequestQueue {
         }
 
         let path = path.into_iter().map(|path| ("path".to_owned(), path));
-        let why = (!details.is_empty()).then(|| ("status_details".to_owned(), details));
+        let status_details = (!details.is_empty()).then(|| ("status_details".to_owned(), details));
         let created = Timestamp::from_nanos(request.created).to_system();
         PinRequest {
             requestid: request.id.clone(),
@@ -296,7 +304,7 @@ impl PinRequestQueue {
             created: humantime::format_rfc3339_nanos(created).to_string(),
             pin: request.pin.clone(),
             delegates: delegates.to_vec(),
-            info: path.chain(why).collect(),
+            info: path.chain(status_details).collect(),
         }
     }
 
@@ -320,18 +328,18 @@ impl PinRequestQueue {
         }
 
         let now = volume.clock.now().as_nanos();
-        let added = self.change(|all| {
-            let last = all.iter().map(|request| request.created).max().unwrap_or_default();
+        let added = self.change(|requests| {
+            let last = requests.iter().map(|request| request.created).max().unwrap_or_default();
             let mut added = Vec::new();
             for (pin, created) in pins.into_iter().zip(now.max(last + 1)..) {
                 let exists = existing.contains(&pin.cid);
                 // Registering an existing file again returns the same request.
                 let same = |old: &&StoredRequest| old.refers_to_existing_files() && old.pin == pin;
-                if exists && let Some(old) = all.iter().find(same) {
+                if exists && let Some(old) = requests.iter().find(same) {
                     added.push(old.clone());
                     continue;
                 }
-                if all.len() >= MAX_REQUESTS {
+                if requests.len() >= MAX_REQUESTS {
                     return Err(busy(format!(
                         "the limit of {MAX_REQUESTS} pin requests has been reached; remove some first"
                     )));
@@ -345,7 +353,7 @@ impl PinRequestQueue {
                     path: None,
                     details: String::new(),
                 };
-                all.push(request.clone());
+                requests.push(request.clone());
                 added.push(request);
             }
 
@@ -356,10 +364,12 @@ impl PinRequestQueue {
     }
 
     pub fn remove(&self, volume: &Volume, name_editor: &NameEditor, id: &str) -> Result<()> {
-        let request = self.change(|all| {
-            let at =
-                all.iter().position(|request| request.id == id).ok_or_else(|| not_found(id))?;
-            Ok(all.remove(at))
+        let request = self.change(|requests| {
+            let position = requests
+                .iter()
+                .position(|request| request.id == id)
+                .ok_or_else(|| not_found(id))?;
+            Ok(requests.remove(position))
         })?;
         let Some(path) = &request.path else { return Ok(()) };
         let _guard = name_editor.lock();
@@ -375,8 +385,8 @@ impl PinRequestQueue {
         volume: &Volume,
         ListPinRequests { filter }: &ListPinRequests,
     ) -> Result<PinRequests> {
-        let mut found = self.with(|all| {
-            let found = all.iter().filter(|request| request.matches(filter)).cloned();
+        let mut found = self.with(|requests| {
+            let found = requests.iter().filter(|request| request.matches(filter)).cloned();
             found.collect::<Vec<StoredRequest>>()
         })?;
         found.sort_by_key(|request| std::cmp::Reverse(request.created));
@@ -388,7 +398,8 @@ impl PinRequestQueue {
     }
 
     pub fn get(&self, volume: &Volume, GetPinRequest { id }: &GetPinRequest) -> Result<PinRequest> {
-        let found = self.with(|all| all.iter().find(|stored| stored.id == *id).cloned())?;
+        let found =
+            self.with(|requests| requests.iter().find(|stored| stored.id == *id).cloned())?;
         let found = found.ok_or_else(|| not_found(id))?;
         Ok(Self::to_response(volume, &found, &self.delegates(volume)))
     }
@@ -401,7 +412,7 @@ impl PinRequestQueue {
         AddPinRequest { pin, replaces }: AddPinRequest,
     ) -> Result<PinRequest> {
         if let Some(id) = &replaces
-            && !self.with(|all| all.iter().any(|stored| stored.id == *id))?
+            && !self.with(|requests| requests.iter().any(|stored| stored.id == *id))?
         {
             return Err(not_found(id));
         }
@@ -425,7 +436,9 @@ impl PinRequestQueue {
         let mut existing = HashSet::new();
         for cid in &cids {
             match find_pin(volume, cid) {
-                Ok(_) => existing.extend([cid.clone()]),
+                Ok(_) => {
+                    existing.insert(cid.clone());
+                }
                 Err(failure) if failure.code == ErrorCode::NotFound => {}
                 Err(failure) => return Err(failure),
             }
@@ -440,9 +453,10 @@ impl PinRequestQueue {
 
     /// Marks the oldest queued request as in progress and returns it.
     fn next(&self) -> Result<Option<StoredRequest>> {
-        let waits = |request: &&StoredRequest| request.state == RequestState::Queued;
-        let next =
-            self.with(|all| all.iter().filter(waits).min_by_key(|one| one.created).cloned())?;
+        let is_queued = |request: &&StoredRequest| request.state == RequestState::Queued;
+        let next = self.with(|requests| {
+            requests.iter().filter(is_queued).min_by_key(|request| request.created).cloned()
+        })?;
         if let Some(next) = &next {
             self.set(&next.id, |request| request.state = RequestState::Pinning)?;
         }
@@ -450,7 +464,7 @@ impl PinRequestQueue {
     }
 
     fn contains(&self, id: &str) -> bool {
-        self.with(|all| all.iter().any(|request| request.id == id)).unwrap_or(false)
+        self.with(|requests| requests.iter().any(|request| request.id == id)).unwrap_or(false)
     }
 }
 
@@ -498,11 +512,11 @@ fn free_path(volume: &Volume, request: &StoredRequest) -> Result<String> {
         Err(VfsError::Metadata(MetadataError::NotFound)) => {
             let owner = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
             let _making = volume.vfs.begin_making(Ino::ROOT, &folder);
-            let made =
+            let created =
                 volume.vfs.make(Ino::ROOT, &folder, FileKind::Directory, (0o755, 0), owner, b"");
             // The directory may have been created concurrently.
-            if !matches!(made, Err(VfsError::Metadata(MetadataError::Exists))) {
-                made.map_err(|e| vfs_failure(e, FOLDER))?;
+            if !matches!(created, Err(VfsError::Metadata(MetadataError::Exists))) {
+                created.map_err(|e| vfs_failure(e, FOLDER))?;
             }
         }
         found => found.map(drop).map_err(|e| vfs_failure(e, FOLDER))?,
@@ -525,7 +539,7 @@ fn fetch(daemon_state: &DaemonState, request: &StoredRequest) -> Result<Option<F
     let root = parse_cid(&request.pin.cid).map_err(failed)?.narrow();
     let origins = request.pin.origins.clone().unwrap_or_default();
 
-    let mut to = tokio::fs::File::from_std(archive.try_clone().map_err(failed)?);
+    let mut output = tokio::fs::File::from_std(archive.try_clone().map_err(failed)?);
     let cancelled = async {
         while daemon_state.volume.lock().is_some() && daemon_state.requests.contains(&request.id) {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -533,7 +547,7 @@ fn fetch(daemon_state: &DaemonState, request: &StoredRequest) -> Result<Option<F
     };
     let fetch_or_cancel = async {
         tokio::select! {
-            fetched = kubo.archive(&root, &origins, &mut to) => Some(fetched),
+            fetched = kubo.archive(&root, &origins, &mut output) => Some(fetched),
             () = cancelled => None,
         }
     };
@@ -619,21 +633,21 @@ pub(crate) fn start(daemon_state: &Arc<DaemonState>) -> std::io::Result<()> {
                 return;
             }
 
-            let done = match daemon_state.requests.next() {
+            let result = match daemon_state.requests.next() {
                 Ok(Some(request)) => process(&daemon_state, &request),
                 Ok(None) => {
-                    let mut all = daemon_state.requests.all.lock();
-                    daemon_state.requests.added_signal.wait_for(&mut all, POLL_INTERVAL);
+                    let mut requests = daemon_state.requests.stored.lock();
+                    daemon_state.requests.added_signal.wait_for(&mut requests, POLL_INTERVAL);
                     Ok(())
                 }
                 Err(error) => Err(error),
             };
 
-            if let Err(error) = done {
+            if let Err(error) = result {
                 tracing::error!(%error, "cannot process pin requests; retrying later");
                 // The failure may be temporary, such as a full disk.
-                let mut all = daemon_state.requests.all.lock();
-                daemon_state.requests.added_signal.wait_for(&mut all, RETRY_DELAY);
+                let mut requests = daemon_state.requests.stored.lock();
+                daemon_state.requests.added_signal.wait_for(&mut requests, RETRY_DELAY);
             }
         }
     };
@@ -650,11 +664,11 @@ mod tests {
     fn old_request_file_loads_and_requeues_active_pins() {
         let golden =
             concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/golden/pin-requests-1.json");
-        let all = read(Path::new(golden)).unwrap();
-        let states: Vec<RequestState> = all.iter().map(|request| request.state).collect();
+        let requests = read(Path::new(golden)).unwrap();
+        let states: Vec<RequestState> = requests.iter().map(|request| request.state).collect();
         assert_eq!(states, [RequestState::Pinned, RequestState::Queued, RequestState::Failed]);
-        assert_eq!(all[0].path.as_deref(), Some("pinned/a"));
-        assert_eq!(all[1].pin.origins.as_ref().unwrap().len(), 1);
+        assert_eq!(requests[0].path.as_deref(), Some("pinned/a"));
+        assert_eq!(requests[1].pin.origins.as_ref().unwrap().len(), 1);
 
         let dir = tempfile::tempdir().unwrap();
         let newer = dir.path().join("newer.json");

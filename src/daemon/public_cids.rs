@@ -109,8 +109,9 @@ impl PublicCids {
         work: impl FnOnce(&Self, &Volume) -> Result<T, BackendError> + Send + 'static,
     ) -> Result<T, BackendError> {
         let this = Arc::clone(self);
-        let done = tokio::task::spawn_blocking(move || work(&this, &*upgrade(&this.volume)?)).await;
-        done.unwrap_or_else(|error| Err(BackendError::new(ErrorKind::Other, error.to_string())))
+        let joined =
+            tokio::task::spawn_blocking(move || work(&this, &*upgrade(&this.volume)?)).await;
+        joined.unwrap_or_else(|error| Err(BackendError::new(ErrorKind::Other, error.to_string())))
     }
 
     /// Returns whether the path is still public and still has the origin's CID.
@@ -145,19 +146,16 @@ impl PublicCids {
         {
             return Ok(Some(origin));
         }
-        self.hints.get(&hint_key(&id)).map_or(Ok(None), |path| self.try_path(volume, path, id))
+        let Some(path) = self.hints.get(&hint_key(&id)) else { return Ok(None) };
+        self.try_path(volume, path, id)
     }
 
     /// Returns the kind of entry that could have this CID, or `None` if no path can.
     async fn classify(self: &Arc<Self>, id: Cid) -> Result<Option<Wanted>, BackendError> {
         let content = self.blocking(move |_, volume| {
             for form in [Some(id), cid::other_version(&id)].into_iter().flatten() {
-                if volume
-                    .namespace
-                    .content(&form)
-                    .map_err(metadata_error)?
-                    .is_some_and(|one| one.refs > 0)
-                {
+                let record = volume.namespace.content(&form).map_err(metadata_error)?;
+                if record.is_some_and(|record| record.refs > 0) {
                     return Ok(Some(form));
                 }
             }
@@ -198,9 +196,9 @@ impl PublicCids {
         let mut pending = vec![(Ino::SNAPSHOTS, SNAPSHOTS_FOLDER.to_vec()), (Ino::ROOT, vec![])];
         while let Some((directory, path)) = pending.pop() {
             let Some(record) = inode(directory)? else { continue };
-            let open =
+            let is_searchable =
                 Principal::Anyone.may(&namespace.tree, directory, &record, Principal::SEARCH);
-            if !open.map_err(metadata_error)? {
+            if !is_searchable.map_err(metadata_error)? {
                 continue;
             }
             if let Wanted::Directory(name) = wanted
@@ -218,7 +216,8 @@ impl PublicCids {
 
                 let page =
                     namespace.read_directory(directory, cookie, PAGE).map_err(metadata_error)?;
-                after = page.entries.last().filter(|_| !page.last).map(|(_, last)| last.cookie);
+                after =
+                    if page.last { None } else { page.entries.last().map(|(_, last)| last.cookie) };
                 for (name, entry) in page.entries {
                     let below = [&path, &b"/"[..], name.as_bytes()].concat();
                     if entry.kind == FileKind::Directory {

@@ -80,7 +80,7 @@ struct Daemon {
     http: Option<JoinHandle<()>>,
     stop_signal: StopSignal,
     /// The mount point or URL, used as the subject of mount and unmount events.
-    at: String,
+    address: String,
 }
 
 impl Daemon {
@@ -120,14 +120,14 @@ impl Daemon {
             Ok(http) => http,
             Err(failure) => {
                 let daemon =
-                    Self { state, cluster: None, http: None, stop_signal, at: String::new() };
+                    Self { state, cluster: None, http: None, stop_signal, address: String::new() };
                 return Err(daemon.abandon(failure));
             }
         };
 
-        let at = mode.mountpoint.as_ref().map(|at| at.display().to_string());
-        let at = at.or_else(|| state.url.lock().clone()).unwrap_or_default();
-        Ok(Self { state, cluster: None, http, stop_signal, at })
+        let mountpoint = mode.mountpoint.as_ref().map(|path| path.display().to_string());
+        let address = mountpoint.or_else(|| state.url.lock().clone()).unwrap_or_default();
+        Ok(Self { state, cluster: None, http, stop_signal, address })
     }
 
     /// Starts the control socket and the background workers.
@@ -139,7 +139,7 @@ impl Daemon {
             failed(format!("cannot create the control socket {}: {error}", socket.display()))
         })?;
 
-        volume.events.emit(EventKind::Mount, &self.at, &volume.policy.read().to_string());
+        volume.events.emit(EventKind::Mount, &self.address, &volume.policy.read().to_string());
         start_workers(volume, self.state.mountpoint.clone())?;
         if volume.follower.is_some() || self.cluster.is_some() {
             let interval = if let Sharing::Follow(interval) = sharing { *interval } else { None };
@@ -150,8 +150,12 @@ impl Daemon {
 
     /// Ends changes of the session, and returns the last one, marked as closing.
     fn last_session(&self) -> Result<Arc<Volume>> {
-        self.cluster.iter().for_each(ClusterService::stop_elections);
-        self.state.volume().inspect(|volume| volume.mark_closing())
+        if let Some(cluster) = &self.cluster {
+            cluster.stop_elections();
+        }
+        let volume = self.state.volume()?;
+        volume.mark_closing();
+        Ok(volume)
     }
 
     /// Closes the volume after a failed start, so that its next owner need not wait. Returns
@@ -162,7 +166,9 @@ impl Daemon {
         if let Err(error) = volume.and_then(|volume| Ok(wait_for_sole_owner(volume).close()?)) {
             tracing::error!(%error, "cannot close the volume after the failed start");
         }
-        self.cluster.into_iter().for_each(ClusterService::end);
+        if let Some(cluster) = self.cluster {
+            cluster.end();
+        }
         failure
     }
 
@@ -170,7 +176,7 @@ impl Daemon {
     fn end(self) -> Result<()> {
         failpoint::reach("daemon.end.unmounted");
         let volume = self.last_session()?;
-        let Self { state, cluster, http, at, .. } = self;
+        let Self { state, cluster, http, address, .. } = self;
         volume.registry.activity().end();
 
         // New clients now find no daemon and wait for the lock.
@@ -192,9 +198,11 @@ impl Daemon {
             volume.advance_whole_points();
         }
 
-        volume.events.emit(EventKind::Unmount, &at, "");
+        volume.events.emit(EventKind::Unmount, &address, "");
         let closed = volume.close();
-        cluster.into_iter().for_each(ClusterService::end);
+        if let Some(cluster) = cluster {
+            cluster.end();
+        }
         failpoint::reach("daemon.end.closed");
 
         // Let in-flight HTTP requests finish, within the server's own timeout.
@@ -246,11 +254,11 @@ fn mount(
     options.poll = Duration::from_micros(volume.config.mount.poll_us.into());
     match sharing {
         Sharing::Follow(_) if !is_shared => {
-            return Err(usage(format!(
-                "{} is a writer's folder, which may hold changes that are on no backend\n\
-                 hint: follow with a new folder (--volume)",
+            let problem = format!(
+                "{} is a writer's folder, which may hold changes that are on no backend",
                 request.volume.display()
-            )));
+            );
+            return Err(usage(problem).with_hint("follow with a new folder (--volume)"));
         }
         Sharing::Cluster(cluster) => {
             options.read_only = cluster.role == ClusterRole::Leecher;
@@ -306,10 +314,11 @@ fn remember_cluster(dir: &Path, cluster: &ClusterOptions, kernel_options: &[Stri
 /// Closes the directory that the mount of an adopted folder covers, and watches it. The mount works
 /// without that, as on a filesystem that has no modes. Returns whether it is the volume's folder.
 fn close_mountpoint(volume: &Volume, mountpoint: &Path, stop_signal: &StopSignal) -> bool {
-    let watch =
-        |covered| HiddenFiles::watch(volume.dir.clone(), covered, stop_signal.triggered.clone());
-    let closed = AdoptedFolder::close_for_mount(&volume.dir, mountpoint);
-    if let Err(error) = closed.and_then(|covered| covered.map_or(Ok(()), watch)) {
+    let watched = AdoptedFolder::close_for_mount(&volume.dir, mountpoint).and_then(|covered| {
+        let Some(covered) = covered else { return Ok(()) };
+        HiddenFiles::watch(volume.dir.clone(), covered, stop_signal.triggered.clone())
+    });
+    if let Err(error) = watched {
         tracing::warn!(%error, "cannot close the mountpoint, so it looks empty while unmounted");
     }
     AdoptedFolder::of_volume(&volume.dir).is_some_and(|folder| folder.is_at(mountpoint))
@@ -329,7 +338,8 @@ fn serve_mount(
     let mode = VolumeMode { mountpoint, is_served: true, ..request.mode.clone() };
     let mut start = start.clone();
     if matches!(sharing, Sharing::Cluster(_)) {
-        (start.intent, start.node) = (Intent::Inspect, Some(NodeOptions::default()));
+        start.intent = Intent::Inspect;
+        start.node = Some(NodeOptions::default());
     } else if host == Host::Program && mode.read_only {
         reach_stores(&request.volume);
     }
@@ -340,7 +350,7 @@ fn serve_mount(
         Err(failure) => return Err(daemon.abandon(failure)),
     };
     let volume = daemon.state.volume()?;
-    tracing::info!(volume = %volume.identity.id, mountpoint = %daemon.at, "mounted");
+    tracing::info!(volume = %volume.identity.id, mountpoint = %daemon.address, "mounted");
 
     let stop_signal = daemon.stop_signal.clone();
     let mountpoint = request.mountpoint.clone();
@@ -358,9 +368,9 @@ fn serve_mount(
     drop(volume);
 
     let started = daemon.start(sharing).and_then(|()| {
-        let outcome = daemon.cluster.as_ref().map(ClusterService::start_elections).transpose()?;
-        outcome.iter().for_each(|outcome| (start.notify)(outcome));
-        for warning in daemon.cluster.iter().flat_map(ClusterService::warnings) {
+        let Some(cluster) = &daemon.cluster else { return Ok(()) };
+        (start.notify)(&cluster.start_elections()?);
+        for warning in cluster.warnings() {
             (start.notify)(&format!("warning: {warning}"));
         }
         Ok(())
@@ -420,7 +430,7 @@ pub fn run_serve(
         return Err(daemon.abandon(failure).into());
     }
 
-    ready(&daemon.at);
+    ready(&daemon.address);
     daemon.stop_signal.wait();
     Ok(daemon.end()?)
 }

@@ -53,12 +53,12 @@ impl ServiceManager {
             let mut reported = String::new();
             loop {
                 let current = volume.upgrade().map(|volume| describe(&volume));
-                if let Some(text) = current.filter(|text| *text != reported && !stop.is_triggered())
+                if let Some(text) = current
+                    && text != reported
+                    && !stop.is_triggered()
                 {
-                    self.notify(&[NotifyState::Status(&format!(
-                        "{mounted}; {}",
-                        printable(&text)
-                    ))]);
+                    let status = format!("{mounted}; {}", printable(&text));
+                    self.notify(&[NotifyState::Status(&status)]);
                     reported = text;
                 }
 
@@ -82,7 +82,8 @@ impl ServiceManager {
             loop {
                 // The unit has a time limit of its own for stopping.
                 let is_stopping = state.stop_signal.triggered.is_triggered();
-                match if is_stopping { Ok(()) } else { state.check_mount() } {
+                let health = if is_stopping { Ok(()) } else { state.check_mount() };
+                match health {
                     Ok(()) => self.notify(&[NotifyState::Watchdog]),
                     Err(error) => tracing::error!("{}", error.problem()),
                 }

@@ -118,7 +118,8 @@ impl Sessions {
         }
 
         old.retire();
-        if let Some(follower) = old.follower.as_ref().filter(|_| new.follower.is_none())
+        if new.follower.is_none()
+            && let Some(follower) = &old.follower
             && let Err(error) = follower.remove_files()
         {
             tracing::warn!(%error, "cannot delete the follower's journal records");

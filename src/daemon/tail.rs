@@ -29,9 +29,10 @@ struct Idleness {
 impl Idleness {
     /// Records an update. One that failed ends the idleness too, so that the status soon tells why.
     fn note_update(&mut self, sequence: Option<u64>, is_current: bool) {
-        if std::mem::replace(&mut self.sequence, sequence) != sequence || !is_current {
+        if sequence != self.sequence || !is_current {
             self.since = Instant::now();
         }
+        self.sequence = sequence;
     }
 
     /// Waits until the update after the one of `started` is due. Returns true if the daemon stops.
@@ -63,7 +64,7 @@ enum Pause {
 pub(super) fn start(state: &Arc<DaemonState>, interval: Option<Duration>) -> std::io::Result<()> {
     let state = Arc::clone(state);
     Worker::new("cairn-follow").run(move || {
-        let mut seen = None;
+        let mut last_position = None;
         let mut is_failing = false;
         let mut idleness = Idleness { since: Instant::now(), sequence: None };
         let stop = &state.stop_signal.triggered;
@@ -71,20 +72,23 @@ pub(super) fn start(state: &Arc<DaemonState>, interval: Option<Duration>) -> std
             let started = Instant::now();
             let follower = volume.follower.as_ref().map(Arc::downgrade);
             let updated = volume.catch_up();
-            let sequence = volume.follower.as_ref().map(|one| one.progress().sequence());
+            let sequence = volume.follower.as_ref().map(|follower| follower.progress().sequence());
             idleness.note_update(sequence, matches!(updated, Ok(true)));
             drop(volume);
 
-            match (std::mem::replace(&mut is_failing, updated.is_err()), &updated) {
-                (false, Err(error)) => tracing::warn!(%error, "cannot follow the writer; retrying"),
-                (true, Ok(_)) => tracing::info!("following the writer again"),
+            match &updated {
+                Err(error) if !is_failing => {
+                    tracing::warn!(%error, "cannot follow the writer; retrying");
+                }
+                Ok(_) if is_failing => tracing::info!("following the writer again"),
                 _ => {}
             }
+            is_failing = updated.is_err();
 
             let pause = match (state.node(), follower, updated) {
                 (_, None, _) | (Some(_), _, Ok(false)) => Pause::Fixed(MIN_INTERVAL * 2),
                 (Some(node), Some(follower), Ok(true))
-                    if node.await_change(&mut seen, &follower) =>
+                    if node.await_change(&mut last_position, &follower) =>
                 {
                     if node.forwards_writes() {
                         Pause::Fixed(FORWARDING_INTERVAL)

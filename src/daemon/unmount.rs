@@ -37,7 +37,7 @@ struct Pending {
     /// Unavailable backends, each with its state and last error.
     backends: Vec<String>,
     /// Errors of the first queue entries.
-    why: Vec<String>,
+    errors: Vec<String>,
     /// A sample of the affected paths.
     files: Vec<String>,
 }
@@ -49,7 +49,7 @@ impl Pending {
         Ok(Self {
             contents,
             backends: unavailable_backends(volume),
-            why: queue_errors(volume)?,
+            errors: queue_errors(volume)?,
             files,
         })
     }
@@ -66,17 +66,17 @@ impl Pending {
 /// Returns up to three distinct errors from the head of the queue.
 fn queue_errors(volume: &Volume) -> Result<Vec<String>> {
     let rows = volume.namespace.queue_page(None, MAX_LISTED_FILES).map_err(failed)?;
-    let mut why: Vec<String> = rows.into_iter().map(|(_, row)| row.last_error).collect();
-    why.retain(|reason| !reason.is_empty());
-    why.sort();
-    why.dedup();
-    why.truncate(3);
-    Ok(why)
+    let mut errors: Vec<String> = rows.into_iter().map(|(_, row)| row.last_error).collect();
+    errors.retain(|reason| !reason.is_empty());
+    errors.sort();
+    errors.dedup();
+    errors.truncate(3);
+    Ok(errors)
 }
 
-fn reasons(backends: &[String], why: &[String]) -> String {
-    if backends.is_empty() && !why.is_empty() {
-        why.join("; ")
+fn reasons(backends: &[String], errors: &[String]) -> String {
+    if backends.is_empty() && !errors.is_empty() {
+        errors.join("; ")
     } else if backends.is_empty() {
         "a backend is slow, or there are too few failure domains (`cairn status`)".to_owned()
     } else {
@@ -91,20 +91,21 @@ fn unavailable_backends(volume: &Volume) -> Vec<String> {
     }
 
     let statuses = volume.registry.statuses().into_iter();
-    let unhealthy = statuses.filter(|s| s.state != BackendState::Up || !s.last_error.is_empty());
+    let unhealthy =
+        statuses.filter(|status| status.state != BackendState::Up || !status.last_error.is_empty());
     unhealthy
-        .map(|s| {
-            if volume.registry.is_unplugged(&s.id) {
-                return format!("{} ({})", s.id, s.last_error);
+        .map(|status| {
+            if volume.registry.is_unplugged(&status.id) {
+                return format!("{} ({})", status.id, status.last_error);
             }
 
-            let state = serde_json::to_value(s.state).unwrap_or_default();
+            let state = serde_json::to_value(status.state).unwrap_or_default();
             let state = state.as_str().unwrap_or("down").to_owned();
-            let reason = match s.last_error.as_str() {
+            let reason = match status.last_error.as_str() {
                 "" => String::new(),
                 error => format!(": {}", cause_and_hint(error)),
             };
-            format!("{} ({state}{reason})", s.id)
+            format!("{} ({state}{reason})", status.id)
         })
         .collect()
 }
@@ -115,7 +116,7 @@ fn pending_paths(volume: &Volume) -> Result<Vec<String>> {
     let rows = volume.namespace.queue_page(None, MAX_SEARCHED_ROOTS).map_err(failed)?;
     let roots: HashSet<Cid> = rows.into_iter().map(|(root, _)| root).collect();
     let start = Instant::now();
-    let mut seen = 0;
+    let mut visited = 0;
     let mut found = Vec::new();
     let mut stack = vec![(Ino::ROOT, String::new())];
     while let Some((directory, path)) = stack.pop() {
@@ -124,9 +125,9 @@ fn pending_paths(volume: &Volume) -> Result<Vec<String>> {
             let page = volume.namespace.read_directory(directory, after, 1024).map_err(failed)?;
             after = page.entries.last().map_or(after, |(_, dentry)| dentry.cookie);
             for (name, dentry) in page.entries {
-                seen += 1;
+                visited += 1;
                 if found.len() == MAX_LISTED_FILES
-                    || seen > MAX_SEARCHED_ENTRIES
+                    || visited > MAX_SEARCHED_ENTRIES
                     || start.elapsed() > SEARCH_DEADLINE
                 {
                     return Ok(found);
@@ -139,7 +140,7 @@ fn pending_paths(volume: &Volume) -> Result<Vec<String>> {
                     FileKind::File => {
                         // Ignore a file that was removed concurrently.
                         let content =
-                            volume.namespace.inode(dentry.ino).ok().and_then(|i| i.content);
+                            volume.namespace.inode(dentry.ino).ok().and_then(|inode| inode.content);
                         if content.is_some_and(|root| roots.contains(&root)) {
                             found.push(path);
                         }
@@ -159,24 +160,27 @@ fn pending_paths(volume: &Volume) -> Result<Vec<String>> {
 
 /// Explains a refused unmount by the processes that use the mount, as far as they are visible.
 fn busy(volume: &Volume, mountpoint: &Path, error: &fuse::MountError) -> Error {
-    let mut seen = HashSet::new();
-    let mut uses = uses_below(mountpoint);
-    uses.retain(|one| !matches!(one.kind, UseKind::Watching) && seen.insert(one.pid));
+    // Each process is named once.
+    let mut pids = HashSet::new();
+    let mut uses = Vec::new();
+    for file_use in uses_below(mountpoint) {
+        if !matches!(file_use.kind, UseKind::Watching) && pids.insert(file_use.pid) {
+            uses.push(file_use);
+        }
+    }
     if uses.is_empty() {
         return Error::new(ErrorCode::Busy, error.to_string());
     }
 
     let mut lines = vec![format!("{} is busy:", printable(&mountpoint.to_string_lossy()))];
-    lines.extend(uses.iter().take(MAX_LISTED_PROCESSES).map(|one| format!("  {one}")));
+    lines.extend(uses.iter().take(MAX_LISTED_PROCESSES).map(|file_use| format!("  {file_use}")));
     if uses.len() > MAX_LISTED_PROCESSES {
         lines.push(format!("  and {} more", uses.len() - MAX_LISTED_PROCESSES));
     }
 
-    lines.push(format!(
-        "hint: close those files and leave those directories, then run {}",
-        Suggestion::cairn("umount").on(&volume.dir)
-    ));
+    let umount = Suggestion::cairn("umount").on(&volume.dir);
     Error::new(ErrorCode::Busy, lines.join("\n"))
+        .with_hint(format!("close those files and leave those directories, then run {umount}"))
 }
 
 /// Drains the replication queue, then unmounts the volume if it is mounted. Without `force`, fails
@@ -194,20 +198,20 @@ pub(super) fn umount(
     let mut last = None;
     let mut waiting = None;
     let started = Instant::now();
-    let drained = volume.drain(deadline, &mut |now| {
+    let drained = volume.drain(deadline, &mut |replication| {
         let since = match last {
-            Some((pending, since)) if pending == now.pending => since,
+            Some((pending, since)) if pending == replication.pending => since,
             _ => {
                 waiting = None;
                 Instant::now()
             }
         };
-        last = Some((now.pending, since));
+        last = Some((replication.pending, since));
 
-        if waiting.is_none() && now.pending > 0 && since.elapsed() >= STALL_REPORT_DELAY {
+        if waiting.is_none() && replication.pending > 0 && since.elapsed() >= STALL_REPORT_DELAY {
             waiting = Some(format!(
                 "waiting: {} not replicated yet: {}; --force leaves the work to the next mount",
-                counted(now.pending, "file is", "files are"),
+                counted(replication.pending, "file is", "files are"),
                 reasons(&unavailable_backends(volume), &queue_errors(volume).unwrap_or_default()),
             ));
         }
@@ -216,8 +220,8 @@ pub(super) fn umount(
             format!(", {}/s, {} left", ByteSize(rate), format_duration(left))
         });
         let what = waiting.clone().unwrap_or_else(|| format!("files replicated{pace}"));
-        let done = start.saturating_sub(now.pending);
-        progress(ProgressReport { what, done, total: Some(start.max(now.pending)) });
+        let done = start.saturating_sub(replication.pending);
+        progress(ProgressReport { what, done, total: Some(start.max(replication.pending)) });
     });
 
     let is_late = deadline.is_some_and(|limit| started.elapsed() >= limit);
@@ -231,13 +235,15 @@ pub(super) fn umount(
         Ok(false) if volume.replicator.awaits_only_disks() && !is_late => {}
         Ok(false) => {
             let text = format!(
-                "{} still waiting for copies: {}.{}\nhint: --force unmounts anyway; it \
-                 discards nothing, and the next mount resumes replication",
+                "{} still waiting for copies: {}.{}",
                 counted(pending.contents, "file is", "files are"),
-                reasons(&pending.backends, &pending.why),
+                reasons(&pending.backends, &pending.errors),
                 pending.files_suffix(),
             );
-            return Err(Error::new(ErrorCode::Degraded, text));
+            return Err(Error::new(ErrorCode::Degraded, text).with_hint(
+                "--force unmounts anyway; it discards nothing, and the next mount resumes \
+                 replication",
+            ));
         }
         Err(failure) => {
             let files = counted(volume.vfs.dirty_files(), "modified file", "modified files");
@@ -263,7 +269,7 @@ pub(super) fn umount(
         tracing::warn!(%error, "cannot write the final checkpoint; the next mount writes one");
     }
 
-    let mountpoint = mountpoint.map(|at| present_path(&volume.dir, at));
+    let mountpoint = mountpoint.map(|path| present_path(&volume.dir, path));
     if let Some(mountpoint) = &mountpoint {
         fuse::unmount(mountpoint, force).map_err(|error| busy(volume, mountpoint, &error))?;
     }
@@ -272,7 +278,7 @@ pub(super) fn umount(
         format!(
             "{} queued, waiting for copies: {}.{} The next mount resumes replication",
             counted(pending.contents, "file stays", "files stay"),
-            reasons(&pending.backends, &pending.why),
+            reasons(&pending.backends, &pending.errors),
             pending.files_suffix(),
         )
     });

@@ -117,11 +117,9 @@ pub trait Handler: Send + Sync + 'static {
     /// client is still connected.
     fn stream(
         &self,
-        command: &Command,
-        item: &mut dyn FnMut(Option<Value>) -> bool,
+        _command: &Command,
+        _item: &mut dyn FnMut(Option<Value>) -> bool,
     ) -> Option<Result<Value, Failure>> {
-        let _ = command;
-        let _ = item;
         None
     }
 

@@ -2,8 +2,7 @@
 //!
 //! The CLI, the HTTP API and the daemon share these types: [`operations`] has one
 //! [`request::Request`] and one response per operation. [`handler::Handler`] is the interface
-//! between a transport and the code that executes requests, and [`failure::Failure`] is the error
-//! that crosses it. This layer does not open volumes.
+//! between a transport and the code that executes requests. This layer does not open volumes.
 
 pub(crate) mod auth;
 pub(crate) mod block_pipe;

@@ -137,7 +137,8 @@ impl Message {
             if let Some(extra) = fields.keys().next() {
                 return Err(undecodable(format_args!("unknown field `{extra}`")));
             }
-            (name, fields) = (format!("{name}.{verb}"), inner);
+            name = format!("{name}.{verb}");
+            fields = inner;
         }
         Ok(Self { name, fields, user: None, open_to_user_tokens: false, is_from_http: false })
     }
@@ -215,7 +216,10 @@ impl Message {
                     false
                 }
             })?;
-        failure.map_or_else(|| encode(&response), Err)
+        match failure {
+            Some(error) => Err(error),
+            None => encode(&response),
+        }
     }
 
     /// Returns the failure for an operation that this version does not have.

@@ -27,7 +27,7 @@ pub(super) struct AsidePath {
     pub path: PathBuf,
 }
 
-/// The places where originals are set aside: the work directory, or else their own directories.
+/// Where originals are set aside: the work directory, or else their own directories.
 pub(super) struct Aside<'a> {
     folder: &'a Folder,
     work: Directory,
@@ -107,8 +107,8 @@ impl<'a> Aside<'a> {
     fn is_written(&self, file: &File, links: &[&Link]) -> io::Result<bool> {
         let scan = || {
             let uses = uses_below(&self.folder.path).into_iter();
-            let writers = uses.filter(|one| one.kind == UseKind::Writing);
-            writers.filter_map(|one| Some(one.path.file_name()?.to_owned())).collect()
+            let writers = uses.filter(|file_use| file_use.kind == UseKind::Writing);
+            writers.filter_map(|file_use| Some(file_use.path.file_name()?.to_owned())).collect()
         };
         let is_listed =
             |name: String| self.written.get_or_init(scan).contains(&OsString::from(name));

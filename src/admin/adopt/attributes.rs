@@ -5,7 +5,7 @@ use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustix::fs::{AtFlags, CWD, FileType, IFlags, StatxFlags};
@@ -52,9 +52,9 @@ pub(super) struct Attributes {
 /// Returns whether a volume can store the extended attribute `name`.
 pub(super) fn is_storable(name: &[u8]) -> bool {
     let namespaces: [&[u8]; 3] = [b"user.", b"trusted.", b"security."];
-    name == acl::ACCESS
-        || name == acl::DEFAULT
-        || namespaces.iter().any(|one| name.starts_with(one)) && !name.starts_with(b"user.cairn.")
+    let is_acl = name == acl::ACCESS || name == acl::DEFAULT;
+    let has_known_prefix = namespaces.iter().any(|prefix| name.starts_with(prefix));
+    is_acl || (has_known_prefix && !name.starts_with(b"user.cairn."))
 }
 
 pub(super) fn xattr_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
@@ -67,8 +67,8 @@ pub(super) fn xattr_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
 }
 
 pub(super) fn flags_of(path: &Path) -> io::Result<u32> {
-    let found = rustix::fs::statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())?;
-    Ok(found.stx_attributes.bits() as u32 & FLAGS.bits())
+    let metadata = rustix::fs::statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())?;
+    Ok(metadata.stx_attributes.bits() as u32 & FLAGS.bits())
 }
 
 pub(super) fn set_flags(path: &Path, flags: u32) -> io::Result<()> {
@@ -98,28 +98,31 @@ pub(super) fn set_inode_flags(vfs: &Vfs, ino: Ino, flags: u32) -> Result<(), Vfs
 /// Lets the owner add and remove the entries of a plain directory.
 pub(super) fn make_writable(directory: &Path) -> io::Result<()> {
     set_flags(directory, 0)?;
-    let found = fs::metadata(directory)?;
-    if found.mode() & 0o700 == 0o700 || found.uid() != rustix::process::geteuid().as_raw() {
+    let metadata = fs::metadata(directory)?;
+    if metadata.mode() & 0o700 == 0o700 || metadata.uid() != rustix::process::geteuid().as_raw() {
         return Ok(());
     }
-    fs::set_permissions(directory, Permissions::from_mode(found.mode() & 0o7777 | 0o700))
+    fs::set_permissions(directory, Permissions::from_mode(metadata.mode() & 0o7777 | 0o700))
 }
 
 impl Attributes {
     pub fn of_plain(path: &Path) -> io::Result<Self> {
-        let found = fs::symlink_metadata(path)?;
-        let file_type = FileType::from_raw_mode(found.mode());
-        let (_, kind) = *KINDS.iter().find(|(one, _)| *one == file_type).ok_or(Errno::INVAL)?;
+        let metadata = fs::symlink_metadata(path)?;
+        let file_type = FileType::from_raw_mode(metadata.mode());
+        let (_, kind) = *KINDS.iter().find(|(known, _)| *known == file_type).ok_or(Errno::INVAL)?;
+
         let mut xattrs = BTreeMap::new();
         for name in xattr_names(path)?.into_iter().filter(|name| is_storable(name)) {
             let mut value = vec![0; MAX_XATTR_BYTES];
             match rustix::fs::lgetxattr(path, name.as_slice(), &mut value[..]) {
                 Err(Errno::NODATA) => {}
-                len => drop(xattrs.insert(name, value[..len?].to_vec())),
+                len => {
+                    xattrs.insert(name, value[..len?].to_vec());
+                }
             }
         }
 
-        let target = found.is_symlink().then(|| fs::read_link(path)).transpose()?;
+        let target = if metadata.is_symlink() { fs::read_link(path)? } else { PathBuf::new() };
         let time = |seconds, nanoseconds: i64| Timestamp {
             seconds,
             nanoseconds: nanoseconds.cast_unsigned() as u32,
@@ -127,14 +130,14 @@ impl Attributes {
 
         Ok(Self {
             kind,
-            mode: found.mode() & 0o7777,
-            uid: found.uid(),
-            gid: found.gid(),
-            rdev: found.rdev() as u32,
-            size: if found.is_file() { found.len() } else { 0 },
-            atime: time(found.atime(), found.atime_nsec()),
-            mtime: time(found.mtime(), found.mtime_nsec()),
-            target: target.unwrap_or_default().into_os_string().into_vec(),
+            mode: metadata.mode() & 0o7777,
+            uid: metadata.uid(),
+            gid: metadata.gid(),
+            rdev: metadata.rdev() as u32,
+            size: if metadata.is_file() { metadata.len() } else { 0 },
+            atime: time(metadata.atime(), metadata.atime_nsec()),
+            mtime: time(metadata.mtime(), metadata.mtime_nsec()),
+            target: target.into_os_string().into_vec(),
             xattrs,
             flags: flags_of(path)?,
         })

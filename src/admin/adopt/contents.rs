@@ -157,14 +157,16 @@ impl<'v> VolumeFile<'v> {
     }
 
     pub fn equals(&self, plain: &File) -> io::Result<bool> {
-        let mut ours = self.buffer();
-        let mut theirs = self.buffer();
+        let mut volume_buffer = self.buffer();
+        let mut plain_buffer = self.buffer();
         let next = |offset| match next_plain_chunk(plain, offset)? {
             found if found == offset => Ok(found),
             found => Ok(found.min(self.next_chunk(offset)?)),
         };
-        let is_equal =
-            |offset| Ok(self.read(offset, &mut ours)? == read_plain(plain, offset, &mut theirs)?);
+        let is_equal = |offset| {
+            Ok(self.read(offset, &mut volume_buffer)?
+                == read_plain(plain, offset, &mut plain_buffer)?)
+        };
         Ok(all_chunks(self.size, next, is_equal)? && plain.metadata()?.len() == self.size)
     }
 }

@@ -87,8 +87,10 @@ impl Folder {
 
     /// Opens the work directory, if there is one. It must be this user's own.
     pub fn existing_work_directory(&self) -> io::Result<Option<Directory>> {
-        let found = if_present(self.directory(Path::new(WORK_DIRECTORY)))?;
-        found.map(|_| self.top.private(WORK_DIRECTORY.as_ref())).transpose()
+        if if_present(self.directory(Path::new(WORK_DIRECTORY)))?.is_none() {
+            return Ok(None);
+        }
+        self.top.private(WORK_DIRECTORY.as_ref()).map(Some)
     }
 
     pub fn is_fuse(&self) -> io::Result<bool> {

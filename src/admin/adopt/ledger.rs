@@ -154,15 +154,15 @@ impl Ledger {
     }
 
     pub fn open(volume: &Path) -> Result<Self> {
-        Self::at(&volume.join(LEDGER_FILE))
+        Self::open_file(&volume.join(LEDGER_FILE))
     }
 
     /// Opens a ledger that is deleted when it is dropped.
     pub fn temporary() -> Result<Self> {
-        Self::at(Path::new(""))
+        Self::open_file(Path::new(""))
     }
 
-    fn at(path: &Path) -> Result<Self> {
+    fn open_file(path: &Path) -> Result<Self> {
         let db = Connection::open(path).map_err(unusable)?;
         db.execute_batch(SCHEMA).map_err(unusable)?;
         Ok(Self(db))
@@ -352,14 +352,17 @@ impl Ledger {
     /// Stores the state of an item, and the names of its copy.
     pub fn update(&self, item: &Item, state: State) -> Result<()> {
         let sql = "UPDATE links SET state = ?, copy_name = ? WHERE id = ?";
-        item.links.iter().try_for_each(|link| {
-            self.execute(sql, params![state as u8, link.copy_name.as_bytes(), link.id])
-        })
+        for link in &item.links {
+            self.execute(sql, params![state as u8, link.copy_name.as_bytes(), link.id])?;
+        }
+        Ok(())
     }
 
     pub fn forget(&self, item: &Item) -> Result<()> {
-        let forget = |link: &Link| self.execute("DELETE FROM links WHERE id = ?", [link.id]);
-        item.links.iter().try_for_each(forget)
+        for link in &item.links {
+            self.execute("DELETE FROM links WHERE id = ?", [link.id])?;
+        }
+        Ok(())
     }
 
     pub fn forget_all(&self, state: State) -> Result<()> {

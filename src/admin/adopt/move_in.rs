@@ -18,7 +18,7 @@ use super::folder::{
 use super::ledger::{DirectoryRow, Item, Ledger, Link, State};
 use super::originals::{Originals, find, volume_name};
 use super::protection::{await_contents, await_names};
-use super::readoption::{make_way, settle, take_snapshot};
+use super::readoption::{clear_superseded_files, end_replacement, take_snapshot};
 use super::report::{Findings, Meter, Moved, cannot};
 use super::survey::Survey;
 use crate::metadata::{RESTORE_POINTS_FOLDER, SNAPSHOTS_FOLDER};
@@ -55,7 +55,7 @@ pub(crate) fn adopt(volume: &Volume, folder: &Path, progress: Progress<'_>) -> R
     Folder::open(&volume.dir).and_then(|dir| dir.sync()).map_err(cannot("sync", &volume.dir))?;
     failpoint::reach("adopt.begun");
 
-    let is_replacing = make_way(volume, &opened)?;
+    let is_replacing = clear_superseded_files(volume, &opened)?;
     let ledger = Ledger::open(&volume.dir)?;
     let mut adoption =
         Adoption { is_replacing, ..Adoption::new(volume, &opened, &ledger, progress) };
@@ -73,12 +73,12 @@ pub(crate) fn adopt(volume: &Volume, folder: &Path, progress: Progress<'_>) -> R
 
 /// Ends an unfinished adoption, so that each file is either in the folder or in the volume.
 pub(super) fn abandon(volume: &Volume, folder: &Folder) -> Result<()> {
-    make_way(volume, folder)?;
-    settle(volume)?;
+    clear_superseded_files(volume, folder)?;
+    end_replacement(volume)?;
     let ledger = Ledger::open(&volume.dir)?;
     let mut silent = |_| {};
     let adoption = Adoption::new(volume, folder, &ledger, &mut silent);
-    adoption.tidy()?;
+    adoption.undo_incomplete_steps()?;
     adoption.originals.discard_all(State::Copied)?;
     adoption.finish_directories()?;
     end(volume, folder, ledger)
@@ -135,12 +135,12 @@ impl<'a> Adoption<'a> {
     }
 
     fn run(&mut self) -> Result<()> {
-        self.tidy()?;
+        self.undo_incomplete_steps()?;
         for state in DUPLICATED {
             self.stages.copied += self.ledger.bytes(state)?;
         }
         self.survey()?;
-        settle(self.volume)?;
+        end_replacement(self.volume)?;
 
         for _ in 0..MAX_PASSES {
             self.meter.total = self.stages.copied + self.ledger.bytes(State::Found)?;
@@ -163,17 +163,18 @@ impl<'a> Adoption<'a> {
         for item in self.ledger.batch(State::Found, &mut 0, u64::MAX)? {
             changing.add_at(&self.originals.folder.path.join(item.first().path()), "changed again");
         }
-        Err(busy(format!("a program keeps changing the folder:{changing}\nhint: close it")))
+        Err(busy(format!("a program keeps changing the folder:{changing}")).with_hint("close it"))
     }
 
     /// Undoes the incomplete steps of an earlier run.
-    fn tidy(&self) -> Result<()> {
+    fn undo_incomplete_steps(&self) -> Result<()> {
         self.originals.put_all_back()?;
         self.originals.discard_all(State::Copying)?;
 
         // A deleted file must not return: a stale journal would roll its database back. But its
         // owner may have deleted it in the belief that the volume has it.
-        if let missing @ 1.. = self.originals.count_missing()? {
+        let missing = self.originals.count_missing()?;
+        if missing > 0 {
             let name = take_snapshot(self.volume)?;
             tracing::warn!(
                 "{} left the folder since the interruption; the snapshot {name} keeps the copies",
@@ -198,8 +199,9 @@ impl<'a> Adoption<'a> {
         let sent =
             self.volume.registry.uploaded_bytes().saturating_sub(sent_before) / copies.max(1);
         let uploaded = copied.min(uploaded + sent);
-        self.meter
-            .show((copied + uploaded * UPLOAD_PARTS + verified.min(copied) + removed) / ALL_PARTS);
+
+        let weighted = copied + uploaded * UPLOAD_PARTS + verified.min(copied) + removed;
+        self.meter.show(weighted / ALL_PARTS);
     }
 
     /// Lists the entries that are new, and creates their directories.
@@ -210,10 +212,9 @@ impl<'a> Adoption<'a> {
             let survey = Survey::into_ledger(self.originals.folder, self.ledger, &mut |_| {})?;
             survey.refuse_obstacles()?;
             checks += 1;
-            match survey.refuse_writers() {
-                Ok(()) => break survey,
-                Err(_) if checks < WRITER_CHECKS && !self.volume.shutdown.wait(WRITER_PAUSE) => {}
-                Err(failure) => return Err(failure),
+            let Err(failure) = survey.refuse_writers() else { break survey };
+            if checks >= WRITER_CHECKS || self.volume.shutdown.wait(WRITER_PAUSE) {
+                return Err(failure);
             }
         };
 
@@ -237,21 +238,25 @@ impl<'a> Adoption<'a> {
         let vfs = &self.volume.vfs;
         let shown = self.originals.folder.path.join(&row.path);
         if let Some(ino) = row.ino {
-            // An earlier pass may have finished it.
-            let unlocked = if row.is_merged { Ok(()) } else { set_inode_flags(vfs, ino, 0) };
-            return unlocked.map_err(cannot("copy", &shown));
+            if !row.is_merged {
+                // An earlier pass may have finished it, and set its flags.
+                set_inode_flags(vfs, ino, 0).map_err(cannot("copy", &shown))?;
+            }
+            return Ok(());
         }
 
         let attributes =
             match self.originals.in_directory("read", &row.path, Attributes::of_plain)? {
-                Some(found) => Attributes { flags: 0, ..found },
+                Some(original) => Attributes { flags: 0, ..original },
                 // It has just vanished. Its copy is removed at the end.
                 None => Attributes::of_inode(vfs, Ino::ROOT).map_err(failed)?,
             };
 
         let mut ino = Ino::ROOT;
         let mut is_merged = is_merging;
-        if let Some((parent, name)) = row.parent.zip(row.path.file_name()) {
+        if let Some(parent) = row.parent
+            && let Some(name) = row.path.file_name()
+        {
             let volume = self.volume;
             let look_up = |name: &OsStr| find(volume, parent, name).map_err(cannot("copy", &shown));
             let name = self.choose_name(parent, name, &shown, |name| {
@@ -300,10 +305,11 @@ impl<'a> Adoption<'a> {
         let mut cursor = 0;
         loop {
             let mut items = self.ledger.batch(State::Found, &mut cursor, space)?;
-            let cost: u64 = items.iter().map(Item::cost).sum();
             if items.is_empty() {
                 return Ok(());
             }
+
+            let cost: u64 = items.iter().map(Item::cost).sum();
 
             if cost > space {
                 self.protect()?;
@@ -335,9 +341,16 @@ impl<'a> Adoption<'a> {
             for link in &mut item.links {
                 let shown = self.originals.folder.path.join(link.path());
                 link.copy_name = self.choose_name(link.parent, &link.name, &shown, |name| {
-                    Ok(find(volume, link.parent, name).map_err(cannot("copy", &shown))?.is_none()
-                        && (name == link.name || !ledger.has_link(link.directory_id, name)?)
-                        && reserved.insert((link.parent, name.to_owned())))
+                    let existing =
+                        find(volume, link.parent, name).map_err(cannot("copy", &shown))?;
+                    if existing.is_some() {
+                        return Ok(false);
+                    }
+                    // A conflict name must not take the name of another original.
+                    if name != link.name && ledger.has_link(link.directory_id, name)? {
+                        return Ok(false);
+                    }
+                    Ok(reserved.insert((link.parent, name.to_owned())))
                 })?;
             }
             ledger.update(item, State::Copying)?;
@@ -352,15 +365,18 @@ impl<'a> Adoption<'a> {
         let Link { directory, name, parent, copy_name, .. } = item.first();
         let opened = self.originals.folder.directory(directory).and_then(|directory| {
             let attributes = Attributes::of_plain(&directory.entry(name))?;
-            let has_data = attributes.size > 0;
-            Ok((
-                attributes,
-                has_data.then(|| open_for_reading(&directory.entry(name))).transpose()?,
-            ))
+            let plain = if attributes.size > 0 {
+                Some(open_for_reading(&directory.entry(name))?)
+            } else {
+                None
+            };
+            Ok((attributes, plain))
         });
+        let Some((attributes, plain)) = if_present(opened)? else { return Ok(false) };
+        if attributes.kind == FileKind::Directory {
+            return Ok(false);
+        }
 
-        let found = if_present(opened)?.filter(|(found, _)| found.kind != FileKind::Directory);
-        let Some((attributes, plain)) = found else { return Ok(false) };
         let ino = attributes.create(vfs, *parent, &volume_name(copy_name)?);
         let ino = ino.map_err(io::Error::other)?;
         for link in &item.links[1..] {
@@ -431,10 +447,14 @@ impl<'a> Adoption<'a> {
     fn finish_directories(&self) -> Result<()> {
         let vfs = &self.volume.vfs;
         self.ledger.bottom_up(|row| {
-            let Some(ino) = row.ino.filter(|_| !row.is_merged) else { return Ok(()) };
+            let Some(ino) = row.ino else { return Ok(()) };
+            if row.is_merged {
+                return Ok(());
+            }
+
             let shown = self.originals.folder.path.join(&row.path);
             match self.originals.directory_attributes(&row)? {
-                Some(found) => found.apply_to_inode(vfs, ino).map_err(cannot("copy", &shown)),
+                Some(original) => original.apply_to_inode(vfs, ino).map_err(cannot("copy", &shown)),
                 None => self.discard_if_empty(&row, ino),
             }
         })?;
@@ -443,7 +463,8 @@ impl<'a> Adoption<'a> {
 
     /// Removes the copy of a directory that another program has removed or renamed.
     fn discard_if_empty(&self, row: &DirectoryRow, ino: Ino) -> Result<()> {
-        let Some((parent, name)) = row.parent.zip(row.path.file_name()) else { return Ok(()) };
+        let Some(parent) = row.parent else { return Ok(()) };
+        let Some(name) = row.path.file_name() else { return Ok(()) };
         let entry = find(self.volume, parent, name).map_err(failed)?;
         if entry.is_none_or(|entry| entry.ino != ino)
             || self.volume.namespace.inode(ino).map_err(failed)?.entries > 0
@@ -453,10 +474,8 @@ impl<'a> Adoption<'a> {
 
         self.ledger.forget_directory(row.id)?;
         self.ledger.commit()?;
-        self.volume
-            .vfs
-            .remove_directory(parent, &volume_name(name).map_err(failed)?)
-            .map_err(failed)
+        let name = volume_name(name).map_err(failed)?;
+        self.volume.vfs.remove_directory(parent, &name).map_err(failed)
     }
 
     /// Moves the directories, once they have no files. Returns whether the folder is empty.

@@ -72,12 +72,12 @@ pub(crate) fn prepare(
     volume.vfs.commit_all().map_err(failed)?;
     Ledger::delete(&volume.dir)?;
     let ledger = Ledger::open(&volume.dir)?;
-    let listed = list(volume, &ledger)?;
+    let needs = list(volume, &ledger)?;
     if !force {
-        check_space(volume, folder, ledger.bytes(State::Found)?, &listed)?;
+        check_space(volume, folder, ledger.bytes(State::Found)?, &needs)?;
         let total = volume.replicator.progress().pending;
-        volume.drain(None, &mut |now| {
-            let done = total.saturating_sub(now.pending);
+        volume.drain(None, &mut |replication| {
+            let done = total.saturating_sub(replication.pending);
             progress(ProgressReport { what: "files replicated".into(), done, total: Some(total) });
         })?;
         ledger.each_batch(State::Found, |items| await_contents(volume, &roots(volume, items)?))?;
@@ -107,7 +107,7 @@ pub(crate) fn become_cache(volume: &Path) -> Result<()> {
 
 /// The disk resources that the plain files need, besides their bytes.
 #[derive(Default)]
-struct Listed {
+struct DiskNeeds {
     largest_bytes: u64,
     /// The blocks of the directories, and the unused ends of the files' last blocks.
     overhead_bytes: u64,
@@ -115,8 +115,8 @@ struct Listed {
 }
 
 /// Adds the live tree to the ledger.
-fn list(volume: &Volume, ledger: &Ledger) -> Result<Listed> {
-    let mut listed = Listed::default();
+fn list(volume: &Volume, ledger: &Ledger) -> Result<DiskNeeds> {
+    let mut needs = DiskNeeds::default();
     ledger.add_directory(None, Path::new(""), Some(Ino::ROOT))?;
     ledger.top_down(|row| {
         let Some(ino) = row.ino else { return Ok(()) };
@@ -130,18 +130,20 @@ fn list(volume: &Volume, ledger: &Ledger) -> Result<Listed> {
                     return Err(failed(format!(
                         "the move needs the name /{WORK_DIRECTORY}; rename it"
                     )));
-                } else if entry.kind == FileKind::Directory {
+                }
+
+                if entry.kind == FileKind::Directory {
                     ledger.add_directory(Some(row.id), &row.path.join(name), Some(entry.ino))?;
-                    listed.inodes += 1;
-                    listed.overhead_bytes += BLOCK_BYTES;
+                    needs.inodes += 1;
+                    needs.overhead_bytes += BLOCK_BYTES;
                 } else {
                     let record = volume.namespace.inode(entry.ino).map_err(failed)?;
                     let bytes = record.size.saturating_sub(record.holes);
                     ledger.add_link(row.id, name, Some(entry.ino.0), bytes)?;
                     if record.nlink == 1 || ledger.link_count(entry.ino.0)? == 1 {
-                        listed.inodes += 1;
-                        listed.largest_bytes = listed.largest_bytes.max(bytes);
-                        listed.overhead_bytes += bytes.wrapping_neg() % BLOCK_BYTES;
+                        needs.inodes += 1;
+                        needs.largest_bytes = needs.largest_bytes.max(bytes);
+                        needs.overhead_bytes += bytes.wrapping_neg() % BLOCK_BYTES;
                     }
                 }
             }
@@ -151,24 +153,26 @@ fn list(volume: &Volume, ledger: &Ledger) -> Result<Listed> {
             }
         }
     })?;
-    Ok(listed)
+    Ok(needs)
 }
 
-fn check_space(volume: &Volume, folder: &Path, bytes: u64, listed: &Listed) -> Result<()> {
-    if let Some(free) = free_inodes(folder).filter(|free| *free < listed.inodes) {
+fn check_space(volume: &Volume, folder: &Path, bytes: u64, needs: &DiskNeeds) -> Result<()> {
+    if let Some(free) = free_inodes(folder).filter(|free| *free < needs.inodes) {
         return Err(failed(format!(
             "the plain files need {} inodes, and the folder's disk has {free}",
-            listed.inodes
+            needs.inodes
         )));
     }
 
-    let device = |path: &Path| Ok(fs::metadata(path).map_err(cannot("examine", path))?.dev());
-    let devices: Result<HashSet<u64>> = [folder, &volume.dir].map(device).into_iter().collect();
+    let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev());
+    let folder_device = device(folder).map_err(cannot("examine", folder));
+    let volume_device = device(&volume.dir).map_err(cannot("examine", &volume.dir));
     let stored = volume.store.usage().map_err(failed)?.used_bytes;
-    let freed = if devices?.len() == 1 { stored } else { 0 };
+    let freed = if folder_device? == volume_device? { stored } else { 0 };
+
     // The volume's own reserves and metadata have taken a part of the reserve of the adoption.
-    let data = bytes.min(bytes.saturating_sub(freed) + listed.largest_bytes);
-    let needed = data + listed.overhead_bytes + RESERVE_BYTES / 4;
+    let data = bytes.min(bytes.saturating_sub(freed) + needs.largest_bytes);
+    let needed = data + needs.overhead_bytes + RESERVE_BYTES / 4;
     let available = DiskSpace::at(folder).map_err(cannot("examine", folder))?.available;
     if needed <= available {
         return Ok(());
@@ -183,11 +187,11 @@ fn check_space(volume: &Volume, folder: &Path, bytes: u64, listed: &Listed) -> R
 
 /// Checks the space for the files of an unfinished adoption whose originals are gone.
 fn check_space_to_undo(volume: &Volume, folder: &Path) -> Result<()> {
-    let all = Ledger::temporary()?;
-    let listed = list(volume, &all)?;
+    let ledger = Ledger::temporary()?;
+    let needs = list(volume, &ledger)?;
     let duplicated = Ledger::open(&volume.dir)?.bytes(State::Copied)?;
-    let bytes = all.bytes(State::Found)?.saturating_sub(duplicated);
-    check_space(volume, folder, bytes, &listed)
+    let bytes = ledger.bytes(State::Found)?.saturating_sub(duplicated);
+    check_space(volume, folder, bytes, &needs)
 }
 
 fn roots(volume: &Volume, items: &[Item]) -> Result<Vec<Cid>> {
@@ -298,7 +302,7 @@ impl<'d> Departure<'d> {
         self.folder.sync().map_err(cannot("sync", &self.folder.path))
     }
 
-    /// Gives the staged files their places in the folder.
+    /// Moves the staged files into the folder.
     fn reveal(&mut self) -> io::Result<()> {
         let staging = self.staging;
         staging.reveal_all(self.work, |name, staged, top| {
@@ -308,10 +312,14 @@ impl<'d> Departure<'d> {
 
             // An immutable or append-only file cannot be renamed.
             let flags = flags_of(staged)?;
-            let flagged = (flags != 0).then(|| open_for_reading(staged)).transpose()?;
-            flagged.iter().try_for_each(|file| set_flags_of_file(file, 0))?;
+            let flagged = if flags == 0 { None } else { Some(open_for_reading(staged)?) };
+            if let Some(file) = &flagged {
+                set_flags_of_file(file, 0)?;
+            }
             let renamed = rename_new(staged, &top.entry(&name));
-            flagged.iter().try_for_each(|file| set_flags_of_file(file, flags))?;
+            if let Some(file) = &flagged {
+                set_flags_of_file(file, flags)?;
+            }
             renamed?;
             failpoint::reach("leave.revealed");
             Ok(())
@@ -376,15 +384,14 @@ impl<'d> Departure<'d> {
     }
 
     fn warn_of_flags(&mut self, path: &Path, result: io::Result<()>) {
-        self.warn(
-            path,
-            result.err().map(|error| Refusal { attribute: "the chattr flags".into(), error }),
-        );
+        if let Err(error) = result {
+            self.warn(path, [Refusal { attribute: "the chattr flags".into(), error }]);
+        }
     }
 
     /// Records the failure of one file, so that it does not keep the others in the volume. Returns
     /// whether `result` is a success.
-    fn confine(&mut self, item: &Item, result: io::Result<()>) -> Result<bool> {
+    fn record_outcome(&mut self, item: &Item, result: io::Result<()>) -> Result<bool> {
         let Err(error) = result else { return Ok(true) };
         let shown = self.folder.path.join(item.first().path());
         if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) {
@@ -414,15 +421,19 @@ impl<'d> Departure<'d> {
         let results = with_ticks(|| map_files(items, write), &mut report)?;
         report();
 
+        debug_assert_eq!(results.len(), items.len(), "each item has its own result");
         let mut written = Vec::new();
         for (item, result) in items.iter().zip(results) {
-            written.extend(self.confine(item, result)?.then_some(item));
+            if self.record_outcome(item, result)? {
+                written.push(item);
+            }
         }
 
         self.sync()?;
-        for (item, verified) in written.iter().zip(map_files(&written, |item| plain.verify(item))) {
+        let verifications = map_files(&written, |item| plain.verify(item));
+        for (item, verified) in written.iter().zip(verifications) {
             let result = verified.and_then(|()| self.publish(item));
-            if self.confine(item, result)? {
+            if self.record_outcome(item, result)? {
                 self.ledger.update(item, State::Copied)?;
             }
         }

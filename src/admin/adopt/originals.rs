@@ -62,7 +62,10 @@ impl Originals<'_> {
             let found = find(self.volume, link.parent, &link.copy_name);
             inodes.insert(self.at("find the copy of", link, found)?.map(|entry| entry.ino));
         }
-        Ok(inodes.pop_first().flatten().filter(|_| inodes.is_empty()))
+        if inodes.len() > 1 {
+            return Ok(None);
+        }
+        Ok(inodes.pop_first().flatten())
     }
 
     /// Unlinks a copy that is incomplete or out of date.
@@ -92,8 +95,9 @@ impl Originals<'_> {
         self.ledger.each_batch(State::Copied, |items| {
             for link in items.iter().flat_map(|item| &item.links) {
                 let look_up = |directory: &Path| directory.join(&link.name).symlink_metadata();
-                missing +=
-                    u64::from(self.in_directory("read", &link.directory, look_up)?.is_none());
+                if self.in_directory("read", &link.directory, look_up)?.is_none() {
+                    missing += 1;
+                }
             }
             Ok(())
         })?;
@@ -106,8 +110,9 @@ impl Originals<'_> {
             let Some(copy) = self.copy_of(item)? else { return Ok(false) };
             let expected = Attributes::of_inode(&self.volume.vfs, copy).map_err(failed)?;
             let Link { directory, name, .. } = item.first();
-            let found =
-                self.in_directory("read", directory, |at| Attributes::of_plain(&at.join(name)))?;
+            let found = self.in_directory("read", directory, |parent| {
+                Attributes::of_plain(&parent.join(name))
+            })?;
             Ok(found.is_some_and(|found| expected.matches(found)))
         };
 
@@ -129,7 +134,9 @@ impl Originals<'_> {
             return Ok(Some(saved));
         }
         let found = self.in_directory("read", &row.path, Attributes::of_plain)?;
-        found.iter().try_for_each(|found| self.ledger.save_attributes(row.id, found))?;
+        if let Some(attributes) = &found {
+            self.ledger.save_attributes(row.id, attributes)?;
+        }
         Ok(found)
     }
 
@@ -152,8 +159,13 @@ impl Originals<'_> {
             directories.extend(self.ledger.directory(id)?);
         }
 
-        directories.iter().try_for_each(|row| self.directory_attributes(row).map(drop))?;
-        items.iter().try_for_each(|item| self.ledger.update(item, State::Removing))?;
+        // This records the attributes of each directory, before a removal changes them.
+        for row in &directories {
+            self.directory_attributes(row)?;
+        }
+        for item in items {
+            self.ledger.update(item, State::Removing)?;
+        }
         self.ledger.commit()?;
         failpoint::reach("adopt.removing");
 
@@ -193,9 +205,8 @@ impl Originals<'_> {
             returned = Some(self.at("put back", link, moved)?);
         }
 
-        let Some(((directory, name), copy)) = returned.zip(self.copy_of(item)?) else {
-            return Ok(());
-        };
+        let Some(copy) = self.copy_of(item)? else { return Ok(()) };
+        let Some((directory, name)) = returned else { return Ok(()) };
         let flags = inode_flags(&self.volume.vfs, copy).map_err(failed)?;
         let restored = if_present(set_flags(&directory.entry(name), flags));
         self.at("restore the flags of", item.first(), restored).map(drop)
@@ -213,22 +224,27 @@ impl Originals<'_> {
 
     /// Removes the unchanged originals of `items`, which were in `state`, and forgets all of them.
     pub fn remove(&self, items: &[Item], state: State) -> Result<()> {
+        debug_assert!(
+            matches!(state, State::Copied | State::Removing),
+            "an original without a complete copy must not be removed"
+        );
+
         let _set_aside = SET_ASIDE.lock();
         let aside = Aside::new(self.folder, self.begin_removal(items)?);
         let batch = items.iter().map(|item| self.set_aside(item, &aside));
         let batch: Vec<SetAside<'_>> = batch.collect::<Result<_, _>>()?;
 
         let vfs = &self.volume.vfs;
-        let verdicts = map_files(&batch, |one| match one.copy {
-            Some(copy) => aside.compare(vfs, &one.moved, copy),
-            None => Ok(vec![false; one.moved.len()]),
+        let verdicts = map_files(&batch, |names| match names.copy {
+            Some(copy) => aside.compare(vfs, &names.moved, copy),
+            None => Ok(vec![false; names.moved.len()]),
         });
 
-        for (one, verdicts) in batch.iter().zip(verdicts) {
-            let verdicts = self.at("compare", one.item.first(), verdicts)?;
-            debug_assert_eq!(verdicts.len(), one.moved.len(), "each name has its own verdict");
+        for (names, verdicts) in batch.iter().zip(verdicts) {
+            let verdicts = self.at("compare", names.item.first(), verdicts)?;
+            debug_assert_eq!(verdicts.len(), names.moved.len(), "each name has its own verdict");
             let mut changed = Vec::new();
-            for (link, is_unchanged) in one.moved.iter().zip(verdicts) {
+            for (link, is_unchanged) in names.moved.iter().zip(verdicts) {
                 if is_unchanged {
                     self.at("remove", link, aside.remove(link))?;
                     failpoint::reach("adopt.unlinked");
@@ -238,16 +254,16 @@ impl Originals<'_> {
             }
 
             if !changed.is_empty() {
-                self.put_back(one.item, &aside)?;
+                self.put_back(names.item, &aside)?;
             }
             if state != State::Removing {
                 changed.iter().try_for_each(|link| self.discard_copy(link))?;
             }
             // Another program has deleted or renamed these.
             if state == State::Copied {
-                one.missing.iter().try_for_each(|link| self.discard_copy(link))?;
+                names.missing.iter().try_for_each(|link| self.discard_copy(link))?;
             }
-            self.ledger.forget(one.item)?;
+            self.ledger.forget(names.item)?;
         }
 
         self.volume.vfs.commit_all().map_err(failed)?;
@@ -261,9 +277,8 @@ impl Originals<'_> {
         self.ledger
             .top_down(|row| self.in_directory("change", &row.path, make_writable).map(drop))?;
         self.ledger.bottom_up(|row| {
-            let Some((parent, name)) = row.path.parent().zip(row.path.file_name()) else {
-                return Ok(());
-            };
+            let Some(parent) = row.path.parent() else { return Ok(()) };
+            let Some(name) = row.path.file_name() else { return Ok(()) };
             let remove = |parent: &Path| match fs::remove_dir(parent.join(name)) {
                 Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(()),
                 result => result,

@@ -18,21 +18,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_VERIFICATIONS: u32 = 3;
 
 /// Returns whether a backend is reachable, and would survive the loss of the volume's disk.
-fn protects(places: &Locations, id: &BackendId) -> bool {
+fn protects(locations: &Locations, id: &BackendId) -> bool {
     !id.is_local()
-        && places.get(id).is_some_and(|backend| backend.readable && backend.durable)
-        && same_disk_backends(places).all(|backend| backend.id != *id)
+        && locations.get(id).is_some_and(|backend| backend.readable && backend.durable)
+        && same_disk_backends(locations).all(|backend| backend.id != *id)
 }
 
-fn unprotected(volume: &Volume, what: &str) -> Error {
+fn unprotected(volume: &Volume, missing: &str) -> Error {
     let stats = volume.namespace.stats();
     let backends = volume.registry.statuses();
     let safety = Assessor::new(volume).assess();
     let verdict = Diagnosis::new(volume, &stats, &backends).verdict(&safety, None);
-    let cause = verdict.next_step.map(|step| format!(". {}\nhint: {step}", verdict.summary));
-    let text =
-        format!("no reachable backend on another disk has {what}{}", cause.unwrap_or_default());
-    Error::new(ErrorCode::Degraded, text)
+
+    let problem = format!("no reachable backend on another disk has {missing}");
+    match verdict.next_step {
+        Some(step) => Error::new(ErrorCode::Degraded, format!("{problem}. {}", verdict.summary))
+            .with_hint(step),
+        None => Error::new(ErrorCode::Degraded, problem),
+    }
 }
 
 struct Pending {
@@ -44,31 +47,35 @@ struct Pending {
 
 impl Pending {
     /// Returns whether a verified copy exists, and otherwise requests a verification.
-    fn advance(&mut self, volume: &Volume, places: &Locations) -> Result<bool> {
+    fn advance(&mut self, volume: &Volume, locations: &Locations) -> Result<bool> {
         let Some(record) = volume.namespace.content(&self.root).map_err(failed)? else {
             return Ok(false);
         };
-        let counts = |copy: &&CopyRecord| {
-            protects(places, &copy.backend)
-                && matches!(places.standing(copy), Some((_, Standing::Good | Standing::Stale)))
+
+        let is_protecting = |copy: &&CopyRecord| {
+            protects(locations, &copy.backend)
+                && matches!(locations.standing(copy), Some((_, Standing::Good | Standing::Stale)))
         };
         let is_verified = |copy: &CopyRecord| {
             copy.is_proven()
                 && Some(copy.at) >= self.absent_at
-                && matches!(places.standing(copy), Some((_, Standing::Good)))
+                && matches!(locations.standing(copy), Some((_, Standing::Good)))
         };
-        if record.copies.iter().filter(counts).any(is_verified) {
+
+        if record.copies.iter().filter(is_protecting).any(is_verified) {
             return Ok(true);
         }
 
-        let latency = |copy: &&CopyRecord| places.get(&copy.backend).map(|one| one.latency);
-        if let Some(copy) = record.copies.iter().filter(counts).min_by_key(latency)
+        let latency =
+            |copy: &&CopyRecord| locations.get(&copy.backend).map(|backend| backend.latency);
+        if let Some(copy) = record.copies.iter().filter(is_protecting).min_by_key(latency)
             && self.verifications < MAX_VERIFICATIONS
         {
             let backends = std::slice::from_ref(&copy.backend);
             let machine = volume.replicator.machine();
-            let asked = machine.ask_for_proofs(backends, Job::Verify, (&self.root, &record), false);
-            self.verifications += u32::from(asked);
+            let is_requested =
+                machine.ask_for_proofs(backends, Job::Verify, (&self.root, &record), false);
+            self.verifications += u32::from(is_requested);
         }
 
         Ok(false)
@@ -82,21 +89,21 @@ pub(super) fn await_contents(volume: &Volume, roots: &[Cid]) -> Result<()> {
         roots.iter().filter(|root| inline_block(root).is_none()).copied().collect();
     let now = volume.clock.now();
     let confirmed = volume.evictor.on_backends(&stored).map_err(failed)?;
-    let wait_for = |root: Cid| Pending {
+    let new_pending = |root: Cid| Pending {
         root,
         absent_at: (!confirmed.contains(&root)).then_some(now),
         verifications: 0,
     };
 
-    let mut pending: Vec<_> = stored.into_iter().map(wait_for).collect();
-    let patience = Duration::from_secs(volume.config.replication.level_deadline_s.max(1));
+    let mut pending: Vec<_> = stored.into_iter().map(new_pending).collect();
+    let idle_timeout = Duration::from_secs(volume.config.replication.level_deadline_s.max(1));
     let machine = volume.replicator.machine();
     let mut idle = Duration::ZERO;
     loop {
         let start = Instant::now();
-        let places = machine.locations();
+        let locations = machine.locations();
         for mut content in std::mem::take(&mut pending) {
-            if content.advance(volume, &places)? {
+            if content.advance(volume, &locations)? {
                 idle = Duration::ZERO;
             } else {
                 pending.push(content);
@@ -108,9 +115,10 @@ pub(super) fn await_contents(volume: &Volume, roots: &[Cid]) -> Result<()> {
         }
 
         volume.replicator.flush_batches();
-        let is_reachable = places.all.iter().any(|backend| protects(&places, &backend.id));
-        let is_working = is_reachable && pending.iter().any(|one| machine.is_busy(&one.root));
-        if idle >= patience || volume.shutdown.wait(POLL_INTERVAL.max(start.elapsed() * 4)) {
+        let is_reachable = locations.all.iter().any(|backend| protects(&locations, &backend.id));
+        let is_working =
+            is_reachable && pending.iter().any(|content| machine.is_busy(&content.root));
+        if idle >= idle_timeout || volume.shutdown.wait(POLL_INTERVAL.max(start.elapsed() * 4)) {
             return Err(unprotected(volume, "a verified copy of every file"));
         }
 
@@ -126,8 +134,9 @@ pub(super) fn await_names(volume: &Volume) -> Result<BackendId> {
     let sequence = checkpointer.write_local().map_err(failed)?;
     let policy = Policy { level: Level::All, ..Policy::default() };
     checkpointer.acknowledge_with(&policy, Patience::WhileUploading).map_err(failed)?;
-    let places = volume.replicator.machine().locations();
-    let has_names = |id: &&BackendId| protects(&places, id) && checkpointer.held_by(id) >= sequence;
-    let holder = places.all.iter().map(|backend| &backend.id).find(has_names);
+    let locations = volume.replicator.machine().locations();
+    let has_names =
+        |id: &&BackendId| protects(&locations, id) && checkpointer.held_by(id) >= sequence;
+    let holder = locations.all.iter().map(|backend| &backend.id).find(has_names);
     holder.cloned().ok_or_else(|| unprotected(volume, "the names of the files"))
 }

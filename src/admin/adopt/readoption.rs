@@ -72,14 +72,17 @@ fn is_superseded(volume: &Volume, folder: &Path) -> Result<bool> {
         // that has not begun leaves no files there, and the plan refuses an unfinished one.
         let is_recovered = record.writer != writer_hash(volume);
         let has_files = fs::read_dir(folder).map_err(cannot("list", folder))?.next().is_some();
-        let has_finished = left_here_at.is_some() || is_recovered && has_files;
-        (has_finished && record.folder == folder_hash(folder)?).then_some(record.last_change_ns)
+        let has_finished = left_here_at.is_some() || (is_recovered && has_files);
+        if !has_finished || record.folder != folder_hash(folder)? {
+            return Ok(false);
+        }
+        record.last_change_ns
     } else {
         // Release 95125673 wrote no record.
-        left_here_at.map(|time| nanoseconds(Timestamp::from_system(time)))
+        let Some(time) = left_here_at else { return Ok(false) };
+        nanoseconds(Timestamp::from_system(time))
     };
 
-    let Some(left_at_ns) = left_at_ns else { return Ok(false) };
     Ok(last_change_ns(volume)? <= left_at_ns)
 }
 
@@ -98,9 +101,9 @@ fn each_difference(
     mut visit: impl FnMut(Difference<'_>) -> Result<()>,
 ) -> Result<()> {
     let mut directories = vec![(Ino::ROOT, PathBuf::new())];
-    while let Some((parent, above)) = directories.pop() {
-        let shown = folder.path.join(&above);
-        let plain = folder.directory(&above).map_err(cannot("open", &shown))?;
+    while let Some((parent, directory)) = directories.pop() {
+        let shown = folder.path.join(&directory);
+        let plain = folder.directory(&directory).map_err(cannot("open", &shown))?;
         let mut after = 0;
         loop {
             let page =
@@ -111,7 +114,7 @@ fn each_difference(
                 let found = if_present(plain.entry(plain_name).symlink_metadata());
                 let found = found.map_err(cannot("examine", &shown.join(plain_name)))?;
 
-                let path = above.join(plain_name);
+                let path = directory.join(plain_name);
                 let is_directory = entry.kind == FileKind::Directory;
                 if is_directory && found.as_ref().is_some_and(fs::Metadata::is_dir) {
                     directories.push((entry.ino, path));
@@ -167,11 +170,12 @@ pub(super) fn take_snapshot(volume: &Volume) -> Result<String> {
 }
 
 /// Removes the volume's files if the folder replaces them, and returns whether it does. Directories
-/// that the folder has stay, with their policies and quotas. This may be repeated until [`settle`].
+/// that the folder has stay, with their policies and quotas. This may be repeated until
+/// [`end_replacement`].
 ///
 /// Unchanged files are copied again too. Comparing them would download them, and the backends still
 /// have their blocks, so nothing is uploaded.
-pub(super) fn make_way(volume: &Volume, folder: &Folder) -> Result<bool> {
+pub(super) fn clear_superseded_files(volume: &Volume, folder: &Folder) -> Result<bool> {
     let marker = volume.dir.join(REPLACING);
     if !marker.exists() && is_superseded(volume, &folder.path)? {
         take_snapshot(volume)?;
@@ -193,7 +197,7 @@ pub(super) fn make_way(volume: &Volume, folder: &Folder) -> Result<bool> {
 }
 
 /// Ends the replacement. From now on, the volume's files are the folder's.
-pub(super) fn settle(volume: &Volume) -> Result<()> {
+pub(super) fn end_replacement(volume: &Volume) -> Result<()> {
     let marker = volume.dir.join(REPLACING);
     let removed = if_exists(fs::remove_file(&marker)).map_err(cannot("remove", &marker))?;
     if removed.is_some() {

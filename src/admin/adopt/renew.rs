@@ -13,7 +13,8 @@ use crate::runtime::{Directory, has_fscrypt};
 /// Replaces the emptied folder with a new directory. A process that is still inside the old one then
 /// gets an error, instead of writing files that the mount hides.
 pub(crate) fn renew(folder: &Path) -> io::Result<()> {
-    let (parent, name) = folder.parent().zip(folder.file_name()).ok_or(Errno::BUSY)?;
+    let parent = folder.parent().ok_or(Errno::BUSY)?;
+    let name = folder.file_name().ok_or(Errno::BUSY)?;
     let parent = Directory::open(parent)?;
     let old = parent.below(Path::new(name))?;
     if fs::metadata(parent.itself())?.dev() != fs::metadata(old.itself())?.dev() {

@@ -58,7 +58,8 @@ impl<'s> Staging<'s> {
         for reveals_hidden in [false, true] {
             // Some filesystems skip entries of a directory that changes while it is read.
             let mut has_moved = true;
-            while std::mem::take(&mut has_moved) {
+            while has_moved {
+                has_moved = false;
                 for entry in fs::read_dir(self.tree.itself())? {
                     let name = entry?.file_name();
                     if reveals_hidden || !name.as_bytes().starts_with(b".") {

@@ -62,7 +62,7 @@ impl Survey {
             survey: Self::default(),
         };
 
-        walk.uses.retain(|one| one.kind == UseKind::Writing);
+        walk.uses.retain(|file_use| file_use.kind == UseKind::Writing);
         ledger.add_directory(None, Path::new(""), None)?;
         ledger.top_down(|row| {
             let done = walk.survey.files;
@@ -76,27 +76,24 @@ impl Survey {
         if self.obstacles.is_empty() {
             return Ok(());
         }
-        Err(failed(format!(
-            "these entries cannot be moved:{}\nhint: correct that, or take them out of the folder",
-            self.obstacles
-        )))
+        Err(failed(format!("these entries cannot be moved:{}", self.obstacles))
+            .with_hint("correct that, or take them out of the folder"))
     }
 
     pub fn refuse_writers(&self) -> Result<()> {
         if self.writers.is_empty() {
             return Ok(());
         }
-        Err(busy(format!(
-            "files of the folder are open for writing:{}\nhint: close these programs",
-            self.writers
-        )))
+        Err(busy(format!("files of the folder are open for writing:{}", self.writers))
+            .with_hint("close these programs"))
     }
 }
 
 /// Returns whether a name at the top of the folder stays where it is.
 pub(super) fn stays(folder: &Path, name: &OsStr) -> bool {
     let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
-    name == WORK_DIRECTORY || name == "lost+found" && device(folder) != device(&folder.join(".."))
+    let is_top_of_filesystem = || device(folder) != device(&folder.join(".."));
+    name == WORK_DIRECTORY || (name == "lost+found" && is_top_of_filesystem())
 }
 
 /// Returns a number that the hard links of a file share. A union of several disks can give different
@@ -202,7 +199,7 @@ impl Walk<'_> {
         }
 
         let file = open_for_reading(&path)?;
-        if let Some(writer) = self.uses.iter().find(|one| one.path == shown) {
+        if let Some(writer) = self.uses.iter().find(|file_use| file_use.path == shown) {
             self.survey.writers.add(writer);
         } else if has_writer(&file)? == Some(true) {
             self.survey.writers.add_at(shown, "by another user, or through another path");
@@ -218,17 +215,21 @@ impl Walk<'_> {
         let inode = (metadata.nlink() > 1).then(|| link_group(metadata));
         self.ledger.add_link(directory, name, inode, *bytes)?;
 
-        let seen = inode.map_or(Ok(1), |inode| self.ledger.link_count(inode))?;
+        let links_found = match inode {
+            Some(inode) => self.ledger.link_count(inode)?,
+            None => 1,
+        };
         let survey = &mut self.survey;
         survey.files += 1;
-        if seen == 1 {
+
+        // A file counts as linked outside the folder from its first link until its last is found.
+        if links_found == 1 {
             survey.bytes += bytes;
             survey.largest_bytes = survey.largest_bytes.max(*bytes);
             survey.unfreed_bytes += bytes;
             survey.linked_outside += 1;
         }
-
-        if seen == metadata.nlink() {
+        if links_found == metadata.nlink() {
             let freed = (metadata.blocks() * 512).min(*bytes);
             survey.unfreed_bytes = survey.unfreed_bytes.saturating_sub(freed);
             survey.linked_outside = survey.linked_outside.saturating_sub(1);

@@ -82,7 +82,9 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
             if outcome.record.good_copies().any(|copy| copy.backend == *id) {
                 preview.blocked_copies += 1;
                 preview.blocked_bytes = preview.blocked_bytes.saturating_add(record.size);
-                if let (Plan::Stuck(reason), true) = (outcome.end.plan, blocked.is_empty()) {
+                if blocked.is_empty()
+                    && let Plan::Stuck(reason) = outcome.end.plan
+                {
                     preview.blocked_reason = reason;
                 }
                 if blocked.len() < MAX_LISTED_PATHS {
@@ -92,7 +94,7 @@ fn preview(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<Dr
 
             for step in outcome.steps.into_iter().filter(|step| step.job == Job::Send) {
                 // Later pins see the space that this one takes.
-                let location = locations.all.iter_mut().find(|one| one.id == step.place);
+                let location = locations.all.iter_mut().find(|location| location.id == step.place);
                 if let Some((_, free)) = location.and_then(|location| location.space.as_mut()) {
                     *free = free.saturating_sub(record.stored_bytes());
                 }
@@ -149,16 +151,20 @@ pub(crate) fn set_draining(
         record_event(volume, EventKind::BackendDrained, id.as_str(), "");
     }
 
-    let eta = volume.replicator.pace().filter(|_| !stop).map(|(_, left)| left.as_secs());
+    let eta = match volume.replicator.pace() {
+        Some((_, left)) if !stop => Some(left.as_secs()),
+        _ => None,
+    };
     Ok(DrainReport { draining: !stop, copies_left: replica_count(volume, &id), eta_s: eta, id })
 }
 
 /// Describes the earlier versions that only one backend has, if there are any.
 pub(super) fn describe_versions(tally: VersionTally) -> Option<String> {
-    (tally.versions > 0).then(|| {
-        let versions = counted(tally.versions, "earlier version", "earlier versions");
-        format!("the only copy of {versions} in restore points ({})", ByteSize(tally.bytes))
-    })
+    if tally.versions == 0 {
+        return None;
+    }
+    let versions = counted(tally.versions, "earlier version", "earlier versions");
+    Some(format!("the only copy of {versions} in restore points ({})", ByteSize(tally.bytes)))
 }
 
 /// Copies what the restore points need off a backend that no present file needs.
@@ -188,7 +194,7 @@ fn wait_until_empty(
     progress: Progress<'_>,
 ) -> Result<()> {
     let total = replica_count(volume, id);
-    let mut last = total;
+    let mut previous_count = total;
     let mut progressed_at = Instant::now();
     loop {
         volume.replicator.flush_batches();
@@ -199,8 +205,9 @@ fn wait_until_empty(
 
         let what = format!("copies moved off {id}{}", pace_suffix(volume.replicator.pace()));
         progress(ProgressReport { what, done: total.saturating_sub(left), total: Some(total) });
-        if left != last || !volume.replicator.is_idle() {
-            (last, progressed_at) = (left, Instant::now());
+        if left != previous_count || !volume.replicator.is_idle() {
+            previous_count = left;
+            progressed_at = Instant::now();
         }
 
         Interruption::of_client(volume, client).stop("the wait")?;

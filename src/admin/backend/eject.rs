@@ -28,9 +28,8 @@ impl Operation for EjectBackend {
         let id = &spec.id;
         let path = spec.path().ok_or_else(|| {
             let pause = Suggestion::cairn("queue pause --backend").arg(id);
-            usage(format!(
-                "backend \"{id}\" is not a directory on a disk\nhint: {pause} stops its uploads"
-            ))
+            usage(format!("backend \"{id}\" is not a directory on a disk"))
+                .with_hint(format!("{pause} stops its uploads"))
         })?;
 
         let ejector = Ejector { volume, id, interruption: Interruption::of_client(volume, client) };
@@ -41,21 +40,23 @@ impl Operation for EjectBackend {
         }
 
         if !self.undo {
-            let is_writable = volume.registry.spec_of(id).is_some_and(|now| !now.is_read_only());
-            if is_writable && !self.force {
+            let is_writable = volume.registry.spec_of(id).is_some_and(|spec| !spec.is_read_only());
+            let is_graceful = is_writable && !self.force;
+            if is_graceful {
                 ejector.update(progress)?;
             }
-            ejector.close(&path, is_writable && !self.force)?;
+            ejector.close(&path, is_graceful)?;
         }
 
         let backends = Assessor::new(volume).assess().backends;
-        let coverage = backends.iter().find(|one| one.id == id.as_str());
+        let coverage = backends.iter().find(|backend| backend.id == id.as_str());
         Ok(EjectedBackend {
             id: id.clone(),
             ejected: !self.undo,
             removable: spec.is_removable(),
-            complete: coverage.is_some_and(|one| one.complete),
-            missing_files: coverage.map_or(0, |one| one.total_files.saturating_sub(one.files)),
+            complete: coverage.is_some_and(|backend| backend.complete),
+            missing_files: coverage
+                .map_or(0, |backend| backend.total_files.saturating_sub(backend.files)),
         })
     }
 }
@@ -68,20 +69,24 @@ fn find_disk(volume: &Volume, name: &str) -> Result<BackendSpec> {
         return Ok(spec.clone());
     }
 
-    let mut found: Vec<_> = specs.iter().filter(|spec| spec.is_on_disk(name)).collect();
-    if found.is_empty() {
+    let mut matching: Vec<_> = specs.iter().filter(|spec| spec.is_on_disk(name)).collect();
+    if matching.is_empty() {
         return Err(unknown_backend(name, specs.iter().map(|spec| spec.id.as_str())));
     }
 
-    if found.len() > 1 {
-        found.retain(|spec| {
+    if matching.len() > 1 {
+        for spec in std::mem::take(&mut matching) {
             volume.replicator.probe_disk(&spec.id);
-            volume.registry.get(&spec.id).is_some() || volume.registry.ejection(&spec.id).is_some()
-        });
+            let is_plugged_in = volume.registry.get(&spec.id).is_some()
+                || volume.registry.ejection(&spec.id).is_some();
+            if is_plugged_in {
+                matching.push(spec);
+            }
+        }
     }
 
     let name = printable(name);
-    match found.as_slice() {
+    match matching.as_slice() {
         [spec] => Ok((*spec).clone()),
         [] => Err(Error::new(
             ErrorCode::Degraded,
@@ -104,14 +109,13 @@ impl Ejector<'_> {
     fn incomplete(&self, cause: &str) -> Error {
         let id = self.id;
         let force = Suggestion::cairn("backend eject").arg(id).words("--force");
-        let text = format!(
-            "cannot bring backend \"{id}\" up to date: {cause}\nhint: {force} ejects it as it is"
-        );
-        Error::new(ErrorCode::Degraded, text)
+        let text = format!("cannot bring backend \"{id}\" up to date: {cause}");
+        Error::new(ErrorCode::Degraded, text).with_hint(format!("{force} ejects it as it is"))
     }
 
     fn last_error(&self) -> Option<String> {
-        let status = self.volume.registry.statuses().into_iter().find(|one| one.id == *self.id);
+        let status =
+            self.volume.registry.statuses().into_iter().find(|backend| backend.id == *self.id);
         status.map(|status| status.last_error).filter(|error| !error.is_empty())
     }
 
@@ -228,11 +232,11 @@ impl Ejector<'_> {
         Ok(())
     }
 
-    fn close(&self, path: &Path, releases_claim: bool) -> Result<()> {
+    fn close(&self, path: &Path, releases_ownership: bool) -> Result<()> {
         let Self { volume, id, .. } = *self;
         let marker = volume.registry.markers().get(id).copied();
         volume.registry.eject(id, Ejection::new(path.to_owned(), marker), |backend| {
-            if releases_claim {
+            if releases_ownership {
                 volume.checkpointer.release_claim(id, backend);
             }
         });

@@ -36,8 +36,9 @@ pub(super) fn start_conversion(volume: &Volume, spec: &BackendSpec) -> Result<()
     let id = &spec.id;
     if let Some(backend) = volume.registry.get(id) {
         let names = volume.bridge.wait_unless_stalled(LISTING_DEADLINE, backend.names("volumes/"));
-        let own = format!("volumes/{}/", volume.identity.id);
-        if names.map_err(failed)?.map_err(failed)?.iter().any(|(name, _)| !name.starts_with(&own)) {
+        let own_prefix = format!("volumes/{}/", volume.identity.id);
+        let names = names.map_err(failed)?.map_err(failed)?;
+        if names.iter().any(|(name, _)| !name.starts_with(&own_prefix)) {
             return Err(usage(format!(
                 "backend `{id}` also holds another volume or backups, which could no longer be \
                  read; use `cairn backend replace` with a new location and encrypt=1"
@@ -52,10 +53,11 @@ pub(super) fn start_conversion(volume: &Volume, spec: &BackendSpec) -> Result<()
 /// writes are encrypted by the next garbage collection.
 pub(super) fn await_uploads(volume: &Volume, handle: &Weak<dyn Backend>) {
     let start = Instant::now();
-    while handle.strong_count() > 0
-        && start.elapsed() < UPLOAD_DEADLINE
-        && !volume.shutdown.wait(POLL_INTERVAL)
-    {}
+    while handle.strong_count() > 0 && start.elapsed() < UPLOAD_DEADLINE {
+        if volume.shutdown.wait(POLL_INTERVAL) {
+            break;
+        }
+    }
 }
 
 /// Refuses to move the copies of an encrypted backend to a URL that does not mention encryption.
@@ -123,12 +125,12 @@ impl Operation for SyncKeys {
 
             let mut result = volume.collector.reencrypt_step(id).map(drop);
             for round in 0..PASSES {
-                if !self.wait
-                    || result.is_err()
-                    || !needs_pass(&state)
-                    || Interruption::of_client(volume, client).stop("the wait").is_err()
-                    || volume.shutdown.wait(Duration::from_secs(round))
-                {
+                if !self.wait || result.is_err() || !needs_pass(&state) {
+                    break;
+                }
+                let is_interrupted =
+                    Interruption::of_client(volume, client).stop("the wait").is_err();
+                if is_interrupted || volume.shutdown.wait(Duration::from_secs(round)) {
                     break;
                 }
                 result = pass(&volume.collector, id, &state, &mut on_step);
@@ -139,16 +141,17 @@ impl Operation for SyncKeys {
             let error = result.err();
 
             // The cause of an outage says more than the failure that it leads to.
-            let status = volume.registry.statuses().into_iter().find(|one| one.id == *id);
+            let status = volume.registry.statuses().into_iter().find(|status| status.id == *id);
             let outage = status
-                .map(|one| one.last_error)
+                .map(|status| status.last_error)
                 .filter(|cause| !cause.is_empty() && volume.registry.get(id).is_none());
             report.push(EncryptedBackend {
                 id: id.to_string(),
                 encryption,
                 has_keys: has_keys && error.is_none(),
-                error: error.map(|error| {
-                    outage.map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
+                error: error.map(|error| match outage {
+                    Some(cause) => format!("{error}: {cause}"),
+                    None => error.to_string(),
                 }),
             });
         }

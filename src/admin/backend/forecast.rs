@@ -8,7 +8,7 @@ use crate::types::{ByteSize, grouped};
 use crate::volume::Volume;
 
 /// From this round trip on, waiting for each `close` limits a copy to 100 files a second.
-const FAR: Duration = Duration::from_millis(10);
+const HIGH_LATENCY: Duration = Duration::from_millis(10);
 const PROBE_DEADLINE: Duration = Duration::from_secs(2);
 /// The size that a forecast assumes for a volume that is smaller than a hundredth of it.
 const EXAMPLE_BYTES: u64 = 100 << 30;
@@ -44,13 +44,15 @@ fn cost(spec: &BackendSpec, volume_bytes: u64, scrub_days: u64) -> Option<String
         ByteSize(scrubbed)
     );
 
-    if price == Price::default() {
-        return budget.map(|_| {
-            format!(
-                "expected use per month: {usage}; to track the cost, run `cairn backend set {id} \
+    let has_price = price != Price::default();
+    if !has_price && budget.is_none() {
+        return None;
+    }
+    if !has_price {
+        return Some(format!(
+            "expected use per month: {usage}; to track the cost, run `cairn backend set {id} \
              price_gb_month=PRICE price_gb_out=PRICE price_request=PRICE`"
-            )
-        });
+        ));
     }
 
     let used = price.of_use(scrubbed, IDLE_REQUESTS_PER_MONTH);
@@ -87,7 +89,12 @@ fn latency(volume: &Volume, spec: &BackendSpec) -> Option<String> {
         let start = Instant::now();
         volume.bridge.wait(PROBE_DEADLINE, backend.usage()).ok()?.ok().map(|_| start.elapsed())
     };
-    let millis = (0..3).map_while(request).min().filter(|took| *took >= FAR)?.as_millis();
+    let fastest = (0..3).map_while(request).min()?;
+    if fastest < HIGH_LATENCY {
+        return None;
+    }
+
+    let millis = fastest.as_millis();
     Some(format!(
         "a request to this backend takes {millis} ms, so copying 1,000 files takes about {millis} s \
          if each `close` waits for it; with `wait_on=fsync` in the policy, closed files are \

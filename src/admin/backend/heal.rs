@@ -69,54 +69,71 @@ impl Scope {
     /// Calls `visit` with the pins in this scope, one page at a time.
     fn each(&self, volume: &Volume, visit: &mut dyn FnMut(&[Cid]) -> Result<()>) -> Result<()> {
         match self {
-            Self::All | Self::At(_) | Self::Surplus => {
-                let mut after = None;
-                loop {
-                    let page =
-                        volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
-                    let Some((last, _)) = page.last() else { return Ok(()) };
-                    after = Some(*last);
-                    let within = |record: &ContentRecord| match self {
-                        Self::At(id) => record.copies.iter().any(|copy| copy.backend == *id),
-                        Self::Surplus => record.pin == PinState::OverMax,
-                        Self::All | Self::Below(..) => true,
-                    };
+            Self::All | Self::At(_) | Self::Surplus => self.each_in_table(volume, visit),
+            Self::Below(top, _, backend) => each_below(volume, *top, backend.as_ref(), visit),
+        }
+    }
 
-                    let roots: Vec<Cid> = page
-                        .iter()
-                        .filter(|(_, record)| record.refs > 0 && within(record))
-                        .map(|(root, _)| *root)
-                        .collect();
-                    visit(&roots)?;
-                    if volume.shutdown.is_triggered() {
-                        return Err(busy("the volume is being unmounted"));
-                    }
-                }
-            }
-            Self::Below(top, _, backend) => {
-                let mut seen = HashSet::new();
-                let mut page = Vec::with_capacity(PAGE);
-                each_file(volume, *top, &mut |_, root| {
-                    if seen.len() < MAX_DEDUPLICATED && !seen.insert(root) {
-                        return Ok(ControlFlow::Continue(()));
-                    }
-                    if let Some(id) = backend {
-                        let record = volume.namespace.content(&root).map_err(failed)?;
-                        if !record.iter().flat_map(|r| &r.copies).any(|copy| copy.backend == *id) {
-                            return Ok(ControlFlow::Continue(()));
-                        }
-                    }
+    /// Pages through the table of all pins, and visits those that are in this scope.
+    fn each_in_table(
+        &self,
+        volume: &Volume,
+        visit: &mut dyn FnMut(&[Cid]) -> Result<()>,
+    ) -> Result<()> {
+        let is_in_scope = |record: &ContentRecord| match self {
+            Self::At(id) => record.copies.iter().any(|copy| copy.backend == *id),
+            Self::Surplus => record.pin == PinState::OverMax,
+            Self::All | Self::Below(..) => true,
+        };
 
-                    page.push(root);
-                    if page.len() == PAGE {
-                        visit(&std::mem::take(&mut page))?;
-                    }
-                    Ok(ControlFlow::Continue(()))
-                })?;
-                visit(&page)
+        let mut after = None;
+        loop {
+            let page = volume.namespace.contents_page(after.as_ref(), PAGE).map_err(failed)?;
+            let Some((last, _)) = page.last() else { return Ok(()) };
+            after = Some(*last);
+
+            let roots: Vec<Cid> = page
+                .iter()
+                .filter(|(_, record)| record.refs > 0 && is_in_scope(record))
+                .map(|(root, _)| *root)
+                .collect();
+            visit(&roots)?;
+            if volume.shutdown.is_triggered() {
+                return Err(busy("the volume is being unmounted"));
             }
         }
     }
+}
+
+/// Visits the pins of the files below `top`. With a `backend`, it visits only those with a
+/// copy there.
+fn each_below(
+    volume: &Volume,
+    top: Ino,
+    backend: Option<&BackendId>,
+    visit: &mut dyn FnMut(&[Cid]) -> Result<()>,
+) -> Result<()> {
+    let mut visited = HashSet::new();
+    let mut page = Vec::with_capacity(PAGE);
+    each_file(volume, top, &mut |_, root| {
+        if visited.len() < MAX_DEDUPLICATED && !visited.insert(root) {
+            return Ok(ControlFlow::Continue(()));
+        }
+        if let Some(id) = backend {
+            let record = volume.namespace.content(&root).map_err(failed)?;
+            let mut copies = record.iter().flat_map(|record| &record.copies);
+            if !copies.any(|copy| copy.backend == *id) {
+                return Ok(ControlFlow::Continue(()));
+            }
+        }
+
+        page.push(root);
+        if page.len() == PAGE {
+            visit(&std::mem::take(&mut page))?;
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    visit(&page)
 }
 
 impl Operation for Heal {
@@ -146,23 +163,15 @@ impl Operation for Heal {
         }
 
         volume.replicator.rescan_all();
-        heal_scope(
-            volume,
-            &scope,
-            self.wait.then(|| Interruption::of_client(volume, client)),
-            progress,
-        )
+        let wait = self.wait.then(|| Interruption::of_client(volume, client));
+        heal_scope(volume, &scope, wait, progress)
     }
 }
 
 impl Operation for Trim {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<HealReport> {
-        heal_scope(
-            volume,
-            &Scope::Surplus,
-            self.wait.then(|| Interruption::of_client(volume, client)),
-            progress,
-        )
+        let wait = self.wait.then(|| Interruption::of_client(volume, client));
+        heal_scope(volume, &Scope::Surplus, wait, progress)
     }
 }
 
@@ -172,35 +181,38 @@ fn heal_scope(
     wait: Option<Interruption>,
     progress: Progress<'_>,
 ) -> Result<HealReport> {
-    let mut found = SurveyCounts::default();
-    scope.each(volume, &mut |roots| volume.replicator.heal(roots, &mut found).map_err(failed))?;
-    let first = found.clone();
+    let mut latest = SurveyCounts::default();
+    scope.each(volume, &mut |roots| volume.replicator.heal(roots, &mut latest).map_err(failed))?;
+    let first = latest.clone();
     if first.due > 0 {
         let detail =
             format!("{}, {}", counted(first.due, "file", "files"), ByteSize(first.due_bytes));
         record_event(volume, EventKind::HealStarted, &scope.name(), &detail);
     }
 
-    if let Some(interruption) = wait.as_ref().filter(|_| first.due > 0) {
-        found = wait_until_healed(volume, scope, &first, interruption, progress)?;
+    if first.due > 0
+        && let Some(interruption) = &wait
+    {
+        latest = wait_until_healed(volume, scope, &first, interruption, progress)?;
         let detail =
-            format!("{}; {} remaining", counted(first.due, "file", "files"), grouped(found.due));
+            format!("{}; {} remaining", counted(first.due, "file", "files"), grouped(latest.due));
         record_event(volume, EventKind::HealFinished, &scope.name(), &detail);
     }
-    response(volume, scope, &first, &found, wait.is_some())
+    response(volume, scope, &first, &latest, wait.is_some())
 }
 
 fn response(
     volume: &Volume,
     scope: &Scope,
     first: &SurveyCounts,
-    now: &SurveyCounts,
+    latest: &SurveyCounts,
     waited: bool,
 ) -> Result<HealReport> {
-    let below_min = if waited { now.below_min } else { now.stays_below_min() };
-    let examples = now.stuck.values().flat_map(|stuck| stuck.first.iter().take(MAX_LISTED_PATHS));
+    let below_min = if waited { latest.below_min } else { latest.stays_below_min() };
+    let examples =
+        latest.stuck.values().flat_map(|stuck| stuck.first.iter().take(MAX_LISTED_PATHS));
     let paths = volume.paths.paths(examples.copied()).map_err(failed)?;
-    let blocked: Vec<BlockedPins> = now
+    let blocked: Vec<BlockedPins> = latest
         .stuck
         .iter()
         .map(|(reason, stuck)| BlockedPins {
@@ -228,13 +240,13 @@ fn response(
     let pace = volume.replicator.pace();
     Ok(HealReport {
         scope: scope.name(),
-        contents: now.looked,
+        contents: latest.looked,
         due: first.due,
         due_bytes: first.due_bytes,
-        healed: first.due.saturating_sub(now.due),
-        left: now.due,
-        below_min: now.below_min,
-        below_target: now.below_target,
+        healed: first.due.saturating_sub(latest.due),
+        left: latest.due,
+        below_min: latest.below_min,
+        below_target: latest.below_target,
         bytes_per_second: pace.map(|(rate, _)| rate),
         eta_s: pace.map(|(_, left)| left.as_secs()),
         cannot: blocked,
@@ -253,29 +265,31 @@ fn wait_until_healed(
     loop {
         volume.replicator.flush_batches();
         let start = Instant::now();
-        let mut now = SurveyCounts::default();
-        scope
-            .each(volume, &mut |roots| volume.replicator.survey(roots, &mut now).map_err(failed))?;
+        let mut latest = SurveyCounts::default();
+        scope.each(volume, &mut |roots| {
+            volume.replicator.survey(roots, &mut latest).map_err(failed)
+        })?;
         progress(ProgressReport {
             what: format!("files processed{}", pace_suffix(volume.replicator.pace())),
-            done: first.due.saturating_sub(now.due),
+            done: first.due.saturating_sub(latest.due),
             total: Some(first.due),
         });
 
-        if now.due == 0 {
-            return Ok(now);
+        if latest.due == 0 {
+            return Ok(latest);
         }
 
         interruption.stop("the wait")?;
-        let state = (now.clone(), volume.replicator.progress().bytes_sent);
+        let state = (latest.clone(), volume.replicator.progress().bytes_sent);
         if state != last {
-            (last, progressed_at) = (state, Instant::now());
+            last = state;
+            progressed_at = Instant::now();
         }
 
         if progressed_at.elapsed() >= STALL_TIMEOUT
             || volume.shutdown.wait(POLL_INTERVAL.max(start.elapsed() * 10))
         {
-            return Ok(now);
+            return Ok(latest);
         }
     }
 }
@@ -315,14 +329,14 @@ impl Operation for RecoverBackend {
                 total: Some(total),
             });
 
-            let down = backend_state(volume, &id) == Some(BackendState::Down);
+            let is_down = backend_state(volume, &id) == Some(BackendState::Down);
             let start = Instant::now();
             let before = verification;
-            if down
+            if is_down
                 || progressed_at.elapsed() >= VERIFY_STALL_TIMEOUT
                 || volume.shutdown.wait(POLL_INTERVAL)
             {
-                let reason = if down {
+                let reason = if is_down {
                     "the backend is unreachable again"
                 } else {
                     "verification has stalled"
@@ -340,8 +354,8 @@ impl Operation for RecoverBackend {
                 progressed_at = Instant::now();
             }
 
-            let rest = start.elapsed().saturating_mul(5).saturating_sub(POLL_INTERVAL);
-            if !rest.is_zero() && volume.shutdown.wait(rest) {
+            let pause = start.elapsed().saturating_mul(5).saturating_sub(POLL_INTERVAL);
+            if !pause.is_zero() && volume.shutdown.wait(pause) {
                 break;
             }
         }

@@ -87,15 +87,15 @@ fn harm_name(harm: Harm) -> &'static str {
 /// limit.
 pub(super) fn paths(
     volume: &Volume,
-    wanted: &HashMap<Cid, Harm>,
+    harm_by_root: &HashMap<Cid, Harm>,
 ) -> Result<(Vec<(Harm, String)>, bool)> {
-    let Some(worst) = wanted.values().min().copied() else { return Ok((Vec::new(), true)) };
-    let enough = wanted.values().filter(|harm| **harm == worst).count().min(MAX_LISTED_PATHS);
+    let Some(worst) = harm_by_root.values().min().copied() else { return Ok((Vec::new(), true)) };
+    let enough = harm_by_root.values().filter(|harm| **harm == worst).count().min(MAX_LISTED_PATHS);
     let mut found: Vec<(Harm, Ino)> = Vec::new();
     let mut searched: u64 = 0;
     each_file_of_all(volume, &mut |ino, root| {
         searched += 1;
-        if let Some(harm) = wanted.get(&root)
+        if let Some(harm) = harm_by_root.get(&root)
             && (found.len() < MAX_LISTED_PATHS || *harm == worst)
         {
             found.push((*harm, ino));
@@ -103,10 +103,15 @@ pub(super) fn paths(
             found.truncate(MAX_LISTED_PATHS);
         }
 
-        let have = found.iter().filter(|(harm, _)| *harm == worst).count();
-        let done = have >= MAX_LISTED_PATHS || (have >= enough && found.len() >= MAX_LISTED_PATHS);
-        let over = searched >= MAX_SEARCHED_FILES;
-        Ok(if done || over { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        let worst_found = found.iter().filter(|(harm, _)| *harm == worst).count();
+        let has_enough = worst_found >= MAX_LISTED_PATHS
+            || (worst_found >= enough && found.len() >= MAX_LISTED_PATHS);
+        let is_at_limit = searched >= MAX_SEARCHED_FILES;
+        Ok(if has_enough || is_at_limit {
+            ControlFlow::Break(())
+        } else {
+            ControlFlow::Continue(())
+        })
     })?;
 
     let mut paths = Vec::new();
@@ -134,8 +139,11 @@ impl FileCounts {
     fn add(&mut self, loss: &mut Loss, root: &Cid, record: &ContentRecord, policy: &Policy) {
         let Loss { lost, uncertain, lost_before, below_min, below_target, .. } = *loss;
         loss.add(root, record, policy);
-        let entered =
-            |before: Tally, after: Tally| (after.contents - before.contents) * record.refs;
+
+        let entered = |before: Tally, after: Tally| {
+            debug_assert!(after.contents >= before.contents, "a tally of pins shrank");
+            (after.contents - before.contents) * record.refs
+        };
         self.lost += entered(lost, loss.lost);
         self.uncertain += entered(uncertain, loss.uncertain);
         self.lost_before += entered(lost_before, loss.lost_before);

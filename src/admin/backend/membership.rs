@@ -122,16 +122,13 @@ fn with_completeness(
     spec: BackendSpec,
     replaced: Option<&BackendId>,
 ) -> Result<BackendSpec> {
-    let places = volume.registry.locations();
+    let locations = volume.registry.locations();
     let is_complete = match replaced {
-        Some(id) => places.number(id).is_some_and(|number| places.complete.contains(&number)),
+        Some(id) => locations.number(id).is_some_and(|number| locations.complete.contains(&number)),
         None => volume.namespace.facts.is_adopted().map_err(failed)?,
     };
-    if !is_complete
-        || spec.options().complete.is_some()
-        || spec.is_read_only()
-        || spec.is_removable()
-    {
+    let opts_out = spec.options().complete.is_some() || spec.is_read_only() || spec.is_removable();
+    if !is_complete || opts_out {
         return Ok(spec);
     }
     spec.with(&complete_setting()).map_err(usage)
@@ -168,9 +165,9 @@ fn try_add(
 ) -> Result<Addition> {
     crate::backends::forget_rejected_passwords();
     let known = volume.registry.specs();
-    let wanted = BackendSpec::parse(url, &[]).map_err(usage)?;
+    let requested = BackendSpec::parse(url, &[]).map_err(usage)?;
     // Of the disks that take turns at one path, the one that is plugged in is meant.
-    let same = known.iter().filter(|spec| spec.is_same_backend(&wanted));
+    let same = known.iter().filter(|spec| spec.is_same_backend(&requested));
     if let Some(same) = same.min_by_key(|spec| volume.registry.get(&spec.id).is_none()) {
         return Ok(Addition::Known(same.id.clone()));
     }
@@ -178,7 +175,7 @@ fn try_add(
     // The id may belong to the same backend that the URL refers to, so a clash is reported later.
     let taken: Vec<BackendId> = known.iter().map(|spec| spec.id.clone()).collect();
     let spec = BackendSpec::parse(url, &taken).map_err(usage);
-    let as_opened = spec.as_ref().unwrap_or(&wanted).clone();
+    let as_opened = spec.as_ref().unwrap_or(&requested).clone();
     let as_opened = match volume.registry.write_refusal() {
         Some(_) => as_opened.read_only(),
         None => as_opened,
@@ -198,7 +195,8 @@ fn try_add(
             moved = moved.or(Some(twin));
             continue;
         };
-        if aliases::is_alias((twin, &backend), (&wanted, &opened), &volume.bridge) != Some(false) {
+        if aliases::is_alias((twin, &backend), (&requested, &opened), &volume.bridge) != Some(false)
+        {
             return Ok(Addition::Known(twin.id.clone()));
         }
     }
@@ -209,7 +207,7 @@ fn try_add(
         let mut note = BackendNote::load(&volume.namespace, &twin.id).map_err(failed)?;
         note.url.get_or_insert_with(|| twin.without_auth().url);
         note.store(&volume.namespace, &twin.id).map_err(failed)?;
-        return relocate(volume, &twin.moved_to(&wanted), mountpoint).map(Addition::Done);
+        return relocate(volume, &twin.moved_to(&requested), mountpoint).map(Addition::Done);
     }
 
     let spec = with_completeness(volume, spec?.pinned_if_removable(opened.id()), replaced)?;
@@ -275,10 +273,9 @@ fn relocate(
     {
         let _membership_lock = volume.registry.arrange();
         let mut specs = volume.registry.specs();
-        specs
-            .iter_mut()
-            .filter(|other| other.id == spec.id)
-            .for_each(|other| other.clone_from(spec));
+        for other in specs.iter_mut().filter(|other| other.id == spec.id) {
+            other.clone_from(spec);
+        }
         Config::set_backends(&volume.dir, &specs).map_err(failed)?;
         volume.registry.change(spec.clone(), Ok(wrap_backend(volume, opened, spec)));
     }
@@ -343,8 +340,8 @@ fn change_settings(
     let changed = changed.pinned_if_removable(volume.registry.markers().get(&id).copied());
 
     // Repeating encrypt=1 sets up a backend whose URL was edited by hand.
-    let converts = changed.is_encrypted()
-        && (!spec.is_encrypted() || values.contains_key("encrypt") && changed == *spec);
+    let repeats_encrypt = values.contains_key("encrypt") && changed == *spec;
+    let converts = changed.is_encrypted() && (!spec.is_encrypted() || repeats_encrypt);
     if changed == *spec && !converts {
         return Ok(ChangedBackend {
             id,
@@ -359,20 +356,22 @@ fn change_settings(
     let read_only =
         volume.registry.statuses().iter().any(|other| other.id == id && other.read_only);
     let read_only = read_only || volume.registry.write_refusal().is_some();
-    let wanted = if read_only { changed.read_only() } else { changed.clone() };
+    let requested = if read_only { changed.read_only() } else { changed.clone() };
     let changes_lock = values.keys().any(|key| key.starts_with("lock"));
-    if changes_lock && let Some(lock) = object_lock(&wanted).map_err(failed)? {
+    if changes_lock && let Some(lock) = object_lock(&requested).map_err(failed)? {
         volume.bridge.block_on(lock.test()).map_err(unchanged)?;
     }
 
-    if converts && wanted.is_read_only() {
-        return Err(usage(format!("backend `{id}` is read-only, so it cannot be encrypted")));
-    } else if converts {
+    let mut unencrypted = None;
+    if converts {
+        if requested.is_read_only() {
+            return Err(usage(format!("backend `{id}` is read-only, so it cannot be encrypted")));
+        }
         super::encryption::start_conversion(volume, &changed)?;
+        unencrypted = volume.registry.get(&id).map(|old| Arc::downgrade(&old));
     }
 
-    let unencrypted = volume.registry.get(&id).filter(|_| converts).map(|old| Arc::downgrade(&old));
-    let opened = match connect::open_backend(&wanted, &volume.dir, mountpoint, false)? {
+    let opened = match connect::open_backend(&requested, &volume.dir, mountpoint, false)? {
         Err(error) if volume.registry.get(&id).is_some() => return Err(unchanged(error)),
         opened => opened.map(|opened| wrap_backend(volume, opened, &changed)),
     };
@@ -437,6 +436,37 @@ fn shares_domain(volume: &Volume, id: &BackendId) -> Option<BackendId> {
         .find(|other| other != id && volume.registry.domain_of(other).as_ref() == Some(&domain))
 }
 
+/// Finds the pins on backend `id` that have no verified, readable replica elsewhere. Returns their
+/// number, and the first of them.
+fn find_last_copies(volume: &Volume, id: &BackendId) -> Result<(u64, HashMap<Cid, Harm>)> {
+    let locations = volume.replicator.machine().locations();
+    let is_verified = |copy: &CopyRecord| match locations.standing(copy) {
+        Some((number, Standing::Good)) => copy.is_proven() && locations.all[number].readable,
+        _ => false,
+    };
+
+    let mut after = None;
+    let mut count = 0;
+    let mut lost = HashMap::new();
+    loop {
+        let page = volume.namespace.contents_page(after.as_ref(), 1024).map_err(failed)?;
+        let Some((last, _)) = page.last() else { return Ok((count, lost)) };
+        after = Some(*last);
+
+        for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
+            let is_here = record.good_copies().any(|copy| copy.backend == *id);
+            let is_elsewhere =
+                record.copies.iter().any(|copy| copy.backend != *id && is_verified(copy));
+            if is_here && !is_elsewhere {
+                count += 1;
+                if lost.len() < MAX_LISTED_CONTENTS {
+                    lost.insert(*root, Harm::Lost);
+                }
+            }
+        }
+    }
+}
+
 impl Operation for RemoveBackend {
     fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<RemovedBackend> {
         let id = known_backend(volume, &self.id)?;
@@ -449,7 +479,14 @@ impl Operation for RemoveBackend {
         }
 
         if volume.registry.voting.needs(&id) && !force {
-            return Err(busy(format!("cannot remove `{id}`: the other voting stores that are in sync would be no majority")).with_hint("first bring back or remove the store that is not in sync; see `cairn cluster status`"));
+            let problem = format!(
+                "cannot remove `{id}`: the other voting stores that are in sync would be no \
+                 majority"
+            );
+            return Err(busy(problem).with_hint(
+                "first bring back or remove the store that is not in sync; see `cairn cluster \
+                 status`",
+            ));
         }
 
         if volume.registry.is_local_cache() && volume.registry.specs().len() == 1 && !force {
@@ -460,33 +497,7 @@ impl Operation for RemoveBackend {
             )));
         }
 
-        // Find the pins that have no verified, readable replica elsewhere.
-        let locations = volume.replicator.machine().locations();
-        let is_verified = |copy: &CopyRecord| match locations.standing(copy) {
-            Some((number, Standing::Good)) => copy.is_proven() && locations.all[number].readable,
-            _ => false,
-        };
-
-        let mut after = None;
-        let mut last_copies = 0u64;
-        let mut lost = HashMap::new();
-        loop {
-            let page = volume.namespace.contents_page(after.as_ref(), 1024).map_err(failed)?;
-            let Some((last, _)) = page.last() else { break };
-            after = Some(*last);
-            for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
-                let holds = record.good_copies().any(|copy| copy.backend == id);
-                if holds
-                    && !record.copies.iter().any(|copy| copy.backend != id && is_verified(copy))
-                {
-                    last_copies += 1;
-                    if lost.len() < MAX_LISTED_CONTENTS {
-                        lost.insert(*root, Harm::Lost);
-                    }
-                }
-            }
-        }
-
+        let (last_copies, lost) = find_last_copies(volume, &id)?;
         let (paths, _) = super::loss::paths(volume, &lost)?;
         let paths: Vec<String> = paths.into_iter().map(|(_, path)| path).collect();
         if last_copies > 0 && !force {
@@ -504,7 +515,7 @@ impl Operation for RemoveBackend {
 
         let versions = Evacuation::new(&volume.replicator).only_at(std::slice::from_ref(&id));
         let versions = versions.map_err(failed)?;
-        if let Some(held) = super::drain::describe_versions(versions).filter(|_| !force) {
+        if !force && let Some(held) = super::drain::describe_versions(versions) {
             return Err(busy(format!(
                 "backend `{id}` holds {held}; move them first (`cairn backend drain {id} --wait`), \
                  or use --force to abandon them"

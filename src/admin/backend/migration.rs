@@ -187,13 +187,11 @@ fn refuse_overlapping_job(volume: &Volume, ids: &[&BackendId]) -> Result<()> {
         ids.is_empty() || record.kind == MoveKind::Rebalance || ids.iter().any(involved)
     });
 
-    other.map_or(Ok(()), |(_, record, _)| {
-        Err(busy(format!(
-            "`{}` is in progress; wait for it to finish (see `cairn status`), or cancel it with \
-             --stop",
-            job_name(record)
-        )))
-    })
+    let Some((_, record, _)) = other else { return Ok(()) };
+    Err(busy(format!(
+        "`{}` is in progress; wait for it to finish (see `cairn status`), or cancel it with --stop",
+        job_name(record)
+    )))
 }
 
 fn is_same_job(a: &MoveRecord, b: &MoveRecord) -> bool {
@@ -261,7 +259,7 @@ fn wait_until_moved(
     let offline_worker = (!volume.is_served()).then(|| MigrationWorker::new(volume));
     let mut last = None;
     let mut progressed_at = Instant::now();
-    let mut most = 0;
+    let mut most_remaining = 0;
     let mut known = (job.clone(), MoveReport::default());
     loop {
         volume.replicator.flush_batches();
@@ -277,48 +275,50 @@ fn wait_until_moved(
         };
 
         let bytes = volume.replicator.progress().bytes_sent;
-        most = most.max(report.contents);
+        most_remaining = most_remaining.max(report.contents);
         let done = record.contents;
         let pace = pace_suffix(volume.replicator.pace());
-        let total = if record.kind == MoveKind::Replace { done + report.contents } else { most };
+        let total =
+            if record.kind == MoveKind::Replace { done + report.contents } else { most_remaining };
         let what =
             format!("copies moved ({}), {}{pace}", job_name(&record), ByteSize(record.bytes));
         progress(ProgressReport { what, done, total: Some(total.max(done)) });
 
         let state = Some((record.clone(), report.clone(), bytes));
         if state != last {
-            (last, progressed_at) = (state, Instant::now());
+            last = state;
+            progressed_at = Instant::now();
         }
 
         known = (record, report);
         Interruption::of_client(volume, client).stop("the wait")?;
         if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(STEP_INTERVAL) {
-            let mut reasons: Vec<String> = known
-                .1
-                .waits
-                .iter()
-                .map(|(reason, n)| {
-                    format!(
-                        "{} waiting: {}",
-                        counted(*n, "file is", "files are"),
-                        plain_reason(reason)
-                    )
-                })
-                .collect();
-
-            if job.kind == MoveKind::Replace {
-                let left = Evacuation::new(&volume.replicator).only_at(job.from.as_slice());
-                reasons.extend(super::drain::describe_versions(left.map_err(failed)?));
-            }
-
-            let rows = volume.namespace.queue_page(None, 64).map_err(failed)?;
-            let row = rows.into_iter().map(|(_, row)| row.last_error).find(|e| !e.is_empty());
+            let (record, report) = &known;
             let text = format!(
                 "`{}` has stalled ({}); it continues in the background, or cancel it with --stop",
-                job_name(&known.0),
-                reasons.into_iter().chain(row).collect::<Vec<_>>().join("; ")
+                job_name(record),
+                stall_reasons(volume, job, report)?.join("; ")
             );
             return Err(Error::new(ErrorCode::Degraded, text));
         }
     }
+}
+
+/// Lists what a job is waiting for.
+fn stall_reasons(volume: &Volume, job: &MoveRecord, report: &MoveReport) -> Result<Vec<String>> {
+    let mut reasons = Vec::new();
+    for (reason, count) in &report.waits {
+        let files = counted(*count, "file is", "files are");
+        reasons.push(format!("{files} waiting: {}", plain_reason(reason)));
+    }
+
+    if job.kind == MoveKind::Replace {
+        let left = Evacuation::new(&volume.replicator).only_at(job.from.as_slice());
+        reasons.extend(super::drain::describe_versions(left.map_err(failed)?));
+    }
+
+    let rows = volume.namespace.queue_page(None, 64).map_err(failed)?;
+    let mut errors = rows.into_iter().map(|(_, row)| row.last_error);
+    reasons.extend(errors.find(|error| !error.is_empty()));
+    Ok(reasons)
 }

@@ -28,16 +28,17 @@ pub(super) fn prepare(
     url: &str,
     replaced: Option<&BackendId>,
 ) -> Result<Option<NewDisk>> {
-    let wanted = BackendSpec::parse(url, &[]).map_err(usage)?;
-    let Some(path) = wanted.path().filter(|_| !wanted.options().as_is) else {
+    let requested = BackendSpec::parse(url, &[]).map_err(usage)?;
+    let Some(path) = requested.path() else { return Ok(None) };
+    if requested.options().as_is {
         return Ok(None);
-    };
+    }
 
     let _membership_lock = volume.registry.arrange();
     let mut specs = volume.registry.specs();
     let markers = volume.registry.markers();
     let mut earlier = Vec::new();
-    for spec in specs.iter_mut().filter(|spec| spec.is_same_backend(&wanted)) {
+    for spec in specs.iter_mut().filter(|spec| spec.is_same_backend(&requested)) {
         if pinned_disk(&spec.url).is_none() {
             let Some(marker) = markers.get(&spec.id) else { return Ok(None) };
             *spec = spec.pinned(*marker);
@@ -65,7 +66,7 @@ pub(super) fn prepare(
         inherited = inherited.without("domain");
     }
 
-    let new = inherited.moved_to(&wanted.unpinned());
+    let new = inherited.moved_to(&requested.unpinned());
     if model.is_encrypted() && !new.mentions_encryption() {
         return Err(usage(format!(
             "backend \"{}\" is encrypted, and these settings rule that out",
@@ -76,9 +77,8 @@ pub(super) fn prepare(
 
     Config::set_backends(&volume.dir, &specs).map_err(failed)?;
     for spec in &earlier {
-        volume
-            .registry
-            .change(spec.clone(), Err(Condition::Unplugged.error("another disk is at its path")));
+        let unplugged = Condition::Unplugged.error("another disk is at its path");
+        volume.registry.change(spec.clone(), Err(unplugged));
     }
 
     let marker = open_plain(&new, true).map_err(failed)?.backend.id();
@@ -96,9 +96,9 @@ fn require_mounted_disk(path: &Path, volume: &Path, known: &BackendId) -> Result
     if !volume.canonicalize().map_err(failed)?.starts_with(point) {
         return Ok(());
     }
-    Err(usage(format!(
-        "{} is already a backend of this volume, as \"{known}\", and no disk is mounted there\n\
-         hint: mount that disk or a new one, or choose another directory",
-        printable(&path.to_string_lossy())
-    )))
+    let shown = printable(&path.to_string_lossy());
+    let problem = format!(
+        "{shown} is already a backend of this volume, as \"{known}\", and no disk is mounted there"
+    );
+    Err(usage(problem).with_hint("mount that disk or a new one, or choose another directory"))
 }

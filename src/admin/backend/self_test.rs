@@ -82,7 +82,7 @@ impl Operation for TestBackend {
         let spec = BackendSpec::parse(&self.url, &[]).map_err(usage)?;
         crate::backends::forget_rejected_passwords();
         let Some(known) =
-            volume.registry.specs().into_iter().find(|one| one.is_same_backend(&spec))
+            volume.registry.specs().into_iter().find(|known| known.is_same_backend(&spec))
         else {
             return self_test(&self.url, self.make);
         };
@@ -90,7 +90,7 @@ impl Operation for TestBackend {
         // A backend of the volume is never initialized again, which would hide an unmounted disk,
         // and a read-only one is not written to.
         let statuses = volume.registry.statuses();
-        let read_only = statuses.iter().any(|one| one.id == known.id && one.read_only);
+        let read_only = statuses.iter().any(|status| status.id == known.id && status.read_only);
         let as_opened = if read_only { spec.read_only() } else { spec.clone() };
         let as_opened = if known.is_encrypted() { as_opened.encrypted() } else { as_opened };
         let keys = Some(KeyStore::of_volume(&volume.dir));
@@ -210,7 +210,7 @@ fn repair_test(backend: &dyn Backend, steps: &mut Steps) -> Result<()> {
         backend.presence(&cids).await
     };
     let presence = steps.step("collect", collect)?;
-    let is_gone = !presence.iter().any(|one| matches!(one, Presence::Present(_)));
+    let is_gone = !presence.iter().any(|state| matches!(state, Presence::Present(_)));
     steps.expect(is_gone, "blocks are still present after they were deleted")
 }
 
@@ -248,7 +248,9 @@ fn read_test(backend: &dyn Backend, steps: &mut Steps) -> Result<()> {
     let list = async {
         let mut page = backend.list(None, 1).await?;
         // Pages that contain only foreign files are empty, so continue until a block appears.
-        while let (true, Some(next)) = (page.blocks.is_empty(), page.next.take()) {
+        while page.blocks.is_empty()
+            && let Some(next) = page.next.take()
+        {
             page = backend.list(Some(&next), 1).await?;
         }
         Ok(page.blocks.into_iter().next())

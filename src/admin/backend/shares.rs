@@ -18,11 +18,12 @@ impl Shares {
 
     /// Backends that take no copies at all, or that are leaving, are not included.
     pub fn under(volume: &Volume, policy: &Policy) -> Self {
-        let places = volume.registry.locations();
+        let locations = volume.registry.locations();
         let is_share = |spec: &BackendSpec| {
-            let takes_copies =
-                places.get(&spec.id).is_some_and(|one| one.holds_copies() && !one.draining);
-            takes_copies && !spec.is_read_only() && !places.gets_every_file(&spec.id, policy)
+            let takes_copies = locations
+                .get(&spec.id)
+                .is_some_and(|location| location.holds_copies() && !location.draining);
+            takes_copies && !spec.is_read_only() && !locations.gets_every_file(&spec.id, policy)
         };
         Self(volume.registry.specs().into_iter().filter(is_share).map(|spec| spec.id).collect())
     }
@@ -54,12 +55,12 @@ pub(crate) fn status_note(volume: &Volume) -> Option<String> {
     let policy = volume.policy_in_effect();
     let shares = Shares::under(volume, &policy);
     let specs = volume.registry.specs();
-    let unasked = specs.iter().filter(|spec| {
+    let unintended = specs.iter().filter(|spec| {
         shares.0.contains(&spec.id)
             && spec.options().complete.is_none()
             && !policy.exclude.contains(&spec.id)
     });
-    describe(&unasked.map(|spec| &spec.id).collect::<Vec<_>>(), &policy)
+    describe(&unintended.map(|spec| &spec.id).collect::<Vec<_>>(), &policy)
 }
 
 fn describe(ids: &[&BackendId], policy: &Policy) -> Option<String> {

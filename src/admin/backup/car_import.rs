@@ -129,7 +129,7 @@ fn scan(
     };
     let total: Option<u64> = inputs.iter().map(size_of).sum();
     let mut scanner = Scanner::new(spool_dir, allowance).tolerating(tolerance);
-    let mut before = 0;
+    let mut scanned_bytes = 0;
     for path in inputs {
         // An import that waits for a pipe must still notice an interruption.
         let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path);
@@ -140,19 +140,21 @@ fn scan(
         let mut duplicate = file.try_clone().map_err(failed)?;
         let size = size_of(path);
         let mut input = Interruptible { file, allowance };
-        let added =
-            scanner.add(&mut input, size.map(|_| Rereadable::Path(path.clone())), &mut |blocks| {
-                progress(match total.and_then(|_| duplicate.stream_position().ok()) {
-                    Some(done) => {
-                        ProgressReport { what: "bytes checked".into(), done: before + done, total }
-                    }
-                    None => {
-                        ProgressReport { what: "blocks checked".into(), done: blocks, total: None }
-                    }
-                });
+        let mut on_block = |blocks| {
+            let position = if total.is_some() { duplicate.stream_position().ok() } else { None };
+            progress(match position {
+                Some(done) => ProgressReport {
+                    what: "bytes checked".into(),
+                    done: scanned_bytes + done,
+                    total,
+                },
+                None => ProgressReport { what: "blocks checked".into(), done: blocks, total: None },
             });
+        };
+        let rereadable = size.is_some().then(|| Rereadable::Path(path.clone()));
+        let added = scanner.add(&mut input, rereadable, &mut on_block);
 
-        before += size.unwrap_or(0);
+        scanned_bytes += size.unwrap_or(0);
         if inputs.len() == 1 {
             added.map_err(archive_error)?;
         } else if let Err(error) = added.and_then(|()| scanner.require_intact()) {
@@ -283,16 +285,22 @@ impl Builder<'_, '_, '_> {
         let mut add_block = |cid, data| intake.borrow_mut().add(Block { cid, data }).map_err(stop);
         let mut execute = |step| self.execute(step).map_err(|error| stop(error).into());
         let walked = tree.walk(None, Some(&mut add_block), &mut execute);
-        failure.into_inner().map_or(Ok(()), Err)?;
+        if let Some(error) = failure.into_inner() {
+            return Err(error);
+        }
         let notes = walked.map_err(archive_error)?;
         intake.borrow_mut().flush()?;
 
         let archive = self.job.archive;
+        // A tree with gaps has another CID.
+        let root = if self.damaged.count == 0 {
+            archive.wide_roots().first().map(ToString::to_string)
+        } else {
+            None
+        };
         Ok(ImportedTree {
             path: String::new(),
-            // A tree with gaps has another CID.
-            cid: (archive.wide_roots().first().map(ToString::to_string))
-                .filter(|_| self.damaged.count == 0),
+            cid: root,
             nodes: self.nodes,
             blocks: archive.blocks(),
             car_files: tree.car_files(),
@@ -314,9 +322,9 @@ impl Builder<'_, '_, '_> {
             }
             Step::Make { place: None, node, .. } => {
                 let (parent, hidden) = self.top;
-                return self
-                    .make(parent, hidden, node)
-                    .inspect(|_| vfs.names_changed_behind(parent));
+                let ino = self.make(parent, hidden, node)?;
+                vfs.names_changed_behind(parent);
+                return Ok(ino);
             }
             Step::Link { parent, name, node, .. } => {
                 vfs.link(Ino(node), Ino(parent), &name).map_err(cannot_import)?;

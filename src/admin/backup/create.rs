@@ -108,6 +108,6 @@ pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result
         failed(format!("backup {} is stored, but not all of it is locked: {error}", created.id))
     })?;
     created.locked_until =
-        renewed.map(|one| humantime::format_rfc3339_seconds(one.until()).to_string());
+        renewed.map(|renewal| humantime::format_rfc3339_seconds(renewal.until()).to_string());
     Ok(created)
 }

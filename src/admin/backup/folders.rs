@@ -19,6 +19,8 @@ pub(crate) const OPERATIONS: &[Registered] =
 
 /// Number of entries of a folder that are examined for targets.
 const MAX_NESTED: usize = 1000;
+/// The hint for a folder that cannot be found or created.
+const CHECK_PATH: &str = "check the path, and that its disk is mounted";
 
 impl Operation for AddBackupFolder {
     fn run(self, context: Context<'_>) -> Result<()> {
@@ -31,18 +33,14 @@ impl Operation for AddBackupFolder {
         let location = Location::Directory(path.clone());
         job.refuse_own_directory(&location)?;
         if self.must_exist && Repository::encryption_at(&location)?.is_none() {
-            return Err(usage(format!(
-                "there are no backups in {location}\nhint: check the path, and that its disk is mounted"
-            )));
+            return Err(usage(format!("there are no backups in {location}")).with_hint(CHECK_PATH));
         }
 
         // Parents are never created: they may be the mountpoint of an absent disk.
         if let Err(error) = std::fs::DirBuilder::new().mode(0o700).create(&path)
             && error.kind() != ErrorKind::AlreadyExists
         {
-            return Err(usage(format!(
-                "cannot create {location}: {error}\nhint: check the path, and that its disk is mounted"
-            )));
+            return Err(usage(format!("cannot create {location}: {error}")).with_hint(CHECK_PATH));
         }
 
         // Tokens may use everything below a backup folder, so it must hold nothing else.
@@ -50,9 +48,8 @@ impl Operation for AddBackupFolder {
         let mut entries =
             entries.map_err(|error| usage(format!("cannot read {location}: {error}")))?;
         if entries.next().is_some() && Repository::encryption_at(&location)?.is_none() {
-            return Err(usage(format!(
-                "{location} is neither empty nor a backup target\nhint: name a new folder inside it"
-            )));
+            return Err(usage(format!("{location} is neither empty nor a backup target"))
+                .with_hint("name a new folder inside it"));
         }
 
         let mut folders = settings(job.volume)?.backup.folders;
@@ -73,19 +70,19 @@ impl Operation for AddBackupFolder {
 }
 
 fn nested_targets(folder: &Path) -> std::io::Result<Vec<String>> {
-    let mut found = Vec::new();
+    let mut targets = Vec::new();
     for entry in folder.read_dir()?.take(MAX_NESTED) {
         let entry = entry?;
-        // A directory that cannot be read, such as `lost+found`, is no usable target.
+        // A directory that cannot be read, such as `lost+description`, is no usable target.
         if entry.file_type()?.is_dir()
             && Repository::exists(&Location::Directory(entry.path())).unwrap_or(false)
         {
-            found.extend(entry.path().to_str().map(str::to_owned));
+            targets.extend(entry.path().to_str().map(str::to_owned));
         }
     }
 
-    found.sort();
-    Ok(found)
+    targets.sort();
+    Ok(targets)
 }
 
 impl Operation for DescribeTarget {
@@ -94,7 +91,7 @@ impl Operation for DescribeTarget {
         let (location, credentials) = locate(job.volume, &self.target)?;
         job.refuse_own_directory(&location)?;
         let encryption = Repository::encryption_at(&location)?;
-        let mut found = TargetDescription {
+        let mut description = TargetDescription {
             location: location.to_string(),
             needs_key: match encryption {
                 Some(Encryption::Passphrase) => credentials.passphrase.is_none(),
@@ -107,14 +104,15 @@ impl Operation for DescribeTarget {
         };
 
         if let Location::Directory(path) = &location {
-            let device =
-                |path: &Path| path.ancestors().find_map(|one| Some(one.metadata().ok()?.dev()));
-            found.is_on_volume_disk = device(path) == device(&job.volume.dir);
-            if found.encryption.is_none() && path.is_dir() {
-                found.nested = nested_targets(path).map_err(failed)?;
+            let device = |path: &Path| {
+                path.ancestors().find_map(|ancestor| Some(ancestor.metadata().ok()?.dev()))
+            };
+            description.is_on_volume_disk = device(path) == device(&job.volume.dir);
+            if description.encryption.is_none() && path.is_dir() {
+                description.nested = nested_targets(path).map_err(failed)?;
             }
         }
 
-        Ok(found)
+        Ok(description)
     }
 }

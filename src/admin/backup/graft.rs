@@ -11,7 +11,7 @@ use crate::archive::backup::error::{BackupError, catch_damage};
 use crate::archive::backup::restore::graft::{Graft, GraftChange, GraftFailure};
 use crate::archive::{Allowance, Interruptible};
 use crate::content::ContentError;
-use crate::metadata::{NewNode, SetAttributes};
+use crate::metadata::{NewNode, Origin, SetAttributes};
 use crate::protocol::block_pipe::request_block;
 use crate::protocol::operations::backup::MakeGrafts;
 use crate::types::error::{Result, failed, usage};
@@ -52,20 +52,32 @@ impl Grafter<'_> {
                 }
             }
             GraftChange::Origin { origin, blocks } => {
-                let found = self.volume.vfs.resolve(&names);
-                let found = found.and_then(|ino| Ok((ino, self.volume.vfs.attributes(ino)?.kind)));
-                match (found, blocks) {
-                    (Ok((ino, FileKind::Directory)), Some(root)) => {
-                        self.copy(ino, &root, Role::DirectoryNodes(origin))
-                    }
-                    (Ok(_), Some(_)) => Ok(Err(refused("it is no longer a directory"))),
-                    (Ok((ino, _)), None) => {
-                        Ok(self.making.set_origin(ino, &origin, None).map_err(refused))
-                    }
-                    (Err(error), _) => Ok(Err(refused(error))),
-                }
+                self.set_origin(&names, origin, blocks.as_deref())
             }
         }
+    }
+
+    /// Records where an inode was imported from. `blocks` is the root of a directory's block file.
+    fn set_origin(
+        &mut self,
+        names: &[Name],
+        origin: Origin,
+        blocks: Option<&str>,
+    ) -> Result<Outcome> {
+        let vfs = &self.volume.vfs;
+        let resolved = vfs.resolve(names).and_then(|ino| Ok((ino, vfs.attributes(ino)?.kind)));
+        let (ino, kind) = match resolved {
+            Ok(resolved) => resolved,
+            Err(error) => return Ok(Err(refused(error))),
+        };
+
+        let Some(root) = blocks else {
+            return Ok(self.making.set_origin(ino, &origin, None).map_err(refused));
+        };
+        if kind != FileKind::Directory {
+            return Ok(Err(refused("it is no longer a directory")));
+        }
+        self.copy(ino, root, Role::DirectoryNodes(origin))
     }
 
     fn create_file(

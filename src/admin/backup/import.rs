@@ -78,7 +78,8 @@ impl Builder<'_, '_> {
     /// Creates one name. Fails with `Damaged` if the backup cannot supply it.
     fn add(
         &mut self,
-        place: (Ino, &Name),
+        parent: Ino,
+        name: &Name,
         entry: &Entry,
         path: &[u8],
         progress: Progress<'_>,
@@ -86,20 +87,16 @@ impl Builder<'_, '_> {
         let fail =
             |error: VfsError| BackupError::Failed(format!("{}: {error}", printable_path(path)));
         let volume = self.volume;
-        let (parent, name) = place;
         if let Some(known) = entry.link.and_then(|link| self.links.get(&link)) {
-            return overriding_flags(|| volume.vfs.link(*known, parent, name))
-                .map(|_| *known)
-                .map_err(fail);
+            overriding_flags(|| volume.vfs.link(*known, parent, name)).map_err(fail)?;
+            return Ok(*known);
         }
 
         let mut xattrs = Vec::new();
         for (name, value) in &entry.xattrs {
             let value = BASE64.decode(value.as_bytes());
-            xattrs.push((
-                unescape_name(name),
-                value.map_err(|e| BackupError::Damaged(e.to_string()))?,
-            ));
+            let value = value.map_err(|error| BackupError::Damaged(error.to_string()))?;
+            xattrs.push((unescape_name(name), value));
         }
 
         let node = NewNode {
@@ -135,7 +132,7 @@ impl Builder<'_, '_> {
             return Err(error);
         }
 
-        let block_file = entry.data().filter(|_| entry.kind == FileKind::Directory);
+        let block_file = if entry.kind == FileKind::Directory { entry.data() } else { None };
         match (entry.origin.clone(), block_file) {
             (Some(origin), Some(file)) => {
                 let copied = self.copy(ino, &file, Role::DirectoryNodes(origin), progress);
@@ -146,7 +143,10 @@ impl Builder<'_, '_> {
             (Some(origin), None) => self.making.set_origin(ino, &origin, None).map_err(fail)?,
             (None, _) => {}
         }
-        self.links.extend(entry.link.map(|link| (link, ino)));
+
+        if let Some(link) = entry.link {
+            self.links.insert(link, ino);
+        }
         Ok(ino)
     }
 
@@ -177,9 +177,9 @@ impl Builder<'_, '_> {
             progress("bytes restored", self.loaded_bytes, None)?;
             match visit {
                 Visit::Entry(name, entry) => {
-                    let place = (parent, name.as_ref().unwrap_or(top_name));
+                    let new_name = name.as_ref().unwrap_or(top_name);
                     let is_directory = entry.kind == FileKind::Directory;
-                    match catch_damage(self.add(place, &entry, &walk.path, progress))? {
+                    match catch_damage(self.add(parent, new_name, &entry, &walk.path, progress))? {
                         Ok(ino) if is_directory => {
                             ancestors.push(std::mem::replace(&mut parent, ino));
                         }
@@ -225,7 +225,7 @@ impl Operation for ImportBackup {
         let spool = Spool::new(&volume.dir).map_err(failed)?;
         let interruption = Interruption::of_client(volume, job.client);
         let (quotas, path) =
-            create_atomically(volume, job.mountpoint, &to, spool, |making, place| {
+            create_atomically(volume, job.mountpoint, &to, spool, |making, (parent, name)| {
                 let mut builder = Builder {
                     volume,
                     making,
@@ -238,10 +238,7 @@ impl Operation for ImportBackup {
                 };
 
                 let walk = Walk::new(&self.path, top);
-                job.run("the restore", |progress| {
-                    let (parent, name) = place;
-                    builder.build(walk, parent, name, progress)
-                })?;
+                job.run("the restore", |progress| builder.build(walk, parent, name, progress))?;
                 Ok(builder.quotas)
             })?;
         drop(browser);

@@ -102,7 +102,7 @@ impl<'i> Intake<'i> {
         source: Source<'_>,
     ) -> Result<Result<(), ContentError>> {
         if self.is_short_of_disk {
-            self.flush_and_make_room()?;
+            self.flush_and_await_space()?;
         }
         if let Some(content) = self.repeated_file(root)? {
             return self.attach(ino, content, role).map(Ok);
@@ -111,7 +111,9 @@ impl<'i> Intake<'i> {
         let file = matches!(role, Role::Data(_)).then_some(ino);
         let mut copier = Copier { intake: self, source, file, failure: None };
         let visited = visit_file(root, &mut copier);
-        copier.failure.map_or(Ok(()), Err)?;
+        if let Some(error) = copier.failure {
+            return Err(error);
+        }
         let measured = match visited {
             Ok(measured) => measured,
             Err(error) => return Ok(Err(error)),
@@ -135,9 +137,13 @@ impl<'i> Intake<'i> {
     /// Returns the content at `root` if this intake has stored it, and a file still keeps it.
     fn repeated_file(&self, root: &Cid) -> Result<Option<GraftContent>> {
         let Some(content) = self.recent_files.get(root) else { return Ok(None) };
-        let is_kept = self.pending.iter().any(|one| one.content.link.cid == *root)
-            || self.volume.namespace.content(root).map_err(failed)?.is_some_and(|one| one.refs > 0);
-        Ok(is_kept.then(|| content.clone()))
+        if self.pending.iter().any(|pending| pending.content.link.cid == *root) {
+            return Ok(Some(content.clone()));
+        }
+
+        let record = self.volume.namespace.content(root).map_err(failed)?;
+        let is_referenced = record.is_some_and(|record| record.refs > 0);
+        Ok(is_referenced.then(|| content.clone()))
     }
 
     /// Stores one block of a content, which must be attached before anything else is.
@@ -152,7 +158,7 @@ impl<'i> Intake<'i> {
     pub fn attach(&mut self, ino: Ino, content: GraftContent, role: Role) -> Result<()> {
         self.pending.push(Pending { ino, content, role });
         if self.is_short_of_disk {
-            self.flush_and_make_room()
+            self.flush_and_await_space()
         } else if self.pending.len() >= SYNC_FILES || self.unsynced_bytes >= SYNC_BYTES {
             self.flush()
         } else {
@@ -188,6 +194,7 @@ impl<'i> Intake<'i> {
         if bytes == 0 {
             return Ok(());
         }
+        debug_assert!(self.guard.is_some(), "blocks are stored without protection from GC");
 
         vfs.admit_to_disk(bytes).map_err(|error| {
             cannot_store(error).with_hint(format!(
@@ -202,8 +209,8 @@ impl<'i> Intake<'i> {
         Ok(())
     }
 
-    /// Waits as a write does: until a cache has room, or has shown that it can evict nothing.
-    fn flush_and_make_room(&mut self) -> Result<()> {
+    /// Waits as a write does: until a cache has free space, or has shown that it can evict nothing.
+    fn flush_and_await_space(&mut self) -> Result<()> {
         self.flush()?;
         self.is_short_of_disk = false;
 
@@ -222,7 +229,7 @@ impl<'i> Intake<'i> {
         Ok(())
     }
 
-    /// Gives a file that is still arriving its beginning as content, and waits for room.
+    /// Gives a file that is still arriving its beginning as content, and waits for free space.
     fn commit_prefix(&mut self, ino: Ino, prefix: &[Subtree]) -> Result<()> {
         let mut nodes = Vec::new();
         let mut sink = |cid, data| {
@@ -238,7 +245,7 @@ impl<'i> Intake<'i> {
         nodes.into_iter().try_for_each(|node| self.add(node))?;
         let content = GraftContent { link, blocks, profile: FOREIGN.into() };
         self.pending.push(Pending { ino, content, role: Role::Data(SetAttributes::default()) });
-        self.flush_and_make_room()
+        self.flush_and_await_space()
     }
 
     /// Returns the length of a leaf that this intake has stored, if the store still has it.
@@ -299,10 +306,11 @@ impl FileVisitor for Copier<'_, '_> {
     }
 
     fn reach(&mut self, prefix: &[Subtree]) -> Result<(), ContentError> {
-        let has_data = || prefix.iter().any(|part| part.link.size > 0);
-        let Some(ino) = self.file.filter(|_| self.intake.is_short_of_disk && has_data()) else {
+        let Some(ino) = self.file else { return Ok(()) };
+        if !self.intake.is_short_of_disk || prefix.iter().all(|part| part.link.size == 0) {
             return Ok(());
-        };
+        }
+
         let committed = self.intake.commit_prefix(ino, prefix);
         self.stop_on(committed)
     }

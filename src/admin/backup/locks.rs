@@ -42,7 +42,9 @@ impl Record {
 
     fn is_due(&self, now: SystemTime) -> bool {
         match &self.failure {
-            Some((at, _)) => !now.duration_since(*at).is_ok_and(|age| age < RETRY_DELAY),
+            Some((failed_at, _)) => {
+                !now.duration_since(*failed_at).is_ok_and(|age| age < RETRY_DELAY)
+            }
             None => self.renewed.is_none_or(|renewed| renewed.due() <= now),
         }
     }
@@ -72,15 +74,14 @@ fn with_lock<T>(
 
 /// Fails unless the store of a target with `lock=` has a lock that works.
 pub(crate) fn test_lock(target: &Location) -> Result<()> {
-    let locked = spec_of(target).filter(BackendSpec::is_locked);
-    locked.map_or(Ok(()), |spec| with_lock(&spec.url, async |lock| lock.test().await))
+    let Some(spec) = spec_of(target).filter(BackendSpec::is_locked) else { return Ok(()) };
+    with_lock(&spec.url, async |lock| lock.test().await)
 }
 
 /// Renews the locks of a target.
 pub(crate) fn renew(target: &Location) -> Result<Renewed> {
-    with_lock(&locked_url(target)?.ok_or_else(|| usage(NOT_LOCKED))?, async |lock| {
-        lock.renew().await
-    })
+    let url = locked_url(target)?.ok_or_else(|| usage(NOT_LOCKED))?;
+    with_lock(&url, async |lock| lock.renew().await)
 }
 
 /// Makes a target forget its lock. Returns whether it had one.
@@ -107,8 +108,14 @@ impl LockedTargets {
     fn renew_and_note(&self, name: &str, mut record: Record) -> Result<Renewed> {
         let existed = self.0.contains(name);
         let result = renew(&Location::Backend(record.url.clone()));
-        record.renewed = result.as_ref().ok().copied().or(record.renewed);
-        record.failure = result.as_ref().err().map(|error| (SystemTime::now(), error.to_string()));
+        match &result {
+            Ok(renewed) => {
+                record.renewed = Some(*renewed);
+                record.failure = None;
+            }
+            Err(error) => record.failure = Some((SystemTime::now(), error.to_string())),
+        }
+
         // The user may have stopped the renewals meanwhile.
         if !existed || self.0.contains(name) {
             self.0.note(name, &record);
@@ -146,7 +153,9 @@ impl LockedTargets {
     pub fn expiries(&self) -> Vec<LockExpiry> {
         let records = self.0.records::<Record>(RECORD_PREFIX).into_iter();
         records
-            .filter_map(|(_, one)| Some(LockExpiry::new(one.target(), one.renewed?.until())))
+            .filter_map(|(_, record)| {
+                Some(LockExpiry::new(record.target(), record.renewed?.until()))
+            })
             .collect()
     }
 

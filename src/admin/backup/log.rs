@@ -12,7 +12,7 @@ use crate::archive::backup::Location;
 use crate::backends::mount_point_of;
 use crate::protocol::operations::backup::BackupRecord;
 use crate::runtime::{if_exists, replace_file};
-use crate::types::error::{Result, not_found};
+use crate::types::error::{Result, failed, not_found};
 use crate::types::{cid, hex, printable};
 
 const BACKUP: &str = "backup.json";
@@ -55,7 +55,7 @@ impl BackupLog {
     pub(super) fn records<T: DeserializeOwned>(&self, prefix: &str) -> Vec<(String, T)> {
         let entries = std::fs::read_dir(&self.folder).into_iter().flatten().flatten();
         let mut names: Vec<String> =
-            entries.filter_map(|one| one.file_name().into_string().ok()).collect();
+            entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
         names.retain(|name| {
             name.starts_with(prefix) && Path::new(name).extension() == Some("json".as_ref())
         });
@@ -108,20 +108,18 @@ impl BackupLog {
     /// otherwise go to the disk below the empty mountpoint.
     pub fn refuse_missing_disk(&self, target: &Location) -> Result<()> {
         let Location::Directory(path) = target else { return Ok(()) };
-        let Some(known) = if_exists(std::fs::read(self.folder.join(name_of(path))))
-            .map_err(crate::types::error::failed)?
-        else {
-            return Ok(());
-        };
+        let recorded = if_exists(std::fs::read(self.folder.join(name_of(path)))).map_err(failed)?;
+        let Some(known) = recorded else { return Ok(()) };
         let known = PathBuf::from(std::ffi::OsString::from_vec(known));
-        if !mount_point_of(path).is_ok_and(|now| now != known && known.starts_with(&now)) {
+        let is_unmounted = mount_point_of(path)
+            .is_ok_and(|current| current != known && known.starts_with(&current));
+        if !is_unmounted {
             return Ok(());
         }
 
-        Err(not_found(format!(
-            "{target} no longer holds backups: no disk is mounted at {}\nhint: mount its disk, \
-                 or name another directory",
-            printable(&known.to_string_lossy())
-        )))
+        let mountpoint = printable(&known.to_string_lossy());
+        let problem =
+            format!("{target} no longer holds backups: no disk is mounted at {mountpoint}");
+        Err(not_found(problem).with_hint("mount its disk, or name another directory"))
     }
 }

@@ -53,7 +53,9 @@ impl Operation for ListBackups {
         }
 
         if let Some(id) = &self.backend {
-            listed.backups.retain(|one| one.damage.is_some() || one.backend.as_ref() == Some(id));
+            listed
+                .backups
+                .retain(|backup| backup.damage.is_some() || backup.backend.as_ref() == Some(id));
             // A backend that was removed may still have backups.
             if listed.backups.is_empty() {
                 known_location(job.volume, id)?;
@@ -74,9 +76,11 @@ impl Operation for BrowseBackup {
         }
 
         let mut entries = browser.page(&self.path, &directory, &self.after, self.limit + 1)?;
-        let more = entries.drain(self.limit.min(entries.len())..).count() > 0;
-        let last = entries.last().and_then(|entry| entry.href.rsplit('/').next());
-        let next = last.filter(|_| more).map(str::to_owned);
+        let has_more = entries.len() > self.limit;
+        entries.truncate(self.limit);
+        let last_name = entries.last().and_then(|entry| entry.href.rsplit('/').next());
+        let next = if has_more { last_name.map(str::to_owned) } else { None };
+
         let created = rfc3339(manifest.created);
         Ok(BackupDirectory { id: manifest.id, created, source: manifest.path, entries, next })
     }

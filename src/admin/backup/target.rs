@@ -37,8 +37,8 @@ pub(crate) fn find_schedule<'s>(settings: &'s Settings, name: &str) -> Result<&'
 }
 
 pub(crate) fn credentials_of(spec: &ScheduleSpec) -> Result<Credentials> {
-    let [identity, passphrase] =
-        [&spec.identity, &spec.passphrase_file].map(|f| f.as_ref().map(Path::new));
+    let identity = spec.identity.as_ref().map(Path::new);
+    let passphrase = spec.passphrase_file.as_ref().map(Path::new);
     Ok(Credentials::read(&spec.encrypt_to, identity, passphrase)?)
 }
 
@@ -55,34 +55,31 @@ fn resolved(path: &Path) -> Option<PathBuf> {
 pub(crate) fn confine(folders: &[String], text: &str) -> Result<PathBuf> {
     let denied = |text: String| Error::new(ErrorCode::Denied, text);
     let first = folders.first().ok_or_else(|| {
-        denied(
-            "no backup folder is configured, so no path can be named over HTTP\nhint: run `cairn \
-             config set backup.folders=/PATH` on the machine"
-                .into(),
-        )
+        denied("no backup folder is configured, so no path can be named over HTTP".into())
+            .with_hint("run `cairn config set backup.folders=/PATH` on the machine")
     })?;
     let path: PathBuf = Path::new(first).join(text.trim()).components().collect();
     let is_plain =
         !text.contains("://") && path.components().all(|part| part != Component::ParentDir);
 
     // The text is compared first, so that nothing outside the folders is ever accessed.
-    let Some(folder) = folders.iter().map(Path::new).find(|one| is_plain && path.starts_with(one))
+    let Some(folder) =
+        folders.iter().map(Path::new).find(|folder| is_plain && path.starts_with(folder))
     else {
-        return Err(denied(format!(
-            "{} is outside the backup folders\nhint: use a path in {}",
-            printable(text),
-            printable(&folders.join(" or "))
-        )));
+        let allowed = printable(&folders.join(" or "));
+        return Err(denied(format!("{} is outside the backup folders", printable(text)))
+            .with_hint(format!("use a path in {allowed}")));
     };
 
     let shown = printable(&path.to_string_lossy());
-    match folder.canonicalize().ok().zip(resolved(&path)) {
-        Some((folder, real)) if real.starts_with(&folder) => Ok(path),
-        Some(_) => Err(denied(format!("{shown} is a link that leads outside the backup folders"))),
-        None => Err(not_found(format!(
-            "the directory of {shown} does not exist\nhint: check that its disk is mounted"
-        ))),
+    let (Ok(real_folder), Some(real_path)) = (folder.canonicalize(), resolved(&path)) else {
+        return Err(not_found(format!("the directory of {shown} does not exist"))
+            .with_hint("check that its disk is mounted"));
+    };
+    if !real_path.starts_with(&real_folder) {
+        return Err(denied(format!("{shown} is a link that leads outside the backup folders")));
     }
+    Ok(path)
 }
 
 /// Returns the address and the keys of a target. A path gets the keys of the schedules that use it.
@@ -121,10 +118,8 @@ impl<'j> Job<'j> {
             if let Some(own) = own
                 && (path.starts_with(own) || overlaps(path, own).map_err(failed)?)
             {
-                return Err(usage(format!(
-                    "{target} overlaps the volume's own {what}\nhint: keep backups on another disk or \
-                     backend"
-                )));
+                return Err(usage(format!("{target} overlaps the volume's own {what}"))
+                    .with_hint("keep backups on another disk or backend"));
             }
         }
 

@@ -75,7 +75,7 @@ impl Operation for Export {
         }
 
         let is_file = cut.view.inode(ino).map_err(failed)?.kind != FileKind::Directory;
-        if let Some(problem) = unreadable.paths.first.first().filter(|_| is_file) {
+        if is_file && let Some(problem) = unreadable.paths.first.first() {
             return Err(damaged(format!("{display_path}: {}", problem.reason)));
         }
 
@@ -201,20 +201,11 @@ impl Operation for ExportPieces {
             blocks::fetch(volume, id).map_err(|e| archive::io_error(&e))
         };
         let mut prefetch = |id: &Cid, len| blocks::prefetch(volume, id, len);
-        let written = write_pieces(
-            &dir,
-            root,
-            self.piece_size,
-            &mut load,
-            &mut prefetch,
-            &mut |done, total| {
-                progress(ProgressReport {
-                    what: "bytes exported".into(),
-                    done,
-                    total: Some(total),
-                });
-            },
-        );
+        let mut report = |done, total| {
+            progress(ProgressReport { what: "bytes exported".into(), done, total: Some(total) });
+        };
+        let written =
+            write_pieces(&dir, root, self.piece_size, &mut load, &mut prefetch, &mut report);
 
         let pieces = written.map_err(archive_error)?.pieces;
         Ok(ExportedPieces {
@@ -311,10 +302,10 @@ fn subtree_rows(
     unreadable: &HashSet<Ino>,
 ) -> Result<Vec<Change>, MetadataError> {
     let mut rows = Vec::new();
-    let mut seen = HashSet::new();
+    let mut visited = HashSet::new();
     let mut stack = vec![top];
     while let Some(ino) = stack.pop() {
-        if !seen.insert(ino) {
+        if !visited.insert(ino) {
             continue;
         }
 
@@ -326,14 +317,16 @@ fn subtree_rows(
 
         if inode.kind == FileKind::Directory {
             let mut entries = view.dentries_after(ino, None)?;
-            loop {
-                let page = entries.last().map(|(last, _)| view.dentries_after(ino, Some(last)));
-                let Some(page) = page.transpose()?.filter(|page| !page.is_empty()) else { break };
+            while let Some((last, _)) = entries.last() {
+                let page = view.dentries_after(ino, Some(last))?;
+                if page.is_empty() {
+                    break;
+                }
                 entries.extend(page);
             }
 
-            entries.retain(|(_, one)| {
-                one.kind == FileKind::Directory || !unreadable.contains(&one.ino)
+            entries.retain(|(_, dentry)| {
+                dentry.kind == FileKind::Directory || !unreadable.contains(&dentry.ino)
             });
             entries.sort_by_key(|(_, dentry)| dentry.cookie);
             for (name, dentry) in entries {
@@ -368,7 +361,7 @@ pub(crate) fn resolve_new_entry(volume: &Volume, path: &[u8]) -> Result<(Ino, Na
 
 /// Atomically creates a tree at a path that does not exist.
 ///
-/// `make` receives the parent directory and a hidden name, under which it builds the tree. The tree
+/// `build` receives the parent directory and a hidden name, under which it builds the tree. The tree
 /// is renamed on success, through `mountpoint` if watchers must see that, and removed after a
 /// failure or crash.
 pub(crate) fn create_atomically<T>(
@@ -376,7 +369,7 @@ pub(crate) fn create_atomically<T>(
     mountpoint: Option<&Path>,
     path: &[u8],
     spool: Spool,
-    make: impl FnOnce(&Making, (Ino, &Name)) -> Result<T>,
+    build: impl FnOnce(&Making, (Ino, &Name)) -> Result<T>,
 ) -> Result<(T, String)> {
     let (parent, name, display_path) = resolve_new_entry(volume, path)?;
     let hidden = format!("{HIDDEN}{}", uuid::Uuid::new_v4());
@@ -388,14 +381,14 @@ pub(crate) fn create_atomically<T>(
     let mut parents = split_path(path)?.0;
     parents.pop();
     let entry = EntryPath { parents, parent, name, what: display_path.clone() };
-    let finished = make(&builder, (parent, &hidden)).and_then(|made| {
+    let finished = build(&builder, (parent, &hidden)).and_then(|built| {
         failpoint::reach("daemon.import.grafted");
         NameEditor::new(mountpoint.map(Into::into)).publish(volume, &hidden, &entry)?;
         drop(builder);
         failpoint::reach("daemon.import.named");
         // The tree must survive a power failure once success is reported.
         volume.namespace.engine().persist().map_err(failed)?;
-        Ok(made)
+        Ok(built)
     });
 
     if finished.is_err()
@@ -404,5 +397,5 @@ pub(crate) fn create_atomically<T>(
         tracing::error!(%left, "cannot remove the partially created tree");
         spool.leave();
     }
-    finished.map(|made| (made, display_path))
+    finished.map(|built| (built, display_path))
 }

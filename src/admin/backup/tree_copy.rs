@@ -71,7 +71,8 @@ impl<'c> TreeCopy<'c> {
                     }
                 }
                 Compared::Leave(pair) => {
-                    let Some((node, ino)) = pair.old.zip(directories.pop()) else { break };
+                    let Some(ino) = directories.pop() else { break };
+                    let Some(node) = pair.old else { break };
                     volume.vfs.restore_attributes(ino, &node).map_err(failed)?;
                     if !node.flags().is_empty() {
                         volume.vfs.set_inode_flags(ino, node.flags()).map_err(failed)?;
@@ -128,7 +129,9 @@ impl<'c> TreeCopy<'c> {
             } else {
                 Some(Role::Data(attributes))
             };
-            role.map_or(Ok(()), |role| self.copy_content(intake, node, root, ino, role))?;
+            if let Some(role) = role {
+                self.copy_content(intake, node, root, ino, role)?;
+            }
         }
         if let Some(origin) = origin {
             making.set_origin(ino, &origin, None).map_err(failed)?;

@@ -48,19 +48,23 @@ fn each_block<E: From<std::io::Error>>(
     root: &Cid,
     load: &mut dyn FnMut(&Cid) -> Result<Option<Bytes>, E>,
 ) -> Result<(), E> {
-    let mut seen = HashSet::new();
+    let mut visited = HashSet::new();
     let mut stack = vec![*root];
     while let Some(id) = stack.pop() {
-        if seen.len() == RECENT_BLOCKS {
-            seen.clear();
+        if visited.len() == RECENT_BLOCKS {
+            visited.clear();
         }
-
-        if !seen.insert(id) {
+        if !visited.insert(id) {
             continue;
         }
 
-        let block = inline_block(&id).map_or_else(|| load(&id), |block| Ok(Some(block)))?;
-        if let Some(block) = block.filter(|_| id.codec() == cid::DAG_PB) {
+        let block = match inline_block(&id) {
+            Some(block) => Some(block),
+            None => load(&id)?,
+        };
+        if id.codec() == cid::DAG_PB
+            && let Some(block) = block
+        {
             let node = parse_node(&id, &block).map_err(std::io::Error::other)?;
             stack.extend(node.children().into_iter().rev());
         }
@@ -126,9 +130,11 @@ pub(super) fn path_of_block(volume: &Volume, top: Ino, wanted: &Cid) -> Result<O
             if id.hash() == wanted.hash() {
                 found.get_or_insert_with(|| (path.to_vec(), *root, *id));
             }
-            let is_needed = found.is_none() && id.codec() == cid::DAG_PB;
+            if found.is_some() || id.codec() != cid::DAG_PB {
+                return Ok(None);
+            }
             // A node that cannot be read hides its leaves, which only makes the message less exact.
-            Ok(is_needed.then(|| volume.store.get(id).ok().flatten()).flatten())
+            Ok(volume.store.get(id).ok().flatten())
         });
         walked.map_err(failed)
     })?;

@@ -22,40 +22,42 @@ pub(crate) fn principal(access: &Access) -> Result<Principal> {
     Ok(match access {
         Access::All => Principal::Owner,
         Access::Others => Principal::Anyone,
-        Access::User(name) => {
-            Principal::User(User::find(name).map_err(|why| Error::new(ErrorCode::Denied, why))?)
-        }
+        Access::User(name) => Principal::User(
+            User::find(name).map_err(|reason| Error::new(ErrorCode::Denied, reason))?,
+        ),
     })
 }
 
-pub(crate) fn denied(what: &str) -> Error {
-    Error::new(ErrorCode::Denied, format!("{what}: permission denied for the token's user"))
+pub(crate) fn denied(shown: &str) -> Error {
+    Error::new(ErrorCode::Denied, format!("{shown}: permission denied for the token's user"))
 }
 
-/// Follows `names` from `top` through directories that grant `wanted`. Each directory is checked
+/// Follows `names` from `top` through directories that grant `permissions`. Each directory is checked
 /// before the lookup in it, so the error does not reveal which names exist there.
 ///
 /// # Errors
 /// `Denied`, `NotFound`.
 pub(crate) fn find_as(
     volume: &Volume,
-    who: &Principal,
+    caller: &Principal,
     top: Ino,
     names: &[Name],
-    wanted: u32,
-    what: &str,
+    permissions: u32,
+    shown: &str,
 ) -> Result<Ino> {
     let namespace = &volume.namespace;
-    let fail = |error: MetadataError| vfs_failure(error.into(), what);
-    names.iter().try_fold(top, |at, name| {
-        let record = namespace.inode(at).map_err(fail)?;
+    let fail = |error: MetadataError| vfs_failure(error.into(), shown);
+    let mut ino = top;
+    for name in names {
+        let record = namespace.inode(ino).map_err(fail)?;
         if record.kind == FileKind::Directory
-            && !who.may(&namespace.tree, at, &record, wanted).map_err(fail)?
+            && !caller.may(&namespace.tree, ino, &record, permissions).map_err(fail)?
         {
-            return Err(denied(what));
+            return Err(denied(shown));
         }
-        Ok(namespace.lookup(at, name).map_err(fail)?.ino)
-    })
+        ino = namespace.lookup(ino, name).map_err(fail)?.ino;
+    }
+    Ok(ino)
 }
 
 /// Refuses a path that passes through a directory that the token's user cannot search.
@@ -66,8 +68,8 @@ pub(crate) fn may_reach(volume: &Volume, access: &Access, path: &[u8]) -> Result
     if !matches!(access, Access::User(_)) {
         return Ok(());
     }
-    let (names, what) = split_path(path)?;
-    match find_as(volume, &principal(access)?, Ino::ROOT, &names, Principal::SEARCH, &what) {
+    let (names, shown) = split_path(path)?;
+    match find_as(volume, &principal(access)?, Ino::ROOT, &names, Principal::SEARCH, &shown) {
         Err(failure) if failure.code == ErrorCode::Denied => Err(failure),
         _ => Ok(()),
     }
@@ -82,12 +84,12 @@ pub(crate) fn may_reach(volume: &Volume, access: &Access, path: &[u8]) -> Result
 pub(crate) fn may_replace(
     owner: Option<(u32, u32)>,
     existing: Option<&InodeRecord>,
-    what: &str,
+    shown: &str,
 ) -> Result<()> {
     match (owner, existing) {
         (Some((uid, _)), Some(row)) if uid != 0 && uid != row.uid => {
             let text =
-                format!("{what}: the file belongs to another user; only its owner can replace it");
+                format!("{shown}: the file belongs to another user; only its owner can replace it");
             Err(Error::new(ErrorCode::Denied, text))
         }
         _ => Ok(()),
@@ -113,25 +115,25 @@ fn check_permissions(
     access: &Access,
     entry: &EntryPath,
 ) -> Result<Option<(u32, u32)>> {
-    let who = principal(access)?;
-    let Principal::User(user) = &who else { return Ok(None) };
-    let denied = |why: &str| {
-        let Access::User(name) = access else { return failed(why) };
-        Error::new(ErrorCode::Denied, format!("{}: {name} {why}", entry.what))
+    let caller = principal(access)?;
+    let Principal::User(user) = &caller else { return Ok(None) };
+    let denied = |reason: &str| {
+        let Access::User(name) = access else { return failed(reason) };
+        Error::new(ErrorCode::Denied, format!("{}: {name} {reason}", entry.what))
     };
 
-    let mut at = Ino::ROOT;
+    let mut ino = Ino::ROOT;
     for name in &entry.parents {
-        let record = volume.namespace.inode(at).map_err(failed)?;
-        if !who.may(&volume.namespace.tree, at, &record, Principal::SEARCH).map_err(failed)? {
+        let record = volume.namespace.inode(ino).map_err(failed)?;
+        if !caller.may(&volume.namespace.tree, ino, &record, Principal::SEARCH).map_err(failed)? {
             return Err(denied("lacks search permission on a parent directory"));
         }
-        at = volume.namespace.lookup(at, name).map_err(failed)?.ino;
+        ino = volume.namespace.lookup(ino, name).map_err(failed)?.ino;
     }
 
-    let above = volume.namespace.inode(entry.parent).map_err(failed)?;
-    let wanted = Principal::WRITE | Principal::SEARCH;
-    if !who.may(&volume.namespace.tree, entry.parent, &above, wanted).map_err(failed)? {
+    let parent = volume.namespace.inode(entry.parent).map_err(failed)?;
+    let permissions = Principal::WRITE | Principal::SEARCH;
+    if !caller.may(&volume.namespace.tree, entry.parent, &parent, permissions).map_err(failed)? {
         return Err(denied("lacks write permission on the parent directory"));
     }
 
@@ -139,9 +141,9 @@ fn check_permissions(
         Err(VfsError::Metadata(MetadataError::NotFound)) => None,
         existing => Some(existing.map_err(failed)?.1),
     };
-    let is_kept = above.mode & STICKY != 0 && user.uid != 0 && user.uid != above.uid;
-    if is_kept && existing.is_some_and(|row| row.uid != user.uid) {
+    let is_restricted = parent.mode & STICKY != 0 && user.uid != 0 && user.uid != parent.uid;
+    if is_restricted && existing.is_some_and(|row| row.uid != user.uid) {
         return Err(denied("may not change another user's entry in a sticky directory"));
     }
-    Ok(Some((user.uid, user.groups.first().copied().unwrap_or(above.gid))))
+    Ok(Some((user.uid, user.groups.first().copied().unwrap_or(parent.gid))))
 }

@@ -89,9 +89,9 @@ impl Editor<'_> {
         let daemon = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         let owner = self.vacant(entry)?.unwrap_or_else(daemon);
         let mode = (0o777, 0o022, 0);
-        let made =
+        let created =
             vfs.make_masked(entry.parent, &entry.name, FileKind::Directory, mode, owner, b"");
-        made.map(drop).map_err(|error| vfs_failure(error, &entry.what))
+        created.map(drop).map_err(|error| vfs_failure(error, &entry.what))
     }
 
     fn rename(&self, from: &EntryPath, to: &EntryPath) -> Result<()> {
@@ -120,20 +120,18 @@ impl Editor<'_> {
     /// of entries. It stops at the first error and never enters another mounted filesystem.
     fn delete_tree(&self, top: EntryPath, progress: Progress<'_>) -> Result<u64> {
         let mut deleted = 0;
-        self.delete_entries(top, &mut || {
+        let result = self.delete_entries(top, &mut || {
             deleted += 1;
             progress(ProgressReport { what: "entries deleted".into(), done: deleted, total: None });
-        })
-        .map_err(|mut failure| {
-            if deleted > 0 {
-                failure = Error::new(
-                    failure.code,
-                    format!("{failure}; entries already deleted: {deleted}"),
-                );
+        });
+
+        match result {
+            Ok(()) => Ok(deleted),
+            Err(error) if deleted == 0 => Err(error),
+            Err(error) => {
+                Err(Error::new(error.code, format!("{error}; entries already deleted: {deleted}")))
             }
-            failure
-        })?;
-        Ok(deleted)
+        }
     }
 
     fn delete_entries(&self, top: EntryPath, on_delete: &mut dyn FnMut()) -> Result<()> {

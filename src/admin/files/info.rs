@@ -45,7 +45,7 @@ impl Operation for SyncPath {
 pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
     let (ino, label) = resolve(volume, path)?;
     let info = volume.vfs.info(ino).map_err(|e| vfs_failure(e, &label))?;
-    let directory = info.inode.kind == FileKind::Directory;
+    let is_directory = info.inode.kind == FileKind::Directory;
     let states = volume.replicator.copy_states();
     let copies = info
         .content
@@ -71,7 +71,7 @@ pub(crate) fn describe(volume: &Volume, path: &[u8]) -> Result<Info> {
         kind: info.inode.kind.as_str().to_owned(),
         cid: volume.vfs.public_cid(ino, &info.link).map_err(failed)?.to_string(),
         size: info.inode.size,
-        blocks: info.content.as_ref().map_or(u64::from(!directory), |content| content.blocks),
+        blocks: info.content.as_ref().map_or(u64::from(!is_directory), |content| content.blocks),
         dag_bytes: info.link.tsize,
         pin: info.content.as_ref().map(|content| content.pin),
         status: shown.first().map(|shown| shown.status),
@@ -88,8 +88,8 @@ fn sync_reporting(
     patience: Patience,
     progress: Progress<'_>,
 ) -> Result<Result<WriteResult, VfsError>> {
-    let stored_at = |one: &BackendStatus| volume.registry.stored_bytes(&one.id, one.used);
-    let stored_bytes = || volume.registry.statuses().iter().map(stored_at).sum::<u64>();
+    let bytes_on = |status: &BackendStatus| volume.registry.stored_bytes(&status.id, status.used);
+    let stored_bytes = || volume.registry.statuses().iter().map(bytes_on).sum::<u64>();
     let before = stored_bytes();
     let start = Instant::now();
     let done = AtomicU64::new(0);

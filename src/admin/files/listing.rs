@@ -78,8 +78,10 @@ fn entries(
         }
     };
     let page = volume.namespace.read_directory(ino, cookie, limit).map_err(failed)?;
-    let next =
-        page.entries.last().filter(|_| !page.last).map(|(_, last)| format!("d{}", last.cookie));
+    let next = match page.entries.last() {
+        Some((_, last)) if !page.last => Some(format!("d{}", last.cookie)),
+        _ => None,
+    };
     let rows =
         page.entries.into_iter().map(|(name, dentry)| (join(path, name.as_bytes()), dentry.ino));
     Ok((rows.collect(), next))
@@ -110,8 +112,8 @@ fn search(
         let Some((path, dentry)) = walk.next(&volume.namespace).map_err(failed)? else {
             return Ok((rows, None));
         };
-        let own = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-        if String::from_utf8_lossy(own).to_lowercase().contains(&wanted) {
+        let entry_name = path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
+        if String::from_utf8_lossy(entry_name).to_lowercase().contains(&wanted) {
             rows.push((path, dentry.ino));
         }
 
@@ -157,12 +159,12 @@ fn describe_entries(volume: &Volume, rows: Vec<Row>) -> Result<Vec<ListedEntry>>
 
     // Plan all pins of the page in one batch.
     let mut pins = volume.replicator.show_pins(&contents).map_err(failed)?.into_iter();
-    let mut all = Vec::with_capacity(entries.len());
+    let mut listed = Vec::with_capacity(entries.len());
     for (mut entry, has_pin) in entries {
         if has_pin && let Some(pin) = pins.next() {
             entry.pin = Some(listed_pin(None, &pin));
         }
-        all.push(entry);
+        listed.push(entry);
     }
-    Ok(all)
+    Ok(listed)
 }

@@ -53,7 +53,7 @@ fn os_error(error: VfsError) -> io::Error {
 }
 
 fn refused(error: &io::Error, what: &str) -> Error {
-    let (code, why) = match Errno::from_io_error(error) {
+    let (code, reason) = match Errno::from_io_error(error) {
         Some(Errno::NOTEMPTY) => {
             (ErrorCode::Busy, "directory not empty; remove its entries first".into())
         }
@@ -64,7 +64,7 @@ fn refused(error: &io::Error, what: &str) -> Error {
         }
         _ => (ErrorCode::Failed, error.to_string()),
     };
-    Error::new(code, format!("{what}: {why}"))
+    Error::new(code, format!("{what}: {reason}"))
 }
 
 impl EntryPath {
@@ -89,7 +89,8 @@ impl EntryPath {
             existing => Some(existing.map_err(|e| vfs_failure(e, what))?),
         };
 
-        let changed = |why: &str| Err(Error::new(ErrorCode::Changed, format!("{what} {why}")));
+        let changed =
+            |reason: &str| Err(Error::new(ErrorCode::Changed, format!("{what} {reason}")));
         match (&existing, expected) {
             (None, Expected::Nothing | Expected::Whatever)
             | (Some(_), Expected::Something | Expected::Whatever) => Ok(existing),

@@ -159,7 +159,8 @@ pub(super) fn sorted_page(
     }
 
     let first = first.into_sorted_vec();
-    let next = first.last().filter(|_| has_more).map(|(key, _)| key.to_cursor());
+    debug_assert!(first.len() <= limit, "the page exceeds its limit");
+    let next = if has_more { first.last().map(|(key, _)| key.to_cursor()) } else { None };
     let entries = first.iter().map(|(key, ino)| (key.fields().name.clone(), *ino)).collect();
     Ok(SortedPage { entries, next, total })
 }

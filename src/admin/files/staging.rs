@@ -31,8 +31,8 @@ impl StagingName {
             (Name::new(text).map_err(failed)?, spool)
         };
 
-        let done = work(&name);
-        if done.is_err()
+        let result = work(&name);
+        if result.is_err()
             && let Err(error) = volume.remove_import(self.directory, &name)
         {
             tracing::error!(%error, "cannot remove a partially restored file");
@@ -41,21 +41,21 @@ impl StagingName {
             self.hidden = Some((name, spool));
         }
 
-        done
+        result
     }
 
-    /// Creates `entry`, which must not exist. `make` builds it under the name that it is given.
+    /// Creates `entry`, which must not exist. `build` builds it under the name that it is given.
     pub fn create<T>(
         &mut self,
         volume: &Volume,
         editor: &NameEditor,
         entry: &EntryPath,
-        make: impl FnOnce(&Name) -> Result<T>,
+        build: impl FnOnce(&Name) -> Result<T>,
     ) -> Result<T> {
         self.with(volume, |hidden| {
-            let made = make(hidden)?;
+            let built = build(hidden)?;
             editor.publish(volume, hidden, entry)?;
-            Ok(made)
+            Ok(built)
         })
     }
 

@@ -43,6 +43,6 @@ fn each_file_until(
             ControlFlow::Break(())
         })
     });
-    let whole = walked.map_err(failed)?;
-    outcome.map(|()| whole)
+    let is_complete = walked.map_err(failed)?;
+    outcome.map(|()| is_complete)
 }

@@ -13,7 +13,7 @@ struct Level {
     path: Vec<u8>,
     /// Cookie of the last visited entry.
     cookie: u64,
-    ahead: VecDeque<(Name, DentryRecord)>,
+    buffered: VecDeque<(Name, DentryRecord)>,
 }
 
 /// The position of a walk: the cookie of the last visited entry in each directory on the current
@@ -28,7 +28,7 @@ pub(crate) struct TreeWalk {
 impl TreeWalk {
     /// Starts a walk of everything below `directory`.
     pub fn below(directory: Ino, path: Vec<u8>) -> Self {
-        Self { levels: vec![Level::at(directory, path, 0)] }
+        Self { levels: vec![Level::new(directory, path, 0)] }
     }
 
     /// Resumes a walk at a [`TreeWalk::position`], skipping directories that have been removed.
@@ -47,13 +47,13 @@ impl TreeWalk {
             }
 
             let page = namespace.read_directory(level.directory, cookie.saturating_sub(1), 1)?;
-            let inner = page.entries.into_iter().next();
-            let inner = inner.filter(|(_, dentry)| dentry.cookie == *cookie);
-            let Some((name, dentry)) = inner.filter(|(_, d)| d.kind == FileKind::Directory) else {
+            let Some((name, dentry)) = page.entries.into_iter().next() else { break };
+            if dentry.cookie != *cookie || dentry.kind != FileKind::Directory {
                 break;
-            };
+            }
+
             let path = level.path_of(&name);
-            walk.levels.push(Level::at(dentry.ino, path, 0));
+            walk.levels.push(Level::new(dentry.ino, path, 0));
         }
 
         Ok(walk)
@@ -70,19 +70,19 @@ impl TreeWalk {
         namespace: &Namespace,
     ) -> Result<Option<(Vec<u8>, DentryRecord)>, MetadataError> {
         while let Some(level) = self.levels.last_mut() {
-            if level.ahead.is_empty() {
+            if level.buffered.is_empty() {
                 let page = namespace.read_directory(level.directory, level.cookie, ENTRIES)?;
-                level.ahead = page.entries.into();
+                level.buffered = page.entries.into();
             }
 
-            let Some((name, dentry)) = level.ahead.pop_front() else {
+            let Some((name, dentry)) = level.buffered.pop_front() else {
                 self.levels.pop();
                 continue;
             };
             level.cookie = dentry.cookie;
             let path = level.path_of(&name);
             if dentry.kind == FileKind::Directory {
-                self.levels.push(Level::at(dentry.ino, path.clone(), 0));
+                self.levels.push(Level::new(dentry.ino, path.clone(), 0));
             }
             return Ok(Some((path, dentry)));
         }
@@ -92,8 +92,8 @@ impl TreeWalk {
 }
 
 impl Level {
-    fn at(directory: Ino, path: Vec<u8>, cookie: u64) -> Self {
-        Self { directory, path, cookie, ahead: VecDeque::new() }
+    fn new(directory: Ino, path: Vec<u8>, cookie: u64) -> Self {
+        Self { directory, path, cookie, buffered: VecDeque::new() }
     }
 
     fn path_of(&self, name: &Name) -> Vec<u8> {

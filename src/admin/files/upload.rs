@@ -36,7 +36,7 @@ pub(crate) struct FileUpload {
     name_editor: Arc<NameEditor>,
     hidden: Name,
     handle: Option<HandleId>,
-    at: u64,
+    offset: u64,
     making: Option<Making>,
     /// Records the hidden file, so that the next open removes it after a crash.
     spool: Option<Spool>,
@@ -64,15 +64,15 @@ impl FileUpload {
     ) -> Result<Box<dyn Upload>> {
         let entry = resolve_entry(&volume, path)?;
         let owner = may_change(&volume, access, &entry)?;
-        let before = entry.check(&volume, &expected)?;
-        if before.as_ref().is_some_and(|(_, row)| row.kind != FileKind::File) {
+        let existing = entry.check(&volume, &expected)?;
+        if existing.as_ref().is_some_and(|(_, row)| row.kind != FileKind::File) {
             return Err(busy(format!(
                 "{} is not a regular file and cannot be replaced",
                 entry.what
             )));
         }
 
-        may_replace(owner, before.as_ref().map(|(_, row)| row), &entry.what)?;
+        may_replace(owner, existing.as_ref().map(|(_, row)| row), &entry.what)?;
         let parent = entry.parent;
         let what = &entry.what;
         let spool = Spool::new(&volume.dir).map_err(failed)?;
@@ -80,17 +80,20 @@ impl FileUpload {
         spool.record(parent, &hidden).map_err(failed)?;
         let hidden = Name::new(hidden).map_err(failed)?;
         let making = volume.vfs.begin_making(parent, &entry.name);
-        let us = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
-        let owner = owner.unwrap_or_else(us);
+        let daemon = || (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
+        let owner = owner.unwrap_or_else(daemon);
 
         // A replacement is private until it has the permissions of its predecessor.
-        let mode = if before.is_some() { 0o600 } else { 0o644 };
-        let made = volume.vfs.make(parent, &hidden, FileKind::File, (mode, 0), owner, b"");
-        let made = made.map_err(|e| vfs_failure(e, what))?;
-        let dressed =
-            before.as_ref().map_or(Ok(()), |(ino, row)| making.dress(made.ino, (*ino, row)));
+        let mode = if existing.is_some() { 0o600 } else { 0o644 };
+        let created = volume.vfs.make(parent, &hidden, FileKind::File, (mode, 0), owner, b"");
+        let created = created.map_err(|e| vfs_failure(e, what))?;
+        let inherited = match &existing {
+            Some((ino, row)) => making.dress(created.ino, (*ino, row)),
+            None => Ok(()),
+        };
 
-        let mut sent = Self {
+        // Errors are reported once the upload exists, because dropping it removes the hidden file.
+        let mut upload = Self {
             path: path.to_vec(),
             access: access.clone(),
             entry,
@@ -98,17 +101,17 @@ impl FileUpload {
             name_editor,
             hidden,
             handle: None,
-            at: 0,
+            offset: 0,
             making: Some(making),
             spool: Some(spool),
             volume,
         };
 
-        dressed.map_err(|e| vfs_failure(e, &sent.entry.what))?;
+        inherited.map_err(|e| vfs_failure(e, &upload.entry.what))?;
         let options = OpenOptions { write: true, ..OpenOptions::default() };
-        let handle = sent.volume.vfs.open_file(made.ino, options);
-        sent.handle = Some(handle.map_err(|e| vfs_failure(e, &sent.entry.what))?);
-        Ok(Box::new(sent))
+        let handle = upload.volume.vfs.open_file(created.ino, options);
+        upload.handle = Some(handle.map_err(|e| vfs_failure(e, &upload.entry.what))?);
+        Ok(Box::new(upload))
     }
 
     fn handle(&self) -> Result<HandleId> {
@@ -166,8 +169,8 @@ pub(crate) fn remove(
     may_change(volume, access, &entry)?;
     let lock = name_editor.lock();
     let existing = entry.check(volume, expected)?;
-    let none = || not_found(format!("{} does not exist", entry.what));
-    let (_, row) = existing.ok_or_else(none)?;
+    let missing = || not_found(format!("{} does not exist", entry.what));
+    let (_, row) = existing.ok_or_else(missing)?;
     name_editor.remove(volume, &entry, row.kind)?;
     drop(lock);
 
@@ -228,9 +231,9 @@ impl Upload for FileUpload {
         let handle = self.handle()?;
         self.volume
             .vfs
-            .write(handle, self.at, data)
+            .write(handle, self.offset, data)
             .map_err(|e| vfs_failure(e, &self.entry.what))?;
-        self.at += data.len() as u64;
+        self.offset += data.len() as u64;
         Ok(())
     }
 

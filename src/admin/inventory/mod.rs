@@ -145,8 +145,10 @@ impl Lister<'_> {
             cid.map_err(|error| vfs_failure(error, &printable(path)))?.map(|id| id.to_string());
         let link_target = (inode.kind == FileKind::Symlink).then(|| name_text(&inode.target));
 
-        let root = inode.content.filter(|_| is_file);
-        let holding = root.map(|root| self.holdings.of(&root)).transpose()?.flatten();
+        let holding = match &inode.content {
+            Some(root) if is_file => self.holdings.of(root)?,
+            _ => None,
+        };
         let holding = holding.as_deref();
         let copies = holding.iter().flat_map(|holding| &holding.copies);
         let copies: Vec<_> = copies.map(|(id, status)| (id.as_str(), status.name())).collect();

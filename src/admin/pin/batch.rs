@@ -55,7 +55,10 @@ impl Failures {
             if cause.text.is_empty() { subjects } else { format!("{subjects} ({})", cause.text) }
         };
         let mut parts: Vec<String> = self.causes.iter().map(describe).collect();
-        let others = self.count - self.causes.iter().map(|cause| cause.count).sum::<u64>();
+
+        let listed: u64 = self.causes.iter().map(|cause| cause.count).sum();
+        debug_assert!(listed <= self.count, "a cause has failures that were not counted");
+        let others = self.count - listed;
         if others > 0 {
             parts.push(format!("and {} more for other reasons", grouped(others)));
         }
@@ -112,9 +115,9 @@ impl Meter {
         let rate = u64::try_from(u128::from(self.bytes) * 1000 / millis).unwrap_or(u64::MAX);
         let pace = (total - self.bytes).checked_div(rate).map(|s| (rate, Duration::from_secs(s)));
         let done = ByteSize(self.bytes);
-        let all = ByteSize(total);
+        let total = ByteSize(total);
         ProgressReport {
-            what: format!("{}, {done} of {all}{}", self.what, pace_suffix(pace)),
+            what: format!("{}, {done} of {total}{}", self.what, pace_suffix(pace)),
             done: self.pins,
             total: Some(self.total_pins.max(self.pins)),
         }
@@ -140,7 +143,10 @@ pub(crate) fn sleep_unless_closing(volume: &Volume, client: i32) -> Result<()> {
         return Err(busy("the volume is being unmounted"));
     }
     let cause = Interruption::of_client(volume, client).cause().map_err(failed)?;
-    cause.map_or(Ok(()), |cause| Err(busy(cause)))
+    match cause {
+        Some(cause) => Err(busy(cause)),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ pub(crate) fn cursor_of_key(key: &[u8]) -> String {
 pub(crate) fn key_of_cursor(text: &str) -> Result<Vec<u8>> {
     let digits = text.strip_prefix('k').filter(|hex| hex.is_ascii() && hex.len().is_multiple_of(2));
     let digits = digits.ok_or_else(cursor_error)?;
-    let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+    let byte = |offset: usize| u8::from_str_radix(digits.get(offset..offset + 2)?, 16).ok();
     let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
     bytes.ok_or_else(cursor_error)
 }

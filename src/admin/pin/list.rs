@@ -43,15 +43,15 @@ fn range_of(volume: &Volume, text: &str) -> Result<(Vec<u8>, Vec<u8>)> {
     })?;
 
     // Each digit is five bits. The rest of the last byte is 0s for the start and 1s for the end.
-    let bytes = |rest: usize| {
+    let bytes = |padding: bool| {
         let mut bits: Vec<bool> =
             digits.iter().flat_map(|d| (0..5).rev().map(move |n| d >> n & 1 == 1)).collect();
-        bits.resize(bits.len().div_ceil(8) * 8, rest == 1);
+        bits.resize(bits.len().div_ceil(8) * 8, padding);
         let byte = |bits: &[bool]| bits.iter().fold(0u8, |byte, bit| byte << 1 | u8::from(*bit));
         bits.chunks(8).map(byte).collect::<Vec<u8>>()
     };
-    let end = [bytes(1), vec![0xff; 64]].concat();
-    Ok((bytes(0), end))
+    let end = [bytes(true), vec![0xff; 64]].concat();
+    Ok((bytes(false), end))
 }
 
 impl Operation for ListPins {
@@ -166,6 +166,7 @@ fn list_below(
         let mut paths = Vec::new();
         let mut found = Vec::new();
         let mut ended = false;
+        debug_assert!(pins.len() < limit, "a full page must end the listing");
         while found.len() < PLAN_BATCH.min(limit - pins.len()) && examined < MAX_EXAMINED {
             let Some((path, dentry)) = walk.next(namespace).map_err(failed)? else {
                 ended = true;

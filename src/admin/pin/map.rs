@@ -43,7 +43,7 @@ fn column(volume: &Volume, record: &ContentRecord, now: Timestamp) -> usize {
     verified_at.sort_unstable_by(|a, b| b.cmp(a));
     let oldest = verified_at.get(min - 1).or(verified_at.last()).copied().unwrap_or_default();
     let age = since(oldest, now).as_secs();
-    2 + AGES.iter().position(|most| age <= *most).unwrap_or(AGES.len())
+    2 + AGES.iter().position(|limit| age <= *limit).unwrap_or(AGES.len())
 }
 
 /// Counts the files below a directory, with one row per direct child.
@@ -52,21 +52,21 @@ fn map(volume: &Volume, path: &[u8], progress: &mut dyn FnMut(ProgressReport)) -
     let now = volume.clock.now();
     let mut walk = TreeWalk::below(ino, Vec::new());
     let mut rows = Vec::<PinMapRow>::new();
-    let mut last = None;
-    let mut seen = 0u64;
-    while let Some((at, dentry)) = walk.next(&volume.namespace).map_err(failed)? {
-        seen += 1;
-        if seen.is_multiple_of(PROGRESS_EVERY) {
-            progress(ProgressReport { what: "entries".into(), done: seen, total: None });
+    let mut previous_child = None;
+    let mut visited = 0u64;
+    while let Some((entry_path, dentry)) = walk.next(&volume.namespace).map_err(failed)? {
+        visited += 1;
+        if visited.is_multiple_of(PROGRESS_EVERY) {
+            progress(ProgressReport { what: "entries".into(), done: visited, total: None });
         }
 
-        let first = at.split(|byte| *byte == b'/').next().unwrap_or_default();
+        let child = entry_path.split(|byte| *byte == b'/').next().unwrap_or_default();
         // The walk is depth-first, so each child's subtree is contiguous.
-        if last.as_deref() != Some(first) {
-            last = Some(first.to_vec());
+        if previous_child.as_deref() != Some(child) {
+            previous_child = Some(child.to_vec());
             if rows.len() <= MAX_ROWS {
                 let is_named = rows.len() < MAX_ROWS;
-                let name = printable(&String::from_utf8_lossy(first));
+                let name = printable(&String::from_utf8_lossy(child));
                 let name = if is_named { name } else { "all others".to_owned() };
                 let directory = is_named && dentry.kind == FileKind::Directory;
                 rows.push(PinMapRow { name, directory, files: 0, counts: vec![0; COLUMNS.len()] });

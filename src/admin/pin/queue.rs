@@ -62,8 +62,8 @@ impl Operation for CancelQueued {
 fn paused(volume: &Volume) -> Paused {
     let ids: Vec<String> = {
         let backend_table = volume.registry.backend_table().read();
-        let held = backend_table.members().filter(|(_, member)| member.record.paused);
-        held.map(|(id, _)| id.to_string()).collect()
+        let paused = backend_table.members().filter(|(_, member)| member.record.paused);
+        paused.map(|(id, _)| id.to_string()).collect()
     };
     Paused { all: volume.registry.backend_table().read().is_paused(), backends: ids }
 }
@@ -120,11 +120,11 @@ fn pause(volume: &Volume, backend: Option<&str>, pause: bool) -> Result<QueuePau
 
 fn retry(
     volume: &Volume,
-    of: &[What],
+    selectors: &[What],
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<PinsRetried> {
     let mut contents = 0u64;
-    if of.is_empty() {
+    if selectors.is_empty() {
         let total = Some(volume.namespace.stats().queued);
         let machine = volume.replicator.machine();
         let mut after = None;
@@ -140,7 +140,7 @@ fn retry(
         volume.replicator.hurry();
     } else {
         let mut page: Vec<Cid> = Vec::new();
-        each_pin(volume, of, &mut |_, root, _| {
+        each_pin(volume, selectors, &mut |_, root, _| {
             contents += 1;
             page.push(root);
             if page.len() >= PAGE {
@@ -157,12 +157,12 @@ fn retry(
 
 fn cancel(
     volume: &Volume,
-    of: &[What],
+    selectors: &[What],
     progress: &mut dyn FnMut(ProgressReport),
 ) -> Result<PinsCancelled> {
     let mut contents = 0u64;
     let mut cancelled = 0u64;
-    each_pin(volume, of, &mut |_, root, _| {
+    each_pin(volume, selectors, &mut |_, root, _| {
         contents += 1;
         if volume.replicator.machine().cancel(&root).map_err(failed)? {
             cancelled += 1;

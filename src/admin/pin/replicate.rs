@@ -37,7 +37,7 @@ struct Replication<'v> {
     wait: bool,
     meter: Meter,
     complete: u64,
-    short: Failures,
+    failures: Failures,
 }
 
 impl Replication<'_> {
@@ -51,16 +51,16 @@ impl Replication<'_> {
                     self.meter.skip(pin.size);
                     continue;
                 }
-                let Some(cause) = target_shortfall(self.volume, &pin.root)? else {
-                    page.push(pin);
-                    continue;
-                };
-
-                self.meter.finish(pin.size);
-                if cause.is_empty() {
-                    self.complete += 1;
-                } else {
-                    self.short.add(&pin.label, &cause);
+                match target_state(self.volume, &pin.root)? {
+                    TargetState::InProgress => page.push(pin),
+                    TargetState::Reached => {
+                        self.meter.finish(pin.size);
+                        self.complete += 1;
+                    }
+                    TargetState::Blocked(cause) => {
+                        self.meter.finish(pin.size);
+                        self.failures.add(&pin.label, &cause);
+                    }
                 }
             }
 
@@ -77,27 +77,27 @@ impl Replication<'_> {
 fn replicate(
     volume: &Volume,
     client: i32,
-    of: &[What],
+    selectors: &[What],
     wait: bool,
     progress: Progress<'_>,
 ) -> Result<PinsReplicated> {
-    let meter = Meter::start(volume, of, "files replicated".into())?;
+    let meter = Meter::start(volume, selectors, "files replicated".into())?;
     let mut work =
-        Replication { volume, client, wait, meter, complete: 0, short: Failures::default() };
+        Replication { volume, client, wait, meter, complete: 0, failures: Failures::default() };
     let mut contents = 0u64;
     let mut page = Vec::new();
-    let files = each_pin(volume, of, &mut |label, root, record| {
+    let files = each_pin(volume, selectors, &mut |label, root, record| {
         contents += 1;
         page.push(Requested { label: label.to_owned(), root, size: record.size });
         if page.len() < MAX_IN_FLIGHT { Ok(()) } else { work.run_page(&mut page, progress) }
     })?;
 
     work.run_page(&mut page, progress)?;
-    if work.short.count > 0 {
+    if work.failures.count > 0 {
         let text = format!(
             "{} fewer copies than the target: {}. Add or reconnect a backend, or lower the target",
-            counted(work.short.count, "file has", "files have"),
-            work.short.text()
+            counted(work.failures.count, "file has", "files have"),
+            work.failures.text()
         );
         return Err(Error::new(ErrorCode::Degraded, text));
     }
@@ -111,20 +111,27 @@ fn replicate(
     })
 }
 
-/// Returns an empty string if the pin has reached its target, the reason if it cannot get more
-/// replicas now, or `None` while work is in progress.
-fn target_shortfall(volume: &Volume, root: &Cid) -> Result<Option<String>> {
+/// How far a pin is from its target replica count.
+enum TargetState {
+    /// It has the replicas, or needs none any more.
+    Reached,
+    InProgress,
+    /// It cannot get more replicas now, for this reason.
+    Blocked(String),
+}
+
+fn target_state(volume: &Volume, root: &Cid) -> Result<TargetState> {
     let Some(record) = volume.namespace.content(root).map_err(failed)? else {
-        return Ok(Some(String::new()));
+        return Ok(TargetState::Reached);
     };
     if record.refs == 0 {
-        return Ok(Some(String::new()));
+        return Ok(TargetState::Reached);
     }
 
     let shown = volume.replicator.show_pins(&[(*root, record)]).map_err(failed)?;
-    let Some(pin) = shown.into_iter().next() else { return Ok(Some(String::new())) };
+    let Some(pin) = shown.into_iter().next() else { return Ok(TargetState::Reached) };
     if pin.have >= pin.target {
-        return Ok(Some(String::new()));
+        return Ok(TargetState::Reached);
     }
 
     let under_way = volume.replicator.machine().is_busy(root)
@@ -132,10 +139,11 @@ fn target_shortfall(volume: &Volume, root: &Cid) -> Result<Option<String>> {
             matches!(copy.state, CopyStatus::Wanted | CopyStatus::Queued | CopyStatus::Sending)
         });
     if under_way {
-        return Ok(None);
+        return Ok(TargetState::InProgress);
     }
 
     let blocked = pin.copies.iter().find(|copy| copy.state == CopyStatus::Blocked);
     let cause = blocked.map(|copy| copy.reason.clone()).filter(|cause| !cause.is_empty());
-    Ok(Some(cause.unwrap_or(pin.missing)))
+    let cause = cause.unwrap_or(pin.missing);
+    Ok(if cause.is_empty() { TargetState::Reached } else { TargetState::Blocked(cause) })
 }

@@ -80,7 +80,9 @@ impl Operation for ReplicateToBackends {
 
         let mut verified = None;
         if verify {
-            let scopes = ids.iter().cloned().map(Some).chain(ids.is_empty().then_some(None));
+            // Without a named backend, one step verifies the replicas on all of them.
+            let scopes: Vec<Option<String>> =
+                if ids.is_empty() { vec![None] } else { ids.iter().cloned().map(Some).collect() };
             for backend in scopes {
                 let request = VerifyPins { backend, ..VerifyPins::all_replicas(of.clone()) };
                 let report = run_step(request, &mut context)?;

@@ -54,7 +54,7 @@ struct Placement<'v> {
     window: Vec<Upload>,
     placed: u64,
     present: u64,
-    short: Failures,
+    failures: Failures,
 }
 
 impl Placement<'_> {
@@ -79,7 +79,7 @@ impl Placement<'_> {
                 return Ok(());
             }
             if let Some(cause) = refusal(volume, id, record) {
-                self.short.add(label, &cause);
+                self.failures.add(label, &cause);
                 self.meter.skip(record.size);
                 return Ok(());
             }
@@ -92,6 +92,7 @@ impl Placement<'_> {
         }
 
         volume.replicator.wake();
+        debug_assert!(self.window.len() < MAX_IN_FLIGHT, "too many uploads are in flight");
         self.window.push(Upload { label: label.to_owned(), root, size: record.size });
         while self.window.len() >= MAX_IN_FLIGHT {
             self.poll(progress)?;
@@ -106,7 +107,8 @@ impl Placement<'_> {
             // Read in this order, so that an upload that ends in between does not count as failed.
             let is_busy = self.volume.replicator.machine().is_busy(&upload.root);
             let record = self.volume.namespace.content(&upload.root).map_err(failed)?;
-            match record.filter(|record| !record.good_copies().any(|c| c.backend == *self.id)) {
+            match record.filter(|record| !record.good_copies().any(|copy| copy.backend == *self.id))
+            {
                 None => self.placed += 1,
                 Some(_) if is_busy => {
                     self.window.push(upload);
@@ -114,7 +116,7 @@ impl Placement<'_> {
                 }
                 Some(record) => {
                     let cause = self.failure_cause(&upload.root, &record)?;
-                    self.short.add(&upload.label, &cause);
+                    self.failures.add(&upload.label, &cause);
                 }
             }
             self.meter.finish(upload.size);
@@ -127,7 +129,8 @@ impl Placement<'_> {
     /// Explains an upload that ended without a replica. A pin at its target has no queue row.
     fn failure_cause(&self, root: &Cid, record: &ContentRecord) -> Result<String> {
         let row = self.volume.namespace.queue_row(root).map_err(failed)?;
-        let backend = self.volume.registry.statuses().into_iter().find(|one| one.id == *self.id);
+        let backend =
+            self.volume.registry.statuses().into_iter().find(|status| status.id == *self.id);
         let causes = [
             refusal(self.volume, self.id, record),
             row.map(|row| row.last_error),
@@ -142,7 +145,7 @@ impl Placement<'_> {
 pub(crate) fn replicate_to(
     volume: &Volume,
     client: i32,
-    of: &[What],
+    selectors: &[What],
     to: &str,
     wait: bool,
     progress: Progress<'_>,
@@ -152,15 +155,15 @@ pub(crate) fn replicate_to(
         volume,
         client,
         id: &id,
-        meter: Meter::start(volume, of, format!("files copied to {id}"))?,
+        meter: Meter::start(volume, selectors, format!("files copied to {id}"))?,
         window: Vec::new(),
         placed: 0,
         present: 0,
-        short: Failures::default(),
+        failures: Failures::default(),
     };
 
     let mut contents = 0;
-    let files = each_pin(volume, of, &mut |label, root, record| {
+    let files = each_pin(volume, selectors, &mut |label, root, record| {
         contents += 1;
         placement.submit(label, root, &record, progress)
     })?;
@@ -168,10 +171,10 @@ pub(crate) fn replicate_to(
         placement.poll(progress)?;
     }
 
-    let Placement { placed, present, short, .. } = placement;
-    if short.count > 0 {
-        let count = counted(short.count, "file", "files");
-        let text = format!("{count} cannot be copied to {id}: {}", short.text());
+    let Placement { placed, present, failures, .. } = placement;
+    if failures.count > 0 {
+        let count = counted(failures.count, "file", "files");
+        let text = format!("{count} cannot be copied to {id}: {}", failures.text());
         return Err(Error::new(ErrorCode::Degraded, text));
     }
 

@@ -46,7 +46,7 @@ pub(crate) fn find_pin(volume: &Volume, text: &str) -> Result<(Cid, ContentRecor
 /// Returns the CID under which the pin of `root` is stored: that of either version, or the block
 /// file of an imported directory.
 pub(crate) fn stored_cid_version(volume: &Volume, root: Cid) -> Result<Cid> {
-    let alias = Some(cid::raw_alias(&root)).filter(|_| root.codec() == cid::DAG_PB);
+    let alias = (root.codec() == cid::DAG_PB).then(|| cid::raw_alias(&root));
     for form in [Some(root), cid::other_version(&root), alias].into_iter().flatten() {
         if volume.namespace.content(&form).map_err(failed)?.is_some() {
             return Ok(form);
@@ -55,59 +55,59 @@ pub(crate) fn stored_cid_version(volume: &Volume, root: Cid) -> Result<Cid> {
     Ok(root)
 }
 
-/// Calls `each` once for every selected pin, with the path of one of its files. Returns the number
+/// Calls `visit` once for every selected pin, with the path of one of its files. Returns the number
 /// of selected files.
 pub(super) fn each_pin(
     volume: &Volume,
-    of: &[What],
-    each: &mut dyn FnMut(&str, Cid, ContentRecord) -> Result<()>,
+    selectors: &[What],
+    visit: &mut dyn FnMut(&str, Cid, ContentRecord) -> Result<()>,
 ) -> Result<u64> {
     let mut by_cid = Vec::new();
-    for selector in of {
+    for selector in selectors {
         if let What::Cid(text) = selector {
             by_cid.push(find_pin(volume, text)?.0);
         }
     }
 
     let paths = volume.paths.paths(by_cid).map_err(failed)?;
-    let mut seen = HashSet::new();
+    let mut visited = HashSet::new();
     let mut files = 0;
-    each_content(volume, of, &mut |label, root, record| {
+    each_content(volume, selectors, &mut |label, root, record| {
         let is_path = label.starts_with('/');
-        let is_new = !seen.contains(&root);
+        let is_new = !visited.contains(&root);
         files += if is_path { 1 } else { u64::from(is_new) * record.refs };
         if !is_new {
             return Ok(());
         }
 
-        if seen.len() < MAX_DEDUPLICATED {
-            seen.insert(root);
+        if visited.len() < MAX_DEDUPLICATED {
+            visited.insert(root);
         }
 
-        match paths.get(&root).filter(|_| !is_path) {
-            Some(path) => each(&format!("{path} ({root})"), root, record),
-            None => each(label, root, record),
+        match paths.get(&root) {
+            Some(path) if !is_path => visit(&format!("{path} ({root})"), root, record),
+            _ => visit(label, root, record),
         }
     })?;
 
     Ok(files)
 }
 
-/// Calls `each` for every selected pin: once per CID, and once per file at or below a path.
+/// Calls `visit` for every selected pin: once per CID, and once per file at or below a path.
 pub(crate) fn each_content(
     volume: &Volume,
-    of: &[What],
-    each: &mut dyn FnMut(&str, Cid, ContentRecord) -> Result<()>,
+    selectors: &[What],
+    visit: &mut dyn FnMut(&str, Cid, ContentRecord) -> Result<()>,
 ) -> Result<()> {
-    if of.iter().any(|selector| matches!(selector, What::Path(_))) {
+    if selectors.iter().any(|selector| matches!(selector, What::Path(_))) {
         volume.vfs.commit_all().map_err(failed)?;
     }
 
-    for selector in of {
+    for selector in selectors {
         let path = match selector {
             What::Cid(text) => {
                 let (root, record) = find_pin(volume, text)?;
-                each(text, root, record)?;
+                visit(text, root, record)?;
                 continue;
             }
             What::Path(path) => path,
@@ -115,7 +115,7 @@ pub(crate) fn each_content(
 
         let (ino, _) = resolve(volume, path)?;
         if let Some((root, record)) = content_of(volume, ino)? {
-            each(&display_path(path), root, record)?;
+            visit(&display_path(path), root, record)?;
         }
 
         let kind = volume.namespace.inode(ino).map_err(failed)?.kind;
@@ -129,7 +129,7 @@ pub(crate) fn each_content(
                 continue;
             }
             if let Some((root, record)) = content_of(volume, dentry.ino)? {
-                each(&display_path(&path), root, record)?;
+                visit(&display_path(&path), root, record)?;
             }
         }
     }

@@ -80,12 +80,12 @@ fn directory_totals(
     each_content(volume, std::slice::from_ref(directory), &mut |path, _, record| {
         totals.files += 1;
         totals.bytes = totals.bytes.saturating_add(record.size);
-        *match record.pin {
-            PinState::BelowMin => &mut totals.below_min,
-            PinState::BelowTarget => &mut totals.below_target,
-            PinState::AtTarget => &mut totals.at_target,
-            PinState::OverMax => &mut totals.over_max,
-        } += 1;
+        match record.pin {
+            PinState::BelowMin => totals.below_min += 1,
+            PinState::BelowTarget => totals.below_target += 1,
+            PinState::AtTarget => totals.at_target += 1,
+            PinState::OverMax => totals.over_max += 1,
+        }
 
         let is_damaged = record.has_copy(CopyState::Corrupt) || record.has_copy(CopyState::Lost);
         let is_short = matches!(record.pin, PinState::BelowMin | PinState::BelowTarget);
@@ -115,9 +115,9 @@ fn directory_totals(
     Ok(totals)
 }
 
-fn status(volume: &Volume, of: &[What], progress: Progress<'_>) -> Result<Vec<SelectedPin>> {
+fn status(volume: &Volume, selectors: &[What], progress: Progress<'_>) -> Result<Vec<SelectedPin>> {
     let mut pins = Vec::new();
-    for selector in of {
+    for selector in selectors {
         let (path, content) = match selector {
             What::Cid(text) => (None, Some(find_pin(volume, text)?)),
             What::Path(path) => {

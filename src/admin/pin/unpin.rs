@@ -53,7 +53,7 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
     roots.dedup();
     let mut files_by_root =
         files_of(volume, &roots, if files { MAX_FILES + 1 } else { MAX_LISTED_PATHS }, progress)?;
-    if let (false, Some(root)) = (files, roots.first()) {
+    if !files && let Some(root) = roots.first() {
         return Err(refusal(volume, root, &files_by_root)?);
     }
     if files_by_root.values().map(Vec::len).sum::<usize>() > MAX_FILES {
@@ -66,10 +66,12 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
     // The policies in a snapshot cannot change, so its files keep their replicas.
     for (root, inos) in &mut files_by_root {
         if inos.iter().all(|ino| ino.is_frozen()) {
-            return Err(usage(format!(
-                "cannot unpin {root}: only snapshots have it\nhint: remove them with `cairn \
-                 snapshot rm`; `cairn pin status {root}` names them"
-            )));
+            let hint = format!(
+                "remove them with `cairn snapshot rm`; `cairn pin status {root}` names them"
+            );
+            return Err(
+                usage(format!("cannot unpin {root}: only snapshots have it")).with_hint(hint)
+            );
         }
         inos.retain(|ino| !ino.is_frozen());
     }
@@ -90,16 +92,16 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
     tops.extend(files_by_root.values().flatten());
     volume.vfs.commit_all().map_err(failed)?;
     let effect = UnpinEffect::predict(volume, &tops, UNPINNED_POLICY, progress)?;
-    let mut done = Vec::new();
+    let mut unpinned = Vec::new();
     for selector in of {
         let What::Path(path) = selector else { continue };
-        done.push(unpin_path(volume, path, None, dry_run, progress)?);
+        unpinned.push(unpin_path(volume, path, None, dry_run, progress)?);
     }
 
     let shared = !found.is_empty() && !dry_run;
     for (root, path) in found {
         let path = path.strip_prefix(b"/").unwrap_or(&path);
-        done.push(unpin_path(volume, path, Some(root), dry_run, progress)?);
+        unpinned.push(unpin_path(volume, path, Some(root), dry_run, progress)?);
     }
 
     if shared {
@@ -116,7 +118,7 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
 
     Ok(PinsUnpinned {
         dry_run,
-        unpinned: done,
+        unpinned,
         files: effect.files,
         bytes: effect.bytes,
         files_kept: effect.files_kept,
@@ -124,13 +126,14 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
     })
 }
 
-/// Returns the files that reference each of `roots`, at most `most` in total.
+/// Returns the files that reference each of `roots`, at most `limit` in total.
 fn files_of(
     volume: &Volume,
     roots: &[Cid],
-    most: usize,
+    limit: usize,
     progress: Progress<'_>,
 ) -> Result<BTreeMap<Cid, Vec<Ino>>> {
+    debug_assert!(roots.is_sorted(), "the roots are searched by bisection");
     let mut found: BTreeMap<Cid, Vec<Ino>> = BTreeMap::new();
     if roots.is_empty() {
         return Ok(found);
@@ -156,7 +159,7 @@ fn files_of(
             }
         }
 
-        Ok(if count >= most { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        Ok(if count >= limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
     })?;
 
     Ok(found)
@@ -212,8 +215,8 @@ fn unpin_path(
     let text = display_path(path);
     let (ino, _) = resolve(volume, path)?;
     if let Some(root) = found_by {
-        let has = content_of(volume, ino)?.filter(|(now, _)| now == root);
-        let Some((_, record)) = has else {
+        let unchanged = content_of(volume, ino)?.filter(|(current, _)| current == root);
+        let Some((_, record)) = unchanged else {
             return Err(busy(format!(
                 "{text} changed during the request; the paths before it were unpinned; run \
                  the command again"

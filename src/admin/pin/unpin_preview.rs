@@ -63,11 +63,11 @@ impl UnpinEffect {
             each_file(volume, *top, &mut |ino, root| {
                 let (policy, outermost) = change.policy_of(ino)?;
                 let record = volume.namespace.content(&root).map_err(failed)?;
+                let Some(record) = record else { return Ok(ControlFlow::Continue(())) };
                 // A file below several of the paths is counted for the outermost one.
-                let Some(record) = record.filter(|_| outermost.is_none_or(|one| one == *top))
-                else {
+                if outermost.is_some_and(|outermost| outermost != *top) {
                     return Ok(ControlFlow::Continue(()));
-                };
+                }
 
                 effect.files += 1;
                 effect.bytes = effect.bytes.saturating_add(record.size);
@@ -148,24 +148,24 @@ impl RuleChange<'_> {
     fn policy_of(&self, ino: Ino) -> Result<(Policy, Option<Ino>)> {
         let mut rules = Vec::new();
         let mut outermost = None;
-        let mut at = ino;
+        let mut ancestor = ino;
         loop {
-            let inode = match self.volume.namespace.inode(at) {
+            let inode = match self.volume.namespace.inode(ancestor) {
                 // An inode that was removed concurrently contributes no rules.
                 Err(MetadataError::NotFound) => break,
                 inode => inode.map_err(failed)?,
             };
-            if self.tops.contains(&at) {
-                outermost = Some(at);
+            if self.tops.contains(&ancestor) {
+                outermost = Some(ancestor);
                 rules.push(self.rule.to_owned());
             } else if !inode.policy.is_empty() {
                 rules.push(inode.policy);
             }
 
-            if at == Ino::ROOT || at == inode.parent {
+            if ancestor == Ino::ROOT || ancestor == inode.parent {
                 break;
             }
-            at = inode.parent;
+            ancestor = inode.parent;
         }
 
         rules.reverse();

@@ -124,9 +124,9 @@ fn verify(
         let locations = volume.registry.backend_table().read().locations();
         let mut readable = Vec::new();
         for copy in &record.copies {
-            let wanted = only.as_ref().is_none_or(|id| *id == copy.backend);
-            let Some(location) = locations.get(&copy.backend).filter(|_| wanted) else { continue };
-            if copy.state == CopyState::Released {
+            let Some(location) = locations.get(&copy.backend) else { continue };
+            let is_selected = only.as_ref().is_none_or(|id| *id == copy.backend);
+            if !is_selected || copy.state == CopyState::Released {
                 continue;
             }
 
@@ -136,13 +136,13 @@ fn verify(
                 continue;
             }
 
-            let at = format!("{label} at {}", copy.backend);
+            let subject = format!("{label} at {}", copy.backend);
             if location.paused {
-                tally.unread.add(&at, "paused; run `cairn queue resume`");
+                tally.unread.add(&subject, "paused; run `cairn queue resume`");
             } else if location.readable {
                 readable.push(copy.backend.clone());
             } else {
-                tally.unread.add(&at, "the backend is unreachable");
+                tally.unread.add(&subject, "the backend is unreachable");
             }
         }
 
@@ -288,30 +288,34 @@ fn tally_if_finished(
         return Ok(true);
     };
     let row = volume.namespace.queue_row(&pending.root).map_err(failed)?;
-    let seen = volume.replicator.machine().seen_of(&pending.root);
+    let outcomes = volume.replicator.machine().seen_of(&pending.root);
 
     // Do not wait for a repair that is deferred or stuck.
-    let over = row.as_ref().is_none_or(|row| row.not_before > volume.clock.now())
+    let is_repair_delayed = row.as_ref().is_none_or(|row| row.not_before > volume.clock.now())
         || volume.replicator.machine().is_stuck(&pending.root, &record);
-    let good = |id: &BackendId| record.good_copies().any(|copy| copy.backend == *id);
+    let is_good = |id: &BackendId| record.good_copies().any(|copy| copy.backend == *id);
     let was_bad = |id: &BackendId| {
-        seen.iter().any(|(location, outcome)| location == id && matches!(outcome, Outcome::Bad(_)))
+        outcomes
+            .iter()
+            .any(|(location, outcome)| location == id && matches!(outcome, Outcome::Bad(_)))
     };
-    if !over && pending.backends.iter().any(|id| was_bad(id) && !good(id)) {
+    if !is_repair_delayed && pending.backends.iter().any(|id| was_bad(id) && !is_good(id)) {
         return Ok(false);
     }
 
     let cause = row.map(|row| row.last_error).unwrap_or_default();
     for id in &pending.backends {
-        let at = format!("{} at {id}", pending.label);
-        match seen.iter().find(|(location, _)| location == id).map(|(_, outcome)| outcome) {
+        let subject = format!("{} at {id}", pending.label);
+        match outcomes.iter().find(|(location, _)| location == id).map(|(_, outcome)| outcome) {
             // A replica already known to be bad is uploaded again instead of verified.
-            Some(Outcome::Bad(_) | Outcome::Stored(..)) if good(id) => tally.repaired += 1,
-            Some(Outcome::Bad(_) | Outcome::Stored(..)) => tally.bad.add(&at, &cause),
-            Some(Outcome::Failed(reason)) => tally.unread.add(&at, reason),
+            Some(Outcome::Bad(_) | Outcome::Stored(..)) if is_good(id) => tally.repaired += 1,
+            Some(Outcome::Bad(_) | Outcome::Stored(..)) => tally.bad.add(&subject, &cause),
+            Some(Outcome::Failed(reason)) => tally.unread.add(&subject, reason),
             Some(Outcome::Verified(_) | Outcome::Released(_)) => tally.verified += 1,
             Some(Outcome::Audited) => tally.audited += 1,
-            None => tally.unread.add(&at, "the backend became unavailable during verification"),
+            None => {
+                tally.unread.add(&subject, "the backend became unavailable during verification");
+            }
         }
     }
 

@@ -27,8 +27,8 @@ impl Operation for ExplainPolicy {
             |from: &str, text| AppliedRule { from: from.to_owned(), text, on_path: None };
         let mut steps = vec![(volume_rule("cairn.toml", default.to_string()), default)];
         if !volume.policy_override.is_empty() {
-            steps
-                .push((volume_rule("options of this mount", volume.policy_override.clone()), base));
+            let rule = volume_rule("options of this mount", volume.policy_override.clone());
+            steps.push((rule, base));
         }
 
         let definitions = book.definitions();

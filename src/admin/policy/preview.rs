@@ -13,12 +13,12 @@ use crate::volume::Volume;
 const PAGE: usize = 1024;
 
 fn count(counts: &mut PinStateCounts, pin: PinState) {
-    *match pin {
-        PinState::BelowMin => &mut counts.below_min,
-        PinState::BelowTarget => &mut counts.below_target,
-        PinState::AtTarget => &mut counts.at_target,
-        PinState::OverMax => &mut counts.over_max,
-    } += 1;
+    match pin {
+        PinState::BelowMin => counts.below_min += 1,
+        PinState::BelowTarget => counts.below_target += 1,
+        PinState::AtTarget => counts.at_target += 1,
+        PinState::OverMax => counts.over_max += 1,
+    }
 }
 
 fn copies(record: &ContentRecord) -> u64 {

@@ -97,10 +97,9 @@ fn rule_failure(error: VfsError, path: &str) -> Error {
 
 fn refuse_excluded_voter(volume: &Volume, policy: &Policy) -> Result<()> {
     let voters = volume.registry.voting.known().unwrap_or_default().voters;
-    voters.values().find(|id| policy.exclude.contains(id)).map_or(Ok(()), |id| {
-        Err(usage(format!("cannot exclude \"{id}\": a voting store must hold every file"))
-            .with_hint(format!("`cairn backend set {id} complete=0` ends its vote")))
-    })
+    let Some(id) = voters.values().find(|id| policy.exclude.contains(id)) else { return Ok(()) };
+    Err(usage(format!("cannot exclude \"{id}\": a voting store must hold every file"))
+        .with_hint(format!("`cairn backend set {id} complete=0` ends its vote")))
 }
 
 fn progress_reporter(progress: Progress<'_>) -> impl FnMut(u64) {
@@ -268,17 +267,7 @@ fn remove(volume: &Volume, name: &str) -> Result<()> {
 
     // Withdraw the definition first, so that no path starts using it during the check.
     apply_policies(volume, &policy, &definitions).map_err(usage)?;
-    let removed = (|| {
-        let used = users(volume, name)?;
-        if used.is_empty() {
-            return Config::set_definition(&volume.dir, name, None).map_err(failed);
-        }
-        Err(busy(format!(
-            "policy `{name}` is used by {}; assign another policy there first (`cairn policy set`)",
-            used.join(", ")
-        )))
-    })();
-    if let Err(failure) = removed {
+    if let Err(failure) = delete_if_unused(volume, name) {
         apply_policies(volume, &policy, &before).map_err(usage)?;
         return Err(failure);
     }
@@ -287,6 +276,18 @@ fn remove(volume: &Volume, name: &str) -> Result<()> {
     record_applied(volume, &policy)?;
     record_event(volume, EventKind::PolicyRemoved, &format!("[policies] {name}"), "");
     Ok(())
+}
+
+/// Deletes a named policy from `cairn.toml`, unless a path uses it.
+fn delete_if_unused(volume: &Volume, name: &str) -> Result<()> {
+    let paths = users(volume, name)?;
+    if paths.is_empty() {
+        return Config::set_definition(&volume.dir, name, None).map_err(failed);
+    }
+    Err(busy(format!(
+        "policy `{name}` is used by {}; assign another policy there first (`cairn policy set`)",
+        paths.join(", ")
+    )))
 }
 
 /// Returns some paths that use a named policy, followed by the number of further ones.

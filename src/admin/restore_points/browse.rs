@@ -24,8 +24,8 @@ const ORDER: FileOrder = FileOrder { by: SortBy::Name, descending: false };
 impl Operation for ListMoments {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Vec<Moment>> {
         let (names, _) = split_path(&self.path)?;
-        let all = State::earlier(volume)?;
-        Ok(all.iter().filter(|state| state.scope(&names).is_some()).map(State::moment).collect())
+        let states = State::earlier(volume)?;
+        Ok(states.iter().filter(|state| state.scope(&names).is_some()).map(State::moment).collect())
     }
 }
 
@@ -88,30 +88,30 @@ impl Operation for BrowsePast {
         let (view, top) = state.open(volume, &names)?;
         let top = top.map(|ino| TreeNode::load(&view, ino)).transpose().map_err(failed)?;
         let current = volume.namespace.views.now().map_err(failed)?;
-        let mut found = PastDirectory {
+        let mut directory = PastDirectory {
             at: state.moment(),
             shown_at: None,
             exists_now: node_at(&current, &names)
                 .map_err(failed)?
-                .is_some_and(|now| now.is_directory()),
+                .is_some_and(|node| node.is_directory()),
             entries: Vec::new(),
             next: None,
         };
 
-        let Some(top) = top.filter(TreeNode::is_directory) else { return Ok(found) };
-        found.shown_at = Some(state.browsable_path(&names));
+        let Some(top) = top.filter(TreeNode::is_directory) else { return Ok(directory) };
+        directory.shown_at = Some(state.browsable_path(&names));
         let limit = usize::from(self.limit.max(1));
         let mut page = first_entries(&view, top.ino, after.as_ref(), limit + 1).map_err(failed)?;
         if page.len() > limit {
             page.pop_last();
-            found.next = page.keys().next_back().map(SortKey::to_cursor);
+            directory.next = page.keys().next_back().map(SortKey::to_cursor);
         }
 
         for (name, ino) in page.into_values() {
             let old = TreeNode::load(&view, ino).map_err(failed)?;
             let path: Vec<Name> = names.iter().cloned().chain([name]).collect();
-            found.entries.push(describe(volume, &current, &path, &old).map_err(failed)?);
+            directory.entries.push(describe(volume, &current, &path, &old).map_err(failed)?);
         }
-        Ok(found)
+        Ok(directory)
     }
 }

@@ -112,7 +112,8 @@ impl Search<'_> {
         point: u64,
         directory: Ino,
     ) -> Result<Option<Vec<Name>>, MetadataError> {
-        if std::mem::replace(&mut self.directory, directory) != directory {
+        if self.directory != directory {
+            self.directory = directory;
             self.paths.clear();
         }
 
@@ -181,6 +182,7 @@ impl Search<'_> {
         {
             self.points.remove(&path);
         }
+        debug_assert_eq!(self.found.len(), self.points.len(), "each path is listed once");
         Ok(())
     }
 }
@@ -193,8 +195,8 @@ impl Operation for ListDeleted {
             // A directory that was deleted and created again has had several inodes.
             let (names, _) = split_path(path)?;
             let earlier = history(volume, &names)?.into_iter().filter_map(|(_, node)| node);
-            let now = node_at(&current, &names).map_err(failed)?;
-            earlier.chain(now).map(|node| Some(node.ino)).collect()
+            let present = node_at(&current, &names).map_err(failed)?;
+            earlier.chain(present).map(|node| Some(node.ino)).collect()
         } else {
             [None].into()
         };

@@ -50,7 +50,7 @@ impl Operation for CompareTrees {
             return Err(not_found(format!("{} exists at neither time", path_of(&top))));
         }
 
-        let mut found =
+        let mut differences =
             Differences { from: from.moment(), to: to.moment(), ..Differences::default() };
         let mut walk = Comparison::new(&old, old_top, &new, new_top).map_err(failed)?;
         let interruption = Interruption::of_client(volume, client);
@@ -64,14 +64,14 @@ impl Operation for CompareTrees {
             }
 
             if let Some(change) = change_of(&pair) {
-                *match change {
-                    ChangeKind::Added => &mut found.added,
-                    ChangeKind::Removed => &mut found.removed,
-                    ChangeKind::Modified => &mut found.modified,
-                    ChangeKind::Attributes => &mut found.attributes,
-                } += 1;
+                match change {
+                    ChangeKind::Added => differences.added += 1,
+                    ChangeKind::Removed => differences.removed += 1,
+                    ChangeKind::Modified => differences.modified += 1,
+                    ChangeKind::Attributes => differences.attributes += 1,
+                }
 
-                if found.changes.len() < self.limit as usize {
+                if differences.changes.len() < self.limit as usize {
                     let old = pair.old.as_ref();
                     let new = pair.new.as_ref();
                     let mut path = path_of(top.iter().chain(walk.names()));
@@ -80,7 +80,7 @@ impl Operation for CompareTrees {
                     }
                     let old_size = size(old);
                     let new_size = size(new);
-                    found.changes.push(ChangedPath { change, path, old_size, new_size });
+                    differences.changes.push(ChangedPath { change, path, old_size, new_size });
                 }
             }
 
@@ -89,6 +89,6 @@ impl Operation for CompareTrees {
             }
         }
 
-        Ok(found)
+        Ok(differences)
     }
 }

@@ -46,13 +46,14 @@ impl Protected {
     fn into_result(self, undo: &str) -> Result<()> {
         let Some(first) = self.first else { return Ok(()) };
         let text = format!(
-            "{} not restored, beginning with {first}: {}\nhint: as root, remove the flag with \
-             `chattr -ia` and restore again, or restore a copy with --to; everything else was \
-             restored, and {undo} has the state before that",
+            "{} not restored, beginning with {first}: {}",
             counted(self.count, "path was", "paths were"),
             InodeFlags::REASON
         );
-        Err(Error::new(ErrorCode::Denied, text))
+        Err(Error::new(ErrorCode::Denied, text).with_hint(format!(
+            "as root, remove the flag with `chattr -ia` and restore again, or restore a copy with \
+             --to; everything else was restored, and {undo} has the state before that"
+        )))
     }
 }
 
@@ -135,11 +136,11 @@ impl InPlace<'_, '_> {
                     )?,
                 },
                 Compared::Leave(Pair { old, new }) => {
-                    let Some(((old, new), above)) = old.zip(new).zip(ancestors.pop()) else {
+                    let (Some(old), Some(new), Some(above)) = (old, new, ancestors.pop()) else {
                         break;
                     };
-                    let left = std::mem::replace(&mut directory, above);
-                    let has_old_time = !left.is_changed && old.inode.mtime == new.inode.mtime;
+                    let finished = std::mem::replace(&mut directory, above);
+                    let has_old_time = !finished.is_changed && old.inode.mtime == new.inode.mtime;
                     let is_same = has_same_attributes(&old, &new);
                     if !new.flags().is_empty() {
                         if !is_same {
@@ -151,7 +152,7 @@ impl InPlace<'_, '_> {
                     }
 
                     self.restore_flags(&old, &new)?;
-                    left.staging.close(volume)?;
+                    finished.staging.close(volume)?;
                 }
             }
         }

@@ -24,7 +24,10 @@ const TIME_LIMIT: Duration = Duration::from_secs(25);
 
 /// Returns the state that `at` selects, or the last one before the path was deleted.
 pub(super) fn state_of(volume: &Volume, names: &[Name], at: Option<&str>) -> Result<State> {
-    at.map_or_else(|| last_state_with(volume, names), |at| State::select(volume, at))
+    match at {
+        Some(at) => State::select(volume, at),
+        None => last_state_with(volume, names),
+    }
 }
 
 /// Returns whether a name belongs to an import or upload that was in progress.
@@ -42,10 +45,14 @@ pub(super) fn effect_of(
         return Ok((!old.has_attributes_of(new)).then_some(Effect::Attributes));
     }
 
-    let content = old.inode.content.filter(|_| old.inode.kind == FileKind::File);
     let sources = VolumeSources::as_known(volume);
-    let availability = content.map(|root| volume.namespace.deltas.availability(&root, &sources));
-    let is_lost = availability.transpose()? == Some(Availability::Lost);
+    let is_lost = match &old.inode.content {
+        Some(root) if old.inode.kind == FileKind::File => {
+            volume.namespace.deltas.availability(root, &sources)? == Availability::Lost
+        }
+        _ => false,
+    };
+
     Ok(Some(match new {
         _ if is_lost => Effect::Lost,
         None => Effect::Recreated,
@@ -103,7 +110,9 @@ impl Operation for PreviewRestore {
                 Some(old) => effect_of(volume, old, pair.new.as_ref()).map_err(failed)?,
                 None => Some(Effect::Newer),
             };
-            if let Some((effect, node)) = effect.zip(pair.old.as_ref().or(pair.new.as_ref())) {
+            if let Some(effect) = effect
+                && let Some(node) = pair.old.as_ref().or(pair.new.as_ref())
+            {
                 let path = || path_of(top.iter().chain(walk.names()));
                 count(preview.effects.entry(effect).or_default(), node, path);
             }

@@ -52,18 +52,20 @@ fn open_source<'v>(
         None => last_state_with(volume, names)?,
     };
     if state.is_current() {
-        return Err(usage("choose an earlier time than now\nhint: `cairn versions` lists them"));
+        return Err(
+            usage("choose an earlier time than now").with_hint("`cairn versions` lists them")
+        );
     }
 
     let (view, top) = state.open(volume, names)?;
     let top = top.ok_or_else(|| {
         not_found(format!(
-            "{} did not exist at {} ({})\nhint: {} shows when it did",
+            "{} did not exist at {} ({})",
             path_of(names),
             exact_local_time(&state.moment().time),
-            printable(&state.name),
-            list_versions(volume, names)
+            printable(&state.name)
         ))
+        .with_hint(format!("{} shows when it did", list_versions(volume, names)))
     })?;
     Ok((state, view, top))
 }
@@ -81,19 +83,16 @@ pub(in crate::admin) fn require_readable(
         return Ok(());
     }
 
+    let path = path_of(names);
     if let Some(backend) = restoration.unreachable_backends.first() {
-        return Err(damaged(format!(
-            "that version of {} is on backend \"{backend}\", which is unreachable\nhint: attach it, \
-             and restore again",
-            path_of(names)
-        )));
+        let problem =
+            format!("that version of {path} is on backend \"{backend}\", which is unreachable");
+        return Err(damaged(problem).with_hint("attach it, and restore again"));
     }
-    Err(not_found(format!(
-        "the content of that version of {} is no longer stored\nhint: {} shows which versions are; \
-         older ones may be in a backup",
-        path_of(names),
-        list_versions(volume, names)
-    )))
+
+    let versions = list_versions(volume, names);
+    Err(not_found(format!("the content of that version of {path} is no longer stored"))
+        .with_hint(format!("{versions} shows which versions are; older ones may be in a backup")))
 }
 
 /// Names the files that a restore of `top`, whose path is `names`, has left out.
@@ -156,25 +155,26 @@ fn restore_parents(
     view: &TreeView<'_>,
     parents: &[Name],
 ) -> Result<Ino> {
-    let mut at = Ino::ROOT;
+    let mut parent = Ino::ROOT;
     for (depth, name) in parents.iter().enumerate() {
         let names = &parents[..=depth];
         let fail = |error| vfs_failure(error, &path_of(names));
-        match volume.vfs.lookup(at, name) {
-            Ok((ino, inode)) if inode.kind == FileKind::Directory => at = ino,
-            Ok(_) => return Err(fail(MetadataError::NotADirectory(at).into())),
+        match volume.vfs.lookup(parent, name) {
+            Ok((ino, inode)) if inode.kind == FileKind::Directory => parent = ino,
+            Ok(_) => return Err(fail(MetadataError::NotADirectory(parent).into())),
             Err(VfsError::Metadata(MetadataError::NotFound)) => {
-                let old = state.scope(names).map(|(top, below)| view.resolve(top, below));
-                let old = old.transpose().map_err(failed)?.flatten();
+                let old = match state.scope(names) {
+                    Some((top, below)) => view.resolve(top, below).map_err(failed)?,
+                    None => None,
+                };
                 let old = old.ok_or_else(|| fail(MetadataError::NotFound.into()))?;
                 let old = TreeNode::load(view, old).map_err(failed)?;
 
                 let parents = parents[..depth].to_vec();
-                let what = path_of(names);
-                let entry = EntryPath { parents, parent: at, name: name.clone(), what };
-                let mut staging = StagingName::new(at);
-                at = staging.create(volume, editor, &entry, |hidden| {
-                    create_directory(volume, at, hidden, &old).map_err(fail)
+                let entry = EntryPath { parents, parent, name: name.clone(), what: path_of(names) };
+                let mut staging = StagingName::new(parent);
+                parent = staging.create(volume, editor, &entry, |hidden| {
+                    create_directory(volume, parent, hidden, &old).map_err(fail)
                 })?;
                 staging.close(volume)?;
             }
@@ -182,7 +182,7 @@ fn restore_parents(
         }
     }
 
-    Ok(at)
+    Ok(parent)
 }
 
 /// Creates an empty directory with the attributes and the policy of `old`.
@@ -231,11 +231,10 @@ impl Operation for RestorePath {
         let _hold = volume.store.hold();
         let _intended = volume.vfs.bursts().intend_losses();
         if self.at.is_none() && self.to.is_none() && volume.vfs.resolve(&names).is_ok() {
-            return Err(usage(format!(
-                "{} exists, so --at must say which version to restore\nhint: {} lists them",
-                path_of(&names),
-                list_versions(volume, &names)
-            )));
+            let problem =
+                format!("{} exists, so --at must say which version to restore", path_of(&names));
+            let hint = format!("{} lists them", list_versions(volume, &names));
+            return Err(usage(problem).with_hint(hint));
         }
 
         let (state, view, top) = open_source(volume, &names, self.at.as_deref())?;
@@ -271,10 +270,13 @@ impl Operation for RestorePath {
                         making.copy_from(&view, top, parent, name, &mut restoration, &mut on_page);
                     copied.map_err(|error| vfs_failure(error, "restore"))
                 })?;
-            (report.path, report.files) = (path_of(&split_path(to)?.0), counts.files);
-            (report.directories, report.bytes) = (counts.directories, counts.bytes);
+            report.path = path_of(&split_path(to)?.0);
+            report.files = counts.files;
+            report.directories = counts.directories;
+            report.bytes = counts.bytes;
         } else {
-            (report.path, report.undo) = (path_of(&names), Some(point_of_now(volume)?));
+            report.path = path_of(&names);
+            report.undo = Some(point_of_now(volume)?);
             let parents = &names[..names.len().saturating_sub(1)];
             let editor = NameEditor::new(mountpoint.map(Into::into));
             let parent = restore_parents(volume, &editor, &state, &view, parents)?;

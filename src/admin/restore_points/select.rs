@@ -54,30 +54,30 @@ impl State {
     /// Returns every restore point and snapshot, oldest first.
     pub fn earlier(volume: &Volume) -> Result<Vec<Self>> {
         volume.vfs.finish_restore_point().map_err(failed)?;
-        let mut all: Vec<_> =
+        let mut states: Vec<_> =
             volume.namespace.points.list().all.iter().map(Self::of_point).collect();
         for (name, top, note) in volume.namespace.snapshots().map_err(failed)? {
             let name = String::from_utf8_lossy(name.as_bytes()).into_owned();
-            all.push(Self::new(name, note.created, Source::Snapshot(top, note.path)));
+            states.push(Self::new(name, note.created, Source::Snapshot(top, note.path)));
         }
 
-        all.sort_by_key(|state| state.time.as_nanos());
+        states.sort_by_key(|state| state.time.as_nanos());
         let mut next_second = None;
-        for state in all.iter_mut().rev() {
+        for state in states.iter_mut().rev() {
             let second = Some(rfc3339_rounded_up(state.time));
             state.needs_exact_time = second == next_second;
             next_second = second;
         }
-        Ok(all)
+        Ok(states)
     }
 
     /// Returns the state with this name, or else the newest one at or before this time. A time
     /// selects no snapshot of a single directory.
     pub fn select(volume: &Volume, text: &str) -> Result<Self> {
         let text = text.trim();
-        let mut all = Self::earlier(volume)?;
-        if let Some(position) = all.iter().position(|state| state.name == text) {
-            return Ok(all.swap_remove(position));
+        let mut states = Self::earlier(volume)?;
+        if let Some(position) = states.iter().position(|state| state.name == text) {
+            return Ok(states.swap_remove(position));
         }
         if text.eq_ignore_ascii_case(NOW) {
             return Ok(Self::current(volume));
@@ -85,15 +85,13 @@ impl State {
 
         let not_found = |text: String| Error::new(ErrorCode::NotFound, text);
         let time = parse_time(text, volume.clock.now()).map_err(|reason| {
-            not_found(format!(
-                "no restore point or snapshot has that name, and {}\nhint: `cairn versions` lists \
-                 the names",
-                printable(&reason.to_string())
-            ))
+            let reason = printable(&reason.to_string());
+            not_found(format!("no restore point or snapshot has that name, and {reason}"))
+                .with_hint("`cairn versions` lists the names")
         })?;
 
-        all.retain(|state| !matches!(&state.source, Source::Snapshot(_, path) if path != "/"));
-        let hint = match all.first() {
+        states.retain(|state| !matches!(&state.source, Source::Snapshot(_, path) if path != "/"));
+        let hint = match states.first() {
             Some(first) => format!(
                 "the oldest is {} of {}; older states are in backups (`cairn backup ls`)",
                 printable(&first.name),
@@ -108,9 +106,9 @@ impl State {
         };
 
         let is_earlier = |state: &Self| state.time.as_nanos() <= time.as_nanos();
-        all.into_iter().rfind(is_earlier).ok_or_else(|| {
+        states.into_iter().rfind(is_earlier).ok_or_else(|| {
             let time = local_time(&rfc3339(time));
-            not_found(format!("there is no restore point from {time} or earlier\nhint: {hint}"))
+            not_found(format!("there is no restore point from {time} or earlier")).with_hint(hint)
         })
     }
 
@@ -164,12 +162,9 @@ impl State {
     ) -> Result<(TreeView<'v>, Option<Ino>)> {
         let name = printable(&self.name);
         let (top, below) = self.scope(names).ok_or_else(|| {
-            let text = format!(
-                "snapshot `{name}` does not cover {}\nhint: name a path in its directory; `cairn \
-                 snapshot ls` shows it",
-                path_of(names)
-            );
+            let text = format!("snapshot `{name}` does not cover {}", path_of(names));
             Error::new(ErrorCode::NotFound, text)
+                .with_hint("name a path in its directory; `cairn snapshot ls` shows it")
         })?;
 
         let view = match &self.source {

@@ -51,18 +51,22 @@ impl VolumeSources {
         for (id, backend) in self.registry.reachable() {
             let mut absent = Vec::new();
             for batch in blocks.chunks(PRESENCE_BATCH) {
-                let asked = self.is_reachable(&id).then(|| {
-                    self.bridge.wait_unless_stalled(PROBE_DEADLINE, backend.presence(batch))
-                });
                 // The restore names the file if no other backend has the blocks.
-                let Some(Ok(Ok(answers))) = asked else {
+                if !self.is_reachable(&id) {
+                    absent.extend_from_slice(batch);
+                    continue;
+                }
+                let response =
+                    self.bridge.wait_unless_stalled(PROBE_DEADLINE, backend.presence(batch));
+                let Ok(Ok(presences)) = response else {
                     absent.extend_from_slice(batch);
                     continue;
                 };
 
-                let answered = batch.iter().zip(answers);
-                let lacking =
-                    answered.filter(|(_, answer)| !matches!(answer, Presence::Present(_)));
+                let lacking = batch
+                    .iter()
+                    .zip(presences)
+                    .filter(|(_, presence)| !matches!(presence, Presence::Present(_)));
                 absent.extend(lacking.map(|(block, _)| *block));
             }
             blocks = absent;

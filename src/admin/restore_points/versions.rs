@@ -33,19 +33,17 @@ fn node_in(volume: &Volume, state: &State, names: &[Name]) -> Result<Option<Tree
 
 /// Returns the error for a path that no restore point has.
 pub(super) fn never_existed(names: &[Name]) -> Error {
-    not_found(format!(
-        "{} does not exist, and is in no restore point or snapshot\nhint: a file that lived only \
-         briefly may be in `cairn trash ls`",
-        path_of(names)
-    ))
+    let problem =
+        format!("{} does not exist, and is in no restore point or snapshot", path_of(names));
+    not_found(problem).with_hint("a file that lived only briefly may be in `cairn trash ls`")
 }
 
-fn is_same_version(one: Option<&TreeNode>, other: Option<&TreeNode>) -> bool {
-    match (one, other) {
-        (Some(one), Some(other)) => {
-            !one.is_directory() && one.has_content_of(other) && one.has_attributes_of(other)
+fn is_same_version(older: Option<&TreeNode>, newer: Option<&TreeNode>) -> bool {
+    match (older, newer) {
+        (Some(older), Some(newer)) => {
+            !older.is_directory() && older.has_content_of(newer) && older.has_attributes_of(newer)
         }
-        (one, other) => one.is_none() && other.is_none(),
+        (older, newer) => older.is_none() && newer.is_none(),
     }
 }
 
@@ -70,9 +68,9 @@ impl Operation for ListVersions {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<Versions> {
         let (names, _) = split_path(&self.path)?;
         let mut states = history(volume, &names)?;
-        let now = State::current(volume);
-        let current = node_in(volume, &now, &names)?;
-        states.push((now, current));
+        let current = State::current(volume);
+        let current_node = node_in(volume, &current, &names)?;
+        states.push((current, current_node));
 
         let first = states.iter().position(|(_, node)| node.is_some());
         let states = &states[first.ok_or_else(|| never_existed(&names))?..];

@@ -40,7 +40,7 @@ impl Operation for ListSchedules {
 fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()> {
     let Some(target) = spec.target.clone() else { return Ok(()) };
     if spec.location().is_err()
-        || !settings.schedules.iter().any(|one| one.location() == spec.location())
+        || !settings.schedules.iter().any(|known| known.location() == spec.location())
     {
         let path =
             confine(&settings.backup.folders, &target).map_err(|error| error.after("target"))?;
@@ -48,7 +48,7 @@ fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()> {
     }
 
     let peers: Vec<_> =
-        settings.schedules.iter().filter(|one| one.location() == spec.location()).collect();
+        settings.schedules.iter().filter(|known| known.location() == spec.location()).collect();
     let files: [(&str, fn(&ScheduleSpec) -> &Option<String>); 4] = [
         ("exclude_file", |spec| &spec.exclude_file),
         ("identity", |spec| &spec.identity),
@@ -58,9 +58,8 @@ fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()> {
 
     for (key, file) in files {
         if file(spec).is_some() && peers.iter().all(|peer| file(peer) != file(spec)) {
-            let text =
-                format!("{key}: a file cannot be named over HTTP\nhint: use `cairn schedule add`");
-            return Err(Error::new(ErrorCode::Denied, text));
+            let text = format!("{key}: a file cannot be named over HTTP");
+            return Err(Error::new(ErrorCode::Denied, text).with_hint("use `cairn schedule add`"));
         }
     }
 
@@ -69,7 +68,9 @@ fn restrict(spec: &mut ScheduleSpec, settings: &Settings) -> Result<()> {
         spec.passphrase_file = peers.iter().find_map(|peer| peer.passphrase_file.clone());
     }
 
-    if let Some(peer) = peers.first().filter(|_| spec.encrypt_to.is_empty()) {
+    if spec.encrypt_to.is_empty()
+        && let Some(peer) = peers.first()
+    {
         spec.encrypt_to.clone_from(&peer.encrypt_to);
     }
     Ok(())
@@ -88,10 +89,8 @@ impl Operation for SetSchedule {
         spec.check().and_then(|()| spec.check_encryption()).map_err(usage)?;
         let exists = settings.schedules.iter().any(|known| known.name == spec.name);
         if exists && !self.replace {
-            return Err(usage(format!(
-                "name: schedule `{}` already exists\nhint: choose another name, or add --replace",
-                spec.name
-            )));
+            return Err(usage(format!("name: schedule `{}` already exists", spec.name))
+                .with_hint("choose another name, or add --replace"));
         }
 
         if !exists && settings.schedules.len() >= MAX_SCHEDULES {
@@ -114,10 +113,9 @@ impl Operation for SetSchedule {
                 return Err(usage(format!("path: {path} is not a directory")));
             }
 
-            spec.exclude_file
-                .as_deref()
-                .map(|file| Patterns::read_file(file.as_ref()))
-                .transpose()?;
+            if let Some(file) = &spec.exclude_file {
+                Patterns::read_file(file.as_ref())?;
+            }
 
             // A disk that is missing now stays known.
             let log = BackupLog::of(&volume.dir);
@@ -178,9 +176,8 @@ impl Operation for RunSchedule {
         })?;
 
         let permit = Permit::acquire(volume, spec).map_err(|name| {
-            busy(format!(
-                "schedule `{name}` is running\nhint: `cairn schedule ls` shows its progress"
-            ))
+            busy(format!("schedule `{name}` is running"))
+                .with_hint("`cairn schedule ls` shows its progress")
         })?;
         permit.run(mountpoint, client, progress)
     }

@@ -67,8 +67,9 @@ impl Permit {
 
         let mut publish = |report: ProgressReport| {
             if let Some(ActiveRun { progress: shown, .. }) = log.active.lock().get_mut(&spec.name) {
-                (shown.what, shown.done, shown.total) =
-                    (report.what.clone(), report.done, report.total);
+                shown.what.clone_from(&report.what);
+                shown.done = report.done;
+                shown.total = report.total;
             }
             progress(report);
         };
@@ -138,10 +139,9 @@ fn problem(
         return Ok(Some(Problem { kind, text, is_delay: false }));
     }
 
-    Ok(record.overdue(spec.task, timing, volume.clock.now()).map(|due| {
-        let text = describe_delay(spec.task, &spec.name, due);
-        Problem { kind: AlarmKind::BelowMin, text, is_delay: true }
-    }))
+    let Some(due) = record.overdue(spec.task, timing, volume.clock.now()) else { return Ok(None) };
+    let text = describe_delay(spec.task, &spec.name, due);
+    Ok(Some(Problem { kind: AlarmKind::BelowMin, text, is_delay: true }))
 }
 
 fn describe_delay(task: ScheduleTask, name: &str, due: Timestamp) -> String {
@@ -181,8 +181,9 @@ pub(super) fn update_remote_alarms(volume: &Volume) {
 /// Raises or clears the alarms of a schedule. They use the released kinds, so that hooks which are
 /// already configured receive them.
 pub(super) fn update_alarms(volume: &Volume, spec: &ScheduleSpec) -> Result<()> {
-    let found =
-        volume.schedule_log.read(spec, volume.clock.now(), |one| problem(volume, spec, one))?;
+    let found = volume
+        .schedule_log
+        .read(spec, volume.clock.now(), |record| problem(volume, spec, record))?;
     let subject = format!("{ALARM_PREFIX}{}", spec.name);
     for kind in [AlarmKind::BelowMin, AlarmKind::Corrupt] {
         let found = found.as_ref().filter(|problem| problem.kind == kind);

@@ -40,12 +40,12 @@ impl Scheduler {
         let activity = volume.registry.activity().clone();
         let schedule = Schedule::new(POLL_INTERVAL, volume.shutdown.clone(), activity);
         let volume = Arc::downgrade(volume);
-        let mut this = Self { mountpoint, is_writer, specs: Vec::new(), stamp: None };
+        let mut scheduler = Self { mountpoint, is_writer, specs: Vec::new(), stamp: None };
         Worker::new("cairn-schedule").every(schedule, move || {
             let Some(volume) = volume.upgrade() else { return Next::Stop };
-            this.reload(&volume);
+            scheduler.reload(&volume);
             update_remote_alarms(&volume);
-            let Err(error) = this.start_due(&volume) else { return Next::Continue };
+            let Err(error) = scheduler.start_due(&volume) else { return Next::Continue };
             tracing::warn!(%error, "cannot start a scheduled run; retrying");
             Next::Backoff(RETRY_DELAY)
         })
@@ -55,7 +55,9 @@ impl Scheduler {
     fn reload(&mut self, volume: &Volume) {
         let file = std::fs::metadata(Config::path(&volume.dir));
         let stamp = file.ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec()));
-        if std::mem::replace(&mut self.stamp, stamp) == stamp || stamp.is_none() {
+        let has_changed = stamp != self.stamp;
+        self.stamp = stamp;
+        if !has_changed || stamp.is_none() {
             return;
         }
 
@@ -93,18 +95,20 @@ impl Scheduler {
             let now = volume.clock.now();
             let timing = spec.timing().map_err(usage)?;
             let is_due = || {
-                let next =
-                    volume.schedule_log.read(spec, now, |one| one.next(spec.task, timing, now));
+                let next = volume
+                    .schedule_log
+                    .read(spec, now, |record| record.next(spec.task, timing, now));
                 next.seconds <= now.seconds
             };
             if !is_due() || Interruption::of_client(volume, 0).cause().map_err(failed)?.is_some() {
                 continue;
             }
 
+            let Ok(permit) = Permit::acquire(volume, spec) else { continue };
             // Checked again, because a run may have ended in between.
-            let Some(permit) = Permit::acquire(volume, spec).ok().filter(|_| is_due()) else {
+            if !is_due() {
                 continue;
-            };
+            }
 
             let mountpoint = self.mountpoint.clone();
             let name = spec.name.clone();

@@ -46,7 +46,7 @@ pub(super) fn perform(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -
 }
 
 fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<()> {
-    let own = || -> Vec<RestorePoint> {
+    let own_points = || -> Vec<RestorePoint> {
         let points = volume.namespace.points.list();
         let is_own = |point: &&RestorePoint| point.schedule.as_ref() == Some(&spec.name);
         points.all.iter().filter(is_own).cloned().collect()
@@ -56,24 +56,29 @@ fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
     }
 
     let state = volume.vfs.unchanged_point_state().map_err(failed)?;
-    let same = own().pop().filter(|last| Some(last.state) == state);
-    done.is_skipped = same.is_some();
-    let point =
-        same.map_or_else(|| volume.vfs.create_restore_point(PointKind::Scheduled(&spec.name)), Ok);
-    let point = point.map_err(|error| vfs_failure(error, "snapshot"))?;
-    (done.bytes, done.detail) = (point.bytes, point.name());
+    let unchanged = own_points().pop().filter(|last| Some(last.state) == state);
+    done.is_skipped = unchanged.is_some();
+    let point = match unchanged {
+        Some(point) => point,
+        None => volume
+            .vfs
+            .create_restore_point(PointKind::Scheduled(&spec.name))
+            .map_err(|error| vfs_failure(error, "snapshot"))?,
+    };
+    done.bytes = point.bytes;
+    done.detail = point.name();
     if !done.is_skipped {
         volume.events.emit(EventKind::SnapshotCreated, &done.detail, "/");
     }
 
-    let points = own();
+    let points = own_points();
     let times: Vec<_> = points.iter().map(|point| point.created).collect();
     let reasons =
         spec.retention().map_err(usage)?.reasons(&times, volume.clock.now(), &TimeZone::system());
     let now_s = volume.namespace.points.list().clock.seconds();
     let is_held = |point: &RestorePoint| point.is_held(now_s);
     let unkept =
-        points.iter().zip(reasons).filter(|(point, why)| why.is_empty() && !is_held(point));
+        points.iter().zip(reasons).filter(|(point, reasons)| reasons.is_empty() && !is_held(point));
     let expired: Vec<&RestorePoint> = unkept.map(|(point, _)| point).collect();
     let numbers: Vec<u64> = expired.iter().map(|point| point.number).collect();
     if volume.namespace.points.remove(&numbers).map_err(failed)? > 0 {
@@ -86,11 +91,16 @@ fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
 }
 
 /// Fails with `code` if there are problems, and names the first.
-fn refuse(problems: &Problems, code: ErrorCode, what: [&str; 2], rest: &str) -> Result<()> {
+fn refuse(
+    problems: &Problems,
+    code: ErrorCode,
+    [singular, plural]: [&str; 2],
+    predicate: &str,
+) -> Result<()> {
     let Some(first) = problems.first.first() else { return Ok(()) };
-    let count = counted(problems.count, what[0], what[1]);
+    let count = counted(problems.count, singular, plural);
     let reason = printable(&first.reason);
-    Err(Error::new(code, format!("{count} {rest}, such as {} ({reason})", first.path)))
+    Err(Error::new(code, format!("{count} {predicate}, such as {} ({reason})", first.path)))
 }
 
 /// Keeps a machine that does not write from passing off an old state as the present one.
@@ -113,10 +123,9 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
 
     // An empty mountpoint must not silently become a new target on the wrong disk.
     if done.has_target && !Repository::exists(&target)? {
-        return Err(not_found(format!(
-            "{target} no longer holds backups\nhint: mount its disk; to start a new target \
-                 there, run `cairn backup create` once"
-        )));
+        return Err(not_found(format!("{target} no longer holds backups")).with_hint(
+            "mount its disk; to start a new target there, run `cairn backup create` once",
+        ));
     }
 
     spec.check_encryption().map_err(usage)?;
@@ -141,8 +150,11 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
         let is_pruned = prune_own(job, spec, &request).is_ok_and(|removed| removed);
         if is_pruned { create_backup(job, &request) } else { Err(error) }
     })?;
-    (done.bytes, done.written_bytes) = (created.bytes, created.written_bytes);
-    (done.is_skipped, done.detail) = (created.unchanged, created.id.clone());
+
+    done.bytes = created.bytes;
+    done.written_bytes = created.written_bytes;
+    done.is_skipped = created.unchanged;
+    done.detail.clone_from(&created.id);
     refuse(&created.unreadable, ErrorCode::Damaged, ["file", "files"], "could not be read")?;
     done.backup = Some((created.id, created.fingerprint));
     let pruned = prune_own(job, spec, &request).map(drop);
@@ -163,7 +175,7 @@ fn prune_own(job: &mut Job<'_>, spec: &ScheduleSpec, request: &CreateBackup) -> 
     for other in settings.schedules.iter().filter(|other| other.name != spec.name) {
         if other.task == ScheduleTask::Backup
             && other.source_path() == path
-            && other.location().is_ok_and(|at| may_be_same(&at, &request.target))
+            && other.location().is_ok_and(|location| may_be_same(&location, &request.target))
         {
             others.push((other.name.as_str(), other.retention().map_err(usage)?));
         }
@@ -173,18 +185,21 @@ fn prune_own(job: &mut Job<'_>, spec: &ScheduleSpec, request: &CreateBackup) -> 
     let pruning = Pruning { rules, now: job.volume.clock.now(), schedule: Some(scope) };
     let repository = job.open(&request.target, &request.credentials)?;
     job.run("the prune", |progress| {
-        Ok(pruning.has_expired(&repository)?
-            && prune(&repository, &pruning, false, progress).map(|_| true)?)
+        if !pruning.has_expired(&repository)? {
+            return Ok(false);
+        }
+        prune(&repository, &pruning, false, progress)?;
+        Ok(true)
     })
 }
 
 /// Returns whether two addresses lead to one target, apart from their settings and links.
-fn may_be_same(one: &Location, other: &Location) -> bool {
+fn may_be_same(first: &Location, other: &Location) -> bool {
     let canonical = |location: &Location| match location {
         Location::Directory(path) => path.canonicalize().unwrap_or_else(|_| path.clone()),
         Location::Backend(_) => PathBuf::from(location.to_string()),
     };
-    canonical(one) == canonical(other)
+    canonical(first) == canonical(other)
 }
 
 fn open(job: &Job<'_>, spec: &ScheduleSpec) -> Result<Repository> {
@@ -201,10 +216,10 @@ fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
         format!("{} of {}", verified.parts_read, counted(verified.parts, "part", "parts"));
 
     for backup in &verified.backups {
-        let rest = format!("of backup {} cannot be restored", printable(&backup.id));
-        refuse(&backup.affected, ErrorCode::Damaged, ["path", "paths"], &rest)?;
-        let rest = format!("{rest} with IPFS tools");
-        refuse(&backup.lost_nodes, ErrorCode::Damaged, ["path", "paths"], &rest)?;
+        let predicate = format!("of backup {} cannot be restored", printable(&backup.id));
+        refuse(&backup.affected, ErrorCode::Damaged, ["path", "paths"], &predicate)?;
+        let predicate = format!("{predicate} with IPFS tools");
+        refuse(&backup.lost_nodes, ErrorCode::Damaged, ["path", "paths"], &predicate)?;
     }
     refuse(&verified.damaged_parts, ErrorCode::Damaged, ["part is", "parts are"], "damaged")
 }
@@ -214,7 +229,9 @@ fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> 
     let volume = job.volume.identity.id.to_string();
     let path = spec.source_path();
     let mut manifests = target.newest_of_each()?;
-    manifests.retain(|one| one.volume == volume && (spec.path.is_none() || one.path == path));
+    manifests.retain(|manifest| {
+        manifest.volume == volume && (spec.path.is_none() || manifest.path == path)
+    });
     if manifests.is_empty() {
         return Err(not_found(format!("the target has no backup of this volume's {path}")));
     }
@@ -233,7 +250,8 @@ fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> 
         ));
 
         ids.push(printable(&manifest.id));
-        (done.bytes, done.detail) = (done.bytes + drilled.bytes, ids.join(", "));
+        done.bytes += drilled.bytes;
+        done.detail = ids.join(", ");
         refuse(&drilled.damaged, ErrorCode::Damaged, ["path is", "paths are"], "damaged")?;
         refuse(&drilled.failed, ErrorCode::Failed, ["path", "paths"], "could not be restored")?;
     }

@@ -39,7 +39,10 @@ impl Operation for TestHooks {
 /// Checks the filter against the volume. If its subject is a path, returns the CIDs of the files
 /// there.
 pub(crate) fn resolve_filter(volume: &Volume, query: &EventQuery) -> Result<HashSet<Cid>> {
-    if query.since.zip(query.until).is_some_and(|(since, until)| since > until) {
+    if let Some(since) = query.since
+        && let Some(until) = query.until
+        && since > until
+    {
         return Err(usage("the time range ends before it begins"));
     }
 
@@ -64,9 +67,9 @@ fn check_backend(volume: &Volume, id: &str) -> Result<()> {
     let kinds = vec![EventKind::BackendRemoved.as_str().to_owned()];
     let removals = EventQuery { kinds, limit: EventQuery::LIMIT_MAX, ..EventQuery::default() };
     let removals = volume.log.query(&removals).map_err(failed)?.events;
-    let any = EventQuery { backend: Some(id.to_owned()), limit: 1, ..EventQuery::default() };
+    let mentions = EventQuery { backend: Some(id.to_owned()), limit: 1, ..EventQuery::default() };
     if removals.iter().any(|removal| removal.event.subject == id)
-        || !volume.log.query(&any).map_err(failed)?.events.is_empty()
+        || !volume.log.query(&mentions).map_err(failed)?.events.is_empty()
     {
         return Ok(());
     }

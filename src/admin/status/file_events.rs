@@ -73,10 +73,11 @@ pub(super) fn query(
 
 /// Merges pages into their first `limit` events if `is_forward`, or else their last.
 fn merge(pages: Vec<EventPage>, is_forward: bool, limit: usize) -> EventPage {
-    // Beyond this number, some page has not looked yet.
+    // Beyond this number, some page has not been searched yet.
     let mut next = pages.iter().map(|page| page.next).min().unwrap_or(0);
     let mut more = pages.iter().any(|page| page.more);
-    let numbered = pages.into_iter().flat_map(|page| page.events).map(|one| (one.number, one));
+    let numbered =
+        pages.into_iter().flat_map(|page| page.events).map(|event| (event.number, event));
     let unique: BTreeMap<u64, NumberedEvent> = numbered.filter(|(n, _)| *n <= next).collect();
     let mut events: Vec<NumberedEvent> = unique.into_values().collect();
     if events.len() > limit {

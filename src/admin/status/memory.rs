@@ -6,19 +6,19 @@ use crate::volume::Volume;
 
 /// Returns the bytes that `part` uses, if known.
 fn used(volume: &Volume, part: &str) -> Option<u64> {
-    let per = |bytes: u64, most: u64, count: u64| bytes * count / most.max(1);
+    let prorate = |bytes: u64, capacity: u64, count: u64| bytes * count / capacity.max(1);
     let memory = &volume.memory;
     let (rows, directories) = volume.vfs.cached();
     let (blocks, verified) = volume.store.cached();
     match part {
         "dirty" => Some(volume.vfs.dirty_bytes().1),
         "rows" => Some(
-            per(memory.rows / 4 * 3, memory.cached_rows() as u64, rows)
-                + per(memory.rows / 4, memory.cached_directories() as u64, directories),
+            prorate(memory.rows / 4 * 3, memory.cached_rows() as u64, rows)
+                + prorate(memory.rows / 4, memory.cached_directories() as u64, directories),
         ),
         "requests" => Some(volume.vfs.held_bytes()),
         "node_cache" => Some(blocks),
-        "verified" => Some(per(memory.verified, memory.verified_entries() as u64, verified)),
+        "verified" => Some(prorate(memory.verified, memory.verified_entries() as u64, verified)),
         "engine_writes" => Some(volume.namespace.engine().write_buffer_bytes()),
         _ => None,
     }

@@ -88,7 +88,7 @@ fn build_report(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
         safety
             .conditions
             .iter_mut()
-            .map(|one| &mut one.detail)
+            .map(|condition| &mut condition.detail)
             .chain(&mut safety.warnings)
             .chain(&mut safety.notes)
     });
@@ -102,15 +102,18 @@ fn build_report(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
 
 /// Returns a note on a backend that is to get every file, lacks some, and has no whole state yet.
 fn without_whole_state(volume: &Volume, safety: &Safety) -> Option<String> {
-    volume.restore_points.interval().filter(|_| safety.following.is_none())?;
-    let places = volume.registry.locations();
+    if volume.restore_points.interval().is_none() || safety.following.is_some() {
+        return None;
+    }
+
+    let locations = volume.registry.locations();
     let policy = volume.policy_in_effect();
     let points = volume.namespace.points.list();
 
     let is_awaited =
-        |id: BackendId| places.gets_every_file(&id, &policy) && points.whole_on(&id).is_empty();
-    let mut behind = safety.backends.iter().filter(|one| one.files < one.total_files);
-    let backend = behind.find(|one| one.id.parse().is_ok_and(is_awaited))?;
+        |id: BackendId| locations.gets_every_file(&id, &policy) && points.whole_on(&id).is_empty();
+    let mut lagging = safety.backends.iter().filter(|backend| backend.files < backend.total_files);
+    let backend = lagging.find(|backend| backend.id.parse().is_ok_and(is_awaited))?;
     Some(format!("backend \"{}\" has no whole state until it has caught up", backend.id))
 }
 
@@ -128,11 +131,8 @@ fn holds(volume: &Volume) -> Vec<Hold> {
     held.take(MAX_HOLDS).map(describe).collect()
 }
 
-fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
-    // A backend that has just come back is usually checked within this time.
-    volume.checkpointer.await_reconciled(Duration::from_millis(200));
-    let assessor = Assessor::new(volume);
-    let mut safety = assessor.assess();
+/// Adds the warnings, notes, locks and holds that the assessment does not cover.
+fn complete_safety(volume: &Volume, safety: &mut Safety) {
     safety.warnings.splice(..0, Protections::warning(&volume.dir));
     safety.warnings.extend(Unconfirmed::warning(&volume.dir));
     safety.warnings.extend(open_folder_warning(&volume.dir));
@@ -141,13 +141,21 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     safety.locks.sort();
     safety.notes.extend(shares::status_note(volume));
     safety.notes.extend(super::shared_disks::unknown_independence(volume));
-    safety.notes.extend(without_whole_state(volume, &safety));
+    safety.notes.extend(without_whole_state(volume, safety));
     safety.holds = holds(volume);
 
     // Status must still answer when rows are damaged.
-    if let Err(error) = crate::volume::safety::add_backlog(volume, &mut safety) {
+    if let Err(error) = crate::volume::safety::add_backlog(volume, safety) {
         safety.warnings.push(format!("cannot read the replication queue: {error}"));
     }
+}
+
+fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
+    // A backend that has just come back is usually checked within this time.
+    volume.checkpointer.await_reconciled(Duration::from_millis(200));
+    let assessor = Assessor::new(volume);
+    let mut safety = assessor.assess();
+    complete_safety(volume, &mut safety);
 
     let stats = volume.namespace.stats();
     let progress = volume.replicator.progress();
@@ -191,12 +199,13 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     }
 
     let mut alarms = volume.events.alarms();
-    let is_readable = safety.conditions.iter().all(|one| !one.kind.needs_operator());
+    let is_readable = safety.conditions.iter().all(|condition| !condition.kind.needs_operator());
     safety.awaits_disk = awaits_disk && is_readable && alarms.is_empty();
 
     // The stored detail is as old as the monitor's last check, or as the last mount.
     for alarm in alarms.iter_mut().filter(|alarm| alarm.kind == AlarmKind::BackendDown) {
-        let Some(status) = statuses.iter().find(|one| one.id.as_str() == alarm.subject) else {
+        let Some(status) = statuses.iter().find(|status| status.id.as_str() == alarm.subject)
+        else {
             continue;
         };
         alarm.detail = if status.state == BackendState::Down {
@@ -208,7 +217,9 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
 
     // The usual advice for a full backend frees nothing that its last whole state keeps.
     let stuck = alarms.iter().find(|alarm| alarm.subject.ends_with(WHOLE_POINT_ALARM));
-    if let Some((step, alarm)) = next_step.as_mut().zip(stuck) {
+    if let Some(step) = &mut next_step
+        && let Some(alarm) = stuck
+    {
         step.push(' ');
         step.push_str(&as_sentence(&format!("if that is not enough, {}", advice(alarm))));
     }

@@ -27,8 +27,8 @@ struct Storage<'p> {
     opaque: Option<String>,
 }
 
-pub(super) fn find(volume: &Volume, places: &Locations, target: usize) -> Option<SharedDisks> {
-    let storages = storages(volume, places);
+pub(super) fn find(volume: &Volume, locations: &Locations, target: usize) -> Option<SharedDisks> {
+    let storages = storages(volume, locations);
     let (backend, cause) = describe(&storages)?;
     let is_short = |holders: &Holders| {
         let held: Vec<_> =
@@ -42,8 +42,8 @@ pub(super) fn find(volume: &Volume, places: &Locations, target: usize) -> Option
 
 /// Returns a note if a directory backend may share a disk with another location, for all Cairn knows.
 pub(super) fn unknown_independence(volume: &Volume) -> Option<String> {
-    let places = volume.registry.locations();
-    let mut storages = storages(volume, &places);
+    let locations = volume.registry.locations();
+    let mut storages = storages(volume, &locations);
     storages
         .retain(|_, storage| storage.domain.starts_with("device:") && !storage.disks.is_empty());
 
@@ -61,17 +61,18 @@ pub(super) fn unknown_independence(volume: &Volume) -> Option<String> {
     })
 }
 
-fn storages<'p>(volume: &Volume, places: &'p Locations) -> BTreeMap<&'p BackendId, Storage<'p>> {
+fn storages<'p>(volume: &Volume, locations: &'p Locations) -> BTreeMap<&'p BackendId, Storage<'p>> {
     let specs = volume.registry.specs();
     let mut storages = BTreeMap::new();
-    for place in places.all.iter().filter(|place| place.holds_copies()) {
-        let domain = place.domains[0].as_str();
-        let path = match specs.iter().find(|spec| spec.id == place.id) {
-            Some(spec) => spec.path().filter(|_| place.readable),
+    for location in locations.all.iter().filter(|location| location.holds_copies()) {
+        let domain = location.domains[0].as_str();
+        let path = match specs.iter().find(|spec| spec.id == location.id) {
+            Some(spec) if location.readable => spec.path(),
+            Some(_) => None,
             None => Some(volume.dir.clone()),
         };
-        let Medium { disks, opaque } = medium_of(&place.id, domain, path.as_deref());
-        storages.insert(&place.id, Storage { domain, disks, opaque });
+        let Medium { disks, opaque } = medium_of(&location.id, domain, path.as_deref());
+        storages.insert(&location.id, Storage { domain, disks, opaque });
     }
 
     storages

@@ -47,9 +47,9 @@ fn stats(volume: &Volume) -> String {
         metrics.workers(name, "panicked", status.panicked);
     }
 
-    let (resident, most) = resident_bytes();
+    let (resident, peak) = resident_bytes();
     metrics.daemon_resident_bytes.set(number(resident));
-    metrics.daemon_most_resident_bytes.set(number(most));
+    metrics.daemon_most_resident_bytes.set(number(peak));
     metrics.vfs_nodes.set(number(volume.vfs.nodes_held()));
     metrics.vfs_open_files.set(number(volume.vfs.open_handles()));
 

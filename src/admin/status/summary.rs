@@ -30,7 +30,7 @@ pub(crate) struct Verdict {
     pub summary: String,
     /// `None` if the state is `ok`.
     pub next_step: Option<String>,
-    /// The cause is a removable disk that is away, and not overdue.
+    /// The cause is a removable disk that is unplugged, and not overdue.
     pub awaits_disk: bool,
 }
 
@@ -62,19 +62,19 @@ pub(crate) struct Diagnosis<'a> {
     volume: &'a Volume,
     stats: &'a Stats,
     backends: &'a [BackendStatus],
-    places: Arc<Locations>,
+    locations: Arc<Locations>,
     policy: Policy,
     mountpoint: Option<&'a Path>,
 }
 
 impl<'a> Diagnosis<'a> {
     pub fn new(volume: &'a Volume, stats: &'a Stats, backends: &'a [BackendStatus]) -> Self {
-        let places = volume.registry.backend_table().read().locations();
+        let locations = volume.registry.backend_table().read().locations();
         Self {
             volume,
             stats,
             backends,
-            places,
+            locations,
             policy: volume.policy_in_effect(),
             mountpoint: None,
         }
@@ -132,23 +132,38 @@ impl<'a> Diagnosis<'a> {
             self.stats.pins_by_state.map(|n| n * u64::from(is_writer));
 
         // While a disk is unplugged, what matters is which files only this machine has.
-        let local_only = (safety.conditions.iter())
-            .find(|one| one.kind == ConditionKind::LocalOnlyFiles && !safety.unplugged.is_empty());
+        let local_only = if safety.unplugged.is_empty() {
+            None
+        } else {
+            safety
+                .conditions
+                .iter()
+                .find(|condition| condition.kind == ConditionKind::LocalOnlyFiles)
+        };
         let condition = |matches: fn(ConditionKind) -> bool| {
             let found = safety.conditions.iter().find(|condition| matches(condition.kind))?;
-            let shown = local_only.filter(|_| found.kind == ConditionKind::CheckpointNotReplicated);
-            Some(self.explain(shown.unwrap_or(found)).verdict(found.kind.state()))
+            let shown = match local_only {
+                Some(local_only) if found.kind == ConditionKind::CheckpointNotReplicated => {
+                    local_only
+                }
+                _ => found,
+            };
+            Some(self.explain(shown).verdict(found.kind.state()))
         };
 
         let degraded = |finding: Finding| finding.verdict(VolumeState::Degraded);
         let shortage = |pins: u64, limit: &str, needed: u8| {
-            let effect = || match local_only {
+            if pins == 0 {
+                return None;
+            }
+            let cause = self.shortage_cause(&self.policy, needed.into());
+            let effect = match local_only {
                 Some(condition) => condition.detail.clone(),
                 None => {
                     format!("{} fewer copies than the policy's {limit}.", self.files_have(pins))
                 }
             };
-            (pins > 0).then(|| self.shortage_cause(&self.policy, needed.into()).causing(&effect()))
+            Some(cause.causing(&effect))
         };
 
         let cache = || {
@@ -160,6 +175,7 @@ impl<'a> Diagnosis<'a> {
             Some(Finding::new(problem, remedy))
         };
 
+        // The findings, from the most serious to the least.
         condition(ConditionKind::needs_operator)
             .or_else(|| {
                 let finding = shortage(below_min, "minimum", self.policy.min)?;
@@ -228,7 +244,8 @@ impl<'a> Diagnosis<'a> {
 
     fn explain(&self, condition: &Condition) -> Finding {
         let own = |remedy: String| Finding::new(&*condition.detail, remedy);
-        let cause = |finding: Option<Finding>| finding.map(|one| one.causing(&condition.detail));
+        let cause =
+            |finding: Option<Finding>| finding.map(|finding| finding.causing(&condition.detail));
         match condition.kind {
             ConditionKind::MetadataDamaged => {
                 own(format!("Unmount the volume, and run {}.", self.command("fsck --repair")))
@@ -293,7 +310,7 @@ impl<'a> Diagnosis<'a> {
 
     fn shared_disks(&self) -> Option<Finding> {
         let shared =
-            super::shared_disks::find(self.volume, &self.places, self.policy.target.into())?;
+            super::shared_disks::find(self.volume, &self.locations, self.policy.target.into())?;
         let files = counted(shared.files, "file has", "files have");
         let id = &shared.backend;
         let remedy = format!(
@@ -322,16 +339,18 @@ impl<'a> Diagnosis<'a> {
     }
 
     fn outage(&self) -> Option<Finding> {
-        let is_out = |one: &&BackendStatus| {
-            one.state == BackendState::Down && !self.volume.registry.is_unplugged(&one.id)
+        let is_down = |backend: &&BackendStatus| {
+            backend.state == BackendState::Down && !self.volume.registry.is_unplugged(&backend.id)
         };
-        let down = || self.backends.iter().filter(is_out);
+        let down = || self.backends.iter().filter(is_down);
         // Describe a backend that holds copies in preference to an empty one.
-        let backend = down()
-            .max_by_key(|one| self.stats.backends.get(&one.id).map_or(0, |(copies, _)| *copies))?;
+        let backend = down().max_by_key(|backend| {
+            self.stats.backends.get(&backend.id).map_or(0, |(copies, _)| *copies)
+        })?;
         let mut problem =
             Assessor::new(self.volume).describe_outage(|context| context.sentence(backend));
-        if let others @ 1.. = down().count() as u64 - 1 {
+        let others = down().count() as u64 - 1;
+        if others > 0 {
             let others = counted(others, "other backend is", "other backends are");
             problem = format!("{problem} {others} unreachable too.");
         }
@@ -370,7 +389,12 @@ impl<'a> Diagnosis<'a> {
         let namespace = &self.volume.namespace;
         for (root, _) in namespace.queue_page(None, QUEUE_SAMPLE)? {
             let Some(record) = namespace.content(&root)? else { continue };
-            for backend in self.places.all.iter().filter(|one| !one.id.is_local() && one.takes(0)) {
+            for backend in self
+                .locations
+                .all
+                .iter()
+                .filter(|backend| !backend.id.is_local() && backend.takes(0))
+            {
                 let id = &backend.id;
                 if !backend.takes(record.stored_bytes())
                     && record.good_copies().all(|copy| copy.backend != *id)
@@ -389,12 +413,15 @@ impl<'a> Diagnosis<'a> {
         let Volume { registry, follower, .. } = self.volume;
         let is_standalone = follower.is_none() && registry.peers().is_none();
         let is_read_only = self.volume.is_served() && registry.access() == BackendAccess::Read;
-        (is_standalone && is_read_only).then(|| {
-            Finding::new(
-                "The volume is open read-only, so it uploads nothing.",
-                "Check the status of the writable mount. If there is none, mount this volume for writing.",
-            )
-        })
+        if !is_standalone || !is_read_only {
+            return None;
+        }
+
+        Some(Finding::new(
+            "The volume is open read-only, so it uploads nothing.",
+            "Check the status of the writable mount. If there is none, mount this volume for \
+             writing.",
+        ))
     }
 
     fn pause(&self) -> Option<Finding> {
@@ -417,13 +444,13 @@ impl<'a> Diagnosis<'a> {
     }
 
     fn too_few_domains(&self, policy: &Policy, needed: usize) -> Option<Finding> {
-        let available = self.places.configured(&DomainSet::default(), policy);
+        let available = self.locations.configured(&DomainSet::default(), policy);
         if available >= needed {
             return None;
         }
 
         // A backend that rejects writes may only need new credentials.
-        let rejects = |one: &&BackendStatus| one.state == BackendState::ReadOnly;
+        let rejects = |backend: &&BackendStatus| backend.state == BackendState::ReadOnly;
         if let Some(backend) = self.backends.iter().find(rejects) {
             let id = &backend.id;
             let remedy = if backend.read_only {
@@ -449,7 +476,7 @@ impl<'a> Diagnosis<'a> {
         let remedy = match copies {
             2.. => format!("{add}, or accept {copies} copies with {accept}."),
             // A single copy is suggested only if it survives the loss of this disk.
-            1 if self.places.is_local_cache() && !self.has_no_other_disk() => format!(
+            1 if self.locations.is_local_cache() && !self.has_no_other_disk() => format!(
                 "{add}. The cache is not a copy, and grows until the policy is met; to keep \
                  only the backend's copy, run {accept}."
             ),
@@ -459,32 +486,34 @@ impl<'a> Diagnosis<'a> {
     }
 
     fn has_no_other_disk(&self) -> bool {
-        let backends = self.places.all.iter().filter(|one| !one.id.is_local() && one.durable);
-        backends.count() == same_disk_backends(&self.places).count()
+        let backends =
+            self.locations.all.iter().filter(|backend| !backend.id.is_local() && backend.durable);
+        backends.count() == same_disk_backends(&self.locations).count()
     }
 
     fn same_disk(&self) -> Option<String> {
-        let id = &same_disk_backends(&self.places).next()?.id;
+        let id = &same_disk_backends(&self.locations).next()?.id;
         Some(format!("Backend \"{id}\" is on the same disk as the volume."))
     }
 
     fn failures(&self) -> Option<Finding> {
-        let files = counted(self.stats.failed, "file", "files");
-        (self.stats.failed > 0).then(|| {
-            // `queue ls` reports a queue that cannot be read.
-            if let Ok(Some(finding)) = self.too_little_space() {
-                return finding;
-            }
+        if self.stats.failed == 0 {
+            return None;
+        }
+        // `queue ls` reports a queue that cannot be read.
+        if let Ok(Some(finding)) = self.too_little_space() {
+            return Some(finding);
+        }
 
-            Finding::new(
-                format!("The replication of {files} is failing or blocked."),
-                format!(
-                    "See the errors with {}, then run {}.",
-                    self.command("queue ls"),
-                    self.command("heal --wait")
-                ),
-            )
-        })
+        let files = counted(self.stats.failed, "file", "files");
+        Some(Finding::new(
+            format!("The replication of {files} is failing or blocked."),
+            format!(
+                "See the errors with {}, then run {}.",
+                self.command("queue ls"),
+                self.command("heal --wait")
+            ),
+        ))
     }
 
     /// Reports files with suspect replicas. Replicas stop counting as soon as a backend is
@@ -502,11 +531,11 @@ impl<'a> Diagnosis<'a> {
 
     fn healthy(&self) -> HealthySummary {
         let mut domains = DomainSet::default();
-        for (number, location) in self.places.all.iter().enumerate() {
+        for (number, location) in self.locations.all.iter().enumerate() {
             let verified = self.stats.trusted.get(&location.id).map_or(0, |(count, _)| *count);
             let counts = location.holds_copies() && !location.given_up && !location.draining;
             if counts && verified == self.stats.pins {
-                domains.insert(self.places.domain(number, self.policy.distinct));
+                domains.insert(self.locations.domain(number, self.policy.distinct));
             }
         }
 
@@ -522,14 +551,9 @@ impl<'a> Diagnosis<'a> {
     /// Returns the remedy for a failing backend, which starts with `action`.
     fn recover(&self, backend: &BackendStatus, action: &str) -> String {
         let id = &backend.id;
-        if self
-            .volume
-            .registry
-            .backend_table()
-            .read()
-            .get(id)
-            .is_some_and(|one| one.health.lacks_key())
-        {
+        let table = self.volume.registry.backend_table();
+        let lacks_key = table.read().get(id).is_some_and(|member| member.health.lacks_key());
+        if lacks_key {
             return format!(
                 "This volume lacks a key of \"{id}\"; run {}.",
                 self.command("key unlock")
@@ -600,17 +624,20 @@ impl HealthySummary {
             return "There are no files yet.".to_owned();
         }
 
-        let all = match self.files {
+        let subject = match self.files {
             1 => "The only file has".to_owned(),
             files => format!("All {} files have", grouped(files)),
         };
         let sentence = if self.everywhere >= self.target.max(1) {
-            format!("{all} {}", counted(self.everywhere as u64, "verified copy", "verified copies"))
+            format!(
+                "{subject} {}",
+                counted(self.everywhere as u64, "verified copy", "verified copies")
+            )
         } else if self.unverified > 0 {
-            let few = counted(self.unverified, "has", "have");
-            format!("{all} the copies that the policy requires; {few} unverified copies")
+            let unverified = counted(self.unverified, "has", "have");
+            format!("{subject} the copies that the policy requires; {unverified} unverified copies")
         } else {
-            format!("{all} the copies that the policy requires, and all are verified")
+            format!("{subject} the copies that the policy requires, and all are verified")
         };
         if self.writing == 0 {
             return sentence + ".";
@@ -635,8 +662,8 @@ mod tests {
         assert_eq!(sentence(&|_| ()), "All 41,203 files have 3 verified copies.");
         assert_eq!(sentence(&|f| f.files = 0), "There are no files yet.");
 
-        let one = |f: &mut HealthySummary| (f.files, f.everywhere, f.target) = (1, 1, 1);
-        assert_eq!(sentence(&one), "The only file has 1 verified copy.");
+        let single = |f: &mut HealthySummary| (f.files, f.everywhere, f.target) = (1, 1, 1);
+        assert_eq!(sentence(&single), "The only file has 1 verified copy.");
         assert_eq!(
             sentence(&|f| f.everywhere = 1),
             "All 41,203 files have the copies that the policy requires, and all are verified."

@@ -113,8 +113,11 @@ fn in_checkpoints(dir: &Path, roots: &HashSet<Cid>) -> DeletedFiles {
     {
         match row {
             Change::Inode(ino, Some(inode)) => {
-                let root = inode.content.filter(|root| wanted.remove(root));
-                inodes.extend(root.map(|root| (root, ino, inode)));
+                if let Some(root) = inode.content
+                    && wanted.remove(&root)
+                {
+                    inodes.push((root, ino, inode));
+                }
             }
             // Rows come newest first, so this ends at the first one after the deletion.
             Change::Content(root, Some(record)) if record.refs == 0 && wanted.contains(&root) => {
@@ -174,9 +177,13 @@ pub(super) fn deleted_along(
     }
 
     // Rows come newest first, so each inode gets its last name, and each path its last inode.
-    let mut seen = HashSet::new();
+    let mut visited = HashSet::new();
     let mut inodes = BTreeMap::new();
-    for (parent, name, entry) in entries().filter(|(.., entry)| seen.insert(entry.ino)) {
+    for (parent, name, entry) in entries() {
+        if !visited.insert(entry.ino) {
+            continue;
+        }
+
         let (mut names, is_rooted) = path_of(&directories, parent);
         names.push(name);
         if !is_rooted || names.iter().zip(top).any(|(own, wanted)| own != wanted) {
@@ -234,7 +241,9 @@ pub(super) fn deleted_since(
 /// Returns the known names that lead to `ino`, and whether they start at the root.
 fn path_of(entries: &HashMap<Ino, (Ino, Name)>, mut ino: Ino) -> (Vec<Name>, bool) {
     let mut names = Vec::new();
-    while let Some((parent, name)) = entries.get(&ino).filter(|_| names.len() < MAX_DEPTH) {
+    while names.len() < MAX_DEPTH
+        && let Some((parent, name)) = entries.get(&ino)
+    {
         names.push(name.clone());
         ino = *parent;
     }

@@ -31,7 +31,7 @@ impl Batch {
     ) -> Result<Self> {
         let mut contents = Vec::new();
         let mut scanned = 0;
-        let more = loop {
+        let has_more = loop {
             let page = volume.namespace.contents_page(after.as_ref(), 1000).map_err(failed)?;
             if page.is_empty() {
                 break false;
@@ -59,7 +59,7 @@ impl Batch {
 
         let roots = contents.iter().map(|(cid, _)| *cid).collect();
         let deleted = find_deleted(volume, &roots).map_err(failed)?;
-        Ok(Self { contents, deleted, next: after.filter(|_| more) })
+        Ok(Self { contents, deleted, next: if has_more { after } else { None } })
     }
 }
 

@@ -84,10 +84,8 @@ fn check_count(files: usize) -> Result<()> {
     if files <= MAX_FILES {
         return Ok(());
     }
-    Err(usage(format!(
-        "the trash has more than {MAX_FILES} files there\nhint: use `cairn restore`, or restore one \
-         subdirectory at a time"
-    )))
+    Err(usage(format!("the trash has more than {MAX_FILES} files there"))
+        .with_hint("use `cairn restore`, or restore one subdirectory at a time"))
 }
 
 /// Returns the record of content that can be restored.
@@ -129,12 +127,13 @@ fn create_file(
     let attributes = attributes_of(old);
     let node = private_node(volume, FileKind::File, old);
     let making = volume.vfs.begin_making(parent, name);
-    let own = old.map_or("", |old| old.policy.as_str());
+    let own_rule = old.map_or("", |old| old.policy.as_str());
     let saved = volume.replicator.policies().of(&record.policies);
-    let created = volume.vfs.rule_to_keep(&saved, parent, own).and_then(|rule| {
+    let created = volume.vfs.rule_to_keep(&saved, parent, own_rule).and_then(|rule| {
         let ino = making.graft(parent, name, &node, &attributes, &[], None)?;
         // The rule comes before the content, whose upload starts at once.
-        if let Some(rule) = Some(rule.as_deref().unwrap_or(own)).filter(|rule| !rule.is_empty()) {
+        let rule = rule.as_deref().unwrap_or(own_rule);
+        if !rule.is_empty() {
             making.set_policy(ino, rule)?;
         }
         making.fill(ino, &content, &attributes)
@@ -166,6 +165,11 @@ impl Operation for RestoreTrash {
     }
 }
 
+/// Returns the root CID of an inode, unless it is empty.
+fn content_root(inode: &InodeRecord) -> Option<Cid> {
+    if inode.size > 0 { inode.content } else { None }
+}
+
 /// Orders the states of a path by age.
 fn changed(inode: &InodeRecord) -> impl Ord {
     (inode.ctime.as_nanos(), inode.version)
@@ -178,9 +182,10 @@ fn files_below(volume: &Volume, top: &[Name]) -> Result<BTreeMap<Vec<Name>, Inod
     loop {
         let batch = Batch::read(volume, after, SEARCH_BATCH, usize::MAX)?;
         for file in batch.deleted.files.into_values() {
-            let Some(below) = file.names.strip_prefix(top).filter(|_| file.is_rooted) else {
+            if !file.is_rooted {
                 continue;
-            };
+            }
+            let Some(below) = file.names.strip_prefix(top) else { continue };
             if found.get(below).is_none_or(|known| changed(known) < changed(&file.inode)) {
                 found.insert(below.to_vec(), file.inode);
             }
@@ -269,11 +274,11 @@ impl<'v> PathRestore<'v> {
     /// one of `owner`. Returns `None` if a name is in use by something else.
     fn ensure_directory(&mut self, names: &[Name], owner: &InodeRecord) -> Result<Option<Ino>> {
         let volume = self.volume;
-        let mut at = Ino::ROOT;
+        let mut parent = Ino::ROOT;
         for (depth, name) in names.iter().enumerate() {
-            match volume.vfs.lookup(at, name) {
+            match volume.vfs.lookup(parent, name) {
                 Ok((ino, inode)) if inode.kind == FileKind::Directory => {
-                    at = ino;
+                    parent = ino;
                     continue;
                 }
                 Ok(_) => return Ok(None),
@@ -281,28 +286,28 @@ impl<'v> PathRestore<'v> {
                 Err(error) => return Err(failed(error)),
             }
 
-            let entry = self.enter(at, &names[..=depth])?;
+            let entry = self.enter(parent, &names[..=depth])?;
             let saved = self.saved(&names[..=depth], |inode| inode.kind == FileKind::Directory);
             let saved = saved.map_err(failed)?.map(|(_, node)| node);
             let deleted = self.source_of(&names[..=depth]).and_then(|path| self.deleted.get(&path));
-            at = self.staging.create(volume, &self.editor, &entry, |hidden| {
+            parent = self.staging.create(volume, &self.editor, &entry, |hidden| {
                 let created = if let Some(old) = &saved {
-                    create_directory(volume, at, hidden, old)
+                    create_directory(volume, parent, hidden, old)
                 } else if let Some(old) = deleted.filter(|old| old.kind == FileKind::Directory) {
-                    create_empty(volume, at, hidden, old)
+                    create_empty(volume, parent, hidden, old)
                 } else {
                     let node = private_node(volume, FileKind::Directory, Some(owner));
-                    let making = volume.vfs.begin_making(at, hidden);
-                    making.graft(at, hidden, &node, &SetAttributes::default(), &[], None)
+                    let making = volume.vfs.begin_making(parent, hidden);
+                    making.graft(parent, hidden, &node, &SetAttributes::default(), &[], None)
                 };
                 created.map_err(|error| vfs_failure(error, &entry.what))
             })?;
 
-            self.directories.extend(saved.map(|old| (at, old)));
+            self.directories.extend(saved.map(|old| (parent, old)));
             self.report.directories += 1;
         }
 
-        Ok(Some(at))
+        Ok(Some(parent))
     }
 
     fn restore(&mut self, below: &[Name], old: &InodeRecord) -> Result<()> {
@@ -314,13 +319,13 @@ impl<'v> PathRestore<'v> {
 
         let Some((name, parents)) = names.split_last() else { return Ok(()) };
         let parent = self.ensure_directory(parents, old)?;
-        let Some(parent) = parent.filter(|at| volume.vfs.lookup(*at, name).is_err()) else {
+        let Some(parent) = parent.filter(|ino| volume.vfs.lookup(*ino, name).is_err()) else {
             self.report.existing += 1;
             return Ok(());
         };
 
         let entry = self.enter(parent, &names)?;
-        let Some(root) = old.content.filter(|_| old.size > 0) else {
+        let Some(root) = content_root(old) else {
             self.staging.create(volume, &self.editor, &entry, |hidden| {
                 let created = create_empty(volume, parent, hidden, old);
                 created.map_err(|error| vfs_failure(error, &entry.what))
@@ -396,7 +401,7 @@ impl Operation for RestoreTrashPath {
         for (names, old) in saved.iter().map(|(names, old)| (names, old)).chain(&deleted) {
             let Some(below) = names.strip_prefix(top.as_slice()) else { continue };
             let known = files.get(below);
-            let is_better = match old.content.filter(|_| old.size > 0) {
+            let is_better = match content_root(old) {
                 Some(root) => {
                     known.is_none_or(|known| changed(known) < changed(old))
                         && stored(volume, &root)?.is_some()
@@ -409,10 +414,11 @@ impl Operation for RestoreTrashPath {
         }
 
         if files.is_empty() {
-            return Err(not_found(format!(
-                "the trash has no file whose last known path is at or below {source}\nhint: `cairn \
-                 trash ls` lists the trash, and `cairn versions` the restore points"
-            )));
+            let problem =
+                format!("the trash has no file whose last known path is at or below {source}");
+            return Err(not_found(problem).with_hint(
+                "`cairn trash ls` lists the trash, and `cairn versions` the restore points",
+            ));
         }
 
         let mut restore = PathRestore {
@@ -437,11 +443,9 @@ impl Operation for RestoreTrashPath {
 
         let report = restore.finish()?;
         if report.files == 0 && report.directories == 0 && report.skipped_files == 0 {
-            return Err(usage(format!(
-                "nothing was restored, because {} exists and is not replaced\nhint: add a new path \
-                 as the destination",
-                report.path
-            )));
+            let problem =
+                format!("nothing was restored, because {} exists and is not replaced", report.path);
+            return Err(usage(problem).with_hint("add a new path as the destination"));
         }
         volume.namespace.engine().persist().map_err(failed)?;
         Ok(report)

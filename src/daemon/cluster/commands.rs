@@ -53,9 +53,9 @@ impl Node {
         let leader = nodes.iter().find(is_leader).map(|node| node.id.clone());
         let mut stores = Vec::new();
         for node in &mut nodes {
-            let seen = std::mem::take(&mut node.stores);
+            let reported = std::mem::take(&mut node.stores);
             if node.state == NodeState::Leader || (node.id == self.id && stores.is_empty()) {
-                stores = seen;
+                stores = reported;
             }
         }
 
@@ -66,7 +66,7 @@ impl Node {
             node: self.id.clone(),
             leader,
             epoch: view.epoch,
-            etcd_error: self.lease_error.lock().clone().filter(|_| !has_lease),
+            etcd_error: if has_lease { None } else { self.lease_error.lock().clone() },
             nodes,
         }
     }
@@ -157,10 +157,8 @@ impl Node {
                 && node.state != NodeState::Unreachable;
             if start.elapsed() >= PROMOTION_TIMEOUT && !is_taking_over {
                 let cause = node.problem.map(|text| format!(": {text}")).unwrap_or_default();
-                return Err(busy(format!(
-                    "node \"{}\" has not become the leader{cause}\nhint: see `cairn cluster status`",
-                    peer.id
-                )));
+                let problem = format!("node \"{}\" has not become the leader{cause}", peer.id);
+                return Err(busy(problem).with_hint("see `cairn cluster status`"));
             }
             self.pause(POLL_INTERVAL)?;
         }

@@ -122,22 +122,31 @@ pub(super) struct View {
     pub leader: Option<Leader>,
     pub successor: Option<Successor>,
     pub in_sync: Option<InSyncSet>,
-    /// The revision and lease of each key.
-    versions: BTreeMap<String, (i64, i64)>,
+    versions: BTreeMap<String, KeyVersion>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct KeyVersion {
+    /// The revision of the key's last change.
+    revision: i64,
+    /// The lease that the key expires with, or 0.
+    lease: i64,
 }
 
 impl View {
     fn add(&mut self, entry: &Entry) {
         fn parse<T: DeserializeOwned>(entry: &Entry) -> Option<T> {
-            let parsed = serde_json::from_slice(&entry.value);
-            parsed
-                .inspect_err(
-                    |error| tracing::warn!(%error, key = entry.key, "ignoring an etcd key"),
-                )
-                .ok()
+            match serde_json::from_slice(&entry.value) {
+                Ok(value) => Some(value),
+                Err(error) => {
+                    tracing::warn!(%error, key = entry.key, "ignoring an etcd key");
+                    None
+                }
+            }
         }
 
-        self.versions.insert(entry.key.clone(), (entry.revision, entry.lease));
+        let version = KeyVersion { revision: entry.revision, lease: entry.lease };
+        self.versions.insert(entry.key.clone(), version);
         match entry.key.split_once('/').unwrap_or((&entry.key, "")) {
             ("volume", _) => self.volume = parse(entry),
             ("epoch", _) => self.epoch = parse(entry).unwrap_or(0),
@@ -145,7 +154,9 @@ impl View {
             ("leader", _) => self.leader = parse(entry),
             ("successor", _) => self.successor = parse(entry),
             ("nodes", id) => self.nodes.extend(parse(entry).map(|role| (id.to_owned(), role))),
-            ("members", id) => self.members.extend(parse(entry).map(|one| (id.to_owned(), one))),
+            ("members", id) => {
+                self.members.extend(parse(entry).map(|member| (id.to_owned(), member)));
+            }
             _ => {}
         }
     }
@@ -160,7 +171,7 @@ impl View {
 
     /// Returns the lease of a running node.
     pub fn lease_of(&self, node: &str) -> Option<i64> {
-        self.versions.get(&format!("members/{node}")).map(|(_, lease)| *lease)
+        self.versions.get(&format!("members/{node}")).map(|version| version.lease)
     }
 }
 
@@ -186,13 +197,15 @@ impl Directory {
     }
 
     fn unchanged(&self, view: &View, name: &str) -> (String, i64) {
-        (self.key(name), view.versions.get(name).map_or(0, |(revision, _)| *revision))
+        (self.key(name), view.versions.get(name).map_or(0, |version| version.revision))
     }
 
     pub async fn read(&self) -> Result<View, EtcdError> {
         let (revision, entries) = self.etcd.list(&self.folder).await?;
         let mut view = View { revision, ..View::default() };
-        entries.iter().for_each(|entry| view.add(entry));
+        for entry in &entries {
+            view.add(entry);
+        }
         Ok(view)
     }
 
@@ -264,6 +277,7 @@ impl Directory {
         leader: &Leader,
         lease: i64,
     ) -> Result<Option<i64>, EtcdError> {
+        debug_assert!(leader.epoch > view.epoch, "an election must raise the epoch");
         let expected = ["leader", "epoch", "successor"].map(|name| self.unchanged(view, name));
         let changes = [
             Change::Put(self.key("leader"), json!(leader), lease),

@@ -79,7 +79,7 @@ struct Progress {
 
 impl Progress {
     fn is_check_due(&mut self) -> bool {
-        let is_due = self.checked.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL);
+        let is_due = self.checked.is_none_or(|since| since.elapsed() >= CHECK_INTERVAL);
         if is_due {
             self.checked = Some(Instant::now());
         }
@@ -132,7 +132,9 @@ impl Elector {
             let problem = self.step(&mut progress).err().map(|failure| failure.to_string());
             pause = if problem.is_some() { RETRY_DELAY } else { TICK };
             let before = std::mem::replace(&mut *self.problem.lock(), problem.clone());
-            if let Some(error) = problem.filter(|problem| before.as_ref() != Some(problem)) {
+            if problem != before
+                && let Some(error) = problem
+            {
                 tracing::warn!(error, "cannot change this node's state in the cluster; retrying");
             }
         }
@@ -154,8 +156,11 @@ impl Elector {
 
     pub(super) fn expire_leftovers(&self) -> Result<()> {
         let volume = self.state.volume()?;
-        let expired = leftovers::expired(&volume).filter(|_| self.accepts_changes());
-        expired.map_or(Ok(()), |one| keep_mine(&volume, Some(&one.id)).map(drop))
+        let Some(expired) = leftovers::expired(&volume) else { return Ok(()) };
+        if self.accepts_changes() {
+            keep_mine(&volume, Some(&expired.id))?;
+        }
+        Ok(())
     }
 
     fn step(&self, progress: &mut Progress) -> Result<()> {
@@ -175,28 +180,37 @@ impl Elector {
         }
 
         let view = node.view();
-        registered_backends(&view, &volume).map_or(Ok(()), |list| volume.learn_backends(list))?;
+        if let Some(list) = registered_backends(&view, &volume) {
+            volume.learn_backends(list)?;
+        }
         volume.registry.voting.learn(view.in_sync.as_ref());
 
         let is_vacant = view.leader.is_none() || view.is_led_by(&node.id);
-        progress.vacant = is_vacant.then(|| match progress.vacant {
-            Some((epoch, since)) if epoch == view.epoch => (epoch, since),
-            _ => (view.epoch, Instant::now()),
-        });
+        progress.vacant = match progress.vacant {
+            _ if !is_vacant => None,
+            Some((epoch, since)) if epoch == view.epoch => Some((epoch, since)),
+            _ => Some((view.epoch, Instant::now())),
+        };
 
-        let is_turn = progress.vacant.is_some_and(|(_, since)| self.is_turn(&view, &volume, since));
+        let should_campaign =
+            progress.vacant.is_some_and(|(_, since)| self.should_campaign(&view, &volume, since));
         if volume.follower.is_none()
-            && (is_turn || progress.is_check_due())
+            && (should_campaign || progress.is_check_due())
             && let Standing::Superseded { conflict } = volume.compare_standby()?
         {
             return self.follow(progress, &volume, conflict);
         }
 
-        if !is_turn {
+        if !should_campaign {
             return Ok(());
         }
-        if progress.failed.is_some_and(|at| at.elapsed() < ABSTENTION) && view.successor.is_none() {
-            return self.problem().map_or(Ok(()), |problem| Err(failed(problem)));
+        let has_just_failed = progress.failed.is_some_and(|since| since.elapsed() < ABSTENTION);
+        if has_just_failed && view.successor.is_none() {
+            // Repeating the last error keeps it in the status while this node abstains.
+            return match self.problem() {
+                Some(problem) => Err(failed(problem)),
+                None => Ok(()),
+            };
         }
 
         let result = self.campaign(progress, &view, &volume);
@@ -207,7 +221,7 @@ impl Elector {
     }
 
     /// Returns whether this node should try to fill a vacancy that it has seen `since`.
-    fn is_turn(&self, view: &View, volume: &Volume, since: Instant) -> bool {
+    fn should_campaign(&self, view: &View, volume: &Volume, since: Instant) -> bool {
         let node = &self.node;
         let role = self.node.options.role;
         if role == ClusterRole::Leecher
@@ -239,13 +253,13 @@ impl Elector {
 
     fn campaign(&self, progress: &mut Progress, view: &View, volume: &Volume) -> Result<()> {
         let node = &self.node;
-        let force = view.successor.as_ref().is_some_and(|one| one.force);
+        let force = view.successor.as_ref().is_some_and(|successor| successor.force);
         let highest = volume.check_backends(force).map_err(cannot_lead)?;
         let is_reachable =
             |id: &String| id.parse().is_ok_and(|id| volume.registry.get(&id).is_some());
         let newer =
             registered_backends(view, volume).filter(|list| volume.is_before(list.sequence));
-        if force && newer.is_some_and(|one| !one.backends.keys().any(is_reachable)) {
+        if force && newer.is_some_and(|list| !list.backends.keys().any(is_reachable)) {
             return Err(cannot_lead(failed(Tombstone::ONLY_REMOVED)));
         }
 
@@ -254,7 +268,8 @@ impl Elector {
         let leader = Leader { node: node.id.clone(), epoch };
         let won = node.bridge.block_on(node.directory.campaign(view, &leader, lease))?;
         let Some(revision) = won else {
-            return Ok(node.bridge.block_on(node.refresh()).map(drop)?);
+            node.bridge.block_on(node.refresh())?;
+            return Ok(());
         };
 
         tracing::info!(epoch, "elected; taking over the backends");
@@ -270,7 +285,8 @@ impl Elector {
         let checkpointer = Arc::downgrade(&volume.checkpointer);
         *node.term.lock() = Some(Term { epoch, lease, revision, checkpointer });
         progress.in_minority = None;
-        progress.conflicts = view.members.values().filter_map(|one| one.conflict.clone()).collect();
+        progress.conflicts =
+            view.members.values().filter_map(|member| member.conflict.clone()).collect();
         tracing::info!(epoch, "this node is the leader");
         let detail = format!("leader of cluster {} in epoch {epoch}", node.options.url.name);
         record_event(&volume, EventKind::Mount, &node.id, &detail);
@@ -306,7 +322,7 @@ impl Elector {
         }
 
         // The kernel may still have the names that it was given while this node led.
-        let frozen = progress.frozen.map_or(SHARED_TTL, |at| at.elapsed());
+        let frozen = progress.frozen.map_or(SHARED_TTL, |since| since.elapsed());
         self.node.pause(SHARED_TTL.saturating_sub(frozen))?;
         volume.quiesce();
         Follower::begin(&volume.namespace, None).map_err(failed)?;
@@ -325,7 +341,7 @@ impl Elector {
         let view = self.node.view();
         update_marker(volume, false);
         let announced: BTreeSet<_> =
-            view.members.values().filter_map(|one| one.conflict.clone()).collect();
+            view.members.values().filter_map(|member| member.conflict.clone()).collect();
         if !announced.is_subset(&progress.conflicts) {
             volume.checkpointer.reconcile_all(Duration::ZERO);
         }
@@ -336,15 +352,16 @@ impl Elector {
         }
 
         let minority = volume.possible_election(None).and_then(|election| election.obstacle());
-        progress.in_minority = minority.as_ref().and(progress.in_minority.or(Some(Instant::now())));
         if let Some(cause) = minority {
-            if progress.in_minority.take_if(|since| since.elapsed() >= MINORITY_PATIENCE).is_some()
-            {
+            let since = progress.in_minority.get_or_insert_with(Instant::now);
+            if since.elapsed() >= MINORITY_PATIENCE {
+                progress.in_minority = None;
                 volume.checkpointer.fence(cause);
                 return self.resign(None);
             }
             return Ok(());
         }
+        progress.in_minority = None;
 
         // With a lease but without its backends, a leader blocks all writes.
         let is_stalled = volume.vfs.journal().lag() > node.options.url.lease
@@ -381,9 +398,8 @@ impl Elector {
             return Ok(());
         }
 
-        let Some(peer) =
-            self.find_candidate(if is_refused { &PeerRequest::CheckWrites } else { &CHECK })
-        else {
+        let check = if is_refused { &PeerRequest::CheckWrites } else { &CHECK };
+        let Some(peer) = self.find_candidate(check) else {
             return Ok(());
         };
         tracing::warn!(successor = peer.id, cause, "cannot write; stepping down");
@@ -451,9 +467,8 @@ impl Elector {
         let node = &self.node;
         if node.leading_epoch().is_some() {
             let peer = self.find_candidate(&CHECK).ok_or_else(|| {
-                let text = "no other node can take over from the leader\n\
-                            hint: mount a worker first, or stop this node with `cairn umount`";
-                busy(text)
+                busy("no other node can take over from the leader")
+                    .with_hint("mount a worker first, or stop this node with `cairn umount`")
             })?;
             self.hand_over(&Successor { node: peer.id.clone(), force: false })?;
             node.await_leader(&peer)?;
@@ -476,14 +491,19 @@ impl Elector {
 
     pub(super) fn check_candidate(&self, force: bool) -> Result<()> {
         let volume = self.state.volume()?;
-        match (
-            self.node.valid_lease(),
-            volume.disk_obstacle().filter(|_| !force).or_else(|| self.node.forwarding_obstacle()),
-        ) {
-            (None, _) => Err(busy(NO_LEASE)),
-            (_, Some(obstacle)) => Err(busy(obstacle)),
-            _ => volume.check_backends(force).map(drop),
+        let has_lease = self.node.valid_lease().is_some();
+        let obstacle = match volume.disk_obstacle() {
+            Some(obstacle) if !force => Some(obstacle),
+            _ => self.node.forwarding_obstacle(),
+        };
+
+        if !has_lease {
+            return Err(busy(NO_LEASE));
         }
+        if let Some(obstacle) = obstacle {
+            return Err(busy(obstacle));
+        }
+        volume.check_backends(force).map(drop)
     }
 
     pub(super) fn describe(&self) -> Result<ClusterNode> {
@@ -504,23 +524,24 @@ impl Elector {
             }
             _ if node.valid_lease().is_none() => Some(NO_LEASE.to_owned()),
             _ if node.forwarding_obstacle().is_some() => node.forwarding_obstacle(),
-            _ => volume
-                .failover_obstacle(
-                    node.leader_name()
-                        .and_then(|leader| stores::backend_of(&node.view(), &leader))
-                        .as_ref(),
-                )
-                .or_else(|| self.duties.credential_obstacle(&volume))
-                .or_else(|| self.duties.etcd_obstacle()),
+            _ => {
+                let leader_store =
+                    node.leader_name().and_then(|leader| stores::backend_of(&node.view(), &leader));
+                volume
+                    .failover_obstacle(leader_store.as_ref())
+                    .or_else(|| self.duties.credential_obstacle(&volume))
+                    .or_else(|| self.duties.etcd_obstacle())
+            }
         };
 
         // An election fails for the reason that the obstacle gives.
-        let problem = self.problem().filter(|_| {
-            state == NodeState::Leader
-                || volume
-                    .possible_election(None)
-                    .is_none_or(|election| election.obstacle().is_none())
-        });
+        let mut problem = self.problem();
+        if problem.is_some()
+            && state != NodeState::Leader
+            && volume.possible_election(None).is_some_and(|election| election.obstacle().is_some())
+        {
+            problem = None;
+        }
 
         Ok(ClusterNode {
             stores: stores::describe(&volume),
@@ -551,14 +572,15 @@ fn cannot_lead(error: Error) -> Error {
 }
 
 fn registered_backends<'v>(view: &'v View, volume: &Volume) -> Option<&'v BackendList> {
-    view.volume.as_ref().filter(|one| one.id == volume.identity.id).map(|one| &one.list)
+    view.volume.as_ref().filter(|record| record.id == volume.identity.id).map(|record| &record.list)
 }
 
 /// Returns why a leader accepts no writes.
 fn write_obstacle(volume: &Volume) -> Option<String> {
-    let refusal =
-        volume.is_refused_by_backends().then(|| "the backends reject its writes".to_owned());
-    refusal.or_else(|| volume.disk_obstacle())
+    if volume.is_refused_by_backends() {
+        return Some("the backends reject its writes".to_owned());
+    }
+    volume.disk_obstacle()
 }
 
 /// A failure must not keep a leader with a full disk from stepping down.

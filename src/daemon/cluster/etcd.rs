@@ -72,7 +72,9 @@ fn items(array: &Value) -> impl Iterator<Item = &Value> {
 
 /// Returns the range of the keys below `folder`, which ends in a slash.
 fn range(folder: &str) -> Value {
-    json!({ "key": encode(folder), "range_end": encode(format!("{}0", folder.trim_end_matches('/'))) })
+    // `0` is the character after `/`.
+    let end = format!("{}0", folder.trim_end_matches('/'));
+    json!({ "key": encode(folder), "range_end": encode(end) })
 }
 
 impl Etcd {
@@ -95,8 +97,8 @@ impl Etcd {
     pub async fn ports(&self) -> Result<Ports, EtcdError> {
         let reply = self.call("cluster/member/list", json!({})).await?;
         let urls = |key: &str| {
-            let all = items(&reply["members"]).flat_map(|member| items(&member[key]));
-            all.filter_map(|url| url.as_str()?.parse().ok()).collect()
+            let urls = items(&reply["members"]).flat_map(|member| items(&member[key]));
+            urls.filter_map(|url| url.as_str()?.parse().ok()).collect()
         };
         Ok(Ports { clients: urls("clientURLs"), peers: urls("peerURLs") })
     }
@@ -134,7 +136,10 @@ impl Etcd {
         expected: &[(String, i64)],
         changes: &[Change],
     ) -> Result<Option<i64>, EtcdError> {
-        let compare = |(key, revision): &(String, i64)| json!({ "key": encode(key), "target": "MOD", "mod_revision": revision.to_string() });
+        let compare = |(key, revision): &(String, i64)| {
+            let revision = revision.to_string();
+            json!({ "key": encode(key), "target": "MOD", "mod_revision": revision })
+        };
         let request = |change: &Change| match change {
             Change::Put(key, value, lease) => json!({ "request_put": {
                 "key": encode(key), "value": encode(value.to_string()), "lease": lease.to_string(),

@@ -160,8 +160,10 @@ impl Members {
     pub fn set_advertised(&self, urls: impl Iterator<Item = Url>) {
         let given = &self.url.endpoints;
         let is_usable = |url: &Url| {
-            given.iter().all(|one| {
-                one != url && one.scheme() == url.scheme() && (is_local(one) || !is_local(url))
+            given.iter().all(|endpoint| {
+                endpoint != url
+                    && endpoint.scheme() == url.scheme()
+                    && (is_local(endpoint) || !is_local(url))
             })
         };
         *self.endpoints.lock() =
@@ -192,7 +194,10 @@ impl Members {
     }
 
     async fn sign_in(&self, member: &Url) -> Result<(), EtcdError> {
-        let describe = |(user, password): &(String, Secret)| json!({ "name": user, "password": password.expose() });
+        let describe = |(user, password): &(String, Secret)| {
+            let password = password.expose();
+            json!({ "name": user, "password": password })
+        };
         let Some(body) = self.credentials.lock().as_ref().map(describe) else { return Ok(()) };
         let request = self.request(member, "auth/authenticate", &body);
         let login = match send(request.timeout(TIMEOUT)).await {
@@ -259,7 +264,8 @@ impl Members {
 
         strangers.insert(member.clone(), id.to_owned());
         let given = &self.url.endpoints;
-        let votes = given.iter().filter_map(|one| strangers.get(one)).filter(|one| *one == id);
+        let votes =
+            given.iter().filter_map(|endpoint| strangers.get(endpoint)).filter(|vote| *vote == id);
         if votes.count() <= given.len() / 2 {
             return Err(EtcdError::Unreachable("it belongs to another etcd cluster".to_owned()));
         }
@@ -301,9 +307,11 @@ impl Members {
                 return Err(refusal.unwrap_or(EtcdError::Unreachable(cause)));
             };
             let member = &endpoints[index];
-            match reply.and_then(|value| {
-                self.check_cluster(member, &value, &mut strangers).map(|()| value)
-            }) {
+            let checked = reply.and_then(|value| {
+                self.check_cluster(member, &value, &mut strangers)?;
+                Ok(value)
+            });
+            match checked {
                 Ok(value) => {
                     self.preferred.store(index, Ordering::Relaxed);
                     return Ok((member.clone(), value));

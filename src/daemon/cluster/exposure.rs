@@ -88,13 +88,14 @@ impl Exposure {
 
     /// Returns whether the other members may send hooks, tokens and sources of credentials.
     pub fn trusts_members(&self) -> bool {
-        let is_closed = self.finding.lock().as_ref().is_some_and(|found| found.opening.is_none());
+        let is_closed =
+            self.finding.lock().as_ref().is_some_and(|finding| finding.opening.is_none());
         is_closed || self.is_network_trusted()
     }
 
     /// Probes etcd, unless that was done recently or cannot change the result.
     pub async fn refresh(&self, directory: &Directory) -> Result<()> {
-        let is_recent = |found: &Finding| found.at.elapsed() < PROBE_INTERVAL;
+        let is_recent = |finding: &Finding| finding.at.elapsed() < PROBE_INTERVAL;
         if opening_in(&self.url).is_some() || self.finding.lock().as_ref().is_some_and(is_recent) {
             return Ok(());
         }
@@ -105,8 +106,8 @@ impl Exposure {
 
     async fn probe(&self, directory: &Directory) -> Result<Option<String>> {
         let ports = directory.etcd.ports().await.map_err(failed)?;
-        let mut all = ports.clients.iter().chain(&ports.peers);
-        if let Some(plain) = all.find(|url| url.scheme() == "http") {
+        let mut urls = ports.clients.iter().chain(&ports.peers);
+        if let Some(plain) = urls.find(|url| url.scheme() == "http") {
             return Ok(Some(format!("its port {} has no TLS", printable(plain.authority()))));
         }
 

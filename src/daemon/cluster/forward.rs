@@ -34,7 +34,8 @@ const QUEUED_CHUNKS: usize = 4;
 const CHUNK_TIMEOUT: Duration = Duration::from_mins(2);
 
 fn unknown_outcome(cause: impl std::fmt::Display) -> Error {
-    busy(format!("{cause}\nhint: the change may or may not have been made; check before you retry"))
+    busy(cause.to_string())
+        .with_hint("the change may or may not have been made; check before you retry")
 }
 
 impl Node {
@@ -74,9 +75,8 @@ impl Node {
             };
             if start.elapsed() >= self.options.url.lease + ELECTION_WAIT {
                 let cause = self.lease_error.lock().clone().unwrap_or(cause);
-                return Err(busy(format!(
-                    "nothing was changed: {cause}\nhint: see `cairn cluster status`"
-                )));
+                return Err(busy(format!("nothing was changed: {cause}"))
+                    .with_hint("see `cairn cluster status`"));
             }
             self.pause(RETRY_DELAY)?;
         }
@@ -131,21 +131,25 @@ impl Node {
         self.view().leader.as_ref().map(|leader| leader.node.clone())
     }
 
-    /// Waits until the leader has published something since `seen`, which is updated. Returns
+    /// Waits until the leader has published something since `last_position`, which is updated. Returns
     /// `false` if no leader responds.
     pub(crate) fn await_change(
         &self,
-        seen: &mut Option<Position>,
+        last_position: &mut Option<Position>,
         follower: &Weak<Follower>,
     ) -> bool {
         let start = Instant::now();
         while start.elapsed() < MAX_QUIET && !self.stop.is_triggered() {
-            let Some(leader) = self.leader().filter(|_| !self.has_left()) else { return false };
-            let request = PeerRequest::AwaitChange(*seen);
+            let Some(leader) = self.leader() else { return false };
+            if self.has_left() {
+                return false;
+            }
+
+            let request = PeerRequest::AwaitChange(*last_position);
             let Ok(position) = self.bridge.block_on(leader.call(&request, CHANGE_TIMEOUT)) else {
                 return false;
             };
-            let is_new = seen.replace(position) != Some(position);
+            let is_new = last_position.replace(position) != Some(position);
             match follower.upgrade() {
                 Some(follower) if !is_new => follower.confirm_current(Instant::now()),
                 _ => break,

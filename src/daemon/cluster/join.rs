@@ -118,15 +118,14 @@ impl Joining<'_> {
                 continue;
             }
 
+            let has_no_storage = self.backends.is_empty() && self.options.store.is_none();
             if self.options.role == ClusterRole::Leecher
-                || (self.backends.is_empty()
-                    && self.options.store.is_none()
-                    && !Identity::exists(dir))
+                || (has_no_storage && !Identity::exists(dir))
             {
-                return Err(usage(format!(
-                    "etcd has no cluster \"{name}\"\n\
-                 hint: check the name, or start the cluster on a master with its --backend URLs or --store"
-                )));
+                return Err(usage(format!("etcd has no cluster \"{name}\"")).with_hint(
+                    "check the name, or start the cluster on a master with its --backend URLs or \
+                     --store",
+                ));
             }
 
             if self.options.store.is_some() && !view.nodes.is_empty() && !Identity::exists(dir) {
@@ -148,7 +147,7 @@ impl Joining<'_> {
             }
         };
 
-        let result = self.found(&directory, &bridge, &view, prepare_volume);
+        let result = self.found_cluster(&directory, &bridge, &view, prepare_volume);
         set_route(&self.options.url.node_name()?, None);
         if let Err(error) = bridge.block_on(directory.etcd.revoke(reservation)) {
             tracing::debug!(%error, "cannot end the reservation; it will expire");
@@ -157,7 +156,7 @@ impl Joining<'_> {
     }
 
     /// Prepares the volume of the cluster's first node, and registers it.
-    fn found(
+    fn found_cluster(
         &self,
         directory: &Directory,
         bridge: &Bridge,
@@ -205,9 +204,11 @@ impl Joining<'_> {
     /// Turns the directory backend at `--store`, which a recovery leaves, into this node's store. The
     /// other nodes would look for that path on their own disks. Returns the previous backends if it did.
     fn convert_store(&self) -> Result<Option<Vec<BackendSpec>>> {
-        let Some(store) = self.options.store.as_ref().filter(|_| Identity::exists(self.dir)) else {
+        let Some(store) = &self.options.store else { return Ok(None) };
+        if !Identity::exists(self.dir) {
             return Ok(None);
-        };
+        }
+
         let served = url_of(&self.options.url.node_name()?);
         let served = BackendSpec::parse(&served, &[]).map_err(usage)?;
         let before = Settings::load(self.dir).map_err(usage)?.config.backends;
@@ -228,7 +229,7 @@ impl Joining<'_> {
         let mut specs = Settings::load(self.dir).map_err(usage)?.config.backends;
         for given in self.backends.iter().flat_map(|url| BackendSpec::parse(url, &[])) {
             if let Some(listed) =
-                listed_backends(&volume.list.backends).find(|one| one.is_same_place(&given))
+                listed_backends(&volume.list.backends).find(|spec| spec.is_same_place(&given))
                 && specs.iter().all(|own| own.id != listed.id && !own.is_same_place(&listed))
             {
                 specs.push(listed);

@@ -28,10 +28,9 @@ impl Node {
         let announce = async |id: &String| {
             let Some(peer) = self.peer(id) else { return Some(id.clone()) };
             let fetched = peer.call::<()>(&PeerRequest::FetchKeys, ANNOUNCE_TIMEOUT).await;
-            fetched.err().map(|error| {
-                tracing::warn!(%error, node = id, "a node has not received the keys");
-                id.clone()
-            })
+            let Err(error) = fetched else { return None };
+            tracing::warn!(%error, node = id, "a node has not received the keys");
+            Some(id.clone())
         };
 
         let view = self.view();
@@ -55,8 +54,13 @@ impl Elector {
             Some(leader) if leader.id == node.id => Ok(()),
             Some(leader) => self.fetch_keys_of(&leader, true),
             None => {
-                let peers = node.candidates();
-                peers.iter().map(|peer| self.fetch_keys_of(peer, false)).fold(Ok(()), Result::and)
+                // Every node is contacted, and the first error is returned.
+                let mut result = Ok(());
+                for peer in node.candidates() {
+                    let fetched = self.fetch_keys_of(&peer, false);
+                    result = result.and(fetched);
+                }
+                result
             }
         }
     }

@@ -67,13 +67,15 @@ impl Node {
         let member = self.member()?;
         let mut view = self.refresh().await?;
         check_volume(&view, &self.options.url.name, self.volume, true)?;
-        if let Some((other, lease)) = view.members.get(&self.id).zip(view.lease_of(&self.id)) {
+        if let Some(other) = view.members.get(&self.id)
+            && let Some(lease) = view.lease_of(&self.id)
+        {
             if other.folder != member.folder {
-                return Err(usage(format!(
-                    "the cluster has a node named \"{}\" already, at {}\n\
-                     hint: set node=NAME in the cluster's URL",
+                let problem = format!(
+                    "the cluster has a node named \"{}\" already, at {}",
                     self.id, other.address
-                )));
+                );
+                return Err(usage(problem).with_hint("set node=NAME in the cluster's URL"));
             }
 
             // This process holds the folder's lock, so the one that had that lease has ended.
@@ -87,7 +89,8 @@ impl Node {
             return Err(busy("another node has just taken this name"));
         }
         *self.lease.lock() = Some(self.lease_from(lease, requested));
-        Ok(self.refresh().await.map(drop)?)
+        self.refresh().await?;
+        Ok(())
     }
 
     fn member(&self) -> Result<Member> {

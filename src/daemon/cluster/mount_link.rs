@@ -61,8 +61,8 @@ impl MountLink {
     }
 
     pub(super) fn start(self: &Arc<Self>) -> Result<()> {
-        let this = Arc::clone(self);
-        Worker::new("cairn-forward").run(move || this.run()).map_err(failed)
+        let link = Arc::clone(self);
+        Worker::new("cairn-forward").run(move || link.run()).map_err(failed)
     }
 
     pub(super) fn stop(&self) {
@@ -87,7 +87,8 @@ impl MountLink {
     fn lead(&self) -> Result<()> {
         let Some(epoch) = self.node.leading_epoch() else { return Ok(()) };
         let view = self.node.view();
-        let mut electable = view.members.values().filter(|one| one.role != ClusterRole::Leecher);
+        let mut electable =
+            view.members.values().filter(|member| member.role != ClusterRole::Leecher);
 
         let node = Arc::clone(&self.node);
         let leadership = Leadership {
@@ -103,7 +104,8 @@ impl MountLink {
     /// `resumes` if it speaks the present version of the protocol.
     pub(super) fn admit(&self, id: &str, resumes: bool) -> Result<Arc<Session>> {
         let view = self.node.view();
-        let Some(member) = view.members.get(id).filter(|one| one.role != ClusterRole::Leecher)
+        let Some(member) =
+            view.members.get(id).filter(|member| member.role != ClusterRole::Leecher)
         else {
             return Err(Error::new(ErrorCode::Denied, "only a master or a worker may write"));
         };

@@ -140,29 +140,34 @@ impl Node {
         let term = self.term.lock().clone();
         let view = Arc::new(self.directory.read().await?);
         // This read began after the election, so an earlier revision means that etcd has forgotten it.
-        if let Some(checkpointer) = term
-            .filter(|term| view.revision < term.revision)
-            .and_then(|term| term.checkpointer.upgrade())
+        if let Some(term) = term
+            && view.revision < term.revision
+            && let Some(checkpointer) = term.checkpointer.upgrade()
         {
             checkpointer.fence("etcd was restored to a time before this election".to_owned());
         }
 
         let mut peers = self.peers.lock();
         // A concurrent read may have been later. Otherwise a lower revision means a restored etcd.
-        let now = self.view().revision;
-        if view.revision > now || now == known {
-            let connect = |(id, member): (&String, &Member)| {
-                let known =
+        let current = self.view().revision;
+        if view.revision > current || current == known {
+            let mut connected = BTreeMap::new();
+            for (id, member) in &view.members {
+                let reusable =
                     peers.get(id).filter(|old| old.member.certificate == member.certificate);
-                let peer = known.cloned().or_else(|| {
-                    let peer = Peer::new(id, member, &self.access.authorization);
-                    peer.inspect_err(|error| tracing::warn!(%error, node = id, "invalid member"))
-                        .map(Arc::new)
-                        .ok()
-                });
-                Some((id.clone(), peer?))
-            };
-            *peers = view.members.iter().filter_map(connect).collect();
+                let peer = match reusable {
+                    Some(old) => Ok(Arc::clone(old)),
+                    None => Peer::new(id, member, &self.access.authorization).map(Arc::new),
+                };
+                match peer {
+                    Ok(peer) => {
+                        connected.insert(id.clone(), peer);
+                    }
+                    Err(error) => tracing::warn!(%error, node = id, "invalid member"),
+                }
+            }
+
+            *peers = connected;
             self.access.update(&view, &self.id);
             self.view.send_replace(Arc::clone(&view));
         }
@@ -296,7 +301,7 @@ impl Node {
         let metrics = metrics();
         let view = self.view();
         let has_lease = self.valid_lease().is_some();
-        let leader = view.leader.as_ref().filter(|_| has_lease);
+        let leader = if has_lease { view.leader.as_ref() } else { None };
         metrics.cluster_node(self.options.role.as_str(), self.state(volume).as_str());
         metrics.cluster_epoch.set(leader.map_or(0, |leader| leader.epoch.cast_signed()));
         metrics.cluster_members.set(i64::try_from(view.members.len()).unwrap_or(i64::MAX));

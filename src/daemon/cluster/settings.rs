@@ -61,7 +61,7 @@ impl SettingsExchange {
 
     /// Records this node's changes, and applies those in `offers`.
     fn update(&self, node: &Node, volume: &Volume, offers: &[Offer]) -> Result<Registers> {
-        let _alone = SharedSettings::lock();
+        let _lock = SharedSettings::lock();
         let dir = &volume.dir;
         let before = SharedSettings::load(dir)?;
         let mut shared = before.clone();
@@ -80,7 +80,9 @@ impl SettingsExchange {
             for spec in &settings.schedules {
                 volume.schedule_log.read(spec, volume.clock.now(), |_| ());
             }
-            offers.iter().for_each(|offer| volume.schedule_log.merge(offer.runs.clone()));
+            for offer in offers {
+                volume.schedule_log.merge(offer.runs.clone());
+            }
             volume.hooks.set(settings.config.hooks);
         }
 
@@ -168,9 +170,12 @@ fn own_deadlines(volume: &Volume) -> Result<Vec<Deadline>> {
 }
 
 fn note_deadlines(volume: &Volume, node: &str, offered: &[Deadline]) {
-    let valid = offered.iter().filter(|one| one.name.len() <= MAX_NAME_BYTES);
+    let valid = offered.iter().filter(|deadline| deadline.name.len() <= MAX_NAME_BYTES);
     let deadlines = valid.take(MAX_SCHEDULES).cloned().collect();
-    if volume.schedule_log.update_remote(|all| drop(all.insert(node.to_owned(), deadlines))) {
+    let has_changed = volume.schedule_log.update_remote(|by_node| {
+        by_node.insert(node.to_owned(), deadlines);
+    });
+    if has_changed {
         volume.registry.activity().note();
     }
 }
@@ -183,7 +188,7 @@ fn forget_departed_nodes(node: &Node, volume: &Volume) {
         return;
     }
     let offers = |id: &String| view.nodes.get(id).is_some_and(|role| *role != ClusterRole::Leecher);
-    if volume.schedule_log.update_remote(|all| all.retain(|id, _| offers(id))) {
+    if volume.schedule_log.update_remote(|by_node| by_node.retain(|id, _| offers(id))) {
         volume.registry.activity().note();
     }
 }

@@ -42,7 +42,10 @@ pub(crate) struct ClusterUrl {
 
 impl ClusterUrl {
     pub fn node_name(&self) -> Result<String> {
-        let name = self.node.clone().map_or_else(|| check_name("node", &Host::current().name), Ok);
+        if let Some(name) = &self.node {
+            return Ok(name.clone());
+        }
+        let name = check_name("node", &Host::current().name);
         name.map_err(|error| usage(format!("{error}; set node=NAME in the cluster's URL")))
     }
 }
@@ -68,8 +71,10 @@ fn endpoint(scheme: &str, host: &str) -> Result<Url> {
 
 fn absolute(key: &str, value: &str) -> Result<PathBuf> {
     let path = PathBuf::from(value);
-    let relative = || format!("{key}={}: use an absolute path", printable(value));
-    path.is_absolute().then_some(path).ok_or_else(relative).map_err(usage)
+    if !path.is_absolute() {
+        return Err(usage(format!("{key}={}: use an absolute path", printable(value))));
+    }
+    Ok(path)
 }
 
 fn peer_address(value: &str) -> Result<SocketAddr> {

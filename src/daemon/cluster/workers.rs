@@ -88,7 +88,7 @@ impl Peers for Workers {
                     tracing::info!(node = peer.id, %error, "a worker is not storing journal records");
                 }
 
-                if let Some(count) = copies.by_record.lock().get_mut(&sequence).filter(|_| is_expected) {
+                if is_expected && let Some(count) = copies.by_record.lock().get_mut(&sequence) {
                     match stored {
                         Ok(()) => count.stored += 1,
                         Err(_) => count.reachable -= 1,
@@ -120,9 +120,10 @@ impl Peers for Workers {
             Ok::<_, EtcdError>(view.leader == own && node.directory.set_in_sync(&view, set).await?)
         };
         let is_committed = node.bridge.block_on(commit).map_err(io::Error::other)?;
-        is_committed
-            .then_some(())
-            .ok_or_else(|| io::Error::other("etcd no longer has this node as the leader"))
+        if !is_committed {
+            return Err(io::Error::other("etcd no longer has this node as the leader"));
+        }
+        Ok(())
     }
 
     fn watermark(&self) -> io::Result<Option<Watermark>> {

@@ -335,11 +335,11 @@ impl BackupRecord {
     /// Describes a drill that has just restored the last of `manifests`, after the others.
     pub(crate) fn of_drill(manifests: &[Manifest], target: &Location, drilled: &Restored) -> Self {
         let volume = manifests.last().map(|last| &last.volume);
-        let covered = manifests.iter().filter(|one| Some(&one.volume) == volume);
+        let covered = manifests.iter().filter(|manifest| Some(&manifest.volume) == volume);
         Self {
             time: rfc3339(SystemClock.now()),
             id: manifests.last().map(|last| last.id.clone()).unwrap_or_default(),
-            path: covered.map(|one| one.path.as_str()).collect::<Vec<_>>().join(", "),
+            path: covered.map(|manifest| manifest.path.as_str()).collect::<Vec<_>>().join(", "),
             target: target.to_string(),
             problems: drilled.damaged.count + drilled.failed.count,
         }

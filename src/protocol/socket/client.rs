@@ -161,8 +161,8 @@ impl<'c> Connection<'c> {
     fn is_hung(&self) -> bool {
         // A daemon that is closing has removed its socket, and finishes the running commands.
         let Some(mut probe) = Self::open(self.volume, self.patience) else { return false };
-        let answer = probe.stream.write_all(b"\n").and_then(|()| probe.stream.read(&mut [0]));
-        answer.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+        let response = probe.stream.write_all(b"\n").and_then(|()| probe.stream.read(&mut [0]));
+        response.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     }
 
     fn daemon(&self) -> String {

@@ -1,6 +1,6 @@
 //! The server side of the control socket, with one thread per connection.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
@@ -72,7 +72,7 @@ pub(super) fn serve_connection(stream: &UnixStream, handler: &dyn Handler) -> st
     stream.set_read_timeout(Some(READ_DEADLINE))?;
     stream.set_write_timeout(Some(WRITE_DEADLINE))?;
     let mut line = String::new();
-    std::io::Read::take(BufReader::new(stream), MAX_REQUEST).read_line_into(&mut line)?;
+    BufReader::new(stream).take(MAX_REQUEST).read_line(&mut line)?;
     let request: Envelope = match serde_json::from_str(&line) {
         Ok(request) => request,
         Err(error) => {
@@ -106,11 +106,11 @@ pub(super) fn serve_connection(stream: &UnixStream, handler: &dyn Handler) -> st
 
     let client = rustix::net::sockopt::socket_peercred(stream)
         .map_or(0, |peer| peer.pid.as_raw_nonzero().get());
-    let mut last = std::time::Instant::now();
+    let mut reported_at = std::time::Instant::now();
     let result = handler.call(&message, client, &mut |report| {
         // Send at most five reports a second, so that a slow terminal does not slow the work.
-        if last.elapsed() >= Duration::from_millis(200) {
-            last = std::time::Instant::now();
+        if reported_at.elapsed() >= Duration::from_millis(200) {
+            reported_at = std::time::Instant::now();
             if let Err(error) = send(stream, &Response::Progress(report)) {
                 tracing::trace!(%error, "cannot send progress to the client");
             }
@@ -129,14 +129,4 @@ fn has_reader(stream: &UnixStream) -> bool {
     let mut byte = [0u8; 1];
     let peeked = rustix::net::recv(stream, &mut byte, RecvFlags::PEEK | RecvFlags::DONTWAIT);
     !matches!(peeked, Ok((_, 0)) | Err(rustix::io::Errno::CONNRESET | rustix::io::Errno::PIPE))
-}
-
-trait ReadLineInto {
-    fn read_line_into(self, line: &mut String) -> std::io::Result<usize>;
-}
-
-impl<R: BufRead> ReadLineInto for std::io::Take<R> {
-    fn read_line_into(mut self, line: &mut String) -> std::io::Result<usize> {
-        self.read_line(line)
-    }
 }

@@ -91,7 +91,7 @@ impl Duties {
             .find_map(|spec| Some((&spec.id, attempts.get(&spec.id)?.refusal.as_ref()?)))?;
 
         let is_held = Unconfirmed::load(&volume.dir)
-            .is_ok_and(|all| all.credentials.iter().any(|spec| spec.id == *id));
+            .is_ok_and(|unconfirmed| unconfirmed.credentials.iter().any(|spec| spec.id == *id));
         let remedy = if is_held {
             "run `cairn config confirm` there"
         } else {

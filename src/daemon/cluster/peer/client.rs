@@ -114,8 +114,11 @@ impl Peer {
         request: &PeerRequest,
         timeout: Option<Duration>,
     ) -> Result<Reply, PeerError> {
-        let builder = self.client.post(self.url(REQUEST_PATH)).body(json!(request).to_string());
-        self.reply_to(timeout.into_iter().fold(builder, RequestBuilder::timeout)).await
+        let mut builder = self.client.post(self.url(REQUEST_PATH)).body(json!(request).to_string());
+        if let Some(timeout) = timeout {
+            builder = builder.timeout(timeout);
+        }
+        self.reply_to(builder).await
     }
 
     /// Like [`Peer::request`], with every failure as an error.
@@ -166,8 +169,8 @@ impl Peer {
         let response = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
             .await
             .map_err(|_| self.error("timed out".to_owned(), true))??;
-        let answers = chunks_of(axum::body::Body::new(Body::from(response)));
-        tokio::spawn(Arc::clone(&connection).receive(answers));
+        let responses = chunks_of(axum::body::Body::new(Body::from(response)));
+        tokio::spawn(Arc::clone(&connection).receive(responses));
         Ok(connection)
     }
 

@@ -1,5 +1,6 @@
 //! The routes that the other nodes call.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -65,7 +66,10 @@ pub(crate) fn router(elector: Arc<Elector>, store: Option<Router>) -> Router {
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .layer(from_fn_with_state(server.clone(), authenticate))
         .with_state(server);
-    store.into_iter().fold(peers, |all, store| all.nest_service(STORE_PATH, store))
+    match store {
+        Some(store) => peers.nest_service(STORE_PATH, store),
+        None => peers,
+    }
 }
 
 async fn admit_to_store(State(server): State<Server>, request: Request, next: Next) -> Response {
@@ -77,11 +81,8 @@ async fn admit_to_store(State(server): State<Server>, request: Request, next: Ne
 
     // etcd may be about to announce the token, so the client must not take the store for read-only.
     let message = "it does not know the caller as a node of its cluster".to_owned();
-    (
-        StatusCode::UNAUTHORIZED,
-        Json(ErrorBody { kind: ErrorKind::Unavailable.as_str().to_owned(), message }),
-    )
-        .into_response()
+    let body = ErrorBody { kind: ErrorKind::Unavailable.as_str().to_owned(), message };
+    (StatusCode::UNAUTHORIZED, Json(body)).into_response()
 }
 
 async fn authenticate(State(server): State<Server>, request: Request, next: Next) -> Response {
@@ -100,14 +101,13 @@ impl Server {
         tokio::task::spawn_blocking(move || work(&elector)).await.map_err(failed)?
     }
 
-    async fn await_change(&self, seen: Option<Position>) -> Option<Position> {
+    async fn await_change(&self, known: Option<Position>) -> Option<Position> {
         let epoch = self.elector.node.leading_epoch()?;
         let vfs = Arc::clone(&self.elector.state.volume().ok()?.vfs);
-        if let Some(seen) = seen.filter(|seen| seen.epoch == epoch) {
-            drop(
-                tokio::time::timeout(CHANGE_WAIT, vfs.journal().await_published(seen.published))
-                    .await,
-            );
+        if let Some(known) = known.filter(|known| known.epoch == epoch) {
+            let published = vfs.journal().await_published(known.published);
+            // After a timeout, the caller gets the unchanged position.
+            drop(tokio::time::timeout(CHANGE_WAIT, published).await);
         }
         (self.elector.node.leading_epoch() == Some(epoch))
             .then(|| Position { epoch, published: vfs.journal().published() })
@@ -125,14 +125,17 @@ impl Server {
             let next = next.map_err(failed).and_then(|next| next.transpose().map_err(failed));
             // Even a failed upload is dropped on a blocking thread, because that removes a file.
             let step = self.blocking(move |_| match next? {
-                Some(chunk) => Ok(upload.write(&chunk).map(|()| Err(upload))?),
-                None => Ok(Ok(upload.finish()?)),
+                Some(chunk) => {
+                    upload.write(&chunk)?;
+                    Ok(ControlFlow::Continue(upload))
+                }
+                None => Ok(ControlFlow::Break(upload.finish()?)),
             });
             match step.await? {
-                Ok(Written { info, tag, is_new }) => {
+                ControlFlow::Break(Written { info, tag, is_new }) => {
                     return encode(&Uploaded { info, tag, is_new });
                 }
-                Err(unfinished) => upload = unfinished,
+                ControlFlow::Continue(unfinished) => upload = unfinished,
             }
         }
     }
@@ -159,8 +162,8 @@ fn run_on_leader(elector: &Elector, request: PeerRequest) -> Result<Value> {
             record_event(&*state.volume()?, EventKind::HttpChange, &action, &detail);
             Ok(Value::Null)
         }
-        PeerRequest::Repair(found) => {
-            state.volume()?.replicator.repair_reported(&found);
+        PeerRequest::Repair(damage) => {
+            state.volume()?.replicator.repair_reported(&damage);
             Ok(Value::Null)
         }
         PeerRequest::Publish => {
@@ -209,18 +212,18 @@ async fn request(State(server): State<Server>, body: Bytes) -> Json<Reply> {
         Ok(PeerRequest::FetchKeys) => {
             server.blocking(|elector| encode(&elector.fetch_keys()?)).await
         }
-        Ok(PeerRequest::Watermark) => match server
-            .elector
-            .node
-            .leading_epoch()
-            .and_then(|_| server.elector.state.volume().ok())
-        {
-            Some(volume) if !volume.registry.is_passive() => {
-                encode(&volume.vfs.journal().watermark())
+        Ok(PeerRequest::Watermark) => {
+            if server.elector.node.leading_epoch().is_none() {
+                return Json(Reply::NotLeader);
             }
-            _ => return Json(Reply::NotLeader),
-        },
-        Ok(PeerRequest::AwaitChange(seen)) => match server.await_change(seen).await {
+            match server.elector.state.volume() {
+                Ok(volume) if !volume.registry.is_passive() => {
+                    encode(&volume.vfs.journal().watermark())
+                }
+                _ => return Json(Reply::NotLeader),
+            }
+        }
+        Ok(PeerRequest::AwaitChange(known)) => match server.await_change(known).await {
             Some(position) => encode(&position),
             None => return Json(Reply::NotLeader),
         },

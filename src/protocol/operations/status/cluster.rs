@@ -26,8 +26,9 @@ impl std::str::FromStr for ClusterRole {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut all = [Self::Master, Self::Worker, Self::Leecher].into_iter();
-        all.find(|role| role.as_str().eq_ignore_ascii_case(text.trim()))
+        let mut roles = [Self::Master, Self::Worker, Self::Leecher].into_iter();
+        roles
+            .find(|role| role.as_str().eq_ignore_ascii_case(text.trim()))
             .ok_or_else(|| "the role must be master, worker or leecher".to_owned())
     }
 }
@@ -182,15 +183,20 @@ impl ClusterStatus {
     /// Returns a sentence about the voting stores, if there are any.
     pub fn stores_sentence(&self) -> Option<String> {
         let remarks: Vec<_> = self.stores.iter().filter_map(ClusterStore::remark).collect();
-        let all = self.stores.len();
-        let parts =
-            [vec![format!("Voting stores in sync: {} of {all}", all - remarks.len())], remarks];
-        (all > 0).then(|| parts.concat().join("; ") + ".")
+        let total = self.stores.len();
+        if total == 0 {
+            return None;
+        }
+
+        let mut parts =
+            vec![format!("Voting stores in sync: {} of {total}", total - remarks.len())];
+        parts.extend(remarks);
+        Some(parts.join("; ") + ".")
     }
 
     /// Returns a sentence that says whether a failover would work, if there is a leader.
     pub fn failover_sentence(&self) -> Option<String> {
-        self.leader.as_ref().map(|_| match self.successors().as_slice() {
+        self.leader.is_some().then(|| match self.successors().as_slice() {
             [] => "If the leader fails now, no node can take over.".to_owned(),
             names => {
                 format!("If the leader fails now, \"{}\" can take over.", names.join("\" or \""))

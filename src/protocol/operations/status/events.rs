@@ -25,14 +25,15 @@ impl Request for ListEvents {
     type Response = EventsResponse;
 
     fn validate(&self) -> Result<()> {
-        let all: Vec<&str> =
+        let kinds: Vec<&str> =
             EventKind::ALL.iter().map(|kind| kind.as_str()).chain([MASS_CHANGE]).collect();
-        let Some(kind) = self.query.kinds.iter().find(|kind| !all.contains(&kind.as_str())) else {
+        let Some(kind) = self.query.kinds.iter().find(|kind| !kinds.contains(&kind.as_str()))
+        else {
             return Ok(());
         };
-        let hint = match closest(kind, all.iter().copied()) {
+        let hint = match closest(kind, kinds.iter().copied()) {
             Some(meant) => format!("did you mean `{meant}`?"),
-            None => format!("valid kinds: {}", all.join(", ")),
+            None => format!("valid kinds: {}", kinds.join(", ")),
         };
         Err(usage(format!("unknown event kind `{}`; {hint}", printable(kind))))
     }

@@ -29,9 +29,9 @@ impl Request for GetHistory {
         let Some(name) = self.metrics.iter().find(|name| Metric::from_name(name).is_none()) else {
             return Ok(());
         };
-        let all: Vec<&str> = Metric::ALL.iter().map(|metric| metric.as_str()).collect();
+        let names: Vec<&str> = Metric::ALL.iter().map(|metric| metric.as_str()).collect();
         let name = name.escape_debug();
-        Err(usage(format!("unknown metric `{name}`; valid metrics: {}", all.join(", "))))
+        Err(usage(format!("unknown metric `{name}`; valid metrics: {}", names.join(", "))))
     }
 
     fn is_read_only(&self) -> bool {
