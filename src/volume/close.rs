@@ -59,6 +59,7 @@ impl Volume {
     pub fn close(self) -> Result<(), Failure> {
         let committed = self.vfs.close();
         failpoint::reach("daemon.end.committed");
+
         self.events.flush();
         let written = self.checkpointer.checkpoint_within(false, FINAL_CHECKPOINT_DEADLINE);
         failpoint::reach("daemon.end.checkpointed");
@@ -75,6 +76,7 @@ impl Volume {
 
         let persisted = self.namespace.engine().persist();
         failpoint::reach("daemon.end.persisted");
+
         self.shutdown.trigger();
         self.replicator.stop();
         let released = self.checkpointer.release();
@@ -92,6 +94,7 @@ impl Volume {
         self.shutdown.trigger();
         self.reads_shutdown.trigger();
         self.events.hurry();
+
         let Self {
             namespace,
             store,

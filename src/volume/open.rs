@@ -95,6 +95,7 @@ impl Volume {
             if start.node.is_some() { Shutdown::default() } else { shutdown.clone() };
         let identity = identity.upgrade(dir)?;
         let registry = new_registry(dir, identity.id, &config, start, &clock)?;
+
         let startup = Startup {
             dir,
             identity: &identity,
@@ -104,7 +105,6 @@ impl Volume {
             bridge: &bridge,
             registry: &registry,
         };
-
         let Started { namespace, backends, session, slow, follower } = startup.run(&config)?;
         let role = Role::decide(start, follower);
         let mode = &role.restrict(mode.clone());
@@ -119,6 +119,7 @@ impl Volume {
         let activity = registry.activity().clone();
         let events = Events::with_activity(Arc::clone(&namespace), Arc::clone(&clock), activity)
             .map_err(|e| metadata_failure(dir, &e))?;
+
         let stages = Stages {
             dir,
             identity: &identity,
@@ -147,7 +148,6 @@ impl Volume {
             dir.join("collect"),
             identity.id,
         ));
-
         let evictor = Arc::new(Evictor::new(&replicator, Arc::clone(&store)));
         let whole_points =
             Arc::new(WholePoints::new(&replicator, Arc::clone(&checkpointer), Arc::clone(&store)));

@@ -113,6 +113,7 @@ impl Stage {
         let event = EventRecord::new(SystemClock.now(), EventKind::Recover, "volume").detail(event);
         self.namespace.append_event(&event).map_err(failed)?;
         self.namespace.engine().persist().map_err(failed)?;
+
         let Self { dir, namespace } = self;
         drop(namespace);
         File::open(&dir).and_then(sync_filesystem).map_err(failed)?;
@@ -178,6 +179,7 @@ impl Stage {
         }
 
         whole::hold_if_mixed(new, survey, &recovered.unsent, has_undone_acknowledged)?;
+
         let mut merged = LocalHistory::of(&head.manifest);
         merged.merge(&history.vector);
         merged.store(new)?;

@@ -369,7 +369,6 @@ fn load(
     let dirs = (checkpoints.as_path(), &*dir.join("events"));
     recover_events(source, &recovered.manifest, dirs, &namespace, &survey.bridge)
         .map_err(failed)?;
-
     let event = EventRecord::new(SystemClock.now(), EventKind::Recover, named.id.as_str());
     namespace.append_event(&event.detail(recovered.to_string())).map_err(failed)?;
     let reachable: BTreeSet<BackendId> = survey.backends.iter().map(|one| one.id.clone()).collect();

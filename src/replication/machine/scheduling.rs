@@ -560,6 +560,7 @@ impl Machine {
         let policy = self.policy_of(record);
         (record.min, record.target, record.max) = (policy.min, policy.target, policy.max);
         record.pin = verdict.pin;
+
         let (mut jobs, stuck) = match verdict.plan {
             Plan::Satisfied => {
                 *row = None;

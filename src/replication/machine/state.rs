@@ -270,7 +270,6 @@ impl Machine {
         if seen_losses != losses || seen_epoch != epoch {
             self.request_sweep();
         }
-
         if self.namespace.catalog.take_requeued() {
             self.queues.lock().request_scan(false);
         }

@@ -15,6 +15,7 @@ use super::time::{apart, plus, since};
 use crate::backends::Scrub;
 use crate::metadata::{ContentRecord, CopyState, MetadataError, VerifyMethod};
 use crate::types::{BackendId, Cid, Timestamp, cid};
+
 /// Contents per page of the search for replicas that did not fit in the queue.
 const SEARCH_PAGE: usize = 256;
 

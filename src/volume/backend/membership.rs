@@ -59,6 +59,7 @@ impl Membership {
         let sequence = self.checkpointer.newest().map_or(0, |(manifest, _)| manifest.sequence) + 1;
         let markers = self.registry.markers();
         let tombstone = Tombstone { url, remaining: BackendList { sequence, backends, markers } };
+
         let write = tombstone.write(backend.as_ref(), &self.volume);
         self.bridge.wait_unless_stalled(TOMBSTONE_DEADLINE, write).map_err(failed)?.map_err(failed)
     }
@@ -78,6 +79,7 @@ impl Membership {
         Config::set_backends(&self.dir, &specs).map_err(failed)?;
         self.registry.remove(id);
         failpoint::reach("daemon.remove.configured");
+
         clear_backend_records(&self.namespace, id)?;
         self.events.clear(AlarmKind::Capacity, &format!("{id}{WHOLE_POINT_ALARM}"));
         self.events.emit(EventKind::BackendRemoved, id.as_str(), "");

@@ -240,6 +240,7 @@ impl Volume {
         self.checkpointer.suspend();
         self.evictor.suspend();
         drop(self.updating.write());
+
         spending::save_if_changed(&self.namespace, &self.registry, &mut spending::Spending::new());
         metrics_history::save(&self.history);
     }

@@ -131,6 +131,7 @@ impl Volume {
         let config = adopt_settings(&self.dir, &head.manifest, reachable)?;
         self.replicator.policies().define(&config.policy(), &config.policies).map_err(failed)?;
         *self.policy.write() = config.policy();
+
         let known = self.registry.specs();
         for gone in known.iter().filter(|old| config.backends.iter().all(|new| new.id != old.id)) {
             self.registry.remove(&gone.id);

@@ -109,6 +109,7 @@ pub(crate) fn remember(mountpoint: &Path, volume: &Path) -> io::Result<()> {
         io::Error::new(error.kind(), format!("{}: {error}", printable(&links.to_string_lossy())))
     };
     fs::create_dir_all(&links).map_err(named)?;
+
     // After a crash, a link without an id still works, and one with another volume's would not.
     if_exists(fs::remove_file(link.with_extension(ID_EXTENSION)))?;
     let new = tempfile::Builder::new().make_in(&links, |path| symlink(&volume, path))?;

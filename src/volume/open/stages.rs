@@ -110,6 +110,7 @@ impl Stages<'_> {
         let definitions = config.policies.clone();
         let level_deadline = Duration::from_secs(config.replication.level_deadline_s);
         spending::resume(self.namespace, self.registry);
+
         let replicator = Replicator::new(
             Arc::clone(self.namespace),
             Arc::clone(store),

@@ -34,6 +34,7 @@ pub(crate) fn check_tables(dir: &Path) -> Result<Tables> {
     let profile: Profile = Identity::load(dir)?.profile.parse().map_err(failed)?;
     let _lock = Lock::take(dir)?;
     finish(dir)?;
+
     let meta = dir.join("meta");
     // Opening the volume reports metadata that is missing or does not open.
     let Some(Ok(old)) = meta.is_dir().then(|| EmbeddedEngine::open(&meta, ENGINE_CACHE)) else {

@@ -38,6 +38,7 @@ pub(crate) fn apply_to_machine(
     let config = &runtime_settings.replication;
     let samples = config.sample_contents.min(MAX_SAMPLE_CONTENTS) as usize;
     let scrub = Duration::from_hours(24 * config.scrub_days);
+
     options.cost_ceiling = runtime_settings.capacity.ceiling().map_err(usage)?;
     options.probe_interval = Duration::from_secs(config.probe_interval_s);
     options.retry_interval = Duration::from_secs(config.retry_interval_s);

@@ -86,14 +86,13 @@ fn read_files(dir: &Path) -> Result<BTreeMap<String, Value>> {
         values_of(&settings).into_iter().filter(|(key, value)| defaults.get(key) != Some(value));
     let mut all: BTreeMap<_, _> =
         changed.map(|(key, value)| (format!("setting/{key}"), value)).collect();
+
     for spec in settings.schedules.iter().filter(|spec| is_shared(spec)) {
         all.insert(format!("schedule/{}", spec.name), json!(spec));
     }
-
     for hook in &settings.config.hooks {
         all.insert(format!("hook/{}", hook_digest(hook)), json!(hook));
     }
-
     for token in TokenFile::new(dir).all()? {
         all.insert(format!("token/{}", token.sha256), json!(token));
     }

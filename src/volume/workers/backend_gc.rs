@@ -67,6 +67,7 @@ impl BackendGcWorker {
         let mut before = Duration::ZERO;
         let schedule =
             Schedule::new(POLL_INTERVAL, self.shutdown.clone(), self.registry.activity().clone());
+
         Worker::new("cairn-gc").every(schedule, move || {
             let Some((interval, grace)) = interval_and_grace(&self.runtime_settings.read().replication)
             else {
@@ -82,6 +83,7 @@ impl BackendGcWorker {
             let ids: Vec<BackendId> =
                 specs.filter(|spec| spec.settings().collect).map(|spec| spec.id).collect();
             due.retain(|id, _| ids.contains(id));
+
             for id in ids {
                 let first = || Instant::now() + self.first_delay(&id, interval);
                 if *due.entry(id.clone()).or_insert_with(first) > Instant::now()

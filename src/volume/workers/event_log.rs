@@ -34,12 +34,14 @@ impl EventLogWorker {
     /// Starts two threads: one flushes events, and one uploads sealed files to the backends.
     pub fn start(self) -> std::io::Result<()> {
         let Self { events, log, files, config, clock, shutdown, activity } = self;
+
         let upload_log = Arc::clone(&log);
         let schedule = Schedule::new(UPLOAD_INTERVAL, shutdown.clone(), activity.clone());
         Worker::new("cairn-events-out").every(schedule, move || {
             files.synchronize(&upload_log);
             Next::Continue
         })?;
+
         Worker::new("cairn-events").run(move || {
             let retention = Retention { days: config.keep_days, bytes: config.keep_bytes.0 };
             let mut last_retention: Option<Instant> = None;

@@ -136,6 +136,7 @@ async fn run_command(
 
     command.env("CAIRN_ALARM", message.alarm.as_str()).env("CAIRN_ALARM_STATE", message.state);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+
     let mut child = match command.spawn() {
         Ok(child) => child,
         Err(error) => return HookResult::failed(format!("cannot start {program}: {error}")),
@@ -268,6 +269,7 @@ impl Hooks {
                 self.events.mark_told(alarm.kind, &alarm.subject);
                 continue;
             }
+
             limit.failed(&fire);
             let detail = format!("{}: {}: {}", alarm.kind.as_str(), result.outcome, result.answer);
             self.events.emit(EventKind::HookFailed, &hook_name(config), &detail);

@@ -135,7 +135,6 @@ fn capacity_condition(
             format!("{bytes} used and stop= is {}; it accepts no new copies", ByteSize(stop))
         })
     });
-
     let alarmed = threshold_condition(used, alarm, || {
         format!("{bytes} used; the alarm threshold is {}", ByteSize(alarm))
     });

@@ -430,7 +430,6 @@ impl BackendTable {
         if !given_up.is_empty() {
             self.changed();
         }
-
         for id in &given_up {
             self.note(id);
         }

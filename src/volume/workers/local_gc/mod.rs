@@ -394,9 +394,9 @@ impl Collector {
             }
             if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });
-
         scanned.map_err(failed)?;
         outcome?;
+
         let versions = match &mut droppable {
             Some(droppable) if !droppable.is_empty() => {
                 let keep = &mut |root: &Cid| self.mark_local_blocks(&mut mark, root);

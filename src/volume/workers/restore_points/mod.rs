@@ -113,6 +113,7 @@ impl RestorePointKeeper {
         let mut watch = LossWatch::default();
         let mut held_copies = HeldCopies::new(&self.replicator);
         let mut listed = self.namespace.points.list();
+
         Worker::new("cairn-points").every(schedule, move || {
             let Some(vfs) = self.vfs.upgrade().filter(|_| !self.registry.is_fenced()) else {
                 return Next::Continue;
