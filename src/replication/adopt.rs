@@ -50,6 +50,20 @@ fn verdict(failure: Option<ReplicationError>, walked: Result<(), ContentError>) 
     }
 }
 
+/// Returns whether the backend has each of the `leaves`, with its length if that is given.
+fn has_leaves(
+    backend: &dyn Backend,
+    calls: &BackendCalls,
+    leaves: &[(Cid, Option<u64>)],
+) -> Result<bool> {
+    let cids: Vec<Cid> = leaves.iter().map(|(id, _)| *id).collect();
+    let presences = calls.wait(backend.presence(&cids))?;
+    Ok(presences.iter().zip(leaves).all(|(presence, (_, expected))| match presence {
+        Presence::Present(len) => expected.is_none_or(|expected| expected == *len),
+        _ => false,
+    }))
+}
+
 /// Returns whether the backend holds the whole DAG. Checks nodes by hash and leaves by length.
 fn is_whole(
     backend: &dyn Backend,
@@ -57,25 +71,19 @@ fn is_whole(
     root: &Cid,
     record: &ContentRecord,
 ) -> Result<bool> {
-    let there = |wanted: &[(Cid, Option<u64>)]| -> Result<bool> {
-        let cids: Vec<Cid> = wanted.iter().map(|(id, _)| *id).collect();
-        let found = calls.wait(backend.presence(&cids))?;
-        let right = |(presence, (_, len)): (&Presence, &(Cid, Option<u64>))| matches!(presence, Presence::Present(n) if len.is_none_or(|len| len == *n));
-        Ok(found.iter().zip(wanted).all(right))
-    };
     if root.codec() == cid::RAW {
-        return there(&[(*root, Some(record.size))]);
+        return has_leaves(backend, calls, &[(*root, Some(record.size))]);
     }
 
     let failure = RefCell::new(None);
-    let mut met = VisitedBlocks::default();
+    let mut visited = VisitedBlocks::default();
     let fail = |error: ReplicationError| {
         *failure.borrow_mut() = Some(error);
         ContentError::Io(std::io::Error::other("stopped"))
     };
     let walked = walk_post_order(
         root,
-        &mut |id| Ok(id.codec() != cid::RAW && met.first(id)),
+        &mut |id| Ok(id.codec() != cid::RAW && visited.first(id)),
         &mut |id| {
             let data = match calls.wait(backend.get(id, None)) {
                 Ok(data) if cid::verify(id, &data) == cid::Verdict::Match => data,
@@ -90,7 +98,7 @@ fn is_whole(
                 .into_iter()
                 .filter(|(id, _)| id.codec() == cid::RAW)
                 .collect();
-            if !leaves.is_empty() && !there(&leaves).map_err(fail)? {
+            if !leaves.is_empty() && !has_leaves(backend, calls, &leaves).map_err(fail)? {
                 return Err(missing(id));
             }
             Ok(data)
@@ -110,7 +118,7 @@ pub type BlockSource<'s> = dyn Fn(&Cid) -> std::io::Result<Option<bytes::Bytes>>
 pub fn block_of_folder(folder: &Path, id: &Cid) -> std::io::Result<Option<bytes::Bytes>> {
     for path in block_paths(folder, id) {
         match std::fs::metadata(&path) {
-            Ok(found) if found.is_file() && found.len() <= Block::MAX_LEN as u64 => {
+            Ok(metadata) if metadata.is_file() && metadata.len() <= Block::MAX_LEN as u64 => {
                 return Ok(Some(std::fs::read(&path)?.into()));
             }
             Ok(_) => {}
@@ -171,6 +179,31 @@ fn rescan(backend: &dyn Backend, calls: &BackendCalls) -> Result<()> {
     }
 }
 
+/// Returns the pins of `page` that the backend `id` may hold without a record. Adds the pins that
+/// were examined, and those that have a record, to `counts`.
+fn candidates<'p>(
+    page: &'p [(Cid, ContentRecord)],
+    id: &BackendId,
+    counts: &mut Adopted,
+) -> Vec<&'p (Cid, ContentRecord)> {
+    let mut candidates = Vec::new();
+    for pin @ (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
+        counts.looked += 1;
+        let copy = record.copies.iter().find(|copy| copy.backend == *id);
+        match copy.map(|copy| copy.state) {
+            None | Some(CopyState::Lost) => {
+                if inline_block(root).is_none() {
+                    candidates.push(pin);
+                }
+            }
+            // A released replica is not adopted, because its blocks may be in the process of
+            // deletion. A corrupt one is left to repair.
+            Some(_) => counts.known += 1,
+        }
+    }
+    candidates
+}
+
 impl Replicator {
     /// Finds unrecorded replicas on a backend and records them. Blocks from `source`, if given, are
     /// uploaded first. A dry run changes nothing.
@@ -191,64 +224,49 @@ impl Replicator {
         let calls = shared.calls.until(down);
         rescan(&*backend, &calls)?;
 
-        let mut found = Adopted::default();
+        let mut counts = Adopted::default();
         let mut after = None;
         loop {
             let page = shared.namespace.contents_page(after.as_ref(), PAGE)?;
-            let Some((last, _)) = page.last() else { return Ok(found) };
+            let Some((last, _)) = page.last() else { return Ok(counts) };
             after = Some(*last);
 
-            let mut wanted: Vec<&(Cid, ContentRecord)> = Vec::new();
-            for one in page.iter().filter(|(_, record)| record.refs > 0) {
-                let copy = one.1.copies.iter().find(|copy| copy.backend == *id);
-                found.looked += 1;
-                match copy.map(|copy| copy.state) {
-                    None | Some(CopyState::Lost) => wanted.push(one),
-                    // A released replica is not adopted, because its blocks may be in the process
-                    // of deletion. A corrupt one is left to repair.
-                    Some(_) => found.known += 1,
-                }
-            }
+            let candidates = candidates(&page, id, &mut counts);
+            let roots: Vec<Cid> = candidates.iter().map(|(root, _)| *root).collect();
+            let presences = calls.wait(backend.presence(&roots))?;
 
-            let outside = |one: &&&(Cid, ContentRecord)| inline_block(&one.0).is_none();
-            let wanted: Vec<&(Cid, ContentRecord)> =
-                wanted.iter().filter(outside).copied().collect();
-            let roots: Vec<Cid> = wanted.iter().map(|(root, _)| *root).collect();
-            let there = calls.wait(backend.presence(&roots))?;
             let mut outcomes = Vec::new();
-            for ((root, record), presence) in wanted.into_iter().zip(there) {
-                let mut at_all = matches!(presence, Presence::Present(_));
-                if let (false, Some(source)) = (at_all, source) {
-                    let has = source(root)?.is_some();
-                    if has && !dry_run && !import_from(source, &*backend, &calls, root)? {
-                        found.incomplete += 1;
+            for ((root, record), presence) in candidates.into_iter().zip(presences) {
+                if !matches!(presence, Presence::Present(_)) {
+                    let Some(source) = source else { continue };
+                    if source(root)?.is_none() {
                         continue;
                     }
-
-                    at_all = has && !dry_run;
-                    if has && dry_run {
-                        found.adopted += 1;
-                        found.bytes += record.size;
+                    if dry_run {
+                        counts.adopted += 1;
+                        counts.bytes += record.size;
+                        continue;
+                    }
+                    if !import_from(source, &*backend, &calls, root)? {
+                        counts.incomplete += 1;
+                        continue;
                     }
                 }
 
-                if !at_all {
-                    continue;
-                }
                 if !is_whole(&*backend, &calls, root, record)? {
-                    found.incomplete += 1;
+                    counts.incomplete += 1;
                     continue;
                 }
 
-                found.adopted += 1;
-                found.bytes += record.size;
+                counts.adopted += 1;
+                counts.bytes += record.size;
                 outcomes.push((*root, Outcome::Stored(CopyState::Claimed, VerifyMethod::None)));
             }
 
             if !dry_run {
                 shared.record(id, &outcomes)?;
             }
-            progress(&found);
+            progress(&counts);
         }
     }
 }

@@ -6,16 +6,20 @@ use super::error::ReplicationError;
 use crate::content::{ContentError, Node, inline_block};
 use crate::types::{Cid, cid};
 
+/// The number of blocks at which [`VisitedBlocks`] starts over.
+const MAX_VISITED_BLOCKS: usize = 65_536;
+
+/// Returns the error with which a callback ends a walk, after it has saved the real one.
 pub(crate) fn stopped() -> ContentError {
     ContentError::Io(std::io::Error::other("stopped"))
 }
 
 /// Returns the error saved by a callback, if any, or else the result of the walk.
 pub(crate) fn outcome(
-    kept: Option<ReplicationError>,
+    saved: Option<ReplicationError>,
     walked: Result<(), ContentError>,
 ) -> Result<(), ReplicationError> {
-    match (kept, walked) {
+    match (saved, walked) {
         (Some(error), _) => Err(error),
         (None, walked) => walked.map_err(|e| ReplicationError::Io(std::io::Error::other(e))),
     }
@@ -23,14 +27,14 @@ pub(crate) fn outcome(
 
 /// Returns a node's non-inline children, each with its block length if the node records it.
 pub(crate) fn children(node: &Node) -> Vec<(Cid, Option<u64>)> {
-    let outside = |id: &Cid| inline_block(id).is_none();
+    let is_stored = |id: &Cid| inline_block(id).is_none();
     match node {
         Node::File { links, .. } => links
             .iter()
-            .filter(|link| outside(&link.cid))
+            .filter(|link| is_stored(&link.cid))
             .map(|link| (link.cid, (link.cid.codec() == cid::RAW).then_some(link.size)))
             .collect(),
-        other => other.children().into_iter().filter(outside).map(|id| (id, None)).collect(),
+        other => other.children().into_iter().filter(is_stored).map(|id| (id, None)).collect(),
     }
 }
 
@@ -42,7 +46,7 @@ pub(crate) struct VisitedBlocks(HashSet<Cid>);
 impl VisitedBlocks {
     /// Records `id` and returns true if it was not in the set.
     pub fn first(&mut self, id: &Cid) -> bool {
-        if self.0.len() >= 65_536 {
+        if self.0.len() >= MAX_VISITED_BLOCKS {
             self.0.clear();
         }
         self.0.insert(*id)

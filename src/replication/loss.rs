@@ -10,7 +10,7 @@ use super::backend::status::BackendState;
 use super::machine::{Candidate, Content, Job, Locations, Moment, Standing, forecast};
 use super::policy::Policy;
 use crate::backends::Price;
-use crate::metadata::{ContentRecord, CopyState};
+use crate::metadata::{ContentRecord, CopyRecord, CopyState};
 use crate::types::{BackendId, Cid, Timestamp};
 
 /// Limit on the affected CIDs listed. The most severe cases take precedence.
@@ -99,25 +99,29 @@ pub struct Loss {
     affected: BTreeMap<Harm, Vec<Cid>>,
 }
 
-/// Returns `places` without the lost backends. The local store stays, as an empty disk.
-fn without(places: &Locations, gone: &[BackendId]) -> Locations {
-    let kept = places.all.iter().filter(|place| place.id.is_local() || !gone.contains(&place.id));
-    let mut left = Locations::new(kept.cloned().collect());
-    (left.moves, left.thrifty) = (places.moves.clone(), places.thrifty);
-    left
+/// Returns `locations` without the lost backends. The local store stays, as an empty disk.
+fn without(locations: &Locations, gone: &[BackendId]) -> Locations {
+    let kept = locations
+        .all
+        .iter()
+        .filter(|location| location.id.is_local() || !gone.contains(&location.id));
+    let mut survivors = Locations::new(kept.cloned().collect());
+    survivors.moves.clone_from(&locations.moves);
+    survivors.thrifty = locations.thrifty;
+    survivors
 }
 
 impl Loss {
     /// Starts a simulation in which the locations in `gone` are lost.
     #[must_use]
     pub fn new(gone: &[BackendId], moment: &Moment<'_>) -> Self {
-        let places = moment.places;
+        let locations = moment.places;
         Self {
             gone: gone.to_vec(),
             now: moment.now,
             proof_age: moment.proof_age,
-            before: places.clone(),
-            after: without(places, gone),
+            before: locations.clone(),
+            after: without(locations, gone),
             contents: 0,
             lost: Tally::default(),
             uncertain: Tally::default(),
@@ -142,7 +146,7 @@ impl Loss {
             // Data held only by the local cache is lost with the cache.
             if self.gone.iter().any(BackendId::is_local) && self.before.is_local_cache() {
                 self.lost.add(record);
-                self.name(Harm::Lost, root);
+                self.list_affected(Harm::Lost, root);
             } else {
                 self.lost_before.add(record);
             }
@@ -163,34 +167,30 @@ impl Loss {
         }
 
         let held = self.after.held(&kept.copies, policy.distinct);
-        let certain = kept.copies.iter().any(|copy| {
-            copy.state == CopyState::Verified
-                && matches!(self.after.standing(copy), Some((n, Standing::Good)) if self.after.all[n].readable)
-        });
+        let falls_below_min = held.len() < min && had >= min;
+        let falls_below_target = held.len() < target && had >= target;
+        if falls_below_min {
+            self.below_min.add(record);
+        }
+        if falls_below_target {
+            self.below_target.add(record);
+        }
+
         let harm = if kept.good_copies().next().is_none() {
             self.lost.add(record);
             Some(Harm::Lost)
-        } else if !certain {
+        } else if !kept.copies.iter().any(|copy| self.is_certain(copy)) {
             self.uncertain.add(record);
             Some(Harm::Uncertain)
-        } else if held.len() < min && had >= min {
+        } else if falls_below_min {
             Some(Harm::BelowMin)
-        } else if held.len() < target && had >= target {
+        } else if falls_below_target {
             Some(Harm::BelowTarget)
         } else {
             None
         };
-
-        if held.len() < min && had >= min {
-            self.below_min.add(record);
-        }
-
-        if held.len() < target && had >= target {
-            self.below_target.add(record);
-        }
-
         if let Some(harm) = harm {
-            self.name(harm, root);
+            self.list_affected(harm, root);
         }
 
         if !held.is_empty() {
@@ -198,7 +198,18 @@ impl Loss {
         }
     }
 
-    fn name(&mut self, harm: Harm, root: &Cid) {
+    /// Returns whether a surviving replica is verified, trusted and reachable.
+    fn is_certain(&self, copy: &CopyRecord) -> bool {
+        match self.after.standing(copy) {
+            Some((number, Standing::Good)) => {
+                copy.state == CopyState::Verified && self.after.all[number].readable
+            }
+            _ => false,
+        }
+    }
+
+    /// Lists an affected root, unless enough roots of at least that severity are listed.
+    fn list_affected(&mut self, harm: Harm, root: &Cid) {
         let known: usize = self.affected.range(..=harm).map(|(_, named)| named.len()).sum();
         if known < MAX_LISTED_CIDS {
             self.affected.entry(harm).or_default().push(*root);
@@ -211,23 +222,25 @@ impl Loss {
         let target = usize::from(policy.target);
         let content = Content { root, record: kept, policy };
         let moment = Moment { places: &self.after, now: self.now, proof_age: self.proof_age };
-        let coming = forecast(&content, &moment);
-        let made = coming.steps.iter().filter(|step| matches!(step.job, Job::Send | Job::Repair));
-        let mut to: Vec<usize> = made.filter_map(|step| self.after.number(&step.place)).collect();
-        to.sort_unstable();
-        to.dedup();
+        let predicted = forecast(&content, &moment);
+        let uploads =
+            predicted.steps.iter().filter(|step| matches!(step.job, Job::Send | Job::Repair));
+        let mut destinations: Vec<usize> =
+            uploads.filter_map(|step| self.after.number(&step.place)).collect();
+        destinations.sort_unstable();
+        destinations.dedup();
 
-        let lacks = target.saturating_sub(coming.end.copies) as u64;
-        if lacks > 0 {
-            self.unplaced.copies += lacks;
-            self.unplaced.bytes = self.unplaced.bytes.saturating_add(bytes * lacks);
-            for (number, why) in coming.passed_over {
+        let missing = target.saturating_sub(predicted.end.copies) as u64;
+        if missing > 0 {
+            self.unplaced.copies += missing;
+            self.unplaced.bytes = self.unplaced.bytes.saturating_add(bytes * missing);
+            for (number, reason) in predicted.passed_over {
                 let id = self.after.all[number].id.clone();
-                *self.passed_over.entry((id, why)).or_default() += 1;
+                *self.passed_over.entry((id, reason)).or_default() += 1;
             }
         }
 
-        if to.is_empty() {
+        if destinations.is_empty() {
             return;
         }
 
@@ -236,12 +249,12 @@ impl Loss {
             *self.read_from.entry(source).or_default() += bytes;
         }
 
-        for number in to {
-            let place = &mut self.after.all[number];
-            if let Some((_, free)) = &mut place.space {
+        for number in destinations {
+            let location = &mut self.after.all[number];
+            if let Some((_, free)) = &mut location.space {
                 *free = free.saturating_sub(bytes);
             }
-            let healed = self.healed.entry(place.id.clone()).or_default();
+            let healed = self.healed.entry(location.id.clone()).or_default();
             healed.copies += 1;
             healed.bytes = healed.bytes.saturating_add(bytes);
             healed.blocks = healed.blocks.saturating_add(kept.blocks.max(1));
@@ -250,13 +263,14 @@ impl Loss {
 
     /// Returns the location to read from: the local store, or else the cheapest backend.
     fn source(&self, kept: &ContentRecord) -> Option<BackendId> {
-        let place = |copy: &crate::metadata::CopyRecord| match self.after.standing(copy) {
+        let location = |copy: &CopyRecord| match self.after.standing(copy) {
             Some((number, Standing::Good)) => Some(&self.after.all[number]),
             _ => None,
         };
-        let good = kept.copies.iter().filter_map(place);
-        let best = good.min_by_key(|place| (!place.id.is_local(), place.settings.price.gb_out));
-        best.map(|place| place.id.clone())
+        let good = kept.copies.iter().filter_map(location);
+        let best =
+            good.min_by_key(|location| (!location.id.is_local(), location.settings.price.gb_out));
+        best.map(|location| location.id.clone())
     }
 
     /// Returns a bounded list of the affected roots, most severe first.
@@ -274,7 +288,7 @@ impl Loss {
         let limit = pace.limit.map(|limit| limit as f64);
         let rate = match (pace.measured.filter(|rate| *rate > 0.0), limit) {
             (Some(measured), Some(limit)) => measured.min(limit),
-            (Some(one), None) | (None, Some(one)) => one,
+            (Some(rate), None) | (None, Some(rate)) => rate,
             (None, None) => return None,
         };
         Duration::try_from_secs_f64((bytes / rate).ceil()).ok()
@@ -285,7 +299,7 @@ impl Loss {
     #[must_use]
     pub fn cost(&self) -> (u64, u64) {
         let price = |id: &BackendId| {
-            self.after.get(id).map_or_else(Price::default, |place| place.settings.price)
+            self.after.get(id).map_or_else(Price::default, |location| location.settings.price)
         };
         let mut once = 0u128;
         let mut month = 0u128;
@@ -299,8 +313,8 @@ impl Loss {
             once += u128::from(price(id).gb_out.0) * u128::from(*bytes) / GB;
         }
 
-        let whole = |money: u128| u64::try_from(money).unwrap_or(u64::MAX);
-        (whole(once), whole(month))
+        let saturated = |money: u128| u64::try_from(money).unwrap_or(u64::MAX);
+        (saturated(once), saturated(month))
     }
 
     /// Returns the state of a location after the loss.
@@ -313,8 +327,9 @@ impl Loss {
     #[must_use]
     pub fn left(&self) -> usize {
         let gone = |id: &BackendId| self.gone.contains(id);
-        let there = |place: &&Candidate| place.state != BackendState::Down && !gone(&place.id);
-        self.after.all.iter().filter(there).count()
+        let survives =
+            |location: &&Candidate| location.state != BackendState::Down && !gone(&location.id);
+        self.after.all.iter().filter(survives).count()
     }
 }
 
@@ -326,7 +341,7 @@ mod tests {
 
     use super::*;
     use crate::backends::{Micros, PlaceSettings};
-    use crate::metadata::{CopyRecord, PinState, VerifyMethod};
+    use crate::metadata::{PinState, VerifyMethod};
     use crate::types::{Timestamp, cid};
 
     fn place(n: usize, domain: usize, down: bool) -> Candidate {

@@ -21,11 +21,11 @@ impl Replicator {
     /// Reopens a backend, probes it and refreshes its usage.
     fn reopen(&self, spec: &BackendSpec) -> Result<Arc<dyn Backend>> {
         let calls = &self.shared.calls;
-        let wanted = spec.clone();
+        let owned_spec = spec.clone();
         let dir = self.shared.options.places_dir.clone();
         let opening = async {
             let registry = Arc::clone(&self.shared.registry);
-            let open = move || registry.open(&wanted, dir.as_deref());
+            let open = move || registry.open(&owned_spec, dir.as_deref());
             let opened = calls.bridge.spawn_blocking(progress::inherit(open)).await;
             opened.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?
         };
@@ -33,10 +33,10 @@ impl Replicator {
         let opened = calls
             .bridge
             .wait_unless_stalled(spec.open_deadline(OPEN_DEADLINE, false), opening)
-            .unwrap_or_else(|late| {
+            .unwrap_or_else(|timeout| {
                 Err(BackendError::new(
                     ErrorKind::Timeout,
-                    format!("{late}; check whether the backend's disk is hanging"),
+                    format!("{timeout}; check whether the backend's disk is hanging"),
                 ))
             });
 
@@ -50,8 +50,8 @@ impl Replicator {
     }
 
     fn spec(&self, id: &BackendId) -> Result<BackendSpec> {
-        let gone = || BackendError::new(ErrorKind::NotFound, "the volume has no such backend");
-        Ok(self.shared.registry.spec_of(id).ok_or_else(gone)?)
+        let unknown = || BackendError::new(ErrorKind::NotFound, "the volume has no such backend");
+        Ok(self.shared.registry.spec_of(id).ok_or_else(unknown)?)
     }
 
     /// Reopens and probes a backend that the user has declared healthy, and clears its failure
@@ -77,11 +77,11 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the setting cannot be persisted.
-    pub fn set_read_only(&self, id: &BackendId, on: bool) -> Result<()> {
+    pub fn set_read_only(&self, id: &BackendId, read_only: bool) -> Result<()> {
         let shared = &self.shared;
-        shared.registry.set_read_only(id, on);
+        shared.registry.set_read_only(id, read_only);
         self.persist_backend(id)?;
-        if !on {
+        if !read_only {
             // The backend may have been opened read-only.
             match self.reopen(&self.spec(id)?) {
                 Ok(backend) => {
@@ -112,8 +112,8 @@ impl Replicator {
     /// Probes all unreachable backends in parallel. Returns when each has responded or timed out.
     pub fn ask_those_away(&self) {
         let statuses = self.shared.registry.statuses();
-        let unreachable = statuses.into_iter().filter(|one| one.state == BackendState::Down);
-        let ids: Vec<BackendId> = unreachable.map(|one| one.id).collect();
+        let unreachable = statuses.into_iter().filter(|status| status.state == BackendState::Down);
+        let ids: Vec<BackendId> = unreachable.map(|status| status.id).collect();
         in_parallel(&ids, |id| self.probe_now(id));
     }
 
@@ -214,16 +214,16 @@ impl Replicator {
     ///
     /// # Errors
     /// Fails if the metadata cannot be read or updated.
-    pub fn heal(&self, roots: &[Cid], found: &mut SurveyCounts) -> Result<()> {
-        Ok(self.shared.machine.heal(roots, found)?)
+    pub fn heal(&self, roots: &[Cid], counts: &mut SurveyCounts) -> Result<()> {
+        Ok(self.shared.machine.heal(roots, counts)?)
     }
 
     /// Like [`Replicator::heal`], but changes nothing.
     ///
     /// # Errors
     /// Fails if the metadata cannot be read.
-    pub fn survey(&self, roots: &[Cid], found: &mut SurveyCounts) -> Result<()> {
-        Ok(self.shared.machine.survey(roots, found)?)
+    pub fn survey(&self, roots: &[Cid], counts: &mut SurveyCounts) -> Result<()> {
+        Ok(self.shared.machine.survey(roots, counts)?)
     }
 
     /// Returns the total upload rate in bytes per second and the estimated time to drain the queue,

@@ -36,7 +36,9 @@ impl Notifier {
         *count = count.wrapping_add(1);
         drop(count);
         self.changed.notify_all();
-        self.activity.iter().for_each(Activity::note);
+        if let Some(activity) = &self.activity {
+            activity.note();
+        }
     }
 
     /// Blocks until a notification newer than `generation` arrives or the timeout expires.
@@ -61,10 +63,14 @@ impl WorkerNotifiers {
     }
 
     pub fn notify(&self, backends: &[BackendId]) {
-        backends.iter().for_each(|backend| self.of(backend).notify());
+        for backend in backends {
+            self.of(backend).notify();
+        }
     }
 
     pub fn notify_all(&self) {
-        self.0.lock().values().for_each(|notifier| notifier.notify());
+        for notifier in self.0.lock().values() {
+            notifier.notify();
+        }
     }
 }

@@ -164,8 +164,9 @@ impl Replicator {
     /// Returns whether `policy` needs any replica outside the local store.
     pub fn wants_copies(&self, policy: &Policy) -> bool {
         let registry = &self.shared.registry;
-        let beyond = policy.target > 1 || !policy.tiers.is_empty() || registry.is_local_cache();
-        (beyond || !registry.locations().complete.is_empty()) && !registry.is_empty()
+        let needs_backend =
+            policy.target > 1 || !policy.tiers.is_empty() || registry.is_local_cache();
+        (needs_backend || !registry.locations().complete.is_empty()) && !registry.is_empty()
     }
 
     /// Submits pins that were just committed with queue rows. They are planned together at the
@@ -234,7 +235,7 @@ impl Replicator {
             *root,
             policy.clone(),
             patience,
-            |record, policy, places| LevelProgress::of(Some(record), policy, places),
+            |record, policy, locations| LevelProgress::of(Some(record), policy, locations),
         )
     }
 
@@ -284,37 +285,40 @@ impl Replicator {
         let needs_sweep = deadline != Some(Duration::ZERO) && self.probe_removable_disks();
         shared.request_scan(true);
         let mut last = self.progress();
-        let mut moved = Instant::now();
+        let mut last_active = Instant::now();
 
         // Long enough for two probes and two upload attempts.
-        let times = shared.machine.options();
-        let patience = times.retry_interval * 2 + times.backoff.0 * 3;
+        let options = shared.machine.options();
+        let (first_backoff, _) = options.backoff;
+        let stall_limit = options.retry_interval * 2 + first_backoff * 3;
 
         // Do not wait if the user has paused replication.
         let paused = shared.registry.backend_table().read().is_paused();
-        let patience = if paused { Duration::ZERO } else { patience };
+        let stall_limit = if paused { Duration::ZERO } else { stall_limit };
+
         loop {
             self.flush_batches();
             let is_all_queued = !needs_sweep || shared.machine.is_swept();
-            let now = self.progress();
-            progress(now);
+            let current = self.progress();
+            progress(current);
 
             // A pending release of a surplus replica puts no data at risk.
-            if (now.pending == 0 && is_all_queued)
+            if (current.pending == 0 && is_all_queued)
                 || (shared.is_idle() && self.is_fully_replicated())
             {
                 return true;
             }
 
-            if now != last || !shared.is_idle() {
-                (last, moved) = (now, Instant::now());
+            if current != last || !shared.is_idle() {
+                last = current;
+                last_active = Instant::now();
             }
 
-            let over = match deadline {
+            let is_late = match deadline {
                 Some(limit) => start.elapsed() >= limit,
-                None => moved.elapsed() >= patience,
+                None => last_active.elapsed() >= stall_limit,
             };
-            if over
+            if is_late
                 || (shared.is_idle() && self.awaits_only_disks())
                 || !shared.calls.pause(Duration::from_millis(20))
             {
@@ -363,7 +367,8 @@ impl Replicator {
     pub fn fetch(&self, id: &Cid) -> Result<Bytes> {
         let shared = &self.shared;
         match shared.fetcher.block(id) {
-            // The writer may still be uploading this content. With its whereabouts, the fetch waits.
+            // The writer may still be uploading this content. Given its replica locations, the
+            // fetch waits for that.
             Err(_) if shared.registry.is_following() && shared.namespace.content(id)?.is_some() => {
                 shared.fetcher.wanted(&Wanted {
                     whereabouts: shared.replica_locations(id)?,
@@ -456,21 +461,26 @@ impl Replicator {
 
     pub(crate) fn fetch_until(&self, roots: &[Cid], cancel: &Cancel) -> Result<u64> {
         let mut count = 0;
-        let mut first = Ok(());
+        let mut first_error = None;
         let mut downloaded = Vec::new();
         for (root, result) in roots.iter().zip(contents::fetch_each(&self.shared, roots, cancel)) {
             match result {
                 Ok(blocks) => {
-                    let here = Outcome::Stored(CopyState::Verified, VerifyMethod::ReadBack);
-                    downloaded.push((*root, here));
+                    let stored = Outcome::Stored(CopyState::Verified, VerifyMethod::ReadBack);
+                    downloaded.push((*root, stored));
                     count += blocks;
                 }
-                Err(error) => first = first.and(Err(error)),
+                Err(error) => {
+                    first_error.get_or_insert(error);
+                }
             }
         }
 
         self.shared.record(&BackendId::local(), &downloaded)?;
-        first.map(|()| count)
+        match first_error {
+            Some(error) => Err(error),
+            None => Ok(count),
+        }
     }
 
     /// Re-evaluates all pins after a change of policy or backends, and queues the missing replicas.
@@ -479,8 +489,8 @@ impl Replicator {
     /// # Errors
     /// Fails if the metadata cannot be updated.
     pub fn replan(&self) -> Result<u64> {
-        let places = self.shared.registry.locations();
-        let moment = self.shared.machine.moment(&places);
+        let locations = self.shared.registry.locations();
+        let moment = self.shared.machine.moment(&locations);
         let count = self.shared.namespace.update_all_contents(&mut |root, record, row| {
             self.shared.machine.settle(root, record, row, &moment, None);
         })?;
@@ -496,8 +506,8 @@ impl Replicator {
     /// # Errors
     /// Fails if the metadata cannot be updated.
     pub fn plan_recovered(&self) -> Result<u64> {
-        let places = self.shared.registry.locations();
-        let moment = self.shared.machine.moment(&places);
+        let locations = self.shared.registry.locations();
+        let moment = self.shared.machine.moment(&locations);
         Ok(self.shared.namespace.update_loaded_contents(&mut |root, record, row| {
             self.shared.machine.settle(root, record, row, &moment, None);
         })?)

@@ -186,11 +186,11 @@ impl Shared {
         id: &BackendId,
         outcomes: &[(Cid, Outcome)],
     ) -> Result<(), ReplicationError> {
-        let mut noted = self.options.events.note(id);
+        let mut events = self.options.events.note(id);
         self.machine.record(id, outcomes, &mut |root, before, record| {
-            noted.observe_row(root, before, record);
+            events.observe_row(root, before, record);
         })?;
-        noted.emit_outcomes(outcomes);
+        events.emit_outcomes(outcomes);
         let roots: Vec<Cid> = outcomes.iter().map(|(root, _)| *root).collect();
         self.waiters.notify(&roots);
         self.scheduler.notify();

@@ -7,8 +7,8 @@ use super::handle::Volume;
 use crate::replication::{ReplicationError, Wanted};
 use crate::types::{Cid, cid};
 
-/// Returns the form of `id` to ask for first: one that is local, or else one that is a pin.
-fn likeliest(volume: &Volume, forms: &[Cid]) -> Result<usize, ReplicationError> {
+/// Returns the position of the form to fetch first: one that is local, or else one that is a pin.
+fn likeliest_form(volume: &Volume, forms: &[Cid]) -> Result<usize, ReplicationError> {
     for (position, form) in forms.iter().enumerate() {
         if volume.replicator.is_here(form)? {
             return Ok(position);
@@ -30,24 +30,25 @@ pub(crate) fn fetch(volume: &Volume, id: &Cid) -> Result<Bytes, ReplicationError
     }
 
     let mut forms = cid::stored_forms(id);
-    let first = forms.remove(likeliest(volume, &forms)?);
-    let mut found = volume.replicator.fetch(&first);
-    for form in &forms {
-        if matches!(found, Err(ReplicationError::NoGoodCopy { .. })) {
-            found = match volume.replicator.fetch(form) {
-                Err(ReplicationError::NoGoodCopy { .. }) => found,
-                other => other,
-            };
-        }
+    let first = forms.remove(likeliest_form(volume, &forms)?);
+    let first_result = volume.replicator.fetch(&first);
+    if !matches!(first_result, Err(ReplicationError::NoGoodCopy { .. })) {
+        return first_result;
     }
 
-    found
+    for form in &forms {
+        match volume.replicator.fetch(form) {
+            Err(ReplicationError::NoGoodCopy { .. }) => {}
+            result => return result,
+        }
+    }
+    first_result
 }
 
 /// Starts fetching a block that will be read soon. Errors are left to that read.
 pub(crate) fn prefetch(volume: &Volume, id: &Cid, len: Option<u64>) {
     let forms = cid::stored_forms(id);
-    let Ok(form) = likeliest(volume, &forms).map(|position| forms[position]) else { return };
+    let Ok(form) = likeliest_form(volume, &forms).map(|position| forms[position]) else { return };
     if !volume.replicator.is_here(&form).unwrap_or(true) {
         let wanted = Wanted::new(form);
         volume.replicator.ahead(&Wanted { bytes: len.unwrap_or(wanted.bytes), ..wanted }, true);

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::backend::spending::{self, Spending};
 use super::handle::Volume;
+use super::workers::metrics_history;
 use crate::replication::Progress;
 use crate::runtime::{Shutdown, failpoint};
 use crate::types::error::{Failure, Result, failed};
@@ -63,13 +65,9 @@ impl Volume {
         self.events.flush();
         let written = self.checkpointer.checkpoint_within(false, FINAL_CHECKPOINT_DEADLINE);
         failpoint::reach("daemon.end.checkpointed");
-        super::backend::spending::save_if_changed(
-            &self.namespace,
-            &self.registry,
-            &mut super::backend::spending::Spending::new(),
-        );
 
-        super::workers::metrics_history::save(&self.history);
+        spending::save_if_changed(&self.namespace, &self.registry, &mut Spending::new());
+        metrics_history::save(&self.history);
         if let Err(error) = self.namespace.holdings.save_coverage() {
             tracing::warn!(%error, "cannot save the file counters; the next mount recounts them");
         }
@@ -81,6 +79,8 @@ impl Volume {
         self.replicator.stop();
         let released = self.checkpointer.release();
         self.stop();
+
+        // Every step has run, even if an earlier one failed. Report the first failure.
         committed.map_err(failed)?;
         written.map_err(failed)?;
         released.map_err(failed)?;

@@ -41,24 +41,8 @@ impl Volume {
         prepare_folder(dir)?;
         let specs = parse_backends(&options.backends, &[])?;
         check_local(&options.local, LocalRole::Replica, specs.len())?;
+        let specs = initialize_backends(dir, specs)?;
 
-        let bridge = Bridge::start(1).map_err(failed)?;
-        let mut distinct: Vec<(BackendSpec, Arc<dyn Backend>)> = Vec::new();
-        for spec in specs {
-            let backend = open_backend(&spec, dir, None, true)?;
-            let backend = backend.map_err(|e| failed(format!("backend {}: {e}", spec.id)))?;
-            let is_alias = |(known, opened): &(BackendSpec, Arc<dyn Backend>)| {
-                aliases::is_alias((known, opened), (&spec, &backend), &bridge) != Some(false)
-            };
-            match distinct.iter().find(|known| is_alias(known)) {
-                Some((known, _)) => {
-                    tracing::warn!("{} is the same backend as {}", spec.url, known.url);
-                }
-                None => distinct.push((spec.pinned_if_removable(backend.id()), backend)),
-            }
-        }
-
-        let specs: Vec<BackendSpec> = distinct.into_iter().map(|(spec, _)| spec).collect();
         let identity =
             Identity::new(VolumeId::random(), options.profile.name.to_owned(), SystemClock.now());
         write_settings(dir, &specs, &options.policy, &BTreeMap::new())?;
@@ -68,6 +52,27 @@ impl Volume {
         identity.store(dir)?;
         Ok(identity)
     }
+}
+
+/// Initializes the backends of the new volume in `dir`. Returns them without their aliases.
+fn initialize_backends(dir: &Path, specs: Vec<BackendSpec>) -> Result<Vec<BackendSpec>> {
+    let bridge = Bridge::start(1).map_err(failed)?;
+    let mut distinct: Vec<(BackendSpec, Arc<dyn Backend>)> = Vec::new();
+    for spec in specs {
+        let backend = open_backend(&spec, dir, None, true)?;
+        let backend = backend.map_err(|e| failed(format!("backend {}: {e}", spec.id)))?;
+        let is_alias = |(known, opened): &(BackendSpec, Arc<dyn Backend>)| {
+            aliases::is_alias((known, opened), (&spec, &backend), &bridge) != Some(false)
+        };
+        match distinct.iter().find(|known| is_alias(known)) {
+            Some((known, _)) => {
+                tracing::warn!("{} is the same backend as {}", spec.url, known.url);
+            }
+            None => distinct.push((spec.pinned_if_removable(backend.id()), backend)),
+        }
+    }
+
+    Ok(distinct.into_iter().map(|(spec, _)| spec).collect())
 }
 
 /// Creates the folder of a new volume, or checks that it is empty.
@@ -92,8 +97,10 @@ pub(crate) fn prepare_folder(dir: &Path) -> Result<()> {
     // The folder holds all file data, regardless of the permissions inside the mount.
     let restricted = std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700));
     let mode = std::fs::metadata(dir).map_err(io)?.permissions().mode();
+    // The lowest six bits are the permissions of the group and of others.
+    let is_private = mode.trailing_zeros() >= 6;
     match restricted {
-        _ if mode.trailing_zeros() >= 6 => {}
+        _ if is_private => {}
         Ok(()) => tracing::warn!(
             "the filesystem of {} ignores chmod: other users may be able to read every file of the volume",
             dir.display()
@@ -113,7 +120,7 @@ pub(crate) fn prepare_folder(dir: &Path) -> Result<()> {
 
 fn owns(dir: &Path) -> bool {
     let user = rustix::process::geteuid();
-    user.is_root() || std::fs::metadata(dir).is_ok_and(|found| found.uid() == user.as_raw())
+    user.is_root() || std::fs::metadata(dir).is_ok_and(|metadata| metadata.uid() == user.as_raw())
 }
 
 pub(crate) fn write_settings(

@@ -31,12 +31,16 @@ fn find(finder: &PathFinder, roots: impl IntoIterator<Item = Cid>) -> HashMap<Ci
 
 /// Adds the path to the first mention of each CID in `text`.
 fn with_paths(text: &str, paths: &HashMap<Cid, String>) -> String {
-    let mut seen = HashSet::new();
-    let known = cids_in(text).filter(|cid| seen.insert(*cid));
-    let known = known.filter_map(|cid| Some((cid.to_string(), paths.get(&cid)?)));
-    known.fold(text.to_owned(), |text, (cid, path)| {
-        text.replacen(&cid, &format!("{path} ({cid})"), 1)
-    })
+    let mut named = HashSet::new();
+    let mut result = text.to_owned();
+    for cid in cids_in(text) {
+        if named.insert(cid)
+            && let Some(path) = paths.get(&cid)
+        {
+            result = result.replacen(&cid.to_string(), &format!("{path} ({cid})"), 1);
+        }
+    }
+    result
 }
 
 /// Rewrites each event's detail to name the files that it is about.
@@ -74,7 +78,9 @@ pub(crate) fn name_in_alarms(finder: &PathFinder, alarms: &mut [Alarm]) -> Vec<V
 
     let roots: Vec<Vec<Cid>> = alarms.iter().map(roots_of).collect();
     let paths = find(finder, roots.iter().flatten().copied());
-    let name = |(alarm, roots): (&mut Alarm, Vec<Cid>)| {
+
+    let mut paths_by_alarm = Vec::new();
+    for (alarm, roots) in alarms.iter_mut().zip(roots) {
         let named: Vec<String> = roots.iter().filter_map(|root| paths.get(root).cloned()).collect();
         if !named.is_empty() {
             let detail = &alarm.detail;
@@ -85,10 +91,9 @@ pub(crate) fn name_in_alarms(finder: &PathFinder, alarms: &mut [Alarm]) -> Vec<V
                 format!("{files}: {detail}")
             };
         }
-
-        named
-    };
-    alarms.iter_mut().zip(roots).map(name).collect()
+        paths_by_alarm.push(named);
+    }
+    paths_by_alarm
 }
 
 #[cfg(test)]

@@ -18,11 +18,13 @@ pub(super) const SCRATCH_PREFIX: &str = ".cairn-check-";
 /// Builds the error for a volume folder whose filesystem lacks `feature`.
 pub(crate) fn unsupported(volume: &Path, feature: &str, error: impl std::fmt::Display) -> Error {
     failed(format!(
-        "cannot use {} as a volume folder: its filesystem does not support {feature}: {error}\n\
-         hint: keep the volume folder on a local Linux filesystem such as ext4, XFS or btrfs, and \
-         use this disk as a backend (--backend DIR)",
+        "cannot use {} as a volume folder: its filesystem does not support {feature}: {error}",
         volume.display()
     ))
+    .with_hint(
+        "keep the volume folder on a local Linux filesystem such as ext4, XFS or btrfs, and use \
+         this disk as a backend (--backend DIR)",
+    )
 }
 
 /// Fails if the filesystem of `volume` lacks a required feature. The folder need not exist yet.
@@ -52,20 +54,20 @@ pub(crate) fn check_folder(volume: &Path) -> Result<()> {
 /// Exercises each required feature in `scratch`, whose path must fit a socket address. The error
 /// names the first one that failed.
 fn try_calls(scratch: &Path) -> Result<(), (&'static str, io::Error)> {
-    let of = |feature| move |error| (feature, error);
+    let lacks = |feature| move |error| (feature, error);
     let first = scratch.join("first");
     let second = scratch.join("second");
-    let dir = File::open(scratch).map_err(of("opening directories"))?;
-    UnixListener::bind(scratch.join("socket")).map_err(of("Unix sockets"))?;
+    let dir = File::open(scratch).map_err(lacks("opening directories"))?;
+    UnixListener::bind(scratch.join("socket")).map_err(lacks("Unix sockets"))?;
 
-    let file = File::create_new(&first).map_err(of("creating files"))?;
+    let file = File::create_new(&first).map_err(lacks("creating files"))?;
     rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)
         .map_err(|errno| ("file locks", errno.into()))?;
-    file.set_len(2).and_then(|()| file.write_all_at(b"x", 1)).map_err(of("random writes"))?;
-    file.sync_all().map_err(of("fsync"))?;
-    File::create_new(&second).map_err(of("creating files"))?;
-    fs::rename(&first, &second).map_err(of("replacing files by rename"))?;
-    dir.sync_all().map_err(of("fsync of directories"))
+    file.set_len(2).and_then(|()| file.write_all_at(b"x", 1)).map_err(lacks("random writes"))?;
+    file.sync_all().map_err(lacks("fsync"))?;
+    File::create_new(&second).map_err(lacks("creating files"))?;
+    fs::rename(&first, &second).map_err(lacks("replacing files by rename"))?;
+    dir.sync_all().map_err(lacks("fsync of directories"))
 }
 
 /// With fewer free inodes, a large write or a checkpoint can fail.

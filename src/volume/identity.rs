@@ -193,7 +193,7 @@ impl Lock {
         // Retry, because `is_held` in another process takes the lock briefly.
         let pause = Shutdown::default();
         let start = Instant::now();
-        let mut number = 0;
+        let mut retries = 0;
         let mut logged = false;
         loop {
             match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -206,17 +206,18 @@ impl Lock {
             file.rewind().and_then(|()| file.read_to_string(&mut holder)).map_err(failed)?;
             let mut words = holder.split_whitespace();
             let pid = words.next().unwrap_or("?");
-            let ending = words.next() == Some(CLOSING_MARKER);
-            if ending && !logged {
+            let is_closing = words.next() == Some(CLOSING_MARKER);
+            if is_closing && !logged {
                 tracing::info!(volume = %volume.display(), pid, "waiting for the previous mount to shut down");
                 logged = true;
             }
 
-            let keep_waiting = number < LOCK_TRIES || (ending && start.elapsed() < CLOSING_TIMEOUT);
+            let keep_waiting =
+                retries < LOCK_TRIES || (is_closing && start.elapsed() < CLOSING_TIMEOUT);
             if !keep_waiting || pause.wait(LOCK_PAUSE) {
-                return Err(Self::refusal(volume, pid, ending).into());
+                return Err(Self::refusal(volume, pid, is_closing).into());
             }
-            number += 1;
+            retries += 1;
         }
 
         let lock = Self { file };
@@ -224,13 +225,13 @@ impl Lock {
         Ok(lock)
     }
 
-    fn refusal(volume: &Path, pid: &str, ending: bool) -> Error {
-        let at = volume.display();
-        let text = if ending {
-            format!("{at} is still being closed by process {pid}; try again after it exits")
+    fn refusal(volume: &Path, pid: &str, is_closing: bool) -> Error {
+        let shown = volume.display();
+        let text = if is_closing {
+            format!("{shown} is still being closed by process {pid}; try again after it exits")
         } else {
             format!(
-                "{at} is in use by process {pid}; unmount it first ({})",
+                "{shown} is in use by process {pid}; unmount it first ({})",
                 Suggestion::cairn("umount").on(volume)
             )
         };

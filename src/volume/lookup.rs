@@ -25,9 +25,9 @@ fn path_error(error: &VfsError) -> Option<PathError> {
     }
 }
 
-pub(crate) fn vfs_failure(error: VfsError, what: &str) -> Error {
+pub(crate) fn vfs_failure(error: VfsError, context: &str) -> Error {
     if let Some(error) = path_error(&error) {
-        return error.at(what);
+        return error.at(context);
     }
 
     let code = match &error {
@@ -43,22 +43,22 @@ pub(crate) fn vfs_failure(error: VfsError, what: &str) -> Error {
         }
         _ => ErrorCode::Failed,
     };
-    Error::new(code, format!("{what}: {error}"))
+    Error::new(code, format!("{context}: {error}"))
 }
 
 /// Returns the components of `path` and a printable form for messages.
 pub(crate) fn split_path(path: &[u8]) -> Result<(Vec<Name>, String)> {
-    let what = printable_path(path);
+    let shown = printable_path(path);
     let parts = path.split(|b| *b == b'/').filter(|part| !part.is_empty() && *part != b".");
     let names: Result<Vec<Name>, _> = parts.map(Name::new).collect();
-    let names = names.map_err(|e| usage(format!("{what}: {e}")))?;
-    Ok((names, if what.is_empty() { "/".into() } else { what }))
+    let names = names.map_err(|e| usage(format!("{shown}: {e}")))?;
+    Ok((names, if shown.is_empty() { "/".into() } else { shown }))
 }
 
 pub(crate) fn resolve(volume: &Volume, path: &[u8]) -> Result<(Ino, String)> {
-    let (names, what) = split_path(path)?;
-    let ino = volume.vfs.resolve(&names).map_err(|e| vfs_failure(e, &what))?;
-    Ok((ino, what))
+    let (names, shown) = split_path(path)?;
+    let ino = volume.vfs.resolve(&names).map_err(|e| vfs_failure(e, &shown))?;
+    Ok((ino, shown))
 }
 
 /// Parses `id` and checks that the volume has such a backend.

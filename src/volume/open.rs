@@ -151,6 +151,11 @@ impl Volume {
         let evictor = Arc::new(Evictor::new(&replicator, Arc::clone(&store)));
         let whole_points =
             Arc::new(WholePoints::new(&replicator, Arc::clone(&checkpointer), Arc::clone(&store)));
+        let schedule_log = match start.handover() {
+            Some(handover) => Arc::clone(&handover.schedule_log),
+            None => Arc::new(ScheduleLog::open(dir)),
+        };
+
         let volume = Self {
             dir: dir.to_owned(),
             identity,
@@ -159,10 +164,7 @@ impl Volume {
             policy: RwLock::new(config.policy()),
             config,
             restore_points,
-            schedule_log: start.handover().map_or_else(
-                || Arc::new(ScheduleLog::open(dir)),
-                |open| Arc::clone(&open.schedule_log),
-            ),
+            schedule_log,
             memory,
             bridge,
             clock,
@@ -189,17 +191,21 @@ impl Volume {
             uses_spare_indexes: start.uses_spare_indexes(),
             lock,
         };
-        volume.assume(role, start, if slow { Duration::ZERO } else { RECONCILE_DEADLINE })
+
+        let deadline = if slow { Duration::ZERO } else { RECONCILE_DEADLINE };
+        volume.assume_role(role, start, deadline)
     }
 
     /// The last stage: waits up to `deadline` for the backends, and ends what an earlier session left.
-    fn assume(self, role: Role, start: &StartOptions, deadline: Duration) -> Result<Self> {
+    fn assume_role(self, role: Role, start: &StartOptions, deadline: Duration) -> Result<Self> {
         let handover = start.handover();
         self.start_following(start.intent)?;
         let is_writer = role.is_writer();
         let is_standby = role.is_standby();
         if let Role::Writer { promoted: Some(follower) } = role {
-            self.complete_promotion(handover.is_none().then_some(&follower))?;
+            // After a handover, the previous session still reads the follower's files.
+            let unused = handover.is_none().then_some(&follower);
+            self.complete_promotion(unused)?;
         }
 
         self.checkpointer.await_reconciled(deadline);
@@ -240,10 +246,10 @@ impl LockedDirectory {
             Transition::Left.refuse(dir)?;
         }
 
-        if let Some(open) = start.handover() {
-            open.namespace.db.forget_strictest();
-            let lock = Arc::clone(&open.lock);
-            return Ok(Self { lock, bridge: open.bridge.clone() });
+        if let Some(handover) = start.handover() {
+            handover.namespace.db.forget_strictest();
+            let lock = Arc::clone(&handover.lock);
+            return Ok(Self { lock, bridge: handover.bridge.clone() });
         }
 
         space_reserve(&dir.join("store")).release_if_full();
@@ -265,10 +271,12 @@ fn new_registry(
 ) -> Result<Arc<Registry>> {
     let grace = settings::offline_grace(&config.replication);
     let registry = Arc::new(Registry::new(local_domain(dir)?, grace, Arc::clone(clock)));
-    match (start.intent.writes(), &start.node) {
-        (true, _) => {}
-        (false, Some(_)) => registry.set_passive(),
-        (false, None) => registry.forbid_writes(),
+    if !start.intent.writes() {
+        if start.node.is_some() {
+            registry.set_passive();
+        } else {
+            registry.forbid_writes();
+        }
     }
 
     if let Some(node) = &start.node {

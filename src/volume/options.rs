@@ -65,8 +65,12 @@ pub struct RecoverOptions {
 ///
 /// # Errors
 /// `Usage`, with a suggested fix.
-pub(crate) fn check_local(change: &LocalChange, now: LocalRole, backends: usize) -> Result<()> {
-    let role = change.check(now).map_err(usage)?;
+pub(crate) fn check_local(
+    change: &LocalChange,
+    current_role: LocalRole,
+    backends: usize,
+) -> Result<()> {
+    let role = change.check(current_role).map_err(usage)?;
     if role == LocalRole::Cache && change.role.is_some() && backends == 0 {
         return Err(usage(
             "a cache needs a backend, and this volume has none; add one (--backend URL) or keep \

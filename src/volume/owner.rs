@@ -19,7 +19,7 @@ use crate::types::error::{Error, Result, failed, usage};
 use crate::types::{Suggestion, named_path, pin_directory, printable};
 
 /// The entries whose owner shows who has created or run the volume.
-const TELLING_ENTRIES: [&str; 5] = ["volume.json", "cairn.toml", "meta", "store", "checkpoints"];
+const OWNER_ENTRIES: [&str; 5] = ["volume.json", "cairn.toml", "meta", "store", "checkpoints"];
 
 pub(crate) enum Ownership {
     /// This process may use the volume, by this path.
@@ -54,10 +54,10 @@ fn fuse_user(device: u64) -> Option<u32> {
     mount.path_option("user_id")?.to_str()?.parse().ok().filter(|user| *user != 0)
 }
 
-/// Returns the owners of the entries that tell, with their names. Unreadable ones are left out.
+/// Returns the owners of the [`OWNER_ENTRIES`], with their names. Unreadable ones are left out.
 fn entry_owners(directory: &Directory) -> impl Iterator<Item = (&'static str, u32)> {
     let owner = |name| Some((name, directory.entry(name).symlink_metadata().ok()?.uid()));
-    TELLING_ENTRIES.into_iter().filter_map(owner)
+    OWNER_ENTRIES.into_iter().filter_map(owner)
 }
 
 fn hand_to_root(dir: &Path) -> Suggestion {
@@ -70,22 +70,25 @@ fn hand_to_root(dir: &Path) -> Suggestion {
 /// `NotFound` if it is missing; `Usage` if two users control it.
 pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
     let directory = Directory::open(dir).map_err(|error| cannot_open(dir, error))?;
-    let found = rustix::fs::fstat(&directory).map_err(|errno| cannot_open(dir, errno.into()))?;
+    let stat = rustix::fs::fstat(&directory).map_err(|errno| cannot_open(dir, errno.into()))?;
     let caller = geteuid().as_raw();
     let is_trusted = |user: u32| user == caller || user == 0;
-    let owner = fuse_user(found.st_dev).filter(|user| !is_trusted(*user)).unwrap_or(found.st_uid);
+    let owner = fuse_user(stat.st_dev).filter(|user| !is_trusted(*user)).unwrap_or(stat.st_uid);
 
     if !is_trusted(owner) {
         if caller == 0
-            && owner == found.st_uid
+            && owner == stat.st_uid
             && entry_owners(&directory).any(|(_, user)| user == 0)
         {
             return Err(usage(format!(
                 "root has been running the volume {}, but its directory belongs to {}, who could \
-                 make root run any command\nhint: check its cairn.toml, and run {}; or give that \
-                 user the backends, the mountpoint and the mounted files, and then the volume with {}",
+                 make root run any command",
                 shown(dir),
                 user_name(owner),
+            ))
+            .with_hint(format!(
+                "check its cairn.toml, and run {}; or give that user the backends, the mountpoint \
+                 and the mounted files, and then the volume with {}",
                 hand_to_root(dir),
                 Suggestion::program("chown -R").arg(owner).path(dir)
             )));
@@ -95,30 +98,35 @@ pub(crate) fn ownership(dir: &Path) -> Result<Ownership> {
 
     if let Some((name, user)) = entry_owners(&directory).find(|(_, user)| !is_trusted(*user)) {
         return Err(usage(format!(
-            "`{name}` in the volume {} belongs to {}, who could make it run any command\n\
-             hint: check its cairn.toml, and run {}",
+            "`{name}` in the volume {} belongs to {}, who could make it run any command",
             shown(dir),
             user_name(user),
+        ))
+        .with_hint(format!(
+            "check its cairn.toml, and run {}",
             Suggestion::program("chown -R").arg(caller).path(dir)
         )));
     }
 
-    if caller == 0 && found.st_mode & 0o022 != 0 && Identity::exists(&directory.itself()) {
+    let others_can_write = stat.st_mode & 0o022 != 0;
+    if caller == 0 && others_can_write && Identity::exists(&directory.itself()) {
         return Err(usage(format!(
-            "other users can write to the volume {}, and could make root run any command\n\
-             hint: check its cairn.toml, and run {}; if its filesystem has no permissions, mount \
-             that with umask=077",
+            "other users can write to the volume {}, and could make root run any command",
             shown(dir),
+        ))
+        .with_hint(format!(
+            "check its cairn.toml, and run {}; if its filesystem has no permissions, mount that \
+             with umask=077",
             Suggestion::program("chmod 700").path(dir)
         )));
     }
 
-    let may_move = is_beside_folder(dir) || caller == 0 && is_replaceable(dir);
+    let may_move = is_beside_folder(dir) || (caller == 0 && is_replaceable(dir));
     if !may_move {
         return Ok(Ownership::Own(dir.to_owned()));
     }
     let name = std::path::absolute(dir).map_err(failed)?;
-    Ok(Ownership::Own(pin_directory(directory.into(), (found.st_dev, found.st_ino), &name)))
+    Ok(Ownership::Own(pin_directory(directory.into(), (stat.st_dev, stat.st_ino), &name)))
 }
 
 /// Returns the error for a volume of another user.

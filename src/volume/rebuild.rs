@@ -49,7 +49,11 @@ pub(crate) enum Outcome {
 }
 
 /// The tree that is replaced, and its history.
-type Old<'a> = (&'a Namespace, &'a LocalHistory);
+#[derive(Clone, Copy)]
+pub(crate) struct OldTree<'a> {
+    pub namespace: &'a Namespace,
+    pub history: &'a LocalHistory,
+}
 
 pub(super) fn remove_all(path: &Path) -> std::io::Result<()> {
     if_exists(fs::remove_dir_all(path)).map(drop)
@@ -62,34 +66,39 @@ fn index_of(namespace: &Namespace) -> EngineIndex {
 /// Completes or discards a staged rebuild. The metadata must be closed.
 pub(crate) fn finish(dir: &Path) -> Result<()> {
     let stage = dir.join(STAGE);
-    let swap = || {
-        let Some(keep) = if_exists(fs::read_to_string(stage.join(READY)))? else {
-            return remove_all(&stage);
-        };
-        let old = if keep.is_empty() { stage.join("old") } else { dir.join(&keep) };
-        fs::create_dir_all(&old)?;
-        for name in ["meta", "checkpoints", "events"] {
-            if stage.join(name).try_exists()? {
-                rename_if_present(&dir.join(name), &old.join(name))?;
-                failpoint::reach("rebuild.moved");
-                fs::rename(stage.join(name), dir.join(name))?;
-            }
-        }
+    install_stage(dir, &stage).map_err(|error| failed(format!("{}: {error}", stage.display())))
+}
 
-        rename_if_present(&Config::path(&stage), &Config::path(dir))?;
-        if !stage.join(SAME_TREE).try_exists()? {
-            // The new tree knows none of the staged files, and would delete them.
-            rename_if_present(&dir.join("store/staging"), &old.join("staging"))?;
-        }
-
-        // Blocks that the old tree marked for deletion get a new grace period.
-        remove_all(&dir.join("collect"))?;
-        File::open(dir)?.sync_all()?;
-        fs::remove_file(stage.join(READY))?;
-        File::open(&stage)?.sync_all()?;
-        remove_all(&stage)
+/// Moves the files of a committed `stage` into the volume folder `dir`, and removes the stage. Each
+/// step can be repeated after a crash.
+fn install_stage(dir: &Path, stage: &Path) -> std::io::Result<()> {
+    let Some(keep_old_as) = if_exists(fs::read_to_string(stage.join(READY)))? else {
+        return remove_all(stage);
     };
-    swap().map_err(|error| failed(format!("{}: {error}", stage.display())))
+
+    let old = if keep_old_as.is_empty() { stage.join("old") } else { dir.join(&keep_old_as) };
+    fs::create_dir_all(&old)?;
+    for name in ["meta", "checkpoints", "events"] {
+        if stage.join(name).try_exists()? {
+            rename_if_present(&dir.join(name), &old.join(name))?;
+            failpoint::reach("rebuild.moved");
+            fs::rename(stage.join(name), dir.join(name))?;
+        }
+    }
+
+    rename_if_present(&Config::path(stage), &Config::path(dir))?;
+    if !stage.join(SAME_TREE).try_exists()? {
+        // The new tree knows none of the staged files, and would delete them.
+        rename_if_present(&dir.join("store/staging"), &old.join("staging"))?;
+    }
+
+    // Blocks that the old tree marked for deletion get a new grace period.
+    remove_all(&dir.join("collect"))?;
+    File::open(dir)?.sync_all()?;
+
+    fs::remove_file(stage.join(READY))?;
+    File::open(stage)?.sync_all()?;
+    remove_all(stage)
 }
 
 fn rename_if_present(from: &Path, to: &Path) -> std::io::Result<()> {
@@ -129,10 +138,11 @@ impl Stage {
     /// Loads another folder's head, and carries over what belongs to this folder.
     fn adopt(
         &self,
-        (old, history): Old<'_>,
+        old_tree: OldTree<'_>,
         head: &Head,
         survey: &Survey,
     ) -> Result<Recovered, ReplicationError> {
+        let OldTree { namespace: old, history } = old_tree;
         let new = &self.namespace;
         let checkpoints = self.dir.join("checkpoints");
         // Copy backend records before pins, whose counters depend on which replicas are trusted.
@@ -142,17 +152,8 @@ impl Stage {
 
         let loaded = load_head(head, new, &checkpoints, false)?;
         copy_index(&index_of(old), &index_of(new))?;
-        let mut failure = None;
-        new.update_all_contents(&mut |root, record, _| match old.content(root) {
-            Ok(before) => {
-                let before = before.iter().flat_map(ContentRecord::good_copies);
-                let local: Vec<_> = before.filter(|c| c.backend.is_local()).cloned().collect();
-                Namespace::merge_copies(&mut record.copies, &local);
-            }
-            Err(error) => failure = Some(error),
-        })?;
+        copy_local_replicas(old, new)?;
 
-        failure.map_or(Ok(()), Err)?;
         let (mut recovered, has_undone_acknowledged) = loaded.check(new, survey)?;
         if recovered.unsent.missing.count > 0 {
             let index = index_of(new);
@@ -166,9 +167,9 @@ impl Stage {
         }
 
         match survey.backends.first() {
-            Some(one) => {
+            Some(surveyed) => {
                 let dirs = (checkpoints.as_path(), &*self.dir.join("events"));
-                recover_events(&one.backend, &head.manifest, dirs, new, &survey.bridge)?;
+                recover_events(&surveyed.backend, &head.manifest, dirs, new, &survey.bridge)?;
             }
             None => fs::create_dir(self.dir.join("events"))?,
         }
@@ -185,16 +186,8 @@ impl Stage {
         merged.store(new)?;
         new.journal.note_covered(&Version::of(&head.manifest))?;
         new.note_checkpoint(merged.highest())?;
-        new.set_queue_paused(old.is_queue_paused()?)?;
-        KeptPaths::load(old)?.store(new)?;
-        new.note_cache(old.is_cache_noted()?)?;
-        if let Some(spending) = old.stored_spending()? {
-            new.store_spending(&spending)?;
-        }
 
-        if let Some(session) = old.notes.read::<String>(&Note::LastSession)? {
-            new.notes.write(&Note::LastSession, &session)?;
-        }
+        copy_folder_state(old, new)?;
         Ok(recovered)
     }
 
@@ -216,11 +209,12 @@ impl Stage {
         }
 
         let before = newest_local_head(&volume.join("checkpoints")).map_err(failed)?;
-        let had =
+        let was_listed =
             |id: &str| before.as_ref().is_some_and(|old| old.manifest.backends.contains_key(id));
         let mut specs = config.backends;
         specs.retain(|spec| {
-            recovered.manifest.backends.contains_key(spec.id.as_str()) || !had(spec.id.as_str())
+            recovered.manifest.backends.contains_key(spec.id.as_str())
+                || !was_listed(spec.id.as_str())
         });
 
         for spec in &recovered.backends {
@@ -228,9 +222,9 @@ impl Stage {
                 specs.push(spec.clone());
             }
         }
-
         Config::set_backends(&self.dir, &specs).map_err(failed)?;
-        let mut markers = std::collections::BTreeMap::new();
+
+        let mut markers = BTreeMap::new();
         for spec in &specs {
             let marker = BackendNote::load(old, &spec.id).map_err(failed)?.marker;
             markers.extend(marker.map(|marker| (spec.id.clone(), marker)));
@@ -266,8 +260,44 @@ impl Stage {
 
             if failure.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
-        Ok(failure.map_or(Ok(stranded), Err)?)
+
+        match failure {
+            Some(error) => Err(error.into()),
+            None => Ok(stranded),
+        }
     }
+}
+
+/// Copies the records of the good local replicas, since the block store is kept.
+fn copy_local_replicas(old: &Namespace, new: &Namespace) -> Result<(), ReplicationError> {
+    let mut failure = None;
+    new.update_all_contents(&mut |root, record, _| match old.content(root) {
+        Ok(before) => {
+            let before = before.iter().flat_map(ContentRecord::good_copies);
+            let local: Vec<_> = before.filter(|copy| copy.backend.is_local()).cloned().collect();
+            Namespace::merge_copies(&mut record.copies, &local);
+        }
+        Err(error) => failure = Some(error),
+    })?;
+
+    match failure {
+        Some(error) => Err(error.into()),
+        None => Ok(()),
+    }
+}
+
+/// Copies the state that belongs to the volume folder, and not to its tree.
+fn copy_folder_state(old: &Namespace, new: &Namespace) -> Result<(), ReplicationError> {
+    new.set_queue_paused(old.is_queue_paused()?)?;
+    KeptPaths::load(old)?.store(new)?;
+    new.note_cache(old.is_cache_noted()?)?;
+    if let Some(spending) = old.stored_spending()? {
+        new.store_spending(&spending)?;
+    }
+    if let Some(session) = old.notes.read::<String>(&Note::LastSession)? {
+        new.notes.write(&Note::LastSession, &session)?;
+    }
+    Ok(())
 }
 
 /// Makes the downloaded files and their directories durable.
@@ -278,7 +308,7 @@ fn sync_filesystem(dir: File) -> std::io::Result<()> {
 /// Stages `head`, which contains all of this folder's changes, as the new metadata.
 pub(crate) fn fast_forward(
     dir: &Path,
-    old: Old<'_>,
+    old: OldTree<'_>,
     head: &Head,
     survey: &Survey,
 ) -> Result<Outcome> {
@@ -297,14 +327,14 @@ pub(crate) fn fast_forward(
         }
     };
 
-    let stranded = stage.stranded(old.0).map_err(failed)?;
+    let stranded = stage.stranded(old.namespace).map_err(failed)?;
     if stranded > 0 {
         let files = crate::types::counted(stranded, "file", "files");
         let reason = format!("it would drop {files} that only this disk has");
         return stage.discard().map(|()| Outcome::Refused(reason));
     }
 
-    stage.adopt_settings(dir, old.0, &recovered, survey)?;
+    stage.adopt_settings(dir, old.namespace, &recovered, survey)?;
     stage.commit(&format!("fast-forwarded to {recovered}"), "")?;
     Ok(Outcome::Staged(recovered.unsent))
 }
@@ -312,14 +342,14 @@ pub(crate) fn fast_forward(
 /// Stages the other side of a conflict as the new metadata. This side becomes its ancestor.
 pub(crate) fn switch(
     dir: &Path,
-    old: Old<'_>,
+    old: OldTree<'_>,
     conflict: &Conflict,
     survey: &Survey,
 ) -> Result<Unsent> {
     let stage = Stage::create(dir)?;
     super::conflicts::copy_checkpoint(conflict, &stage.dir.join("checkpoints"))?;
     let recovered = stage.adopt(old, &conflict.head, survey).map_err(failed)?;
-    stage.adopt_settings(dir, old.0, &recovered, survey)?;
+    stage.adopt_settings(dir, old.namespace, &recovered, survey)?;
     stage.commit(&format!("conflict {} resolved; switched to {recovered}", conflict.id), "")?;
     Ok(recovered.unsent)
 }
@@ -344,11 +374,11 @@ pub(crate) fn note_backends(
 ) -> Result<()> {
     let history = LocalHistory::of(manifest);
     for spec in specs {
-        let note = match survey.backends.iter().find(|one| one.id == spec.id) {
-            Some(one) => {
-                let head = one.heads.newest.as_ref().map(|head| head.manifest.as_ref());
+        let note = match survey.backends.iter().find(|surveyed| surveyed.id == spec.id) {
+            Some(surveyed) => {
+                let head = surveyed.heads.newest.as_ref().map(|head| head.manifest.as_ref());
                 BackendNote {
-                    marker: one.backend.id(),
+                    marker: surveyed.backend.id(),
                     head: head.map(Version::of),
                     covers: head.map_or(0, |head| history.covered_by(head)),
                     ..BackendNote::default()

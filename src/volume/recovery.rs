@@ -120,7 +120,7 @@ pub(crate) fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSum
     let scratch = tempfile::tempdir().map_err(failed)?;
     let bridge = Bridge::start(1).map_err(failed)?;
     let specs = super::backend::connect::parse_backends(urls, &[])?;
-    let mut found: Vec<(String, VolumeSummary)> = Vec::new();
+    let mut existing: Vec<(String, VolumeSummary)> = Vec::new();
     let keys = KeyStore::of_volume(scratch.path());
     for (id, backend) in open_readers(&specs, scratch.path(), &keys) {
         let url = specs.iter().find(|spec| spec.id == id).map(|spec| spec.url.clone());
@@ -129,16 +129,16 @@ pub(crate) fn existing_volumes(urls: &[String]) -> Result<Vec<(String, VolumeSum
             Vec::new()
         });
         for volume in volumes {
-            if found.iter().all(|(_, known)| known.id != volume.id) {
-                found.push((url.clone().unwrap_or_default(), volume));
+            if existing.iter().all(|(_, known)| known.id != volume.id) {
+                existing.push((url.clone().unwrap_or_default(), volume));
             }
         }
     }
 
-    Ok(found)
+    Ok(existing)
 }
 
-/// Creates a volume in `dir` from the newest complete checkpoint on its backends. `ask`
+/// Creates a volume in `dir` from the newest complete checkpoint on its backends. `prompt`
 /// is called only if a backend is encrypted.
 ///
 /// # Errors
@@ -147,7 +147,7 @@ pub(crate) fn recover(
     dir: &Path,
     options: &RecoverOptions,
     wanted: Wanted,
-    ask: Ask<'_>,
+    prompt: Ask<'_>,
 ) -> Result<Recovery> {
     check_local(&options.local, LocalRole::Replica, 1)?;
     let dir = &super::owner::own_new_volume(dir)?;
@@ -155,15 +155,16 @@ pub(crate) fn recover(
 
     // Anyone who knows a public key can make a keyring that its private key opens.
     let used_private_key = Cell::new(false);
-    let ask = || {
-        let credential = ask()?;
-        used_private_key
-            .update(|used| used || matches!(credential, Some(Credential::Identities(_))));
+    let prompt = || {
+        let credential = prompt()?;
+        if matches!(credential, Some(Credential::Identities(_))) {
+            used_private_key.set(true);
+        }
         Ok(credential)
     };
 
     let (mut recovery, specs, saved) =
-        unfinished::resumable(dir, || load(dir, options, wanted, &ask))?;
+        unfinished::resumable(dir, || load(dir, options, wanted, &prompt))?;
     let recovered = &recovery.recovered;
     write_settings(dir, &specs, &recovered.policy, &recovered.definitions)?;
     let saved = saved.map(|saved| saved.trusted_if(!used_private_key.get()));
@@ -247,12 +248,12 @@ pub(super) struct Discovered {
 }
 
 impl Discovered {
-    pub fn from(dir: &Path, options: &RecoverOptions, ask: Ask<'_>) -> Result<Self> {
+    pub fn from(dir: &Path, options: &RecoverOptions, prompt: Ask<'_>) -> Result<Self> {
         let named = BackendSpec::parse(&options.from, &[]).map_err(usage)?;
-        let named = unlock_source(named, dir, ask)?;
+        let named = unlock_source(named, dir, prompt)?;
         let backend = open_reader(&named, dir, KeyStore::of_volume(dir))?.map_err(|error| {
-            let text = wrong_source::explain_directory(&named, dir);
-            failed(text.unwrap_or_else(|| error.to_string())).caused_by(error)
+            let explained = wrong_source::explain_directory(&named, dir);
+            explained.unwrap_or_else(|| failed(error.to_string())).caused_by(error)
         })?;
 
         let bridge = Bridge::start(2).map_err(failed)?;
@@ -261,15 +262,18 @@ impl Discovered {
             if !matches!(error, ReplicationError::NoCheckpoint { .. }) {
                 return cannot_load(error);
             }
-            let is_empty =
-                volumes_on_backend(&source.backend, &bridge).is_ok_and(|all| all.is_empty());
-            let backups = is_empty.then(|| wrong_source::explain_backups(&options.from)).flatten();
-            not_found(backups.unwrap_or_else(|| error.to_string()))
+            let is_empty = volumes_on_backend(&source.backend, &bridge)
+                .is_ok_and(|volumes| volumes.is_empty());
+            if is_empty && let Some(mut explained) = wrong_source::explain_backups(&options.from) {
+                explained.code = ErrorCode::NotFound;
+                return explained;
+            }
+            not_found(error)
         })?;
 
         let first = Surveyed::read(named.id.clone(), Arc::clone(&source.backend), volume, &bridge);
         let mut survey = Survey { volume, bridge, backends: vec![first.map_err(cannot_load)?] };
-        for tombstone in survey.backends.iter().flat_map(|one| &one.heads.tombstone) {
+        for tombstone in survey.backends.iter().flat_map(|surveyed| &surveyed.heads.tombstone) {
             let remaining = &tombstone.remaining.backends;
             tracing::warn!(
                 ?remaining,
@@ -280,20 +284,13 @@ impl Discovered {
         // Disks that take turns at one path differ only in their markers.
         let pins_disks = (survey.heads().iter())
             .any(|head| head.manifest.backends.iter().any(|(_, url)| pinned_disk(url).is_some()));
-        let marker = source.backend.id().filter(|_| pins_disks && named.path().is_some());
-        let named = marker.map(|marker| named.pinned(marker)).unwrap_or(named);
-        let addresses = discover(&mut survey, &named, dir, ask)?;
-        let keys = KeyStore::of_volume(dir);
-        let authenticates = |spec: &BackendSpec| {
-            spec.is_encrypted() && StateFile::new(keys.clone(), &spec.url).rejects_plaintext()
+        let named = match source.backend.id() {
+            Some(marker) if pins_disks && named.path().is_some() => named.pinned(marker),
+            _ => named,
         };
 
-        // A backend without encryption could name any other as the source of the settings.
-        let mut authentic = survey.clone();
-        let mut places = addresses.iter();
-        authentic
-            .backends
-            .retain(|_| places.next().is_some_and(authenticates) && authenticates(&named));
+        let addresses = discover(&mut survey, &named, dir, prompt)?;
+        let authentic = authenticated_backends(&survey, &addresses, &named, dir);
         let saved = SavedSettings::latest(survey.owners(), || authentic.owners());
         Ok(Self { named, source: source.backend, addresses, survey, saved })
     }
@@ -302,47 +299,84 @@ impl Discovered {
     /// must be neither rolled back nor reported as lost.
     fn archived(&self) -> Option<Error> {
         let mut backends = self.addresses.iter().zip(&self.survey.backends);
-        let (spec, one) = backends.find(|(_, one)| has_met_archived(&*one.backend))?;
-        Some(archived_error(ErrorCode::Failed, spec, &*one.backend))
+        let (spec, surveyed) =
+            backends.find(|(_, surveyed)| has_met_archived(&*surveyed.backend))?;
+        Some(archived_error(ErrorCode::Failed, spec, &*surveyed.backend))
     }
 
     /// Matches a checkpoint's backends with those that were found. Returns them, and the survey with
     /// their ids.
     pub fn identify(&self, url: &str, specs: Vec<BackendSpec>) -> Result<(KnownBackends, Survey)> {
-        let answers_at = |spec: &BackendSpec| {
+        let surveyed_at = |spec: &BackendSpec| {
             let index = self.addresses.iter().position(|address| address.is_same_place(spec))?;
             self.survey.backends.get(index)
         };
         let by_marker = |spec: &BackendSpec| {
             let saved = self.saved.as_ref().and_then(|saved| saved.markers.get(&spec.id).copied());
-            let marker = answers_at(spec).map_or(saved, |one| one.backend.id());
+            let marker = surveyed_at(spec).map_or(saved, |surveyed| surveyed.backend.id());
             let is_source = marker.is_some() && marker == self.source.id();
-            is_source.then(|| answers_at(spec).is_some())
+            is_source.then(|| surveyed_at(spec).is_some())
         };
 
         let backends = KnownBackends::with_source(url, &self.named, specs, &by_marker)?;
         let renamed = backends.specs.iter().filter_map(|spec| {
-            answers_at(spec).map(|one| Surveyed { id: spec.id.clone(), ..one.clone() })
+            surveyed_at(spec).map(|surveyed| Surveyed { id: spec.id.clone(), ..surveyed.clone() })
         });
         let survey = Survey { backends: renamed.collect(), ..self.survey.clone() };
         Ok((backends, survey))
     }
 }
 
+/// Returns the part of `survey` that only a holder of the volume's keys can have written.
+/// `addresses` has the address of each surveyed backend, in the same order.
+fn authenticated_backends(
+    survey: &Survey,
+    addresses: &[BackendSpec],
+    named: &BackendSpec,
+    dir: &Path,
+) -> Survey {
+    debug_assert_eq!(addresses.len(), survey.backends.len(), "a backend has no address");
+    let keys = KeyStore::of_volume(dir);
+    let authenticates = |spec: &BackendSpec| {
+        spec.is_encrypted() && StateFile::new(keys.clone(), &spec.url).rejects_plaintext()
+    };
+
+    let mut backends = Vec::new();
+    for (address, surveyed) in addresses.iter().zip(&survey.backends) {
+        // A backend without encryption could name any other as the source of the settings.
+        if authenticates(address) && authenticates(named) {
+            backends.push(surveyed.clone());
+        }
+    }
+    Survey { backends, ..survey.clone() }
+}
+
+/// Builds the metadata of the recovered volume in `dir`. Returns the report, the volume's backends,
+/// and the settings that its last owner has published.
 fn load(
     dir: &Path,
     options: &RecoverOptions,
     wanted: Wanted,
-    ask: Ask<'_>,
+    prompt: Ask<'_>,
 ) -> Result<(Recovery, Vec<BackendSpec>, Option<SavedSettings>)> {
-    let mut found = Discovered::from(dir, options, ask)?;
-    found.survey.backends.iter().for_each(|one| one.backend.trust_listing());
+    let mut discovered = Discovered::from(dir, options, prompt)?;
+    for surveyed in &discovered.survey.backends {
+        surveyed.backend.trust_listing();
+    }
+
     let namespace = new_namespace(dir)?;
     let checkpoints = dir.join("checkpoints");
-    let loaded = load_newest(&mut found.survey, &namespace, &checkpoints, &found.source.location());
-    let loaded = loaded.map_err(|error| found.archived().unwrap_or(cannot_load(error)))?;
-    let (backends, survey) = found.identify(&options.from, loaded.recovered.backends.clone())?;
-    let Discovered { named, source, saved, .. } = &found;
+    let loaded = load_newest(
+        &mut discovered.survey,
+        &namespace,
+        &checkpoints,
+        &discovered.source.location(),
+    );
+    let loaded = loaded.map_err(|error| discovered.archived().unwrap_or(cannot_load(error)))?;
+
+    let (backends, survey) =
+        discovered.identify(&options.from, loaded.recovered.backends.clone())?;
+    let Discovered { named, source, saved, .. } = &discovered;
     let markers = saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();
     backends.forget_dropped(&namespace).map_err(failed)?;
 
@@ -371,7 +405,9 @@ fn load(
         .map_err(failed)?;
     let event = EventRecord::new(SystemClock.now(), EventKind::Recover, named.id.as_str());
     namespace.append_event(&event.detail(recovered.to_string())).map_err(failed)?;
-    let reachable: BTreeSet<BackendId> = survey.backends.iter().map(|one| one.id.clone()).collect();
+
+    let reachable: BTreeSet<BackendId> =
+        survey.backends.iter().map(|surveyed| surveyed.id.clone()).collect();
     let patches = SavedPatches::open(&checkpoints).map_err(failed)?;
     let awaiting = patches.awaiting_files(&namespace.chains).map_err(failed)?;
     let unreadable = unreadable(&namespace, &reachable, &awaiting, &mut losses).map_err(failed)?;
@@ -386,7 +422,7 @@ fn load(
         || gaps.has_unreadable_files
         || has_lost_checkpoint
         || lost_changes.is_some();
-    if let Some(error) = has_gaps.then(|| found.archived()).flatten() {
+    if has_gaps && let Some(error) = discovered.archived() {
         return Err(error);
     }
 
@@ -400,7 +436,7 @@ fn load(
     let mut unreachable = backends.specs.clone();
     unreachable.retain(|spec| !reachable.contains(&spec.id));
     let settings = RestoredSettings::default();
-    let top = namespace.inode(Ino::ROOT).map_err(failed)?;
+    let root = namespace.inode(Ino::ROOT).map_err(failed)?;
     let recovery = Recovery {
         files,
         bytes: size_with_journal(&namespace, bytes).map_err(failed)?,
@@ -418,10 +454,10 @@ fn load(
         settings,
         conflicts: 0,
         wholeness,
-        owner: FileOwner { uid: top.uid, gid: top.gid },
-        folder: found.saved.as_ref().and_then(|saved| saved.folder.clone()),
+        owner: FileOwner { uid: root.uid, gid: root.gid },
+        folder: discovered.saved.as_ref().and_then(|saved| saved.folder.clone()),
     };
-    Ok((recovery, backends.specs, found.saved))
+    Ok((recovery, backends.specs, discovered.saved))
 }
 
 fn lacks_names(surveyed: &Surveyed) -> bool {
@@ -501,7 +537,7 @@ fn lost_in_journal(
 }
 
 /// Obtains the keys of the backend that the user named, and adds `encrypt=1` if it needs that.
-fn unlock_source(named: BackendSpec, dir: &Path, ask: Ask<'_>) -> Result<BackendSpec> {
+fn unlock_source(named: BackendSpec, dir: &Path, prompt: Ask<'_>) -> Result<BackendSpec> {
     let files = match keys::key_files(&named) {
         Ok(files) if !files.is_empty() => files,
         Ok(_) if named.is_encrypted() => {
@@ -513,7 +549,7 @@ fn unlock_source(named: BackendSpec, dir: &Path, ask: Ask<'_>) -> Result<Backend
         _ => return Ok(named),
     };
 
-    if keys::unlock(&files, &KeyStore::of_volume(dir), ask, None)?.is_some() {
+    if keys::unlock(&files, &KeyStore::of_volume(dir), prompt, None)?.is_some() {
         Ok(named.encrypted())
     } else {
         Err(keys::credential_needed())
@@ -521,11 +557,11 @@ fn unlock_source(named: BackendSpec, dir: &Path, ask: Ask<'_>) -> Result<Backend
 }
 
 /// Obtains the keys of further backends. One that stays locked counts as unreachable.
-fn unlock_others(specs: &[BackendSpec], keys: &KeyStore, ask: Ask<'_>) -> Result<()> {
+fn unlock_others(specs: &[BackendSpec], keys: &KeyStore, prompt: Ask<'_>) -> Result<()> {
     let encrypted: Vec<_> = specs.iter().filter(|spec| spec.is_encrypted()).cloned().collect();
     for (spec, files) in encrypted.iter().zip(in_parallel(&encrypted, keys::key_files)) {
         let Some(files) = files.ok().filter(|files| !files.is_empty()) else { continue };
-        match keys::unlock(&files, keys, ask, None) {
+        match keys::unlock(&files, keys, prompt, None) {
             Ok(Some(_)) => {}
             // No backend has accepted the credential, so it is probably mistyped.
             Err(failure) if !keys.exists() => return Err(failure),
@@ -544,7 +580,7 @@ fn discover(
     survey: &mut Survey,
     named: &BackendSpec,
     dir: &Path,
-    ask: Ask<'_>,
+    prompt: Ask<'_>,
 ) -> Result<Vec<BackendSpec>> {
     let keys = KeyStore::of_volume(dir);
     let mut addresses = vec![named.clone()];
@@ -552,9 +588,12 @@ fn discover(
     for _ in 0..DISCOVERY_ROUNDS {
         let Some(best) = survey.heads().into_iter().next() else { break };
         let mut new = Vec::new();
-        let tombstones = survey.backends.iter().flat_map(|one| &one.heads.tombstone);
-        for (id, url) in
-            best.manifest.backends.iter().chain(tombstones.flat_map(|one| &one.remaining.backends))
+        let tombstones = survey.backends.iter().flat_map(|surveyed| &surveyed.heads.tombstone);
+        for (id, url) in best
+            .manifest
+            .backends
+            .iter()
+            .chain(tombstones.flat_map(|surveyed| &surveyed.remaining.backends))
         {
             let Ok(id) = id.parse() else { continue };
             let spec = BackendSpec { id, url: url.clone() }.without_auth();
@@ -567,14 +606,16 @@ fn discover(
         if new.is_empty() {
             break;
         }
-        unlock_others(&new, &keys, ask)?;
+        unlock_others(&new, &keys, prompt)?;
 
         // Pack indexes are cached by id, and an id may be that of the named backend.
         let scratch = dir.join(PACK_INDEX_DIR).join(format!(".{}", tried.len()));
         let opened = open_readers(&new, &scratch, &keys);
-        for one in Survey::run(survey.volume, &opened, &survey.bridge, SURVEY_DEADLINE).backends {
-            addresses.extend(new.iter().find(|spec| spec.id == one.id).cloned());
-            survey.backends.push(one);
+        for surveyed in
+            Survey::run(survey.volume, &opened, &survey.bridge, SURVEY_DEADLINE).backends
+        {
+            addresses.extend(new.iter().find(|spec| spec.id == surveyed.id).cloned());
+            survey.backends.push(surveyed);
         }
     }
 
@@ -608,7 +649,8 @@ impl KnownBackends {
         let by_id = specs.iter().position(|known| Some(&known.id) == given.as_ref());
         let by_address = || specs.iter().position(|known| known.is_same_place(named));
         let relocated = || specs.iter().position(|known| by_marker(known) == Some(false));
-        if let Some(known) = by_id.or_else(by_address).or_else(relocated).map(|n| &mut specs[n]) {
+        if let Some(index) = by_id.or_else(by_address).or_else(relocated) {
+            let known = &mut specs[index];
             if known.is_same_place(named) {
                 *known = known.with_auth_of(named);
             } else {
@@ -648,7 +690,10 @@ impl KnownBackends {
     /// A backend at a new address may be an incomplete copy, so its copies are verified.
     fn distrust_moved(&self, namespace: &Namespace, now: Timestamp) -> Result<(), MetadataError> {
         let record = BackendRecord { trusted_since: now, ..BackendRecord::default() };
-        self.moved.iter().try_for_each(|id| namespace.set_backend_record(id, Some(&record)))
+        match &self.moved {
+            Some(id) => namespace.set_backend_record(id, Some(&record)),
+            None => Ok(()),
+        }
     }
 }
 

@@ -84,12 +84,12 @@ impl ScheduleRecord {
     pub fn next(&self, task: ScheduleTask, timing: Timing, now: Timestamp) -> Timestamp {
         let next = match self.failed {
             // Damage does not pass by itself, and finding it again reads the whole target.
-            Some((at, _)) if self.last_result() == Some(RunResult::Damaged) => {
-                later(at, timing.every)
+            Some((failed_at, _)) if self.last_result() == Some(RunResult::Damaged) => {
+                later(failed_at, timing.every)
             }
-            Some((at, count)) => {
+            Some((failed_at, count)) => {
                 let delay = RETRY_DELAY.saturating_mul(1 << count.saturating_sub(1).min(16));
-                later(at, delay.min(timing.every))
+                later(failed_at, delay.min(timing.every))
             }
             None => self.due(task, timing, &TimeZone::system()),
         };
@@ -113,8 +113,10 @@ impl ScheduleRecord {
 
     /// Returns the last run, unless that succeeded. Interruptions do not count.
     pub fn failure(&self) -> Option<&ScheduleRun> {
-        let last = self.runs.iter().rfind(|run| run.result != RunResult::Interrupted);
-        last.filter(|_| self.failed.is_some())
+        match self.failed {
+            Some(_) => self.runs.iter().rfind(|run| run.result != RunResult::Interrupted),
+            None => None,
+        }
     }
 
     fn last_result(&self) -> Option<RunResult> {
@@ -124,15 +126,17 @@ impl ScheduleRecord {
     pub fn add(&mut self, run: ScheduleRun, started: Timestamp, ended: Timestamp) {
         match run.result {
             RunResult::Ok | RunResult::Skipped => {
-                (self.succeeded, self.failed) = (Some(started), None);
+                self.succeeded = Some(started);
+                self.failed = None;
             }
             RunResult::Failed | RunResult::Damaged => {
-                self.failed =
-                    Some((ended, self.failed.map_or(1, |(_, count)| count.saturating_add(1))));
+                let failures = self.failed.map_or(1, |(_, count)| count.saturating_add(1));
+                self.failed = Some((ended, failures));
             }
             RunResult::Interrupted => {}
         }
 
+        // Of consecutive skipped runs, only the last is kept.
         self.runs.pop_if(|last| last.result == RunResult::Skipped && run.result == last.result);
         self.runs.push(run);
         self.runs.drain(..self.runs.len().saturating_sub(MAX_RUNS));
@@ -218,8 +222,11 @@ impl ScheduleLog {
 
     /// Takes the records of another node that has run the same schedules more recently.
     pub fn merge(&self, theirs: BTreeMap<String, ScheduleRecord>) {
-        let rank = |one: &ScheduleRecord| {
-            (one.succeeded.max(one.failed.map(|(at, _)| at)), std::cmp::Reverse(one.since))
+        let rank = |record: &ScheduleRecord| {
+            (
+                record.succeeded.max(record.failed.map(|(failed_at, _)| failed_at)),
+                std::cmp::Reverse(record.since),
+            )
         };
         let mut records = self.records.lock();
         let mut is_changed = false;
@@ -247,7 +254,9 @@ impl ScheduleLog {
     /// Returns another node that has a schedule of its own with this name.
     pub fn node_with(&self, name: &str) -> Option<String> {
         let remote = self.remote.lock();
-        let found = remote.iter().find(|(_, all)| all.iter().any(|one| one.name == name));
+        let found = remote
+            .iter()
+            .find(|(_, deadlines)| deadlines.iter().any(|deadline| deadline.name == name));
         found.map(|(node, _)| node.clone())
     }
 
@@ -289,10 +298,8 @@ impl ScheduleLog {
     /// repeated after the next mount.
     fn store(&self, records: &BTreeMap<String, ScheduleRecord>) {
         let stored = Stored { format: FORMAT, schedules: records.clone(), remote: self.remote() };
-        let json = serde_json::to_vec(&stored);
-        if let Err(error) =
-            json.map_err(io::Error::from).and_then(|j| replace_file(&self.path, &j, 0o600))
-        {
+        let json = serde_json::to_vec(&stored).map_err(io::Error::from);
+        if let Err(error) = json.and_then(|json| replace_file(&self.path, &json, 0o600)) {
             tracing::warn!(%error, "cannot save the history of the schedules");
         }
     }

@@ -64,7 +64,10 @@ impl Spool {
         file.write_all(&serde_json::to_vec(&target)?)?;
         file.sync_all()?;
         sync_dir(self.path())?;
-        self.path().parent().map_or(Ok(()), sync_dir)
+        if let Some(spool_folder) = self.path().parent() {
+            sync_dir(spool_folder)?;
+        }
+        Ok(())
     }
 
     /// Keeps the directory, so that the next open cleans up the import.
@@ -115,14 +118,14 @@ impl Volume {
         }
 
         let mut stack = vec![(parent, name.clone(), top)];
-        while let Some((above, name, ino)) = stack.pop() {
+        while let Some((parent, name, ino)) = stack.pop() {
             let page = self.namespace.read_directory(ino, 0, 1024).map_err(failed)?;
             if page.entries.is_empty() {
-                self.vfs.remove_unannounced(above, &name).map_err(fs_error)?;
+                self.vfs.remove_unannounced(parent, &name).map_err(fs_error)?;
                 continue;
             }
 
-            stack.push((above, name, ino));
+            stack.push((parent, name, ino));
             for (child, dentry) in page.entries {
                 if dentry.kind == FileKind::Directory {
                     stack.push((ino, child, dentry.ino));

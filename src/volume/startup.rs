@@ -13,7 +13,7 @@ use super::follow::election;
 use super::follow::settings::adopt_settings;
 use super::identity::{Identity, Lock};
 use super::options::VolumeMode;
-use super::rebuild::{self, Outcome};
+use super::rebuild::{self, OldTree, Outcome};
 use super::schedule_log::ScheduleLog;
 use super::settings::saved::SavedSettings;
 use crate::backends::encryption::key_store::KeyStore;
@@ -144,7 +144,9 @@ pub(crate) struct Started {
 }
 
 fn reachable(backends: &[Attached]) -> Vec<(BackendId, Arc<dyn Backend>)> {
-    let opened = |one: &Attached| Some((one.spec.id.clone(), one.opened.as_ref().ok()?.clone()));
+    let opened = |attached: &Attached| {
+        Some((attached.spec.id.clone(), attached.opened.as_ref().ok()?.clone()))
+    };
     backends.iter().filter_map(opened).collect()
 }
 
@@ -163,7 +165,7 @@ impl Startup<'_> {
     /// Runs the startup sequence. It may change `cairn.toml`, so reload the file afterwards.
     pub fn run(&self, config: &Config) -> Result<Started> {
         let mut namespace = match self.options.handover() {
-            Some(open) => Arc::clone(&open.namespace),
+            Some(handover) => Arc::clone(&handover.namespace),
             None => self.open_namespace()?,
         };
         if Follower::is_following(&namespace).map_err(|e| metadata_failure(self.dir, &e))? {
@@ -204,7 +206,7 @@ impl Startup<'_> {
         let rebuilt = match &self.options.switch_to {
             Some(id) => {
                 let conflict = conflicts::find(&conflicts.list(), Some(id))?;
-                let old = (&*namespace, &history);
+                let old = OldTree { namespace: &namespace, history: &history };
                 self.report_unsent(&rebuild::switch(self.dir, old, &conflict, &survey)?);
                 true
             }
@@ -258,14 +260,14 @@ impl Startup<'_> {
     fn run_follower(&self, config: &Config, namespace: Arc<Namespace>) -> Result<Started> {
         let writes = self.options.intent.writes();
         if writes && self.mode.mountpoint.is_none() {
-            return Err(usage(format!(
-                "{} follows another machine's volume and cannot change it\n\
-                 hint: run this command where the volume is written",
+            let problem = format!(
+                "{} follows another machine's volume and cannot change it",
                 self.dir.display()
-            )));
+            );
+            return Err(usage(problem).with_hint("run this command where the volume is written"));
         }
 
-        let running = self.options.handover().and_then(|open| open.following.as_ref());
+        let running = self.options.handover().and_then(|handover| handover.following.as_ref());
         let running = running.filter(|(follower, _)| !follower.is_finished());
         let follower = if let Some((follower, _)) = running {
             Arc::clone(follower)
@@ -302,6 +304,7 @@ impl Startup<'_> {
         namespace: &Namespace,
         backends: &[Attached],
     ) -> Result<bool> {
+        debug_assert!(self.options.intent.writes(), "only a session that writes is promoted");
         let bridge = self.bridge;
         let mut survey = self.first_survey(&reachable(backends));
         let election = self.take_ownership(&mut survey, session, namespace, backends)?;
@@ -317,7 +320,8 @@ impl Startup<'_> {
         let head = follower.progress().head.ok_or_else(|| failed("no backend has a checkpoint"))?;
         let ids: Vec<_> = survey.opened().into_iter().map(|(id, _)| id).collect();
         let specs = adopt_settings(self.dir, &head.manifest, &ids)?.backends;
-        let is_attached = |spec: &BackendSpec| backends.iter().any(|one| one.spec.id == spec.id);
+        let is_attached =
+            |spec: &BackendSpec| backends.iter().any(|attached| attached.spec.id == spec.id);
         if specs.len() != backends.len() || !specs.iter().all(is_attached) {
             return Ok(false);
         }
@@ -329,9 +333,13 @@ impl Startup<'_> {
 
         // Blocks that this folder marked for deletion in an earlier term get a new grace period.
         rebuild::remove_all(&self.dir.join("collect")).map_err(failed)?;
-        let absent = election
-            .filter(|_| self.registry.voting.covers(head.manifest.writer))
-            .map(|election| election.absent());
+
+        let absent = match election {
+            Some(election) if self.registry.voting.covers(head.manifest.writer) => {
+                Some(election.absent())
+            }
+            _ => None,
+        };
         let rolled_back = follower
             .promote(&survey, ids.len() == specs.len(), absent.as_deref())
             .map_err(failed)?;
@@ -409,20 +417,13 @@ impl Startup<'_> {
         let deadline = Duration::from_secs(config.replication.call_deadline_s);
         let indexes = self.index_folder();
         let keys = KeyStore::of_volume(self.dir);
-        let is_deferred = |spec: &BackendSpec| {
-            self.options.node.as_ref().is_some_and(|node| {
-                // The first session begins before the node has registered with its peers.
-                node.deferred.contains(&spec.id)
-                    || (node.handover.is_none() && node_of(&spec.url).is_some())
-            })
-        };
 
         // Without voters, an election fails if any backend times out.
         let needs_all = self.is_elected() && !self.registry.voting.has_voters();
         let silence = if needs_all { SURVEY_DEADLINE } else { OPEN_DEADLINE };
         let attach = |spec: &BackendSpec| {
             let record = known.get(&spec.id).cloned().unwrap_or_default();
-            if is_deferred(spec) {
+            if self.is_deferred(spec) {
                 let opened = Err(BackendError::new(ErrorKind::Unavailable, "not opened yet"));
                 return Ok((Attached { spec: spec.clone(), record, opened }, None));
             }
@@ -445,58 +446,96 @@ impl Startup<'_> {
             Ok((Attached { spec: spec.clone(), record, opened }, as_expected))
         };
 
-        let mut all: Vec<(Attached, Option<bool>)> =
-            in_parallel(&config.backends, attach).into_iter().collect::<Result<_>>()?;
+        let attached = in_parallel(&config.backends, attach).into_iter().collect::<Result<_>>()?;
+        let mut kept = self.merge_aliases(namespace, attached)?;
+
+        // A merge changes the record of the backend that it keeps.
+        let mut records = records()?;
+        for attached in &mut kept {
+            attached.record = records.remove(&attached.spec.id).unwrap_or_default();
+        }
+        Ok(kept)
+    }
+
+    /// Returns whether a backend is opened in the background, after the session has started.
+    fn is_deferred(&self, spec: &BackendSpec) -> bool {
+        let Some(node) = &self.options.node else { return false };
+        // The first session begins before the node has registered with its peers.
+        node.deferred.contains(&spec.id)
+            || (node.handover.is_none() && node_of(&spec.url).is_some())
+    }
+
+    /// Merges the backends that are the same storage, and returns those that remain. Each comes
+    /// with whether it has the marker that was recorded for it, or `None` if none was.
+    fn merge_aliases(
+        &self,
+        namespace: &Namespace,
+        mut backends: Vec<(Attached, Option<bool>)>,
+    ) -> Result<Vec<Attached>> {
         // When two backends are aliases, the first in this order is kept.
-        all.sort_by_key(|(one, expected)| (*expected == Some(false), one.record.draining));
+        backends.sort_by_key(|(attached, as_expected)| {
+            (*as_expected == Some(false), attached.record.draining)
+        });
 
         let mut kept: Vec<Attached> = Vec::new();
-        for (mut one, as_expected) in all {
-            let alias = one.opened.as_ref().ok().and_then(|backend| {
-                kept.iter().find_map(|other| {
-                    let first = (&other.spec, other.opened.as_ref().ok()?);
-                    let same = aliases::is_alias(first, (&one.spec, backend), self.bridge);
-                    // If the probe is inconclusive, backends that were distinct before are treated
-                    // as copies.
-                    let known_distinct =
-                        same == Some(false) || (same.is_none() && as_expected == Some(true));
-                    (!known_distinct).then(|| (other.spec.id.clone(), same))
-                })
-            });
-
-            match alias {
+        for (mut attached, as_expected) in backends {
+            match self.find_alias(&attached, as_expected, &kept) {
                 Some((primary, Some(true))) if as_expected != Some(false) => {
-                    let notice = aliases::merge(
-                        self.dir,
-                        namespace,
-                        &one.spec.id,
-                        &primary,
-                        SystemClock.now(),
-                    )?;
+                    let now = SystemClock.now();
+                    let notice =
+                        aliases::merge(self.dir, namespace, &attached.spec.id, &primary, now)?;
                     (self.options.notify)(&notice);
                     continue;
                 }
-                Some((primary, _)) => one.opened = Err(alias_error(&primary)),
+                Some((primary, _)) => attached.opened = Err(alias_error(&primary)),
                 None => {}
             }
 
-            // A recovery never reaches the nodes' stores, and its report names them.
-            let is_expected = self.options.recovered.is_some() && node_of(&one.spec.url).is_some();
-            if let Err(error) = &one.opened
-                && !is_expected
-                && !is_deferred(&one.spec)
-                && !(one.spec.is_removable() && Condition::Unplugged.is_cause_of(error))
-            {
-                tracing::warn!(backend = %one.spec.id, %error, "a backend is unreachable");
-            }
-            kept.push(one);
-        }
-
-        let mut records = records()?;
-        for one in &mut kept {
-            one.record = records.remove(&one.spec.id).unwrap_or_default();
+            self.warn_if_unreachable(&attached);
+            kept.push(attached);
         }
         Ok(kept)
+    }
+
+    /// Returns the first of `others` that may be the same storage as `attached`, and the result of
+    /// [`aliases::is_alias`] for it.
+    fn find_alias(
+        &self,
+        attached: &Attached,
+        as_expected: Option<bool>,
+        others: &[Attached],
+    ) -> Option<(BackendId, Option<bool>)> {
+        let backend = attached.opened.as_ref().ok()?;
+        for other in others {
+            let Ok(other_backend) = &other.opened else { continue };
+            let is_alias = aliases::is_alias(
+                (&other.spec, other_backend),
+                (&attached.spec, backend),
+                self.bridge,
+            );
+
+            // If the probe is inconclusive, backends that were distinct before are treated as copies.
+            let is_distinct =
+                is_alias == Some(false) || (is_alias.is_none() && as_expected == Some(true));
+            if !is_distinct {
+                return Some((other.spec.id.clone(), is_alias));
+            }
+        }
+        None
+    }
+
+    /// Logs why a backend could not be opened, unless that was to be expected.
+    fn warn_if_unreachable(&self, attached: &Attached) {
+        let Err(error) = &attached.opened else { return };
+        let spec = &attached.spec;
+
+        // A recovery never reaches the nodes' stores, and its report names them.
+        let is_expected = (self.options.recovered.is_some() && node_of(&spec.url).is_some())
+            || self.is_deferred(spec)
+            || (spec.is_removable() && Condition::Unplugged.is_cause_of(error));
+        if !is_expected {
+            tracing::warn!(backend = %spec.id, %error, "a backend is unreachable");
+        }
     }
 
     /// Returns the election, if the volume has voters.
@@ -510,8 +549,8 @@ impl Startup<'_> {
         if let Some(node) = &self.options.node {
             let specs: Vec<_> = backends
                 .iter()
-                .filter(|one| !one.record.read_only)
-                .map(|one| one.spec.clone())
+                .filter(|attached| !attached.record.read_only)
+                .map(|attached| attached.spec.clone())
                 .collect();
             let election = election::seize(
                 survey,
@@ -526,13 +565,13 @@ impl Startup<'_> {
             return Ok(election);
         }
 
-        let mut own: Vec<String> = session.previous.iter().cloned().collect();
-        for one in &survey.backends {
-            own.extend(BackendNote::load(namespace, &one.id).map_err(failed)?.claim);
+        let mut own_sessions: Vec<String> = session.previous.iter().cloned().collect();
+        for surveyed in &survey.backends {
+            own_sessions.extend(BackendNote::load(namespace, &surveyed.id).map_err(failed)?.claim);
         }
 
         let once = std::sync::Once::new();
-        let waiting = |owner: &OwnerRecord, timeout: Duration| {
+        let on_wait = |owner: &OwnerRecord, timeout: Duration| {
             once.call_once(|| {
                 (self.options.notify)(&format!(
                     "the volume was not unmounted on {owner}; waiting up to {} s for it to \
@@ -542,7 +581,7 @@ impl Startup<'_> {
             });
         };
 
-        match survey.take_ownership(&session.ownership, &own, &waiting, SURVEY_DEADLINE) {
+        match survey.take_ownership(&session.ownership, &own_sessions, &on_wait, SURVEY_DEADLINE) {
             Ok(Takeover::Unowned) => Ok(None),
             Ok(Takeover::Taken) => {
                 session.floor = floor_after(survey);
@@ -551,12 +590,11 @@ impl Startup<'_> {
             Ok(Takeover::Refused(owner)) => {
                 let written = survey.heads().first().map(|head| head.manifest.created);
                 let active = written.unwrap_or_default().max(owner.updated).to_system();
-                Err(busy(format!(
-                    "the volume is in use on {owner}, last active {}\n\
-                     hint: unmount it there, mount it here with --read-only, or use --take-over to \
-                     stop that mount's writes",
-                    humantime::format_rfc3339_seconds(active)
-                )))
+                let active = humantime::format_rfc3339_seconds(active);
+                Err(busy(format!("the volume is in use on {owner}, last active {active}")).with_hint(
+"unmount it there, mount it here with --read-only, or use --take-over to stop \
+                     that mount's writes",
+))
             }
             Err(error) => Err(busy(error.to_string())),
         }
@@ -647,7 +685,7 @@ impl Startup<'_> {
                 continue;
             }
 
-            match rebuild::fast_forward(self.dir, (namespace, history), &head, survey)? {
+            match rebuild::fast_forward(self.dir, OldTree { namespace, history }, &head, survey)? {
                 Outcome::Staged(unsent) => {
                     let sequence = head.manifest.sequence;
                     let written = head.manifest.created;
@@ -671,8 +709,8 @@ impl Startup<'_> {
 
 /// Returns the sequence number above which a session continues after it has fenced another.
 fn floor_after(survey: &Survey) -> u64 {
-    let records = survey.backends.iter().flat_map(|one| &one.last_record);
-    let checkpoints = survey.backends.iter().map(|one| one.heads.highest());
+    let records = survey.backends.iter().flat_map(|surveyed| &surveyed.last_record);
+    let checkpoints = survey.backends.iter().map(|surveyed| surveyed.heads.highest());
     checkpoints.chain(records.map(|record| record.sequence)).max().unwrap_or(0) + TAKEOVER_GAP
 }
 

@@ -128,7 +128,10 @@ impl Alarms {
     }
 
     fn count(&self, kind: AlarmKind) -> usize {
-        self.active.keys().filter(|(of, subject)| *of == kind && subject != OTHERS).count()
+        self.active
+            .keys()
+            .filter(|(other_kind, subject)| *other_kind == kind && subject != OTHERS)
+            .count()
     }
 
     /// Raises an alarm. If it is already active, updates its description and returns `None`.
@@ -165,8 +168,10 @@ impl Alarms {
 
     /// Records that a hook was notified of the alarm. Returns true the first time.
     pub fn mark_told(&mut self, kind: AlarmKind, subject: &str) -> bool {
-        let alarm = self.active.get_mut(&(kind, subject.to_owned()));
-        alarm.is_some_and(|alarm| !std::mem::replace(&mut alarm.told, true))
+        let Some(alarm) = self.active.get_mut(&(kind, subject.to_owned())) else { return false };
+        let is_first = !alarm.told;
+        alarm.told = true;
+        is_first
     }
 
     /// Clears an alarm. Returns `None` if it was not active.
@@ -196,8 +201,8 @@ impl Alarms {
         let start = self.pending.entry(key.clone()).or_insert(now);
         // If the clock was set back, restart the delay.
         *start = (*start).min(now);
-        let long = since(*start, now) >= after;
-        if !long && !self.active.contains_key(&key) {
+        let has_lasted = since(*start, now) >= after;
+        if !has_lasted && !self.active.contains_key(&key) {
             return None;
         }
         self.raise(kind, subject, detail, now)
@@ -215,12 +220,14 @@ pub struct Notice {
 
 #[derive(Debug)]
 struct Delivery {
+    /// The time of the last notification, from which the interval counts.
     at: Timestamp,
+    /// The number of occurrences that were suppressed since.
     held_back: u64,
     /// A suppressed alarm to deliver when the interval ends.
     waiting: Option<Alarm>,
     /// Whether the last notification reported the alarm as active.
-    holds: bool,
+    is_active: bool,
 }
 
 /// Limits notifications to one per interval for each kind and subject. Suppressed alarms are
@@ -228,29 +235,30 @@ struct Delivery {
 #[derive(Debug)]
 pub struct RateLimit {
     interval: Duration,
-    told: BTreeMap<Key, Delivery>,
+    deliveries: BTreeMap<Key, Delivery>,
 }
 
 impl RateLimit {
     /// Creates a limiter that allows one notification per `interval`.
     #[must_use]
     pub fn new(interval: Duration) -> Self {
-        Self { interval, told: BTreeMap::new() }
+        Self { interval, deliveries: BTreeMap::new() }
     }
 
     /// Restores an active alarm that was delivered in the previous session.
     pub fn resume(&mut self, alarm: &Alarm) {
-        let told = Delivery { at: alarm.since, held_back: 0, waiting: None, holds: true };
-        self.told.insert((alarm.kind, alarm.subject.clone()), told);
+        let delivery = Delivery { at: alarm.since, held_back: 0, waiting: None, is_active: true };
+        self.deliveries.insert((alarm.kind, alarm.subject.clone()), delivery);
     }
 
     /// Submits a transition, and returns the notification to deliver now, if any.
     pub fn offer(&mut self, fire: &Fire, now: Timestamp) -> Option<Notice> {
         let key = (fire.alarm.kind, fire.alarm.subject.clone());
         if fire.cleared {
-            let told = self.told.get_mut(&key)?;
-            let held = std::mem::take(&mut told.holds);
-            if told.waiting.take().is_some() || !held {
+            let delivery = self.deliveries.get_mut(&key)?;
+            let was_active = std::mem::take(&mut delivery.is_active);
+            let was_waiting = delivery.waiting.take().is_some();
+            if was_waiting || !was_active {
                 // The hook was never notified that the alarm was active.
                 return None;
             }
@@ -258,18 +266,19 @@ impl RateLimit {
         }
 
         self.forget(now);
-        if let Some(told) = self.told.get_mut(&key) {
-            told.at = told.at.min(now);
-            if since(told.at, now) < self.interval {
-                told.held_back += 1;
-                told.waiting = Some(fire.alarm.clone());
+        if let Some(delivery) = self.deliveries.get_mut(&key) {
+            // If the clock was set back, restart the interval.
+            delivery.at = delivery.at.min(now);
+            if since(delivery.at, now) < self.interval {
+                delivery.held_back += 1;
+                delivery.waiting = Some(fire.alarm.clone());
                 return None;
             }
         }
 
-        let before =
-            self.told.insert(key, Delivery { at: now, held_back: 0, waiting: None, holds: true });
-        let held_back = before.map_or(0, |told| told.held_back);
+        let delivery = Delivery { at: now, held_back: 0, waiting: None, is_active: true };
+        let previous = self.deliveries.insert(key, delivery);
+        let held_back = previous.map_or(0, |previous| previous.held_back);
         Some(Notice { fire: fire.clone(), held_back })
     }
 
@@ -277,36 +286,43 @@ impl RateLimit {
     /// active.
     pub fn failed(&mut self, fire: &Fire) {
         let key = (fire.alarm.kind, fire.alarm.subject.clone());
-        if let Some(told) = self.told.get_mut(&key).filter(|told| told.holds && !fire.cleared)
-            && told.waiting.is_none()
-        {
-            told.held_back += 1;
-            told.waiting = Some(fire.alarm.clone());
+        let Some(delivery) = self.deliveries.get_mut(&key) else { return };
+        if delivery.is_active && !fire.cleared && delivery.waiting.is_none() {
+            delivery.held_back += 1;
+            delivery.waiting = Some(fire.alarm.clone());
         }
     }
 
     /// Returns the suppressed alarms that are still active and whose interval has ended.
     pub fn due(&mut self, now: Timestamp) -> Vec<Notice> {
-        let interval = self.interval;
-        let over = |told: &&mut Delivery| since(told.at, now) >= interval;
-        let notice = |told: &mut Delivery| {
-            let alarm = told.waiting.take()?;
-            let held_back = std::mem::take(&mut told.held_back).saturating_sub(1);
-            (told.at, told.holds) = (now, true);
-            Some(Notice { fire: Fire { alarm, cleared: false }, held_back })
-        };
-        self.told.values_mut().filter(over).filter_map(notice).collect()
+        let mut notices = Vec::new();
+        for delivery in self.deliveries.values_mut() {
+            if since(delivery.at, now) < self.interval {
+                continue;
+            }
+            let Some(alarm) = delivery.waiting.take() else { continue };
+
+            // The waiting occurrence was counted as suppressed, and is delivered now.
+            debug_assert!(delivery.held_back > 0, "a waiting alarm was not counted");
+            let held_back = std::mem::take(&mut delivery.held_back).saturating_sub(1);
+            delivery.at = now;
+            delivery.is_active = true;
+            notices.push(Notice { fire: Fire { alarm, cleared: false }, held_back });
+        }
+        notices
     }
 
     /// Drops expired entries, then the oldest ones if too many remain.
     fn forget(&mut self, now: Timestamp) {
         let interval = self.interval;
-        self.told
-            .retain(|_, told| told.holds || told.held_back > 0 || since(told.at, now) < interval);
-        while self.told.len() >= MAX_TRACKED_ALARMS {
-            let oldest = self.told.iter().min_by_key(|(_, told)| told.at);
+        self.deliveries.retain(|_, delivery| {
+            delivery.is_active || delivery.held_back > 0 || since(delivery.at, now) < interval
+        });
+
+        while self.deliveries.len() >= MAX_TRACKED_ALARMS {
+            let oldest = self.deliveries.iter().min_by_key(|(_, delivery)| delivery.at);
             let Some(key) = oldest.map(|(key, _)| key.clone()) else { return };
-            self.told.remove(&key);
+            self.deliveries.remove(&key);
         }
     }
 }
@@ -487,13 +503,13 @@ mod tests {
         for n in 0..5000 {
             limit.offer(&fire(&n.to_string(), false), at(n));
         }
-        assert!(limit.told.len() <= MAX_TRACKED_ALARMS);
+        assert!(limit.deliveries.len() <= MAX_TRACKED_ALARMS);
 
         for n in 0..5000 {
             limit.offer(&fire(&n.to_string(), true), at(5000));
         }
         limit.offer(&fire("x", false), at(20_000));
-        assert_eq!(limit.told.len(), 1);
+        assert_eq!(limit.deliveries.len(), 1);
     }
 
     proptest! {

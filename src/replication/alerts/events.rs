@@ -62,7 +62,7 @@ struct Inner {
 #[derive(Default)]
 struct PendingEvents {
     single: Vec<EventRecord>,
-    many: BTreeMap<(EventKind, BackendId), EventGroup>,
+    groups: BTreeMap<(EventKind, BackendId), EventGroup>,
     dropped: u64,
     /// Whether an immediate flush was requested.
     urgent: bool,
@@ -72,6 +72,7 @@ struct PendingEvents {
 struct EventGroup {
     at: Timestamp,
     count: u64,
+    /// The subjects of the first events, up to [`MAX_LISTED_CIDS`].
     first: Vec<Cid>,
     detail: String,
 }
@@ -81,25 +82,26 @@ impl EventGroup {
         let event = |subject: String| {
             EventRecord::new(self.at, kind, subject).backend(backend.as_str()).detail(&*self.detail)
         };
+        debug_assert!(self.first.len() as u64 <= self.count, "a listed event was not counted");
         if self.count as usize <= self.first.len() {
             return self.first.iter().map(|root| event(root.to_string())).collect();
         }
 
         let names: Vec<String> = self.first.iter().map(Cid::to_string).collect();
-        let mut one = event(names.first().cloned().unwrap_or_default());
-        one.count = self.count;
-        let words =
+        let mut coalesced = event(names.first().cloned().unwrap_or_default());
+        coalesced.count = self.count;
+        let prefix =
             if self.detail.is_empty() { String::new() } else { format!("{}; ", self.detail) };
-        one.detail = format!("{words}{} contents: {}, ...", self.count, names.join(", "));
-        vec![one]
+        coalesced.detail = format!("{prefix}{} contents: {}, ...", self.count, names.join(", "));
+        vec![coalesced]
     }
 }
 
 impl PendingEvents {
     fn take(&mut self, now: Timestamp) -> Vec<EventRecord> {
         let mut events = std::mem::take(&mut self.single);
-        for ((kind, backend), many) in std::mem::take(&mut self.many) {
-            events.extend(many.into_events(kind, &backend));
+        for ((kind, backend), group) in std::mem::take(&mut self.groups) {
+            events.extend(group.into_events(kind, &backend));
         }
 
         events.sort_by_key(|event| event.at);
@@ -114,7 +116,7 @@ impl PendingEvents {
     }
 
     fn is_empty(&self) -> bool {
-        self.single.is_empty() && self.many.is_empty() && self.dropped == 0
+        self.single.is_empty() && self.groups.is_empty() && self.dropped == 0
     }
 }
 
@@ -145,7 +147,7 @@ impl Inner {
 
     /// Writes all buffered events. On failure they return to the buffer, up to its limit.
     fn flush(&self) {
-        let _one = self.writing.lock();
+        let _writing = self.writing.lock();
         let events = {
             let mut waiting = self.waiting.lock();
             if waiting.is_empty() {
@@ -173,12 +175,12 @@ impl Inner {
         let mut waiting = self.waiting.lock();
         let later = std::mem::take(&mut waiting.single);
         for event in events.into_iter().chain(later) {
-            let most = if event.severity == Severity::Alarm {
+            let limit = if event.severity == Severity::Alarm {
                 MAX_PENDING_ALARMS
             } else {
                 MAX_PENDING_EVENTS
             };
-            if waiting.single.len() < most {
+            if waiting.single.len() < limit {
                 waiting.single.push(event);
             } else {
                 waiting.dropped += event.count;
@@ -186,8 +188,8 @@ impl Inner {
         }
     }
 
-    fn told(&self, fire: Option<Fire>) {
-        let Some(fire) = fire else { return };
+    /// Reports an alarm's transition in the log and the events, and queues it for the hooks.
+    fn announce(&self, fire: Fire) {
         let Alarm { kind, subject, detail, .. } = &fire.alarm;
         let label = kind.as_str();
         let event = if fire.cleared {
@@ -210,6 +212,7 @@ impl Inner {
 
     fn queue_for_hooks(&self, fire: Fire) {
         let mut fires = self.fires.lock();
+        debug_assert!(fires.len() <= MAX_PENDING_FIRES, "the delivery queue exceeds its limit");
         if fires.len() == MAX_PENDING_FIRES {
             tracing::error!("the alarm delivery queue is full; dropping the oldest entry");
             fires.pop_front();
@@ -228,7 +231,9 @@ impl Inner {
             }
             fire
         };
-        self.told(fire);
+        if let Some(fire) = fire {
+            self.announce(fire);
+        }
     }
 
     /// Persists the active alarms. The caller holds the `alarms` lock, which orders the writes.
@@ -334,7 +339,7 @@ impl Events {
 
         inner.activity.note();
         let mut waiting = inner.waiting.lock();
-        let many = waiting.many.entry((kind, backend.clone())).or_insert_with(|| EventGroup {
+        let group = waiting.groups.entry((kind, backend.clone())).or_insert_with(|| EventGroup {
             at: inner.clock.now(),
             count: 0,
             first: Vec::new(),
@@ -342,9 +347,9 @@ impl Events {
         });
 
         for root in cids {
-            many.count += 1;
-            if many.first.len() < MAX_LISTED_CIDS {
-                many.first.push(*root);
+            group.count += 1;
+            if group.first.len() < MAX_LISTED_CIDS {
+                group.first.push(*root);
             }
         }
     }
@@ -435,9 +440,18 @@ impl Events {
         self.0.as_ref().map(|inner| inner.fires.lock().drain(..).collect()).unwrap_or_default()
     }
 
+    /// Emits an event and raises an alarm because a content's last known good replica, on
+    /// `backend`, was found to be bad.
+    pub fn at_risk(&self, root: &Cid, backend: &BackendId) {
+        let subject = root.to_string();
+        let detail = format!("the copy at {backend} is bad and no good copy is known");
+        self.emit_at(EventKind::ContentAtRisk, backend, &subject, &detail);
+        self.raise(AlarmKind::Corrupt, &subject, &detail);
+    }
+
     /// Returns a collector for the events that arise while a backend's outcomes are recorded.
     pub(crate) fn note<'e>(&'e self, backend: &'e BackendId) -> OutcomeEvents<'e> {
-        OutcomeEvents { events: self, backend, seen: HashMap::new() }
+        OutcomeEvents { events: self, backend, changes: HashMap::new() }
     }
 }
 
@@ -445,7 +459,14 @@ impl Events {
 pub(crate) struct OutcomeEvents<'e> {
     events: &'e Events,
     backend: &'e BackendId,
-    seen: HashMap<Cid, (Option<EventKind>, bool)>,
+    changes: HashMap<Cid, ReplicaChange>,
+}
+
+/// What an outcome has done to the replica of one content.
+struct ReplicaChange {
+    event: Option<EventKind>,
+    /// The replica has turned bad, and it was the last good one.
+    was_last_good_copy: bool,
 }
 
 /// Returns the state of the content's replica on `backend`.
@@ -479,17 +500,18 @@ impl OutcomeEvents<'_> {
         };
 
         let was_good = matches!(before, Some(CopyState::Claimed | CopyState::Verified));
-        let bad = matches!(kind, Some(EventKind::CopyCorrupt | EventKind::CopyLost));
-        let last = bad && was_good && record.refs > 0 && record.good_copies().next().is_none();
-        self.seen.insert(*root, (kind, last));
+        let turned_bad = matches!(kind, Some(EventKind::CopyCorrupt | EventKind::CopyLost));
+        let was_last_good_copy =
+            turned_bad && was_good && record.refs > 0 && record.good_copies().next().is_none();
+        self.changes.insert(*root, ReplicaChange { event: kind, was_last_good_copy });
     }
 
     /// Emits the collected events. Call this after the transaction has committed.
     pub fn emit_outcomes(self, outcomes: &[(Cid, Outcome)]) {
         let mut by_kind: BTreeMap<EventKind, Vec<&Cid>> = BTreeMap::new();
-        for (root, (kind, _)) in &self.seen {
-            if let Some(kind) = kind {
-                by_kind.entry(*kind).or_default().push(root);
+        for (root, change) in &self.changes {
+            if let Some(kind) = change.event {
+                by_kind.entry(kind).or_default().push(root);
             }
         }
 
@@ -503,19 +525,8 @@ impl OutcomeEvents<'_> {
             }
         }
 
-        for (root, _) in self.seen.iter().filter(|(_, (_, last))| *last) {
+        for (root, _) in self.changes.iter().filter(|(_, change)| change.was_last_good_copy) {
             self.events.at_risk(root, self.backend);
         }
-    }
-}
-
-impl Events {
-    /// Emits an event and raises an alarm because a content's last known good replica, on
-    /// `backend`, was found to be bad.
-    pub fn at_risk(&self, root: &Cid, backend: &BackendId) {
-        let subject = root.to_string();
-        let detail = format!("the copy at {backend} is bad and no good copy is known");
-        self.emit_at(EventKind::ContentAtRisk, backend, &subject, &detail);
-        self.raise(AlarmKind::Corrupt, &subject, &detail);
     }
 }

@@ -15,7 +15,7 @@ const MAX_CAUSE_CHARS: usize = 100;
 /// The state and settings that determine the effect of an outage.
 pub(crate) struct OutageContext<'a> {
     pub namespace: &'a Namespace,
-    pub places: &'a Locations,
+    pub locations: &'a Locations,
     /// The volume's policy. Policies of single directories are not considered.
     pub policy: &'a Policy,
     /// How long the copies on an unreachable backend still count.
@@ -43,7 +43,7 @@ impl OutageContext<'_> {
                 && self.reachable_domains(holders).len() == reachable
         };
 
-        let worst = (0..self.places.all.len())
+        let worst = (0..self.locations.all.len())
             .map(|reachable| (reachable, coverage.files(|holders| is_affected(holders, reachable))))
             .find(|(_, files)| *files > 0);
         let Some((reachable, files)) = worst else {
@@ -86,9 +86,14 @@ impl OutageContext<'_> {
 
     fn reachable_domains(&self, holders: &Holders) -> DomainSet {
         let mut domains = DomainSet::default();
-        for number in holders.copies.iter().filter_map(|copy| self.places.number(&copy.id)) {
-            if self.places.all.get(number).is_some_and(|one| one.readable && one.holds_copies()) {
-                domains.insert(self.places.domain(number, self.policy.distinct));
+        for number in holders.copies.iter().filter_map(|copy| self.locations.number(&copy.id)) {
+            if self
+                .locations
+                .all
+                .get(number)
+                .is_some_and(|location| location.readable && location.holds_copies())
+            {
+                domains.insert(self.locations.domain(number, self.policy.distinct));
             }
         }
         domains
@@ -97,7 +102,7 @@ impl OutageContext<'_> {
     /// Returns whether a failure domain without a reachable copy could accept one.
     fn has_spare(&self, holders: &Holders) -> bool {
         let held = self.reachable_domains(holders);
-        self.places.reachable(&held, 0, self.policy) > held.len()
+        self.locations.reachable(&held, 0, self.policy) > held.len()
     }
 }
 

@@ -28,20 +28,20 @@ impl Machine {
             return Ok(DeletionCheck::Wanted);
         }
 
-        let mut found = DeletionCheck::Gone;
-        let held =
+        let mut check = DeletionCheck::Gone;
+        let is_held =
             |copy: &&mut CopyRecord| copy.backend == *id && copy.state != CopyState::Released;
         self.namespace.update_contents(&[*root], &mut |_, record, _| {
-            found = if record.refs > 0 { DeletionCheck::Wanted } else { DeletionCheck::Gone };
-            if found == DeletionCheck::Gone
-                && let Some(copy) = record.copies.iter_mut().find(held)
+            check = if record.refs > 0 { DeletionCheck::Wanted } else { DeletionCheck::Gone };
+            if check == DeletionCheck::Gone
+                && let Some(copy) = record.copies.iter_mut().find(is_held)
             {
                 copy.state = CopyState::Released;
-                found = DeletionCheck::Changed;
+                check = DeletionCheck::Changed;
             }
         })?;
 
-        Ok(found)
+        Ok(check)
     }
 
     /// Removes the records of released replicas whose blocks have been deleted from `id`.
@@ -49,9 +49,10 @@ impl Machine {
     /// # Errors
     /// Fails on a metadata error; the records remain and are found again later.
     pub fn deleted(&self, roots: &[Cid], id: &BackendId) -> Result<(), MetadataError> {
-        let gone = |copy: &CopyRecord| copy.backend == *id && copy.state == CopyState::Released;
+        let is_deleted =
+            |copy: &CopyRecord| copy.backend == *id && copy.state == CopyState::Released;
         self.namespace.update_contents(roots, &mut |_, record, _| {
-            record.copies.retain(|copy| !gone(copy));
+            record.copies.retain(|copy| !is_deleted(copy));
         })
     }
 }

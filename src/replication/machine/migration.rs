@@ -4,18 +4,19 @@
 //! is left. The planner schedules the uploads, verifications and releases.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::migration_job::{FillLevel, MigrationJob, MoveReport};
-use super::planning::locations::{Locations, Standing};
+use super::planning::locations::{DomainSet, Locations, Standing};
 use super::planning::migration_set::{Moves, WINDOW};
 use super::planning::migration_stage::Stage;
 use super::planning::planner::{Content, Moment};
 use super::state::Machine;
 use super::time::since;
 use crate::metadata::{ContentRecord, MetadataError, MoveKind, MoveRecord, PinState};
-use crate::types::{BackendId, Cid};
+use crate::types::{BackendId, Cid, Timestamp};
 
 /// Contents per metadata page.
 const PAGE: usize = 1024;
@@ -28,43 +29,55 @@ const MAX_FINISHED: usize = 16;
 /// A backend is overfull if it exceeds its fair share by this percentage of its capacity.
 const IMBALANCE_PERCENT: u64 = 5;
 
+/// The bytes of replicas on a backend, and the capacity that is available to the volume there.
+struct Fill<'l> {
+    id: &'l BackendId,
+    stored: u128,
+    capacity: u128,
+}
+
 /// Returns the excess or deficit of each backend in an unbalanced tier. Fair shares are
 /// proportional to capacity.
-fn levels(places: &Locations, held: &BTreeMap<BackendId, (u64, u64)>) -> Vec<FillLevel> {
-    let mut tiers: BTreeMap<Option<&str>, Vec<(&BackendId, u128, u128)>> = BTreeMap::new();
-    for place in &places.all {
-        if place.id.is_local() || !place.available || place.draining || !place.durable {
+fn fill_levels(locations: &Locations, held: &BTreeMap<BackendId, (u64, u64)>) -> Vec<FillLevel> {
+    let mut tiers: BTreeMap<Option<&str>, Vec<Fill<'_>>> = BTreeMap::new();
+    for backend in &locations.all {
+        if backend.id.is_local() || !backend.available || backend.draining || !backend.durable {
             continue;
         }
-        let ours = held.get(&place.id).map_or(0, |(_, bytes)| *bytes);
-        if let Some(room) = place.room.filter(|room| *room > 0) {
-            let of_tier = tiers.entry(place.settings.tier.as_deref()).or_default();
-            of_tier.push((&place.id, ours.into(), room.into()));
+        let stored = held.get(&backend.id).map_or(0, |(_, bytes)| *bytes);
+        if let Some(capacity) = backend.room.filter(|capacity| *capacity > 0) {
+            let fill = Fill { id: &backend.id, stored: stored.into(), capacity: capacity.into() };
+            tiers.entry(backend.settings.tier.as_deref()).or_default().push(fill);
         }
     }
 
     let mut levels = Vec::new();
-    for of_tier in tiers.into_values() {
-        let ours: u128 = of_tier.iter().map(|(_, ours, _)| ours).sum();
-        let room: u128 = of_tier.iter().map(|(.., room)| room).sum();
-        let share = |of: u128| of.saturating_mul(ours) / room.max(1);
-        let margin = |of: u128| of.saturating_mul(IMBALANCE_PERCENT.into()) / 100;
-        let uneven = of_tier.iter().any(|(_, ours, room)| *ours > share(*room) + margin(*room));
-        if !uneven {
+    for tier in tiers.into_values() {
+        let total_stored: u128 = tier.iter().map(|fill| fill.stored).sum();
+        let total_capacity: u128 = tier.iter().map(|fill| fill.capacity).sum();
+        let share =
+            |fill: &Fill<'_>| fill.capacity.saturating_mul(total_stored) / total_capacity.max(1);
+        let margin = |fill: &Fill<'_>| fill.capacity.saturating_mul(IMBALANCE_PERCENT.into()) / 100;
+        if tier.iter().all(|fill| fill.stored <= share(fill) + margin(fill)) {
             continue;
         }
 
-        for (id, ours, room) in of_tier {
-            let bytes = |n: u128| u64::try_from(n).unwrap_or(u64::MAX);
+        let saturated = |bytes: u128| u64::try_from(bytes).unwrap_or(u64::MAX);
+        for fill in &tier {
             levels.push(FillLevel {
-                id: id.clone(),
-                excess: bytes(ours.saturating_sub(share(room))),
-                deficit: bytes(share(room).saturating_sub(ours)),
+                id: fill.id.clone(),
+                excess: saturated(fill.stored.saturating_sub(share(fill))),
+                deficit: saturated(share(fill).saturating_sub(fill.stored)),
             });
         }
     }
 
     levels
+}
+
+/// Returns whether a job has stalled so recently that it should not scan again yet.
+fn is_pausing(job: &MigrationJob, now: Timestamp) -> bool {
+    job.stalled_at.is_some_and(|stalled| stalled <= now && since(stalled, now) < RETRY_PAUSE)
 }
 
 impl Machine {
@@ -85,15 +98,17 @@ impl Machine {
     fn new_job(&self, record: MoveRecord) -> MigrationJob {
         let mut job = MigrationJob::new(record);
         if let (MoveKind::Replace, Some(from)) = (job.record.kind, &job.record.from) {
-            let held = self.namespace.stats().backends.get(from).copied();
-            (job.last.contents, job.last.bytes) = held.unwrap_or_default();
+            let (contents, bytes) =
+                self.namespace.stats().backends.get(from).copied().unwrap_or_default();
+            job.last_report = MoveReport { contents, bytes, ..MoveReport::default() };
         }
         job
     }
 
     fn set_pairs(&self, migrations: &BTreeMap<u32, MigrationJob>) {
-        let whole = migrations.values().filter(|one| one.record.below.is_none());
-        let pairs = whole.filter_map(|one| one.record.from.clone().zip(one.record.to.clone()));
+        let volume_wide = migrations.values().filter(|job| job.record.below.is_none());
+        let pairs =
+            volume_wide.filter_map(|job| job.record.from.clone().zip(job.record.to.clone()));
         self.backend_table.write().change_moves(|moves| moves.set_pairs(pairs.collect()));
     }
 
@@ -101,7 +116,10 @@ impl Machine {
     #[must_use]
     pub fn moves(&self) -> Vec<(u32, MoveRecord, MoveReport)> {
         let migrations = self.migrations.lock();
-        migrations.iter().map(|(n, one)| (*n, one.record.clone(), one.last.clone())).collect()
+        migrations
+            .iter()
+            .map(|(number, job)| (*number, job.record.clone(), job.last_report.clone()))
+            .collect()
     }
 
     /// Returns the record and final report of a recently finished job.
@@ -140,7 +158,7 @@ impl Machine {
         self.set_pairs(&migrations);
         {
             let mut kept = self.ended.lock();
-            kept.insert(number, (ended.record.clone(), ended.last.clone()));
+            kept.insert(number, (ended.record.clone(), ended.last_report.clone()));
             while kept.len() > MAX_FINISHED {
                 kept.pop_first();
             }
@@ -151,9 +169,11 @@ impl Machine {
         }
 
         let dropped: Vec<Cid> = self.backend_table.read().moves().contents().copied().collect();
-        self.backend_table
-            .write()
-            .change_moves(|moves| dropped.iter().for_each(|root| moves.drop(root)));
+        self.backend_table.write().change_moves(|moves| {
+            for root in &dropped {
+                moves.drop(root);
+            }
+        });
         drop(migrations);
         self.settle_all(&dropped)
     }
@@ -163,15 +183,15 @@ impl Machine {
     /// # Errors
     /// Fails if the metadata cannot be read.
     pub fn survey_move(&self, record: &MoveRecord) -> Result<MoveReport, MetadataError> {
-        let places = self.locations();
-        let mut one = MigrationJob::new(record.clone());
-        let moment = self.moment(&places);
-        one.levels = levels(&places, &self.namespace.stats().backends);
+        let locations = self.locations();
+        let mut job = MigrationJob::new(record.clone());
+        let moment = self.moment(&locations);
+        job.levels = fill_levels(&locations, &self.namespace.stats().backends);
         self.visit_contents(record, &mut None, usize::MAX, &mut |root, content| {
-            self.consider(&mut one, root, content, &moment);
+            self.consider(&mut job, root, content, &moment);
             true
         })?;
-        Ok(one.now)
+        Ok(job.scan_report)
     }
 
     /// Advances each job by one step, replacing finished contents in the window with new ones.
@@ -183,20 +203,20 @@ impl Machine {
         let numbers: Vec<u32> = self.migrations.lock().keys().copied().collect();
         let mut reports = Vec::new();
         for number in numbers {
-            let Some(mut one) = self.migrations.lock().get(&number).cloned() else { continue };
-            let before = one.record.clone();
-            match one.record.kind {
-                MoveKind::Replace => self.replace_some(&mut one)?,
-                MoveKind::Migrate | MoveKind::Rebalance => self.fill(&mut one)?,
+            let Some(mut job) = self.migrations.lock().get(&number).cloned() else { continue };
+            let before = job.record.clone();
+            match job.record.kind {
+                MoveKind::Replace => self.check_replacement(&mut job)?,
+                MoveKind::Migrate | MoveKind::Rebalance => self.refill_window(&mut job)?,
             }
 
-            reports.push((number, one.record.clone(), one.last.clone()));
+            reports.push((number, job.record.clone(), job.last_report.clone()));
             let mut migrations = self.migrations.lock();
             let Some(known) = migrations.get_mut(&number) else { continue };
-            if before != one.record {
-                self.namespace.set_move(number, Some(&one.record))?;
+            if before != job.record {
+                self.namespace.set_move(number, Some(&job.record))?;
             }
-            *known = one;
+            *known = job;
         }
 
         Ok(reports)
@@ -213,8 +233,8 @@ impl Machine {
     ) -> Result<bool, MetadataError> {
         if let Some(top) = record.below {
             let mut failure = None;
-            let whole = self.namespace.each_file(top, &mut |_, root| {
-                let go_on = match self.namespace.content(root) {
+            let is_complete = self.namespace.each_file(top, &mut |_, root| {
+                let continues = match self.namespace.content(root) {
                     Ok(Some(content)) => visit(root, &content),
                     Ok(None) => true,
                     Err(error) => {
@@ -223,13 +243,16 @@ impl Machine {
                     }
                 };
 
-                if go_on && !self.is_stopped() {
-                    std::ops::ControlFlow::Continue(())
+                if continues && !self.is_stopped() {
+                    ControlFlow::Continue(())
                 } else {
-                    std::ops::ControlFlow::Break(())
+                    ControlFlow::Break(())
                 }
             })?;
-            return failure.map_or(Ok(whole), Err);
+            return match failure {
+                Some(error) => Err(error),
+                None => Ok(is_complete),
+            };
         }
 
         for _ in 0..pages {
@@ -257,84 +280,90 @@ impl Machine {
     /// Returns the source and destination if the content should move now, and updates the report.
     fn consider(
         &self,
-        one: &mut MigrationJob,
+        job: &mut MigrationJob,
         root: &Cid,
         record: &ContentRecord,
         moment: &Moment<'_>,
     ) -> Option<(BackendId, BackendId)> {
         let policy = self.policy_of(record);
         let content = Content { root, record, policy: &policy };
-        let (way, stage) = match (&one.record.from, &one.record.to) {
+        let (route, stage) = match (&job.record.from, &job.record.to) {
             (Some(from), Some(to)) => ((from.clone(), to.clone()), content.stage(from, to, moment)),
-            _ => balance(&mut one.levels, &content, moment)?,
+            _ => balance(&mut job.levels, &content, moment)?,
         };
 
         match stage {
             Stage::Done => return None,
-            Stage::Stays(why) => {
-                *one.now.stays.entry(why).or_default() += 1;
+            Stage::Stays(reason) => {
+                *job.scan_report.stays.entry(reason).or_default() += 1;
                 return None;
             }
-            Stage::Waits(why) => {
-                *one.now.waits.entry(why).or_default() += 1;
+            Stage::Waits(reason) => {
+                *job.scan_report.waits.entry(reason).or_default() += 1;
                 return None;
             }
             Stage::Send | Stage::Leave => {}
         }
 
-        one.now.contents += 1;
-        one.now.bytes = one.now.bytes.saturating_add(record.size);
-        Some(way)
+        job.scan_report.contents += 1;
+        job.scan_report.bytes = job.scan_report.bytes.saturating_add(record.size);
+        Some(route)
     }
 
-    fn fill(&self, one: &mut MigrationJob) -> Result<(), MetadataError> {
-        let places = self.locations();
-        let moment = self.moment(&places);
-        let mut moves = Moves::clone(&places.moves);
-        let mut changed = self.prune(one, &mut moves, &moment)?;
+    /// Advances a migration or a rebalancing: drops the finished contents from the window, and
+    /// continues the scan for new ones.
+    fn refill_window(&self, job: &mut MigrationJob) -> Result<(), MetadataError> {
+        debug_assert!(job.record.kind != MoveKind::Replace, "a replacement has no window");
+        let locations = self.locations();
+        let moment = self.moment(&locations);
+        let mut moves = Moves::clone(&locations.moves);
+        let mut changed = self.prune(job, &mut moves, &moment)?;
+
         let now = self.clock.now();
-        let rests = one.stalled_at.is_some_and(|at| at <= now && since(at, now) < RETRY_PAUSE);
-        if !one.running && moves.is_empty() && !rests {
-            one.running = true;
-            (one.after, one.added, one.now) = (None, 0, MoveReport::default());
-            one.levels = levels(&places, &self.namespace.stats().backends);
+        if !job.running && moves.is_empty() && !is_pausing(job, now) {
+            job.running = true;
+            job.after = None;
+            job.added = 0;
+            job.scan_report = MoveReport::default();
+            job.levels = fill_levels(&locations, &self.namespace.stats().backends);
         }
 
-        if one.running && moves.len() < WINDOW / 2 {
-            let mut after = one.after;
+        if job.running && moves.len() < WINDOW / 2 {
+            let mut after = job.after;
             let mut added = Vec::new();
-            let record = one.record.clone();
-            let whole = self.visit_contents(&record, &mut after, PAGES, &mut |root, content| {
-                if moves.of(root).is_some() {
-                    return true;
-                }
+            let record = job.record.clone();
+            let is_complete =
+                self.visit_contents(&record, &mut after, PAGES, &mut |root, content| {
+                    if moves.of(root).is_some() {
+                        return true;
+                    }
 
-                let Some((from, to)) = self.consider(one, root, content, &moment) else {
-                    return true;
-                };
-                if !moves.add(*root, &from, &to) {
-                    return false;
-                }
-                added.push(*root);
-                true
-            })?;
+                    let Some((from, to)) = self.consider(job, root, content, &moment) else {
+                        return true;
+                    };
+                    if !moves.add(*root, &from, &to) {
+                        return false;
+                    }
+                    added.push(*root);
+                    true
+                })?;
 
-            one.after = after;
-            one.added += added.len() as u64;
+            job.after = after;
+            job.added += added.len() as u64;
             changed.extend(added);
 
             // A tree walk cannot resume; it restarts from the top.
-            if whole || record.below.is_some() {
-                one.running = false;
-                let idle = one.now.waits.is_empty() && whole;
-                one.now.finished = one.added == 0 && moves.is_empty() && idle;
-                one.stalled_at = (one.added == 0).then_some(now);
+            if is_complete || record.below.is_some() {
+                job.running = false;
+                let idle = job.scan_report.waits.is_empty() && is_complete;
+                job.scan_report.finished = job.added == 0 && moves.is_empty() && idle;
+                job.stalled_at = (job.added == 0).then_some(now);
             }
-            one.last = one.now.clone();
+            job.last_report = job.scan_report.clone();
         }
 
         if !changed.is_empty() {
-            self.backend_table.write().change_moves(|kept| *kept = moves);
+            self.backend_table.write().change_moves(|current| *current = moves);
             self.settle_all(&changed)?;
             self.queues.lock().request_scan(false);
         }
@@ -344,7 +373,7 @@ impl Machine {
     /// Removes finished and unmovable contents from the window, and returns them.
     fn prune(
         &self,
-        one: &mut MigrationJob,
+        job: &mut MigrationJob,
         moves: &mut Moves,
         moment: &Moment<'_>,
     ) -> Result<Vec<Cid>, MetadataError> {
@@ -361,8 +390,8 @@ impl Machine {
             match (stage, record) {
                 (Some(Stage::Send | Stage::Leave), _) => continue,
                 (Some(Stage::Done), Some(record)) => {
-                    one.record.contents += 1;
-                    one.record.bytes = one.record.bytes.saturating_add(record.size);
+                    job.record.contents += 1;
+                    job.record.bytes = job.record.bytes.saturating_add(record.size);
                 }
                 _ => {}
             }
@@ -376,43 +405,42 @@ impl Machine {
 
     /// Checks whether a replaced backend can be removed: it is empty, or it is presumed lost and
     /// other locations hold all of its contents.
-    fn replace_some(&self, one: &mut MigrationJob) -> Result<(), MetadataError> {
-        let Some(from) = one.record.from.clone() else { return Ok(()) };
-        let places = self.locations();
+    fn check_replacement(&self, job: &mut MigrationJob) -> Result<(), MetadataError> {
+        let Some(from) = job.record.from.clone() else { return Ok(()) };
+        let locations = self.locations();
         let (copies, bytes) =
             self.namespace.stats().backends.get(&from).copied().unwrap_or_default();
         let mut report = MoveReport { contents: copies, bytes, ..MoveReport::default() };
         report.finished = copies == 0;
 
-        let source_lost = places.get(&from).is_none_or(|place| place.given_up);
+        let source_lost = locations.get(&from).is_none_or(|backend| backend.given_up);
         let now = self.clock.now();
-        let rests = one.stalled_at.is_some_and(|at| at <= now && since(at, now) < RETRY_PAUSE);
-        if copies > 0 && source_lost && rests {
-            return Ok(());
-        }
-
         if copies > 0 && source_lost {
-            one.stalled_at = Some(now);
-            (report.contents, report.bytes) = self.count_dependent_on(&from, &places)?;
+            if is_pausing(job, now) {
+                return Ok(());
+            }
+
+            job.stalled_at = Some(now);
+            (report.contents, report.bytes) = self.count_dependent_on(&from, &locations)?;
             report.finished = report.contents == 0;
             if !report.finished {
                 report.waits.insert("others do not have enough proven copies yet", report.contents);
             }
         }
 
-        one.record.contents += one.last.contents.saturating_sub(report.contents);
-        one.record.bytes =
-            one.record.bytes.saturating_add(one.last.bytes.saturating_sub(report.bytes));
-        one.last = report;
+        job.record.contents += job.last_report.contents.saturating_sub(report.contents);
+        job.record.bytes =
+            job.record.bytes.saturating_add(job.last_report.bytes.saturating_sub(report.bytes));
+        job.last_report = report;
         Ok(())
     }
 
-    /// Returns the count and bytes of the contents with a replica on `gone` that would have too few
+    /// Returns the count and bytes of the contents with a replica on `lost` that would have too few
     /// verified replicas without it.
     fn count_dependent_on(
         &self,
-        gone: &BackendId,
-        places: &Locations,
+        lost: &BackendId,
+        locations: &Locations,
     ) -> Result<(u64, u64), MetadataError> {
         let mut contents = 0;
         let mut bytes = 0;
@@ -422,22 +450,22 @@ impl Machine {
             let Some((last, _)) = page.last() else { return Ok((contents, bytes)) };
             after = Some(*last);
             for (_, record) in page.iter().filter(|(_, record)| record.refs > 0) {
-                if !record.good_copies().any(|copy| copy.backend == *gone) {
+                if !record.good_copies().any(|copy| copy.backend == *lost) {
                     continue;
                 }
 
                 let policy = self.policy_of(record);
-                let mut proven = super::planning::locations::DomainSet::default();
-                for copy in record.copies.iter().filter(|copy| copy.backend != *gone) {
-                    if let Some((number, Standing::Good)) = places.standing(copy)
+                let mut verified = DomainSet::default();
+                for copy in record.copies.iter().filter(|copy| copy.backend != *lost) {
+                    if let Some((number, Standing::Good)) = locations.standing(copy)
                         && copy.is_proven()
                     {
-                        proven.insert(places.domain(number, policy.distinct));
+                        verified.insert(locations.domain(number, policy.distinct));
                     }
                 }
 
-                let possible = places.configured(&proven, &policy);
-                if proven.len() < usize::from(policy.target).min(possible)
+                let possible = locations.configured(&verified, &policy);
+                if verified.len() < usize::from(policy.target).min(possible)
                     || record.pin == PinState::BelowMin
                 {
                     contents += 1;
@@ -450,6 +478,16 @@ impl Machine {
             }
         }
     }
+
+    /// Returns whether a migration job may move replicas from or to `id`.
+    #[must_use]
+    pub fn is_moving(&self, id: &BackendId) -> bool {
+        self.migrations.lock().values().any(|job| {
+            job.record.kind == MoveKind::Rebalance
+                || job.record.from.as_ref() == Some(id)
+                || job.record.to.as_ref() == Some(id)
+        })
+    }
 }
 
 /// Chooses an overfull source and an underfull destination for a content.
@@ -461,44 +499,35 @@ fn balance(
     let bytes = content.record.size;
     let held = |id: &BackendId| content.record.good_copies().any(|copy| copy.backend == *id);
     let tier = |id: &BackendId| moment.places.get(id)?.settings.tier.clone();
-    let from = levels.iter().position(|one| one.excess >= bytes.max(1) && held(&one.id))?;
-    let mut to: Vec<usize> = (0..levels.len()).filter(|n| levels[*n].deficit >= bytes).collect();
+    let from = levels.iter().position(|level| level.excess >= bytes.max(1) && held(&level.id))?;
+    let mut destinations: Vec<usize> =
+        (0..levels.len()).filter(|index| levels[*index].deficit >= bytes).collect();
     // Prefer a destination that already has a replica, which needs no upload.
-    to.sort_by_key(|n| (!held(&levels[*n].id), std::cmp::Reverse(levels[*n].deficit)));
+    destinations.sort_by_key(|index| {
+        (!held(&levels[*index].id), std::cmp::Reverse(levels[*index].deficit))
+    });
 
-    for number in to {
+    for to in destinations {
         let source = &levels[from].id;
-        let sink = &levels[number].id;
-        if tier(source) != tier(sink) {
+        let destination = &levels[to].id;
+        if tier(source) != tier(destination) {
             continue;
         }
 
-        let way = (source.clone(), sink.clone());
-        match content.stage(source, sink, moment) {
+        let route = (source.clone(), destination.clone());
+        match content.stage(source, destination, moment) {
             stage @ (Stage::Send | Stage::Leave) => {
                 levels[from].excess -= bytes;
                 if stage == Stage::Send {
-                    levels[number].deficit -= bytes;
+                    levels[to].deficit -= bytes;
                 }
-                return Some((way, stage));
+                return Some((route, stage));
             }
             Stage::Done | Stage::Stays(_) | Stage::Waits(_) => {}
         }
     }
 
     None
-}
-
-impl Machine {
-    /// Returns whether a migration job may move replicas from or to `id`.
-    #[must_use]
-    pub fn is_moving(&self, id: &BackendId) -> bool {
-        self.migrations.lock().values().any(|one| {
-            one.record.kind == MoveKind::Rebalance
-                || one.record.from.as_ref() == Some(id)
-                || one.record.to.as_ref() == Some(id)
-        })
-    }
 }
 
 impl super::backend::table::BackendTable {

@@ -26,11 +26,17 @@ pub(super) struct MigrationJob {
     pub(super) record: MoveRecord,
     /// Cursor of the running scan over all contents.
     pub(super) after: Option<Cid>,
+    /// Whether a scan is in progress.
     pub(super) running: bool,
+    /// The number of contents that this scan has admitted to the window.
     pub(super) added: u64,
-    pub(super) now: MoveReport,
-    pub(super) last: MoveReport,
+    /// The report that this scan is building.
+    pub(super) scan_report: MoveReport,
+    /// The report that callers see.
+    pub(super) last_report: MoveReport,
+    /// When a scan last found nothing that it could move.
     pub(super) stalled_at: Option<Timestamp>,
+    /// What a rebalancing scan may still move from or to each backend.
     pub(super) levels: Vec<FillLevel>,
 }
 
@@ -41,8 +47,8 @@ impl MigrationJob {
             after: None,
             running: false,
             added: 0,
-            now: MoveReport::default(),
-            last: MoveReport::default(),
+            scan_report: MoveReport::default(),
+            last_report: MoveReport::default(),
             stalled_at: None,
             levels: Vec::new(),
         }

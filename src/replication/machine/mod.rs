@@ -7,8 +7,9 @@
 //! numbers from a seed.
 //!
 //! Locking: other locks may be taken while holding `stepping`, `migrations`, `recording` or
-//! `saving`. The rest are meant to be held alone: `ended`, `backend_table`, `queues`, `sweep`,
-//! `verifications`, `random`, `asked`, `samples`, `watched` and `options`.
+//! `saving`. Three of the rest nest, in the order `asked`, `queues`, `watched`. `options` may be read
+//! while `sweep` or `verifications` is held. No lock is taken while holding `ended`,
+//! `backend_table`, `random` or `samples`, apart from the table's own cache.
 
 pub(super) mod backend;
 mod deletion;

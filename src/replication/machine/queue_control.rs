@@ -22,12 +22,12 @@ impl Machine {
     /// Applies changed pause flags. Tasks for paused backends are replanned, and work for resumed
     /// backends becomes due.
     pub fn pauses_changed(&self) {
-        let places = self.locations();
+        let locations = self.locations();
         let mut queues = self.queues.lock();
-        for place in &places.all {
-            queues.pause(&place.id, place.paused);
-            if place.paused {
-                queues.empty(&place.id);
+        for location in &locations.all {
+            queues.pause(&location.id, location.paused);
+            if location.paused {
+                queues.empty(&location.id);
             }
         }
         queues.request_scan(true);
@@ -39,10 +39,10 @@ impl Machine {
     /// # Errors
     /// Fails if the metadata cannot be updated.
     pub fn retry(&self, roots: &[Cid]) -> Result<(), MetadataError> {
-        let places = self.locations();
-        let moment = self.moment(&places);
+        let locations = self.locations();
+        let moment = self.moment(&locations);
         {
-            let _one = self.recording.lock();
+            let _recording = self.recording.lock();
             self.namespace.update_contents(roots, &mut |root, record, row| {
                 if let Some(row) = row {
                     if std::mem::take(&mut row.cancelled) {
@@ -66,13 +66,13 @@ impl Machine {
     pub fn retry_page(
         &self,
         after: Option<&Cid>,
-        most: usize,
+        limit: usize,
     ) -> Result<(u64, Option<Cid>), MetadataError> {
-        let page = self.namespace.queue_page(after, most)?;
+        let page = self.namespace.queue_page(after, limit)?;
         let last = page.last().map(|(root, _)| *root);
         // The following scan overrides retry delays, so only cancelled rows need a write.
-        let of_cancelled = page.iter().filter(|(_, row)| row.cancelled);
-        let roots: Vec<Cid> = of_cancelled.map(|(root, _)| *root).collect();
+        let cancelled = page.iter().filter(|(_, row)| row.cancelled);
+        let roots: Vec<Cid> = cancelled.map(|(root, _)| *root).collect();
         self.retry(&roots)?;
         Ok((page.len() as u64, last))
     }
@@ -86,11 +86,12 @@ impl Machine {
         let until = plus(self.clock.now(), CANCEL_DURATION);
         let mut cancelled = false;
         {
-            let _one = self.recording.lock();
+            let _recording = self.recording.lock();
             self.namespace.update_contents(&[*root], &mut |_, _, row| {
                 cancelled = row.is_some();
                 if let Some(row) = row {
-                    (row.cancelled, row.not_before) = (true, until);
+                    row.cancelled = true;
+                    row.not_before = until;
                     row.last_error = CANCELLED.into();
                 }
             })?;
@@ -110,11 +111,12 @@ impl Machine {
         &self,
         ids: &[BackendId],
         job: Job,
-        (root, record): (&Cid, &ContentRecord),
+        content: (&Cid, &ContentRecord),
         watch: bool,
     ) -> bool {
-        let places = self.locations();
-        if ids.iter().any(|id| places.get(id).is_none_or(|place| place.paused)) {
+        let (root, record) = content;
+        let locations = self.locations();
+        if ids.iter().any(|id| locations.get(id).is_none_or(|location| location.paused)) {
             return false;
         }
 
@@ -126,11 +128,11 @@ impl Machine {
         }
 
         queues.assign(Risk::of(record, None), &tasks);
-        let taken = queues.in_hand(root) > 0;
-        if taken && watch {
+        let is_queued = queues.in_hand(root) > 0;
+        if is_queued && watch {
             self.watched.lock().insert(*root, Vec::new());
         }
-        taken
+        is_queued
     }
 
     /// Returns the latest outcome at each location for a watched content.
@@ -152,11 +154,11 @@ impl Machine {
         }
 
         for (root, outcome) in outcomes {
-            let Some(seen) = watched.get_mut(root) else { continue };
-            match seen.iter_mut().find(|(place, _)| place == id) {
+            let Some(latest) = watched.get_mut(root) else { continue };
+            match latest.iter_mut().find(|(backend, _)| backend == id) {
                 Some((_, Outcome::Bad(_))) => {}
                 Some((_, before)) => before.clone_from(outcome),
-                None => seen.push((id.clone(), outcome.clone())),
+                None => latest.push((id.clone(), outcome.clone())),
             }
         }
     }
@@ -164,8 +166,8 @@ impl Machine {
     /// Returns whether the planner has no job to run for the content now.
     #[must_use]
     pub fn is_stuck(&self, root: &Cid, record: &ContentRecord) -> bool {
-        let places = self.locations();
-        !matches!(self.plan(root, record, &self.moment(&places)).plan, Plan::Act(_))
+        let locations = self.locations();
+        !matches!(self.plan(root, record, &self.moment(&locations)).plan, Plan::Act(_))
     }
 
     /// Returns whether the content is awaiting planning, queued or running.

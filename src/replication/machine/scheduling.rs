@@ -35,12 +35,61 @@ pub(crate) struct Attempt<'t> {
     /// Whether to back off before retrying at this location.
     pause: bool,
     /// Whether the replica was verified successfully.
-    proven: bool,
+    verified: bool,
+}
+
+impl<'t> Attempt<'t> {
+    /// `before` is the replica's previous state. `refused` says that the outcome is a release which
+    /// was not applied.
+    fn new(id: &'t BackendId, outcome: &Outcome, before: Option<CopyState>, refused: bool) -> Self {
+        let error = match outcome {
+            Outcome::Failed(reason) => Some(format!("{id}: {reason}")),
+            Outcome::Bad(_) => Some(format!("{id}: the copy failed verification")),
+            Outcome::Released(_) if refused => {
+                Some(format!("{id}: the copy was kept because too few others could be confirmed"))
+            }
+            Outcome::Stored(..)
+            | Outcome::Verified(_)
+            | Outcome::Audited
+            | Outcome::Released(_) => None,
+        };
+
+        // Recheck a replica that is still bad with increasing backoff.
+        let still_bad = matches!(outcome, Outcome::Bad(_))
+            && matches!(before, Some(CopyState::Corrupt | CopyState::Lost));
+        let pause = refused || still_bad || matches!(outcome, Outcome::Failed(_));
+        Self { id, error, pause, verified: matches!(outcome, Outcome::Verified(_)) }
+    }
+}
+
+/// Returns whether a replica counts, and was verified in full less than `max_age` ago.
+fn is_recently_verified(copy: &CopyRecord, max_age: Duration, moment: &Moment<'_>) -> bool {
+    matches!(moment.places.standing(copy), Some((_, Standing::Good)))
+        && copy.is_proven()
+        && apart(copy.at, moment.now) < max_age
 }
 
 /// Returns whether the row's cancellation is in effect. Setting the clock back also ends it.
 pub(super) fn is_cancelled(row: &QueueRecord, now: Timestamp) -> bool {
     row.cancelled && row.not_before > now && since(now, row.not_before) <= CANCEL_DURATION
+}
+
+/// Adds a record of the failures on `id` to a queue row, and returns its index. In a full row, it
+/// displaces the record whose backoff ends first.
+fn add_try_record(row: &mut QueueRecord, id: &BackendId, now: Timestamp) -> usize {
+    if row.tries.len() >= QueueRecord::TRIES
+        && let Some(first) = (0..row.tries.len()).min_by_key(|index| row.tries[*index].not_before)
+    {
+        row.tries.remove(first);
+    }
+
+    row.tries.push(TryRecord {
+        backend: id.clone(),
+        attempts: 0,
+        not_before: now,
+        error: String::new(),
+    });
+    row.tries.len() - 1
 }
 
 impl Machine {
@@ -91,10 +140,10 @@ impl Machine {
             return Ok(());
         }
 
-        let places = self.locations();
+        let locations = self.locations();
         let mut settled = Vec::new();
         for root in roots {
-            if !self.plan_one(root, &places, false)? {
+            if !self.plan_one(root, &locations, false)? {
                 settled.push(*root);
             }
         }
@@ -105,7 +154,12 @@ impl Machine {
     ///
     /// Backends in retry backoff are skipped unless `hurry` is set. A content requested through
     /// `ask_for` ignores the backoff and has its aged replicas audited.
-    fn plan_one(&self, root: &Cid, places: &Locations, hurry: bool) -> Result<bool, MetadataError> {
+    fn plan_one(
+        &self,
+        root: &Cid,
+        locations: &Locations,
+        hurry: bool,
+    ) -> Result<bool, MetadataError> {
         let Some(record) = self.namespace.content(root)? else { return Ok(true) };
         if record.refs == 0 {
             return Ok(true);
@@ -116,45 +170,48 @@ impl Machine {
             return Ok(true);
         }
 
-        let moment = self.moment(places);
+        let moment = self.moment(locations);
         let plan = self.plan(root, &record, &moment).plan;
-        Ok(self.enqueue_planned(root, (&record, row.as_ref()), plan, (places, &moment), hurry))
+        Ok(self.enqueue_planned(root, &record, row.as_ref(), plan, &moment, hurry))
     }
 
     /// Like `plan_one`, for a content already planned from these rows.
     fn enqueue_planned(
         &self,
         root: &Cid,
-        (record, row): (&ContentRecord, Option<&QueueRecord>),
+        record: &ContentRecord,
+        row: Option<&QueueRecord>,
         plan: Plan,
-        (places, moment): (&Locations, &Moment<'_>),
+        moment: &Moment<'_>,
         hurry: bool,
     ) -> bool {
-        let (mut jobs, planned) = match plan {
+        let (mut jobs, has_jobs) = match plan {
             Plan::Act(jobs) => (jobs, true),
             Plan::Satisfied | Plan::Stuck(_) => (Vec::new(), false),
         };
-        let asked = self.is_asked_for(root);
-        if let Some(row) = row.filter(|_| !hurry && !asked)
-            && let Some(later) = self.withhold(&mut jobs, row, moment.now)
+        let is_requested = self.take_request(root);
+        if !hurry
+            && !is_requested
+            && let Some(row) = row
+            && let Some(retry_at) = self.withhold(&mut jobs, row, moment.now)
         {
-            self.queues.lock().due_at(later);
+            self.queues.lock().due_at(retry_at);
         }
 
-        if asked {
+        if is_requested {
             let policy = self.policy_of(record);
             let content = Content { root, record, policy: &policy };
             for id in content.aged(self.options().dedup_proof, moment) {
-                if jobs.iter().all(|(place, _)| *place != id) {
+                if jobs.iter().all(|(backend, _)| *backend != id) {
                     jobs.push((id, Job::Audit));
                 }
             }
         }
 
         if !jobs.is_empty() {
-            self.assign(root, record, Risk::of(record, row), jobs, places);
+            self.assign(root, record, Risk::of(record, row), jobs, moment.places);
         }
-        planned
+        has_jobs
     }
 
     /// Removes the jobs whose backend is in retry backoff, and returns the earliest retry time.
@@ -164,13 +221,16 @@ impl Machine {
         row: &QueueRecord,
         now: Timestamp,
     ) -> Option<Timestamp> {
-        let mut first: Option<Timestamp> = None;
-        jobs.retain(|(id, _)| {
-            let until = self.waits_until(row, id, now);
-            first = first.into_iter().chain(until).min();
-            until.is_none()
-        });
-        first
+        let mut earliest: Option<Timestamp> = None;
+        for (id, job) in std::mem::take(jobs) {
+            match self.waits_until(row, &id, now) {
+                Some(until) => {
+                    earliest = Some(earliest.map_or(until, |earliest| earliest.min(until)));
+                }
+                None => jobs.push((id, job)),
+            }
+        }
+        earliest
     }
 
     /// Returns the end of the content's retry backoff on `id`, if one is in effect. Setting the
@@ -183,12 +243,13 @@ impl Machine {
         now: Timestamp,
     ) -> Option<Timestamp> {
         let until = row.tried(id)?.not_before;
-        (until > now && since(now, until) <= self.options().backoff.1).then_some(until)
+        let (_, longest_backoff) = self.options().backoff;
+        (until > now && since(now, until) <= longest_backoff).then_some(until)
     }
 
     /// Consumes a pending `ask_for` request for the content. A busy content keeps its request until
     /// it is replanned.
-    fn is_asked_for(&self, root: &Cid) -> bool {
+    fn take_request(&self, root: &Cid) -> bool {
         let mut asked = self.asked.lock();
         !asked.is_empty() && self.queues.lock().in_hand(root) == 0 && asked.remove(root)
     }
@@ -196,12 +257,12 @@ impl Machine {
     /// Queues verification of the replicas whose last check is too old to justify collecting a
     /// released replica.
     pub(crate) fn verify_others(&self, root: &Cid, record: &ContentRecord) {
-        let places = self.locations();
+        let locations = self.locations();
         let policy = self.policy_of(record);
         let content = Content { root, record, policy: &policy };
-        let unproven = content.unproven(&self.moment(&places));
+        let unproven = content.unproven(&self.moment(&locations));
         let jobs = unproven.into_iter().map(|id| (id, Job::Verify)).collect();
-        self.assign(root, record, Risk::of(record, None), jobs, &places);
+        self.assign(root, record, Risk::of(record, None), jobs, &locations);
     }
 
     /// Returns the contents that the current records allow to be evicted. `confirmed` maps each
@@ -213,41 +274,41 @@ impl Machine {
         downloaded: &HashSet<Cid>,
     ) -> Result<HashSet<Cid>, MetadataError> {
         let roots: Vec<Cid> = confirmed.keys().copied().collect();
-        let places = self.locations();
-        let moment = self.moment(&places);
-        let mut may = HashSet::new();
-        let _one = self.recording.lock();
+        let locations = self.locations();
+        let moment = self.moment(&locations);
+        let mut evictable = HashSet::new();
+        let _recording = self.recording.lock();
         self.namespace.update_contents(&roots, &mut |root, record, _| {
             let policy = self.policy_of(record);
             let content = Content { root, record, policy: &policy };
-            let by = confirmed.get(root).map_or(&[][..], Vec::as_slice);
+            let confirming = confirmed.get(root).map_or(&[][..], Vec::as_slice);
             let is_allowed = if downloaded.contains(root) {
-                content.may_drop_downloads(by, &moment)
+                content.may_drop_downloads(confirming, &moment)
             } else {
-                content.may_evict(Some(by), &moment)
+                content.may_evict(Some(confirming), &moment)
             };
             if record.refs > 0 && is_allowed {
-                may.insert(*root);
+                evictable.insert(*root);
             } else {
-                may.remove(root);
+                evictable.remove(root);
             }
         })?;
 
-        Ok(may)
+        Ok(evictable)
     }
 
     /// Queues as many verifications as are needed to evict the content.
     pub(crate) fn verify_for_eviction(&self, root: &Cid, record: &ContentRecord) {
-        let places = self.locations();
+        let locations = self.locations();
         let policy = self.policy_of(record);
         let content = Content { root, record, policy: &policy };
         let jobs: Vec<_> = content
-            .proofs_to_evict(&self.moment(&places))
+            .proofs_to_evict(&self.moment(&locations))
             .into_iter()
             .map(|id| (id, Job::Verify))
             .collect();
         if !jobs.is_empty() {
-            self.assign(root, record, Risk::of(record, None), jobs, &places);
+            self.assign(root, record, Risk::of(record, None), jobs, &locations);
         }
     }
 
@@ -257,26 +318,27 @@ impl Machine {
         record: &ContentRecord,
         risk: Risk,
         jobs: Vec<(BackendId, Job)>,
-        places: &Locations,
+        locations: &Locations,
     ) {
         let bytes = record.stored_bytes();
-        let held = |id: &BackendId| places.get(id).is_some_and(|place| place.paused);
+        let is_paused = |id: &BackendId| locations.get(id).is_some_and(|location| location.paused);
         let may_write = self.backend_table.read().access() == BackendAccess::Write;
-        let allowed = |id: &BackendId, job: Job| {
+        let is_allowed = |id: &BackendId, job: Job| {
             may_write || id.is_local() || matches!(job, Job::Verify | Job::Audit)
         };
-        let jobs = jobs.into_iter().filter(|(id, job)| !held(id) && allowed(id, *job));
+        let jobs = jobs.into_iter().filter(|(id, job)| !is_paused(id) && is_allowed(id, *job));
         let tasks: Vec<(BackendId, Task)> =
             jobs.map(|(id, job)| (id, Task { root: *root, bytes, job })).collect();
         self.queues.lock().assign(risk, &tasks);
     }
 
     /// Enqueues the durable rows that are due, riskiest first, until the queues are full.
-    fn scan(&self, Scan { whole, hurry }: Scan) -> Result<Scanned, MetadataError> {
-        let places = self.locations();
-        let room = self.queues.lock().room();
+    fn scan(&self, scan: Scan) -> Result<Scanned, MetadataError> {
+        let Scan { whole, hurry } = scan;
+        let locations = self.locations();
+        let budget = self.queues.lock().room();
         let now = self.clock.now();
-        let moment = self.moment(&places);
+        let moment = self.moment(&locations);
         let mut scanned = Scanned::default();
         let mut after = None;
         loop {
@@ -293,13 +355,14 @@ impl Machine {
                 if self.queues.lock().is_busy(root) {
                     continue;
                 }
-                if scanned.taken == room {
+                debug_assert!(scanned.enqueued <= budget, "the scan has exceeded its budget");
+                if scanned.enqueued == budget {
                     scanned.incomplete = true;
                     break;
                 }
 
                 let Some(row) = self.namespace.queue_row(root)? else { continue };
-                scanned.looked += 1;
+                scanned.examined += 1;
                 if (!hurry && row.not_before > now) || is_cancelled(&row, now) {
                     self.queues.lock().due_at(row.not_before);
                     continue;
@@ -312,17 +375,24 @@ impl Machine {
                     Plan::Stuck(reason) if row.last_error != *reason => settled.push(*root),
                     Plan::Stuck(_) => {}
                     Plan::Act(_) => {
-                        let rows = (&record, Some(&row));
-                        self.enqueue_planned(root, rows, verdict.plan, (&places, &moment), hurry);
+                        self.enqueue_planned(
+                            root,
+                            &record,
+                            Some(&row),
+                            verdict.plan,
+                            &moment,
+                            hurry,
+                        );
                         // A row whose queues were full does not use up the scan's budget.
-                        scanned.taken += usize::from(self.queues.lock().is_busy(root));
+                        scanned.enqueued += usize::from(self.queues.lock().is_busy(root));
                     }
                 }
             }
 
             self.settle_all(&settled)?;
-            if !whole && scanned.looked > before.looked && scanned.taken == before.taken {
-                (scanned.incomplete, scanned.cut) = (true, true);
+            if !whole && scanned.examined > before.examined && scanned.enqueued == before.enqueued {
+                scanned.incomplete = true;
+                scanned.stopped_early = true;
             }
 
             if scanned.incomplete {
@@ -338,10 +408,10 @@ impl Machine {
         let after = {
             let mut sweep = self.sweep.lock();
             if !sweep.running {
-                let late = sweep.ended.is_none_or(|ended| {
+                let is_overdue = sweep.ended.is_none_or(|ended| {
                     ended > now || since(ended, now) >= self.options().check_interval
                 });
-                if !sweep.wanted && !late {
+                if !sweep.wanted && !is_overdue {
                     return Ok(false);
                 }
                 sweep.wanted = false;
@@ -353,22 +423,22 @@ impl Machine {
         };
 
         let page = self.namespace.contents_page(after.as_ref(), PAGE)?;
-        let places = self.locations();
-        let moment = self.moment(&places);
+        let locations = self.locations();
+        let moment = self.moment(&locations);
         let mut changed = Vec::new();
-        let mut due = false;
+        let mut has_due_work = false;
         let mut newest: HashMap<&BackendId, Timestamp> = HashMap::new();
         for (root, record) in &page {
             for copy in &record.copies {
-                let at = newest.entry(&copy.backend).or_insert(copy.at);
-                *at = copy.at.max(*at);
+                let time = newest.entry(&copy.backend).or_insert(copy.at);
+                *time = copy.at.max(*time);
             }
 
             if record.refs == 0 {
                 continue;
             }
 
-            self.queue_verifications(root, record, &places);
+            self.queue_verifications(root, record, &locations);
             if self.queues.lock().is_busy(root) {
                 continue;
             }
@@ -377,7 +447,7 @@ impl Machine {
             if verdict.pin == record.pin && verdict.plan == Plan::Satisfied {
                 continue;
             }
-            due |= matches!(verdict.plan, Plan::Act(_));
+            has_due_work |= matches!(verdict.plan, Plan::Act(_));
 
             // Skip writes that change nothing. While a backend is unreachable, this applies to
             // every content stored on it.
@@ -392,29 +462,31 @@ impl Machine {
 
         {
             let mut backend_table = self.backend_table.write();
-            newest.iter().for_each(|(id, at)| backend_table.proven(id, *at));
+            for (id, time) in newest {
+                backend_table.proven(id, time);
+            }
         }
         self.settle_all(&changed)?;
 
         // The scan handles both existing and newly written rows.
-        due |= !changed.is_empty();
-        if due {
+        has_due_work |= !changed.is_empty();
+        if has_due_work {
             self.queues.lock().request_scan(false);
         }
 
         let mut sweep = self.sweep.lock();
-        sweep.after = page.last().filter(|_| page.len() == PAGE).map(|(root, _)| *root);
+        sweep.after = if page.len() == PAGE { page.last().map(|(root, _)| *root) } else { None };
         if sweep.after.is_none() {
             sweep.running = false;
             sweep.ended = Some(now);
         }
-        Ok(sweep.running || due)
+        Ok(sweep.running || has_due_work)
     }
 
     /// Records the outcomes of jobs at one location in a single transaction.
     ///
     /// Decisions use the current records, so results from several locations and new commits may
-    /// arrive in any order. `seen` receives each replica's previous state and the updated record,
+    /// arrive in any order. `on_change` receives each replica's previous state and the updated record,
     /// and may be called again after a transaction conflict.
     ///
     /// # Errors
@@ -423,77 +495,62 @@ impl Machine {
         &self,
         id: &BackendId,
         outcomes: &[(Cid, Outcome)],
-        seen: &mut dyn FnMut(&Cid, Option<CopyState>, &ContentRecord),
+        on_change: &mut dyn FnMut(&Cid, Option<CopyState>, &ContentRecord),
     ) -> Result<(), MetadataError> {
         if outcomes.is_empty() {
             return Ok(());
         }
 
-        let by_root: HashMap<&Cid, &Outcome> = outcomes.iter().map(|(root, o)| (root, o)).collect();
+        let by_root: HashMap<&Cid, &Outcome> =
+            outcomes.iter().map(|(root, outcome)| (root, outcome)).collect();
         let roots: Vec<Cid> = outcomes.iter().map(|(root, _)| *root).collect();
-        let places = self.locations();
+        let locations = self.locations();
 
         // Verifications count from their backend's `trusted_since`, so persist that first.
         self.save_backends()?;
-        let moment = self.moment(&places);
-        let known = places.get(id).is_some_and(Candidate::holds_copies);
+        let moment = self.moment(&locations);
+        let holds_copies = locations.get(id).is_some_and(Candidate::holds_copies);
         let mut first_due: Option<Timestamp> = None;
         let mut due: HashMap<Cid, bool> = HashMap::new();
-        let mut outproved: HashSet<Cid> = HashSet::new();
-        let fresh = self.options().dedup_proof.min(self.options().scrub_period);
+        let mut superseded_audits: HashSet<Cid> = HashSet::new();
+        let max_age = self.options().dedup_proof.min(self.options().scrub_period);
         {
-            let _one = self.recording.lock();
+            let _recording = self.recording.lock();
             self.namespace.update_contents(&roots, &mut |root, record, row| {
                 let Some(outcome) = by_root.get(root) else { return };
                 let policy = self.policy_of(record);
-                let held = |copy: &&CopyRecord| copy.backend == *id;
-                let before = record.copies.iter().find(held).map(|copy| copy.state);
+                let is_at_location = |copy: &&CopyRecord| copy.backend == *id;
+                let before = record.copies.iter().find(is_at_location).map(|copy| copy.state);
 
                 // A recent full verification is stronger evidence than an audit.
-                let less = **outcome == Outcome::Audited
-                    && record.copies.iter().find(held).is_some_and(|copy| {
-                        let standing = moment.places.standing(copy);
-                        standing.is_some_and(|(_, standing)| standing == Standing::Good)
-                            && copy.is_proven()
-                            && apart(copy.at, moment.now) < fresh
-                    });
-                if less {
-                    outproved.insert(*root);
+                let is_superseded = **outcome == Outcome::Audited
+                    && record
+                        .copies
+                        .iter()
+                        .find(is_at_location)
+                        .is_some_and(|copy| is_recently_verified(copy, max_age, &moment));
+                if is_superseded {
+                    superseded_audits.insert(*root);
                 } else {
-                    outproved.remove(root);
+                    superseded_audits.remove(root);
                 }
 
                 let mut refused = false;
-                if known && !less {
+                if holds_copies && !is_superseded {
                     let applied = apply(root, record, &policy, (id, outcome), &moment);
                     refused = !applied && matches!(outcome, Outcome::Released(_));
                 }
 
-                let error = match outcome {
-                    Outcome::Failed(reason) => Some(format!("{id}: {reason}")),
-                    Outcome::Bad(_) => Some(format!("{id}: the copy failed verification")),
-                    Outcome::Released(_) if refused => Some(format!(
-                        "{id}: the copy was kept because too few others could be confirmed"
-                    )),
-                    Outcome::Stored(..)
-                    | Outcome::Verified(_)
-                    | Outcome::Audited
-                    | Outcome::Released(_) => None,
-                };
+                let attempt = Attempt::new(id, outcome, before, refused);
+                self.settle(root, record, row, &moment, Some(attempt));
+                on_change(root, before, record);
 
-                // Recheck a replica that is still bad with increasing backoff.
-                let still_bad = matches!(outcome, Outcome::Bad(_))
-                    && matches!(before, Some(CopyState::Corrupt | CopyState::Lost));
-                let pause = refused || still_bad || matches!(outcome, Outcome::Failed(_));
-                let proven = matches!(outcome, Outcome::Verified(_));
-                self.settle(root, record, row, &moment, Some(Attempt { id, error, pause, proven }));
-                seen(root, before, record);
-
-                let waits = row.as_ref().map(|row| row.not_before).filter(|at| *at > moment.now);
-                if let Some(until) = waits {
+                let delayed_until =
+                    row.as_ref().map(|row| row.not_before).filter(|time| *time > moment.now);
+                if let Some(until) = delayed_until {
                     first_due = Some(first_due.map_or(until, |first| first.min(until)));
                 }
-                due.insert(*root, row.is_some() && waits.is_none());
+                due.insert(*root, row.is_some() && delayed_until.is_none());
             })?;
 
             // Schedule follow-up work, such as the next tier or a release, immediately.
@@ -507,19 +564,22 @@ impl Machine {
         {
             let mut backend_table = self.backend_table.write();
             backend_table.proven(id, moment.now);
-            let read = |(_, outcome): &(Cid, Outcome)| {
+            let was_read = |(_, outcome): &(Cid, Outcome)| {
                 matches!(outcome, Outcome::Verified(_) | Outcome::Audited | Outcome::Bad(_))
             };
-            if outcomes.iter().any(read) {
+            if outcomes.iter().any(was_read) {
                 backend_table.read(id);
             }
         }
 
-        let audits = places.get(id).is_some_and(|place| place.settings.scrub == Scrub::Audit);
+        let is_audit_only =
+            locations.get(id).is_some_and(|location| location.settings.scrub == Scrub::Audit);
         let mut verifications = self.verifications.lock();
         for (root, outcome) in outcomes {
             if matches!(outcome, Outcome::Stored(CopyState::Claimed, _))
-                || (*outcome == Outcome::Audited && !audits && !outproved.contains(root))
+                || (*outcome == Outcome::Audited
+                    && !is_audit_only
+                    && !superseded_audits.contains(root))
             {
                 verifications.add(id, root);
             }
@@ -542,10 +602,10 @@ impl Machine {
         record: &mut ContentRecord,
         row: &mut Option<QueueRecord>,
         moment: &Moment<'_>,
-        tried: Option<Attempt<'_>>,
+        attempt: Option<Attempt<'_>>,
     ) {
         let verdict = self.plan(root, record, moment);
-        self.settle_by(verdict, root, record, row, moment, tried);
+        self.settle_by(verdict, root, record, row, moment, attempt);
     }
 
     fn settle_by(
@@ -555,10 +615,12 @@ impl Machine {
         record: &mut ContentRecord,
         row: &mut Option<QueueRecord>,
         moment: &Moment<'_>,
-        tried: Option<Attempt<'_>>,
+        attempt: Option<Attempt<'_>>,
     ) {
         let policy = self.policy_of(record);
-        (record.min, record.target, record.max) = (policy.min, policy.target, policy.max);
+        record.min = policy.min;
+        record.target = policy.target;
+        record.max = policy.max;
         record.pin = verdict.pin;
 
         let (mut jobs, stuck) = match verdict.plan {
@@ -580,67 +642,63 @@ impl Machine {
         }
 
         row.cancelled = false;
-        row.tries.retain(|one| moment.places.get(&one.backend).is_some());
-        let paused = tried.and_then(|tried| self.note(row, tried, &jobs, now));
-        if let Some(reason) = stuck.filter(|_| paused.is_none()) {
+        row.tries.retain(|tries| moment.places.get(&tries.backend).is_some());
+        let backoff_end = match attempt {
+            Some(attempt) => self.record_attempt(row, attempt, &jobs, now),
+            None => None,
+        };
+        if backoff_end.is_none()
+            && let Some(reason) = stuck
+        {
             row.last_error = reason;
         }
 
         if jobs.is_empty() {
-            row.not_before = paused.unwrap_or(row.not_before);
-        } else {
-            let later = self.withhold(&mut jobs, row, now).filter(|_| jobs.is_empty());
-            row.not_before = later.unwrap_or_default();
+            row.not_before = backoff_end.unwrap_or(row.not_before);
+            return;
         }
+
+        // The row is due at once, unless each of its jobs is in backoff.
+        let earliest_retry = self.withhold(&mut jobs, row, now);
+        row.not_before = match earliest_retry {
+            Some(time) if jobs.is_empty() => time,
+            _ => Timestamp::default(),
+        };
     }
 
     /// Stores an attempt in the queue row. Returns the end of the backoff, if one starts.
-    fn note(
+    fn record_attempt(
         &self,
         row: &mut QueueRecord,
-        tried: Attempt<'_>,
+        attempt: Attempt<'_>,
         jobs: &[(BackendId, Job)],
         now: Timestamp,
     ) -> Option<Timestamp> {
-        let Attempt { id, error, pause, proven } = tried;
+        let Attempt { id, error, pause, verified } = attempt;
         // The verification did not count, because the clock was set back.
-        let again = proven && jobs.iter().any(|(at, job)| at == id && *job == Job::Verify);
-        let known = row.tries.iter().position(|one| one.backend == *id);
+        let must_verify_again =
+            verified && jobs.iter().any(|(backend, job)| backend == id && *job == Job::Verify);
+        let index = row.tries.iter().position(|tries| tries.backend == *id);
         if let Some(error) = &error {
             row.last_error.clone_from(error);
-        } else if !again && let Some(known) = known {
+        } else if !must_verify_again && let Some(index) = index {
             // This backend succeeded; keep reporting the failures of the others.
-            row.tries.remove(known);
-            let left = row.tries.iter().max_by_key(|one| one.not_before);
-            row.last_error = left.map(|one| one.error.clone()).unwrap_or_default();
+            row.tries.remove(index);
+            let latest = row.tries.iter().max_by_key(|tries| tries.not_before);
+            row.last_error = latest.map(|tries| tries.error.clone()).unwrap_or_default();
         }
 
-        if !pause && !again {
+        if !pause && !must_verify_again {
             return None;
         }
 
         row.attempts = row.attempts.saturating_add(1);
-        let known = known.unwrap_or_else(|| {
-            if row.tries.len() >= QueueRecord::TRIES
-                && let Some(first) = (0..row.tries.len()).min_by_key(|n| row.tries[*n].not_before)
-            {
-                row.tries.remove(first);
-            }
-
-            row.tries.push(TryRecord {
-                backend: id.clone(),
-                attempts: 0,
-                not_before: now,
-                error: String::new(),
-            });
-            row.tries.len() - 1
-        });
-
-        let one = row.tries.get_mut(known)?;
-        one.attempts = one.attempts.saturating_add(1);
-        one.not_before = plus(now, self.backoff(one.attempts));
-        one.error = error.unwrap_or_default();
-        Some(one.not_before)
+        let index = index.unwrap_or_else(|| add_try_record(row, id, now));
+        let tries = row.tries.get_mut(index)?;
+        tries.attempts = tries.attempts.saturating_add(1);
+        tries.not_before = plus(now, self.backoff(tries.attempts));
+        tries.error = error.unwrap_or_default();
+        Some(tries.not_before)
     }
 
     /// Stores the reason in the queue rows of stuck contents, and deletes the rows of satisfied
@@ -649,9 +707,9 @@ impl Machine {
         if roots.is_empty() {
             return Ok(());
         }
-        let places = self.locations();
-        let moment = self.moment(&places);
-        let _one = self.recording.lock();
+        let locations = self.locations();
+        let moment = self.moment(&locations);
+        let _recording = self.recording.lock();
         self.namespace.update_contents(roots, &mut |root, record, row| {
             self.settle(root, record, row, &moment, None);
         })

@@ -83,6 +83,19 @@ pub struct Tick {
     pub more: bool,
 }
 
+/// The values of [`BackendTable::epoch`] and [`BackendTable::losses`] at one time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct TableCounters {
+    epoch: u64,
+    losses: u64,
+}
+
+impl TableCounters {
+    fn of(table: &BackendTable) -> Self {
+        Self { epoch: table.epoch(), losses: table.losses() }
+    }
+}
+
 /// The replication state machine.
 pub struct Machine {
     pub(super) namespace: Arc<Namespace>,
@@ -102,7 +115,7 @@ pub struct Machine {
     pub(super) asked: Mutex<HashSet<Cid>>,
     pub(super) samples: Mutex<SampleSchedule>,
     /// The backend table's epoch and loss counters at the last tick.
-    pub(super) seen: Mutex<(u64, u64)>,
+    last_counters: Mutex<TableCounters>,
     /// Outcomes of the contents that a caller is watching.
     pub(super) watched: Mutex<HashMap<Cid, Vec<(BackendId, Outcome)>>>,
     /// Serializes result transactions, which would conflict on the same contents.
@@ -124,11 +137,11 @@ impl Machine {
         policies: Arc<PolicyBook>,
     ) -> Self {
         let seed = options.seed;
-        let (epoch, losses) = {
+        let counters = {
             let mut backend_table = backend_table.write();
             backend_table.set_ceiling(options.cost_ceiling);
             backend_table.set_held(&namespace.holdings.stored_per_backend());
-            (backend_table.epoch(), backend_table.losses())
+            TableCounters::of(&backend_table)
         };
 
         let mut queues = BackendQueues::default();
@@ -148,7 +161,7 @@ impl Machine {
             random: Mutex::new(fastrand::Rng::with_seed(seed)),
             asked: Mutex::default(),
             samples: Mutex::default(),
-            seen: Mutex::new((epoch, losses)),
+            last_counters: Mutex::new(counters),
             watched: Mutex::default(),
             recording: Mutex::default(),
             saving: Mutex::default(),
@@ -212,10 +225,10 @@ impl Machine {
         self.backend_table.read().locations()
     }
 
-    /// Returns the planning environment for `places` at the current time.
+    /// Returns the planning environment for `locations` at the current time.
     #[must_use]
-    pub fn moment<'m>(&self, places: &'m Locations) -> Moment<'m> {
-        Moment { places, now: self.clock.now(), proof_age: self.options().proof_age }
+    pub fn moment<'m>(&self, locations: &'m Locations) -> Moment<'m> {
+        Moment { places: locations, now: self.clock.now(), proof_age: self.options().proof_age }
     }
 
     /// Returns a content's effective policy.
@@ -229,8 +242,8 @@ impl Machine {
     pub fn ask_for(&self, roots: &[Cid]) {
         {
             let mut asked = self.asked.lock();
-            let room = MAX_REQUESTED.saturating_sub(asked.len());
-            asked.extend(roots.iter().take(room));
+            let capacity = MAX_REQUESTED.saturating_sub(asked.len());
+            asked.extend(roots.iter().take(capacity));
         }
         self.submit(roots);
     }
@@ -248,44 +261,44 @@ impl Machine {
     pub fn turn(&self) -> Result<Tick, MetadataError> {
         let now = self.clock.now();
         let held = self.namespace.holdings.stored_per_backend();
-        let (given_up, epoch, losses) = {
+        let (given_up, counters) = {
             let mut backend_table = self.backend_table.write();
             backend_table.set_held(&held);
             let given_up = backend_table.tick(now);
-            (given_up, backend_table.epoch(), backend_table.losses())
+            (given_up, TableCounters::of(&backend_table))
         };
 
         self.save_backends()?;
-        let places = self.locations();
-        let known = |id: &BackendId| id.is_local() || places.number(id).is_some();
-        self.queues.lock().forget_all_but(known);
+        let locations = self.locations();
+        let exists = |id: &BackendId| id.is_local() || locations.number(id).is_some();
+        self.queues.lock().forget_all_but(exists);
 
-        let mut turn = Tick { given_up, ..Tick::default() };
-        let (seen_epoch, seen_losses) = std::mem::replace(&mut *self.seen.lock(), (epoch, losses));
-        if seen_epoch != epoch {
-            turn.back = true;
+        let mut tick = Tick { given_up, ..Tick::default() };
+        let previous = std::mem::replace(&mut *self.last_counters.lock(), counters);
+        if previous.epoch != counters.epoch {
+            tick.back = true;
             self.queues.lock().request_scan(true);
         }
-
-        if seen_losses != losses || seen_epoch != epoch {
+        if previous != counters {
             self.request_sweep();
         }
         if self.namespace.catalog.take_requeued() {
             self.queues.lock().request_scan(false);
         }
 
-        let done = self.plan_due();
+        let planned = self.plan_due();
         self.queues.lock().planned();
-        done?;
+        planned?;
+
         self.sample(now)?;
-        turn.more =
+        tick.more =
             self.sweep_page()? || self.search_verifications()? || self.queues.lock().has_incoming();
-        Ok(turn)
+        Ok(tick)
     }
 
     /// Persists the backend records that changed.
     pub(super) fn save_backends(&self) -> Result<(), MetadataError> {
-        let _one = self.saving.lock();
+        let _saving = self.saving.lock();
         let unsaved = self.backend_table.write().take_unsaved();
         for (id, record) in unsaved {
             self.namespace.set_backend_record(&id, Some(&record))?;

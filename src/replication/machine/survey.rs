@@ -87,8 +87,9 @@ impl SurveyCounts {
             Plan::Satisfied => return,
         };
 
-        let known = self.stuck.contains_key(reason) || self.stuck.len() < MAX_REASONS;
-        let stuck = self.stuck.entry(if known { reason } else { OTHER }.to_owned()).or_default();
+        let has_own_entry = self.stuck.contains_key(reason) || self.stuck.len() < MAX_REASONS;
+        let label = if has_own_entry { reason } else { OTHER };
+        let stuck = self.stuck.entry(label.to_owned()).or_default();
         stuck.contents += 1;
         stuck.below_min += u64::from(verdict.pin == PinState::BelowMin);
         if stuck.first.len() < MAX_LISTED_CIDS {
@@ -98,34 +99,35 @@ impl SurveyCounts {
 }
 
 impl Machine {
-    /// Adds the current replication status of `roots` to `found`.
+    /// Adds the current replication status of `roots` to `counts`.
     ///
     /// # Errors
     /// Fails if the metadata cannot be read.
-    pub fn survey(&self, roots: &[Cid], found: &mut SurveyCounts) -> Result<(), MetadataError> {
-        self.survey_at(roots, &self.moment(&self.locations()), found).map(drop)
+    pub fn survey(&self, roots: &[Cid], counts: &mut SurveyCounts) -> Result<(), MetadataError> {
+        self.survey_at(roots, &self.moment(&self.locations()), counts).map(drop)
     }
 
+    /// Like [`Machine::survey`]. Returns the contents that need work, or whose stored state is outdated.
     fn survey_at(
         &self,
         roots: &[Cid],
         moment: &Moment<'_>,
-        found: &mut SurveyCounts,
+        counts: &mut SurveyCounts,
     ) -> Result<Vec<Cid>, MetadataError> {
-        let mut unwell = Vec::new();
+        let mut unhealthy = Vec::new();
         for root in roots {
             let Some(record) = self.namespace.content(root)? else { continue };
             if record.refs == 0 {
                 continue;
             }
             let verdict = self.plan(root, &record, moment);
-            found.add(root, &record, &verdict);
+            counts.add(root, &record, &verdict);
             if verdict.pin != record.pin || verdict.plan != Plan::Satisfied {
-                unwell.push(*root);
+                unhealthy.push(*root);
             }
         }
 
-        Ok(unwell)
+        Ok(unhealthy)
     }
 
     /// Like [`Machine::survey`], but also makes unhealthy contents due immediately, clearing their
@@ -133,16 +135,16 @@ impl Machine {
     ///
     /// # Errors
     /// Fails if the metadata cannot be read or updated.
-    pub fn heal(&self, roots: &[Cid], found: &mut SurveyCounts) -> Result<(), MetadataError> {
-        let places = self.locations();
-        let moment = self.moment(&places);
-        let unwell = self.survey_at(roots, &moment, found)?;
-        if unwell.is_empty() {
+    pub fn heal(&self, roots: &[Cid], counts: &mut SurveyCounts) -> Result<(), MetadataError> {
+        let locations = self.locations();
+        let moment = self.moment(&locations);
+        let unhealthy = self.survey_at(roots, &moment, counts)?;
+        if unhealthy.is_empty() {
             return Ok(());
         }
 
-        let _one = self.recording.lock();
-        self.namespace.update_contents(&unwell, &mut |root, record, row| {
+        let _recording = self.recording.lock();
+        self.namespace.update_contents(&unhealthy, &mut |root, record, row| {
             if let Some(row) = row {
                 row.forget_failures();
             }
@@ -157,30 +159,30 @@ impl Machine {
     /// # Errors
     /// Fails if the metadata cannot be read.
     pub fn proven_at(&self, id: &BackendId) -> Result<VerificationCounts, MetadataError> {
-        let places = self.locations();
-        let mut proven = VerificationCounts::default();
+        let locations = self.locations();
+        let mut counts = VerificationCounts::default();
         let mut after = None;
         loop {
             let page = self.namespace.contents_page(after.as_ref(), PAGE)?;
-            let Some((last, _)) = page.last() else { return Ok(proven) };
+            let Some((last, _)) = page.last() else { return Ok(counts) };
             after = Some(*last);
             for (_, record) in page.iter().filter(|(_, record)| record.refs > 0) {
                 let Some(copy) = record.copies.iter().find(|copy| copy.backend == *id) else {
                     continue;
                 };
-                match places.standing(copy) {
+                match locations.standing(copy) {
                     // An audit is all that a backend with `scrub=audit` is due for.
                     Some((number, Standing::Good))
                         if copy.state == CopyState::Verified
                             || (copy.method == VerifyMethod::Audit
-                                && places.all[number].settings.scrub == Scrub::Audit) =>
+                                && locations.all[number].settings.scrub == Scrub::Audit) =>
                     {
-                        proven.good += 1;
+                        counts.good += 1;
                     }
                     Some((_, Standing::Good | Standing::Stale | Standing::Uncounted)) => {
-                        proven.waiting += 1;
+                        counts.waiting += 1;
                     }
-                    Some((_, Standing::Bad)) => proven.bad += 1,
+                    Some((_, Standing::Bad)) => counts.bad += 1,
                     Some((_, Standing::Released)) | None => {}
                 }
             }

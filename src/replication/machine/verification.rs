@@ -35,11 +35,11 @@ pub(crate) fn due<'r>(
 ) -> impl Iterator<Item = &'r BackendId> {
     record.copies.iter().filter_map(move |copy| {
         let (number, standing) = moment.places.standing(copy)?;
-        let place = &moment.places.all[number];
+        let location = &moment.places.all[number];
         let due = match standing {
             Standing::Stale => true,
             Standing::Good => {
-                let unverified = match place.settings.scrub {
+                let unverified = match location.settings.scrub {
                     Scrub::Full => {
                         copy.state == CopyState::Claimed || copy.method == VerifyMethod::Audit
                     }
@@ -51,15 +51,15 @@ pub(crate) fn due<'r>(
             }
             Standing::Uncounted | Standing::Bad | Standing::Released => false,
         };
-        (place.readable && due).then_some(&copy.backend)
+        (location.readable && due).then_some(&copy.backend)
     })
 }
 
 impl Machine {
-    /// Takes up to `most` replicas from the verification queue.
+    /// Takes up to `limit` replicas from the verification queue.
     #[must_use]
-    pub fn take_proofs(&self, most: usize) -> Vec<(BackendId, Cid)> {
-        self.verifications.lock().take(most)
+    pub fn take_proofs(&self, limit: usize) -> Vec<(BackendId, Cid)> {
+        self.verifications.lock().take(limit)
     }
 
     /// Searches one page for replicas that did not fit in the queue, once it has space. Returns
@@ -78,9 +78,9 @@ impl Machine {
         };
 
         let page = self.namespace.contents_page(after.as_ref(), SEARCH_PAGE)?;
-        let places = self.locations();
+        let locations = self.locations();
         for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
-            self.queue_verifications(root, record, &places);
+            self.queue_verifications(root, record, &locations);
         }
 
         let mut verifications = self.verifications.lock();
@@ -92,13 +92,17 @@ impl Machine {
     /// Returns unprocessed replicas to the front of the queue.
     pub fn put_back_proofs(&self, copies: Vec<(BackendId, Cid)>) {
         let mut verifications = self.verifications.lock();
-        copies.into_iter().rev().for_each(|copy| verifications.put_back(copy));
+        for copy in copies.into_iter().rev() {
+            verifications.put_back(copy);
+        }
     }
 
     /// Requeues, at the back, replicas that could not be read.
     pub fn look_again<'r>(&self, id: &BackendId, roots: impl IntoIterator<Item = &'r Cid>) {
         let mut verifications = self.verifications.lock();
-        roots.into_iter().for_each(|root| verifications.add(id, root));
+        for root in roots {
+            verifications.add(id, root);
+        }
     }
 
     /// Returns the number of replicas queued for verification. More may be due.
@@ -111,9 +115,9 @@ impl Machine {
         &self,
         root: &Cid,
         record: &ContentRecord,
-        places: &Locations,
+        locations: &Locations,
     ) {
-        let moment = self.moment(places);
+        let moment = self.moment(locations);
         let mut verifications = self.verifications.lock();
         for id in due(record, &moment, self.options().scrub_period) {
             verifications.add(id, root);
@@ -128,45 +132,46 @@ impl Machine {
             return Ok(());
         }
 
-        let places = self.locations();
-        let due: Vec<BackendId> = {
-            let samples = &mut self.samples.lock().next;
-            samples.retain(|id, _| places.get(id).is_some());
-            let readable = places.all.iter().filter(|place| place.readable);
-            readable
-                .filter(|place| {
-                    let next = *samples
-                        .entry(place.id.clone())
-                        .or_insert_with(|| plus(now, FIRST_SAMPLE_DELAY));
-                    // A clock that was set back must not postpone the sample.
-                    let over = next <= now || since(now, next) > SAMPLE_INTERVAL;
-                    if over {
-                        samples.insert(place.id.clone(), plus(now, SAMPLE_INTERVAL));
-                    }
-                    over
-                })
-                .map(|place| place.id.clone())
-                .collect()
-        };
-
-        for id in due {
-            let most = self.options().sample_contents.div_ceil(2);
+        let locations = self.locations();
+        for id in self.take_due_samples(&locations, now) {
+            let limit = self.options().sample_contents.div_ceil(2);
             for codec in [cid::RAW, cid::DAG_PB] {
                 let mut from = [0; 32];
                 self.random.lock().fill(&mut from);
-                self.sample_from(&id, &cid::v1(codec, &from), most, &places)?;
+                self.sample_from(&id, &cid::v1(codec, &from), limit, &locations)?;
             }
         }
 
         Ok(())
     }
 
+    /// Returns the readable locations whose sample is due, and schedules their next one.
+    fn take_due_samples(&self, locations: &Locations, now: Timestamp) -> Vec<BackendId> {
+        let mut samples = self.samples.lock();
+        samples.next.retain(|id, _| locations.get(id).is_some());
+
+        let mut due = Vec::new();
+        for location in locations.all.iter().filter(|location| location.readable) {
+            let next = samples
+                .next
+                .entry(location.id.clone())
+                .or_insert_with(|| plus(now, FIRST_SAMPLE_DELAY));
+            // A clock that was set back must not postpone the sample.
+            if *next <= now || since(now, *next) > SAMPLE_INTERVAL {
+                *next = plus(now, SAMPLE_INTERVAL);
+                due.push(location.id.clone());
+            }
+        }
+        due
+    }
+
+    /// Queues up to `limit` good replicas on `id` that follow the CID `from` and have its codec.
     fn sample_from(
         &self,
         id: &BackendId,
         from: &Cid,
-        most: usize,
-        places: &Locations,
+        limit: usize,
+        locations: &Locations,
     ) -> Result<(), MetadataError> {
         let mut after = Some(*from);
         let mut found = 0;
@@ -175,16 +180,16 @@ impl Machine {
             let mut verifications = self.verifications.lock();
             for (root, record) in page.iter().filter(|(_, record)| record.refs > 0) {
                 let mut copies = record.copies.iter().filter(|copy| copy.backend == *id);
-                let good =
-                    copies.any(|copy| matches!(places.standing(copy), Some((_, Standing::Good))));
-                if good && found < most && root.codec() == from.codec() {
+                let good = copies
+                    .any(|copy| matches!(locations.standing(copy), Some((_, Standing::Good))));
+                if good && found < limit && root.codec() == from.codec() {
                     verifications.add(id, root);
                     found += 1;
                 }
             }
             drop(verifications);
             after = page.last().map(|(root, _)| *root);
-            if found >= most || after.is_none_or(|last| last.codec() != from.codec()) {
+            if found >= limit || after.is_none_or(|last| last.codec() != from.codec()) {
                 break;
             }
         }

@@ -44,8 +44,8 @@ impl Replicator {
     pub fn assign(&self, batch: &HashMap<Cid, Assignment>) -> Result<Vec<Cid>, ReplicationError> {
         let shared = &self.shared;
         let roots = batch.keys().copied().collect::<Vec<Cid>>();
-        let places = shared.registry.locations();
-        let moment = shared.machine.moment(&places);
+        let locations = shared.registry.locations();
+        let moment = shared.machine.moment(&locations);
         let mut shared_roots = Vec::new();
         shared.namespace.update_contents(&roots, &mut |root, record, row| {
             let Some(Assignment { numbers, whole }) = batch.get(root) else { return };

@@ -136,32 +136,35 @@ fn normalize_rule(rule: &str) -> String {
 /// Joins the mount's rule and the rules from the root down into one expression.
 #[must_use]
 pub fn expression(mount: &str, rules: &[String]) -> String {
-    let mount =
-        Some(normalize_rule(mount)).filter(|rule| !rule.is_empty()).map(|rule| format!("@{rule}"));
+    let mut sequence = Vec::new();
+    let mount = normalize_rule(mount);
+    if !mount.is_empty() {
+        sequence.push(format!("@{mount}"));
+    }
 
     // A valid rule never contains a separator.
     let rules =
         rules.iter().filter(|rule| !rule.contains([';', '@'])).map(|rule| normalize_rule(rule));
-    let mut all: Vec<String> =
-        mount.into_iter().chain(rules.filter(|rule| !rule.is_empty())).collect();
-    all.dedup();
+    sequence.extend(rules.filter(|rule| !rule.is_empty()));
+    sequence.dedup();
 
-    let length = |all: &[String]| all.iter().map(|rule| rule.len() + 1).sum::<usize>();
-    if length(&all) > MAX_EXPRESSION_BYTES
-        && let Some(reset) = all.iter().rposition(|rule| split_rule(rule).0.is_some())
+    let length = |sequence: &[String]| sequence.iter().map(|rule| rule.len() + 1).sum::<usize>();
+    if length(&sequence) > MAX_EXPRESSION_BYTES
+        && let Some(reset) = sequence.iter().rposition(|rule| split_rule(rule).0.is_some())
     {
-        let first = usize::from(all[0].starts_with('@')).min(reset);
-        all.drain(first..reset);
+        // A named policy overrides all earlier rules, except the mount's.
+        let first = usize::from(sequence[0].starts_with('@')).min(reset);
+        sequence.drain(first..reset);
     }
 
-    while length(&all) > MAX_EXPRESSION_BYTES && all.len() > 1 {
+    while length(&sequence) > MAX_EXPRESSION_BYTES && sequence.len() > 1 {
         // Merge the last two rules; the later one wins for keys that both set.
-        let last = all.pop().unwrap_or_default();
-        if let Some(rule) = all.last_mut() {
+        let last = sequence.pop().unwrap_or_default();
+        if let Some(rule) = sequence.last_mut() {
             *rule = join_rules(rule, &last);
         }
     }
-    all.join(";")
+    sequence.join(";")
 }
 
 fn join_rules(first: &str, second: &str) -> String {
@@ -196,8 +199,11 @@ impl Inner {
         match start.overridden_by(parts) {
             Ok(policy) => (policy, problem),
             Err(error) => {
-                let error = format!("ignored: {error}");
-                (start, Some(problem.map_or(error.clone(), |first| format!("{first}; {error}"))))
+                let problem = match problem {
+                    Some(first) => format!("{first}; ignored: {error}"),
+                    None => format!("ignored: {error}"),
+                };
+                (start, Some(problem))
             }
         }
     }
@@ -212,7 +218,7 @@ impl Inner {
         rules.fold(base.clone(), |policy, rule| self.apply_rule(&base, &policy, rule).0)
     }
 
-    fn of_one(&self, number: u32) -> Option<Arc<Policy>> {
+    fn of_number(&self, number: u32) -> Option<Arc<Policy>> {
         match number {
             0 => Some(Arc::clone(&self.base)),
             _ => self.entries.get(&number).map(|entry| Arc::clone(&entry.policy)),
@@ -221,17 +227,20 @@ impl Inner {
 
     /// Returns the policies of `numbers`, strictest first.
     fn by_strictness(&self, numbers: &[u32]) -> Vec<(u32, Arc<Policy>)> {
-        let mut all: Vec<_> = numbers.iter().filter_map(|n| Some((*n, self.of_one(*n)?))).collect();
-        all.sort_by_key(|(n, policy)| (std::cmp::Reverse((policy.min, policy.target)), *n));
-        all.dedup_by_key(|(n, _)| *n);
-        all
+        let mut policies: Vec<_> =
+            numbers.iter().filter_map(|number| Some((*number, self.of_number(*number)?))).collect();
+        policies.sort_by_key(|(number, policy)| {
+            (std::cmp::Reverse((policy.min, policy.target)), *number)
+        });
+        policies.dedup_by_key(|(number, _)| *number);
+        policies
     }
 
     fn merge(&self, numbers: &[u32]) -> Arc<Policy> {
-        let all = self.by_strictness(numbers);
-        let Some((_, strictest)) = all.first() else { return Arc::clone(&self.base) };
+        let policies = self.by_strictness(numbers);
+        let Some((_, strictest)) = policies.first() else { return Arc::clone(&self.base) };
         let mut merged = (**strictest).clone();
-        for (_, policy) in &all[1..] {
+        for (_, policy) in &policies[1..] {
             merged.min = merged.min.max(policy.min);
             merged.target = merged.target.max(policy.target);
             merged.max = merged.max.max(policy.max);
@@ -240,8 +249,7 @@ impl Inner {
             merged.prefer.extend(policy.prefer.iter().cloned());
         }
 
-        let Policy { prefer, exclude, .. } = &mut merged;
-        prefer.retain(|id| !exclude.contains(id));
+        merged.prefer.retain(|id| !merged.exclude.contains(id));
         Arc::new(merged)
     }
 }
@@ -249,9 +257,9 @@ impl Inner {
 impl PolicyBook {
     /// Creates a book from the persisted expressions.
     #[must_use]
-    pub fn new(kept: Vec<(u32, String)>) -> Self {
+    pub fn new(expressions: Vec<(u32, String)>) -> Self {
         let mut inner = Inner::default();
-        for (number, expression) in kept {
+        for (number, expression) in expressions {
             let policy = Arc::new(inner.resolve(&expression));
             inner.bytes += expression.len();
             inner.by_access |= counts_access(&policy);
@@ -293,8 +301,11 @@ impl PolicyBook {
         inner.merged.clear();
         inner.by_access = counts_access(base);
 
-        let expressions: Vec<(u32, String)> =
-            inner.entries.iter().map(|(n, entry)| (*n, entry.expression.clone())).collect();
+        let expressions: Vec<(u32, String)> = inner
+            .entries
+            .iter()
+            .map(|(number, entry)| (*number, entry.expression.clone()))
+            .collect();
         for (number, expression) in expressions {
             let policy = Arc::new(inner.resolve(&expression));
             inner.by_access |= counts_access(&policy);
@@ -318,8 +329,9 @@ impl PolicyBook {
         definitions: &BTreeMap<String, String>,
     ) -> Result<Self, InvalidPolicy> {
         let entries = &self.inner.read().entries;
-        let kept = entries.iter().map(|(n, entry)| (*n, entry.expression.clone())).collect();
-        let book = Self::new(kept);
+        let expressions =
+            entries.iter().map(|(number, entry)| (*number, entry.expression.clone())).collect();
+        let book = Self::new(expressions);
         book.define(base, definitions)?;
         Ok(book)
     }
@@ -342,7 +354,8 @@ impl PolicyBook {
     pub fn undefined(&self) -> BTreeSet<String> {
         let inner = self.inner.read();
         let rules = inner.entries.values().flat_map(|entry| entry.expression.split(';'));
-        let names = rules.filter_map(|rule| split_rule(rule).0).filter(|n| !n.starts_with('@'));
+        let names =
+            rules.filter_map(|rule| split_rule(rule).0).filter(|name| !name.starts_with('@'));
         names.filter(|name| !inner.definitions.contains_key(*name)).map(str::to_owned).collect()
     }
 
@@ -369,9 +382,9 @@ impl PolicyBook {
         let inner = self.inner.read();
         match numbers {
             [] => return Arc::clone(&inner.base),
-            [one] => {
+            [number] => {
                 // Treat an unknown number as if no policy were set.
-                return inner.of_one(*one).unwrap_or_else(|| Arc::clone(&inner.base));
+                return inner.of_number(*number).unwrap_or_else(|| Arc::clone(&inner.base));
             }
             _ => {}
         }
@@ -424,7 +437,7 @@ impl PolicyBook {
             return Ok(number);
         }
 
-        let _one = self.adding.lock();
+        let _adding = self.adding.lock();
         if let Some(number) = known() {
             return Ok(number);
         }
@@ -443,6 +456,7 @@ impl PolicyBook {
         keep(number, expression)?;
 
         let mut inner = self.inner.write();
+        debug_assert!(!inner.entries.contains_key(&number), "a policy number was given out twice");
         let policy = Arc::new(inner.resolve(expression));
         inner.by_access |= counts_access(&policy);
         inner.bytes += expression.len();
@@ -456,8 +470,8 @@ impl PolicyBook {
         if numbers.len() <= MAX_NUMBERS {
             return false;
         }
-        let all = self.inner.read().by_strictness(numbers);
-        *numbers = all.into_iter().take(MAX_NUMBERS).map(|(number, _)| number).collect();
+        let policies = self.inner.read().by_strictness(numbers);
+        *numbers = policies.into_iter().take(MAX_NUMBERS).map(|(number, _)| number).collect();
         numbers.sort_unstable();
         self.log_once("", "too many policies apply to the same content; keeping the strictest");
         true

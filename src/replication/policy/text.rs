@@ -58,16 +58,15 @@ const KEYS: &str = "min, target, max, level, wait_on, on_degraded, distinct, str
 
 /// Looks up a keyword, ignoring case. The error lists the accepted keywords.
 fn value_of<T: Copy>(key: &str, word: &str, words: &[(&str, T)]) -> Result<T> {
-    let found = words.iter().find(|(name, _)| keyword(name) == keyword(word));
-    found
-        .map(|(_, value)| *value)
-        .ok_or_else(|| {
-            let names: Vec<&str> =
-                words.iter().map(|(name, _)| *name).filter(|name| *name != "LOCAL").collect();
-            let (last, first) = names.split_last().unwrap_or((&"", &[]));
-            format!("{key}={word}: use {} or {last}", first.join(", "))
-        })
-        .map_err(usage)
+    if let Some((_, value)) = words.iter().find(|(name, _)| keyword(name) == keyword(word)) {
+        return Ok(*value);
+    }
+
+    // `LOCAL` is only a short form of `LOCAL_DURABILITY`.
+    let names: Vec<&str> =
+        words.iter().map(|(name, _)| *name).filter(|name| *name != "LOCAL").collect();
+    let (last, first) = names.split_last().unwrap_or((&"", &[]));
+    Err(usage(format!("{key}={word}: use {} or {last}", first.join(", "))))
 }
 
 fn word_of<T: Copy + PartialEq>(value: T, words: &[(&'static str, T)]) -> &'static str {
@@ -90,10 +89,10 @@ fn backends(key: &str, value: &str) -> Result<BTreeSet<BackendId>> {
     let ids: Result<BTreeSet<_>, _> =
         value.split('/').filter(|id| !id.is_empty()).map(|id| backend(key, id)).collect();
     let ids = ids?;
-    match ids.len() {
-        n if n > MAX_BACKENDS => Err(usage(format!("{key}: {n} backends; at most {MAX_BACKENDS}"))),
-        _ => Ok(ids),
+    if ids.len() > MAX_BACKENDS {
+        return Err(usage(format!("{key}: {} backends; at most {MAX_BACKENDS}", ids.len())));
     }
+    Ok(ids)
 }
 
 /// Parses a weight list such as `a:3/b:1`, which may be empty.
@@ -112,12 +111,10 @@ fn weights(value: &str) -> Result<BTreeMap<BackendId, u32>> {
         }
     }
 
-    match weights.len() {
-        n if n > MAX_BACKENDS => {
-            Err(usage(format!("weights: {n} backends; at most {MAX_BACKENDS}")))
-        }
-        _ => Ok(weights),
+    if weights.len() > MAX_BACKENDS {
+        return Err(usage(format!("weights: {} backends; at most {MAX_BACKENDS}", weights.len())));
     }
+    Ok(weights)
 }
 
 fn age_of(text: &str) -> Result<Duration> {
@@ -183,10 +180,10 @@ fn tier(text: &str) -> Result<TierRule> {
 fn tiers(value: &str) -> Result<Vec<TierRule>> {
     let rules: Vec<TierRule> =
         value.split('/').filter(|part| !part.is_empty()).map(tier).collect::<Result<_, _>>()?;
-    match rules.len() {
-        n if n > MAX_TIERS => Err(usage(format!("tiers: {n} tiers; at most {MAX_TIERS}"))),
-        _ => Ok(rules),
+    if rules.len() > MAX_TIERS {
+        return Err(usage(format!("tiers: {} tiers; at most {MAX_TIERS}", rules.len())));
     }
+    Ok(rules)
 }
 
 fn joined<T>(items: impl IntoIterator<Item = T>, text: impl Fn(T) -> String) -> String {
@@ -214,11 +211,11 @@ impl fmt::Display for TierRule {
 
 impl TierRule {
     fn is_wanted(&self, age: Duration, access: Duration) -> bool {
-        let old = match self.by {
+        let elapsed = match self.by {
             TierClock::Age => age,
             TierClock::Access => access,
         };
-        self.after <= old && self.until.is_none_or(|until| old < until)
+        self.after <= elapsed && self.until.is_none_or(|until| elapsed < until)
     }
 }
 
@@ -247,8 +244,10 @@ impl Policy {
             policy.set(key, value).map_err(|error| invalid(error.into()))?;
         }
 
-        let problem = policy.unordered_counts(&given).or_else(|| policy.inconsistency());
-        problem.map_or(Ok(policy), |reason| Err(invalid(reason)))
+        match policy.unordered_counts(&given).or_else(|| policy.inconsistency()) {
+            Some(reason) => Err(invalid(reason)),
+            None => Ok(policy),
+        }
     }
 
     /// Like [`Self::overridden_by`], for text that a user has just entered: a key with two values
@@ -358,14 +357,14 @@ impl Policy {
         let times: BTreeSet<Duration> =
             self.tiers.iter().flat_map(|rule| [Some(rule.after), rule.until]).flatten().collect();
         let times: Vec<Duration> = std::iter::once(Duration::ZERO)
-            .chain(times.into_iter().filter(|t| !t.is_zero()))
+            .chain(times.into_iter().filter(|time| !time.is_zero()))
             .collect();
         for (index, age) in times.iter().enumerate() {
             // The time since the last access never exceeds the age.
             for access in &times[..=index] {
                 let wanted = self.tiers.iter().filter(|rule| rule.is_wanted(*age, *access));
                 let copies: u32 = wanted.map(|rule| u32::from(rule.copies)).sum();
-                let at = || {
+                let requirement = || {
                     format!(
                         "tiers: {copies} copies are required for a file that is {} old and was read {} ago",
                         age_text(*age),
@@ -373,10 +372,10 @@ impl Policy {
                     )
                 };
                 if copies > u32::from(self.max) {
-                    return Some(format!("{}, above max={}", at(), self.max));
+                    return Some(format!("{}, above max={}", requirement(), self.max));
                 }
                 if copies < u32::from(self.min) {
-                    return Some(format!("{}, below min={}", at(), self.min));
+                    return Some(format!("{}, below min={}", requirement(), self.min));
                 }
             }
         }
@@ -421,7 +420,8 @@ impl fmt::Display for Policy {
                 continue;
             }
             let comma = if index == 0 { "" } else { "," };
-            write!(f, "{comma}{}={}", part.0, part.1)?;
+            let (key, value) = part;
+            write!(f, "{comma}{key}={value}")?;
         }
         Ok(())
     }

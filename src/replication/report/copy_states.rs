@@ -25,8 +25,12 @@ impl CopyStates {
     pub fn status(&self, copy: &CopyRecord) -> Option<CopyStatus> {
         let (number, standing) = self.0.standing(copy)?;
         let is_draining = self.0.all.get(number)?.draining;
-        (standing != Standing::Released)
-            .then(|| recorded_status(copy, standing, None, is_draining, "").0)
+        if standing == Standing::Released {
+            return None;
+        }
+
+        let (status, _) = recorded_status(copy, standing, None, is_draining, "");
+        Some(status)
     }
 
     /// Returns the name of the status, or `released` for a replica that has none.

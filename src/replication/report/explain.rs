@@ -9,8 +9,10 @@ use crate::backends::Micros;
 use crate::metadata::{ContentRecord, CopyRecord, CopyState, PinState, QueueRecord, VerifyMethod};
 use crate::replication::backend::status::BackendState;
 use crate::replication::error::ReplicationError;
-use crate::replication::machine::{Content, Forecast, Job, LevelProgress, Locations, forecast};
-use crate::replication::policy::Policy;
+use crate::replication::machine::{
+    Candidate, Content, Forecast, Job, LevelProgress, Locations, forecast,
+};
+use crate::replication::policy::{Level, Policy};
 use crate::replication::replicator::Replicator;
 use crate::types::{BackendId, Cid, Timestamp};
 
@@ -105,7 +107,7 @@ impl Replicator {
         policy: &Policy,
     ) -> Result<Explanation, ReplicationError> {
         let shared = &self.shared;
-        let places = shared.registry.locations();
+        let locations = shared.registry.locations();
         let record = content.map(|(_, record)| record);
         let row = match content {
             Some((root, _)) => shared.namespace.queue_row(root)?,
@@ -113,53 +115,40 @@ impl Replicator {
         };
 
         let copies = record.map_or(&[][..], |record| &record.copies);
-        let copy_at = |id: &BackendId| copies.iter().find(|copy| copy.backend == *id).cloned();
-        let distinct = record.map(|_| places.held(copies, policy.distinct).len());
+
+        let distinct = record.map(|_| locations.held(copies, policy.distinct).len());
         let root = content.map(|(root, _)| *root).unwrap_or_default();
         let target = usize::from(policy.target);
-        let moment = shared.machine.moment(&places);
+        let moment = shared.machine.moment(&locations);
 
         // The effective policy also covers other files that share this content.
-        let holds = record.map(|record| shared.machine.policy_of(record));
-        let holds = holds.as_deref().unwrap_or(policy);
-        let begun = record.cloned().unwrap_or_else(|| written(policy, &places, moment.now));
-        let begun = Content { root: &root, record: &begun, policy: holds };
-        let coming = forecast(&begun, &moment);
-        let explained = places.all.iter().enumerate().map(|(number, place)| {
-            let copy = copy_at(&place.id);
-            let there = coming.record.good_copies().any(|copy| copy.backend == place.id);
-            let steps = coming.steps.iter().filter(|step| step.place == place.id);
-            let steps: Vec<ExplainedStep> = steps
-                .map(|step| ExplainedStep { round: step.round, job: step.job.as_str() })
-                .collect();
-            let released = steps.last().is_some_and(|step| step.job == Job::Release.as_str());
-            let passed = coming.passed_over.iter().find(|(passed, _)| *passed == number);
-            let why_not = match passed {
-                _ if place.cache => "a cache does not count as a copy".to_owned(),
-                _ if there => String::new(),
-                Some((_, why)) if released => format!("its copy will be released: {why}"),
-                None if released => "its copy will be released".to_owned(),
-                Some((_, why)) => (*why).to_owned(),
-                None if place.id.is_local() => "no good copy can be read now".to_owned(),
-                None => String::new(),
-            };
+        let effective = record.map(|record| shared.machine.policy_of(record));
+        let effective = effective.as_deref().unwrap_or(policy);
+        let initial = record.cloned().unwrap_or_else(|| written(policy, &locations, moment.now));
+        let predicted =
+            forecast(&Content { root: &root, record: &initial, policy: effective }, &moment);
 
-            ExplainedPlace {
-                id: place.id.clone(),
-                state: (!place.id.is_local()).then_some(place.state),
-                domain: place.domains[policy.distinct as usize].clone(),
-                tier: place.settings.tier.clone(),
-                preferred: holds.prefer.contains(&place.id),
-                excluded: holds.exclude.contains(&place.id),
-                chosen: there && !place.cache,
-                why_not,
-                steps,
-                copy,
-            }
-        });
+        let mut explained = Vec::new();
+        for (number, location) in locations.all.iter().enumerate() {
+            let gets_copy = predicted.record.good_copies().any(|copy| copy.backend == location.id);
+            let steps = predicted.steps.iter().filter(|step| step.place == location.id);
+            let steps =
+                steps.map(|step| ExplainedStep { round: step.round, job: step.job.as_str() });
+            explained.push(ExplainedPlace {
+                id: location.id.clone(),
+                state: (!location.id.is_local()).then_some(location.state),
+                domain: location.domains[policy.distinct as usize].clone(),
+                tier: location.settings.tier.clone(),
+                preferred: effective.prefer.contains(&location.id),
+                excluded: effective.exclude.contains(&location.id),
+                chosen: gets_copy && !location.cache,
+                why_not: why_not(&predicted, number, location, gets_copy),
+                steps: steps.collect(),
+                copy: copies.iter().find(|copy| copy.backend == location.id).cloned(),
+            });
+        }
 
-        let explained = explained.collect();
-        let cost = self.cost_of(&coming, &places);
+        let cost = self.cost_of(&predicted, &locations);
         let named = policy.prefer.iter().chain(&policy.exclude).chain(policy.weights.keys());
         let unknown: BTreeSet<BackendId> =
             named.filter(|id| !id.is_local() && !shared.registry.contains(id)).cloned().collect();
@@ -168,10 +157,10 @@ impl Replicator {
             places: explained,
             unknown: unknown.into_iter().collect(),
             wait: wait(
-                &LevelProgress::of(record, policy, &places),
+                &LevelProgress::of(record, policy, &locations),
                 policy,
                 record.is_some(),
-                places.is_local_cache(),
+                locations.is_local_cache(),
             ),
             status: record.map(|record| ReplicationStatus::of(record, row.as_ref(), is_queued)),
             copies: distinct.map(|have| (have, target)),
@@ -179,37 +168,59 @@ impl Replicator {
             missing: distinct.map_or_else(String::new, |have| missing(have, target, row.as_ref())),
         })
     }
-}
 
-impl Replicator {
-    fn cost_of(&self, coming: &Forecast, places: &Locations) -> ExplainedCost {
+    fn cost_of(&self, predicted: &Forecast, locations: &Locations) -> ExplainedCost {
         let mut per_month = 0u64;
         let mut once = 0u64;
-        let stays = |id: &BackendId| coming.record.good_copies().any(|copy| copy.backend == *id);
-        for place in places.all.iter().filter(|place| stays(&place.id)) {
-            let price = &place.settings.price;
-            let month = price.of_month(coming.record.stored_bytes()).0;
+        let keeps_copy =
+            |id: &BackendId| predicted.record.good_copies().any(|copy| copy.backend == *id);
+        for location in locations.all.iter().filter(|location| keeps_copy(&location.id)) {
+            let price = &location.settings.price;
+            let month = price.of_month(predicted.record.stored_bytes()).0;
             per_month = per_month.saturating_add(month);
-            let sent = coming.steps.iter().any(|s| s.place == place.id && s.job == Job::Send);
-            let blocks = if sent { coming.record.blocks } else { 0 };
+            let sent = predicted
+                .steps
+                .iter()
+                .any(|step| step.place == location.id && step.job == Job::Send);
+            let blocks = if sent { predicted.record.blocks } else { 0 };
             once = once.saturating_add(price.of_use(0, blocks).0);
         }
 
         let registry = &self.shared.registry;
-        let ceiling = registry.backend_table().read().costs().1;
+        let (_, ceiling) = registry.backend_table().read().costs();
         ExplainedCost {
             per_month: Micros(per_month).to_string(),
             once: Micros(once).to_string(),
             volume_forecast: registry.cost_forecast().to_string(),
             ceiling: ceiling.map(|ceiling| ceiling.to_string()),
-            above: places.thrifty,
+            above: locations.thrifty,
         }
     }
 }
 
+/// Returns why the location with this `number` will hold no replica. The text is empty if it will.
+fn why_not(predicted: &Forecast, number: usize, location: &Candidate, gets_copy: bool) -> String {
+    if location.cache {
+        return "a cache does not count as a copy".to_owned();
+    }
+    if gets_copy {
+        return String::new();
+    }
+
+    let last_step = predicted.steps.iter().rfind(|step| step.place == location.id);
+    let is_released = last_step.is_some_and(|step| step.job == Job::Release);
+    match predicted.passed_over.iter().find(|(skipped, _)| *skipped == number) {
+        Some((_, reason)) if is_released => format!("its copy will be released: {reason}"),
+        None if is_released => "its copy will be released".to_owned(),
+        Some((_, reason)) => (*reason).to_owned(),
+        None if location.id.is_local() => "no good copy can be read now".to_owned(),
+        None => String::new(),
+    }
+}
+
 /// Returns the record of a hypothetical small file that was just written to the local store.
-fn written(policy: &Policy, places: &Locations, now: Timestamp) -> ContentRecord {
-    let here = places.local_replica().map(|_| CopyRecord {
+fn written(policy: &Policy, locations: &Locations, now: Timestamp) -> ContentRecord {
+    let local_copy = locations.local_replica().map(|_| CopyRecord {
         backend: BackendId::local(),
         state: CopyState::Verified,
         at: now,
@@ -226,7 +237,7 @@ fn written(policy: &Policy, places: &Locations, now: Timestamp) -> ContentRecord
         target: policy.target,
         max: policy.max,
         pin: PinState::BelowMin,
-        copies: here.into_iter().collect(),
+        copies: local_copy.into_iter().collect(),
         holes: 0,
         policies: Vec::new(),
         created_s: now.seconds,
@@ -234,6 +245,7 @@ fn written(policy: &Policy, places: &Locations, now: Timestamp) -> ContentRecord
     }
 }
 
+/// Describes the replicas that a content lacks, and why. The text is empty if it lacks none.
 pub(crate) fn missing(have: usize, target: usize, row: Option<&QueueRecord>) -> String {
     let lacks = format!("{} of {target} copies", have.min(target));
     match row {
@@ -246,15 +258,20 @@ pub(crate) fn missing(have: usize, target: usize, row: Option<&QueueRecord>) -> 
     }
 }
 
-fn wait(progress: &LevelProgress, policy: &Policy, content: bool, cache: bool) -> ExplainedWait {
+fn wait(
+    progress: &LevelProgress,
+    policy: &Policy,
+    has_content: bool,
+    is_cache: bool,
+) -> ExplainedWait {
     let LevelProgress { have, want, tier, .. } = progress;
     let level = policy.level.as_str();
-    let of = tier.as_ref().map(|tier| format!(" in tier {tier}")).unwrap_or_default();
+    let in_tier = tier.as_ref().map(|tier| format!(" in tier {tier}")).unwrap_or_default();
     let copies = if *want == 1 { "copy" } else { "copies" };
     let wait = match policy.level {
-        crate::replication::policy::Level::LocalDurability => "the local disk".to_owned(),
-        _ if cache => format!("{want} distinct {copies}{of} at backends"),
-        _ => format!("{want} distinct {copies}{of}, including the local one"),
+        Level::LocalDurability => "the local disk".to_owned(),
+        _ if is_cache => format!("{want} distinct {copies}{in_tier} at backends"),
+        _ => format!("{want} distinct {copies}{in_tier}, including the local one"),
     };
 
     let short = if progress.reachable < *want {
@@ -263,7 +280,7 @@ fn wait(progress: &LevelProgress, policy: &Policy, content: bool, cache: bool) -
         String::new()
     };
     let text = format!("{level}: {wait}{short}");
-    ExplainedWait { copies: *want, have: content.then_some(*have), text }
+    ExplainedWait { copies: *want, have: has_content.then_some(*have), text }
 }
 
 #[cfg(test)]

@@ -52,37 +52,37 @@ impl Replicator {
     pub(crate) fn sort_in_memory(
         &self,
         query: &PinQuery,
-        by: &PinOrder,
+        order: &PinOrder,
         limit: usize,
         moment: &Moment<'_>,
     ) -> Result<Option<ShownPins>, ReplicationError> {
-        let found = query.found_by();
-        if matches!(found, PinOrder::At(_)) || found == PinOrder::all() {
+        let index = query.found_by();
+        if matches!(index, PinOrder::At(_)) || index == PinOrder::all() {
             return Ok(None);
         }
 
-        let mut first: BTreeMap<Vec<u8>, PinRow> = BTreeMap::new();
-        let mut wanted = |_: &_, record: &ContentRecord| query.may_match(record, moment);
+        let mut sorted: BTreeMap<Vec<u8>, PinRow> = BTreeMap::new();
+        let mut may_match = |_: &_, record: &ContentRecord| query.may_match(record, moment);
         let namespace = &self.shared.namespace;
         let page = namespace.pins_page(
-            &found,
+            &index,
             None,
             (MAX_SORTED_IN_MEMORY, MAX_SORTED_IN_MEMORY),
-            &mut wanted,
+            &mut may_match,
         )?;
         if page.next.is_some() {
             return Ok(None);
         }
 
         for pin in page.pins {
-            let Some(key) = by.key_of(&pin.root, &pin.record) else { continue };
+            let Some(key) = order.key_of(&pin.root, &pin.record) else { continue };
             if query.after.as_ref().is_none_or(|after| key > *after) {
-                first.insert(key, pin);
+                sorted.insert(key, pin);
             }
         }
 
         let mut list = ShownPins { examined: page.examined, ..ShownPins::default() };
-        let mut rows = first.into_iter();
+        let mut rows = sorted.into_iter();
         while list.pins.len() < limit {
             let part: Vec<_> = rows.by_ref().take(limit - list.pins.len()).collect();
             let Some((last, _)) = part.last() else { break };

@@ -231,26 +231,29 @@ pub(crate) fn copy_statuses(
 
     let target = usize::from(content.policy.target);
     let mut shown = Vec::new();
-    for place in &moment.places.all {
-        let copy = content.record.copies.iter().find(|copy| copy.backend == place.id);
+    for location in &moment.places.all {
+        let copy = content.record.copies.iter().find(|copy| copy.backend == location.id);
         let standing = copy.and_then(|copy| Some((copy, moment.places.standing(copy)?.1)));
-        let at_work = work.iter().find(|work| work.place == place.id);
-        let job = at_work.map(|work| work.job);
-        let job = job.or_else(|| jobs.iter().find(|(id, _)| *id == place.id).map(|(_, job)| *job));
+        let task = work.iter().find(|work| work.place == location.id);
+        let job = task.map(|work| work.job);
+        let job =
+            job.or_else(|| jobs.iter().find(|(id, _)| *id == location.id).map(|(_, job)| *job));
         let (state, reason) = match standing {
             None | Some((_, Standing::Released)) => match job {
                 None | Some(Job::Release) => continue,
-                Some(_) => planned_status(at_work, place, row, moment.now),
+                Some(_) => planned_status(task, location, row, moment.now),
             },
-            Some((copy, standing)) => recorded_status(copy, standing, job, place.draining, stuck),
+            Some((copy, standing)) => {
+                recorded_status(copy, standing, job, location.draining, stuck)
+            }
         };
 
-        let known = standing.filter(|(_, standing)| *standing != Standing::Released);
+        let recorded = standing.filter(|(_, standing)| *standing != Standing::Released);
         shown.push(ShownCopy {
-            backend: Some(place.id.clone()),
+            backend: Some(location.id.clone()),
             state,
-            at: known.map(|(copy, _)| copy.at),
-            method: known.map(|(copy, _)| copy.method),
+            at: recorded.map(|(copy, _)| copy.at),
+            method: recorded.map(|(copy, _)| copy.method),
             reason,
         });
     }
@@ -277,24 +280,27 @@ pub(crate) fn copy_statuses(
 
 /// Returns the status of a replica that does not exist yet.
 fn planned_status(
-    at_work: Option<&Work>,
-    place: &Candidate,
+    task: Option<&Work>,
+    location: &Candidate,
     row: Option<&QueueRecord>,
     now: Timestamp,
 ) -> (CopyStatus, String) {
-    match at_work {
+    match task {
         Some(work) if work.in_hand => return (CopyStatus::Sending, String::new()),
         Some(_) => return (CopyStatus::Queued, String::new()),
         None => {}
     }
 
-    if place.paused {
+    if location.paused {
         return (CopyStatus::Blocked, "paused (`cairn queue resume`)".into());
     }
 
-    let failed = row.and_then(|row| row.tried(&place.id)).filter(|one| one.not_before > now);
-    if let Some(one) = failed.filter(|_| row.is_some_and(|row| !row.cancelled)) {
-        return (CopyStatus::Blocked, one.error.clone());
+    if let Some(row) = row
+        && !row.cancelled
+        && let Some(tries) = row.tried(&location.id)
+        && tries.not_before > now
+    {
+        return (CopyStatus::Blocked, tries.error.clone());
     }
 
     match row.filter(|row| row.not_before > now) {
@@ -314,7 +320,7 @@ pub(super) fn recorded_status(
     draining: bool,
     stuck: &str,
 ) -> (CopyStatus, String) {
-    let doing = match job {
+    let pending = match job {
         Some(Job::Verify) => "verification pending",
         Some(Job::Audit) => "audit pending",
         Some(Job::Send | Job::Repair) => "repair pending",
@@ -331,14 +337,14 @@ pub(super) fn recorded_status(
             let text = "its backend has been unreachable for too long, or is not durable";
             (CopyStatus::Stale, text.into())
         }
-        (_, CopyState::Corrupt) => (CopyStatus::Corrupt, doing.into()),
-        (_, CopyState::Lost) => (CopyStatus::Lost, doing.into()),
+        (_, CopyState::Corrupt) => (CopyStatus::Corrupt, pending.into()),
+        (_, CopyState::Lost) => (CopyStatus::Lost, pending.into()),
         (_, CopyState::Claimed | CopyState::Verified | CopyState::Released) if draining => {
-            let reason = if doing.is_empty() { stuck } else { doing };
+            let reason = if pending.is_empty() { stuck } else { pending };
             (CopyStatus::Draining, reason.into())
         }
-        (_, CopyState::Verified) => (CopyStatus::Verified, doing.into()),
-        (_, CopyState::Claimed | CopyState::Released) => (CopyStatus::Claimed, doing.into()),
+        (_, CopyState::Verified) => (CopyStatus::Verified, pending.into()),
+        (_, CopyState::Claimed | CopyState::Released) => (CopyStatus::Claimed, pending.into()),
     }
 }
 
@@ -385,22 +391,23 @@ impl PinQuery {
     /// Prefilters a pin by its record alone. [`PinQuery::matches`] makes the final decision.
     #[must_use]
     pub fn may_match(&self, record: &ContentRecord, moment: &Moment<'_>) -> bool {
-        let size = self.min_size.is_none_or(|least| record.size >= least)
-            && self.max_size.is_none_or(|most| record.size <= most);
-        let age = self.since_s.is_none_or(|since| record.created_s >= since)
+        let has_size = self.min_size.is_none_or(|min| record.size >= min)
+            && self.max_size.is_none_or(|max| record.size <= max);
+        let has_age = self.since_s.is_none_or(|since| record.created_s >= since)
             && self.until_s.is_none_or(|until| record.created_s <= until);
-        if !size || !age {
+        if !has_size || !has_age {
             return false;
         }
 
-        let at = |id: &BackendId| self.backend.as_ref().is_none_or(|wanted| wanted == id);
-        let mut copies = record.copies.iter().filter(|copy| at(&copy.backend));
-        let stands = |copy: &CopyRecord| moment.places.standing(copy);
+        let is_selected = |id: &BackendId| self.backend.as_ref().is_none_or(|wanted| wanted == id);
+        let mut copies = record.copies.iter().filter(|copy| is_selected(&copy.backend));
+        let standing = |copy: &CopyRecord| moment.places.standing(copy);
         match self.state {
-            None => self.backend.is_none() || copies.any(|c| c.state != CopyState::Released),
+            None => self.backend.is_none() || copies.any(|copy| copy.state != CopyState::Released),
             Some(PinFilter::Pin(state)) => {
                 record.pin == state
-                    && (self.backend.is_none() || copies.any(|c| c.state != CopyState::Released))
+                    && (self.backend.is_none()
+                        || copies.any(|copy| copy.state != CopyState::Released))
             }
             Some(PinFilter::Copy(state)) => match state {
                 CopyStatus::Claimed => copies.any(|copy| copy.state == CopyState::Claimed),
@@ -408,11 +415,12 @@ impl PinQuery {
                 CopyStatus::Corrupt => copies.any(|copy| copy.state == CopyState::Corrupt),
                 CopyStatus::Lost => copies.any(|copy| copy.state == CopyState::Lost),
                 CopyStatus::Stale => copies.any(|copy| {
-                    matches!(stands(copy), Some((_, Standing::Stale | Standing::Uncounted)))
+                    matches!(standing(copy), Some((_, Standing::Stale | Standing::Uncounted)))
                 }),
                 CopyStatus::Draining => copies.any(|copy| {
-                    let place = stands(copy).and_then(|(number, _)| moment.places.all.get(number));
-                    place.is_some_and(|place| place.draining)
+                    let location =
+                        standing(copy).and_then(|(number, _)| moment.places.all.get(number));
+                    location.is_some_and(|location| location.draining)
                 }),
                 CopyStatus::Wanted
                 | CopyStatus::Queued
@@ -425,17 +433,17 @@ impl PinQuery {
     /// Returns whether `pin` matches the size, state and backend filters.
     #[must_use]
     pub fn matches(&self, pin: &ShownPin) -> bool {
-        let at = |copy: &ShownCopy| self.backend.is_none() || copy.backend == self.backend;
-        let size = self.min_size.is_none_or(|least| pin.size >= least)
-            && self.max_size.is_none_or(|most| pin.size <= most);
-        let is_there = |copy: &ShownCopy| copy.at.is_some() && at(copy);
+        let is_selected = |copy: &ShownCopy| self.backend.is_none() || copy.backend == self.backend;
+        let size = self.min_size.is_none_or(|min| pin.size >= min)
+            && self.max_size.is_none_or(|max| pin.size <= max);
+        let exists = |copy: &ShownCopy| copy.at.is_some() && is_selected(copy);
         size && match self.state {
-            None => self.backend.is_none() || pin.copies.iter().any(is_there),
+            None => self.backend.is_none() || pin.copies.iter().any(exists),
             Some(PinFilter::Pin(state)) => {
-                pin.pin == state && (self.backend.is_none() || pin.copies.iter().any(is_there))
+                pin.pin == state && (self.backend.is_none() || pin.copies.iter().any(exists))
             }
             Some(PinFilter::Copy(state)) => {
-                pin.copies.iter().any(|copy| copy.state == state && at(copy))
+                pin.copies.iter().any(|copy| copy.state == state && is_selected(copy))
             }
         }
     }
@@ -451,8 +459,8 @@ impl Replicator {
         pins: &[(Cid, ContentRecord)],
     ) -> Result<Vec<ShownPin>, ReplicationError> {
         let shared = &self.shared;
-        let places = shared.registry.locations();
-        let moment = shared.machine.moment(&places);
+        let locations = shared.registry.locations();
+        let moment = shared.machine.moment(&locations);
         let roots: Vec<Cid> = pins.iter().map(|(root, _)| *root).collect();
         let (work, paces) = {
             let queues = shared.machine.queues().lock();
@@ -480,7 +488,7 @@ impl Replicator {
                 missing: missing(verdict.copies, target, row.as_ref()),
                 queue: row.map(|row| {
                     let cancelled = shared.machine.is_cancelled(&row);
-                    let seen = EstimateInput {
+                    let input = EstimateInput {
                         content: &content,
                         verdict: &verdict,
                         row: &row,
@@ -490,15 +498,15 @@ impl Replicator {
                         cancelled,
                     };
 
-                    let outlook = seen.estimate();
+                    let estimate = input.estimate();
                     ShownRow {
                         since: row.since,
                         attempts: row.attempts,
-                        next_try: Some(row.not_before).filter(|at| *at > moment.now),
+                        next_try: Some(row.not_before).filter(|time| *time > moment.now),
                         cancelled,
-                        eta_s: outlook.eta.and_then(whole_seconds),
-                        waits_for: outlook.waits_for,
-                        waits: outlook.waits,
+                        eta_s: estimate.eta.and_then(whole_seconds),
+                        waits_for: estimate.waits_for,
+                        waits: estimate.waits,
                         reason: row.last_error,
                     }
                 }),
@@ -520,25 +528,27 @@ impl Replicator {
             return Ok(list);
         }
 
-        let places = shared.registry.locations();
-        let moment = shared.machine.moment(&places);
+        let locations = shared.registry.locations();
+        let moment = shared.machine.moment(&locations);
         let order = query.order();
         let mut after = query.after.clone();
         let limit = query.limit.clamp(1, MAX_PAGE_LEN);
         let mut planned = 0;
         if query.sort.is_some()
-            && let Some(few) = self.sort_in_memory(query, &order, limit, &moment)?
+            && let Some(sorted) = self.sort_in_memory(query, &order, limit, &moment)?
         {
-            return Ok(few);
+            return Ok(sorted);
         }
 
         loop {
-            let room = (limit - list.pins.len()).min(MAX_PLANNED_PINS - planned);
-            let bounds = (room, MAX_EXAMINED_ROWS - list.examined);
-            let mut wanted = |root: &Cid, record: &ContentRecord| {
+            debug_assert!(list.pins.len() < limit, "the page is already full");
+            let capacity = (limit - list.pins.len()).min(MAX_PLANNED_PINS - planned);
+            let bounds = (capacity, MAX_EXAMINED_ROWS - list.examined);
+            let mut may_match = |root: &Cid, record: &ContentRecord| {
                 query.names(root) && query.may_match(record, &moment)
             };
-            let page = shared.namespace.pins_page(&order, after.as_deref(), bounds, &mut wanted)?;
+            let page =
+                shared.namespace.pins_page(&order, after.as_deref(), bounds, &mut may_match)?;
             list.examined += page.examined;
             planned += page.pins.len();
 
@@ -566,13 +576,13 @@ impl Replicator {
     /// emptied index, which is slow until it is compacted.
     fn has_none(&self, query: &PinQuery) -> bool {
         let stats = self.shared.namespace.stats();
-        let to_come = matches!(
+        let is_planned = matches!(
             query.state,
             Some(PinFilter::Copy(
                 CopyStatus::Wanted | CopyStatus::Queued | CopyStatus::Sending | CopyStatus::Blocked
             ))
         );
-        let counted = query.backend.as_ref().filter(|_| !to_come);
+        let counted = if is_planned { None } else { query.backend.as_ref() };
         let at_backend = |id: &BackendId| stats.backends.get(id).map_or(0, |(copies, _)| *copies);
         // The per-backend counters exclude bad replicas.
         if counted.is_some_and(|id| at_backend(id) == 0) && stats.corrupt + stats.lost == 0 {

@@ -105,11 +105,11 @@ impl Replicator {
         let roots: Vec<Cid> = pins.iter().map(|(root, _)| *root).collect();
         let work = shared.machine.queues().lock().work(&roots);
         for pin in self.show_pins(&pins)? {
-            let mut of_item: Vec<ShownWork> =
+            let mut tasks: Vec<ShownWork> =
                 work.get(&pin.cid).into_iter().flatten().map(shown).collect();
-            of_item.sort_by(|a, b| a.backend.cmp(&b.backend));
+            tasks.sort_by(|a, b| a.backend.cmp(&b.backend));
             let eta_s = pin.queue.as_ref().and_then(|row| row.eta_s);
-            list.items.push(ShownItem { pin, work: of_item, eta_s });
+            list.items.push(ShownItem { pin, work: tasks, eta_s });
         }
 
         list.next = page.next;

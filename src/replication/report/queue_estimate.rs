@@ -52,18 +52,18 @@ fn time_until(now: Timestamp, then: Timestamp) -> Duration {
 
 /// Returns why a backend temporarily cannot accept a replica. Returns `None` if it can, or if it
 /// never will.
-fn unavailable_reason(place: &Candidate, bytes: u64) -> Option<&'static str> {
-    if place.draining || !place.durable || place.state == BackendState::ReadOnly {
+fn unavailable_reason(location: &Candidate, bytes: u64) -> Option<&'static str> {
+    if location.draining || !location.durable || location.state == BackendState::ReadOnly {
         return None;
     }
 
-    match place.state {
-        _ if place.paused => Some("paused, `cairn queue resume`"),
+    match location.state {
+        _ if location.paused => Some("paused, `cairn queue resume`"),
         BackendState::Down => Some("down"),
         BackendState::Full => Some("full"),
-        _ if place.stopped => Some("above its stop threshold"),
-        _ if !place.available => Some("not open"),
-        _ if place.space.is_some_and(|(_, free)| free < bytes) => Some("too little space"),
+        _ if location.stopped => Some("above its stop threshold"),
+        _ if !location.available => Some("not open"),
+        _ if location.space.is_some_and(|(_, free)| free < bytes) => Some("too little space"),
         _ => None,
     }
 }
@@ -77,70 +77,72 @@ impl EstimateInput<'_> {
     }
 
     /// Estimates the time for backend `id` to finish its backlog plus this content.
-    fn behind(&self, id: &BackendId) -> Option<Duration> {
+    fn time_after_backlog(&self, id: &BackendId) -> Option<Duration> {
         self.paces.get(id).and_then(|pace| pace.until(self.bytes()))
     }
 
     /// Estimates a queued or running task.
     fn of_work(work: &Work) -> JobEstimate {
-        let what = noun(work.job);
-        let place = &work.place;
+        let job_name = noun(work.job);
+        let location = &work.place;
         let text = match (work.in_hand, work.eta) {
-            (true, _) => format!("{what} at {place} is under way"),
-            (false, Some(_)) => format!("{what} at {place} is queued"),
-            (false, None) => format!("{what} at {place} is queued, no throughput measured yet"),
+            (true, _) => format!("{job_name} at {location} is under way"),
+            (false, Some(_)) => format!("{job_name} at {location} is queued"),
+            (false, None) => {
+                format!("{job_name} at {location} is queued, no throughput measured yet")
+            }
         };
         (work.eta, text)
     }
 
-    fn of_failed(&self, job: Job, one: &TryRecord) -> JobEstimate {
-        let pause = time_until(self.moment.now, one.not_before);
-        let eta = self.behind(&one.backend).map(|behind| behind + pause);
-        let what = noun(job);
-        let at = &one.backend;
+    fn of_failed(&self, job: Job, tries: &TryRecord) -> JobEstimate {
+        let pause = time_until(self.moment.now, tries.not_before);
+        let eta = self.time_after_backlog(&tries.backend).map(|transfer| transfer + pause);
+        let job_name = noun(job);
+        let backend = &tries.backend;
         let seconds = pause.as_secs() + 1;
-        let times = if one.attempts == 1 { "once" } else { "repeatedly" };
-        (eta, format!("{what} at {at} failed {times}; retrying in {seconds} s"))
+        let times = if tries.attempts == 1 { "once" } else { "repeatedly" };
+        (eta, format!("{job_name} at {backend} failed {times}; retrying in {seconds} s"))
     }
 
     /// Estimates a job that is planned but not yet queued.
     fn of_job(&self, id: &BackendId, job: Job) -> JobEstimate {
         let now = self.moment.now;
-        if self.moment.places.get(id).is_some_and(|place| place.paused) {
+        if self.moment.places.get(id).is_some_and(|location| location.paused) {
             return (None, format!("{} waits for backend {id}: paused", noun(job)));
         }
-        if let Some(one) = self.row.tried(id).filter(|one| one.not_before > now) {
-            return self.of_failed(job, one);
+        if let Some(tries) = self.row.tried(id).filter(|tries| tries.not_before > now) {
+            return self.of_failed(job, tries);
         }
 
         let pause = time_until(now, self.row.not_before);
-        let eta = self.behind(id).map(|behind| behind + pause);
+        let eta = self.time_after_backlog(id).map(|transfer| transfer + pause);
         let measured = if eta.is_none() { ", no throughput measured yet" } else { "" };
         (eta, format!("{} at {id} is waiting to be queued{measured}", noun(job)))
     }
 
     /// Returns the unavailable backends that could hold the replicas for which no job is planned.
     fn awaited(&self, jobs: &[(BackendId, Job)]) -> Vec<(BackendId, &'static str)> {
-        let places = self.moment.places;
+        let locations = self.moment.places;
         let policy = self.content.policy;
-        let coming = jobs.iter().filter(|(_, job)| *job != Job::Release).count();
-        let enough = self.verdict.copies + coming >= usize::from(policy.target);
+        let planned = jobs.iter().filter(|(_, job)| *job != Job::Release).count();
+        let enough = self.verdict.copies + planned >= usize::from(policy.target);
         if enough && !matches!(self.verdict.plan, Plan::Stuck(_)) {
             return Vec::new();
         }
 
-        let held = places.held(&self.content.record.copies, policy.distinct);
+        let held = locations.held(&self.content.record.copies, policy.distinct);
         let mut awaited = Vec::new();
-        for (number, place) in places.all.iter().enumerate() {
-            let copy = self.content.record.copies.iter().find(|copy| copy.backend == place.id);
-            let good = copy.and_then(|copy| places.standing(copy));
-            let free = !held.contains(places.domain(number, policy.distinct))
-                && !matches!(good, Some((_, Standing::Good)))
-                && !place.id.is_local()
-                && !policy.exclude.contains(&place.id)
-                && jobs.iter().all(|(id, _)| *id != place.id);
-            if let Some(why) = unavailable_reason(place, self.bytes()).filter(|_| free) {
-                awaited.push((place.id.clone(), why));
+        for (number, location) in locations.all.iter().enumerate() {
+            let copy = self.content.record.copies.iter().find(|copy| copy.backend == location.id);
+            let standing = copy.and_then(|copy| locations.standing(copy));
+            let is_eligible = !held.contains(locations.domain(number, policy.distinct))
+                && !matches!(standing, Some((_, Standing::Good)))
+                && !location.id.is_local()
+                && !policy.exclude.contains(&location.id)
+                && jobs.iter().all(|(id, _)| *id != location.id);
+            if is_eligible && let Some(reason) = unavailable_reason(location, self.bytes()) {
+                awaited.push((location.id.clone(), reason));
             }
         }
 
@@ -169,7 +171,7 @@ impl EstimateInput<'_> {
         let awaited = self.awaited(jobs);
         if !awaited.is_empty() {
             let named: Vec<String> =
-                awaited.iter().map(|(id, why)| format!("{id} ({why})")).collect();
+                awaited.iter().map(|(id, reason)| format!("{id} ({reason})")).collect();
             let backends = if named.len() == 1 { "backend" } else { "one of the backends" };
             pieces.push((None, format!("waits for {backends} {}", named.join(", "))));
         } else if let Plan::Stuck(reason) = &self.verdict.plan {
@@ -183,8 +185,8 @@ impl EstimateInput<'_> {
             return QueueEstimate { eta, waits, ..QueueEstimate::default() };
         }
 
-        let known = pieces.iter().all(|(eta, _)| eta.is_some());
-        let eta = pieces.iter().filter_map(|(eta, _)| *eta).max().filter(|_| known);
+        let is_known = pieces.iter().all(|(eta, _)| eta.is_some());
+        let eta = if is_known { pieces.iter().filter_map(|(eta, _)| *eta).max() } else { None };
         let texts: Vec<String> = pieces.into_iter().map(|(_, text)| text).collect();
         QueueEstimate {
             eta,

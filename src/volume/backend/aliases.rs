@@ -25,23 +25,33 @@ pub(crate) type Opened<'a> = (&'a BackendSpec, &'a Arc<dyn Backend>);
 /// Returns whether two backends are the same storage, or `None` if they share a marker id and the
 /// write probe is impossible or fails.
 pub(crate) fn is_alias(a: Opened<'_>, b: Opened<'_>, bridge: &Bridge) -> Option<bool> {
-    let foreign_layout = a.0.options().as_is || b.0.options().as_is;
-    if foreign_layout || a.1.id() != b.1.id() {
+    let (first_spec, first) = a;
+    let (second_spec, second) = b;
+    let foreign_layout = first_spec.options().as_is || second_spec.options().as_is;
+    if foreign_layout || first.id() != second.id() {
         return Some(false);
     }
-    if a.0.is_same_place(b.0) || is_same_directory(a.0, b.0) {
+    if first_spec.is_same_place(second_spec) || is_same_directory(first_spec, second_spec) {
         return Some(true);
     }
-    if a.1.id().is_none() {
+    if first.id().is_none() {
         return Some(false);
     }
 
-    let (writer, reader) =
-        [(a.1, b.1), (b.1, a.1)].into_iter().find(|(one, _)| !one.capabilities().read_only)?;
+    let (writer, reader) = if !first.capabilities().read_only {
+        (first, second)
+    } else if !second.capabilities().read_only {
+        (second, first)
+    } else {
+        return None;
+    };
     match bridge.wait_unless_stalled(PROBE_DEADLINE, shows_writes_of(writer, reader)) {
         Ok(Ok(same)) => Some(same),
         outcome => {
-            tracing::warn!(?outcome, first = %a.0.id, second = %b.0.id, "cannot compare two backends");
+            tracing::warn!(
+                ?outcome, first = %first_spec.id, second = %second_spec.id,
+                "cannot compare two backends"
+            );
             None
         }
     }

@@ -84,15 +84,16 @@ pub(crate) fn open_backend_within(
 ) -> Result<Result<Arc<dyn Backend>, BackendError>> {
     let stores_keys = create && spec.is_encrypted() && !spec.is_read_only();
     let deadline = spec.open_deadline(silence, create);
-    let wanted = spec.clone();
+
+    let spec = spec.clone();
     let volume = volume.to_owned();
     let mountpoint = mountpoint.map(Path::to_owned);
-    let work = move || {
+    let open = move || {
         if create {
-            wanted.check_parent().map_err(usage)?;
+            spec.check_parent().map_err(usage)?;
         }
 
-        if let Some(path) = wanted.path() {
+        if let Some(path) = spec.path() {
             match refuse_overlap(&path, &volume, mountpoint.as_deref()) {
                 // A failed disk is no evidence of an overlap and must not block the other backends.
                 Err(error) if error.kind == ErrorKind::Unavailable && !create => {
@@ -102,13 +103,13 @@ pub(crate) fn open_backend_within(
             }
         }
 
-        if stores_keys && let Err(error) = super::keys::set_up(&wanted, &keys) {
+        if stores_keys && let Err(error) = super::keys::set_up(&spec, &keys) {
             return Ok(Err(error));
         }
-        Ok(open_with_keys(&wanted, create, Some(&volume.join(PACK_INDEX_DIR)), Some(keys)))
+        Ok(open_with_keys(&spec, create, Some(&volume.join(PACK_INDEX_DIR)), Some(keys)))
     };
 
-    unless_stalled_blocking(deadline, work).map_err(failed)?.unwrap_or_else(|| {
+    unless_stalled_blocking(deadline, open).map_err(failed)?.unwrap_or_else(|| {
         let text = format!("no response within {deadline:?}; check whether its disk is hung");
         Ok(Err(BackendError::new(ErrorKind::Timeout, text)))
     })

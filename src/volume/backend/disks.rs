@@ -17,9 +17,12 @@ use crate::types::BackendId;
 /// user has named, or whose `path` is unknown, is taken as one disk.
 pub(crate) fn medium_of(id: &BackendId, domain: &str, path: Option<&Path>) -> Medium {
     let as_named = Medium { disks: [domain.to_owned()].into(), opaque: None };
-    let device = domain.strip_prefix("device:").zip(path);
-    match device.map(|(device, path)| Medium::of(device, path)).transpose() {
-        Ok(Some(medium)) if !medium.disks.is_empty() || !id.is_local() => medium,
+    let (Some(device), Some(path)) = (domain.strip_prefix("device:"), path) else {
+        return as_named;
+    };
+
+    match Medium::of(device, path) {
+        Ok(medium) if !medium.disks.is_empty() || !id.is_local() => medium,
         Ok(_) => as_named,
         Err(error) => {
             tracing::warn!(%error, backend = %id, "cannot find the physical disk");
@@ -40,33 +43,47 @@ struct Location {
 pub(crate) struct DiskWatcher {
     dir: PathBuf,
     registry: Arc<Registry>,
-    /// The inputs of the last update.
-    seen: (usize, Vec<Location>),
+    /// The number of wanted copies at the last update.
+    last_target: usize,
+    /// The locations at the last update.
+    last_locations: Vec<Location>,
 }
 
 impl DiskWatcher {
     pub fn new(dir: &Path, registry: &Arc<Registry>) -> Self {
-        Self { dir: dir.to_owned(), registry: Arc::clone(registry), seen: (0, Vec::new()) }
+        Self {
+            dir: dir.to_owned(),
+            registry: Arc::clone(registry),
+            last_target: 0,
+            last_locations: Vec::new(),
+        }
     }
 
     /// Examines the disks if the locations or the number of wanted copies have changed.
     pub fn update(&mut self, target: usize) {
-        let now = (target, self.locations());
-        if now != self.seen {
-            let disks = |one: &Location| medium_of(&one.id, &one.domain, one.path.as_deref()).disks;
-            let all: Vec<_> = now.1.iter().map(|one| (one.domain.as_str(), disks(one))).collect();
-            self.registry.backend_table().write().set_shared_disks(merge(&all, target));
-            self.seen = now;
+        let locations = self.locations();
+        if target == self.last_target && locations == self.last_locations {
+            return;
         }
+
+        let mut disks_by_domain = Vec::new();
+        for location in &locations {
+            let medium = medium_of(&location.id, &location.domain, location.path.as_deref());
+            disks_by_domain.push((location.domain.as_str(), medium.disks));
+        }
+        self.registry.backend_table().write().set_shared_disks(merge(&disks_by_domain, target));
+
+        self.last_target = target;
+        self.last_locations = locations;
     }
 
     fn locations(&self) -> Vec<Location> {
-        let mut all = Vec::new();
+        let mut locations = Vec::new();
         let id = BackendId::local();
-        if let Some(domain) =
-            self.registry.domain_of(&id).filter(|_| !self.registry.is_local_cache())
+        if let Some(domain) = self.registry.domain_of(&id)
+            && !self.registry.is_local_cache()
         {
-            all.push(Location { id, domain, path: Some(self.dir.clone()) });
+            locations.push(Location { id, domain, path: Some(self.dir.clone()) });
         }
 
         let specs = self.registry.specs();
@@ -75,11 +92,11 @@ impl DiskWatcher {
             if !status.draining && !status.given_up && !status.read_only && !spec.is_read_only() {
                 // The path of an unreachable backend may hang, or lie on another disk.
                 let path = spec.path().filter(|_| self.registry.get(&status.id).is_some());
-                all.push(Location { id: status.id, domain: status.domain, path });
+                locations.push(Location { id: status.id, domain: status.domain, path });
             }
         }
 
-        all
+        locations
     }
 }
 
@@ -93,9 +110,12 @@ fn merge(locations: &[(&str, BTreeSet<String>)], target: usize) -> SharedDisks {
             continue;
         }
 
-        match groups.iter_mut().find(|(first, all)| first == domain || !all.is_disjoint(disks)) {
-            Some((first, all)) => {
-                all.extend(disks.iter().cloned());
+        match groups
+            .iter_mut()
+            .find(|(first, group_disks)| first == domain || !group_disks.is_disjoint(disks))
+        {
+            Some((first, group_disks)) => {
+                group_disks.extend(disks.iter().cloned());
                 if first != domain {
                     shared.merged.insert((*domain).to_owned(), (*first).to_owned());
                 }

@@ -46,15 +46,15 @@ fn with_storage<T: Send + 'static>(
     work: impl AsyncFnOnce(&Plain) -> Result<T, BackendError> + Send + 'static,
 ) -> Result<T, BackendError> {
     let deadline = spec.open_deadline(DEADLINE, !spec.is_read_only());
-    let other = |error: std::io::Error| BackendError::new(ErrorKind::Other, error.to_string());
-    let late =
+    let io_failure = |error: std::io::Error| BackendError::new(ErrorKind::Other, error.to_string());
+    let timed_out =
         move || BackendError::new(ErrorKind::Timeout, format!("no response within {deadline:?}"));
     let run = move || {
-        let bridge = Bridge::start(1).map_err(other)?;
+        let bridge = Bridge::start(1).map_err(io_failure)?;
         let plain = open_plain(&spec, create)?;
-        bridge.wait_unless_stalled(deadline, work(&plain)).map_err(|_| late())?
+        bridge.wait_unless_stalled(deadline, work(&plain)).map_err(|_| timed_out())?
     };
-    unless_stalled_blocking(deadline, run).map_err(other)?.unwrap_or_else(|| Err(late()))
+    unless_stalled_blocking(deadline, run).map_err(io_failure)?.unwrap_or_else(|| Err(timed_out()))
 }
 
 /// Reads the key files at a URL, which need not say `encrypt=1`. Writes nothing.
@@ -84,13 +84,13 @@ pub(crate) fn start_conversion(spec: &BackendSpec, keys: &KeyStore) -> Result<()
 pub(crate) fn unlock(
     files: &KeyFiles,
     keys: &KeyStore,
-    ask: Ask<'_>,
+    prompt: Ask<'_>,
     fingerprint: Option<&str>,
 ) -> Result<Option<Vec<Slot>>> {
     if keys.load().map_err(key_failure)?.is_some_and(|keyring| files.are_known_to(&keyring)) {
         return Ok(Some(Vec::new()));
     }
-    let Some(credential) = ask()? else { return Ok(None) };
+    let Some(credential) = prompt()? else { return Ok(None) };
     let (keyring, opened) = files.unlock(&credential).map_err(key_failure)?;
     let evidence = Evidence { opened: Some(&opened), fingerprint, is_from_leader: false };
     keys.import(&keyring, evidence).map(Some).map_err(key_failure)
@@ -98,8 +98,7 @@ pub(crate) fn unlock(
 
 /// The error for a command that needs a credential and has none.
 pub(crate) fn credential_needed() -> Error {
-    usage(
-        "the backend is encrypted, and needs its passphrase or a key\nhint: set CAIRN_PASSPHRASE, or \
-         use --passphrase-file, --passphrase-command or --identity",
+    usage("the backend is encrypted, and needs its passphrase or a key").with_hint(
+        "set CAIRN_PASSPHRASE, or use --passphrase-file, --passphrase-command or --identity",
     )
 }

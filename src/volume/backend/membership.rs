@@ -49,10 +49,10 @@ impl Membership {
 
     /// Tells the machines that know only this backend where the volume continues.
     fn write_tombstone(&self, id: &BackendId) -> Result<()> {
-        let Some(backend) = self.registry.get(id).filter(|one| !one.capabilities().read_only)
-        else {
+        let Some(backend) = self.registry.get(id) else { return Ok(()) };
+        if backend.capabilities().read_only {
             return Ok(());
-        };
+        }
 
         let mut backends = public_urls(&self.registry.specs());
         let url = backends.remove(id.as_str()).unwrap_or_default();
@@ -73,7 +73,7 @@ impl Membership {
             tracing::warn!(%error, backend = %id, "cannot mark the backend as removed");
         }
 
-        let _alone = self.registry.arrange();
+        let _membership_lock = self.registry.arrange();
         let mut specs = self.registry.specs();
         specs.retain(|spec| spec.id != *id);
         Config::set_backends(&self.dir, &specs).map_err(failed)?;

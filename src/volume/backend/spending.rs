@@ -12,12 +12,7 @@ pub(crate) type Spending = BTreeMap<BackendId, MonthlyUsage>;
 
 /// Restores the usage that the previous session saved. Unreadable data resets it to zero.
 pub(crate) fn resume(namespace: &Namespace, registry: &Registry) {
-    let stored = namespace.stored_spending().map_err(|error| error.to_string());
-    let spent = stored.and_then(|text| match text {
-        Some(text) => serde_json::from_slice(&text).map_err(|error| error.to_string()),
-        None => Ok(Spending::new()),
-    });
-    let spent = spent.unwrap_or_else(|error| {
+    let spent = load(namespace).unwrap_or_else(|error| {
         tracing::warn!(error, "cannot read this month's backend usage; starting from zero");
         Spending::new()
     });
@@ -32,9 +27,20 @@ pub(crate) fn save_if_changed(namespace: &Namespace, registry: &Registry, saved:
         return;
     }
 
-    let stored = serde_json::to_vec(&spent).map_err(|error| error.to_string());
-    match stored.and_then(|text| namespace.store_spending(&text).map_err(|e| e.to_string())) {
+    match store(namespace, &spent) {
         Ok(()) => *saved = spent,
         Err(error) => tracing::warn!(error, "cannot save this month's backend usage"),
     }
+}
+
+fn load(namespace: &Namespace) -> Result<Spending, String> {
+    match namespace.stored_spending().map_err(|error| error.to_string())? {
+        Some(json) => serde_json::from_slice(&json).map_err(|error| error.to_string()),
+        None => Ok(Spending::new()),
+    }
+}
+
+fn store(namespace: &Namespace, spent: &Spending) -> Result<(), String> {
+    let json = serde_json::to_vec(spent).map_err(|error| error.to_string())?;
+    namespace.store_spending(&json).map_err(|error| error.to_string())
 }

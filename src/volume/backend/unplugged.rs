@@ -1,4 +1,4 @@
-//! Describes the removable disks that are away, and not overdue.
+//! Describes the removable disks that are unplugged, and not overdue.
 
 use std::cmp::Reverse;
 
@@ -23,7 +23,7 @@ fn describe(
     namespace: &Namespace,
 ) -> Option<UnpluggedDisk> {
     let id = &spec.id;
-    let away = registry.unplugged_for(id)?;
+    let absence = registry.unplugged_for(id)?;
     let missing = namespace
         .holdings
         .coverage()
@@ -42,12 +42,12 @@ fn describe(
         ("unplugged", format!("Plug in disk \"{id}\" ({path}); a mounted volume then updates it."))
     };
 
-    let detail = format!("Disk \"{id}\" has been {state} for {}{lacks}.", rough(away));
+    let detail = format!("Disk \"{id}\" has been {state} for {}{lacks}.", rough(absence));
     Some(UnpluggedDisk {
         id: id.to_string(),
         detail,
         remedy,
-        away_s: away.as_secs(),
+        away_s: absence.as_secs(),
         missing_files: missing,
     })
 }

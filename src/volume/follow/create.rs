@@ -19,7 +19,7 @@ use crate::volume::recovery::unfinished::empty_on_failure;
 ///
 /// # Errors
 /// `Usage` for a non-empty folder; `NotFound` if there is no checkpoint.
-pub(crate) fn create_follower(dir: &Path, options: &RecoverOptions, ask: Ask<'_>) -> Result<()> {
+pub(crate) fn create_follower(dir: &Path, options: &RecoverOptions, prompt: Ask<'_>) -> Result<()> {
     let local =
         LocalChange { role: options.local.role.or(Some(LocalRole::Cache)), ..options.local };
     check_local(&local, LocalRole::Replica, 1)?;
@@ -27,17 +27,17 @@ pub(crate) fn create_follower(dir: &Path, options: &RecoverOptions, ask: Ask<'_>
 
     let _lock = Lock::take(dir)?;
     let identity = empty_on_failure(dir, || {
-        let found = Discovered::from(dir, options, ask)?;
-        let Some(head) = found.survey.heads().into_iter().next() else {
+        let discovered = Discovered::from(dir, options, prompt)?;
+        let Some(head) = discovered.survey.heads().into_iter().next() else {
             return Err(not_found(format!(
                 "the backend has no checkpoint of volume {}",
-                found.survey.volume
+                discovered.survey.volume
             )));
         };
 
         let namespace = new_namespace(dir)?;
         let checkpoints = dir.join("checkpoints");
-        head.download(&found.survey.sources_of(&head), &checkpoints).map_err(failed)?;
+        head.download(&discovered.survey.sources_of(&head), &checkpoints).map_err(failed)?;
         let loaded = load_head(&head, &namespace, &checkpoints, false).map_err(failed)?.recovered;
 
         // A follower reads patches from its own copy of the journal.
@@ -46,9 +46,9 @@ pub(crate) fn create_follower(dir: &Path, options: &RecoverOptions, ask: Ask<'_>
         namespace.holdings.save_coverage().map_err(failed)?;
         Follower::begin(&namespace, Some(&head)).map_err(failed)?;
 
-        let (backends, _) = found.identify(&options.from, loaded.backends)?;
+        let (backends, _) = discovered.identify(&options.from, loaded.backends)?;
         write_settings(dir, &backends.specs, &loaded.policy, &loaded.definitions)?;
-        if let Some(saved) = &found.saved {
+        if let Some(saved) = &discovered.saved {
             saved.restore_values(dir);
         }
         Config::set_local(dir, &local).map_err(failed)?;
@@ -71,20 +71,20 @@ pub(crate) fn set_credentials<'u>(
     for url in urls {
         let given = BackendSpec::parse(url, &[]).map_err(usage)?;
         let id = BackendSpec::given_id(url).map_err(usage)?;
-        match specs.iter_mut().find(|one| one.is_same_place(&given) || Some(&one.id) == id.as_ref())
-        {
+        let is_meant =
+            |spec: &BackendSpec| spec.is_same_place(&given) || Some(&spec.id) == id.as_ref();
+        match specs.iter_mut().find(|spec| is_meant(spec)) {
             Some(known) if !known.is_same_place(&given) => *known = known.moved_to(&given),
             // A URL without credentials keeps those that the folder has.
             Some(_) if given.without_auth() == given => {}
             Some(known) => *known = known.with_auth_of(&given),
             None => {
-                let ids: Vec<&str> = before.iter().map(|one| one.id.as_str()).collect();
-                return Err(usage(format!(
-                    "{} is not a backend of the volume in {}\n\
-                     hint: for a new address of one of its backends ({}), put id=ID in the URL; add \
-                     a backend with `cairn backend add URL`",
-                    given.url,
-                    dir.display(),
+                let ids: Vec<&str> = before.iter().map(|spec| spec.id.as_str()).collect();
+                let problem =
+                    format!("{} is not a backend of the volume in {}", given.url, dir.display());
+                return Err(usage(problem).with_hint(format!(
+                    "for a new address of one of its backends ({}), put id=ID in the URL; add a \
+                     backend with `cairn backend add URL`",
                     ids.join(", ")
                 )));
             }

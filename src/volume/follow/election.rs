@@ -15,18 +15,22 @@ pub(crate) fn require_backends<'s>(
     specs: impl IntoIterator<Item = &'s BackendSpec>,
     force: bool,
 ) -> Result<()> {
-    let is_missing = |spec: &&BackendSpec| survey.backends.iter().all(|one| one.id != spec.id);
-    match specs.into_iter().filter(|spec| !spec.is_read_only()).find(is_missing) {
-        Some(spec) if !force || survey.backends.is_empty() => {
-            Err(Error::new(ErrorCode::Degraded, format!("backend \"{}\" is unreachable", spec.id)))
-        }
-        _ if !survey.backends.is_empty()
-            && survey.backends.iter().all(|one| one.heads.tombstone.is_some()) =>
-        {
-            Err(failed(Tombstone::ONLY_REMOVED))
-        }
-        _ => Ok(()),
+    let is_missing =
+        |spec: &&BackendSpec| survey.backends.iter().all(|surveyed| surveyed.id != spec.id);
+    let missing = specs.into_iter().filter(|spec| !spec.is_read_only()).find(is_missing);
+    if let Some(spec) = missing
+        && (!force || survey.backends.is_empty())
+    {
+        let text = format!("backend \"{}\" is unreachable", spec.id);
+        return Err(Error::new(ErrorCode::Degraded, text));
     }
+
+    let has_only_removed = !survey.backends.is_empty()
+        && survey.backends.iter().all(|surveyed| surveyed.heads.tombstone.is_some());
+    if has_only_removed {
+        return Err(failed(Tombstone::ONLY_REMOVED));
+    }
+    Ok(())
 }
 
 /// Fails unless a leader could take over on the surveyed backends. Returns the election if voters
@@ -63,13 +67,16 @@ pub(crate) fn seize(
     }
 
     let rejects_writes = |spec: &&BackendSpec| {
-        let found = survey.backends.iter().find(|one| one.id == spec.id);
-        !spec.is_read_only() && found.is_some_and(|one| one.backend.capabilities().read_only)
+        let found = survey.backends.iter().find(|surveyed| surveyed.id == spec.id);
+        !spec.is_read_only()
+            && found.is_some_and(|surveyed| surveyed.backend.capabilities().read_only)
     };
     let election = require_quorum(&ballot, survey, specs, force)?;
     if let Some(election) = &election {
-        survey.backends.retain(|one| election.present.values().any(|id| *id == one.id));
-    } else if let Some(spec) = specs.iter().find(rejects_writes).filter(|_| !force) {
+        survey.backends.retain(|surveyed| election.present.values().any(|id| *id == surveyed.id));
+    } else if let Some(spec) = specs.iter().find(rejects_writes)
+        && !force
+    {
         return Err(failed(format!("backend \"{}\" rejects this node's writes", spec.id)));
     }
 

@@ -64,8 +64,12 @@ impl Volume {
                 !force
             }
         };
-        let specs = self.registry.specs().into_iter().filter(|_| voting.has_voters());
-        specs.filter(is_dispensable).map(|spec| spec.id).collect()
+
+        let specs = self.registry.specs();
+        if !voting.has_voters() {
+            return Vec::new();
+        }
+        specs.into_iter().filter(is_dispensable).map(|spec| spec.id).collect()
     }
 
     /// Surveys the backends, and adds those that the tombstones of removed ones name.
@@ -85,14 +89,18 @@ impl Volume {
             SURVEY_DEADLINE,
             reading,
         );
-        for one in survey.backends.iter().filter(|_| self.registry.is_passive()) {
-            one.heads.tombstone.iter().try_for_each(|found| self.leave_removed(&one.id, found))?;
+        for surveyed in &survey.backends {
+            if self.registry.is_passive()
+                && let Some(tombstone) = &surveyed.heads.tombstone
+            {
+                self.leave_removed(&surveyed.id, tombstone)?;
+            }
         }
 
         // An id that has moved meanwhile was surveyed at its old address.
         let moved: Vec<_> =
-            self.registry.specs().into_iter().filter(|now| !specs.contains(now)).collect();
-        survey.backends.retain(|one| moved.iter().all(|spec| spec.id != one.id));
+            self.registry.specs().into_iter().filter(|spec| !specs.contains(spec)).collect();
+        survey.backends.retain(|surveyed| moved.iter().all(|spec| spec.id != surveyed.id));
         Ok(survey)
     }
 
@@ -105,10 +113,12 @@ impl Volume {
         let ballot = Ballot::read(&survey, &self.registry.voting);
         require_quorum(&ballot, &survey, &self.registry.specs(), force).map_err(|failure| {
             let statuses = self.registry.statuses().into_iter();
-            let mut missing =
-                statuses.filter(|one| survey.backends.iter().all(|seen| seen.id != one.id));
-            match missing.find(|one| !one.last_error.is_empty()) {
-                Some(one) => Error::new(failure.code, format!("{} ({})", failure, one.last_error)),
+            let mut missing = statuses
+                .filter(|status| survey.backends.iter().all(|surveyed| surveyed.id != status.id));
+            match missing.find(|status| !status.last_error.is_empty()) {
+                Some(status) => {
+                    Error::new(failure.code, format!("{} ({})", failure, status.last_error))
+                }
                 None => failure,
             }
         })?;
@@ -118,9 +128,8 @@ impl Volume {
     /// Compares a standby's tree with the backends. Uploads it as a conflict if both have changed.
     pub(crate) fn compare_standby(&self) -> Result<Standing> {
         let mut survey = self.survey(false, Reading::Everything)?;
-        if let Some(election) = Ballot::read(&survey, &self.registry.voting)
-            .election()
-            .filter(|one| !one.sources().is_empty())
+        if let Some(election) = Ballot::read(&survey, &self.registry.voting).election()
+            && !election.sources().is_empty()
         {
             survey = survey.only(&election.sources());
             self.namespace.db.set_voters(election.set.voters.into_values().collect());
@@ -137,24 +146,28 @@ impl Volume {
             Relation::Known => Ok(Standing::Current),
             Relation::Ahead => Ok(Standing::Superseded { conflict: None }),
             Relation::Diverged => {
-                let is_leftover = super::leftovers::has_only_leftovers(self, &survey)?;
-                survey.backends.retain(|one| one.heads.tombstone.is_none());
-                for one in &mut survey.backends {
-                    let specs = self.registry.specs();
-                    if let Some(spec) = specs.iter().find(|spec| spec.id == one.id) {
-                        one.backend = self.open_for_writing(spec)?;
-                    }
-                }
-
-                let id = preserve(&self.checkpointer, &self.replicator, &survey, is_leftover)
-                    .map_err(|error| {
-                        failed(format!(
-                            "cannot upload the changes that only this node has: {error}"
-                        ))
-                    })?;
+                let id = self.upload_as_conflict(&mut survey)?;
                 Ok(Standing::Superseded { conflict: Some(id) })
             }
         }
+    }
+
+    /// Uploads the changes that only this standby has. Returns the id of the resulting conflict.
+    fn upload_as_conflict(&self, survey: &mut Survey) -> Result<String> {
+        let is_leftover = super::leftovers::has_only_leftovers(self, survey)?;
+
+        // A standby has opened its backends read-only.
+        survey.backends.retain(|surveyed| surveyed.heads.tombstone.is_none());
+        for surveyed in &mut survey.backends {
+            let specs = self.registry.specs();
+            if let Some(spec) = specs.iter().find(|spec| spec.id == surveyed.id) {
+                surveyed.backend = self.open_for_writing(spec)?;
+            }
+        }
+
+        preserve(&self.checkpointer, &self.replicator, survey, is_leftover).map_err(|error| {
+            failed(format!("cannot upload the changes that only this node has: {error}"))
+        })
     }
 
     pub(super) fn open_for_writing(&self, spec: &BackendSpec) -> Result<Arc<dyn Backend>> {
@@ -196,25 +209,30 @@ impl Volume {
         }
 
         self.vfs.set_frozen(true);
-        let flush = || {
-            self.vfs.commit_all().map_err(failed)?;
-            let local_only = || self.local_only_files();
-            if !self.wait_until(UPLOAD_DEADLINE, || local_only() == 0) {
-                let files = counted(local_only(), "file is", "files are");
-                return Err(refusal_to_hand_over(&format!("{files} on no backend")));
-            }
-            self.events.flush();
+        let flushed = self.upload_everything();
+        if flushed.is_err() {
+            self.vfs.set_frozen(false);
+        }
+        flushed
+    }
 
-            // A later checkpoint, which only records copies, may be written during the wait.
-            let sequence = self.checkpointer.write_local().map_err(failed)?;
-            self.checkpointer.checkpoint_within(false, UPLOAD_DEADLINE).map_err(failed)?;
-            let has_it = |spec: &BackendSpec| self.checkpointer.held_by(&spec.id) >= sequence;
-            if !self.registry.specs().iter().any(has_it) {
-                return Err(refusal_to_hand_over("no backend has its last checkpoint"));
-            }
-            Ok(())
-        };
-        flush().inspect_err(|_| self.vfs.set_frozen(false))
+    /// Commits all changes, and waits until a backend has each file and the last checkpoint.
+    fn upload_everything(&self) -> Result<()> {
+        self.vfs.commit_all().map_err(failed)?;
+        if !self.wait_until(UPLOAD_DEADLINE, || self.local_only_files() == 0) {
+            let files = counted(self.local_only_files(), "file is", "files are");
+            return Err(refusal_to_hand_over(&format!("{files} on no backend")));
+        }
+        self.events.flush();
+
+        // A later checkpoint, which only records copies, may be written during the wait.
+        let sequence = self.checkpointer.write_local().map_err(failed)?;
+        self.checkpointer.checkpoint_within(false, UPLOAD_DEADLINE).map_err(failed)?;
+        let has_checkpoint = |spec: &BackendSpec| self.checkpointer.held_by(&spec.id) >= sequence;
+        if !self.registry.specs().iter().any(has_checkpoint) {
+            return Err(refusal_to_hand_over("no backend has its last checkpoint"));
+        }
+        Ok(())
     }
 
     /// Stops everything that changes the tree or the local store, so that another session can start.
@@ -239,6 +257,7 @@ impl Volume {
         self.events.hurry();
         self.checkpointer.suspend();
         self.evictor.suspend();
+        // Wait for a follower's running update. Later ones see the shutdown, and change nothing.
         drop(self.updating.write());
 
         spending::save_if_changed(&self.namespace, &self.registry, &mut spending::Spending::new());
@@ -247,6 +266,7 @@ impl Volume {
 
     /// Ends a quiesced session that the next one has replaced.
     pub(crate) fn retire(&self) {
+        debug_assert!(self.shutdown.is_triggered(), "the session was not quiesced");
         self.wait_until(READ_DEADLINE, || !self.replicator.is_downloading());
         self.vfs.retire();
         self.replicator.stop();
@@ -257,7 +277,10 @@ impl Volume {
     /// Plans the replicas of a tree that has stopped following. Its pins still have the states that
     /// the previous writer computed. Deletes the files of `unused`, which nothing reads any more.
     pub(crate) fn complete_promotion(&self, unused: Option<&Arc<Follower>>) -> Result<()> {
-        unused.map_or(Ok(()), |follower| follower.remove_files()).map_err(failed)?;
+        if let Some(follower) = unused {
+            follower.remove_files().map_err(failed)?;
+        }
+
         let replicator = Arc::clone(&self.replicator);
         let replan = move || {
             if let Err(error) = replicator.replan() {

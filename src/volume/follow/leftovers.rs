@@ -29,9 +29,9 @@ pub(crate) fn remove_marker(dir: &Path) -> Result<()> {
 }
 
 fn policies(volume: &Volume) -> Result<Vec<Arc<Policy>>> {
-    let mut all = volume.replicator.policies().all();
-    all.push(Arc::new(volume.vfs.policy_of(Ino::ROOT).map_err(failed)?));
-    Ok(all)
+    let mut policies = volume.replicator.policies().all();
+    policies.push(Arc::new(volume.vfs.policy_of(Ino::ROOT).map_err(failed)?));
+    Ok(policies)
 }
 
 fn waits_for_backend(volume: &Volume, policy: &Policy) -> bool {
@@ -45,17 +45,15 @@ fn waits_for_backend(volume: &Volume, policy: &Policy) -> bool {
 
 /// Keeps a leader's marker current. `is_fresh` says that its tree has just come from the backends.
 pub(crate) fn update_marker(volume: &Volume, is_fresh: bool) -> Result<()> {
+    // Without a writable backend, nothing is acknowledged.
+    let has_no_available_backend = || {
+        let locations = volume.registry.locations();
+        locations.all.iter().all(|location| location.id.is_local() || !location.available)
+    };
     let is_replicated = |policy: &Arc<Policy>| {
         let quorum = Quorum { policy: Policy::clone(policy), with_metadata: false };
-        // Without a writable backend, nothing is acknowledged.
         waits_for_backend(volume, policy)
-            && (volume.vfs.journal().serves(&quorum)
-                || volume
-                    .registry
-                    .locations()
-                    .all
-                    .iter()
-                    .all(|one| one.id.is_local() || !one.available))
+            && (volume.vfs.journal().serves(&quorum) || has_no_available_backend())
     };
     if !policies(volume)?.iter().all(is_replicated) {
         return remove_marker(&volume.dir);
@@ -80,20 +78,30 @@ pub(crate) fn update_marker(volume: &Volume, is_fresh: bool) -> Result<()> {
 /// Returns whether the successor of a standby has every change that the standby has acknowledged.
 pub(super) fn has_only_leftovers(volume: &Volume, survey: &Survey) -> Result<bool> {
     let history = volume.checkpointer.history();
+    let acknowledged_only_replicated = volume.dir.join(MARKER).exists()
+        && policies(volume)?.iter().all(|policy| waits_for_backend(volume, policy));
+    if !acknowledged_only_replicated {
+        return Ok(false);
+    }
+
     let mut writers = history.vector.keys().filter_map(|writer| WriterId::parse(writer));
-    Ok(volume.dir.join(MARKER).exists()
-        && policies(volume)?.iter().all(|policy| waits_for_backend(volume, policy))
-        && (writers.any(|writer| volume.registry.voting.covers(writer))
-            || (require_backends(survey, &volume.registry.specs(), false).is_ok()
-                && survey.has_adopted(&history))))
+    if writers.any(|writer| volume.registry.voting.covers(writer)) {
+        return Ok(true);
+    }
+    Ok(require_backends(survey, &volume.registry.specs(), false).is_ok()
+        && survey.has_adopted(&history))
 }
 
 /// Returns a leftover that is older than the grace period of garbage collection, or one too many.
 pub(crate) fn expired(volume: &Volume) -> Option<Conflict> {
-    let all = volume.checkpointer.diverged_heads();
+    let diverged = volume.checkpointer.diverged_heads();
     // Discarding a leftover would also resolve a conflict that is its ancestor.
-    let oldest = all.first().filter(|_| all.iter().all(|one| one.is_leftover))?;
+    if !diverged.iter().all(|conflict| conflict.is_leftover) {
+        return None;
+    }
+
+    let oldest = diverged.first()?;
     let age_s = volume.clock.now().seconds.saturating_sub(oldest.head.manifest.created.seconds);
     let is_old = age_s > volume.runtime_settings.read().replication.collect_grace_s.cast_signed();
-    (is_old || all.len() > MAX_LEFTOVERS).then(|| oldest.clone())
+    (is_old || diverged.len() > MAX_LEFTOVERS).then(|| oldest.clone())
 }

@@ -25,8 +25,8 @@ impl Volume {
     /// Returns whether all backends respond to this leader, but none accepts its writes.
     pub(crate) fn is_refused_by_backends(&self) -> bool {
         let statuses = self.registry.statuses();
-        statuses.iter().all(|one| one.state == BackendState::ReadOnly)
-            && statuses.iter().any(|one| !one.last_error.is_empty())
+        statuses.iter().all(|status| status.state == BackendState::ReadOnly)
+            && statuses.iter().any(|status| !status.last_error.is_empty())
     }
 
     /// Fails unless this node could write to each backend.
@@ -51,7 +51,7 @@ impl Volume {
         let copies = self
             .registry
             .locations()
-            .with(&DomainSet::default(), &policy, |one| self.may_write_to(&one.id));
+            .with(&DomainSet::default(), &policy, |location| self.may_write_to(&location.id));
         if copies < usize::from(policy.min) {
             let replica = if self.registry.is_local_cache() {
                 ", or mount it with --local-role replica"
@@ -91,7 +91,7 @@ impl Volume {
             .registry
             .statuses()
             .into_iter()
-            .find(|one| one.state == BackendState::Down && is_member(&one.id))?;
+            .find(|status| status.state == BackendState::Down && is_member(&status.id))?;
 
         Some(format!(
             "store \"{}\" is in sync, but unreachable from it ({}); if it lacks the token, \
@@ -103,12 +103,11 @@ impl Volume {
     fn backend_obstacle(&self, lost: Option<&BackendId>) -> Option<String> {
         if let Some(election) = self.possible_election(lost) {
             let is_behind = election.sources().len() < election.set.majority();
-            return election.obstacle().or_else(|| self.unreachable_member(&election)).or_else(
-                || {
-                    is_behind
-                        .then(|| "writes would wait until another store has caught up".to_owned())
-                },
-            );
+            let obstacle = election.obstacle().or_else(|| self.unreachable_member(&election));
+            if obstacle.is_none() && is_behind {
+                return Some("writes would wait until another store has caught up".to_owned());
+            }
+            return obstacle;
         }
 
         if lost.is_some() {
@@ -118,8 +117,8 @@ impl Volume {
         }
 
         let mut statuses = self.registry.statuses().into_iter();
-        let down =
-            statuses.find(|one| one.state == BackendState::Down && self.may_write_to(&one.id))?;
+        let down = statuses
+            .find(|status| status.state == BackendState::Down && self.may_write_to(&status.id))?;
         let cause = cause_and_hint(&down.last_error);
         Some(format!("backend \"{}\" is unreachable from it ({cause})", down.id))
     }

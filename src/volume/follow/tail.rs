@@ -24,7 +24,10 @@ impl Volume {
         let Some(follower) = &self.follower else { return Ok(()) };
         let files = follower.patched_files();
         self.vfs.tree_reader().publish(&mut || Ok(files.clone())).map_err(failed)?;
-        follower.progress().head.inspect(|head| self.checkpointer.show(head));
+        if let Some(head) = follower.progress().head {
+            self.checkpointer.show(&head);
+        }
+
         if intent == Intent::Follow
             && let Err(error) = self.catch_up()
         {
@@ -35,47 +38,50 @@ impl Volume {
 
     /// Returns how much a follower may show, if the volume has voters.
     fn watermark(&self) -> Result<Option<Watermark>> {
-        let peers = self.registry.peers().filter(|_| self.registry.voting.has_voters());
-        let Some((peers, follower)) = peers.zip(self.follower.as_ref()) else { return Ok(None) };
-        peers
-            .watermark()
-            .inspect_err(|error| follower.note_problem(error.to_string()))
-            .map_err(failed)
+        let Some(peers) = self.registry.peers() else { return Ok(None) };
+        let Some(follower) = &self.follower else { return Ok(None) };
+        if !self.registry.voting.has_voters() {
+            return Ok(None);
+        }
+
+        let watermark = peers.watermark();
+        if let Err(error) = &watermark {
+            follower.note_problem(error.to_string());
+        }
+        watermark.map_err(failed)
     }
 
     /// Keeps the last known state readable, and lets the reads that wait for an update check again.
     fn serve_without_leader(&self) {
         let _updating = self.updating.read();
-        let Some(follower) = self.follower.as_ref().filter(|_| !self.shutdown.is_triggered())
-        else {
+        let Some(follower) = &self.follower else { return };
+        if self.shutdown.is_triggered() {
             return;
-        };
+        }
 
         let mut backends = self.registry.reachable();
         self.registry.voting.liveness.impatient(&mut backends);
 
         // The watermark is the tree's own position, because a newer one may be unacknowledged.
         let progress = follower.progress();
-        let restored = progress.head.map_or(Ok(()), |head| {
+        if let Some(head) = progress.head {
             let shown = Watermark {
                 stream: head.manifest.writer.stream(),
                 checkpoint: head.manifest.sequence,
                 record: progress.record,
                 stores: Vec::new(),
             };
-
-            follower.restore_patches(&Poll {
+            let restored = follower.restore_patches(&Poll {
                 backends: &backends,
                 scope: Scope::UpTo(&shown),
                 bridge: &self.bridge,
                 reader: Some(self.vfs.tree_reader()),
                 is_final: false,
                 failed: &|id, error| tracing::debug!(%error, backend = %id, "cannot read the journal"),
-            })
-        });
-
-        if let Err(error) = restored {
-            tracing::debug!(%error, "cannot download the missing patches; retrying");
+            });
+            if let Err(error) = restored {
+                tracing::debug!(%error, "cannot download the missing patches; retrying");
+            }
         }
 
         self.vfs.wake_readers();
@@ -84,12 +90,19 @@ impl Volume {
     /// Applies the writer's new changes. Returns whether the tree then has every change that the
     /// reachable backends had at the time of the call.
     pub(crate) fn catch_up(&self) -> Result<bool> {
-        let watermark = self.watermark().inspect_err(|_| self.serve_without_leader())?;
-        let _updating = self.updating.read();
-        let Some(follower) = self.follower.as_ref().filter(|_| !self.shutdown.is_triggered())
-        else {
-            return Ok(false);
+        let watermark = match self.watermark() {
+            Ok(watermark) => watermark,
+            Err(error) => {
+                self.serve_without_leader();
+                return Err(error);
+            }
         };
+
+        let _updating = self.updating.read();
+        let Some(follower) = &self.follower else { return Ok(false) };
+        if self.shutdown.is_triggered() {
+            return Ok(false);
+        }
 
         let report = |id: &BackendId, error: &ReplicationError| {
             if let ReplicationError::Backend(error) = error {
@@ -127,14 +140,15 @@ impl Volume {
 
     /// Applies the policies and backends of a new checkpoint.
     fn adopt(&self, head: &Head, reachable: &[BackendId]) -> Result<()> {
-        let _alone = self.registry.arrange();
+        let _membership_lock = self.registry.arrange();
         let config = adopt_settings(&self.dir, &head.manifest, reachable)?;
         self.replicator.policies().define(&config.policy(), &config.policies).map_err(failed)?;
         *self.policy.write() = config.policy();
 
         let known = self.registry.specs();
-        for gone in known.iter().filter(|old| config.backends.iter().all(|new| new.id != old.id)) {
-            self.registry.remove(&gone.id);
+        for removed in known.iter().filter(|old| config.backends.iter().all(|new| new.id != old.id))
+        {
+            self.registry.remove(&removed.id);
         }
 
         self.checkpointer.show(head);
@@ -193,7 +207,7 @@ impl Volume {
     /// Adds the backends in `list` that this node has missed, and replaces those whose ids were
     /// reused. The writer's next checkpoint removes the obsolete ones.
     pub(crate) fn learn_backends(&self, list: &BackendList) -> Result<()> {
-        let _alone = self.registry.arrange();
+        let _membership_lock = self.registry.arrange();
         if self.newest_backend_list.fetch_max(list.sequence, Ordering::Relaxed) > list.sequence {
             return Ok(());
         }
@@ -203,11 +217,16 @@ impl Volume {
             .checkpointer
             .newest()
             .is_some_and(|(manifest, _)| manifest.backends == list.backends);
+        if !is_newer && !is_current {
+            return Ok(());
+        }
 
         let markers = self.registry.markers();
-        for listed in listed_backends(&list.backends).filter(|_| is_newer || is_current) {
-            let both = markers.get(&listed.id).zip(list.markers.get(&listed.id));
-            let is_reused = both.is_some_and(|(own, theirs)| own != theirs);
+        for listed in listed_backends(&list.backends) {
+            let is_reused = match (markers.get(&listed.id), list.markers.get(&listed.id)) {
+                (Some(own), Some(theirs)) => own != theirs,
+                _ => false,
+            };
             let mut specs = self.registry.specs();
             specs.retain(|own| !is_reused || own.id != listed.id || own.is_same_place(&listed));
             if specs.iter().all(|own| own.id != listed.id && !own.is_same_backend(&listed)) {
@@ -228,12 +247,12 @@ impl Volume {
         }
 
         // The writer may have given the id to another backend.
-        let _alone = self.registry.arrange();
+        let _membership_lock = self.registry.arrange();
         let Some((manifest, _)) = self.checkpointer.newest() else { return Ok(()) };
         let removed = BackendSpec { id: id.clone(), url: tombstone.url.clone() };
         let mut specs = self.registry.specs();
-        if let Some(listed) = listed_backends(&manifest.backends).find(|one| one.id == *id)
-            && let Some(own) = specs.iter_mut().find(|one| one.id == *id)
+        if let Some(listed) = listed_backends(&manifest.backends).find(|spec| spec.id == *id)
+            && let Some(own) = specs.iter_mut().find(|spec| spec.id == *id)
             && !listed.is_same_place(&removed)
             && !listed.is_same_place(own)
         {

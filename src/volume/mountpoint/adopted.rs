@@ -40,9 +40,9 @@ impl AdoptedFolder {
     }
 
     fn describe(directory: &Directory) -> io::Result<Self> {
-        let found = fs::metadata(descriptor_path(directory))?;
+        let metadata = fs::metadata(descriptor_path(directory))?;
         let path = directory.canonical_path()?.into_os_string();
-        Ok(Self { path, inode: found.ino(), created: found.created().ok() })
+        Ok(Self { path, inode: metadata.ino(), created: metadata.created().ok() })
     }
 
     pub fn path(&self) -> &Path {
@@ -67,8 +67,8 @@ impl AdoptedFolder {
 
     /// Returns whether the unmounted `directory` is this folder.
     pub fn is_at(&self, directory: &Path) -> bool {
-        let found = Directory::open(directory).and_then(|opened| Self::describe(&opened));
-        found.is_ok_and(|found| self.is_same(&found))
+        let described = Directory::open(directory).and_then(|opened| Self::describe(&opened));
+        described.is_ok_and(|described| self.is_same(&described))
     }
 
     /// Closes the unmounted `mountpoint` if release 95125673, which kept no record, has adopted it.
@@ -101,15 +101,15 @@ impl AdoptedFolder {
     /// folder takes an empty one. Returns the directory that the mount will cover.
     pub fn close_for_mount(volume: &Path, mountpoint: &Path) -> io::Result<Option<Directory>> {
         let directory = Directory::open(mountpoint)?;
-        let here = Self::describe(&directory)?;
+        let described = Self::describe(&directory)?;
         // A mode would be stored in that volume.
         let mounts = Mount::all()?;
-        if Mount::containing(here.path(), &mounts).is_some_and(Mount::is_cairn) {
+        if Mount::containing(described.path(), &mounts).is_some_and(Mount::is_cairn) {
             return Ok(None);
         }
 
         let is_its_folder = match Self::of_volume(volume) {
-            Some(known) if known.is_same(&here) => true,
+            Some(known) if known.is_same(&described) => true,
             Some(known) if known.path().exists() => false,
             _ => {
                 let _reopened = Reopened::new(&directory)?;
@@ -144,9 +144,9 @@ pub(crate) fn was_adopted(volume: &Path, mountpoint: &Path) -> bool {
 /// That release filled the volume, replaced the emptied folder with a new directory, gave it the
 /// times of the old one, and mounted the volume at once.
 fn was_renewed(volume: &Path, volume_created: SystemTime, directory: &Path) -> io::Result<bool> {
-    let found = directory.metadata()?;
-    let created = found.created()?;
-    if (volume_created..created).contains(&found.modified()?) {
+    let metadata = directory.metadata()?;
+    let created = metadata.created()?;
+    if (volume_created..created).contains(&metadata.modified()?) {
         return Ok(true);
     }
 

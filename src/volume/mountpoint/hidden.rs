@@ -42,8 +42,8 @@ impl HiddenFiles {
         let modified = |directory: &Directory| descriptor_path(directory).metadata()?.modified();
         let mut counted_at = modified(&covered)?;
         let mut check = move || -> io::Result<()> {
-            let now = modified(&covered)?;
-            if now == counted_at {
+            let modified_at = modified(&covered)?;
+            if modified_at == counted_at {
                 return Ok(());
             }
 
@@ -51,7 +51,7 @@ impl HiddenFiles {
             let hidden = Self::count_in(&covered, false)?;
             // Files that arrive in a new subdirectory do not change the time again.
             if hidden.files > 0 {
-                counted_at = now;
+                counted_at = modified_at;
             }
             if known.as_ref() == Some(&hidden) { Ok(()) } else { hidden.save(&volume) }
         };
@@ -91,20 +91,20 @@ impl HiddenFiles {
     /// Skips directories that this user cannot list, such as `lost+found`.
     fn count(&mut self, top: PathBuf) {
         let mut directories = vec![top];
-        let mut seen = 0;
+        let mut examined = 0;
         while let Some(directory) = directories.pop() {
             for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-                seen += 1;
-                if seen > MAX_ENTRIES {
+                examined += 1;
+                if examined > MAX_ENTRIES {
                     self.is_partial = true;
                     return;
                 }
 
                 match entry.metadata() {
-                    Ok(found) if found.is_dir() => directories.push(entry.path()),
-                    Ok(found) if found.is_file() && found.len() > 0 => {
+                    Ok(metadata) if metadata.is_dir() => directories.push(entry.path()),
+                    Ok(metadata) if metadata.is_file() && metadata.len() > 0 => {
                         self.files += 1;
-                        self.bytes = self.bytes.saturating_add(found.len());
+                        self.bytes = self.bytes.saturating_add(metadata.len());
                     }
                     _ => {}
                 }

@@ -51,23 +51,29 @@ pub(crate) fn remembered_volumes() -> impl Iterator<Item = PathBuf> {
 
 /// Finds the volume of an adopted folder that was renamed or moved, among this user's own volumes.
 fn volume_of_moved_folder(mountpoint: &Path) -> Option<PathBuf> {
-    fs::metadata(mountpoint).ok().filter(is_closed)?;
+    if !fs::metadata(mountpoint).is_ok_and(|metadata| is_closed(&metadata)) {
+        return None;
+    }
+
     // Another user could have put any of root's volumes beside a folder of theirs.
     let is_root = rustix::process::geteuid().is_root();
     let is_own =
         |volume: &PathBuf| own_volume(volume).is_ok() && !(is_root && is_replaceable(volume));
 
     let mut candidates = remembered_volumes().chain(volumes_beside(mountpoint).filter(is_own));
-    candidates
-        .find(|volume| AdoptedFolder::of_volume(volume).is_some_and(|one| one.is_at(mountpoint)))
+    candidates.find(|volume| {
+        AdoptedFolder::of_volume(volume).is_some_and(|folder| folder.is_at(mountpoint))
+    })
 }
 
 fn replaced(mountpoint: &Path, volume: &Path, change: &str) -> Error {
     usage(format!(
-        "{} is not the volume that {} remembers: {change}\nhint: if the earlier one was renamed, \
-         move it back; if you trust this one, run {} once",
+        "{} is not the volume that {} remembers: {change}",
         printable(&volume.to_string_lossy()),
         printable(&mountpoint.to_string_lossy()),
+    ))
+    .with_hint(format!(
+        "if the earlier one was renamed, move it back; if you trust this one, run {} once",
         Suggestion::cairn("mount").path(mountpoint).on(volume)
     ))
 }

@@ -26,6 +26,8 @@ pub(crate) fn present_path(volume: &Path, mountpoint: &Path) -> PathBuf {
 
     let parent = mountpoint.parent().and_then(|parent| parent.canonicalize().ok());
     let is_in_place = mounts.iter().any(|mount| mount.point.parent() == parent.as_deref());
-    let moved = mounts.into_iter().next().filter(|_| !is_in_place);
-    moved.map_or_else(|| mountpoint.to_owned(), |mount| mount.point)
+    match mounts.into_iter().next() {
+        Some(moved) if !is_in_place => moved.point,
+        _ => mountpoint.to_owned(),
+    }
 }

@@ -111,7 +111,7 @@ impl Transition {
         } else {
             volume.join(FORMER_LEAVE)
         };
-        marker.metadata().and_then(|found| found.modified()).ok()
+        marker.metadata().and_then(|metadata| metadata.modified()).ok()
     }
 
     pub fn forget_leave(volume: &Path) -> Result<()> {
@@ -127,6 +127,6 @@ impl Transition {
     /// Fails if the volume is in this state.
     pub fn refuse(self, volume: &Path) -> Result<()> {
         let Some(folder) = self.folder(volume)? else { return Ok(()) };
-        Err(usage(format!("{}\nhint: {}", self.problem(&folder), self.remedy(volume, &folder))))
+        Err(usage(self.problem(&folder)).with_hint(self.remedy(volume, &folder)))
     }
 }

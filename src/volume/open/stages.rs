@@ -52,10 +52,10 @@ impl Stages<'_> {
 
     pub fn open_store(&self, handover: Option<&Handover>) -> Result<Arc<LocalStore>> {
         let config = &self.settings.config;
-        let cache = config.store.role == LocalRole::Cache;
+        let is_cache = config.store.role == LocalRole::Cache;
         // Do not evict while replica records may still claim a complete local copy.
-        let evicts =
-            cache && (self.sets_store_role() || self.namespace.is_cache_noted().map_err(failed)?);
+        let evicts = is_cache
+            && (self.sets_store_role() || self.namespace.is_cache_noted().map_err(failed)?);
         let options = StoreOptions {
             pack_bytes: config.store.pack_bytes.0,
             cache_bytes: self.memory.node_cache,
@@ -66,7 +66,7 @@ impl Stages<'_> {
 
         let index = Arc::new(EngineIndex { engine: Arc::clone(self.namespace.engine()) });
         let store = match handover {
-            Some(open) => Arc::clone(&open.store),
+            Some(handover) => Arc::clone(&handover.store),
             None => {
                 Arc::new(LocalStore::open(&self.dir.join("store"), index, options).map_err(failed)?)
             }
@@ -85,21 +85,14 @@ impl Stages<'_> {
     ) -> Result<Arc<Replicator>> {
         let config = &self.settings.config;
         let policy = config.policy();
-        let cache = config.store.role == LocalRole::Cache;
+        let is_cache = config.store.role == LocalRole::Cache;
         let runtime_settings = config.runtime_settings();
         let mut machine = MachineOptions { seed: fastrand::u64(..), ..MachineOptions::default() };
         settings::apply_to_machine(&runtime_settings, &mut machine).map_err(usage)?;
 
-        let paused = self.namespace.is_queue_paused().map_err(failed)?;
-        self.registry.backend_table().write().set_paused(None, paused);
-        self.registry.backend_table().write().set_local_cache(cache);
-        self.registry.backend_table().write().set_newest_proofs(self.namespace.stats().newest);
-        if !self.registry.is_passive() {
-            self.registry.backend_table().write().enable_return_checks();
-        }
-
-        let new_role =
-            self.sets_store_role() && apply_store_role(self.namespace, cache, self.events)?;
+        self.restore_backend_table(is_cache)?;
+        let has_new_role =
+            self.sets_store_role() && apply_store_role(self.namespace, is_cache, self.events)?;
         let call_deadline = Duration::from_secs(config.replication.call_deadline_s);
         for Attached { spec, record, opened } in backends {
             self.registry.add(spec, record, opened);
@@ -132,18 +125,48 @@ impl Stages<'_> {
 
         replicator.policies().define(&policy, &definitions).map_err(usage)?;
         replicator.start_threads(reads_shutdown.clone()).map_err(failed)?;
-        if new_role {
-            if !cache {
-                record_cached_replicas(self.namespace, store, self.clock.now())?;
-            }
-            // The role change alters the replica counts, so queue the missing replicas.
-            if self.role.follower().is_none() {
-                replicator.replan().map_err(failed)?;
-            }
-            self.namespace.note_cache(cache).map_err(failed)?;
-        }
 
-        let fingerprint = policy_fingerprint(&policy, &definitions);
+        if has_new_role {
+            self.complete_role_change(&replicator, store, is_cache)?;
+        }
+        self.note_policies(policy_fingerprint(&policy, &definitions))?;
+        Ok(replicator)
+    }
+
+    /// Gives the backend table the state that the previous session has stored.
+    fn restore_backend_table(&self, is_cache: bool) -> Result<()> {
+        let paused = self.namespace.is_queue_paused().map_err(failed)?;
+        let table = self.registry.backend_table();
+        table.write().set_paused(None, paused);
+        table.write().set_local_cache(is_cache);
+        table.write().set_newest_proofs(self.namespace.stats().newest);
+        if !self.registry.is_passive() {
+            table.write().enable_return_checks();
+        }
+        Ok(())
+    }
+
+    /// Completes what [`apply_store_role`] has begun. The new role is recorded last, so that the
+    /// next open repeats the change after a crash.
+    fn complete_role_change(
+        &self,
+        replicator: &Replicator,
+        store: &LocalStore,
+        is_cache: bool,
+    ) -> Result<()> {
+        if !is_cache {
+            record_cached_replicas(self.namespace, store, self.clock.now())?;
+        }
+        // The role change alters the replica counts, so queue the missing replicas.
+        if self.role.follower().is_none() {
+            replicator.replan().map_err(failed)?;
+        }
+        self.namespace.note_cache(is_cache).map_err(failed)
+    }
+
+    /// Requests a walk that applies the policies to all files, unless the stored fingerprint shows
+    /// that they are unchanged.
+    fn note_policies(&self, fingerprint: u64) -> Result<()> {
         if !self.mode.read_only
             && self.namespace.noted_policies().map_err(failed)? != Some(fingerprint)
         {
@@ -151,7 +174,7 @@ impl Stages<'_> {
             self.namespace.request_walk(Ino::ROOT).map_err(failed)?;
             self.namespace.note_policies(fingerprint).map_err(failed)?;
         }
-        Ok(replicator)
+        Ok(())
     }
 
     pub fn start_checkpointer(&self, session: Session) -> Result<Arc<Checkpointer>> {
@@ -253,16 +276,16 @@ impl Stages<'_> {
 ///
 /// All local replica records are removed before a cache evicts anything. After a crash, the next
 /// open repeats this step.
-fn apply_store_role(namespace: &Namespace, cache: bool, events: &Events) -> Result<bool> {
-    if namespace.is_cache_noted().map_err(failed)? == cache {
+fn apply_store_role(namespace: &Namespace, is_cache: bool, events: &Events) -> Result<bool> {
+    if namespace.is_cache_noted().map_err(failed)? == is_cache {
         return Ok(false);
     }
 
-    if cache {
+    if is_cache {
         namespace.forget_backend(&BackendId::local()).map_err(failed)?;
     }
 
-    let detail = if cache {
+    let detail = if is_cache {
         "now a cache; local data no longer counts as a copy"
     } else {
         "a replica again; missing data will be downloaded"

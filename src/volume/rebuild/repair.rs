@@ -37,9 +37,11 @@ pub(crate) fn check_tables(dir: &Path) -> Result<Tables> {
 
     let meta = dir.join("meta");
     // Opening the volume reports metadata that is missing or does not open.
-    let Some(Ok(old)) = meta.is_dir().then(|| EmbeddedEngine::open(&meta, ENGINE_CACHE)) else {
+    if !meta.is_dir() {
         return Ok(Tables::Intact);
-    };
+    }
+    let Ok(old) = EmbeddedEngine::open(&meta, ENGINE_CACHE) else { return Ok(Tables::Intact) };
+
     if !old.are_rows_intact().map_err(failed)? {
         return Ok(Tables::Damaged);
     }
@@ -97,13 +99,18 @@ fn index_blocks(dir: &Path, profile: &Profile, new: &Namespace) -> Result<(), Re
     let mut failure = None;
     new.update_all_contents(&mut |root, record, _| match index.get(root) {
         Ok(None) if inline_block(root).is_none() => {
-            let local = record.copies.iter_mut().filter(|copy| copy.backend.is_local());
-            local.for_each(|copy| copy.state = CopyState::Lost);
+            for copy in record.copies.iter_mut().filter(|copy| copy.backend.is_local()) {
+                copy.state = CopyState::Lost;
+            }
         }
         Ok(_) => {}
         Err(error) => failure = Some(error),
     })?;
-    Ok(failure.map_or(Ok(()), Err)?)
+
+    match failure {
+        Some(error) => Err(error.into()),
+        None => Ok(()),
+    }
 }
 
 /// Empties the manifests that could not be loaded, so that the next checkpoint is a base.
@@ -136,9 +143,10 @@ pub(crate) fn repair_metadata(dir: &Path) -> Result<Rebuilt> {
     let profile: Profile = Identity::load(dir)?.profile.parse().map_err(failed)?;
     let _lock = Lock::take(dir)?;
     finish(dir)?;
-    let found = newest_loadable(&dir.join("checkpoints")).map_err(unrepairable)?;
+
+    let newest = newest_loadable(&dir.join("checkpoints")).map_err(unrepairable)?;
     let (manifest, skipped) =
-        found.ok_or_else(|| unrepairable("the folder has no intact checkpoint"))?;
+        newest.ok_or_else(|| unrepairable("the folder has no intact checkpoint"))?;
     let head = Head::decode(manifest.into()).map_err(unrepairable)?;
 
     let loaded = load(dir, Stage::create(dir)?, &head).and_then(|(stage, redone)| {

@@ -108,7 +108,8 @@ fn folders_on(url: &str, scratch: &Path, bridge: &Bridge) -> Result<Vec<HeldFold
 /// unless it failed because the source is no backend itself.
 pub(crate) fn folders_below(source: &str, failure: &Error) -> Result<Vec<HeldFolder>> {
     let Ok(source) = BackendSpec::parse(source, &[]) else { return Ok(Vec::new()) };
-    let mut causes = std::iter::successors(std::error::Error::source(failure), |one| one.source());
+    let mut causes =
+        std::iter::successors(std::error::Error::source(failure), |cause| cause.source());
     if !causes.any(<dyn std::error::Error>::is::<NoMarker>) {
         return Ok(Vec::new());
     }
@@ -117,7 +118,7 @@ pub(crate) fn folders_below(source: &str, failure: &Error) -> Result<Vec<HeldFol
     let mut folders = Vec::new();
     for url in urls_below(&source, &bridge)? {
         let scratch = tempfile::tempdir().map_err(failed)?;
-        // A recovery may get further than this glance, so a damaged backend is listed too.
+        // A recovery may get further than this search, so a damaged backend is listed too.
         let found = folders_on(url.as_str(), scratch.path(), &bridge).unwrap_or_else(|error| {
             let contents = error.problem().to_owned();
             vec![HeldFolder { url: url.into(), volume: None, folder: None, contents }]

@@ -4,7 +4,7 @@
 //! downloads, which are the checkpoint's files and the pack indexes, and discards the rest.
 
 use std::fs;
-use std::io::{self};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::backends::encryption::key_store::{self, KeyStore};
@@ -27,11 +27,10 @@ pub(super) fn begin(dir: &Path) -> Result<Lock> {
     }
 
     if Identity::exists(dir) {
-        return Err(usage(format!(
-            "{} is already a cairn volume\nhint: if an earlier recovery has created it, mount it, \
-             which downloads any remaining data; otherwise choose an empty folder",
-            dir.display()
-        )));
+        return Err(usage(format!("{} is already a cairn volume", dir.display())).with_hint(
+            "if an earlier recovery has created it, mount it, which downloads any remaining data; \
+             otherwise choose an empty folder",
+        ));
     }
 
     prepare_folder(dir)?;
@@ -120,6 +119,10 @@ fn keep_only_downloads(dir: &Path) -> io::Result<()> {
 pub(super) fn remove_other_downloads(checkpoints: &Path, manifest: &Manifest) -> Result<()> {
     let own: Vec<PathBuf> =
         manifest.files().map(|file| checkpoints.join(Manifest::local_name(file))).collect();
-    let all = downloads(checkpoints).map_err(failed)?;
-    all.iter().filter(|path| !own.contains(path)).try_for_each(fs::remove_file).map_err(failed)
+    let downloaded = downloads(checkpoints).map_err(failed)?;
+    downloaded
+        .iter()
+        .filter(|path| !own.contains(path))
+        .try_for_each(fs::remove_file)
+        .map_err(failed)
 }

@@ -92,9 +92,11 @@ pub(super) fn examine(
     let has_gaps = gaps.has_undone_changes || gaps.has_unreadable_files;
 
     // A write to an open file that no backend has received leaves no gap that could be seen.
-    let may_lack_writes = match marked.filter(|_| wanted == Wanted::Whole) {
-        Some(point) => namespace.facts.has_unreplicated_acknowledgement(point.created.seconds)?,
-        None => false,
+    let may_lack_writes = match marked {
+        Some(point) if wanted == Wanted::Whole => {
+            namespace.facts.has_unreplicated_acknowledgement(point.created.seconds)?
+        }
+        _ => false,
     };
     if !has_gaps && !may_lack_writes {
         return Ok(Wholeness::default());
@@ -134,12 +136,14 @@ pub(in crate::volume) fn hold_if_mixed(
     unsent: &Unsent,
     has_undone_acknowledged: bool,
 ) -> Result<(), MetadataError> {
-    let reachable = survey.backends.iter().map(|one| one.id.clone()).collect();
+    let reachable = survey.backends.iter().map(|surveyed| surveyed.id.clone()).collect();
     let has_undone_changes = *unsent != Unsent::default();
     let gaps = Gaps { has_undone_changes, has_undone_acknowledged, has_unreadable_files: false };
     let wholeness = examine(namespace, &reachable, gaps, Wanted::Newest)?;
 
-    if let Some(WholeState { name, .. }) = wholeness.whole.filter(|_| wholeness.is_mixed) {
+    if wholeness.is_mixed
+        && let Some(WholeState { name, .. }) = wholeness.whole
+    {
         let detail = format!(
             "the files mix moments, because the backends lack some saved changes and have later \
              ones; the last whole state is held as the restore point {name}"

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use crate::archive::backup::Location;
 use crate::archive::backup::repository::Repository;
 use crate::backends::{BackendSpec, MARKER};
+use crate::types::error::{Error, failed};
 use crate::types::{Suggestion, printable};
 
 /// Limits of the search below the named directory, which may be the root of a full disk.
@@ -15,43 +16,50 @@ const MAX_ENTRIES: usize = 2000;
 const MAX_SUGGESTIONS: usize = 5;
 
 /// Returns the error for a source that holds backups.
-pub(super) fn explain_backups(source: &str) -> Option<String> {
+pub(super) fn explain_backups(source: &str) -> Option<Error> {
     let location = Location::parse(source).ok().filter(holds_backups)?;
     let restore = Suggestion::cairn("backup restore --from").arg(source).words("--to DIR");
-    Some(format!("{location} holds backups, and is not a volume's backend\nhint: run {restore}"))
+    let problem = format!("{location} holds backups, and is not a volume's backend");
+    Some(failed(problem).with_hint(format!("run {restore}")))
 }
 
 /// Returns the error for a readable directory without a marker. `volume` is the folder to recover
 /// into.
-pub(super) fn explain_directory(source: &BackendSpec, volume: &Path) -> Option<String> {
+pub(super) fn explain_directory(source: &BackendSpec, volume: &Path) -> Option<Error> {
     let path = source.path().filter(|path| path.read_dir().is_ok() && !has_marker(path))?;
-    if let Some(text) = path.to_str().and_then(explain_backups) {
-        return Some(text);
+    if let Some(error) = path.to_str().and_then(explain_backups) {
+        return Some(error);
     }
 
     let suggest = |dir: PathBuf| {
         if holds_backups(&Location::Directory(dir.clone())) {
             let restore = Suggestion::cairn("backup restore --from").path(dir).words("--to DIR");
-            return Some(format!("hint: there are backups nearby; run {restore}"));
+            return Some(format!("there are backups nearby; run {restore}"));
         }
         let recover = Suggestion::cairn("recover --from").path(&dir).on(volume);
-        has_marker(&dir).then(|| format!("hint: there is a backend nearby; run {recover}"))
+        has_marker(&dir).then(|| format!("there is a backend nearby; run {recover}"))
     };
 
     let above = path.ancestors().skip(1).take(MAX_DEPTH).map(Path::to_owned);
     let nearby = above.chain(directories_below(&path));
     let mut hints: Vec<String> = nearby.filter_map(suggest).take(MAX_SUGGESTIONS).collect();
-    hints.extend(unreadable_below(&path));
+    hints.extend(permission_hint(&path));
     if hints.is_empty() {
-        hints.push("hint: mount its disk, or name the directory that has this file".to_owned());
+        hints.push("mount its disk, or name the directory that has this file".to_owned());
     }
 
     let shown = printable(&path.to_string_lossy());
-    Some(format!("{shown} is not a backend: it has no {MARKER}\n{}", hints.join("\n")))
+    let error = failed(format!("{shown} is not a backend: it has no {MARKER}"));
+    Some(hints.into_iter().fold(error, Error::with_hint))
+}
+
+/// Returns [`permission_hint`] as a line for a listing.
+pub(crate) fn unreadable_below(top: &Path) -> Option<String> {
+    permission_hint(top).map(|hint| format!("hint: {hint}"))
 }
 
 /// Returns a hint if directories below `top` are closed to this user, as another account's backends are.
-pub(crate) fn unreadable_below(top: &Path) -> Option<String> {
+fn permission_hint(top: &Path) -> Option<String> {
     let mut closed = directories_below(top);
     closed.retain(|dir| {
         let is_denied =
@@ -63,7 +71,7 @@ pub(crate) fn unreadable_below(top: &Path) -> Option<String> {
         closed.iter().take(MAX_SUGGESTIONS).map(|dir| printable(&dir.to_string_lossy())).collect();
     (!names.is_empty()).then(|| {
         format!(
-            "hint: you may not read {}; if they are backends of your former account, make them yours \
+            "you may not read {}; if they are backends of your former account, make them yours \
              with `sudo chown -R \"$USER\": DIR`",
             names.join(", ")
         )
@@ -91,7 +99,9 @@ pub(super) fn directories_below(top: &Path) -> Vec<PathBuf> {
         for entry in dir.read_dir().into_iter().flatten().flatten().take(budget) {
             budget -= 1;
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-                queue.extend((depth < MAX_DEPTH).then(|| (entry.path(), depth + 1)));
+                if depth < MAX_DEPTH {
+                    queue.push_back((entry.path(), depth + 1));
+                }
                 found.push(entry.path());
             }
         }

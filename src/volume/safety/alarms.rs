@@ -10,46 +10,59 @@ use crate::replication::{Alarm, AlarmKind, Events, Registry, WHOLE_POINT_ALARM};
 use crate::types::{BackendId, Suggestion};
 use crate::volume::schedule_log::{ALARM_PREFIX, NODE_SEPARATOR};
 
-/// The conditions that raise an alarm, whether they wait for `alarm_after_s`, and the advice.
+/// The alarm that a condition raises.
+struct ConditionAlarm {
+    condition: ConditionKind,
+    kind: AlarmKind,
+    /// Whether the condition must last for `alarm_after_s` first.
+    is_delayed: bool,
+    advice: &'static str,
+}
+
+/// The conditions that raise an alarm.
 ///
 /// They use the existing alarm kinds, so hooks that are already configured receive them.
-const ALARMS: [(ConditionKind, AlarmKind, bool, &str); 6] = [
-    (
-        ConditionKind::MetadataDamaged,
-        AlarmKind::Corrupt,
-        false,
-        "unmount the volume, and run `cairn fsck --repair --volume DIR`",
-    ),
-    (
-        ConditionKind::Fenced,
-        AlarmKind::BelowMin,
-        false,
-        "run `cairn umount`; unsent data stays in the volume folder, and the next mount fast-forwards or reports a conflict",
-    ),
-    (
-        ConditionKind::Conflict,
-        AlarmKind::Corrupt,
-        false,
-        "compare the two sides with `cairn conflict show`, then run `cairn conflict resolve --keep SIDE` (mine or theirs)",
-    ),
-    (
-        ConditionKind::UnreadableFiles,
-        AlarmKind::Corrupt,
-        true,
-        "attach the backends that have them; `cairn pin ls --state below_min` lists the files",
-    ),
-    (
-        ConditionKind::CheckpointNotReplicated,
-        AlarmKind::BelowMin,
-        true,
-        "bring a backend back, or add one on another disk (`cairn backend add URL`)",
-    ),
-    (
-        ConditionKind::RecoveryCheckFailed,
-        AlarmKind::Corrupt,
-        true,
-        "fix the cause, then run `cairn heal`; or replace the backend (`cairn backend replace ID URL`)",
-    ),
+const ALARMS: [ConditionAlarm; 6] = [
+    ConditionAlarm {
+        condition: ConditionKind::MetadataDamaged,
+        kind: AlarmKind::Corrupt,
+        is_delayed: false,
+        advice: "unmount the volume, and run `cairn fsck --repair --volume DIR`",
+    },
+    ConditionAlarm {
+        condition: ConditionKind::Fenced,
+        kind: AlarmKind::BelowMin,
+        is_delayed: false,
+        advice: "run `cairn umount`; unsent data stays in the volume folder, and the next mount \
+                 fast-forwards or reports a conflict",
+    },
+    ConditionAlarm {
+        condition: ConditionKind::Conflict,
+        kind: AlarmKind::Corrupt,
+        is_delayed: false,
+        advice: "compare the two sides with `cairn conflict show`, then run \
+                 `cairn conflict resolve --keep SIDE` (mine or theirs)",
+    },
+    ConditionAlarm {
+        condition: ConditionKind::UnreadableFiles,
+        kind: AlarmKind::Corrupt,
+        is_delayed: true,
+        advice: "attach the backends that have them; `cairn pin ls --state below_min` lists the \
+                 files",
+    },
+    ConditionAlarm {
+        condition: ConditionKind::CheckpointNotReplicated,
+        kind: AlarmKind::BelowMin,
+        is_delayed: true,
+        advice: "bring a backend back, or add one on another disk (`cairn backend add URL`)",
+    },
+    ConditionAlarm {
+        condition: ConditionKind::RecoveryCheckFailed,
+        kind: AlarmKind::Corrupt,
+        is_delayed: true,
+        advice: "fix the cause, then run `cairn heal`; or replace the backend \
+                 (`cairn backend replace ID URL`)",
+    },
 ];
 
 /// Starts the subject of the alarm for a backup target whose locks were not renewed.
@@ -141,10 +154,10 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
         return capacity_advice(&alarm.subject);
     }
 
-    let condition = ALARMS
+    let known = ALARMS
         .iter()
-        .find(|(condition, kind, ..)| *kind == alarm.kind && condition.as_str() == alarm.subject);
-    condition.map_or(alarm.kind.advice(), |(.., advice)| advice).to_owned()
+        .find(|known| known.kind == alarm.kind && known.condition.as_str() == alarm.subject);
+    known.map_or(alarm.kind.advice(), |known| known.advice).to_owned()
 }
 
 fn capacity_advice(subject: &str) -> String {
@@ -180,26 +193,30 @@ fn notice_of(alarm: &Alarm) -> Option<(BackendId, Topic)> {
 /// Raises and clears the alarms of the conditions.
 pub(super) fn observe(facts: &SafetyFacts, registry: &Registry, events: &Events, delay: Duration) {
     let conditions = conditions(facts);
-    for (condition, kind, delayed, _) in ALARMS {
-        let cause = conditions.iter().find(|one| one.kind == condition);
-        let cause = cause.filter(|_| !awaits_disks(facts, condition));
-        let cause = cause.map(|one| one.detail.trim_end_matches('.'));
-        let delay = if delayed { delay } else { Duration::ZERO };
+    for ConditionAlarm { condition, kind, is_delayed, .. } in ALARMS {
+        let cause = match conditions.iter().find(|active| active.kind == condition) {
+            Some(active) if !awaits_disks(facts, condition) => {
+                Some(active.detail.trim_end_matches('.'))
+            }
+            _ => None,
+        };
+        let delay = if is_delayed { delay } else { Duration::ZERO };
         events.observe(kind, condition.as_str(), cause, delay);
     }
 
-    let peers = registry.peers();
-    let problems = peers.map(|peers| [peers.leader_problem(), peers.successor_problem()]);
-    for (subject, cause) in [NO_LEADER, NO_SUCCESSOR].into_iter().zip(problems.unwrap_or_default())
-    {
-        events.observe(AlarmKind::BelowMin, subject, cause.as_deref(), delay);
-    }
+    let (leader_problem, successor_problem) = match registry.peers() {
+        Some(peers) => (peers.leader_problem(), peers.successor_problem()),
+        None => (None, None),
+    };
+    events.observe(AlarmKind::BelowMin, NO_LEADER, leader_problem.as_deref(), delay);
+    events.observe(AlarmKind::BelowMin, NO_SUCCESSOR, successor_problem.as_deref(), delay);
+
     observe_notices(registry, events);
 }
 
 fn observe_notices(registry: &Registry, events: &Events) {
     let notices = registry.notices();
-    for (id, notice) in notices.iter().filter(|(_, one)| Topic::URGENT.contains(&one.topic)) {
+    for (id, notice) in notices.iter().filter(|(_, notice)| Topic::URGENT.contains(&notice.topic)) {
         let (kind, subject) = alarm_for(id, notice.topic);
         events.raise(kind, &subject, &format!("Backend \"{id}\": {}", notice.text));
     }
@@ -208,7 +225,9 @@ fn observe_notices(registry: &Registry, events: &Events) {
         let Some((id, topic)) = notice_of(&alarm) else { continue };
         // An unreachable backend has observed nothing, so its alarms stay.
         let is_down = registry.contains(&id) && registry.get(&id).is_none();
-        if !is_down && !notices.iter().any(|(of, one)| *of == id && one.topic == topic) {
+        if !is_down
+            && !notices.iter().any(|(backend, notice)| *backend == id && notice.topic == topic)
+        {
             events.clear(alarm.kind, &alarm.subject);
         }
     }

@@ -95,7 +95,7 @@ impl Assessor {
 
     /// Calls `describe` with the current context of any outage.
     pub fn describe_outage(&self, describe: impl FnOnce(&OutageContext<'_>) -> String) -> String {
-        let (places, paused) = {
+        let (locations, paused) = {
             let backends = self.registry.backend_table().read();
             (backends.locations(), backends.is_paused())
         };
@@ -103,7 +103,7 @@ impl Assessor {
         let settings = self.runtime_settings.read().replication.clone();
         describe(&OutageContext {
             namespace: &self.namespace,
-            places: &places,
+            locations: &locations,
             policy: &self.replicator.policies().base(),
             grace: Duration::from_secs(settings.grace_s),
             automatic: settings.automatic,
@@ -114,9 +114,9 @@ impl Assessor {
 
     pub fn assess(&self) -> Safety {
         let facts = self.gather();
-        let open = self.vfs.uncommitted();
+        let uncommitted = self.vfs.uncommitted();
         let lag = if verdict::has_remote_backend(&facts) && !self.vfs.is_read_only() {
-            self.vfs.journal().lag().max(open.oldest_closed)
+            self.vfs.journal().lag().max(uncommitted.oldest_closed)
         } else {
             Duration::ZERO
         };
@@ -129,15 +129,21 @@ impl Assessor {
                 public_backends.push(spec.id.to_string());
             }
         }
-        warnings.extend(facts.leader_problem.clone().filter(|_| facts.following.is_some()));
+        if facts.following.is_some() {
+            warnings.extend(facts.leader_problem.clone());
+        }
         let notices = self.registry.notices().into_iter();
         let notices = notices.filter(|(_, notice)| !Topic::URGENT.contains(&notice.topic));
         warnings.extend(notices.map(|(id, notice)| format!("backend \"{id}\": {notice}")));
 
-        let oldest_s = open.oldest.as_secs();
+        let oldest_s = uncommitted.oldest.as_secs();
         Safety {
             conditions: verdict::conditions(&facts),
-            backends: facts.backends.iter().map(|one| verdict::coverage(&facts, one)).collect(),
+            backends: facts
+                .backends
+                .iter()
+                .map(|backend| verdict::coverage(&facts, backend))
+                .collect(),
             conflicts: self.checkpointer.conflicts().iter().map(summary).collect(),
             warnings,
             notes: Vec::new(),
@@ -146,7 +152,11 @@ impl Assessor {
             locks: self.locks(),
             unplugged: unplugged::disks(&self.registry, &self.namespace),
             awaits_disk: false,
-            unreplicated: UnreplicatedChanges { files: open.files, bytes: open.bytes, oldest_s },
+            unreplicated: UnreplicatedChanges {
+                files: uncommitted.files,
+                bytes: uncommitted.bytes,
+                oldest_s,
+            },
             backlog: None,
             lag_ms: lag.as_millis() as u64,
             journal_files: self.namespace.chains.count() as u64,
@@ -160,33 +170,36 @@ impl Assessor {
     }
 
     fn gather(&self) -> SafetyFacts {
-        // Before the coverage, so that a check that ends meanwhile shows in one of the two.
-        let (places, being_checked) = self.backends_being_checked();
+        // Read these before the coverage, so that a check that ends meanwhile shows in one of them.
+        let (locations, being_checked) = self.backends_being_checked();
         let stats = self.namespace.stats();
         let coverage = self.namespace.holdings.coverage();
         let metadata = self.checkpointer.metadata_state();
-        let open = self.vfs.uncommitted();
+        let uncommitted = self.vfs.uncommitted();
         let following = self.follower.as_deref().map(following);
 
-        let backends = places.all.iter().filter(|one| !one.id.is_local()).map(|backend| {
-            let id = &backend.id;
-            let has_every_change = metadata.holders.contains(id)
-                && self.vfs.journal().is_complete_at(id)
-                && !self.is_outdated_disk(id);
-            BackendFacts {
-                has_every_change,
-                is_being_checked: being_checked.contains(id),
-                lacking_files: coverage.files(|holders| !holders.has_trusted(id)),
-                ..self.backend_facts(backend, &places)
-            }
-        });
+        let backends =
+            locations.all.iter().filter(|location| !location.id.is_local()).map(|backend| {
+                let id = &backend.id;
+                let has_every_change = metadata.holders.contains(id)
+                    && self.vfs.journal().is_complete_at(id)
+                    && !self.is_outdated_disk(id);
+                BackendFacts {
+                    has_every_change,
+                    is_being_checked: being_checked.contains(id),
+                    lacking_files: coverage.files(|holders| !holders.has_trusted(id)),
+                    ..self.backend_facts(backend, &locations)
+                }
+            });
 
         // A follower learns of a file before it learns of its replicas.
         let is_pending = |holders: &Holders| following.is_some() && holders.copies.is_empty();
         let is_on_unplugged_disk = |holders: &Holders| {
             holders.copies.iter().any(|copy| self.registry.is_unplugged(&copy.id))
         };
-        let protects = |id: &BackendId| places.get(id).is_some_and(|one| protects(one, &places));
+        let protects = |id: &BackendId| {
+            locations.get(id).is_some_and(|location| protects(location, &locations))
+        };
         let is_protected = |holders: &Holders| {
             holders.copies.iter().any(|copy| copy.trusted && protects(&copy.id))
         };
@@ -201,17 +214,21 @@ impl Assessor {
             has_content: stats.files > 0 || stats.directories > 1,
             total_files: stats.files.max(coverage.files(|_| true)),
             counts_versions: coverage.files(|_| true) > stats.files,
-            unreadable_files: coverage.files(|one| !is_pending(one) && is_unreadable(one, &places))
+            unreadable_files: coverage
+                .files(|holders| !is_pending(holders) && is_unreadable(holders, &locations))
                 + self.vfs.files_awaiting_patches().len() as u64,
-            lost_files: coverage
-                .files(|one| is_unreadable(one, &places) && !is_on_unplugged_disk(one)),
+            lost_files: coverage.files(|holders| {
+                is_unreadable(holders, &locations) && !is_on_unplugged_disk(holders)
+            }),
             damaged_files: self.vfs.held_files().len() as u64,
             local_only_files: coverage.files(|holders| !is_protected(holders)),
-            overdue_files: open.overdue,
+            overdue_files: uncommitted.overdue,
             journal_error: unreplayed.as_ref().err().map(ToString::to_string),
             unreplayed_files: unreplayed.unwrap_or(0),
-            has_local_syncs: metadata.local_syncs || open.acknowledged || self.has_stranded_bytes(),
-            awaits_a_disk: !places.unplugged.is_empty(),
+            has_local_syncs: metadata.local_syncs
+                || uncommitted.acknowledged
+                || self.has_stranded_bytes(),
+            awaits_a_disk: !locations.unplugged.is_empty(),
             is_block_check_pending: BlockCheck::is_pending(&self.namespace).unwrap_or(true),
             conflicts: self.checkpointer.conflicts().len() as u64,
             fence_reason: self.registry.fence_reason(),
@@ -224,7 +241,7 @@ impl Assessor {
     }
 
     /// Returns the facts that do not depend on the files, and the worst values of the others.
-    fn backend_facts(&self, backend: &Candidate, places: &Locations) -> BackendFacts {
+    fn backend_facts(&self, backend: &Candidate, locations: &Locations) -> BackendFacts {
         let id = &backend.id;
         let check = CheckRecord::load(&self.namespace, id);
         let check = check.unwrap_or_else(|error| CheckRecord::unreadable(&error));
@@ -233,23 +250,28 @@ impl Assessor {
         let set = self.registry.voting.known().unwrap_or_default();
         let voter = set.voters.iter().find(|(_, voter)| *voter == id).map(|(store, _)| store);
         let markers = self.registry.markers();
-        // Otherwise the next garbage collection ends its whole point.
-        let is_due_every_file = places.gets_every_file(id, &self.replicator.policies().base());
+        let is_wiped = match (voter, markers.get(id)) {
+            (Some(voter), Some(marker)) => voter != marker,
+            _ => false,
+        };
+
+        // If a backend does not get every file, the next garbage collection ends its whole point.
+        let gets_every_file = locations.gets_every_file(id, &self.replicator.policies().base());
 
         BackendFacts {
             id: id.clone(),
-            is_remote: is_remote(backend, places),
+            is_remote: is_remote(backend, locations),
             is_given_up: backend.given_up,
             is_unplugged: self.registry.is_unplugged(id),
             has_every_change: false,
             lacks_first_checkpoint: self.checkpointer.lacks_first_checkpoint(id),
             is_being_checked: true,
-            is_wiped: voter.zip(markers.get(id)).is_some_and(|(voter, found)| voter != found),
+            is_wiped,
             is_out_of_sync: voter.is_some_and(|store| !set.members.contains(store)),
             lacking_files: u64::MAX,
             recovery_checked: check.passed,
             recovery_problem: check.problem,
-            whole_as_of: is_due_every_file.then(|| self.whole_as_of(id)).flatten(),
+            whole_as_of: if gets_every_file { self.whole_as_of(id) } else { None },
         }
     }
 
@@ -267,7 +289,7 @@ impl Assessor {
     /// check has not ended, or it has found damage that is not recorded yet.
     fn backends_being_checked(&self) -> (Arc<Locations>, Vec<BackendId>) {
         let backends = self.registry.backend_table().read();
-        let places = backends.locations();
+        let locations = backends.locations();
         let mut unchecked = backends.returned();
         drop(backends);
 
@@ -275,14 +297,14 @@ impl Assessor {
             tracing::error!(%error, "cannot read the records of the backends");
             Vec::new()
         });
-        for backend in &places.all {
+        for backend in &locations.all {
             let record = records.iter().find(|(id, _)| *id == backend.id);
             let recorded = record.map(|(_, record)| record.trusted_since).unwrap_or_default();
             if backend.trusted_since > recorded {
                 unchecked.push(backend.id.clone());
             }
         }
-        (places, unchecked)
+        (locations, unchecked)
     }
 
     /// Returns whether an unplugged disk lacks any change. A backend that is attached gets some time
@@ -300,7 +322,9 @@ impl Assessor {
     fn locks(&self) -> Vec<LockExpiry> {
         let backends = self.registry.reachable().into_iter();
         backends
-            .filter_map(|(id, one)| Some(LockExpiry::new(id.to_string(), one.locked_until()?)))
+            .filter_map(|(id, backend)| {
+                Some(LockExpiry::new(id.to_string(), backend.locked_until()?))
+            })
             .collect()
     }
 
@@ -320,37 +344,42 @@ pub(crate) fn following(follower: &Follower) -> Following {
 }
 
 /// Returns whether a backend holds replicas on a different device than the volume folder.
-fn is_remote(backend: &Candidate, places: &Locations) -> bool {
-    let local = places.get(&BackendId::local());
+fn is_remote(backend: &Candidate, locations: &Locations) -> bool {
+    let local = locations.get(&BackendId::local());
     backend.holds_copies() && local.is_some_and(|local| local.domains[0] != backend.domains[0])
 }
 
-fn protects(backend: &Candidate, places: &Locations) -> bool {
-    is_remote(backend, places) && !backend.given_up
+fn protects(backend: &Candidate, locations: &Locations) -> bool {
+    is_remote(backend, locations) && !backend.given_up
 }
 
-fn is_unreadable(holders: &Holders, places: &Locations) -> bool {
+fn is_unreadable(holders: &Holders, locations: &Locations) -> bool {
     if holders.copies.is_empty() {
         // A cache holds new files without a replica record.
-        return holders.all_bad || !places.is_local_cache();
+        return holders.all_bad || !locations.is_local_cache();
     }
-    !holders.copies.iter().any(|copy| places.get(&copy.id).is_some_and(|one| one.readable))
+    !holders
+        .copies
+        .iter()
+        .any(|copy| locations.get(&copy.id).is_some_and(|location| location.readable))
 }
 
 /// Returns the backends that share a disk with the volume folder.
-pub(crate) fn same_disk_backends(places: &Locations) -> impl Iterator<Item = &Candidate> {
-    places.all.iter().filter(|one| !one.id.is_local() && one.durable && !is_remote(one, places))
+pub(crate) fn same_disk_backends(locations: &Locations) -> impl Iterator<Item = &Candidate> {
+    locations.all.iter().filter(|location| {
+        !location.id.is_local() && location.durable && !is_remote(location, locations)
+    })
 }
 
 /// Returns a warning for each backend that shares a disk with the volume folder.
-pub(crate) fn warnings(places: &Locations) -> Vec<String> {
+pub(crate) fn warnings(locations: &Locations) -> Vec<String> {
     let warn = |backend: &Candidate| {
         format!(
             "backend \"{}\" is on the same disk as the volume folder, so it does not protect against the loss of that disk",
             backend.id
         )
     };
-    same_disk_backends(places).map(warn).collect()
+    same_disk_backends(locations).map(warn).collect()
 }
 
 /// Returns a warning if other users can enter the volume folder. Its mode, 0700 at creation, is the

@@ -75,8 +75,10 @@ pub(super) fn awaits_disks(facts: &SafetyFacts, condition: ConditionKind) -> boo
     }
 }
 
+/// Returns why a follower's updates fail, unless one has succeeded recently.
 pub(in crate::volume) fn stale_cause(following: &Following) -> Option<&String> {
-    following.problem.as_ref().filter(|_| following.lag_ms.is_none_or(|lag| lag >= STALE_AFTER_MS))
+    let is_stale = following.lag_ms.is_none_or(|lag| lag >= STALE_AFTER_MS);
+    if is_stale { following.problem.as_ref() } else { None }
 }
 
 fn remote_backends(facts: &SafetyFacts) -> impl Iterator<Item = &BackendFacts> {
@@ -202,13 +204,18 @@ fn backend_unchecked(facts: &SafetyFacts) -> Option<String> {
     if let Some(id) = &facts.unchecked {
         return Some(format!("Backend \"{id}\" is being checked."));
     }
-    let new = facts.backends.iter().find(|one| facts.has_content && one.lacks_first_checkpoint)?;
+    let new = facts
+        .backends
+        .iter()
+        .find(|backend| facts.has_content && backend.lacks_first_checkpoint)?;
     Some(format!("Backend \"{}\" has no checkpoint to recover from yet.", new.id))
 }
 
 fn recovery_check_failed(facts: &SafetyFacts) -> Option<String> {
-    let failures =
-        facts.backends.iter().filter_map(|one| Some((&one.id, one.recovery_problem.as_ref()?)));
+    let failures = facts
+        .backends
+        .iter()
+        .filter_map(|backend| Some((&backend.id, backend.recovery_problem.as_ref()?)));
     let (id, problem) = failures.min()?;
     Some(printable_once(&format!("A recovery could not start from backend \"{id}\": {problem}.")))
 }

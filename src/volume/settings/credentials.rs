@@ -82,15 +82,20 @@ pub(crate) fn adopt(volume: &Volume, own: &BackendSpec, allowed: &[BackendSpec])
 /// Tries the sources that the owner has confirmed on the backends that are closed.
 pub(crate) fn adopt_confirmed(volume: &Volume) -> Result<()> {
     let confirmed = Unconfirmed::load(&volume.dir)?.confirmed_credentials;
-    closed_backends(volume).iter().try_for_each(|own| adopt(volume, own, &confirmed).map(drop))
+    for own in closed_backends(volume) {
+        adopt(volume, &own, &confirmed)?;
+    }
+    Ok(())
 }
 
 /// Returns false if the backend was changed, or the session replaced, in the meantime.
 fn replace(volume: &Volume, old: &BackendSpec, new: BackendSpec) -> Result<bool> {
-    let _alone = volume.registry.arrange();
+    let _membership_lock = volume.registry.arrange();
     let mut specs = volume.registry.specs();
-    let found = specs.iter_mut().find(|spec| *spec == old);
-    let Some(spec) = found.filter(|_| !volume.shutdown.is_triggered()) else { return Ok(false) };
+    let Some(spec) = specs.iter_mut().find(|spec| *spec == old) else { return Ok(false) };
+    if volume.shutdown.is_triggered() {
+        return Ok(false);
+    }
 
     spec.clone_from(&new);
     Config::set_backends(&volume.dir, &specs).map_err(failed)?;

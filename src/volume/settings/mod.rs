@@ -46,8 +46,8 @@ pub(crate) fn apply_to_machine(
     options.proof_age = Duration::from_secs(config.proof_age_s);
     options.dedup_proof = Duration::from_secs(config.dedup_proof_s);
     options.scrub_bytes_per_second = config.scrub_bytes_per_second.0;
-    (options.sample_contents, options.scrub_period) =
-        if config.automatic { (samples, scrub) } else { (0, Duration::MAX) };
+    options.sample_contents = if config.automatic { samples } else { 0 };
+    options.scrub_period = if config.automatic { scrub } else { Duration::MAX };
     Ok(())
 }
 
@@ -58,7 +58,7 @@ pub(crate) fn policy_fingerprint(policy: &Policy, definitions: &BTreeMap<String,
         text.extend(["\n", name, "=", definition]);
     }
     let hash = sha256(text.as_bytes());
-    hash.iter().take(8).fold(0, |mark, byte| mark << 8 | u64::from(*byte))
+    hash.iter().take(8).fold(0, |fingerprint, byte| fingerprint << 8 | u64::from(*byte))
 }
 
 /// Returns the mount's policy options that control replica count and placement, omitting those that

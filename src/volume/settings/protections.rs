@@ -12,7 +12,7 @@ use url::Url;
 use super::tokens::{Token, TokenFile};
 use crate::archive::backup::schedule::ScheduleSpec;
 use crate::config::{Config, HookConfig, MAX_SCHEDULES, Settings};
-use crate::runtime::replace_file;
+use crate::runtime::{if_exists, replace_file};
 use crate::types::error::{Result, failed};
 use crate::types::{counted, printable};
 use crate::volume::workers::hooks::hook_name;
@@ -74,9 +74,7 @@ impl Protections {
     pub fn store_disabled(&self, dir: &Path) -> Result<()> {
         let path = dir.join(DISABLED_FILE);
         let stored = if self.is_empty() {
-            std::fs::remove_file(&path).or_else(|error| {
-                if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) }
-            })
+            if_exists(std::fs::remove_file(&path)).map(drop)
         } else {
             replace_file(&path, &serde_json::to_vec_pretty(self).map_err(failed)?, 0o600)
         };
@@ -114,8 +112,8 @@ impl Protections {
             .iter()
             .map(|spec| format!("schedule {} ({})", spec.name, spec.summary()));
         let tokens = self.tokens.iter().map(|token| format!("token {}", token.name));
-        let all = schedules.chain(self.hooks.iter().map(describe_hook)).chain(tokens);
-        all.map(|text| printable(&text)).collect()
+        let names = schedules.chain(self.hooks.iter().map(describe_hook)).chain(tokens);
+        names.map(|text| printable(&text)).collect()
     }
 
     /// Returns every setting of each, for the owner's review.
@@ -137,7 +135,7 @@ impl Protections {
             (self.tokens.len(), "token", "tokens"),
         ];
         let counts = counts.iter().filter(|(count, ..)| *count > 0);
-        counts.map(|(n, one, many)| counted(*n as u64, one, many)).collect()
+        counts.map(|(count, singular, plural)| counted(*count as u64, singular, plural)).collect()
     }
 
     /// Returns the status's warning about disabled ones, if there are any.

@@ -98,9 +98,9 @@ impl SavedSettings {
                 last.markers = registry.markers();
             }
 
-            if registry
-                .is_none_or(|registry| !registry.specs().iter().all(BackendSpec::is_encrypted))
-            {
+            let are_all_encrypted = registry
+                .is_some_and(|registry| registry.specs().iter().all(BackendSpec::is_encrypted));
+            if !are_all_encrypted {
                 last.protections.omit_secrets();
                 last.disabled.omit_secrets();
             }
@@ -110,8 +110,8 @@ impl SavedSettings {
 
     fn of(dir: &Path) -> Result<Self> {
         let (settings, origins) = Settings::load_with_origins(dir).map_err(failed)?;
-        let [current, defaults] = [&settings, &Settings::default()]
-            .map(|all| serde_json::to_value(all).unwrap_or_default());
+        let current = serde_json::to_value(&settings).unwrap_or_default();
+        let defaults = serde_json::to_value(Settings::default()).unwrap_or_default();
         let mut saved = Self {
             protections: Protections::enabled(dir, &settings),
             disabled: Protections::disabled(dir)?,
@@ -125,10 +125,10 @@ impl SavedSettings {
             saved.disabled.omit_secrets();
         }
 
-        for all in [&mut saved.protections, &mut saved.disabled] {
-            if serde_json::to_vec(all).map_err(failed)?.len() > MAX_PROTECTION_BYTES / 2 {
+        for protections in [&mut saved.protections, &mut saved.disabled] {
+            if serde_json::to_vec(protections).map_err(failed)?.len() > MAX_PROTECTION_BYTES / 2 {
                 let omitted = vec!["schedules, hooks and tokens (they are too large)".to_owned()];
-                *all = Protections { omitted, ..Protections::default() };
+                *protections = Protections { omitted, ..Protections::default() };
             }
         }
 
@@ -166,7 +166,8 @@ impl SavedSettings {
         };
         let mut latest = first(owners)?;
         latest.is_authentic = !latest.protections.is_empty()
-            && first(authentic_owners()).is_some_and(|one| one.protections == latest.protections);
+            && first(authentic_owners())
+                .is_some_and(|authentic| authentic.protections == latest.protections);
         Some(latest)
     }
 
@@ -235,7 +236,8 @@ impl SavedSettings {
         let all_at_once = Config::set(dir, &values).is_ok();
         for (key, value) in values {
             let line = printable(&format!("{key} = {value}"));
-            match all_at_once.then_some(()).map_or_else(|| set_one(dir, key, value), Ok) {
+            let result = if all_at_once { Ok(()) } else { set_one(dir, key, value) };
+            match result {
                 Ok(()) => report.restored.push(line),
                 Err(error) => report.not_restored.push(format!("setting {line} ({error})")),
             }

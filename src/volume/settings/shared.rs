@@ -64,10 +64,10 @@ fn hook_digest(hook: &HookConfig) -> String {
 
 /// Returns the values of the shared keys of `cairn.toml`.
 fn values_of(settings: &Settings) -> BTreeMap<String, Value> {
-    let all = json!(settings);
+    let sections = json!(settings);
     let mut values = BTreeMap::new();
     for section in SECTIONS {
-        let keys = all[section].as_object().into_iter().flatten();
+        let keys = sections[section].as_object().into_iter().flatten();
         values.extend(keys.map(|(key, value)| (format!("{section}.{key}"), value.clone())));
     }
     values.remove(MACHINE_KEY);
@@ -84,19 +84,19 @@ fn read_files(dir: &Path) -> Result<BTreeMap<String, Value>> {
     let defaults = values_of(&Settings::default());
     let changed =
         values_of(&settings).into_iter().filter(|(key, value)| defaults.get(key) != Some(value));
-    let mut all: BTreeMap<_, _> =
+    let mut values: BTreeMap<_, _> =
         changed.map(|(key, value)| (format!("setting/{key}"), value)).collect();
 
     for spec in settings.schedules.iter().filter(|spec| is_shared(spec)) {
-        all.insert(format!("schedule/{}", spec.name), json!(spec));
+        values.insert(format!("schedule/{}", spec.name), json!(spec));
     }
     for hook in &settings.config.hooks {
-        all.insert(format!("hook/{}", hook_digest(hook)), json!(hook));
+        values.insert(format!("hook/{}", hook_digest(hook)), json!(hook));
     }
     for token in TokenFile::new(dir).all()? {
-        all.insert(format!("token/{}", token.sha256), json!(token));
+        values.insert(format!("token/{}", token.sha256), json!(token));
     }
-    Ok(all)
+    Ok(values)
 }
 
 fn parse<T: DeserializeOwned>(value: &Value) -> Result<Option<T>> {
@@ -151,10 +151,11 @@ impl SharedSettings {
     }
 
     pub fn load(dir: &Path) -> Result<Self> {
-        let stored = if_exists(std::fs::read(dir.join(FILE))).map_err(failed)?;
-        let parsed =
-            stored.map_or_else(|| Ok(Self::default()), |json| serde_json::from_slice(&json));
-        parsed.map_err(|error| failed(format!("{FILE} is damaged ({error}); delete it")))
+        let Some(json) = if_exists(std::fs::read(dir.join(FILE))).map_err(failed)? else {
+            return Ok(Self::default());
+        };
+        serde_json::from_slice(&json)
+            .map_err(|error| failed(format!("{FILE} is damaged ({error}); delete it")))
     }
 
     pub fn store(&self, dir: &Path) -> Result<()> {
@@ -169,7 +170,7 @@ impl SharedSettings {
     /// change, and a master's above a worker's.
     pub fn scan(&mut self, dir: &Path, node: &str, is_master: bool, now: Timestamp) -> Result<()> {
         let files = read_files(dir)?;
-        let newest = self.registers.values().map(|one| one.version).max().unwrap_or(0);
+        let newest = self.registers.values().map(|register| register.version).max().unwrap_or(0);
         let now_ms =
             now.seconds.max(0).cast_unsigned() * 1000 + u64::from(now.nanoseconds / 1_000_000);
         let version = if self.local.is_some() {
@@ -179,9 +180,8 @@ impl SharedSettings {
         };
 
         let before = self.local.take().unwrap_or_default();
-        for key in
-            before.keys().chain(files.keys()).filter(|key| before.get(*key) != files.get(*key))
-        {
+        let keys = before.keys().chain(files.keys());
+        for key in keys.filter(|key| before.get(*key) != files.get(*key)) {
             let value = files.get(key).cloned().unwrap_or_default();
             self.registers.insert(key.clone(), Register { version, node: node.to_owned(), value });
         }
@@ -201,11 +201,12 @@ impl SharedSettings {
             }
         }
 
-        let deletions = self.registers.values().filter(|one| one.value.is_null());
-        let mut versions: Vec<u64> = deletions.map(|one| one.version).collect();
+        let deletions = self.registers.values().filter(|register| register.value.is_null());
+        let mut versions: Vec<u64> = deletions.map(|register| register.version).collect();
         versions.sort_unstable();
         if let Some(expired) = versions.iter().nth_back(MAX_DELETIONS) {
-            self.registers.retain(|_, one| !one.value.is_null() || one.version > *expired);
+            self.registers
+                .retain(|_, register| !register.value.is_null() || register.version > *expired);
         }
     }
 
@@ -219,8 +220,12 @@ impl SharedSettings {
                 continue;
             }
             match write_file(dir, key, value, set) {
-                Ok(()) if value.is_null() => drop(local.remove(key)),
-                Ok(()) => drop(local.insert(key.clone(), value.clone())),
+                Ok(()) if value.is_null() => {
+                    local.remove(key);
+                }
+                Ok(()) => {
+                    local.insert(key.clone(), value.clone());
+                }
                 Err(error) => result = Err(error.after(key)),
             }
         }

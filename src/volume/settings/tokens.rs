@@ -62,8 +62,22 @@ struct Tokens {
 /// The token file and a cache of its contents. Only the process that holds the volume uses it.
 pub(crate) struct TokenFile {
     path: PathBuf,
-    /// The tokens, and the inode number and change time of the file that they were read from.
-    known: Mutex<Option<(Option<(u64, i64, i64)>, Vec<Token>)>>,
+    cache: Mutex<Cache>,
+}
+
+#[derive(Default)]
+struct Cache {
+    /// The state of the file before `tokens` were read. `None` if it is unknown.
+    stamp: Option<FileStamp>,
+    tokens: Vec<Token>,
+}
+
+/// The attributes that change when the file is edited or replaced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FileStamp {
+    inode: u64,
+    changed_seconds: i64,
+    changed_nanoseconds: i64,
 }
 
 fn check_name(name: &str) -> Result<()> {
@@ -80,7 +94,7 @@ fn check_name(name: &str) -> Result<()> {
 
 impl TokenFile {
     pub fn new(volume: &Path) -> Self {
-        Self { path: volume.join("tokens.json"), known: Mutex::new(None) }
+        Self { path: volume.join("tokens.json"), cache: Mutex::default() }
     }
 
     fn failed(&self, error: impl std::fmt::Display) -> Error {
@@ -126,31 +140,36 @@ impl TokenFile {
         replace_file(&self.path, &text, 0o600).map_err(|error| self.failed(error))
     }
 
-    fn with<T>(&self, work: impl FnOnce(&mut Vec<Token>) -> Result<T>) -> Result<T> {
-        let _alone = EDIT_LOCK.lock();
-        let mut known = self.known.lock();
-        let file = fs::symlink_metadata(&self.path).ok();
-        let stamp = file.map(|file| (file.ino(), file.ctime(), file.ctime_nsec()));
+    /// Calls `work` with the current tokens, while no other thread can change the file.
+    fn with_tokens<T>(&self, work: impl FnOnce(&mut Vec<Token>) -> Result<T>) -> Result<T> {
+        let _edit_lock = EDIT_LOCK.lock();
+        let mut cache = self.cache.lock();
+        let stamp = fs::symlink_metadata(&self.path).ok().map(|file| FileStamp {
+            inode: file.ino(),
+            changed_seconds: file.ctime(),
+            changed_nanoseconds: file.ctime_nsec(),
+        });
+
         // Without a stamp, the read finds out whether the file is missing or unreadable.
-        if stamp.is_none() || known.as_ref().is_none_or(|(read_at, _)| *read_at != stamp) {
-            *known = Some((stamp, self.read()?));
+        if stamp.is_none() || cache.stamp != stamp {
+            *cache = Cache { stamp, tokens: self.read()? };
         }
-        work(&mut known.get_or_insert_default().1)
+        work(&mut cache.tokens)
     }
 
     pub fn all(&self) -> Result<Vec<Token>> {
-        self.with(|tokens| Ok(tokens.clone()))
+        self.with_tokens(|tokens| Ok(tokens.clone()))
     }
 
     pub fn find(&self, sha256: &str) -> Result<Option<Token>> {
-        self.with(|tokens| {
+        self.with_tokens(|tokens| {
             Ok(tokens.iter().find(|token| digests_match(&token.sha256, sha256)).cloned())
         })
     }
 
     pub fn add(&self, token: Token) -> Result<()> {
         check_name(&token.name)?;
-        self.with(|tokens| {
+        self.with_tokens(|tokens| {
             if tokens.iter().any(|known| known.name == token.name) {
                 return Err(usage(format!(
                     "token `{0}` already exists: choose another name, or run \
@@ -174,7 +193,7 @@ impl TokenFile {
 
     /// Stores or deletes the token with a digest. Tokens from different nodes may share a name.
     pub fn set(&self, sha256: &str, token: Option<Token>) -> Result<()> {
-        self.with(|tokens| {
+        self.with_tokens(|tokens| {
             let mut next = tokens.clone();
             next.retain(|known| known.sha256 != sha256);
             next.extend(token);
@@ -186,7 +205,7 @@ impl TokenFile {
     }
 
     pub fn remove(&self, name: &str) -> Result<()> {
-        self.with(|tokens| {
+        self.with_tokens(|tokens| {
             let mut next = tokens.clone();
             next.retain(|token| token.name != name);
             if next.len() == tokens.len() {

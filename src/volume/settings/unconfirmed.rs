@@ -35,12 +35,12 @@ pub(crate) struct Unconfirmed {
     discarded_credentials: Vec<BackendSpec>,
 }
 
-/// Adds the hook, token or schedule of a register to `all`. Returns `None` if it has none.
-fn add_to(all: &mut Protections, key: &str, value: &Value) -> Option<()> {
+/// Adds the hook, token or schedule of a register to `protections`. Returns `None` if it has none.
+fn add_to(protections: &mut Protections, key: &str, value: &Value) -> Option<()> {
     match key.split_once('/')?.0 {
-        "hook" => all.hooks.push(Deserialize::deserialize(value).ok()?),
-        "token" => all.tokens.push(Deserialize::deserialize(value).ok()?),
-        "schedule" => all.schedules.push(Deserialize::deserialize(value).ok()?),
+        "hook" => protections.hooks.push(Deserialize::deserialize(value).ok()?),
+        "token" => protections.tokens.push(Deserialize::deserialize(value).ok()?),
+        "schedule" => protections.schedules.push(Deserialize::deserialize(value).ok()?),
         _ => return None,
     }
     Some(())
@@ -60,10 +60,11 @@ impl Unconfirmed {
     pub const EVENT: &str = "sent by another node through an open etcd; waits for confirmation";
 
     pub fn load(dir: &Path) -> Result<Self> {
-        let stored = if_exists(std::fs::read(dir.join(FILE))).map_err(failed)?;
-        let parsed =
-            stored.map_or_else(|| Ok(Self::default()), |json| serde_json::from_slice(&json));
-        parsed.map_err(|error| failed(format!("{FILE} is damaged ({error}); delete it")))
+        let Some(json) = if_exists(std::fs::read(dir.join(FILE))).map_err(failed)? else {
+            return Ok(Self::default());
+        };
+        serde_json::from_slice(&json)
+            .map_err(|error| failed(format!("{FILE} is damaged ({error}); delete it")))
     }
 
     fn store(&self, dir: &Path) -> Result<()> {
@@ -71,16 +72,16 @@ impl Unconfirmed {
     }
 
     pub fn hold_change(dir: &Path, change: BackendChange) -> Result<()> {
-        let _alone = SharedSettings::lock();
-        let mut all = Self::load(dir)?;
-        if all.backend_changes.iter().any(|known| json!(known) == json!(change)) {
+        let _settings_lock = SharedSettings::lock();
+        let mut unconfirmed = Self::load(dir)?;
+        if unconfirmed.backend_changes.iter().any(|known| json!(known) == json!(change)) {
             return Ok(());
         }
-        if all.backend_changes.len() >= MAX_ITEMS || !is_small(&change) {
+        if unconfirmed.backend_changes.len() >= MAX_ITEMS || !is_small(&change) {
             return Err(busy("the leader holds no further changes for confirmation"));
         }
-        all.backend_changes.push(change);
-        all.store(dir)
+        unconfirmed.backend_changes.push(change);
+        unconfirmed.store(dir)
     }
 
     /// Returns the backends whose sources of credentials this node may try: those that the owner has
@@ -92,20 +93,20 @@ impl Unconfirmed {
         is_trusted: bool,
         on_held: impl Fn(&BackendSpec),
     ) -> Result<Vec<BackendSpec>> {
-        let _alone = SharedSettings::lock();
-        let mut all = Self::load(dir)?;
-        let mut allowed = all.confirmed_credentials.clone();
+        let _settings_lock = SharedSettings::lock();
+        let mut unconfirmed = Self::load(dir)?;
+        let mut allowed = unconfirmed.confirmed_credentials.clone();
         for spec in offered {
-            let known = [&allowed, &all.credentials, &all.discarded_credentials];
+            let known = [&allowed, &unconfirmed.credentials, &unconfirmed.discarded_credentials];
             if known.iter().any(|list| list.contains(spec)) {
                 continue;
             }
 
             if is_trusted {
                 allowed.push(spec.clone());
-            } else if all.credentials.len() < MAX_ITEMS && is_small(spec) {
-                all.credentials.push(spec.clone());
-                all.store(dir)?;
+            } else if unconfirmed.credentials.len() < MAX_ITEMS && is_small(spec) {
+                unconfirmed.credentials.push(spec.clone());
+                unconfirmed.store(dir)?;
                 on_held(spec);
             }
         }
@@ -122,17 +123,22 @@ impl Unconfirmed {
         is_trusted: bool,
     ) -> Result<Protections> {
         let before = Self::load(dir)?;
-        let mut all = before.clone();
+        let mut unconfirmed = before.clone();
         let mut new = Protections::default();
-        for mut offer in offers {
-            offer.retain(|key, register| all.admits(shared, key, register, is_trusted, &mut new));
-            shared.merge(offer);
+        for offer in offers {
+            let mut admitted = Registers::new();
+            for (key, register) in offer {
+                if unconfirmed.admits(shared, &key, &register, is_trusted, &mut new) {
+                    admitted.insert(key, register);
+                }
+            }
+            shared.merge(admitted);
         }
 
-        all.held.retain(|key, register| shared.would_change(key, register));
-        all.discarded.retain(|key, register| shared.would_change(key, register));
-        if (&all.held, &all.discarded) != (&before.held, &before.discarded) {
-            all.store(dir)?;
+        unconfirmed.held.retain(|key, register| shared.would_change(key, register));
+        unconfirmed.discarded.retain(|key, register| shared.would_change(key, register));
+        if unconfirmed.held != before.held || unconfirmed.discarded != before.discarded {
+            unconfirmed.store(dir)?;
         }
         Ok(new)
     }
@@ -165,12 +171,12 @@ impl Unconfirmed {
     }
 
     pub fn protections(&self) -> Protections {
-        let mut all = Protections::default();
+        let mut protections = Protections::default();
         for (key, register) in &self.held {
-            let added = add_to(&mut all, key, &register.value);
+            let added = add_to(&mut protections, key, &register.value);
             debug_assert!(added.is_some(), "only readable registers are held");
         }
-        all
+        protections
     }
 
     /// Returns every setting of each item, for the owner's review.
@@ -198,19 +204,20 @@ impl Unconfirmed {
 
     /// Returns the status's warning, if anything is held.
     pub fn warning(dir: &Path) -> Option<String> {
-        let all = match Self::load(dir) {
-            Ok(all) => all,
+        let unconfirmed = match Self::load(dir) {
+            Ok(unconfirmed) => unconfirmed,
             Err(failure) => return Some(failure.to_string()),
         };
-        let changes = all.backend_changes.len() as u64;
-        let mut counts = all.protections().counts();
-        counts.extend((changes > 0).then(|| counted(changes, "backend change", "backend changes")));
 
-        let sources = all.credentials.len() as u64;
-        counts.extend(
-            (sources > 0)
-                .then(|| counted(sources, "source of credentials", "sources of credentials")),
-        );
+        let mut counts = unconfirmed.protections().counts();
+        let changes = unconfirmed.backend_changes.len() as u64;
+        if changes > 0 {
+            counts.push(counted(changes, "backend change", "backend changes"));
+        }
+        let sources = unconfirmed.credentials.len() as u64;
+        if sources > 0 {
+            counts.push(counted(sources, "source of credentials", "sources of credentials"));
+        }
 
         (!counts.is_empty()).then(|| {
             format!(
@@ -229,25 +236,28 @@ impl Unconfirmed {
         reviewed: Option<&str>,
         set: SetValue<'_>,
     ) -> Result<Self> {
-        let _alone = SharedSettings::lock();
-        let all = Self::load(dir)?;
-        if reviewed.is_some_and(|digest| digest != all.digest()) {
+        let _settings_lock = SharedSettings::lock();
+        let unconfirmed = Self::load(dir)?;
+        if reviewed.is_some_and(|digest| digest != unconfirmed.digest()) {
             return Err(busy("nothing was enabled, because more has arrived during the review")
                 .with_hint("run `cairn config confirm` again"));
         }
-        if all.held.is_empty() && all.backend_changes.is_empty() && all.credentials.is_empty() {
-            return Ok(all);
+        if unconfirmed.held.is_empty()
+            && unconfirmed.backend_changes.is_empty()
+            && unconfirmed.credentials.is_empty()
+        {
+            return Ok(unconfirmed);
         }
 
         let mut rest = Self {
-            discarded: all.discarded.clone(),
-            confirmed_credentials: all.confirmed_credentials.clone(),
-            discarded_credentials: all.discarded_credentials.clone(),
+            discarded: unconfirmed.discarded.clone(),
+            confirmed_credentials: unconfirmed.confirmed_credentials.clone(),
+            discarded_credentials: unconfirmed.discarded_credentials.clone(),
             ..Self::default()
         };
         let settled =
             if discard { &mut rest.discarded_credentials } else { &mut rest.confirmed_credentials };
-        settled.extend_from_slice(&all.credentials);
+        settled.extend_from_slice(&unconfirmed.credentials);
         settled.drain(..settled.len().saturating_sub(MAX_ITEMS));
 
         let mut applied = Ok(());
@@ -255,10 +265,10 @@ impl Unconfirmed {
             if rest.discarded.len() >= MAX_ITEMS {
                 rest.discarded.clear();
             }
-            rest.discarded.extend(all.held.clone());
+            rest.discarded.extend(unconfirmed.held.clone());
         } else {
             let mut shared = SharedSettings::load(dir)?;
-            shared.merge(all.held.clone());
+            shared.merge(unconfirmed.held.clone());
             applied = shared.apply(dir, set);
             shared.store(dir)?;
         }
@@ -268,6 +278,6 @@ impl Unconfirmed {
         if let Err(error) = applied {
             tracing::warn!(%error, "cannot apply a confirmed setting yet");
         }
-        Ok(all)
+        Ok(unconfirmed)
     }
 }

@@ -13,9 +13,17 @@ pub(super) struct Attempts(Option<(Instant, Backoff)>);
 impl Attempts {
     /// Calls `attempt` if it is due. It returns whether it succeeded.
     pub fn run(&mut self, attempt: impl FnOnce() -> bool) {
-        if self.0.is_none_or(|(due, _)| due <= Instant::now()) {
-            let mut delays = self.0.map_or(DELAYS, |(_, delays)| delays);
-            self.0 = (!attempt()).then(|| (Instant::now() + delays.advance(), delays));
+        let mut delays = match self.0 {
+            Some((due, _)) if due > Instant::now() => return,
+            Some((_, delays)) => delays,
+            None => DELAYS,
+        };
+
+        if attempt() {
+            self.0 = None;
+        } else {
+            let due = Instant::now() + delays.advance();
+            self.0 = Some((due, delays));
         }
     }
 }

@@ -64,19 +64,17 @@ impl BackendGcWorker {
     fn start(self) -> std::io::Result<()> {
         let mut due: HashMap<BackendId, Instant> = HashMap::new();
         let mut last_errors: HashMap<BackendId, String> = HashMap::new();
-        let mut before = Duration::ZERO;
+        let mut last_interval = Duration::ZERO;
         let schedule =
             Schedule::new(POLL_INTERVAL, self.shutdown.clone(), self.registry.activity().clone());
 
         Worker::new("cairn-gc").every(schedule, move || {
-            let Some((interval, grace)) = interval_and_grace(&self.runtime_settings.read().replication)
-            else {
-                return Next::Continue;
-            };
-            if interval != before {
+            let timing = interval_and_grace(&self.runtime_settings.read().replication);
+            let Some((interval, grace)) = timing else { return Next::Continue };
+            if interval != last_interval {
                 // Reschedule: a pass may already be overdue under the new interval.
                 due.clear();
-                before = interval;
+                last_interval = interval;
             }
 
             let specs = self.registry.specs().into_iter();
@@ -85,14 +83,13 @@ impl BackendGcWorker {
             due.retain(|id, _| ids.contains(id));
 
             for id in ids {
-                let first = || Instant::now() + self.first_delay(&id, interval);
-                if *due.entry(id.clone()).or_insert_with(first) > Instant::now()
-                    || self.registry.get(&id).is_none()
-                {
+                let first_due = || Instant::now() + self.first_delay(&id, interval);
+                let due_at = *due.entry(id.clone()).or_insert_with(first_due);
+                if due_at > Instant::now() || self.registry.get(&id).is_none() {
                     continue;
                 }
 
-                let rest = match self.collector.collect(&id, CollectMode::Delete(grace)) {
+                let delay = match self.collector.collect(&id, CollectMode::Delete(grace)) {
                     Ok(report) => {
                         last_errors.remove(&id);
                         report_pass(&self.events, &id, &report);
@@ -100,26 +97,32 @@ impl BackendGcWorker {
                     }
                     Err(ReplicationError::ShuttingDown) => return Next::Stop,
                     Err(error) => {
-                        let why = error.to_string();
-                        tracing::warn!(backend = %id, error = %why, "backend garbage collection failed; retrying later");
-                        if last_errors.insert(id.clone(), why.clone()).as_ref() != Some(&why) {
-                            self.events.emit_at(
-                                EventKind::CollectionAborted,
-                                &id,
-                                id.as_str(),
-                                &why,
-                            );
-                        }
-
+                        self.report_failure(&id, &error, &mut last_errors);
                         RETRY_DELAY.min(interval)
                     }
                 };
                 self.check.run(&id);
-                due.insert(id, Instant::now() + rest);
+                due.insert(id, Instant::now() + delay);
             }
 
             Next::Continue
         })
+    }
+
+    /// Logs a failed pass. It is also an event, unless the previous pass failed in the same way.
+    fn report_failure(
+        &self,
+        id: &BackendId,
+        error: &ReplicationError,
+        last_errors: &mut HashMap<BackendId, String>,
+    ) {
+        let cause = error.to_string();
+        tracing::warn!(backend = %id, error = %cause, "backend garbage collection failed; retrying later");
+
+        let previous = last_errors.insert(id.clone(), cause.clone());
+        if previous.as_ref() != Some(&cause) {
+            self.events.emit_at(EventKind::CollectionAborted, id, id.as_str(), &cause);
+        }
     }
 
     /// Returns the delay before the first pass: the rest of `interval` since the last pass, but at
@@ -128,7 +131,7 @@ impl BackendGcWorker {
         let last_s = self.collector.last_pass_s(id);
         let since = self.clock.now().seconds.saturating_sub(last_s.unwrap_or(self.created.seconds));
         let since = Duration::from_secs(u64::try_from(since).unwrap_or(0));
-        let rest = last_s.map_or(Duration::ZERO, |_| interval.saturating_sub(since));
+        let rest = if last_s.is_some() { interval.saturating_sub(since) } else { Duration::ZERO };
         overdue::first_delay(since, interval, rest.max(FOLLOW_UP_DELAY.min(interval)))
     }
 }

@@ -22,34 +22,68 @@ pub(super) struct Payload {
     pub held_back: u64,
     pub paths: Vec<String>,
     pub since: String,
-    /// `raised` or `cleared`.
-    pub state: &'static str,
+    pub state: AlarmState,
     pub subject: String,
     pub version: u32,
     pub volume: VolumeId,
     pub volume_dir: String,
 }
 
+/// The change that an alert reports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum AlarmState {
+    Raised,
+    Cleared,
+}
+
+impl AlarmState {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Raised => "raised",
+            Self::Cleared => "cleared",
+        }
+    }
+}
+
+/// How a run of a hook has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum HookOutcome {
+    Ok,
+    Failed,
+    Timeout,
+}
+
+impl HookOutcome {
+    /// Returns the name that metrics, events and `cairn hooks test` show.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Ok => "ok",
+            Self::Failed => "failed",
+            Self::Timeout => "timeout",
+        }
+    }
+}
+
 /// The result of running a hook.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct HookResult {
-    /// `ok`, `failed` or `timeout`.
-    pub outcome: &'static str,
+    pub outcome: HookOutcome,
     /// Human-readable detail: the exit code and output, or the server's response.
-    pub answer: String,
+    pub response: String,
 }
 
 impl HookResult {
-    pub fn ok(answer: impl Into<String>) -> Self {
-        Self { outcome: "ok", answer: answer.into() }
+    pub fn ok(response: impl Into<String>) -> Self {
+        Self { outcome: HookOutcome::Ok, response: response.into() }
     }
 
-    pub fn failed(answer: impl Into<String>) -> Self {
-        Self { outcome: "failed", answer: answer.into() }
+    pub fn failed(response: impl Into<String>) -> Self {
+        Self { outcome: HookOutcome::Failed, response: response.into() }
     }
 
-    pub fn timeout(answer: impl Into<String>) -> Self {
-        Self { outcome: "timeout", answer: answer.into() }
+    pub fn timeout(response: impl Into<String>) -> Self {
+        Self { outcome: HookOutcome::Timeout, response: response.into() }
     }
 }
 
@@ -71,23 +105,24 @@ pub(super) async fn with_retries<F: Future<Output = Attempt>>(
     let mut attempts = 0;
     loop {
         attempts += 1;
-        let after = move |text: String| match attempts {
+        let with_attempts = move |text: String| match attempts {
             1 => text,
             _ => format!("{text} (after {})", counted(attempts as u64, "attempt", "attempts")),
         };
         let failure = match tokio::time::timeout_at(end, attempt()).await {
-            Ok(Attempt::Delivered(text)) => return HookResult::ok(after(text)),
-            Ok(Attempt::Rejected(text)) => return HookResult::failed(after(text)),
+            Ok(Attempt::Delivered(text)) => return HookResult::ok(with_attempts(text)),
+            Ok(Attempt::Rejected(text)) => return HookResult::failed(with_attempts(text)),
             Ok(Attempt::Transient(text)) if Instant::now() < end => text,
             Ok(Attempt::Transient(_)) | Err(_) => {
-                return HookResult::timeout(after(format!("no response within {deadline:?}")));
+                return HookResult::timeout(with_attempts(format!(
+                    "no response within {deadline:?}"
+                )));
             }
         };
 
-        let pause = RETRY_DELAYS.get(attempts - 1).copied();
-        match pause.filter(|pause| Instant::now() + *pause < end) {
-            Some(pause) => tokio::time::sleep(pause).await,
-            None => return HookResult::failed(after(failure)),
+        match RETRY_DELAYS.get(attempts - 1) {
+            Some(&pause) if Instant::now() + pause < end => tokio::time::sleep(pause).await,
+            _ => return HookResult::failed(with_attempts(failure)),
         }
     }
 }

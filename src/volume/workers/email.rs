@@ -17,7 +17,7 @@ use lettre::transport::smtp::extension::ClientId;
 use lettre::{Address, Message};
 use parking_lot::Mutex;
 
-use super::delivery::{Attempt, HookResult, Payload, with_retries};
+use super::delivery::{AlarmState, Attempt, HookOutcome, HookResult, Payload, with_retries};
 use crate::backends::Trust;
 use crate::config::{EmailConfig, SmtpTls};
 use crate::replication::AlarmKind;
@@ -58,7 +58,7 @@ pub(super) async fn send(config: EmailConfig, alert: &Payload, deadline: Duratio
         }
     })
     .await;
-    if is_test || result.outcome == "ok" || submission.sent.lock().is_empty() {
+    if is_test || result.outcome == HookOutcome::Ok || submission.sent.lock().is_empty() {
         return result;
     }
 
@@ -67,7 +67,7 @@ pub(super) async fn send(config: EmailConfig, alert: &Payload, deadline: Duratio
         server = submission.config.server(),
         "the SMTP server keeps deferring a recipient"
     );
-    HookResult::ok(result.answer)
+    HookResult::ok(result.response)
 }
 
 /// Returns this machine's name, restricted to the characters of a domain name.
@@ -100,9 +100,11 @@ fn compose(
 fn subject(alert: &Payload, host: &str) -> String {
     let label = match (alert.alarm, alert.state) {
         (AlarmKind::Test, _) => "Test",
-        (_, "cleared") => "Cleared",
-        _ => "ALARM",
+        (_, AlarmState::Cleared) => "Cleared",
+        (_, AlarmState::Raised) => "ALARM",
     };
+
+    // An alarm is stored with a single text, so its first clause serves as the headline.
     let detail = printable_once(&alert.detail);
     let clause = detail.split_once("; ").map_or(detail.as_str(), |(clause, _)| clause);
     let headline: String = clause.chars().take(MAX_HEADLINE_CHARS).collect();
@@ -116,7 +118,7 @@ fn subject(alert: &Payload, host: &str) -> String {
 }
 
 fn body(alert: &Payload, host: &str) -> String {
-    let is_cleared = alert.state == "cleared";
+    let is_cleared = alert.state == AlarmState::Cleared;
     let mut lines = vec![
         if is_cleared {
             format!("This Cairn alarm on {host} has been cleared:")
@@ -186,7 +188,9 @@ impl Submission {
 
     fn submit(&self, password: Option<&Secret>) -> Result<Attempt, Attempt> {
         let mut connection = self.connect()?;
-        if let Some((login, password)) = self.config.login.as_ref().zip(password) {
+        if let Some(login) = &self.config.login
+            && let Some(password) = password
+        {
             let credentials = Credentials::new(login.user.clone(), password.expose().to_owned());
             let action = format!("cannot log in as {}", login.user);
             self.step(&mut connection, &action, |connection| {
@@ -205,12 +209,12 @@ impl Submission {
         let mut rejections = Vec::new();
         let mut is_deferred = false;
         let mut sent = self.sent.lock().clone();
-        for to in
-            self.config.to.iter().map(|mailbox| &mailbox.email).filter(|to| !sent.contains(to))
-        {
-            match self.step(&mut connection, &format!("cannot send to {to}"), |connection| {
+        let recipients = self.config.to.iter().map(|mailbox| &mailbox.email);
+        for to in recipients.filter(|to| !sent.contains(to)) {
+            let added = self.step(&mut connection, &format!("cannot send to {to}"), |connection| {
                 connection.command(Rcpt::new(to.clone(), Vec::new()))
-            }) {
+            });
+            match added {
                 Ok(_) => accepted.push(to.clone()),
                 Err(Attempt::Transient(reason)) => {
                     is_deferred = true;
@@ -237,41 +241,50 @@ impl Submission {
 
         let names: Vec<String> = sent.iter().map(ToString::to_string).collect();
         let success = (!sent.is_empty()).then(|| format!("sent to {}", names.join(", ")));
-        let answer = success.iter().chain(&rejections).cloned().collect::<Vec<_>>().join("; ");
+        let response = success.iter().chain(&rejections).cloned().collect::<Vec<_>>().join("; ");
         if rejections.is_empty() {
-            return Ok(Attempt::Delivered(answer));
+            return Ok(Attempt::Delivered(response));
         } else if is_deferred {
-            return Err(Attempt::Transient(answer));
+            return Err(Attempt::Transient(response));
         } else if self.is_test || sent.is_empty() {
-            return Err(Attempt::Rejected(answer));
+            return Err(Attempt::Rejected(response));
         }
 
         tracing::error!(server = self.config.server(), "the SMTP server rejected a recipient");
-        Ok(Attempt::Delivered(answer))
+        Ok(Attempt::Delivered(response))
     }
 
     /// Connects and, unless the hook is unencrypted, completes the TLS handshake.
     fn connect(&self) -> Result<SmtpConnection, Attempt> {
         let config = &self.config;
-        let ca = config.ca.as_ref().filter(|_| config.tls != SmtpTls::None).map(|path| {
-            Trust::read(path).map_err(|why| format!("cannot use `ca` {}{why}", path.display()))
-        });
-        let ca = ca.transpose().map_err(Attempt::Rejected)?;
-        let tls =
-            (config.tls != SmtpTls::None).then(|| self.tls_parameters(ca.is_some())).transpose();
-        let tls = tls.map_err(|error| Attempt::Rejected(error.into()))?;
+        let mut ca = None;
+        let mut tls = None;
+        if config.tls != SmtpTls::None {
+            if let Some(path) = &config.ca {
+                let trust = Trust::read(path).map_err(|cause| {
+                    Attempt::Rejected(format!("cannot use `ca` {}{cause}", path.display()))
+                })?;
+                ca = Some(trust);
+            }
+            let parameters = self.tls_parameters(ca.is_some());
+            tls = Some(parameters.map_err(|error| Attempt::Rejected(error.into()))?);
+        }
+
+        let implicit_tls = if config.tls == SmtpTls::Implicit { tls.as_ref() } else { None };
         let hello = self.client_id();
         let mut connection = SmtpConnection::connect(
             (config.host.as_str(), config.port),
             Some(self.remaining()?.min(CONNECT_TIMEOUT)),
             &hello,
-            tls.as_ref().filter(|_| config.tls == SmtpTls::Implicit),
+            implicit_tls,
             None,
         )
         .map_err(|error| failure(&format!("cannot connect to {}", config.server()), &error))?;
 
         let action = format!("cannot start TLS with {}", config.server());
-        if let Some(tls) = tls.filter(|_| config.tls == SmtpTls::StartTls) {
+        if config.tls == SmtpTls::StartTls
+            && let Some(tls) = tls
+        {
             if !connection.can_starttls() {
                 return Err(Attempt::Rejected(format!(
                     "{} does not offer STARTTLS, so nothing was sent; use smtps:// with its TLS port, \

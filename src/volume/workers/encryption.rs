@@ -21,12 +21,14 @@ const MAX_DELAY: Duration = Duration::from_mins(10);
 const DELAYS: Backoff = Backoff::new(POLL_INTERVAL, MAX_DELAY);
 
 fn is_unfinished(state: &StateFile) -> bool {
-    matches!(state.progress().0, EncryptionState::Converting | EncryptionState::Rotating)
+    let (encryption, _) = state.progress();
+    matches!(encryption, EncryptionState::Converting | EncryptionState::Rotating)
 }
 
 /// Returns whether a backend lacks the current keys, or holds data that they do not protect.
 pub(crate) fn needs_pass(state: &StateFile) -> bool {
-    !state.progress().1 || is_unfinished(state)
+    let (_, is_current) = state.progress();
+    !is_current || is_unfinished(state)
 }
 
 /// Does all the work that is possible now.
@@ -73,7 +75,7 @@ pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
             // `backend set encrypt=1` holds this lock until the unencrypted uploads have ended.
             drop(registry.arrange());
             match pass(&collector, &spec.id, &state_of(&spec), &mut || ()) {
-                Ok(()) => drop(check.run(&spec.id)),
+                Ok(()) => { check.run(&spec.id); }
                 Err(ReplicationError::ShuttingDown) => return Next::Stop,
                 Err(error) => {
                     tracing::warn!(backend = %spec.id, %error, "cannot re-encrypt the backend; retrying later");

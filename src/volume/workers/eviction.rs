@@ -16,13 +16,20 @@ use crate::volume::handle::Volume;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Bounds of the pause between passes, which otherwise equals the duration of the last pass. The
 /// pause is short because readers may be waiting for space.
-const PASS_PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
+const MIN_PASS_PAUSE: Duration = Duration::from_millis(5);
+const MAX_PASS_PAUSE: Duration = Duration::from_millis(50);
 /// Bounds of the exponential backoff after a pass that found nothing to evict.
 const STALL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
 const WRITER_POLL: Duration = Duration::from_millis(200);
 /// Minimum interval between refreshes of the cache statistics. It grows so that refreshing takes at
 /// most a fifth of the time.
 const STATE_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+
+/// A refresh of the cache statistics.
+struct Refresh {
+    ended: Instant,
+    duration: Duration,
+}
 
 /// Evicts blocks from the cache until the volume shuts down.
 pub(crate) struct EvictionWorker {
@@ -51,43 +58,33 @@ impl EvictionWorker {
     }
 
     fn run(self) {
-        let mut stuck = STALL_BACKOFF;
-        let mut shown: Option<(Instant, Duration)> = None;
+        let mut backoff = STALL_BACKOFF;
+        let mut last_refresh = None;
         while !self.shutdown.is_triggered() {
             let start = Instant::now();
-            let rest = match self.evictor.pass() {
-                Ok(Some(done)) if done.wanted == 0 => {
-                    stuck = STALL_BACKOFF;
-                    let due = |(at, took): (Instant, Duration)| {
-                        at.elapsed() >= STATE_REFRESH_INTERVAL.max(took * 5)
-                    };
-                    if shown.is_none_or(|shown| due(shown) && !self.activity.is_idle()) {
-                        let start = Instant::now();
-                        if let Err(error) = self.evictor.look() {
-                            tracing::warn!(%error, "cannot refresh the cache statistics");
-                        }
-                        shown = Some((Instant::now(), start.elapsed()));
-                    }
-
+            let delay = match self.evictor.pass() {
+                Ok(Some(pass)) if pass.wanted == 0 => {
+                    backoff = STALL_BACKOFF;
+                    self.refresh_statistics_if_due(&mut last_refresh);
                     if !self.activity.sleep() {
                         self.store.wait_for_excess(POLL_INTERVAL);
                     }
                     Duration::ZERO
                 }
-                Ok(Some(done)) => {
+                Ok(Some(pass)) => {
                     tracing::debug!(
-                        wanted_bytes = done.wanted,
-                        blocks = done.blocks,
-                        bytes = done.bytes,
+                        wanted_bytes = pass.wanted,
+                        blocks = pass.blocks,
+                        bytes = pass.bytes,
                         "evicted"
                     );
 
-                    if done.blocks > 0 || done.more {
-                        stuck = STALL_BACKOFF;
-                        start.elapsed().clamp(PASS_PAUSE.0, PASS_PAUSE.1)
+                    if pass.blocks > 0 || pass.more {
+                        backoff = STALL_BACKOFF;
+                        start.elapsed().clamp(MIN_PASS_PAUSE, MAX_PASS_PAUSE)
                     } else {
-                        stuck.advance();
-                        (stuck.delay() / 2).max(start.elapsed() * 4)
+                        backoff.advance();
+                        (backoff.delay() / 2).max(start.elapsed() * 4)
                     }
                 }
                 // An import or export is blocking eviction.
@@ -98,12 +95,27 @@ impl EvictionWorker {
                     }
                     tracing::warn!(%error, "cache eviction failed; retrying");
                     self.store.looked(true);
-                    stuck.advance();
-                    stuck.delay()
+                    backoff.advance();
+                    backoff.delay()
                 }
             };
-            self.pause(rest);
+            self.pause(delay);
         }
+    }
+
+    fn refresh_statistics_if_due(&self, last: &mut Option<Refresh>) {
+        if let Some(last) = last {
+            let interval = STATE_REFRESH_INTERVAL.max(last.duration * 5);
+            if last.ended.elapsed() < interval || self.activity.is_idle() {
+                return;
+            }
+        }
+
+        let start = Instant::now();
+        if let Err(error) = self.evictor.look() {
+            tracing::warn!(%error, "cannot refresh the cache statistics");
+        }
+        *last = Some(Refresh { ended: Instant::now(), duration: start.elapsed() });
     }
 
     /// Sleeps for `time`, or only briefly if a writer is waiting for space.
@@ -124,23 +136,23 @@ pub(crate) fn over_budget_reason(used: u64, budget: u64, state: &CacheState) -> 
         return None;
     }
 
-    let mut why = Vec::new();
-    for (bytes, what) in [
+    let mut causes = Vec::new();
+    for (bytes, cause) in [
         (state.waits_for_copies_bytes, "with too few copies to be evicted"),
         (state.waits_for_proof_bytes, "awaiting verification on a backend"),
     ] {
         if bytes > 0 {
-            why.push(format!("{} {what}", ByteSize(bytes)));
+            causes.push(format!("{} {cause}", ByteSize(bytes)));
         }
     }
 
-    if why.is_empty() {
-        why.push("the rest is in use or kept (`cairn cache ls`)".to_owned());
+    if causes.is_empty() {
+        causes.push("the rest is in use or kept (`cairn cache ls`)".to_owned());
     }
 
     let used = ByteSize(used);
     let budget = ByteSize(budget);
-    Some(format!("the cache uses {used}, over its budget of {budget}: {}", why.join(", ")))
+    Some(format!("the cache uses {used}, over its budget of {budget}: {}", causes.join(", ")))
 }
 
 /// Updates the cache metrics.
@@ -155,6 +167,6 @@ pub(crate) fn update_gauges(volume: &Volume) {
 
 /// Runs one eviction pass for `cairn gc --backend local --run`. Returns the bytes evicted.
 pub(crate) fn evict_now(volume: &Volume) -> Result<u64> {
-    let done = volume.evictor.pass().map_err(failed)?;
-    Ok(done.map_or(0, |done| done.bytes))
+    let pass = volume.evictor.pass().map_err(failed)?;
+    Ok(pass.map_or(0, |pass| pass.bytes))
 }

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Semaphore;
 
-use super::delivery::{HookResult, Payload};
+use super::delivery::{AlarmState, HookOutcome, HookResult, Payload};
 use super::{email, webhook};
 use crate::config::{ConfigError, HookConfig, Settings};
 use crate::metadata::{EventKind, PathFinder};
@@ -36,22 +36,22 @@ const OUTPUT_DEADLINE: Duration = Duration::from_millis(500);
 const INHERITED_VARIABLES: &[&str] = &["PATH", "HOME", "LANG", "LC_ALL", "TZ", "USER", "LOGNAME"];
 
 /// Builds the payload for a hook.
-fn message(volume: &VolumeId, name: &str, notice: &Notice, finder: &PathFinder) -> Payload {
+fn message(volume: &VolumeId, volume_dir: &str, notice: &Notice, finder: &PathFinder) -> Payload {
     let mut alarms = [notice.fire.alarm.clone()];
     let paths = crate::volume::file_names::name_in_alarms(finder, &mut alarms).concat();
     let [alarm @ Alarm { kind, subject, detail, since, .. }] = &alarms;
     Payload {
-        advice: name_volume(&crate::volume::safety::advice(alarm), name.as_ref()),
+        advice: name_volume(&crate::volume::safety::advice(alarm), volume_dir.as_ref()),
         alarm: *kind,
-        detail: name_volume(detail, name.as_ref()),
+        detail: name_volume(detail, volume_dir.as_ref()),
         held_back: notice.held_back,
         paths,
         since: humantime::format_rfc3339_seconds(since.to_system()).to_string(),
-        state: if notice.fire.cleared { "cleared" } else { "raised" },
+        state: if notice.fire.cleared { AlarmState::Cleared } else { AlarmState::Raised },
         subject: subject.clone(),
         version: 1,
         volume: *volume,
-        volume_dir: name.to_owned(),
+        volume_dir: volume_dir.to_owned(),
     }
 }
 
@@ -82,7 +82,7 @@ async fn run(hook: &HookConfig, message: &Payload) -> HookResult {
             ("command", run_command(hook, message, format!("{body}\n"), deadline).await)
         }
     };
-    metrics().hook_run(transport, result.outcome);
+    metrics().hook_run(transport, result.outcome.as_str());
     result
 }
 
@@ -131,10 +131,13 @@ async fn run_command(
     let mut command = tokio::process::Command::new(program);
     command.args(arguments).env_clear().current_dir("/").process_group(0);
     for name in INHERITED_VARIABLES {
-        command.envs(std::env::var_os(name).map(|value| (name, value)));
+        if let Some(value) = std::env::var_os(name) {
+            command.env(name, value);
+        }
     }
 
-    command.env("CAIRN_ALARM", message.alarm.as_str()).env("CAIRN_ALARM_STATE", message.state);
+    command.env("CAIRN_ALARM", message.alarm.as_str());
+    command.env("CAIRN_ALARM_STATE", message.state.as_str());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
 
     let mut child = match command.spawn() {
@@ -157,7 +160,8 @@ async fn run_command(
     });
 
     let output = tokio::spawn(async move { tokio::join!(output_of(stdout), output_of(stderr)) });
-    let abort = (input.abort_handle(), output.abort_handle());
+    let output_task = output.abort_handle();
+
     let result = match tokio::time::timeout(deadline, child.wait()).await {
         Err(_) => {
             group.kill();
@@ -178,20 +182,22 @@ async fn run_command(
     };
 
     let captured = tokio::time::timeout(OUTPUT_DEADLINE, output).await;
-    abort.0.abort();
-    abort.1.abort();
+    input.abort();
+    output_task.abort();
+
     let Ok(Ok((stdout, stderr))) = captured else { return result };
-    let mut answer = result.answer;
+    let mut response = result.response;
     for (name, text) in [("stdout", stdout), ("stderr", stderr)] {
         if !text.is_empty() {
-            answer = format!("{answer}; {name}: {text}");
+            response = format!("{response}; {name}: {text}");
         }
     }
-    HookResult { answer, ..result }
+    HookResult { response, ..result }
 }
 
 /// The result of delivering one alarm change to one hook.
 struct Delivery {
+    /// The hook's index in [`Hooks::targets`].
     hook: usize,
     fire: Fire,
     result: HookResult,
@@ -208,7 +214,8 @@ fn with_rate_limits(hooks: Vec<HookConfig>) -> Vec<(Arc<HookConfig>, RateLimit)>
 /// Dispatches the alarms of a mounted volume to its hooks.
 pub(crate) struct Hooks {
     active: Arc<ActiveHooks>,
-    all: Vec<(Arc<HookConfig>, RateLimit)>,
+    /// Every hook since the start, with its rate limit.
+    targets: Vec<(Arc<HookConfig>, RateLimit)>,
     events: Events,
     clock: Arc<dyn Clock>,
     bridge: Bridge,
@@ -217,15 +224,17 @@ pub(crate) struct Hooks {
     paths: Arc<PathFinder>,
     running: Arc<Semaphore>,
     /// Delivery tasks report their results here, so that they hold no reference to the volume.
-    deliveries: (Sender<Delivery>, Receiver<Delivery>),
+    delivery_sender: Sender<Delivery>,
+    deliveries: Receiver<Delivery>,
 }
 
 impl Hooks {
     /// Starts the dispatcher thread.
     pub fn start(volume: &Volume) -> std::io::Result<()> {
-        let mut this = Self {
+        let (delivery_sender, deliveries) = channel();
+        let mut dispatcher = Self {
             active: Arc::clone(&volume.hooks),
-            all: with_rate_limits(volume.hooks.list()),
+            targets: with_rate_limits(volume.hooks.list()),
             events: volume.events.clone(),
             clock: Arc::clone(&volume.clock),
             bridge: volume.bridge.clone(),
@@ -233,63 +242,72 @@ impl Hooks {
             dir: crate::types::named_path(&volume.dir).display().to_string(),
             paths: Arc::clone(&volume.paths),
             running: Arc::new(Semaphore::new(MAX_CONCURRENT_HOOKS)),
-            deliveries: channel(),
+            delivery_sender,
+            deliveries,
         };
 
         let shutdown: Shutdown = volume.shutdown.clone();
         let activity = volume.registry.activity().clone();
         Worker::new("cairn-hooks").run(move || {
-            this.resume_alarms();
+            dispatcher.resume_alarms();
             while !activity.pause(&shutdown, POLL_INTERVAL) {
-                this.poll();
+                dispatcher.poll();
             }
         })
     }
 
     /// Resumes the previous session's alarms, and sends those that were never delivered.
     fn resume_alarms(&mut self) {
-        let (delivered, rest): (Vec<Alarm>, Vec<Alarm>) =
+        let (delivered, undelivered): (Vec<Alarm>, Vec<Alarm>) =
             self.events.alarms().into_iter().partition(|alarm| alarm.told);
-        for (hook, limit) in &mut self.all {
+        for (hook, limit) in &mut self.targets {
             for alarm in delivered.iter().filter(|alarm| hook.on.contains(&alarm.kind)) {
                 limit.resume(alarm);
             }
         }
 
-        let rest: Vec<Fire> =
-            rest.into_iter().map(|alarm| Fire { alarm, cleared: false }).collect();
-        self.offer(&rest, 0);
+        let undelivered: Vec<Fire> =
+            undelivered.into_iter().map(|alarm| Fire { alarm, cleared: false }).collect();
+        self.offer(&undelivered, 0);
     }
 
     fn poll(&mut self) {
-        for Delivery { hook, fire, result } in self.deliveries.1.try_iter() {
-            let Some((config, limit)) = self.all.get_mut(hook) else { continue };
+        self.record_deliveries();
+
+        let mut added = self.active.list();
+        // A removed hook keeps its index for the deliveries in progress.
+        for (hook, _) in self.targets.iter_mut().filter(|(hook, _)| !added.contains(hook)) {
+            Arc::make_mut(hook).on.clear();
+        }
+        added.retain(|hook| self.targets.iter().all(|(known, _)| **known != *hook));
+
+        let fires = self.events.take_fires();
+        self.offer(&fires, 0);
+
+        // A new hook gets the alarms that are active already.
+        let first_new = self.targets.len();
+        self.targets.extend(with_rate_limits(added));
+        if self.targets.len() > first_new {
+            let raised =
+                self.events.alarms().into_iter().map(|alarm| Fire { alarm, cleared: false });
+            self.offer(&raised.collect::<Vec<_>>(), first_new);
+        }
+    }
+
+    /// Records the results of the deliveries that have finished.
+    fn record_deliveries(&mut self) {
+        for Delivery { hook, fire, result } in self.deliveries.try_iter() {
+            let Some((config, limit)) = self.targets.get_mut(hook) else { continue };
             let alarm = &fire.alarm;
-            if result.outcome == "ok" {
+            if result.outcome == HookOutcome::Ok {
                 self.events.mark_told(alarm.kind, &alarm.subject);
                 continue;
             }
 
             limit.failed(&fire);
-            let detail = format!("{}: {}: {}", alarm.kind.as_str(), result.outcome, result.answer);
+            let outcome = result.outcome.as_str();
+            let detail = format!("{}: {outcome}: {}", alarm.kind.as_str(), result.response);
             self.events.emit(EventKind::HookFailed, &hook_name(config), &detail);
-        }
-
-        let mut added = self.active.list();
-        // A removed hook keeps its index for the deliveries in progress.
-        for (hook, _) in self.all.iter_mut().filter(|(hook, _)| !added.contains(hook)) {
-            Arc::make_mut(hook).on.clear();
-        }
-
-        added.retain(|hook| self.all.iter().all(|(known, _)| **known != *hook));
-        let fires = self.events.take_fires();
-        self.offer(&fires, 0);
-        let known = self.all.len();
-        self.all.extend(with_rate_limits(added));
-        if self.all.len() > known {
-            let raised =
-                self.events.alarms().into_iter().map(|alarm| Fire { alarm, cleared: false });
-            self.offer(&raised.collect::<Vec<_>>(), known);
         }
     }
 
@@ -297,7 +315,7 @@ impl Hooks {
     fn offer(&mut self, fires: &[Fire], first: usize) {
         let now = self.clock.now();
         let mut notices: Vec<(usize, Notice)> = Vec::new();
-        for (index, (hook, limit)) in self.all.iter_mut().enumerate().skip(first) {
+        for (index, (hook, limit)) in self.targets.iter_mut().enumerate().skip(first) {
             notices.extend(limit.due(now).into_iter().map(|notice| (index, notice)));
             for fire in fires.iter().filter(|fire| hook.on.contains(&fire.alarm.kind)) {
                 notices.extend(limit.offer(fire, now).map(|notice| (index, notice)));
@@ -310,21 +328,21 @@ impl Hooks {
     }
 
     fn deliver(&self, index: usize, notice: Notice) {
-        let Some((hook, _)) = self.all.get(index) else { return };
+        let Some((hook, _)) = self.targets.get(index) else { return };
         let message = message(&self.volume, &self.dir, &notice, &self.paths);
         let hook = Arc::clone(hook);
         let running = Arc::clone(&self.running);
-        let sender = self.deliveries.0.clone();
+        let sender = self.delivery_sender.clone();
         self.bridge.spawn(async move {
             // The semaphore is never closed.
-            let Ok(_one) = running.acquire().await else { return };
+            let Ok(_permit) = running.acquire().await else { return };
             let start = Instant::now();
             let name = hook_name(&hook);
             let result = run(&hook, &message).await;
             let took_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
             let alarm = notice.fire.alarm.kind.as_str();
-            let answer = &result.answer;
-            if result.outcome == "ok" {
+            let answer = &result.response;
+            if result.outcome == HookOutcome::Ok {
                 tracing::info!(hook = name, alarm, took_ms, answer, "delivered an alarm");
             } else {
                 tracing::error!(hook = name, alarm, took_ms, answer, "cannot deliver an alarm");
@@ -364,8 +382,8 @@ pub(crate) fn test(volume: &Volume) -> Result<HookTests, ConfigError> {
             HookTest {
                 hook: hook_name(hook),
                 on: hook.on.clone(),
-                outcome: result.outcome.to_owned(),
-                answer: result.answer,
+                outcome: result.outcome.as_str().to_owned(),
+                answer: result.response,
                 took_ms: u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX),
             }
         })

@@ -43,13 +43,16 @@ impl IdleDetector {
     pub fn poll(&mut self) {
         let activity = &self.timer.activity;
         let writes = self.vfs.upgrade().map_or(self.writes, |vfs| vfs.changes());
-        if std::mem::replace(&mut self.writes, writes) != writes {
+        if writes != self.writes {
+            self.writes = writes;
             activity.note();
         }
 
         // Checkpoints and periodic scans cause these too, so they must not count as activity.
         let commits = self.namespace.commits();
-        if std::mem::replace(&mut self.commits, commits) != commits
+        let has_committed = commits != self.commits;
+        self.commits = commits;
+        if has_committed
             || !self.replicator.machine().is_swept()
             || self.replicator.machine().proofs_waiting() > 0
         {

@@ -61,7 +61,7 @@ impl MetricsSampler {
         self.last_sample = Some(Instant::now());
         let stats = namespace.stats();
         let [below_min, below_target, ..] = stats.pins_by_state;
-        let mut all = vec![
+        let mut samples = vec![
             (Metric::Files, "", to_f64(stats.files)),
             (Metric::FileBytes, "", to_f64(stats.bytes)),
             (Metric::BelowMin, "", to_f64(below_min)),
@@ -69,40 +69,44 @@ impl MetricsSampler {
             (Metric::Queue, "", to_f64(stats.queued)),
         ];
 
-        let costs = registry.backend_table().read().costs().0;
+        let (costs, _) = registry.backend_table().read().costs();
         if costs.0 > 0 {
-            all.push((Metric::Cost, "", to_f64(costs.0) / 1e6));
+            samples.push((Metric::Cost, "", to_f64(costs.0) / 1e6));
         }
 
         if let Some(space) = local() {
-            all.extend(space.used_bytes.map(|n| (Metric::BackendBytes, "local", to_f64(n))));
-            all.extend(
-                space.available_bytes.map(|n| (Metric::BackendFreeBytes, "local", to_f64(n))),
-            );
+            if let Some(used) = space.used_bytes {
+                samples.push((Metric::BackendBytes, "local", to_f64(used)));
+            }
+            if let Some(free) = space.available_bytes {
+                samples.push((Metric::BackendFreeBytes, "local", to_f64(free)));
+            }
         }
 
         for status in statuses {
             let id = status.id.as_str();
-            all.push((Metric::BackendBytes, id, to_f64(status.used)));
-            let free = status.usage.available_bytes;
-            all.extend(free.map(|free| (Metric::BackendFreeBytes, id, to_f64(free))));
+            samples.push((Metric::BackendBytes, id, to_f64(status.used)));
+            if let Some(free) = status.usage.available_bytes {
+                samples.push((Metric::BackendFreeBytes, id, to_f64(free)));
+            }
             if !status.latency.is_zero() {
-                all.push((Metric::BackendReadMs, id, status.latency.as_secs_f64() * 1e3));
+                samples.push((Metric::BackendReadMs, id, status.latency.as_secs_f64() * 1e3));
             }
 
             let failed = status.errors.values().sum::<u64>();
             let before = self.failed.insert(status.id.clone(), failed);
             if let (Some(before), Some(since)) = (before, since) {
                 let minutes = since.as_secs_f64() / 60.0;
-                let more = to_f64(failed.saturating_sub(before));
-                all.push((Metric::BackendErrors, id, more / minutes));
+                let new_failures = to_f64(failed.saturating_sub(before));
+                samples.push((Metric::BackendErrors, id, new_failures / minutes));
             }
         }
 
-        self.history.add(self.clock.now(), &all);
-        if self.saved.elapsed()
-            >= if registry.activity().is_idle() { IDLE_SAVE_INTERVAL } else { SAVE_INTERVAL }
-        {
+        self.history.add(self.clock.now(), &samples);
+
+        let save_interval =
+            if registry.activity().is_idle() { IDLE_SAVE_INTERVAL } else { SAVE_INTERVAL };
+        if self.saved.elapsed() >= save_interval {
             self.saved = Instant::now();
             save(&self.history);
         }

@@ -23,6 +23,7 @@ const EVACUATION_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy)]
 struct Attempt {
     at: Instant,
+    /// The versions that still only that backend has.
     left: VersionTally,
 }
 
@@ -72,9 +73,8 @@ impl MigrationWorker {
     /// it has.
     fn evacuate(&self, from: &BackendId, successor: Option<&BackendId>) -> Result<VersionTally> {
         let last = self.evacuations.lock().get(from).copied();
-        let is_final = |last: &Attempt| last.left.versions == 0;
-        if let Some(last) =
-            last.filter(|last| is_final(last) || last.at.elapsed() < EVACUATION_INTERVAL)
+        if let Some(last) = last
+            && (last.left.versions == 0 || last.at.elapsed() < EVACUATION_INTERVAL)
         {
             return Ok(last.left);
         }
@@ -86,15 +86,18 @@ impl MigrationWorker {
 
     /// Completes the drains that have moved the replicas of all present files.
     fn evacuate_drained(&self) -> Result<()> {
-        let places = self.replicator.machine().locations();
-        let mut drained: Vec<_> = places.all.iter().filter(|place| place.draining).collect();
+        let locations = self.replicator.machine().locations();
+        let mut drained: Vec<_> = locations.all.iter().filter(|backend| backend.draining).collect();
         if !drained.is_empty() {
             let held = self.membership.namespace.stats().backends;
-            drained.retain(|place| held.get(&place.id).is_none_or(|(copies, _)| *copies == 0));
+            drained.retain(|backend| held.get(&backend.id).is_none_or(|(copies, _)| *copies == 0));
         }
 
-        self.evacuations.lock().retain(|id, _| drained.iter().any(|place| place.id == *id));
-        drained.iter().try_for_each(|place| self.evacuate(&place.id, None).map(drop))
+        self.evacuations.lock().retain(|id, _| drained.iter().any(|backend| backend.id == *id));
+        for backend in drained {
+            self.evacuate(&backend.id, None)?;
+        }
+        Ok(())
     }
 
     /// Returns whether a new backend has the checkpoint and the journaled writes, which may be on no
@@ -115,7 +118,7 @@ impl MigrationWorker {
     /// Returns whether a backend has a whole state, and its successor is still on the way to one.
     fn is_last_whole(&self, from: &BackendId, to: &BackendId) -> Result<bool> {
         let namespace = &self.membership.namespace;
-        let places = self.replicator.machine().locations();
+        let locations = self.replicator.machine().locations();
         let points = namespace.points.list();
         let has_lost_files = namespace.holdings.coverage().files(|holders| holders.all_bad) > 0;
         let may_catch_up = namespace.stats().queued > 0 && !has_lost_files;
@@ -123,8 +126,8 @@ impl MigrationWorker {
         let is_whole = |id| !points.whole_on(id).is_empty();
         let is_waiting = is_whole(from)
             && !is_whole(to)
-            && places.get(from).is_some_and(|place| place.readable)
-            && places.gets_every_file(to, &self.replicator.policies().base())
+            && locations.get(from).is_some_and(|backend| backend.readable)
+            && locations.gets_every_file(to, &self.replicator.policies().base())
             && may_catch_up;
         Ok(is_waiting && namespace.whole.lacking_contents(to, 0).map_err(failed)?.is_none())
     }
@@ -136,21 +139,21 @@ impl MigrationWorker {
                 continue;
             }
 
-            let stays: u64 = report.stays.values().sum();
+            let not_moved: u64 = report.stays.values().sum();
             let mut detail = match record.kind {
                 MoveKind::Replace => "no file depends on the old backend any more".to_owned(),
                 _ => format!("{} files, {}", record.contents, ByteSize(record.bytes)),
             };
-            if stays > 0 {
-                detail = format!("{detail}; {stays} not moved");
+            if not_moved > 0 {
+                detail = format!("{detail}; {not_moved} not moved");
             }
 
             if let (MoveKind::Replace, Some(from), Some(to)) =
                 (record.kind, &record.from, &record.to)
             {
                 let left = self.evacuate(from, Some(to))?;
-                let places = self.replicator.machine().locations();
-                let is_lost = places.get(from).is_none_or(|place| place.given_up);
+                let locations = self.replicator.machine().locations();
+                let is_lost = locations.get(from).is_none_or(|backend| backend.given_up);
                 if (left.versions > 0 && !is_lost)
                     || self.is_last_whole(from, to)?
                     || !self.has_every_write(to)?

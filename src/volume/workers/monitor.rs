@@ -30,7 +30,8 @@ use crate::volume::safety::Assessor;
 
 /// Interval between checks while the volume is active.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// While the volume is idle, only the idle detector runs this often; the rest runs every [`SLOW_CHECK_INTERVAL`].
+/// While the volume is idle, only the idle detector runs this often. The rest runs every
+/// [`SLOW_CHECK_INTERVAL`].
 const IDLE_POLL: Duration = Duration::from_secs(1);
 /// Interval between the more expensive checks: disk space, and pins with a corruption alarm.
 const SLOW_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -64,14 +65,14 @@ pub(crate) struct Monitor {
 }
 
 /// Returns the event for a backend's state transition. A healthy initial state produces none.
-fn event_of(before: Option<BackendState>, now: BackendState) -> Option<EventKind> {
+fn event_of(before: Option<BackendState>, state: BackendState) -> Option<EventKind> {
     use BackendState::{Degraded, Down, Full, ReadOnly, Up};
 
-    if before == Some(now) {
+    if before == Some(state) {
         return None;
     }
 
-    match (before, now) {
+    match (before, state) {
         (None, Up | ReadOnly) => None,
         (_, Down) => Some(EventKind::BackendDown),
         (_, Degraded) => Some(EventKind::BackendDegraded),
@@ -113,22 +114,24 @@ enum AlarmCondition {
 
 /// Compares `value` with `limit`, with a hysteresis of 5%.
 fn threshold_condition(value: u64, limit: u64, message: impl Fn() -> String) -> AlarmCondition {
-    match value {
-        n if n >= limit => AlarmCondition::Present(message()),
-        n if n >= limit - limit / 20 => AlarmCondition::NearLimit,
-        _ => AlarmCondition::Absent,
+    if value >= limit {
+        AlarmCondition::Present(message())
+    } else if value >= limit - limit / 20 {
+        AlarmCondition::NearLimit
+    } else {
+        AlarmCondition::Absent
     }
 }
 
-/// Checks a location's usage against its disk capacity and its configured `(alarm, stop)` byte
-/// limits.
+/// Checks a location's usage against its disk capacity and its configured byte limits: `alarm`
+/// only raises the alarm, while at `stop` the location accepts no new copies.
 fn capacity_condition(
     usage: &Usage,
     used: u64,
-    limits: (u64, Option<u64>),
+    alarm: u64,
+    stop: Option<u64>,
     max_percent: u64,
 ) -> AlarmCondition {
-    let (alarm, stop) = limits;
     let bytes = ByteSize(used);
     let stopped = stop.map_or(AlarmCondition::Absent, |stop| {
         threshold_condition(used, stop, || {
@@ -145,9 +148,10 @@ fn capacity_condition(
         Some(percent) if percent + FULL_MARGIN >= max_percent => AlarmCondition::NearLimit,
         _ => AlarmCondition::Absent,
     };
-    let all = [stopped, alarmed, full];
-    let near_limit = all.contains(&AlarmCondition::NearLimit);
-    let present = all.into_iter().find(|cause| matches!(cause, AlarmCondition::Present(_)));
+
+    let conditions = [stopped, alarmed, full];
+    let near_limit = conditions.contains(&AlarmCondition::NearLimit);
+    let present = conditions.into_iter().find(|cause| matches!(cause, AlarmCondition::Present(_)));
     present.unwrap_or(if near_limit { AlarmCondition::NearLimit } else { AlarmCondition::Absent })
 }
 
@@ -192,24 +196,25 @@ impl Monitor {
             while !shutdown.wait(if activity.is_idle() { IDLE_POLL } else { CHECK_INTERVAL }) {
                 detector.poll();
                 release_memory(budget);
-                if !activity.is_idle()
-                    || monitor.last_slow_check.is_none_or(|at| at.elapsed() >= SLOW_CHECK_INTERVAL)
-                {
+                if !activity.is_idle() || monitor.is_slow_check_due() {
                     monitor.check();
                 }
             }
         })
     }
 
+    fn is_slow_check_due(&self) -> bool {
+        self.last_slow_check.is_none_or(|last| last.elapsed() >= SLOW_CHECK_INTERVAL)
+    }
+
     fn check(&mut self) {
         self.registry.settle_spending();
-        if self.spending_saved.elapsed()
-            >= if self.registry.activity().is_idle() {
-                IDLE_SPENDING_SAVE_INTERVAL
-            } else {
-                SPENDING_SAVE_INTERVAL
-            }
-        {
+        let save_interval = if self.registry.activity().is_idle() {
+            IDLE_SPENDING_SAVE_INTERVAL
+        } else {
+            SPENDING_SAVE_INTERVAL
+        };
+        if self.spending_saved.elapsed() >= save_interval {
             self.spending_saved = Instant::now();
             spending::save_if_changed(&self.namespace, &self.registry, &mut self.spent);
         }
@@ -221,11 +226,15 @@ impl Monitor {
 
         let local = || local_space(&self.store);
         self.sampler.sample_if_due(&self.namespace, &self.registry, &statuses, local);
-        if self.last_slow_check.is_none_or(|at| at.elapsed() >= SLOW_CHECK_INTERVAL) {
+
+        if self.is_slow_check_due() {
             self.last_slow_check = Some(Instant::now());
             self.check_capacity(&statuses);
+            self.check_costs();
             self.disks.update(self.policies.base().target.into());
-            self.reserve.iter().for_each(SpaceReserve::claim);
+            if let Some(reserve) = &self.reserve {
+                reserve.claim();
+            }
             self.clear_repaired_alarms();
         }
 
@@ -234,7 +243,7 @@ impl Monitor {
     }
 
     fn check_backends(&mut self, statuses: &[BackendStatus]) {
-        let after = Duration::from_secs(self.config.alarm_after_s);
+        let alarm_delay = Duration::from_secs(self.config.alarm_after_s);
         let alarms = self.events.alarms();
         for status in statuses {
             let before = self.states.insert(status.id.clone(), status.state);
@@ -243,9 +252,10 @@ impl Monitor {
             }
 
             let id = status.id.as_str();
-            let cause = (status.state == BackendState::Down
-                && !self.registry.is_unplugged(&status.id))
-            .then(|| self.assessor.describe_outage(|context| context.alarm_detail(status)));
+            let is_outage =
+                status.state == BackendState::Down && !self.registry.is_unplugged(&status.id);
+            let cause = is_outage
+                .then(|| self.assessor.describe_outage(|context| context.alarm_detail(status)));
             let is_active =
                 |alarm: &Alarm| alarm.kind == AlarmKind::BackendDown && alarm.subject == id;
             if status.state != BackendState::Down && alarms.iter().any(is_active) {
@@ -253,17 +263,17 @@ impl Monitor {
                 let detail = format!("Backend \"{id}\" is reachable again");
                 self.events.raise(AlarmKind::BackendDown, id, &detail);
             }
-            self.events.observe(AlarmKind::BackendDown, id, cause.as_deref(), after);
+            self.events.observe(AlarmKind::BackendDown, id, cause.as_deref(), alarm_delay);
         }
 
         // Clear the alarms of removed backends.
-        let gone: Vec<BackendId> = self
+        let removed: Vec<BackendId> = self
             .states
             .keys()
             .filter(|id| !statuses.iter().any(|status| status.id == **id))
             .cloned()
             .collect();
-        for id in gone {
+        for id in removed {
             self.states.remove(&id);
             self.events.clear(AlarmKind::BackendDown, id.as_str());
             self.events.clear(AlarmKind::Capacity, id.as_str());
@@ -273,18 +283,20 @@ impl Monitor {
     /// Returns whether `count` pins below their minimum only wait for a removable disk, which is
     /// either unplugged or catching up.
     fn awaits_disk(&mut self, count: u64) -> bool {
-        let is_unplugged = count > 0 && self.registry.awaits_only_disks() && {
+        let has_enough_locations = || {
             let policy = self.policies.base();
             self.registry.locations().configured(&DomainSet::default(), &policy)
                 >= usize::from(policy.min)
         };
+        let is_unplugged = count > 0 && self.registry.awaits_only_disks() && has_enough_locations();
+
         let before = self.awaiting_disk;
         self.awaiting_disk = (is_unplugged || (before.is_some() && count > 0)).then_some(count);
         is_unplugged || before.is_some_and(|before| count < before)
     }
 
     fn check_below_min(&mut self) {
-        let count = self.namespace.stats().pins_by_state[0];
+        let [count, ..] = self.namespace.stats().pins_by_state;
         let is_short = !self.awaits_disk(count) && count > 0 && !self.registry.is_following();
         let files = counted(count, "file has", "files have");
         let cause = is_short.then(|| format!("{files} fewer copies than the policy's minimum"));
@@ -312,26 +324,31 @@ impl Monitor {
                 space.available_bytes = space.available_bytes.map(|free| free.saturating_add(used));
             }
 
-            let limits = (capacity.local_alarm_bytes.0, None);
+            let alarm_bytes = capacity.local_alarm_bytes.0;
             let cause = match inode_shortage(self.store.root()) {
                 Some(shortage) => AlarmCondition::Present(shortage),
-                None => capacity_condition(&space, used, limits, max_percent),
+                None => capacity_condition(&space, used, alarm_bytes, None, max_percent),
             };
             self.update_alarm(AlarmKind::Capacity, BackendId::local().as_str(), &cause);
 
             if let Some(budget) = self.store.budget() {
-                let why = eviction::over_budget_reason(used, budget, &self.evictor.state());
-                let why = why.map(|why| format!("{why}; writes continue"));
+                let reason = eviction::over_budget_reason(used, budget, &self.evictor.state());
+                let reason = reason.map(|reason| format!("{reason}; writes continue"));
                 let after = Duration::from_secs(self.config.alarm_after_s);
-                self.events.observe(AlarmKind::Capacity, "cache", why.as_deref(), after);
+                self.events.observe(AlarmKind::Capacity, "cache", reason.as_deref(), after);
             } else {
                 self.events.clear(AlarmKind::Capacity, "cache");
             }
         }
 
         for status in statuses {
-            let limits = (status.settings.alarm_bytes, status.settings.stop_bytes);
-            let cause = capacity_condition(&status.usage, status.used, limits, max_percent);
+            let cause = capacity_condition(
+                &status.usage,
+                status.used,
+                status.settings.alarm_bytes,
+                status.settings.stop_bytes,
+                max_percent,
+            );
             self.update_alarm(AlarmKind::Capacity, status.id.as_str(), &cause);
         }
 
@@ -347,7 +364,9 @@ impl Monitor {
             "volume",
             &threshold_condition(bytes, limit, message),
         );
+    }
 
+    fn check_costs(&self) {
         let ((costs, ceiling), used_up) = {
             let backend_table = self.registry.backend_table().read();
             (backend_table.costs(), backend_table.used_up())
@@ -427,7 +446,7 @@ mod tests {
             available_bytes: Some(available),
         };
         let cause =
-            |available, used, stop| capacity_condition(&disk(available), used, (100, stop), 90);
+            |available, used, stop| capacity_condition(&disk(available), used, 100, stop, 90);
         assert_eq!(cause(500, 94, None), AlarmCondition::Absent);
         assert_eq!(cause(500, 95, None), AlarmCondition::NearLimit);
 

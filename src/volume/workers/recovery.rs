@@ -74,8 +74,11 @@ impl RecoveryWorker {
         let mut block_checks = Attempts::default();
         let mut reachable = Vec::new();
         Worker::new("cairn-recover").every(schedule, move || {
-            let now: Vec<_> = worker.registry.reachable().into_iter().map(|(id, _)| id).collect();
-            if std::mem::replace(&mut reachable, now) != reachable {
+            let now_reachable: Vec<_> =
+                worker.registry.reachable().into_iter().map(|(id, _)| id).collect();
+            if now_reachable != reachable {
+                // A backend has come or gone, so the next attempt need not wait.
+                reachable = now_reachable;
                 attempts = Attempts::default();
             }
 
@@ -119,18 +122,21 @@ impl RecoveryWorker {
 
         // A backend that is ahead fences the session, and is never reconciled.
         let is_reconciled =
-            survey.backends.iter().all(|one| self.checkpointer.is_reconciled(&one.id));
+            survey.backends.iter().all(|surveyed| self.checkpointer.is_reconciled(&surveyed.id));
         (is_reconciled || survey.is_within(&history)) && self.registry.write_refusal().is_none()
     }
 
     /// Repairs and rolls back what it can. Returns false if it has to be tried again.
     pub fn attempt(&self, remove: RemoveFile<'_>) -> bool {
         let repaired = self.repair_from_journal();
-        let rolled_back = self.try_complete(remove);
-        repaired.and_then(|repaired| Ok(rolled_back? && repaired)).unwrap_or_else(|error| {
-            tracing::error!(%error, "cannot complete the recovery; retrying later");
-            false
-        })
+        let rolled_back = self.complete_rollback(remove);
+        match (repaired, rolled_back) {
+            (Ok(repaired), Ok(rolled_back)) => repaired && rolled_back,
+            (Err(error), _) | (_, Err(error)) => {
+                tracing::error!(%error, "cannot complete the recovery; retrying later");
+                false
+            }
+        }
     }
 
     fn repair_from_journal(&self) -> Result<bool> {
@@ -204,7 +210,7 @@ impl RecoveryWorker {
         checked.is_ok()
     }
 
-    fn try_complete(&self, remove: RemoveFile<'_>) -> Result<bool> {
+    fn complete_rollback(&self, remove: RemoveFile<'_>) -> Result<bool> {
         let Some(pending) = PendingRollback::load(&self.namespace).map_err(failed)? else {
             return Ok(true);
         };

@@ -30,7 +30,7 @@ use crate::volume::handle::Volume;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_hours(24);
-/// A routine check leaves the line to the first work of a mount.
+/// A routine check waits this long, to leave the bandwidth to the first work of a mount.
 const STARTUP_DELAY: Duration = Duration::from_mins(1);
 /// A checkpoint or a compaction can move the manifest between two requests.
 const ATTEMPTS: usize = 3;
@@ -119,7 +119,7 @@ impl RecoveryCheck {
         Worker::new("cairn-readiness").every(schedule, move || {
             let specs = check.registry.specs();
             retries.retain(|id, _| specs.iter().any(|spec| spec.id == *id));
-            for spec in specs.iter().filter(|spec| check.can_check(spec).is_some()) {
+            for spec in specs.iter().filter(|spec| check.checkable_handle(spec).is_some()) {
                 if check.is_due(spec, started.elapsed() >= STARTUP_DELAY) {
                     retries.entry(spec.id.clone()).or_default().run(|| check.run(&spec.id));
                 }
@@ -131,7 +131,7 @@ impl RecoveryCheck {
     fn is_due(&self, spec: &BackendSpec, includes_routine: bool) -> bool {
         // The check replaces a record that cannot be read.
         let Ok(record) = CheckRecord::load(&self.namespace, &spec.id) else { return true };
-        let is_old = record.passed.is_none_or(|at| apart(at, self.clock.now()) >= INTERVAL);
+        let is_old = record.passed.is_none_or(|passed| apart(passed, self.clock.now()) >= INTERVAL);
         record.problem.is_some()
             || record.misses > 0
             || (record.passed.is_some() && record.url != spec.without_auth().url)
@@ -140,7 +140,7 @@ impl RecoveryCheck {
 
     /// Returns the volume's own handle, if this session has stored a checkpoint there. The status
     /// reports the other backends already.
-    fn can_check(&self, spec: &BackendSpec) -> Option<Arc<dyn Backend>> {
+    fn checkable_handle(&self, spec: &BackendSpec) -> Option<Arc<dyn Backend>> {
         let backend = self.registry.get(&spec.id)?;
         let writes = self.registry.write_refusal().is_none() && !backend.capabilities().read_only;
         (writes && self.checkpointer.has_checkpoint_at(&spec.id)).then_some(backend)
@@ -154,16 +154,17 @@ impl RecoveryCheck {
     pub fn run(&self, id: &BackendId) -> bool {
         let specs = self.registry.specs();
         let Some(spec) = specs.iter().find(|spec| spec.id == *id) else { return false };
-        let Some(own) = self.can_check(spec) else { return false };
-        let mut outcome = self.read_patiently(spec, &own);
+        let Some(own) = self.checkable_handle(spec) else { return false };
+
+        let mut outcome = self.read_with_retries(spec, &own);
         if let Err(error) = &outcome
-            && self.is_evidence(id, &own, error)
+            && self.indicates_damage(id, &own, error)
         {
             tracing::warn!(backend = %id, %error, "a recovery could not start; repairing the backend");
             if let Err(error) = self.repair(spec, &own) {
                 tracing::warn!(backend = %id, %error, "cannot repair the backend");
             }
-            outcome = self.read_patiently(spec, &own);
+            outcome = self.read_with_retries(spec, &own);
         }
 
         let url = spec.without_auth().url;
@@ -173,7 +174,7 @@ impl RecoveryCheck {
         let record = match &outcome {
             Ok(()) => CheckRecord { url, passed: Some(self.clock.now()), ..CheckRecord::default() },
             Err(ReplicationError::ShuttingDown) => return false,
-            Err(error) if self.is_evidence(id, &own, error) => {
+            Err(error) if self.indicates_damage(id, &own, error) => {
                 CheckRecord { url, problem: Some(error.to_string()), misses: 0, ..previous }
             }
             Err(error) if is_transient(error) && is_up() => previous.missed(error),
@@ -191,7 +192,7 @@ impl RecoveryCheck {
 
     /// Returns whether an error is a fault of the stored data. An outage or a slow line is none, and
     /// is reported as the backend's state.
-    fn is_evidence(
+    fn indicates_damage(
         &self,
         id: &BackendId,
         own: &Arc<dyn Backend>,
@@ -206,21 +207,22 @@ impl RecoveryCheck {
                 self.registry.failed(id, &error);
                 false
             }
-            answered => answered.is_ok(),
+            probed => probed.is_ok(),
         }
     }
 
-    fn read_patiently(
+    fn read_with_retries(
         &self,
         spec: &BackendSpec,
         own: &Arc<dyn Backend>,
     ) -> Result<(), ReplicationError> {
-        (1..ATTEMPTS).fold(self.read(spec, own), |read, _| match read {
-            Err(ReplicationError::Backend(error)) if error.kind != ErrorKind::Timeout => {
-                self.read(spec, own)
+        for _ in 1..ATTEMPTS {
+            match self.read(spec, own) {
+                Err(ReplicationError::Backend(error)) if error.kind != ErrorKind::Timeout => {}
+                result => return result,
             }
-            read => read,
-        })
+        }
+        self.read(spec, own)
     }
 
     fn read(&self, spec: &BackendSpec, own: &Arc<dyn Backend>) -> Result<(), ReplicationError> {
@@ -236,7 +238,9 @@ impl RecoveryCheck {
             opened.map_err(|failure| std::io::Error::other(failure.to_string()))??
         };
 
-        let look_for = |backend: &Arc<dyn Backend>, cid: Cid| -> Result<(), ReplicationError> {
+        let query_presence = |backend: &Arc<dyn Backend>,
+                              cid: Cid|
+         -> Result<(), ReplicationError> {
             let found = self.bridge.wait_unless_stalled(CALL_DEADLINE, backend.presence(&[cid]));
             found.map_err(std::io::Error::other)??;
             Ok(())
@@ -245,7 +249,7 @@ impl RecoveryCheck {
             if !Arc::ptr_eq(&fresh, own) {
                 if own.pack_of(manifest).is_none() {
                     // The volume's index may still be loading.
-                    look_for(own, *manifest)?;
+                    query_presence(own, *manifest)?;
                 }
                 fresh.index_only(own.pack_of(manifest));
             }
@@ -255,7 +259,7 @@ impl RecoveryCheck {
         let head = read_newest_manifest(&fresh, &self.volume, &self.bridge, index_its_pack)?;
         let head = head.ok_or_else(|| damaged("it has no checkpoint"))?;
         // A manifest outside the packs is read without the pack head.
-        look_for(&fresh, head.cid)?;
+        query_presence(&fresh, head.cid)?;
 
         // Only the volume's own index knows the packs of these files.
         if !self.checkpointer.has_files_of(&head, own)? {

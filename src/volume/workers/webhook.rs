@@ -48,7 +48,7 @@ fn prepare(hook: &HookConfig) -> Result<(Client, Url, reqwest::header::HeaderMap
 
     let mut headers = reqwest::header::HeaderMap::new();
     for (name, value) in &hook.headers {
-        let bad = |what: &str| usage(format!("the header {name} has a bad {what}"));
+        let bad = |part: &str| usage(format!("the header {name} has a bad {part}"));
         let key = HeaderName::from_bytes(name.as_bytes()).map_err(|_| bad("name"))?;
         let mut value =
             HeaderValue::from_str(value_of(value)?.expose()).map_err(|_| bad("value"))?;
@@ -73,10 +73,10 @@ fn prepare(hook: &HookConfig) -> Result<(Client, Url, reqwest::header::HeaderMap
 fn describe_error(error: reqwest::Error) -> String {
     let error = error.without_url();
     let mut text: String = error.to_string();
-    let mut at: Option<&dyn std::error::Error> = std::error::Error::source(&error);
-    while let Some(cause) = at {
+    let mut source: Option<&dyn std::error::Error> = std::error::Error::source(&error);
+    while let Some(cause) = source {
         text = format!("{text}: {cause}");
-        at = cause.source();
+        source = cause.source();
     }
     text
 }

@@ -72,12 +72,12 @@ pub struct Health {
     /// The time of the first of these failures.
     failing_since: Timestamp,
     /// Successful responses minus failures since the backend was marked down.
-    answers: u32,
+    successes: u32,
     /// Number of repeated outages; reset after a `FLAP_WINDOW` without one.
     flaps: u32,
     last_down: Timestamp,
     /// Times of the first and last verification failure since the last successful read.
-    unproven: Option<(Timestamp, Timestamp)>,
+    unreadable: Option<(Timestamp, Timestamp)>,
     pub(super) return_check: ReturnCheck,
 }
 
@@ -100,6 +100,11 @@ pub enum HealthChange {
     Back,
     /// The backend's replicas stopped counting.
     GivenUp,
+}
+
+/// Moves `average` an eighth of the way towards `sample`. Zero stands for no measurement yet.
+fn moving_average(average: Duration, sample: Duration) -> Duration {
+    if average.is_zero() { sample } else { (average * 7 + sample) / 8 }
 }
 
 fn takes_writes(state: BackendState) -> bool {
@@ -128,23 +133,23 @@ impl Health {
             errors: BTreeMap::new(),
             failures: 0,
             failing_since: now,
-            answers: 0,
+            successes: 0,
             flaps: 0,
             last_down: Timestamp::default(),
-            unproven: None,
+            unreadable: None,
             return_check: ReturnCheck::Disabled,
         }
     }
 
     /// Returns the values that the planner sees in [`crate::replication::machine::Locations`].
-    pub(crate) fn in_places(&self) -> (BackendState, bool, Timestamp, (Duration, Duration)) {
+    pub(crate) fn planner_view(&self) -> (BackendState, bool, Timestamp, (Duration, Duration)) {
         (self.state, self.given_up, self.trusted_since, self.pace())
     }
 
     /// Returns the request latency and the additional time per MiB. Zero means unknown.
     #[must_use]
     pub fn pace(&self) -> (Duration, Duration) {
-        let read = self.speed.expected(1 << 20).map(|all| all.saturating_sub(self.latency));
+        let read = self.speed.expected(1 << 20).map(|total| total.saturating_sub(self.latency));
         (self.latency, self.send_mib.max(read.unwrap_or_default()))
     }
 
@@ -159,22 +164,21 @@ impl Health {
     /// Records a successful read of `bytes` bytes.
     pub fn answered(&mut self, bytes: u64, took: Duration, now: Timestamp) {
         self.speed.answered(bytes, took, now);
-        self.latency = if self.latency.is_zero() { took } else { (self.latency * 7 + took) / 8 };
-        self.count(took);
+        self.latency = moving_average(self.latency, took);
+        self.record_latency(took);
         if self.state == BackendState::Degraded {
             self.state = BackendState::Up;
         }
         self.failures = 0;
-        self.unproven = None;
+        self.unreadable = None;
     }
 
     /// Records a successful probe. Probes update the latency only until the first read is measured.
     pub fn probed(&mut self, took: Duration) {
         if self.speed.is_unknown() {
-            self.latency =
-                if self.latency.is_zero() { took } else { (self.latency * 7 + took) / 8 };
+            self.latency = moving_average(self.latency, took);
         }
-        self.count(took);
+        self.record_latency(took);
     }
 
     /// Records that `bytes` bytes were uploaded and made durable in `took`.
@@ -184,12 +188,11 @@ impl Health {
         if bytes >= MIB {
             let micros = took.as_micros().saturating_mul(MIB.into()) / u128::from(bytes);
             let mib = Duration::from_micros(u64::try_from(micros).unwrap_or(u64::MAX));
-            self.send_mib =
-                if self.send_mib.is_zero() { mib } else { (self.send_mib * 7 + mib) / 8 };
+            self.send_mib = moving_average(self.send_mib, mib);
         }
     }
 
-    fn count(&mut self, took: Duration) {
+    fn record_latency(&mut self, took: Duration) {
         let bucket = took.as_millis().max(1).next_power_of_two().trailing_zeros() as usize;
         if let Some(count) = self.latencies.get_mut(bucket.min(BUCKETS - 1)) {
             *count += 1;
@@ -216,17 +219,17 @@ impl Health {
         let before = self.state;
         if before == BackendState::Down {
             self.note_error(error);
-            let answers = match error.kind {
+            let state = match error.kind {
                 // The backend responded, so its data is readable.
                 ErrorKind::ReadOnly | ErrorKind::Denied => BackendState::ReadOnly,
                 ErrorKind::Full => BackendState::Full,
                 _ => {
-                    self.answers = self.answers.saturating_sub(1);
+                    self.successes = self.successes.saturating_sub(1);
                     return None;
                 }
             };
 
-            let change = self.reached(answers, now);
+            let change = self.reached(state, now);
             self.note_error(error);
             return change;
         }
@@ -249,12 +252,12 @@ impl Health {
             }
         };
 
-        self.answers = 0;
+        self.successes = 0;
         self.note_error(error);
         self.state = after;
         if after == BackendState::Down {
-            let soon = since(self.last_down, now) < FLAP_WINDOW;
-            self.flaps = if soon { self.flaps.saturating_add(1) } else { 0 };
+            let is_repeated = since(self.last_down, now) < FLAP_WINDOW;
+            self.flaps = if is_repeated { self.flaps.saturating_add(1) } else { 0 };
             if self.flaps > 0 {
                 self.doubt.add(ReadFault::Flapped, now);
             }
@@ -281,14 +284,18 @@ impl Health {
     /// grace period. Once verifications have failed for the whole grace period without a success,
     /// the backend counts as unreachable since the first failure.
     pub fn unread(&mut self, grace: Duration, now: Timestamp) {
-        let known = self.unproven.filter(|(first, last)| {
-            *first <= now && *last <= now && since(*last, now) < VERIFY_FAILURE_GAP
-        });
-        let (first, _) = known.unwrap_or((now, now));
-        self.unproven = Some((first, now));
+        let first = match self.unreadable {
+            Some((first, last))
+                if first <= now && last <= now && since(last, now) < VERIFY_FAILURE_GAP =>
+            {
+                first
+            }
+            _ => now,
+        };
+        self.unreadable = Some((first, now));
         if since(first, now) >= grace {
             self.state = BackendState::Down;
-            self.answers = 0;
+            self.successes = 0;
             self.last_down = now;
             self.away_since = Some(first);
         }
@@ -296,15 +303,15 @@ impl Health {
 
     /// Records that a replica was read, whether valid or corrupt.
     pub fn read(&mut self) {
-        self.unproven = None;
+        self.unreadable = None;
     }
 
     /// Records a successful probe or write. `state` is the state that the backend can now enter.
     pub fn reached(&mut self, state: BackendState, now: Timestamp) -> Option<HealthChange> {
         let before = self.state;
         if before == BackendState::Down {
-            self.answers = self.answers.saturating_add(1);
-            if self.answers < self.answers_to_return() {
+            self.successes = self.successes.saturating_add(1);
+            if self.successes < self.answers_to_return() {
                 return None;
             }
             self.away_since = None;
@@ -313,7 +320,7 @@ impl Health {
             }
         }
 
-        self.answers = 0;
+        self.successes = 0;
         self.failures = 0;
         self.state = state;
         if state != BackendState::Full {
@@ -328,10 +335,12 @@ impl Health {
         self.away_since = None;
         self.given_up = false;
         self.distrust(now);
-        (self.answers, self.failures, self.flaps) = (0, 0, 0);
+        self.successes = 0;
+        self.failures = 0;
+        self.flaps = 0;
         self.doubt = PenaltyScore::default();
         self.last_down = Timestamp::default();
-        self.unproven = None;
+        self.unreadable = None;
         self.state = state;
         self.last_error.clear();
     }
@@ -385,7 +394,10 @@ impl Health {
     /// Returns the time at which [`Health::tick`] will next report a change.
     #[must_use]
     pub fn due(&self, grace: Duration) -> Option<Timestamp> {
-        self.away_since.filter(|_| !self.given_up).map(|since| plus(since, grace))
+        if self.given_up {
+            return None;
+        }
+        self.away_since.map(|since| plus(since, grace))
     }
 
     /// Records that a replica was verified at `at`.

@@ -6,9 +6,9 @@ use super::health::Health;
 use super::monthly_usage::MonthlyUsage;
 use crate::backends::{Micros, PlaceSettings, Removable, UrlOptions, Usage};
 use crate::metadata::BackendRecord;
-use crate::replication::backend::status::BackendState;
+use crate::replication::backend::status::{BackendState, BackendStatus};
 use crate::replication::machine::time::since;
-use crate::types::Timestamp;
+use crate::types::{BackendId, Timestamp};
 
 /// Free bytes that a full backend needs before it accepts writes again (at most 5% of its
 /// capacity), so that its state does not flap with each block.
@@ -70,8 +70,10 @@ impl Member {
 
     /// Returns `max_away=`, if this is a removable disk that is unplugged and expected to return.
     pub(super) fn allowed_absence(&self) -> Option<Duration> {
-        let disk = self.removable.filter(|_| self.is_absent && !self.record.draining)?;
-        Some(disk.max_away)
+        if !self.is_absent || self.record.draining {
+            return None;
+        }
+        self.removable.map(|disk| disk.max_away)
     }
 
     /// Returns how long a removable disk has been unplugged, unless it is overdue.
@@ -89,28 +91,32 @@ impl Member {
         self.allowed_absence().map_or(usual, |allowed| allowed.max(usual))
     }
 
+    /// Returns the state that the backend enters when it responds.
     pub(super) fn state(&self) -> BackendState {
         let capacity = self.usage.capacity_bytes;
-        let enough = capacity.map_or(SPACE_AFTER_FULL, |all| SPACE_AFTER_FULL.min(all / 20));
-        let cramped = self.health.state == BackendState::Full
+        let enough = capacity.map_or(SPACE_AFTER_FULL, |total| SPACE_AFTER_FULL.min(total / 20));
+        let is_still_full = self.health.state == BackendState::Full
             && self.usage.available_bytes.is_some_and(|free| free < enough);
-        match (self.facts.read_only || self.record.read_only, cramped) {
-            (true, _) => BackendState::ReadOnly,
-            (false, true) => BackendState::Full,
-            (false, false) => BackendState::Up,
+
+        if self.facts.read_only || self.record.read_only {
+            BackendState::ReadOnly
+        } else if is_still_full {
+            BackendState::Full
+        } else {
+            BackendState::Up
         }
     }
 
     /// Returns the bytes in use: last reported plus since added, or else our own count.
     #[must_use]
     pub fn used(&self) -> u64 {
-        let since = self.held.saturating_sub(self.held_then);
-        self.usage.used_bytes.map_or(self.held, |used| used.saturating_add(since))
+        let added = self.held.saturating_sub(self.held_then);
+        self.usage.used_bytes.map_or(self.held, |used| used.saturating_add(added))
     }
 
     /// Returns used plus free bytes at the last usage report. This includes released replicas that
     /// are not yet deleted, so it does not vary while replicas migrate.
-    pub(super) fn room(&self) -> Option<u64> {
+    pub(super) fn usable_bytes(&self) -> Option<u64> {
         let used = self.usage.used_bytes.unwrap_or(self.held_then);
         self.usage.available_bytes.map(|free| free.saturating_add(used))
     }
@@ -131,5 +137,37 @@ impl Member {
     #[must_use]
     pub fn used_up(&self) -> Micros {
         self.spent.cost(&self.settings.price)
+    }
+
+    /// Returns the row that `status` shows for this backend.
+    pub(super) fn status(&self, id: &BackendId) -> BackendStatus {
+        let health = &self.health;
+        let errors = health.errors.iter().map(|(kind, count)| (kind.as_str().to_owned(), *count));
+        BackendStatus {
+            id: id.clone(),
+            kind: self.facts.kind.clone(),
+            url: self.url.clone(),
+            state: health.state,
+            domain: self.facts.domain.clone(),
+            usage: self.usage,
+            last_error: health.last_error.clone(),
+            draining: self.record.draining,
+            read_only: self.record.read_only,
+            paused: self.record.paused,
+            used: self.used(),
+            stopped: self.stopped(),
+            cost: self.cost(),
+            spent: self.spent,
+            used_up: self.used_up(),
+            given_up: health.given_up,
+            away_since: health.away_since,
+            latency: health.latency,
+            mebibyte: health.speed.expected(1 << 20),
+            read_bytes: health.read_bytes,
+            send_mebibyte: Some(health.send_mib).filter(|time| !time.is_zero()),
+            latencies: health.latencies.to_vec(),
+            errors: errors.collect(),
+            settings: self.settings.clone(),
+        }
     }
 }

@@ -85,9 +85,9 @@ impl Source<'_> {
 /// a step.
 fn half_doublings(micros: u64) -> u32 {
     let micros = micros.max(1000);
-    let whole = micros.ilog2();
+    let doublings = micros.ilog2();
     // 1.5 approximates the square root of two well enough.
-    whole * 2 + u32::from(micros >> (whole - 1) & 1 == 1)
+    doublings * 2 + u32::from(micros >> (doublings - 1) & 1 == 1)
 }
 
 /// Sorts `sources`, best first, for a block of `bytes` bytes. Set `by_cost` if the policy's

@@ -33,7 +33,7 @@ pub struct Speed {
     /// Transfer time per MiB, in microseconds.
     mib_us: u64,
     /// Mean deviation from the estimate, in microseconds.
-    off_us: u64,
+    deviation_us: u64,
     answers: u64,
     /// Time of the last response.
     at: Timestamp,
@@ -53,16 +53,16 @@ impl Speed {
     pub fn answered(&mut self, bytes: u64, took: Duration, now: Timestamp) {
         let took = micros(took).max(1);
         let expected = self.expected_us(bytes);
-        self.off_us = match expected {
+        self.deviation_us = match expected {
             None => took / 2,
-            Some(expected) => towards(self.off_us, took.abs_diff(expected)),
+            Some(expected) => towards(self.deviation_us, took.abs_diff(expected)),
         };
 
         if bytes <= SMALL {
             self.response_us = Some(self.response_us.map_or(took, |before| towards(before, took)));
         } else {
-            let moving = took.saturating_sub(self.response_us.unwrap_or(0));
-            let mib = u128::from(moving) * u128::from(MIB) / u128::from(bytes);
+            let transfer = took.saturating_sub(self.response_us.unwrap_or(0));
+            let mib = u128::from(transfer) * u128::from(MIB) / u128::from(bytes);
             let mib = u64::try_from(mib).unwrap_or(u64::MAX / 8);
             self.mib_us = if self.mib_us == 0 { mib } else { towards(self.mib_us, mib) }.max(1);
         }
@@ -89,9 +89,9 @@ impl Speed {
         if self.answers == 0 {
             return None;
         }
-        let moving = u128::from(self.mib_us) * u128::from(bytes) / u128::from(MIB);
-        let moving = u64::try_from(moving).unwrap_or(u64::MAX / 8);
-        Some(self.response_us.unwrap_or(0).saturating_add(moving))
+        let transfer = u128::from(self.mib_us) * u128::from(bytes) / u128::from(MIB);
+        let transfer = u64::try_from(transfer).unwrap_or(u64::MAX / 8);
+        Some(self.response_us.unwrap_or(0).saturating_add(transfer))
     }
 
     /// Returns the expected time to read `bytes` bytes, or `None` if never measured.
@@ -108,15 +108,15 @@ impl Speed {
     }
 
     /// Returns the unclamped delay beyond which a response is an outlier.
-    fn exceptional(&self, bytes: u64) -> Option<Duration> {
+    fn outlier_delay(&self, bytes: u64) -> Option<Duration> {
         let expected = self.expected_us(bytes)?;
-        Some(Duration::from_micros(expected.saturating_add(self.off_us.saturating_mul(4))))
+        Some(Duration::from_micros(expected.saturating_add(self.deviation_us.saturating_mul(4))))
     }
 
     /// Returns how long to wait before sending a hedged read to the next backend.
     #[must_use]
     pub fn hedge_after(&self, bytes: u64) -> Duration {
-        self.exceptional(bytes)
+        self.outlier_delay(bytes)
             .map_or(HEDGE_UNKNOWN, |late| late.clamp(HEDGE_BOUNDS.0, HEDGE_BOUNDS.1))
     }
 
@@ -124,7 +124,7 @@ impl Speed {
     /// regardless of cost.
     #[must_use]
     pub fn patience(&self, bytes: u64) -> Duration {
-        let late = self.exceptional(bytes).unwrap_or_default();
+        let late = self.outlier_delay(bytes).unwrap_or_default();
         late.saturating_mul(2).clamp(FAILOVER_BOUNDS.0, FAILOVER_BOUNDS.1)
     }
 
@@ -174,15 +174,16 @@ impl PenaltyScore {
     }
 
     /// Adds the penalty for a fault observed at `now`.
-    pub fn add(&mut self, what: ReadFault, now: Timestamp) {
-        let more = match what {
+    pub fn add(&mut self, fault: ReadFault, now: Timestamp) {
+        let penalty = match fault {
             ReadFault::WrongBytes => Self::WRONG,
             ReadFault::Missing | ReadFault::Flapped => 1,
         };
         // Minor faults never add up to the penalty for corrupt data.
-        let most = if more == Self::WRONG { Self::MAX_POINTS } else { Self::WRONG - 1 };
+        let limit = if penalty == Self::WRONG { Self::MAX_POINTS } else { Self::WRONG - 1 };
         let points = self.points(now);
-        self.points = points.max((points + more).min(most));
+        self.points = points.max((points + penalty).min(limit));
+        debug_assert!(self.points <= Self::MAX_POINTS, "the penalty exceeds its limit");
         self.at = now;
     }
 

@@ -36,6 +36,7 @@ pub(crate) enum BackendAccess {
 /// The table of a volume's backends.
 #[derive(Debug, Clone)]
 pub struct BackendTable {
+    /// The local store's device, host, site and provider.
     local: [String; 4],
     grace: Duration,
     members: BTreeMap<BackendId, Member>,
@@ -75,12 +76,16 @@ impl Clone for CachedLocations {
     }
 }
 
-fn names(device: &str, settings: &PlaceSettings, here: &[String; 4]) -> [String; 4] {
-    let [_, host, site, provider] = here;
-    let or =
-        |own: &Option<String>, default: &String| own.clone().unwrap_or_else(|| default.clone());
-    let host = or(&settings.host, host);
-    [device.to_owned(), host, or(&settings.site, site), or(&settings.provider, provider)]
+/// Returns a backend's device, host, site and provider. Those that its settings do not name are the
+/// local store's.
+fn domain_names(device: &str, settings: &PlaceSettings, local: &[String; 4]) -> [String; 4] {
+    let [_, host, site, provider] = local;
+    [
+        device.to_owned(),
+        settings.host.as_ref().unwrap_or(host).clone(),
+        settings.site.as_ref().unwrap_or(site).clone(),
+        settings.provider.as_ref().unwrap_or(provider).clone(),
+    ]
 }
 
 impl BackendTable {
@@ -123,14 +128,16 @@ impl BackendTable {
     }
 
     pub(crate) fn set_shared_disks(&mut self, shared: SharedDisks) {
-        if std::mem::replace(&mut self.shared_disks, shared) != self.shared_disks {
+        if shared != self.shared_disks {
+            self.shared_disks = shared;
             self.losses += 1;
             self.changed();
         }
     }
 
     pub(crate) fn set_voters(&mut self, voters: BTreeSet<BackendId>) {
-        if std::mem::replace(&mut self.voters, voters) != self.voters {
+        if voters != self.voters {
+            self.voters = voters;
             self.epoch += 1;
             self.losses += 1;
             self.changed();
@@ -152,7 +159,7 @@ impl BackendTable {
         if let Some(member) = self.members.get_mut(id) {
             member.health.distrust(now);
             self.losses += 1;
-            self.note(id);
+            self.update_record(id);
         }
     }
 
@@ -172,7 +179,7 @@ impl BackendTable {
     pub(crate) fn pass_return_check(&mut self, id: &BackendId) {
         if let Some(member) = self.members.get_mut(id) {
             member.health.end_return_check();
-            self.note(id);
+            self.update_record(id);
         }
     }
 
@@ -293,7 +300,8 @@ impl BackendTable {
         let Some(member) = self.members.get_mut(id) else { return false };
         member.is_absent = false;
         if !member.open || member.facts != facts {
-            (member.facts, member.open) = (facts, true);
+            member.facts = facts;
+            member.open = true;
             self.note_domain(id);
             self.changed();
         }
@@ -303,7 +311,8 @@ impl BackendTable {
     /// Records why a backend that is down could not be opened: its disk is absent, or it is failing.
     pub(crate) fn set_absent(&mut self, id: &BackendId, is_absent: bool, now: Timestamp) {
         let Some(member) = self.members.get_mut(id) else { return };
-        let mut has_changed = std::mem::replace(&mut member.is_absent, is_absent) != is_absent;
+        let mut has_changed = member.is_absent != is_absent;
+        member.is_absent = is_absent;
         if is_absent {
             member.open = false;
             member.health.forget_flaps();
@@ -319,7 +328,7 @@ impl BackendTable {
         if has_changed {
             self.epoch += 1;
             self.changed();
-            self.note(id);
+            self.update_record(id);
         }
     }
 
@@ -348,25 +357,25 @@ impl BackendTable {
         };
         let state = member.state();
         let before = member.health.state;
-        let seen = member.health.in_places();
-        let away = member.health.away_since.map(|start| since(start, now));
-        let back = member.health.reached(state, now) == Some(HealthChange::Back);
+        let old_view = member.health.planner_view();
+        let absence = member.health.away_since.map(|start| since(start, now));
+        let is_back = member.health.reached(state, now) == Some(HealthChange::Back);
         let after = member.health.state;
         // A removable disk is not presumed lost by then, but is checked like any other backend.
-        if member.removable.is_some() && after != before && away >= Some(self.grace) {
+        if member.removable.is_some() && after != before && absence >= Some(self.grace) {
             member.health.require_return_check(now);
         }
 
-        if seen != member.health.in_places() {
+        if old_view != member.health.planner_view() {
             self.changed();
         }
 
         // Returning as read-only is also a change: its replicas count again.
-        if back || (before == BackendState::Down && after != before) {
+        if is_back || (before == BackendState::Down && after != before) {
             self.epoch += 1;
         }
-        self.note(id);
-        back
+        self.update_record(id);
+        is_back
     }
 
     /// Returns a backend's health so that the read path can update it.
@@ -379,17 +388,17 @@ impl BackendTable {
     pub fn failed(&mut self, id: &BackendId, error: &BackendError, now: Timestamp) -> bool {
         let Some(member) = self.members.get_mut(id) else { return false };
         let before = member.health.state;
-        let seen = member.health.in_places();
+        let old_view = member.health.planner_view();
         let change = member.health.failed(error, now);
         let after = member.health.state;
-        if seen != member.health.in_places() {
+        if old_view != member.health.planner_view() {
             self.changed();
         }
 
         if before == BackendState::Down && after != before {
             self.epoch += 1;
         }
-        self.note(id);
+        self.update_record(id);
         change == Some(HealthChange::Lost)
     }
 
@@ -404,7 +413,7 @@ impl BackendTable {
         if lost {
             self.changed();
         }
-        self.note(id);
+        self.update_record(id);
         lost
     }
 
@@ -422,16 +431,18 @@ impl BackendTable {
 
     /// Marks backends that have been unreachable for `grace` as presumed lost, and returns them.
     pub fn give_up(&mut self, grace: Duration, now: Timestamp) -> Vec<BackendId> {
-        let ticked = |(id, member): (&BackendId, &mut Member)| {
-            let grace = member.grace(grace);
-            (member.health.tick(grace, now) == Some(HealthChange::GivenUp)).then(|| id.clone())
-        };
-        let given_up: Vec<BackendId> = self.members.iter_mut().filter_map(ticked).collect();
+        let mut given_up = Vec::new();
+        for (id, member) in &mut self.members {
+            if member.health.tick(member.grace(grace), now) == Some(HealthChange::GivenUp) {
+                given_up.push(id.clone());
+            }
+        }
+
         if !given_up.is_empty() {
             self.changed();
         }
         for id in &given_up {
-            self.note(id);
+            self.update_record(id);
         }
         self.losses += given_up.len() as u64;
         given_up
@@ -465,13 +476,12 @@ impl BackendTable {
     /// treated as offline for writes but stays readable. Returns false if it is unknown.
     pub fn set_paused(&mut self, id: Option<&BackendId>, paused: bool) -> bool {
         self.changed();
-        match id.map(|id| self.members.get_mut(id)) {
-            None => self.paused = paused,
-            Some(None) => return false,
-            Some(Some(member)) => {
-                member.record.paused = paused;
-                self.unsaved.extend(id.cloned());
-            }
+        if let Some(id) = id {
+            let Some(member) = self.members.get_mut(id) else { return false };
+            member.record.paused = paused;
+            self.unsaved.insert(id.clone());
+        } else {
+            self.paused = paused;
         }
 
         self.epoch += 1;
@@ -511,7 +521,7 @@ impl BackendTable {
         member.health.recovered(state, now);
         self.epoch += 1;
         self.losses += 1;
-        self.note(id);
+        self.update_record(id);
         true
     }
 
@@ -520,42 +530,42 @@ impl BackendTable {
     pub fn set_usage(&mut self, id: &BackendId, usage: Usage) {
         self.changed();
         let Some(member) = self.members.get_mut(id) else { return };
-        let more = match (member.least_free, usage.available_bytes) {
+        let has_grown = match (member.least_free, usage.available_bytes) {
             (Some(least), Some(free)) => free > least + (least / 20).max(SPACE_STEP),
             (Some(_), None) => true,
             (None, _) => false,
         };
-        let least = if more { None } else { member.least_free };
+        let least = if has_grown { None } else { member.least_free };
         member.least_free = match (least, usage.available_bytes) {
             (Some(least), Some(free)) => Some(least.min(free)),
             (_, free) => free,
         };
 
-        let stopped = member.stopped();
+        let was_stopped = member.stopped();
         member.usage = usage;
         member.held_then = member.held;
-        if more || (stopped && !member.stopped()) {
+        if has_grown || (was_stopped && !member.stopped()) {
             self.epoch += 1;
         }
     }
 
     /// Updates the replica bytes of each backend from its `(count, bytes)` counters.
     pub fn set_held(&mut self, held: &BTreeMap<BackendId, (u64, u64)>) {
-        let mut more = false;
+        let mut has_resumed = false;
         let mut changed = false;
         for (id, member) in &mut self.members {
-            let stopped = member.stopped();
-            let before =
-                std::mem::replace(&mut member.held, held.get(id).map_or(0, |(_, bytes)| *bytes));
-            changed |= before != member.held;
-            more |= stopped && !member.stopped();
+            let was_stopped = member.stopped();
+            let bytes = held.get(id).map_or(0, |(_, bytes)| *bytes);
+            changed |= bytes != member.held;
+            member.held = bytes;
+            has_resumed |= was_stopped && !member.stopped();
         }
 
         if changed {
             self.changed();
         }
 
-        if more {
+        if has_resumed {
             self.epoch += 1;
         }
     }
@@ -571,15 +581,19 @@ impl BackendTable {
         self.ceiling = ceiling;
     }
 
-    fn sum(&self, of: impl Fn(&Member) -> Micros) -> Micros {
-        Micros(self.members.values().fold(0u64, |all, member| all.saturating_add(of(member).0)))
+    fn sum(&self, cost_of: impl Fn(&Member) -> Micros) -> Micros {
+        Micros(
+            self.members
+                .values()
+                .fold(0u64, |total, member| total.saturating_add(cost_of(member).0)),
+        )
     }
 
     /// Returns the monthly storage cost plus this month's egress and request cost, and the ceiling.
     #[must_use]
     pub fn costs(&self) -> (Micros, Option<Micros>) {
-        let all = self.sum(|member| Micros(member.cost().0.saturating_add(member.used_up().0)));
-        (all, self.ceiling)
+        let total = self.sum(|member| Micros(member.cost().0.saturating_add(member.used_up().0)));
+        (total, self.ceiling)
     }
 
     /// Returns the cost of egress and requests so far this month.
@@ -604,8 +618,11 @@ impl BackendTable {
 
     /// Adds `(requests, bytes read)` per backend. Counters from a past month are reset first.
     pub fn spend(&mut self, used: &[(BackendId, (u64, u64))], now: Timestamp) {
-        let before = self.is_thrifty();
-        self.members.values_mut().for_each(|member| member.spent.turn(now));
+        let was_thrifty = self.is_thrifty();
+        for member in self.members.values_mut() {
+            member.spent.turn(now);
+        }
+
         for (id, (requests, bytes_out)) in used {
             let Some(member) = self.members.get_mut(id) else { continue };
             let spent = &mut member.spent;
@@ -613,7 +630,7 @@ impl BackendTable {
             spent.bytes_out = spent.bytes_out.saturating_add(*bytes_out);
         }
 
-        if self.is_thrifty() != before {
+        if self.is_thrifty() != was_thrifty {
             self.changed();
         }
     }
@@ -635,7 +652,8 @@ impl BackendTable {
         self.changed();
     }
 
-    fn note(&mut self, id: &BackendId) {
+    /// Copies a backend's health into its record, and marks the record for saving if it has changed.
+    fn update_record(&mut self, id: &BackendId) {
         let Some(member) = self.members.get_mut(id) else { return };
         let health = &member.health;
         let record = BackendRecord {
@@ -666,10 +684,10 @@ impl BackendTable {
     #[must_use]
     pub fn locations(&self) -> Arc<Locations> {
         let mut cached = self.cached.0.lock();
-        Arc::clone(cached.get_or_insert_with(|| Arc::new(self.seen())))
+        Arc::clone(cached.get_or_insert_with(|| Arc::new(self.build_locations())))
     }
 
-    fn seen(&self) -> Locations {
+    fn build_locations(&self) -> Locations {
         let local = Candidate {
             id: BackendId::local(),
             domains: self.local.clone(),
@@ -692,9 +710,10 @@ impl BackendTable {
 
         let candidate = |(id, member): (&BackendId, &Member)| {
             let state = member.health.state;
+            let (latency, mebibyte) = member.health.pace();
             Candidate {
                 id: id.clone(),
-                domains: names(&member.facts.domain, &member.settings, &self.local),
+                domains: domain_names(&member.facts.domain, &member.settings, &self.local),
                 durable: member.facts.durable,
                 cache: false,
                 state,
@@ -702,31 +721,33 @@ impl BackendTable {
                 available: member.open
                     && matches!(state, BackendState::Up | BackendState::Degraded),
                 space: member.usage.capacity_bytes.zip(member.usage.available_bytes),
-                room: member.room(),
+                room: member.usable_bytes(),
                 stopped: member.stopped(),
                 draining: member.record.draining,
                 paused: self.paused || member.record.paused,
                 given_up: member.health.given_up || self.access == BackendAccess::Fenced,
                 trusted_since: member.health.trusted_since,
-                latency: member.health.pace().0,
-                mebibyte: member.health.pace().1,
+                latency,
+                mebibyte,
                 settings: member.settings.clone(),
             }
         };
 
-        let all = std::iter::once(local).chain(self.members.iter().map(candidate));
-        let all = all.map(|one| self.without_stale_device(self.shared_disks.applied_to(one)));
-        let mut places = Locations::new(all.collect());
-        places.moves = Arc::clone(&self.moves);
-        places.thrifty = self.is_thrifty();
+        let candidates = std::iter::once(local)
+            .chain(self.members.iter().map(candidate))
+            .map(|location| self.without_stale_device(self.shared_disks.applied_to(location)));
+        let mut locations = Locations::new(candidates.collect());
+        locations.moves = Arc::clone(&self.moves);
+        locations.thrifty = self.is_thrifty();
 
-        let unplugged = self.members.iter().filter(|(_, one)| one.allowed_absence().is_some());
-        places.unplugged = unplugged.filter_map(|(id, _)| places.number(id)).collect();
-        places.voters.clone_from(&self.voters);
+        let unplugged =
+            self.members.iter().filter(|(_, member)| member.allowed_absence().is_some());
+        locations.unplugged = unplugged.filter_map(|(id, _)| locations.number(id)).collect();
+        locations.voters.clone_from(&self.voters);
         let complete =
-            self.members.iter().filter(|(id, one)| one.complete || self.voters.contains(id));
-        places.complete = complete.filter_map(|(id, _)| places.number(id)).collect();
-        places
+            self.members.iter().filter(|(id, member)| member.complete || self.voters.contains(id));
+        locations.complete = complete.filter_map(|(id, _)| locations.number(id)).collect();
+        locations
     }
 
     /// Makes an absent disk a failure domain of its own, because the next disk gets its device number.
@@ -742,33 +763,7 @@ impl BackendTable {
     /// Returns the per-backend rows that `status` shows.
     #[must_use]
     pub fn statuses(&self) -> Vec<BackendStatus> {
-        let status = |(id, member): (&BackendId, &Member)| BackendStatus {
-            id: id.clone(),
-            kind: member.facts.kind.clone(),
-            url: member.url.clone(),
-            state: member.health.state,
-            domain: member.facts.domain.clone(),
-            usage: member.usage,
-            last_error: member.health.last_error.clone(),
-            draining: member.record.draining,
-            read_only: member.record.read_only,
-            paused: member.record.paused,
-            used: member.used(),
-            stopped: member.stopped(),
-            cost: member.cost(),
-            spent: member.spent,
-            used_up: member.used_up(),
-            given_up: member.health.given_up,
-            away_since: member.health.away_since,
-            latency: member.health.latency,
-            mebibyte: member.health.speed.expected(1 << 20),
-            read_bytes: member.health.read_bytes,
-            send_mebibyte: Some(member.health.send_mib).filter(|time| !time.is_zero()),
-            latencies: member.health.latencies.to_vec(),
-            errors: member.health.errors.iter().map(|(k, n)| (k.as_str().to_owned(), *n)).collect(),
-            settings: member.settings.clone(),
-        };
-        self.members.iter().map(status).collect()
+        self.members.iter().map(|(id, member)| member.status(id)).collect()
     }
 
     /// Returns the failure domain of a backend or of the local store.

@@ -77,12 +77,12 @@ impl Waiter {
     /// waits for every reachable domain; otherwise it fails as soon as one is unattainable.
     #[must_use]
     pub fn decide(self, requirements: &[Requirement]) -> Decision {
-        let mut unmet = requirements.iter().filter(|one| !one.is_met());
-        let unattainable = unmet.clone().find(|one| !one.is_attainable());
+        let mut unmet = requirements.iter().filter(|requirement| !requirement.is_met());
+        let unattainable = unmet.clone().find(|requirement| !requirement.is_attainable());
         let Some(first) = unattainable.or(unmet.clone().next()) else { return Decision::Succeed };
         let is_worth_waiting = match self.on_degraded {
             OnDegraded::Fail => unattainable.is_none(),
-            OnDegraded::Queue => unmet.any(|one| one.have < one.reachable),
+            OnDegraded::Queue => unmet.any(|requirement| requirement.have < requirement.reachable),
         };
         if is_worth_waiting && !self.is_late {
             Decision::Wait
@@ -100,17 +100,19 @@ impl Waiter {
 
 /// Returns the failure domains of the local replica and of those `backends` that hold replicas.
 pub(crate) fn domains_of<'b>(
-    places: &Locations,
+    locations: &Locations,
     backends: impl IntoIterator<Item = &'b BackendId>,
     kind: Domain,
 ) -> DomainSet {
-    let mut found = DomainSet::default();
-    let numbers = backends.into_iter().filter_map(|id| places.number(id));
-    for number in numbers.filter(|at| places.all[*at].holds_copies()).chain(places.local_replica())
+    let mut domains = DomainSet::default();
+    let numbers = backends.into_iter().filter_map(|id| locations.number(id));
+    for number in numbers
+        .filter(|number| locations.all[*number].holds_copies())
+        .chain(locations.local_replica())
     {
-        found.insert(places.domain(number, kind));
+        domains.insert(locations.domain(number, kind));
     }
-    found
+    domains
 }
 
 #[cfg(test)]

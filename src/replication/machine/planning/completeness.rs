@@ -7,14 +7,14 @@ use crate::replication::policy::{Policy, Strategy};
 use crate::types::BackendId;
 
 /// Returns whether placement may choose a location, now or after an outage.
-fn is_eligible(place: &Candidate, policy: &Policy) -> bool {
+fn is_eligible(location: &Candidate, policy: &Policy) -> bool {
     let is_weightless =
-        policy.strategy == Strategy::Custom && policy.weights.get(&place.id) == Some(&0);
-    let takes_copies = place.state != BackendState::ReadOnly && !place.draining;
+        policy.strategy == Strategy::Custom && policy.weights.get(&location.id) == Some(&0);
+    let takes_copies = location.state != BackendState::ReadOnly && !location.draining;
 
-    place.holds_copies()
-        && (place.id.is_local() || (takes_copies && !is_weightless))
-        && !policy.exclude.contains(&place.id)
+    location.holds_copies()
+        && (location.id.is_local() || (takes_copies && !is_weightless))
+        && !policy.exclude.contains(&location.id)
 }
 
 impl Locations {
@@ -22,25 +22,25 @@ impl Locations {
     pub(crate) fn gets_every_file(&self, id: &BackendId, policy: &Policy) -> bool {
         let Some(number) = self.number(id) else { return false };
         // Nothing is deleted from a backend that is read-only, and it may be writable again soon.
-        let place = Candidate { state: BackendState::Up, ..self.all[number].clone() };
+        let location = Candidate { state: BackendState::Up, ..self.all[number].clone() };
         if self.complete.contains(&number) {
-            let is_leaving = place.draining && !self.voters.contains(id);
-            return place.holds_copies() && !is_leaving && !policy.exclude.contains(id);
+            let is_leaving = location.draining && !self.voters.contains(id);
+            return location.holds_copies() && !is_leaving && !policy.exclude.contains(id);
         }
-        if !is_eligible(&place, policy) || !policy.tiers.is_empty() {
+        if !is_eligible(&location, policy) || !policy.tiers.is_empty() {
             return false;
         }
 
         let own_domain = self.domain(number, policy.distinct);
         let mut domains = DomainSet::default();
-        let mut locations = 1;
+        let mut eligible_count = 1;
         let mut shares_domain = false;
         domains.insert(own_domain);
         for (other, candidate) in self.all.iter().enumerate() {
             if other != number && is_eligible(candidate, policy) {
                 let domain = self.domain(other, policy.distinct);
                 domains.insert(domain);
-                locations += 1;
+                eligible_count += 1;
                 shares_domain |= domain == own_domain;
             }
         }
@@ -49,14 +49,14 @@ impl Locations {
         let target = usize::from(policy.target);
         let local_domain = self.local_replica().map(|local| self.domain(local, policy.distinct));
         if shares_domain {
-            return local_domain == Some(own_domain) && locations <= target;
+            return local_domain == Some(own_domain) && eligible_count <= target;
         }
         domains.len() <= target
     }
 
     /// Returns whether a backend has a replica that counts, or will count once it is back.
     pub(crate) fn has_trusted_copy(&self, record: &ContentRecord, id: &BackendId) -> bool {
-        let since = self.get(id).map(|place| place.trusted_since);
+        let since = self.get(id).map(|location| location.trusted_since);
         let is_trusted = |copy: &CopyRecord| since.is_some_and(|since| copy.at >= since);
         record.good_copies().any(|copy| copy.backend == *id && is_trusted(copy))
     }
@@ -69,6 +69,6 @@ impl Locations {
         let standings = record.copies.iter().filter_map(|copy| self.standing(copy));
         let good = standings.filter(|(_, standing)| *standing == Standing::Good);
         let holders = good.map(|(number, _)| &self.all[number]);
-        holders.filter(|place| !place.id.is_local() && !place.draining)
+        holders.filter(|location| !location.id.is_local() && !location.draining)
     }
 }

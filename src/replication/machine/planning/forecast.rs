@@ -37,17 +37,18 @@ pub struct Forecast {
 pub fn forecast(content: &Content<'_>, moment: &Moment<'_>) -> Forecast {
     let mut record = content.record.clone();
     let mut steps: Vec<Step> = Vec::new();
-    let everywhere: Vec<BackendId> = moment.places.all.iter().map(|p| p.id.clone()).collect();
+    let all_ids: Vec<BackendId> =
+        moment.places.all.iter().map(|location| location.id.clone()).collect();
     // Each location uploads, verifies and releases a replica at most once.
-    let rounds = 3 * everywhere.len() + 1;
+    let max_rounds = 3 * all_ids.len() + 1;
     let mut round = 0;
     loop {
-        let now = Content { record: &record, ..*content };
-        let end = plan(&now, moment);
+        let current = Content { record: &record, ..*content };
+        let end = plan(&current, moment);
         let jobs = match &end.plan {
-            Plan::Act(jobs) if round < rounds => jobs.clone(),
+            Plan::Act(jobs) if round < max_rounds => jobs.clone(),
             _ => {
-                let passed_over = passed_over(&now, moment);
+                let passed_over = passed_over(&current, moment);
                 return Forecast { steps, record, end, passed_over };
             }
         };
@@ -59,7 +60,7 @@ pub fn forecast(content: &Content<'_>, moment: &Moment<'_>) -> Forecast {
                 }
                 Job::Verify => Outcome::Verified(VerifyMethod::ReadBack),
                 Job::Audit => Outcome::Audited,
-                Job::Release => Outcome::Released(everywhere.clone()),
+                Job::Release => Outcome::Released(all_ids.clone()),
             };
             apply(content.root, &mut record, content.policy, (&place, &outcome), moment);
             steps.push(Step { round, place, job });

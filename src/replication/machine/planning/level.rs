@@ -23,10 +23,10 @@ pub struct LevelProgress {
 impl LevelProgress {
     /// Like [`LevelProgress::of`], for the acknowledgement of a write. The written bytes are on the
     /// local disk, so the write does not wait for the rest of a recovered file to be downloaded.
-    pub(crate) fn of_write(record: &ContentRecord, policy: &Policy, places: &Locations) -> Self {
-        let progress = Self::of(Some(record), policy, places);
+    pub(crate) fn of_write(record: &ContentRecord, policy: &Policy, locations: &Locations) -> Self {
+        let progress = Self::of(Some(record), policy, locations);
         let has_local = record.copies.iter().any(|copy| copy.backend.is_local());
-        if has_local || progress.have == 0 || places.local_replica().is_none() {
+        if has_local || progress.have == 0 || locations.local_replica().is_none() {
             return progress;
         }
 
@@ -37,53 +37,62 @@ impl LevelProgress {
             at: Timestamp::default(),
             method: VerifyMethod::Written,
         });
-        Self { have: Self::of(Some(&refilled), policy, places).have, ..progress }
+        Self { have: Self::of(Some(&refilled), policy, locations).have, ..progress }
     }
 
     /// Computes the progress of `record`. `None` stands for a content that exists only locally.
     #[must_use]
-    pub fn of(record: Option<&ContentRecord>, policy: &Policy, places: &Locations) -> Self {
-        let local = places.local_replica();
-        let domain = |number: usize| places.domain(number, policy.distinct);
-        let mut held =
-            record.map(|record| places.held(&record.copies, policy.distinct)).unwrap_or_default();
-        if let (None, Some(local)) = (record, local) {
+    pub fn of(record: Option<&ContentRecord>, policy: &Policy, locations: &Locations) -> Self {
+        let local = locations.local_replica();
+        let domain = |number: usize| locations.domain(number, policy.distinct);
+        let mut held = record
+            .map(|record| locations.held(&record.copies, policy.distinct))
+            .unwrap_or_default();
+        if record.is_none()
+            && let Some(local) = local
+        {
             held.insert(domain(local));
         }
 
         let size = record.map_or(0, ContentRecord::stored_bytes);
         let target = usize::from(policy.target);
-        let selected = places.configured(&held, policy).min(target.max(held.len()));
+        let selected = locations.configured(&held, policy).min(target.max(held.len()));
         let want = policy.copies_to_wait_for(selected, local.is_some());
-        let tier = policy.tiers.first().filter(|_| policy.level == Level::Tiered);
-        let Some(tier) = tier.map(|rule| rule.tier.clone()) else {
-            let reachable = places.reachable(&held, size, policy);
-            return Self { have: held.len(), want, held: held.len(), reachable, tier: None };
+        let tier = match policy.tiers.first() {
+            Some(rule) if policy.level == Level::Tiered => rule.tier.clone(),
+            _ => {
+                let reachable = locations.reachable(&held, size, policy);
+                return Self { have: held.len(), want, held: held.len(), reachable, tier: None };
+            }
         };
 
         // A local store without a tier belongs to the first tier.
         let counts = |number: usize| {
-            let place = &places.all[number];
-            let tier = place.settings.tier.as_ref().map_or(place.id.is_local(), |of| *of == tier);
-            tier && place.holds_copies()
+            let location = &locations.all[number];
+            let is_in_tier =
+                location.settings.tier.as_ref().map_or(location.id.is_local(), |own| *own == tier);
+            is_in_tier && location.holds_copies()
         };
 
         let mut domains = DomainSet::default();
         for copy in record.into_iter().flat_map(|record| &record.copies) {
-            if let Some((number, Standing::Good)) = places.standing(copy)
+            if let Some((number, Standing::Good)) = locations.standing(copy)
                 && counts(number)
             {
                 domains.insert(domain(number));
             }
         }
 
-        if let Some(local) = local.filter(|local| record.is_none() && counts(*local)) {
+        if record.is_none()
+            && let Some(local) = local
+            && counts(local)
+        {
             domains.insert(domain(local));
         }
 
         let have = domains.len();
-        for (number, place) in places.all.iter().enumerate() {
-            if counts(number) && (place.id.is_local() || place.takes(size)) {
+        for (number, location) in locations.all.iter().enumerate() {
+            if counts(number) && (location.id.is_local() || location.takes(size)) {
                 domains.insert(domain(number));
             }
         }

@@ -123,8 +123,8 @@ impl Candidate {
     /// Returns whether the location can accept `size` bytes now.
     #[must_use]
     pub fn takes(&self, size: u64) -> bool {
-        let lets = self.available && !self.paused && !self.stopped;
-        lets && self.space.is_none_or(|(_, free)| free >= size)
+        let accepts_writes = self.available && !self.paused && !self.stopped;
+        accepts_writes && self.space.is_none_or(|(_, free)| free >= size)
     }
 }
 
@@ -141,10 +141,10 @@ impl DomainSet {
             0 => &mut self.first,
             _ => &mut self.others[word - 1],
         };
-        let new = *bits & bit == 0;
+        let is_new = *bits & bit == 0;
         *bits |= bit;
-        self.len += usize::from(new);
-        new
+        self.len += usize::from(is_new);
+        is_new
     }
 
     /// Returns whether the set contains the domain.
@@ -175,12 +175,12 @@ impl Locations {
     /// writes. A backend that reports no limit counts as 1 PiB.
     pub(crate) fn storable_bytes(&self, policy: &Policy) -> Option<u64> {
         const UNLIMITED: u64 = 1 << 50;
-        let is_writable = |place: &&Candidate| {
-            let is_in_use = place.available || place.state == BackendState::Full;
-            !place.id.is_local() && place.holds_copies() && is_in_use && !place.draining
+        let is_writable = |location: &&Candidate| {
+            let is_in_use = location.available || location.state == BackendState::Full;
+            !location.id.is_local() && location.holds_copies() && is_in_use && !location.draining
         };
-        let free_at = |place: &Candidate| match place.space {
-            _ if place.stopped || !place.available => 0,
+        let free_at = |location: &Candidate| match location.space {
+            _ if location.stopped || !location.available => 0,
             space => space.map_or(UNLIMITED, |(_, free)| free.min(UNLIMITED)),
         };
         let mut free: Vec<u64> = self.all.iter().filter(is_writable).map(free_at).collect();
@@ -206,23 +206,29 @@ impl Locations {
     pub fn new(all: Vec<Candidate>) -> Self {
         let mut names: [HashMap<&str, usize>; 4] = Default::default();
         let mut numbers = Vec::with_capacity(all.len());
-        for place in &all {
-            let mut of_place = [0; 4];
-            for ((number, names), name) in of_place.iter_mut().zip(&mut names).zip(&place.domains) {
+        for location in &all {
+            let mut domain_numbers = [0; 4];
+            for ((number, names), name) in
+                domain_numbers.iter_mut().zip(&mut names).zip(&location.domains)
+            {
                 let next = names.len();
                 *number = *names.entry(name).or_insert(next);
             }
-            numbers.push(of_place);
+            numbers.push(domain_numbers);
         }
 
-        let index = all.iter().enumerate().map(|(n, place)| (place.id.clone(), n)).collect();
+        let index = all
+            .iter()
+            .enumerate()
+            .map(|(number, location)| (location.id.clone(), number))
+            .collect();
         Self { all, index, numbers, ..Self::default() }
     }
 
     /// Returns whether the local store is a cache.
     #[must_use]
     pub fn is_local_cache(&self) -> bool {
-        self.get(&BackendId::local()).is_some_and(|place| place.cache)
+        self.get(&BackendId::local()).is_some_and(|location| location.cache)
     }
 
     /// Returns the index of the local store, unless it is a cache.
@@ -234,7 +240,7 @@ impl Locations {
     /// Returns the location with this ID.
     #[must_use]
     pub fn get(&self, id: &BackendId) -> Option<&Candidate> {
-        self.number(id).and_then(|n| self.all.get(n))
+        self.number(id).and_then(|number| self.all.get(number))
     }
 
     /// Returns the index of the location with this ID.
@@ -245,15 +251,15 @@ impl Locations {
 
     /// Returns the number of the location's failure domain of the given kind.
     #[must_use]
-    pub fn domain(&self, place: usize, kind: Domain) -> usize {
-        self.numbers.get(place).map_or(0, |numbers| numbers[kind as usize])
+    pub fn domain(&self, number: usize, kind: Domain) -> usize {
+        self.numbers.get(number).map_or(0, |numbers| numbers[kind as usize])
     }
 
     /// Returns the location's device domain, or `None` if replicas there cannot count.
     #[must_use]
     pub fn domain_of(&self, id: &BackendId) -> Option<&str> {
-        let place = self.get(id).filter(|place| place.holds_copies())?;
-        Some(&place.domains[Domain::Device as usize])
+        let location = self.get(id).filter(|location| location.holds_copies())?;
+        Some(&location.domains[Domain::Device as usize])
     }
 
     /// Returns a replica's location index and standing, or `None` if the location does not belong
@@ -261,14 +267,16 @@ impl Locations {
     #[must_use]
     pub fn standing(&self, copy: &CopyRecord) -> Option<(usize, Standing)> {
         let number = self.number(&copy.backend)?;
-        let place = self.all.get(number)?;
+        let location = self.all.get(number)?;
         let standing = match copy.state {
             CopyState::Corrupt | CopyState::Lost => Standing::Bad,
             CopyState::Released => Standing::Released,
-            CopyState::Claimed | CopyState::Verified if !place.holds_copies() || place.given_up => {
+            CopyState::Claimed | CopyState::Verified
+                if !location.holds_copies() || location.given_up =>
+            {
                 Standing::Uncounted
             }
-            CopyState::Claimed | CopyState::Verified if copy.at < place.trusted_since => {
+            CopyState::Claimed | CopyState::Verified if copy.at < location.trusted_since => {
                 Standing::Stale
             }
             CopyState::Claimed | CopyState::Verified => Standing::Good,
@@ -281,8 +289,8 @@ impl Locations {
     pub fn held(&self, copies: &[CopyRecord], kind: Domain) -> DomainSet {
         let mut held = DomainSet::default();
         for copy in copies {
-            if let Some((place, Standing::Good)) = self.standing(copy) {
-                held.insert(self.domain(place, kind));
+            if let Some((number, Standing::Good)) = self.standing(copy) {
+                held.insert(self.domain(number, kind));
             }
         }
         held
@@ -291,15 +299,16 @@ impl Locations {
     /// Counts the domains that hold the content or can accept `size` more bytes now.
     #[must_use]
     pub fn reachable(&self, held: &DomainSet, size: u64, policy: &Policy) -> usize {
-        self.with(held, policy, |place| place.id.is_local() || place.takes(size))
+        self.with(held, policy, |location| location.id.is_local() || location.takes(size))
     }
 
     /// Counts the domains that hold the content or could eventually. Unreachable backends count;
     /// read-only and draining ones do not.
     #[must_use]
     pub fn configured(&self, held: &DomainSet, policy: &Policy) -> usize {
-        self.with(held, policy, |place| {
-            place.id.is_local() || (place.state != BackendState::ReadOnly && !place.draining)
+        self.with(held, policy, |location| {
+            location.id.is_local()
+                || (location.state != BackendState::ReadOnly && !location.draining)
         })
     }
 
@@ -310,29 +319,30 @@ impl Locations {
         policy: &Policy,
         counts: impl Fn(&Candidate) -> bool,
     ) -> usize {
-        let mut all = held.clone();
-        for (number, place) in self.all.iter().enumerate() {
-            if place.holds_copies() && !policy.exclude.contains(&place.id) && counts(place) {
-                all.insert(self.domain(number, policy.distinct));
+        let mut domains = held.clone();
+        for (number, location) in self.all.iter().enumerate() {
+            if location.holds_copies() && !policy.exclude.contains(&location.id) && counts(location)
+            {
+                domains.insert(self.domain(number, policy.distinct));
             }
         }
-        all.len()
+        domains.len()
     }
 
     /// Counts replicas by state from `stats`, without reading any content record.
     #[must_use]
     pub fn count(&self, stats: &Stats) -> CopyCounts {
         let mut counts = CopyCounts::default();
-        for place in &self.all {
-            let (copies, _) = stats.backends.get(&place.id).copied().unwrap_or_default();
-            let (verified, claimed) = stats.trusted.get(&place.id).copied().unwrap_or_default();
-            if !place.holds_copies() || place.given_up {
+        for location in &self.all {
+            let (copies, _) = stats.backends.get(&location.id).copied().unwrap_or_default();
+            let (verified, claimed) = stats.trusted.get(&location.id).copied().unwrap_or_default();
+            if !location.holds_copies() || location.given_up {
                 counts.stale += copies;
                 continue;
             }
 
             counts.stale += copies.saturating_sub(verified + claimed);
-            if place.draining {
+            if location.draining {
                 counts.draining += verified + claimed;
             } else {
                 counts.verified += verified;
@@ -348,8 +358,8 @@ impl Locations {
     pub fn verified(&self, record: &ContentRecord, policy: &Policy) -> usize {
         let mut domains = DomainSet::default();
         for copy in record.copies.iter().filter(|copy| copy.state == CopyState::Verified) {
-            if let Some((place, Standing::Good)) = self.standing(copy) {
-                domains.insert(self.domain(place, policy.distinct));
+            if let Some((number, Standing::Good)) = self.standing(copy) {
+                domains.insert(self.domain(number, policy.distinct));
             }
         }
         domains.len()

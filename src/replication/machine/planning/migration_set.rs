@@ -16,7 +16,7 @@ pub struct Moves {
     /// is the first choice for the missing replicas of its contents.
     pairs: Vec<(BackendId, BackendId)>,
     /// Distinct `(source, destination)` routes. `window` maps each content to an index into it.
-    ways: Vec<(BackendId, BackendId)>,
+    routes: Vec<(BackendId, BackendId)>,
     window: HashMap<Cid, usize>,
 }
 
@@ -47,7 +47,7 @@ impl Moves {
     /// Returns the source and destination of a content in the window.
     #[must_use]
     pub fn of(&self, root: &Cid) -> Option<&(BackendId, BackendId)> {
-        self.ways.get(*self.window.get(root)?)
+        self.routes.get(*self.window.get(root)?)
     }
 
     /// Adds a content to the window. Returns false if the window is full.
@@ -56,12 +56,16 @@ impl Moves {
             return false;
         }
 
-        let known = self.ways.iter().position(|(a, b)| a == from && b == to);
-        let way = known.unwrap_or_else(|| {
-            self.ways.push((from.clone(), to.clone()));
-            self.ways.len() - 1
+        let known = self
+            .routes
+            .iter()
+            .position(|(source, destination)| source == from && destination == to);
+        let route = known.unwrap_or_else(|| {
+            self.routes.push((from.clone(), to.clone()));
+            self.routes.len() - 1
         });
-        self.window.insert(root, way);
+        self.window.insert(root, route);
+        debug_assert!(self.window.len() <= WINDOW, "the window exceeds its limit");
         true
     }
 
@@ -69,7 +73,7 @@ impl Moves {
     pub fn drop(&mut self, root: &Cid) {
         self.window.remove(root);
         if self.window.is_empty() {
-            self.ways.clear();
+            self.routes.clear();
         }
     }
 

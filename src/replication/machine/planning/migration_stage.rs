@@ -6,7 +6,7 @@
 use super::locations::{DomainSet, Standing};
 use super::planner::{Content, Moment, is_active, of_tier};
 use crate::replication::backend::status::BackendState;
-use crate::replication::policy::Strategy;
+use crate::replication::policy::{Strategy, TierRule};
 use crate::types::BackendId;
 
 /// Progress of one content's migration.
@@ -30,93 +30,98 @@ impl Content<'_> {
     /// Returns the stage of this content's migration from `from` to `to`.
     #[must_use]
     pub fn stage(&self, from: &BackendId, to: &BackendId, moment: &Moment<'_>) -> Stage {
-        let places = moment.places;
-        let (Some(from), Some(to)) = (places.number(from), places.number(to)) else {
+        let locations = moment.places;
+        let (Some(from), Some(to)) = (locations.number(from), locations.number(to)) else {
             return Stage::Stays("its place is not the volume's any more");
         };
-        if places.all[from].id.is_local() || places.all[to].id.is_local() || from == to {
+        if locations.all[from].id.is_local() || locations.all[to].id.is_local() || from == to {
             return Stage::Stays("the local store has its own copy");
         }
 
         let standing = |number: usize| {
-            let id = &places.all[number].id;
+            let id = &locations.all[number].id;
             let copy = self.record.copies.iter().find(|copy| copy.backend == *id)?;
-            places.standing(copy).map(|(_, standing)| standing)
+            locations.standing(copy).map(|(_, standing)| standing)
         };
 
-        let source = &places.all[from];
-        let sink = &places.all[to];
+        let source = &locations.all[from];
+        let destination = &locations.all[to];
         if standing(from) != Some(Standing::Good) || self.is_unwanted(source, moment) {
             return Stage::Done;
         }
-        if places.complete.contains(&from) {
+        if locations.complete.contains(&from) {
             return Stage::Stays("the source backend has complete=1");
         }
 
         let weightless = self.policy.strategy == Strategy::Custom
-            && self.policy.weights.get(&sink.id).is_some_and(|weight| *weight == 0);
-        if weightless || !sink.durable || self.is_unwanted(sink, moment) {
+            && self.policy.weights.get(&destination.id).is_some_and(|weight| *weight == 0);
+        if weightless || !destination.durable || self.is_unwanted(destination, moment) {
             return Stage::Stays("its policy wants no copy there");
         }
 
         // The good replicas that remain, plus the new one.
-        let mut after: Vec<usize> = vec![to];
+        let mut remaining: Vec<usize> = vec![to];
         for copy in &self.record.copies {
-            if let Some((number, Standing::Good)) = places.standing(copy)
+            if let Some((number, Standing::Good)) = locations.standing(copy)
                 && number != from
                 && number != to
-                && !self.is_unwanted(&places.all[number], moment)
+                && !self.is_unwanted(&locations.all[number], moment)
             {
-                after.push(number);
+                remaining.push(number);
             }
         }
 
-        if let Err(why) = self.suffices(&after, source.settings.tier.as_deref(), moment) {
-            return Stage::Stays(why);
+        if let Err(reason) = self.suffices(&remaining, source.settings.tier.as_deref(), moment) {
+            return Stage::Stays(reason);
         }
         if standing(to) == Some(Standing::Good) {
             return Stage::Leave;
         }
 
-        match sink.state {
+        match destination.state {
             BackendState::Down => Stage::Waits("the place it goes to is down"),
             BackendState::ReadOnly => Stage::Waits("the place it goes to is read-only"),
             BackendState::Full => Stage::Waits("the place it goes to is full"),
-            _ if sink.paused => Stage::Waits("the place it goes to is paused"),
-            _ if sink.stopped => Stage::Waits("the place it goes to is above its stop threshold"),
-            _ if !sink.takes(self.record.stored_bytes()) => {
+            _ if destination.paused => Stage::Waits("the place it goes to is paused"),
+            _ if destination.stopped => {
+                Stage::Waits("the place it goes to is above its stop threshold")
+            }
+            _ if !destination.takes(self.record.stored_bytes()) => {
                 Stage::Waits("the place it goes to has too little space")
             }
             _ => Stage::Send,
         }
     }
 
-    /// Checks that the replicas in `after` satisfy the policy.
+    /// Checks that the replicas in `remaining` satisfy the policy.
     fn suffices(
         &self,
-        after: &[usize],
+        remaining: &[usize],
         tier: Option<&str>,
         moment: &Moment<'_>,
     ) -> Result<(), &'static str> {
-        let places = moment.places;
+        let locations = moment.places;
         let policy = self.policy;
-        let apart = |numbers: &mut dyn Iterator<Item = usize>| {
+        let count_domains = |numbers: &mut dyn Iterator<Item = usize>| {
             let mut domains = DomainSet::default();
             for number in numbers {
-                domains.insert(places.domain(number, policy.distinct));
+                domains.insert(locations.domain(number, policy.distinct));
             }
             domains.len()
         };
-        if apart(&mut after.iter().copied()) < usize::from(policy.target) {
+        if count_domains(&mut remaining.iter().copied()) < usize::from(policy.target) {
             return Err("without both it would have fewer copies than its target");
         }
 
-        let active = |rule: &&crate::replication::policy::TierRule| {
+        let active = |rule: &&TierRule| {
             tier == Some(rule.tier.as_str()) && is_active(rule, self.record, moment.now)
         };
         for rule in policy.tiers.iter().filter(active) {
-            let of_it = after.iter().copied().filter(|n| of_tier(&places.all[*n], &rule.tier));
-            if apart(&mut of_it.into_iter()) < usize::from(rule.copies) {
+            let mut in_tier = remaining
+                .iter()
+                .copied()
+                .filter(|number| of_tier(&locations.all[*number], &rule.tier));
+            if count_domains(&mut in_tier) < usize::from(rule.copies) {
                 return Err("its tier would have too few copies");
             }
         }

@@ -30,9 +30,10 @@ pub fn apply(
     root: &Cid,
     record: &mut ContentRecord,
     policy: &Policy,
-    (id, outcome): (&BackendId, &Outcome),
+    result: (&BackendId, &Outcome),
     moment: &Moment<'_>,
 ) -> bool {
+    let (id, outcome) = result;
     let (state, method) = match outcome {
         Outcome::Failed(_) => return false,
         Outcome::Stored(state, method) => (*state, *method),
@@ -53,13 +54,13 @@ pub fn apply(
     let before = record.copies.iter().find(|copy| copy.backend == *id).map(|copy| copy.state);
 
     // A check result must not resurrect a replica that was dropped in the meantime.
-    let verdict = matches!(outcome, Outcome::Verified(_) | Outcome::Bad(_));
-    if verdict && matches!(before, None | Some(CopyState::Released)) {
+    let is_check = matches!(outcome, Outcome::Verified(_) | Outcome::Bad(_));
+    if is_check && matches!(before, None | Some(CopyState::Released)) {
         return false;
     }
 
     // Keep verification times ordered even if the clock was set back.
-    let trusted = moment.places.get(id).map_or(moment.now, |place| place.trusted_since);
+    let trusted = moment.places.get(id).map_or(moment.now, |location| location.trusted_since);
     let at = moment.now.max(trusted);
     record.copies.retain(|copy| copy.backend != *id);
     record.copies.push(CopyRecord { backend: id.clone(), state, at, method });

@@ -94,25 +94,25 @@ fn rendezvous(root: Hash, id: &BackendId, weight: u64) -> f64 {
 
 /// Returns the free space in tenths of the capacity. The coarse scale keeps placement from changing
 /// with every block written.
-fn tenths(place: &Candidate) -> u64 {
-    place.space.map_or(10, |(capacity, free)| {
+fn free_tenths(location: &Candidate) -> u64 {
+    location.space.map_or(10, |(capacity, free)| {
         free.saturating_mul(10).checked_div(capacity).unwrap_or(0).clamp(1, 10)
     })
 }
 
 /// Returns the transfer time for `bytes` on a log2 scale in units of 250 µs, so that small
 /// differences are ignored.
-fn slowness(place: &Candidate, bytes: u64) -> u64 {
-    let moving = place.mebibyte.as_micros().saturating_mul(bytes.into()) >> 20;
-    let took = place.latency.as_micros().saturating_add(moving);
+fn slowness(location: &Candidate, bytes: u64) -> u64 {
+    let transfer = location.mebibyte.as_micros().saturating_mul(bytes.into()) >> 20;
+    let took = location.latency.as_micros().saturating_add(transfer);
     let quarters = u64::try_from(took / 250).unwrap_or(u64::MAX);
     u64::from(u64::BITS - quarters.leading_zeros())
 }
 
 /// Estimates the monthly cost per GB, assuming that a tenth of the data is read back. The request
 /// count is that for contents of `bytes` bytes.
-fn cost(place: &Candidate, bytes: u64) -> u64 {
-    let price = &place.settings.price;
+fn cost(location: &Candidate, bytes: u64) -> u64 {
+    let price = &location.settings.price;
     let requests = price.request.0.saturating_mul(1_000_000_000 / bytes.max(1 << 10));
     price.gb_month.0.saturating_add(price.gb_out.0 / 10).saturating_add(requests / 12)
 }
@@ -140,30 +140,73 @@ impl<'r> Ranking<'r> {
 
     /// Returns the rank of a location under the policy's strategy.
     #[must_use]
-    pub fn of(&self, place: &Candidate) -> Rank {
+    pub fn of(&self, location: &Candidate) -> Rank {
         let bytes = self.bytes;
         let policy = self.policy;
-        let spread = |weight| rendezvous(self.hash, &place.id, weight);
+        let spread = |weight| rendezvous(self.hash, &location.id, weight);
         match policy.strategy {
-            Strategy::Balanced => Rank(0, spread(tenths(place))),
-            Strategy::Cost => Rank(cost(place, bytes), spread(10)),
-            Strategy::Priority => Rank(place.settings.priority.into(), spread(10)),
+            Strategy::Balanced => Rank(0, spread(free_tenths(location))),
+            Strategy::Cost => Rank(cost(location, bytes), spread(10)),
+            Strategy::Priority => Rank(location.settings.priority.into(), spread(10)),
             Strategy::Size if bytes >= LARGE => {
-                let free = place.space.map_or(0, |(_, free)| free);
+                let free = location.space.map_or(0, |(_, free)| free);
                 // Rank by log2 of the free space; hashing spreads the ties.
                 Rank(u64::from(free.leading_zeros()), spread(10))
             }
-            Strategy::Performance | Strategy::Size => Rank(slowness(place, bytes), spread(10)),
+            Strategy::Performance | Strategy::Size => Rank(slowness(location, bytes), spread(10)),
             Strategy::Custom => {
-                let weight = policy.weights.get(&place.id).copied().unwrap_or(1);
+                let weight = policy.weights.get(&location.id).copied().unwrap_or(1);
                 Rank(0, spread(weight.into()))
             }
         }
     }
 }
 
-/// Sort criteria that take precedence over the rank; lower is better.
-type First = ([bool; 2], u64, [bool; 4]);
+/// The sort criteria that take precedence over the rank, the most important first. Lower is better.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Preference {
+    has_no_damaged_copy: bool,
+    is_no_successor: bool,
+    /// Zero unless costs exceed the ceiling. Above it, price outweighs the drawbacks.
+    price: u64,
+    /// It is a migration source, is not preferred, is in none of the tiers, and has recent errors.
+    drawbacks: [bool; 4],
+}
+
+fn is_in_tier(location: &Candidate, tier: &str) -> bool {
+    location.settings.tier.as_deref() == Some(tier)
+}
+
+/// Returns the indices of the backends, in the order of precedence that [`choose`] describes.
+fn best_first(wanted: &Wanted<'_>, damaged: &[usize], locations: &Locations) -> Vec<usize> {
+    let policy = wanted.policy;
+    let ranking = Ranking::new(wanted.root, wanted.bytes, policy);
+    let mut ranked = Vec::new();
+    for (number, backend) in locations.all.iter().enumerate() {
+        if backend.id.is_local() {
+            continue;
+        }
+
+        let is_listed = policy.tiers.iter().any(|rule| is_in_tier(backend, &rule.tier));
+        let preference = Preference {
+            has_no_damaged_copy: !damaged.contains(&number),
+            is_no_successor: wanted.successor != Some(number),
+            price: if locations.thrifty { cost(backend, wanted.bytes) } else { 0 },
+            drawbacks: [
+                locations.moves.is_retiring(&backend.id),
+                !policy.prefer.contains(&backend.id),
+                !policy.tiers.is_empty() && !is_listed,
+                backend.state != BackendState::Up,
+            ],
+        };
+        ranked.push((number, preference, ranking.of(backend), &backend.id));
+    }
+
+    ranked.sort_by(|(_, a_preference, a_rank, a_id), (_, b_preference, b_rank, b_id)| {
+        a_preference.cmp(b_preference).then(a_rank.order(b_rank)).then(a_id.cmp(b_id))
+    });
+    ranked.into_iter().map(|(number, ..)| number).collect()
+}
 
 /// Selects the backends that should get a replica now. `covered` holds the domains that have one or
 /// are about to. In order of precedence, it prefers:
@@ -181,70 +224,44 @@ pub fn choose(
     wanted: &Wanted<'_>,
     covered: &DomainSet,
     damaged: &[usize],
-    places: &Locations,
+    locations: &Locations,
 ) -> Choice {
     let policy = wanted.policy;
-    let in_tier =
-        |place: &Candidate, tier: &str| place.settings.tier.as_deref().is_some_and(|t| t == tier);
-    let ranking = Ranking::new(wanted.root, wanted.bytes, policy);
-    let mut ordered: Vec<(usize, &Candidate, First, Rank)> = places
-        .all
-        .iter()
-        .enumerate()
-        .filter(|(_, place)| !place.id.is_local())
-        .map(|(number, place)| {
-            let listed = policy.tiers.iter().any(|rule| in_tier(place, &rule.tier));
-            let own = [!damaged.contains(&number), wanted.successor != Some(number)];
-
-            // Above the cost ceiling, price overrides mere preferences.
-            let price = if places.thrifty { cost(place, wanted.bytes) } else { 0 };
-            let wished = [
-                places.moves.is_retiring(&place.id),
-                !policy.prefer.contains(&place.id),
-                !policy.tiers.is_empty() && !listed,
-                place.state != BackendState::Up,
-            ];
-            let first = (own, price, wished);
-            (number, place, first, ranking.of(place))
-        })
-        .collect();
-
-    ordered.sort_by(|(_, a, a_first, a_rank), (_, b, b_first, b_rank)| {
-        a_first.cmp(b_first).then(a_rank.order(b_rank)).then(a.id.cmp(&b.id))
-    });
-
     let mut covered = covered.clone();
     let mut choice = Choice::default();
-    for (number, place, ..) in ordered {
+    for number in best_first(wanted, damaged, locations) {
+        let location = &locations.all[number];
         let weightless = policy.strategy == Strategy::Custom
-            && policy.weights.get(&place.id).is_some_and(|weight| *weight == 0);
-        let why_not = match place.state {
-            _ if policy.exclude.contains(&place.id) => Some("excluded by the policy"),
+            && policy.weights.get(&location.id).is_some_and(|weight| *weight == 0);
+        let obstacle = match location.state {
+            _ if policy.exclude.contains(&location.id) => Some("excluded by the policy"),
             _ if weightless => Some("its weight is 0"),
-            _ if place.draining => Some("it is being drained"),
-            _ if place.paused => Some("paused"),
+            _ if location.draining => Some("it is being drained"),
+            _ if location.paused => Some("paused"),
             BackendState::Down => Some("down"),
             BackendState::ReadOnly => Some("read-only"),
             BackendState::Full => Some("full"),
-            _ if !place.durable => Some("not durable"),
-            _ if !place.available => Some("not open"),
-            _ if place.stopped => Some("above its stop threshold (stop=)"),
-            _ if place.space.is_some_and(|(_, free)| free < wanted.bytes) => {
+            _ if !location.durable => Some("not durable"),
+            _ if !location.available => Some("not open"),
+            _ if location.stopped => Some("above its stop threshold (stop=)"),
+            _ if location.space.is_some_and(|(_, free)| free < wanted.bytes) => {
                 Some("too little space")
             }
-            _ if wanted.tier.is_some_and(|tier| !in_tier(place, tier)) => Some("in another tier"),
+            _ if wanted.tier.is_some_and(|tier| !is_in_tier(location, tier)) => {
+                Some("in another tier")
+            }
             _ if wanted.untimely.contains(&number) => {
                 Some("its tier does not hold files of this age")
             }
-            _ if covered.contains(places.domain(number, policy.distinct)) => Some(DOMAIN_TAKEN),
+            _ if covered.contains(locations.domain(number, policy.distinct)) => Some(DOMAIN_TAKEN),
             _ if covered.len() >= wanted.copies => Some(NOT_NEEDED),
             _ => None,
         };
 
-        if let Some(reason) = why_not {
+        if let Some(reason) = obstacle {
             choice.passed_over.push((number, reason));
         } else {
-            covered.insert(places.domain(number, policy.distinct));
+            covered.insert(locations.domain(number, policy.distinct));
             choice.selected.push(number);
         }
     }
@@ -258,24 +275,28 @@ pub fn choose(
 pub fn certain<'p>(
     policy: &Policy,
     bytes: u64,
-    places: &'p Locations,
+    locations: &'p Locations,
 ) -> Option<Vec<&'p Candidate>> {
     let mut covered = DomainSet::default();
-    if let Some(local) = places.local_replica() {
-        covered.insert(places.domain(local, policy.distinct));
+    if let Some(local) = locations.local_replica() {
+        covered.insert(locations.domain(local, policy.distinct));
     }
 
     let root = &Cid::default();
     let copies = usize::from(policy.target);
     let wanted =
         Wanted { root, bytes: 0, policy, copies, tier: None, successor: None, untimely: &[] };
-    let Choice { selected, passed_over } = choose(&wanted, &covered, &[], places);
-    let is_rival = |(number, why): &(usize, &str)| {
-        let beside_local = covered.contains(places.domain(*number, policy.distinct));
-        *why == NOT_NEEDED || (*why == DOMAIN_TAKEN && !beside_local)
-    };
+    let Choice { selected, passed_over } = choose(&wanted, &covered, &[], locations);
 
-    let chosen = selected.into_iter().map(|number| &places.all[number]);
-    (policy.tiers.is_empty() && !passed_over.iter().any(is_rival))
-        .then(|| chosen.filter(|place| place.takes(bytes)).collect())
+    // A rival is a backend that might have been chosen for another CID.
+    let is_rival = |(number, reason): &(usize, &str)| {
+        let beside_local = covered.contains(locations.domain(*number, policy.distinct));
+        *reason == NOT_NEEDED || (*reason == DOMAIN_TAKEN && !beside_local)
+    };
+    if !policy.tiers.is_empty() || passed_over.iter().any(is_rival) {
+        return None;
+    }
+
+    let chosen = selected.into_iter().map(|number| &locations.all[number]);
+    Some(chosen.filter(|location| location.takes(bytes)).collect())
 }

@@ -3,6 +3,10 @@
 //! Write-through, healing, draining, trimming and tiering all follow from this one comparison,
 //! which performs no I/O. No replica is released while an attainable one is missing, and a release
 //! requires enough *verified* replicas elsewhere.
+//!
+//! This file classifies a content's replicas and plans the missing ones, with `extra` for those that
+//! add no failure domain. `releases` decides which replicas may go, and `eviction` when a cache may
+//! drop its blocks.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -10,7 +14,7 @@ use std::time::Duration;
 use super::job::{Job, Plan};
 use super::locations::{Candidate, DomainSet, Locations, Standing};
 use super::migration_stage::Stage;
-use super::placement::{Choice, Ranking, Wanted, choose, judge};
+use super::placement::{Choice, Wanted, choose, judge};
 use crate::backends::Scrub;
 use crate::metadata::{ContentRecord, CopyRecord, CopyState, PinState};
 use crate::replication::backend::status::BackendState;
@@ -18,8 +22,9 @@ use crate::replication::machine::time::{apart, since};
 use crate::replication::policy::{Level, Policy, TierClock, TierRule};
 use crate::types::{BackendId, Cid, Timestamp};
 
-mod downloads;
+mod eviction;
 mod extra;
+mod releases;
 
 /// The planner's view of one content.
 #[derive(Debug, Clone, Copy)]
@@ -93,35 +98,37 @@ pub fn is_aged(copy: &CopyRecord, age: Duration, now: Timestamp) -> bool {
     !copy.backend.is_local() && apart(copy.at, now) > age
 }
 
-pub(crate) fn of_tier(place: &Candidate, tier: &str) -> bool {
-    place.settings.tier.as_deref().is_some_and(|of_place| of_place == tier)
+pub(crate) fn of_tier(location: &Candidate, tier: &str) -> bool {
+    location.settings.tier.as_deref().is_some_and(|own| own == tier)
 }
 
 impl<'c> Content<'c> {
-    /// Returns whether `place` should keep no replica of this content.
-    pub(crate) fn is_unwanted(&self, place: &Candidate, moment: &Moment<'_>) -> bool {
-        if place.id.is_local() {
+    /// Returns whether `location` should keep no replica of this content.
+    pub(crate) fn is_unwanted(&self, location: &Candidate, moment: &Moment<'_>) -> bool {
+        if location.id.is_local() {
             return false;
         }
 
-        let untimely = self.is_outside_tier_age(place, moment.now)
-            && !moment
+        let is_complete = || {
+            moment
                 .places
-                .number(&place.id)
-                .is_some_and(|n| moment.places.complete.contains(&n));
-        let is_draining = place.draining && !moment.places.voters.contains(&place.id);
-        is_draining || untimely || self.policy.exclude.contains(&place.id)
+                .number(&location.id)
+                .is_some_and(|number| moment.places.complete.contains(&number))
+        };
+        let untimely = self.is_outside_tier_age(location, moment.now) && !is_complete();
+        let is_draining = location.draining && !moment.places.voters.contains(&location.id);
+        is_draining || untimely || self.policy.exclude.contains(&location.id)
     }
 
-    /// Returns whether `place` is in a tier that should hold no replica at this content's age.
-    pub(crate) fn is_outside_tier_age(&self, place: &Candidate, now: Timestamp) -> bool {
-        let mut rules = self.policy.tiers.iter().filter(|rule| of_tier(place, &rule.tier));
+    /// Returns whether `location` is in a tier that should hold no replica at this content's age.
+    pub(crate) fn is_outside_tier_age(&self, location: &Candidate, now: Timestamp) -> bool {
+        let mut rules = self.policy.tiers.iter().filter(|rule| of_tier(location, &rule.tier));
         rules.clone().next().is_some() && !rules.any(|rule| is_active(rule, self.record, now))
     }
 
-    fn sorted(&self, moment: &Moment<'_>) -> ClassifiedCopies<'c> {
-        let places = moment.places;
-        let mut sorted = ClassifiedCopies {
+    fn classify(&self, moment: &Moment<'_>) -> ClassifiedCopies<'c> {
+        let locations = moment.places;
+        let mut classified = ClassifiedCopies {
             held: DomainSet::default(),
             kept: Vec::with_capacity(self.record.copies.len()),
             kept_domains: DomainSet::default(),
@@ -130,282 +137,63 @@ impl<'c> Content<'c> {
             damaged: Vec::new(),
         };
 
-        let moved = match self.way(moment) {
+        let moved = match self.migration(moment) {
             Some((from, _, Stage::Leave)) => Some(from),
             _ => None,
         };
         for copy in &self.record.copies {
-            let Some((number, standing)) = places.standing(copy) else { continue };
+            let Some((number, standing)) = locations.standing(copy) else { continue };
             match standing {
                 Standing::Good => {
-                    let domain = places.domain(number, self.policy.distinct);
-                    sorted.held.insert(domain);
-                    if (moved == Some(number) || self.is_unwanted(&places.all[number], moment))
-                        && !places.voters.contains(&copy.backend)
+                    let domain = locations.domain(number, self.policy.distinct);
+                    classified.held.insert(domain);
+                    if (moved == Some(number) || self.is_unwanted(&locations.all[number], moment))
+                        && !locations.voters.contains(&copy.backend)
                     {
-                        sorted.leaving.push(number);
+                        classified.leaving.push(number);
                     } else {
-                        sorted.kept.push((number, copy));
-                        sorted.kept_domains.insert(domain);
+                        classified.kept.push((number, copy));
+                        classified.kept_domains.insert(domain);
                     }
                 }
-                Standing::Stale => sorted.stale.push(number),
-                Standing::Bad => sorted.damaged.push(number),
+                Standing::Stale => classified.stale.push(number),
+                Standing::Bad => classified.damaged.push(number),
                 Standing::Uncounted | Standing::Released => {}
             }
         }
 
-        sorted
+        classified
     }
 
     /// Returns the source, destination and stage of this content's migration, if any.
-    fn way(&self, moment: &Moment<'_>) -> Option<(usize, usize, Stage)> {
-        let places = moment.places;
-        let (from, to) = places.moves.of(self.root)?;
+    fn migration(&self, moment: &Moment<'_>) -> Option<(usize, usize, Stage)> {
+        let locations = moment.places;
+        let (from, to) = locations.moves.of(self.root)?;
         let stage = self.stage(from, to, moment);
-        Some((places.number(from)?, places.number(to)?, stage))
-    }
-
-    /// Returns how many distinct verified replicas must remain after a release: the target, or the
-    /// number of domains held if that is lower. Draining the last backend thus waits for a
-    /// replacement, while a duplicate within a domain can be released however few domains exist.
-    fn required_verified(&self, sorted: &ClassifiedCopies<'_>) -> usize {
-        usize::from(self.policy.target).min(sorted.held.len())
+        Some((locations.number(from)?, locations.number(to)?, stage))
     }
 
     /// Returns whether `copy` is readable and verified recently enough to justify a release.
-    fn is_fresh_verification(copy: &CopyRecord, place: &Candidate, moment: &Moment<'_>) -> bool {
-        let fresh = place.id.is_local() || apart(copy.at, moment.now) <= moment.proof_age;
-        copy.is_proven() && fresh && place.readable
+    fn is_fresh_verification(copy: &CopyRecord, location: &Candidate, moment: &Moment<'_>) -> bool {
+        let fresh = location.id.is_local() || apart(copy.at, moment.now) <= moment.proof_age;
+        copy.is_proven() && fresh && location.readable
     }
 
-    /// Returns the domains with a fresh verification, ignoring the locations in `gone`.
-    fn proven(
+    /// Returns the domains with a fresh verification, ignoring the locations in `ignored`.
+    fn verified_domains(
         &self,
-        sorted: &ClassifiedCopies<'_>,
-        gone: &[usize],
+        classified: &ClassifiedCopies<'_>,
+        ignored: &[usize],
         moment: &Moment<'_>,
     ) -> DomainSet {
-        let mut proven = DomainSet::default();
-        for (number, copy) in &sorted.kept {
-            let place = &moment.places.all[*number];
-            if !gone.contains(number) && Self::is_fresh_verification(copy, place, moment) {
-                proven.insert(moment.places.domain(*number, self.policy.distinct));
+        let mut domains = DomainSet::default();
+        for (number, copy) in &classified.kept {
+            let location = &moment.places.all[*number];
+            if !ignored.contains(number) && Self::is_fresh_verification(copy, location, moment) {
+                domains.insert(moment.places.domain(*number, self.policy.distinct));
             }
         }
-        proven
-    }
-
-    /// Returns whether an active tier rule needs the replica at `place` and has none to spare.
-    fn is_asked_for(
-        &self,
-        place: &Candidate,
-        sorted: &ClassifiedCopies<'_>,
-        moment: &Moment<'_>,
-    ) -> bool {
-        let places = moment.places;
-        self.policy.tiers.iter().any(|rule| {
-            let held = sorted.kept.iter().filter(|(n, _)| of_tier(&places.all[*n], &rule.tier));
-            of_tier(place, &rule.tier)
-                && is_active(rule, self.record, moment.now)
-                && held.count() <= usize::from(rule.copies)
-        })
-    }
-
-    /// Returns the locations of the surplus replicas, worst placed first.
-    fn surplus(&self, sorted: &ClassifiedCopies<'_>, moment: &Moment<'_>) -> Vec<usize> {
-        let places = moment.places;
-        let mut surplus = sorted.leaving.clone();
-        let max = usize::from(self.policy.max);
-        // A bad replica that will not be repaired only clutters the listings.
-        surplus.extend(sorted.damaged.iter().filter(|number| {
-            let place = &places.all[**number];
-            let full = sorted.kept.len() >= max;
-            let double =
-                sorted.kept_domains.contains(places.domain(**number, self.policy.distinct));
-            !place.id.is_local() && place.readable && !place.paused && (full || double)
-        }));
-
-        let mut excess = sorted.kept.len().saturating_sub(max);
-        if excess == 0 {
-            return surplus;
-        }
-
-        let bytes = self.record.stored_bytes();
-        let ranking = Ranking::new(self.root, bytes, self.policy);
-        let mut ordered: Vec<_> = sorted
-            .kept
-            .iter()
-            .map(|(number, _)| (*number, &places.all[*number]))
-            // Releasing a replica that cannot be deleted gains nothing.
-            .filter(|(_, place)| !place.id.is_local() && place.state != BackendState::ReadOnly)
-            .filter(|(number, _)| !places.complete.contains(number))
-            .map(|(number, place)| {
-                let listed = self.policy.tiers.iter().any(|rule| of_tier(place, &rule.tier));
-                let best = (
-                    // Otherwise the tier rule would recreate it.
-                    self.is_asked_for(place, sorted, moment),
-                    self.policy.prefer.contains(&place.id),
-                    listed,
-                    place.state == BackendState::Up,
-                );
-                (number, best, ranking.of(place), &place.id)
-            })
-            .collect();
-        ordered.sort_by(|a, b| a.1.cmp(&b.1).then(b.2.order(&a.2)).then(b.3.cmp(a.3)));
-
-        // A second replica in the same domain adds no redundancy, so release it first.
-        let domain = |number| places.domain(number, self.policy.distinct);
-        let mut seen = DomainSet::default();
-        for (number, _) in &sorted.kept {
-            if places.all[*number].id.is_local() {
-                seen.insert(domain(*number));
-            }
-        }
-
-        let doubles: Vec<usize> = ordered
-            .iter()
-            .rev()
-            .filter(|(number, ..)| !seen.insert(domain(*number)))
-            .map(|(number, ..)| *number)
-            .collect();
-
-        let order = doubles.iter().rev().copied();
-        let order = order.chain(ordered.iter().map(|(n, ..)| *n).filter(|n| !doubles.contains(n)));
-        for number in order {
-            if excess == 0 {
-                break;
-            }
-            excess -= 1;
-            surplus.push(number);
-        }
-        surplus
-    }
-
-    /// Returns whether the replica at `place` may be released, given that the locations in
-    /// `confirmed` just confirmed their replicas.
-    #[must_use]
-    pub fn may_release(
-        &self,
-        place: &BackendId,
-        confirmed: &[BackendId],
-        moment: &Moment<'_>,
-    ) -> bool {
-        let Verdict { plan: Plan::Act(jobs), .. } = plan(self, moment) else { return false };
-        if !jobs.contains(&(place.clone(), Job::Release)) {
-            return false;
-        }
-
-        let sorted = self.sorted(moment);
-        let gone: Vec<usize> = (0..moment.places.all.len())
-            .filter(|n| {
-                let id = &moment.places.all[*n].id;
-                !confirmed.contains(id) || jobs.contains(&(id.clone(), Job::Release))
-            })
-            .collect();
-        self.proven(&sorted, &gone, moment).len() >= self.required_verified(&sorted)
-    }
-
-    /// Returns whether the blocks of a released replica may be deleted, given that the locations in
-    /// `confirmed` just confirmed their replicas.
-    ///
-    /// Other replicas may have been damaged since the release, and these blocks could repair them.
-    /// Deletion therefore requires that no replica is missing and as many are verified as for the
-    /// release.
-    #[must_use]
-    pub fn may_collect(
-        &self,
-        place: &BackendId,
-        confirmed: &[BackendId],
-        moment: &Moment<'_>,
-    ) -> bool {
-        let complete = match plan(self, moment).plan {
-            Plan::Satisfied => true,
-            Plan::Act(jobs) => jobs.iter().all(|(_, job)| *job == Job::Release),
-            Plan::Stuck(_) => false,
-        };
-
-        let sorted = self.sorted(moment);
-        let held = |number: &usize| moment.places.all.get(*number);
-        let gone: Vec<usize> = (0..moment.places.all.len())
-            .filter(|n| held(n).is_some_and(|at| at.id == *place || !confirmed.contains(&at.id)))
-            .collect();
-        let required_verified = self.required_verified(&sorted).max(1);
-        complete && self.proven(&sorted, &gone, moment).len() >= required_verified
-    }
-
-    /// Returns how many distinct verified remote replicas eviction requires: the target or the
-    /// number that exist, whichever is lower, but at least the policy's minimum. A replica on an
-    /// unplugged disk cannot be verified, so it neither allows nor prevents an eviction.
-    fn required_remote(&self, sorted: &ClassifiedCopies<'_>, places: &Locations) -> usize {
-        let mut attached = DomainSet::default();
-        for (number, _) in sorted.kept.iter().filter(|(n, _)| !places.unplugged.contains(n)) {
-            attached.insert(places.domain(*number, self.policy.distinct));
-        }
-        let wanted = usize::from(self.policy.target).min(attached.len());
-        wanted.max(usize::from(self.policy.min)).max(1)
-    }
-
-    /// Returns whether this content may be evicted from the local cache, given that the locations
-    /// in `confirmed` just confirmed their replicas. Pass `None` to check beforehand, assuming that
-    /// all will confirm.
-    #[must_use]
-    pub fn may_evict(&self, confirmed: Option<&[BackendId]>, moment: &Moment<'_>) -> bool {
-        let sorted = self.sorted(moment);
-        let silent = |number: &usize| {
-            let id = &moment.places.all[*number].id;
-            confirmed.is_some_and(|confirmed| !confirmed.contains(id))
-        };
-        let gone: Vec<usize> = (0..moment.places.all.len()).filter(silent).collect();
-        let proven = self.proven(&sorted, &gone, moment).len();
-        moment.places.is_local_cache() && proven >= self.required_remote(&sorted, moment.places)
-    }
-
-    /// Returns the reason why this content cannot be evicted, if any.
-    #[must_use]
-    pub fn dirty(&self, moment: &Moment<'_>) -> Option<Dirty> {
-        if self.may_evict(None, moment) {
-            return None;
-        }
-        let sorted = self.sorted(moment);
-        let short = sorted.kept_domains.len() < usize::from(self.policy.min).max(1);
-        Some(if short { Dirty::Copies } else { Dirty::Proof })
-    }
-
-    /// Returns the fewest backends to verify so that this content can be evicted, lowest latency
-    /// first.
-    #[must_use]
-    pub fn proofs_to_evict(&self, moment: &Moment<'_>) -> Vec<BackendId> {
-        let sorted = self.sorted(moment);
-        let must = self.required_remote(&sorted, moment.places);
-        let mut covered = self.proven(&sorted, &[], moment);
-        let mut kept: Vec<_> =
-            sorted.kept.iter().map(|(n, copy)| (*n, &moment.places.all[*n], copy)).collect();
-        kept.retain(|(_, place, copy)| {
-            place.readable && !Self::is_fresh_verification(copy, place, moment)
-        });
-        kept.sort_by(|(_, a, _), (_, b, _)| a.latency.cmp(&b.latency).then(a.id.cmp(&b.id)));
-
-        let mut checks = Vec::new();
-        for (number, place, _) in kept {
-            let domain = moment.places.domain(number, self.policy.distinct);
-            if covered.len() < must && covered.insert(domain) {
-                checks.push(place.id.clone());
-            }
-        }
-        checks
-    }
-
-    /// Returns the readable locations whose replicas are kept but lack a fresh verification.
-    #[must_use]
-    pub fn unproven(&self, moment: &Moment<'_>) -> Vec<BackendId> {
-        let sorted = self.sorted(moment);
-        let kept = sorted.kept.iter().map(|(number, copy)| (&moment.places.all[*number], copy));
-        kept.filter(|(place, copy)| {
-            place.readable && !Self::is_fresh_verification(copy, place, moment)
-        })
-        .map(|(place, _)| place.id.clone())
-        .collect()
+        domains
     }
 
     /// Returns the readable backends whose good replica was last checked more than `age` ago. These
@@ -423,18 +211,6 @@ impl<'c> Content<'c> {
             .map(|copy| copy.backend.clone())
             .collect()
     }
-
-    /// Returns the locations whose fresh verification can justify releasing another replica.
-    #[must_use]
-    pub fn witnesses(&self, moment: &Moment<'_>) -> Vec<BackendId> {
-        let sorted = self.sorted(moment);
-        let surplus = self.surplus(&sorted, moment);
-        let kept = sorted.kept.iter().filter(|(number, _)| !surplus.contains(number));
-        kept.map(|(number, copy)| (&moment.places.all[*number], copy))
-            .filter(|(place, copy)| Self::is_fresh_verification(copy, place, moment))
-            .map(|(place, _)| place.id.clone())
-            .collect()
-    }
 }
 
 /// Returns the replication state and the plan for one content.
@@ -442,34 +218,34 @@ impl<'c> Content<'c> {
 pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
     let policy = content.policy;
     let record = content.record;
-    let sorted = content.sorted(moment);
-    let copies = sorted.held.len();
+    let classified = content.classify(moment);
+    let copies = classified.held.len();
     let pin = judge(policy.min, policy.target, policy.max, copies);
-    let mut work = PlanBuilder::begin(content, moment, &sorted);
-    work.fetch_local();
-    work.reverify();
-    work.migrate();
-    work.fill_complete();
+    let mut builder = PlanBuilder::begin(content, moment, &classified);
+    builder.fetch_local();
+    builder.reverify();
+    builder.migrate();
+    builder.fill_complete();
 
-    if work.fill_tiers() {
-        work.fill();
-        work.repair();
-        work.fill_beside_local();
+    if builder.fill_tiers() {
+        builder.fill();
+        builder.repair();
+        builder.fill_beside_local();
     }
 
-    let jobs = std::mem::take(&mut work.jobs);
+    let jobs = std::mem::take(&mut builder.jobs);
     let plan = if !jobs.is_empty() {
         Plan::Act(jobs)
-    } else if let Some(reason) = work.missing() {
+    } else if let Some(reason) = builder.missing() {
         // Do not wait for a replica that the policy's own `max` makes impossible.
-        match plan_releases(content, moment, &sorted) {
-            act @ Plan::Act(_) if record.refs > 0 && work.is_blocked_by_max() => act,
+        match content.plan_releases(&classified, moment) {
+            act @ Plan::Act(_) if record.refs > 0 && builder.is_blocked_by_max() => act,
             _ => Plan::Stuck(reason),
         }
     } else if record.refs == 0 {
         Plan::Satisfied
     } else {
-        plan_releases(content, moment, &sorted)
+        content.plan_releases(&classified, moment)
     };
     Verdict { pin, copies, plan }
 }
@@ -477,17 +253,17 @@ pub fn plan(content: &Content<'_>, moment: &Moment<'_>) -> Verdict {
 /// Returns the reason why each backend gets no replica, for a content with no pending jobs.
 #[must_use]
 pub fn passed_over(content: &Content<'_>, moment: &Moment<'_>) -> Vec<(usize, &'static str)> {
-    let sorted = content.sorted(moment);
-    let work = PlanBuilder::begin(content, moment, &sorted);
-    let copies = usize::from(content.policy.target).max(work.covered.len());
-    work.choose(copies, None).passed_over
+    let classified = content.classify(moment);
+    let builder = PlanBuilder::begin(content, moment, &classified);
+    let copies = usize::from(content.policy.target).max(builder.covered.len());
+    builder.choose(copies, None).passed_over
 }
 
 /// Builds the part of a plan that adds replicas.
 struct PlanBuilder<'w> {
     content: &'w Content<'w>,
     moment: &'w Moment<'w>,
-    sorted: &'w ClassifiedCopies<'w>,
+    classified: &'w ClassifiedCopies<'w>,
     /// Domains that have a replica, or will after the jobs planned so far.
     covered: DomainSet,
     /// Locations that have a replica, or will after the jobs planned so far.
@@ -497,7 +273,7 @@ struct PlanBuilder<'w> {
     /// Describes a tier that lacks replicas.
     short_tier: Option<String>,
     /// Whether some tier that lacks replicas can eventually get them.
-    tier_to_come: bool,
+    is_tier_attainable: bool,
     /// A backend with `complete=1` that lacks a copy and cannot take one now.
     incomplete: Option<usize>,
 }
@@ -506,50 +282,51 @@ impl<'w> PlanBuilder<'w> {
     fn begin(
         content: &'w Content<'w>,
         moment: &'w Moment<'w>,
-        sorted: &'w ClassifiedCopies<'w>,
+        classified: &'w ClassifiedCopies<'w>,
     ) -> Self {
         Self {
             content,
             moment,
-            sorted,
-            covered: sorted.kept_domains.clone(),
-            holding: sorted.kept.iter().map(|(number, _)| *number).collect(),
+            classified,
+            covered: classified.kept_domains.clone(),
+            holding: classified.kept.iter().map(|(number, _)| *number).collect(),
             jobs: Vec::new(),
             passed_over: Vec::new(),
             short_tier: None,
-            tier_to_come: false,
+            is_tier_attainable: false,
             incomplete: None,
         }
     }
 
     fn add(&mut self, number: usize, job: Job) {
-        let places = self.moment.places;
-        self.covered.insert(places.domain(number, self.content.policy.distinct));
+        debug_assert!(!self.holding.contains(&number), "a location gets a second replica");
+        let locations = self.moment.places;
+        self.covered.insert(locations.domain(number, self.content.policy.distinct));
         self.holding.push(number);
-        self.jobs.push((places.all[number].id.clone(), job));
+        self.jobs.push((locations.all[number].id.clone(), job));
     }
 
     /// Restores the local replica. If no good replica exists to download, a damaged local one is
     /// verified again in case it is intact after all.
     fn fetch_local(&mut self) {
         let Some(local) = self.moment.places.local_replica() else { return };
-        let known = !self.sorted.held.is_empty();
-        if !self.holding.contains(&local) && (known || self.sorted.damaged.contains(&local)) {
+        let known = !self.classified.held.is_empty();
+        if !self.holding.contains(&local) && (known || self.classified.damaged.contains(&local)) {
             self.add(local, if known { Job::Send } else { Job::Verify });
         }
     }
 
     /// Verifies stale replicas, which is cheaper than uploading new ones.
     fn reverify(&mut self) {
-        let places = self.moment.places;
-        for number in &self.sorted.stale {
-            let place = &places.all[*number];
+        let locations = self.moment.places;
+        for number in &self.classified.stale {
+            let location = &locations.all[*number];
             if self.covered.len() < usize::from(self.content.policy.target)
-                && place.readable
-                && !self.content.is_unwanted(place, self.moment)
-                && !self.covered.contains(places.domain(*number, self.content.policy.distinct))
+                && location.readable
+                && !self.content.is_unwanted(location, self.moment)
+                && !self.covered.contains(locations.domain(*number, self.content.policy.distinct))
             {
-                let audit = place.settings.scrub == Scrub::Audit;
+                let audit = location.settings.scrub == Scrub::Audit;
                 self.add(*number, if audit { Job::Audit } else { Job::Verify });
             }
         }
@@ -557,30 +334,34 @@ impl<'w> PlanBuilder<'w> {
 
     /// Creates a migrating replica at its destination, before the source is released.
     fn migrate(&mut self) {
-        let Some((_, to, Stage::Send)) = self.content.way(self.moment) else { return };
+        let Some((_, to, Stage::Send)) = self.content.migration(self.moment) else { return };
         if self.holding.contains(&to) {
             return;
         }
 
-        let stale = self.sorted.stale.contains(&to);
-        let job = match self.sorted.damaged.contains(&to) {
-            true => Job::Repair,
-            false if stale => Job::Verify,
-            false => Job::Send,
+        let job = if self.classified.damaged.contains(&to) {
+            Job::Repair
+        } else if self.classified.stale.contains(&to) {
+            Job::Verify
+        } else {
+            Job::Send
         };
         self.add(to, job);
     }
 
-    fn take(&mut self, choice: Choice) {
+    /// Plans a job for each location that placement has selected.
+    fn add_chosen(&mut self, choice: Choice) {
         for number in choice.selected {
             // If no good replica is known, an upload discovers any unrecorded data (recovery
             // restores older records), and a bad replica is verified again in case the fault
             // occurred in transit.
-            let nothing_known = self.sorted.held.is_empty() && self.sorted.stale.is_empty();
-            let job = match self.sorted.damaged.contains(&number) {
-                true if nothing_known => Job::Verify,
-                true => Job::Repair,
-                false => Job::Send,
+            let nothing_known = self.classified.held.is_empty() && self.classified.stale.is_empty();
+            let job = if !self.classified.damaged.contains(&number) {
+                Job::Send
+            } else if nothing_known {
+                Job::Verify
+            } else {
+                Job::Repair
             };
             self.add(number, job);
         }
@@ -592,12 +373,12 @@ impl<'w> PlanBuilder<'w> {
         let now = self.moment.now;
 
         // Do not create a replica that would be released immediately.
-        let all = self.moment.places.all.iter().enumerate();
-        let untimely: Vec<usize> = if content.policy.tiers.is_empty() {
-            Vec::new()
-        } else {
-            all.filter(|(_, p)| content.is_outside_tier_age(p, now)).map(|(n, _)| n).collect()
-        };
+        let mut untimely = Vec::new();
+        for (number, location) in self.moment.places.all.iter().enumerate() {
+            if content.is_outside_tier_age(location, now) {
+                untimely.push(number);
+            }
+        }
 
         let wanted = Wanted {
             root: self.content.root,
@@ -608,16 +389,17 @@ impl<'w> PlanBuilder<'w> {
             successor: self.successor(),
             untimely: &untimely,
         };
-        choose(&wanted, &self.covered, &self.sorted.damaged, self.moment.places)
+        choose(&wanted, &self.covered, &self.classified.damaged, self.moment.places)
     }
 
     /// Returns the successor of a replaced backend that has or had a replica.
     fn successor(&self) -> Option<usize> {
-        let places = self.moment.places;
-        let had = self.content.record.copies.iter();
-        let had = had.filter(|copy| copy.state != CopyState::Released);
-        had.filter_map(|copy| places.moves.successor(&copy.backend))
-            .find_map(|id| places.number(id))
+        let locations = self.moment.places;
+        let former = self.content.record.copies.iter();
+        let former = former.filter(|copy| copy.state != CopyState::Released);
+        former
+            .filter_map(|copy| locations.moves.successor(&copy.backend))
+            .find_map(|id| locations.number(id))
     }
 
     /// Plans the replicas of each tier in order. Returns false if later replicas must wait.
@@ -630,27 +412,34 @@ impl<'w> PlanBuilder<'w> {
             }
 
             let have = self.in_tier(rule);
-            let lacks = usize::from(rule.copies).saturating_sub(have.len());
-            if lacks == 0 {
+            let missing = usize::from(rule.copies).saturating_sub(have.len());
+            if missing == 0 {
                 continue;
             }
 
-            let room = self.tier_capacity();
-            let choice = self.choose(self.covered.len() + lacks.min(room), Some(&rule.tier));
-            let found = choice.selected.len();
-            self.take(choice);
+            let capacity = self.tier_capacity();
+            let choice = self.choose(self.covered.len() + missing.min(capacity), Some(&rule.tier));
+            let chosen = choice.selected.len();
+            self.add_chosen(choice);
 
             let max = usize::from(policy.max);
-            let full = lacks > room && self.sorted.kept.len() <= max;
-            if full || (found < lacks.min(room) && self.tier_has_candidate(&rule.tier, &have)) {
-                let have = usize::from(rule.copies) - lacks;
-                let why = if full { format!(": max={max} allows no more") } else { String::new() };
-                let short = format!("tier {} has {have} of {} copies{why}", rule.tier, rule.copies);
+            let is_blocked_by_max = missing > capacity && self.classified.kept.len() <= max;
+            if is_blocked_by_max
+                || (chosen < missing.min(capacity) && self.tier_has_candidate(&rule.tier, &have))
+            {
+                let have = usize::from(rule.copies) - missing;
+                let cause = if is_blocked_by_max {
+                    format!(": max={max} allows no more")
+                } else {
+                    String::new()
+                };
+                let short =
+                    format!("tier {} has {have} of {} copies{cause}", rule.tier, rule.copies);
                 self.short_tier = Some(short);
-                self.tier_to_come |= !full;
+                self.is_tier_attainable |= !is_blocked_by_max;
             }
 
-            if in_order && found > 0 {
+            if in_order && chosen > 0 {
                 return false;
             }
         }
@@ -661,10 +450,12 @@ impl<'w> PlanBuilder<'w> {
     /// Returns the domains with a replica in the rule's tier.
     fn in_tier(&self, rule: &TierRule) -> DomainSet {
         let policy = self.content.policy;
-        let places = self.moment.places;
+        let locations = self.moment.places;
         let mut have = DomainSet::default();
-        for number in self.holding.iter().filter(|n| of_tier(&places.all[**n], &rule.tier)) {
-            have.insert(places.domain(*number, policy.distinct));
+        for number in
+            self.holding.iter().filter(|number| of_tier(&locations.all[**number], &rule.tier))
+        {
+            have.insert(locations.domain(*number, policy.distinct));
         }
         have
     }
@@ -673,33 +464,35 @@ impl<'w> PlanBuilder<'w> {
     /// recreated forever. Replicas that no tier needs can be displaced, so they are not counted.
     fn tier_capacity(&self) -> usize {
         let policy = self.content.policy;
-        let places = self.moment.places;
+        let locations = self.moment.places;
         let active = |rule: &&TierRule| is_active(rule, self.content.record, self.moment.now);
-        let asked_for = policy.tiers.iter().filter(active);
-        let asked_for = asked_for.map(|rule| self.in_tier(rule).len().min(rule.copies.into()));
-        let local = self.holding.iter().filter(|n| places.all[**n].id.is_local()).count();
-        usize::from(policy.max).saturating_sub(asked_for.sum::<usize>() + local)
+        let needed = policy.tiers.iter().filter(active);
+        let needed = needed.map(|rule| self.in_tier(rule).len().min(rule.copies.into()));
+        let local =
+            self.holding.iter().filter(|number| locations.all[**number].id.is_local()).count();
+        usize::from(policy.max).saturating_sub(needed.sum::<usize>() + local)
     }
 
     /// Returns whether the tier has a backend that could take a replica if it were reachable.
     fn tier_has_candidate(&self, tier: &str, have: &DomainSet) -> bool {
-        let places = self.moment.places;
+        let locations = self.moment.places;
         let policy = self.content.policy;
-        places.all.iter().enumerate().any(|(number, place)| {
-            of_tier(place, tier)
-                && place.state != BackendState::ReadOnly
-                && !place.draining
-                && !policy.exclude.contains(&place.id)
-                && !have.contains(places.domain(number, policy.distinct))
-                && !self.covered.contains(places.domain(number, policy.distinct))
+        locations.all.iter().enumerate().any(|(number, location)| {
+            of_tier(location, tier)
+                && location.state != BackendState::ReadOnly
+                && !location.draining
+                && !policy.exclude.contains(&location.id)
+                && !have.contains(locations.domain(number, policy.distinct))
+                && !self.covered.contains(locations.domain(number, policy.distinct))
         })
     }
 
+    /// Adds replicas until the target is met.
     fn fill(&mut self) {
         let target = usize::from(self.content.policy.target);
         if self.covered.len() < target {
             let choice = self.choose(target, None);
-            self.take(choice);
+            self.add_chosen(choice);
         }
     }
 
@@ -707,16 +500,16 @@ impl<'w> PlanBuilder<'w> {
     /// transfer of the bad blocks.
     fn repair(&mut self) {
         let policy = self.content.policy;
-        let places = self.moment.places;
-        for number in &self.sorted.damaged {
-            let place = &places.all[*number];
+        let locations = self.moment.places;
+        for number in &self.classified.damaged {
+            let location = &locations.all[*number];
             if self.holding.len() < usize::from(policy.max)
-                && !self.sorted.held.is_empty()
-                && !place.id.is_local()
-                && place.readable
-                && place.takes(0)
-                && !self.content.is_unwanted(place, self.moment)
-                && !self.covered.contains(places.domain(*number, policy.distinct))
+                && !self.classified.held.is_empty()
+                && !location.id.is_local()
+                && location.readable
+                && location.takes(0)
+                && !self.content.is_unwanted(location, self.moment)
+                && !self.covered.contains(locations.domain(*number, policy.distinct))
             {
                 self.add(*number, Job::Repair);
             }
@@ -726,82 +519,36 @@ impl<'w> PlanBuilder<'w> {
     /// Returns whether the content is below its target and more replicas are possible.
     fn is_short(&self) -> bool {
         let policy = self.content.policy;
-        let places = self.moment.places;
-        let have = self.sorted.kept_domains.len();
+        let locations = self.moment.places;
+        let have = self.classified.kept_domains.len();
         have < usize::from(policy.target)
-            && have < places.configured(&self.sorted.kept_domains, policy)
+            && have < locations.configured(&self.classified.kept_domains, policy)
     }
 
     /// Returns whether the only missing replicas are tier replicas that `max` rules out.
     fn is_blocked_by_max(&self) -> bool {
-        !self.is_short() && !self.tier_to_come
+        !self.is_short() && !self.is_tier_attainable
     }
 
     /// Returns the reason why needed work is blocked, or `None` if no replica is missing.
     fn missing(&self) -> Option<String> {
         let policy = self.content.policy;
-        let places = self.moment.places;
-        let have = self.sorted.kept_domains.len();
+        let locations = self.moment.places;
+        let have = self.classified.kept_domains.len();
         let target = usize::from(policy.target);
         if !self.is_short() && self.short_tier.is_none() {
-            let id = &places.all[self.incomplete?].id;
+            let id = &locations.all[self.incomplete?].id;
             return Some(format!("{id} has complete=1 and cannot take a copy now"));
         }
 
         let mut reason = format!("{have} of {target} copies");
+        // Writing to a String cannot fail.
         if let Some(tier) = &self.short_tier {
             write!(reason, "; {tier}").unwrap_or_default();
         }
-
-        for (number, why) in &self.passed_over {
-            // Writing to a String cannot fail.
-            write!(reason, "; {}: {why}", places.all[*number].id).unwrap_or_default();
+        for (number, cause) in &self.passed_over {
+            write!(reason, "; {}: {cause}", locations.all[*number].id).unwrap_or_default();
         }
         Some(reason)
     }
-}
-
-/// Builds the part of a plan that releases replicas.
-fn plan_releases(
-    content: &Content<'_>,
-    moment: &Moment<'_>,
-    sorted: &ClassifiedCopies<'_>,
-) -> Plan {
-    let places = moment.places;
-    let surplus = content.surplus(sorted, moment);
-    if surplus.is_empty() {
-        return Plan::Satisfied;
-    }
-
-    let id = |number: usize| places.all[number].id.clone();
-    let required_verified = content.required_verified(sorted);
-    let proven = content.proven(sorted, &surplus, moment);
-    if proven.len() >= required_verified {
-        return Plan::Act(surplus.into_iter().map(|number| (id(number), Job::Release)).collect());
-    }
-
-    let mut covered = proven.clone();
-    let mut jobs = Vec::new();
-    for (number, copy) in sorted.kept.iter().filter(|(number, _)| !surplus.contains(number)) {
-        let place = &places.all[*number];
-        let fresh_verification = Content::is_fresh_verification(copy, place, moment);
-        if covered.len() < required_verified
-            && !fresh_verification
-            && place.readable
-            && covered.insert(places.domain(*number, content.policy.distinct))
-        {
-            jobs.push((place.id.clone(), Job::Verify));
-        }
-    }
-
-    if !jobs.is_empty() {
-        return Plan::Act(jobs);
-    }
-
-    let names: Vec<String> = surplus.into_iter().map(|number| id(number).to_string()).collect();
-    Plan::Stuck(format!(
-        "cannot release the surplus copy at {}: {} of {required_verified} other copies are verified; add a backend or lower the target",
-        names.join(", "),
-        proven.len(),
-    ))
 }

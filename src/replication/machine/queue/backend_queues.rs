@@ -56,7 +56,7 @@ struct Busy {
     /// The content's key in all queues.
     key: Key,
     /// Number of its queued and running tasks.
-    queues: usize,
+    tasks: usize,
 }
 
 #[derive(Debug, Default)]
@@ -70,14 +70,14 @@ struct BackendQueue {
     batcher: Batcher,
     /// Configured bandwidth limit in bytes per second.
     bandwidth: Option<u64>,
-    pub(super) bytes: Option<Bucket>,
+    rate_limit: Option<Bucket>,
     /// Total bytes of the queued tasks.
-    waiting: u64,
+    queued_bytes: u64,
     /// Moving average of one worker's throughput, in bytes per second.
     rate: f64,
-    /// Number of running batches. `in_hand` holds their tasks.
+    /// Number of running batches. `running` holds their tasks.
     batches: usize,
-    in_hand: HashMap<Cid, Task>,
+    running: HashMap<Cid, Task>,
 }
 
 /// Status of a content's task at one location.
@@ -98,15 +98,16 @@ pub struct Work {
 #[derive(Debug, Default)]
 pub struct BackendQueues {
     incoming: VecDeque<Cid>,
-    known: HashSet<Cid>,
+    /// The same roots as `incoming`, for look-ups.
+    submitted: HashSet<Cid>,
     by_backend: HashMap<BackendId, BackendQueue>,
     /// Contents with queued or running tasks.
     busy: HashMap<Cid, Busy>,
     /// Contents resubmitted while busy, to be replanned afterwards.
-    again: HashSet<Cid>,
+    resubmitted: HashSet<Cid>,
     /// Contents whose last result calls for more work, to be planned when their last task ends.
     follow: HashSet<Cid>,
-    waited_for: AwaitedContents,
+    awaited: AwaitedContents,
     blocking: BlockingContents,
     /// Whether the scheduler is currently planning roots or rows.
     planning: bool,
@@ -118,11 +119,11 @@ impl BackendQueues {
     pub fn submit(&mut self, roots: &[Cid]) {
         for root in roots {
             if self.busy.contains_key(root) {
-                self.again.insert(*root);
+                self.resubmitted.insert(*root);
             } else if self.incoming.len() >= MAX_INCOMING {
                 self.scans.request(false);
                 break;
-            } else if self.known.insert(*root) {
+            } else if self.submitted.insert(*root) {
                 self.incoming.push_back(*root);
             }
         }
@@ -140,15 +141,15 @@ impl BackendQueues {
 
     /// Like [`Self::hurry`]. Unless `is_needed_everywhere`, the long delays still apply.
     pub(crate) fn hurry_where_needed(&mut self, root: &Cid, is_needed_everywhere: bool) {
-        self.waited_for.add(*root, is_needed_everywhere);
+        self.awaited.add(*root, is_needed_everywhere);
     }
 
     /// Ends the long batching delays for a few seconds. Returns whether one holds anything back.
     pub(crate) fn flush(&mut self, now: Timestamp) -> bool {
-        self.waited_for.flushed = Some(now);
+        self.awaited.flushed = Some(now);
         self.by_backend
             .values()
-            .any(|lane| lane.batcher.most >= LONG_DELAY && !lane.small.is_empty())
+            .any(|queue| queue.batcher.max_delay >= LONG_DELAY && !queue.small.is_empty())
     }
 
     pub(crate) fn blocking(&mut self) -> &mut BlockingContents {
@@ -166,8 +167,9 @@ impl BackendQueues {
         let count = self.incoming.len().min(limit);
         let roots: Vec<Cid> = self.incoming.drain(..count).collect();
         for root in &roots {
-            self.known.remove(root);
+            self.submitted.remove(root);
         }
+        debug_assert_eq!(self.submitted.len(), self.incoming.len(), "the submitted roots disagree");
         roots
     }
 
@@ -189,33 +191,35 @@ impl BackendQueues {
 
     /// Records that a scan skipped rows, so that another starts when a queue drains.
     pub fn left_out(&mut self) {
-        self.by_backend.values_mut().for_each(|lane| lane.overflowed = true);
+        for queue in self.by_backend.values_mut() {
+            queue.overflowed = true;
+        }
     }
 
     /// Returns whether the content is submitted, queued or running.
     #[must_use]
     pub fn is_busy(&self, root: &Cid) -> bool {
-        self.busy.contains_key(root) || self.known.contains(root)
+        self.busy.contains_key(root) || self.submitted.contains(root)
     }
 
     /// Returns all contents that are submitted, queued or running.
     #[must_use]
     pub fn all_in_hand(&self) -> Vec<Cid> {
-        self.busy.keys().chain(&self.known).copied().collect()
+        self.busy.keys().chain(&self.submitted).copied().collect()
     }
 
     /// Returns the number of queued and running tasks for the content.
     #[must_use]
     pub fn in_hand(&self, root: &Cid) -> usize {
-        self.busy.get(root).map_or(0, |busy| busy.queues)
+        self.busy.get(root).map_or(0, |busy| busy.tasks)
     }
 
     /// Returns how many rows a scan should enqueue: the free slots of the emptiest queue, with a
     /// floor so that riskier rows can displace queued ones.
     #[must_use]
     pub fn room(&self) -> usize {
-        let fullest = self.by_backend.values().map(BackendQueue::len).min().unwrap_or(0);
-        MAX_QUEUE_LEN - fullest.min(MAX_QUEUE_LEN - MAX_QUEUE_LEN / 8)
+        let shortest = self.by_backend.values().map(BackendQueue::len).min().unwrap_or(0);
+        MAX_QUEUE_LEN - shortest.min(MAX_QUEUE_LEN - MAX_QUEUE_LEN / 8)
     }
 
     /// Returns the number of tasks in all queues.
@@ -235,37 +239,34 @@ impl BackendQueues {
         if let Some((_, task)) = tasks.first()
             && self.busy.contains_key(&task.root)
         {
-            self.again.insert(task.root);
+            self.resubmitted.insert(task.root);
             return;
         }
 
-        let mut left = Vec::new();
+        let mut displaced = Vec::new();
         for (id, task) in tasks {
             let key = (risk, task.root);
-            let lane = self.by_backend.entry(id.clone()).or_default();
-            if lane.paused {
+            let queue = self.by_backend.entry(id.clone()).or_default();
+            if queue.paused {
                 // Paused since planning. Resuming the backend replans the content.
                 continue;
             }
-            if lane.waits(&key) {
+            if queue.is_queued(&key) {
                 continue;
             }
 
-            if lane.len() >= MAX_QUEUE_LEN {
+            if queue.len() >= MAX_QUEUE_LEN {
                 // Drop the least urgent task and leave it to a scan.
-                lane.overflowed = true;
-                match lane.last().filter(|last| key < *last).and_then(|last| lane.remove(&last)) {
-                    Some(least) => left.push(least.root),
-                    None => continue,
-                }
+                queue.overflowed = true;
+                let Some(last) = queue.last().filter(|last| key < *last) else { continue };
+                let Some(least_urgent) = queue.remove(&last) else { continue };
+                displaced.push(least_urgent.root);
             }
 
-            let large = task.bytes > BATCH_BYTES || task.job != Job::Send;
-            if large { &mut lane.large } else { &mut lane.small }.insert(key, *task);
-            lane.waiting = lane.waiting.saturating_add(task.bytes);
-            self.busy.entry(task.root).or_insert(Busy { key, queues: 0 }).queues += 1;
+            queue.insert(key, *task);
+            self.busy.entry(task.root).or_insert(Busy { key, tasks: 0 }).tasks += 1;
         }
-        self.finished(&left);
+        self.finished(&displaced);
     }
 
     /// Reprioritizes a content's queued tasks to match its current risk.
@@ -278,8 +279,8 @@ impl BackendQueues {
         }
 
         busy.key = new;
-        for lane in self.by_backend.values_mut() {
-            for tasks in [&mut lane.small, &mut lane.large] {
+        for queue in self.by_backend.values_mut() {
+            for tasks in [&mut queue.small, &mut queue.large] {
                 if let Some(task) = tasks.remove(&old) {
                     tasks.insert(new, task);
                 }
@@ -289,12 +290,12 @@ impl BackendQueues {
 
     /// Applies a backend's current bandwidth limit and batching delay.
     pub fn limit(&mut self, id: &BackendId, settings: &PlaceSettings, now: Timestamp) {
-        let lane = self.by_backend.entry(id.clone()).or_default();
-        lane.batcher.most = settings.gather.unwrap_or_default();
+        let queue = self.by_backend.entry(id.clone()).or_default();
+        queue.batcher.max_delay = settings.gather.unwrap_or_default();
         // Keep the token bucket's level if the limit is unchanged.
-        if lane.bandwidth != settings.bandwidth {
-            lane.bandwidth = settings.bandwidth;
-            lane.bytes = settings.bandwidth.map(|rate| Bucket::new(rate, now));
+        if queue.bandwidth != settings.bandwidth {
+            queue.bandwidth = settings.bandwidth;
+            queue.rate_limit = settings.bandwidth.map(|rate| Bucket::new(rate, now));
         }
     }
 
@@ -319,10 +320,10 @@ impl BackendQueues {
 
     /// Empties a backend's queue and replans its contents, possibly for other backends.
     pub fn empty(&mut self, id: &BackendId) {
-        let Some(lane) = self.by_backend.get_mut(id) else { return };
-        let small = std::mem::take(&mut lane.small);
-        let large = std::mem::take(&mut lane.large);
-        lane.waiting = 0;
+        let Some(queue) = self.by_backend.get_mut(id) else { return };
+        let small = std::mem::take(&mut queue.small);
+        let large = std::mem::take(&mut queue.large);
+        queue.queued_bytes = 0;
         let tasks = small.into_values().chain(large.into_values());
         let roots: Vec<Cid> = tasks.map(|task| task.root).collect();
         self.finished(&roots);
@@ -331,15 +332,15 @@ impl BackendQueues {
 
     /// Removes a content's queued tasks. Running tasks continue to completion.
     pub fn withdraw(&mut self, root: &Cid) {
-        let mut gone = Vec::new();
+        let mut withdrawn = Vec::new();
         if let Some(Busy { key, .. }) = self.busy.get(root) {
-            for lane in self.by_backend.values_mut() {
-                gone.extend(lane.remove(key).map(|task| task.root));
+            for queue in self.by_backend.values_mut() {
+                withdrawn.extend(queue.remove(key).map(|task| task.root));
             }
         }
-        self.again.remove(root);
+        self.resubmitted.remove(root);
         self.follow.remove(root);
-        self.finished(&gone);
+        self.finished(&withdrawn);
     }
 
     /// Returns the queued and running tasks of each of `roots`.
@@ -354,18 +355,22 @@ impl BackendQueues {
             return work_by_root;
         }
 
-        for (id, lane) in &self.by_backend {
-            let mut found = |task: &Task, in_hand, before: u64| {
+        for (id, queue) in &self.by_backend {
+            let mut report = |task: &Task, in_hand, bytes_ahead: u64| {
                 if let Some(work) = work_by_root.get_mut(&task.root) {
-                    let eta = lane.eta(before.saturating_add(task.bytes));
+                    let eta = queue.eta(bytes_ahead.saturating_add(task.bytes));
                     work.push(Work { place: id.clone(), job: task.job, in_hand, eta });
                 }
             };
-            lane.in_hand.values().for_each(|task| found(task, true, 0));
+            for task in queue.running.values() {
+                report(task, true, 0);
+            }
 
-            let mut before = lane.bytes_in_hand();
-            let mut small = lane.small.iter().peekable();
-            let mut large = lane.large.iter().peekable();
+            // Merge the small and the large tasks, in the order of their urgency.
+
+            let mut bytes_ahead = queue.running_bytes();
+            let mut small = queue.small.iter().peekable();
+            let mut large = queue.large.iter().peekable();
             loop {
                 let next = match (small.peek(), large.peek()) {
                     (Some((a, _)), Some((b, _))) if a < b => small.next(),
@@ -373,8 +378,8 @@ impl BackendQueues {
                     (_, None) => small.next(),
                 };
                 let Some((_, task)) = next else { break };
-                found(task, false, before);
-                before = before.saturating_add(task.bytes);
+                report(task, false, bytes_ahead);
+                bytes_ahead = bytes_ahead.saturating_add(task.bytes);
             }
         }
 
@@ -382,72 +387,67 @@ impl BackendQueues {
     }
 
     /// Returns the locations at which a content's task is queued or running, or may be waiting for
-    /// room in the queue.
+    /// space in the queue.
     pub(crate) fn locations_with_task(&self, root: &Cid) -> impl Iterator<Item = &BackendId> {
         let key = self.busy.get(root).map(|busy| busy.key);
-        let has_task = move |lane: &BackendQueue| {
-            lane.in_hand.contains_key(root)
-                || key.is_some_and(|key| lane.waits(&key))
-                || lane.overflowed && lane.len() > 0
+        let has_task = move |queue: &BackendQueue| {
+            queue.running.contains_key(root)
+                || key.is_some_and(|key| queue.is_queued(&key))
+                || (queue.overflowed && queue.len() > 0)
         };
-        self.by_backend.iter().filter(move |(_, lane)| has_task(lane)).map(|(id, _)| id)
+        self.by_backend.iter().filter(move |(_, queue)| has_task(queue)).map(|(id, _)| id)
     }
 
     /// Returns the backends with tasks ready to run. Starts the batching timer of any queue that is
     /// holding back small contents.
     pub fn ready(&mut self, now: Timestamp) -> Vec<BackendId> {
-        let waited_for = &self.waited_for;
-        let has_some = |(id, lane): (&BackendId, &mut BackendQueue)| {
-            let small = lane.small.values();
-            let held = lane.batcher.peek(small, BATCH_BYTES, waited_for, now);
-            let due = !lane.large.is_empty() || !lane.small.is_empty() && held.is_none();
-            (due && !lane.paused).then(|| id.clone())
-        };
-        self.by_backend.iter_mut().filter_map(has_some).collect()
+        let mut ready = Vec::new();
+        for (id, queue) in &mut self.by_backend {
+            let held_until =
+                queue.batcher.peek(queue.small.values(), BATCH_BYTES, &self.awaited, now);
+            let has_due_batch = !queue.small.is_empty() && held_until.is_none();
+            if !queue.paused && (has_due_batch || !queue.large.is_empty()) {
+                ready.push(id.clone());
+            }
+        }
+        ready
     }
 
     /// Takes a backend's next tasks: a batch of small ones or a single large one. Worker 0 takes
     /// only small tasks, so that large ones never block them.
     pub fn take(&mut self, id: &BackendId, worker: usize, now: Timestamp) -> Taken {
-        let Some(lane) = self.by_backend.get_mut(id) else { return Taken::Empty };
-        if lane.paused {
+        let Some(queue) = self.by_backend.get_mut(id) else { return Taken::Empty };
+        if queue.paused {
             return Taken::Empty;
         }
 
-        let limited_until =
-            lane.bytes.as_mut().and_then(|bucket| bucket.wait(now)).filter(|_| lane.len() > 0);
-        if let Some(until) = limited_until.filter(|_| worker != EXPRESS_WORKER) {
+        let tokens_at = queue.rate_limit.as_mut().and_then(|bucket| bucket.wait(now));
+        let limited_until = if queue.len() > 0 { tokens_at } else { None };
+        if worker != EXPRESS_WORKER
+            && let Some(until) = limited_until
+        {
             return Taken::Later(until);
         }
 
         let blocking = self.blocking.roots().filter_map(|root| self.busy.get(root));
         let blocking = blocking.map(|busy| busy.key);
-        let mut held = None;
+        let mut held_until = None;
         let taken = if worker == EXPRESS_WORKER {
             let is_overdrawn = limited_until.is_some_and(|until| since(now, until) > EXPRESS_WAIT);
-            lane.take_express(blocking, is_overdrawn)
+            queue.take_express(blocking, is_overdrawn)
         } else {
-            held = lane.batcher.until(lane.small.values(), BATCH_BYTES, &self.waited_for, now);
-            let taken = lane.pass_backlog(blocking, worker);
-            if taken.is_empty() { lane.next(worker, held.is_some()) } else { taken }
+            held_until = queue.batcher.until(queue.small.values(), BATCH_BYTES, &self.awaited, now);
+            let taken = queue.pass_backlog(blocking, worker);
+            if taken.is_empty() { queue.next(worker, held_until.is_some()) } else { taken }
         };
+        queue.start_batch(&taken);
 
-        lane.batches += usize::from(!taken.is_empty());
-        lane.in_hand.extend(taken.iter().map(|task| (task.root, *task)));
-        let bytes: u64 = taken.iter().map(|task| task.bytes).sum();
-        lane.waiting = lane.waiting.saturating_sub(bytes);
-        let sent: u64 =
-            taken.iter().filter(|task| task.job != Job::Release).map(|task| task.bytes).sum();
-        if let Some(bucket) = &mut lane.bytes {
-            bucket.take(sent);
-        }
-
-        if lane.overflowed && lane.len() < MAX_QUEUE_LEN / 4 {
-            lane.overflowed = false;
+        if queue.overflowed && queue.len() < MAX_QUEUE_LEN / 4 {
+            queue.overflowed = false;
             self.scans.refill();
         }
 
-        match held {
+        match held_until {
             Some(until) if taken.is_empty() => Taken::Later(until),
             _ if taken.is_empty() => Taken::Empty,
             _ => Taken::Tasks(taken),
@@ -463,56 +463,63 @@ impl BackendQueues {
     /// Records that a worker finished a batch, successfully or not. Returns true if any of its
     /// contents must be replanned.
     pub fn done(&mut self, id: &BackendId, roots: &[Cid]) -> bool {
-        if let Some(lane) = self.by_backend.get_mut(id) {
-            lane.batches = lane.batches.saturating_sub(1);
+        if let Some(queue) = self.by_backend.get_mut(id) {
+            queue.batches = queue.batches.saturating_sub(1);
             for root in roots {
-                lane.in_hand.remove(root);
+                queue.running.remove(root);
             }
         }
         self.finished(roots)
     }
 
+    /// Ends one task of each of `roots`. Returns true if that has resubmitted any of them.
     fn finished(&mut self, roots: &[Cid]) -> bool {
-        let mut again = false;
+        let mut has_resubmitted = false;
         for root in roots {
             let Some(busy) = self.busy.get_mut(root) else { continue };
-            busy.queues -= 1;
-            if busy.queues == 0 {
-                self.busy.remove(root);
-                self.waited_for.remove(root);
-                let follows = self.follow.remove(root);
-                if (self.again.remove(root) || follows) && self.known.insert(*root) {
-                    self.incoming.push_back(*root);
-                    again = true;
-                }
+            debug_assert!(busy.tasks > 0, "a content without tasks is still busy");
+            busy.tasks -= 1;
+            if busy.tasks > 0 {
+                continue;
+            }
+
+            self.busy.remove(root);
+            self.awaited.remove(root);
+            let needs_more_work = self.follow.remove(root);
+            let was_submitted = self.resubmitted.remove(root);
+            if (was_submitted || needs_more_work) && self.submitted.insert(*root) {
+                self.incoming.push_back(*root);
+                has_resubmitted = true;
             }
         }
 
-        again
+        has_resubmitted
     }
 
     /// Updates a backend's throughput estimate with a transfer of `bytes` bytes.
     pub fn moved(&mut self, id: &BackendId, bytes: u64, took: Duration) {
-        let lane = self.by_backend.entry(id.clone()).or_default();
+        let queue = self.by_backend.entry(id.clone()).or_default();
         #[expect(clippy::cast_precision_loss, reason = "a rate is rounded for people")]
         let rate = bytes as f64 / took.as_secs_f64().max(0.001);
-        lane.rate = if lane.rate == 0.0 { rate } else { lane.rate * 0.9 + rate * 0.1 };
+        queue.rate = if queue.rate == 0.0 { rate } else { queue.rate * 0.9 + rate * 0.1 };
     }
 
     /// Returns a backend's queued tasks, queued bytes and bytes per second (0 if unknown).
     #[must_use]
     pub fn lane(&self, id: &BackendId) -> (usize, u64, f64) {
-        self.by_backend.get(id).map_or((0, 0, 0.0), |lane| (lane.len(), lane.waiting, lane.rate))
+        self.by_backend
+            .get(id)
+            .map_or((0, 0, 0.0), |queue| (queue.len(), queue.queued_bytes, queue.rate))
     }
 
     /// Returns the backlog and throughput of each backend queue.
     #[must_use]
     pub fn paces(&self) -> HashMap<BackendId, Pace> {
-        let pace = |lane: &BackendQueue| {
-            let before = lane.waiting.saturating_add(lane.bytes_in_hand());
-            Pace { before, bytes_per_second: lane.bytes_per_second() }
+        let pace = |queue: &BackendQueue| {
+            let before = queue.queued_bytes.saturating_add(queue.running_bytes());
+            Pace { before, bytes_per_second: queue.bytes_per_second() }
         };
-        self.by_backend.iter().map(|(id, lane)| (id.clone(), pace(lane))).collect()
+        self.by_backend.iter().map(|(id, queue)| (id.clone(), pace(queue))).collect()
     }
 
     /// Returns whether no planning, task or scan is pending or running.
@@ -525,16 +532,16 @@ impl BackendQueues {
     }
 
     /// Drops the queues of removed backends and replans their contents.
-    pub fn forget_all_but(&mut self, known: impl Fn(&BackendId) -> bool) {
-        let gone: Vec<BackendId> =
-            self.by_backend.keys().filter(|id| !known(id)).cloned().collect();
-        for id in gone {
-            let Some(lane) = self.by_backend.remove(&id) else { continue };
-            let tasks = lane.small.into_values().chain(lane.large.into_values());
+    pub fn forget_all_but(&mut self, exists: impl Fn(&BackendId) -> bool) {
+        let removed: Vec<BackendId> =
+            self.by_backend.keys().filter(|id| !exists(id)).cloned().collect();
+        for id in removed {
+            let Some(queue) = self.by_backend.remove(&id) else { continue };
+            let tasks = queue.small.into_values().chain(queue.large.into_values());
             let roots: Vec<Cid> = tasks.map(|task| task.root).collect();
             self.finished(&roots);
             self.submit(&roots);
-            if lane.overflowed {
+            if queue.overflowed {
                 self.scans.request(false);
             }
         }
@@ -551,14 +558,14 @@ impl BackendQueue {
     #[expect(clippy::cast_precision_loss, reason = "an estimate")]
     fn bytes_per_second(&self) -> f64 {
         let rate = self.rate * self.batches.max(1) as f64;
-        self.bandwidth.map_or(rate, |most| rate.min(most as f64))
+        self.bandwidth.map_or(rate, |limit| rate.min(limit as f64))
     }
 
     fn len(&self) -> usize {
         self.small.len() + self.large.len()
     }
 
-    fn waits(&self, key: &Key) -> bool {
+    fn is_queued(&self, key: &Key) -> bool {
         self.small.contains_key(key) || self.large.contains_key(key)
     }
 
@@ -568,14 +575,37 @@ impl BackendQueue {
         last(&self.small).max(last(&self.large))
     }
 
+    fn insert(&mut self, key: Key, task: Task) {
+        debug_assert!(self.len() < MAX_QUEUE_LEN, "the queue is full");
+        let is_large = task.bytes > BATCH_BYTES || task.job != Job::Send;
+        let tasks = if is_large { &mut self.large } else { &mut self.small };
+        tasks.insert(key, task);
+        self.queued_bytes = self.queued_bytes.saturating_add(task.bytes);
+    }
+
     fn remove(&mut self, key: &Key) -> Option<Task> {
         let task = self.small.remove(key).or_else(|| self.large.remove(key))?;
-        self.waiting = self.waiting.saturating_sub(task.bytes);
+        self.queued_bytes = self.queued_bytes.saturating_sub(task.bytes);
         Some(task)
     }
 
-    fn bytes_in_hand(&self) -> u64 {
-        self.in_hand.values().map(|task| task.bytes).sum()
+    /// Records that a worker runs `tasks`, which have left the queue, and charges them to the
+    /// bandwidth limit.
+    fn start_batch(&mut self, tasks: &[Task]) {
+        self.batches += usize::from(!tasks.is_empty());
+        self.running.extend(tasks.iter().map(|task| (task.root, *task)));
+        let bytes: u64 = tasks.iter().map(|task| task.bytes).sum();
+        self.queued_bytes = self.queued_bytes.saturating_sub(bytes);
+
+        let transfers = tasks.iter().filter(|task| task.job != Job::Release);
+        let transferred_bytes: u64 = transfers.map(|task| task.bytes).sum();
+        if let Some(bucket) = &mut self.rate_limit {
+            bucket.take(transferred_bytes);
+        }
+    }
+
+    fn running_bytes(&self) -> u64 {
+        self.running.values().map(|task| task.bytes).sum()
     }
 
     /// Takes very small tasks among `keys`, if large uploads would hold them up.
@@ -583,22 +613,22 @@ impl BackendQueue {
         let is_tiny =
             |key: &Key| self.small.get(key).is_some_and(|task| task.bytes <= EXPRESS_BYTES);
         let keys: Vec<Key> = keys.filter(is_tiny).collect();
-        if keys.is_empty() || !is_overdrawn && self.bytes_in_hand() <= BATCH_BYTES {
+        if keys.is_empty() || (!is_overdrawn && self.running_bytes() <= BATCH_BYTES) {
             return Vec::new();
         }
         self.take_small(&keys, EXPRESS_BYTES)
     }
 
-    fn take_small(&mut self, keys: &[Key], most_bytes: u64) -> Vec<Task> {
+    fn take_small(&mut self, keys: &[Key], max_bytes: u64) -> Vec<Task> {
         let mut small: Tasks = keys.iter().filter_map(|key| self.small.remove_entry(key)).collect();
-        let taken = take_batch(&mut small, MAX_BATCH_CONTENTS, most_bytes);
+        let taken = take_batch(&mut small, MAX_BATCH_CONTENTS, max_bytes);
         self.small.extend(small);
         taken
     }
 
     /// Takes tasks among `keys`, if the queue holds more than one batch.
     fn pass_backlog(&mut self, keys: impl Iterator<Item = Key>, worker: usize) -> Vec<Task> {
-        if self.waiting <= BATCH_BYTES {
+        if self.queued_bytes <= BATCH_BYTES {
             return Vec::new();
         }
 
@@ -611,16 +641,20 @@ impl BackendQueue {
         taken
     }
 
+    /// Takes the most urgent large task or batch of small ones. With `holds_small`, the small ones are
+    /// still being batched.
     fn next(&mut self, worker: usize, holds_small: bool) -> Vec<Task> {
-        let small = self.small.first_key_value().map(|(key, _)| *key).filter(|_| !holds_small);
+        let small =
+            if holds_small { None } else { self.small.first_key_value().map(|(key, _)| *key) };
         let large = self.large.first_key_value().map(|(key, _)| *key);
         match (small, large) {
             (small, Some(large)) if worker > 0 && small.is_none_or(|small| large < small) => {
                 self.large.pop_first().map(|(_, task)| task).into_iter().collect()
             }
             (Some(_), _) => {
-                let most = if self.batcher.most.is_zero() { BATCH } else { MAX_BATCH_CONTENTS };
-                take_batch(&mut self.small, most, BATCH_BYTES)
+                let max_tasks =
+                    if self.batcher.max_delay.is_zero() { BATCH } else { MAX_BATCH_CONTENTS };
+                take_batch(&mut self.small, max_tasks, BATCH_BYTES)
             }
             _ => Vec::new(),
         }

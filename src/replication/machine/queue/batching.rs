@@ -24,7 +24,7 @@ pub(crate) const MAX_BATCH_CONTENTS: usize = 1024;
 #[derive(Debug, Default)]
 pub(crate) struct Batcher {
     /// Maximum delay; zero disables batching.
-    pub most: Duration,
+    pub max_delay: Duration,
     /// Start time of the current batch.
     since: Option<Timestamp>,
 }
@@ -35,11 +35,11 @@ impl Batcher {
     pub fn until<'t>(
         &mut self,
         small: impl ExactSizeIterator<Item = &'t Task>,
-        full: u64,
-        waited_for: &AwaitedContents,
+        full_bytes: u64,
+        awaited: &AwaitedContents,
         now: Timestamp,
     ) -> Option<Timestamp> {
-        let until = self.peek(small, full, waited_for, now);
+        let until = self.peek(small, full_bytes, awaited, now);
         if until.is_none() {
             self.since = None;
         }
@@ -49,43 +49,48 @@ impl Batcher {
     /// Like `until`, but does not reset the timer.
     pub fn peek<'t>(
         &mut self,
-        mut small: impl ExactSizeIterator<Item = &'t Task>,
-        full: u64,
-        waited_for: &AwaitedContents,
+        small: impl ExactSizeIterator<Item = &'t Task>,
+        full_bytes: u64,
+        awaited: &AwaitedContents,
         now: Timestamp,
     ) -> Option<Timestamp> {
-        if self.most.is_zero() || small.len() == 0 {
+        if self.max_delay.is_zero() || small.len() == 0 {
             return None;
         }
 
         let begun = *self.since.get_or_insert(now);
+        let is_long = self.max_delay >= LONG_DELAY;
+        let is_flushed =
+            is_long && awaited.flushed.is_some_and(|flushed| since(flushed, now) < FLUSH_TIME);
+        // A clock that was set back must not extend the delay.
+        let has_expired = since(begun, now) >= self.max_delay || begun > now;
+        if small.len() >= MAX_BATCH_CONTENTS || is_flushed || has_expired {
+            return None;
+        }
+
         let mut bytes = 0u64;
-        let is_long = self.most >= LONG_DELAY;
-        let ready = small.len() >= MAX_BATCH_CONTENTS
-            || is_long && waited_for.flushed.is_some_and(|at| since(at, now) < FLUSH_TIME)
-            || since(begun, now) >= self.most
-            // A clock that was set back must not extend the delay.
-            || begun > now
-            || small.any(|task| {
-                bytes = bytes.saturating_add(task.bytes);
-                bytes >= full || waited_for.has(&task.root, is_long)
-            });
-        (!ready).then(|| plus(begun, self.most))
+        for task in small {
+            bytes = bytes.saturating_add(task.bytes);
+            if bytes >= full_bytes || awaited.has(&task.root, is_long) {
+                return None;
+            }
+        }
+        Some(plus(begun, self.max_delay))
     }
 }
 
-/// Removes the first tasks for one request: at most `most` tasks, and at most `most_bytes` bytes
+/// Removes the first tasks for one request: at most `max_tasks` tasks, and at most `max_bytes` bytes
 /// unless a single task is larger.
 pub(crate) fn take_batch<K: Ord>(
     small: &mut BTreeMap<K, Task>,
-    most: usize,
-    most_bytes: u64,
+    max_tasks: usize,
+    max_bytes: u64,
 ) -> Vec<Task> {
     let mut taken = Vec::new();
     let mut bytes = 0;
     while let Some(entry) = small.first_entry() {
         bytes += entry.get().bytes;
-        if taken.len() >= most || (bytes > most_bytes && !taken.is_empty()) {
+        if taken.len() >= max_tasks || (bytes > max_bytes && !taken.is_empty()) {
             break;
         }
         taken.push(entry.remove());
@@ -135,38 +140,38 @@ mod tests {
     #[test]
     fn small_tasks_batch_unless_a_writer_waits() {
         let second = Duration::from_secs(1);
-        let mut gather = Batcher { most: second, since: None };
-        let mut waited_for = AwaitedContents::default();
+        let mut gather = Batcher { max_delay: second, since: None };
+        let mut awaited = AwaitedContents::default();
         let few = tasks(3, 10);
         let end = plus(NOW, second);
-        assert_eq!(gather.until(few.iter(), 1000, &waited_for, NOW), Some(end));
+        assert_eq!(gather.until(few.iter(), 1000, &awaited, NOW), Some(end));
 
         let later = plus(NOW, second / 2);
-        assert_eq!(gather.until(few.iter(), 1000, &waited_for, later), Some(end));
+        assert_eq!(gather.until(few.iter(), 1000, &awaited, later), Some(end));
         assert_eq!(
-            gather.peek(few.iter(), 1000, &waited_for, end),
+            gather.peek(few.iter(), 1000, &awaited, end),
             None,
             "peek sees the delay has ended"
         );
-        assert_eq!(gather.until(few.iter(), 1000, &waited_for, end), None);
+        assert_eq!(gather.until(few.iter(), 1000, &awaited, end), None);
         // Later tasks start a new batch.
-        assert_eq!(gather.until(few.iter(), 1000, &waited_for, end), Some(plus(end, second)));
+        assert_eq!(gather.until(few.iter(), 1000, &awaited, end), Some(plus(end, second)));
         assert_eq!(
-            gather.until(few.iter(), 30, &waited_for, end),
+            gather.until(few.iter(), 30, &awaited, end),
             None,
             "a full batch starts immediately"
         );
-        assert_eq!(gather.until(tasks(1024, 0).iter(), 1000, &waited_for, end), None);
+        assert_eq!(gather.until(tasks(1024, 0).iter(), 1000, &awaited, end), None);
 
-        waited_for.add(few[1].root, false);
-        assert_eq!(gather.until(few.iter(), 1000, &waited_for, end), None);
-        waited_for.remove(&few[1].root);
-        assert!(gather.until(few.iter(), 1000, &waited_for, end).is_some());
+        awaited.add(few[1].root, false);
+        assert_eq!(gather.until(few.iter(), 1000, &awaited, end), None);
+        awaited.remove(&few[1].root);
+        assert!(gather.until(few.iter(), 1000, &awaited, end).is_some());
         // The clock is set back.
-        assert_eq!(gather.until(few.iter(), 1000, &waited_for, NOW), None);
+        assert_eq!(gather.until(few.iter(), 1000, &awaited, NOW), None);
         // An empty queue, then a backend without batching.
-        assert_eq!(gather.until([].iter(), 1000, &waited_for, end), None);
-        gather.most = Duration::ZERO;
-        assert_eq!(gather.until(few.iter(), 1000, &waited_for, end), None);
+        assert_eq!(gather.until([].iter(), 1000, &awaited, end), None);
+        gather.max_delay = Duration::ZERO;
+        assert_eq!(gather.until(few.iter(), 1000, &awaited, end), None);
     }
 }

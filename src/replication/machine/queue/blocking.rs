@@ -16,6 +16,7 @@ impl BlockingContents {
 
     pub fn remove_caller(&mut self, root: Cid) {
         if let Entry::Occupied(mut callers) = self.0.entry(root) {
+            debug_assert!(*callers.get() > 0, "a content without callers is still listed");
             *callers.get_mut() -= 1;
             if *callers.get() == 0 {
                 callers.remove();

@@ -29,20 +29,21 @@ pub struct Scan {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Scanned {
     /// Number of rows examined, excluding those already in memory.
-    pub looked: usize,
+    pub examined: usize,
     /// Number of examined rows that were enqueued.
-    pub taken: usize,
+    pub enqueued: usize,
     /// Whether rows were skipped, to be found once a queue has space.
     pub incomplete: bool,
     /// Whether the scan stopped because it yielded nothing. Only a full scan reaches later rows.
-    pub cut: bool,
+    pub stopped_early: bool,
 }
 
 impl Scanned {
     /// Returns the share of `took` spent on rows that were not enqueued.
     fn wasted_time(&self, took: Duration) -> Duration {
-        let part = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
-        took / part(self.looked).max(1) * part(self.looked - self.taken)
+        debug_assert!(self.enqueued <= self.examined, "a row was enqueued without being examined");
+        let saturated = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        took / saturated(self.examined).max(1) * saturated(self.examined - self.enqueued)
     }
 }
 
@@ -65,7 +66,7 @@ pub(crate) struct Scans {
     refill: bool,
     /// Earliest time at which a row's retry delay ends.
     next_due: Option<Timestamp>,
-    last_part: LastScan,
+    last_partial: LastScan,
     last_whole: LastScan,
 }
 
@@ -94,23 +95,26 @@ impl Scans {
     pub fn begin(&mut self, now: Timestamp) -> Option<Scan> {
         let due = self.wanted || self.next_due.is_some_and(|due| due <= now);
         let whole = due && is_pause_over(self.last_whole, now);
-        if !(whole || self.refill && is_pause_over(self.last_part, now)) {
+        let partial = self.refill && is_pause_over(self.last_partial, now);
+        if !whole && !partial {
             return None;
         }
 
         self.refill = false;
-        if whole {
-            self.wanted = false;
-            self.next_due = None;
+        if !whole {
+            return Some(Scan { whole: false, hurry: false });
         }
-        Some(Scan { whole, hurry: whole && std::mem::take(&mut self.hurry) })
+
+        self.wanted = false;
+        self.next_due = None;
+        Some(Scan { whole: true, hurry: std::mem::take(&mut self.hurry) })
     }
 
     pub fn end(&mut self, scan: Scan, now: Timestamp, took: Duration, scanned: &Scanned) {
-        let last = if scan.whole { &mut self.last_whole } else { &mut self.last_part };
+        let last = if scan.whole { &mut self.last_whole } else { &mut self.last_partial };
         *last = Some((now, scanned.wasted_time(took)));
         // The leading rows are mostly for full queues, so a full scan is needed.
-        self.wanted |= scanned.cut && scanned.taken < scanned.looked / 2;
+        self.wanted |= scanned.stopped_early && scanned.enqueued < scanned.examined / 2;
         if scanned.incomplete {
             self.due_at(plus(now, MAX_RESCAN_DELAY));
         }
@@ -118,7 +122,8 @@ impl Scans {
 
     /// Records a scan that failed after `took`, and requests another.
     pub fn failed(&mut self, scan: Scan, now: Timestamp, took: Duration) {
-        (self.last_part, self.last_whole) = (Some((now, took)), Some((now, took)));
+        self.last_partial = Some((now, took));
+        self.last_whole = Some((now, took));
         self.request(scan.hurry);
     }
 }
@@ -137,13 +142,13 @@ mod tests {
 
     #[test]
     fn scan_backoff_counts_only_unproductive_rows() {
-        let begins = |looked, taken| {
+        let begins = |examined, enqueued| {
             let mut scans = Scans::default();
             scans.request(true);
             assert_eq!(scans.begin(NOW), Some(Scan { whole: true, hurry: true }));
             assert_eq!(scans.begin(after(60_000)), None, "no scan is requested");
 
-            let scanned = Scanned { looked, taken, incomplete: true, cut: false };
+            let scanned = Scanned { examined, enqueued, incomplete: true, stopped_early: false };
             scans.end(WHOLE, NOW, Duration::from_secs(1), &scanned);
             [19, 20, 1001, 4999, 5001, 9999, 10_001].map(|millis| {
                 scans.request(false);
@@ -164,7 +169,8 @@ mod tests {
         assert_eq!(scans.begin(NOW), Some(WHOLE));
 
         // A million rows, of which few were enqueued.
-        let scanned = Scanned { looked: 1_000_000, taken: 8192, incomplete: true, cut: false };
+        let scanned =
+            Scanned { examined: 1_000_000, enqueued: 8192, incomplete: true, stopped_early: false };
         scans.end(WHOLE, NOW, Duration::from_mins(1), &scanned);
         assert_eq!(scans.begin(after(500_000)), None, "the skipped rows are not due yet");
         scans.refill();
@@ -174,7 +180,8 @@ mod tests {
         assert_eq!(scans.begin(after(500_000)), None);
 
         // The scan hit rows for full queues; only a full scan reaches the later ones.
-        let scanned = Scanned { looked: 1000, taken: 400, incomplete: true, cut: true };
+        let scanned =
+            Scanned { examined: 1000, enqueued: 400, incomplete: true, stopped_early: true };
         scans.end(PART, after(500_000), Duration::from_millis(10), &scanned);
         scans.refill();
         assert_eq!(scans.begin(after(500_059)), None);
@@ -194,7 +201,7 @@ mod tests {
         assert_eq!(scans.begin(after(13_000)), Some(Scan { whole: true, hurry: true }));
 
         // Skipped rows may have unknown retry times.
-        let scanned = Scanned { looked: 9, taken: 9, incomplete: true, cut: false };
+        let scanned = Scanned { examined: 9, enqueued: 9, incomplete: true, stopped_early: false };
         scans.end(WHOLE, after(13_000), Duration::ZERO, &scanned);
         assert_eq!(scans.begin(after(22_999)), None);
         assert_eq!(scans.begin(after(23_000)), Some(WHOLE));

@@ -22,11 +22,12 @@ pub(crate) struct SampleSchedule {
 
 impl SampleSchedule {
     pub(crate) fn is_check_due(&mut self, now: Timestamp) -> bool {
-        let late = self.checked_at.is_none_or(|at| apart(at, now) >= SAMPLE_CHECK_INTERVAL);
-        if late {
+        let is_due =
+            self.checked_at.is_none_or(|checked| apart(checked, now) >= SAMPLE_CHECK_INTERVAL);
+        if is_due {
             self.checked_at = Some(now);
         }
-        late
+        is_due
     }
 }
 
@@ -76,14 +77,16 @@ impl VerificationQueue {
             self.overflowed = true;
         }
         self.due.push_front(copy);
+        debug_assert!(self.due.len() <= MAX_QUEUED, "the queue exceeds its limit");
     }
 
-    pub(crate) fn take(&mut self, most: usize) -> Vec<(BackendId, Cid)> {
-        let count = self.due.len().min(most);
+    pub(crate) fn take(&mut self, limit: usize) -> Vec<(BackendId, Cid)> {
+        let count = self.due.len().min(limit);
         let taken: Vec<_> = self.due.drain(..count).collect();
         for copy in &taken {
             self.known.remove(&self.hash(copy));
         }
+        debug_assert_eq!(self.known.len(), self.due.len(), "the hashes and the queue disagree");
         taken
     }
 }

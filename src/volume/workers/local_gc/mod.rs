@@ -91,6 +91,25 @@ pub(crate) struct Collector {
     sole_copies: SoleCopies,
 }
 
+/// The state from which the collector's thread decides when the next pass is due.
+struct Pacing {
+    /// When the last pass ended, or the thread started.
+    last_pass: Instant,
+    /// The total of released bytes when the last pass began. Anything above it is new garbage.
+    released_bytes: u64,
+    /// The last pass has left work undone.
+    has_more_work: bool,
+    /// The time until the next regular pass. The first one may come early.
+    interval: Duration,
+    /// The metadata's commit count when the last successful pass began.
+    commits: Option<u64>,
+    /// A pass leaves content for restore points while there is space, and blocks that were used
+    /// recently. So on a full disk it is repeated without new garbage, at this growing interval.
+    repeat_when_full: Duration,
+    /// The same for a cache whose eviction is blocked.
+    repeat_when_stuck: Duration,
+}
+
 /// The result of the mark phase.
 struct Marked {
     live: MarkSet,
@@ -152,95 +171,119 @@ impl Collector {
 
     /// Starts the collector thread, which runs until shutdown.
     pub fn start(self) -> std::io::Result<()> {
-        let mut last = Instant::now();
-        let mut released = 0;
-        let mut more = false;
         let activity = self.replicator.registry().activity().clone();
-        let mut regular =
-            overdue::first_delay(self.since_noted_pass(), self.interval, self.interval);
-
-        // The metadata's commit count when the last successful collection began.
-        let mut collected_at = None;
-
-        // A pass leaves content for restore points while there is room, and blocks that were used
-        // recently. So on a full disk it is repeated without new garbage, at growing intervals.
-        let mut repeat_when_full = MIN_INTERVAL_WHEN_FULL;
-        let mut repeat_when_stuck = MIN_INTERVAL_WHEN_FULL;
-        let schedule = Schedule::new(
-            POLL_INTERVAL.min(self.interval),
-            self.shutdown.clone(),
-            activity.clone(),
-        );
+        let schedule =
+            Schedule::new(POLL_INTERVAL.min(self.interval), self.shutdown.clone(), activity);
+        let mut pacing = Pacing {
+            last_pass: Instant::now(),
+            released_bytes: 0,
+            has_more_work: false,
+            interval: overdue::first_delay(self.since_noted_pass(), self.interval, self.interval),
+            commits: None,
+            repeat_when_full: MIN_INTERVAL_WHEN_FULL,
+            repeat_when_stuck: MIN_INTERVAL_WHEN_FULL,
+        };
 
         Worker::new("cairn-collect").every(schedule, move || {
-            let now = self.namespace.released_bytes() + self.store.aside_bytes();
-            let since = last.elapsed();
-            let garbage_bytes = now - released;
-            let commits = self.namespace.commits();
-            let unchanged = activity.is_idle() && collected_at == Some(commits);
-            let interval = if unchanged { self.interval.max(IDLE_INTERVAL) } else { regular };
-            let is_stuck = self.is_cache_stuck_with_garbage();
-            if !is_stuck {
-                repeat_when_stuck = MIN_INTERVAL_WHEN_FULL;
-            }
-
-            let due = since >= interval
-                || (is_stuck && since >= repeat_when_stuck)
-                || (since >= MIN_INTERVAL && (more || garbage_bytes >= self.bytes))
-                || (since >= MIN_INTERVAL_WHEN_FULL
-                    && (more || garbage_bytes > 0 || (since >= repeat_when_full && !unchanged))
-                    && self.is_low_on_space(garbage_bytes))
-                || (since >= MIN_INTERVAL_WHEN_FULL && garbage_bytes > 0 && self.is_cache_full());
-            if !due {
-                return Next::Continue;
-            }
-
-            more = false;
-            regular = self.interval;
-            repeat_when_stuck = (repeat_when_stuck * 2).min(IDLE_INTERVAL);
-            repeat_when_full = if garbage_bytes == 0 && self.is_low_on_space(0) {
-                (repeat_when_full * 2).min(IDLE_INTERVAL)
-            } else {
-                MIN_INTERVAL_WHEN_FULL
-            };
-
-            match self.collect() {
-                Ok(Some(report)) => {
-                    tracing::info!(
-                        blocks = report.blocks_removed,
-                        freed_bytes = report.bytes_freed,
-                        segments = report.segments_removed,
-                        moved_bytes = report.bytes_moved,
-                        "collected garbage in the local store"
-                    );
-
-                    if report.blocks_removed > 0 {
-                        let blocks = report.blocks_removed;
-                        let bytes = ByteSize(report.bytes_freed);
-                        let detail = format!("{blocks} blocks, {bytes} reclaimed");
-                        let local = BackendId::local();
-                        self.events.emit_at(EventKind::BlockCollected, &local, "store", &detail);
-                    }
-
-                    let metrics = telemetry::metrics();
-                    metrics.store_collections.inc();
-                    metrics.store_freed_bytes.inc_by(report.bytes_freed);
-                    (released, more, collected_at) = (now, report.more, Some(commits));
-                    self.note_pass();
-                }
-                Ok(None) => {}
-                Err(failure) => {
-                    released = now;
-                    let local = BackendId::local();
-                    let why = failure.to_string();
-                    self.events.emit_at(EventKind::CollectionAborted, &local, "store", &why);
-                    tracing::warn!(error = %failure, "local garbage collection failed; retrying later");
-                }
-            }
-
-            last = Instant::now();
+            self.collect_if_due(&mut pacing);
             Next::Continue
         })
+    }
+
+    fn collect_if_due(&self, pacing: &mut Pacing) {
+        let released_bytes = self.namespace.released_bytes() + self.store.aside_bytes();
+        let garbage_bytes = released_bytes - pacing.released_bytes;
+        let commits = self.namespace.commits();
+        let is_unchanged =
+            self.replicator.registry().activity().is_idle() && pacing.commits == Some(commits);
+        let is_stuck = self.is_cache_stuck_with_garbage();
+        if !is_stuck {
+            pacing.repeat_when_stuck = MIN_INTERVAL_WHEN_FULL;
+        }
+        if !self.is_due(pacing, garbage_bytes, is_unchanged, is_stuck) {
+            return;
+        }
+
+        pacing.has_more_work = false;
+        pacing.interval = self.interval;
+        pacing.repeat_when_stuck = (pacing.repeat_when_stuck * 2).min(IDLE_INTERVAL);
+        pacing.repeat_when_full = if garbage_bytes == 0 && self.is_low_on_space(0) {
+            (pacing.repeat_when_full * 2).min(IDLE_INTERVAL)
+        } else {
+            MIN_INTERVAL_WHEN_FULL
+        };
+
+        match self.collect() {
+            Ok(Some(report)) => {
+                self.report_pass(&report);
+                pacing.released_bytes = released_bytes;
+                pacing.has_more_work = report.more;
+                pacing.commits = Some(commits);
+                self.note_pass();
+            }
+            Ok(None) => {}
+            Err(failure) => {
+                pacing.released_bytes = released_bytes;
+                let local = BackendId::local();
+                let cause = failure.to_string();
+                self.events.emit_at(EventKind::CollectionAborted, &local, "store", &cause);
+                tracing::warn!(error = %failure, "local garbage collection failed; retrying later");
+            }
+        }
+        pacing.last_pass = Instant::now();
+    }
+
+    /// Returns whether a pass is due. `is_unchanged` says that the volume is idle and has not changed
+    /// since the last pass, and `is_stuck` that garbage may be blocking eviction.
+    fn is_due(
+        &self,
+        pacing: &Pacing,
+        garbage_bytes: u64,
+        is_unchanged: bool,
+        is_stuck: bool,
+    ) -> bool {
+        let elapsed = pacing.last_pass.elapsed();
+        let interval =
+            if is_unchanged { self.interval.max(IDLE_INTERVAL) } else { pacing.interval };
+        if elapsed >= interval || (is_stuck && elapsed >= pacing.repeat_when_stuck) {
+            return true;
+        }
+        if elapsed >= MIN_INTERVAL && (pacing.has_more_work || garbage_bytes >= self.bytes) {
+            return true;
+        }
+        if elapsed < MIN_INTERVAL_WHEN_FULL {
+            return false;
+        }
+
+        // Only a lack of space justifies a pass this early.
+        let may_free_space = pacing.has_more_work
+            || garbage_bytes > 0
+            || (elapsed >= pacing.repeat_when_full && !is_unchanged);
+        (may_free_space && self.is_low_on_space(garbage_bytes))
+            || (garbage_bytes > 0 && self.is_cache_full())
+    }
+
+    /// Reports a finished pass in the log, the events and the metrics.
+    fn report_pass(&self, report: &CollectReport) {
+        tracing::info!(
+            blocks = report.blocks_removed,
+            freed_bytes = report.bytes_freed,
+            segments = report.segments_removed,
+            moved_bytes = report.bytes_moved,
+            "collected garbage in the local store"
+        );
+
+        if report.blocks_removed > 0 {
+            let blocks = report.blocks_removed;
+            let bytes = ByteSize(report.bytes_freed);
+            let detail = format!("{blocks} blocks, {bytes} reclaimed");
+            let local = BackendId::local();
+            self.events.emit_at(EventKind::BlockCollected, &local, "store", &detail);
+        }
+
+        let metrics = telemetry::metrics();
+        metrics.store_collections.inc();
+        metrics.store_freed_bytes.inc_by(report.bytes_freed);
     }
 
     fn since_noted_pass(&self) -> Duration {
@@ -372,8 +415,8 @@ impl Collector {
         for (_, staged) in self.namespace.staged().map_err(failed)? {
             if let Some(base) = staged.base {
                 // A cache may hold only part of the base, as with any pin.
-                let cached = self.store.budget().is_some();
-                let record = if cached { self.namespace.content(&base) } else { Ok(None) };
+                let is_cache = self.store.budget().is_some();
+                let record = if is_cache { self.namespace.content(&base) } else { Ok(None) };
                 self.mark_content(&mut mark, &base, record.map_err(failed)?.as_ref())?;
             }
         }
@@ -382,11 +425,17 @@ impl Collector {
         let mut droppable = has_points.then(HashSet::new);
         let mut outcome = Ok(());
         let scanned = self.namespace.each_content(&mut |root, record| {
-            match droppable.as_mut().filter(|_| record.refs == 0 && self.is_local(root, record)) {
-                _ if record.refs > 0 => outcome = self.mark_content(&mut mark, root, Some(record)),
-                Some(all) if all.len() < MAX_CANDIDATES => drop(all.insert(*root)),
-                Some(_) => outcome = self.mark_local_blocks(&mut mark, root),
-                None => {}
+            if record.refs > 0 {
+                outcome = self.mark_content(&mut mark, root, Some(record));
+            } else if let Some(candidates) = &mut droppable
+                && self.is_local(root, record)
+            {
+                if candidates.len() < MAX_CANDIDATES {
+                    candidates.insert(*root);
+                } else {
+                    // It stays until a later pass can consider it.
+                    outcome = self.mark_local_blocks(&mut mark, root);
+                }
             }
 
             if outcome.is_ok() && self.shutdown.is_triggered() {
@@ -426,13 +475,15 @@ impl Collector {
         let usage = self.store.usage().map_err(failed)?;
         let spare_bytes = usage.available_bytes.checked_sub(low_space_bytes(&usage));
         let cache_share =
-            self.store.lasting_bytes().map_err(failed)?.map(|all| all / CACHE_DIVISOR);
+            self.store.lasting_bytes().map_err(failed)?.map(|bytes| bytes / CACHE_DIVISOR);
 
         let budget_bytes = cache_share.unwrap_or(u64::MAX);
-        let space = spare_bytes.map_or(Space::Exhausted, |spare_bytes| Space::Available {
-            budget_bytes,
-            upload_bytes: budget_bytes.min(spare_bytes),
-        });
+        let space = match spare_bytes {
+            Some(spare_bytes) => {
+                Space::Available { budget_bytes, upload_bytes: budget_bytes.min(spare_bytes) }
+            }
+            None => Space::Exhausted,
+        };
         Ok(Selector {
             namespace: &self.namespace,
             retention: self.retention(),
@@ -515,7 +566,9 @@ impl Collector {
             let mut recent = Vec::new();
             let mut expired = Vec::new();
             for (root, record) in page.iter().filter(|(_, record)| record.refs == 0) {
-                if droppable.is_some_and(|all| !all.contains(root)) && self.is_local(root, record) {
+                if droppable.is_some_and(|droppable| !droppable.contains(root))
+                    && self.is_local(root, record)
+                {
                     continue;
                 }
 

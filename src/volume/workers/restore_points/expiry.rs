@@ -23,8 +23,11 @@ pub(super) fn expired(points: &[RestorePoint], now_s: u64, keep_s: u64, is_on: b
     let mut numbers = Vec::new();
     let mut hours = BTreeMap::<_, Vec<_>>::new();
     for point in points.iter().filter(|point| !point.is_pinned() && !point.is_kept(now_s)) {
-        let until_s =
-            point.end.map_or(if is_on { now_s } else { point.mounted_s }, |end| end.mounted_s);
+        let until_s = match point.end {
+            Some(end) => end.mounted_s,
+            None if is_on => now_s,
+            None => point.mounted_s,
+        };
         let age_s = now_s.saturating_sub(until_s);
         if age_s > keep_s.max(HOUR_S) {
             numbers.push(point.number);

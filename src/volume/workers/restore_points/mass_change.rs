@@ -84,7 +84,10 @@ fn count_lost_files(namespace: &Namespace) -> Result<FileCounts, MetadataError> 
 
 /// Keeps the losses that have been counted from being reported again.
 fn mark_judged(namespace: &Namespace, lost: &FileCounts) -> Result<(), MetadataError> {
-    lost.keys().last().map_or(Ok(()), |last| namespace.points.mark_judged(*last))
+    match lost.keys().last() {
+        Some(last) => namespace.points.mark_judged(*last),
+        None => Ok(()),
+    }
 }
 
 /// Must be called after Cairn has replaced files for the user, so that this is not reported.
@@ -109,7 +112,12 @@ impl TreeState {
     fn of(vfs: &Vfs) -> Self {
         Self {
             requests: vfs.bursts().changes(),
-            last_point: vfs.namespace().points.list().newest_finished().map_or(0, |one| one.number),
+            last_point: vfs
+                .namespace()
+                .points
+                .list()
+                .newest_finished()
+                .map_or(0, |point| point.number),
             commits: vfs.namespace().commits(),
         }
     }
@@ -131,8 +139,11 @@ impl LossWatch {
     pub fn update(&mut self, vfs: &Vfs, is_needed: bool) -> Result<bool, MetadataError> {
         let state = TreeState::of(vfs);
         let now = Instant::now();
-        self.last_request.take_if(|(requests, _)| *requests != state.requests);
-        let (_, requested) = *self.last_request.get_or_insert((state.requests, now));
+        let requested = match self.last_request {
+            Some((requests, first_seen)) if requests == state.requests => first_seen,
+            _ => now,
+        };
+        self.last_request = Some((state.requests, requested));
         if self.counted_at == Some(state) {
             return Ok(true);
         }

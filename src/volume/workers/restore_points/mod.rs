@@ -51,10 +51,17 @@ impl Unsaved {
             self.latest = Some(now);
         }
 
-        if (changes, commits) != (self.changes, self.commits) {
+        if changes != self.changes || commits != self.commits {
             self.since.get_or_insert(now);
         }
-        (self.changes, self.commits) = (changes, commits);
+        self.changes = changes;
+        self.commits = commits;
+    }
+
+    /// Notes that the newest point has all changes.
+    fn clear(&mut self) {
+        self.since = None;
+        self.latest = None;
     }
 }
 
@@ -108,16 +115,18 @@ impl RestorePointKeeper {
 
         let activity = self.registry.activity().clone();
         let schedule = Schedule::new(POLL_INTERVAL, self.shutdown.clone(), activity);
-        let mut swept = None::<Instant>;
+        let mut last_sweep = None::<Instant>;
         let mut unsaved = Unsaved::default();
         let mut watch = LossWatch::default();
         let mut held_copies = HeldCopies::new(&self.replicator);
         let mut listed = self.namespace.points.list();
 
         Worker::new("cairn-points").every(schedule, move || {
-            let Some(vfs) = self.vfs.upgrade().filter(|_| !self.registry.is_fenced()) else {
+            let Some(vfs) = self.vfs.upgrade() else { return Next::Continue };
+            if self.registry.is_fenced() {
                 return Next::Continue;
-            };
+            }
+
             let finished = vfs.finish_restore_point().map_err(failed);
             let created = finished.and_then(|()| self.create_if_due(&vfs, &mut unsaved));
 
@@ -125,20 +134,24 @@ impl RestorePointKeeper {
             let advanced = self.advance_whole_points();
             let removed = self.judge_and_expire(&vfs, &mut watch, mountpoint.as_deref());
             let replicated = held_copies.step().map_err(failed);
-            let mut done = removed.and(created).and(advanced).and(replicated);
+            let mut result = removed.and(created).and(advanced).and(replicated);
+
             let points = self.namespace.points.list();
-            if !Arc::ptr_eq(&std::mem::replace(&mut listed, Arc::clone(&points)), &points) {
+            if !Arc::ptr_eq(&listed, &points) {
+                listed = points;
                 vfs.invalidate_point_listings();
             }
             drop(vfs);
 
-            if done.is_ok() && swept.is_none_or(|at| at.elapsed() >= SWEEP_INTERVAL) {
-                let saved = swept.map_or(Ok(()), |_| self.namespace.points.save_mounted_time());
-                (done, swept) =
-                    (saved.map_err(failed).and_then(|()| self.sweep()), Some(Instant::now()));
+            if result.is_ok() && last_sweep.is_none_or(|last| last.elapsed() >= SWEEP_INTERVAL) {
+                if last_sweep.is_some() {
+                    result = self.namespace.points.save_mounted_time().map_err(failed);
+                }
+                result = result.and_then(|()| self.sweep());
+                last_sweep = Some(Instant::now());
             }
 
-            let Err(error) = done else { return Next::Continue };
+            let Err(error) = result else { return Next::Continue };
             tracing::warn!(%error, "cannot maintain the restore points; retrying");
             Next::Backoff(RETRY_DELAY)
         })
@@ -171,15 +184,13 @@ impl RestorePointKeeper {
 
     fn create_if_due(&self, vfs: &Vfs, unsaved: &mut Unsaved) -> Result<()> {
         unsaved.poll(vfs);
-        let Some((interval, since)) = self.config.interval().zip(unsaved.since) else {
-            return Ok(());
-        };
+        let Some(interval) = self.config.interval() else { return Ok(()) };
+        let Some(since) = unsaved.since else { return Ok(()) };
 
-        let is_quiet = self
-            .config
-            .quiet()
-            .zip(unsaved.latest)
-            .is_some_and(|(quiet, at)| at.elapsed() >= quiet);
+        let is_quiet = match (self.config.quiet(), unsaved.latest) {
+            (Some(quiet), Some(latest)) => latest.elapsed() >= quiet,
+            _ => false,
+        };
         if vfs.unchanged_point_state().map_err(failed)?.is_none() {
             let kind = if is_quiet && vfs.bursts().take_permit(BurstSign::Strong) {
                 PointKind::BeforeBurst
@@ -194,10 +205,10 @@ impl RestorePointKeeper {
             };
             vfs.create_restore_point(kind).map_err(failed)?;
             unsaved.commits = self.namespace.commits();
-            (unsaved.since, unsaved.latest) = (None, None);
+            unsaved.clear();
         } else if is_quiet || self.config.quiet().is_none() || unsaved.latest.is_none() {
             // A request that was counted may still be running, so this waits for the quiet time.
-            (unsaved.since, unsaved.latest) = (None, None);
+            unsaved.clear();
         }
 
         Ok(())
@@ -217,15 +228,15 @@ impl RestorePointKeeper {
         };
 
         let word = |path: &Path| shell_word(&path.to_string_lossy());
-        let place = mountpoint.map_or_else(|| format!("/ --volume {}", word(&self.dir)), word);
+        let target = mountpoint.map_or_else(|| format!("/ --volume {}", word(&self.dir)), word);
         let name = point.name();
         let lost = grouped(change.lost_files);
-        let all = grouped(point.files);
+        let total = grouped(point.files);
         let gaps =
             if point.is_incomplete { ", but has lost some files to a full disk" } else { "" };
         let detail = format!(
-            "at least {lost} of {all} files were overwritten or deleted. The restore point before \
-             that stays for a week{gaps}; to go back, run: cairn restore {place} --at {name}"
+            "at least {lost} of {total} files were overwritten or deleted. The restore point before \
+             that stays for a week{gaps}; to go back, run: cairn restore {target} --at {name}"
         );
         tracing::warn!("{detail}");
         self.events.warn_of_mass_change(&name, &detail);

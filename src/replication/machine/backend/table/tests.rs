@@ -144,7 +144,7 @@ fn locations_track_the_backend_table() {
         }
 
         let places = backend_table.locations();
-        let seen = backend_table.seen();
+        let seen = backend_table.build_locations();
         assert_eq!((&places.all, places.thrifty), (&seen.all, seen.thrifty), "step {step}");
     }
 }

@@ -9,12 +9,12 @@ impl PlanBuilder<'_> {
     /// Copies to every backend with `complete=1`, unless the policy excludes it. Nothing is queued
     /// for an unplugged disk, because a sweep follows its return.
     pub(super) fn fill_complete(&mut self) {
-        let places = self.moment.places;
-        for &number in &places.complete {
+        let locations = self.moment.places;
+        for &number in &locations.complete {
             if self.lacks_copy(number)
-                && !places.unplugged.contains(&number)
+                && !locations.unplugged.contains(&number)
                 && !self.add_extra(number)
-                && places.all[number].state != BackendState::ReadOnly
+                && locations.all[number].state != BackendState::ReadOnly
             {
                 self.incomplete = Some(number);
             }
@@ -26,18 +26,18 @@ impl PlanBuilder<'_> {
     /// folder.
     pub(super) fn fill_beside_local(&mut self) {
         let policy = self.content.policy;
-        let places = self.moment.places;
-        let Some(local) = places.local_replica() else { return };
-        let domain = places.domain(local, policy.distinct);
-        for (number, place) in places.all.iter().enumerate() {
+        let locations = self.moment.places;
+        let Some(local) = locations.local_replica() else { return };
+        let domain = locations.domain(local, policy.distinct);
+        for (number, location) in locations.all.iter().enumerate() {
             if self.holding.len() >= usize::from(policy.target) {
                 return;
             }
 
             let weightless =
-                policy.strategy == Strategy::Custom && policy.weights.get(&place.id) == Some(&0);
+                policy.strategy == Strategy::Custom && policy.weights.get(&location.id) == Some(&0);
             if number != local
-                && places.domain(number, policy.distinct) == domain
+                && locations.domain(number, policy.distinct) == domain
                 && !weightless
                 && self.lacks_copy(number)
             {
@@ -48,22 +48,22 @@ impl PlanBuilder<'_> {
 
     /// Whether a backend may hold a copy and has none, planned or present.
     fn lacks_copy(&self, number: usize) -> bool {
-        let place = &self.moment.places.all[number];
+        let location = &self.moment.places.all[number];
         self.content.record.refs > 0
-            && place.holds_copies()
+            && location.holds_copies()
             && !self.holding.contains(&number)
-            && !self.sorted.leaving.contains(&number)
-            && !self.content.is_unwanted(place, self.moment)
+            && !self.classified.leaving.contains(&number)
+            && !self.content.is_unwanted(location, self.moment)
     }
 
     /// Returns false if the backend cannot take the copy now.
     fn add_extra(&mut self, number: usize) -> bool {
-        let place = &self.moment.places.all[number];
-        let job = if self.sorted.stale.contains(&number) && place.readable {
+        let location = &self.moment.places.all[number];
+        let job = if self.classified.stale.contains(&number) && location.readable {
             Job::Verify
-        } else if place.given_up || !place.takes(self.content.record.stored_bytes()) {
+        } else if location.given_up || !location.takes(self.content.record.stored_bytes()) {
             return false;
-        } else if self.sorted.damaged.contains(&number) {
+        } else if self.classified.damaged.contains(&number) {
             Job::Repair
         } else {
             Job::Send

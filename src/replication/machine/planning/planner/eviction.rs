@@ -1,0 +1,98 @@
+//! Decides whether a cache may drop the blocks of a content.
+
+use super::{ClassifiedCopies, Content, Dirty, Moment};
+use crate::replication::machine::planning::locations::{DomainSet, Locations};
+use crate::types::BackendId;
+
+impl Content<'_> {
+    /// Returns whether this content may be evicted from the local cache, given that the locations
+    /// in `confirmed` just confirmed their replicas. Pass `None` to check beforehand, assuming that
+    /// all will confirm.
+    #[must_use]
+    pub fn may_evict(&self, confirmed: Option<&[BackendId]>, moment: &Moment<'_>) -> bool {
+        let classified = self.classify(moment);
+        let is_unconfirmed = |number: &usize| {
+            let id = &moment.places.all[*number].id;
+            confirmed.is_some_and(|confirmed| !confirmed.contains(id))
+        };
+        let ignored: Vec<usize> = (0..moment.places.all.len()).filter(is_unconfirmed).collect();
+        let verified = self.verified_domains(&classified, &ignored, moment).len();
+        moment.places.is_local_cache()
+            && verified >= self.required_remote(&classified, moment.places)
+    }
+
+    /// Returns the reason why this content cannot be evicted, if any.
+    #[must_use]
+    pub fn dirty(&self, moment: &Moment<'_>) -> Option<Dirty> {
+        if self.may_evict(None, moment) {
+            return None;
+        }
+        let classified = self.classify(moment);
+        let short = classified.kept_domains.len() < usize::from(self.policy.min).max(1);
+        Some(if short { Dirty::Copies } else { Dirty::Proof })
+    }
+
+    /// Returns the fewest backends to verify so that this content can be evicted, lowest latency
+    /// first.
+    #[must_use]
+    pub fn proofs_to_evict(&self, moment: &Moment<'_>) -> Vec<BackendId> {
+        let classified = self.classify(moment);
+        let required = self.required_remote(&classified, moment.places);
+        let mut covered = self.verified_domains(&classified, &[], moment);
+        let mut kept: Vec<_> = classified
+            .kept
+            .iter()
+            .map(|(number, copy)| (*number, &moment.places.all[*number], copy))
+            .collect();
+        kept.retain(|(_, location, copy)| {
+            location.readable && !Self::is_fresh_verification(copy, location, moment)
+        });
+        kept.sort_by(|(_, a, _), (_, b, _)| a.latency.cmp(&b.latency).then(a.id.cmp(&b.id)));
+
+        let mut checks = Vec::new();
+        for (number, location, _) in kept {
+            let domain = moment.places.domain(number, self.policy.distinct);
+            if covered.len() < required && covered.insert(domain) {
+                checks.push(location.id.clone());
+            }
+        }
+        checks
+    }
+
+    /// Returns the backends whose replica counts and can be read now, however old its verification is.
+    pub(crate) fn readable_holders(&self, moment: &Moment<'_>) -> Vec<BackendId> {
+        let classified = self.classify(moment);
+        let holders = classified.kept.iter().map(|(number, _)| &moment.places.all[*number]);
+        holders.filter(|location| location.readable).map(|location| location.id.clone()).collect()
+    }
+
+    /// Like [`Self::may_evict`], for a content whose cached blocks all came from backends. It needs as
+    /// many replicas, but no recent verification of them.
+    pub(crate) fn may_drop_downloads(&self, confirmed: &[BackendId], moment: &Moment<'_>) -> bool {
+        let classified = self.classify(moment);
+        let locations = moment.places;
+        let mut domains = DomainSet::default();
+        for (number, _) in &classified.kept {
+            let location = &locations.all[*number];
+            if location.readable && confirmed.contains(&location.id) {
+                domains.insert(locations.domain(*number, self.policy.distinct));
+            }
+        }
+
+        locations.is_local_cache() && domains.len() >= self.required_remote(&classified, locations)
+    }
+
+    /// Returns how many distinct verified remote replicas eviction requires: the target or the
+    /// number that exist, whichever is lower, but at least the policy's minimum. A replica on an
+    /// unplugged disk cannot be verified, so it neither allows nor prevents an eviction.
+    fn required_remote(&self, classified: &ClassifiedCopies<'_>, locations: &Locations) -> usize {
+        let mut attached = DomainSet::default();
+        for (number, _) in
+            classified.kept.iter().filter(|(number, _)| !locations.unplugged.contains(number))
+        {
+            attached.insert(locations.domain(*number, self.policy.distinct));
+        }
+        let wanted = usize::from(self.policy.target).min(attached.len());
+        wanted.max(usize::from(self.policy.min)).max(1)
+    }
+}

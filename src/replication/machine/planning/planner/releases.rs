@@ -1,0 +1,258 @@
+//! Decides which replicas are surplus, and when they may be released and deleted.
+//!
+//! Both steps need enough recently verified replicas in other failure domains.
+
+use super::{ClassifiedCopies, Content, Moment, Verdict, is_active, of_tier, plan};
+use crate::replication::backend::status::BackendState;
+use crate::replication::machine::planning::job::{Job, Plan};
+use crate::replication::machine::planning::locations::{Candidate, DomainSet};
+use crate::replication::machine::planning::placement::Ranking;
+use crate::types::BackendId;
+
+impl Content<'_> {
+    /// Builds the part of a plan that releases replicas.
+    pub(super) fn plan_releases(
+        &self,
+        classified: &ClassifiedCopies<'_>,
+        moment: &Moment<'_>,
+    ) -> Plan {
+        let locations = moment.places;
+        let surplus = self.surplus(classified, moment);
+        if surplus.is_empty() {
+            return Plan::Satisfied;
+        }
+
+        let id = |number: usize| locations.all[number].id.clone();
+        let required_verified = self.required_verified(classified);
+        let verified = self.verified_domains(classified, &surplus, moment);
+        if verified.len() >= required_verified {
+            return Plan::Act(
+                surplus.into_iter().map(|number| (id(number), Job::Release)).collect(),
+            );
+        }
+
+        let mut covered = verified.clone();
+        let mut jobs = Vec::new();
+        for (number, copy) in classified.kept.iter().filter(|(number, _)| !surplus.contains(number))
+        {
+            let location = &locations.all[*number];
+            let is_fresh = Self::is_fresh_verification(copy, location, moment);
+            if covered.len() < required_verified
+                && !is_fresh
+                && location.readable
+                && covered.insert(locations.domain(*number, self.policy.distinct))
+            {
+                jobs.push((location.id.clone(), Job::Verify));
+            }
+        }
+
+        if !jobs.is_empty() {
+            return Plan::Act(jobs);
+        }
+
+        let names: Vec<String> = surplus.into_iter().map(|number| id(number).to_string()).collect();
+        Plan::Stuck(format!(
+            "cannot release the surplus copy at {}: {} of {required_verified} other copies are \
+             verified; add a backend or lower the target",
+            names.join(", "),
+            verified.len(),
+        ))
+    }
+
+    /// Returns whether the replica at `backend` may be released, given that the locations in
+    /// `confirmed` just confirmed their replicas.
+    #[must_use]
+    pub fn may_release(
+        &self,
+        backend: &BackendId,
+        confirmed: &[BackendId],
+        moment: &Moment<'_>,
+    ) -> bool {
+        let Verdict { plan: Plan::Act(jobs), .. } = plan(self, moment) else { return false };
+        if !jobs.contains(&(backend.clone(), Job::Release)) {
+            return false;
+        }
+
+        let classified = self.classify(moment);
+        let ignored: Vec<usize> = (0..moment.places.all.len())
+            .filter(|number| {
+                let id = &moment.places.all[*number].id;
+                !confirmed.contains(id) || jobs.contains(&(id.clone(), Job::Release))
+            })
+            .collect();
+        self.verified_domains(&classified, &ignored, moment).len()
+            >= self.required_verified(&classified)
+    }
+
+    /// Returns whether the blocks of a released replica may be deleted, given that the locations in
+    /// `confirmed` just confirmed their replicas.
+    ///
+    /// Other replicas may have been damaged since the release, and these blocks could repair them.
+    /// Deletion therefore requires that no replica is missing and as many are verified as for the
+    /// release.
+    #[must_use]
+    pub fn may_collect(
+        &self,
+        backend: &BackendId,
+        confirmed: &[BackendId],
+        moment: &Moment<'_>,
+    ) -> bool {
+        let is_complete = match plan(self, moment).plan {
+            Plan::Satisfied => true,
+            Plan::Act(jobs) => jobs.iter().all(|(_, job)| *job == Job::Release),
+            Plan::Stuck(_) => false,
+        };
+
+        let classified = self.classify(moment);
+        let ignored: Vec<usize> = (0..moment.places.all.len())
+            .filter(|number| {
+                let id = &moment.places.all[*number].id;
+                id == backend || !confirmed.contains(id)
+            })
+            .collect();
+        let required_verified = self.required_verified(&classified).max(1);
+        is_complete
+            && self.verified_domains(&classified, &ignored, moment).len() >= required_verified
+    }
+
+    /// Returns the locations whose fresh verification can justify releasing another replica.
+    #[must_use]
+    pub fn witnesses(&self, moment: &Moment<'_>) -> Vec<BackendId> {
+        let classified = self.classify(moment);
+        let surplus = self.surplus(&classified, moment);
+        let kept = classified.kept.iter().filter(|(number, _)| !surplus.contains(number));
+        kept.map(|(number, copy)| (&moment.places.all[*number], copy))
+            .filter(|(location, copy)| Self::is_fresh_verification(copy, location, moment))
+            .map(|(location, _)| location.id.clone())
+            .collect()
+    }
+
+    /// Returns the readable locations whose replicas are kept but lack a fresh verification.
+    #[must_use]
+    pub fn unproven(&self, moment: &Moment<'_>) -> Vec<BackendId> {
+        let classified = self.classify(moment);
+        let kept = classified.kept.iter().map(|(number, copy)| (&moment.places.all[*number], copy));
+        kept.filter(|(location, copy)| {
+            location.readable && !Self::is_fresh_verification(copy, location, moment)
+        })
+        .map(|(location, _)| location.id.clone())
+        .collect()
+    }
+
+    /// Returns how many distinct verified replicas must remain after a release: the target, or the
+    /// number of domains held if that is lower. Draining the last backend thus waits for a
+    /// replacement, while a duplicate within a domain can be released however few domains exist.
+    fn required_verified(&self, classified: &ClassifiedCopies<'_>) -> usize {
+        usize::from(self.policy.target).min(classified.held.len())
+    }
+
+    /// Returns the locations of the surplus replicas, worst placed first.
+    fn surplus(&self, classified: &ClassifiedCopies<'_>, moment: &Moment<'_>) -> Vec<usize> {
+        let locations = moment.places;
+        let max = usize::from(self.policy.max);
+        let mut surplus = classified.leaving.clone();
+
+        // A bad replica that will not be repaired only clutters the listings.
+        surplus.extend(classified.damaged.iter().filter(|number| {
+            let location = &locations.all[**number];
+            let is_at_max = classified.kept.len() >= max;
+            let is_duplicate =
+                classified.kept_domains.contains(locations.domain(**number, self.policy.distinct));
+            !location.id.is_local()
+                && location.readable
+                && !location.paused
+                && (is_at_max || is_duplicate)
+        }));
+
+        let excess = classified.kept.len().saturating_sub(max);
+        if excess > 0 {
+            surplus.extend(self.release_order(classified, moment).into_iter().take(excess));
+        }
+
+        debug_assert!(
+            surplus.iter().all(|number| !locations.all[*number].id.is_local()),
+            "the local replica is never released"
+        );
+        surplus
+    }
+
+    /// Returns the locations of the kept replicas that could be released, in the order in which they
+    /// should be.
+    fn release_order(&self, classified: &ClassifiedCopies<'_>, moment: &Moment<'_>) -> Vec<usize> {
+        let locations = moment.places;
+        let worst_first = self.worst_placed_first(classified, moment);
+
+        // A second replica in the same domain adds no redundancy, so release it first.
+        let domain = |number| locations.domain(number, self.policy.distinct);
+        let mut covered = DomainSet::default();
+        for (number, _) in &classified.kept {
+            if locations.all[*number].id.is_local() {
+                covered.insert(domain(*number));
+            }
+        }
+
+        // Of each domain, the best placed replica is not a duplicate.
+        let mut duplicates = Vec::new();
+        for &number in worst_first.iter().rev() {
+            if !covered.insert(domain(number)) {
+                duplicates.push(number);
+            }
+        }
+
+        let others = worst_first.into_iter().filter(|number| !duplicates.contains(number));
+        duplicates.iter().rev().copied().chain(others).collect()
+    }
+
+    /// Orders the kept replicas that could be released by how well their backends suit the policy.
+    fn worst_placed_first(
+        &self,
+        classified: &ClassifiedCopies<'_>,
+        moment: &Moment<'_>,
+    ) -> Vec<usize> {
+        let locations = moment.places;
+        let ranking = Ranking::new(self.root, self.record.stored_bytes(), self.policy);
+        let mut ranked = Vec::new();
+        for &(number, _) in &classified.kept {
+            let location = &locations.all[number];
+            // Releasing a replica that cannot be deleted gains nothing.
+            let is_deletable = !location.id.is_local() && location.state != BackendState::ReadOnly;
+            if !is_deletable || locations.complete.contains(&number) {
+                continue;
+            }
+
+            // The reasons to keep this replica, the strongest first.
+            let merits = [
+                // Otherwise the tier rule would recreate it.
+                self.is_needed_by_tier(location, classified, moment),
+                self.policy.prefer.contains(&location.id),
+                self.policy.tiers.iter().any(|rule| of_tier(location, &rule.tier)),
+                location.state == BackendState::Up,
+            ];
+            ranked.push((number, merits, ranking.of(location), &location.id));
+        }
+
+        ranked.sort_by(|(_, a_merits, a_rank, a_id), (_, b_merits, b_rank, b_id)| {
+            a_merits.cmp(b_merits).then(b_rank.order(a_rank)).then(b_id.cmp(a_id))
+        });
+        ranked.into_iter().map(|(number, ..)| number).collect()
+    }
+
+    /// Returns whether an active tier rule needs the replica at `location` and has none to spare.
+    fn is_needed_by_tier(
+        &self,
+        location: &Candidate,
+        classified: &ClassifiedCopies<'_>,
+        moment: &Moment<'_>,
+    ) -> bool {
+        let locations = moment.places;
+        self.policy.tiers.iter().any(|rule| {
+            let held = classified
+                .kept
+                .iter()
+                .filter(|(number, _)| of_tier(&locations.all[*number], &rule.tier));
+            of_tier(location, &rule.tier)
+                && is_active(rule, self.record, moment.now)
+                && held.count() <= usize::from(rule.copies)
+        })
+    }
+}
