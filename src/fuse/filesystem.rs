@@ -81,6 +81,7 @@ impl CairnFs {
         let guard = self.busy_poll.enter(call.tid);
         let fs = Arc::clone(&self.fs);
         call.on_interrupt = Some(Box::new(move || fs.interrupted(id)));
+
         let response = start(id);
         let permit =
             matches!(response, Response::Blocking(_)).then(|| guard.try_flush_permit()).flatten();

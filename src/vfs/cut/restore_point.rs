@@ -87,6 +87,7 @@ impl PointMaker {
         }
         self.access.refuse_fenced()?;
         self.committer.commit_closed_files();
+
         let mut state = self.point.lock();
         self.finish_begun(&mut state)?;
         let begun = self.begin_point(kind)?;

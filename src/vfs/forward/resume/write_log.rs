@@ -116,6 +116,7 @@ impl WriteLog {
             size = *size_before;
             at.offset = if *appends { size } else { at.offset };
         }
+
         state.bytes += call.memory();
         self.total_bytes.fetch_add(call.memory(), Ordering::Relaxed);
         state.changes.push_back(Logged { serial, call, size_before: size });
