@@ -52,8 +52,13 @@ pub(super) struct RequestGuard<'s>(&'s BusyPoll);
 
 impl BusyPoll {
     pub fn new(poll_time: Duration) -> Self {
-        let (state, flushing) = Default::default();
-        Self { poll_time, device: OnceLock::new(), state, ended: Condvar::new(), flushing }
+        Self {
+            poll_time,
+            device: OnceLock::new(),
+            state: Mutex::default(),
+            ended: Condvar::new(),
+            flushing: Mutex::default(),
+        }
     }
 
     /// Sets the FUSE device to poll.
@@ -75,19 +80,24 @@ impl BusyPoll {
         RequestGuard(self)
     }
 
+    /// Ends the streak, so that the parked threads read requests again.
     fn end(&self, state: &mut State) {
-        (state.streak, state.serving) = (0, None);
+        state.streak = 0;
+        state.serving = None;
         self.ended.notify_all();
     }
 
     fn park(&self, mut state: MutexGuard<'_, State>) {
         state.parked += 1;
         while state.serving.is_some() {
-            let before = state.streak;
-            if self.ended.wait_for(&mut state, IDLE_TIMEOUT).timed_out() && state.streak == before {
+            let previous_streak = state.streak;
+            let has_timed_out = self.ended.wait_for(&mut state, IDLE_TIMEOUT).timed_out();
+            if has_timed_out && state.streak == previous_streak {
                 self.end(&mut state);
             }
         }
+
+        debug_assert!(state.parked > 0, "a parked thread was not counted");
         state.parked -= 1;
     }
 
@@ -114,8 +124,11 @@ impl RequestGuard<'_> {
 
     /// Returns a permit to block on the disk on this thread, if a parked thread can take over.
     pub fn try_flush_permit(&self) -> Option<MutexGuard<'_, ()>> {
-        let spare = self.0.state.lock().parked > 0;
-        spare.then(|| self.0.flushing.try_lock()).flatten()
+        let has_spare_thread = self.0.state.lock().parked > 0;
+        if !has_spare_thread {
+            return None;
+        }
+        self.0.flushing.try_lock()
     }
 }
 
@@ -127,8 +140,8 @@ impl Drop for RequestGuard<'_> {
             return;
         }
 
-        let me = std::thread::current().id();
-        if *state.serving.get_or_insert(me) != me {
+        let this_thread = std::thread::current().id();
+        if *state.serving.get_or_insert(this_thread) != this_thread {
             busy_poll.park(state);
         } else if state.skipped > 0 {
             state.skipped -= 1;

@@ -24,7 +24,7 @@ const WANTED: [InitFlags; 7] = [
     InitFlags::FUSE_CACHE_SYMLINKS,
     InitFlags::FUSE_EXPORT_SUPPORT,
     InitFlags::FUSE_NO_OPENDIR_SUPPORT,
-    // Without it, the kernel asks for `security.capability` before each write.
+    // Without it, the kernel requests `security.capability` before each write.
     InitFlags::FUSE_HANDLE_KILLPRIV_V2,
 ];
 
@@ -36,12 +36,9 @@ const NOT_FORWARDING: [InitFlags; 2] =
 /// If other machines change the files (`is_shared`), the kernel drops the pages of a file whose
 /// modification time has changed.
 pub(super) fn negotiate(config: &mut KernelConfig, is_shared: bool, forwards: bool) {
-    let further = if forwards { FORWARDING } else { NOT_FORWARDING };
-    for wanted in WANTED
-        .into_iter()
-        .chain(further)
-        .chain(is_shared.then_some(InitFlags::FUSE_AUTO_INVAL_DATA))
-    {
+    let for_role = if forwards { FORWARDING } else { NOT_FORWARDING };
+    let for_sharing = is_shared.then_some(InitFlags::FUSE_AUTO_INVAL_DATA);
+    for wanted in WANTED.into_iter().chain(for_role).chain(for_sharing) {
         if config.add_capabilities(wanted).is_err() {
             tracing::debug!(?wanted, "the kernel lacks a capability");
         }

@@ -40,7 +40,7 @@ use crate::vfs::{ActiveVfs, DirEntry, HandleId, SetAttr};
 const READ_AHEAD: u32 = 128 << 10;
 
 pub(super) struct CairnFs {
-    /// `forwarding` if there is that, and otherwise `active`.
+    /// Serves the requests: `forwarding` if the mount forwards its calls, and otherwise `active`.
     pub fs: Arc<dyn Operations>,
     pub active: Arc<ActiveVfs>,
     pub forwarding: Option<Arc<ForwardingVfs>>,
@@ -70,7 +70,8 @@ impl CairnFs {
         }
     }
 
-    /// Serves a `flush` or `fsync`, which blocks this thread if another one remains for other requests.
+    /// Serves a `flush` or `fsync`, which blocks this thread if another one remains for other
+    /// requests.
     fn sync(
         &self,
         mut call: Call,
@@ -83,8 +84,10 @@ impl CairnFs {
         call.on_interrupt = Some(Box::new(move || fs.interrupted(id)));
 
         let response = start(id);
-        let permit =
-            matches!(response, Response::Blocking(_)).then(|| guard.try_flush_permit()).flatten();
+        let permit = match response {
+            Response::Blocking(_) => guard.try_flush_permit(),
+            _ => None,
+        };
         let response = match response {
             Response::Blocking(steps) if permit.is_some() => Response::start(steps),
             other => other,
@@ -107,11 +110,12 @@ impl CairnFs {
         let _guard = self.busy_poll.enter(request.pid());
         // Any signal ends the wait for a lock, so FUSE interrupts replace the watch on the caller.
         let call = Call { tid: 0, ..Call::new("setlk", request) };
-        match self.forwarding().and_then(|fs| {
-            Ok(fs.set_lock(request.request_id().0, HandleId(handle.0), lock?, waits))
-        }) {
-            Ok(response) => self.requests.complete(call, response, reply, send_empty),
-            Err(error) => reply.error(error),
+        match (self.forwarding(), lock) {
+            (Ok(fs), Ok(lock)) => {
+                let response = fs.set_lock(request.request_id().0, HandleId(handle.0), lock, waits);
+                self.requests.complete(call, response, reply, send_empty);
+            }
+            (Err(error), _) | (_, Err(error)) => reply.error(error),
         }
     }
 
@@ -129,7 +133,9 @@ impl Filesystem for CairnFs {
         {
             self.fs.allow_direct_io();
         }
-        self.passthrough.take_if(|_| !Passthrough::negotiate(config));
+        if self.passthrough.is_some() && !Passthrough::negotiate(config) {
+            self.passthrough = None;
+        }
         Ok(())
     }
 
@@ -144,10 +150,12 @@ impl Filesystem for CairnFs {
 
     fn batch_forget(&self, _: &Request, inodes: &[Forget]) {
         let _guard = self.busy_poll.enter(0);
-        inodes.iter().for_each(|one| self.fs.forget(Ino(one.ino().0), one.nlookup()));
+        for inode in inodes {
+            self.fs.forget(Ino(inode.ino().0), inode.nlookup());
+        }
     }
 
-    fn lookup(&self, request: &Request, parent: INodeNo, wanted: &OsStr, reply: ReplyEntry) {
+    fn lookup(&self, request: &Request, parent: INodeNo, os_name: &OsStr, reply: ReplyEntry) {
         let _guard = self.busy_poll.enter(request.pid());
         let call = Call::new("lookup", request);
         let owners = self.owners;
@@ -156,7 +164,7 @@ impl Filesystem for CairnFs {
             Lookup::Absent(lease) => reply.entry(&lease, &NEGATIVE_ENTRY, GENERATION),
         };
 
-        let response = self.fs.lookup(Ino(parent.0), wanted.as_bytes());
+        let response = self.fs.lookup(Ino(parent.0), os_name.as_bytes());
         match &response {
             Response::Ready(Ok(Lookup::Absent(lease))) => {
                 telemetry::metrics().fuse_request("lookup", false, call.start.elapsed());
@@ -241,7 +249,7 @@ impl Filesystem for CairnFs {
         &self,
         request: &Request,
         parent: INodeNo,
-        wanted: &OsStr,
+        os_name: &OsStr,
         mode: u32,
         umask: u32,
         rdev: u32,
@@ -249,13 +257,9 @@ impl Filesystem for CairnFs {
         reply: ReplyEntry,
     ) {
         self.serve("create", request, reply, self.owners.sending(send_entry), || {
-            let node = new_node(
-                kind_of_mode(mode).ok_or(Errno::EINVAL)?,
-                mode,
-                umask,
-                self.owners.stored(owner),
-            );
-            Ok(self.fs.make(Ino(parent.0), &name(wanted)?, NewNode { rdev, ..node }))
+            let kind = kind_of_mode(mode).ok_or(Errno::EINVAL)?;
+            let node = new_node(kind, mode, umask, self.owners.stored(owner));
+            Ok(self.fs.make(Ino(parent.0), &name(os_name)?, NewNode { rdev, ..node }))
         });
     }
 
@@ -263,7 +267,7 @@ impl Filesystem for CairnFs {
         &self,
         request: &Request,
         parent: INodeNo,
-        wanted: &OsStr,
+        os_name: &OsStr,
         mode: u32,
         umask: u32,
         owner: Owner,
@@ -271,7 +275,7 @@ impl Filesystem for CairnFs {
     ) {
         self.serve("create", request, reply, self.owners.sending(send_entry), || {
             let node = new_node(FileKind::Directory, mode, umask, self.owners.stored(owner));
-            Ok(self.fs.make(Ino(parent.0), &name(wanted)?, node))
+            Ok(self.fs.make(Ino(parent.0), &name(os_name)?, node))
         });
     }
 
@@ -279,7 +283,7 @@ impl Filesystem for CairnFs {
         &self,
         request: &Request,
         parent: INodeNo,
-        wanted: &OsStr,
+        os_name: &OsStr,
         target: &Path,
         owner: Owner,
         reply: ReplyEntry,
@@ -290,19 +294,19 @@ impl Filesystem for CairnFs {
                 target,
                 ..new_node(FileKind::Symlink, 0o777, 0, self.owners.stored(owner))
             };
-            Ok(self.fs.make(Ino(parent.0), &name(wanted)?, node))
+            Ok(self.fs.make(Ino(parent.0), &name(os_name)?, node))
         });
     }
 
-    fn unlink(&self, request: &Request, parent: INodeNo, wanted: &OsStr, reply: ReplyEmpty) {
+    fn unlink(&self, request: &Request, parent: INodeNo, os_name: &OsStr, reply: ReplyEmpty) {
         self.serve("unlink", request, reply, send_empty, || {
-            Ok(self.fs.unlink(Ino(parent.0), name(wanted)?))
+            Ok(self.fs.unlink(Ino(parent.0), name(os_name)?))
         });
     }
 
-    fn rmdir(&self, request: &Request, parent: INodeNo, wanted: &OsStr, reply: ReplyEmpty) {
+    fn rmdir(&self, request: &Request, parent: INodeNo, os_name: &OsStr, reply: ReplyEmpty) {
         self.serve("rmdir", request, reply, send_empty, || {
-            Ok(self.fs.remove_directory(Ino(parent.0), &name(wanted)?))
+            Ok(self.fs.remove_directory(Ino(parent.0), &name(os_name)?))
         });
     }
 
@@ -328,11 +332,11 @@ impl Filesystem for CairnFs {
         request: &Request,
         ino: INodeNo,
         parent: INodeNo,
-        wanted: &OsStr,
+        os_name: &OsStr,
         reply: ReplyEntry,
     ) {
         self.serve("link", request, reply, self.owners.sending(send_entry), || {
-            Ok(self.fs.link(Ino(ino.0), Ino(parent.0), name(wanted)?))
+            Ok(self.fs.link(Ino(ino.0), Ino(parent.0), name(os_name)?))
         });
     }
 
@@ -354,7 +358,7 @@ impl Filesystem for CairnFs {
         &self,
         request: &Request,
         parent: INodeNo,
-        wanted: &OsStr,
+        os_name: &OsStr,
         mode: u32,
         umask: u32,
         flags: i32,
@@ -364,13 +368,9 @@ impl Filesystem for CairnFs {
     ) {
         self.serve("create", request, reply, self.owners.sending_created(), || {
             let node = new_node(FileKind::File, mode, umask, self.owners.stored(owner));
-            Ok(self.fs.create(
-                Ino(parent.0),
-                &name(wanted)?,
-                node,
-                open_options(OpenFlags(flags)),
-                flags & libc::O_EXCL != 0,
-            ))
+            let options = open_options(OpenFlags(flags));
+            let is_exclusive = flags & libc::O_EXCL != 0;
+            Ok(self.fs.create(Ino(parent.0), &name(os_name)?, node, options, is_exclusive))
         });
     }
 
@@ -504,8 +504,8 @@ impl Filesystem for CairnFs {
         mut reply: ReplyDirectory,
     ) {
         let is_full = |reply: &mut ReplyDirectory, entry: &DirEntry| {
-            let wanted = OsStr::from_bytes(&entry.name);
-            reply.add(INodeNo(entry.ino.0), entry.cookie, file_type(entry.kind), wanted)
+            let os_name = OsStr::from_bytes(&entry.name);
+            reply.add(INodeNo(entry.ino.0), entry.cookie, file_type(entry.kind), os_name)
         };
         if let Some(forwarding) = &self.forwarding {
             let send = move |mut reply: ReplyDirectory, entries: Vec<DirEntry>| {
@@ -552,25 +552,30 @@ impl Filesystem for CairnFs {
 
             let Some(found) = self.active.listed_entry(Ino(ino.0), &entry) else { return false };
             let found = self.owners.shown(found);
-            let wanted = OsStr::from_bytes(&entry.name);
+            let os_name = OsStr::from_bytes(&entry.name);
             let attr = attributes(&found);
             let ttl = &found.times.entry;
             may_end = offset == 0;
 
-            let full =
-                reply.add(INodeNo(entry.ino.0), entry.cookie, wanted, ttl, &attr, GENERATION);
-            match (entry.is_dot(), full) {
-                (true, _) => {}
-                (false, true) => self.fs.forget(entry.ino, 1),
-                (false, false) => referenced.push(entry.ino),
+            let is_full =
+                reply.add(INodeNo(entry.ino.0), entry.cookie, os_name, ttl, &attr, GENERATION);
+            // The kernel owns the reference only if the entry is in the reply.
+            if !entry.is_dot() {
+                if is_full {
+                    self.fs.forget(entry.ino, 1);
+                } else {
+                    referenced.push(entry.ino);
+                }
             }
-            full
+            is_full
         };
 
         match timed("readdirplus", || self.active.get().list_until(Ino(ino.0), offset, &mut add)) {
             Ok(()) => reply.ok(),
             Err(error) => {
-                referenced.into_iter().for_each(|ino| self.fs.forget(ino, 1));
+                for ino in referenced {
+                    self.fs.forget(ino, 1);
+                }
                 reply.error(error);
             }
         }
@@ -648,7 +653,8 @@ impl Filesystem for CairnFs {
     }
 
     fn interrupt(&self, _: &Request, request: RequestId) -> Result<(), Errno> {
-        self.forwarding().map(|fs| fs.interrupt(request.0))
+        self.forwarding()?.interrupt(request.0);
+        Ok(())
     }
 
     fn getlk(
@@ -681,13 +687,8 @@ impl Filesystem for CairnFs {
         waits: bool,
         reply: ReplyEmpty,
     ) {
-        self.set_lock(
-            request,
-            handle,
-            decode_lock(ino, owner, first, last, kind, pid),
-            waits,
-            reply,
-        );
+        let lock = decode_lock(ino, owner, first, last, kind, pid);
+        self.set_lock(request, handle, lock, waits, reply);
     }
 
     fn flock(
@@ -702,13 +703,8 @@ impl Filesystem for CairnFs {
         reply: ReplyEmpty,
     ) {
         let lock = decode_lock(ino, owner, 0, Lock::END, kind, pid);
-        self.set_lock(
-            request,
-            handle,
-            lock.map(|lock| Lock { is_flock: true, ..lock }),
-            waits,
-            reply,
-        );
+        let lock = lock.map(|lock| Lock { is_flock: true, ..lock });
+        self.set_lock(request, handle, lock, waits, reply);
     }
 
     fn access(&self, _: &Request, _: INodeNo, _: AccessFlags, reply: ReplyEmpty) {
@@ -740,7 +736,7 @@ impl Filesystem for CairnFs {
         whence: i32,
         reply: ReplyLseek,
     ) {
-        let send = |reply: ReplyLseek, at: u64| reply.offset(at.cast_signed());
+        let send = |reply: ReplyLseek, offset: u64| reply.offset(offset.cast_signed());
         self.serve("lseek", request, reply, send, || {
             let to_hole = match whence {
                 libc::SEEK_DATA => false,

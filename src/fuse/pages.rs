@@ -1,8 +1,9 @@
 //! Drops the kernel's pages of files that another machine has changed, for memory mappings.
 //!
 //! The notification waits for each page that a read has locked, and cannot be killed. If the daemon
-//! were killed meanwhile, that read would get no reply, and the process could not exit. So it is sent
-//! from a thread that serves no requests, and only while no read of the file waits for a backend.
+//! were killed meanwhile, that read would get no reply, and the process could not exit. So it is
+//! sent from a thread that serves no requests, and only while no read of the file waits for a
+//! backend.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -69,9 +70,9 @@ impl StalePages {
 
     fn notify_kernel(&self) {
         while let Some(ino) = self.take_next() {
-            let sent = self.notifier.get().map(|kernel| kernel.inval_inode(INodeNo(ino.0), 0, 0));
+            let Some(kernel) = self.notifier.get() else { continue };
             // ENOENT means that the kernel has not cached the inode.
-            if let Some(Err(error)) = sent {
+            if let Err(error) = kernel.inval_inode(INodeNo(ino.0), 0, 0) {
                 tracing::trace!(%error, "nothing to invalidate");
             }
         }
@@ -80,6 +81,9 @@ impl StalePages {
     /// Returns the next file that no read waits for. After `None`, the thread must end.
     fn take_next(&self) -> Option<Ino> {
         let mut state = self.state.lock();
+        debug_assert!(state.has_thread, "the thread runs after it has ended");
+        debug_assert_eq!(state.queue.len(), state.queued.len(), "a file is queued twice");
+
         let position = state.queue.iter().position(|ino| !state.waiting_reads.contains_key(ino));
         state.has_thread = position.is_some();
 

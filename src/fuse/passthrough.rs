@@ -72,7 +72,10 @@ impl Passthrough {
     /// the problem.
     fn open_backing(&self, fs: &dyn Operations, ino: Ino, reply: &ReplyOpen) -> Option<BackingId> {
         let mut backing = None;
-        let lent = fs.lend(ino, &mut |file| reply.open_backing(file).map(|id| backing = Some(id)));
+        let lent = fs.lend(ino, &mut |file| {
+            backing = Some(reply.open_backing(file)?);
+            Ok(())
+        });
         if let Err(error) = lent {
             self.warned.call_once(|| {
                 tracing::warn!(

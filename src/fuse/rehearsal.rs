@@ -1,4 +1,4 @@
-//! Finds out whether this process may mount at a place, by mounting an empty filesystem there.
+//! Finds out whether this process may mount on a directory, by mounting an empty filesystem there.
 
 use std::io;
 use std::path::Path;
@@ -13,8 +13,8 @@ struct Empty;
 
 impl Filesystem for Empty {}
 
-/// Mounts on an empty directory, and unmounts. A container or a security module can refuse that even
-/// where `/dev/fuse` opens.
+/// Mounts on an empty directory, and unmounts. A container or a security module can refuse that
+/// even where `/dev/fuse` opens.
 pub(crate) fn rehearse_mount(directory: &Path) -> io::Result<()> {
     if rustix::process::geteuid().is_root() {
         // Without its device the mount is dead, so no process can wait for it.

@@ -52,22 +52,22 @@ pub(super) fn file_type(kind: FileKind) -> FileType {
 
 /// Returns the file type in a mode. `mknod` without type bits creates a regular file.
 pub(super) fn kind_of_mode(mode: u32) -> Option<FileKind> {
-    use rustix::fs::FileType as F;
+    use rustix::fs::FileType as RawType;
 
-    match F::from_raw_mode(mode) {
-        F::RegularFile => Some(FileKind::File),
-        F::Fifo => Some(FileKind::Fifo),
-        F::Socket => Some(FileKind::Socket),
-        F::CharacterDevice => Some(FileKind::CharDevice),
-        F::BlockDevice => Some(FileKind::BlockDevice),
-        F::Unknown if mode & 0o170_000 == 0 => Some(FileKind::File),
+    match RawType::from_raw_mode(mode) {
+        RawType::RegularFile => Some(FileKind::File),
+        RawType::Fifo => Some(FileKind::Fifo),
+        RawType::Socket => Some(FileKind::Socket),
+        RawType::CharacterDevice => Some(FileKind::CharDevice),
+        RawType::BlockDevice => Some(FileKind::BlockDevice),
+        RawType::Unknown if mode & 0o170_000 == 0 => Some(FileKind::File),
         _ => None,
     }
 }
 
 pub(super) fn attributes(entry: &Entry) -> FileAttr {
     let row = &entry.record;
-    let time = |at: Timestamp| -> SystemTime { at.to_system() };
+
     FileAttr {
         ino: INodeNo(entry.ino.0),
         size: row.size,
@@ -75,10 +75,10 @@ pub(super) fn attributes(entry: &Entry) -> FileAttr {
             FileKind::File => row.size.saturating_sub(row.holes).div_ceil(512),
             _ => 0,
         },
-        atime: time(row.atime),
-        mtime: time(row.mtime),
-        ctime: time(row.ctime),
-        crtime: time(row.btime),
+        atime: row.atime.to_system(),
+        mtime: row.mtime.to_system(),
+        ctime: row.ctime.to_system(),
+        crtime: row.btime.to_system(),
         kind: file_type(row.kind),
         perm: (row.mode & 0o7777) as u16,
         nlink: row.nlink,
@@ -98,7 +98,7 @@ pub(super) fn attributes(entry: &Entry) -> FileAttr {
 #[expect(clippy::option_option, reason = "unset, now, or a time")]
 pub(super) fn set_time(time: Option<TimeOrNow>) -> Option<Option<Timestamp>> {
     time.map(|time| match time {
-        TimeOrNow::SpecificTime(at) => Some(Timestamp::from_system(at)),
+        TimeOrNow::SpecificTime(time) => Some(Timestamp::from_system(time)),
         TimeOrNow::Now => None,
     })
 }
@@ -146,10 +146,12 @@ pub(super) fn send_statfs(reply: ReplyStatfs, stat: StatFs) {
     const MAX_COUNT: u64 = u32::MAX as u64;
     const UNITS: std::ops::RangeInclusive<u64> = 4096..=1 << 30;
 
-    let sizes = [stat.capacity, stat.free, stat.available];
-    let largest = sizes.into_iter().max().unwrap_or(0);
+    let largest = stat.capacity.max(stat.free).max(stat.available);
     let unit = largest.div_ceil(MAX_COUNT).next_power_of_two().clamp(*UNITS.start(), *UNITS.end());
-    let [capacity, free, available] = sizes.map(|bytes| (bytes / unit).min(MAX_COUNT));
+    let in_units = |bytes: u64| (bytes / unit).min(MAX_COUNT);
+    let capacity = in_units(stat.capacity);
+    let free = in_units(stat.free);
+    let available = in_units(stat.available);
 
     let used_inodes = stat.inodes.min(MAX_COUNT - 1);
     let free_inodes = stat.free_inodes.min(MAX_COUNT - used_inodes);
@@ -170,7 +172,7 @@ pub(super) fn send_empty(reply: ReplyEmpty, (): ()) {
     reply.ok();
 }
 
-/// A `size` of zero asks for the length of the value.
+/// A `size` of zero requests the length of the value.
 pub(super) fn send_xattr(reply: ReplyXattr, size: u32, value: &[u8]) {
     match size {
         0 => reply.size(value.len() as u32),

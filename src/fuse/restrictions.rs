@@ -13,21 +13,25 @@ const FLAGS: [(&str, &str, StatVfsMountFlags); 3] = [
     ("noexec", "exec", StatVfsMountFlags::NOEXEC),
 ];
 
-/// Returns those of the filesystem that has `path`.
+/// Returns the restrictions of the filesystem that contains `path`.
 pub(crate) fn restrictions_of(path: &Path) -> io::Result<Vec<&'static str>> {
-    let set = rustix::fs::statvfs(path)?.f_flag;
-    Ok(FLAGS.iter().filter(|(.., bit)| set.contains(*bit)).map(|(flag, ..)| *flag).collect())
+    let mount_flags = rustix::fs::statvfs(path)?.f_flag;
+    Ok(FLAGS
+        .iter()
+        .filter(|(.., bit)| mount_flags.contains(*bit))
+        .map(|(flag, ..)| *flag)
+        .collect())
 }
 
 /// Returns the kernel's options: the user's, and each of `kept` that the user has not lifted.
 pub(crate) fn with_restrictions(options: &[String], kept: &[&str]) -> Vec<String> {
     let has = |word: &str| options.iter().any(|option| option == word);
-    let mut all = options.to_vec();
+    let mut merged = options.to_vec();
     for (flag, opposite, _) in FLAGS {
-        all.retain(|option| option != opposite);
+        merged.retain(|option| option != opposite);
         if kept.contains(&flag) && !has(flag) && !has(opposite) {
-            all.push(flag.to_owned());
+            merged.push(flag.to_owned());
         }
     }
-    all
+    merged
 }

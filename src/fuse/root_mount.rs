@@ -69,9 +69,9 @@ pub(super) fn read_ahead(mountpoint: &Path, kib: u32) -> io::Result<()> {
     // Avoid sending a request to the mount itself; see `session::mount`.
     let flags = AtFlags::STATX_DONT_SYNC;
     let nothing = StatxFlags::empty();
-    let found = rustix::fs::statx(rustix::fs::CWD, mountpoint, flags, nothing)?;
-    let major = found.stx_dev_major;
-    let minor = found.stx_dev_minor;
+    let status = rustix::fs::statx(rustix::fs::CWD, mountpoint, flags, nothing)?;
+    let major = status.stx_dev_major;
+    let minor = status.stx_dev_minor;
     std::fs::write(format!("/sys/class/bdi/{major}:{minor}/read_ahead_kb"), kib.to_string())
 }
 
@@ -93,7 +93,9 @@ pub(super) fn unmount(mountpoint: &Path, flags: UnmountFlags) -> io::Result<()> 
     if path.file_name().is_none() || path.read_link().is_ok() {
         path = Directory::open(&path)?.canonical_path()?;
     }
-    let (parent, name) = path.parent().zip(path.file_name()).ok_or(rustix::io::Errno::INVAL)?;
+
+    let parent = path.parent().ok_or(rustix::io::Errno::INVAL)?;
+    let name = path.file_name().ok_or(rustix::io::Errno::INVAL)?;
     let parent = Directory::open(parent)?;
     Ok(rustix::mount::unmount(parent.entry(name), flags | UnmountFlags::NOFOLLOW)?)
 }

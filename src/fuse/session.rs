@@ -230,16 +230,14 @@ pub(crate) fn mount_active(
 ) -> Result<Session, MountError> {
     check(mountpoint)?;
     let vfs = Arc::clone(&active.get());
-    let mut config = Config::default();
-    config.acl = if options.allow_other { SessionACL::All } else { SessionACL::Owner };
-    config.n_threads = Some(options.threads.max(1));
-    config.clone_fd = true;
+
     let requests = Requests::start(vfs.bridge().clone(), forwarding.is_some());
     let requests = requests.map_err(|e| failed(mountpoint, e.to_string()))?;
 
     // On a single CPU, the caller cannot run while a thread polls for its request.
-    let several = std::thread::available_parallelism().is_ok_and(|count| count.get() > 1);
-    let busy_poll = Arc::new(BusyPoll::new(if several { options.poll } else { Duration::ZERO }));
+    let has_several_cpus = std::thread::available_parallelism().is_ok_and(|count| count.get() > 1);
+    let busy_poll =
+        Arc::new(BusyPoll::new(if has_several_cpus { options.poll } else { Duration::ZERO }));
     let fs: Arc<dyn Operations> = match &forwarding {
         Some(fs) => Arc::<ForwardingVfs>::clone(fs),
         None => Arc::<ActiveVfs>::clone(active),
@@ -259,36 +257,7 @@ pub(crate) fn mount_active(
         stale_pages: Arc::clone(&stale_pages),
     };
 
-    let spawn = move |session: fuser::Session<CairnFs>| {
-        busy_poll.watch(session.as_fd().try_clone_to_owned()?);
-        session.spawn()
-    };
-
-    let refused = |e| failed(mountpoint, format!("the kernel refused the mount: {e}"));
-    let background = if rustix::process::geteuid().is_root() {
-        let device = super::root_mount::mount(mountpoint, options).map_err(refused)?;
-        fuser::Session::from_fd(filesystem, device, config.acl, config).and_then(spawn).map_err(
-            |error| {
-                // The device is closed, so the mount is dead.
-                unmount(mountpoint, true).err().unwrap_or_else(|| refused(error))
-            },
-        )?
-    } else {
-        config.mount_options = vec![
-            MountOption::FSName(options.source.clone()),
-            MountOption::Subtype("cairn".into()),
-            MountOption::DefaultPermissions,
-        ];
-
-        if options.read_only {
-            config.mount_options.push(MountOption::RO);
-        }
-        config.mount_options.extend(options.kernel_options.iter().map(|word| kernel_option(word)));
-
-        // `fusermount3` mounts only on a directory that the user can write to.
-        let _reopened = Reopened::at(mountpoint).map_err(|e| failed(mountpoint, e.to_string()))?;
-        fuser::Session::new(filesystem, mountpoint, &config).and_then(spawn).map_err(refused)?
-    };
+    let background = spawn_session(filesystem, &busy_poll, mountpoint, options)?;
     stale_pages.connect(background.notifier());
     vfs.set_kernel_cache(Arc::new(Kernel { notifier: background.notifier(), stale_pages }));
 
@@ -299,6 +268,52 @@ pub(crate) fn mount_active(
         tracing::debug!(%error, "cannot raise the kernel's readahead; keeping the default");
     }
     Ok(Session { background, mountpoint: mountpoint.to_owned() })
+}
+
+/// Mounts `filesystem`, directly as root or else through `fusermount3`, and starts its threads.
+fn spawn_session(
+    filesystem: CairnFs,
+    busy_poll: &BusyPoll,
+    mountpoint: &Path,
+    options: &MountOptions,
+) -> Result<BackgroundSession, MountError> {
+    let mut config = Config::default();
+    config.acl = if options.allow_other { SessionACL::All } else { SessionACL::Owner };
+    config.n_threads = Some(options.threads.max(1));
+    config.clone_fd = true;
+
+    let spawn = |session: fuser::Session<CairnFs>| {
+        busy_poll.watch(session.as_fd().try_clone_to_owned()?);
+        session.spawn()
+    };
+    let refused = |e| failed(mountpoint, format!("the kernel refused the mount: {e}"));
+
+    if rustix::process::geteuid().is_root() {
+        let device = super::root_mount::mount(mountpoint, options).map_err(refused)?;
+        return match fuser::Session::from_fd(filesystem, device, config.acl, config).and_then(spawn)
+        {
+            Ok(background) => Ok(background),
+            Err(error) => {
+                // The device is closed, so the mount is dead.
+                unmount(mountpoint, true)?;
+                Err(refused(error))
+            }
+        };
+    }
+
+    config.mount_options = vec![
+        MountOption::FSName(options.source.clone()),
+        MountOption::Subtype("cairn".into()),
+        MountOption::DefaultPermissions,
+    ];
+    if options.read_only {
+        config.mount_options.push(MountOption::RO);
+    }
+    config.mount_options.extend(options.kernel_options.iter().map(|word| kernel_option(word)));
+
+    // `fusermount3` mounts only on a directory that the user can write to.
+    let _reopened = Reopened::at(mountpoint).map_err(|e| failed(mountpoint, e.to_string()))?;
+    fuser::Session::new(filesystem, mountpoint, &config).and_then(spawn).map_err(refused)
 }
 
 /// Unmounts the filesystem. With `lazy`, detaches it even if it is busy.

@@ -1,8 +1,9 @@
 //! Detects a mount that hangs, and ends the connection of a daemon that was killed while it waited
 //! for its own mount.
 //!
-//! Such a process cannot exit (see `runtime::own_mount`), and every access to its mount hangs. Earlier
-//! releases get there during a restore, and any release if the user points it at a file in the mount.
+//! Such a process cannot exit (see `runtime::own_mount`), and every access to its mount hangs.
+//! Earlier releases get there during a restore, and any release if the user points it at a file in
+//! the mount.
 
 use std::fs;
 use std::io;
@@ -39,7 +40,7 @@ fn mount_at(mountpoint: &Path) -> Option<Mount> {
     Mount::all().ok()?.into_iter().rfind(|mount| mount.is_cairn() && mount.point == mountpoint)
 }
 
-/// Returns whether a volume is mounted at `mountpoint`, and does not answer.
+/// Returns whether a volume is mounted at `mountpoint`, and does not respond.
 pub(super) fn is_hung(mountpoint: &Path) -> bool {
     let responds = || MountProbe::default().responds(mountpoint, RESPONSE_TIMEOUT);
     mount_at(mountpoint).is_some() && matches!(responds(), Ok(false))
@@ -47,10 +48,10 @@ pub(super) fn is_hung(mountpoint: &Path) -> bool {
 
 /// Aborts the connection at `mountpoint` if its daemon is stuck. The mount is dead afterwards.
 pub(super) fn abort_if_stuck(mountpoint: &Path) -> io::Result<()> {
-    let found = mount_at(mountpoint);
-    let Some(mount) = found.filter(|mount| is_stuck(&mount.source) == Some(true)) else {
+    let Some(mount) = mount_at(mountpoint) else { return Ok(()) };
+    if is_stuck(&mount.source) != Some(true) {
         return Ok(());
-    };
+    }
 
     if rustix::process::geteuid().is_root() {
         return super::root_mount::unmount(mountpoint, UnmountFlags::FORCE | UnmountFlags::DETACH);

@@ -1,5 +1,5 @@
-//! The filesystem behind a mount. On a cluster's node it is replaced when the node's role changes, while
-//! the kernel keeps its inodes and open files.
+//! The filesystem behind a mount. On a cluster's node it is replaced when the node's role changes,
+//! while the kernel keeps its inodes and open files.
 
 use std::fs::File;
 use std::io;
@@ -127,7 +127,8 @@ impl ActiveVfs {
     fn is_direct(&self, id: HandleId) -> bool {
         let vfs = self.get();
         if !self.allows_direct_io.load(Ordering::Relaxed) {
-            // This makes the kernel refuse a shared mapping, through which a program could overwrite.
+            // This makes the kernel refuse a shared mapping, through which a program could
+            // overwrite.
             return vfs.files.may_only_append(id);
         }
 
@@ -192,31 +193,31 @@ impl ActiveVfs {
         ino: Ino,
         change: impl Fn(&Vfs) -> Result<InodeRecord> + Send + 'static,
     ) -> Response<Entry> {
-        let seen = self.get().seen();
+        let version = self.get().seen();
         let times = self.cache_times(true);
         self.retrying(move |vfs| {
             let record = change(vfs)?;
             Ok(Entry {
                 ino,
                 record,
-                times: times.only_if(vfs.may_keep(ino, seen)),
+                times: times.only_if(vfs.may_keep(ino, version)),
                 prefers_large_io: false,
             })
         })
     }
 
-    /// Returns whether a change to a file's data must clear setuid or setgid. The kernel signals that
-    /// only for writes and truncations.
+    /// Returns whether a change to a file's data must clear setuid or setgid. The kernel signals
+    /// that only for writes and truncations.
     fn revokes_privileges(&self, ino: Ino, caller: &Caller) -> bool {
         // The change itself reports any error.
         self.get().has_privileges(ino).unwrap_or(false) && !caller.keeps_privileges()
     }
 
-    /// Looks up an entry while it is being listed. Returns `None` if it is gone or unreadable, which
-    /// the next lookup reports. `.` and `..` get no reference.
+    /// Looks up an entry while it is being listed. Returns `None` if it is gone or unreadable,
+    /// which the next lookup reports. `.` and `..` get no reference.
     pub fn listed_entry(&self, directory: Ino, listed: &DirEntry) -> Option<Entry> {
         let vfs = self.get();
-        let seen = vfs.seen();
+        let version = vfs.seen();
         let ino = listed.ino;
         let record = if listed.is_dot() {
             vfs.attributes(ino).ok()?
@@ -224,7 +225,7 @@ impl ActiveVfs {
             vfs.orphans.reference(ino).ok()??
         };
 
-        let may_keep = is_cacheable(directory, &listed.name) && vfs.may_keep(ino, seen);
+        let may_keep = is_cacheable(directory, &listed.name) && vfs.may_keep(ino, version);
         Some(self.entry(ino, record, may_keep))
     }
 
@@ -259,7 +260,7 @@ impl Operations for ActiveVfs {
 
     fn lookup(&self, parent: Ino, name: &[u8]) -> Response<Lookup> {
         let vfs = self.get();
-        let seen = vfs.seen();
+        let version = vfs.seen();
         let by_number = |ino| Ok((ino, vfs.orphans.reference(ino)?.ok_or(Errno::NOENT)?));
         let found = match name {
             b"." => by_number(parent),
@@ -269,13 +270,15 @@ impl Operations for ActiveVfs {
 
         let is_cacheable = is_cacheable(parent, name);
         Response::Ready(match found {
-            Ok((ino, record)) => {
-                Ok(Lookup::Found(self.entry(ino, record, is_cacheable && vfs.may_keep(ino, seen))))
-            }
+            Ok((ino, record)) => Ok(Lookup::Found(self.entry(
+                ino,
+                record,
+                is_cacheable && vfs.may_keep(ino, version),
+            ))),
             Err(error)
                 if error.errno().0 == libc::ENOENT && is_cacheable && self.may_cache_names() =>
             {
-                vfs.lease_absence(parent, name, seen).map(Lookup::Absent).ok_or(error)
+                vfs.lease_absence(parent, name, version).map(Lookup::Absent).ok_or(error)
             }
             Err(error) => Err(error),
         })
@@ -291,16 +294,17 @@ impl Operations for ActiveVfs {
 
     fn attributes(&self, ino: Ino) -> Response<Entry> {
         let vfs = self.get();
-        let seen = vfs.seen();
+        let version = vfs.seen();
         Response::Ready(
-            vfs.attributes(ino).map(|record| self.entry(ino, record, vfs.may_keep(ino, seen))),
+            vfs.attributes(ino).map(|record| self.entry(ino, record, vfs.may_keep(ino, version))),
         )
     }
 
     fn revalidate(&self, ino: Ino) -> Response<Entry> {
         match self.attributes(ino) {
             Response::Ready(Ok(entry)) if self.hides_change(ino, &entry.record) => {
-                // A different mtime makes the kernel drop the pages, and `stat` sends a new request.
+                // A different mtime makes the kernel drop the pages, and `stat` sends a new
+                // request.
                 let record = InodeRecord { mtime: entry.record.ctime, ..entry.record };
                 Response::Ready(Ok(Entry { record, times: CacheTimes::default(), ..entry }))
             }

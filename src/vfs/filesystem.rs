@@ -339,7 +339,7 @@ impl Vfs {
         to: (HandleId, u64),
         len: u64,
     ) -> Result<u64> {
-        self.finish(self.files.copy_steps(from, to, len))
+        self.finish(self.copy_steps(from, to, len))
     }
 
     /// Handles close(2) of one descriptor: commits its writes and, if the policy waits on close,

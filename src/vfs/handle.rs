@@ -57,18 +57,18 @@ pub(crate) struct Handle {
 impl Handle {
     pub fn new(node: Arc<Node>, options: OpenOptions) -> Self {
         let failures_seen = AtomicU64::new(node.failures.lock().seen_at_open());
-        let (changes, flushed, interrupted, readahead, read_throttle) = Default::default();
+
         Self {
             node,
             options,
             is_revoked: false,
             may_resume: false,
-            changes,
-            flushed,
-            interrupted,
+            changes: AtomicU64::default(),
+            flushed: AtomicU64::default(),
+            interrupted: AtomicBool::default(),
             failures_seen,
-            readahead,
-            read_throttle,
+            readahead: Readahead::default(),
+            read_throttle: ReadThrottle::default(),
             rebuilt: None,
         }
     }
@@ -92,6 +92,10 @@ impl Handle {
     }
 
     pub fn mark_flushed(&self, changes: u64) {
+        debug_assert!(
+            changes <= self.changes.load(Ordering::Acquire),
+            "more changes are flushed than were made"
+        );
         self.flushed.fetch_max(changes, Ordering::AcqRel);
     }
 
@@ -149,7 +153,9 @@ impl HandleTable {
         let handles = old.open.read().clone();
         for (id, handle) in handles {
             match reopen(&handle) {
-                Ok(handle) => drop(self.open.write().insert(id, Arc::new(handle))),
+                Ok(handle) => {
+                    self.open.write().insert(id, Arc::new(handle));
+                }
                 Err(error) => {
                     tracing::warn!(ino = %handle.node.ino, %error, "an open file has become invalid");
                 }

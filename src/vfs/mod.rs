@@ -9,8 +9,9 @@
 //! staging file is written in place.
 //!
 //! Lock order: a directory's stripe, then one inode's state. Only the committer holds the states of
-//! several inodes, and it locks them in inode order. A request holds neither a lock nor a thread
-//! while it waits for a backend; see `read::demand_fetch` and `ops::sync`.
+//! several inodes, and it locks them in inode order, which `Committer::lock_files` asserts. A
+//! request holds neither a lock nor a thread while it waits for a backend; see `read::demand_fetch`
+//! and `ops::sync`.
 
 mod active;
 mod appends;

@@ -110,8 +110,8 @@ impl Failures {
         if self.reported { self.count } else { self.count.saturating_sub(1) }
     }
 
-    /// Returns the last failure if the handle that owns `seen_count` has not seen it. Without a handle,
-    /// returns it if it was never reported.
+    /// Returns the last failure if the handle that owns `seen_count` has not seen it. Without a
+    /// handle, returns it if it was never reported.
     pub fn deliver(&mut self, seen_count: Option<&AtomicU64>) -> Result<()> {
         let is_new = match seen_count {
             Some(seen_count) => seen_count.swap(self.count, Ordering::AcqRel) < self.count,

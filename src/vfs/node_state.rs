@@ -77,7 +77,8 @@ impl NodeState {
         self.staging.as_ref()
     }
 
-    /// Returns the staged data. A caller that changes its bytes reports that with [`Self::changed`].
+    /// Returns the staged data. A caller that changes its bytes reports that with
+    /// [`Self::changed`].
     pub fn staging_mut(&mut self) -> Option<&mut Staging> {
         self.staging.as_mut()
     }

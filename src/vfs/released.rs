@@ -409,7 +409,7 @@ impl Vfs {
         value: &[u8],
         (create, replace): (bool, bool),
     ) -> Result<(), VfsError> {
-        self.xattrs.set_xattr(ino, name, value, (create, replace))
+        self.xattrs.set_xattr(ino, name, value, create, replace)
     }
 
     /// Creates an inode with the current time and exactly the given mode.
@@ -425,7 +425,9 @@ impl Vfs {
         (uid, gid): (u32, u32),
         target: &[u8],
     ) -> Result<Created, VfsError> {
-        self.directories.make(parent, name, kind, (mode, rdev), (uid, gid), target)
+        let target = target.to_vec();
+        let now = self.shared.clock.now();
+        self.create(parent, name, &NewNode { kind, mode, umask: None, uid, gid, rdev, target, now })
     }
 
     /// Creates an inode on behalf of a process, restricting the mode by its umask or by the
@@ -442,7 +444,10 @@ impl Vfs {
         (uid, gid): (u32, u32),
         target: &[u8],
     ) -> Result<Created, VfsError> {
-        self.directories.make_masked(parent, name, kind, (mode, umask, rdev), (uid, gid), target)
+        let umask = Some(umask);
+        let target = target.to_vec();
+        let now = self.shared.clock.now();
+        self.create(parent, name, &NewNode { kind, mode, umask, uid, gid, rdev, target, now })
     }
 
     /// The steps of a copy between files; see [`Vfs::copy_range`].
@@ -452,7 +457,7 @@ impl Vfs {
         (to, to_offset): (HandleId, u64),
         len: u64,
     ) -> impl FnMut() -> Result<Step<u64, VfsError>, VfsError> + Send + use<> {
-        self.files.copy_steps((from, from_offset), (to, to_offset), len)
+        self.files.copy_steps(from, from_offset, to, to_offset, len)
     }
 
     /// The steps of [`Vfs::flush`].

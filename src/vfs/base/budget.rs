@@ -37,7 +37,8 @@ impl DirtyBudget {
         self.changes.load(Ordering::Acquire)
     }
 
-    /// Returns the bytes in the changed leaves of all files, and the bytes that are staged in memory.
+    /// Returns the bytes in the changed leaves of all files, and the bytes that are staged in
+    /// memory.
     pub fn dirty_bytes(&self) -> (u64, u64) {
         let leaf_size = u64::from(self.options.profile.chunk_size);
         let staged_bytes = |node: &Arc<Node>| {

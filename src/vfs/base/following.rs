@@ -1,11 +1,12 @@
 //! The filesystem of a follower, whose tree changes without any request from its kernel.
 //!
-//! An update becomes visible at one moment. Before it, the kernel's attributes of the changing inodes
-//! are invalidated, and no reply may be cached until it has ended. Names are never invalidated by
-//! notification, because that can block behind a request to this daemon, and would then keep a killed
-//! daemon from exiting. Names and listings are not cached instead. Before a `read`, the kernel drops a
-//! file's pages if it sees a new modification time (see `ActiveVfs::revalidate`). A memory mapping makes
-//! no such check, so the pages of open files are also invalidated after the update.
+//! An update becomes visible at one moment. Before it, the kernel's attributes of the changing
+//! inodes are invalidated, and no reply may be cached until it has ended. Names are never
+//! invalidated by notification, because that can block behind a request to this daemon, and would
+//! then keep a killed daemon from exiting. Names and listings are not cached instead. Before a
+//! `read`, the kernel drops a file's pages if it sees a new modification time (see
+//! `ActiveVfs::revalidate`). A memory mapping makes no such check, so the pages of open files are
+//! also invalidated after the update.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -39,7 +40,8 @@ struct Following {
     files: RwLock<PatchedFiles>,
     /// The inodes that the update in progress changes, as they were before it.
     changing: Mutex<HashMap<Ino, LastState>>,
-    /// Recently deleted inodes. A lookup may have found one just before, for an `open` that follows.
+    /// Recently deleted inodes. A lookup may have found one just before, for an `open` that
+    /// follows.
     deleted: RwLock<HashMap<Ino, LastState>>,
     /// The tree was read since the last [`FollowedTree::take_use`].
     was_read: AtomicBool,
@@ -76,7 +78,8 @@ impl FollowedTree {
         self.following.is_some()
     }
 
-    /// On a follower, returns a guard during which no update becomes visible. Call it with no lock held.
+    /// On a follower, returns a guard during which no update becomes visible. Call it with no lock
+    /// held.
     pub fn stable_view(&self) -> Option<RwLockReadGuard<'_, ()>> {
         let following = self.following.as_ref()?;
         following.was_read.store(true, Ordering::Relaxed);

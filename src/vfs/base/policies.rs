@@ -205,7 +205,7 @@ impl Policies {
 
     fn rules(&self, directory: Option<Ino>, text: &str) -> Result<Vec<String>> {
         let inherited = match directory {
-            Some(current) => match self.rules_at(current) {
+            Some(directory) => match self.rules_at(directory) {
                 Err(VfsError::Metadata(MetadataError::NotFound)) => Vec::new(),
                 other => other?,
             },

@@ -10,8 +10,8 @@
 //! loses them. The write does not mark the record as changed, so the time reaches a checkpoint only
 //! with the record's next change.
 //!
-//! It also tracks when each pin was last read, for tiers that move replicas by access time (`by=access`).
-//! Nothing is tracked unless a policy has such a tier.
+//! It also tracks when each pin was last read, for tiers that move replicas by access time
+//! (`by=access`). Nothing is tracked unless a policy has such a tier.
 //!
 //! As with atime, opening a file for reading counts as a read. One time per pin is buffered in
 //! memory and written to its record after a few minutes and at shutdown, at most once an hour. A

@@ -42,9 +42,12 @@ impl DirectoryCidCache {
         self.get_since(directory, u64::MAX)
     }
 
-    /// Returns a link that has been valid at least since version `seen`.
-    pub fn get_since(&self, directory: Ino, seen: u64) -> Option<Link> {
-        self.links.get(&directory).filter(|(_, version)| *version <= seen).map(|(link, _)| link)
+    /// Returns a link that has been valid at least since version `walk_version`.
+    pub fn get_since(&self, directory: Ino, walk_version: u64) -> Option<Link> {
+        self.links
+            .get(&directory)
+            .filter(|(_, version)| *version <= walk_version)
+            .map(|(link, _)| link)
     }
 
     /// Waits for permission to walk a tree.
@@ -59,15 +62,16 @@ impl DirectoryCidCache {
         self.tree_version.load(Ordering::Acquire)
     }
 
-    /// Caches the result of a walk that began at version `seen`, unless the tree has changed.
-    pub fn insert(&self, directory: Ino, link: Link, seen: u64) {
+    /// Caches the result of a walk that began at version `walk_version`, unless the tree has
+    /// changed.
+    pub fn insert(&self, directory: Ino, link: Link, walk_version: u64) {
         // A change raises the version before it removes entries. In this order, either the change
         // removes the new entry or the check below sees the change.
-        if self.version() == seen {
-            self.links.insert(directory, (link, seen));
+        if self.version() == walk_version {
+            self.links.insert(directory, (link, walk_version));
         }
-        if self.version() != seen {
-            self.links.remove_if(&directory, |(_, version)| *version == seen);
+        if self.version() != walk_version {
+            self.links.remove_if(&directory, |(_, version)| *version == walk_version);
         }
     }
 

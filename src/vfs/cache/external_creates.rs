@@ -60,17 +60,22 @@ impl ExternalCreates {
         self.version.load(Ordering::SeqCst)
     }
 
-    /// Whether the kernel may cache attributes that were read at version `seen`.
-    pub fn may_cache(&self, ino: Ino, seen: u64) -> bool {
+    /// Whether the kernel may cache attributes that were read at version `read_version`.
+    pub fn may_cache(&self, ino: Ino, read_version: u64) -> bool {
         let is_affected = self.count.load(Ordering::SeqCst) > 0
             && self.active.read().iter().any(|scope| ino == scope.parent || ino >= scope.first_ino);
-        !is_affected && self.version() == seen
+        !is_affected && self.version() == read_version
     }
 
-    /// How long the kernel may cache a lookup that failed at version `seen`, if at all.
-    pub fn negative_lease(&self, directory: Ino, name: &[u8], seen: u64) -> Option<Duration> {
+    /// How long the kernel may cache a lookup that failed at version `read_version`, if at all.
+    pub fn negative_lease(
+        &self,
+        directory: Ino,
+        name: &[u8],
+        read_version: u64,
+    ) -> Option<Duration> {
         // In this order, a concurrent creation either finds the lease or is found here.
         let lease = self.negative_dentries.miss(directory, name, Instant::now())?;
-        self.may_cache(directory, seen).then_some(lease)
+        self.may_cache(directory, read_version).then_some(lease)
     }
 }

@@ -51,19 +51,19 @@ impl InodeCache {
         VersionGuard { records: &self.records, version }
     }
 
-    /// Caches a record that was loaded at version `seen`, unless it may have changed since.
-    pub fn insert(&self, ino: Ino, record: InodeRecord, seen: u64) {
+    /// Caches a record that was loaded at version `read_version`, unless it may have changed since.
+    pub fn insert(&self, ino: Ino, record: InodeRecord, read_version: u64) {
         let guard = self.lock(ino);
-        if guard.version() == seen {
+        if guard.version() == read_version {
             self.records.insert(ino, record);
         }
     }
 
-    /// Caches a record that the caller stored at version `seen`. If another change may have
+    /// Caches a record that the caller stored at version `read_version`. If another change may have
     /// overtaken it, the entry is dropped instead.
-    pub fn replace(&self, ino: Ino, record: InodeRecord, seen: u64) {
+    pub fn replace(&self, ino: Ino, record: InodeRecord, read_version: u64) {
         let mut guard = self.lock(ino);
-        if guard.version() == seen {
+        if guard.version() == read_version {
             self.records.insert(ino, record);
         } else {
             self.records.remove(&ino);

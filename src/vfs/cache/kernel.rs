@@ -20,8 +20,8 @@ pub trait KernelCache: Send + Sync {
     fn invalidate_attributes(&self, ino: Ino);
     /// Invalidates the listing of a directory whose entries have changed.
     fn invalidate_listing(&self, directory: Ino);
-    /// Invalidates the pages of a file that another machine has changed, also those that are mapped.
-    /// This may take effect after the call. The default invalidates only the attributes.
+    /// Invalidates the pages of a file that another machine has changed, also those that are
+    /// mapped. This may take effect after the call. The default invalidates only the attributes.
     fn invalidate_data(&self, ino: Ino) {
         self.invalidate_attributes(ino);
     }
@@ -51,7 +51,8 @@ impl KernelCaches {
         }
     }
 
-    /// Has the kernel drop its pages of `ino` soon. Call it once reads return the new data. Never blocks.
+    /// Has the kernel drop its pages of `ino` soon. Call it once reads return the new data. Never
+    /// blocks.
     pub fn invalidate_data(&self, ino: Ino) {
         if let Some(kernel) = self.kernel.read().as_ref() {
             kernel.invalidate_data(ino);
@@ -79,17 +80,23 @@ impl KernelCaches {
         self.external_creates.version()
     }
 
-    /// Returns whether the kernel may cache attributes that were read after version `seen`.
-    pub fn may_cache(&self, ino: Ino, seen: u64) -> bool {
-        self.external_creates.may_cache(ino, seen)
+    /// Returns whether the kernel may cache attributes that were read after version `read_version`.
+    pub fn may_cache(&self, ino: Ino, read_version: u64) -> bool {
+        self.external_creates.may_cache(ino, read_version)
     }
 
-    /// Returns how long the kernel may cache a lookup that failed after version `seen`, if at all.
-    pub fn negative_lease(&self, directory: Ino, name: &[u8], seen: u64) -> Option<Duration> {
+    /// Returns how long the kernel may cache a lookup that failed after version `read_version`, if
+    /// at all.
+    pub fn negative_lease(
+        &self,
+        directory: Ino,
+        name: &[u8],
+        read_version: u64,
+    ) -> Option<Duration> {
         // These appear with the first snapshot or restore point.
         if directory == Ino::ROOT && [SNAPSHOTS_FOLDER, RESTORE_POINTS_FOLDER].contains(&name) {
             return None;
         }
-        self.external_creates.negative_lease(directory, name, seen)
+        self.external_creates.negative_lease(directory, name, read_version)
     }
 }

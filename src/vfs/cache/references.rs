@@ -4,7 +4,8 @@
 //! FORGET returns them. Until then the kernel may send any request for the inode: a path walk
 //! that lost a race with `rename`, an `O_PATH` descriptor or a working directory opens no handle.
 //!
-//! The kernel's inode cache bounds the table. Inode numbers are dense, so neighbours share an entry.
+//! The kernel's inode cache bounds the table. Inode numbers are dense, so neighbours share an
+//! entry.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

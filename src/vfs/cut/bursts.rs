@@ -1,8 +1,8 @@
 //! Detects where a burst of changes begins.
 //!
-//! A burst begins after a quiet time without any change. Since some volumes are never quiet, one also
-//! begins with a removal after a quiet time without removals. Temporary files are removed all the
-//! time, so removals of older files are timed on their own as well.
+//! A burst begins after a quiet time without any change. Since some volumes are never quiet, one
+//! also begins with a removal after a quiet time without removals. Temporary files are removed all
+//! the time, so removals of older files are timed on their own as well.
 //!
 //! Weaker signs are a removal after several new files, and the first of a series of files that are
 //! opened to be overwritten. Ordinary work shows them often, so they get only spare permits.

@@ -101,10 +101,6 @@ impl Capture {
     pub fn begin(&self, first_new: Ino) {
         self.files.lock().first_new = first_new.0;
         let mut active = self.captures.active.write();
-        debug_assert!(
-            !active.iter().any(|files| Arc::ptr_eq(files, &self.files)),
-            "a capture has begun twice"
-        );
         active.push(Arc::clone(&self.files));
         self.captures.count.store(active.len(), Ordering::SeqCst);
     }

@@ -1,10 +1,10 @@
 //! The cut: the whole tree at one moment, including the uncommitted data of open files (see
 //! `src/docs/design/history.md`). Everything that saves a state starts from one.
 //!
-//! The moment is a point in the order of metadata commits. No writer is stopped for it. Instead, the
-//! first change of each file after that point freezes what the file had (`capture`), and the cut
-//! itself freezes the files that nobody changes. Frozen data is then hashed and stored without any
-//! lock (`seal`).
+//! The moment is a point in the order of metadata commits. No writer is stopped for it. Instead,
+//! the first change of each file after that point freezes what the file had (`capture`), and the
+//! cut itself freezes the files that nobody changes. Frozen data is then hashed and stored without
+//! any lock (`seal`).
 //!
 //! A change that began before the moment is part of the cut, and one that began after it is not. So
 //! whatever an included change depends on is included too, as after a power cut.

@@ -179,7 +179,8 @@ impl Cuts {
         capture.into_files()
     }
 
-    /// Takes a cut of `top` and everything below it. It has every change that ended before the call.
+    /// Takes a cut of `top` and everything below it. It has every change that ended before the
+    /// call.
     pub fn cut(&self, top: Ino) -> Result<Cut<'_>> {
         self.committer.commit_closed_files();
         self.cut_now(top)

@@ -1,5 +1,5 @@
-//! The calls that a node forwards, and their answers. Any change to their encoding needs a new
-//! `PROTOCOL_VERSION`. A new variant goes last, which leaves the earlier versions intact.
+//! The calls that a node forwards, and the leader's responses. Any change to their encoding needs a
+//! new `PROTOCOL_VERSION`. A new variant goes last, which leaves the earlier versions intact.
 
 use bytes::Bytes;
 use rustix::io::Errno;
@@ -176,7 +176,8 @@ pub(super) enum Call {
         edit: Edit,
         writer: Option<HandleId>,
     },
-    /// The caller chooses the `id`, so that it can release the handle without having seen the answer.
+    /// The caller chooses the `id`, so that it can release the handle without having seen the
+    /// answer.
     Open {
         id: HandleId,
         target: OpenTarget,
@@ -209,8 +210,8 @@ pub(super) enum Call {
         ticket: Option<u64>,
     },
     CancelLock(u64),
-    /// A descriptor with this `flock` is being closed. If it is the last, the kernel reports that only
-    /// after `close` has returned.
+    /// A descriptor with this `flock` is being closed. If it is the last, the kernel reports that
+    /// only after `close` has returned.
     MayUnlock(Lock),
     Reclaim(Reclaim),
 }
@@ -279,7 +280,8 @@ impl Call {
             )
     }
 
-    /// Returns what it counts for in a log. Small changes count for more, which bounds their number.
+    /// Returns the bytes that it is charged in a log. Even a tiny change is charged one unit of
+    /// weight, which bounds the number of changes.
     pub fn memory(&self) -> u64 {
         u64::from(self.weight()) * BYTES_PER_WEIGHT as u64
     }
@@ -318,7 +320,8 @@ pub(super) enum Answer {
     StatFs(StatFs),
     /// Whether the handle's changes now outlast a failover.
     Synced(bool),
-    /// Whether the owner now has any lock on the file. Of two answers, the higher `order` is the later.
+    /// Whether the owner now has any lock on the file. Of two answers, the higher `order` is the
+    /// later.
     Locked {
         holds: bool,
         order: u64,
@@ -346,7 +349,7 @@ pub(super) enum Answer {
 pub(super) enum Fault {
     /// With this errno.
     Failed(i32),
-    /// Nothing was done, so the next leader may be asked.
+    /// Nothing was done, so the call may go to the next leader.
     NotRun,
     /// The session ended during the call.
     Unknown,

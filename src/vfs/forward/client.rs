@@ -54,7 +54,7 @@ pub(super) struct Client {
     pub xattrs: XattrPresence,
     /// How long a call may find no leader that accepts it.
     patience: Duration,
-    /// The mount exists, but has not yet looked for a leader for long enough to give up.
+    /// The mount exists, but its initial wait for a leader has not ended yet.
     pub is_starting: AtomicBool,
 }
 
@@ -105,14 +105,14 @@ impl Client {
         self.own.get().base.inodes.event_subject(ino)
     }
 
-    /// Makes the next reads ask the leader.
+    /// Invalidates the cached data, so that the next reads go to the leader.
     pub fn invalidate_all(&self) {
         self.pages.invalidate_all();
         self.xattrs.invalidate_all();
     }
 
-    /// Makes attempts until one has certainly run. Unless the call `is_repeatable`, one whose outcome
-    /// is unknown is repeated only in a session that resumes its own.
+    /// Makes attempts until one has certainly run. Unless the call `is_repeatable`, one whose
+    /// outcome is unknown is repeated only in a session that resumes its own.
     pub async fn retry<T, F>(
         &self,
         is_repeatable: bool,
@@ -121,8 +121,8 @@ impl Client {
     where
         F: Future<Output = Outcome<T>>,
     {
-        let mut refused = None;
-        // The number of breaks when an attempt first had no answer.
+        let mut refused_since = None;
+        // The number of breaks at the last attempt that had no response.
         let mut unanswered = None;
         loop {
             let running = self.attempts.try_read().ok();
@@ -146,7 +146,7 @@ impl Client {
                     return Err(Errno::from_raw_os_error(errno.clamp(1, MAX_ERRNO)).into());
                 }
                 Err(Fault::NotRun) => {}
-                Err(Fault::Unknown) if is_repeatable => refused = None,
+                Err(Fault::Unknown) if is_repeatable => refused_since = None,
                 Err(Fault::Unknown) if link.resumes() => {
                     link.ended().cancel();
                     unanswered = Some(breaks);
@@ -155,15 +155,16 @@ impl Client {
             }
             drop(running);
 
-            if refused.get_or_insert_with(Instant::now).elapsed() >= self.patience {
+            let refused_for = refused_since.get_or_insert_with(Instant::now).elapsed();
+            if refused_for >= self.patience {
                 return Err(io_error("no leader accepts the call; see `cairn cluster status`"));
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Answers for the mountpoint from this node's own tree. A takeover examines the mountpoint when
-    /// it opens a directory backend, and would otherwise wait for itself.
+    /// Answers for the mountpoint from this node's own tree. A takeover examines the mountpoint
+    /// when it opens a directory backend, and would otherwise wait for itself.
     async fn without_leader(&self, call: &Call) -> Outcome {
         match call {
             Call::Query(Query::Attributes(Ino::ROOT)) => {
@@ -179,8 +180,8 @@ impl Client {
 
     fn is_usable(&self, link: &Link, call: &Call) -> bool {
         // Queries need not wait: this node's own tree answers them.
-        let is_early = self.awaits_first_leader(link) && !matches!(call, Call::Query(_));
-        !is_early && !link.ended().is_cancelled()
+        let must_wait = self.awaits_first_leader(link) && !matches!(call, Call::Query(_));
+        !must_wait && !link.ended().is_cancelled()
     }
 
     /// Sends a call once. `files` are those of its handles.
@@ -213,12 +214,16 @@ impl Client {
 
         let sets_xattr =
             matches!(call, Call::Edit { edit: Edit::SetXattr { .. } | Edit::SetFlags { .. }, .. });
+        let number = if link.resumes() { number } else { None };
         let sent = Instant::now();
-        let outcome = link.send(Request { call, number: number.filter(|_| link.resumes()) }).await;
+        let outcome = link.send(Request { call, number }).await;
+
         if sets_xattr {
             self.xattrs.invalidate_all();
         }
-        changed.into_iter().for_each(|ino| self.pages.invalidate(ino));
+        if let Some(ino) = changed {
+            self.pages.invalidate(ino);
+        }
         outcome.map(|answer| self.for_kernel(answer, sent))
     }
 
@@ -242,8 +247,8 @@ impl Client {
         answer
     }
 
-    /// Returns whether an open file may have been changed and its mtime set back, so that the kernel
-    /// would keep its pages.
+    /// Returns whether an open file may have been changed and its mtime set back, so that the
+    /// kernel would keep its pages.
     pub fn hides_change(&self, entry: &Entry) -> bool {
         entry.record.mtime != entry.record.ctime
             && self.files.logs.is_open(entry.ino)
@@ -265,7 +270,8 @@ impl Client {
         // The close of the thread's own handle will make the attributes durable.
         if let Call::Edit { ino, edit, writer: writer @ None } = &mut call
             && edit.can_be_replayed()
-            && let Some((file, _)) = self.files.dirty(*ino).into_iter().find(|one| one.1 == thread)
+            && let Some((file, _)) =
+                self.files.dirty(*ino).into_iter().find(|(_, last)| *last == thread)
         {
             *writer = Some(file.id);
             files.push(file);
@@ -284,7 +290,7 @@ impl Client {
         thread: u32,
     ) -> Result<Answer> {
         let log = &file.log;
-        let _turn = log.turn.lock().await;
+        let _permit = log.permit.lock().await;
         let _in_flight = InFlight(log);
         let serial = self.slots.next_serial();
         let number = Some(CallNumber { slot: 0, serial, attempt: Attempt::First });
@@ -315,7 +321,10 @@ impl Client {
 
             if !link.resumes() {
                 log.abandon_pending();
-                return outcome.inspect(|_| log.note_unlogged(serial));
+                if outcome.is_ok() {
+                    log.note_unlogged(serial);
+                }
+                return outcome;
             }
             if matches!(outcome, Err(Fault::Unknown)) {
                 link.ended().cancel();
@@ -336,8 +345,8 @@ impl Client {
     ) -> Result<Answer> {
         // Only a copy has a handle.
         let target = files.last();
-        let _turn = match target {
-            Some(file) => Some(file.log.turn.lock().await),
+        let _permit = match target {
+            Some(file) => Some(file.log.permit.lock().await),
             None => None,
         };
         let slot = self.slots.take().await?;
@@ -427,17 +436,25 @@ impl Client {
 
     pub async fn sync(&self, id: HandleId, is_fsync: bool) -> Result<()> {
         let file = self.files.get(id)?;
-        let Some(changes) = file.unflushed().or(is_fsync.then_some(0)) else { return Ok(()) };
+        let changes = match file.unflushed() {
+            Some(changes) => changes,
+            None if is_fsync => 0,
+            None => return Ok(()),
+        };
         let logged = file.log.last_serial();
 
         let call = if is_fsync { Call::Fsync(id) } else { Call::Flush(id) };
-        if self.call(call, 0).await.and_then(extract!(Answer::Synced(is_durable) => is_durable))? {
+        let answer = self.call(call, 0).await;
+        let is_durable = answer.and_then(extract!(Answer::Synced(is_durable) => is_durable))?;
+        if is_durable {
             file.note_durable(changes);
             file.log.note_durable(logged);
         }
         Ok(())
     }
 
+    /// Reads from the first source that has the data: the handle's read window, the stores, or the
+    /// leader.
     pub async fn read(&self, at: Position, len: usize) -> Result<Bytes> {
         let file = self.files.get(at.handle)?;
         let generation = self.pages.generation(at.ino);
@@ -446,51 +463,40 @@ impl Client {
         }
 
         let may_cache = !file.options.write && matches!(**self.link.read(), Link::Remote(_));
-        let asked = Instant::now();
-        let ask = |accepts_cid| {
-            self.call(
-                Call::Query(Query::Read {
-                    at,
-                    len: self.windows.request_len(at, len),
-                    accepts_cid,
-                }),
-                0,
-            )
+        let requested_at = Instant::now();
+        let request = |accepts_cid| {
+            let len = self.windows.request_len(at, len);
+            self.call(Call::Query(Query::Read { at, len, accepts_cid }), 0)
         };
-
-        let data = |answer| {
+        // The response may have more than this read needs. The window keeps that for the next ones.
+        let take_data = |answer| {
             let data = Ok(answer).and_then(extract!(Answer::Data(data) => data.0))?;
-            let wanted = data.slice(..len.min(data.len()));
+            let bytes = data.slice(..len.min(data.len()));
             if may_cache {
-                self.windows
-                    .insert(at.handle, Window { offset: at.offset, data, generation, asked });
+                let window = Window { offset: at.offset, data, generation, requested_at };
+                self.windows.insert(at.handle, window);
             }
-            Ok(wanted)
+            Ok(bytes)
         };
 
         let mut content = file.sealed.current(generation);
         if content.is_none() && may_cache {
-            let answer = ask(true).await?;
-            let Answer::Sealed { cid, size } = answer else { return data(answer) };
-            let is_reachable = self
-                .own
-                .get()
-                .namespace()
-                .content(&cid)?
-                .is_some_and(|record| record.is_elsewhere());
-            content = Some(Sealed { cid, size, generation, asked, is_reachable });
+            let answer = request(true).await?;
+            let Answer::Sealed { cid, size } = answer else { return take_data(answer) };
+            let record = self.own.get().namespace().content(&cid)?;
+            let is_reachable = record.is_some_and(|record| record.is_elsewhere());
+            content = Some(Sealed { cid, size, generation, requested_at, is_reachable });
             *file.sealed.content.lock() = content;
         }
 
-        if let Some(content) =
-            content.filter(|content| content.is_reachable && at.offset < content.size)
+        if let Some(content) = content
+            && content.is_reachable
+            && at.offset < content.size
         {
             let reading = Arc::clone(&file);
-            match resolve(
-                self.own.retrying(move |vfs| reading.sealed.read(vfs, &content, at.offset, len)),
-            )
-            .await
-            {
+            let response =
+                self.own.retrying(move |vfs| reading.sealed.read(vfs, &content, at.offset, len));
+            match resolve(response).await {
                 Ok(bytes) => return Ok(bytes),
                 Err(error) => {
                     tracing::warn!(%error, "cannot read from the stores; asking the leader");
@@ -498,9 +504,9 @@ impl Client {
             }
 
             *file.sealed.content.lock() =
-                Some(Sealed { is_reachable: false, asked: Instant::now(), ..content });
+                Some(Sealed { is_reachable: false, requested_at: Instant::now(), ..content });
         }
 
-        ask(false).await.and_then(data)
+        request(false).await.and_then(take_data)
     }
 }

@@ -25,7 +25,7 @@ struct State {
     /// `None` once the connection has ended.
     frames: Option<Sender>,
     pending: HashMap<u64, (oneshot::Sender<Outcome>, OwnedSemaphorePermit)>,
-    heard: Instant,
+    last_received: Instant,
     is_drained: bool,
 }
 
@@ -39,14 +39,17 @@ pub(crate) struct Connection {
 }
 
 /// Cancels a call whose caller has stopped waiting.
-struct CallGuard<'c>(&'c Connection, u64);
+struct CallGuard<'c> {
+    connection: &'c Connection,
+    id: u64,
+}
 
 impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
-        let state = self.0.state.lock();
-        if state.pending.contains_key(&self.1)
+        let state = self.connection.state.lock();
+        if state.pending.contains_key(&self.id)
             && let Some(frames) = &state.frames
-            && let Ok(frame) = encode(ToLeader::Cancel(self.1))
+            && let Ok(frame) = encode(ToLeader::Cancel(self.id))
         {
             // The end of the connection cancels the call too.
             drop(frames.send((frame, None)));
@@ -61,7 +64,7 @@ impl Connection {
         let state = State {
             frames: Some(frames),
             pending: HashMap::new(),
-            heard: Instant::now(),
+            last_received: Instant::now(),
             is_drained: false,
         };
 
@@ -86,7 +89,7 @@ impl Connection {
             .await
             .map_err(|_| Fault::NotRun)?;
         if !call.is_repeatable()
-            && self.state.lock().heard.elapsed() > HEARTBEAT * MISSED_HEARTBEATS
+            && self.state.lock().last_received.elapsed() > HEARTBEAT * MISSED_HEARTBEATS
         {
             return Err(Fault::NotRun);
         }
@@ -100,18 +103,19 @@ impl Connection {
         let (sender, answer) = oneshot::channel();
         {
             let mut state = self.state.lock();
-            state
-                .frames
-                .as_ref()
-                .and_then(|frames| frames.send((frame, None)).ok())
-                .ok_or(Fault::NotRun)?;
-            state.pending.insert(id, (sender, weight));
+            let Some(frames) = &state.frames else { return Err(Fault::NotRun) };
+            frames.send((frame, None)).map_err(|_| Fault::NotRun)?;
+            let previous = state.pending.insert(id, (sender, weight));
+            debug_assert!(previous.is_none(), "two calls have one number");
         }
 
-        let _guard = CallGuard(self, id);
-        answer
-            .await
-            .unwrap_or_else(|_| Err(if self.is_drained() { Fault::NotRun } else { Fault::Unknown }))
+        let _guard = CallGuard { connection: self, id };
+        match answer.await {
+            Ok(outcome) => outcome,
+            // A leader that drains the session has run no call that it has not answered.
+            Err(_) if self.is_drained() => Err(Fault::NotRun),
+            Err(_) => Err(Fault::Unknown),
+        }
     }
 
     /// Reads the body of the response until the connection ends.
@@ -135,19 +139,15 @@ impl Connection {
     ) -> io::Result<()> {
         let mut decoder = Decoder::default();
         while decoder.fill(&mut input).await? {
-            self.state.lock().heard = Instant::now();
+            self.state.lock().last_received = Instant::now();
             while let Some(message) = decoder.take()? {
                 let FromLeader::Answer(id, outcome) = message else {
                     self.state.lock().is_drained = true;
                     return Ok(());
                 };
 
-                let (caller, _) = self
-                    .state
-                    .lock()
-                    .pending
-                    .remove(&id)
-                    .ok_or_else(|| malformed("an answer to no call"))?;
+                let pending = self.state.lock().pending.remove(&id);
+                let (caller, _) = pending.ok_or_else(|| malformed("an answer to no call"))?;
                 // The caller may have been interrupted.
                 drop(caller.send(outcome));
             }

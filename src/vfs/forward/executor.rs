@@ -30,8 +30,8 @@ const LISTING_ENTRIES: usize = 128;
 const MIN_SEALED_BYTES: u64 = 1 << 20;
 /// The same for a node with a store of its own. Below this, the data adds little to the answer.
 const MIN_SEALED_BYTES_WITH_STORE: u64 = 1 << 10;
-/// Each connection to a database in WAL mode has a lock on this byte of its `-shm` file, for as long
-/// as it has that file mapped (sqlite.org/walformat.html).
+/// Each connection to a database in WAL mode has a lock on this byte of its `-shm` file, for as
+/// long as it has that file mapped (sqlite.org/walformat.html).
 const WAL_INDEX_BYTE: u64 = 128;
 /// How often a creation restarts because other nodes create and remove the name meanwhile.
 const CREATE_ATTEMPTS: usize = 16;
@@ -49,7 +49,7 @@ pub(super) struct Executor {
     references: Mutex<VecDeque<(Instant, Ino)>>,
 }
 
-fn is(error: &VfsError, errno: Errno) -> bool {
+fn has_errno(error: &VfsError, errno: Errno) -> bool {
     error.errno().0 == errno.raw_os_error()
 }
 
@@ -110,8 +110,8 @@ impl Executor {
 
     /// Returns the handle that the node knows as `id`.
     pub fn handle(&self, id: HandleId) -> Result<Arc<Handle>> {
-        let (own, _) = *self.handles.lock().get(&id).ok_or(Errno::BADF)?;
-        self.vfs().shared.handles.get(own)
+        let (leader_id, _) = *self.handles.lock().get(&id).ok_or(Errno::BADF)?;
+        self.vfs().shared.handles.get(leader_id)
     }
 
     /// Returns whether the call is a write at the end of its file.
@@ -130,7 +130,8 @@ impl Executor {
         }
     }
 
-    /// Writes at the given offset, even if the file permits only appends. `at` has the leader's handle.
+    /// Writes at the given offset, even if the file permits only appends. `at` has the leader's
+    /// handle.
     pub async fn overwrite(&self, at: Position, data: &Data, mode: WriteMode) -> Result<()> {
         resolve(self.fs.write(at, &data.0, WriteMode { is_mapped: true, ..mode })).await
     }
@@ -146,8 +147,8 @@ impl Executor {
 
     pub fn expire_references(&self) {
         let mut references = self.references.lock();
-        let old = references.partition_point(|(at, _)| at.elapsed() >= REFERENCE_TIME);
-        let count = old.max(references.len().saturating_sub(MAX_REFERENCES));
+        let overdue = references.partition_point(|(taken, _)| taken.elapsed() >= REFERENCE_TIME);
+        let count = overdue.max(references.len().saturating_sub(MAX_REFERENCES));
         let expired: Vec<_> = references.drain(..count).collect();
         drop(references);
         for (_, ino) in expired {
@@ -156,7 +157,10 @@ impl Executor {
     }
 
     fn release(&self, id: HandleId, ino: Ino) -> Result<()> {
-        let noted = self.client().map_or(Ok(()), |client| self.term.note_release(ino, client));
+        let noted = match self.client() {
+            Some(client) => self.term.note_release(ino, client),
+            None => Ok(()),
+        };
         self.vfs().release(id).and(noted)
     }
 
@@ -173,7 +177,9 @@ impl Executor {
     }
 
     pub fn forget_references(&self) {
-        self.references.lock().drain(..).for_each(|(_, ino)| self.fs.forget(ino, 1));
+        for (_, ino) in self.references.lock().drain(..) {
+            self.fs.forget(ino, 1);
+        }
     }
 
     pub async fn sync_all(&self) -> Result<()> {
@@ -181,11 +187,14 @@ impl Executor {
         let is_writing =
             |id| self.vfs().shared.handles.get(id).is_ok_and(|handle| handle.options.write);
         for id in handles {
-            if is_writing(id) {
-                // The node may release the handle meanwhile.
-                resolve(self.fs.fsync(id))
-                    .await
-                    .or_else(|error| if is_writing(id) { Err(error) } else { Ok(()) })?;
+            if !is_writing(id) {
+                continue;
+            }
+
+            // The node may release the handle meanwhile, which is no failure.
+            let synced = resolve(self.fs.fsync(id)).await;
+            if synced.is_err() && is_writing(id) {
+                return synced;
             }
         }
 
@@ -205,7 +214,7 @@ impl Executor {
         let is_gone = |ino| !self.vfs().attributes(ino).is_ok_and(|record| record.nlink > 0);
         match self.dispatch(call).await {
             // This makes the node's kernel resolve the path again.
-            Err(error) if is(&error, Errno::NOENT) && subject.is_some_and(is_gone) => {
+            Err(error) if has_errno(&error, Errno::NOENT) && subject.is_some_and(is_gone) => {
                 Err(Errno::STALE.into())
             }
             result => result,
@@ -225,7 +234,9 @@ impl Executor {
             }
             Call::Release(id) => {
                 let handle = self.handles.lock().remove(&id);
-                handle.map_or(Ok(()), |(id, ino)| self.release(id, ino))?;
+                if let Some((id, ino)) = handle {
+                    self.release(id, ino)?;
+                }
             }
             Call::Write { at, data, mode } => {
                 if mode.is_mapped && self.vfs().files.may_only_append(at.handle) {
@@ -289,8 +300,8 @@ impl Executor {
         Ok(Answer::Locked { holds: locks.holds(owner, lock), order: locks.changes })
     }
 
-    /// Returns the file's path if the lock is that with which `SQLite` begins to use a WAL index. Two
-    /// kernels would each map a copy of that, and overwrite each other's commits.
+    /// Returns the file's path if the lock is that with which `SQLite` begins to use a WAL index.
+    /// Two kernels would each map a copy of that, and overwrite each other's commits.
     fn wal_index_of(&self, lock: Lock) -> Result<Option<String>> {
         let is_byte = lock.first == WAL_INDEX_BYTE && lock.last == WAL_INDEX_BYTE;
         if !is_byte || lock.is_flock || lock.mode == LockMode::Unlocked {
@@ -308,13 +319,15 @@ impl Executor {
         }
     }
 
+    /// Returns the CID of a handle's file, if the node should read it from the stores.
     fn sealed(&self, id: HandleId) -> Option<Answer> {
         let handle = self.vfs().shared.handles.get(id).ok()?;
         let state = handle.node.state.try_read()?;
         let size = state.record().size;
         let is_stored =
             !state.is_dirty() && handle.rebuilt.is_none() && size >= self.min_sealed_bytes;
-        state.record().content.filter(|_| is_stored).map(|cid| Answer::Sealed { cid, size })
+        let cid = state.record().content?;
+        is_stored.then_some(Answer::Sealed { cid, size })
     }
 
     async fn query(&self, query: Query) -> Result<Answer> {
@@ -325,11 +338,9 @@ impl Executor {
             Query::Attributes(ino) => Answer::Entry(Box::new(resolve(fs.attributes(ino)).await?)),
             Query::Flags(ino) => Answer::Flags(resolve(fs.flags(ino)).await?),
             Query::ReadLink(ino) => data(resolve(fs.read_link(ino)).await?),
-            Query::List { ino, cookie } => Answer::Listing(self.vfs().directories.read_directory(
-                ino,
-                cookie,
-                LISTING_ENTRIES,
-            )?),
+            Query::List { ino, cookie } => {
+                Answer::Listing(self.vfs().read_directory(ino, cookie, LISTING_ENTRIES)?)
+            }
             Query::StatFs(ino) => Answer::StatFs(resolve(fs.stat_fs(ino)).await?),
             Query::GetXattr { ino, name, caller } => {
                 data(resolve(fs.get_xattr(ino, &name, caller)).await?)
@@ -337,9 +348,10 @@ impl Executor {
             Query::ListXattrs(ino) => Answer::Names(resolve(fs.list_xattrs(ino)).await?),
             Query::Read { len, .. } if len > MAX_DATA_BYTES => return Err(Errno::INVAL.into()),
             Query::Read { at, len, accepts_cid } => {
-                match accepts_cid.then(|| self.sealed(at.handle)).flatten() {
-                    Some(sealed) => sealed,
-                    None => Answer::Data(Data(resolve(fs.read(at, len)).await?)),
+                if accepts_cid && let Some(sealed) = self.sealed(at.handle) {
+                    sealed
+                } else {
+                    Answer::Data(Data(resolve(fs.read(at, len)).await?))
                 }
             }
             Query::Seek { from, to_hole } => Answer::Number(resolve(fs.seek(from, to_hole)).await?),
@@ -376,7 +388,8 @@ impl Executor {
         resolve(response).await.map(|()| Answer::Done)
     }
 
-    /// The caller outlives this leader, so it must not build on a change that a failover would undo.
+    /// The caller outlives this leader, so it must not build on a change that a failover would
+    /// undo.
     async fn edit_durably(&self, ino: Ino, edit: Edit, writer: Option<HandleId>) -> Result<Answer> {
         let vfs = self.vfs();
         let truncates = matches!(&edit, Edit::SetAttributes(set) if set.size.is_some());
@@ -400,6 +413,7 @@ impl Executor {
     }
 
     /// Creates a file, or finds the one that another node has created since the caller's lookup.
+    /// Returns its inode, and whether it is new.
     async fn create(
         &self,
         parent: Ino,
@@ -409,12 +423,12 @@ impl Executor {
     ) -> Result<(Ino, bool)> {
         for _ in 0..CREATE_ATTEMPTS {
             match resolve(self.fs.make(parent, name, node.clone())).await {
-                Err(error) if is(&error, Errno::EXIST) && !is_exclusive => {}
-                made => return Ok((self.referenced(made?).ino, true)),
+                Err(error) if has_errno(&error, Errno::EXIST) && !is_exclusive => {}
+                created => return Ok((self.referenced(created?).ino, true)),
             }
 
             let found = match self.lookup(parent, name.as_bytes()).await {
-                Err(error) if is(&error, Errno::NOENT) => continue,
+                Err(error) if has_errno(&error, Errno::NOENT) => continue,
                 found => found?,
             };
             let record = &found.record;
@@ -447,10 +461,10 @@ impl Executor {
                 (self.referenced(entry).ino, opened)
             }
             OpenTarget::New { parent, name: Some(name), node, is_exclusive } => {
-                let ino;
-                (ino, is_new) = self.create(parent, &name, node, is_exclusive).await?;
+                let (ino, is_created) = self.create(parent, &name, node, is_exclusive).await?;
+                is_new = is_created;
                 match resolve(fs.open(ino, options)).await {
-                    Err(error) if is(&error, Errno::ROFS) => {
+                    Err(error) if has_errno(&error, Errno::ROFS) => {
                         return Err(io_error("the leader was deposed while it created a file"));
                     }
                     opened => (ino, opened?),
@@ -458,9 +472,14 @@ impl Executor {
             }
         };
 
-        self.client().inspect(|client| self.term.files.note_open(ino, *client));
+        if let Some(client) = self.client() {
+            self.term.files.note_open(ino, client);
+        }
         let replaced = self.handles.lock().insert(id, (opened.id, ino));
-        replaced.map_or(Ok(()), |(old, old_ino)| self.release(old, old_ino))?;
+        if let Some((old_id, old_ino)) = replaced {
+            self.release(old_id, old_ino)?;
+        }
+
         let vfs = self.vfs();
         if creates {
             vfs.shared.handles.get(opened.id)?.changed();

@@ -35,11 +35,13 @@ impl Drop for Binding {
         let call = Call::Release(self.id);
         // A session that cannot be reached releases its handles by itself.
         match *link {
-            Link::Remote(_) => drop(self.bridge.spawn(async move { link.call(call).await })),
-            Link::Local(_) => drop(
-                self.bridge
-                    .spawn(off_runtime(self.bridge.clone(), async move { link.call(call).await })),
-            ),
+            Link::Remote(_) => {
+                self.bridge.spawn(async move { link.call(call).await });
+            }
+            Link::Local(_) => {
+                let release = async move { link.call(call).await };
+                self.bridge.spawn(off_runtime(self.bridge.clone(), release));
+            }
         }
     }
 }
@@ -87,6 +89,7 @@ impl OpenFile {
 
     pub fn note_durable(&self, changes: u64) {
         let mut state = self.state.lock();
+        debug_assert!(changes <= state.changes, "more changes are durable than were made");
         if !state.has_failed {
             state.durable = state.durable.max(changes);
         }
@@ -102,8 +105,8 @@ impl OpenFile {
         self.state.lock().binding = binding;
     }
 
-    /// Releases the handle at once if this node leads. An unlink often follows, which is cheaper for a
-    /// file that is not open.
+    /// Releases the handle at once if this node leads. An unlink often follows, which is cheaper
+    /// for a file that is not open.
     pub async fn release(self: Arc<Self>) {
         let Some(file) = Arc::into_inner(self) else { return };
         let mut binding = file.state.into_inner().binding;
@@ -135,7 +138,8 @@ impl OpenFiles {
         let log = self.logs.open(ino);
         let sealed = SealedReader::default();
         let file = Arc::new(OpenFile { id, ino, options, sealed, log, state });
-        self.open.write().insert(id, Arc::clone(&file));
+        let previous = self.open.write().insert(id, Arc::clone(&file));
+        debug_assert!(previous.is_none(), "two open files have one number");
         file
     }
 
@@ -204,12 +208,12 @@ impl OpenFiles {
             write: file.options.write && link.is_writable(),
             ..file.options
         };
-        match link
-            .call(Call::Open { id: binding.id, target: OpenTarget::Existing(file.ino), options })
-            .await
-        {
+        let target = OpenTarget::Existing(file.ino);
+        match link.call(Call::Open { id: binding.id, target, options }).await {
+            Ok(_) => {}
+            // The call that needs the handle has not been sent.
             Err(Fault::Unknown) => return Err(Fault::NotRun),
-            opened => drop(opened?),
+            Err(fault) => return Err(fault),
         }
 
         let mut state = file.state.lock();

@@ -98,6 +98,7 @@ fn decode<T: Message>(frame: &Bytes) -> io::Result<T> {
 
 /// Moves bytes from `input` until `part` has `len`, or the input is used up.
 fn top_up(part: &mut Vec<u8>, len: usize, input: &mut Bytes) {
+    debug_assert!(part.len() <= len, "a part of a frame has outgrown its length");
     part.extend_from_slice(&input.split_to(input.len().min(len - part.len())));
 }
 
@@ -116,7 +117,9 @@ impl Decoder {
         input: &mut (impl Stream<Item = io::Result<Bytes>> + Unpin),
     ) -> io::Result<bool> {
         let chunk = tokio::time::timeout(SILENCE, input.next()).await?.transpose()?;
-        Ok(chunk.map(|chunk| self.input = chunk).is_some())
+        let Some(chunk) = chunk else { return Ok(false) };
+        self.input = chunk;
+        Ok(true)
     }
 
     /// Returns the next message, if it is complete.
@@ -171,10 +174,9 @@ impl Body for Outgoing {
             return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.payload)))));
         }
         if let Poll::Ready(next) = self.frames.poll_recv(context) {
-            return Poll::Ready(next.map(|(frame, _)| {
-                self.payload = frame.payload;
-                Ok(Frame::data(frame.head))
-            }));
+            let Some((frame, _weight)) = next else { return Poll::Ready(None) };
+            self.payload = frame.payload;
+            return Poll::Ready(Some(Ok(Frame::data(frame.head))));
         }
 
         self.heartbeat

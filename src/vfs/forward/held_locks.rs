@@ -1,12 +1,14 @@
-//! The locks that this node's programs believe they hold. One that the next session cannot reclaim is
+//! The locks that this node's programs believe they hold. One that the next session cannot reclaim
+//! is
 //! *lost*, and stops its holder's changes until it is unlocked or closed.
 //!
-//! A range is removed here before the leader is asked to release it, and added after the leader has
+//! A range is removed here before its release is sent to the leader, and added after the leader has
 //! granted it. So a reclaim never names a range that the old leader may have given to another node.
 //!
-//! The kernel names the owner of a `flock` or an OFD lock by the address of its open file. It reuses
-//! that address without waiting for the release, which would then end the next owner's lock. So a
-//! request waits for its owner's release, or takes the locks over before that release has begun.
+//! The kernel names the owner of a `flock` or an OFD lock by the address of its open file. It
+//! reuses that address without waiting for the release, which would then end the next owner's lock.
+//! So a request waits for its owner's release, or takes the locks over before that release has
+//! begun.
 
 use std::collections::HashMap;
 
@@ -45,10 +47,10 @@ struct State {
 
 impl State {
     fn remove_owner(&mut self, lock: &Lock) -> Option<Held> {
-        let all = self.by_inode.get_mut(&lock.ino)?;
-        let index = all.iter().position(|other| other.has_owner_of(lock))?;
-        let removed = all.swap_remove(index);
-        if all.is_empty() {
+        let owners = self.by_inode.get_mut(&lock.ino)?;
+        let index = owners.iter().position(|other| other.has_owner_of(lock))?;
+        let removed = owners.swap_remove(index);
+        if owners.is_empty() {
             self.by_inode.remove(&lock.ino);
         }
         Some(removed)
@@ -119,25 +121,26 @@ impl HeldLocks {
         self.state.lock().owner_of(lock).cloned()
     }
 
-    /// Gives up what a request that is about to be sent may release. It `waits` if it is blocked.
-    pub fn before_request(&self, wanted: Lock, waits: bool) {
+    /// Forgets the ranges that a request may release, before it is sent. `waits` says that the
+    /// request waits if it is blocked.
+    pub fn before_request(&self, requested: Lock, waits: bool) {
         let ranges = &mut self.state.lock().ranges;
-        if wanted.mode == LockMode::Unlocked {
-            return ranges.record(wanted);
+        if requested.mode == LockMode::Unlocked {
+            return ranges.record(requested);
         }
 
-        for held in ranges.locks_on(wanted.ino) {
-            let is_own = (held.owner, held.is_flock) == (wanted.owner, wanted.is_flock);
-            if !is_own || held.mode == wanted.mode {
+        for held in ranges.locks_on(requested.ino) {
+            let is_own = (held.owner, held.is_flock) == (requested.owner, requested.is_flock);
+            if !is_own || held.mode == requested.mode {
                 continue;
             }
 
-            if wanted.mode == LockMode::Shared {
-                let first = held.first.max(wanted.first);
-                let last = held.last.min(wanted.last);
-                ranges.record(Lock { first, last, ..wanted });
-            } else if wanted.is_flock && waits {
-                ranges.record(wanted.release());
+            if requested.mode == LockMode::Shared {
+                let first = held.first.max(requested.first);
+                let last = held.last.min(requested.last);
+                ranges.record(Lock { first, last, ..requested });
+            } else if requested.is_flock && waits {
+                ranges.record(requested.release());
             }
         }
     }
@@ -146,7 +149,7 @@ impl HeldLocks {
     pub fn update(&self, mut held: Held, holds: bool) {
         let mut state = self.state.lock();
         if state.owner_of(&held.lock).is_some_and(|known| known.order > held.order) {
-            // The later answer has said that the owner has locks.
+            // A later response has already reported that the owner has locks.
             return state.ranges.record(held.lock);
         }
         state.ranges.record(if holds { held.lock } else { held.lock.release() });
@@ -182,15 +185,17 @@ impl HeldLocks {
         for lock in refused {
             state.ranges.record(lock.release());
             let owners = state.by_inode.get_mut(&lock.ino).into_iter().flatten();
-            owners.filter(|held| held.has_owner_of(lock)).for_each(|held| held.is_lost = true);
+            for held in owners.filter(|held| held.has_owner_of(lock)) {
+                held.is_lost = true;
+            }
             state.may_have_lost = true;
         }
     }
 
     pub fn lose_all(&self) {
-        let all: Vec<Lock> =
+        let locks: Vec<Lock> =
             self.state.lock().by_inode.values().flatten().map(|held| held.lock).collect();
-        self.lose(&all);
+        self.lose(&locks);
     }
 
     pub fn lost(&self) -> Vec<Held> {
@@ -198,8 +203,9 @@ impl HeldLocks {
         if !state.may_have_lost {
             return Vec::new();
         }
-        let all = state.by_inode.values().flatten();
-        let lost: Vec<Held> = all.filter(|held| held.is_lost).cloned().collect();
+
+        let owners = state.by_inode.values().flatten();
+        let lost: Vec<Held> = owners.filter(|held| held.is_lost).cloned().collect();
         state.may_have_lost = !lost.is_empty();
         lost
     }

@@ -46,8 +46,11 @@ impl Host {
             return Ok(());
         }
 
-        // Their handles have moved to the new filesystem, where a replay may create the same inodes.
-        term.iter().for_each(|last| last.close());
+        // Their handles have moved to the new filesystem, where a replay may create the same
+        // inodes.
+        if let Some(last) = &*term {
+            last.close();
+        }
         self.end_sessions();
         let vfs = Arc::clone(&self.active.get());
         *term = Some(Term::begin(leadership, &vfs)?);
@@ -65,9 +68,9 @@ impl Host {
     }
 
     /// Begins a session that reads this node's own tree. Returns `None` during a drain.
-    pub fn admit_reader(&self, own: &str) -> Option<Arc<Session>> {
+    pub fn admit_reader(&self, own_node: &str) -> Option<Arc<Session>> {
         let has_lease = Arc::new(|| true);
-        let node = own.to_owned();
+        let node = own_node.to_owned();
         self.begin_session(Applicant { node, has_lease, has_store: false, resumes: false }, None)
     }
 
@@ -75,15 +78,18 @@ impl Host {
         let mut last = self.admission.try_lock()?;
         *last += 1;
 
-        let earlier = self.sessions.lock().clone();
-        earlier.iter().filter(|old| old.node == applicant.node).for_each(|old| old.end());
+        let sessions = self.sessions.lock().clone();
+        for old in sessions.iter().filter(|old| old.node == applicant.node) {
+            old.end();
+        }
+
         let session = Session::new(*last, applicant, &self.active, term);
         self.sessions.lock().push(Arc::clone(&session));
         Some(session)
     }
 
-    /// Gives up the clients that will not return, ends the grace period when it is time, and frees the
-    /// handles of the sessions that have ended. Call it several times a second.
+    /// Expires the clients that will not return, ends the grace period when it is time, and frees
+    /// the handles of the sessions that have ended. Call it several times a second.
     pub fn sweep(&self, has_lease: &dyn Fn(&str) -> bool) {
         if let Some(term) = self.current_term()
             && let Err(error) = self.review_clients(&term, has_lease)
@@ -96,21 +102,25 @@ impl Host {
 
     fn review_clients(&self, term: &Arc<Term>, has_lease: &dyn Fn(&str) -> bool) -> Result<()> {
         let patience = term.leadership.patience;
-        let mut gone = term.roster.lock().overdue(Instant::now(), patience, has_lease);
+        let mut expired = term.roster.lock().overdue(Instant::now(), patience, has_lease);
         let is_handing_over = self.admission.is_locked();
         let sessions = self.sessions.lock().clone();
-        gone.extend(sessions.iter().filter_map(|one| one.abandoned_client(is_handing_over)));
+        expired.extend(
+            sessions.iter().filter_map(|session| session.abandoned_client(is_handing_over)),
+        );
 
-        if !gone.is_empty() {
-            term.expire(&gone)?;
+        if !expired.is_empty() {
+            term.expire(&expired)?;
         }
         term.end_grace_if_complete()
     }
 
     fn sweep_sessions(&self) {
         let sessions = self.sessions.lock().clone();
-        for session in sessions.iter().filter(|session| session.sweep()) {
-            self.sessions.lock().retain(|other| !Arc::ptr_eq(other, session));
+        for session in &sessions {
+            if session.sweep() {
+                self.sessions.lock().retain(|other| !Arc::ptr_eq(other, session));
+            }
         }
     }
 
@@ -122,12 +132,12 @@ impl Host {
         self.sweep_sessions();
     }
 
-    /// Drains the sessions for an unmount. The successor need not wait for `own`, which is this node.
-    pub fn close(&self, own: &str) {
-        let _drained = self.drain(own);
+    /// Drains the sessions for an unmount. The successor need not wait for this node.
+    pub fn close(&self, own_node: &str) {
+        let _drained = self.drain(own_node);
         if let Some(term) = self.current_term() {
             let sessions = self.sessions.lock().clone();
-            let own_sessions = sessions.iter().filter(|session| session.node == own);
+            let own_sessions = sessions.iter().filter(|session| session.node == own_node);
             let clients: Vec<_> = own_sessions.filter_map(|session| session.client()).collect();
             if let Err(error) = term.expire(&clients) {
                 tracing::warn!(%error, "cannot note that this mount has ended");
@@ -137,8 +147,8 @@ impl Host {
         self.end_sessions();
     }
 
-    /// Runs `work` while the sessions change nothing. Returns `None` if their running changes do not
-    /// finish in time.
+    /// Runs `work` while the sessions change nothing. Returns `None` if their running changes do
+    /// not finish in time.
     pub fn while_paused<T>(&self, work: impl FnOnce() -> T) -> Option<T> {
         let _admission = self.admission.lock();
         let sessions = self.sessions.lock().clone();
@@ -150,8 +160,8 @@ impl Host {
     }
 
     /// Ends every session with its changes durable, so that the next leader needs no replay.
-    /// No session begins while the guard exists. `own` is the name of this node.
-    pub fn drain(&self, own: &str) -> MutexGuard<'_, u64> {
+    /// No session begins while the guard exists. `own_node` is the name of this node.
+    pub fn drain(&self, own_node: &str) -> MutexGuard<'_, u64> {
         let admission = self.admission.lock();
         let sessions = self.sessions.lock().clone();
         let bridge = self.active.get().bridge().clone();
@@ -161,7 +171,7 @@ impl Host {
                 tracing::warn!(%error, node = session.node, "cannot sync a node's open files");
             }
             session.ended.cancel();
-            if session.node != own {
+            if session.node != own_node {
                 session.disconnected.cancelled().await;
             }
         };

@@ -25,7 +25,8 @@ impl Link {
         }
     }
 
-    /// Returns whether its leader can take over from an earlier session, and lets a successor do so.
+    /// Returns whether its leader can take over from an earlier session, and lets a successor do
+    /// so.
     pub(super) fn resumes(&self) -> bool {
         match self {
             Self::Remote(connection) => connection.resumes,
@@ -49,6 +50,9 @@ impl Link {
     }
 
     pub fn is_writable(&self) -> bool {
-        !matches!(self, Self::Local(session) if !session.is_writable)
+        match self {
+            Self::Remote(_) => true,
+            Self::Local(session) => session.is_writable,
+        }
     }
 }

@@ -12,7 +12,7 @@ use crate::types::Ino;
 
 /// Ranges that one session may hold.
 const MAX_LOCKS: usize = 16_384;
-/// Its waiting requests. They must leave room for other calls in `MAX_WEIGHT`.
+/// Its waiting requests. They must leave part of `MAX_WEIGHT` for other calls.
 const MAX_WAITERS: usize = 1024;
 /// How long after a close the release of its `flock` is expected.
 pub(super) const RELEASE_DELAY: Duration = Duration::from_millis(500);
@@ -67,13 +67,13 @@ impl Claim {
         (self.session, self.lock.owner, self.lock.is_flock)
     }
 
-    fn blocks(&self, wanted: &Self) -> bool {
-        wanted.lock.mode != LockMode::Unlocked
-            && self.owner() != wanted.owner()
-            && self.lock.is_flock == wanted.lock.is_flock
-            && self.lock.first <= wanted.lock.last
-            && wanted.lock.first <= self.lock.last
-            && [self.lock.mode, wanted.lock.mode].contains(&LockMode::Exclusive)
+    fn blocks(&self, requested: &Self) -> bool {
+        requested.lock.mode != LockMode::Unlocked
+            && self.owner() != requested.owner()
+            && self.lock.is_flock == requested.lock.is_flock
+            && self.lock.first <= requested.lock.last
+            && requested.lock.first <= self.lock.last
+            && [self.lock.mode, requested.lock.mode].contains(&LockMode::Exclusive)
     }
 }
 
@@ -93,15 +93,15 @@ pub(super) struct LockTable {
 }
 
 impl LockTable {
-    fn blockers(&self, wanted: Claim) -> impl Iterator<Item = &Claim> {
-        self.held
-            .get(&wanted.lock.ino)
-            .into_iter()
-            .flatten()
-            .filter(move |held| held.blocks(&wanted))
+    fn blockers(&self, requested: Claim) -> impl Iterator<Item = &Claim> {
+        self.claims_on(requested.lock.ino).filter(move |held| held.blocks(&requested))
     }
 
-    /// Returns a lock that is in the way. That of another machine has the process ID 0.
+    fn claims_on(&self, ino: Ino) -> impl Iterator<Item = &Claim> {
+        self.held.get(&ino).into_iter().flatten()
+    }
+
+    /// Returns a conflicting lock. That of another machine has the process ID 0.
     pub fn test(&self, session: u64, lock: Lock) -> Option<Lock> {
         let found = self.blockers(Claim::new(session, lock)).next()?;
         Some(Lock { pid: if found.session == session { found.lock.pid } else { 0 }, ..found.lock })
@@ -109,53 +109,64 @@ impl LockTable {
 
     pub fn holds(&self, session: u64, lock: Lock) -> bool {
         let owner = Claim::new(session, lock).owner();
-        self.held.get(&lock.ino).is_some_and(|all| all.iter().any(|held| held.owner() == owner))
+        self.claims_on(lock.ino).any(|held| held.owner() == owner)
     }
 
     pub fn note_close(&mut self, session: u64, lock: Lock) {
         let owner = Claim::new(session, lock).owner();
         let claims = self.held.get_mut(&lock.ino).into_iter().flatten();
-        claims
-            .filter(|held| held.owner() == owner)
-            .for_each(|held| held.closed = Some(Instant::now()));
+        for held in claims.filter(|held| held.owner() == owner) {
+            held.closed = Some(Instant::now());
+        }
     }
 
     /// Returns whether a request is blocked, but only by locks that may have ended with a close.
     pub fn awaits_release(&self, session: u64, lock: Lock) -> bool {
         let mut blockers = self.blockers(Claim::new(session, lock)).peekable();
         blockers.peek().is_some()
-            && blockers.all(|held| held.closed.is_some_and(|at| at.elapsed() < RELEASE_DELAY))
+            && blockers
+                .all(|held| held.closed.is_some_and(|closed| closed.elapsed() < RELEASE_DELAY))
     }
 
     /// Replaces the owner's locks in the range, and merges neighbours of one mode.
     fn apply(&mut self, claim: Claim) {
         let Claim { session, lock, .. } = claim;
+        debug_assert!(lock.is_valid(), "a lock with an invalid range is applied");
         self.changes += 1;
-        let before = self.held.remove(&lock.ino).unwrap_or_default();
+
+        let old_claims = self.held.remove(&lock.ino).unwrap_or_default();
         let mut merged = lock;
-        let mut after = Vec::new();
-        for held in &before {
+        let mut new_claims = Vec::new();
+        for held in &old_claims {
             let old = held.lock;
-            if held.owner() != claim.owner()
-                || old.last + 1 < lock.first
-                || lock.last + 1 < old.first
-            {
-                after.push(*held);
+            let is_apart = old.last + 1 < lock.first || lock.last + 1 < old.first;
+            if held.owner() != claim.owner() || is_apart {
+                new_claims.push(*held);
             } else if old.mode == lock.mode {
                 merged.first = merged.first.min(old.first);
                 merged.last = merged.last.max(old.last);
             } else {
-                let head = (old.first < lock.first).then(|| Lock { last: lock.first - 1, ..old });
-                let tail = (old.last > lock.last).then(|| Lock { first: lock.last + 1, ..old });
-                after.extend(head.into_iter().chain(tail).map(|lock| Claim::new(session, lock)));
+                // The parts of the old range before and after the new one keep their mode.
+                if old.first < lock.first {
+                    new_claims.push(Claim::new(session, Lock { last: lock.first - 1, ..old }));
+                }
+                if old.last > lock.last {
+                    new_claims.push(Claim::new(session, Lock { first: lock.last + 1, ..old }));
+                }
             }
         }
+        if lock.mode != LockMode::Unlocked {
+            new_claims.push(Claim::new(session, merged));
+        }
 
-        after.extend((lock.mode != LockMode::Unlocked).then_some(Claim::new(session, merged)));
         let count = self.counts.entry(session).or_default();
-        *count = *count + after.len() - before.len();
-        if !after.is_empty() {
-            self.held.insert(lock.ino, after);
+        debug_assert!(
+            *count + new_claims.len() >= old_claims.len(),
+            "a session's ranges are miscounted"
+        );
+        *count = *count + new_claims.len() - old_claims.len();
+        if !new_claims.is_empty() {
+            self.held.insert(lock.ino, new_claims);
         }
     }
 
@@ -170,27 +181,24 @@ impl LockTable {
         }
     }
 
-    fn would_deadlock(&self, wanted: Claim) -> bool {
+    /// Returns whether the owners that block `requested` wait, directly or not, for its owner.
+    fn would_deadlock(&self, requested: Claim) -> bool {
         let mut reached = HashSet::new();
-        let mut requests = vec![wanted];
+        let mut requests = vec![requested];
         while let Some(request) = requests.pop() {
-            for owner in
-                self.blockers(request).map(Claim::owner).filter(|owner| reached.insert(*owner))
-            {
-                requests.extend(
-                    self.waiters
-                        .iter()
-                        .map(|waiter| waiter.claim)
-                        .filter(|claim| claim.owner() == owner),
-                );
+            for owner in self.blockers(request).map(Claim::owner) {
+                if reached.insert(owner) {
+                    let waiting = self.waiters.iter().map(|waiter| waiter.claim);
+                    requests.extend(waiting.filter(|claim| claim.owner() == owner));
+                }
             }
         }
 
-        reached.contains(&wanted.owner())
+        reached.contains(&requested.owner())
     }
 
-    /// Takes, changes or releases a lock. With a `ticket`, it may instead return a wait, which fails
-    /// if it is cancelled.
+    /// Takes, changes or releases a lock. With a `ticket`, it may instead return a wait, which
+    /// fails if it is cancelled.
     pub fn set(
         &mut self,
         session: u64,
@@ -207,9 +215,10 @@ impl LockTable {
                 && held.lock.first < lock.first
                 && lock.last < held.lock.last
         };
-        if self.counts.get(&session).is_some_and(|count| *count >= MAX_LOCKS)
-            && (lock.mode != LockMode::Unlocked
-                || self.held.get(&lock.ino).into_iter().flatten().any(is_split))
+        // An unlock adds a range only if it splits one.
+        let is_at_limit = self.counts.get(&session).is_some_and(|count| *count >= MAX_LOCKS);
+        if is_at_limit
+            && (lock.mode != LockMode::Unlocked || self.claims_on(lock.ino).any(is_split))
         {
             return Err(Errno::NOLCK);
         }
@@ -221,14 +230,13 @@ impl LockTable {
         }
 
         let ticket = ticket.ok_or(Errno::AGAIN)?;
-        if self.waiters.iter().filter(|waiter| waiter.claim.session == session).count()
-            >= MAX_WAITERS
-        {
+        let own_waiters = self.waiters.iter().filter(|waiter| waiter.claim.session == session);
+        if own_waiters.count() >= MAX_WAITERS {
             return Err(Errno::NOLCK);
         }
 
         if lock.is_flock {
-            // As flock(2) describes, a conversion gives up the old lock.
+            // As flock(2) describes, a conversion first releases the old lock.
             self.apply(Claim::new(session, lock.release()));
         } else if self.would_deadlock(claim) {
             return Err(Errno::DEADLK);
@@ -243,19 +251,18 @@ impl LockTable {
     /// Returns whether another session has a lock of any kind on one byte of a file.
     pub fn is_locked_elsewhere(&self, session: u64, ino: Ino, byte: u64) -> bool {
         let covers = |lock: Lock| !lock.is_flock && (lock.first..=lock.last).contains(&byte);
-        let mut claims = self.held.get(&ino).into_iter().flatten();
-        claims.any(|held| held.session != session && covers(held.lock))
+        self.claims_on(ino).any(|held| held.session != session && covers(held.lock))
     }
 
-    /// Replaces all locks of a session. Returns those that another session is in the way of.
+    /// Replaces all locks of a session. Returns those that conflict with another session's.
     pub fn reclaim(&mut self, session: u64, locks: Vec<Lock>) -> Vec<Lock> {
         self.forget_session(session);
 
         let mut refused = Vec::new();
         for lock in locks {
             let claim = Claim::new(session, lock);
-            let has_room = self.counts.get(&session).is_none_or(|count| *count <= MAX_LOCKS);
-            if lock.is_valid() && has_room && self.blockers(claim).next().is_none() {
+            let is_within_limit = self.counts.get(&session).is_none_or(|count| *count <= MAX_LOCKS);
+            if lock.is_valid() && is_within_limit && self.blockers(claim).next().is_none() {
                 self.apply(claim);
             } else {
                 refused.push(lock);
@@ -274,7 +281,7 @@ impl LockTable {
 
     /// Returns the ranges that are locked in a file.
     pub fn locks_on(&self, ino: Ino) -> Vec<Lock> {
-        self.held.get(&ino).into_iter().flatten().map(|held| held.lock).collect()
+        self.claims_on(ino).map(|held| held.lock).collect()
     }
 
     pub fn cancel(&mut self, session: u64, ticket: u64) {
@@ -289,9 +296,9 @@ impl LockTable {
     fn forget_session(&mut self, session: u64) {
         self.waiters.retain(|waiter| waiter.claim.session != session);
         self.counts.remove(&session);
-        self.held.retain(|_, all| {
-            all.retain(|held| held.session != session);
-            !all.is_empty()
+        self.held.retain(|_, claims| {
+            claims.retain(|held| held.session != session);
+            !claims.is_empty()
         });
     }
 }

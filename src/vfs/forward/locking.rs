@@ -21,7 +21,8 @@ use crate::vfs::handle::HandleId;
 /// The requests that a signal may end, by the kernel's number for each.
 pub(super) type Interruptible = Arc<Mutex<HashMap<u64, Cancel>>>;
 
-/// It must run to its end, because the leader may have granted the lock.
+/// A request to take or release a lock. It must run to its end, because the leader may have granted
+/// the lock.
 pub(super) struct LockRequest {
     pub client: Arc<Client>,
     pub handle: HandleId,
@@ -60,11 +61,10 @@ impl LockRequest {
             return Err(Errno::IO.into());
         }
         if link.ended().is_cancelled() {
-            return Err(if self.interrupted.is_cancelled() {
-                Errno::INTR.into()
-            } else {
-                Fault::NotRun
-            });
+            if self.interrupted.is_cancelled() {
+                return Err(Errno::INTR.into());
+            }
+            return Err(Fault::NotRun);
         }
         // Without a leader, readers may go on, but nothing can exclude the other nodes.
         if !link.is_writable() && lock.mode == LockMode::Exclusive {
@@ -116,7 +116,8 @@ async fn release(client: &Client, held: Held) -> Result<()> {
     Ok(())
 }
 
-/// The locks of one owner that a close has yet to release. Its new requests wait until this is dropped.
+/// The locks of one owner that a close has yet to release. Its new requests wait until this is
+/// dropped.
 struct ClosingOwner {
     client: Arc<Client>,
     held: Held,

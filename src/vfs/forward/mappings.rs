@@ -15,27 +15,27 @@ use crate::vfs::active::SHARED_TTL;
 pub(super) struct Mappings {
     checked: Option<Instant>,
     /// The version and the ctime of each open file at that time.
-    seen: HashMap<Ino, (u64, Timestamp)>,
+    stamps: HashMap<Ino, (u64, Timestamp)>,
 }
 
 impl Mappings {
     /// Has the kernel drop its pages of the open files that have changed, if a check is due.
     pub fn refresh(&mut self, client: &Client) {
-        if self.checked.is_some_and(|at| at.elapsed() < SHARED_TTL) {
+        if self.checked.is_some_and(|checked| checked.elapsed() < SHARED_TTL) {
             return;
         }
         self.checked = Some(Instant::now());
 
         let vfs = Arc::clone(&client.own.get());
-        let before = std::mem::take(&mut self.seen);
+        let previous_stamps = std::mem::take(&mut self.stamps);
         for ino in client.files.logs.open_files() {
             // A new file may not have reached this node's tree yet.
             let Ok(record) = vfs.attributes(ino) else { continue };
             let stamp = (record.version, record.ctime);
-            self.seen.insert(ino, stamp);
+            self.stamps.insert(ino, stamp);
 
-            let has_changed = match before.get(&ino) {
-                Some(earlier) => *earlier != stamp,
+            let has_changed = match previous_stamps.get(&ino) {
+                Some(previous) => *previous != stamp,
                 None => client.pages.has_changed_since_open(ino, &record),
             };
             if has_changed {

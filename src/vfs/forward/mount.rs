@@ -112,7 +112,7 @@ impl ForwardingVfs {
         let budget = call.changed().map(|_| Arc::clone(&self.log_budget));
         self.run(may_sync, |client, thread| async move {
             if let Some(budget) = budget {
-                budget.make_room().await;
+                budget.await_capacity().await;
             }
             take(client.call(call, thread).await?)
         })
@@ -155,17 +155,17 @@ impl ForwardingVfs {
         let interruptible = Arc::clone(&self.interruptible);
         interruptible.lock().insert(request, interrupted.clone());
         self.run(true, |client, _| async move {
-            let result =
-                LockRequest { client, handle, lock, ticket: waits.then_some(request), interrupted }
-                    .run()
-                    .await;
+            let ticket = waits.then_some(request);
+            let result = LockRequest { client, handle, lock, ticket, interrupted }.run().await;
             interruptible.lock().remove(&request);
             result
         })
     }
 
     pub fn interrupt(&self, request: u64) {
-        self.interruptible.lock().get(&request).into_iter().for_each(Cancel::cancel);
+        if let Some(interrupted) = self.interruptible.lock().get(&request) {
+            interrupted.cancel();
+        }
     }
 }
 
@@ -202,18 +202,16 @@ impl Operations for ForwardingVfs {
                 return Ok(entry);
             }
 
-            // A different mtime makes the kernel drop the pages, and `stat` asks again.
+            // A different mtime makes the kernel drop the pages, and `stat` sends a new request.
             let record = InodeRecord { mtime: entry.record.ctime, ..entry.record };
             Ok(Entry { record, times: CacheTimes::default(), ..entry })
         })
     }
 
     fn set_attributes(&self, ino: Ino, set: SetAttr) -> Response<Entry> {
-        self.edit_entry(
-            ino,
-            Edit::SetAttributes(SetAttr { handle: None, ..set }),
-            set.handle.filter(|_| set.size.is_some()),
-        )
+        // A truncation through a handle becomes durable with that handle's close.
+        let writer = if set.size.is_some() { set.handle } else { None };
+        self.edit_entry(ino, Edit::SetAttributes(SetAttr { handle: None, ..set }), writer)
     }
 
     fn flags(&self, ino: Ino) -> Response<InodeFlags> {
@@ -240,10 +238,8 @@ impl Operations for ForwardingVfs {
         options: OpenOptions,
         is_exclusive: bool,
     ) -> Response<(Entry, Opened)> {
-        self.open_new(
-            OpenTarget::New { parent, name: Some(name.clone()), node, is_exclusive },
-            options,
-        )
+        let target = OpenTarget::New { parent, name: Some(name.clone()), node, is_exclusive };
+        self.open_new(target, options)
     }
 
     fn create_unnamed(
@@ -253,10 +249,8 @@ impl Operations for ForwardingVfs {
         options: OpenOptions,
         is_linkable: bool,
     ) -> Response<(Entry, Opened)> {
-        self.open_new(
-            OpenTarget::New { parent, name: None, node, is_exclusive: !is_linkable },
-            options,
-        )
+        let target = OpenTarget::New { parent, name: None, node, is_exclusive: !is_linkable };
+        self.open_new(target, options)
     }
 
     fn link(&self, ino: Ino, parent: Ino, name: Name) -> Response<Entry> {
@@ -287,7 +281,8 @@ impl Operations for ForwardingVfs {
 
     fn open(&self, ino: Ino, options: OpenOptions) -> Response<Opened> {
         self.run(false, |client, thread| async move {
-            Ok(client.open(OpenTarget::Existing(ino), options, thread).await?.1)
+            let (_, opened) = client.open(OpenTarget::Existing(ino), options, thread).await?;
+            Ok(opened)
         })
     }
 

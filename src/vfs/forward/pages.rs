@@ -1,4 +1,5 @@
-//! The data that a node may read without asking the leader: the kernel's pages, and sealed content.
+//! The data that a node may read without a call to the leader: the kernel's pages, and sealed
+//! content.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -30,9 +31,11 @@ pub(super) struct Pages {
     pub allows_direct_io: AtomicBool,
     /// Each file's version and ctime at its last open.
     opened: Cache<Ino, (u64, Timestamp)>,
-    /// Count the occasions on which a program may have learnt of a change to a file, or to any.
+    /// Each counts the occasions on which a program may have learnt of a change to one of its
+    /// files.
     generations: Vec<AtomicU64>,
-    locks: AtomicU64,
+    /// The same for a change to any file, as after taking a lock.
+    global_generation: AtomicU64,
 }
 
 impl Pages {
@@ -41,13 +44,13 @@ impl Pages {
             allows_direct_io: AtomicBool::default(),
             opened: Cache::new(CACHED_FILES),
             generations: (0..STRIPES).map(|_| AtomicU64::default()).collect(),
-            locks: AtomicU64::default(),
+            global_generation: AtomicU64::default(),
         }
     }
 
     pub fn generation(&self, ino: Ino) -> u64 {
         self.generations[ino.0 as usize % STRIPES].load(Ordering::Acquire)
-            + self.locks.load(Ordering::Acquire)
+            + self.global_generation.load(Ordering::Acquire)
     }
 
     pub fn invalidate(&self, ino: Ino) {
@@ -55,7 +58,7 @@ impl Pages {
     }
 
     pub fn invalidate_all(&self) {
-        self.locks.fetch_add(1, Ordering::AcqRel);
+        self.global_generation.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Returns whether the kernel's pages of a file may be from another version than `record`.
@@ -89,12 +92,12 @@ pub(super) struct Sealed {
     pub cid: Cid,
     pub size: u64,
     pub generation: u64,
-    pub asked: Instant,
+    pub requested_at: Instant,
     /// This node knows of a store that has it, and no read from there has failed.
     pub is_reachable: bool,
 }
 
-/// Without it, each read would decode the DAG's nodes again.
+/// The cached leaves of a content. Without them, each read would decode the DAG's nodes again.
 struct LeafList {
     root: Cid,
     /// `None` if there are too many, or some nodes have not been fetched.
@@ -111,15 +114,15 @@ pub(super) struct SealedReader {
 
 impl SealedReader {
     pub fn current(&self, generation: u64) -> Option<Sealed> {
-        self.content
-            .lock()
-            .filter(|known| known.generation == generation && known.asked.elapsed() < SHARED_TTL)
+        self.content.lock().filter(|cached| {
+            cached.generation == generation && cached.requested_at.elapsed() < SHARED_TTL
+        })
     }
 
     fn leaves(&self, vfs: &Vfs, content: &Sealed) -> Result<Option<Arc<Vec<LeafSpan>>>> {
-        let mut known = self.leaves.lock();
+        let mut cached = self.leaves.lock();
         let start = Instant::now();
-        if let Some(list) = &*known
+        if let Some(list) = &*cached
             && list.root == content.cid
             && (list.spans.is_some() || start < list.retry_at)
         {
@@ -127,7 +130,7 @@ impl SealedReader {
         }
 
         let spans = vfs.base.reader.list_leaves(content.cid, content.size, 0)?;
-        *known = Some(LeafList {
+        *cached = Some(LeafList {
             root: content.cid,
             spans: spans.clone(),
             retry_at: start + start.elapsed() * LISTING_BACKOFF,

@@ -12,7 +12,7 @@ use crate::vfs::interface::Position;
 
 /// A window ends no later than at a multiple of this, so it reaches into no further leaf.
 const WINDOW_BYTES: usize = 128 << 10;
-/// A short burst can be much faster than the line.
+/// A short burst can be much faster than the network.
 const MAX_GROWTH: u128 = 4;
 const MAX_WINDOWS: usize = 64;
 
@@ -23,15 +23,16 @@ pub(super) struct Window {
     pub data: Bytes,
     /// The file's generation and the time, from before the call.
     pub generation: u64,
-    pub asked: Instant,
+    pub requested_at: Instant,
 }
 
 impl Window {
-    /// Returns how much the line and the program, at their pace with this window, would get through
-    /// in half a lifetime. A window that expires half read is transferred again.
+    /// Returns how much the network and the program, at their pace with this window, would get
+    /// through in half a lifetime. A window that expires half read is transferred again.
     fn next_len(&self) -> usize {
         let len = self.data.len() as u128;
-        let paced = len * (SHARED_TTL / 2).as_micros() / self.asked.elapsed().as_micros().max(1);
+        let paced =
+            len * (SHARED_TTL / 2).as_micros() / self.requested_at.elapsed().as_micros().max(1);
         paced.min(len * MAX_GROWTH) as usize
     }
 }
@@ -47,20 +48,22 @@ impl ReadWindows {
     pub fn get(&self, at: Position, len: usize, generation: u64) -> Option<Bytes> {
         let window = self.0.get(&at.handle)?;
         let start = at.offset.checked_sub(window.offset)? as usize;
-        let is_current = window.generation == generation && window.asked.elapsed() < SHARED_TTL;
-        (is_current && start + len <= window.data.len())
-            .then(|| window.data.slice(start..start + len))
+        let is_current =
+            window.generation == generation && window.requested_at.elapsed() < SHARED_TTL;
+        if !is_current || start + len > window.data.len() {
+            return None;
+        }
+        Some(window.data.slice(start..start + len))
     }
 
     /// Returns how much to request for a read. It is more if the read continues the last answer.
     pub fn request_len(&self, at: Position, len: usize) -> usize {
-        let continues = |last: &Window| {
-            (at.offset..at.offset + len as u64).contains(&(last.offset + last.data.len() as u64))
-        };
-        let Some(last) = self.0.get(&at.handle).filter(continues).filter(|_| len < WINDOW_BYTES)
-        else {
+        let Some(last) = self.0.get(&at.handle) else { return len };
+        let last_end = last.offset + last.data.len() as u64;
+        let continues = (at.offset..at.offset + len as u64).contains(&last_end);
+        if !continues || len >= WINDOW_BYTES {
             return len;
-        };
+        }
 
         let limit = (at.offset as usize + len).next_multiple_of(WINDOW_BYTES) - at.offset as usize;
         // A read that a window covers only in part is requested again.
@@ -101,11 +104,11 @@ mod tests {
                 let transfer = Duration::from_secs(len as u64) / bytes_per_second;
                 assert!(transfer < SHARED_TTL, "{len} bytes at {bytes_per_second} bytes/s");
 
-                let asked = Instant::now().checked_sub(transfer).unwrap();
+                let requested_at = Instant::now().checked_sub(transfer).unwrap();
                 let data = vec![0; len].into();
                 windows.insert(
                     HandleId(1),
-                    Window { offset: offset as u64, data, generation: 1, asked },
+                    Window { offset: offset as u64, data, generation: 1, requested_at },
                 );
                 offset += len;
             }
@@ -118,7 +121,7 @@ mod tests {
         fastrand::Rng::with_seed(1).fill(&mut file);
         let file = Bytes::from(file);
         let part = |start: usize, len: usize| file.slice(start..file.len().min(start + len));
-        let asked = Instant::now() + Duration::from_hours(1);
+        let requested_at = Instant::now() + Duration::from_hours(1);
         for (len, growing) in [(512, 4), (4096, 3), (10_240, 2)] {
             let windows = ReadWindows::new();
             let mut calls = 0;
@@ -131,7 +134,7 @@ mod tests {
                     let data = part(start, windows.request_len(at(start), len));
                     windows.insert(
                         HandleId(1),
-                        Window { offset: start as u64, data, generation: 1, asked },
+                        Window { offset: start as u64, data, generation: 1, requested_at },
                     );
                 }
             }

@@ -18,7 +18,7 @@ use crate::runtime::{Bridge, Cancel};
 use crate::vfs::active::ActiveVfs;
 use crate::vfs::error::Result;
 
-/// A node that asks for a session.
+/// A node that requests a session.
 pub(crate) struct Applicant {
     pub node: String,
     /// Returns whether its present lease still lasts.
@@ -103,10 +103,13 @@ impl Session {
                 () = self.ended.cancelled() => return Err(Fault::NotRun),
             }
         }
-        let _change = (!request.call.is_repeatable())
-            .then(|| self.changes.try_read())
-            .transpose()
-            .map_err(|_| Fault::NotRun)?;
+
+        // A change is refused while the session is paused.
+        let _change = if request.call.is_repeatable() {
+            None
+        } else {
+            Some(self.changes.try_read().map_err(|_| Fault::NotRun)?)
+        };
         if !self.is_writable && request.call.changed().is_some() {
             return Err(Errno::ROFS.into());
         }
@@ -142,10 +145,11 @@ impl Session {
             }
             fault = Fault::Unknown;
 
-            // A step that outlasts the term may have synced a follower's tree, which always succeeds.
+            // A step that outlasts the term may have synced a follower's tree, which always
+            // succeeds.
             work.as_mut().poll(context).map(|result| {
-                let is_doubtful = result.is_ok() || self.client().is_some();
-                if is_doubtful && self.has_ended() { Err(fault) } else { Ok(result) }
+                let may_be_wrong = result.is_ok() || self.client().is_some();
+                if may_be_wrong && self.has_ended() { Err(fault) } else { Ok(result) }
             })
         })
         .await
@@ -176,7 +180,11 @@ impl Session {
     /// Returns its client if the session has ended, and no next one is to be expected. During a
     /// handover, no client can reconnect.
     pub(super) fn abandoned_client(&self, is_handing_over: bool) -> Option<ClientId> {
-        let client = self.client().filter(|_| self.has_ended() && self.term.is_valid())?;
+        let client = self.client()?;
+        if !self.has_ended() || !self.term.is_valid() {
+            return None;
+        }
+
         let waited = self.ended_at.get_or_init(Instant::now).elapsed();
         let is_late = waited > self.term.leadership.patience && !is_handing_over;
 
@@ -198,6 +206,9 @@ impl Session {
             executor.forget_references();
             return false;
         }
-        self.steps.try_write().inspect(|_| executor.release_all()).is_some()
+
+        let Some(_no_steps) = self.steps.try_write() else { return false };
+        executor.release_all();
+        true
     }
 }

@@ -27,8 +27,8 @@ impl Wake for Signal {
     }
 }
 
-/// Returns steps that poll `future`. Each keeps its thread for up to `patience`, which saves a quick
-/// reply two context switches.
+/// Returns steps that poll `future`. Each keeps its thread for up to `patience`, which saves a
+/// quick reply two context switches.
 pub(super) fn steps_of<T>(
     bridge: &Bridge,
     patience: Duration,
@@ -71,9 +71,9 @@ pub(super) async fn off_runtime<T: Send + 'static>(
 ) -> Result<T> {
     let mut steps = steps_of(&bridge, Duration::ZERO, async { Ok(future.await) });
     loop {
-        let (step, rest) =
+        let (step, returned_steps) =
             bridge.spawn_blocking(move || (steps(), steps)).await.map_err(|_| Errno::IO)?;
-        steps = rest;
+        steps = returned_steps;
         match step? {
             Step::Done(value) => return Ok(value),
             Step::Wait(wait) => wait.await?,
@@ -85,7 +85,10 @@ pub(super) async fn off_runtime<T: Send + 'static>(
 pub(super) async fn resolve<T>(response: Response<T>) -> Result<T> {
     let mut steps = match response {
         Response::Ready(result) => return result,
-        Response::Waiting(wait, steps) => wait.await.map(|()| steps)?,
+        Response::Waiting(wait, steps) => {
+            wait.await?;
+            steps
+        }
         Response::Blocking(steps) => steps,
     };
     loop {

@@ -33,7 +33,7 @@ impl XattrPresence {
 
     pub fn record(&self, ino: Ino, has_xattrs: bool, sent: Instant) {
         let inodes = &mut self.0.lock().inodes;
-        if inodes.get(&ino).is_none_or(|known| known.sent <= sent) {
+        if inodes.get(&ino).is_none_or(|observation| observation.sent <= sent) {
             inodes.insert(ino, Observation { has_xattrs, sent });
         }
     }
@@ -45,8 +45,10 @@ impl XattrPresence {
 
     pub fn has_none(&self, ino: Ino) -> bool {
         let state = self.0.lock();
-        state.inodes.get(&ino).is_some_and(|known| {
-            !known.has_xattrs && known.sent > state.invalidated && known.sent.elapsed() < SHARED_TTL
+        state.inodes.get(&ino).is_some_and(|observation| {
+            !observation.has_xattrs
+                && observation.sent > state.invalidated
+                && observation.sent.elapsed() < SHARED_TTL
         })
     }
 }

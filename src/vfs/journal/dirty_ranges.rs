@@ -46,7 +46,8 @@ impl DirtyRanges {
         *self = Self { unknown: true, ..Self::default() };
     }
 
-    /// Returns the changes to a file of `size` bytes, of which `base_size` overlay committed content.
+    /// Returns the changes to a file of `size` bytes, of which `base_size` overlay committed
+    /// content.
     pub fn edit(&self, size: u64, base_size: u64) -> Option<Edit> {
         if self.unknown {
             return None;

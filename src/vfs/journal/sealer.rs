@@ -201,8 +201,8 @@ impl Sealer {
         Ok(meets_level && (is_outdated || has_due_copies))
     }
 
-    /// Seals the closed files in the journal, and waits briefly until their blocks reach the policy's
-    /// level. After one timeout it does not wait again until the backends have caught up.
+    /// Seals the closed files in the journal, and waits briefly until their blocks reach the
+    /// policy's level. After one timeout it does not wait again until the backends have caught up.
     pub fn seal_closed_files(&self) {
         let registry = self.replicator.registry();
         if self.chains.count() == 0

@@ -400,8 +400,8 @@ impl Attributes {
         self.inodes.reload(&[ino])
     }
 
-    /// Takes from a directory the permissions that `old` lacks, so that nobody gains access while it
-    /// is being restored. Returns whether it had any.
+    /// Takes from a directory the permissions that `old` lacks, so that nobody gains access while
+    /// it is being restored. Returns whether it had any.
     pub fn restrict_to(&self, ino: Ino, old: &TreeNode) -> Result<bool> {
         let present = self.inodes.record(ino)?;
         let has_acl = self.tree.list_xattrs(ino)?.iter().any(|name| name == acl::ACCESS);

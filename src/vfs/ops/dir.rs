@@ -102,7 +102,8 @@ impl Directories {
         self.create_as(self.db.next_ino()?, parent, name, node)
     }
 
-    /// Creates a file that the cluster's previous leader has created as `ino`, and has not replicated.
+    /// Creates a file that the cluster's previous leader has created as `ino`, and has not
+    /// replicated.
     pub fn create_again(
         &self,
         ino: Ino,
@@ -142,39 +143,6 @@ impl Directories {
         }
         self.inodes.invalidate_directory_cids(parent)?;
         Ok(created)
-    }
-
-    pub fn make(
-        &self,
-        parent: Ino,
-        name: &Name,
-        kind: FileKind,
-        (mode, rdev): (u32, u32),
-        (uid, gid): (u32, u32),
-        target: &[u8],
-    ) -> Result<Created> {
-        let target = target.to_vec();
-        let now = self.clock.now();
-        let node = NewNode { kind, mode, umask: None, uid, gid, rdev, target, now };
-        self.create(parent, name, &node)
-    }
-
-    /// Creates an inode on behalf of a process, restricting the mode by its umask or by the
-    /// directory's default ACL.
-    pub fn make_masked(
-        &self,
-        parent: Ino,
-        name: &Name,
-        kind: FileKind,
-        (mode, umask, rdev): (u32, u32, u32),
-        (uid, gid): (u32, u32),
-        target: &[u8],
-    ) -> Result<Created> {
-        let umask = Some(umask);
-        let target = target.to_vec();
-        let now = self.clock.now();
-        let node = NewNode { kind, mode, umask, uid, gid, rdev, target, now };
-        self.create(parent, name, &node)
     }
 
     pub fn read_link(&self, ino: Ino) -> Result<Vec<u8>> {

@@ -184,8 +184,8 @@ impl CidCalculator {
         self.cid_without(cut, ino, &HashSet::new())
     }
 
-    /// Like [`Self::cid_at`], without the files among `unreadable`. A directory among them only loses
-    /// the nodes that it was imported with.
+    /// Like [`Self::cid_at`], without the files among `unreadable`. A directory among them only
+    /// loses the nodes that it was imported with.
     pub fn cid_without(
         &self,
         cut: &Cut<'_>,

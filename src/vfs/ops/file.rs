@@ -411,8 +411,10 @@ impl OpenFiles {
 
     pub fn copy_steps(
         self: &Arc<Self>,
-        (from, from_offset): (HandleId, u64),
-        (to, to_offset): (HandleId, u64),
+        from: HandleId,
+        from_offset: u64,
+        to: HandleId,
+        to_offset: u64,
         len: u64,
     ) -> impl FnMut() -> Result<Step<u64, VfsError>> + Send + use<> {
         let files = Arc::clone(self);

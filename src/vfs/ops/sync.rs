@@ -1,8 +1,8 @@
 //! The steps of `close` and `fsync`, which make a file's data and name as durable as its policy
 //! requires.
 //!
-//! Small changes go into the replicated journal. Otherwise the file is committed, and the sync waits
-//! for its replicas and then for its name.
+//! Small changes go into the replicated journal. Otherwise the file is committed, and the sync
+//! waits for its replicas and then for its name.
 //!
 //! Such a sync waits for the current content. If another writer's commit replaces the content
 //! meanwhile, the sync waits for the new one, because the metadata that it makes durable refers to
@@ -110,8 +110,8 @@ impl Syncs {
         self.sync_steps(id, |_| Some(()), |request, ()| request.seal())
     }
 
-    /// Calls `prepare` once, before the first step, and passes its result to every step. `None` means
-    /// that there is nothing to sync.
+    /// Calls `prepare` once, before the first step, and passes its result to every step. `None`
+    /// means that there is nothing to sync.
     fn sync_steps<T: Copy + Send>(
         self: &Arc<Self>,
         id: HandleId,

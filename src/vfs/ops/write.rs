@@ -228,8 +228,8 @@ impl FileWriter {
         self.change(node, &mut state, size, |staging, base| staging.set_len(size, base))?;
         state.unjournaled_mut().truncated(size);
 
-        // The data whose commit failed is gone. If that failed on every retry, as the edit of a lost
-        // leaf does, the file could otherwise never be overwritten.
+        // The data whose commit failed is gone. If that failed on every retry, as the edit of a
+        // lost leaf does, the file could otherwise never be overwritten.
         if size == 0 {
             node.failures.lock().forget();
         }

@@ -192,7 +192,8 @@ impl Xattrs {
         ino: Ino,
         name: &[u8],
         value: &[u8],
-        (create, replace): (bool, bool),
+        create: bool,
+        replace: bool,
     ) -> Result<()> {
         self.access.refuse_read_only(&[ino])?;
         self.inodes.flags(ino)?.permit_change()?;

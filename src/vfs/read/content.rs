@@ -117,8 +117,8 @@ impl ContentReader {
         read
     }
 
-    /// Eviction finds a leaf only through its nodes, which it may have dropped since the leaves were
-    /// listed. So a cache walks the DAG for each download, and fetches the nodes again.
+    /// Eviction finds a leaf only through its nodes, which it may have dropped since the leaves
+    /// were listed. So a cache walks the DAG for each download, and fetches the nodes again.
     fn needs_nodes_for_downloads(&self) -> bool {
         self.store.budget().is_some()
     }
@@ -260,7 +260,8 @@ impl ContentReader {
         self.list_leaves(root, record.size, record.holes)
     }
 
-    /// [`Self::leaves_of`] for a content of `size` bytes, of which `hole_bytes` are known to be holes.
+    /// [`Self::leaves_of`] for a content of `size` bytes, of which `hole_bytes` are known to be
+    /// holes.
     pub fn list_leaves(
         &self,
         root: Cid,
@@ -352,7 +353,8 @@ impl ContentReader {
         Ok(len)
     }
 
-    /// Records an attempted read of `range`, and prefetches the range that is likely to be read next.
+    /// Records an attempted read of `range`, and prefetches the range that is likely to be read
+    /// next.
     pub fn read_ahead(
         &self,
         readahead: &Readahead,

@@ -174,8 +174,8 @@ impl DemandFetch {
         }))
     }
 
-    /// Loads a block for a DAG walk or a read. Inside [`Self::with_fetched`], fails unless the block is
-    /// available locally.
+    /// Loads a block for a DAG walk or a read. Inside [`Self::with_fetched`], fails unless the
+    /// block is available locally.
     pub fn load(&self, id: &Cid) -> Result<Bytes, ContentError> {
         let failed = |error| ContentError::Io(std::io::Error::other(error));
         if !can_defer() {

@@ -7,8 +7,8 @@
 //!
 //! In a cache, the window and its lead stay within the reader's share (`store::cache::upcoming`).
 //!
-//! Readahead never blocks; when memory is short, it requests part of a window. For a local file, it costs
-//! three comparisons per read.
+//! Readahead never blocks; when memory is short, it requests part of a window. For a local file, it
+//! costs three comparisons per read.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};

@@ -1,9 +1,9 @@
 //! Slows writers down to the speed of the uploads when a cache is about to fill its disk.
 //!
-//! Only committed, uploaded and verified data can be evicted, and that includes the beginning of the
-//! file being written. A wait therefore runs in *rounds*: each commits the dirty files, and ends
-//! once the work that was queued at its start is done and the evictor has run again. After several
-//! rounds that freed nothing, writes go on until the disk is full.
+//! Only committed, uploaded and verified data can be evicted, and that includes the beginning of
+//! the file being written. A wait therefore runs in *rounds*: each commits the dirty files, and
+//! ends once the work that was queued at its start is done and the evictor has run again. After
+//! several rounds that freed nothing, writes go on until the disk is full.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

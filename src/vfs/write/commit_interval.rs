@@ -90,8 +90,8 @@ impl IntervalFlush {
         self.commit_timer.stop();
     }
 
-    /// Does the work of one tick. The failure of one file is latched in that file, and does not stop
-    /// the others.
+    /// Does the work of one tick. The failure of one file is latched in that file, and does not
+    /// stop the others.
     pub fn commit_tick(&self, intervals: CommitIntervals, now: Instant) -> Result<(), VfsError> {
         let flush_age = intervals.local / TICKS * FLUSH_AFTER_TICKS;
         let mut persisted_at = self.clock.instant();

@@ -67,8 +67,8 @@ impl Queue {
         self.delay.left(Instant::now())
     }
 
-    /// Removes the next batch from the front. A large file is a batch of its own, and a file that is
-    /// locked counts as large.
+    /// Removes the next batch from the front. A large file is a batch of its own, and a file that
+    /// is locked counts as large.
     fn pop_batch(&mut self, max_bytes: u64) -> Vec<CommitRequest> {
         let mut batch = Vec::new();
         let mut memory_bytes: u64 = 0;
@@ -143,8 +143,8 @@ impl CommitQueue {
         self.wake.notify_all();
     }
 
-    /// Queues a file. Without a `waiter`, this does nothing if the file is already queued, and blocks
-    /// while the queue is full.
+    /// Queues a file. Without a `waiter`, this does nothing if the file is already queued, and
+    /// blocks while the queue is full.
     pub fn push(&self, node: &Arc<Node>, waiter: Option<CommitWaiter>) {
         if waiter.is_none() {
             let was_queued = node.queued.swap(true, Ordering::AcqRel);

@@ -152,7 +152,8 @@ impl ContentBuilder {
         };
         let link = root.unwrap_or(Link { cid: Cid::default(), size: 0, tsize: 0 });
 
-        // The unchanged leaves were not read, so they keep their time of verification for the scrub.
+        // The unchanged leaves were not read, so they keep their time of verification for the
+        // scrub.
         let mut content = ContentRecord {
             holes,
             ..self.new_record(policy_numbers.clone(), &link, block_count, is_all_local, "")
@@ -240,8 +241,8 @@ impl ContentBuilder {
         self.replicator.wants_copies(&self.replicator.policies().of(policy_numbers))
     }
 
-    /// Returns the record of content that was just written. `is_all_local` says that the local store
-    /// has all of its blocks.
+    /// Returns the record of content that was just written. `is_all_local` says that the local
+    /// store has all of its blocks.
     pub fn new_record(
         &self,
         policy_numbers: Vec<u32>,

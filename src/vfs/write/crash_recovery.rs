@@ -70,8 +70,8 @@ component! {
 }
 
 impl CrashRecovery {
-    /// Stages every chain whose patches are all saved. The files of the others await theirs. Needs no
-    /// backend, and can be repeated after a crash.
+    /// Stages every chain whose patches are all saved. The files of the others await theirs. Needs
+    /// no backend, and can be repeated after a crash.
     pub fn replay_patches(&self) -> Result<()> {
         let patches = SavedPatches::open(self.checkpointer.dir())?;
         let staged_chains =
@@ -100,8 +100,8 @@ impl CrashRecovery {
         Ok(patches.remove()?)
     }
 
-    /// Repairs the held files from the saved patches, and lets them be opened. `is_final` means that
-    /// no further patches will turn up, so the others are adopted as they are.
+    /// Repairs the held files from the saved patches, and lets them be opened. `is_final` means
+    /// that no further patches will turn up, so the others are adopted as they are.
     pub fn repair_held_files(&self, patches: &SavedPatches, is_final: bool) -> Result<()> {
         let staged_chains = self.chains.staged_chains()?;
         for ino in self.stranded.held() {
@@ -130,8 +130,8 @@ impl CrashRecovery {
         Ok(())
     }
 
-    /// Replays the chains that `patches` complete, and lets their files be opened. If `is_final`, the
-    /// other files get the patches that exist. Returns those, which have lost changes.
+    /// Replays the chains that `patches` complete, and lets their files be opened. If `is_final`,
+    /// the other files get the patches that exist. Returns those, which have lost changes.
     pub fn replay_awaited(&self, patches: &SavedPatches, is_final: bool) -> Result<Vec<Ino>> {
         let mut rolled_back = Vec::new();
         for ino in self.awaited.files() {
@@ -198,8 +198,8 @@ impl CrashRecovery {
         self.adopt_staging(node, state, staging, chain.mtime)
     }
 
-    /// Returns whether the journal has all recorded changes of a staging file. For a damaged one, it
-    /// may lack the last, whose sync the crash has interrupted.
+    /// Returns whether the journal has all recorded changes of a staging file. For a damaged one,
+    /// it may lack the last, whose sync the crash has interrupted.
     fn can_rebuild(
         &self,
         ino: Ino,
@@ -222,7 +222,8 @@ impl CrashRecovery {
         Ok(!is_intact)
     }
 
-    /// Opens the data that `staged` records, on top of a committed content of `original_size` bytes.
+    /// Opens the data that `staged` records, on top of a committed content of `original_size`
+    /// bytes.
     fn open_staging(
         &self,
         ino: Ino,
@@ -379,8 +380,8 @@ impl CrashRecovery {
         Ok(outcome)
     }
 
-    /// Returns whether a file has changes, such as patches from the journal, that cannot be committed
-    /// because its content cannot be read.
+    /// Returns whether a file has changes, such as patches from the journal, that cannot be
+    /// committed because its content cannot be read.
     fn is_stuck_on_its_base(&self, node: &Arc<Node>) -> bool {
         let has_base = node.state.read().staging().is_some_and(|staging| staging.base_size() > 0);
         if !has_base {
@@ -418,7 +419,8 @@ impl CrashRecovery {
         self.stranded.held()
     }
 
-    /// Returns the files that cannot be opened until their latest patches are found or known to be lost.
+    /// Returns the files that cannot be opened until their latest patches are found or known to be
+    /// lost.
     pub fn awaiting_files(&self) -> Vec<Ino> {
         self.awaited.files()
     }

@@ -1,8 +1,8 @@
 //! The first step of a commit: turns the staged data of one file into blocks and a content record.
 //!
-//! A leaf takes one of two routes into the local store. If it is a plain range of a staging file, it
-//! stays there, and that file becomes a segment. Every other block is appended to the pack. Nothing
-//! here is durable yet; the committer flushes the blocks of a whole batch at once.
+//! A leaf takes one of two routes into the local store. If it is a plain range of a staging file,
+//! it stays there, and that file becomes a segment. Every other block is appended to the pack.
+//! Nothing here is durable yet; the committer flushes the blocks of a whole batch at once.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;

@@ -183,9 +183,9 @@ impl HashQueue {
         self.shared.wake.notify_one();
     }
 
-    /// Waits until the leaves that are queued now for the chosen files are hashed, or hashing stalls.
-    /// Fewer than `batch_len` are left to the commit, which hashes them in one batch with the files'
-    /// last leaves. The caller must not hold the lock of any file.
+    /// Waits until the leaves that are queued now for the chosen files are hashed, or hashing
+    /// stalls. Fewer than `batch_len` are left to the commit, which hashes them in one batch with
+    /// the files' last leaves. The caller must not hold the lock of any file.
     pub fn finish(&self, batch_len: usize, is_chosen: impl Fn(Ino) -> bool) {
         let mut queue = self.shared.queue.lock();
         let chosen = queue.ranges.iter().filter(|range| is_chosen(range.ino));

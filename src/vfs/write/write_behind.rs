@@ -190,7 +190,9 @@ impl LeafHasher {
         }
         drop(state);
 
-        uncacheable.iter().for_each(LeafReader::uncache);
+        for leaf in &uncacheable {
+            leaf.uncache();
+        }
         self.builder.count_hashed(link.size);
     }
 
@@ -214,7 +216,8 @@ impl LeafHasher {
         (!self.replicator.wants_copies(&policy)).then_some(reader)
     }
 
-    /// Hashes the leaves that are not `known`, in parallel when there are many. Returns all in order.
+    /// Hashes the leaves that are not `known`, in parallel when there are many. Returns all in
+    /// order.
     pub fn hash_leaves(
         &self,
         staging: &Staging,

@@ -1,8 +1,9 @@
 //! Stores an open file in an automatic restore point as the bytes that have changed. See
 //! `src/docs/design/history.md`.
 //!
-//! The point still has the file's true CID, but its new leaves are not uploaded. Whatever reads such
-//! a version first rebuilds them in the local store, from the committed content and the deltas.
+//! The point still has the file's true CID, but its new leaves are not uploaded. Whatever reads
+//! such a version first rebuilds them in the local store, from the committed content and the
+//! deltas.
 
 mod format;
 mod rebuild;

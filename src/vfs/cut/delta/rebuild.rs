@@ -159,8 +159,8 @@ impl Deltas {
         Ok(Some(retained))
     }
 
-    /// Rebuilds the files at or below `top` that are stored as deltas. `view` is a restore point, or
-    /// `top` is shown in one. The caller must have a hold on the store.
+    /// Rebuilds the files at or below `top` that are stored as deltas. `view` is a restore point,
+    /// or `top` is shown in one. The caller must have a hold on the store.
     pub fn rebuild_below(
         &self,
         view: &TreeView<'_>,
@@ -195,8 +195,8 @@ impl Deltas {
         Ok(commits)
     }
 
-    /// Like [`Self::rebuild_below`], for the versions that `sources` can supply as deltas. It records
-    /// the contents, so that files can refer to them.
+    /// Like [`Self::rebuild_below`], for the versions that `sources` can supply as deltas. It
+    /// records the contents, so that files can refer to them.
     pub fn rebuild_for_restore(
         &self,
         view: &TreeView<'_>,

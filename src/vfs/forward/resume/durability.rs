@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::shared_files::Turn;
+use super::shared_files::FilePermit;
 use super::term::Term;
 use crate::metadata::{ClientId, WriteMark};
 use crate::types::Ino;
@@ -44,7 +44,7 @@ impl Drop for Temporary {
 /// Makes a file's present data durable, also if it has no name.
 pub(in crate::vfs::forward) async fn save(term: &Term, ino: Ino) -> Result<()> {
     let vfs = term.writable_vfs()?;
-    let before = term.files.tenure(ino);
+    let tenure_before = term.files.tenure(ino);
     let is_nameless = vfs.attributes(ino)?.nlink == 0;
     let file = Temporary::open(vfs, ino, OpenOptions::default())?;
 
@@ -59,53 +59,62 @@ pub(in crate::vfs::forward) async fn save(term: &Term, ino: Ino) -> Result<()> {
         file.fsync().await?;
     }
 
-    before.inspect(|tenure| term.files.note_synced(ino, *tenure));
+    if let Some(tenure) = tenure_before {
+        term.files.note_synced(ino, tenure);
+    }
     Ok(())
 }
 
-/// Prepares the removal of an open file's last name. The journal has no patches of files without one.
-pub(in crate::vfs::forward) async fn keep_without_name(term: &Term, turn: &Turn<'_>) -> Result<()> {
-    let file = Temporary::open(term.writable_vfs()?, turn.ino, OpenOptions::default())?;
+/// Prepares the removal of an open file's last name. The journal has no patches of files without
+/// one.
+pub(in crate::vfs::forward) async fn keep_without_name(
+    term: &Term,
+    permit: &FilePermit<'_>,
+) -> Result<()> {
+    let file = Temporary::open(term.writable_vfs()?, permit.ino, OpenOptions::default())?;
     file.seal().await?;
 
-    term.rows()?.keep(turn.ino)?;
-    void_log(term, turn)
+    term.rows()?.keep(permit.ino)?;
+    void_log(term, permit)
 }
 
 /// Makes the writer's changes durable, and notes that it must not replay them.
-pub(in crate::vfs::forward) async fn end_tenure(term: &Term, turn: &Turn<'_>) -> Result<()> {
-    if turn.tenure().is_some_and(|tenure| !tenure.is_synced) {
-        save(term, turn.ino).await?;
+pub(in crate::vfs::forward) async fn end_tenure(
+    term: &Term,
+    permit: &FilePermit<'_>,
+) -> Result<()> {
+    if permit.tenure().is_some_and(|tenure| !tenure.is_synced) {
+        save(term, permit.ino).await?;
     }
-    void_log(term, turn)
+    void_log(term, permit)
 }
 
 /// Marks the writer's log as obsolete.
-pub(in crate::vfs::forward) fn void_log(term: &Term, turn: &Turn<'_>) -> Result<()> {
-    let Some(tenure) = turn.tenure() else { return Ok(()) };
+pub(in crate::vfs::forward) fn void_log(term: &Term, permit: &FilePermit<'_>) -> Result<()> {
+    let Some(tenure) = permit.tenure() else { return Ok(()) };
     let rows = term.rows()?;
 
-    let earlier = rows.mark(tenure.client, turn.ino)?.durable_through;
-    let mark = WriteMark { durable_through: earlier.max(tenure.serial), intent: None };
-    rows.set_mark(tenure.client, turn.ino, mark)?;
-    turn.end_tenure();
+    let durable_through = rows.mark(tenure.client, permit.ino)?.durable_through;
+    let mark = WriteMark { durable_through: durable_through.max(tenure.serial), intent: None };
+    rows.set_mark(tenure.client, permit.ino, mark)?;
+    permit.end_tenure();
     Ok(())
 }
 
 /// Prepares a change that `client` will log. `None` is a mount that keeps no log.
 pub(in crate::vfs::forward) async fn take_over(
     term: &Term,
-    turn: &Turn<'_>,
+    permit: &FilePermit<'_>,
     client: Option<ClientId>,
 ) -> Result<()> {
-    if turn.tenure().is_some_and(|tenure| Some(tenure.client) != client) {
-        end_tenure(term, turn).await?;
+    if permit.tenure().is_some_and(|tenure| Some(tenure.client) != client) {
+        end_tenure(term, permit).await?;
     }
 
     // A successor that lacked the mark would replay the earlier log over this one.
-    if turn.has_unpublished_mark() {
-        term.publish(turn.ino).await?;
-        turn.note_published();
+    if permit.has_unpublished_mark() {
+        term.publish(permit.ino).await?;
+        permit.note_published();
     }
     Ok(())
 }

@@ -25,9 +25,9 @@ impl LogBudget {
         })
     }
 
-    /// Returns once the logs have room for another change. At half of the limit, a sync begins beside
+    /// Returns once the logs are below their limit. At half of the limit, a sync begins beside
     /// the writes. It runs by itself, so that a signal to the writer does not end it.
-    pub async fn make_room(self: &Arc<Self>) {
+    pub async fn await_capacity(self: &Arc<Self>) {
         let logs = &self.client.files.logs;
         while logs.bytes() > self.limit_bytes / 2 {
             if let Ok(syncing) = Arc::clone(&self.syncing).try_lock_owned() {
@@ -49,7 +49,7 @@ impl LogBudget {
     async fn sync_largest(&self) {
         let files = &self.client.files;
         let Some(log) = files.logs.largest() else { return };
-        let Some(id) = files.any_of(log.ino).map(|file| file.id) else { return log.give_up() };
+        let Some(id) = files.any_of(log.ino).map(|file| file.id) else { return log.discard() };
 
         // As on one machine, writes go on while the backends fail, and the close reports that.
         if let Err(error) = self.client.sync(id, true).await
@@ -57,7 +57,7 @@ impl LogBudget {
         {
             let path = self.client.describe(log.ino);
             tracing::warn!(%error, path, "cannot sync an open file, whose writes would not outlast a failover");
-            log.give_up();
+            log.discard();
         }
     }
 }

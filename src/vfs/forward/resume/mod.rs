@@ -1,9 +1,9 @@
 //! Resumes a mount's calls on the next leader, as NFS 4.1 does. See `src/docs/design/clusters.md`.
 //!
-//! A mount is a *client* of the leader. It numbers its changes, and keeps those that are not durable
-//! in its `write_log`. When it has a new link, it must `reconnect`: it reclaims its files and locks,
-//! and replays its log. A new leader's `term` begins with a grace period for that, which its `roster`
-//! ends.
+//! A mount is a *client* of the leader. It numbers its changes, and keeps those that are not
+//! durable in its `write_log`. When it has a new link, it must `reconnect`: it reclaims its files
+//! and locks, and replays its log. A new leader's `term` begins with a grace period for that, which
+//! its `roster` ends.
 //!
 //! On the leader, the `sequencer` decides by the `rules` what becomes of each change. A file has at
 //! most one client with unsynced changes, its *writer* (`shared_files`, `durability`). So each file

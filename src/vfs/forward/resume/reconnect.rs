@@ -52,7 +52,9 @@ impl Reconnection<'_> {
     async fn run(self) -> Outcome<()> {
         let client = self.client;
         if client.link.read().is_drained() {
-            client.files.all().iter().for_each(|file| file.log.clear());
+            for file in client.files.all() {
+                file.log.clear();
+            }
         }
         if !self.link.resumes() {
             self.lose_everything();
@@ -60,8 +62,8 @@ impl Reconnection<'_> {
             return Ok(());
         }
 
-        let named = *client.id.lock();
-        let answer = self.reclaim(Reclaim::Begin(named)).await?;
+        let previous_id = *client.id.lock();
+        let answer = self.reclaim(Reclaim::Begin(previous_id)).await?;
         let (id, continuity) = Ok(answer)
             .and_then(extract!(Answer::Resumed { client, continuity } => (client, continuity)))?;
         if continuity == Continuity::Lost {
@@ -125,7 +127,9 @@ impl Reconnection<'_> {
             let path = self.client.describe(log.ino);
             let error = Errno::from_raw_os_error(errno.clamp(1, MAX_ERRNO));
             tracing::warn!(path, %error, "an open file has lost its unsynced writes in a failover");
-            handles.iter().for_each(|file| file.fail_if_dirty());
+            for file in &handles {
+                file.fail_if_dirty();
+            }
         }
         fail_unanswered(&log);
         log.clear();
@@ -135,7 +139,7 @@ impl Reconnection<'_> {
     async fn reopen(self, file: &OpenFile, replays: bool) -> Outcome<()> {
         let binding = self.client.files.new_binding(self.link, &self.client.bridge);
         let options = OpenOptions { truncate: false, ..file.options };
-        let creation = file.log.creation().filter(|_| replays).map(Box::new);
+        let creation = if replays { file.log.creation().map(Box::new) } else { None };
 
         self.reclaim(Reclaim::File { id: binding.id, ino: file.ino, options, creation }).await?;
         file.rebind(binding);
@@ -156,7 +160,8 @@ impl Reconnection<'_> {
         Ok(())
     }
 
-    /// Finds out what has become of the change that was in flight, before others can change the file.
+    /// Finds out what has become of the change that was in flight, before others can change the
+    /// file.
     async fn repeat(self, log: &WriteLog) -> Outcome<()> {
         let Some((serial, logged)) = log.unanswered() else { return Ok(()) };
         let mut call = logged.clone();

@@ -16,7 +16,7 @@ struct Client {
     session: Option<u64>,
     /// The latest session in which it has reclaimed everything.
     reclaimed_in: Option<u64>,
-    heard: Instant,
+    last_contact: Instant,
     /// Its node has connected with another mount.
     is_replaced: bool,
 }
@@ -30,8 +30,13 @@ impl Roster {
     /// Adds a client of the previous leader.
     pub fn expect(&mut self, client: ClientId, node: &str, now: Instant) {
         let node = node.to_owned();
-        let expected =
-            Client { node, session: None, reclaimed_in: None, heard: now, is_replaced: false };
+        let expected = Client {
+            node,
+            session: None,
+            reclaimed_in: None,
+            last_contact: now,
+            is_replaced: false,
+        };
         self.clients.insert(client, expected);
     }
 
@@ -51,7 +56,7 @@ impl Roster {
             && !client.is_replaced
         {
             client.session = Some(session);
-            client.heard = now;
+            client.last_contact = now;
             let has_reclaimed = client.reclaimed_in.is_some();
             return (id, if has_reclaimed { Continuity::SameTerm } else { Continuity::NewTerm });
         }
@@ -61,7 +66,7 @@ impl Roster {
             node: node.to_owned(),
             session: Some(session),
             reclaimed_in: Some(session),
-            heard: now,
+            last_contact: now,
             is_replaced: false,
         };
         self.clients.insert(fresh, client);
@@ -75,10 +80,10 @@ impl Roster {
         }
     }
 
-    /// Notes progress of a reclaim.
-    pub fn hear(&mut self, id: ClientId, now: Instant) {
+    /// Notes a call of the client, which shows that its reclaim makes progress.
+    pub fn note_contact(&mut self, id: ClientId, now: Instant) {
         if let Some(client) = self.clients.get_mut(&id) {
-            client.heard = now;
+            client.last_contact = now;
         }
     }
 
@@ -115,7 +120,8 @@ impl Roster {
     ) -> Vec<ClientId> {
         let is_overdue = |client: &Client| {
             let limit = if has_lease(&client.node) { patience } else { ABSENCE };
-            client.is_replaced || (client.reclaimed_in.is_none() && now - client.heard > limit)
+            client.is_replaced
+                || (client.reclaimed_in.is_none() && now - client.last_contact > limit)
         };
         self.clients.iter().filter(|(_, client)| is_overdue(client)).map(|(id, _)| *id).collect()
     }

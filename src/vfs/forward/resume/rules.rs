@@ -1,8 +1,8 @@
 //! Decides what becomes of a change to a file that an earlier leader may have applied already.
 //!
 //! A leader's successor has the file in some state between its last sync and its last change, and
-//! does not know which. Writes at fixed offsets, truncations and holes only assign values. Replaying
-//! all of them in order therefore gives the same result from each of those states.
+//! does not know which. Writes at fixed offsets, truncations and holes only assign values.
+//! Replaying all of them in order therefore gives the same result from each of those states.
 
 use crate::metadata::WriteMark;
 use crate::vfs::forward::call::{Attempt, CallNumber};

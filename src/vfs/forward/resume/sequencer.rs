@@ -1,7 +1,7 @@
 //! Runs one session's calls so that a successor applies each change exactly once, and in order.
 //!
-//! A *logged* change is answered at once, and its client keeps it until the file is synced. Any other
-//! change is answered when it is durable, together with a receipt that a repetition finds.
+//! A *logged* change is answered at once, and its client keeps it until the file is synced. Any
+//! other change is answered when it is durable, together with a receipt that a repetition finds.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -11,13 +11,14 @@ use rustix::io::Errno;
 
 use super::durability::{Temporary, end_tenure, keep_without_name, save, take_over, void_log};
 use super::rules::{Facts, Verdict, Writer, judge, needs_intent};
-use super::shared_files::Turn;
+use super::shared_files::FilePermit;
 use super::term::Term;
 use crate::metadata::{
     ClientId, Intent, PendingReceipt, Receipt, RenameMode, WriteMark, replaying,
 };
 use crate::types::{FileKind, Ino, Name};
-use crate::vfs::error::{Result, VfsError};
+use crate::vfs::error::Result;
+use crate::vfs::filesystem::Vfs;
 use crate::vfs::forward::call::{
     Answer, Attempt, Call, CallNumber, Continuity, Creation, Edit, OpenTarget, Query, Reclaim,
     Request, io_error,
@@ -55,9 +56,14 @@ impl Sequencer {
     pub async fn run(&self, request: Request) -> Result<Answer> {
         let Request { call, number } = request;
         let client = self.executor.client();
-        let numbered = client.zip(number).map(|(client, number)| Numbered { client, number });
-        if let Some(client) = client.filter(|_| !self.term.grace_ended.is_cancelled()) {
-            self.term.roster.lock().hear(client, Instant::now());
+        let numbered = match (client, number) {
+            (Some(client), Some(number)) => Some(Numbered { client, number }),
+            _ => None,
+        };
+        if let Some(client) = client
+            && !self.term.grace_ended.is_cancelled()
+        {
+            self.term.roster.lock().note_contact(client, Instant::now());
         }
 
         match call {
@@ -94,19 +100,20 @@ impl Sequencer {
         self.executor.sync_all().await
     }
 
+    /// Runs a change that its client keeps in a log.
     async fn log(&self, ino: Ino, call: Call, numbered: Option<Numbered>) -> Result<Answer> {
-        let turn = self.term.files.take_turn(ino).await;
+        let permit = self.term.files.acquire(ino).await;
         let Some(Numbered { client, number }) = numbered else {
-            take_over(&self.term, &turn, None).await?;
+            take_over(&self.term, &permit, None).await?;
             return self.executor.run(call).await;
         };
         if number.attempt == Attempt::First {
-            take_over(&self.term, &turn, Some(client)).await?;
+            take_over(&self.term, &permit, Some(client)).await?;
         }
 
         let rows = self.term.rows()?;
         let record = self.executor.vfs().attributes(ino)?;
-        let tenure = turn.tenure();
+        let tenure = permit.tenure();
         let is_replay = matches!(number.attempt, Attempt::Replay { .. });
         let appends = !is_replay && self.executor.appends(&call)?;
         let has_unsynced_changes = tenure.is_some_and(|tenure| !tenure.is_synced);
@@ -128,7 +135,7 @@ impl Sequencer {
         };
         let size_before = rewrite_at.unwrap_or(record.size);
 
-        turn.note_change(client, 0);
+        permit.note_change(client, 0);
         if announces {
             let intent = Some(Intent { serial: number.serial, size: size_before });
             rows.set_mark(client, ino, WriteMark { intent, ..mark })?;
@@ -140,25 +147,38 @@ impl Sequencer {
         }
 
         let is_edit = matches!(call, Call::Edit { .. });
-        let answer = if is_replay || rewrite_at.is_some() {
-            as_replay(self.apply_again(ino, call, rewrite_at)).await
-        } else {
-            self.executor.run(call).await
-        };
-        let answer = match answer {
-            // The first attempt has removed the attribute.
-            Err(error) if number.attempt != Attempt::First && error.errno().0 == libc::ENODATA => {
-                Answer::Done
-            }
-            answer => answer?,
-        };
-        turn.note_change(client, number.serial);
+        let answer = self.apply_logged(ino, call, number.attempt, rewrite_at).await?;
+        permit.note_change(client, number.serial);
 
         if is_edit {
             return Ok(answer);
         }
         let mtime = self.executor.vfs().attributes(ino)?.mtime;
         Ok(Answer::Written { size_before, appends, mtime })
+    }
+
+    /// Applies a logged change. `rewrite_at` is the offset of an append that may be in the file
+    /// already.
+    async fn apply_logged(
+        &self,
+        ino: Ino,
+        call: Call,
+        attempt: Attempt,
+        rewrite_at: Option<u64>,
+    ) -> Result<Answer> {
+        let result = if matches!(attempt, Attempt::Replay { .. }) || rewrite_at.is_some() {
+            as_replay(self.apply_again(ino, call, rewrite_at)).await
+        } else {
+            self.executor.run(call).await
+        };
+
+        match result {
+            // The first attempt has removed the attribute.
+            Err(error) if attempt != Attempt::First && error.errno().0 == libc::ENODATA => {
+                Ok(Answer::Done)
+            }
+            result => result,
+        }
     }
 
     /// Applies a change that was permitted before. The handle that it came through may be closed.
@@ -197,10 +217,13 @@ impl Sequencer {
 
     /// Returns the result of an earlier attempt, once that is durable.
     async fn earlier_result(&self, ino: Ino, numbered: Option<Numbered>) -> Result<Option<u64>> {
-        let repeated = numbered.filter(|one| one.number.attempt == Attempt::Repeat);
-        let Some(Numbered { client, number }) = repeated else { return Ok(None) };
+        let Some(Numbered { client, number }) = numbered else { return Ok(None) };
+        if number.attempt != Attempt::Repeat {
+            return Ok(None);
+        }
+
         let receipt = self.term.rows()?.receipt(client, number.slot)?;
-        let Some(receipt) = receipt.filter(|one| one.serial == number.serial) else {
+        let Some(receipt) = receipt.filter(|receipt| receipt.serial == number.serial) else {
             return Ok(None);
         };
 
@@ -210,7 +233,8 @@ impl Sequencer {
         Ok(Some(receipt.result))
     }
 
-    /// Runs a call whose transaction on the entry `name` of `ino`, or on that inode, gets a receipt.
+    /// Runs a call whose transaction on the entry `name` of `ino`, or on that inode, gets a
+    /// receipt.
     async fn run_with_receipt(
         &self,
         call: Call,
@@ -246,8 +270,8 @@ impl Sequencer {
             return self.change_name(ino, &name, call, numbered).await;
         }
 
-        let turn = self.term.files.take_turn(ino).await;
-        end_tenure(&self.term, &turn).await?;
+        let permit = self.term.files.acquire(ino).await;
+        end_tenure(&self.term, &permit).await?;
         if !matches!(edit, Edit::SetAttributes(SetAttr { size: Some(_), .. })) {
             return self.run_with_receipt(call, ino, None, numbered).await;
         }
@@ -263,15 +287,15 @@ impl Sequencer {
 
     /// A copy cannot be replayed, because its source may change. So it is synced at once.
     async fn copy(&self, ino: Ino, call: Call, numbered: Option<Numbered>) -> Result<Answer> {
-        let turn = self.term.files.take_turn(ino).await;
-        take_over(&self.term, &turn, numbered.map(|one| one.client)).await?;
+        let permit = self.term.files.acquire(ino).await;
+        take_over(&self.term, &permit, numbered.map(|numbered| numbered.client)).await?;
         let answer = self.executor.run(call).await?;
 
         if numbered.is_some()
             && let Answer::Number(copied) = &answer
         {
             save(&self.term, ino).await?;
-            void_log(&self.term, &turn)?;
+            void_log(&self.term, &permit)?;
             self.add_receipt(numbered, *copied)?;
         }
         Ok(answer)
@@ -286,58 +310,64 @@ impl Sequencer {
         numbered: Option<Numbered>,
     ) -> Result<Answer> {
         let vfs = self.executor.vfs();
-        // The change itself reports a name that cannot be found.
+        let (moved, removed) = Self::files_named_by(&vfs, &call, parent, name);
+
+        // Permits are acquired in inode order, so that two renames cannot deadlock.
+        let mut involved: Vec<Ino> = moved.into_iter().chain(removed).collect();
+        involved.sort_unstable();
+        involved.dedup();
+        let mut permits = Vec::new();
+        for ino in involved {
+            permits.push(self.term.files.acquire(ino).await);
+        }
+
+        let mut unsaved = None;
+        for permit in &permits {
+            if Some(permit.ino) != removed {
+                end_tenure(&self.term, permit).await?;
+            } else if let Err(error) = self.prepare_removal(permit).await {
+                // Full stores must not prevent a removal.
+                tracing::warn!(%error, ino = %permit.ino, "a deleted open file will not outlast a failover");
+                unsaved = Some(permit);
+            }
+        }
+
+        let answer = self.run_with_receipt(call, parent, Some(name), numbered).await?;
+        if let Some(permit) = unsaved {
+            self.term.rows()?.stop_keeping(permit.ino)?;
+            void_log(&self.term, permit)?;
+        }
+        Ok(answer)
+    }
+
+    /// Returns the files that a change of `name` in `parent` links or moves, and the one that it
+    /// removes. The change itself reports a name that cannot be found.
+    fn files_named_by(vfs: &Vfs, call: &Call, parent: Ino, name: &Name) -> (Vec<Ino>, Option<Ino>) {
         let tree = &vfs.shared.namespace.tree;
         let find = |parent: Ino, name: &Name| Some(tree.lookup(parent, name).ok()?.ino);
-        let (moved, removed) = match &call {
+
+        match call {
             Call::Edit { edit: Edit::Link { source, .. }, .. } => (vec![*source], None),
             Call::Edit { edit: Edit::Unlink(_), .. } => (Vec::new(), find(parent, name)),
             Call::Edit { edit: Edit::Rename { old_parent, old_name, mode, .. }, .. } => {
                 let target = find(parent, name);
                 let replaces = !matches!(mode, RenameMode::NoReplace | RenameMode::Exchange);
-                let both = find(*old_parent, old_name).into_iter().chain(target).collect();
-                (both, target.filter(|_| replaces))
+                let moved = find(*old_parent, old_name).into_iter().chain(target).collect();
+                (moved, if replaces { target } else { None })
             }
             _ => (Vec::new(), None),
-        };
-
-        // Turns are taken in the order of the inodes, so that two renames cannot deadlock.
-        let mut involved: Vec<Ino> = moved.into_iter().chain(removed).collect();
-        involved.sort_unstable();
-        involved.dedup();
-        let mut turns = Vec::new();
-        for ino in involved {
-            turns.push(self.term.files.take_turn(ino).await);
         }
-
-        let mut unsaved = None;
-        for turn in &turns {
-            if Some(turn.ino) != removed {
-                end_tenure(&self.term, turn).await?;
-            } else if let Err(error) = self.prepare_removal(turn).await {
-                // Full stores must not prevent a removal.
-                tracing::warn!(%error, ino = %turn.ino, "a deleted open file will not outlast a failover");
-                unsaved = Some(turn);
-            }
-        }
-
-        let answer = self.run_with_receipt(call, parent, Some(name), numbered).await?;
-        if let Some(turn) = unsaved {
-            self.term.rows()?.stop_keeping(turn.ino)?;
-            void_log(&self.term, turn)?;
-        }
-        Ok(answer)
     }
 
-    async fn prepare_removal(&self, turn: &Turn<'_>) -> Result<()> {
-        if self.term.files.users(turn.ino).is_empty() {
+    async fn prepare_removal(&self, permit: &FilePermit<'_>) -> Result<()> {
+        if self.term.files.users(permit.ino).is_empty() {
             return Ok(());
         }
-        let record = self.executor.vfs().attributes(turn.ino)?;
+        let record = self.executor.vfs().attributes(permit.ino)?;
         if record.kind == FileKind::File && record.nlink == 1 {
-            keep_without_name(&self.term, turn).await
+            keep_without_name(&self.term, permit).await
         } else {
-            end_tenure(&self.term, turn).await
+            end_tenure(&self.term, permit).await
         }
     }
 
@@ -346,7 +376,7 @@ impl Sequencer {
         if self.executor.client().is_none() {
             return self.executor.run(call).await;
         }
-        let _turn = self.term.files.take_turn(ino).await;
+        let _permit = self.term.files.acquire(ino).await;
         let answer = self.executor.run(call).await?;
 
         // The file was deleted after the caller's lookup.
@@ -375,15 +405,15 @@ impl Sequencer {
         }
 
         // A file without a name may be created twice, because nobody can find the first.
-        let confirmed = numbered.filter(|_| name.is_some());
+        let with_receipt = if name.is_some() { numbered } else { None };
         let call = Call::Open { id, target, options };
-        let answer = self.run_with_receipt(call, parent, name.as_ref(), confirmed).await?;
+        let answer = self.run_with_receipt(call, parent, name.as_ref(), with_receipt).await?;
 
         match (answer, numbered) {
             (Answer::Created(entry), Some(Numbered { client, number })) => {
-                let turn = self.term.files.take_turn(entry.ino).await;
-                take_over(&self.term, &turn, Some(client)).await?;
-                turn.note_change(client, number.serial);
+                let permit = self.term.files.acquire(entry.ino).await;
+                take_over(&self.term, &permit, Some(client)).await?;
+                permit.note_change(client, number.serial);
                 Ok(Answer::Created(entry))
             }
             (Answer::Created(entry), None) => Ok(Answer::Opened { entry, is_append_only: false }),
@@ -402,11 +432,12 @@ impl Sequencer {
         }
     }
 
-    /// Runs a flush or an `fsync`. If it is answered as synced, the client drops its log of the file.
+    /// Runs a flush or an `fsync`. If it is answered as synced, the client drops its log of the
+    /// file.
     async fn sync(&self, id: HandleId, call: Call) -> Result<Answer> {
         let handle = self.executor.handle(id)?;
         let ino = handle.node.ino;
-        let before = self.term.files.tenure(ino);
+        let tenure_before = self.term.files.tenure(ino);
         let is_nameless = handle.node.row().nlink == 0;
         let is_fsync = matches!(call, Call::Fsync(_));
 
@@ -420,7 +451,7 @@ impl Sequencer {
             return Ok(Answer::Synced(true));
         }
         if matches!(answer, Answer::Synced(true))
-            && let Some(tenure) = before
+            && let Some(tenure) = tenure_before
         {
             self.term.files.note_synced(ino, tenure);
         }
@@ -441,15 +472,18 @@ impl Sequencer {
         match step {
             Reclaim::Begin(_) => Err(Errno::INVAL.into()),
             Reclaim::File { id, ino, options, creation } => {
-                let turn = self.term.files.take_turn(ino).await;
-                let serial = replaying(|| self.create_again(client, &turn, creation))?;
+                let permit = self.term.files.acquire(ino).await;
+                let serial = replaying(|| self.create_again(client, &permit, creation))?;
                 let target = OpenTarget::Existing(ino);
                 as_replay(self.executor.run(Call::Open { id, target, options })).await?;
-                serial.inspect(|serial| turn.note_change(client, *serial));
+                if let Some(serial) = serial {
+                    permit.note_change(client, serial);
+                }
                 Ok(Answer::Done)
             }
             Reclaim::Locks(locks) => {
-                // This excludes the expiry of the client, after which others may have had its locks.
+                // This excludes the expiry of the client, after which others may have had its
+                // locks.
                 let roster = self.term.roster.lock();
                 let is_current = roster.is_latest(client, self.session);
                 let refused = if is_current {
@@ -476,25 +510,25 @@ impl Sequencer {
     fn create_again(
         &self,
         client: ClientId,
-        turn: &Turn<'_>,
+        permit: &FilePermit<'_>,
         creation: Option<Box<Creation>>,
     ) -> Result<Option<u64>> {
         let Some(creation) = creation else { return Ok(None) };
         let Creation { serial, parent, name, node } = *creation;
-        if serial <= self.term.rows()?.mark(client, turn.ino)?.durable_through {
+        if serial <= self.term.rows()?.mark(client, permit.ino)?.durable_through {
             return Ok(None);
         }
-        if turn.tenure().is_some_and(|tenure| tenure.client != client) {
+        if permit.tenure().is_some_and(|tenure| tenure.client != client) {
             return Err(io_error("the file has lost earlier changes in a failover"));
         }
 
         let vfs = self.term.writable_vfs()?;
-        let is_missing = |error: &VfsError| error.errno().0 == libc::ENOENT;
-        match vfs.attributes(turn.ino) {
+
+        match vfs.attributes(permit.ino) {
             Ok(record) if record.btime == node.now => {}
             Ok(_) => return Err(io_error("another file has taken the number of a new file")),
-            Err(error) if is_missing(&error) => {
-                vfs.directories.create_again(turn.ino, parent, name.as_ref(), &node)?;
+            Err(error) if error.errno().0 == libc::ENOENT => {
+                vfs.directories.create_again(permit.ino, parent, name.as_ref(), &node)?;
             }
             Err(error) => return Err(error),
         }

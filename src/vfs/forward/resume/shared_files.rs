@@ -26,8 +26,8 @@ struct SharedFile {
     tenure: Option<Tenure>,
     /// The mark that has ended the last tenure may not be durable yet.
     has_unpublished_mark: bool,
-    turn: Arc<tokio::sync::Mutex<()>>,
-    /// The calls that have the turn, or wait for it.
+    permit: Arc<tokio::sync::Mutex<()>>,
+    /// The calls that hold the permit, or wait for it.
     calls: usize,
 }
 
@@ -49,7 +49,7 @@ pub(in crate::vfs::forward) enum Closed {
 pub(in crate::vfs::forward) struct SharedFiles(Mutex<HashMap<Ino, SharedFile>>);
 
 /// The exclusive right to change a file, to open it or to remove one of its names.
-pub(in crate::vfs::forward) struct Turn<'f> {
+pub(in crate::vfs::forward) struct FilePermit<'f> {
     files: &'f SharedFiles,
     pub ino: Ino,
     /// `None` only during the wait.
@@ -57,14 +57,14 @@ pub(in crate::vfs::forward) struct Turn<'f> {
 }
 
 impl SharedFiles {
-    pub async fn take_turn(&self, ino: Ino) -> Turn<'_> {
+    pub async fn acquire(&self, ino: Ino) -> FilePermit<'_> {
         let lock = self.change(ino, |file| {
             file.calls += 1;
-            Arc::clone(&file.turn)
+            Arc::clone(&file.permit)
         });
-        let mut turn = Turn { files: self, ino, guard: None };
-        turn.guard = Some(lock.lock_owned().await);
-        turn
+        let mut permit = FilePermit { files: self, ino, guard: None };
+        permit.guard = Some(lock.lock_owned().await);
+        permit
     }
 
     pub fn note_open(&self, ino: Ino, client: ClientId) {
@@ -124,7 +124,7 @@ impl SharedFiles {
     }
 }
 
-impl Turn<'_> {
+impl FilePermit<'_> {
     pub fn tenure(&self) -> Option<Tenure> {
         self.files.tenure(self.ino)
     }
@@ -158,9 +158,12 @@ impl Turn<'_> {
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for FilePermit<'_> {
     fn drop(&mut self) {
         self.guard = None;
-        self.files.change(self.ino, |file| file.calls -= 1);
+        self.files.change(self.ino, |file| {
+            debug_assert!(file.calls > 0, "a file's permit was released twice");
+            file.calls -= 1;
+        });
     }
 }

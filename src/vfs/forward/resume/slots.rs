@@ -40,9 +40,12 @@ impl Slots {
     }
 
     pub async fn take(&self) -> Result<Slot<'_>> {
-        let permit = self.available.acquire().await.ok();
-        let taken = permit.and_then(|permit| Some((self.free.lock().pop()?, permit)));
-        let (number, permit) = taken.ok_or_else(|| io_error("a call has found no free slot"))?;
+        let no_slot = || io_error("a call has found no free slot");
+        let permit = self.available.acquire().await.map_err(|_| no_slot())?;
+
+        let number = self.free.lock().pop();
+        debug_assert!(number.is_some(), "there are more permits than slots");
+        let number = number.ok_or_else(no_slot)?;
         Ok(Slot { slots: self, number, _permit: permit })
     }
 }

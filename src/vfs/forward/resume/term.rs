@@ -105,7 +105,8 @@ impl Term {
         Ok(Arc::clone(&self.writable_vfs()?.shared.namespace.clients))
     }
 
-    /// Waits until the rows that were written so far are as durable as the policy of `ino` asks.
+    /// Waits until the rows that were written so far are as durable as the policy of `ino`
+    /// requires.
     pub async fn publish(&self, ino: Ino) -> Result<()> {
         let steps = self.writable_vfs()?.sync_directory_steps(ino);
         resolve(Response::Blocking(Box::new(steps))).await
@@ -133,7 +134,8 @@ impl Term {
 
         let mut roster = self.roster.lock();
         let (client, continuity) = roster.connect(named, fresh, node, session, Instant::now());
-        // Without the row, the client only cannot resume. A full disk must not keep it from reading.
+        // Without the row, the client only cannot resume. A full disk must not keep it from
+        // reading.
         if let Err(error) = rows.set_client(client, &record) {
             tracing::warn!(%error, node, "cannot record a node's mount for the next leader");
         }
@@ -144,7 +146,10 @@ impl Term {
     pub fn note_release(&self, ino: Ino, client: ClientId) -> Result<()> {
         let closed = self.files.note_release(ino, client);
         // After its term, the rows belong to the successor.
-        let Some(rows) = self.rows().ok().filter(|_| self.is_valid()) else { return Ok(()) };
+        let Ok(rows) = self.rows() else { return Ok(()) };
+        if !self.is_valid() {
+            return Ok(());
+        }
 
         if closed >= Closed::AllOfClient {
             rows.remove_mark(client, ino)?;
@@ -155,7 +160,8 @@ impl Term {
         Ok(())
     }
 
-    /// Gives up clients. A successor must not resume them either, so their rows go before their locks.
+    /// Expires clients. A successor must not resume them either, so their rows go before their
+    /// locks.
     pub fn expire(self: &Arc<Self>, clients: &[ClientId]) -> Result<()> {
         // A node's lease may have vanished together with the leader's.
         if !self.is_valid() {
@@ -167,7 +173,9 @@ impl Term {
             let is_wanted = |client| roster.contains(client) && !clients.contains(&client);
             // Removals succeed on a disk that is too full for anything else.
             vfs.shared.namespace.clients.retain_clients(is_wanted)?;
-            clients.iter().for_each(|client| roster.remove(*client));
+            for client in clients {
+                roster.remove(*client);
+            }
         }
 
         let term = Arc::clone(self);

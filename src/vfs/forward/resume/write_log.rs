@@ -1,4 +1,5 @@
-//! A client's changes to its open files that are not durable yet, in the order of their application.
+//! A client's changes to its open files that are not durable yet, in the order of their
+//! application.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -46,7 +47,7 @@ struct State {
 pub(in crate::vfs::forward) struct WriteLog {
     pub ino: Ino,
     /// Held by the change that is in flight.
-    pub turn: tokio::sync::Mutex<()>,
+    pub permit: tokio::sync::Mutex<()>,
     state: Mutex<State>,
     /// The memory of all logs.
     total_bytes: Arc<AtomicU64>,
@@ -94,7 +95,10 @@ impl WriteLog {
     }
 
     fn push(&self, state: &mut State, serial: u64, mut call: Call, answer: &Answer) {
-        debug_assert!(state.changes.back().is_none_or(|last| last.serial < serial));
+        debug_assert!(
+            state.changes.back().is_none_or(|last| last.serial < serial),
+            "the serial numbers of a log do not rise"
+        );
         state.last_serial = state.last_serial.max(serial);
         if let Some(unlogged) = &mut state.unlogged {
             *unlogged = serial;
@@ -102,19 +106,21 @@ impl WriteLog {
         }
 
         // Another node may have changed the file since the last sync.
-        let earlier = state.mtime.filter(|_| !state.changes.is_empty());
+        let previous_mtime = if state.changes.is_empty() { None } else { state.mtime };
         state.mtime = match answer {
             Answer::Written { mtime, .. } => Some(*mtime),
             Answer::Entry(entry) => Some(entry.record.mtime),
-            _ => earlier,
+            _ => previous_mtime,
         };
 
         let mut size = 0;
-        if let (Call::Write { at, .. }, Answer::Written { size_before, appends, .. }) =
-            (&mut call, answer)
+        if let Call::Write { at, .. } = &mut call
+            && let Answer::Written { size_before, appends, .. } = answer
         {
             size = *size_before;
-            at.offset = if *appends { size } else { at.offset };
+            if *appends {
+                at.offset = size;
+            }
         }
 
         state.bytes += call.memory();
@@ -144,13 +150,13 @@ impl WriteLog {
 
         // The change in flight may have no intent, so a successor needs an earlier one to judge it.
         let durable = state.changes.partition_point(|change| change.serial <= through);
-        let is_all = durable == state.changes.len();
-        let spared = usize::from(is_all && state.pending.is_some());
+        let are_all_durable = durable == state.changes.len();
+        let spared = usize::from(are_all_durable && state.pending.is_some());
         self.drop_first(&mut state, durable.saturating_sub(spared));
     }
 
     /// Frees the log although it is not durable. A failover then fails the file's dirty handles.
-    pub fn give_up(&self) {
+    pub fn discard(&self) {
         let mut state = self.state.lock();
         state.unlogged = Some(state.last_serial);
         self.drop_all(&mut state);
@@ -170,8 +176,11 @@ impl WriteLog {
 
     fn drop_first(&self, state: &mut State, count: usize) {
         let bytes: u64 = state.changes.drain(..count).map(|change| change.call.memory()).sum();
+        debug_assert!(state.bytes >= bytes, "a logged change was not counted");
         state.bytes -= bytes;
-        self.total_bytes.fetch_sub(bytes, Ordering::Relaxed);
+
+        let previous_total = self.total_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        debug_assert!(previous_total >= bytes, "the total of the logs lacks this log's share");
     }
 
     /// Returns whether every change is durable.
@@ -200,8 +209,8 @@ impl WriteLog {
         Some(Logged { serial, call, size_before: 0 })
     }
 
-    /// Returns the changes, each with the least size that the file can have when it is replayed. The
-    /// successor may have any later truncation already.
+    /// Returns the changes, each with the least size that the file can have when it is replayed.
+    /// The successor may have any later truncation already.
     pub fn to_replay(&self) -> Vec<(Logged, u64)> {
         let state = self.state.lock();
         let pending = state.pending.as_ref().and_then(|pending| truncation(&pending.call));
@@ -236,7 +245,7 @@ impl WriteLogs {
     pub fn open(&self, ino: Ino) -> Arc<WriteLog> {
         let new_log = || WriteLog {
             ino,
-            turn: tokio::sync::Mutex::default(),
+            permit: tokio::sync::Mutex::default(),
             state: Mutex::default(),
             total_bytes: Arc::clone(&self.total_bytes),
         };
@@ -251,6 +260,7 @@ impl WriteLogs {
     pub fn close(&self, ino: Ino) {
         let mut open = self.open.lock();
         let Some((_, handles)) = open.get_mut(&ino) else { return };
+        debug_assert!(*handles > 0, "a log has outlived its last handle");
         *handles -= 1;
         if *handles == 0 {
             open.remove(&ino);
