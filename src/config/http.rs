@@ -74,6 +74,7 @@ impl HttpConfig {
                 "http.gateway: `{gateway}` is not a valid URL; use https://HOST"
             )));
         }
+
         if let Some(host) = self.hosts.iter().find(|host| host.contains(['/', ':', ' '])) {
             return Err(usage(format!(
                 "http.hosts: `{host}` is not a host name; use a name without a port, such as \

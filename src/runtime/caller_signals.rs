@@ -230,6 +230,7 @@ impl Callers {
             self.shared.wake.notify_all();
         }
         drop(state);
+
         if dying && tid != 0 && matches!(probe(tid), Verdict::Terminating | Verdict::Exiting) {
             cancel.cancel();
         }
