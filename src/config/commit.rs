@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::error::{Result, usage};
+use super::error::InvalidSetting;
 
 pub(super) const SECTION: &str = "commit";
 const MAX_SECONDS: u64 = 24 * 60 * 60;
@@ -34,14 +34,16 @@ impl CommitConfig {
         Duration::from_secs(self.replicate_open_s)
     }
 
-    pub(super) fn check(self) -> Result<()> {
+    pub(super) fn check(self) -> Result<(), InvalidSetting> {
         let values = [("interval_s", self.interval_s), ("replicate_open_s", self.replicate_open_s)];
-        match values.iter().find(|(_, seconds)| !(1..=MAX_SECONDS).contains(seconds)) {
-            Some((key, seconds)) => Err(usage(format!(
-                "{SECTION}.{key} = {seconds}: use a value from 1 to {MAX_SECONDS}"
-            ))),
-            None => Ok(()),
+        for (name, seconds) in values {
+            if !(1..=MAX_SECONDS).contains(&seconds) {
+                let key = format!("{SECTION}.{name}");
+                let reason = format!("{key} = {seconds}: use a value from 1 to {MAX_SECONDS}");
+                return Err(InvalidSetting::new(&key, reason));
+            }
         }
+        Ok(())
     }
 }
 

@@ -36,7 +36,7 @@ impl Config {
         volume: &Path,
         change: impl FnOnce(&mut toml_edit::DocumentMut) -> Result<(), ConfigError>,
     ) -> Result<(), ConfigError> {
-        let _one = EDIT_LOCK.lock();
+        let _editing = EDIT_LOCK.lock();
         let path = Self::path(volume);
         let io = |source| ConfigError::Io { path: path.clone(), source };
         let bytes = std::fs::read(&path).map_err(io)?;
@@ -105,8 +105,10 @@ impl Config {
     pub(crate) fn remove_hook(volume: &Path, index: usize) -> Result<(), ConfigError> {
         Self::edit(volume, |document| {
             let old = document.remove("hooks").and_then(|item| item.into_array_of_tables().ok());
-            let kept = old.into_iter().flatten().enumerate().filter(|(at, _)| *at != index);
-            document["hooks"] = toml_edit::Item::ArrayOfTables(kept.map(|(_, one)| one).collect());
+            let kept =
+                old.into_iter().flatten().enumerate().filter(|(position, _)| *position != index);
+            document["hooks"] =
+                toml_edit::Item::ArrayOfTables(kept.map(|(_, table)| table).collect());
         })
     }
 

@@ -2,6 +2,27 @@
 
 use std::path::PathBuf;
 
+/// A failed check of values, with the settings that it concerns. They lead to the line or the
+/// environment variable that the user has to correct.
+#[derive(Debug, thiserror::Error)]
+#[error("{reason}")]
+pub(super) struct InvalidSetting {
+    /// Each is a `section.key`.
+    pub keys: Vec<String>,
+    pub reason: String,
+}
+
+impl InvalidSetting {
+    pub fn new(key: &str, reason: impl Into<String>) -> Self {
+        Self::among(&[key], reason)
+    }
+
+    /// Creates the error for settings that do not fit together.
+    pub fn among(keys: &[&str], reason: impl Into<String>) -> Self {
+        Self { keys: keys.iter().map(ToString::to_string).collect(), reason: reason.into() }
+    }
+}
+
 /// An error in loading, validating or saving the configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::error::{Result, usage};
+use super::error::InvalidSetting;
 use crate::types::input::address::parse_listen_address;
 
 /// `[http]`: the API and the dashboard.
@@ -63,25 +63,28 @@ impl HttpConfig {
     }
 
     /// Rejects malformed or inconsistent values.
-    pub(super) fn check(&self) -> Result<()> {
+    pub(super) fn check(&self) -> Result<(), InvalidSetting> {
         if self.cert.as_os_str().is_empty() != self.key.as_os_str().is_empty() {
-            return Err(usage("http.cert and http.key must be set together; set both or neither"));
+            let reason = "http.cert and http.key must be set together; set both or neither";
+            return Err(InvalidSetting::among(&["http.cert", "http.key"], reason));
         }
 
         let gateway = &self.gateway;
-        if !gateway.is_empty() && !["https://", "http://"].iter().any(|s| gateway.starts_with(s)) {
-            return Err(usage(format!(
-                "http.gateway: `{gateway}` is not a valid URL; use https://HOST"
-            )));
+        let is_url = ["https://", "http://"].iter().any(|scheme| gateway.starts_with(scheme));
+        if !gateway.is_empty() && !is_url {
+            let reason = format!("http.gateway: `{gateway}` is not a valid URL; use https://HOST");
+            return Err(InvalidSetting::new("http.gateway", reason));
         }
 
         if let Some(host) = self.hosts.iter().find(|host| host.contains(['/', ':', ' '])) {
-            return Err(usage(format!(
+            let reason = format!(
                 "http.hosts: `{host}` is not a host name; use a name without a port, such as \
                  nas.lan"
-            )));
+            );
+            return Err(InvalidSetting::new("http.hosts", reason));
         }
-        self.address().map(drop).map_err(usage)
+
+        self.address().map(drop).map_err(|reason| InvalidSetting::new("http.listen", reason))
     }
 }
 

@@ -68,21 +68,22 @@ pub(crate) fn is_owner_only(name: &str) -> bool {
 
 /// Returns the error for a key that `section` does not have. `section` is empty at the top level.
 pub(super) fn unknown_key(section: &str, name: &str) -> String {
-    let local = KEYS.iter().filter(|key| key.section == section).map(|key| key.name);
+    let in_this_section = KEYS.iter().filter(|key| key.section == section).map(|key| key.name);
     let is_misplaced = KEYS.iter().any(|key| key.name == name)
-        && local.clone().all(|known| known != keyword(name));
-    let hint = if let Some(meant) = closest(name, local).filter(|_| !is_misplaced) {
+        && in_this_section.clone().all(|known| known != keyword(name));
+    let hint = if !is_misplaced && let Some(meant) = closest(name, in_this_section) {
         format!("did you mean `{meant}`?")
     } else if let Some(meant) = closest(name, KEYS.iter().map(|key| key.name)) {
-        let places = KEYS.iter().filter(|key| key.name == meant);
-        let places: Vec<String> = places.map(|key| format!("`{}`", key.full_name())).collect();
-        format!("did you mean {}?", places.join(" or "))
+        let candidates = KEYS.iter().filter(|key| key.name == meant);
+        let candidates: Vec<String> =
+            candidates.map(|key| format!("`{}`", key.full_name())).collect();
+        format!("did you mean {}?", candidates.join(" or "))
     } else {
         "`cairn config show` lists the known ones".to_owned()
     };
 
-    let place = if section.is_empty() { String::new() } else { format!(" in [{section}]") };
-    format!("unknown key `{name}`{place}; {hint}")
+    let in_section = if section.is_empty() { String::new() } else { format!(" in [{section}]") };
+    format!("unknown key `{name}`{in_section}; {hint}")
 }
 
 /// Returns the error for an unknown section.

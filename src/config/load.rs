@@ -11,7 +11,7 @@ use super::access::{self, AccessConfig};
 use super::backups::sections::{BACKUP, BackupConfig, RESTORE_POINTS, RestorePointsConfig};
 use super::commit;
 use super::commit::CommitConfig;
-use super::error::ConfigError;
+use super::error::{ConfigError, InvalidSetting};
 use super::hooks::HookConfig;
 use super::keys::KEYS;
 use super::local_role::{LEAST_CACHE, LocalRole};
@@ -100,55 +100,63 @@ impl Config {
         text: &str,
         environment: &dyn Fn(&str) -> Option<String>,
     ) -> Result<(Settings, Origins), ConfigError> {
-        let source = Source::parse(path, text)?;
+        Self::from_source(&Source::parse(path, text)?, environment)
+    }
+
+    /// Like [`Self::parse`], for text that is known to be valid TOML.
+    pub(super) fn from_source(
+        source: &Source<'_>,
+        environment: &dyn Fn(&str) -> Option<String>,
+    ) -> Result<(Settings, Origins), ConfigError> {
         let undecodable = |e: toml::de::Error| source.error(&[], e.message());
-        let mut table: toml::Table = toml::from_str(text).map_err(undecodable)?;
-        normalize(&mut table, &source)?;
+        let mut table: toml::Table = toml::from_str(source.text()).map_err(undecodable)?;
+        normalize(&mut table, source)?;
 
         let origins = apply_environment(&mut table, environment)?;
-        // A check's message names its keys, and the first that is not a default is the culprit.
-        let invalid = |reason: String| {
-            let named = KEYS.iter().filter(|key| reason.contains(&key.full_name()));
-            let mut set = named.filter_map(|key| Some((key, *origins.get(&key.full_name())?)));
-            match set.find(|(_, origin)| *origin != Origin::Default) {
-                Some((key, Origin::File)) => source.error(&[key.section, key.name], reason),
-                Some((key, _)) => ConfigError::Environment { name: key.variable(), reason },
-                None => source.error(&[], reason),
-            }
-        };
+        let invalid = |error: InvalidSetting| locate(error, &origins, source);
 
         let commit: CommitConfig =
             take_section(&mut table, commit::SECTION).map_err(undecodable)?;
         let restore_points = take_section(&mut table, RESTORE_POINTS).map_err(undecodable)?;
         let backup: BackupConfig = take_section(&mut table, BACKUP).map_err(undecodable)?;
-        backup.check().map_err(|error| invalid(error.into()))?;
+        backup.check().map_err(invalid)?;
         let access: AccessConfig =
             take_section(&mut table, access::SECTION).map_err(undecodable)?;
-        access.check().map_err(|error| invalid(error.into()))?;
-        let schedules = parse_schedules(&mut table, &source)?;
-        commit.check().map_err(|error| invalid(error.into()))?;
+        access.check().map_err(invalid)?;
+        let schedules = parse_schedules(&mut table, source)?;
+        commit.check().map_err(invalid)?;
 
-        let hooks = parse_entries(&mut table, "hooks", &source, HookConfig::check)?;
+        let hooks = parse_entries(&mut table, "hooks", source, HookConfig::check)?;
         let config = Self { hooks, ..table.try_into().map_err(undecodable)? };
-        let policy = config.volume.policy.parse::<Policy>();
-        let policy = policy.map_err(|e| invalid(format!("volume.policy: {e}")))?;
+        let policy = config.volume.policy.parse::<Policy>().map_err(|e| {
+            invalid(InvalidSetting::new("volume.policy", format!("volume.policy: {e}")))
+        })?;
         for (name, text) in &config.policies {
             check_definition(&policy, name, text).map_err(|e| {
                 source.error(&["policies", name], format!("[policies] {name}: {e}"))
             })?;
         }
 
-        MemoryPlan::of(&config).map_err(invalid)?;
-        let size = config.store.cache_bytes;
-        if config.store.role == LocalRole::Cache && size.0 < LEAST_CACHE {
+        config.check_values().map_err(invalid)?;
+        Ok((Settings { config, commit, restore_points, backup, access, schedules }, origins))
+    }
+
+    /// Checks the values that have the right type, but may be out of range or conflict with others.
+    fn check_values(&self) -> Result<(), InvalidSetting> {
+        MemoryPlan::checked(self)?;
+
+        let size = self.store.cache_bytes;
+        if self.store.role == LocalRole::Cache && size.0 < LEAST_CACHE {
             let minimum = ByteSize(LEAST_CACHE);
-            return Err(invalid(format!("store.cache_bytes = {size}: must be at least {minimum}")));
+            let reason = format!("store.cache_bytes = {size}: must be at least {minimum}");
+            return Err(InvalidSetting::new("store.cache_bytes", reason));
         }
 
-        config.replication.check().map_err(invalid)?;
-        config.capacity.ceiling().map_err(invalid)?;
-        config.http.check().map_err(|error| invalid(error.into()))?;
-        Ok((Settings { config, commit, restore_points, backup, access, schedules }, origins))
+        self.replication.check_ranges()?;
+        self.capacity
+            .ceiling()
+            .map_err(|reason| InvalidSetting::new("capacity.cost_ceiling", reason))?;
+        self.http.check()
     }
 
     /// Returns the configured volume policy.
@@ -157,6 +165,24 @@ impl Config {
         // `load` has already validated it.
         self.volume.policy.parse().unwrap_or_default()
     }
+}
+
+/// Attributes an error to the line or the variable of the first of its settings that the user has
+/// set.
+fn locate(error: InvalidSetting, origins: &Origins, source: &Source<'_>) -> ConfigError {
+    let InvalidSetting { keys, reason } = error;
+    debug_assert!(keys.iter().all(|key| origins.contains_key(key)), "a check names an unknown key");
+
+    for key in KEYS.iter().filter(|key| keys.contains(&key.full_name())) {
+        match origins.get(&key.full_name()) {
+            Some(Origin::File) => return source.error(&[key.section, key.name], reason),
+            Some(Origin::Environment) => {
+                return ConfigError::Environment { name: key.variable(), reason };
+            }
+            Some(Origin::Default) | None => {}
+        }
+    }
+    source.error(&[], reason)
 }
 
 /// Overrides the values in `table` with those of environment variables, and returns each origin.

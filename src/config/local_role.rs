@@ -45,12 +45,12 @@ pub struct LocalChange {
 }
 
 impl LocalChange {
-    /// Returns the role that results from applying this change to the current role `now`.
+    /// Returns the role that results from applying this change to the current role `current`.
     ///
     /// # Errors
     /// Fails if a cache size is given for a replica, or is below the minimum.
-    pub fn check(&self, now: LocalRole) -> Result<LocalRole, String> {
-        let role = self.role.unwrap_or(now);
+    pub fn check(&self, current: LocalRole) -> Result<LocalRole, String> {
+        let role = self.role.unwrap_or(current);
         match self.cache_bytes {
             Some(_) if role == LocalRole::Replica => {
                 Err("--cache-size applies only to a cache; add --local-role cache or omit it"

@@ -25,6 +25,7 @@
 use std::fs;
 use std::path::Path;
 
+use super::error::InvalidSetting;
 use super::sections::Config;
 use crate::types::ByteSize;
 
@@ -86,7 +87,8 @@ fn cgroup_limit(membership: &str, mounted_at: &Path) -> Option<u64> {
     let mut limits = Vec::new();
     for line in membership.lines() {
         let mut fields = line.splitn(3, ':').skip(1);
-        let Some((controllers, group)) = fields.next().zip(fields.next()) else { continue };
+        let Some(controllers) = fields.next() else { continue };
+        let Some(group) = fields.next() else { continue };
         let (top, files): (_, &[&str]) = match controllers {
             "" => (mounted_at.to_owned(), &["memory.max", "memory.high"]),
             "memory" => (mounted_at.join("memory"), &["memory.limit_in_bytes"]),
@@ -113,7 +115,10 @@ impl MemoryPlan {
     fn within(config: &Config, limit: Option<u64>) -> Result<Self, String> {
         let configured = Self::of(config)?;
         let is_default = config.mount.memory_bytes == Config::default().mount.memory_bytes;
-        let Some(limit) = limit.filter(|_| is_default) else { return Ok(configured) };
+        if !is_default {
+            return Ok(configured);
+        }
+        let Some(limit) = limit else { return Ok(configured) };
 
         // The group also pays for the kernel's inodes and for dirty pages.
         let budget = (limit / 4 * 3).clamp(MIN_BUDGET, configured.budget);
@@ -127,20 +132,33 @@ impl MemoryPlan {
     /// # Errors
     /// Fails if the budget is too small or the configured parts exceed it.
     pub fn of(config: &Config) -> Result<Self, String> {
+        Self::checked(config).map_err(|invalid| invalid.reason)
+    }
+
+    /// Like [`Self::of`], with an error that identifies the settings.
+    pub(super) fn checked(config: &Config) -> Result<Self, InvalidSetting> {
         let budget = config.mount.memory_bytes.0;
         if budget < MIN_BUDGET {
-            return Err(format!("mount.memory_bytes is below {}", ByteSize(MIN_BUDGET)));
+            let reason = format!("mount.memory_bytes is below {}", ByteSize(MIN_BUDGET));
+            return Err(InvalidSetting::new("mount.memory_bytes", reason));
         }
 
         let unreduced = Self::divide(config, budget);
         let sum = unreduced.total();
         if sum > budget {
-            return Err(format!(
+            let reason = format!(
                 "mount.dirty_bytes, store.engine_cache_bytes and store.node_cache_bytes do not \
                  fit into mount.memory_bytes: the total is {}, but the budget is {}",
                 ByteSize(sum),
                 ByteSize(budget)
-            ));
+            );
+            let keys = [
+                "mount.memory_bytes",
+                "mount.dirty_bytes",
+                "store.engine_cache_bytes",
+                "store.node_cache_bytes",
+            ];
+            return Err(InvalidSetting::among(&keys, reason));
         }
 
         let shortfall = MIN_PROGRAM_BYTES.saturating_sub(unreduced.program);
@@ -154,6 +172,8 @@ impl MemoryPlan {
     fn divide(config: &Config, reduced: u64) -> Self {
         let Config { mount, store, .. } = config;
         let budget = mount.memory_bytes.0;
+        debug_assert!(reduced <= budget, "the reduced budget exceeds the whole one");
+
         let default = Config::default();
         let of_budget = |shares: u64| budget / 64 * shares;
         let of_reduced = |shares: u64| reduced / 64 * shares;

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::error::InvalidSetting;
 use crate::backends::Micros;
 use crate::types::ByteSize;
 use crate::types::input::word::keyword;
@@ -70,6 +71,11 @@ impl ReplicationConfig {
     /// # Errors
     /// Returns a message that names the key and its allowed range.
     pub fn check(&self) -> Result<(), String> {
+        self.check_ranges().map_err(|invalid| invalid.reason)
+    }
+
+    /// Like [`Self::check`], with an error that identifies the setting.
+    pub(super) fn check_ranges(&self) -> Result<(), InvalidSetting> {
         let times = [
             ("call_deadline_s", self.call_deadline_s, 1),
             ("level_deadline_s", self.level_deadline_s, 1),
@@ -85,18 +91,19 @@ impl ReplicationConfig {
         ];
 
         for (name, seconds, minimum) in times {
+            let key = format!("replication.{name}");
             if seconds < minimum {
-                return Err(format!("replication.{name} = 0: must be at least 1"));
+                return Err(InvalidSetting::new(&key, format!("{key} = 0: must be at least 1")));
             }
             if seconds > MAX_SECONDS {
-                return Err(format!("replication.{name}: must be at most ten years"));
+                return Err(InvalidSetting::new(&key, format!("{key}: must be at most ten years")));
             }
         }
 
         if self.scrub_bytes_per_second.0 == 0 {
             let text = "replication.scrub_bytes_per_second = 0: must be at least 1; to scrub less \
                  often, raise scrub_days";
-            return Err(text.into());
+            return Err(InvalidSetting::new("replication.scrub_bytes_per_second", text));
         }
         Ok(())
     }
@@ -124,9 +131,9 @@ impl CapacityConfig {
         if text.is_empty() {
             return Ok(None);
         }
-        let wrong =
+        let invalid =
             || format!("capacity.cost_ceiling = \"{text}\": expected an amount such as \"12.50\"");
-        Micros::parse(text).map(Some).ok_or_else(wrong)
+        Micros::parse(text).map(Some).ok_or_else(invalid)
     }
 }
 

@@ -8,6 +8,7 @@ use super::keys::{KEYS, Key, unknown_key, unknown_section};
 use super::load::Settings;
 use super::runtime_settings::RuntimeSettings;
 use super::sections::Config;
+use super::source::Source;
 use crate::types::error::{Result, usage};
 use crate::types::input::word::keyword;
 
@@ -34,13 +35,6 @@ fn settable(name: &str) -> Result<&'static Key> {
     }
 }
 
-/// Removes the line number from an error about text that was never written to the file.
-fn without_line(error: ConfigError) -> ConfigError {
-    let ConfigError::Invalid { path, reason } = error else { return error };
-    let cause = reason.strip_prefix("line ").and_then(|rest| rest.split_once(": "));
-    ConfigError::Invalid { path, reason: cause.map_or(&*reason, |(_, cause)| cause).to_owned() }
-}
-
 impl Config {
     /// Sets values in the file by `section.key`. If any value is invalid, nothing changes. Returns
     /// the resulting configuration and the keys that changed.
@@ -65,21 +59,22 @@ impl Config {
         let mut settings = Settings::default();
         let mut changed = Vec::new();
         Self::edit_checked(volume, |document| {
-            let read = |text: &str| Self::parse(&path, text, environment).map(|(config, _)| config);
-            settings = read(&document.to_string())?;
-            let now = toml::Table::try_from(&settings).map_err(|e| invalid(e.to_string()))?;
-            let mut seen = Vec::new();
+            let (before, _) = Self::parse(&path, &document.to_string(), environment)?;
+            let current = toml::Table::try_from(&before).map_err(|e| invalid(e.to_string()))?;
+
+            let mut set_keys = Vec::new();
             for (name, text) in values {
                 let key = settable(name).map_err(|error| invalid(error.into()))?;
                 let full_name = key.full_name();
-                if seen.contains(&full_name) {
+                if set_keys.contains(&full_name) {
                     return Err(invalid(format!("{full_name} is set twice")));
                 }
 
-                let wanted =
+                let new_value =
                     key.kind.parse(text).map_err(|e| invalid(format!("{full_name}: {e}")))?;
-                seen.push(full_name);
-                if now.get(key.section).and_then(|keys| keys.get(key.name)) == Some(&wanted) {
+                set_keys.push(full_name);
+                if current.get(key.section).and_then(|keys| keys.get(key.name)) == Some(&new_value)
+                {
                     // The value is unchanged, so keep the user's notation.
                     continue;
                 }
@@ -91,16 +86,18 @@ impl Config {
                 }
 
                 let table = document.entry(key.section).or_insert_with(toml_edit::table);
-                let mut value = key.kind.notation(&wanted);
+                let mut value = key.kind.notation(&new_value);
                 // Preserve the old value's trailing comment.
-                if let Some(before) = table.get(key.name).and_then(toml_edit::Item::as_value) {
-                    *value.decor_mut() = before.decor().clone();
+                if let Some(old) = table.get(key.name).and_then(toml_edit::Item::as_value) {
+                    *value.decor_mut() = old.decor().clone();
                 }
                 table[key.name] = toml_edit::Item::Value(value);
                 changed.push(name.clone());
             }
 
-            settings = read(&document.to_string()).map_err(without_line)?;
+            let edited = document.to_string();
+            let source = Source::parse(&path, &edited)?.without_lines();
+            settings = Self::from_source(&source, environment)?.0;
             Ok(())
         })?;
 
@@ -124,7 +121,8 @@ impl Settings {
     /// Checks one value, by `section.key`, beside the defaults of the others.
     pub fn check_value(name: &str, text: &str) -> Result<()> {
         let variable = settable(name)?.variable();
-        match Config::parse(Path::new(""), "", &|one| (one == variable).then(|| text.to_owned())) {
+        let environment = |requested: &str| (requested == variable).then(|| text.to_owned());
+        match Config::parse(Path::new(""), "", &environment) {
             Err(ConfigError::Environment { reason, .. }) => {
                 // The caller knows the key.
                 Err(usage(reason.trim_start_matches(&format!("{name}: "))))

@@ -18,17 +18,28 @@ pub(super) fn decode(path: &Path, bytes: &[u8]) -> Result<String, ConfigError> {
 pub(super) struct Source<'a> {
     path: &'a Path,
     document: Document<&'a str>,
+    /// Whether errors name their line.
+    shows_lines: bool,
 }
 
 impl<'a> Source<'a> {
     pub(super) fn parse(path: &'a Path, text: &'a str) -> Result<Self, ConfigError> {
         match Document::parse(text) {
-            Ok(document) => Ok(Self { path, document }),
+            Ok(document) => Ok(Self { path, document, shows_lines: true }),
             Err(error) => Err(ConfigError::Invalid {
                 path: path.to_owned(),
                 reason: syntax_error(text, &error),
             }),
         }
+    }
+
+    /// Leaves the line numbers out of errors, for text that has not been written to the file.
+    pub(super) fn without_lines(self) -> Self {
+        Self { shows_lines: false, ..self }
+    }
+
+    pub(super) fn text(&self) -> &str {
+        self.document.raw()
     }
 
     pub(super) fn into_document(self) -> DocumentMut {
@@ -41,7 +52,7 @@ impl<'a> Source<'a> {
         let item = key.iter().try_fold(self.document.as_item(), |item, part| {
             item.get(part).or_else(|| item.get(part.parse::<usize>().ok()?))
         })?;
-        self.document.raw().get(item.span().filter(|_| item.is_float())?)
+        if item.is_float() { self.text().get(item.span()?) } else { None }
     }
 
     /// Returns an error at the line of `key`, whose parts are names or array indexes. If the file
@@ -60,10 +71,10 @@ impl<'a> Source<'a> {
         }
 
         let reason = match offset {
-            Some(offset) => {
-                format!("line {}: {}", line_at(self.document.raw(), offset), reason.into())
+            Some(offset) if self.shows_lines => {
+                format!("line {}: {}", line_at(self.text(), offset), reason.into())
             }
-            None => reason.into(),
+            _ => reason.into(),
         };
         ConfigError::Invalid { path: self.path.to_owned(), reason }
     }
@@ -92,7 +103,9 @@ fn syntax_error(text: &str, error: &toml_edit::TomlError) -> String {
             "the line has a no-break space; type it again with ordinary spaces".to_owned()
         } else if value.is_empty() {
             "the value is missing".to_owned()
-        } else if let (Ok(truth), true) = (parse_bool(value), value.len() > 1) {
+        } else if value.len() > 1
+            && let Ok(truth) = parse_bool(value)
+        {
             format!("write {truth}, in lower case")
         } else if value.starts_with(['"', '\'', '[', '{']) {
             cause

@@ -151,10 +151,10 @@ impl Kind {
 }
 
 fn integer(number: u64, max: u64) -> Result<Value> {
-    let fitting = i64::try_from(number).ok().filter(|_| number <= max);
-    fitting
-        .map(Value::Integer)
-        .ok_or_else(|| usage(format!("{number} is too large; the maximum is {max}")))
+    match i64::try_from(number) {
+        Ok(integer) if number <= max => Ok(Value::Integer(integer)),
+        _ => Err(usage(format!("{number} is too large; the maximum is {max}"))),
+    }
 }
 
 /// Parses a bare number of `unit`, or a duration that is a whole number of them.

@@ -31,7 +31,7 @@ fn check_name(name: &str) -> Result<(), BackendError> {
         && !name.starts_with(votes::PREFIX)
         && name.starts_with(|first: char| first.is_ascii_alphanumeric())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-.".contains(&byte));
-    is_valid.then_some(()).ok_or_else(|| BackendError::invalid("invalid segment name"))
+    if is_valid { Ok(()) } else { Err(BackendError::invalid("invalid segment name")) }
 }
 
 /// `GET /v1/journal`: returns the names and lengths of the segments.
@@ -51,12 +51,12 @@ pub(super) struct ReadParams {
 pub(super) async fn read(
     State(node): State<SharedNode>,
     Path(name): Path<String>,
-    Query(wanted): Query<ReadParams>,
+    Query(params): Query<ReadParams>,
 ) -> HttpResult {
     check_name(&name)?;
     // A client that repeats a write reads the segment to learn that it is durable.
     drop(node.segment_writes.write().await);
-    let data = node.journal()?.read_segment(&name, wanted.length.min(MAX_SEGMENT_BYTES)).await?;
+    let data = node.journal()?.read_segment(&name, params.length.min(MAX_SEGMENT_BYTES)).await?;
     Ok(data
         .ok_or_else(|| BackendError::new(ErrorKind::NotFound, "no such segment"))?
         .into_response())

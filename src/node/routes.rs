@@ -78,7 +78,7 @@ pub(super) async fn put_blocks(
     require_role(role, Role::Write)?;
     let car = node.body(body).await?;
     let read = tokio::task::spawn_blocking(move || blocks_of(&car)).await;
-    let blocks = read.map_err(|cut| BackendError::new(ErrorKind::Other, cut.to_string()))??;
+    let blocks = read.map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))??;
     node.backend.put_many(&blocks).await?;
     Ok(Json(Stored { store: node.store, blocks: blocks.len() }).into_response())
 }
@@ -133,10 +133,10 @@ pub(super) struct ListParams {
 /// `GET /v1/blocks`: returns a page of CIDs and block lengths.
 pub(super) async fn list(
     State(node): State<SharedNode>,
-    Query(wanted): Query<ListParams>,
+    Query(params): Query<ListParams>,
 ) -> HttpResult {
-    let limit = wanted.limit.unwrap_or(PAGE_SIZE).clamp(1, ASKED_MAX);
-    let page = node.backend.list(wanted.from.as_deref(), limit).await?;
+    let limit = params.limit.unwrap_or(PAGE_SIZE).clamp(1, ASKED_MAX);
+    let page = node.backend.list(params.from.as_deref(), limit).await?;
     let blocks = page.blocks.into_iter().map(|(cid, len)| (cid.to_string(), len)).collect();
     Ok(Json(Page { blocks, next: page.next }).into_response())
 }
@@ -151,9 +151,9 @@ pub(super) struct NamesParams {
 /// `GET /v1/names`: returns the matching names and their CIDs.
 pub(super) async fn names(
     State(node): State<SharedNode>,
-    Query(wanted): Query<NamesParams>,
+    Query(params): Query<NamesParams>,
 ) -> HttpResult {
-    let names = node.backend.names(&wanted.prefix).await?;
+    let names = node.backend.names(&params.prefix).await?;
     let names: Vec<_> = names.into_iter().map(|(name, cid)| (name, cid.to_string())).collect();
     Ok(Json(names).into_response())
 }

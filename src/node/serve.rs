@@ -59,18 +59,18 @@ fn invalid(message: String) -> BackendError {
 }
 
 impl Serve {
-    /// Checks that a non-loopback listener has tokens and TLS. `may` describes, for the error
+    /// Checks that a non-loopback listener has tokens and TLS. `exposure` describes, for the error
     /// message, what an unauthenticated client could do.
     ///
     /// # Errors
     /// Returns `Invalid`, naming the missing option.
-    fn check(&self, may: &str) -> Result<(), BackendError> {
+    fn check(&self, exposure: &str) -> Result<(), BackendError> {
         if self.listen.ip().is_loopback() || self.insecure {
             return Ok(());
         }
 
         let missing = match (&self.tls, &self.tokens) {
-            (_, None) => format!("anyone who can connect could {may}; pass --tokens FILE"),
+            (_, None) => format!("anyone who can connect could {exposure}; pass --tokens FILE"),
             (None, _) => {
                 "tokens and data would be sent unencrypted; pass --cert FILE --key FILE".to_owned()
             }
@@ -88,7 +88,7 @@ impl Serve {
         let Some(path) = &self.tokens else { return Ok(None) };
         let text = SecretSource::File(path.clone()).read().map_err(invalid)?;
         let tokens = Tokens::parse(text.expose());
-        tokens.map(Some).map_err(|why| invalid(format!("{}: {why}", path.display())))
+        tokens.map(Some).map_err(|reason| invalid(format!("{}: {reason}", path.display())))
     }
 }
 
@@ -107,8 +107,8 @@ pub fn serve(
     let node = Node::new(backend)?;
     let auth = Authenticator::for_store(node.store, options.read_tokens()?, options.insecure);
     let app = auth.protect(router(node));
-    let end = |tls| handle_signals(Arc::clone(&auth), options.clone(), tls);
-    runtime()?.block_on(listen(options, app, ready, end))
+    let shutdown = |tls| handle_signals(Arc::clone(&auth), options.clone(), tls);
+    runtime()?.block_on(listen(options, app, ready, shutdown))
 }
 
 /// Returns the routes of a store, for a server that admits only trusted clients.
@@ -155,9 +155,11 @@ pub fn serve_routes(
     mut keep_running: impl FnMut() -> bool,
 ) -> Result<(), BackendError> {
     let files = options.tls.clone();
-    let end = |tls: Option<RustlsConfig>| async move {
-        let mut watcher =
-            tls.zip(files).map(|(config, files)| CertificateWatcher::new(config, files));
+    let shutdown = |tls: Option<RustlsConfig>| async move {
+        let mut watcher = match (tls, files) {
+            (Some(config), Some(files)) => Some(CertificateWatcher::new(config, files)),
+            _ => None,
+        };
         let mut poll = tokio::time::interval(SHUTDOWN_POLL_INTERVAL);
         while keep_running() {
             poll.tick().await;
@@ -167,11 +169,11 @@ pub fn serve_routes(
         }
         Ok(())
     };
-    runtime()?.block_on(listen(options, app, ready, end))
+    runtime()?.block_on(listen(options, app, ready, shutdown))
 }
 
-fn fail(what: String) -> impl FnOnce(io::Error) -> BackendError {
-    move |error| BackendError::new(ErrorKind::Other, format!("{what}: {error}")).caused_by(error)
+fn fail(context: String) -> impl FnOnce(io::Error) -> BackendError {
+    move |error| BackendError::new(ErrorKind::Other, format!("{context}: {error}")).caused_by(error)
 }
 
 fn runtime() -> Result<Runtime, BackendError> {
@@ -186,12 +188,12 @@ fn runtime() -> Result<Runtime, BackendError> {
     runtime.map_err(fail("cannot start the async runtime".to_owned()))
 }
 
-/// Binds the listener and serves `app` until the future from `end` completes.
+/// Binds the listener and serves `app` until the future from `shutdown` completes.
 async fn listen<E: Future<Output = io::Result<()>>>(
     options: &Serve,
     app: Router,
     ready: impl FnOnce(SocketAddr),
-    end: impl FnOnce(Option<RustlsConfig>) -> E,
+    shutdown: impl FnOnce(Option<RustlsConfig>) -> E,
 ) -> Result<(), BackendError> {
     let listener = TcpListener::bind(options.listen);
     let listener = listener.map_err(fail(format!("cannot listen on {}", options.listen)))?;
@@ -199,43 +201,42 @@ async fn listen<E: Future<Output = io::Result<()>>>(
     let tls = match &options.tls {
         Some((cert, key)) => {
             let config = load_certificates(cert, key).await.map(RustlsConfig::from_config);
-            let what = format!(
+            let context = format!(
                 "cannot load the certificates from {} and {}",
                 cert.display(),
                 key.display()
             );
-            Some(config.map_err(fail(what))?)
+            Some(config.map_err(fail(context))?)
         }
         None => None,
     };
 
     let handle = Handle::new();
-    let end = end(tls.clone());
+    let shutdown = shutdown(tls.clone());
     let app = app.into_make_service();
-    let broken = || fail("cannot serve".to_owned());
+    let cannot_serve = || fail("cannot serve".to_owned());
     // `PeerAcceptor` sets `TCP_NODELAY`. Headers and body are separate writes, and the second would
     // otherwise wait 40 ms for a delayed ACK.
-    let serving: BoxFuture<'_, io::Result<()>> = if let Some(config) = tls {
-        let server = axum_server::from_tcp(listener).map_err(broken())?;
+    let mut serving: BoxFuture<'_, io::Result<()>> = if let Some(config) = tls {
+        let server = axum_server::from_tcp(listener).map_err(cannot_serve())?;
         let server = server.acceptor(RustlsAcceptor::new(config).acceptor(PeerAcceptor));
         let server = server.handle(handle.clone()).http1_only();
         server.first_request_timeout(FIRST_REQUEST_TIMEOUT).serve(app).into_future().boxed()
     } else {
-        let server = axum_server::from_tcp(listener).map_err(broken())?;
+        let server = axum_server::from_tcp(listener).map_err(cannot_serve())?;
         let server = server.acceptor(PeerAcceptor);
         let server = server.handle(handle.clone()).http1_only();
         server.first_request_timeout(FIRST_REQUEST_TIMEOUT).serve(app).into_future().boxed()
     };
 
     ready(address);
-    let mut serving = serving;
     let ended = tokio::select! {
-        served = &mut serving => return served.map_err(broken()),
-        ended = end => ended,
+        served = &mut serving => return served.map_err(cannot_serve()),
+        ended = shutdown => ended,
     };
-    ended.map_err(broken())?;
+    ended.map_err(cannot_serve())?;
     handle.graceful_shutdown(Some(SHUTDOWN_TIMEOUT));
-    serving.await.map_err(broken())
+    serving.await.map_err(cannot_serve())
 }
 
 /// Reloads secrets on SIGHUP, and returns on SIGINT or SIGTERM.
@@ -302,8 +303,11 @@ async fn load_certificates(cert: &Path, key: &Path) -> io::Result<Arc<ServerConf
 }
 
 async fn reload_certificates(config: &RustlsConfig, (cert, key): &(PathBuf, PathBuf)) {
-    match load_certificates(cert, key).await.map(|new| config.reload_from_config(new)) {
-        Ok(()) => tracing::info!("reloaded the certificates"),
+    match load_certificates(cert, key).await {
+        Ok(loaded) => {
+            config.reload_from_config(loaded);
+            tracing::info!("reloaded the certificates");
+        }
         Err(error) => tracing::error!(%error, "cannot reload certificates; keeping the old ones"),
     }
 }

@@ -114,7 +114,8 @@ impl Votes {
             return Ok(known);
         }
 
-        let _alone =
+        // A new term waits for the changes that were admitted under the previous one.
+        let _exclusive =
             if known.term == Some(*term) { None } else { Some(self.admitted.write().await) };
         let _files = self.files.lock().await;
         let (stored, mut numbers) = load(store, volume).await?;
@@ -123,9 +124,11 @@ impl Votes {
             let data = json!(vote).to_string().into();
             async move {
                 let is_new = store.create_segment(&name(volume, number), data).await?;
-                is_new
-                    .then_some(())
-                    .ok_or_else(|| BackendError::invalid("another process serves this store too"))
+                if is_new {
+                    Ok(())
+                } else {
+                    Err(BackendError::invalid("another process serves this store too"))
+                }
             }
         };
 
@@ -152,7 +155,9 @@ fn term_of(headers: &HeaderMap) -> Result<Option<Term>, BackendError> {
 async fn detached<T: Send + 'static>(
     work: impl Future<Output = Result<T, HttpError>> + Send + 'static,
 ) -> Result<T, HttpError> {
-    tokio::spawn(work).await.map_err(|cut| BackendError::new(ErrorKind::Other, cut.to_string()))?
+    tokio::spawn(work)
+        .await
+        .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?
 }
 
 /// Makes a change, unless the request is from a former leader. The request's body must have been

@@ -85,10 +85,10 @@ impl Activity {
             return false;
         }
 
-        let seen = *self.0.wakes.lock();
+        let wakes_before = *self.0.wakes.lock();
         if !has_work() {
             let mut wakes = self.0.wakes.lock();
-            if *wakes == seen && self.is_idle() {
+            if *wakes == wakes_before && self.is_idle() {
                 self.0.woken.wait_for(&mut wakes, HEARTBEAT);
             }
         }

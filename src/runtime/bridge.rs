@@ -14,17 +14,21 @@ use super::worker::Worker;
 /// Owns the tokio runtime and is the only entry point to it from synchronous code.
 #[derive(Debug, Clone)]
 pub struct Bridge {
-    runtime: Arc<Owned>,
+    runtime: Arc<OwnedRuntime>,
 }
 
 /// A runtime that shuts down on a thread of its own, because one of its tasks may hold the last
 /// reference.
 #[derive(Debug)]
-struct Owned(Option<Runtime>, Handle);
+struct OwnedRuntime {
+    /// `None` only while it is dropped.
+    runtime: Option<Runtime>,
+    handle: Handle,
+}
 
-impl Drop for Owned {
+impl Drop for OwnedRuntime {
     fn drop(&mut self) {
-        let Some(runtime) = self.0.take() else { return };
+        let Some(runtime) = self.runtime.take() else { return };
         // Dropping a runtime joins its threads. `shutdown_background` detaches them while they
         // exit, which can crash (see `Worker::run`), so it is only the last resort.
         let (sender, receiver) = std::sync::mpsc::channel();
@@ -55,7 +59,7 @@ impl Bridge {
             .enable_all()
             .build()?;
         let handle = runtime.handle().clone();
-        Ok(Self { runtime: Arc::new(Owned(Some(runtime), handle)) })
+        Ok(Self { runtime: Arc::new(OwnedRuntime { runtime: Some(runtime), handle }) })
     }
 
     /// Blocks until `future` completes or `deadline` elapses. Must not be called from a runtime
@@ -64,7 +68,7 @@ impl Bridge {
     /// # Errors
     /// [`BridgeError::Deadline`] on timeout, which drops the future.
     pub fn wait<F: Future>(&self, deadline: Duration, future: F) -> Result<F::Output, BridgeError> {
-        self.runtime.1.block_on(async {
+        self.runtime.handle.block_on(async {
             tokio::time::timeout(deadline, future)
                 .await
                 .map_err(|_| BridgeError::Deadline(deadline))
@@ -83,7 +87,7 @@ impl Bridge {
     /// Blocks until `future` completes, relying on its own timeouts. Must not be called from a
     /// runtime worker.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
-        self.runtime.1.block_on(future)
+        self.runtime.handle.block_on(future)
     }
 
     /// Spawns a task with no timeout.
@@ -92,12 +96,12 @@ impl Bridge {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        self.runtime.1.spawn(future)
+        self.runtime.handle.spawn(future)
     }
 
     /// Lets futures that this thread polls use timers and spawn tasks.
     pub(crate) fn enter(&self) -> tokio::runtime::EnterGuard<'_> {
-        self.runtime.1.enter()
+        self.runtime.handle.enter()
     }
 
     /// Runs `work`, which may block on disk I/O or a lock, on the blocking thread pool.
@@ -105,6 +109,6 @@ impl Bridge {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> JoinHandle<T> {
-        self.runtime.1.spawn_blocking(work)
+        self.runtime.handle.spawn_blocking(work)
     }
 }

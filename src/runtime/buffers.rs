@@ -23,7 +23,7 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(3);
 
 static POOL: Mutex<Pool> = Mutex::new(Pool::new(DEFAULT_LIMIT));
 
-/// Returns the capacity of a pooled buffer for `len` bytes: a power of two with room for framing.
+/// Returns the capacity of a pooled buffer for `len` bytes: a power of two, plus space for framing.
 fn class_of(len: usize) -> usize {
     let with_framing = |size: usize| size + size / 16 + MIB / 8;
     let size = len.next_power_of_two().max(MIB);
@@ -54,14 +54,15 @@ impl Pool {
 
     /// Returns the most recently used buffer of a class, or else counts a new one.
     fn take(&mut self, class: usize) -> Option<Vec<u8>> {
-        if let Some(at) = self.idle.iter().rposition(|idle| idle.memory.capacity() == class) {
-            return Some(self.idle.remove(at).memory);
+        if let Some(index) = self.idle.iter().rposition(|idle| idle.memory.capacity() == class) {
+            return Some(self.idle.remove(index).memory);
         }
         self.total_bytes += class;
         None
     }
 
     fn put(&mut self, class: usize, memory: Vec<u8>, now: Instant) {
+        debug_assert!(self.total_bytes >= class, "a buffer returns that the pool has not counted");
         // A buffer that has outgrown its class is never taken again, and expires.
         self.total_bytes = self.total_bytes - class + memory.capacity();
         self.idle.push(Idle { memory, since: now });
@@ -125,6 +126,10 @@ impl Buffer {
     /// Sets the length to the padding and `len` more bytes, which must fit the capacity.
     fn align(mut self, len: usize) -> Self {
         self.start = self.memory.as_ptr().addr().wrapping_neg() % ALIGNMENT;
+        debug_assert!(
+            self.start + len <= self.memory.capacity(),
+            "growing would lose the alignment"
+        );
         self.memory.resize(self.start + len, 0);
         self
     }

@@ -84,16 +84,16 @@ impl Signals {
     }
 
     fn verdict(self, exit: Option<Exit>) -> Verdict {
-        let open = self.pending & !self.blocked & !self.ignored;
+        let deliverable = self.pending & !self.blocked & !self.ignored;
         match exit {
             Some(Exit::Killed) => return Verdict::Terminating,
             Some(Exit::Normal) => return Verdict::Exiting,
             None => {}
         }
 
-        if self.pending & KILL != 0 || open & !self.caught & !NON_FATAL_SIGNALS != 0 {
+        if self.pending & KILL != 0 || deliverable & !self.caught & !NON_FATAL_SIGNALS != 0 {
             Verdict::Terminating
-        } else if open & self.caught & TERMINATION_SIGNALS != 0 {
+        } else if deliverable & self.caught & TERMINATION_SIGNALS != 0 {
             Verdict::Handling
         } else {
             Verdict::Wait
@@ -217,7 +217,8 @@ impl Callers {
         }
 
         let now = Instant::now();
-        let dying = state.dying.get(&tid).is_some_and(|at| at.elapsed() < DYING_WINDOW);
+        let dying =
+            state.dying.get(&tid).is_some_and(|cancelled_at| cancelled_at.elapsed() < DYING_WINDOW);
         let id = state.next;
         state.next += 1;
         state
@@ -264,12 +265,12 @@ impl Shared {
                     return;
                 }
 
-                let old = |(_, entry): &(&u64, &Entry)| {
+                let is_due = |(_, entry): &(&u64, &Entry)| {
                     entry.tid != 0
                         && entry.since.elapsed() >= MIN_WAIT_AGE
                         && !entry.cancel.is_cancelled()
                 };
-                state.waits.iter().filter(old).map(|(id, entry)| (*id, entry.tid)).collect()
+                state.waits.iter().filter(is_due).map(|(id, entry)| (*id, entry.tid)).collect()
             };
 
             let start = Instant::now();
@@ -279,7 +280,7 @@ impl Shared {
 
             let took = start.elapsed();
             let mut state = self.state.lock();
-            state.dying.retain(|_, at| at.elapsed() < DYING_WINDOW);
+            state.dying.retain(|_, cancelled_at| cancelled_at.elapsed() < DYING_WINDOW);
             if !state.ended {
                 self.wake.wait_for(&mut state, POLL_INTERVAL.max(took));
             }
@@ -289,7 +290,7 @@ impl Shared {
     fn apply_verdict(&self, id: u64, tid: u32, verdict: Verdict) {
         let mut state = self.state.lock();
         let Some(entry) = state.waits.get_mut(&id) else { return };
-        let over = match verdict {
+        let should_cancel = match verdict {
             Verdict::Wait => {
                 entry.signalled_at = None;
                 false
@@ -302,7 +303,7 @@ impl Shared {
             Verdict::Terminating => true,
         };
 
-        if over {
+        if should_cancel {
             entry.cancel.cancel();
             state.dying.insert(tid, Instant::now());
         }

@@ -51,8 +51,9 @@ pub(crate) fn content_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 /// section, or to any section if there are no headers.
 fn section_lines<'a>(text: &'a str, section: &str) -> Result<Vec<(usize, &'a str)>, KeyFileError> {
     let mut leading = Vec::new();
-    let mut wanted = None::<Vec<_>>;
-    let mut is_wanted = None;
+    let mut selected = None::<Vec<_>>;
+    // `None` until the first header.
+    let mut is_in_section = None;
     for (number, line) in content_lines(text) {
         if let Some(header) = line.strip_prefix('[') {
             let header = header.split_once(']').filter(|(_, rest)| is_trailer(rest));
@@ -63,24 +64,27 @@ fn section_lines<'a>(text: &'a str, section: &str) -> Result<Vec<(usize, &'a str
             let matches =
                 name == section || section == DEFAULT_SECTION && name.eq_ignore_ascii_case(section);
             if matches {
-                wanted.get_or_insert_default();
+                selected.get_or_insert_default();
             }
 
-            is_wanted = Some(matches);
+            is_in_section = Some(matches);
             continue;
         }
 
-        match (is_wanted, &mut wanted) {
+        match (is_in_section, &mut selected) {
             (None, _) => leading.push((number, line)),
             (Some(true), Some(lines)) => lines.push((number, line)),
             _ => {}
         }
     }
 
-    let leading_applies = is_wanted.is_none() || section == DEFAULT_SECTION && !leading.is_empty();
-    wanted
-        .or(leading_applies.then_some(leading))
-        .ok_or_else(|| KeyFileError::NoSection(section.to_owned()))
+    let leading_applies =
+        is_in_section.is_none() || section == DEFAULT_SECTION && !leading.is_empty();
+    match selected {
+        Some(lines) => Ok(lines),
+        None if leading_applies => Ok(leading),
+        None => Err(KeyFileError::NoSection(section.to_owned())),
+    }
 }
 
 /// Returns what follows `word`, in any case, and the whitespace after it.
@@ -112,7 +116,11 @@ pub(crate) fn value(text: &str) -> Result<&str, &'static str> {
     for (open, close) in QUOTES {
         if let Some(rest) = text.strip_prefix(open) {
             let (inside, rest) = rest.split_once(close).ok_or("the closing quote is missing")?;
-            return is_trailer(rest).then_some(inside).ok_or("text follows the closing quote");
+            return if is_trailer(rest) {
+                Ok(inside)
+            } else {
+                Err("text follows the closing quote")
+            };
         }
     }
 

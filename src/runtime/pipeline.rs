@@ -5,27 +5,27 @@
 
 use std::sync::mpsc::sync_channel;
 
-/// Calls `make` until it returns `None`, and passes each item in order to `take` on another thread.
+/// Calls `produce` until it returns `None`, and passes each item in order to `consume` on another thread.
 /// At most two items are in memory at a time.
 ///
 /// # Errors
 /// An error from either closure stops both and is returned. Also fails if the thread cannot be
 /// spawned.
 pub fn pipeline<T: Send, E: Send>(
-    mut make: impl FnMut() -> Result<Option<T>, E>,
-    take: impl FnMut(T) -> Result<(), E> + Send,
-    of_thread: impl FnOnce(std::io::Error) -> E,
+    mut produce: impl FnMut() -> Result<Option<T>, E>,
+    consume: impl FnMut(T) -> Result<(), E> + Send,
+    spawn_error: impl FnOnce(std::io::Error) -> E,
 ) -> Result<(), E> {
     let (sender, items) = sync_channel(0);
-    let make_all = move || {
-        while let Some(item) = make()?
+    let produce_all = move || {
+        while let Some(item) = produce()?
             && sender.send(item).is_ok()
         {}
         Ok(())
     };
-    let take_all = || items.into_iter().try_for_each(take);
-    let (made, taken) = side_by_side(make_all, take_all).map_err(of_thread)?;
-    made.and(taken)
+    let consume_all = || items.into_iter().try_for_each(consume);
+    let (produced, consumed) = side_by_side(produce_all, consume_all).map_err(spawn_error)?;
+    produced.and(consumed)
 }
 
 /// Runs `foreground` on the current thread and `background` on another, and waits for both.
@@ -96,11 +96,12 @@ mod tests {
     fn items_stay_ordered_until_either_side_fails() {
         let run = |producer_fails_at: u8, consumer_fails_at: u8| {
             let mut items = 0..4;
-            let mut taken = Vec::new();
-            let make =
+            let mut consumed = Vec::new();
+            let produce =
                 || Some(items.next()).filter(|item| *item != Some(producer_fails_at)).ok_or("made");
-            let take = |item| (item != consumer_fails_at).then(|| taken.push(item)).ok_or("taken");
-            (pipeline(make, take, |_| "thread"), taken)
+            let consume =
+                |item| (item != consumer_fails_at).then(|| consumed.push(item)).ok_or("taken");
+            (pipeline(produce, consume, |_| "thread"), consumed)
         };
         assert_eq!(run(9, 9), (Ok(()), vec![0, 1, 2, 3]));
         assert_eq!(run(2, 9), (Err("made"), vec![0, 1]));

@@ -66,8 +66,10 @@ impl Watch {
     fn next_wait(&self, timeout: Duration) -> Option<Duration> {
         // Work that has no transfer of its own may be queued behind another call's.
         let has_no_transfer = self.timer.lock().transfers == 0;
-        if has_no_transfer && let Some(at) = self.shared.as_ref().and_then(|all| *all.0.lock()) {
-            self.restart(at);
+        if has_no_transfer
+            && let Some(latest) = self.shared.as_ref().and_then(|shared| *shared.0.lock())
+        {
+            self.restart(latest);
         }
 
         let timer = self.timer.lock();
@@ -159,7 +161,9 @@ pub(crate) struct ReportingReader<R>(pub R);
 
 impl<R: Read> Read for ReportingReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
-        self.0.read(buffer).inspect(|_| report())
+        let len = self.0.read(buffer)?;
+        report();
+        Ok(len)
     }
 }
 
@@ -174,7 +178,9 @@ pub(crate) fn restart_deadline(start: Instant) {
 /// Stops the current timers until `wait` ends. The caller must bound it.
 pub(crate) async fn paused<T>(wait: impl Future<Output = T>) -> T {
     let pause = Pause(current());
-    chain(pause.0.as_deref()).for_each(|watch| watch.timer.lock().pauses += 1);
+    for watch in chain(pause.0.as_deref()) {
+        watch.timer.lock().pauses += 1;
+    }
     wait.await
 }
 
@@ -184,6 +190,7 @@ impl Drop for Pause {
     fn drop(&mut self) {
         for watch in chain(self.0.as_deref()) {
             let mut timer = watch.timer.lock();
+            debug_assert!(timer.pauses > 0, "a pause ended that had not begun");
             timer.pauses -= 1;
             timer.start = timer.start.max(Instant::now());
         }
@@ -217,7 +224,9 @@ impl Transfer {
 impl Drop for Transfer {
     fn drop(&mut self) {
         if let Some(watch) = &self.watch {
-            watch.timer.lock().transfers -= 1;
+            let mut timer = watch.timer.lock();
+            debug_assert!(timer.transfers > 0, "a transfer ended that had not begun");
+            timer.transfers -= 1;
         }
     }
 }

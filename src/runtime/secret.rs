@@ -160,9 +160,8 @@ fn read_from_command(text: &str) -> Result<String> {
     Worker::new("cairn-secret").run(run).map_err(fail)?;
 
     let read = receiver.recv_timeout(COMMAND_TIMEOUT);
-    if !matches!(&read, Ok(Ok(bytes)) if bytes.len() as u64 <= MAX_SECRET_BYTES)
-        && let Err(error) = kill_process_group(group, Signal::KILL)
-    {
+    let is_complete = matches!(&read, Ok(Ok(bytes)) if bytes.len() as u64 <= MAX_SECRET_BYTES);
+    if !is_complete && let Err(error) = kill_process_group(group, Signal::KILL) {
         tracing::debug!(%error, "cannot kill the secret command; it has already exited");
     }
 

@@ -8,31 +8,35 @@ use parking_lot::{Condvar, Mutex};
 /// Notifies all threads of a daemon that shutdown has started.
 #[derive(Debug, Clone, Default)]
 pub struct Shutdown {
-    state: Arc<(Mutex<bool>, Condvar)>,
+    state: Arc<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    is_triggered: Mutex<bool>,
+    wake: Condvar,
 }
 
 impl Shutdown {
     /// Starts shutdown and wakes all waiting threads.
     pub fn trigger(&self) {
-        let (flag, wake) = &*self.state;
-        *flag.lock() = true;
-        wake.notify_all();
+        *self.state.is_triggered.lock() = true;
+        self.state.wake.notify_all();
     }
 
     /// Returns whether shutdown has started.
     #[must_use]
     pub fn is_triggered(&self) -> bool {
-        *self.state.0.lock()
+        *self.state.is_triggered.lock()
     }
 
     /// Sleeps for `time` or until shutdown starts. Returns true on shutdown.
     #[must_use]
     pub fn wait(&self, time: Duration) -> bool {
-        let (flag, wake) = &*self.state;
-        let mut guard = flag.lock();
-        if !*guard {
-            wake.wait_for(&mut guard, time);
+        let mut is_triggered = self.state.is_triggered.lock();
+        if !*is_triggered {
+            self.state.wake.wait_for(&mut is_triggered, time);
         }
-        *guard
+        *is_triggered
     }
 }

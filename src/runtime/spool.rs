@@ -148,8 +148,12 @@ impl Drop for Held {
     fn drop(&mut self) {
         let mut state = self.spool.state.lock();
         match &self.storage {
-            Storage::Memory(bytes) => state.memory -= bytes.len(),
+            Storage::Memory(bytes) => {
+                debug_assert!(state.memory >= bytes.len(), "more memory is freed than was counted");
+                state.memory -= bytes.len();
+            }
             Storage::File { slot, .. } => {
+                debug_assert!(*slot < state.slots, "the slot outlived its spill file");
                 state.free.push(*slot);
                 if state.free.len() as u64 == state.slots {
                     // Close the empty spill file to free its disk space.

@@ -63,14 +63,14 @@ impl TransferWindow {
         let _first = self.queue.lock().await;
         loop {
             let freed = self.freed.notified();
-            if self.has_room(bytes) {
+            if self.fits(bytes) {
                 return self.admit_now(bytes);
             }
             freed.await;
         }
     }
 
-    fn has_room(&self, bytes: u64) -> bool {
+    fn fits(&self, bytes: u64) -> bool {
         let state = self.state.lock();
         state.in_flight_bytes < SMALL_BYTES || state.in_flight_bytes + bytes <= state.limit_bytes
     }
@@ -106,7 +106,11 @@ impl WindowSlot {
 
 impl Drop for WindowSlot {
     fn drop(&mut self) {
-        self.window.state.lock().in_flight_bytes -= self.bytes;
+        let mut state = self.window.state.lock();
+        debug_assert!(state.in_flight_bytes >= self.bytes, "more bytes ended than were in flight");
+        state.in_flight_bytes -= self.bytes;
+        drop(state);
+
         self.window.freed.notify_waiters();
     }
 }
@@ -192,10 +196,10 @@ mod tests {
         let window = TransferWindow::with_slow_start(Duration::from_secs(5));
         let first = window.admit(MIB).await;
         let _second = window.admit(MIB).await;
-        assert!(!window.has_room(MIB));
+        assert!(!window.fits(MIB));
         sleep(Duration::from_millis(50)).await;
         first.complete();
-        assert!(window.has_room(64 * MIB));
+        assert!(window.fits(64 * MIB));
     }
 
     #[tokio::test(start_paused = true)]

@@ -126,6 +126,7 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         if let Some(status) = STATUSES.lock().get_mut(self.0) {
+            debug_assert!(status.running > 0, "a thread ended that was not counted");
             status.running -= 1;
             status.panicked += u32::from(std::thread::panicking());
         }

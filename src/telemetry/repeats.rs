@@ -22,7 +22,7 @@ const TEXTS_SHOWN: usize = 3;
 const IDENTIFIER_LEN: usize = 32;
 
 /// Set once collapsing is enabled. Bounded by the number of log statements and backends.
-static SEEN: OnceLock<Mutex<Seen>> = OnceLock::new();
+static GROUPS: OnceLock<Mutex<Groups>> = OnceLock::new();
 
 /// The parts of an event that identify its repeats.
 #[derive(Default)]
@@ -54,9 +54,9 @@ struct Group {
 }
 
 #[derive(Default)]
-struct Seen(HashMap<(Identifier, String), Group>);
+struct Groups(HashMap<(Identifier, String), Group>);
 
-impl Seen {
+impl Groups {
     /// Returns whether the event should be shown, and counts it if not.
     fn admit(&mut self, event: &Event<'_>) -> bool {
         let mut fields = Fields::default();
@@ -78,12 +78,12 @@ impl Seen {
         let mut lines: Vec<String> = groups
             .map(|((_, backend), group)| {
                 let count = counted(std::mem::take(&mut group.hidden), "more time", "more times");
-                let about = if backend.is_empty() {
+                let subject = if backend.is_empty() {
                     String::new()
                 } else {
                     format!("backend \"{backend}\": ")
                 };
-                format!("{about}{} ({count}; --log-level warn shows each)", group.message)
+                format!("{subject}{} ({count}; --log-level warn shows each)", group.message)
             })
             .collect();
         lines.sort();
@@ -97,16 +97,16 @@ pub(super) struct RepeatFilter;
 impl<S: Subscriber> Layer<S> for RepeatFilter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let is_problem = *event.metadata().level() <= Level::WARN;
-        !is_problem || SEEN.get().is_none_or(|seen| seen.lock().admit(event))
+        !is_problem || GROUPS.get().is_none_or(|groups| groups.lock().admit(event))
     }
 }
 
 /// Starts to collapse repeats. The caller must print [`take_repeat_summaries`] before it exits.
 pub(crate) fn collapse_repeats() {
-    SEEN.get_or_init(Mutex::default);
+    GROUPS.get_or_init(Mutex::default);
 }
 
 /// Returns one line for each kind of event that was dropped since the last call.
 pub(crate) fn take_repeat_summaries() -> Vec<String> {
-    SEEN.get().map(|seen| seen.lock().take_summaries()).unwrap_or_default()
+    GROUPS.get().map(|groups| groups.lock().take_summaries()).unwrap_or_default()
 }

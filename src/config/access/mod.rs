@@ -5,12 +5,13 @@ mod owner_map;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::owner_map::{FileOwner, OwnerMap};
-use crate::types::error::{Result, usage};
+use super::error::InvalidSetting;
 use crate::types::printable;
 
 pub(super) const SECTION: &str = "access";
 pub(crate) const MOUNT_FLAGS_KEY: &str = "access.mount_flags";
 pub(crate) const FORMER_OWNER_KEY: &str = "access.former_owner";
+const HTTP_SOURCES_KEY: &str = "access.http_sources";
 /// The flags that `mount_flags` can have.
 pub(crate) const RESTRICTIONS: [&str; 3] = ["nosuid", "nodev", "noexec"];
 const NO_FLAGS: &str = "none";
@@ -54,32 +55,36 @@ impl AccessConfig {
         })
     }
 
-    pub(super) fn check(&self) -> Result<()> {
+    pub(super) fn check(&self) -> Result<(), InvalidSetting> {
         if !self.former_owner.is_empty() && FileOwner::parse(&self.former_owner).is_none() {
-            return Err(usage(format!(
+            let reason = format!(
                 "{FORMER_OWNER_KEY}: `{}` is not a user id and a group id, such as 1000:1000",
                 printable(&self.former_owner)
-            )));
+            );
+            return Err(InvalidSetting::new(FORMER_OWNER_KEY, reason));
         }
 
         let is_known = |word: &&str| {
             RESTRICTIONS.iter().chain(&[NO_FLAGS]).any(|flag| word.eq_ignore_ascii_case(flag))
         };
         if let Some(word) = self.flag_words().find(|word| !is_known(word)) {
-            return Err(usage(format!(
+            let reason = format!(
                 "{MOUNT_FLAGS_KEY}: `{}` is not one of nosuid, nodev, noexec and none",
                 printable(word)
-            )));
+            );
+            return Err(InvalidSetting::new(MOUNT_FLAGS_KEY, reason));
         }
 
-        match self.http_sources.iter().find(|pattern| *pattern != "*" && !pattern.contains('=')) {
-            Some(pattern) => Err(usage(format!(
-                "{SECTION}.http_sources: `{}` lacks the name of its setting; write it as in a URL, \
+        let lacks_name = |pattern: &&String| *pattern != "*" && !pattern.contains('=');
+        if let Some(pattern) = self.http_sources.iter().find(lacks_name) {
+            let reason = format!(
+                "{HTTP_SOURCES_KEY}: `{}` lacks the name of its setting; write it as in a URL, \
                  such as auth=file:/etc/cairn/s3.keys",
                 printable(pattern)
-            ))),
-            None => Ok(()),
+            );
+            return Err(InvalidSetting::new(HTTP_SOURCES_KEY, reason));
         }
+        Ok(())
     }
 }
 

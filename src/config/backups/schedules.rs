@@ -68,7 +68,9 @@ impl Config {
                 for table in tables.iter_mut().filter(|table| has_name(table)) {
                     // Keys are changed one by one, which keeps the comments above them.
                     table.retain(|key, _| new.contains_key(key));
-                    new.iter().for_each(|(key, value)| table[key] = value.clone());
+                    for (key, value) in new.as_table() {
+                        table[key] = value.clone();
+                    }
                 }
             } else {
                 tables.retain(|table| !has_name(table));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::types::error::{Result, usage};
+use crate::config::error::InvalidSetting;
 use crate::types::printable;
 
 pub(in crate::config) const RESTORE_POINTS: &str = "restore_points";
@@ -61,13 +61,13 @@ pub(crate) struct BackupConfig {
 }
 
 impl BackupConfig {
-    pub(in crate::config) fn check(&self) -> Result<()> {
-        match self.folders.iter().find(|folder| !Path::new(folder).is_absolute()) {
-            Some(folder) => Err(usage(format!(
-                "{BACKUP}.folders: `{}` is not an absolute path",
-                printable(folder)
-            ))),
-            None => Ok(()),
-        }
+    pub(in crate::config) fn check(&self) -> Result<(), InvalidSetting> {
+        let Some(folder) = self.folders.iter().find(|folder| !Path::new(folder).is_absolute())
+        else {
+            return Ok(());
+        };
+        let key = format!("{BACKUP}.folders");
+        let reason = format!("{key}: `{}` is not an absolute path", printable(folder));
+        Err(InvalidSetting::new(&key, reason))
     }
 }

@@ -89,7 +89,7 @@ async fn guard(
             HttpError::new(StatusCode::FORBIDDEN, ErrorKind::Denied, message).into_response()
         }
         Some(role) => {
-            if let Some(policy) = auth.policy.as_ref().filter(|_| !is_owner) {
+            if !is_owner && let Some(policy) = &auth.policy {
                 request.extensions_mut().insert(Arc::clone(policy));
             }
             request.extensions_mut().insert(role);

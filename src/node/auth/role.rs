@@ -4,12 +4,15 @@ use crate::backends::peer::wire::Role;
 use crate::backends::{BackendError, ErrorKind};
 use crate::node::error::HttpError;
 
-/// Returns `Denied` unless `role` is at least `wanted`.
-pub(crate) fn require_role(role: Role, wanted: Role) -> Result<(), HttpError> {
-    if role >= wanted {
+/// Returns `Denied` unless `role` is at least `required`.
+pub(crate) fn require_role(role: Role, required: Role) -> Result<(), HttpError> {
+    if role >= required {
         return Ok(());
     }
-    let message =
-        format!("the token has the {} role; this request needs {}", role.as_str(), wanted.as_str());
+    let message = format!(
+        "the token has the {} role; this request needs {}",
+        role.as_str(),
+        required.as_str()
+    );
     Err(BackendError::new(ErrorKind::Denied, message).into())
 }

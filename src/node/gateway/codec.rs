@@ -35,8 +35,9 @@ pub(super) fn respond(
         return Ok(response);
     }
 
-    let own = ENCODINGS.into_iter().find(|one| one.codecs.first() == Some(&id.codec()));
-    let Some(encoding) = requested.or(own).filter(|one| one.codecs.contains(&id.codec())) else {
+    let own = ENCODINGS.into_iter().find(|encoding| encoding.codecs.first() == Some(&id.codec()));
+    let Some(encoding) = requested.or(own).filter(|encoding| encoding.codecs.contains(&id.codec()))
+    else {
         let message =
             format!("block {id} is not in that encoding; request ?format=raw or ?format=car");
         return Err(HttpError::new(StatusCode::NOT_ACCEPTABLE, ErrorKind::Unsupported, message));

@@ -75,8 +75,10 @@ pub(super) async fn resolve(
                 return Err(BackendError::new(ErrorKind::Unsupported, message));
             }
         };
-        (path.cid, path.data, names) = (found, block(source, &found).await?, &names[used..]);
+        path.data = block(source, &found).await?;
+        path.cid = found;
         path.roots.push(found);
+        names = &names[used..];
     }
 
     Ok(path)
@@ -102,8 +104,8 @@ pub(super) async fn entry(
             Node::Shard { entries, shards, buckets, fanout, .. } => {
                 // The depth is bounded by the number of bits in the name's hash.
                 let bucket = bucket_of(name, fanout, level);
-                let at = buckets.iter().position(|one| Some(*one) == bucket);
-                (entries, at.and_then(|at| shards.get(at)).map(|shard| shard.cid))
+                let index = buckets.iter().position(|candidate| Some(*candidate) == bucket);
+                (entries, index.and_then(|index| shards.get(index)).map(|shard| shard.cid))
             }
             _ => (Vec::new(), None),
         };

@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, mpsc};
 use super::listing;
 use super::listing::{Line, Page};
 use super::range::is_not_modified;
-use super::request::{ResponseFormat, form, invalid, path_after, scope, wants_dups};
+use super::request::{ResponseFormat, invalid, path_after, response_format, scope, wants_dups};
 use super::response::{ranged_response, redirect, set_file_headers};
 use super::state::SharedGateway;
 use super::tree::{Found, Opened, Tree};
@@ -53,20 +53,24 @@ async fn find(
     path: &[u8],
     reads: bool,
 ) -> Result<(Found, Option<Bytes>), BackendError> {
-    let most = if reads { CHUNK_BYTES } else { 0 };
+    let max_bytes = if reads { CHUNK_BYTES } else { 0 };
     if let Ok(_permit) = INLINE_READ_PERMITS.try_acquire()
-        && let Some(found) = tree.quick(path, most)
+        && let Some(found) = tree.quick(path, max_bytes)
     {
         return Ok(found);
     }
 
-    let at = path.to_vec();
-    let all = Arc::clone(tree);
+    let path = path.to_vec();
+    let tree = Arc::clone(tree);
     run_blocking(move || {
-        let found = all.find(&at)?;
+        let found = tree.find(&path)?;
         let is_small = reads && !found.is_directory && found.size <= CHUNK_BYTES as u64;
-        let small = is_small.then(|| all.open(&found)?.read(0, found.size as usize)).transpose()?;
-        Ok((found, small))
+        if !is_small {
+            return Ok((found, None));
+        }
+
+        let data = tree.open(&found)?.read(0, found.size as usize)?;
+        Ok((found, Some(data)))
     })
     .await
 }
@@ -75,8 +79,8 @@ async fn find(
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BackendError> + Send + 'static,
 ) -> Result<T, BackendError> {
-    let ended = tokio::task::spawn_blocking(work).await;
-    ended.unwrap_or_else(|cut| Err(BackendError::new(ErrorKind::Other, cut.to_string())))
+    let joined = tokio::task::spawn_blocking(work).await;
+    joined.unwrap_or_else(|error| Err(BackendError::new(ErrorKind::Other, error.to_string())))
 }
 
 /// Serves `GET` and `HEAD /files/PATH`: a file, a directory listing, or with `?format=` its DAG.
@@ -92,15 +96,15 @@ pub(super) async fn get(
         return Err(invalid("this gateway does not serve a file tree"));
     };
     let path = path_after(&uri, "/files/");
-    let form = match query.get("format").map(String::as_str) {
+    let format = match query.get("format").map(String::as_str) {
         Some("json") => ResponseFormat::Plain,
-        _ => form(&query, &headers, true)?,
+        _ => response_format(&query, &headers, true)?,
     };
 
     let is_plain =
-        form == ResponseFormat::Plain && PARTIAL.iter().all(|name| !headers.contains_key(name));
+        format == ResponseFormat::Plain && PARTIAL.iter().all(|name| !headers.contains_key(name));
     let (found, small) = find(&tree, &path, is_plain).await?;
-    if form != ResponseFormat::Plain {
+    if format != ResponseFormat::Plain {
         let hold = gateway.source.hold();
         let scope = scope(&query)?;
         let root = run_blocking(move || tree.cid(&found)).await?;
@@ -108,7 +112,7 @@ pub(super) async fn get(
             &gateway.source,
             root.into(),
             &[],
-            form,
+            format,
             scope,
             wants_dups(&query, &headers),
             &headers,
@@ -125,7 +129,7 @@ pub(super) async fn get(
 
     if found.is_directory {
         let is_json =
-            wants_json(&headers) || query.get("format").is_some_and(|form| form == "json");
+            wants_json(&headers) || query.get("format").is_some_and(|format| format == "json");
         if !path.is_empty() && path.last() != Some(&b'/') && !is_json {
             // Relative links in the listing need the trailing slash.
             return Ok(redirect(&format!("/files/{}/", path_in_url(&path))));
@@ -167,16 +171,17 @@ pub(super) async fn get(
     Ok(response)
 }
 
-/// Reads up to `many` chunks of `range`. Returns them with the error that stopped the read, if any.
-fn read_some(
+/// Reads up to `max_chunks` chunks of `range`. Returns them with the error that stopped the read,
+/// if any.
+fn read_chunks(
     file: &dyn Opened,
     range: Range<u64>,
-    many: usize,
+    max_chunks: usize,
 ) -> (Vec<Bytes>, Option<BackendError>) {
-    let mut at = range.start;
-    let mut pieces = Vec::with_capacity(many);
-    while at < range.end && pieces.len() < many {
-        match file.read(at, CHUNK_BYTES.min((range.end - at) as usize)) {
+    let mut offset = range.start;
+    let mut pieces = Vec::with_capacity(max_chunks);
+    while offset < range.end && pieces.len() < max_chunks {
+        match file.read(offset, CHUNK_BYTES.min((range.end - offset) as usize)) {
             // The file was truncated concurrently, so abort the response.
             Ok(piece) if piece.is_empty() => {
                 let error =
@@ -184,7 +189,7 @@ fn read_some(
                 return (pieces, Some(error));
             }
             Ok(piece) => {
-                at += piece.len() as u64;
+                offset += piece.len() as u64;
                 pieces.push(piece);
             }
             Err(error) => return (pieces, Some(error)),
@@ -198,39 +203,43 @@ fn read_some(
 fn pieces(file: Arc<dyn Opened>, range: Range<u64>) -> mpsc::Receiver<Result<Bytes, BackendError>> {
     let (send, receive) = mpsc::channel(BUFFERED_CHUNKS);
     tokio::spawn(async move {
-        let mut at = range.start;
-        let mut many = 1;
-        while at < range.end {
+        let mut offset = range.start;
+        let mut max_chunks = 1;
+        while offset < range.end {
             // A thread handoff costs as much as reading a chunk, so reads are batched. The first
             // batch is one chunk to keep latency low.
-            let Ok(permits) = send.reserve_many(many).await else { break };
+            let Ok(permits) = send.reserve_many(max_chunks).await else { break };
             let file = Arc::clone(&file);
             let end = range.end;
-            let read = run_blocking(move || Ok(read_some(&*file, at..end, many))).await;
+            let read = run_blocking(move || Ok(read_chunks(&*file, offset..end, max_chunks))).await;
             let (read, failed) = read.unwrap_or_else(|error| (Vec::new(), Some(error)));
-            at += read.iter().map(|piece| piece.len() as u64).sum::<u64>();
+            offset += read.iter().map(|piece| piece.len() as u64).sum::<u64>();
 
             let is_last = failed.is_some();
             let results = read.into_iter().map(Ok).chain(failed.map(Err));
-            permits.zip(results).for_each(|(permits, piece)| permits.send(piece));
+            for (permit, piece) in permits.zip(results) {
+                permit.send(piece);
+            }
             if is_last {
                 break;
             }
-            many = (many * 2).min(BUFFERED_CHUNKS / 2);
+            max_chunks = (max_chunks * 2).min(BUFFERED_CHUNKS / 2);
         }
     });
     receive
 }
 
 async fn directory(tree: Arc<dyn Tree>, path: Vec<u8>, after: u64, is_json: bool) -> HttpResult {
-    let at = path.clone();
-    let listed = run_blocking(move || tree.list(&at, after, PAGE_SIZE)).await?;
-    let next = (listed.len() >= PAGE_SIZE).then(|| listed.last().map(|last| last.cookie)).flatten();
-    let lines = listed.into_iter().filter_map(|one| {
-        let found = one.found?;
+    let directory = path.clone();
+    let listed = run_blocking(move || tree.list(&directory, after, PAGE_SIZE)).await?;
+    let is_full = listed.len() >= PAGE_SIZE;
+    let next = if is_full { listed.last().map(|last| last.cookie) } else { None };
+
+    let lines = listed.into_iter().filter_map(|entry| {
+        let found = entry.found?;
         let modified = humantime::format_rfc3339_seconds(found.modified).to_string();
         Some(Line {
-            name: one.name,
+            name: entry.name,
             is_directory: found.is_directory,
             size: (!found.is_directory).then_some(found.size),
             modified: Some(modified),

@@ -54,7 +54,9 @@ fn escaped(text: &str) -> String {
 }
 
 fn href(line: &Line) -> String {
-    if let Some(cid) = line.cid.as_ref().filter(|_| line.name.is_empty()) {
+    if line.name.is_empty()
+        && let Some(cid) = &line.cid
+    {
         return format!("/ipfs/{cid}");
     }
     // The `./` prefix keeps a name with a colon from being parsed as a URL scheme.
@@ -94,9 +96,9 @@ pub(super) fn html(page: &Page<'_>) -> Response {
     }
 
     out.push_str("<table><thead><tr><th scope=\"col\">Name<th scope=\"col\">Size<th scope=\"col\">Modified (UTC)<tbody>");
-    if page.path.trim_matches('/').contains('/')
-        || page.path.starts_with("/files/") && page.path != "/files/"
-    {
+    let is_below_files = page.path.starts_with("/files/") && page.path != "/files/";
+    let has_parent = page.path.trim_matches('/').contains('/') || is_below_files;
+    if has_parent {
         out.push_str("<tr><td><a href=\"../\">../</a><td><td>");
     }
 

@@ -55,7 +55,8 @@ pub(super) fn is_not_modified(
 ) -> bool {
     let plain = |tag: &str| tag.trim().trim_start_matches("W/").to_owned();
     if let Some(known) = text(headers, IF_NONE_MATCH) {
-        return known.trim() == "*" || known.split(',').any(|one| plain(one) == plain(tag));
+        return known.trim() == "*"
+            || known.split(',').any(|candidate| plain(candidate) == plain(tag));
     }
 
     let since =

@@ -24,6 +24,13 @@ pub(super) enum Scope {
     All,
 }
 
+/// The `dag-scope` and `entity-bytes` of a request.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct DagScope {
+    pub scope: Scope,
+    pub part: Option<EntityBytes>,
+}
+
 /// The `entity-bytes` parameter: the byte range of a file whose blocks are requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct EntityBytes {
@@ -44,9 +51,9 @@ impl EntityBytes {
     /// and `None` if the range is entirely outside the file.
     pub(super) fn of(self, len: u64) -> Option<Range<u64>> {
         let end = i128::from(len);
-        let at = |n: i64| if n < 0 { end + i128::from(n) } else { i128::from(n) };
-        let from = at(self.from);
-        let last = self.to.map_or(end - 1, at);
+        let position = |n: i64| if n < 0 { end + i128::from(n) } else { i128::from(n) };
+        let from = position(self.from);
+        let last = self.to.map_or(end - 1, position);
         if from >= end.max(1) || (last < 0 && len > 0) {
             return None;
         }
@@ -100,23 +107,23 @@ impl ResponseFormat {
     }
 }
 
-/// Like [`form`], with the formats that only `/ipfs` has.
-pub(super) fn form_by_cid(
+/// Like [`response_format`], with the formats that only `/ipfs` has.
+pub(super) fn response_format_by_cid(
     query: &HashMap<String, String>,
     headers: &HeaderMap,
-    is_plain_too: bool,
+    allows_plain: bool,
 ) -> Result<ResponseFormat, HttpError> {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let is_trustless = accept.contains(RAW) || accept.contains(CAR);
-    let codecs = ENCODINGS.map(|one| (ResponseFormat::Codec(one), one.media_type));
+    let codecs = ENCODINGS.map(|encoding| (ResponseFormat::Codec(encoding), encoding.media_type));
     let mut formats = codecs.into_iter().chain([(ResponseFormat::Tar, TAR)]);
     let found = formats.find(|(format, media_type)| match query.get("format") {
         Some(name) => format.name() == Some(name),
         None => !is_trustless && accept.contains(media_type),
     });
     match found {
-        Some((format, _)) if is_plain_too => Ok(format),
-        _ => form(query, headers, is_plain_too),
+        Some((format, _)) if allows_plain => Ok(format),
+        _ => response_format(query, headers, allows_plain),
     }
 }
 
@@ -125,10 +132,10 @@ pub(super) fn invalid(message: impl Into<String>) -> HttpError {
 }
 
 /// Selects the response format from `?format=`, or otherwise from `Accept`.
-pub(super) fn form(
+pub(super) fn response_format(
     query: &HashMap<String, String>,
     headers: &HeaderMap,
-    is_plain_too: bool,
+    allows_plain: bool,
 ) -> Result<ResponseFormat, HttpError> {
     let accept = headers.get(ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     match query.get("format").map(String::as_str) {
@@ -136,7 +143,7 @@ pub(super) fn form(
         Some("car") => return Ok(ResponseFormat::Car),
         None if accept.contains(RAW) => return Ok(ResponseFormat::Raw),
         None if accept.contains(CAR) => return Ok(ResponseFormat::Car),
-        None if is_plain_too => return Ok(ResponseFormat::Plain),
+        None if allows_plain => return Ok(ResponseFormat::Plain),
         Some(_) | None => {}
     }
 
@@ -146,14 +153,12 @@ pub(super) fn form(
 }
 
 /// Parses the DAG scope. `entity-bytes=` implies `dag-scope=entity`.
-pub(super) fn scope(
-    query: &HashMap<String, String>,
-) -> Result<(Scope, Option<EntityBytes>), HttpError> {
+pub(super) fn scope(query: &HashMap<String, String>) -> Result<DagScope, HttpError> {
     if let Some(text) = query.get("entity-bytes") {
         let part = EntityBytes::parse(text).ok_or_else(|| {
             invalid("entity-bytes must be FROM:TO, where both are numbers or TO is *")
         })?;
-        return Ok((Scope::Entity, Some(part)));
+        return Ok(DagScope { scope: Scope::Entity, part: Some(part) });
     }
 
     let scope = match query.get("dag-scope").map(String::as_str) {
@@ -162,7 +167,7 @@ pub(super) fn scope(
         Some("block") => Scope::Block,
         Some(_) => return Err(invalid("dag-scope must be block, entity or all")),
     };
-    Ok((scope, None))
+    Ok(DagScope { scope, part: None })
 }
 
 /// Returns whether duplicate blocks are requested (`dups=y`). The order is always depth-first.

@@ -106,17 +106,18 @@ pub(super) fn ranged_response(
         Ok(Some(range)) => (range, StatusCode::PARTIAL_CONTENT),
         Err(refused) => return refused,
     };
-    let of = format!("bytes {}-{}/{len}", range.start, range.end.saturating_sub(1));
-    let many = range.end - range.start;
+    debug_assert!(range.start <= range.end && range.end <= len, "the range is outside the content");
+    let content_range = format!("bytes {}-{}/{len}", range.start, range.end.saturating_sub(1));
+    let content_length = range.end - range.start;
 
     let mut response = (status, body(range)).into_response();
     let response_headers = response.headers_mut();
     response_headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    response_headers.insert(CONTENT_LENGTH, HeaderValue::from(many));
+    response_headers.insert(CONTENT_LENGTH, HeaderValue::from(content_length));
     if status == StatusCode::PARTIAL_CONTENT
-        && let Ok(of) = HeaderValue::from_str(&of)
+        && let Ok(content_range) = HeaderValue::from_str(&content_range)
     {
-        response_headers.insert(CONTENT_RANGE, of);
+        response_headers.insert(CONTENT_RANGE, content_range);
     }
     response
 }

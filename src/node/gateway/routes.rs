@@ -10,7 +10,9 @@ use axum::routing::get;
 use axum::{Extension, Router};
 
 use super::dag::resolve;
-use super::request::{ResponseFormat, form_by_cid, invalid, path_after, scope, wants_dups};
+use super::request::{
+    ResponseFormat, invalid, path_after, response_format_by_cid, scope, wants_dups,
+};
 use super::response::{disposition, header_value, redirect};
 use super::state::{Gateway, SharedGateway};
 use super::trustless::dag;
@@ -55,22 +57,22 @@ async fn by_cid(
         .ok_or_else(|| invalid(format!("`{}` is not a valid CID", text.escape_debug())))?;
 
     let names: Vec<&str> = names.collect();
-    let form = form_by_cid(&query, &headers, gateway.tree.is_some())?;
+    let format = response_format_by_cid(&query, &headers, gateway.tree.is_some())?;
     let filename = query.get("filename").map(String::as_str).filter(|name| !name.is_empty());
     let respond = async {
         let source = match policy {
             Some(Extension(policy)) => policy.admit(root.narrow()).await?,
             None => Arc::clone(&gateway.source),
         };
-        if matches!(form, ResponseFormat::Raw | ResponseFormat::Car) {
+        if matches!(format, ResponseFormat::Raw | ResponseFormat::Car) {
             let dups = wants_dups(&query, &headers);
-            return dag(&source, root, &names, form, scope(&query)?, dups, &headers).await;
+            return dag(&source, root, &names, format, scope(&query)?, dups, &headers).await;
         }
 
         let resolved = resolve(&*source, root, &names).await?;
         let roots = resolved.roots.clone();
         let is_unixfs = ipld::is_unixfs(&resolved.cid, &resolved.data);
-        let response = match form {
+        let response = match format {
             ResponseFormat::Tar => tar::respond(&source, &resolved, &headers),
             // A file may contain plain JSON or CBOR, but is never an IPLD block of that codec.
             ResponseFormat::Codec(encoding) if !is_unixfs || encoding.name.starts_with("dag-") => {
@@ -84,27 +86,33 @@ async fn by_cid(
 
     let (mut response, roots) = respond.await.map_err(|error| unless_cached(error, &headers))?;
     let is_success = response.status().is_success();
-    let sent = response.headers_mut();
+    let response_headers = response.headers_mut();
     let is_download = query.get("download").is_some_and(|value| value == "true");
-    let is_attachment = sent
+    let is_attachment = response_headers
         .get(CONTENT_DISPOSITION)
         .is_some_and(|value| value.as_bytes().starts_with(b"attachment"));
     if is_success && (filename.is_some() || is_download && !is_attachment) {
         let name = filename.or(names.last().copied()).unwrap_or(text);
-        sent.insert(CONTENT_DISPOSITION, disposition(is_download || is_attachment, name)?);
+        response_headers
+            .insert(CONTENT_DISPOSITION, disposition(is_download || is_attachment, name)?);
     }
 
     let path = format!("/ipfs/{}", path_in_url(path.as_bytes()));
     // Tells caches that ignore `Vary` the URL of the format that `Accept` selected.
-    if let Some(format) = form.name().filter(|_| is_success && !query.contains_key("format")) {
+    if is_success
+        && !query.contains_key("format")
+        && let Some(name) = format.name()
+    {
         let rest = uri.query().map(|query| format!("{query}&")).unwrap_or_default();
-        sent.insert(CONTENT_LOCATION, header_value(&format!("{path}?{rest}format={format}"))?);
+        response_headers
+            .insert(CONTENT_LOCATION, header_value(&format!("{path}?{rest}format={name}"))?);
     }
 
     let roots: Vec<String> = roots.iter().map(ToString::to_string).collect();
-    sent.insert(HeaderName::from_static("x-ipfs-roots"), header_value(&roots.join(","))?);
-    sent.insert(HeaderName::from_static("x-ipfs-path"), header_value(&path)?);
-    sent.insert(VARY, HeaderValue::from_static("Accept"));
+    response_headers
+        .insert(HeaderName::from_static("x-ipfs-roots"), header_value(&roots.join(","))?);
+    response_headers.insert(HeaderName::from_static("x-ipfs-path"), header_value(&path)?);
+    response_headers.insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)
 }
 

@@ -95,33 +95,33 @@ fn header_of(node: &Node, path: &Path) -> std::io::Result<(Bytes, u64)> {
 
 async fn write(
     source: &dyn Source,
-    top: Cid,
+    root: Cid,
     send: &mpsc::Sender<Result<Bytes, BackendError>>,
 ) -> Result<(), BackendError> {
-    let gone = |_| BackendError::new(ErrorKind::Unavailable, "the client disconnected");
+    let disconnected = |_| BackendError::new(ErrorKind::Unavailable, "the client disconnected");
     let zeros = |len: u64| Ok(Bytes::from(vec![0; len as usize]));
-    let mut stack = vec![Pending { cid: top, path: top.to_string().into(), is_shard: false }];
+    let mut stack = vec![Pending { cid: root, path: root.to_string().into(), is_shard: false }];
     let mut path_bytes = 0;
     while let Some(Pending { cid, path, is_shard }) = stack.pop() {
         let found = node(&cid, &block(source, &cid).await?)?;
         let below = children(&found, &path)?;
-        path_bytes += below.iter().map(|one| one.path.as_os_str().len()).sum::<usize>();
+        path_bytes += below.iter().map(|child| child.path.as_os_str().len()).sum::<usize>();
         path_bytes = path_bytes.saturating_sub(path.as_os_str().len());
         stack.extend(below.into_iter().rev());
         check_pending(stack.len() + path_bytes / PENDING_UNIT)?;
         if is_shard {
             // An empty chunk notices a client that has left.
-            send.send(zeros(0)).await.map_err(gone)?;
+            send.send(zeros(0)).await.map_err(disconnected)?;
             continue;
         }
 
         let (header, len) = header_of(&found, &path).map_err(unsupported)?;
-        send.send(Ok(header)).await.map_err(gone)?;
+        send.send(Ok(header)).await.map_err(disconnected)?;
         read(source, found, 0..len, send).await?;
-        send.send(zeros(len.wrapping_neg() % RECORD_BYTES)).await.map_err(gone)?;
+        send.send(zeros(len.wrapping_neg() % RECORD_BYTES)).await.map_err(disconnected)?;
     }
 
-    send.send(zeros(2 * RECORD_BYTES)).await.map_err(gone)
+    send.send(zeros(2 * RECORD_BYTES)).await.map_err(disconnected)
 }
 
 pub(super) fn respond(
@@ -140,7 +140,7 @@ pub(super) fn respond(
     children(&node(&id, &path.data)?, "".as_ref())?;
     let (send, receive) = mpsc::channel(BUFFERED_CHUNKS);
     tokio::spawn(async move {
-        let _all = source.hold();
+        let _hold = source.hold();
         if let Err(error) = write(&*source, id, &send).await {
             tracing::debug!(%error, %id, "cannot stream the tar archive; aborting the response");
             // The client may have disconnected.

@@ -68,19 +68,19 @@ pub trait Tree: Send + Sync + 'static {
     /// Fails like [`Tree::find`].
     fn cid(&self, found: &Found) -> Result<Cid, BackendError>;
 
-    /// Fast path that resolves `path` and reads a file of at most `most` bytes, using nothing
+    /// Fast path that resolves `path` and reads a file of at most `max_bytes` bytes, using nothing
     /// slower than the local disk.
     ///
     /// Returns `None` if that is not possible or the request fails. The other methods then report
     /// the error.
-    fn quick(&self, path: &[u8], most: usize) -> Option<(Found, Option<Bytes>)>;
+    fn quick(&self, path: &[u8], max_bytes: usize) -> Option<(Found, Option<Bytes>)>;
 }
 
 /// An open file, which is closed on drop.
 pub trait Opened: Send + Sync + 'static {
-    /// Reads up to `most` bytes at `offset`. Returns fewer at the end of the file.
+    /// Reads up to `max_bytes` bytes at `offset`. Returns fewer at the end of the file.
     ///
     /// # Errors
     /// Fails if the file's content cannot be read.
-    fn read(&self, offset: u64, most: usize) -> Result<Bytes, BackendError>;
+    fn read(&self, offset: u64, max_bytes: usize) -> Result<Bytes, BackendError>;
 }

@@ -9,9 +9,10 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::car::{Selection, car};
 use super::dag::{block, resolve};
 use super::range::{if_range_matches, is_not_modified};
-use super::request::{EntityBytes, ResponseFormat, Scope, invalid};
+use super::request::{DagScope, EntityBytes, ResponseFormat, Scope, invalid};
 use super::response::{ranged_response, requested_range, set_block_headers};
 use crate::backends::peer::wire::RAW;
 use crate::content::{Node, inline_block, parse_node};
@@ -25,13 +26,13 @@ pub(super) async fn dag(
     source: &Arc<dyn Source>,
     root: WideCid,
     names: &[&str],
-    form: ResponseFormat,
-    (mut scope, part): (Scope, Option<EntityBytes>),
+    format: ResponseFormat,
+    DagScope { mut scope, part }: DagScope,
     dups: bool,
     headers: &HeaderMap,
 ) -> Result<(Response, Vec<Cid>), HttpError> {
     let not_modified = |tag: &str| (StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response();
-    if form == ResponseFormat::Raw {
+    if format == ResponseFormat::Raw {
         // A range of a single block needs no more than that range.
         let roots = match names {
             [] => vec![root.narrow()],
@@ -49,12 +50,12 @@ pub(super) async fn dag(
     }
 
     // The entity tag is weak because different CARs can encode the same DAG.
-    let of_part = part.map_or_else(String::new, |part| {
+    let part_tag = part.map_or_else(String::new, |part| {
         format!(".{}:{}", part.from, part.to.map_or("*".to_owned(), |to| to.to_string()))
     });
-    let of_path = xxh3_64(names.join("/").as_bytes());
+    let path_hash = xxh3_64(names.join("/").as_bytes());
     let tag = format!(
-        "W/\"{root}.{of_path:x}.car.{scope:?}{of_part}{}\"",
+        "W/\"{root}.{path_hash:x}.car.{scope:?}{part_tag}{}\"",
         if dups { ".dups" } else { "" }
     );
     if is_not_modified(headers, &tag, None) {
@@ -64,17 +65,16 @@ pub(super) async fn dag(
     let path = resolve(&**source, root, names).await?;
     let id = path.cid;
     let roots = path.roots.clone();
-    let bytes = part.map(|part| bytes_of(part, &id, &path.data)).transpose()?.flatten();
+    let bytes = match part {
+        Some(part) => bytes_of(part, &id, &path.data)?,
+        None => None,
+    };
     if bytes.as_ref().is_some_and(Range::is_empty) {
         scope = Scope::Block;
     }
 
-    let mut response = super::car::car(
-        source,
-        if names.is_empty() { root } else { id.into() },
-        path,
-        (scope, bytes, dups),
-    );
+    let car_root = if names.is_empty() { root } else { id.into() };
+    let mut response = car(source, car_root, path, Selection { scope, bytes, dups });
 
     let kind = if dups {
         "application/vnd.ipld.car; version=1; order=dfs; dups=y"
@@ -93,8 +93,9 @@ fn bytes_of(part: EntityBytes, id: &Cid, data: &Bytes) -> Result<Option<Range<u6
         Ok(Node::File { size, .. }) => size,
         _ => return Ok(None),
     };
-    let beyond = || invalid(format!("entity-bytes is out of range: the file has {len} bytes"));
-    part.of(len).map(Some).ok_or_else(beyond)
+    let out_of_range =
+        || invalid(format!("entity-bytes is out of range: the file has {len} bytes"));
+    part.of(len).map(Some).ok_or_else(out_of_range)
 }
 
 /// Responds with a block, or with the requested range of it.

@@ -47,15 +47,18 @@ pub(super) async fn respond(
         }
 
         let Some(index) = entry(&**source, id, data, INDEX, &mut Vec::new()).await? else {
-            let form = if wants_json(headers) { "json" } else { "html" };
-            let tag = format!("\"DirIndex-{form}1_CID-{id}\"");
+            let format = if wants_json(headers) { "json" } else { "html" };
+            let tag = format!("\"DirIndex-{format}1_CID-{id}\"");
             if is_not_modified(headers, &tag, None) {
                 return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
             }
-            let (entries, more) = entries_of(&**source, top).await?;
-            return Ok(([(ETAG, tag)], listing(path, &id, entries, more, headers)).into_response());
+            let (entries, is_truncated) = entries_of(&**source, top).await?;
+            return Ok(
+                ([(ETAG, tag)], listing(path, &id, entries, is_truncated, headers)).into_response()
+            );
         };
-        (name, top) = (INDEX, node(&index, &block(&**source, &index).await?)?);
+        top = node(&index, &block(&**source, &index).await?)?;
+        name = INDEX;
     }
 
     if !name.contains('.') && is_json(&top) {
@@ -71,14 +74,16 @@ pub(super) async fn respond(
         Node::Raw(data) => data.len() as u64,
         Node::File { size, .. } => *size,
         Node::Symlink { target, .. } => target.len() as u64,
-        Node::Directory { .. } | Node::Shard { .. } => return Err(HttpError::from(nothing())),
+        Node::Directory { .. } | Node::Shard { .. } => {
+            return Err(HttpError::from(unsupported_entry()));
+        }
     };
 
     let source = Arc::clone(source);
     let mut response = ranged_response(headers, len, &tag, |range| {
         let (send, receive) = mpsc::channel(BUFFERED_CHUNKS);
         tokio::spawn(async move {
-            let _all = source.hold();
+            let _hold = source.hold();
             if let Err(error) = read(&*source, top, range, &send).await {
                 tracing::debug!(%error, %id, "cannot stream the file; aborting the response");
                 // The client may have disconnected.
@@ -102,7 +107,7 @@ fn is_json(file: &Node) -> bool {
         && serde_json::from_slice::<serde::de::IgnoredAny>(data).is_ok()
 }
 
-fn nothing() -> BackendError {
+fn unsupported_entry() -> BackendError {
     BackendError::new(ErrorKind::Unsupported, "the entry is neither a file nor a directory")
 }
 
@@ -121,22 +126,22 @@ pub(super) async fn read(
     range: Range<u64>,
     send: &mpsc::Sender<Result<Bytes, BackendError>>,
 ) -> Result<(), BackendError> {
-    let gone = || BackendError::new(ErrorKind::Unavailable, "the client disconnected");
-    let mut left = range.end - range.start;
+    let disconnected = || BackendError::new(ErrorKind::Unavailable, "the client disconnected");
+    let mut remaining = range.end - range.start;
 
-    // `at` is the file offset of the next node, which is on top of the `next` stack.
-    let mut at = 0;
+    // `offset` is the file offset of the next node, which is on top of the `next` stack.
+    let mut offset = 0;
     let mut next = Vec::new();
     let mut first = Some(top);
-    while left > 0 {
-        let here = if let Some(top) = first.take() {
+    while remaining > 0 {
+        let current = if let Some(top) = first.take() {
             top
         } else {
             let Some((id, size)) = next.pop() else { break };
             // Never descend into empty parts: a few blocks can expand to an unbounded number of
             // them.
-            if size == 0 || at + size <= range.start {
-                at += size;
+            if size == 0 || offset + size <= range.start {
+                offset += size;
                 continue;
             }
 
@@ -153,32 +158,33 @@ pub(super) async fn read(
             }
         };
 
-        let data = match here {
+        let data = match current {
             Node::Raw(data) | Node::Symlink { target: data, .. } => data,
             Node::File { data, links, .. } => {
                 next.extend(links.into_iter().rev().map(|link| (link.cid, link.size)));
                 check_pending(next.len())?;
                 data
             }
-            Node::Directory { .. } | Node::Shard { .. } => return Err(nothing()),
+            Node::Directory { .. } | Node::Shard { .. } => return Err(unsupported_entry()),
         };
 
-        let end = at + data.len() as u64;
-        let from = range.start.clamp(at, end);
+        let end = offset + data.len() as u64;
+        let from = range.start.clamp(offset, end);
         let to = range.end.clamp(from, end);
         if from < to {
-            left -= to - from;
-            let piece = data.slice((from - at) as usize..(to - at) as usize);
-            send.send(Ok(piece)).await.map_err(|_| gone())?;
+            debug_assert!(to - from <= remaining, "more bytes are sent than the range has");
+            remaining -= to - from;
+            let piece = data.slice((from - offset) as usize..(to - offset) as usize);
+            send.send(Ok(piece)).await.map_err(|_| disconnected())?;
         }
-        at = end;
+        offset = end;
     }
 
-    if left == 0 {
+    if remaining == 0 {
         return Ok(());
     }
 
-    let message = format!("the file is {left} bytes shorter than its node declares");
+    let message = format!("the file is {remaining} bytes shorter than its node declares");
     Err(BackendError::new(ErrorKind::Corrupt, message))
 }
 
@@ -187,44 +193,44 @@ async fn entries_of(
     source: &dyn Source,
     top: Node,
 ) -> Result<(Vec<DirectoryEntry>, bool), BackendError> {
-    let mut all = Vec::new();
+    let mut collected = Vec::new();
     let mut next = Vec::new();
     let mut shards_read = 0;
     let mut first = Some(top);
     loop {
-        let here = if let Some(top) = first.take() {
+        let current = if let Some(top) = first.take() {
             top
         } else {
             let Some(id): Option<Cid> = next.pop() else { break };
             shards_read += 1;
-            if shards_read > SHARDS_MAX || all.len() >= MAX_LISTED_ENTRIES {
-                return Ok((all, true));
+            if shards_read > SHARDS_MAX || collected.len() >= MAX_LISTED_ENTRIES {
+                return Ok((collected, true));
             }
             node(&id, &block(source, &id).await?)?
         };
 
-        match here {
-            Node::Directory { entries, .. } => all.extend(entries),
+        match current {
+            Node::Directory { entries, .. } => collected.extend(entries),
             Node::Shard { entries, shards, .. } => {
-                all.extend(entries);
+                collected.extend(entries);
                 next.extend(shards.into_iter().map(|shard| shard.cid));
                 check_pending(next.len())?;
             }
-            _ => return Err(nothing()),
+            _ => return Err(unsupported_entry()),
         }
     }
 
-    let more = all.len() > MAX_LISTED_ENTRIES;
-    all.sort_by(|a, b| a.name.cmp(&b.name));
-    all.truncate(MAX_LISTED_ENTRIES);
-    Ok((all, more))
+    let is_truncated = collected.len() > MAX_LISTED_ENTRIES;
+    collected.sort_by(|a, b| a.name.cmp(&b.name));
+    collected.truncate(MAX_LISTED_ENTRIES);
+    Ok((collected, is_truncated))
 }
 
 fn listing(
     path: &str,
     id: &Cid,
     entries: Vec<DirectoryEntry>,
-    more: bool,
+    is_truncated: bool,
     headers: &HeaderMap,
 ) -> Response {
     let lines = entries.into_iter().map(|entry| Line {
@@ -237,7 +243,7 @@ fn listing(
     });
 
     let mut lines: Vec<Line> = lines.collect();
-    if more {
+    if is_truncated {
         let name = b"(listing truncated; request a CAR for all entries)".to_vec();
         lines.push(Line { name, is_directory: false, size: None, modified: None, cid: None });
     }

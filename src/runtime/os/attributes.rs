@@ -83,15 +83,19 @@ impl SavedAttributes {
     /// Takes from an existing file or directory the permissions that it is not going to have.
     pub fn restrict(&self, file: impl AsFd) -> io::Result<()> {
         let path = &descriptor_path(&file);
-        let found = fs::metadata(path)?;
-        if found.is_symlink() || found.mode() & GROUP_AND_OTHERS == 0 {
+        let metadata = fs::metadata(path)?;
+        if metadata.is_symlink() || metadata.mode() & GROUP_AND_OTHERS == 0 {
             return Ok(());
         }
 
-        let has_same_users = (found.uid(), found.gid()) == (self.uid, self.gid)
+        let has_same_users = (metadata.uid(), metadata.gid()) == (self.uid, self.gid)
             && read_acl(path, acl::ACCESS)?.as_deref() == self.access_acl();
         let removed = GROUP_AND_OTHERS & if has_same_users { !self.mode } else { u32::MAX };
-        if found.mode() & removed == 0 { Ok(()) } else { set_mode(path, found.mode() & !removed) }
+        if metadata.mode() & removed == 0 {
+            Ok(())
+        } else {
+            set_mode(path, metadata.mode() & !removed)
+        }
     }
 
     /// Sets everything, and removes the ACLs that were not saved. Where the group or the ACL cannot
@@ -100,10 +104,9 @@ impl SavedAttributes {
         let path = &descriptor_path(&file);
         let mut refusals = Vec::new();
         let mut check = |attribute: &str, result: io::Result<()>| {
-            let is_set = result.is_ok();
-            refusals
-                .extend(result.err().map(|error| Refusal { attribute: attribute.into(), error }));
-            is_set
+            let Err(error) = result else { return true };
+            refusals.push(Refusal { attribute: attribute.into(), error });
+            false
         };
 
         // A filesystem that refuses this also refuses the mode below, which reports it.
@@ -111,17 +114,17 @@ impl SavedAttributes {
         // Changing the owner clears the setuid bit and capabilities, so it precedes them.
         let has_owner = check(Refusal::OWNER, chown(path, Some(self.uid), Some(self.gid)));
         let has_group = has_owner || chown(path, None, Some(self.gid)).is_ok();
-        let found = match fs::metadata(path) {
-            Ok(found) => found,
+        let metadata = match fs::metadata(path) {
+            Ok(metadata) => metadata,
             Err(error) => return vec![Refusal { attribute: "any attribute".into(), error }],
         };
 
         let mut mode = self.mode;
-        if !has_owner && !found.is_dir() {
+        if !has_owner && !metadata.is_dir() {
             // The program would run as whoever restored it.
             mode &= !acl::SETUID_AND_SETGID;
         }
-        if !has_group && found.gid() != self.gid {
+        if !has_group && metadata.gid() != self.gid {
             mode = acl::common_mode(mode, self.access_acl());
         }
 
@@ -131,11 +134,11 @@ impl SavedAttributes {
             check(&printable_path(name), set.map_err(Into::into));
         }
 
-        if found.is_dir() && self.xattrs.iter().all(|(name, _)| name != acl::DEFAULT) {
+        if metadata.is_dir() && self.xattrs.iter().all(|(name, _)| name != acl::DEFAULT) {
             check("the default ACL", remove_acl(path, acl::DEFAULT));
         }
 
-        if !found.is_symlink() {
+        if !metadata.is_symlink() {
             let acl = if is_restricted { self.replace_acl(path, mode) } else { Ok(()) };
             if !check("the ACL", acl) || !is_restricted {
                 mode = acl::common_mode(mode, self.access_acl());

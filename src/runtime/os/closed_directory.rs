@@ -31,14 +31,17 @@ impl Reopened {
     pub fn new(directory: &Directory) -> io::Result<Self> {
         let path = descriptor_path(directory);
         let user = rustix::process::geteuid();
-        let found = if user.is_root() { None } else { Some(fs::metadata(&path)?) };
-        let Some(found) = found.filter(|found| is_closed(found) && found.uid() == user.as_raw())
-        else {
+        if user.is_root() {
             return Ok(Self { closed: None });
-        };
+        }
+
+        let metadata = fs::metadata(&path)?;
+        if !is_closed(&metadata) || metadata.uid() != user.as_raw() {
+            return Ok(Self { closed: None });
+        }
 
         fs::set_permissions(&path, Permissions::from_mode(0o700))?;
-        Ok(Self { closed: Some((File::open(&path)?, found.permissions())) })
+        Ok(Self { closed: Some((File::open(&path)?, metadata.permissions())) })
     }
 }
 

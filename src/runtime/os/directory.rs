@@ -82,7 +82,9 @@ impl Directory {
             opened => return opened,
         };
         let path = std::path::absolute(path)?;
-        let (parent, name) = path.parent().zip(path.file_name()).ok_or(missing)?;
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+            return Err(missing);
+        };
         let parent = Self::create_all(parent, 0o777)?;
 
         match mkdirat(&parent, name, Mode::from_raw_mode(mode)) {
@@ -108,16 +110,16 @@ impl Directory {
             Err(error) => return Err(error.into()),
         }
         let directory = self.below(Path::new(name))?;
-        let found = fstat(&directory)?;
+        let stat = fstat(&directory)?;
 
         // Some filesystems give every file the same owner, which a new file shows.
         let own_user =
             || Ok::<_, io::Error>(tempfile::tempfile_in(directory.itself())?.metadata()?.uid());
-        if found.st_uid != geteuid().as_raw() && found.st_uid != own_user()? {
-            let text = format!("{} belongs to user {}; remove it", name.display(), found.st_uid);
+        if stat.st_uid != geteuid().as_raw() && stat.st_uid != own_user()? {
+            let text = format!("{} belongs to user {}; remove it", name.display(), stat.st_uid);
             return Err(io::Error::new(ErrorKind::PermissionDenied, printable(&text)));
         }
-        if found.st_mode & 0o077 != 0
+        if stat.st_mode & 0o077 != 0
             && let Err(error) =
                 fs::set_permissions(directory.itself(), PermissionsExt::from_mode(0o700))
         {
@@ -171,8 +173,8 @@ impl Walk {
 
     fn follow(&mut self, directory: OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
         let link = openat(&directory, name, ENTRY, Mode::empty())?;
-        let found = fstat(&link)?;
-        if FileType::from_raw_mode(found.st_mode) != FileType::Symlink {
+        let stat = fstat(&link)?;
+        if FileType::from_raw_mode(stat.st_mode) != FileType::Symlink {
             return Err(Errno::NOTDIR.into());
         }
         // These links stand for an open file, and their text may lead to another.
@@ -187,12 +189,12 @@ impl Walk {
         let text = readlinkat(&link, "", Vec::new())?;
         let target = Path::new(OsStr::from_bytes(text.as_bytes()));
         let reached = self.descend(directory, target)?;
-        if found.st_uid != 0 && fstat(&reached)?.st_uid != found.st_uid {
+        if stat.st_uid != 0 && fstat(&reached)?.st_uid != stat.st_uid {
             let text = format!(
                 "`{}` is a link of user {} to {}, which is not that user's; if you mean that \
                  directory, name it directly",
                 name.display(),
-                found.st_uid,
+                stat.st_uid,
                 target.display()
             );
             return Err(io::Error::new(ErrorKind::PermissionDenied, printable(&text)));

@@ -38,9 +38,9 @@ pub(crate) fn encryption_of(directory: &Path) -> io::Result<Option<&'static str>
     }
 
     // The device number of a btrfs filesystem is not that of its disk.
-    let source = mount.source.starts_with("/dev").then(|| fs::metadata(&mount.source).ok());
-    let source =
-        source.flatten().map(|disk| format!("{}:{}", major(disk.rdev()), minor(disk.rdev())));
+    let disk =
+        if mount.source.starts_with("/dev") { fs::metadata(&mount.source).ok() } else { None };
+    let source = disk.map(|disk| format!("{}:{}", major(disk.rdev()), minor(disk.rdev())));
     let mut devices = std::iter::once(&mount.device).chain(&source);
     let is_encrypted =
         devices.any(|device| has_dm_crypt(&Path::new("/sys/dev/block").join(device)));

@@ -44,13 +44,13 @@ impl Medium {
     /// Returns the union of `parts`, or `None` if there is none or one of them is missing.
     fn union(parts: impl IntoIterator<Item = Option<Self>>) -> Option<Self> {
         let mut parts = parts.into_iter();
-        let mut all = parts.next()??;
+        let mut merged = parts.next()??;
         for part in parts {
             let part = part?;
-            all.disks.extend(part.disks);
-            all.opaque = all.opaque.or(part.opaque);
+            merged.disks.extend(part.disks);
+            merged.opaque = merged.opaque.or(part.opaque);
         }
-        Some(all)
+        Some(merged)
     }
 }
 
@@ -82,7 +82,7 @@ impl Search<'_> {
             "btrfs" => self.btrfs(&mount.source),
             "overlay" => mount.path_option("upperdir").and_then(|upper| self.path(&upper)),
             "fuse.mergerfs" => {
-                Medium::union(branches(&mount.point).iter().map(|one| self.path(one)))
+                Medium::union(branches(&mount.point).iter().map(|entry| self.path(entry)))
             }
             "nfs" | "nfs4" | "cifs" | "smb3" | "fuse.sshfs" => server_of(&mount.source),
             _ => None,
@@ -105,11 +105,11 @@ impl Search<'_> {
         let source = source.canonicalize().unwrap_or_else(|_| source.to_owned());
         let name = source.file_name()?;
         let mut lists =
-            entries(&self.sysfs.join("fs/btrfs")).into_iter().map(|one| one.join("devices"));
+            entries(&self.sysfs.join("fs/btrfs")).into_iter().map(|entry| entry.join("devices"));
 
         match lists.find(|devices| devices.join(name).exists()) {
             Some(devices) => {
-                Medium::union(entries(&devices).iter().map(|one| self.block_device(one)))
+                Medium::union(entries(&devices).iter().map(|entry| self.block_device(entry)))
             }
             None => self.block_device(&self.sysfs.join("class/block").join(name)),
         }
@@ -131,7 +131,7 @@ impl Search<'_> {
             return Some(Medium::default());
         }
         let members = entries(&entry.join("slaves"));
-        let below = Medium::union(members.iter().map(|one| self.block_device(one)));
+        let below = Medium::union(members.iter().map(|entry| self.block_device(entry)));
         Some(below.unwrap_or_else(|| Medium::named(drive_of(name))))
     }
 }

@@ -58,7 +58,7 @@ impl Mount {
     /// Returns the value of an option such as `upperdir`.
     pub fn path_option(&self, name: &str) -> Option<PathBuf> {
         let value =
-            self.options.split(',').find_map(|one| one.strip_prefix(name)?.strip_prefix('='));
+            self.options.split(',').find_map(|option| option.strip_prefix(name)?.strip_prefix('='));
         value.map(unescape)
     }
 
@@ -74,12 +74,20 @@ impl Mount {
 fn unescape(field: &str) -> PathBuf {
     let bytes = field.as_bytes();
     let mut out = Vec::new();
-    let mut at = 0;
-    while at < bytes.len() {
-        let code = field.get(at + 1..at + 4).and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        let escaped = code.filter(|_| bytes[at] == b'\\');
-        out.push(escaped.unwrap_or(bytes[at]));
-        at += if escaped.is_some() { 4 } else { 1 };
+    let mut position = 0;
+    while position < bytes.len() {
+        let code = field
+            .get(position + 1..position + 4)
+            .and_then(|digits| u8::from_str_radix(digits, 8).ok());
+        if bytes[position] == b'\\'
+            && let Some(code) = code
+        {
+            out.push(code);
+            position += 4;
+        } else {
+            out.push(bytes[position]);
+            position += 1;
+        }
     }
     std::ffi::OsString::from_vec(out).into()
 }

@@ -94,8 +94,11 @@ impl Process {
             }
         }
 
-        let directory = fs::read_link(self.dir.join("cwd")).ok().filter(|at| at.starts_with(top));
-        uses.extend(directory.map(|path| self.using(UseKind::WorkingDirectory, path)));
+        if let Ok(directory) = fs::read_link(self.dir.join("cwd"))
+            && directory.starts_with(top)
+        {
+            uses.push(self.using(UseKind::WorkingDirectory, directory));
+        }
         uses
     }
 }
@@ -132,11 +135,14 @@ pub(crate) fn watchers_of(directory: &Path) -> std::io::Result<Vec<FileUse>> {
 
 /// Returns the mount table of each other mount namespace, with the name of one process in it.
 pub(crate) fn other_mount_tables() -> Vec<(String, Vec<Mount>)> {
-    let mut seen = HashSet::from([fs::read_link("/proc/self/ns/mnt").ok(), None]);
-    let is_first = |process: &Process| seen.insert(fs::read_link(process.dir.join("ns/mnt")).ok());
-    let table = |process: Process| {
-        let name = format!("{} (process {})", process.text("comm").trim_end(), process.pid);
-        (name, Mount::parse_table(&process.text("mountinfo")))
-    };
-    Process::others().filter(is_first).map(table).collect()
+    // `None` stands for a namespace that cannot be read, which is skipped like this process's own.
+    let mut namespaces = HashSet::from([fs::read_link("/proc/self/ns/mnt").ok(), None]);
+    let mut tables = Vec::new();
+    for process in Process::others() {
+        if namespaces.insert(fs::read_link(process.dir.join("ns/mnt")).ok()) {
+            let name = format!("{} (process {})", process.text("comm").trim_end(), process.pid);
+            tables.push((name, Mount::parse_table(&process.text("mountinfo"))));
+        }
+    }
+    tables
 }

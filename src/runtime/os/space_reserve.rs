@@ -18,7 +18,7 @@ pub(crate) struct SpaceReserve {
 
 impl SpaceReserve {
     fn available(&self) -> Option<u64> {
-        DiskSpace::at(self.path.parent()?).ok().map(|room| room.available)
+        DiskSpace::at(self.path.parent()?).ok().map(|space| space.available)
     }
 
     /// Allocates the reserve, unless it exists or the disk is nearly full.

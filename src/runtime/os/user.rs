@@ -53,10 +53,10 @@ impl User {
     }
 
     fn look_up(name: &str) -> Result<Self> {
-        let of_machine = |error: nix::Error| usage(format!("user `{name}`: {error}"));
-        let by_name = Entry::from_name(name).map_err(of_machine)?;
+        let lookup_error = |error: nix::Error| usage(format!("user `{name}`: {error}"));
+        let by_name = Entry::from_name(name).map_err(lookup_error)?;
         let entry = match (by_name, name.parse()) {
-            (None, Ok(uid)) => Entry::from_uid(Uid::from_raw(uid)).map_err(of_machine)?,
+            (None, Ok(uid)) => Entry::from_uid(Uid::from_raw(uid)).map_err(lookup_error)?,
             (found, _) => found,
         };
         Self::of(entry.ok_or_else(|| usage(format!("no user named `{name}` on this machine")))?)
@@ -68,10 +68,10 @@ impl User {
     }
 
     fn of(entry: Entry) -> Result<Self> {
-        let called = CString::new(entry.name.as_str()).map_err(usage)?;
-        let all = getgrouplist(&called, entry.gid);
-        let all = all.map_err(|error| usage(format!("user `{}`: {error}", entry.name)))?;
-        let others = all.into_iter().filter(|gid| *gid != entry.gid);
+        let c_name = CString::new(entry.name.as_str()).map_err(usage)?;
+        let gids = getgrouplist(&c_name, entry.gid);
+        let gids = gids.map_err(|error| usage(format!("user `{}`: {error}", entry.name)))?;
+        let others = gids.into_iter().filter(|gid| *gid != entry.gid);
         let groups = std::iter::once(entry.gid).chain(others).map(Gid::as_raw).collect();
         Ok(Self { uid: entry.uid.as_raw(), groups })
     }

@@ -36,7 +36,10 @@ pub(crate) type Row = (Cid, u64);
 /// `Invalid` if a CID uses a hash function or codec that Cairn's blocks never use.
 pub(crate) fn encode(id: Uuid, rows: &[Row]) -> Result<Block, BackendError> {
     let row = |(id, len): &Row| {
-        let codec = codec_of(id).filter(|_| has_supported_hash(id))?;
+        if !has_supported_hash(id) {
+            return None;
+        }
+        let codec = codec_of(id)?;
         let len = Ipld::Integer((*len).into());
         Some(Ipld::List(vec![Ipld::Link(raw(id)), Ipld::Integer(codec.into()), len]))
     };

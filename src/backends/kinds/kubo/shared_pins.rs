@@ -54,12 +54,12 @@ impl KuboBackend {
         // Snapshot the index first: inventories pinned from here on are indexed, but may be missing
         // from the listing.
         let known = inventories.index.packs();
-        let mut gone: HashSet<String> = known.into_iter().map(|(key, _)| key).collect();
+        let mut unpinned: HashSet<String> = known.into_iter().map(|(key, _)| key).collect();
         let mut pins = self.pins().await?;
         let mut new = Vec::new();
         while let Some((holder, id)) = pins.next_inventory(&self.holders).await? {
             let key = holder.to_string();
-            if !gone.remove(&key) && !inventories.index.is_known(&key) {
+            if !unpinned.remove(&key) && !inventories.index.is_known(&key) {
                 new.push((holder, id));
             }
         }
@@ -72,7 +72,7 @@ impl KuboBackend {
         };
         let additions: Vec<_> = new.into_iter().map(add_to_index).collect();
         iter(additions).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
-        inventories.index.forget(gone.iter().map(String::as_str));
+        inventories.index.forget(unpinned.iter().map(String::as_str));
         if let Err(error) = inventories.index.keep() {
             tracing::warn!(%error, "cannot save the Kubo inventory index");
         }
@@ -157,15 +157,15 @@ impl KuboBackend {
                 .collect();
             let found: Vec<(bool, &String)> =
                 iter(requests).buffered(CONCURRENCY).try_collect().await?;
-            let gone: Vec<&str> = found
+            let lost: Vec<&str> = found
                 .iter()
                 .filter(|(is_intact, _)| !is_intact)
                 .map(|(_, key)| key.as_str())
                 .collect();
-            if gone.is_empty() {
+            if lost.is_empty() {
                 return Ok(held);
             }
-            self.inventories.index.forget(gone);
+            self.inventories.index.forget(lost);
         }
     }
 

@@ -168,12 +168,12 @@ impl KuboBackend {
             found => found.map(|len| len.map_or(Presence::Absent, Presence::Present)),
         });
         let has_bytes: Vec<Presence> = probes.try_collect().await?;
-        let whole = blocks.iter().zip(&has_bytes).filter_map(|(block, has_bytes)| {
+        let with_full_length = blocks.iter().zip(&has_bytes).filter_map(|(block, has_bytes)| {
             let len = block.data.len() as u64;
             (*has_bytes == Presence::Present(len)).then_some((block.cid, len))
         });
 
-        let held = self.held(&whole.collect::<Vec<_>>(), false).await?;
+        let held = self.held(&with_full_length.collect::<Vec<_>>(), false).await?;
         let due: Vec<_> = blocks
             .into_iter()
             .zip(has_bytes)
