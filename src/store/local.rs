@@ -208,6 +208,7 @@ impl LocalStore {
             self.copy_part(cid, &data, offset, buf)?;
             return Ok(true);
         }
+
         let _gate = self.gate.read();
         let Some(location) = self.find_to_read(cid)? else { return Ok(false) };
         let inside =

@@ -547,6 +547,7 @@ impl Checkpointer {
         let Some(manifest) = &state.manifest else {
             return CheckpointStatus { refused, ..CheckpointStatus::default() };
         };
+
         let age = self.clock.now().seconds.saturating_sub(manifest.created.seconds);
         let here = (!self.registry.is_local_cache()).then(BackendId::local);
         let holders = state.peers.iter().filter(|(id, peer)| match self.registry.access() {

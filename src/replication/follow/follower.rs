@@ -479,6 +479,7 @@ impl Follower {
         for file in manifest.base.files.iter().filter(|_| known.is_none()) {
             mirror::fetch(&self.checkpoints, file, sources)?;
         }
+
         for file in manifest.deltas.iter().skip(known.unwrap_or(0)) {
             rows.add_checkpointed(read_delta(&mirror::fetch(&self.checkpoints, file, sources)?)?);
         }

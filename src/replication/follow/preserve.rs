@@ -96,6 +96,7 @@ pub(crate) fn preserve(
     let newest = checkpointer.newest().filter(|_| writable().next().is_some());
     let (manifest, _) = newest.ok_or_else(|| unavailable("no backend is writable".to_owned()))?;
     let head = Head::decode(manifest.encode()?.into())?;
+
     for (root, record) in unsettled_pins(&replicator.shared.namespace)? {
         // A pin that was already missing here has nothing to save.
         if !replicator.is_here(&root)? {

@@ -96,10 +96,12 @@ impl Follower {
         history.store(namespace)?;
         namespace.updater.reset_checkpoint(manifest.sequence)?;
         namespace.engine().persist()?;
+
         fs::write(self.checkpoints.join(INHERITED), "")?;
         let name = format!("manifest-{:012}.json", manifest.sequence);
         replace_file(&self.checkpoints.join(name), &head.bytes, 0o644)?;
         failpoint::reach("follow.promoting");
+
         namespace.notes.remove(&[Note::Following])?;
         namespace.engine().persist()?;
         Ok(rolled_back)

@@ -242,6 +242,7 @@ impl BackendCollector {
         keep.extend(left);
         super::condemned::store(&self.dir, id, &keep, now_s)?;
         failpoint::reach("collect.compacting");
+
         pass.compact()?;
         if report.deleted_blocks > 0 {
             pass.update_usage();

@@ -134,7 +134,6 @@ impl LocalHistory {
         if let Some(Version { writer, sequence }) = namespace.notes.read(&Note::LastRecord)? {
             history.merge(&[(writer, sequence)].into());
         }
-
         if is_current {
             return Ok(history);
         }

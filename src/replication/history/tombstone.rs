@@ -70,6 +70,7 @@ impl Tombstone {
             Err(error) if error.kind != ErrorKind::Full => return Err(error.into()),
             _ => {}
         }
+
         let name = format!("{}{:020}{SUFFIX}", manifest_prefix(volume), self.remaining.sequence);
         Ok(backend.put_name(&name, &block.cid).await?)
     }

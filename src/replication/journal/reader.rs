@@ -148,6 +148,7 @@ impl JournalCopy {
             format!("the journal after record {position}: the next record {problem}")
         });
         tail.lost = self.lost_after(stream, position)?;
+
         let Some(last) = last else { return Ok(tail) };
         let scratch = tempfile::tempdir()?;
         let mut delta = DeltaWriter::create(scratch.path().join("delta.parquet"), position)?;
@@ -166,7 +167,6 @@ impl JournalCopy {
             bytes: last.bytes,
             ..manifest.clone()
         };
-
         applied.versions.insert(stream.to_string(), position);
         applied.deltas.push(entry(&delta, position)?);
         tail.applied = Some((applied, std::fs::read(&delta.path)?.into()));

@@ -271,7 +271,6 @@ impl Streams {
                 });
             }
             drop(backend);
-
             match pause {
                 Some(pause) => drop(self.queued.wait_for(&mut all, pause)),
                 None => self.queued.wait(&mut all),

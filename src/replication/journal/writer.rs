@@ -380,9 +380,9 @@ impl Journal {
         let namespace = &self.shared.namespace;
         let streams = self.checkpointer.streams();
         let held = targets.iter().map(|target| self.checkpointer.held_by(&target.id)).min();
+
         let mut pending = self.pending.lock();
         pending.captures += 1;
-
         let capture =
             namespace.journal.capture_record(held.unwrap_or(0), !pending.patches.is_empty())?;
         let patches = std::mem::take(&mut pending.patches);
@@ -448,9 +448,11 @@ impl Journal {
         let mut workers = self.shared.registry.peers().map(|peers| peers.subscribe());
         let voting = &self.shared.registry.voting;
         let mut voters = VoterWait::new(&self.shared.registry, &quorum.policy);
+
         let receipt = loop {
             let set_changed = voting.changed();
             self.shared.registry.refuse_if_fenced()?;
+
             let mut stored = Vec::new();
             let mut expected = Vec::new();
             for target in self.targets() {

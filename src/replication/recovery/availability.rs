@@ -94,7 +94,6 @@ fn check_pins(
                         _ => false,
                     }
                 };
-
                 let roots: Vec<Cid> = page.iter().filter(wanted).map(|(root, _)| *root).collect();
                 if roots.is_empty() {
                     continue;
@@ -125,6 +124,7 @@ fn check_pins(
             record.refs > 0 && !found.contains(root) && record.good_copies().next().is_none()
         });
         unsent.extend(never_sent.map(|(root, _)| *root));
+
         let changed: Vec<Cid> = changes.keys().copied().collect();
         namespace.update_contents(&changed, &mut |root, record, _| {
             for copy in changes.get(root).into_iter().flatten() {

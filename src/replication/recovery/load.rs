@@ -246,6 +246,7 @@ pub(crate) fn load_newest(
         let newer = failures.iter().filter(|(sequence, _)| *sequence > after);
         newer.map(|(sequence, error)| format!("{}: {error}", name(*sequence))).collect()
     };
+
     for head in ranked(heads) {
         let tip = head.with_journal(&journal.copy)?;
         match tip.download_essentials(&survey.sources_of(&head), checkpoints) {

@@ -79,6 +79,7 @@ pub(crate) fn rewind_to_chains(
             if has_better_copy || patches.of(chain.id).is_empty() {
                 continue;
             }
+
             let rewound = unseal(&namespace.catalog, &namespace.chains, ino, &inode, &chain)?;
             let Some(rewound) = rewound else { continue };
             chain = rewound;
@@ -132,6 +133,7 @@ pub(crate) fn may_be_acknowledged(
     if record.iter().flat_map(|record| &record.copies).any(|copy| !copy.backend.is_local()) {
         return Ok(true);
     }
+
     // A rename or a new link moves the change time on.
     let created_s = record.map(|record| record.created_s).filter(|created_s| *created_s > 0);
     let written_s = created_s.unwrap_or(i64::MAX).min(inode.ctime.seconds);

@@ -50,6 +50,7 @@ impl<'a> UnhashedLeaves<'a> {
         if cid.codec() != cid::RAW || batch_len < 2 {
             return Ok(block.is_intact().then_some(data));
         }
+
         self.blocks.push(block);
         Ok((self.blocks.len() < batch_len || self.hash()?).then_some(data))
     }

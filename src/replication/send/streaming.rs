@@ -108,6 +108,7 @@ async fn put(
     if !registry.locations().get(id).is_some_and(|place| place.takes(run.bytes())) {
         return Ok(());
     }
+
     let cids: Vec<Cid> = run.rows().iter().map(|(id, _)| *id).collect();
     let found = backend.presence_for_upload(&cids).await?;
     let absent = run.only(found.iter().map(|presence| *presence == Presence::Absent));

@@ -81,6 +81,7 @@ impl Keeper {
                 tracing::warn!(%error, "cannot change the in-sync set; retrying");
             }
             is_failing = result.is_err();
+
             let is_urgent = !self.heartbeats.is_empty() && !self.registry.is_passive();
             if self.shutdown.wait(if is_urgent { TICK } else { SLOW_TICK }) {
                 return;
@@ -94,6 +95,7 @@ impl Keeper {
         let mut nodes = registry.specs();
         nodes.retain(BackendSpec::is_storage_node);
         self.start_heartbeats(&nodes)?;
+
         voting.learn(registry.peers().and_then(|peers| peers.in_sync_set()).as_ref());
         let voters = voting.known().unwrap_or_default().voters;
         self.replicator.shared.namespace.db.set_voters(voters.into_values().collect());
@@ -269,6 +271,7 @@ impl Keeper {
         self.replicator.shared.calls.wait(try_join_all(members().map(store)))?;
         registry.voting.learn(Some(set));
         registry.voting.change(Roster::commit);
+
         for (_, id) in before.in_sync.iter().filter(|(store, _)| !set.members.contains(store)) {
             // This ends the calls to it, and the waits of a level that counts on it.
             if registry.voting.liveness.is_silent(id) {

@@ -407,9 +407,9 @@ impl PackWriter {
             self.group_done.notify_all();
             return;
         }
-
         self.group_done.notify_all();
         drop(state);
+
         group.full.iter().for_each(release_reservation);
     }
 }

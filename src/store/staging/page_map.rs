@@ -140,6 +140,7 @@ impl PageMap {
                 if self.run_of(leaf).is_some() {
                     break;
                 }
+
                 // A leaf without a bitmap has no page set, so skip to the next bitmap or run.
                 let bits = self.leaves.range(leaf..).next().map(|(n, _)| *n);
                 let whole = self.whole.range(leaf..).next().map(|(n, _)| *n);

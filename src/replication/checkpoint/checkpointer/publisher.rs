@@ -344,6 +344,7 @@ impl<'c> Publisher<'c> {
         let heads = relist(|| Heads::read(source, volume), |heads| heads.highest() >= last_seen)?;
         let tip = heads.newest.as_ref().map(|head| self.tip(source, head, &journal)).transpose()?;
         let diverged = self.compare(source, &Heads { newest: tip.clone(), ..heads.clone() })?;
+
         let marker = source.backend.id();
         let spec = checkpointer.registry.specs().into_iter().find(|spec| spec.id == *id);
         let spec = spec.as_ref().map(BackendSpec::without_auth);
@@ -572,6 +573,7 @@ impl<'c> Publisher<'c> {
             }
         }
         failpoint::reach("checkpoint.upload.files");
+
         source.call(backend.put(&Block { cid: head.cid, data: head.bytes.clone() }))?;
         failpoint::reach("checkpoint.upload.manifest");
         self.add_second_copies(source, &head, have)?;
@@ -603,6 +605,7 @@ impl<'c> Publisher<'c> {
         if self.uses_reserve || checkpointer.peer(id).reserve == ReserveUse::Insufficient {
             self.end_use_of_reserve();
         }
+
         let trimmed = self.trim(source, &manifest, &second);
         // A success is noted once the journal has been trimmed too.
         if trimmed.is_err() {
