@@ -110,7 +110,7 @@ impl Disk for RealDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         let mut options = OpenOptions::new();
         options.read(true).write(mode != OpenMode::Read).create_new(mode == OpenMode::CreateNew);
-        Ok(Arc::new(RealFile(options.open(path)?, Mutex::default())))
+        Ok(Arc::new(RealFile { file: options.open(path)?, writeback: Mutex::default() }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -136,7 +136,9 @@ impl Disk for RealDisk {
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in std::fs::read_dir(path)? {
-            names.extend(entry?.file_name().into_string());
+            if let Ok(name) = entry?.file_name().into_string() {
+                names.push(name);
+            }
         }
         Ok(names)
     }
@@ -147,50 +149,53 @@ impl Disk for RealDisk {
 }
 
 #[derive(Debug)]
-struct RealFile(File, Mutex<Writeback>);
+struct RealFile {
+    file: File,
+    writeback: Mutex<Writeback>,
+}
 
 impl DiskFile for RealFile {
     fn read_at(&self, offset: u64, buf: &mut [u8]) -> io::Result<usize> {
-        let mut done = 0;
-        while done < buf.len() {
-            match self.0.read_at(&mut buf[done..], offset + done as u64) {
+        let mut filled = 0;
+        while filled < buf.len() {
+            match self.file.read_at(&mut buf[filled..], offset + filled as u64) {
                 Ok(0) => break,
-                Ok(n) => done += n,
+                Ok(count) => filled += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
 
-        Ok(done)
+        Ok(filled)
     }
 
     fn write_at(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write_all_at(data, offset)?;
-        self.1.lock().wrote(&self.0, offset, data.len());
+        self.file.write_all_at(data, offset)?;
+        self.writeback.lock().wrote(&self.file, offset, data.len());
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
+        self.file.set_len(len)
     }
 
     fn stat(&self) -> io::Result<FileStat> {
-        let meta = self.0.metadata()?;
+        let meta = self.file.metadata()?;
         // st_blocks is in units of 512 bytes, regardless of the block size (stat(2)).
         let blocks = meta.blocks() * 512;
         // Some filesystems store tiny files inline in the inode and report no blocks.
-        let some = blocks > 0 || (meta.len() > 0 && self.seek(0, false)?.is_some());
-        let allocated = blocks.max(if some { PAGE } else { 0 });
+        let has_data = blocks > 0 || (meta.len() > 0 && self.seek(0, false)?.is_some());
+        let allocated = blocks.max(if has_data { PAGE } else { 0 });
         Ok(FileStat { len: meta.len(), allocated, links: meta.nlink() })
     }
 
     fn reserve(&self, offset: u64, len: u64) -> io::Result<()> {
-        Ok(rustix::fs::fallocate(&self.0, FallocateFlags::KEEP_SIZE, offset, len)?)
+        Ok(rustix::fs::fallocate(&self.file, FallocateFlags::KEEP_SIZE, offset, len)?)
     }
 
     fn punch(&self, offset: u64, len: u64) -> io::Result<()> {
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        match rustix::fs::fallocate(&self.0, flags, offset, len) {
+        match rustix::fs::fallocate(&self.file, flags, offset, len) {
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => self.write_zeros(offset, len),
             other => Ok(other?),
         }
@@ -198,12 +203,12 @@ impl DiskFile for RealFile {
 
     fn seek(&self, offset: u64, hole: bool) -> io::Result<Option<u64>> {
         let from = if hole { SeekFrom::Hole(offset) } else { SeekFrom::Data(offset) };
-        match rustix::fs::seek(&self.0, from) {
+        match rustix::fs::seek(&self.file, from) {
             Ok(found) => Ok(Some(found)),
             Err(Errno::NXIO) => Ok(None),
             // The filesystem does not support holes, so the whole file is data.
             Err(Errno::INVAL | Errno::OPNOTSUPP) => {
-                let len = self.0.metadata()?.len();
+                let len = self.file.metadata()?.len();
                 Ok(if offset >= len { None } else { Some(if hole { len } else { offset }) })
             }
             Err(error) => Err(error.into()),
@@ -211,24 +216,24 @@ impl DiskFile for RealFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data()
+        self.file.sync_data()
     }
 
     fn start_writeback(&self) {
-        Writeback::all(&self.0);
+        Writeback::all(&self.file);
     }
 
     fn uncache(&self, offset: u64, len: u64) -> io::Result<()> {
-        Ok(rustix::fs::fadvise(&self.0, offset, NonZeroU64::new(len), Advice::DontNeed)?)
+        Ok(rustix::fs::fadvise(&self.file, offset, NonZeroU64::new(len), Advice::DontNeed)?)
     }
 
     fn set_tag(&self, tag: u64) -> io::Result<()> {
-        Ok(rustix::fs::fsetxattr(&self.0, TAG, &tag.to_le_bytes(), XattrFlags::empty())?)
+        Ok(rustix::fs::fsetxattr(&self.file, TAG, &tag.to_le_bytes(), XattrFlags::empty())?)
     }
 
     fn tag(&self) -> Option<u64> {
         let mut bytes = [0; 8];
-        let len = rustix::fs::fgetxattr(&self.0, TAG, &mut bytes[..]);
+        let len = rustix::fs::fgetxattr(&self.file, TAG, &mut bytes[..]);
         (len == Ok(8)).then(|| u64::from_le_bytes(bytes))
     }
 }
@@ -237,12 +242,12 @@ impl RealFile {
     /// Fallback for filesystems without hole punching, where the range must still read as zeros.
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
         let zeros = vec![0; 64 * 1024];
-        let end = (offset + len).min(self.0.metadata()?.len());
-        let mut at = offset;
-        while at < end {
-            let step = (end - at).min(zeros.len() as u64);
-            self.0.write_all_at(&zeros[..step as usize], at)?;
-            at += step;
+        let end = (offset + len).min(self.file.metadata()?.len());
+        let mut position = offset;
+        while position < end {
+            let step = (end - position).min(zeros.len() as u64);
+            self.file.write_all_at(&zeros[..step as usize], position)?;
+            position += step;
         }
         Ok(())
     }

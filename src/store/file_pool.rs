@@ -1,8 +1,8 @@
 //! A pool that bounds the number of file descriptors held by writable files.
 //!
 //! A volume may have any number of files being written, but a process has a descriptor limit. The
-//! pool uses at most a share of that limit. It closes an idle file (second-chance eviction) to make
-//! room and reopens it on its next use.
+//! pool uses at most a share of that limit. It closes an idle file (second-chance eviction) to free
+//! a descriptor, and reopens it on its next use.
 //!
 //! Closing a file with dirty pages can lose a writeback error, because the kernel stores the error
 //! in the inode and may evict both. A dirty file is therefore synced before it is closed. If that
@@ -67,7 +67,7 @@ struct State {
 }
 
 impl Pool {
-    /// Closes files until there is room for one more.
+    /// Closes files until one more may be opened.
     fn evict_idle(&self) {
         // Each file is visited at most twice; the first visit clears its `used` flag.
         let mut attempts = 2 * self.order.lock().len();
@@ -90,6 +90,11 @@ impl Pool {
         }
         order.push_back(Arc::downgrade(slot));
     }
+
+    fn closed(&self) {
+        let open = self.open.fetch_sub(1, Ordering::AcqRel);
+        debug_assert!(open > 0, "more files were closed than opened");
+    }
 }
 
 impl Slot {
@@ -111,7 +116,7 @@ impl Slot {
             state.dirty = false;
         }
         drop(file);
-        pool.open.fetch_sub(1, Ordering::AcqRel);
+        pool.closed();
         true
     }
 }
@@ -212,10 +217,10 @@ impl PooledFile {
     /// data. The flag is set before the file can be closed.
     fn change<T>(&self, write: impl FnOnce(&dyn DiskFile) -> io::Result<T>) -> io::Result<T> {
         let file = self.file()?;
-        let done = write(file.as_ref());
+        let result = write(file.as_ref());
         self.slot.state.lock().dirty = true;
         drop(file);
-        done
+        result
     }
 }
 
@@ -234,7 +239,10 @@ impl DiskFile for PooledFile {
 
     fn stat(&self) -> io::Result<FileStat> {
         let cached_stat = *self.slot.cached_stat.lock();
-        cached_stat.map_or_else(|| self.file()?.stat(), Ok)
+        match cached_stat {
+            Some(stat) => Ok(stat),
+            None => self.file()?.stat(),
+        }
     }
 
     fn reserve(&self, offset: u64, len: u64) -> io::Result<()> {
@@ -250,7 +258,7 @@ impl DiskFile for PooledFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let _one = self.slot.syncing.lock();
+        let _syncing = self.slot.syncing.lock();
         let file = {
             let mut state = self.slot.state.lock();
             if state.failed {
@@ -304,7 +312,7 @@ impl DiskFile for PooledFile {
 impl Drop for PooledFile {
     fn drop(&mut self) {
         if self.slot.state.lock().file.take().is_some() {
-            self.disk.pool.open.fetch_sub(1, Ordering::AcqRel);
+            self.disk.pool.closed();
         }
     }
 }

@@ -30,9 +30,9 @@ pub(crate) fn new_id(kind: SegmentKind) -> SegmentId {
     SegmentId(raise(last.unwrap_or(0)) << 1 | kind as u64)
 }
 
-/// Ensures that later ids exceed `seen`, in case the clock was set back.
-pub(crate) fn note_id(seen: SegmentId) {
-    LAST_ID.fetch_max(seen.0 >> 1, Ordering::Relaxed);
+/// Ensures that later ids exceed `existing`, in case the clock was set back.
+pub(crate) fn note_id(existing: SegmentId) {
+    LAST_ID.fetch_max(existing.0 >> 1, Ordering::Relaxed);
 }
 
 pub(crate) fn kind(id: SegmentId) -> SegmentKind {
@@ -100,9 +100,9 @@ pub(crate) fn parse_segment_name(name: &str, extension: &str) -> Option<SegmentI
 }
 
 fn parse_id(hex: &str) -> Option<SegmentId> {
-    let strict =
+    let is_canonical =
         hex.len() == 16 && hex.bytes().all(|b| b.is_ascii_digit() || (b'a'..=b'f').contains(&b));
-    if strict { u64::from_str_radix(hex, 16).ok().map(SegmentId) } else { None }
+    if is_canonical { u64::from_str_radix(hex, 16).ok().map(SegmentId) } else { None }
 }
 
 #[cfg(test)]

@@ -99,6 +99,8 @@ pub struct LocalStore {
 /// could fill the disk, no file could be deleted. On top of the 64 MiB, 8 MiB cover pack
 /// preallocation and 8 MiB the overhead of a commit.
 pub(crate) const RESERVE_BYTES: u64 = 80 << 20;
+/// The approximate size of the length and the CID before each block in a pack.
+const FRAMING_BYTES: u64 = 40;
 /// Maximum space credit granted per free-space query.
 const SPACE_CREDIT_BYTES: u64 = 8 << 20;
 
@@ -211,10 +213,10 @@ impl LocalStore {
 
         let _gate = self.gate.read();
         let Some(location) = self.find_to_read(cid)? else { return Ok(false) };
-        let inside =
+        let is_in_range =
             offset.checked_add(buf.len() as u64).is_some_and(|end| end <= location.len.into());
-        let is_whole = inside && buf.len() == location.len as usize;
-        if inside && !is_whole && self.read_ranges(cid, location, offset as usize, buf)? {
+        let is_whole = is_in_range && buf.len() == location.len as usize;
+        if is_in_range && !is_whole && self.read_ranges(cid, location, offset as usize, buf)? {
             return Ok(true);
         }
 
@@ -225,10 +227,13 @@ impl LocalStore {
             })?;
         } else if let Some(slot) = self.cache.streamed(cid, &location) {
             let mut slot = slot.lock();
-            let data = slot.take().map_or_else(|| self.load(cid, location), Ok)?;
+            let data = match slot.take() {
+                Some(data) => data,
+                None => self.load(cid, location)?,
+            };
             self.cache.set_verified(&location, Trust::Read);
             self.copy_part(cid, slot.insert(data), offset, buf)?;
-        } else if inside && self.cache.was_read(&location) {
+        } else if is_in_range && self.cache.was_read(&location) {
             self.files.read(cid, &location, offset, buf)?;
         } else {
             self.copy_part(cid, &self.load(cid, location)?, offset, buf)?;
@@ -252,7 +257,7 @@ impl LocalStore {
     /// `NoSpace` if the write would use the disk's reserve; `Io`.
     pub fn admit(&self, bytes: u64, owed: u64) -> Result<()> {
         let fits = self.take_credit(&self.space_credit, bytes, |_| owed)?;
-        fits.then_some(()).ok_or(StoreError::NoSpace)
+        if fits { Ok(()) } else { Err(StoreError::NoSpace) }
     }
 
     /// Returns whether `bytes` fit on the disk, beside the reserve and what is `owed` on a disk of the
@@ -269,12 +274,15 @@ impl LocalStore {
         }
 
         let root = self.layout.root();
-        let space = self.disk.space(root).map_err(|e| StoreError::io(root, e))?;
+        let space = self.disk.space(root).map_err(|error| StoreError::io(root, error))?;
         let free = space.available.saturating_sub(RESERVE_BYTES);
-        let left = free.saturating_sub(owed(space.capacity)).checked_sub(bytes);
+        let remaining = free.saturating_sub(owed(space.capacity)).checked_sub(bytes);
         // Take only part of the free space as credit, because the disk has other writers.
-        credit.store(left.map_or(0, |left| (left / 4).min(SPACE_CREDIT_BYTES)), Ordering::Relaxed);
-        Ok(left.is_some())
+        credit.store(
+            remaining.map_or(0, |remaining| (remaining / 4).min(SPACE_CREDIT_BYTES)),
+            Ordering::Relaxed,
+        );
+        Ok(remaining.is_some())
     }
 
     /// Returns the bytes in the block cache and the number of verified locations.
@@ -322,18 +330,18 @@ impl LocalStore {
     pub fn append(&self, blocks: &[Block]) -> Result<PackTicket> {
         let recent = self.gate.read();
         let mut fresh = Vec::with_capacity(blocks.len());
-        let mut bad = Vec::new();
+        let mut corrupt = Vec::new();
         for block in blocks {
             if !self.is_indexed(&recent, &block.cid)? {
                 fresh.push(block);
-            } else if !self.is_good(&block.cid)? {
-                bad.push(block);
+            } else if !self.is_intact_on_disk(&block.cid)? {
+                corrupt.push(block);
             }
         }
 
         let mut ticket = PackTicket(0);
-        if !bad.is_empty() {
-            ticket = self.put(&recent, &bad, true)?;
+        if !corrupt.is_empty() {
+            ticket = self.put(&recent, &corrupt, true)?;
         }
 
         if !fresh.is_empty() {
@@ -344,7 +352,7 @@ impl LocalStore {
 
     /// Returns whether an indexed block matches its hash, so that new data is never deduplicated
     /// against a corrupt copy.
-    fn is_good(&self, cid: &Cid) -> Result<bool> {
+    fn is_intact_on_disk(&self, cid: &Cid) -> Result<bool> {
         let Some(location) = self.index.get(cid)? else { return Ok(identity(cid).is_some()) };
         if self.cache.is_verified(&location) {
             return Ok(true);
@@ -454,22 +462,25 @@ impl LocalStore {
         self.files.forget(segment);
     }
 
+    /// Appends blocks to the open pack, and protects them from the running GC pass. Unless `rewrite` is
+    /// set, a block that is already pending is not written twice. `recent` shows that the gate is held.
     pub(super) fn put(
         &self,
         recent: &RecentBlocks,
         blocks: &[&Block],
-        again: bool,
+        rewrite: bool,
     ) -> Result<PackTicket> {
         for block in blocks {
             recent.touch(&block.cid);
         }
 
-        let (locations, ticket) = self.packs.append(blocks, again)?;
+        let (locations, ticket) = self.packs.append(blocks, rewrite)?;
+        debug_assert_eq!(locations.len(), blocks.len(), "an appended block has no location");
         for (block, location) in blocks.iter().zip(&locations) {
             self.cache.set_verified(location, Trust::Stored);
             self.cache.put(&block.cid, &block.data);
         }
-        self.note_used(blocks.iter().map(|block| block.data.len() as u64 + 40).sum());
+        self.note_used(blocks.iter().map(|block| block.data.len() as u64 + FRAMING_BYTES).sum());
         Ok(PackTicket(ticket))
     }
 
@@ -620,8 +631,11 @@ impl LocalStore {
         if self.poisoned.load(Ordering::Acquire) { Err(StoreError::Poisoned) } else { Ok(()) }
     }
 
-    pub(super) fn note_used(&self, more: u64) {
-        if let Some((used, budget)) = self.used.add(more).zip(self.budget.as_ref()) {
+    pub(super) fn note_used(&self, bytes: u64) {
+        let used = self.used.add(bytes);
+        if let Some(used) = used
+            && let Some(budget) = &self.budget
+        {
             budget.note_usage(used);
         }
     }

@@ -35,13 +35,15 @@ impl LocalStore {
         wanted: &Range<usize>,
         buf: &mut [u8],
     ) -> Result<bool> {
+        debug_assert_eq!(wanted.len(), buf.len(), "the buffer does not match the range");
+
         let len = location.len as usize;
         if wanted.end > len || self.cache.is_corrupt(location) {
             return Ok(false);
         }
         let Some(checksums) = self.index.range_checksums(cid)? else { return Ok(false) };
 
-        // A sequential reader asks for whole ranges, which are verified in its own buffer.
+        // A sequential reader requests whole ranges, which are verified in its own buffer.
         let widened = RangeChecksums::widen(wanted, len);
         let start = widened.start as u64;
         let is_intact = if widened == *wanted {

@@ -22,33 +22,35 @@ pub(super) fn recover(
     packs: &PackWriter,
 ) -> Result<(), StoreError> {
     for dir in [layout.packs(), layout.segments(), layout.staging()] {
-        disk.make_dir(&dir).map_err(|e| StoreError::io(&dir, e))?;
+        disk.make_dir(&dir).map_err(|error| StoreError::io(&dir, error))?;
     }
-    disk.sync_dir(layout.root()).map_err(|e| StoreError::io(layout.root(), e))?;
+    disk.sync_dir(layout.root()).map_err(|error| StoreError::io(layout.root(), error))?;
 
     let folder = layout.packs();
-    let names = disk.list(&folder).map_err(|e| StoreError::io(&folder, e))?;
-    let mut found: HashSet<_> =
+    let names = disk.list(&folder).map_err(|error| StoreError::io(&folder, error))?;
+    let mut on_disk: HashSet<_> =
         names.iter().filter_map(|name| layout::parse_segment_name(name, "car")).collect();
-    found.retain(|id| layout::kind(*id) == SegmentKind::Pack);
+    on_disk.retain(|id| layout::kind(*id) == SegmentKind::Pack);
+
     let mut marks = index.marks()?;
     marks.sort_by_key(|mark| mark.segment);
     for mark in &marks {
         layout::note_id(mark.segment);
     }
-    for id in &found {
+    for id in &on_disk {
         layout::note_id(*id);
     }
 
-    let newest = marks.iter().rev().find(|mark| found.contains(&mark.segment)).map(|m| m.segment);
+    let newest =
+        marks.iter().rev().find(|mark| on_disk.contains(&mark.segment)).map(|mark| mark.segment);
     for mark in marks.iter().filter(|mark| mark.len > 0) {
-        if !found.remove(&mark.segment) {
+        if !on_disk.remove(&mark.segment) {
             tracing::error!(pack = %mark.segment, "a pack is missing; its blocks need a replica");
             continue;
         }
 
         let path = layout.file(mark.segment);
-        let io = |e| StoreError::io(&path, e);
+        let io = |error| StoreError::io(&path, error);
         let file = disk.open(&path, OpenMode::ReadWrite).map_err(io)?;
         let len = file.stat().map_err(io)?.len;
         if len > mark.len {
@@ -65,10 +67,12 @@ pub(super) fn recover(
         }
     }
 
-    for id in found {
+    // The remaining packs have no mark.
+    for id in on_disk {
         let path = layout.file(id);
-        let io = |e| StoreError::io(&path, e);
-        if disk.open(&path, OpenMode::Read).map_err(io)?.stat().map_err(io)?.len <= PREFIX_LEN {
+        let io = |error| StoreError::io(&path, error);
+        let len = disk.open(&path, OpenMode::Read).map_err(io)?.stat().map_err(io)?.len;
+        if len <= PREFIX_LEN {
             disk.remove(&path).map_err(io)?;
         } else {
             tracing::warn!(
@@ -90,11 +94,11 @@ pub(super) fn discard_staging(
     let keep: HashSet<SegmentId> = keep.iter().copied().collect();
     let folder = layout.staging();
     let mut removed = 0;
-    for name in disk.list(&folder).map_err(|e| StoreError::io(&folder, e))? {
+    for name in disk.list(&folder).map_err(|error| StoreError::io(&folder, error))? {
         let Some((_, id)) = layout::parse_staging_name(&name) else { continue };
         if !keep.contains(&id) {
             let path = folder.join(name);
-            disk.remove(&path).map_err(|e| StoreError::io(&path, e))?;
+            disk.remove(&path).map_err(|error| StoreError::io(&path, error))?;
             failpoint::reach("store.recover.discarded");
             removed += 1;
         }

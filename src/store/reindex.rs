@@ -43,7 +43,8 @@ pub(crate) fn copy_index(from: &dyn BlockIndex, to: &dyn BlockIndex) -> Result<(
         let page = from.page(after.as_ref(), BATCH)?;
         let Some((last, _)) = page.last() else { break };
         after = Some(*last);
-        let changes: Vec<_> = page.into_iter().map(|(id, at)| IndexChange::Put(id, at)).collect();
+        let changes: Vec<_> =
+            page.into_iter().map(|(id, location)| IndexChange::Put(id, location)).collect();
         to.apply(&changes)?;
     }
 
@@ -52,7 +53,8 @@ pub(crate) fn copy_index(from: &dyn BlockIndex, to: &dyn BlockIndex) -> Result<(
 }
 
 fn entries(dir: &Path) -> Result<Vec<PathBuf>> {
-    let listed = fs::read_dir(dir).and_then(|all| all.map(|entry| Ok(entry?.path())).collect());
+    let listed =
+        fs::read_dir(dir).and_then(|listing| listing.map(|entry| Ok(entry?.path())).collect());
     match listed {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
         listed => listed.map_err(|error| StoreError::io(dir, error)),
@@ -127,5 +129,8 @@ fn index_pack(segment: SegmentId, path: &Path, index: &dyn BlockIndex) -> Result
 
     // The mark covers the whole file, so that opening the store truncates nothing.
     changes.push(IndexChange::Mark(segment, size));
-    changes.chunks(BATCH).try_for_each(|batch| index.apply(batch))
+    for batch in changes.chunks(BATCH) {
+        index.apply(batch)?;
+    }
+    Ok(())
 }

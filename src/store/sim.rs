@@ -68,17 +68,17 @@ fn power_off() -> io::Error {
 
 fn apply(bytes: &mut Vec<u8>, change: &Change) {
     match change {
-        Change::Write(at, data) => {
-            let end = *at as usize + data.len();
+        Change::Write(offset, data) => {
+            let end = *offset as usize + data.len();
             if bytes.len() < end {
                 bytes.resize(end, 0);
             }
-            bytes[*at as usize..end].copy_from_slice(data);
+            bytes[*offset as usize..end].copy_from_slice(data);
         }
         Change::SetLen(len) => bytes.resize(*len as usize, 0),
-        Change::Punch(at, len) => {
-            let end = ((at + len) as usize).min(bytes.len());
-            bytes[(*at as usize).min(end)..end].fill(0);
+        Change::Punch(offset, len) => {
+            let end = ((offset + len) as usize).min(bytes.len());
+            bytes[(*offset as usize).min(end)..end].fill(0);
         }
     }
 }
@@ -198,15 +198,15 @@ impl SimDisk {
             for change in std::mem::take(&mut inode.pending) {
                 match (rng.u8(0..3), change) {
                     (0, _) => {}
-                    (1, Change::Write(at, data)) => {
+                    (1, Change::Write(offset, data)) => {
                         // Torn write: the new length is persisted, but only some of the sectors.
-                        let end = at as usize + data.len();
+                        let end = offset as usize + data.len();
                         let len = inode.durable.len().max(end);
                         inode.durable.resize(len, 0);
                         for (i, part) in data.chunks(SECTOR).enumerate() {
                             if rng.bool() {
-                                let at = at as usize + i * SECTOR;
-                                inode.durable[at..at + part.len()].copy_from_slice(part);
+                                let offset = offset as usize + i * SECTOR;
+                                inode.durable[offset..offset + part.len()].copy_from_slice(part);
                             }
                         }
                     }
@@ -281,10 +281,12 @@ impl Disk for SimDisk {
         let mut state = self.0.lock();
         if state.begin_sync()? {
             let pending = std::mem::take(&mut state.pending);
-            let (now, later) = pending.into_iter().partition(|change| change.touches(path));
+            let (synced, later): (Vec<_>, Vec<_>) =
+                pending.into_iter().partition(|change| change.touches(path));
             state.pending = later;
-            let now: Vec<NameChange> = now;
-            now.iter().for_each(|change| apply_name(&mut state.durable, change));
+            for change in &synced {
+                apply_name(&mut state.durable, change);
+            }
         }
         state.end_sync()
     }
@@ -378,18 +380,18 @@ impl DiskFile for SimFile {
 
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.disk.0.lock();
-        let works = state.begin_sync();
+        let takes_effect = state.begin_sync();
         if let Some(inode) = state.inodes.get_mut(&self.inode) {
-            if works.as_ref().is_ok_and(|works| *works) {
+            if takes_effect.as_ref().is_ok_and(|takes_effect| *takes_effect) {
                 inode.durable.clone_from(&inode.bytes);
                 inode.pending.clear();
-            } else if works.is_err() && !state.off {
+            } else if takes_effect.is_err() && !state.off {
                 // A failed sync discards the dirty pages and marks them clean.
                 state.inodes.entry(self.inode).or_default().pending.clear();
             }
         }
 
-        works?;
+        takes_effect?;
         state.end_sync()
     }
 }

@@ -25,7 +25,9 @@ pub(super) struct Reservation<'u> {
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.used.0.lock().reserved -= self.bytes;
+        let mut state = self.used.0.lock();
+        debug_assert!(state.reserved >= self.bytes, "more space was returned than reserved");
+        state.reserved -= self.bytes;
     }
 }
 

@@ -35,13 +35,11 @@ impl LocalStore {
             page.sort_by_key(|(_, location)| (location.segment, location.offset));
             for (cid, location) in page {
                 let _gate = self.gate.read();
-                let checked = match (deep, self.files.holds(&location)) {
-                    (true, Ok(true)) => self.rehash(&cid, location).map(drop),
-                    (false, Ok(true)) => Ok(()),
-                    (_, Ok(false)) => {
-                        Err(StoreError::SegmentMissing { cid, segment: location.segment })
-                    }
-                    (_, Err(error)) => Err(error),
+                let checked = match self.files.holds(&location) {
+                    Ok(true) if deep => self.rehash(&cid, location).map(drop),
+                    Ok(true) => Ok(()),
+                    Ok(false) => Err(StoreError::SegmentMissing { cid, segment: location.segment }),
+                    Err(error) => Err(error),
                 };
 
                 // Ignore a block that was moved or dropped in the meantime.
@@ -74,7 +72,7 @@ impl LocalStore {
     /// `Io`.
     pub fn usage(&self) -> Result<StoreUsage> {
         let root = self.layout.root();
-        let space = self.disk.space(root).map_err(|e| StoreError::io(root, e))?;
+        let space = self.disk.space(root).map_err(|error| StoreError::io(root, error))?;
         Ok(StoreUsage {
             used_bytes: self.used()?,
             capacity_bytes: space.capacity,
@@ -84,7 +82,10 @@ impl LocalStore {
 
     /// Returns the total size of all segments.
     pub(super) fn used(&self) -> Result<u64> {
-        self.used.total().map_or_else(|| self.count_used(), Ok)
+        match self.used.total() {
+            Some(total) => Ok(total),
+            None => self.count_used(),
+        }
     }
 
     /// Recomputes disk usage from the segment files, because the running total is approximate.
@@ -110,8 +111,8 @@ impl LocalStore {
         let path = self.layout.file(id);
         match self.disk.open(&path, OpenMode::Read).and_then(|file| file.stat()) {
             Ok(stat) => Ok(stat.allocated),
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(0),
-            Err(e) => Err(StoreError::io(&path, e)),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
+            Err(error) => Err(StoreError::io(&path, error)),
         }
     }
 
@@ -120,7 +121,8 @@ impl LocalStore {
         &self,
         visit: &mut dyn FnMut(SegmentId) -> Result<()>,
     ) -> Result<()> {
-        let list = |dir: &std::path::Path| self.disk.list(dir).map_err(|e| StoreError::io(dir, e));
+        let list =
+            |dir: &std::path::Path| self.disk.list(dir).map_err(|error| StoreError::io(dir, error));
         let folders = list(&self.layout.segments())?;
         let flat = folders.iter().map(|shard| (self.layout.segments().join(shard), "seg"));
         for (folder, extension) in std::iter::once((self.layout.packs(), "car")).chain(flat) {

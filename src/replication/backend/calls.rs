@@ -38,9 +38,11 @@ impl BackendCalls {
                 result = future => result.map_err(ReplicationError::from),
             }
         };
-        self.bridge.wait_unless_stalled(self.deadline.saturating_mul(20), stoppable).unwrap_or_else(
-            |late| Err(BackendError::new(ErrorKind::Timeout, late.to_string()).into()),
-        )
+
+        match self.bridge.wait_unless_stalled(self.deadline.saturating_mul(20), stoppable) {
+            Ok(result) => result,
+            Err(stalled) => Err(BackendError::new(ErrorKind::Timeout, stalled.to_string()).into()),
+        }
     }
 
     /// Sleeps for `time`. Returns false if the replicator stops first.

@@ -62,7 +62,7 @@ impl<'c> CatchUp<'c> {
 
     /// Returns whether the next step should follow a pause.
     pub fn is_waiting(&self) -> bool {
-        self.window.len() >= if self.is_listed { 1 } else { WINDOW }
+        if self.is_listed { !self.window.is_empty() } else { self.window.len() >= WINDOW }
     }
 
     pub fn step(&mut self) -> Result<(), ReplicationError> {
@@ -75,10 +75,12 @@ impl<'c> CatchUp<'c> {
             self.window.extend(used.map(|(root, _)| (*root, None)));
         }
 
-        let places = shared.registry.locations();
-        for (root, earlier) in std::mem::take(&mut self.window) {
-            match self.advance(&root, earlier, &places)? {
-                Some(earlier) => drop(self.window.insert(root, Some(earlier))),
+        let locations = shared.registry.locations();
+        for (root, earlier_attempts) in std::mem::take(&mut self.window) {
+            match self.advance(&root, earlier_attempts, &locations)? {
+                Some(earlier_attempts) => {
+                    self.window.insert(root, Some(earlier_attempts));
+                }
                 None => self.done += 1,
             }
         }
@@ -92,22 +94,24 @@ impl<'c> CatchUp<'c> {
     fn advance(
         &mut self,
         root: &Cid,
-        earlier: Option<u32>,
-        places: &Locations,
+        earlier_attempts: Option<u32>,
+        locations: &Locations,
     ) -> Result<Option<u32>, ReplicationError> {
         let shared = &self.replicator.shared;
         let record = shared.namespace.content(root)?.filter(|record| record.refs > 0);
         let Some(record) = record else { return Ok(None) };
-        let need = self.need(root, &record, places);
+        let need = self.need(root, &record, locations);
         if matches!(need, Need::Nothing) {
             return Ok(None);
         }
 
         let row = shared.namespace.queue_row(root)?;
         let attempts =
-            row.as_ref().and_then(|row| row.tried(self.id)).map_or(0, |one| one.attempts);
-        let earlier = earlier.unwrap_or(attempts);
-        if matches!(need, Need::Blocked) || attempts.saturating_sub(earlier) >= MAX_ATTEMPTS {
+            row.as_ref().and_then(|row| row.tried(self.id)).map_or(0, |tried| tried.attempts);
+        let earlier_attempts = earlier_attempts.unwrap_or(attempts);
+        if matches!(need, Need::Blocked)
+            || attempts.saturating_sub(earlier_attempts) >= MAX_ATTEMPTS
+        {
             self.failed += 1;
             if let Some(tried) = row.as_ref().and_then(|row| row.tried(self.id)) {
                 self.error = Some(tried.error.clone());
@@ -117,20 +121,20 @@ impl<'c> CatchUp<'c> {
 
         if matches!(need, Need::ReadBack) {
             let ids = std::slice::from_ref(self.id);
-            // If the content is busy or the queue is full, the next step asks again.
+            // If the content is busy or the queue is full, the next step tries again.
             let _is_queued =
                 shared.machine.ask_for_proofs(ids, Job::Verify, (root, &record), false);
         }
-        Ok(Some(earlier))
+        Ok(Some(earlier_attempts))
     }
 
-    fn need(&self, root: &Cid, record: &ContentRecord, places: &Locations) -> Need {
+    fn need(&self, root: &Cid, record: &ContentRecord, locations: &Locations) -> Need {
         let machine = self.replicator.machine();
-        let Some(number) = places.number(self.id) else { return Need::Blocked };
-        let backend = &places.all[number];
-        let plan = machine.plan(root, record, &machine.moment(places)).plan;
-        let is_here = |(id, job): &(BackendId, Job)| id == self.id && *job != Job::Release;
-        if matches!(&plan, Plan::Act(jobs) if jobs.iter().any(is_here)) {
+        let Some(number) = locations.number(self.id) else { return Need::Blocked };
+        let backend = &locations.all[number];
+        let plan = machine.plan(root, record, &machine.moment(locations)).plan;
+        let is_for_backend = |(id, job): &(BackendId, Job)| id == self.id && *job != Job::Release;
+        if matches!(&plan, Plan::Act(jobs) if jobs.iter().any(is_for_backend)) {
             return Need::Planned;
         }
         if let Some(copy) = record.good_copies().find(|copy| copy.backend == *self.id) {
@@ -139,7 +143,7 @@ impl<'c> CatchUp<'c> {
             return if is_due { Need::ReadBack } else { Need::Nothing };
         }
 
-        let is_wanted = (places.complete.contains(&number) || matches!(plan, Plan::Stuck(_)))
+        let is_wanted = (locations.complete.contains(&number) || matches!(plan, Plan::Stuck(_)))
             && !backend.draining
             && !machine.policy_of(record).exclude.contains(self.id);
         if is_wanted && !backend.takes(record.stored_bytes()) {

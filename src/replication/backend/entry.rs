@@ -114,7 +114,7 @@ impl Entry {
 
     /// Installs an opened backend, or records why it failed to open. `locked` is the caller's write
     /// guard on `backend_table`.
-    pub fn take(
+    pub fn install(
         &mut self,
         backend: Result<Arc<dyn Backend>, BackendError>,
         backend_table: &Arc<RwLock<BackendTable>>,
@@ -137,9 +137,10 @@ impl Entry {
         }
     }
 
+    /// Puts the wrappers around a backend that has just been opened, and makes it the current handle.
     pub fn opened(&mut self, backend: Arc<dyn Backend>, backend_table: &Arc<RwLock<BackendTable>>) {
-        if let Some((voter, term)) =
-            backend.journal().and_then(JournalStore::voter).zip(self.gate.term.get())
+        if let Some(voter) = backend.journal().and_then(JournalStore::voter)
+            && let Some(term) = self.gate.term.get()
         {
             voter.bind(*term);
         }
@@ -165,9 +166,9 @@ impl Entry {
     pub fn renew_paced(&mut self, backend_table: &Arc<RwLock<BackendTable>>) {
         self.paced = self.backend.as_ref().map(|backend| {
             let limit = Arc::clone(&self.upload_limit);
-            let pace =
+            let throttle =
                 Throttle::new(&self.spec, backend.as_ref(), Arc::clone(backend_table), limit);
-            Arc::new(Wrapped::new(Arc::clone(backend), pace)) as Arc<dyn Backend>
+            Arc::new(Wrapped::new(Arc::clone(backend), throttle)) as Arc<dyn Backend>
         });
     }
 }

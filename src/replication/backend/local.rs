@@ -44,7 +44,7 @@ impl LocalBackend {
         names: PathBuf,
         domain: String,
     ) -> Result<Self, BackendError> {
-        std::fs::create_dir_all(&names).map_err(|e| of_io(&names, e))?;
+        std::fs::create_dir_all(&names).map_err(|error| io_error(&names, error))?;
         Ok(Self { store, engine, names, domain })
     }
 
@@ -61,9 +61,9 @@ impl LocalBackend {
 
     fn put_all(&self, blocks: &[Block]) -> Result<(), BackendError> {
         blocks.iter().try_for_each(check::block)?;
-        let ticket = self.store.append(blocks).map_err(of_store)?;
-        self.store.sync(ticket).map_err(of_store)?;
-        self.engine.persist().map_err(of_engine)
+        let ticket = self.store.append(blocks).map_err(store_error)?;
+        self.store.sync(ticket).map_err(store_error)?;
+        self.engine.persist().map_err(engine_error)
     }
 
     fn read(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
@@ -71,14 +71,14 @@ impl LocalBackend {
             let message = format!("the local store has no block {cid}");
             BackendError::new(ErrorKind::NotFound, message)
         };
-        let data = self.store.get(cid).map_err(of_store)?.ok_or_else(absent)?;
+        let data = self.store.get(cid).map_err(store_error)?.ok_or_else(absent)?;
         let range = check::range(cid, range, data.len() as u64)?;
         Ok(data.slice(range.start as usize..range.end as usize))
     }
 
     fn presence_of(&self, cid: &Cid) -> Presence {
         match (self.store.contains(cid), self.store.locate(cid)) {
-            (Ok(true), Ok(Some(place))) => Presence::Present(place.len.into()),
+            (Ok(true), Ok(Some(location))) => Presence::Present(location.len.into()),
             // A block that is still being written is not durable yet.
             (Ok(true), Ok(None)) | (Err(_), _) | (_, Err(_)) => Presence::Unknown,
             (Ok(false), Ok(_)) => Presence::Absent,
@@ -96,9 +96,12 @@ impl LocalBackend {
         };
 
         let limit = limit.clamp(1, PAGE_MAX);
-        let blocks = self.store.list(after.as_ref(), limit).map_err(of_store)?;
-        let next = (blocks.len() == limit).then(|| blocks.last().map(|(cid, _)| cid.to_string()));
-        Ok(ListPage { next: next.flatten(), blocks })
+        let blocks = self.store.list(after.as_ref(), limit).map_err(store_error)?;
+        let next = match blocks.last() {
+            Some((last, _)) if blocks.len() == limit => Some(last.to_string()),
+            _ => None,
+        };
+        Ok(ListPage { blocks, next })
     }
 
     fn name_path(&self, name: &str) -> Result<PathBuf, BackendError> {
@@ -108,17 +111,17 @@ impl LocalBackend {
 
     fn write_name(&self, name: &str, cid: &Cid) -> Result<(), BackendError> {
         let path = self.name_path(name)?;
-        let fail = |e| of_io(&path, e);
+        let fail = |error| io_error(&path, error);
         // No valid name has this prefix, so listings skip the temporary file.
         let mut file =
             tempfile::Builder::new().prefix("%NEW").tempfile_in(&self.names).map_err(fail)?;
         writeln!(file, "{cid}").and_then(|()| file.as_file().sync_all()).map_err(fail)?;
-        file.persist(&path).map_err(|e| fail(e.error))?;
+        file.persist(&path).map_err(|error| fail(error.error))?;
         self.sync_names()
     }
 
     fn list_names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
-        let fail = |e| of_io(&self.names, e);
+        let fail = |error| io_error(&self.names, error);
         let mut found = Vec::new();
         for entry in std::fs::read_dir(&self.names).map_err(fail)? {
             let entry = entry.map_err(fail)?;
@@ -139,18 +142,20 @@ impl LocalBackend {
     fn remove_name(&self, name: &str) -> Result<(), BackendError> {
         let path = self.name_path(name)?;
         match std::fs::remove_file(&path) {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(of_io(&path, e)),
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                Err(io_error(&path, error))
+            }
             _ => self.sync_names(),
         }
     }
 
     fn sync_names(&self) -> Result<(), BackendError> {
         let synced = std::fs::File::open(&self.names).and_then(|dir| dir.sync_all());
-        synced.map_err(|e| of_io(&self.names, e))
+        synced.map_err(|error| io_error(&self.names, error))
     }
 }
 
-fn of_store(error: StoreError) -> BackendError {
+fn store_error(error: StoreError) -> BackendError {
     let kind = match &error {
         StoreError::Corrupt { .. } => ErrorKind::Corrupt,
         StoreError::SegmentMissing { .. } => ErrorKind::NotFound,
@@ -162,14 +167,14 @@ fn of_store(error: StoreError) -> BackendError {
     BackendError::new(kind, format!("local store: {error}"))
 }
 
-fn of_engine(error: MetadataError) -> BackendError {
+fn engine_error(error: MetadataError) -> BackendError {
     let full = matches!(error, MetadataError::NoSpace);
     let kind = if full { ErrorKind::Full } else { ErrorKind::Other };
     BackendError::new(kind, format!("metadata store: {error}"))
 }
 
-fn of_io(path: &Path, error: std::io::Error) -> BackendError {
-    of_store(StoreError::io(path, error))
+fn io_error(path: &Path, error: std::io::Error) -> BackendError {
+    store_error(StoreError::io(path, error))
 }
 
 #[async_trait]
@@ -220,8 +225,8 @@ impl Backend for LocalBackend {
         let cid = *cid;
         self.run(move |this| {
             // The next garbage collection reclaims the space.
-            this.store.apply(&[IndexChange::Remove(cid)]).map_err(of_store)?;
-            this.engine.persist().map_err(of_engine)
+            this.store.apply(&[IndexChange::Remove(cid)]).map_err(store_error)?;
+            this.engine.persist().map_err(engine_error)
         })
         .await
     }
@@ -249,7 +254,7 @@ impl Backend for LocalBackend {
 
     async fn usage(&self) -> Result<Usage, BackendError> {
         self.run(|this| {
-            let usage = this.store.usage().map_err(of_store)?;
+            let usage = this.store.usage().map_err(store_error)?;
             Ok(Usage {
                 used_bytes: Some(usage.used_bytes),
                 capacity_bytes: Some(usage.capacity_bytes),
@@ -260,7 +265,7 @@ impl Backend for LocalBackend {
     }
 
     async fn probe(&self) -> Result<(), BackendError> {
-        self.run(|this| this.store.check_poison().map_err(of_store)).await
+        self.run(|this| this.store.check_poison().map_err(store_error)).await
     }
 }
 

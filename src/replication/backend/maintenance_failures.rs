@@ -10,38 +10,47 @@ use crate::backends::{Notice, Topic};
 use crate::replication::error::ReplicationError;
 use crate::types::BackendId;
 
+/// The failures of one kind of work since its last success.
 #[derive(Default)]
-pub(crate) struct MaintenanceFailures(Mutex<BTreeMap<(BackendId, Topic), (u32, String)>>);
+struct Streak {
+    count: u32,
+    last_cause: String,
+}
+
+#[derive(Default)]
+pub(crate) struct MaintenanceFailures(Mutex<BTreeMap<(BackendId, Topic), Streak>>);
 
 impl MaintenanceFailures {
     /// Records the result of a GC pass or a trim. Only the backend's own errors count.
     pub fn note<T>(&self, id: &BackendId, topic: Topic, result: &Result<T, ReplicationError>) {
-        let mut all = self.0.lock();
+        let mut streaks = self.0.lock();
         let key = (id.clone(), topic);
         match result {
-            Ok(_) => drop(all.remove(&key)),
+            Ok(_) => {
+                streaks.remove(&key);
+            }
             Err(ReplicationError::Backend(error)) => {
-                let (count, cause) = all.entry(key).or_default();
-                *count = count.saturating_add(1);
-                cause.clone_from(&error.message);
+                let streak = streaks.entry(key).or_default();
+                streak.count = streak.count.saturating_add(1);
+                streak.last_cause.clone_from(&error.message);
             }
             Err(_) => {}
         }
     }
 
     pub fn forget(&self, id: &BackendId) {
-        self.0.lock().retain(|(of, _), _| of != id);
+        self.0.lock().retain(|(backend, _), _| backend != id);
     }
 
     /// Returns a notice for each kind of work that has failed several times in a row.
     pub fn notices(&self) -> Vec<(BackendId, Notice)> {
-        let notice = |((id, topic), (count, cause)): (&(BackendId, Topic), &(u32, String))| {
-            let (what, limit) = match topic {
+        let notice = |((id, topic), streak): (&(BackendId, Topic), &Streak)| {
+            let (work, limit) = match topic {
                 Topic::Collection => ("garbage collection", 2),
                 _ => ("the deletion of old journal segments and checkpoints", 3),
             };
-            let text = format!("{what} keeps failing: {cause}");
-            (*count >= limit).then(|| (id.clone(), Notice { topic: *topic, text }))
+            let text = format!("{work} keeps failing: {}", streak.last_cause);
+            (streak.count >= limit).then(|| (id.clone(), Notice { topic: *topic, text }))
         };
         self.0.lock().iter().filter_map(notice).collect()
     }

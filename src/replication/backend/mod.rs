@@ -7,6 +7,7 @@ mod entry;
 pub(super) mod local;
 mod maintenance_failures;
 pub(super) mod probe;
+pub(super) mod read_source;
 pub(super) mod registry;
 pub(super) mod status;
 mod write_gate;

@@ -23,50 +23,52 @@ const IDLE_FULL_PROBE: Duration = Duration::from_hours(24);
 /// Starts the thread that schedules probes. It also propagates shutdown to the other threads.
 pub(crate) fn start(shared: &Arc<Shared>, shutdown: Shutdown) -> Result<(), ReplicationError> {
     let shared = Arc::clone(shared);
-    let run = move || {
-        // At most one probe per backend is in flight, even if the backend hangs.
-        let under_way: Arc<Mutex<BTreeSet<BackendId>>> = Arc::default();
-        let mut last_probe: Option<Instant> = None;
-        let mut fully_probed = shared.clock.now();
-        loop {
-            if shared.registry.follow_timetables() {
-                shared.scheduler.notify();
-            }
+    Worker::new("cairn-probe").run(move || schedule(&shared, &shutdown))?;
+    Ok(())
+}
 
-            let all =
-                last_probe.is_none_or(|at| at.elapsed() >= shared.machine.options().probe_interval);
-            let resting = shared.registry.activity().is_idle()
-                && apart(fully_probed, shared.clock.now()) < IDLE_FULL_PROBE;
-            if all {
-                last_probe = Some(Instant::now());
-                if !resting {
-                    fully_probed = shared.clock.now();
-                }
-            }
+fn schedule(shared: &Arc<Shared>, shutdown: &Shutdown) {
+    // At most one probe per backend is in flight, even if the backend hangs.
+    let in_flight: Arc<Mutex<BTreeSet<BackendId>>> = Arc::default();
+    let mut last_probe: Option<Instant> = None;
+    let mut fully_probed = shared.clock.now();
+    loop {
+        if shared.registry.follow_timetables() {
+            shared.scheduler.notify();
+        }
 
-            for (spec, backend) in shared.registry.to_probe(all) {
-                let light = resting && allows_light_probe(&shared, &spec.id);
-                if (all || !light) && under_way.lock().insert(spec.id.clone()) {
-                    let shared = Arc::clone(&shared);
-                    let under_way = Arc::clone(&under_way);
-                    shared.calls.bridge.clone().spawn(async move {
-                        tokio::select! {
-                            () = shared.calls.stop.cancelled() => {}
-                            () = probe(&shared, &spec, backend, light) => {}
-                        }
-                        under_way.lock().remove(&spec.id);
-                    });
-                }
-            }
-
-            if wait_for_next_round(&shared, &shutdown) {
-                shared.stop();
-                return;
+        // Between the regular probes, only the backends that are not up are retried.
+        let is_regular =
+            last_probe.is_none_or(|time| time.elapsed() >= shared.machine.options().probe_interval);
+        let prefers_light = shared.registry.activity().is_idle()
+            && apart(fully_probed, shared.clock.now()) < IDLE_FULL_PROBE;
+        if is_regular {
+            last_probe = Some(Instant::now());
+            if !prefers_light {
+                fully_probed = shared.clock.now();
             }
         }
-    };
-    Worker::new("cairn-probe").run(run)?;
-    Ok(())
+
+        for (spec, backend) in shared.registry.to_probe(is_regular) {
+            let light = prefers_light && allows_light_probe(shared, &spec.id);
+            if (is_regular || !light) && in_flight.lock().insert(spec.id.clone()) {
+                let shared = Arc::clone(shared);
+                let in_flight = Arc::clone(&in_flight);
+                shared.calls.bridge.clone().spawn(async move {
+                    tokio::select! {
+                        () = shared.calls.stop.cancelled() => {}
+                        () = probe(&shared, &spec, backend, light) => {}
+                    }
+                    in_flight.lock().remove(&spec.id);
+                });
+            }
+        }
+
+        if wait_for_next_round(shared, shutdown) {
+            shared.stop();
+            return;
+        }
+    }
 }
 
 /// Returns true if no work depends on learning promptly that the backend accepts writes.

@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
-use tokio::sync::Semaphore;
 use uuid::Uuid;
 
 use super::ejection::Ejection;
 use super::entry::{Entry, unreachable};
 use super::maintenance_failures::MaintenanceFailures;
+use super::read_source::{ReadCandidate, ReadSource, in_read_order};
 use super::status::{BackendState, BackendStatus};
 use super::write_gate::GateState;
 use crate::backends::journal::vote::Term;
@@ -25,49 +25,13 @@ use crate::replication::fetch::replica_locations::ReplicaLocations;
 use crate::replication::follow::peers::Peers;
 use crate::replication::gc::tracker::Tracker;
 use crate::replication::machine::{
-    BackendAccess, BackendTable, Holds, Locations, Member, MonthlyUsage, ReadFault, Source, Waiter,
-    order,
+    BackendAccess, BackendTable, DomainSet, Locations, Member, MonthlyUsage, ReadFault, Waiter,
 };
 use crate::replication::ownership::Ownership;
 use crate::replication::policy::Policy;
 use crate::replication::voting::state::Voting;
-use crate::runtime::{Activity, Cancel, Clock, TransferWindow};
+use crate::runtime::{Activity, Cancel, Clock};
 use crate::types::BackendId;
-
-/// A candidate backend for reading a block.
-#[derive(Clone)]
-pub(crate) struct ReadSource {
-    pub id: BackendId,
-    pub backend: Arc<dyn Backend>,
-    /// Delay before a hedged request to the next source, if the hedge budget allows one.
-    pub hedge_after: Duration,
-    /// Delay after which the next source is tried regardless of the budget.
-    pub patience: Duration,
-    /// Whether the metadata records a good replica on this backend.
-    pub should_have: bool,
-    /// Limits concurrent prefetches from this backend.
-    pub prefetch_permits: Arc<Semaphore>,
-    /// Holds prefetches back while the line is busy.
-    pub downloads: Arc<TransferWindow>,
-    busy: Arc<AtomicU32>,
-}
-
-/// Counts a read as in flight until dropped.
-pub(crate) struct ReadGuard(Arc<AtomicU32>);
-
-impl ReadSource {
-    /// Registers a read in flight.
-    pub fn enter(&self) -> ReadGuard {
-        self.busy.fetch_add(1, Ordering::Relaxed);
-        ReadGuard(Arc::clone(&self.busy))
-    }
-}
-
-impl Drop for ReadGuard {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
 
 /// The volume's open backends, and the [`BackendTable`] that tracks their health. The local store is not
 /// included.
@@ -95,8 +59,13 @@ fn refuse_alias(
     id: &BackendId,
     backend: &dyn Backend,
 ) -> Result<(), BackendError> {
-    let marker = backend.id().filter(|new| entries.get(id).is_some_and(|e| e.marker != Some(*new)));
-    match entries.iter().find(|(_, other)| marker.is_some() && other.marker == marker) {
+    let Some(marker) = backend.id() else { return Ok(()) };
+    let is_new_marker = entries.get(id).is_some_and(|entry| entry.marker != Some(marker));
+    if !is_new_marker {
+        return Ok(());
+    }
+
+    match entries.iter().find(|(_, other)| other.marker == Some(marker)) {
         Some((other, _)) => Err(alias_error(other)),
         None => Ok(()),
     }
@@ -120,6 +89,7 @@ impl Registry {
             backend_table,
             entries: RwLock::default(),
             maintenance_failures: MaintenanceFailures::default(),
+            voting: Voting::new(Arc::clone(&clock)),
             clock,
             ownership: RwLock::default(),
             gate: Arc::default(),
@@ -128,7 +98,6 @@ impl Registry {
             is_following: AtomicBool::new(false),
             is_passive: AtomicBool::new(false),
             peers: OnceLock::new(),
-            voting: Voting::default(),
         }
     }
 
@@ -207,14 +176,15 @@ impl Registry {
     /// Ends the session's writes, and stops counting copies on backends. Returns false if it was
     /// already fenced.
     pub(crate) fn fence(&self, reason: String) -> bool {
-        let first = self.gate.fenced.set(reason).is_ok();
-        if first {
+        let is_first = self.gate.fenced.set(reason).is_ok();
+        if is_first {
             // A cluster's next leader continues this history, and keeps its replicas.
-            let access = self.peers().map_or(BackendAccess::Fenced, |_| BackendAccess::Read);
+            let access =
+                if self.peers().is_some() { BackendAccess::Read } else { BackendAccess::Fenced };
             self.backend_table.write().set_access(access);
             self.activity.note();
         }
-        first
+        is_first
     }
 
     pub(crate) fn is_fenced(&self) -> bool {
@@ -232,9 +202,11 @@ impl Registry {
 
     /// Fails in a fenced session, which must acknowledge nothing.
     pub(crate) fn refuse_if_fenced(&self) -> Result<(), BackendError> {
-        match self.gate.refusal().filter(|_| self.is_fenced()) {
-            Some(refusal) => Err(BackendError::new(ErrorKind::ReadOnly, refusal)),
-            None => Ok(()),
+        match self.gate.refusal() {
+            Some(refusal) if self.is_fenced() => {
+                Err(BackendError::new(ErrorKind::ReadOnly, refusal))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -299,7 +271,7 @@ impl Registry {
         let mut entries = self.entries.write();
         let mut backend_table = self.backend_table.write();
         backend_table.add(id.clone(), spec.url.clone(), spec.settings(), record, now);
-        entry.take(backend, &self.backend_table, &mut backend_table, now);
+        entry.install(backend, &self.backend_table, &mut backend_table, now);
         entries.insert(id, entry);
         self.activity.note();
     }
@@ -321,7 +293,7 @@ impl Registry {
         backend_table.set_settings(&spec.id, spec.url.clone(), spec.settings());
         entry.spec = spec;
         self.activity.note();
-        entry.take(backend, &self.backend_table, &mut backend_table, now);
+        entry.install(backend, &self.backend_table, &mut backend_table, now);
     }
 
     /// Replaces a backend's handle, and keeps its URL. Without a new handle, a probe opens one.
@@ -337,7 +309,12 @@ impl Registry {
         entry.paced = None;
 
         self.activity.note();
-        entry.take(backend, &self.backend_table, &mut self.backend_table.write(), self.clock.now());
+        entry.install(
+            backend,
+            &self.backend_table,
+            &mut self.backend_table.write(),
+            self.clock.now(),
+        );
     }
 
     /// Applies the upload limits that the timetables set now. Returns whether one has changed.
@@ -365,65 +342,37 @@ impl Registry {
     pub(crate) fn sources(
         &self,
         bytes: u64,
-        whereabouts: &ReplicaLocations,
+        replicas: &ReplicaLocations,
         by_cost: bool,
     ) -> Vec<ReadSource> {
         let now = self.clock.now();
         let entries = self.entries.read();
         let backend_table = self.backend_table.read();
-        let source = |(id, entry): (&'_ BackendId, &Entry)| {
-            let member = backend_table.get(id)?;
-            let holds = whereabouts.at(id);
-            let health = &member.health;
-            let place = ReadSource {
-                id: id.clone(),
-                backend: entry.backend.clone()?,
-                hedge_after: health.speed.hedge_after(bytes),
-                patience: health.speed.patience(bytes),
-                should_have: holds.is_some_and(|holds| holds != Holds::No),
-                prefetch_permits: Arc::clone(&entry.prefetch_permits),
-                downloads: Arc::clone(&entry.downloads),
-                busy: Arc::clone(&entry.busy),
-            };
+        let mut candidates = Vec::new();
+        for (id, entry) in entries.iter() {
+            if let Some(member) = backend_table.get(id) {
+                candidates.extend(ReadCandidate::new(
+                    id,
+                    entry,
+                    member,
+                    replicas.at(id),
+                    bytes,
+                    now,
+                ));
+            }
+        }
+        drop(entries);
+        drop(backend_table);
 
-            let facts = (
-                health.trust(now),
-                holds.unwrap_or(Holds::Claimed),
-                health.speed.expected(bytes),
-                health.speed.expected_now(bytes, now),
-                member.settings.price,
-            );
-            (health.state != BackendState::Down).then_some((place, facts))
-        };
-
-        let mut open: Vec<_> = entries.iter().filter_map(source).collect();
-        drop((entries, backend_table));
-        let mut sources: Vec<Source<'_>> = open
-            .iter()
-            .map(|(place, (trust, holds, expected, expected_now, price))| Source {
-                id: &place.id,
-                trust: *trust,
-                holds: *holds,
-                expected: *expected,
-                expected_now: *expected_now,
-                busy: place.busy.load(Ordering::Relaxed),
-                price: *price,
-            })
-            .collect();
-
-        order(&mut sources, bytes, by_cost);
-        let places: BTreeMap<BackendId, usize> =
-            sources.iter().enumerate().map(|(n, source)| (source.id.clone(), n)).collect();
-        open.sort_by_key(|(place, _)| places.get(&place.id).copied());
-        open.into_iter().map(|(place, _)| place).collect()
+        in_read_order(candidates, bytes, by_cost)
     }
 
     /// Records the size and latency of a successful, verified read.
-    pub(crate) fn answered(&self, id: &BackendId, bytes: u64, took: Duration) {
+    pub(crate) fn answered(&self, id: &BackendId, bytes: u64, latency: Duration) {
         self.activity.note();
         let now = self.clock.now();
         if let Some(health) = self.backend_table.write().health_mut(id) {
-            health.answered(bytes, took, now);
+            health.answered(bytes, latency, now);
             health.read_bytes = health.read_bytes.saturating_add(bytes);
         }
     }
@@ -436,9 +385,9 @@ impl Registry {
     }
 
     /// Records the latency of a successful probe.
-    pub(crate) fn probed(&self, id: &BackendId, took: Duration) {
+    pub(crate) fn probed(&self, id: &BackendId, latency: Duration) {
         if let Some(health) = self.backend_table.write().health_mut(id) {
-            health.probed(took);
+            health.probed(latency);
         }
     }
 
@@ -451,11 +400,11 @@ impl Registry {
     }
 
     /// Records that a backend returned corrupt data or lacked an expected block.
-    pub(crate) fn misled(&self, id: &BackendId, how: ReadFault) {
+    pub(crate) fn misled(&self, id: &BackendId, fault: ReadFault) {
         self.activity.note();
         let now = self.clock.now();
         if let Some(health) = self.backend_table.write().health_mut(id) {
-            health.doubt.add(how, now);
+            health.doubt.add(fault, now);
         }
     }
 
@@ -465,10 +414,10 @@ impl Registry {
         let removed = self.entries.write().remove(id);
         self.backend_table.write().remove(id);
         self.activity.note();
-        removed.is_some_and(|entry| {
-            entry.down.cancel();
-            true
-        })
+
+        let Some(entry) = removed else { return false };
+        entry.down.cancel();
+        true
     }
 
     pub(crate) fn state(&self, id: &BackendId) -> Option<BackendState> {
@@ -482,20 +431,22 @@ impl Registry {
 
     /// Returns the notices of the backends that have been opened.
     pub(crate) fn notices(&self) -> Vec<(BackendId, Notice)> {
-        let mut all = self.maintenance_failures.notices();
+        let mut collected = self.maintenance_failures.notices();
         for (id, entry) in self.entries.read().iter() {
             let notices = entry.backend.as_ref().map(|backend| backend.notices());
             let notices = entry.spec.unaccepted(notices.unwrap_or_default());
-            all.extend(notices.into_iter().map(|notice| (id.clone(), notice)));
+            collected.extend(notices.into_iter().map(|notice| (id.clone(), notice)));
         }
-        all
+        collected
     }
 
     /// Like [`Registry::get`], with a token that is cancelled when the backend goes down.
     pub(crate) fn get_with_cancel(&self, id: &BackendId) -> Option<(Arc<dyn Backend>, Cancel)> {
         let entries = self.entries.read();
         let entry = entries.get(id)?;
-        self.state(id).filter(|state| *state != BackendState::Down)?;
+        if self.state(id)? == BackendState::Down {
+            return None;
+        }
         Some((entry.backend.clone()?, entry.down.clone()))
     }
 
@@ -516,7 +467,7 @@ impl Registry {
         self.entries.read().values().map(uploaded).sum()
     }
 
-    /// See [`Backend::stored_bytes`]. A backend that is down answers too.
+    /// See [`Backend::stored_bytes`]. It also works for a backend that is down.
     pub(crate) fn stored_bytes(&self, id: &BackendId, estimate: u64) -> u64 {
         let backend = self.entries.read().get(id).and_then(|entry| entry.backend.clone());
         backend.map_or(estimate, |backend| backend.stored_bytes(estimate))
@@ -576,11 +527,7 @@ impl Registry {
     /// Returns the number of distinct failure domains that accept writes, including the local store
     /// if it counts as a replica.
     pub fn places_now(&self) -> usize {
-        self.locations().reachable(
-            &crate::replication::machine::DomainSet::default(),
-            0,
-            &Policy::default(),
-        )
+        self.locations().reachable(&DomainSet::default(), 0, &Policy::default())
     }
 
     /// Like [`Self::places_now`], without the backends whose writes wait for a blockchain.
@@ -590,7 +537,7 @@ impl Registry {
         let policy =
             Policy { exclude: slow.map(|(id, _)| id.clone()).collect(), ..Policy::default() };
         drop(entries);
-        self.locations().reachable(&crate::replication::machine::DomainSet::default(), 0, &policy)
+        self.locations().reachable(&DomainSet::default(), 0, &policy)
     }
 
     /// Returns the backends to open or probe: every one if `all`, or else those that are not up.
@@ -613,7 +560,7 @@ impl Registry {
         let Some(entry) = entry else { return false };
         let mut backend_table = self.backend_table.write();
         let before = backend_table.get(id).map(|member| member.health.state);
-        let back = if let Some(backend) = opened {
+        let has_returned = if let Some(backend) = opened {
             let facts = entry.facts(backend.as_ref());
             entry.opened(backend, &self.backend_table);
             backend_table.opened(id, facts, now)
@@ -634,10 +581,10 @@ impl Registry {
             entry.down = Cancel::default();
         }
 
-        if back {
+        if has_returned {
             tracing::info!(backend = %id, "backend is back");
         }
-        back
+        has_returned
     }
 
     /// Installs a backend reopened at the user's request and clears its failure history. Its
@@ -653,15 +600,15 @@ impl Registry {
     }
 
     /// Sets or clears the user's read-only flag. Returns false if the backend is unknown.
-    pub(crate) fn set_read_only(&self, id: &BackendId, on: bool) -> bool {
+    pub(crate) fn set_read_only(&self, id: &BackendId, read_only: bool) -> bool {
         let entries = self.entries.write();
         let Some(entry) = entries.get(id) else { return false };
-        entry.closed.store(on, Ordering::Release);
+        entry.closed.store(read_only, Ordering::Release);
         let mut backend_table = self.backend_table.write();
         if let Some(backend) = &entry.backend {
             backend_table.set_facts(id, entry.facts(backend.as_ref()));
         }
-        backend_table.set_read_only(id, on, self.clock.now())
+        backend_table.set_read_only(id, read_only, self.clock.now())
     }
 
     /// Returns the spec to open a backend with, made read-only if writes are forbidden.
@@ -697,7 +644,7 @@ impl Registry {
         let backend = entry.backend.clone();
         let revoked = entry.revoked.clone();
         entry.ejection = Some(Arc::new(ejection));
-        entry.take(
+        entry.install(
             Err(Ejection::error()),
             &self.backend_table,
             &mut self.backend_table.write(),
@@ -748,14 +695,14 @@ impl Registry {
 
     /// Returns whether a removable disk is unplugged, and no other backend holds replication up.
     pub(crate) fn awaits_only_disks(&self) -> bool {
-        let places = self.locations();
+        let locations = self.locations();
         let (unplugged, others): (Vec<_>, Vec<_>) =
-            places.all.iter().partition(|one| self.is_unplugged(&one.id));
+            locations.all.iter().partition(|location| self.is_unplugged(&location.id));
         let is_meant_read_only = |id| self.spec_of(id).is_some_and(|spec| spec.is_read_only());
         !unplugged.is_empty()
-            && others.iter().all(|one| {
-                (one.state == BackendState::Up && one.takes(0))
-                    || (one.readable && is_meant_read_only(&one.id))
+            && others.iter().all(|location| {
+                (location.state == BackendState::Up && location.takes(0))
+                    || (location.readable && is_meant_read_only(&location.id))
             })
     }
 

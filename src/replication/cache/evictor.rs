@@ -12,7 +12,8 @@
 //!    commits, and index entries are removed before data, so the index stays correct after a crash.
 //!
 //! A large file is evicted only as far as necessary, oldest leaves first. Its nodes are evicted
-//! with its last leaves. Leaves that a sequential reader is about to read stay. Memory use is the victim set (at most [`BLOCKS_MAX`]) plus the mark.
+//! with its last leaves. Leaves that a sequential reader is about to read stay. Memory use is the
+//! victim set (at most [`BLOCKS_MAX`]) plus the mark.
 
 use std::collections::{BinaryHeap, HashMap, HashSet};
 use std::ops::ControlFlow;
@@ -43,7 +44,7 @@ use crate::types::{BackendId, Cid, SegmentId, Timestamp, cid};
 /// Returns `Index` if the records cannot be read.
 pub fn staged_files(namespace: &Namespace) -> Result<HashSet<SegmentId>, StoreError> {
     let headers = namespace.staged_at(Staging::HEADER_LEAF);
-    let headers = headers.map_err(|e| StoreError::Index(e.to_string()))?;
+    let headers = headers.map_err(|error| StoreError::Index(error.to_string()))?;
     Ok(headers.into_iter().filter_map(|header| Staging::id_in(&[header])).collect())
 }
 
@@ -61,7 +62,7 @@ const PRESENCE_BATCH: usize = 512;
 /// For this long after a read, more leaves of its file may arrive.
 const READING_PERIOD: Duration = Duration::from_mins(1);
 
-/// A download that stores nothing new this many times in a row has no room.
+/// A download that stores nothing new this many times in a row has no space.
 const WARM_ATTEMPTS: u32 = 3;
 
 /// The state of the cache at its last scan.
@@ -98,7 +99,7 @@ pub struct Evictor {
     store: Arc<LocalStore>,
     state: Mutex<CacheState>,
     /// Set when a partial eviction freed too little, so that the next pass evicts whole files.
-    whole: Mutex<bool>,
+    evicts_whole_files: Mutex<bool>,
     /// Locked during a pass. Set once another session manages the store.
     suspended: Mutex<bool>,
 }
@@ -113,23 +114,23 @@ struct LruEntry {
 /// A bounded heap that keeps the least recently used entries.
 struct LruHeap {
     heap: BinaryHeap<LruEntry>,
-    most: usize,
+    capacity: usize,
 }
 
 impl LruHeap {
-    fn new(most: usize) -> Self {
-        Self { heap: BinaryHeap::new(), most }
+    fn new(capacity: usize) -> Self {
+        Self { heap: BinaryHeap::new(), capacity }
     }
 
-    fn offer(&mut self, aged: LruEntry) {
-        self.heap.push(aged);
-        if self.heap.len() > self.most {
+    fn offer(&mut self, entry: LruEntry) {
+        self.heap.push(entry);
+        if self.heap.len() > self.capacity {
             self.heap.pop();
         }
     }
 
     fn sorted(self) -> Vec<Cid> {
-        self.heap.into_sorted_vec().into_iter().map(|aged| aged.root).collect()
+        self.heap.into_sorted_vec().into_iter().map(|entry| entry.root).collect()
     }
 }
 
@@ -137,10 +138,10 @@ impl LruHeap {
 struct Survey {
     state: CacheState,
     /// Pins that are evictable according to their records, oldest first.
-    clean: Vec<Cid>,
+    evictable: Vec<Cid>,
     /// Pins that need only verification to become evictable, oldest first.
-    unproven: Vec<Cid>,
-    /// The pins of `clean` that lack a recent verification, and whose root was downloaded.
+    unverified: Vec<Cid>,
+    /// The pins of `evictable` that lack a recent verification, and whose root was downloaded.
     downloaded: HashSet<Cid>,
 }
 
@@ -151,9 +152,9 @@ struct Selection {
     victims: HashSet<Cid>,
     bytes: u64,
     /// Whether the last pin is evicted only partially.
-    partly: bool,
+    is_partial: bool,
     /// Pins that turned out to need a verification, because some of their blocks were written here.
-    unproven: Vec<Cid>,
+    unverified: Vec<Cid>,
 }
 
 /// The locally stored blocks of one pin.
@@ -177,7 +178,7 @@ impl LocalBlocks {
     }
 
     fn bytes(&self) -> u64 {
-        self.leaves.iter().chain(&self.nodes).map(|(place, _)| u64::from(place.len)).sum()
+        self.leaves.iter().chain(&self.nodes).map(|(location, _)| u64::from(location.len)).sum()
     }
 }
 
@@ -186,8 +187,13 @@ impl Evictor {
     #[must_use]
     pub fn new(replicator: &Replicator, store: Arc<LocalStore>) -> Self {
         let shared = Arc::clone(&replicator.shared);
-        let (state, whole, suspended) = Default::default();
-        Self { shared, store, state, whole, suspended }
+        Self {
+            shared,
+            store,
+            state: Mutex::default(),
+            evicts_whole_files: Mutex::new(false),
+            suspended: Mutex::new(false),
+        }
     }
 
     /// Stops evicting, and waits for the pass in progress.
@@ -225,13 +231,16 @@ impl Evictor {
             return Ok(None);
         }
         if wanted == 0 || !self.shared.registry.is_local_cache() {
-            self.settle(CacheState { stuck: false, ..self.state() });
+            self.finish_pass(CacheState { stuck: false, ..self.state() });
             return Ok(Some(Evicted::default()));
         }
 
-        let done = self.evict_among(None, wanted)?;
-        self.settle(done.map_or(CacheState { stuck: true, ..self.state() }, |(_, state)| state));
-        Ok(done.map(|(evicted, _)| evicted))
+        let Some((evicted, state)) = self.evict_among(None, wanted)? else {
+            self.finish_pass(CacheState { stuck: true, ..self.state() });
+            return Ok(None);
+        };
+        self.finish_pass(state);
+        Ok(Some(evicted))
     }
 
     /// Evicts as much of these contents as is safe, and requests verification for the rest. Returns
@@ -240,8 +249,8 @@ impl Evictor {
         let suspended = self.suspended.lock();
         let mut bytes = 0;
         loop {
-            let done = if *suspended { None } else { self.evict_among(Some(roots), u64::MAX)? };
-            let Some((evicted, _)) = done else {
+            let outcome = if *suspended { None } else { self.evict_among(Some(roots), u64::MAX)? };
+            let Some((evicted, _)) = outcome else {
                 let text = "a backup, an export or an import is using the cache; try again later";
                 return Err(std::io::Error::other(text).into());
             };
@@ -273,27 +282,27 @@ impl Evictor {
 
         let _exclusive = self.suspended.lock();
         self.store.sync_kept()?;
-        let mut left = Vec::from_iter(self.on_backends(roots)?);
+        let mut remaining = Vec::from_iter(self.on_backends(roots)?);
         while let Some(collection) = self.store.begin_collection() {
             let mut victims = HashSet::new();
             let kept = self.mark(|_, record| record.good_copies().next().is_none())?;
             while victims.len() < BLOCKS_MAX
-                && let Some(root) = left.pop()
+                && let Some(root) = remaining.pop()
             {
-                let mut held = self.held(&root)?;
-                let is_partial = held.leaves.len() > BLOCKS_MAX;
-                held.leaves.retain(|(_, id)| !kept.contains(id));
-                victims.extend(held.leaves.iter().map(|(_, id)| *id));
-                if is_partial && !held.leaves.is_empty() {
-                    left.push(root);
+                let mut blocks = self.local_blocks(&root)?;
+                let is_partial = blocks.leaves.len() > BLOCKS_MAX;
+                blocks.leaves.retain(|(_, id)| !kept.contains(id));
+                victims.extend(blocks.leaves.iter().map(|(_, id)| *id));
+                if is_partial && !blocks.leaves.is_empty() {
+                    remaining.push(root);
                     break;
                 }
                 victims
-                    .extend(held.nodes.iter().map(|(_, id)| *id).filter(|id| !kept.contains(id)));
+                    .extend(blocks.nodes.iter().map(|(_, id)| *id).filter(|id| !kept.contains(id)));
             }
 
             let report = self.collect(collection, &|id| !victims.contains(id))?;
-            if !report.more && (left.is_empty() || report.blocks_removed == 0) {
+            if !report.more && (remaining.is_empty() || report.blocks_removed == 0) {
                 break;
             }
         }
@@ -309,7 +318,7 @@ impl Evictor {
         let live = |id: &Cid| self.shared.is_stopped() || is_kept(id);
         let mut persist = || {
             let persisted = self.shared.namespace.engine().persist();
-            persisted.map_err(|e| StoreError::Index(e.to_string()))
+            persisted.map_err(|error| StoreError::Index(error.to_string()))
         };
         let named = || staged_files(&self.shared.namespace);
         let report = collection.run(&live, &named, &mut persist)?;
@@ -319,7 +328,7 @@ impl Evictor {
 
     /// Returns whether any leaf of a content is cached. Eviction leaves its inner nodes.
     pub(crate) fn has_data(&self, root: &Cid) -> Result<bool> {
-        Ok(!self.held(root)?.leaves.is_empty())
+        Ok(!self.local_blocks(root)?.leaves.is_empty())
     }
 
     pub(crate) fn has_all_data(&self, root: &Cid) -> Result<bool> {
@@ -328,7 +337,7 @@ impl Evictor {
 
     /// Returns the roots of the parts of a content that the local store lacks.
     pub(crate) fn missing_blocks(&self, root: &Cid) -> Result<Vec<Cid>> {
-        Ok(self.held(root)?.missing)
+        Ok(self.local_blocks(root)?.missing)
     }
 
     /// Downloads these contents into the cache, and evicts others for them.
@@ -336,24 +345,28 @@ impl Evictor {
     /// # Errors
     /// Fails with `NoSpace` if nothing more can be evicted.
     pub(crate) fn warm(&self, roots: &[Cid], cancel: &Cancel) -> Result<()> {
-        let mut left = roots.to_vec();
+        let mut remaining = roots.to_vec();
         let mut least_missing = usize::MAX;
         let mut attempts = 0;
         while attempts < WARM_ATTEMPTS {
-            left.iter().for_each(|root| self.store.note_read(root));
-            fetch_each(&self.shared, &left, cancel)
-                .into_iter()
-                .try_for_each(|result| result.map(drop))?;
+            for root in &remaining {
+                self.store.note_read(root);
+            }
+            for result in fetch_each(&self.shared, &remaining, cancel) {
+                result?;
+            }
             self.store.sync_kept()?;
 
             let mut missing = 0;
-            for root in std::mem::take(&mut left) {
-                let held = self.held(&root)?;
-                missing += held.missing.len();
-                left.extend((!held.missing.is_empty()).then_some(root));
+            for root in std::mem::take(&mut remaining) {
+                let blocks = self.local_blocks(&root)?;
+                missing += blocks.missing.len();
+                if !blocks.missing.is_empty() {
+                    remaining.push(root);
+                }
             }
 
-            if left.is_empty() {
+            if remaining.is_empty() {
                 return Ok(());
             }
             attempts = if missing < least_missing { 0 } else { attempts + 1 };
@@ -391,7 +404,7 @@ impl Evictor {
         if !chosen.victims.is_empty() || is_following {
             let mut mark = self.mark(|root, _| !chosen.roots.contains(root))?;
             if !is_following {
-                let allowed = self.decide(&chosen.roots, &survey.downloaded)?;
+                let allowed = self.safe_to_evict(&chosen.roots, &survey.downloaded)?;
                 failpoint::reach("replication.evict.decided");
                 for refused in chosen.roots.difference(&allowed) {
                     self.mark_content(&mut mark, refused, true)?;
@@ -406,23 +419,25 @@ impl Evictor {
         }
 
         telemetry::metrics().store_cache_evicted_bytes.inc_by(report.bytes_removed);
-        *self.whole.lock() = chosen.partly && report.bytes_removed < chosen.bytes / 2;
-        let left = wanted.saturating_sub(report.bytes_freed);
-        if left > 0 {
-            self.ask_for_proofs(&[chosen.unproven, survey.unproven].concat(), left)?;
+        *self.evicts_whole_files.lock() =
+            chosen.is_partial && report.bytes_removed < chosen.bytes / 2;
+        let remaining = wanted.saturating_sub(report.bytes_freed);
+        if remaining > 0 {
+            self.request_verification(&[chosen.unverified, survey.unverified].concat(), remaining)?;
         }
 
-        let gone = report.blocks_removed > 0 || report.segments_removed > 0;
+        let has_freed = report.blocks_removed > 0 || report.segments_removed > 0;
         let evicted = Evicted {
             wanted,
             blocks: report.blocks_removed,
             bytes: report.bytes_removed,
-            more: report.more || (gone && left > 0),
+            more: report.more || (has_freed && remaining > 0),
         };
-        Ok(Some((evicted, CacheState { stuck: !gone && !report.more, ..survey.state })))
+        Ok(Some((evicted, CacheState { stuck: !has_freed && !report.more, ..survey.state })))
     }
 
-    fn settle(&self, state: CacheState) {
+    /// Publishes the state after a pass, and wakes the threads that wait for space.
+    fn finish_pass(&self, state: CacheState) {
         *self.state.lock() = state;
         self.store.looked(state.stuck);
     }
@@ -430,14 +445,14 @@ impl Evictor {
     /// Classifies the pins that have local blocks.
     fn survey(&self, only: Option<&HashSet<Cid>>) -> Result<Survey> {
         let machine = &self.shared.machine;
-        let places = machine.locations();
-        let moment = machine.moment(&places);
+        let locations = machine.locations();
+        let moment = machine.moment(&locations);
         let mut busy: HashSet<Cid> = machine.queues().lock().all_in_hand().into_iter().collect();
         let staged = self.shared.namespace.staged()?;
         busy.extend(staged.into_iter().filter_map(|(_, staged)| staged.base));
 
-        let mut clean = LruHeap::new(ROOTS_MAX);
-        let mut unproven = LruHeap::new(VERIFICATIONS_MAX);
+        let mut evictable = LruHeap::new(ROOTS_MAX);
+        let mut unverified = LruHeap::new(VERIFICATIONS_MAX);
         let mut state = CacheState { at_s: moment.now.seconds, ..CacheState::default() };
         let kept = KeptPaths::load(&self.shared.namespace)?.roots(&self.shared.namespace)?;
         let is_spared = |root: &Cid| {
@@ -462,10 +477,11 @@ impl Evictor {
             };
 
             let policy = machine.policy_of(record);
-            let aged = LruEntry { last_used_us, root: *root };
+            let entry = LruEntry { last_used_us, root: *root };
             let bytes = record.stored_bytes();
             let content = Content { root, record, policy: &policy };
-            let mut dirty = content.dirty(&moment).filter(|_| !self.shared.registry.is_following());
+            let mut dirty =
+                if self.shared.registry.is_following() { None } else { content.dirty(&moment) };
             if dirty == Some(Dirty::Proof)
                 && self.is_download(root)
                 && content.may_drop_downloads(&content.readable_holders(&moment), &moment)
@@ -478,13 +494,13 @@ impl Evictor {
                 None => {
                     state.evictable_bytes += bytes;
                     if !busy.contains(root) {
-                        clean.offer(aged);
+                        evictable.offer(entry);
                     }
                 }
                 Some(Dirty::Copies) => state.waits_for_copies_bytes += bytes,
                 Some(Dirty::Proof) => {
                     state.waits_for_proof_bytes += bytes;
-                    unproven.offer(aged);
+                    unverified.offer(entry);
                 }
             }
 
@@ -496,9 +512,10 @@ impl Evictor {
         })?;
         outcome?;
 
-        let clean = clean.sorted();
-        let downloaded = clean.iter().copied().filter(|root| downloaded.contains(root)).collect();
-        Ok(Survey { state, clean, unproven: unproven.sorted(), downloaded })
+        let evictable = evictable.sorted();
+        let downloaded =
+            evictable.iter().copied().filter(|root| downloaded.contains(root)).collect();
+        Ok(Survey { state, evictable, unverified: unverified.sorted(), downloaded })
     }
 
     /// An index that cannot be read fails the pass elsewhere.
@@ -515,46 +532,49 @@ impl Evictor {
         wanted: u64,
     ) -> Result<Selection> {
         let mut chosen = Selection::default();
-        let whole = *self.whole.lock();
-        for root in &survey.clean {
+        let evicts_whole_files = *self.evicts_whole_files.lock();
+        for root in &survey.evictable {
             if chosen.bytes >= wanted || chosen.victims.len() >= BLOCKS_MAX {
                 break;
             }
-            let mut held = self.held(root)?;
-            let is_download = |(place, id): &(Location, Cid)| self.store.is_download(id, place);
+            let mut blocks = self.local_blocks(root)?;
+            let is_download =
+                |(location, id): &(Location, Cid)| self.store.is_download(id, location);
             if survey.downloaded.contains(root)
-                && !held.leaves.iter().chain(&held.nodes).all(is_download)
+                && !blocks.leaves.iter().chain(&blocks.nodes).all(is_download)
             {
-                chosen.unproven.push(*root);
+                chosen.unverified.push(*root);
                 continue;
             }
 
             if let Some(spared) = spared {
-                held.spare(spared, self.store.was_read_within(root, READING_PERIOD));
+                blocks.spare(spared, self.store.was_read_within(root, READING_PERIOD));
             }
-            if held.leaves.is_empty() && held.nodes.is_empty() {
+            if blocks.leaves.is_empty() && blocks.nodes.is_empty() {
                 continue;
             }
 
-            let bytes = held.bytes();
-            let left = wanted - chosen.bytes;
-            let room = BLOCKS_MAX - chosen.victims.len();
+            let bytes = blocks.bytes();
+            let remaining = wanted - chosen.bytes;
+            let free_slots = BLOCKS_MAX - chosen.victims.len();
             chosen.roots.insert(*root);
-            if held.leaves.len() <= room && (bytes <= left.max(SMALL_CONTENT_BYTES) || whole) {
+            if blocks.leaves.len() <= free_slots
+                && (bytes <= remaining.max(SMALL_CONTENT_BYTES) || evicts_whole_files)
+            {
                 chosen.bytes += bytes;
-                chosen.victims.extend(held.leaves.iter().chain(&held.nodes).map(|(_, id)| *id));
+                chosen.victims.extend(blocks.leaves.iter().chain(&blocks.nodes).map(|(_, id)| *id));
                 continue;
             }
 
-            held.leaves.sort_by_key(|(place, _)| (place.segment, place.offset));
-            for (place, id) in held.leaves.into_iter().take(room) {
+            blocks.leaves.sort_by_key(|(location, _)| (location.segment, location.offset));
+            for (location, id) in blocks.leaves.into_iter().take(free_slots) {
                 if chosen.bytes >= wanted {
                     break;
                 }
-                chosen.bytes += u64::from(place.len);
+                chosen.bytes += u64::from(location.len);
                 chosen.victims.insert(id);
             }
-            chosen.partly = true;
+            chosen.is_partial = true;
             break;
         }
 
@@ -562,36 +582,39 @@ impl Evictor {
     }
 
     /// Returns the local blocks of a pin that are reachable through local nodes.
-    fn held(&self, root: &Cid) -> Result<LocalBlocks> {
-        let mut held = LocalBlocks::default();
+    fn local_blocks(&self, root: &Cid) -> Result<LocalBlocks> {
+        let mut blocks = LocalBlocks::default();
         let mut stack = vec![*root];
-        let mut seen = HashSet::new();
+        let mut visited = HashSet::new();
         while let Some(id) = stack.pop() {
-            if inline_block(&id).is_some() || !seen.insert(id) {
+            if inline_block(&id).is_some() || !visited.insert(id) {
                 continue;
             }
-            let Some(place) = self.store.locate(&id)? else {
-                held.missing.push(id);
+            let Some(location) = self.store.locate(&id)? else {
+                blocks.missing.push(id);
                 continue;
             };
 
             // The leaves of a CIDv0 file are dag-pb blocks too.
-            let children = if id.codec() == cid::DAG_PB {
-                let data = self.shared.fetcher.here(&id)?;
-                let node = data.map(|data| parse_node(&id, &data)).transpose();
-                node.map_err(std::io::Error::other)?.map(|node| node.children())
-            } else {
-                Some(Vec::new())
-            };
-            if children.as_ref().is_none_or(|children| !children.is_empty()) {
-                held.nodes.push((place, id));
-                stack.extend(children.into_iter().flatten());
-            } else if held.leaves.len() <= BLOCKS_MAX {
-                held.leaves.push((place, id));
+            let mut children = Vec::new();
+            if id.codec() == cid::DAG_PB {
+                let Some(data) = self.shared.fetcher.here(&id)? else {
+                    // An unreadable block counts as a node, without known children.
+                    blocks.nodes.push((location, id));
+                    continue;
+                };
+                children = parse_node(&id, &data).map_err(std::io::Error::other)?.children();
+            }
+
+            if !children.is_empty() {
+                blocks.nodes.push((location, id));
+                stack.extend(children);
+            } else if blocks.leaves.len() <= BLOCKS_MAX {
+                blocks.leaves.push((location, id));
             }
         }
 
-        Ok(held)
+        Ok(blocks)
     }
 
     /// Marks every block reachable from the pins that stay.
@@ -635,8 +658,8 @@ impl Evictor {
     /// Marks a pin's blocks. If `partial`, subtrees whose node is not stored locally are skipped.
     fn mark_content(&self, mark: &mut Mark, root: &Cid, partial: bool) -> Result<()> {
         mark.content(root, partial, &mut |id| {
-            if partial && let Ok(here) = self.store.get(id) {
-                return Ok(here);
+            if partial && let Ok(data) = self.store.get(id) {
+                return Ok(data);
             }
             self.shared.fetcher.block(id).map(Some)
         })
@@ -644,10 +667,14 @@ impl Evictor {
 
     /// Returns the roots that are safe to evict. Confirms their replicas with the backends, then
     /// rechecks their records in one transaction.
-    fn decide(&self, roots: &HashSet<Cid>, downloaded: &HashSet<Cid>) -> Result<HashSet<Cid>> {
+    fn safe_to_evict(
+        &self,
+        roots: &HashSet<Cid>,
+        downloaded: &HashSet<Cid>,
+    ) -> Result<HashSet<Cid>> {
         let shared = &self.shared;
-        let places = shared.machine.locations();
-        let moment = shared.machine.moment(&places);
+        let locations = shared.machine.locations();
+        let moment = shared.machine.moment(&locations);
         let witnesses = |root: &Cid, record: &ContentRecord| {
             let policy = shared.machine.policy_of(record);
             let content = Content { root, record, policy: &policy };
@@ -660,7 +687,7 @@ impl Evictor {
         Ok(shared.machine.may_evict(&self.confirm(roots, witnesses)?, downloaded)?)
     }
 
-    /// Asks the `holders` of each content, and returns those that confirm their replica.
+    /// Queries the `holders` of each content, and returns those that confirm their replica.
     fn confirm(
         &self,
         roots: &HashSet<Cid>,
@@ -677,12 +704,12 @@ impl Evictor {
             confirmed.insert(*root, Vec::new());
         }
 
-        for (id, asked) in witnesses {
+        for (id, roots) in witnesses {
             let Some((backend, down)) = shared.registry.get_with_cancel(&id) else { continue };
             let calls = shared.calls.until(down);
-            for some in asked.chunks(PRESENCE_BATCH) {
-                let answers = match calls.wait(backend.presence(some)) {
-                    Ok(answers) => answers,
+            for batch in roots.chunks(PRESENCE_BATCH) {
+                let presences = match calls.wait(backend.presence(batch)) {
+                    Ok(presences) => presences,
                     Err(ReplicationError::ShuttingDown) => {
                         return Err(ReplicationError::ShuttingDown);
                     }
@@ -693,9 +720,11 @@ impl Evictor {
                     Err(_) => break,
                 };
 
-                for (root, answer) in some.iter().zip(answers) {
-                    if let (Presence::Present(_), Some(by)) = (answer, confirmed.get_mut(root)) {
-                        by.push(id.clone());
+                for (root, presence) in batch.iter().zip(presences) {
+                    if matches!(presence, Presence::Present(_))
+                        && let Some(backends) = confirmed.get_mut(root)
+                    {
+                        backends.push(id.clone());
                     }
                 }
             }
@@ -705,10 +734,10 @@ impl Evictor {
     }
 
     /// Requests verification of the oldest pins, so that a later pass can evict them.
-    fn ask_for_proofs(&self, unproven: &[Cid], wanted: u64) -> Result<()> {
+    fn request_verification(&self, unverified: &[Cid], wanted: u64) -> Result<()> {
         let shared = &self.shared;
         let mut bytes = 0;
-        for root in unproven {
+        for root in unverified {
             if bytes >= wanted {
                 break;
             }
@@ -717,7 +746,7 @@ impl Evictor {
             else {
                 continue;
             };
-            bytes += ContentRecord::stored_bytes(&record);
+            bytes += record.stored_bytes();
             if !shared.machine.queues().lock().is_busy(root) {
                 shared.machine.verify_for_eviction(root, &record);
             }

@@ -254,13 +254,13 @@ impl Checkpointer {
             namespace,
             registry,
             bridge,
+            streams: Arc::new(Streams::new(Arc::clone(&clock))),
             clock,
             shutdown,
             session,
             conflicts,
             local_syncs,
             remote_checks: RemoteChecks::default(),
-            streams: Arc::default(),
             options,
             state: Mutex::new(state),
             changed: Condvar::new(),
@@ -282,11 +282,11 @@ impl Checkpointer {
         self.registry.activity().nudge();
     }
 
-    /// Waits at most `time`, unless `notify` was called since the event counter was `seen`.
-    fn wait_for_change(&self, seen: u64, time: Duration) {
+    /// Waits at most `timeout`, unless `notify` was called since the event counter was `last_event`.
+    fn wait_for_change(&self, last_event: u64, timeout: Duration) {
         let mut state = self.state.lock();
-        if *self.events.borrow() == seen {
-            self.changed.wait_for(&mut state, time);
+        if *self.events.borrow() == last_event {
+            self.changed.wait_for(&mut state, timeout);
         }
     }
 
@@ -299,6 +299,7 @@ impl Checkpointer {
         }
     }
 
+    /// The periodic checkpoint thread.
     fn tick(self: Arc<Self>) {
         loop {
             let stopped = self.shutdown.wait(self.options.delta_interval);
@@ -316,9 +317,9 @@ impl Checkpointer {
                 state.inherited
             };
 
-            let synced =
+            let has_new_syncs =
                 self.local_syncs.load(Ordering::Acquire) > self.state.lock().local_syncs_written;
-            match self.has_changes().map(|marks| marks || base || synced) {
+            match self.has_changes().map(|marks| marks || base || has_new_syncs) {
                 Ok(true) => {
                     if let Err(error) = self.write_shared(base) {
                         tracing::error!(%error, "cannot write a checkpoint; retrying");
@@ -334,7 +335,11 @@ impl Checkpointer {
 
     /// Starts a publisher thread for each backend that has none.
     pub fn serve_backends(self: &Arc<Self>) {
-        for spec in self.registry.specs().into_iter().filter(|_| !self.registry.is_passive()) {
+        if self.registry.is_passive() {
+            return;
+        }
+
+        for spec in self.registry.specs() {
             if self.state.lock().publishers.insert(spec.id.clone()) {
                 let worker = Arc::clone(self);
                 let id = spec.id.clone();
@@ -350,28 +355,35 @@ impl Checkpointer {
 
     /// Schedules a recheck of a backend that has returned, because it may be a different disk.
     pub fn doubt(&self, id: &BackendId) {
-        self.remote_checks.doubt(id);
+        self.remote_checks.check_soon(id);
         self.request_reconcile(id);
     }
 
-    /// Writes a new base to replace a damaged local file of `seen`, unless a newer base exists.
-    fn replace_damaged(&self, path: PathBuf, seen: &Manifest) -> Result<()> {
+    /// Writes a new base to replace a damaged local file of `manifest`, unless a newer base exists.
+    fn replace_damaged(&self, path: PathBuf, manifest: &Manifest) -> Result<()> {
         tracing::error!(path = %path.display(), "a local checkpoint is damaged; writing a new base");
-        let done = {
+        let is_replaced = {
             let mut state = self.state.lock();
             state.mended = Some(path);
-            state.manifest.as_ref().is_some_and(|newest| newest.base.sequence > seen.sequence)
+            state.manifest.as_ref().is_some_and(|newest| newest.base.sequence > manifest.sequence)
         };
-        if done { Ok(()) } else { self.write_shared(true).map(drop) }
+        if !is_replaced {
+            self.write_shared(true)?;
+        }
+        Ok(())
     }
 
     /// Makes sure that the newest manifest has a sequence above `sequence`.
     fn rewrite_above(&self, sequence: u64) -> Result<()> {
         let mut state = self.state.lock();
         state.floor = state.floor.max(sequence);
-        let done = state.manifest.as_ref().is_some_and(|newest| newest.sequence > sequence);
+        let is_above = state.manifest.as_ref().is_some_and(|newest| newest.sequence > sequence);
         drop(state);
-        if done { Ok(()) } else { self.write_shared(true).map(drop) }
+
+        if !is_above {
+            self.write_shared(true)?;
+        }
+        Ok(())
     }
 
     /// Returns the folder of the local checkpoints.
@@ -389,7 +401,7 @@ impl Checkpointer {
 
     /// Returns the unresolved conflicts, oldest first.
     pub(crate) fn conflicts(&self) -> Vec<Conflict> {
-        self.diverged_heads().into_iter().filter(|one| !one.is_leftover).collect()
+        self.diverged_heads().into_iter().filter(|conflict| !conflict.is_leftover).collect()
     }
 
     /// Returns the conflicts and the leftovers, oldest first.
@@ -408,7 +420,8 @@ impl Checkpointer {
     /// Sets the checkpoint that a follower's status shows.
     pub(crate) fn show(&self, head: &Head) {
         let mut state = self.state.lock();
-        (state.manifest, state.manifest_cid) = (Some(Arc::clone(&head.manifest)), Some(head.cid));
+        state.manifest = Some(Arc::clone(&head.manifest));
+        state.manifest_cid = Some(head.cid);
     }
 
     /// Resolves a conflict in favour of the local tree, by making the other head an ancestor.
@@ -450,27 +463,27 @@ impl Checkpointer {
         self.checkpoint_within(base, self.options.level_deadline)
     }
 
-    /// Like [`Checkpointer::checkpoint`], but waits at most `most` for the backends.
+    /// Like [`Checkpointer::checkpoint`], but waits at most `timeout` for the backends.
     ///
     /// # Errors
     /// Returns `Metadata` or `Io` if the checkpoint cannot be written locally.
-    pub fn checkpoint_within(&self, base: bool, most: Duration) -> Result<CheckpointStatus> {
+    pub fn checkpoint_within(&self, base: bool, timeout: Duration) -> Result<CheckpointStatus> {
         self.namespace.engine().persist()?;
         let sequence = self.write_shared(base)?;
         self.note_awaited(sequence);
 
         let start = Instant::now();
         let mut state = self.state.lock();
-        while start.elapsed() < most && self.registry.access() == BackendAccess::Write {
-            let lagging = self.registry.locations().all.iter().any(|c| {
-                c.available
-                    && !c.id.is_local()
-                    && state.complete.get(&c.id).is_none_or(|held| *held < sequence)
+        while start.elapsed() < timeout && self.registry.access() == BackendAccess::Write {
+            let lagging = self.registry.locations().all.iter().any(|location| {
+                location.available
+                    && !location.id.is_local()
+                    && state.complete.get(&location.id).is_none_or(|held| *held < sequence)
             });
             if !lagging {
                 break;
             }
-            self.changed.wait_for(&mut state, POLL_INTERVAL.min(most));
+            self.changed.wait_for(&mut state, POLL_INTERVAL.min(timeout));
         }
         drop(state);
         Ok(self.status())
@@ -495,8 +508,8 @@ impl Checkpointer {
     pub fn wait_for_regular(&self, deadline: Duration) -> Result<Option<CheckpointStatus>> {
         let start = Instant::now();
         let mut state = self.state.lock();
-        let mine = state.begun + 1;
-        while state.ended < mine && (state.running || self.namespace.has_marks()?) {
+        let next_write = state.begun + 1;
+        while state.ended < next_write && (state.running || self.namespace.has_marks()?) {
             if start.elapsed() >= deadline || self.shutdown.is_triggered() {
                 return Ok(None);
             }
@@ -549,7 +562,7 @@ impl Checkpointer {
         };
 
         let age = self.clock.now().seconds.saturating_sub(manifest.created.seconds);
-        let here = (!self.registry.is_local_cache()).then(BackendId::local);
+        let local = (!self.registry.is_local_cache()).then(BackendId::local);
         let holders = state.peers.iter().filter(|(id, peer)| match self.registry.access() {
             BackendAccess::Write => state.complete.get(*id) >= Some(&manifest.sequence),
             BackendAccess::Read if state.suspended => self.registry.get(id).is_some(),
@@ -557,7 +570,7 @@ impl Checkpointer {
             BackendAccess::Fenced => false,
         });
 
-        let places: Vec<_> = here.into_iter().chain(holders.map(|(id, _)| id.clone())).collect();
+        let places: Vec<_> = local.into_iter().chain(holders.map(|(id, _)| id.clone())).collect();
         CheckpointStatus {
             sequence: manifest.sequence,
             cid: state.manifest_cid.map(|id| id.to_string()),
@@ -571,21 +584,22 @@ impl Checkpointer {
     /// Sets the policies to record in subsequent manifests.
     pub fn set_policies(&self, policy: Policy, definitions: BTreeMap<String, String>) {
         let mut state = self.state.lock();
-        (state.policy, state.definitions) = (policy, definitions);
+        state.policy = policy;
+        state.definitions = definitions;
     }
 
     /// Writes a checkpoint, or joins a write that begins after this call. Returns a sequence that
     /// covers every change made before the call.
     fn write_shared(&self, base: bool) -> Result<u64> {
         let mut state = self.state.lock();
-        let mine = state.begun + 1;
+        let next_write = state.begun + 1;
         loop {
             if let Some((number, reason)) = &state.failed
-                && *number >= mine
+                && *number >= next_write
             {
                 return Err(ReplicationError::Io(std::io::Error::other(reason.clone())));
             }
-            if state.suspended || (state.ended >= mine && !base) {
+            if state.suspended || (state.ended >= next_write && !base) {
                 return Ok(state.manifest.as_ref().map_or(0, |manifest| manifest.sequence));
             }
             if state.running {
@@ -607,6 +621,10 @@ impl Checkpointer {
 
             let result = self.write(previous.as_deref(), need_base, sequence, policy, definitions);
             state = self.state.lock();
+            debug_assert!(
+                state.running && state.begun == number,
+                "two checkpoints were written at once"
+            );
             state.running = false;
             self.notify();
             match result {
@@ -620,7 +638,8 @@ impl Checkpointer {
 
                     if let Some((manifest, id)) = written {
                         if manifest.base.sequence == manifest.sequence {
-                            (state.base_written, state.inherited) = (Some(Instant::now()), false);
+                            state.base_written = Some(Instant::now());
+                            state.inherited = false;
                         }
                         state.manifest = Some(Arc::new(manifest));
                         state.manifest_cid = Some(id);

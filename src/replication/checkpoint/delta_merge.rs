@@ -46,13 +46,17 @@ impl EarlierDeltas {
 fn count_to_merge(deltas: &[FileEntry]) -> usize {
     let mut bytes = 0;
     let mut rows = 0;
-    let fits = |delta: &&FileEntry| {
+    let mut count = 0;
+    for delta in deltas.iter().rev() {
         let is_small = bytes == 0 || delta.bytes <= bytes + bytes / 2;
         bytes += delta.bytes;
         rows += delta.rows;
-        is_small && rows <= MAX_ROWS
-    };
-    let count = deltas.iter().rev().take_while(fits).count();
+        if !is_small || rows > MAX_ROWS {
+            break;
+        }
+        count += 1;
+    }
+
     if count >= MIN_DELTAS { count } else { 0 }
 }
 

@@ -80,41 +80,45 @@ impl EventFiles {
         for id in ids {
             let due = match self.state.lock().get(&id) {
                 None => !files.is_empty(),
-                Some(SyncState::Has(has)) => *has != files,
-                Some(SyncState::Failed(at)) => at.elapsed() >= RETRY_PAUSE,
+                Some(SyncState::Has(stored)) => *stored != files,
+                Some(SyncState::Failed(failed_at)) => failed_at.elapsed() >= RETRY_PAUSE,
             };
-            let Some(backend) = self.registry.get(&id).filter(|_| due) else { continue };
+            if !due {
+                continue;
+            }
+
+            let Some(backend) = self.registry.get(&id) else { continue };
             if backend.capabilities().read_only || self.shutdown.is_triggered() {
                 continue;
             }
 
             let tracker = self.registry.tracker(&id);
             let _upload = tracker.as_ref().map(|tracker| tracker.upload());
-            let known = match self.upload_to(&backend, log.dir(), &files) {
+            let state = match self.upload_to(&backend, log.dir(), &files) {
                 Ok(()) => SyncState::Has(files.clone()),
                 Err(error) => {
                     tracing::warn!(%error, backend = %id, "cannot upload event files; will retry");
                     SyncState::Failed(Instant::now())
                 }
             };
-            self.state.lock().insert(id, known);
+            self.state.lock().insert(id, state);
         }
     }
 
     fn call<T>(&self, future: impl Future<Output = Result<T, BackendError>>) -> Result<T> {
         match self.bridge.wait_unless_stalled(CALL_DEADLINE, future) {
             Ok(result) => Ok(result?),
-            Err(e) => Err(BackendError::new(ErrorKind::Timeout, e.to_string()).into()),
+            Err(error) => Err(BackendError::new(ErrorKind::Timeout, error.to_string()).into()),
         }
     }
 
     fn upload_to(&self, backend: &Arc<dyn Backend>, dir: &Path, files: &[EventFile]) -> Result<()> {
         let names = self.call(backend.names(&prefix(&self.volume)))?;
         let intact = names.iter().filter(|(_, root)| *root != cid::of_nothing());
-        let there: BTreeSet<&str> = intact.map(|(name, _)| name.as_str()).collect();
+        let uploaded: BTreeSet<&str> = intact.map(|(name, _)| name.as_str()).collect();
         for file in files {
             let name = name_of(&self.volume, file);
-            if there.contains(name.as_str()) {
+            if uploaded.contains(name.as_str()) {
                 continue;
             }
             if self.shutdown.is_triggered() {
@@ -134,8 +138,9 @@ impl EventFiles {
 
         // Files older than the oldest local one have expired by age or size.
         let Some(first) = files.first().map(|file| file.first) else { return Ok(()) };
-        let old = |name: &str| file_of(&self.volume, name).is_some_and(|file| file.last < first);
-        for (name, _) in names.iter().filter(|(name, _)| old(name)) {
+        let is_expired =
+            |name: &str| file_of(&self.volume, name).is_some_and(|file| file.last < first);
+        for (name, _) in names.iter().filter(|(name, _)| is_expired(name)) {
             Source { backend, bridge: &self.bridge }.discard_name(name)?;
         }
         Ok(())
@@ -210,7 +215,7 @@ pub fn repair_event_file(
     volume: &VolumeId,
     (dir, file): (&Path, &EventFile),
 ) -> Result<BackendId> {
-    let mut last = None;
+    let mut last_error = None;
     for id in registry.specs().into_iter().map(|spec| spec.id) {
         let Some(backend) = registry.get(&id) else { continue };
         let source = Source { backend: &backend, bridge };
@@ -221,11 +226,11 @@ pub fn repair_event_file(
         });
         match downloaded {
             Ok(()) => return Ok(id),
-            Err(error) => last = Some(error),
+            Err(error) => last_error = Some(error),
         }
     }
 
-    Err(last.unwrap_or_else(|| missing(file)))
+    Err(last_error.unwrap_or_else(|| missing(file)))
 }
 
 fn missing(file: &EventFile) -> ReplicationError {

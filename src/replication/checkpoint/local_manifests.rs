@@ -26,19 +26,18 @@ pub(crate) fn newest_local(dir: &Path) -> Result<Option<(Manifest, Cid)>> {
         let bytes = fs::read(&path)?;
         match Manifest::decode(&bytes) {
             Ok(manifest) => {
-                let whole = damaged.is_none() && is_whole(dir, &manifest);
-                if whole {
+                if damaged.is_none() && has_all_files(dir, &manifest) {
                     return Ok(Some((manifest, cid::of_raw(&bytes))));
                 }
 
                 tracing::warn!(path = %path.display(), "a local checkpoint is incomplete; the next one will be a full base");
-                let hollow = Manifest {
+                let without_files = Manifest {
                     sequence: manifest.sequence.max(damaged.unwrap_or(0)),
                     deltas: Vec::new(),
                     base: BaseEntry { sequence: 0, files: Vec::new() },
                     ..manifest
                 };
-                return Ok(Some((hollow, cid::of_raw(&bytes))));
+                return Ok(Some((without_files, cid::of_raw(&bytes))));
             }
             Err(error @ MetadataError::TooNew { .. }) => return Err(error.into()),
             Err(error) => {
@@ -68,7 +67,7 @@ pub(crate) fn newest_loadable(dir: &Path) -> Result<Option<(Vec<u8>, Vec<PathBuf
     let is_loadable = |manifest: &Manifest| {
         !manifest.base.files.is_empty()
             && manifest.policy.parse::<Policy>().is_ok()
-            && is_whole(dir, manifest)
+            && has_all_files(dir, manifest)
             && manifest.deltas.iter().all(is_intact)
     };
 
@@ -87,7 +86,7 @@ pub(crate) fn newest_loadable(dir: &Path) -> Result<Option<(Vec<u8>, Vec<PathBuf
     Ok(None)
 }
 
-fn is_whole(dir: &Path, manifest: &Manifest) -> bool {
+fn has_all_files(dir: &Path, manifest: &Manifest) -> bool {
     manifest.files().all(|file| {
         let local = fs::metadata(dir.join(Manifest::local_name(file)));
         local.is_ok_and(|meta| meta.len() == file.bytes)
@@ -163,7 +162,7 @@ pub(super) fn remove_merged(dir: &Path, newest: &Manifest) {
 pub(crate) fn entry(file: &WrittenFile, sequence: u64) -> Result<FileEntry> {
     let link =
         import_file(&Profile::UNIXFS_V1_2025, &mut File::open(&file.path)?, &mut |_, _| Ok(()))
-            .map_err(|e| ReplicationError::Io(std::io::Error::other(e)))?;
+            .map_err(|error| ReplicationError::Io(std::io::Error::other(error)))?;
     Ok(FileEntry {
         table: file.table.clone(),
         cid: link.cid.to_string(),

@@ -36,7 +36,16 @@ struct CheckTimes {
     /// Time of the last check, or `None` to check as soon as the backend is reachable.
     last_check: Option<Timestamp>,
     /// When the next full read-back is due.
-    read: Timestamp,
+    next_read_back: Timestamp,
+}
+
+/// How thoroughly a backend's checkpoint is checked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Check {
+    /// Its name and the roots of its files exist.
+    Presence,
+    /// In addition, every block matches its CID.
+    ReadBack,
 }
 
 /// The check schedules of all backends.
@@ -45,18 +54,24 @@ pub(crate) struct RemoteChecks(Mutex<BTreeMap<BackendId, CheckTimes>>);
 
 impl RemoteChecks {
     /// Schedules an immediate check of a backend that was unreachable or has been recovered.
-    pub fn doubt(&self, id: &BackendId) {
-        let first = CheckTimes { last_check: None, read: Timestamp::default() };
+    pub fn check_soon(&self, id: &BackendId) {
+        let first = CheckTimes { last_check: None, next_read_back: Timestamp::default() };
         self.0.lock().entry(id.clone()).or_insert(first).last_check = None;
     }
 
-    /// Returns whether a check is due, and whether it must be a full read-back. For a backend seen
-    /// for the first time, the upload counts as its last check.
-    fn due(&self, id: &BackendId, now: Timestamp) -> (bool, bool) {
-        let first = || CheckTimes { last_check: Some(now), read: plus(now, CHECK_INTERVAL) };
+    /// Returns the check that is due, if any. For a backend seen for the first time, the upload counts
+    /// as its last check.
+    fn due(&self, id: &BackendId, now: Timestamp) -> Option<Check> {
+        let first =
+            || CheckTimes { last_check: Some(now), next_read_back: plus(now, CHECK_INTERVAL) };
         let times = *self.0.lock().entry(id.clone()).or_insert_with(first);
-        let reads = now >= times.read || apart(now, times.read) > READ_BACK_INTERVAL;
-        (reads || times.last_check.is_none_or(|at| apart(at, now) >= CHECK_INTERVAL), reads)
+
+        // A time that is too far ahead means that the clock was set back.
+        if now >= times.next_read_back || apart(now, times.next_read_back) > READ_BACK_INTERVAL {
+            return Some(Check::ReadBack);
+        }
+        let is_due = times.last_check.is_none_or(|last| apart(last, now) >= CHECK_INTERVAL);
+        is_due.then_some(Check::Presence)
     }
 
     /// Checks the backend if a check is due. Returns true if part of the checkpoint is missing or
@@ -71,32 +86,26 @@ impl RemoteChecks {
         now: Timestamp,
     ) -> bool {
         let Some(backend) = registry.get(id) else {
-            self.doubt(id);
+            self.check_soon(id);
             return false;
         };
-        let (asks, reads) = self.due(id, now);
-        if !asks {
-            return false;
-        }
+        let Some(check) = self.due(id, now) else { return false };
 
         let source = Source { backend: &backend, bridge };
-        let whole = has(&source, manifest, manifest_cid).and_then(|there| {
-            Ok(there && (!reads || read_back(&source, manifest, manifest_cid)? == 0))
-        });
-        match whole {
-            Ok(whole) => {
+        match passes(check, &source, manifest, manifest_cid) {
+            Ok(is_intact) => {
                 if let Some(times) = self.0.lock().get_mut(id) {
                     times.last_check = Some(now);
-                    if reads {
-                        times.read =
-                            plus(now, if whole { READ_BACK_INTERVAL } else { READ_BACK_RETRY });
+                    if check == Check::ReadBack {
+                        let delay = if is_intact { READ_BACK_INTERVAL } else { READ_BACK_RETRY };
+                        times.next_read_back = plus(now, delay);
                     }
                 }
 
-                if !whole {
+                if !is_intact {
                     tracing::warn!(backend = %id, "the backend's checkpoint is incomplete; uploading it again");
                 }
-                !whole
+                !is_intact
             }
             Err(error) => {
                 tracing::debug!(%error, backend = %id, "cannot check the backend's checkpoint");
@@ -109,9 +118,21 @@ impl RemoteChecks {
     }
 }
 
+fn passes(
+    check: Check,
+    source: &Source<'_>,
+    manifest: &Manifest,
+    manifest_cid: &Cid,
+) -> Result<bool> {
+    if !has_checkpoint(source, manifest, manifest_cid)? {
+        return Ok(false);
+    }
+    Ok(check == Check::Presence || read_back(source, manifest, manifest_cid)? == 0)
+}
+
 /// Returns whether a backend has a checkpoint's name and the roots of all its files. Children are
 /// always uploaded before their root.
-fn has(source: &Source<'_>, manifest: &Manifest, manifest_cid: &Cid) -> Result<bool> {
+fn has_checkpoint(source: &Source<'_>, manifest: &Manifest, manifest_cid: &Cid) -> Result<bool> {
     if !has_files(source, manifest, manifest_cid)? {
         return Ok(false);
     }
@@ -125,8 +146,8 @@ pub(crate) fn has_files(
     manifest: &Manifest,
     manifest_cid: &Cid,
 ) -> Result<bool> {
-    let there = source.call(source.backend.presence(&roots(manifest, manifest_cid)?))?;
-    Ok(there.iter().all(|presence| matches!(presence, Presence::Present(_))))
+    let presences = source.call(source.backend.presence(&roots(manifest, manifest_cid)?))?;
+    Ok(presences.iter().all(|presence| matches!(presence, Presence::Present(_))))
 }
 
 fn roots(manifest: &Manifest, manifest_cid: &Cid) -> Result<Vec<Cid>> {
@@ -181,33 +202,33 @@ pub(crate) fn read_back(
     manifest: &Manifest,
     manifest_cid: &Cid,
 ) -> Result<u64> {
-    let mut bad = u64::from(repair_marker(source)?);
-    bad += u64::from(lacks_a_name(source, manifest, manifest_cid)?);
+    let mut damaged = u64::from(repair_marker(source)?);
+    damaged += u64::from(lacks_a_name(source, manifest, manifest_cid)?);
 
-    let mut todo = roots(manifest, manifest_cid)?;
-    while let Some(id) = todo.pop() {
-        let read = read_and_repair(source, &id).map(|(data, was_repaired)| {
-            bad += u64::from(was_repaired);
-            data
-        });
-        match read {
-            Ok(data) if id.codec() == cid::DAG_PB => {
-                let node =
-                    parse_node(&id, &data).map_err(|e| std::io::Error::other(e.to_string()))?;
-                todo.extend(node.children());
+    let mut stack = roots(manifest, manifest_cid)?;
+    while let Some(id) = stack.pop() {
+        match read_and_repair(source, &id) {
+            Ok((data, was_repaired)) => {
+                damaged += u64::from(was_repaired);
+                if id.codec() == cid::DAG_PB {
+                    let node = parse_node(&id, &data)
+                        .map_err(|error| std::io::Error::other(error.to_string()))?;
+                    stack.extend(node.children());
+                }
             }
-            Ok(_) => {}
             Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Corrupt => {
                 tracing::error!(%error, "a checkpoint block is corrupt; uploading it again");
                 source.call(discard_damaged(&**source.backend, &id))?;
-                bad += 1;
+                damaged += 1;
             }
-            Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::NotFound => bad += 1,
+            Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::NotFound => {
+                damaged += 1;
+            }
             // Deleted blocks must be re-uploaded, so report them despite this error.
-            Err(_) if bad > 0 => break,
+            Err(_) if damaged > 0 => break,
             Err(error) => return Err(error),
         }
     }
 
-    Ok(bad)
+    Ok(damaged)
 }

@@ -43,8 +43,8 @@ pub(crate) fn upload_missing(
         let is_due = |(block, presence): &(&Block, Presence)| {
             block.cid.codec() != cid::RAW || *presence != Presence::Present(block.data.len() as u64)
         };
-        let answers = found.into_iter().chain(std::iter::repeat(Presence::Unknown));
-        let due = batch.iter().zip(answers).filter(is_due);
+        let presences = found.into_iter().chain(std::iter::repeat(Presence::Unknown));
+        let due = batch.iter().zip(presences).filter(is_due);
         let due: Vec<Block> = due.map(|(block, _)| block.clone()).collect();
         if due.is_empty() { Ok(()) } else { backend.put_many(&due).await }
     })
@@ -60,14 +60,15 @@ pub(crate) fn upload_second_copies(
     let due = Mutex::new(Vec::<Block>::new());
     let add = |block: &Block| {
         let mut due = due.lock();
-        if copies.wants_second_copy(&block.cid) && due.iter().all(|one| one.cid != block.cid) {
+        if copies.wants_second_copy(&block.cid) && due.iter().all(|queued| queued.cid != block.cid)
+        {
             due.push(block.clone());
         }
     };
 
-    let put = async |least_bytes: usize| {
+    let put = async |min_bytes: usize| {
         let bytes: usize = due.lock().iter().map(|block| block.data.len()).sum();
-        if bytes < least_bytes {
+        if bytes < min_bytes {
             return Ok(());
         }
         let blocks = std::mem::take(&mut *due.lock());
@@ -84,7 +85,7 @@ pub(crate) fn upload_second_copies(
     source.call(put(1))
 }
 
-/// Gives a backend two intact markers, if it has room. Returns whether one was written.
+/// Gives a backend two intact markers, if it has space. Returns whether one was written.
 pub(crate) fn repair_marker(source: &Source<'_>) -> Result<bool> {
     let Some(copies) = source.backend.second_copies() else { return Ok(false) };
     match source.call(copies.repair_marker()) {
@@ -102,11 +103,12 @@ fn upload_with(
     put: impl AsyncFn(&[Block]) -> Result<(), BackendError>,
 ) -> Result<Cid> {
     let mut batch: Vec<Block> = Vec::new();
+    // The import can only fail with a `ContentError`, so the backend's error is kept here.
     let mut failure = None;
     let mut send = |batch: &mut Vec<Block>| {
         let sent = match bridge.wait_unless_stalled(PUT_DEADLINE, put(batch)) {
             Ok(sent) => sent,
-            Err(e) => Err(BackendError::new(ErrorKind::Timeout, e.to_string())),
+            Err(error) => Err(BackendError::new(ErrorKind::Timeout, error.to_string())),
         };
         batch.clear();
         sent.map_err(|error| {
@@ -117,6 +119,7 @@ fn upload_with(
 
     let profile = &Profile::UNIXFS_V1_2025;
     let walked = import_file(profile, &mut File::open(path)?, &mut |id, data| {
+        // A node's children must be durable before it is sent.
         if id.codec() == cid::DAG_PB && !batch.is_empty() {
             send(&mut batch)?;
         }
@@ -187,7 +190,7 @@ impl Source<'_> {
     pub fn call<T>(&self, future: impl Future<Output = Result<T, BackendError>>) -> Result<T> {
         match self.bridge.wait_unless_stalled(CALL_DEADLINE, future) {
             Ok(result) => Ok(result?),
-            Err(e) => Err(BackendError::new(ErrorKind::Timeout, e.to_string()).into()),
+            Err(error) => Err(BackendError::new(ErrorKind::Timeout, error.to_string()).into()),
         }
     }
 
@@ -214,7 +217,7 @@ impl Source<'_> {
         for _ in 1..READ_ATTEMPTS {
             match self.read(id) {
                 Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Corrupt => {}
-                answer => return answer,
+                result => return result,
             }
         }
 
@@ -222,7 +225,7 @@ impl Source<'_> {
             Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Corrupt => {
                 self.other_copy(id)?.ok_or_else(|| error.into())
             }
-            answer => answer,
+            result => result,
         }
     }
 
@@ -245,8 +248,8 @@ impl Source<'_> {
         }
     }
 
-    /// Downloads a file of known size to the path `to`.
-    pub fn file(&self, root: Cid, size: u64, to: &Path) -> Result<()> {
+    /// Downloads a file of known size to `path`.
+    pub fn file(&self, root: Cid, size: u64, path: &Path) -> Result<()> {
         let link = Link { cid: root, size, tsize: 0 };
         let failure = std::cell::Cell::new(None);
         let block = |id: &Cid| {
@@ -256,7 +259,7 @@ impl Source<'_> {
             })
         };
 
-        let mut out = File::create(to)?;
+        let mut out = File::create(path)?;
         let copied = leaves(&link, 0..size, &mut |id| block(id), &mut |leaf| {
             out.write_all(&block(&leaf.cid)?).map_err(ContentError::Io)
         });
@@ -269,17 +272,19 @@ impl Source<'_> {
     }
 
     /// Like [`Source::file`], but takes the size from the root block.
-    pub fn whole_file(&self, root: &Cid, to: &Path) -> Result<()> {
+    pub fn whole_file(&self, root: &Cid, path: &Path) -> Result<()> {
         let data = self.block(root)?;
         let size = if root.codec() == cid::RAW {
             data.len() as u64
         } else {
-            match parse_node(root, &data).map_err(|e| std::io::Error::other(e.to_string()))? {
+            match parse_node(root, &data)
+                .map_err(|error| std::io::Error::other(error.to_string()))?
+            {
                 Node::File { size, .. } => size,
                 _ => return Err(std::io::Error::other(format!("{root} is not a file")).into()),
             }
         };
-        self.file(*root, size, to)
+        self.file(*root, size, path)
     }
 }
 

@@ -31,7 +31,8 @@ use crate::content::{ContentError, inline_block, walk_post_order};
 use crate::metadata::EventKind;
 use crate::replication::alerts::events::Events;
 use crate::replication::backend::calls::BackendCalls;
-use crate::replication::backend::registry::{ReadSource, Registry};
+use crate::replication::backend::read_source::ReadSource;
+use crate::replication::backend::registry::Registry;
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::dag_walk::VisitedBlocks;
 use crate::replication::error::{ReplicationError, Result};
@@ -106,7 +107,7 @@ type FetchResult = Result<Bytes, String>;
 
 #[derive(Clone)]
 struct Flight {
-    landed: watch::Receiver<Option<FetchResult>>,
+    finished: watch::Receiver<Option<FetchResult>>,
     /// The verified block, while it is being stored.
     early: watch::Receiver<Option<Bytes>>,
     /// Set once a reader waits for the block.
@@ -117,16 +118,16 @@ struct Flight {
 struct FlightGuard {
     fetcher: Arc<Fetcher>,
     wanted: Wanted,
-    landed: watch::Sender<Option<FetchResult>>,
+    finished: watch::Sender<Option<FetchResult>>,
     early: watch::Sender<Option<Bytes>>,
-    answer: FetchResult,
+    result: FetchResult,
     permits: Vec<OwnedSemaphorePermit>,
 }
 
 impl Drop for FlightGuard {
     fn drop(&mut self) {
         self.fetcher.flights.lock().remove(&self.wanted.cid);
-        self.landed.send_replace(Some(self.answer.clone()));
+        self.finished.send_replace(Some(self.result.clone()));
     }
 }
 
@@ -135,34 +136,38 @@ fn permits_for(bytes: u64) -> u32 {
 }
 
 impl Fetcher {
-    /// Creates a fetcher with a prefetch budget of `ahead_bytes`.
+    /// Creates a fetcher with a prefetch budget of `prefetch_bytes`.
     pub fn new(
         store: Arc<LocalStore>,
         registry: Arc<Registry>,
         calls: BackendCalls,
         policies: Arc<PolicyBook>,
         events: Events,
-        ahead_bytes: u64,
+        prefetch_bytes: u64,
     ) -> Self {
         // The budget must fit at least one block of maximum size.
         let permits = |bytes: u64| {
             Arc::new(Semaphore::new(permits_for(bytes.max(Block::MAX_LEN as u64)) as usize))
         };
         Self {
-            local_writer: LocalWriter::new(Arc::clone(&store), calls.bridge.clone(), ahead_bytes),
+            local_writer: LocalWriter::new(
+                Arc::clone(&store),
+                calls.bridge.clone(),
+                prefetch_bytes,
+            ),
             verifier: Verifier::new(calls.bridge.clone()),
             store,
             registry,
             hedges: HedgeBudget::default(),
-            demand_budget: DemandBudget::new(ahead_bytes),
+            demand_budget: DemandBudget::new(prefetch_bytes),
             suspects: SuspectReplicas::default(),
             pack_locks: PackLocks::default(),
             policies,
             events,
             calls,
             flights: Mutex::default(),
-            permits: permits(ahead_bytes),
-            full_content_permits: permits(ahead_bytes / 2),
+            permits: permits(prefetch_bytes),
+            full_content_permits: permits(prefetch_bytes / 2),
         }
     }
 
@@ -179,16 +184,15 @@ impl Fetcher {
         }
     }
 
-    /// Like [`Fetcher::wanted`], but waits for the line like a prefetch.
+    /// Like [`Fetcher::wanted`], but waits for the link like a prefetch.
     fn in_background(self: &Arc<Self>, wanted: &Wanted) -> Result<Bytes> {
-        match self.here(&wanted.cid)? {
-            Some(data) => Ok(data),
-            // Only a demand fetch waits for a file that the leader is still uploading.
-            None => self
-                .calls
-                .bridge
-                .block_on(self.download(wanted.clone(), wanted.whereabouts.is_uploading())),
+        if let Some(data) = self.here(&wanted.cid)? {
+            return Ok(data);
         }
+
+        // Only a demand fetch waits for a file that the leader is still uploading.
+        let is_urgent = wanted.whereabouts.is_uploading();
+        self.calls.bridge.block_on(self.download(wanted.clone(), is_urgent))
     }
 
     /// Like [`Fetcher::in_background`], for a local replica. Fails unless the block is stored, and downloads
@@ -230,19 +234,19 @@ impl Fetcher {
         self.download(wanted, true).await
     }
 
-    /// Like [`Fetcher::bring`], but also ends when [`Fetcher::downloaded`] has the block.
+    /// Like [`Fetcher::fetch_block`], but also ends when [`Fetcher::downloaded`] has the block.
     pub async fn await_readable(self: Arc<Self>, wanted: Wanted) -> Result<()> {
         let id = wanted.cid;
-        let Flight { landed, mut early, .. } = self.run_flight(wanted, Vec::new(), true);
+        let Flight { finished, mut early, .. } = self.run_flight(wanted, Vec::new(), true);
         let is_early = async { early.wait_for(Option::is_some).await.is_ok() };
         tokio::select! {
             biased;
             true = is_early => Ok(()),
-            answer = self.await_landing(id, landed) => answer.map(drop),
+            result = self.await_result(id, finished) => result.map(drop),
         }
     }
 
-    /// Returns a verified block that is still being stored, or that the store just had no room for.
+    /// Returns a verified block that is still being stored, or that the store just had no space for.
     pub fn downloaded(&self, id: &Cid) -> Option<Bytes> {
         let early = self.flights.lock().get(id).and_then(|flight| flight.early.borrow().clone());
         early.or_else(|| self.local_writer.unstored(id))
@@ -262,22 +266,22 @@ impl Fetcher {
 
     async fn download(self: &Arc<Self>, wanted: Wanted, urgent: bool) -> Result<Bytes> {
         let id = wanted.cid;
-        let landed = self.run_flight(wanted, Vec::new(), urgent).landed;
-        self.await_landing(id, landed).await
+        let finished = self.run_flight(wanted, Vec::new(), urgent).finished;
+        self.await_result(id, finished).await
     }
 
-    async fn await_landing(
+    async fn await_result(
         &self,
         id: Cid,
-        mut landed: watch::Receiver<Option<FetchResult>>,
+        mut finished: watch::Receiver<Option<FetchResult>>,
     ) -> Result<Bytes> {
-        let answer = tokio::select! {
+        let result = tokio::select! {
             biased;
-            landed = landed.wait_for(Option::is_some) => landed.ok().and_then(|a| a.clone()),
+            finished = finished.wait_for(Option::is_some) => finished.ok().and_then(|result| result.clone()),
             () = self.calls.stop.cancelled() => return Err(ReplicationError::ShuttingDown),
         };
-        let answer = answer.unwrap_or_else(|| Err("the read was interrupted".to_owned()));
-        answer.map_err(|tried| ReplicationError::NoGoodCopy { cid: id, tried })
+        let result = result.unwrap_or_else(|| Err("the read was interrupted".to_owned()));
+        result.map_err(|tried| ReplicationError::NoGoodCopy { cid: id, tried })
     }
 
     /// Returns whether any download is in flight.
@@ -287,19 +291,17 @@ impl Fetcher {
 
     /// Starts prefetching a block. Returns false and starts nothing if memory or disk space is
     /// insufficient. Never blocks.
-    pub fn ahead(self: &Arc<Self>, wanted: &Wanted, whole: bool) -> bool {
+    pub fn ahead(self: &Arc<Self>, wanted: &Wanted, is_whole_file: bool) -> bool {
         if self.flights.lock().contains_key(&wanted.cid) {
             return true;
         }
 
         let mut permits = Vec::with_capacity(2);
-        let most = permits_for(Block::MAX_LEN as u64);
-        for from in
-            [Some(&self.permits), whole.then_some(&self.full_content_permits)].into_iter().flatten()
-        {
-            let count = permits_for(wanted.bytes).min(most);
-            let Ok(turn) = Arc::clone(from).try_acquire_many_owned(count) else { return false };
-            permits.push(turn);
+        let count = permits_for(wanted.bytes).min(permits_for(Block::MAX_LEN as u64));
+        let budgets = [Some(&self.permits), is_whole_file.then_some(&self.full_content_permits)];
+        for budget in budgets.into_iter().flatten() {
+            let Ok(permit) = Arc::clone(budget).try_acquire_many_owned(count) else { return false };
+            permits.push(permit);
         }
 
         // A block that cannot be stored would be downloaded twice.
@@ -327,22 +329,22 @@ impl Fetcher {
                 }
                 flight.get().clone()
             }
-            Entry::Vacant(none) => {
-                let (sender, landed) = watch::channel(None);
+            Entry::Vacant(vacant) => {
+                let (sender, finished) = watch::channel(None);
                 let (early_sender, early) = watch::channel(None);
                 let urgent = Arc::new(watch::Sender::new(urgent));
-                let told = urgent.subscribe();
+                let urgency = urgent.subscribe();
                 let guard = FlightGuard {
                     fetcher: Arc::clone(self),
                     wanted,
-                    landed: sender,
+                    finished: sender,
                     early: early_sender,
-                    answer: Err("the read was interrupted".to_owned()),
+                    result: Err("the read was interrupted".to_owned()),
                     permits,
                 };
 
-                let flight = none.insert(Flight { landed, early, urgent }).clone();
-                self.calls.bridge.spawn(run_flight(guard, told));
+                let flight = vacant.insert(Flight { finished, early, urgent }).clone();
+                self.calls.bridge.spawn(run_flight(guard, urgency));
                 flight
             }
         }
@@ -350,7 +352,7 @@ impl Fetcher {
 
     /// Returns the local copy if it is intact.
     fn local(&self, id: &Cid) -> Result<Option<Bytes>> {
-        checked(self.store.get(id))
+        absent_if_damaged(self.store.get(id))
     }
 
     /// Rereads and hashes every block of the local replica, and downloads those that are corrupt or
@@ -362,14 +364,14 @@ impl Fetcher {
 
         let mut bytes = 0;
         let mut failure = None;
-        let mut met = VisitedBlocks::default();
+        let mut visited = VisitedBlocks::default();
         let walked = walk_post_order(
             root,
-            &mut |id| Ok(!self.calls.stop.is_cancelled() && met.first(id)),
+            &mut |id| Ok(!self.calls.stop.is_cancelled() && visited.first(id)),
             &mut |id| {
                 let read = match inline_block(id) {
                     Some(inline) => Ok(Some(inline)),
-                    None => checked(self.store.reread(id)),
+                    None => absent_if_damaged(self.store.reread(id)),
                 };
                 let data = match read {
                     Ok(Some(data)) => Ok(data),
@@ -411,6 +413,8 @@ impl Fetcher {
         }
     }
 
+    /// Downloads the block of a flight and stores it. Also starts the repair of the corrupt copies that
+    /// this finds.
     async fn fetch_remote(
         &self,
         flight: &FlightGuard,
@@ -421,14 +425,14 @@ impl Fetcher {
 
         // An earlier download may have completed since the caller's local lookup. Only then is a
         // thread needed; otherwise neighbouring leaves stay together, and share a request.
-        let mut rotten = false;
+        let mut is_locally_corrupt = false;
         if matches!(self.store.contains(&wanted.cid), Ok(true)) {
             let store = Arc::clone(&self.store);
             let id = wanted.cid;
             match self.calls.bridge.spawn_blocking(move || store.get(&id)).await {
                 Ok(Ok(Some(data))) => return Ok(data),
                 Ok(Err(StoreError::Corrupt { .. } | StoreError::SegmentMissing { .. })) => {
-                    rotten = true;
+                    is_locally_corrupt = true;
                 }
                 _ => {}
             }
@@ -439,12 +443,12 @@ impl Fetcher {
             () = self.calls.stop.cancelled() => return Err("the volume is being unmounted".to_owned()),
             outcome = self.read_anywhere(wanted, is_prefetch, urgent) => outcome,
         };
-        let ReadOutcome { answer, wrong, memory } = outcome;
-        let data = answer?;
+        let ReadOutcome { result, corrupt_sources, memory } = outcome;
+        let data = result?;
         telemetry::metrics().replication_blocks_fetched.inc();
 
         // A reader waits for the repair of a corrupt copy, and for memory that no budget covers.
-        if !rotten
+        if !is_locally_corrupt
             && (is_prefetch || memory.is_some())
             && data.len() >= MIN_EARLY_BYTES
             && wanted.cid.codec() == cid::RAW
@@ -456,7 +460,7 @@ impl Fetcher {
         self.local_writer.store_verified(block.clone()).await;
         drop(memory);
 
-        if rotten {
+        if is_locally_corrupt {
             let store = Arc::clone(&self.store);
             let events = self.events.clone();
             let id = wanted.cid;
@@ -473,8 +477,8 @@ impl Fetcher {
             });
         }
 
-        for place in wrong {
-            let repairing = self.repair(place, block.clone());
+        for source in corrupt_sources {
+            let repairing = self.repair(source, block.clone());
             self.calls.bridge.spawn(repairing);
         }
         Ok(data)
@@ -498,49 +502,49 @@ impl Fetcher {
         is_prefetch: bool,
         urgent: watch::Receiver<bool>,
     ) -> ReadOutcome {
-        let whereabouts = &wanted.whereabouts;
-        let strategy = whereabouts.strategy().unwrap_or_else(|| self.policies.base().strategy);
+        let replicas = &wanted.whereabouts;
+        let strategy = replicas.strategy().unwrap_or_else(|| self.policies.base().strategy);
         let start = Instant::now();
         let mut pause = UPLOAD_POLL;
         loop {
-            let mut places =
-                self.registry.sources(wanted.bytes, whereabouts, strategy == Strategy::Cost);
-            prefer_own_store(&self.registry, &mut places);
+            let mut sources =
+                self.registry.sources(wanted.bytes, replicas, strategy == Strategy::Cost);
+            prefer_own_store(&self.registry, &mut sources);
 
             let mut outcome =
-                HedgedRead::new(self, wanted, is_prefetch, urgent.clone()).run(places).await;
+                HedgedRead::new(self, wanted, is_prefetch, urgent.clone()).run(sources).await;
             // A failover rolls back data that is on no backend, so no peer may show it.
             if let Some(peers) = self.registry.peers()
-                && outcome.answer.is_err()
-                && whereabouts.is_replicated()
+                && outcome.result.is_err()
+                && replicas.is_replicated()
                 && let Some(data) = peers.block(&wanted.cid).await
                 && self.is_intact(&wanted.cid, &data).await
             {
-                outcome.answer = Ok(data);
+                outcome.result = Ok(data);
             }
 
-            let may_arrive = whereabouts.is_uploading() && *urgent.borrow();
-            if outcome.answer.is_ok() || !may_arrive {
+            let may_arrive = replicas.is_uploading() && *urgent.borrow();
+            if outcome.result.is_ok() || !may_arrive {
                 return outcome;
             }
             if start.elapsed() >= UPLOAD_WAIT || self.is_cut_off() {
                 let cause = "the writer has not finished uploading its file; try again later";
-                let answer = outcome.answer.map_err(|tried| format!("{cause} ({tried})"));
-                return ReadOutcome { answer, ..outcome };
+                let result = outcome.result.map_err(|tried| format!("{cause} ({tried})"));
+                return ReadOutcome { result, ..outcome };
             }
             tokio::time::sleep(pause.advance()).await;
         }
     }
 
     /// Replaces a corrupt block on a backend for which no replica record is known.
-    fn repair(&self, place: ReadSource, block: Block) -> impl Future<Output = ()> + use<> {
+    fn repair(&self, source: ReadSource, block: Block) -> impl Future<Output = ()> + use<> {
         let bridge = self.calls.bridge.clone();
-        let fence = self.registry.ownership();
+        let ownership = self.registry.ownership();
         let events = self.events.clone();
-        let ReadSource { id, backend, .. } = place;
+        let ReadSource { id, backend, .. } = source;
         async move {
             let cid = block.cid;
-            match replace(&bridge, &id, &backend, fence, &block).await {
+            match replace(&bridge, &id, &backend, ownership, &block).await {
                 Ok(RepairOutcome::Replaced) => {
                     telemetry::metrics().replication_repairs.inc();
                     tracing::warn!(backend = %id, %cid, "replaced a corrupt block");
@@ -570,7 +574,7 @@ enum RepairOutcome {
 }
 
 /// Treats a corrupt or unreadable local block as absent.
-fn checked(read: Result<Option<Bytes>, StoreError>) -> Result<Option<Bytes>> {
+fn absent_if_damaged(read: Result<Option<Bytes>, StoreError>) -> Result<Option<Bytes>> {
     match read {
         Ok(found) => Ok(found),
         Err(
@@ -586,7 +590,7 @@ fn checked(read: Result<Option<Bytes>, StoreError>) -> Result<Option<Bytes>> {
 }
 
 async fn run_flight(mut guard: FlightGuard, urgent: watch::Receiver<bool>) {
-    guard.answer = guard.fetcher.fetch_remote(&guard, urgent).await;
+    guard.result = guard.fetcher.fetch_remote(&guard, urgent).await;
 }
 
 /// Replaces a corrupt block on a backend. Rereads it first, so that a transfer fault does not cause
@@ -595,23 +599,25 @@ async fn replace(
     bridge: &Bridge,
     id: &BackendId,
     backend: &Arc<dyn Backend>,
-    fence: Option<Arc<Ownership>>,
+    ownership: Option<Arc<Ownership>>,
     block: &Block,
 ) -> Result<RepairOutcome> {
-    let again = backend.get(&block.cid, None).await;
-    match again {
+    match backend.get(&block.cid, None).await {
         Ok(data) if data == block.data => return Ok(RepairOutcome::WasGood),
         Ok(_) => {}
         Err(error) if matches!(error.kind, ErrorKind::Corrupt | ErrorKind::NotFound) => {}
         Err(error) => return Err(error.into()),
     }
 
-    let Some(fence) = fence else { return Ok(RepairOutcome::NotOurs) };
-    let with = bridge.clone();
-    let id = id.clone();
-    let at = Arc::clone(backend);
-    let claim =
-        bridge.spawn_blocking(move || fence.holds(&id, &Source { backend: &at, bridge: &with }));
+    let Some(ownership) = ownership else { return Ok(RepairOutcome::NotOurs) };
+    let claim = {
+        let own_bridge = bridge.clone();
+        let id = id.clone();
+        let backend = Arc::clone(backend);
+        bridge.spawn_blocking(move || {
+            ownership.holds(&id, &Source { backend: &backend, bridge: &own_bridge })
+        })
+    };
     if !claim.await.map_err(|error| ReplicationError::Io(std::io::Error::other(error)))?? {
         return Ok(RepairOutcome::NotOurs);
     }

@@ -6,7 +6,7 @@
 //! A response is *late* once it takes four deviations longer than the backend's usual latency; a
 //! hedged request then follows if the budget allows. It *hangs* after twice that time, and at least
 //! one second; the next backend is then tried regardless of the budget. Prefetches are not hedged,
-//! and use only a share of a backend's concurrent calls and what the line has left.
+//! and use only a share of a backend's concurrent calls and what the link has left.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep_until};
 use super::demand_budget::DemandBudget;
 use super::fetcher::{Fetcher, Wanted};
 use crate::backends::{BackendError, ErrorKind};
-use crate::replication::backend::registry::ReadSource;
+use crate::replication::backend::read_source::ReadSource;
 use crate::replication::machine::ReadFault;
 use crate::replication::scrub::suspects::Damage;
 use crate::runtime::WindowSlot;
@@ -30,16 +30,16 @@ use crate::types::Cid;
 
 /// The block or each backend's failure, and the backends whose corrupt copy needs direct repair.
 pub(crate) struct ReadOutcome {
-    pub answer: Result<Bytes, String>,
-    pub wrong: Vec<ReadSource>,
+    pub result: Result<Bytes, String>,
+    pub corrupt_sources: Vec<ReadSource>,
     /// Covers the block's memory, unless it is a prefetch.
     pub memory: Option<OwnedSemaphorePermit>,
 }
 
 struct Response {
     source: ReadSource,
-    answer: Result<Bytes, BackendError>,
-    took: Duration,
+    result: Result<Bytes, BackendError>,
+    latency: Duration,
     memory: Option<OwnedSemaphorePermit>,
 }
 
@@ -60,7 +60,7 @@ pub(crate) struct HedgedRead<'r> {
     pending: Vec<PendingRead>,
     /// The failures so far, formatted for the error message.
     tried: String,
-    wrong: Vec<ReadSource>,
+    corrupt_sources: Vec<ReadSource>,
 }
 
 async fn request(
@@ -76,14 +76,14 @@ async fn request(
     let slot = slot.unwrap_or_else(|| source.downloads.admit_now(wanted.bytes));
     let start = Instant::now();
     let busy = source.enter();
-    let answer = source.backend.get_with_neighbours(&wanted.cid).await;
-    let took = start.elapsed();
+    let result = source.backend.get_with_neighbours(&wanted.cid).await;
+    let latency = start.elapsed();
     drop(busy);
 
-    if answer.is_ok() {
+    if result.is_ok() {
         slot.complete();
     }
-    Response { source, answer, took, memory }
+    Response { source, result, latency, memory }
 }
 
 /// Completes when a reader waits for the block. Never completes if the sender is dropped first.
@@ -107,7 +107,7 @@ impl<'r> HedgedRead<'r> {
             urgent,
             pending: Vec::new(),
             tried: String::new(),
-            wrong: Vec::new(),
+            corrupt_sources: Vec::new(),
         }
     }
 
@@ -138,17 +138,17 @@ impl<'r> HedgedRead<'r> {
             let Some(last) = self.pending.last() else { break };
             let late_at = last.since + last.source.hedge_after;
             let hangs_at = last.since + last.source.patience;
-            let more = waiting.len() > 0;
+            let has_more_sources = waiting.len() > 0;
             let is_urgent = *urgent.borrow();
-            let answered = tokio::select! {
+            let response = tokio::select! {
                 biased;
-                Some(answered) = outstanding.next() => answered,
+                Some(response) = outstanding.next() => response,
                 () = wait_until_urgent(&mut urgent), if !is_urgent => {
                     // The prefetch has become a demand fetch, so free its permit.
                     drop(permit.take());
                     continue;
                 }
-                () = sleep_until(late_at), if more && is_urgent && may_hedge => {
+                () = sleep_until(late_at), if has_more_sources && is_urgent && may_hedge => {
                     may_hedge = self.fetcher.hedges.spend();
                     if may_hedge && let Some(source) = waiting.next() {
                         metrics.replication_hedges_sent.inc();
@@ -157,7 +157,7 @@ impl<'r> HedgedRead<'r> {
                     }
                     continue;
                 }
-                () = sleep_until(hangs_at), if more => {
+                () = sleep_until(hangs_at), if has_more_sources => {
                     if let Some(source) = waiting.next() {
                         metrics.replication_read_failovers.inc();
                         outstanding.push(request(self.note_request(source), self.wanted, None, budget));
@@ -166,20 +166,24 @@ impl<'r> HedgedRead<'r> {
                 }
             };
 
-            let Response { source, answer, took, memory } = answered;
+            let Response { source, result, latency, memory } = response;
             // The backend can serve the next prefetch while this one is verified.
             drop(permit.take());
 
-            let earlier = self.answered(&source);
-            if let Some(data) = self.check_response(source, answer, took).await {
-                if hedges > 0 && earlier {
+            let has_overtaken = self.remove_pending(&source);
+            if let Some(data) = self.check_response(source, result, latency).await {
+                if hedges > 0 && has_overtaken {
                     metrics.replication_hedges_won.inc();
                 }
-                for outstanding in &self.pending {
-                    let waited = outstanding.since.elapsed();
-                    self.fetcher.registry.late(&outstanding.source.id, self.wanted.bytes, waited);
+                for slower in &self.pending {
+                    let waited = slower.since.elapsed();
+                    self.fetcher.registry.late(&slower.source.id, self.wanted.bytes, waited);
                 }
-                return ReadOutcome { answer: Ok(data), wrong: self.wrong, memory };
+                return ReadOutcome {
+                    result: Ok(data),
+                    corrupt_sources: self.corrupt_sources,
+                    memory,
+                };
             }
         }
 
@@ -188,7 +192,7 @@ impl<'r> HedgedRead<'r> {
         }
 
         let tried = self.tried.trim_end_matches("; ").to_owned();
-        ReadOutcome { answer: Err(tried), wrong: self.wrong, memory: None }
+        ReadOutcome { result: Err(tried), corrupt_sources: self.corrupt_sources, memory: None }
     }
 
     /// Waits until a prefetch may start. Returns `None` as soon as the read becomes a demand fetch.
@@ -211,29 +215,28 @@ impl<'r> HedgedRead<'r> {
     }
 
     /// Removes a completed request. Returns true if an earlier request is still pending.
-    fn answered(&mut self, source: &ReadSource) -> bool {
-        let Some(at) =
-            self.pending.iter().position(|outstanding| outstanding.source.id == source.id)
+    fn remove_pending(&mut self, source: &ReadSource) -> bool {
+        let Some(position) = self.pending.iter().position(|pending| pending.source.id == source.id)
         else {
             return false;
         };
-        self.pending.remove(at);
-        at > 0
+        self.pending.remove(position);
+        position > 0
     }
 
     /// Verifies a response. Returns valid data, or else records the failure.
     async fn check_response(
         &mut self,
         source: ReadSource,
-        answer: Result<Bytes, BackendError>,
-        took: Duration,
+        result: Result<Bytes, BackendError>,
+        latency: Duration,
     ) -> Option<Bytes> {
         let registry = &self.fetcher.registry;
         let id = &self.wanted.cid;
         let suspect = self.wanted.whereabouts.root_at(&source.id);
-        let (reason, wrong) = match answer {
+        let (reason, is_corrupt) = match result {
             Ok(data) if self.fetcher.is_intact(id, &data).await => {
-                registry.answered(&source.id, data.len() as u64, took);
+                registry.answered(&source.id, data.len() as u64, latency);
                 telemetry::metrics().backend_read(source.id.as_str(), data.len() as u64);
                 return Some(data);
             }
@@ -252,7 +255,7 @@ impl<'r> HedgedRead<'r> {
 
         // Writing to a String cannot fail.
         write!(self.tried, "{}: {reason}; ", source.id).unwrap_or_default();
-        if wrong {
+        if is_corrupt {
             telemetry::metrics().replication_copies_corrupt.inc();
             tracing::error!(backend = %source.id, cid = %id, "a replica returned a corrupt block");
             registry.misled(&source.id, ReadFault::WrongBytes);
@@ -272,7 +275,7 @@ impl<'r> HedgedRead<'r> {
         } else if let Some(root) = root {
             suspects.add(root, &source.id);
         } else {
-            self.wrong.push(source);
+            self.corrupt_sources.push(source);
         }
     }
 }

@@ -39,7 +39,7 @@ impl LocalWriter {
         Arc::new(Self { store, bridge, state: Mutex::default(), unstored })
     }
 
-    /// Returns a recent download for which the store had no room.
+    /// Returns a recent download for which the store had no space.
     pub fn unstored(&self, cid: &Cid) -> Option<Bytes> {
         self.unstored.get(cid)
     }
@@ -54,7 +54,11 @@ impl LocalWriter {
 
     /// Returns whether `block` matches its CID. If so, also tries to store it.
     pub fn store_if_intact(self: &Arc<Self>, block: &Block) -> bool {
-        block.is_intact().then(|| self.keep(block)).is_some()
+        if !block.is_intact() {
+            return false;
+        }
+        self.keep(block);
+        true
     }
 
     fn keep(self: &Arc<Self>, block: &Block) {
@@ -79,7 +83,8 @@ impl LocalWriter {
     fn sync_later(self: &Arc<Self>, ticket: PackTicket) {
         let mut state = self.state.lock();
         state.newest = state.newest.max(ticket);
-        if !std::mem::replace(&mut state.syncing, true) {
+        if !state.syncing {
+            state.syncing = true;
             let writer = Arc::clone(self);
             self.bridge.spawn_blocking(move || writer.sync());
         }
@@ -90,6 +95,7 @@ impl LocalWriter {
         loop {
             let newest = {
                 let mut state = self.state.lock();
+                debug_assert!(state.syncing, "a flush runs that was not announced");
                 if state.synced >= state.newest {
                     state.syncing = false;
                     return;

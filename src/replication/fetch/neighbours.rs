@@ -1,4 +1,4 @@
-//! Downloads packed blocks by pack. A refill asks for files in an order that is unrelated to their
+//! Downloads packed blocks by pack. A refill requests files in an order that is unrelated to their
 //! packs, so readahead would download the same ranges many times.
 
 use crate::replication::error::ReplicationError;
@@ -17,9 +17,9 @@ pub(super) fn fetch_neighbours(shared: &Shared, root: &Cid) -> Result<(), Replic
         return Ok(());
     }
 
-    let whereabouts = shared.replica_locations(root)?;
-    let by_cost = whereabouts.strategy() == Some(Strategy::Cost);
-    let sources = shared.registry.sources(TYPICAL_BYTES, &whereabouts, by_cost);
+    let replicas = shared.replica_locations(root)?;
+    let by_cost = replicas.strategy() == Some(Strategy::Cost);
+    let sources = shared.registry.sources(TYPICAL_BYTES, &replicas, by_cost);
     let Some(source) = sources.first() else { return Ok(()) };
     let id = &source.id;
     let Some((backend, down)) = shared.registry.get_with_cancel(id) else { return Ok(()) };
@@ -34,15 +34,21 @@ pub(super) fn fetch_neighbours(shared: &Shared, root: &Cid) -> Result<(), Replic
     let blocks = shared.calls.until(down).wait(async {
         // The downloads in flight have timeouts of their own.
         let slot = progress::paused(source.downloads.admit(TYPICAL_BYTES)).await;
-        backend.get_neighbours(root, &is_missing).await.inspect(|_| slot.complete())
+        let blocks = backend.get_neighbours(root, &is_missing).await;
+        if blocks.is_ok() {
+            slot.complete();
+        }
+        blocks
     });
     if let Err(ReplicationError::Backend(error)) = &blocks {
         shared.registry.failed(id, error);
     }
 
-    for block in blocks?.iter().filter(|block| fetcher.local_writer.store_if_intact(block)) {
-        telemetry::metrics().replication_blocks_fetched.inc();
-        shared.registry.count_read(id, block.data.len() as u64);
+    for block in &blocks? {
+        if fetcher.local_writer.store_if_intact(block) {
+            telemetry::metrics().replication_blocks_fetched.inc();
+            shared.registry.count_read(id, block.data.len() as u64);
+        }
     }
     Ok(())
 }

@@ -3,7 +3,8 @@
 //! Measured read times cannot do that: an idle network is as fast as a disk, but all nodes share it.
 
 use crate::backends::peer::members::node_of;
-use crate::replication::backend::registry::{ReadSource, Registry};
+use crate::replication::backend::read_source::ReadSource;
+use crate::replication::backend::registry::Registry;
 use crate::replication::backend::status::BackendState;
 use crate::replication::machine::Member;
 
@@ -15,13 +16,16 @@ pub(super) fn prefer_own_store(registry: &Registry, sources: &mut [ReadSource]) 
         node_of(&member.url) == Some(node) && member.health.state != BackendState::Degraded
     };
     let table = registry.backend_table().read();
-    let found = sources.iter().position(|one| table.get(&one.id).is_some_and(is_working_store));
+    let found =
+        sources.iter().position(|source| table.get(&source.id).is_some_and(is_working_store));
     drop(table);
 
-    let is_responding = |at: &usize| !registry.voting.liveness.is_silent(&sources[*at].id);
-    let Some(position) = found.filter(is_responding) else { return };
+    let Some(position) = found else { return };
+    if registry.voting.liveness.is_silent(&sources[position].id) {
+        return;
+    }
     sources[..=position].rotate_right(1);
 
-    // Another store is asked only if this one hangs, and not whenever it is a little late.
+    // Another store is tried only if this one hangs, and not whenever it is a little late.
     sources[0].hedge_after = sources[0].patience;
 }

@@ -17,49 +17,49 @@ const MAX_IN_FLIGHT: usize = 16;
 /// Prefetches the blocks that a DAG walk will load next. The fetcher bounds their memory.
 pub(crate) struct DagPrefetcher<'f> {
     fetcher: &'f Arc<Fetcher>,
-    whereabouts: ReplicaLocations,
+    replicas: ReplicaLocations,
     /// A stack with the remaining children of each loaded node.
     nodes: Vec<IntoIter<(Cid, Option<u64>)>>,
     /// Blocks that were prefetched but not loaded yet.
-    sent: HashSet<Cid>,
+    prefetched: HashSet<Cid>,
 }
 
 impl<'f> DagPrefetcher<'f> {
-    pub fn new(fetcher: &'f Arc<Fetcher>, whereabouts: ReplicaLocations) -> Self {
-        Self { fetcher, whereabouts, nodes: Vec::new(), sent: HashSet::new() }
+    pub fn new(fetcher: &'f Arc<Fetcher>, replicas: ReplicaLocations) -> Self {
+        Self { fetcher, replicas, nodes: Vec::new(), prefetched: HashSet::new() }
     }
 
     /// Returns a request for `id` with this file's replica locations.
     pub fn wanted(&self, id: &Cid) -> Wanted {
-        Wanted { whereabouts: self.whereabouts.clone(), ..Wanted::new(*id) }
+        Wanted { whereabouts: self.replicas.clone(), ..Wanted::new(*id) }
     }
 
     /// Records that the walk has loaded `id`, and starts further prefetches.
     pub fn loaded(&mut self, id: &Cid, node: &Node) -> Result<(), ReplicationError> {
-        self.sent.remove(id);
-        let below = children(node);
-        if !below.is_empty() {
-            self.nodes.push(below.into_iter());
+        self.prefetched.remove(id);
+        let links = children(node);
+        if !links.is_empty() {
+            self.nodes.push(links.into_iter());
         }
         self.refill()
     }
 
     fn refill(&mut self) -> Result<(), ReplicationError> {
-        while self.sent.len() < MAX_IN_FLIGHT {
+        while self.prefetched.len() < MAX_IN_FLIGHT {
             let Some(children) = self.nodes.last_mut() else { return Ok(()) };
             let Some((id, len)) = children.as_slice().first().copied() else {
                 self.nodes.pop();
                 continue;
             };
 
-            if !self.sent.contains(&id) && !self.fetcher.is_here(&id)? {
+            if !self.prefetched.contains(&id) && !self.fetcher.is_here(&id)? {
                 let mut wanted = self.wanted(&id);
                 wanted.bytes = len.unwrap_or(wanted.bytes);
                 if !self.fetcher.ahead(&wanted, true) {
                     // Out of budget or space; retry after the next load.
                     return Ok(());
                 }
-                self.sent.insert(id);
+                self.prefetched.insert(id);
             }
 
             if let Some(children) = self.nodes.last_mut() {

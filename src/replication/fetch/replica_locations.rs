@@ -33,7 +33,7 @@ impl ReplicaLocations {
     }
 
     pub(crate) fn is_uploading(&self) -> bool {
-        self.0.as_ref().is_some_and(|known| known.copies.is_empty())
+        self.0.as_ref().is_some_and(|replicas| replicas.copies.is_empty())
     }
 
     /// Returns whether some backend is recorded as holding a replica.
@@ -43,19 +43,23 @@ impl ReplicaLocations {
 
     /// Returns a backend's replica state, or `None` if the locations are unknown.
     pub(crate) fn at(&self, id: &BackendId) -> Option<Holds> {
-        let known = self.0.as_ref().filter(|_| self.is_replicated())?;
-        let copy = known.copies.iter().find(|(backend, _)| backend == id);
+        if self.is_uploading() {
+            return None;
+        }
+
+        let replicas = self.0.as_ref()?;
+        let copy = replicas.copies.iter().find(|(backend, _)| backend == id);
         Some(copy.map_or(Holds::No, |(_, holds)| *holds))
     }
 
     /// Returns the root CID if backend `id` is recorded as holding a replica.
     pub(crate) fn root_at(&self, id: &BackendId) -> Option<Cid> {
-        let known = self.0.as_ref()?;
-        known.copies.iter().any(|(backend, _)| backend == id).then_some(known.root)
+        let replicas = self.0.as_ref()?;
+        replicas.copies.iter().any(|(backend, _)| backend == id).then_some(replicas.root)
     }
 
     /// Returns the strategy of the pin's policy.
     pub(crate) fn strategy(&self) -> Option<Strategy> {
-        self.0.as_ref().map(|known| known.strategy)
+        self.0.as_ref().map(|replicas| replicas.strategy)
     }
 }

@@ -1,4 +1,4 @@
-//! The latest downloads for which the local store had no room.
+//! The latest downloads for which the local store had no space.
 //!
 //! A leaf is read in several requests, each of which would otherwise download it again.
 

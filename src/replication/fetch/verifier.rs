@@ -83,6 +83,7 @@ impl Verifier {
     fn next_batch(&self, batch_len: usize) -> Option<Vec<Request>> {
         let mut state = self.state.lock();
         if state.queue.is_empty() || state.is_gathering {
+            debug_assert!(state.threads > 0, "a verifying thread was not counted");
             state.threads -= 1;
             return None;
         }
@@ -100,7 +101,8 @@ impl Verifier {
 }
 
 fn verify(batch: Vec<Request>) {
-    let blocks: Vec<_> = batch.iter().map(|one| (&one.block.cid, &*one.block.data)).collect();
+    let blocks: Vec<_> =
+        batch.iter().map(|request| (&request.block.cid, &*request.block.data)).collect();
     let verdicts = cid::verify_all(&blocks);
     for (request, verdict) in batch.into_iter().zip(verdicts) {
         // Sending fails only if the download was cancelled.

@@ -18,7 +18,7 @@ use super::poll::BackendCursor;
 use super::spool::RecordSpool;
 use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::metadata::checkpoint::{
-    Manifest, PreparedUpdate, RowSet, TreeUpdate, continued_checkpoint, decode_rows, read_delta,
+    Manifest, RowSet, TreeUpdate, continued_checkpoint, decode_rows, read_delta,
 };
 use crate::metadata::{MetadataError, Namespace, Note};
 use crate::replication::checkpoint::transfer::Source;
@@ -29,7 +29,7 @@ use crate::replication::recovery::survey::ranked;
 use crate::runtime::{Bridge, failpoint, in_parallel};
 use crate::types::{BackendId, Ino, VolumeId};
 
-/// How long the news of a replaced writer is ignored while its successor has published nothing.
+/// How long the changes of a replaced writer are ignored while its successor has published nothing.
 const TAKEOVER_HOLD: Duration = Duration::from_secs(10);
 /// Limits on the records that the leader has sent and no checkpoint covers yet.
 const MAX_RECEIVED_RECORDS: usize = 32_768;
@@ -97,7 +97,7 @@ impl FollowProgress {
     }
 }
 
-/// The sessions that owned the backends when the followed writer's news was first read.
+/// The sessions that owned the backends when the followed writer's changes were first read.
 #[derive(Default)]
 struct Owners {
     sessions: HashSet<String>,
@@ -136,7 +136,7 @@ fn position_of(manifest: &Manifest) -> u64 {
 }
 
 fn lacks_patches(files: &PatchedFiles) -> bool {
-    files.values().any(|one| one.missing_since.is_some())
+    files.values().any(|file| file.missing_since.is_some())
 }
 
 fn folder(checkpoints: &Path) -> PathBuf {
@@ -214,7 +214,7 @@ impl Follower {
         let tail = self.tail.lock();
         tail.cursors
             .iter()
-            .filter_map(|(id, one)| Some((id.clone(), one.lock().tombstone.take()?)))
+            .filter_map(|(id, cursor)| Some((id.clone(), cursor.lock().tombstone.take()?)))
             .collect()
     }
 
@@ -222,11 +222,11 @@ impl Follower {
         self.tail.lock().files.clone()
     }
 
-    /// Notes that the writer had published nothing new at `at`.
-    pub fn confirm_current(&self, at: Instant) {
+    /// Notes that the writer had published nothing new at `time`.
+    pub fn confirm_current(&self, time: Instant) {
         let mut progress = self.progress.lock();
         if progress.problem.is_none() {
-            progress.current_at = progress.current_at.max(Some(at));
+            progress.current_at = progress.current_at.max(Some(time));
         }
     }
 
@@ -310,14 +310,14 @@ impl Follower {
             }
         }
 
-        let now = self.progress();
-        let newer = tail.next_head(now.head.as_ref(), poll);
+        let current = self.progress();
+        let newer = tail.next_head(current.head.as_ref(), poll);
         let watermark = poll.scope.watermark();
-        let Some(head) = newer.as_ref().or(now.head.as_ref()) else {
+        let Some(head) = newer.as_ref().or(current.head.as_ref()) else {
             return Ok(Some("no backend has a checkpoint of the volume"));
         };
         let is_same_writer =
-            now.head.as_ref().is_some_and(|old| old.manifest.writer == head.manifest.writer);
+            current.head.as_ref().is_some_and(|old| old.manifest.writer == head.manifest.writer);
         if !is_same_writer {
             tail.owners = Owners::default();
         }
@@ -332,35 +332,33 @@ impl Follower {
             ));
         }
 
-        let from = if newer.is_some() { position_of(&head.manifest) } else { now.record };
-        let shown = if is_same_writer { now.record } else { 0 };
+        let from = if newer.is_some() { position_of(&head.manifest) } else { current.record };
+        let shown = if is_same_writer { current.record } else { 0 };
         let last = watermark.map_or(u64::MAX, |mark| mark.record.max(shown));
         let (journaled, record) = self.records_after(&head.manifest, from, last)?;
-        let loses_records = is_same_writer && record < now.record;
+        let loses_records = is_same_writer && record < current.record;
         if loses_records && !poll.is_final {
             return Ok(Some("journal records are missing"));
         }
 
-        if newer.is_some() || record != now.record || lacks_patches(&tail.files) {
+        if newer.is_some() || record != current.record || lacks_patches(&tail.files) {
             let mut update = TreeUpdate { base: None, rows: RowSet::default(), notes: Vec::new() };
             let base = self.checkpoints.join(format!("base-{:012}", head.manifest.base.sequence));
             if newer.is_some() {
-                let mut known = known_deltas(&now, &head.manifest).filter(|_| !loses_records);
-                if known.is_none()
-                    && !loses_records
-                    && self.can_skip_base(&now, &head.manifest, &sources)?
-                {
-                    tail.prefetch.start(&self.checkpoints, &head.manifest, &sources)?;
-                    known = Some(0);
-                } else if known.is_none() {
+                let known = if loses_records {
+                    None
+                } else {
+                    self.reusable_deltas(tail, &current, &head.manifest, &sources)?
+                };
+                if known.is_none() {
                     tracing::info!(
                         checkpoint = head.manifest.sequence,
                         "comparing the tree with a base"
                     );
                     tail.prefetch.finish();
+                    update.base = Some(&base);
                 }
 
-                update.base = known.is_none().then_some(&base);
                 self.read_checkpoint(&head.manifest, known, &sources, &mut update.rows)?;
                 let text = String::from_utf8_lossy(&head.bytes);
                 update.notes.push((Note::FollowedManifest, json(&text)?));
@@ -375,12 +373,12 @@ impl Follower {
 
         let stream = head.manifest.writer.stream();
         let checkpoint = head.manifest.sequence;
-        let is_short = match watermark {
+        let is_behind = match watermark {
             Some(mark) => checkpoint < mark.checkpoint || record.max(checkpoint) < mark.record,
             None => self.spool.lock().after(stream, record).next().is_some(),
         };
 
-        Ok(if is_short {
+        Ok(if is_behind {
             Some("the next journal record needs an earlier record or a checkpoint")
         } else {
             lacks_patches(&tail.files).then_some("some files' latest changes are on no backend yet")
@@ -417,18 +415,20 @@ impl Follower {
             }
         }
 
-        let none = || BackendError::new(ErrorKind::Unavailable, "no backend is reachable").into();
-        match failure {
-            Some(error) if poll.is_final || sources.is_empty() => Err(error),
-            None if sources.is_empty() => Err(none()),
-            _ if !has_current => {
-                Err(BackendError::new(ErrorKind::Unavailable, Tombstone::ONLY_REMOVED).into())
-            }
-            _ => {
-                tail.has_polled = true;
-                Ok(sources)
-            }
+        if let Some(error) = failure
+            && (poll.is_final || sources.is_empty())
+        {
+            return Err(error);
         }
+        if sources.is_empty() {
+            return Err(BackendError::new(ErrorKind::Unavailable, "no backend is reachable").into());
+        }
+        if !has_current {
+            return Err(BackendError::new(ErrorKind::Unavailable, Tombstone::ONLY_REMOVED).into());
+        }
+
+        tail.has_polled = true;
+        Ok(sources)
     }
 
     /// Returns the rows of the records that follow `position` without a gap, and the last such record.
@@ -454,18 +454,39 @@ impl Follower {
         Ok((rows, position))
     }
 
+    /// Returns how many of the deltas of `new` the tree has, if the others lead to `new` without its base.
+    /// A new base is then downloaded in the background.
+    fn reusable_deltas(
+        &self,
+        tail: &mut Tail,
+        current: &FollowProgress,
+        new: &Manifest,
+        sources: &[Source<'_>],
+    ) -> Result<Option<usize>> {
+        if let Some(known) = known_deltas(current, new) {
+            return Ok(Some(known));
+        }
+        if !self.can_skip_base(current, new, sources)? {
+            return Ok(None);
+        }
+
+        tail.prefetch.start(&self.checkpoints, new, sources)?;
+        Ok(Some(0))
+    }
+
     /// Returns whether the deltas of `new` lead to it from the tree, although it has a new base.
     fn can_skip_base(
         &self,
-        now: &FollowProgress,
+        current: &FollowProgress,
         new: &Manifest,
         sources: &[Source<'_>],
     ) -> Result<bool> {
-        let old = now.head.as_ref().filter(|old| old.manifest.writer == new.writer);
+        let old = current.head.as_ref().filter(|old| old.manifest.writer == new.writer);
         let first = new.deltas.first().filter(|delta| delta.sequence == new.base.sequence);
-        let Some((old, first)) = old.zip(first) else { return Ok(false) };
-        Ok(continued_checkpoint(&mirror::fetch(&self.checkpoints, first, sources)?)?
-            == Some(old.manifest.sequence))
+        let (Some(old), Some(first)) = (old, first) else { return Ok(false) };
+
+        let path = mirror::fetch(&self.checkpoints, first, sources)?;
+        Ok(continued_checkpoint(&path)? == Some(old.manifest.sequence))
     }
 
     /// Downloads a checkpoint, and reads its deltas but the first `known`.
@@ -476,8 +497,10 @@ impl Follower {
         sources: &[Source<'_>],
         rows: &mut RowSet,
     ) -> Result<()> {
-        for file in manifest.base.files.iter().filter(|_| known.is_none()) {
-            mirror::fetch(&self.checkpoints, file, sources)?;
+        if known.is_none() {
+            for file in &manifest.base.files {
+                mirror::fetch(&self.checkpoints, file, sources)?;
+            }
         }
 
         for file in manifest.deltas.iter().skip(known.unwrap_or(0)) {
@@ -486,6 +509,7 @@ impl Follower {
         Ok(())
     }
 
+    /// Applies an update durably. The tree is then at `record`, and at the head `newer` if there is one.
     fn apply(
         &self,
         tail: &mut Tail,
@@ -496,39 +520,67 @@ impl Follower {
     ) -> Result<()> {
         let namespace = &self.namespace;
         // The rows that are dirty now are in the new checkpoint, or the update marks them again.
-        let marks = newer.map(|_| namespace.snapshot_rows(true, &mut |_| Ok(()))).transpose()?;
-        reader.inspect(|reader| reader.set_updating(true));
-        let changing = |ino| reader.into_iter().for_each(|reader| reader.invalidate(ino));
-        let published =
-            namespace.updater.prepare_update(update, &changing).map_err(Into::into).and_then(
-                |prepared| {
-                    let mut prepared = Some(prepared);
-                    let mut commit = || {
-                        prepared.take().map_or(Ok(()), PreparedUpdate::commit)?;
-                        let mut progress = self.progress.lock();
-                        progress.head = newer.cloned().or(progress.head.take());
-                        progress.record = record;
-                        drop(progress);
-                        tail.files = patched_files(namespace, &self.spool.lock(), &tail.files)?;
-                        Ok(tail.files.clone())
-                    };
+        let marks = match newer {
+            Some(_) => Some(namespace.snapshot_rows(true, &mut |_| Ok(()))?),
+            None => None,
+        };
 
-                    match reader {
-                        Some(reader) => reader.publish(&mut commit),
-                        None => commit().map(drop),
-                    }
-                },
-            );
-
-        reader.inspect(|reader| reader.set_updating(false));
+        if let Some(reader) = reader {
+            reader.set_updating(true);
+        }
+        let published = self.publish(tail, reader, update, newer, record);
+        if let Some(reader) = reader {
+            reader.set_updating(false);
+        }
         published?;
         failpoint::reach("follow.applied");
-        if let Some((head, marks)) = newer.zip(marks) {
-            namespace.clear_marks(&marks)?;
-            namespace.engine().persist()?;
-            return Ok(self.prune(&head.manifest)?);
+
+        if let Some(marks) = &marks {
+            namespace.clear_marks(marks)?;
         }
-        Ok(namespace.engine().persist()?)
+        namespace.engine().persist()?;
+        if let Some(head) = newer {
+            self.prune(&head.manifest)?;
+        }
+        Ok(())
+    }
+
+    /// Prepares the transaction of an update, and commits it while the reader starts no read.
+    fn publish(
+        &self,
+        tail: &mut Tail,
+        reader: Option<&dyn TreeReader>,
+        update: &TreeUpdate<'_>,
+        newer: Option<&Head>,
+        record: u64,
+    ) -> Result<()> {
+        let namespace = &self.namespace;
+        let invalidate = |ino| {
+            if let Some(reader) = reader {
+                reader.invalidate(ino);
+            }
+        };
+        let mut prepared = Some(namespace.updater.prepare_update(update, &invalidate)?);
+
+        let mut commit = || {
+            if let Some(prepared) = prepared.take() {
+                prepared.commit()?;
+            }
+
+            let mut progress = self.progress.lock();
+            if let Some(head) = newer {
+                progress.head = Some(head.clone());
+            }
+            progress.record = record;
+            drop(progress);
+
+            tail.files = patched_files(namespace, &self.spool.lock(), &tail.files)?;
+            Ok(tail.files.clone())
+        };
+        match reader {
+            Some(reader) => reader.publish(&mut commit),
+            None => commit().map(drop),
+        }
     }
 
     /// Deletes the files and records that `manifest` has made obsolete.
@@ -537,7 +589,8 @@ impl Follower {
         let stream = manifest.writer.stream();
         let position = position_of(manifest);
         let obsolete = |record: &Header| {
-            record.sequence <= if record.stream == stream { position } else { manifest.sequence }
+            let covered = if record.stream == stream { position } else { manifest.sequence };
+            record.sequence <= covered
         };
         let live = self.namespace.chains.all().values().map(|chain| chain.id).collect();
         self.spool.lock().prune(obsolete, &live)?;
@@ -564,11 +617,11 @@ impl Tail {
         best.filter(|best| current.is_none_or(|current| current.cid != best.cid))
     }
 
-    /// Returns whether a new session has claimed a backend since the followed writer's news was first
+    /// Returns whether a new session has claimed a backend since the followed writer's changes were first
     /// read. What that writer adds afterwards was never acknowledged, and its successor may lack it.
     fn is_writer_replaced(&mut self) -> bool {
         let owners = &mut self.owners;
-        let is_overdue = owners.replaced_at.is_some_and(|at| at.elapsed() >= TAKEOVER_HOLD);
+        let is_overdue = owners.replaced_at.is_some_and(|time| time.elapsed() >= TAKEOVER_HOLD);
         let mut is_replaced = false;
         for (id, cursor) in &self.cursors {
             let Some(owner) = cursor.lock().owner.clone() else { continue };
@@ -579,7 +632,8 @@ impl Tail {
             }
         }
 
-        owners.replaced_at = is_replaced.then(|| owners.replaced_at.unwrap_or_else(Instant::now));
+        owners.replaced_at =
+            if is_replaced { Some(owners.replaced_at.unwrap_or_else(Instant::now)) } else { None };
         is_replaced
     }
 }
@@ -597,10 +651,10 @@ fn choose_head(current: Option<&Head>, mut heads: Vec<Head>) -> Option<Head> {
 }
 
 /// Returns how many of `new`'s deltas the tree has, or `None` if the others do not lead to `new`.
-fn known_deltas(now: &FollowProgress, new: &Manifest) -> Option<usize> {
-    let old = &now.head.as_ref()?.manifest;
-    let last = Version { writer: old.writer.stream().to_string(), sequence: now.record };
-    let has_records = old.writer == new.writer || now.record == 0 || last.is_in(&new.versions);
+fn known_deltas(current: &FollowProgress, new: &Manifest) -> Option<usize> {
+    let old = &current.head.as_ref()?.manifest;
+    let last = Version { writer: old.writer.stream().to_string(), sequence: current.record };
+    let has_records = old.writer == new.writer || current.record == 0 || last.is_in(&new.versions);
     let shared = old.deltas.iter().zip(&new.deltas).take_while(|(old, new)| old == new).count();
     // Within one session, the deltas that are gone were merged into later ones.
     let is_successor = old.writer == new.writer && old.sequence < new.sequence;

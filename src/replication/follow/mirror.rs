@@ -87,8 +87,10 @@ impl Prefetch {
 
         let dir = dir.to_owned();
         let files = manifest.base.files.clone();
-        let owned: Vec<_> =
-            sources.iter().map(|one| (Arc::clone(one.backend), one.bridge.clone())).collect();
+        let owned: Vec<_> = sources
+            .iter()
+            .map(|source| (Arc::clone(source.backend), source.bridge.clone()))
+            .collect();
         let download = move || {
             let sources: Vec<_> =
                 owned.iter().map(|(backend, bridge)| Source { backend, bridge }).collect();

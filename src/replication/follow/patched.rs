@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::spool::{RecordSpool, Spooled};
-use crate::metadata::{Chain, MetadataError, Namespace};
+use crate::metadata::{Chain, InodeRecord, MetadataError, Namespace};
 use crate::store::StagedLeaves;
 use crate::types::{Cid, Ino};
 
@@ -122,6 +122,25 @@ impl PatchedFile {
     }
 }
 
+/// Returns the size of a sealed chain's base, if the file must still be read from the chain. The patches
+/// stand in for the sealed content until a backend has it.
+fn sealed_base_size(
+    namespace: &Namespace,
+    chain: &Chain,
+    inode: &InodeRecord,
+) -> Result<Option<u64>, MetadataError> {
+    let is_uploading = match &inode.content {
+        Some(root) => namespace.content(root)?.is_some_and(|record| !record.is_elsewhere()),
+        None => false,
+    };
+    let base_size = match &chain.base {
+        Some(root) => namespace.content(root)?.map(|base| base.size),
+        None => Some(0),
+    };
+
+    if is_uploading && chain.ends_at(inode.size, inode.mtime) { Ok(base_size) } else { Ok(None) }
+}
+
 /// Returns the files of the tree that must be read from their patches. Reuses those of `before`.
 pub(super) fn patched_files(
     namespace: &Namespace,
@@ -135,16 +154,9 @@ pub(super) fn patched_files(
             inode => inode?,
         };
         let is_sealed = chain.is_sealed(&inode);
-        let record = |root: Option<Cid>| root.map_or(Ok(None), |root| namespace.content(&root));
         let base_size = if is_sealed {
-            // The patches stand in for the sealed content until a backend has it.
-            let is_uploading = record(inode.content)?.is_some_and(|one| !one.is_elsewhere());
-            let size =
-                record(chain.base)?.map(|base| base.size).or(chain.base.is_none().then_some(0));
-            match size.filter(|_| is_uploading && chain.ends_at(inode.size, inode.mtime)) {
-                Some(size) => size,
-                None => continue,
-            }
+            let Some(size) = sealed_base_size(namespace, &chain, &inode)? else { continue };
+            size
         } else {
             inode.size
         };
@@ -154,7 +166,11 @@ pub(super) fn patched_files(
             Some(old) if old.missing_since.is_none() => Arc::clone(old),
             _ => {
                 let new = PatchedFile::new(chain, is_sealed, base_size, spool);
-                known.filter(|_| new.missing_since.is_some()).cloned().unwrap_or(Arc::new(new))
+                match known {
+                    // The old entry knows since when the patches have been missing.
+                    Some(old) if new.missing_since.is_some() => Arc::clone(old),
+                    _ => Arc::new(new),
+                }
             }
         };
         if !is_sealed || file.missing_since.is_none() {

@@ -48,7 +48,7 @@ pub(crate) trait Peers: Send + Sync {
     /// Writes the set to etcd, if this node still leads there in the set's epoch. Blocks.
     fn commit_in_sync_set(&self, set: &InSyncSet) -> std::io::Result<()>;
 
-    /// Asks the leader how much a follower may show. `None` sets no limit. Blocks.
+    /// Queries the leader for how much a follower may show. `None` sets no limit. Blocks.
     fn watermark(&self) -> std::io::Result<Option<Watermark>>;
 
     fn copies_of(&self, sequence: u64) -> WorkerCopies;

@@ -16,7 +16,7 @@ use crate::replication::journal::segments::{Segment, parse_listing};
 use crate::replication::ownership::Claims;
 use crate::types::{Cid, VolumeId};
 
-/// Timeout of the listings, during which the other backends' news waits.
+/// Timeout of the listings, during which the other backends' changes wait.
 const LIST_DEADLINE: Duration = Duration::from_secs(10);
 
 /// How much of a segment has been read.
@@ -35,9 +35,9 @@ pub(super) struct BackendCursor {
     /// The newest intact manifest.
     pub head: Option<Head>,
     pub tombstone: Option<Tombstone>,
-    /// The session that owned the backend after the last news was read.
+    /// The session that owned the backend after the last changes were read.
     pub owner: Option<String>,
-    /// News was read, and `owner` is older than that.
+    /// Changes were read, and `owner` is older than that.
     owner_is_stale: bool,
 }
 
@@ -63,8 +63,8 @@ impl BackendCursor {
         let listed = source
             .bridge
             .wait_unless_stalled(LIST_DEADLINE, try_join(journal, backend.names(&prefix)));
-        let (segments, names) =
-            listed.map_err(|late| BackendError::new(ErrorKind::Timeout, late.to_string()))??;
+        let (segments, names) = listed
+            .map_err(|stalled| BackendError::new(ErrorKind::Timeout, stalled.to_string()))??;
         self.read_segments(source, parse_listing(segments, volume), spool)?;
         self.tombstone = Tombstone::read(source, &volume, &names)?;
 
@@ -100,7 +100,9 @@ impl BackendCursor {
         let mut known = std::mem::take(&mut self.segments);
         let mut wanted = Vec::new();
         let mut has_successor = Vec::new();
-        for (position, segment) in listed.iter().enumerate().filter(|(_, one)| !one.is_fence()) {
+        for (position, segment) in
+            listed.iter().enumerate().filter(|(_, segment)| !segment.is_fence())
+        {
             let name = segment.id.name();
             let progress = known.remove(&name).unwrap_or_default();
             self.segments.insert(name, progress);
@@ -114,14 +116,19 @@ impl BackendCursor {
         let mut rest = wanted.as_slice();
         let mut has_successor = has_successor.into_iter();
         while !rest.is_empty() {
-            let batch;
-            (batch, rest) = rest.split_at(batch_len(rest));
-            let read = source.call(try_join_all(batch.iter().map(|one| one.read(store))))?;
-            for ((segment, decoded), is_closed) in batch.iter().zip(read).zip(&mut has_successor) {
+            let (batch, later) = rest.split_at(batch_len(rest));
+            rest = later;
+            let downloads =
+                source.call(try_join_all(batch.iter().map(|segment| segment.read(store))))?;
+
+            for ((segment, decoded), is_closed) in
+                batch.iter().zip(downloads).zip(&mut has_successor)
+            {
                 let decoded = decoded?;
                 let stream = segment.id.stream;
                 let progress = self.segments.entry(segment.id.name()).or_default();
-                for record in decoded.records.iter().filter(|one| one.header.stream == stream) {
+                for record in decoded.records.iter().filter(|record| record.header.stream == stream)
+                {
                     if record.header.sequence > progress.last_record {
                         self.owner_is_stale = true;
                         spool.lock().insert(record, false)?;

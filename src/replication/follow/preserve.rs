@@ -36,9 +36,12 @@ fn unsettled_pins(namespace: &Namespace) -> Result<Vec<(Cid, ContentRecord)>> {
 fn stranded_pins(namespace: &Namespace, survey: &Survey) -> Result<Vec<Cid>> {
     let mut journaled = std::collections::HashSet::new();
     for (ino, chain) in namespace.chains.all() {
-        let inode =
-            namespace.tree.linked_inode(ino)?.filter(|one| chain.ends_at(one.size, one.mtime));
-        journaled.extend(inode.and_then(|inode| inode.content));
+        if let Some(inode) = namespace.tree.linked_inode(ino)?
+            && chain.ends_at(inode.size, inode.mtime)
+            && let Some(root) = inode.content
+        {
+            journaled.insert(root);
+        }
     }
 
     let mut pins = unsettled_pins(namespace)?;
@@ -48,10 +51,10 @@ fn stranded_pins(namespace: &Namespace, survey: &Survey) -> Result<Vec<Cid>> {
     let (on_minority, unsent): (Vec<_>, Vec<_>) =
         pins.into_iter().partition(|(_, record)| record.is_elsewhere());
     let mut roots: Vec<Cid> = unsent.into_iter().map(|(root, _)| root).collect();
-    for one in &survey.backends {
+    for surveyed in &survey.backends {
         let mut present = Vec::new();
         for page in roots.chunks(PRESENCE_BATCH) {
-            present.extend(survey.source(one).call(one.backend.presence(page))?);
+            present.extend(survey.source(surveyed).call(surveyed.backend.presence(page))?);
         }
         let mut present = present.into_iter();
         roots.retain(|_| !matches!(present.next(), Some(Presence::Present(_))));
@@ -67,8 +70,11 @@ pub(crate) fn standing(
     history: &LocalHistory,
     survey: &mut Survey,
 ) -> Result<Relation> {
-    let best = survey.heads().into_iter().next().filter(|_| !survey.is_within(history));
-    let Some(mut head) = best else { return Ok(Relation::Known) };
+    if survey.is_within(history) {
+        return Ok(Relation::Known);
+    }
+
+    let Some(mut head) = survey.heads().into_iter().next() else { return Ok(Relation::Known) };
     if history.contains(&head.manifest) {
         // A crash has lost changes here that the journal has.
         head = head.with_journal(&survey.read_journal().copy)?;
@@ -89,12 +95,15 @@ pub(crate) fn preserve(
     is_leftover: bool,
 ) -> Result<String> {
     let unavailable = |text: String| BackendError::new(ErrorKind::Unavailable, text);
-    let writable = || survey.backends.iter().filter(|one| !one.backend.capabilities().read_only);
+    let writable =
+        || survey.backends.iter().filter(|surveyed| !surveyed.backend.capabilities().read_only);
 
     // A new base is in nobody's history, and names no file of the previous owner's.
     checkpointer.checkpoint(true)?;
-    let newest = checkpointer.newest().filter(|_| writable().next().is_some());
-    let (manifest, _) = newest.ok_or_else(|| unavailable("no backend is writable".to_owned()))?;
+    let manifest = match checkpointer.newest() {
+        Some((manifest, _)) if writable().next().is_some() => manifest,
+        _ => return Err(unavailable("no backend is writable".to_owned()).into()),
+    };
     let head = Head::decode(manifest.encode()?.into())?;
 
     for (root, record) in unsettled_pins(&replicator.shared.namespace)? {
@@ -104,19 +113,20 @@ pub(crate) fn preserve(
         }
 
         let policy = replicator.machine().policy_of(&record);
-        let allowed: Vec<_> = writable().filter(|one| !policy.exclude.contains(&one.id)).collect();
+        let allowed: Vec<_> =
+            writable().filter(|surveyed| !policy.exclude.contains(&surveyed.id)).collect();
         if allowed.is_empty() {
             let text = format!("the policy of {root} excludes every reachable backend");
             return Err(unavailable(text).into());
         }
 
-        for one in allowed {
-            upload_content(replicator, &survey.source(one), &root)?;
+        for surveyed in allowed {
+            upload_content(replicator, &survey.source(surveyed), &root)?;
         }
     }
 
     let id = conflict_id(&head);
-    for source in writable().map(|one| survey.source(one)) {
+    for source in writable().map(|surveyed| survey.source(surveyed)) {
         for file in manifest.files() {
             let path = checkpointer.dir().join(Manifest::local_name(file));
             upload(source.bridge, source.backend, &path)?;

@@ -74,7 +74,9 @@ impl Follower {
             }
         }
 
-        absent_voters.map_or(Ok(()), |absent| forget_minority_copies(namespace, absent))?;
+        if let Some(absent) = absent_voters {
+            forget_minority_copies(namespace, absent)?;
+        }
         let checked = find_unrecorded_copies(namespace, survey, SystemClock.now())?;
         if absent_voters.is_some() && !checked.is_conclusive {
             return Err(ReplicationError::WentDown);
@@ -110,7 +112,7 @@ impl Follower {
     /// Writes the patches of `history` where the filesystem replays them from.
     fn save_patches(&self, history: &LocalHistory) -> Result<SavedPatches> {
         let mut file = fs::File::create(self.checkpoints.join(PATCH_FILE))?;
-        for record in self.spool.lock().all().filter(|one| !one.header.patches.is_empty()) {
+        for record in self.spool.lock().all().filter(|record| !record.header.patches.is_empty()) {
             let writer = record.header.stream.to_string();
             let sequence = record.header.sequence;
             if (Version { writer, sequence }).is_in(&history.vector) {

@@ -55,8 +55,12 @@ impl RecordSpool {
     /// Indexes the records in `dir`, and deletes any that a crash left incomplete.
     pub fn open(dir: &Path) -> Result<Self, ReplicationError> {
         fs::create_dir_all(dir)?;
-        let (records, chains) = Default::default();
-        let mut spool = Self { dir: dir.to_owned(), records, chains, bytes: 0 };
+        let mut spool = Self {
+            dir: dir.to_owned(),
+            records: BTreeMap::new(),
+            chains: HashMap::new(),
+            bytes: 0,
+        };
         for entry in fs::read_dir(dir)? {
             let path = entry?.path();
             match Record::decode(&fs::read(&path)?.into())? {
@@ -118,7 +122,8 @@ impl RecordSpool {
 
     /// Returns the first `count` patches of a chain, or `None` if any is missing.
     pub fn patches(&self, chain: u64, count: u64) -> Option<Vec<&SpooledPatch>> {
-        let found: Vec<_> = self.chains.get(&chain)?.range(..count).map(|(_, one)| one).collect();
+        let found: Vec<_> =
+            self.chains.get(&chain)?.range(..count).map(|(_, patch)| patch).collect();
         (found.len() as u64 == count).then_some(found)
     }
 
@@ -129,6 +134,7 @@ impl RecordSpool {
         obsolete: impl Fn(&Header) -> bool,
         live: &HashSet<u64>,
     ) -> std::io::Result<()> {
+        // `records` has one reference to a record, and `chains` one for each patch. Any other is a reader's.
         let is_unused = |_: &_, record: &mut Arc<Spooled>| {
             let patches = &record.header.patches;
             obsolete(&record.header)
@@ -138,12 +144,19 @@ impl RecordSpool {
 
         let unused: Vec<_> = self.records.extract_if(.., is_unused).collect();
         for (_, record) in &unused {
+            debug_assert!(self.bytes >= record.len, "a spooled record was not counted");
             self.bytes -= record.len;
             for patch in &record.header.patches {
-                self.chains.get_mut(&patch.chain).map(|chain| chain.remove(&patch.index));
+                if let Some(chain) = self.chains.get_mut(&patch.chain) {
+                    chain.remove(&patch.index);
+                }
             }
         }
         self.chains.retain(|_, chain| !chain.is_empty());
-        unused.iter().try_for_each(|(_, record)| fs::remove_file(&record.path))
+
+        for (_, record) in &unused {
+            fs::remove_file(&record.path)?;
+        }
+        Ok(())
     }
 }

@@ -8,25 +8,20 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::condemned::Condemned;
-use super::lost_files;
+use super::condemned::{self, Condemned};
 use super::mark::Mark;
-use super::nodes::{NodeReader, fetch_missing_roots};
+use super::nodes::fetch_missing_roots;
 use super::sweep::{Owners, Sweep};
 use super::tracker::Tracker;
-use crate::backends::{Backend, ErrorKind, Topic};
-use crate::metadata::checkpoint::Manifest;
-use crate::metadata::{ContentRecord, EventKind, MetadataError, Need};
+use crate::backends::{Backend, Topic};
+use crate::metadata::{ContentRecord, EventKind, MetadataError};
 use crate::replication::backend::status::BackendState;
 use crate::replication::checkpoint::checkpointer::Checkpointer;
-use crate::replication::checkpoint::event_files;
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::{ReplicationError, Result};
-use crate::replication::history::{Heads, manifest_names, manifest_prefix, volume_of};
-use crate::replication::history_data::retention::Retention;
+use crate::replication::history::volume_of;
 use crate::replication::history_data::whole::is_recorded;
 use crate::replication::machine::Content;
-use crate::replication::ownership::claim_prefix;
 use crate::replication::replicator::Replicator;
 use crate::replication::send::deadline::{LevelDeadline, Patience};
 use crate::replication::send::executor;
@@ -36,11 +31,6 @@ use crate::types::{BackendId, Cid, VolumeId, cid};
 
 /// Number of blocks per listing page.
 const PAGE: usize = 1000;
-
-/// Maximum number of released replicas handled per pass. The rest stay marked as live.
-const MAX_RELEASED: usize = 4096;
-/// More lost files than this stop a pass, wherever they are.
-const MAX_LOST: usize = 100_000;
 
 /// Number of pins per confirmation request to the other locations.
 const CONFIRM_BATCH: usize = 256;
@@ -123,6 +113,23 @@ pub(super) struct Pass<'p> {
     setting: CollectSetting,
 }
 
+/// The result of the mark phase.
+pub(super) struct Marked {
+    pub live: Mark,
+    /// The blocks of unreferenced pins that still record a replica on the backend.
+    pub spared: Mark,
+    /// The pins whose replica on the backend is released, and may be deleted.
+    pub released: Vec<(Cid, ContentRecord)>,
+}
+
+/// The unreferenced blocks in a backend's listing.
+#[derive(Default)]
+struct Garbage {
+    /// Those whose grace period has expired.
+    due: Vec<Condemned>,
+    in_grace: Vec<Condemned>,
+}
+
 impl BackendCollector {
     /// Creates a collector for a volume's backends. It keeps the lists of condemned blocks in
     /// `dir`.
@@ -170,12 +177,12 @@ impl BackendCollector {
         progress: &dyn Fn(&Collected),
     ) -> Result<Collected> {
         let shared = &*self.shared;
-        let no = |reason: &str| ReplicationError::NotCollected {
+        let refusal = |reason: &str| ReplicationError::NotCollected {
             id: id.clone(),
             reason: reason.to_owned(),
         };
-        let backend = shared.registry.get(id).ok_or_else(|| no("it is unreachable"))?;
-        let tracker = shared.registry.tracker(id).ok_or_else(|| no("it is unreachable"))?;
+        let backend = shared.registry.get(id).ok_or_else(|| refusal("it is unreachable"))?;
+        let tracker = shared.registry.tracker(id).ok_or_else(|| refusal("it is unreachable"))?;
         let pass = Pass {
             shared,
             id,
@@ -189,58 +196,74 @@ impl BackendCollector {
 
         // A backend that was just added has to be reconciled first.
         self.checkpointer.serve_backends();
-        pass.refuse(mode)?;
+        pass.check_preconditions(mode)?;
         fetch_missing_roots(shared)?;
         if matches!(mode, CollectMode::Delete(_)) {
             pass.delete_old_names()?;
             pass.end_old_whole_points()?;
         }
 
-        let _watch = tracker.watch().ok_or_else(|| no("another GC pass is running there"))?;
+        let _watch = tracker.watch().ok_or_else(|| refusal("another GC pass is running there"))?;
         // Force senders to query every block that they rely on, so that the tracker sees it.
         shared.complete_nodes.forget(id);
         pass.wait_for_uploads()?;
         failpoint::reach("collect.begun");
-        let (mut mark, spared, released) = pass.mark()?;
+        let marked = pass.mark()?;
         failpoint::reach("collect.marked");
 
+        match mode {
+            CollectMode::Look(grace) => self.dry_run(&pass, marked, grace),
+            CollectMode::Delete(grace) => self.delete_garbage(&pass, marked, grace),
+        }
+    }
+
+    /// Reports what [`Self::delete_garbage`] would delete.
+    fn dry_run(&self, pass: &Pass<'_>, marked: Marked, grace: Duration) -> Result<Collected> {
+        let Marked { live: mut mark, released, .. } = marked;
         let mut report = Collected::default();
-        let grace = match mode {
-            CollectMode::Delete(grace) => grace,
-            CollectMode::Look(grace) => {
-                pass.mark_retained_releases(&mut mark, &released, &mut report)?;
-                pass.survey(&mut mark, &self.known(id), grace, &mut report)?;
-                return Ok(report);
-            }
-        };
+        pass.mark_retained_releases(&mut mark, &released, &mut report)?;
+        pass.list_garbage(&mut mark, &self.condemned_since(pass.id), grace, &mut report)?;
+        Ok(report)
+    }
+
+    /// Runs the steps of a pass that follow the mark. The backend's tracker must still be watching.
+    fn delete_garbage(
+        &self,
+        pass: &Pass<'_>,
+        marked: Marked,
+        grace: Duration,
+    ) -> Result<Collected> {
+        let Marked { live: mut mark, spared, released } = marked;
+        let id = pass.id;
+        let mut report = Collected::default();
 
         pass.check_ownership()?;
         pass.write_checkpoint()?;
         failpoint::reach("collect.checkpointed");
 
-        let mut sweep = Sweep { pass: &pass, mark: &mut mark, spared: &spared };
-        sweep.released(&released, &mut report)?;
-        let known = self.known(id);
-        let (due, mut keep) = pass.survey(&mut mark, &known, grace, &mut report)?;
+        let mut sweep = Sweep { pass, mark: &mut mark, spared: &spared };
+        sweep.delete_released(&released, &mut report)?;
+
+        let condemned_since = self.condemned_since(id);
+        let Garbage { due, in_grace } =
+            pass.list_garbage(&mut mark, &condemned_since, grace, &mut report)?;
         pass.keep_unlisted(&mut mark, &due)?;
         failpoint::reach("collect.listed");
-        let now_s = shared.clock.now().seconds;
 
         // Persist the list before deleting, so that a crash does not restart the grace periods.
-        let mut all = due.clone();
-        all.append(&mut keep.clone());
-        super::condemned::store(&self.dir, id, &all, now_s)?;
+        let now_s = self.shared.clock.now().seconds;
+        condemned::store(&self.dir, id, &[due.as_slice(), &in_grace].concat(), now_s)?;
         failpoint::reach("collect.condemned");
 
-        let mut sweep = Sweep { pass: &pass, mark: &mut mark, spared: &spared };
+        let mut sweep = Sweep { pass, mark: &mut mark, spared: &spared };
         // A replica must stay complete as long as its root exists.
-        for node in keep.iter().filter(|block| block.cid.codec() == cid::DAG_PB) {
+        for node in in_grace.iter().filter(|block| block.cid.codec() == cid::DAG_PB) {
             sweep.keep(&node.cid)?;
         }
 
-        let left = sweep.delete(due, &Owners::new(), &mut report)?;
-        keep.extend(left);
-        super::condemned::store(&self.dir, id, &keep, now_s)?;
+        let mut remaining = in_grace;
+        remaining.extend(sweep.delete(due, &Owners::new(), &mut report)?);
+        condemned::store(&self.dir, id, &remaining, now_s)?;
         failpoint::reach("collect.compacting");
 
         pass.compact()?;
@@ -258,15 +281,16 @@ impl BackendCollector {
     /// Unix epoch.
     #[must_use]
     pub fn last_pass_s(&self, id: &BackendId) -> Option<i64> {
-        super::condemned::written_s(&self.dir, id)
+        condemned::written_s(&self.dir, id)
     }
 
-    pub(super) fn known(&self, id: &BackendId) -> HashMap<[u8; 32], i64> {
-        let all = super::condemned::load(&self.dir, id).unwrap_or_else(|error| {
+    /// Returns when each block on the backend's list was condemned, by [`condemned::key`].
+    fn condemned_since(&self, id: &BackendId) -> HashMap<[u8; 32], i64> {
+        let blocks = condemned::load(&self.dir, id).unwrap_or_else(|error| {
             tracing::warn!(backend = %id, %error, "cannot read the list of condemned blocks; restarting their grace period");
             Vec::new()
         });
-        super::condemned::by_block(all)
+        condemned::by_block(blocks)
     }
 }
 
@@ -306,36 +330,36 @@ impl Pass<'_> {
         }
     }
 
-    /// Checks the preconditions of a pass.
-    fn refuse(&self, mode: CollectMode) -> Result<()> {
-        let can = self.backend.capabilities();
-        let others_write = {
+    /// Fails if the backend may not or cannot be collected in this `mode`.
+    fn check_preconditions(&self, mode: CollectMode) -> Result<()> {
+        let capabilities = self.backend.capabilities();
+        let is_disabled = {
             let backend_table = self.shared.registry.backend_table().read();
             backend_table.get(self.id).is_some_and(|member| !member.settings.collect)
         };
-        if others_write && self.setting == CollectSetting::Obey {
+        if is_disabled && self.setting == CollectSetting::Obey {
             return Err(self.refusal("its URL sets `collect=0`"));
         }
-        if !can.list || !can.delete {
+        if !capabilities.list || !capabilities.delete {
             return Err(self.refusal("it cannot list or delete blocks"));
         }
 
-        let set_so = {
+        let is_set_read_only = {
             let backend_table = self.shared.registry.backend_table().read();
             backend_table.get(self.id).is_some_and(|member| member.record.read_only)
         };
-        if matches!(mode, CollectMode::Delete(_)) && (can.read_only || set_so) {
+        if matches!(mode, CollectMode::Delete(_)) && (capabilities.read_only || is_set_read_only) {
             return Err(self.refusal("it is read-only"));
         }
         if matches!(mode, CollectMode::Delete(_)) {
             self.checkpointer.await_reconciled(UPLOAD_DEADLINE);
             return self.check_ownership();
         }
-        self.refuse_others()
+        self.refuse_other_volumes()
     }
 
     /// Fails if another volume uses the backend, because its live blocks are unknown.
-    fn refuse_others(&self) -> Result<()> {
+    fn refuse_other_volumes(&self) -> Result<()> {
         let names = self.source().call(self.backend.names("volumes/"))?;
         let other =
             names.iter().filter_map(|(name, _)| volume_of(name)).find(|id| *id != self.volume);
@@ -361,7 +385,7 @@ impl Pass<'_> {
             return Err(self.refusal(reason));
         }
         self.checkpointer.verify_claim(self.id, &self.source())?;
-        self.refuse_others()
+        self.refuse_other_volumes()
     }
 
     fn wait_for_uploads(&self) -> Result<()> {
@@ -391,16 +415,16 @@ impl Pass<'_> {
     fn await_checkpoint(&self, sequence: u64) -> Result<()> {
         self.checkpointer.note_awaited(sequence);
         let mut deadline = LevelDeadline::new(Patience::WhileUploading, CHECKPOINT_DEADLINE);
-        let has_no_room = || {
-            let places = self.shared.registry.locations();
-            places.get(self.id).is_some_and(|place| place.state == BackendState::Full)
+        let is_full = || {
+            let locations = self.shared.registry.locations();
+            locations.get(self.id).is_some_and(|location| location.state == BackendState::Full)
                 && !self.checkpointer.is_using_reserve(self.id)
         };
 
-        while self.checkpointer.held_by(self.id) < sequence && !has_no_room() {
+        while self.checkpointer.held_by(self.id) < sequence && !is_full() {
             self.check_running()?;
-            if let Some(why) = self.shared.registry.write_refusal() {
-                return Err(self.refusal(why));
+            if let Some(reason) = self.shared.registry.write_refusal() {
+                return Err(self.refusal(reason));
             }
             if self.shared.registry.get(self.id).is_none() {
                 return Err(self.refusal("it failed before it had the newest checkpoint"));
@@ -453,8 +477,8 @@ impl Pass<'_> {
 
     /// Returns whether a policy keeps any referenced content off the backend.
     fn holds_only_a_share(&self) -> Result<bool> {
-        let places = self.shared.registry.locations();
-        if !places.gets_every_file(self.id, &self.shared.policies.base()) {
+        let locations = self.shared.registry.locations();
+        if !locations.gets_every_file(self.id, &self.shared.policies.base()) {
             return Ok(true);
         }
 
@@ -462,282 +486,28 @@ impl Pass<'_> {
         self.shared.namespace.each_content(&mut |_, record| {
             is_excluded = record.refs > 0
                 && !self.has_replica_record(record)
-                && !places.gets_every_file(self.id, &self.shared.machine.policy_of(record));
+                && !locations.gets_every_file(self.id, &self.shared.machine.policy_of(record));
             if is_excluded { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
         Ok(is_excluded)
     }
 
-    /// Runs the mark phase. Returns the live blocks, the blocks of unreferenced pins that still
-    /// record a replica on the backend, and the pins whose replica there is released and may be
-    /// deleted.
-    pub(super) fn mark(&self) -> Result<(Mark, Mark, Vec<(Cid, ContentRecord)>)> {
-        let namespace = &self.shared.namespace;
-        let stats = namespace.stats();
-        let blocks = stats.blocks_estimate();
-        let mut mark = Mark::new(blocks);
-
-        // An undersized filter only spares more blocks than necessary.
-        let mut spared = Mark::new(blocks / 8);
-        self.mark_names(&mut mark)?;
-        let in_hand: HashSet<Cid> =
-            self.shared.machine.queues().lock().all_in_hand().into_iter().collect();
-        let mut lost = HashSet::new();
-        for root in &in_hand {
-            self.mark_unless_lost(&mut mark, root, namespace.content(root)?.as_ref(), &mut lost)?;
-        }
-
-        let unqueued = self.shared.unqueued_uploads.lock().clone();
-        for root in &unqueued {
-            self.keep_part(&mut mark, root)?;
-        }
-
-        for (_, staged) in namespace.staged()? {
-            if let Some(base) = staged.base {
-                self.mark_content(&mut mark, &base)?;
-            }
-        }
-
-        let mut released = Vec::new();
-        let mut outcome = Ok(());
-        namespace.each_content(&mut |root, record| {
-            let given_up = record.is_given_up_at(self.id) && !in_hand.contains(root);
-            if record.refs == 0 {
-                if self.has_replica_record(record) {
-                    outcome = self.keep_part(&mut spared, root);
-                }
-            } else if given_up && released.len() < MAX_RELEASED {
-                released.push((*root, record.clone()));
-            } else {
-                outcome = self.mark_unless_lost(&mut mark, root, Some(record), &mut lost);
-            }
-
-            if outcome.is_ok() && self.shared.is_stopped() {
-                outcome = Err(ReplicationError::ShuttingDown);
-            }
-            if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
-
-        outcome?;
-        if let Some(reason) = lost_files::objection(namespace, &lost)? {
-            return Err(self.refusal(reason));
-        }
-
-        let retention = Retention::new(namespace, self.shared.registry.locations());
-        namespace.needed.each(&mut |root, needs| {
-            self.check_running()?;
-            if retention.is_kept_on(self.id, root, needs)?
-                || self.is_unsent_edit(&retention, root, needs)?
-            {
-                self.keep_part(&mut mark, root)?;
-            }
-            Ok::<(), ReplicationError>(())
-        })?;
-        Ok((mark, spared, released))
-    }
-
-    /// Returns whether a version is kept only as local changes to blocks on the backends.
-    fn is_unsent_edit(
-        &self,
-        retention: &Retention<'_>,
-        root: &Cid,
-        needs: &[Need<'_>],
-    ) -> Result<bool> {
-        let is_kept =
-            |record: ContentRecord| !record.is_here() && retention.is_kept_locally(&record, needs);
-        Ok(self.shared.namespace.content(root)?.is_some_and(is_kept)
-            && self.shared.fetcher.here(root)?.is_some())
-    }
-
-    pub(super) fn mark_content(&self, mark: &mut Mark, root: &Cid) -> Result<()> {
-        mark.content(root, false, &mut |id| self.shared.fetcher.block(id).map(Some))
-    }
-
-    /// Marks a content. If it has no good copy and an unreadable node, marks what can be reached, and
-    /// adds it to `lost`.
-    fn mark_unless_lost(
+    /// Lists all blocks, and returns the unreferenced ones. `condemned_since` has the times at which
+    /// earlier passes found them.
+    fn list_garbage(
         &self,
         mark: &mut Mark,
-        root: &Cid,
-        record: Option<&ContentRecord>,
-        lost: &mut HashSet<Cid>,
-    ) -> Result<()> {
-        let has_no_copy = record.is_some_and(|record| record.good_copies().next().is_none());
-        // A failed walk would leave its nodes in `mark` as completely marked.
-        if has_no_copy
-            && lost.len() < MAX_LOST
-            && self.mark_content(&mut Mark::new(0), root).is_err()
-        {
-            lost.insert(*root);
-            return self.keep_part(mark, root);
-        }
-        self.mark_content(mark, root)
-    }
-
-    /// Returns whether a listed block must be kept, in which case its descendants are marked too.
-    /// The mark is a Bloom filter; a false positive on a node is detected by an unmarked child.
-    pub(super) fn is_needed(&self, mark: &mut Mark, id: &Cid) -> Result<bool> {
-        let is_node = id.codec() == cid::DAG_PB;
-        if self.tracker.is_touched(id) {
-            if is_node && !mark.is_walked(id) {
-                self.keep(mark, id)?;
-            }
-            return Ok(true);
-        }
-
-        if !mark.contains(id) {
-            return Ok(false);
-        }
-        if !is_node || mark.is_walked(id) {
-            return Ok(true);
-        }
-        Ok(self.node_reader().links(id)?.iter().all(|child| mark.contains(child)))
-    }
-
-    pub(super) fn node_reader(&self) -> NodeReader<'_> {
-        NodeReader { shared: self.shared, source: self.source() }
-    }
-
-    /// Marks a block that stays on the backend, and all its descendants.
-    pub(super) fn keep(&self, mark: &mut Mark, id: &Cid) -> Result<()> {
-        let source = self.source();
-        mark.content(id, false, &mut |id| match self.shared.fetcher.here(id)? {
-            Some(data) => Ok(Some(data)),
-            None => source.block(id).map(Some),
-        })
-    }
-
-    /// Returns whether the pin records a good replica on the backend. A writer of the same data
-    /// would rely on that record.
-    fn has_replica_record(&self, record: &ContentRecord) -> bool {
-        record.good_copies().any(|copy| copy.backend == *self.id)
-    }
-
-    /// Like [`Pass::keep`], but skips missing and corrupt nodes.
-    fn keep_part(&self, mark: &mut Mark, id: &Cid) -> Result<()> {
-        let source = self.source();
-        mark.content(id, true, &mut |id| match self.shared.fetcher.here(id)? {
-            Some(data) => Ok(Some(data)),
-            None => match source.block(id) {
-                Err(ReplicationError::Backend(error))
-                    if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) =>
-                {
-                    Ok(None)
-                }
-                block => block.map(Some),
-            },
-        })
-    }
-
-    /// Marks the blocks of each unreferenced pin whose root is not due for deletion. A listing may
-    /// omit the root, and the replica record is removed only together with the root.
-    fn keep_unlisted(&self, mark: &mut Mark, due: &[Condemned]) -> Result<()> {
-        let due: HashSet<[u8; 32]> =
-            due.iter().map(|block| super::condemned::key(&block.cid)).collect();
-        let mut outcome = Ok(());
-        self.shared.namespace.each_content(&mut |root, record| {
-            if record.refs == 0
-                && self.has_replica_record(record)
-                && !due.contains(&super::condemned::key(root))
-            {
-                outcome = self.keep_part(mark, root);
-            }
-            if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
-
-        outcome
-    }
-
-    /// Marks the blocks reachable from the volume's names: claims, checkpoints and event files.
-    fn mark_names(&self, mark: &mut Mark) -> Result<()> {
-        let source = self.source();
-        let lost = |what: &str, error: &dyn std::fmt::Display| {
-            self.refusal(format!("cannot resolve the blocks that {what} references: {error}"))
-        };
-        let mut files: HashMap<Cid, String> = HashMap::new();
-        let (claims, names) =
-            source.names_of_both(&claim_prefix(&self.volume), &manifest_prefix(&self.volume))?;
-        claims.iter().for_each(|(_, record)| mark.block(record));
-
-        let intact = |(_, id): &(u64, Cid)| *id != cid::of_nothing();
-        for (sequence, id) in manifest_names(&self.volume, &names).into_iter().filter(intact) {
-            let name = format!("{}{sequence:020}", manifest_prefix(&self.volume));
-            mark.block(&id);
-            let block = source.block(&id).map_err(|error| lost(&name, &error))?;
-            for file in Manifest::decode(&block).map_err(|error| lost(&name, &error))?.files() {
-                let root = file.cid.parse().map_err(|error| lost(&name, &error))?;
-                files.insert(root, name.clone());
-            }
-        }
-
-        // The files of the newest checkpoint are not uploaded twice, so protect them even if the
-        // listing omitted its name.
-        if let Some((manifest, id)) = self.checkpointer.newest() {
-            mark.block(&id);
-            for file in manifest.files() {
-                let root =
-                    file.cid.parse().map_err(|error| lost("the newest checkpoint", &error))?;
-                self.keep_part(mark, &root)?;
-            }
-        }
-
-        if self.shared.registry.peers().is_some() || !self.checkpointer.diverged_heads().is_empty()
-        {
-            // Leftovers, and what a former leader has uploaded since the backend was reconciled.
-            for (_, head) in Heads::read(&source, &self.volume)?.conflicts {
-                mark.block(&head.cid);
-                head.manifest.roots()?.iter().try_for_each(|root| self.keep_part(mark, root))?;
-            }
-        }
-
-        let events = source.call(self.backend.names(&event_files::prefix(&self.volume)))?;
-        files.extend(events.into_iter().map(|(name, id)| (id, name)));
-        for (root, name) in files {
-            self.check_running()?;
-            mark.content(&root, false, &mut |id| source.block(id).map(Some))
-                .map_err(|error| lost(&name, &error))?;
-        }
-        Ok(())
-    }
-
-    /// Marks the released replicas that cannot be deleted yet.
-    fn mark_retained_releases(
-        &self,
-        mark: &mut Mark,
-        released: &[(Cid, ContentRecord)],
-        report: &mut Collected,
-    ) -> Result<()> {
-        let roots: Vec<Cid> = released.iter().map(|(root, _)| *root).collect();
-        let due = self.collectable(&roots)?;
-        for root in &roots {
-            if due.contains(root) {
-                report.released_copies += 1;
-            } else {
-                self.mark_content(mark, root)?;
-                report.waiting_copies += 1;
-            }
-        }
-
-        Ok(())
-    }
-
-    /// Lists all blocks. Returns the unreferenced ones that are due, and those still in their grace
-    /// period.
-    fn survey(
-        &self,
-        mark: &mut Mark,
-        known: &HashMap<[u8; 32], i64>,
+        condemned_since: &HashMap<[u8; 32], i64>,
         grace: Duration,
         report: &mut Collected,
-    ) -> Result<(Vec<Condemned>, Vec<Condemned>)> {
+    ) -> Result<Garbage> {
         let now_s = self.shared.clock.now().seconds;
         let grace_s = i64::try_from(grace.as_secs()).unwrap_or(i64::MAX);
-        let mut due = Vec::new();
-        let mut keep = Vec::new();
-        let mut from: Option<String> = None;
+        let mut garbage = Garbage::default();
+        let mut cursor: Option<String> = None;
         loop {
             self.check_running()?;
-            let page = self.shared.calls.wait(self.backend.list(from.as_deref(), PAGE))?;
+            let page = self.shared.calls.wait(self.backend.list(cursor.as_deref(), PAGE))?;
             for (cid, bytes) in page.blocks {
                 report.listed_blocks += 1;
                 report.listed_bytes += bytes;
@@ -748,17 +518,20 @@ impl Pass<'_> {
                 report.dead_bytes += bytes;
 
                 // A future timestamp means that the clock was set back.
-                let since =
-                    known.get(&super::condemned::key(&cid)).copied().filter(|at| *at <= now_s);
+                let since = condemned_since
+                    .get(&condemned::key(&cid))
+                    .copied()
+                    .filter(|since| *since <= now_s);
                 let block = Condemned { cid, bytes, since_s: since.unwrap_or(now_s) };
                 if since.is_some_and(|since| now_s.saturating_sub(since) >= grace_s) {
                     report.due_blocks += 1;
                     report.due_bytes += bytes;
-                    due.push(block);
-                } else if due.len() + keep.len() < super::condemned::MAX_CONDEMNED {
-                    let at = block.since_s.saturating_add(grace_s);
-                    report.next_due_s = Some(report.next_due_s.map_or(at, |next| next.min(at)));
-                    keep.push(block);
+                    garbage.due.push(block);
+                } else if garbage.due.len() + garbage.in_grace.len() < condemned::MAX_CONDEMNED {
+                    let due_s = block.since_s.saturating_add(grace_s);
+                    report.next_due_s =
+                        Some(report.next_due_s.map_or(due_s, |next| next.min(due_s)));
+                    garbage.in_grace.push(block);
                 } else {
                     report.more = true;
                     self.keep(mark, &cid)?;
@@ -767,34 +540,34 @@ impl Pass<'_> {
 
             (self.progress)(report);
             match page.next {
-                None => return Ok((due, keep)),
-                Some(next) if from.as_ref() == Some(&next) => {
+                None => return Ok(garbage),
+                Some(next) if cursor.as_ref() == Some(&next) => {
                     return Err(self.refusal("its block listing does not advance"));
                 }
-                Some(next) => from = Some(next),
+                Some(next) => cursor = Some(next),
             }
         }
     }
 
     /// Returns the roots whose replica on the backend is released and safe to delete.
     pub(super) fn collectable(&self, roots: &[Cid]) -> Result<HashSet<Cid>> {
-        let mut all = HashSet::new();
+        let mut collectable = HashSet::new();
         for roots in roots.chunks(CONFIRM_BATCH) {
             let confirmed = executor::confirm(self.shared, self.id, roots)?;
-            let places = self.shared.registry.locations();
-            let moment = self.shared.machine.moment(&places);
+            let locations = self.shared.registry.locations();
+            let moment = self.shared.machine.moment(&locations);
             for root in roots {
                 let Some(record) = self.shared.namespace.content(root)? else { continue };
                 let policy = self.shared.machine.policy_of(&record);
                 let content = Content { root, record: &record, policy: &policy };
-                let given_up = record.is_given_up_at(self.id);
+                let is_released = record.is_given_up_at(self.id);
                 let confirmed = confirmed.get(root).map_or(&[][..], Vec::as_slice);
-                if given_up && content.may_collect(self.id, confirmed, &moment) {
-                    all.insert(*root);
+                if is_released && content.may_collect(self.id, confirmed, &moment) {
+                    collectable.insert(*root);
                 }
             }
         }
 
-        Ok(all)
+        Ok(collectable)
     }
 }

@@ -40,7 +40,7 @@ pub struct Condemned {
 }
 
 #[derive(Debug, Serialize, Deserialize)]
-struct Head {
+struct Header {
     format: u32,
     backend: String,
     written_s: i64,
@@ -51,8 +51,8 @@ fn path(dir: &Path, id: &BackendId) -> PathBuf {
     dir.join(format!("{id}.condemned"))
 }
 
-fn invalid(what: impl Into<String>) -> std::io::Error {
-    std::io::Error::new(std::io::ErrorKind::InvalidData, what.into())
+fn invalid(problem: impl Into<String>) -> std::io::Error {
+    std::io::Error::new(std::io::ErrorKind::InvalidData, problem.into())
 }
 
 /// Reads a backend's list. A missing file yields an empty list.
@@ -62,23 +62,23 @@ fn invalid(what: impl Into<String>) -> std::io::Error {
 pub fn load(dir: &Path, id: &BackendId) -> std::io::Result<Vec<Condemned>> {
     let Some(file) = if_exists(File::open(path(dir, id)))? else { return Ok(Vec::new()) };
     let mut lines = BufReader::new(file).lines();
-    let head = lines.next().ok_or_else(|| invalid("it is empty"))??;
-    let head: Head = serde_json::from_str(&head)?;
-    if head.format != FORMAT {
-        return Err(invalid(format!("unknown format {}", head.format)));
+    let header = lines.next().ok_or_else(|| invalid("it is empty"))??;
+    let header: Header = serde_json::from_str(&header)?;
+    if header.format != FORMAT {
+        return Err(invalid(format!("unknown format {}", header.format)));
     }
 
-    let mut all = Vec::new();
+    let mut blocks = Vec::new();
     for line in lines {
         let line = line?;
         if line == "end" {
-            let whole = all.len() as u64 == head.blocks;
-            return if whole { Ok(all) } else { Err(invalid("blocks are missing")) };
+            let is_complete = blocks.len() as u64 == header.blocks;
+            return if is_complete { Ok(blocks) } else { Err(invalid("blocks are missing")) };
         }
-        if all.len() >= MAX_CONDEMNED {
+        if blocks.len() >= MAX_CONDEMNED {
             return Err(invalid("it has too many blocks"));
         }
-        all.push(parse(&line).ok_or_else(|| invalid(format!("`{}`", line.escape_debug())))?);
+        blocks.push(parse(&line).ok_or_else(|| invalid(format!("`{}`", line.escape_debug())))?);
     }
 
     Err(invalid("it is truncated"))
@@ -89,7 +89,7 @@ pub fn load(dir: &Path, id: &BackendId) -> std::io::Result<Vec<Condemned>> {
 pub fn written_s(dir: &Path, id: &BackendId) -> Option<i64> {
     let mut line = String::new();
     BufReader::new(File::open(path(dir, id)).ok()?).read_line(&mut line).ok()?;
-    serde_json::from_str::<Head>(&line).ok().map(|head| head.written_s)
+    serde_json::from_str::<Header>(&line).ok().map(|header| header.written_s)
 }
 
 fn parse(line: &str) -> Option<Condemned> {
@@ -112,14 +112,18 @@ fn parse(line: &str) -> Option<Condemned> {
 ///
 /// # Errors
 /// Fails if the file cannot be written or synced.
-pub fn store(dir: &Path, id: &BackendId, all: &[Condemned], now_s: i64) -> std::io::Result<()> {
+pub fn store(dir: &Path, id: &BackendId, blocks: &[Condemned], now_s: i64) -> std::io::Result<()> {
     fs::create_dir_all(dir)?;
     replace_file_with(&path(dir, id), 0o666, |file| {
         let mut out = BufWriter::new(file);
-        let blocks = all.len() as u64;
-        let head = Head { format: FORMAT, backend: id.to_string(), written_s: now_s, blocks };
-        writeln!(out, "{}", serde_json::to_string(&head)?)?;
-        for Condemned { cid, bytes, since_s } in all {
+        let header = Header {
+            format: FORMAT,
+            backend: id.to_string(),
+            written_s: now_s,
+            blocks: blocks.len() as u64,
+        };
+        writeln!(out, "{}", serde_json::to_string(&header)?)?;
+        for Condemned { cid, bytes, since_s } in blocks {
             writeln!(out, "{cid} {bytes} {since_s}")?;
         }
         writeln!(out, "end")?;
@@ -128,8 +132,8 @@ pub fn store(dir: &Path, id: &BackendId, all: &[Condemned], now_s: i64) -> std::
 }
 
 /// Indexes the condemnation times by block key.
-pub(super) fn by_block(all: Vec<Condemned>) -> HashMap<[u8; 32], i64> {
-    all.into_iter().map(|block| (key(&block.cid), block.since_s)).collect()
+pub(super) fn by_block(blocks: Vec<Condemned>) -> HashMap<[u8; 32], i64> {
+    blocks.into_iter().map(|block| (key(&block.cid), block.since_s)).collect()
 }
 
 /// Returns a compact map key. A `Cid` is larger, with its 64-byte digest buffer.

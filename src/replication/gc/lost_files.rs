@@ -35,11 +35,12 @@ pub(super) fn objection(
         })?;
     }
 
-    Ok((!paths.is_empty()).then(|| {
-        format!(
-            "no backend has the list of the blocks of {}; bring back one that does, restore the \
-             file, or delete it and the snapshots that have it",
-            paths.join(", ")
-        )
-    }))
+    if paths.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "no backend has the list of the blocks of {}; bring back one that does, restore the \
+         file, or delete it and the snapshots that have it",
+        paths.join(", ")
+    )))
 }

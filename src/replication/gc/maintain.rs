@@ -1,4 +1,4 @@
-//! The upkeep of a backend's packs between GC passes.
+//! The maintenance of a backend's packs between GC passes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,10 +30,13 @@ impl BackendCollector {
     /// Returns the backend if it takes writes now.
     fn writable(&self, id: &BackendId) -> Option<(Arc<dyn Backend>, BackendCalls)> {
         let (backend, down) = self.shared.registry.get_with_cancel(id)?;
-        let places = self.shared.registry.locations();
-        let takes_writes = places.get(id).is_some_and(|place| place.available && !place.paused);
-        (takes_writes && !backend.capabilities().read_only)
-            .then(|| (backend, self.shared.calls.until(down)))
+        let locations = self.shared.registry.locations();
+        let takes_writes =
+            locations.get(id).is_some_and(|location| location.available && !location.paused);
+        if !takes_writes || backend.capabilities().read_only {
+            return None;
+        }
+        Some((backend, self.shared.calls.until(down)))
     }
 
     /// Updates a backend's stored index, deletes its replaced packs and scrubs a few others, if any of

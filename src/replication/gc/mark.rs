@@ -1,4 +1,4 @@
-//! The mark phase: records live blocks in a Bloom filter of bounded size.
+//! The set of live blocks: a Bloom filter of bounded size, and the walk that fills it.
 
 use std::collections::HashSet;
 
@@ -13,7 +13,7 @@ use crate::types::{Cid, cid};
 const MARK_BYTES: u64 = 64 << 20;
 /// Limit on remembered nodes whose children are marked, at about 20 bytes each. When it is reached,
 /// the set is cleared and nodes may be walked again.
-const SEEN_MAX: usize = 512 * 1024;
+const MAX_VISITED: usize = 512 * 1024;
 
 /// The set of live blocks found so far.
 pub struct Mark {
@@ -102,11 +102,11 @@ impl Mark {
         if self.is_walked(id) {
             return false;
         }
-        let seen = if partial { &mut self.partial } else { &mut self.whole };
-        if seen.len() >= SEEN_MAX {
-            seen.clear();
+        let visited = if partial { &mut self.partial } else { &mut self.whole };
+        if visited.len() >= MAX_VISITED {
+            visited.clear();
         }
-        seen.insert(key(id))
+        visited.insert(key(id))
     }
 }
 

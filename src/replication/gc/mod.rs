@@ -21,6 +21,7 @@
 
 mod collector;
 mod condemned;
+mod live_blocks;
 mod lost_files;
 mod maintain;
 mod mark;

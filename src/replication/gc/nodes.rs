@@ -70,17 +70,18 @@ pub(super) fn fetch_missing_roots(shared: &Shared) -> Result<(), ReplicationErro
 /// Returns false once a node cannot be fetched or kept. The mark then tries itself.
 fn fetch(shared: &Shared, roots: Vec<Cid>) -> bool {
     let threads = roots.len().min(CONCURRENCY);
-    let left = Mutex::new(Some(roots));
-    let next = || left.lock().as_mut().and_then(Vec::pop);
+    // A failure sets this to `None`, which stops all threads.
+    let queue = Mutex::new(Some(roots));
+    let next = || queue.lock().as_mut().and_then(Vec::pop);
     let fetcher = &shared.fetcher;
     on_threads(threads, || {
         while let Some(root) = next() {
             let is_kept = fetcher.block(&root).and_then(|_| fetcher.is_here(&root));
             if !matches!(is_kept, Ok(true)) {
-                *left.lock() = None;
+                *queue.lock() = None;
             }
         }
     });
 
-    left.into_inner().is_some()
+    queue.into_inner().is_some()
 }

@@ -37,7 +37,7 @@ impl Sweep<'_> {
     /// Deletes released replicas whose policy is met by verified replicas elsewhere. Their unshared
     /// blocks are deleted without a grace period. The other released replicas are marked before any
     /// deletion.
-    pub fn released(
+    pub fn delete_released(
         &mut self,
         contents: &[(Cid, ContentRecord)],
         report: &mut Collected,
@@ -57,11 +57,11 @@ impl Sweep<'_> {
         let mut group = Vec::new();
         for (root, record) in contents.iter().filter(|(root, _)| due.contains(root)) {
             for block in self.blocks_of(root, record.tsize)? {
-                let of = owners.entry(block.cid).or_default();
-                if of.is_empty() {
+                let pins = owners.entry(block.cid).or_default();
+                if pins.is_empty() {
                     blocks.push(block);
                 }
-                of.push(*root);
+                pins.push(*root);
             }
 
             group.push(*root);
@@ -85,10 +85,16 @@ impl Sweep<'_> {
         report: &mut Collected,
     ) -> Result<()> {
         let pass = self.pass;
-        let left = self.delete(blocks, owners, report)?;
-        let left: HashSet<&Cid> =
-            left.iter().filter_map(|block| owners.get(&block.cid)).flatten().collect();
-        let stays = |root: &&Cid| left.contains(root) || pass.tracker.is_touched(root);
+        debug_assert_eq!(
+            blocks.len(),
+            owners.len(),
+            "a released block is listed twice or has no pin"
+        );
+
+        let kept = self.delete(blocks, owners, report)?;
+        let partly_kept: HashSet<&Cid> =
+            kept.iter().filter_map(|block| owners.get(&block.cid)).flatten().collect();
+        let stays = |root: &&Cid| partly_kept.contains(root) || pass.tracker.is_touched(root);
         let gone: Vec<Cid> = group.iter().filter(|root| !stays(root)).copied().collect();
         pass.shared.machine.deleted(&gone, pass.id)?;
         report.released_copies += gone.len() as u64;
@@ -101,18 +107,18 @@ impl Sweep<'_> {
     fn blocks_of(&self, root: &Cid, tsize: u64) -> Result<Vec<Condemned>> {
         let mut nodes = Vec::new();
         let mut leaves = Vec::new();
-        let mut met = HashSet::new();
+        let mut visited = HashSet::new();
         let mut stack = vec![(*root, tsize)];
         while let Some((id, tsize)) = stack.pop() {
-            let leaf = id.codec() != cid::DAG_PB;
+            let is_leaf = id.codec() != cid::DAG_PB;
             if inline_block(&id).is_some()
-                || (leaf && leaves.len() >= MAX_CONDEMNED)
-                || !met.insert(id)
+                || (is_leaf && leaves.len() >= MAX_CONDEMNED)
+                || !visited.insert(id)
             {
                 continue;
             }
 
-            if leaf {
+            if is_leaf {
                 // A leaf has no children, so its cumulative size is its own.
                 leaves.push(Condemned { cid: id, bytes: tsize, since_s: 0 });
                 continue;
@@ -142,71 +148,74 @@ impl Sweep<'_> {
     ) -> Result<Vec<Condemned>> {
         let (nodes, leaves): (Vec<_>, Vec<_>) =
             blocks.into_iter().partition(|block| block.cid.codec() == cid::DAG_PB);
-        let mut left = Vec::new();
+        let mut kept = Vec::new();
         let order = self.parents_first(nodes)?;
-        let most = match self.pass.backend.capabilities().layout {
+        let batch_len = match self.pass.backend.capabilities().layout {
             Layout::Blocks => BATCH,
             Layout::Packs | Layout::Batches => BATCH_OF_PACKS,
         };
 
         for generation in order.iter().map(Vec::as_slice).chain(std::iter::once(&leaves[..])) {
-            for batch in generation.chunks(most) {
-                left.extend(self.batch(batch, owners, report)?);
+            for batch in generation.chunks(batch_len) {
+                kept.extend(self.delete_batch(batch, owners, report)?);
                 (self.pass.progress)(report);
             }
         }
-        report.kept_blocks += left.len() as u64;
-        Ok(left)
+        report.kept_blocks += kept.len() as u64;
+        Ok(kept)
     }
 
     /// Sorts nodes into generations, so that a node links only to later generations. An unreadable
     /// node is treated as having no children.
     fn parents_first(&self, nodes: Vec<Condemned>) -> Result<Vec<Vec<Condemned>>> {
-        let among: HashSet<Cid> = nodes.iter().map(|node| node.cid).collect();
+        let condemned: HashSet<Cid> = nodes.iter().map(|node| node.cid).collect();
         let mut children: HashMap<Cid, Vec<Cid>> = HashMap::new();
-        let mut parents: HashMap<Cid, usize> = HashMap::new();
+        let mut parent_counts: HashMap<Cid, usize> = HashMap::new();
         let reader = self.pass.node_reader();
         for batch in nodes.chunks(CONCURRENCY) {
             self.pass.check_running()?;
-            for (node, links) in
-                batch.iter().zip(in_parallel(batch, |node| reader.links(&node.cid)))
-            {
-                let below: HashSet<Cid> = links?.into_iter().collect();
-                let below: Vec<Cid> = below.into_iter().filter(|id| among.contains(id)).collect();
+            let links = in_parallel(batch, |node| reader.links(&node.cid));
+            for (node, links) in batch.iter().zip(links) {
+                let distinct: HashSet<Cid> = links?.into_iter().collect();
+                let below: Vec<Cid> =
+                    distinct.into_iter().filter(|id| condemned.contains(id)).collect();
                 for child in &below {
-                    *parents.entry(*child).or_default() += 1;
+                    *parent_counts.entry(*child).or_default() += 1;
                 }
                 children.insert(node.cid, below);
             }
         }
 
-        let mut rest: HashMap<Cid, Condemned> =
+        // A node joins the generation after that of its last parent. A hash-linked graph has no cycles,
+        // so every node gets there.
+        let mut unsorted: HashMap<Cid, Condemned> =
             nodes.into_iter().map(|node| (node.cid, node)).collect();
-        let mut next: Vec<Cid> =
-            rest.keys().filter(|id| !parents.contains_key(id)).copied().collect();
+        let mut generation: Vec<Cid> =
+            unsorted.keys().filter(|id| !parent_counts.contains_key(id)).copied().collect();
         let mut order = Vec::new();
-        while !next.is_empty() {
-            let mut after = Vec::new();
-            for id in &next {
+        while !generation.is_empty() {
+            let mut next_generation = Vec::new();
+            for id in &generation {
                 for child in children.remove(id).unwrap_or_default() {
-                    if let Some(count) = parents.get_mut(&child) {
+                    if let Some(count) = parent_counts.get_mut(&child) {
                         *count -= 1;
                         if *count == 0 {
-                            after.push(child);
+                            next_generation.push(child);
                         }
                     }
                 }
             }
 
-            order.push(next.iter().filter_map(|id| rest.remove(id)).collect());
-            next = after;
+            order.push(generation.iter().filter_map(|id| unsorted.remove(id)).collect());
+            generation = next_generation;
         }
 
-        // A hash-linked graph has no cycles, so `rest` is empty.
         Ok(order)
     }
 
-    fn batch(
+    /// Checks each block of a batch once more, and deletes those that pass. Returns the blocks that
+    /// stay, except those that a released replica shares with a live pin.
+    fn delete_batch(
         &mut self,
         batch: &[Condemned],
         owners: &Owners,
@@ -217,24 +226,31 @@ impl Sweep<'_> {
 
         // Keep blocks that other pins need, and all blocks of a replica whose release is no longer
         // confirmed.
-        let of = |id: &Cid| owners.get(id).map_or(&[][..], Vec::as_slice);
+        let pins_of = |id: &Cid| owners.get(id).map_or(&[][..], Vec::as_slice);
         let candidates: HashSet<Cid> =
-            batch.iter().flat_map(|block| of(&block.cid)).copied().collect();
-        let proven = pass.collectable(&candidates.into_iter().collect::<Vec<_>>())?;
+            batch.iter().flat_map(|block| pins_of(&block.cid)).copied().collect();
+        let confirmed = pass.collectable(&candidates.into_iter().collect::<Vec<_>>())?;
 
         let mut due = Vec::new();
-        let mut changed = false;
+        let mut has_changed_records = false;
         for block in batch {
-            let of = of(&block.cid);
-            if !self.is_needed(&block.cid, !of.is_empty())
-                && of.iter().all(|root| proven.contains(root))
-                && self.may_delete(&block.cid, of, &mut changed)?
+            let pins = pins_of(&block.cid);
+            if self.is_needed(&block.cid, !pins.is_empty())
+                || !pins.iter().all(|root| confirmed.contains(root))
             {
+                continue;
+            }
+
+            // If the block is the root of an unreferenced pin, this removes the record of its replica in a
+            // transaction. A referenced pin keeps its root, unless its replica is released.
+            let check = pass.shared.machine.let_go(&block.cid, pass.id)?;
+            has_changed_records |= check == DeletionCheck::Changed;
+            if check != DeletionCheck::Wanted || pins.contains(&block.cid) {
                 due.push(block.cid);
             }
         }
 
-        if changed {
+        if has_changed_records {
             // Persist first, so that a crash cannot restore the record of a deleted replica.
             pass.shared.namespace.engine().persist()?;
         }
@@ -248,22 +264,22 @@ impl Sweep<'_> {
         };
         failpoint::reach("collect.deleted");
 
-        let mut left = Vec::new();
+        let mut kept = Vec::new();
         let mut of_others = 0;
         for block in batch {
             if gone.contains(&block.cid) {
                 report.deleted_blocks += 1;
                 report.deleted_bytes += block.bytes;
-            } else if !of(&block.cid).is_empty() && self.is_needed(&block.cid, true) {
+            } else if !pins_of(&block.cid).is_empty() && self.is_needed(&block.cid, true) {
                 of_others += 1;
             } else {
                 self.keep(&block.cid)?;
-                left.push(*block);
+                kept.push(*block);
             }
         }
 
-        tracing::debug!(backend = %pass.id, gone = gone.len(), left = left.len(), of_others, "collected");
-        Ok(left)
+        tracing::debug!(backend = %pass.id, gone = gone.len(), left = kept.len(), of_others, "collected");
+        Ok(kept)
     }
 
     /// Returns whether a block is live. When deleting a `released` replica, blocks of unreferenced
@@ -275,13 +291,5 @@ impl Sweep<'_> {
     /// Marks a block that stays on the backend, and all its descendants.
     pub fn keep(&mut self, id: &Cid) -> Result<()> {
         self.pass.keep(self.mark, id)
-    }
-
-    /// Returns true if no pin requires the block. If it is the root of an unreferenced pin, first
-    /// removes that pin's replica record in a transaction.
-    fn may_delete(&self, id: &Cid, released: &[Cid], changed: &mut bool) -> Result<bool> {
-        let found = self.pass.shared.machine.let_go(id, self.pass.id)?;
-        *changed |= found == DeletionCheck::Changed;
-        Ok(found != DeletionCheck::Wanted || released.contains(id))
     }
 }

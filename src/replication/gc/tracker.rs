@@ -54,7 +54,8 @@ pub struct Upload<'t>(&'t Tracker);
 
 impl Drop for Upload<'_> {
     fn drop(&mut self) {
-        self.0.uploads.fetch_sub(1, Ordering::AcqRel);
+        let in_flight = self.0.uploads.fetch_sub(1, Ordering::AcqRel);
+        debug_assert!(in_flight > 0, "more uploads ended than began");
     }
 }
 
@@ -64,7 +65,9 @@ pub struct Watch<'t>(&'t Tracker);
 
 impl Drop for Watch<'_> {
     fn drop(&mut self) {
-        self.0.state.lock().touched = None;
+        let mut state = self.0.state.lock();
+        debug_assert!(state.touched.is_some(), "a pass ended that was not being tracked");
+        state.touched = None;
     }
 }
 
@@ -109,7 +112,7 @@ impl Tracker {
         backend: &dyn Backend,
         cids: &[Cid],
     ) -> Result<Vec<Cid>, BackendError> {
-        let _alone = self.gate.write().await;
+        let _exclusive = self.gate.write().await;
         let due: Vec<Cid> = {
             let state = self.state.lock();
             // Without a watch, accesses are unknown, so nothing is deleted.
@@ -133,6 +136,11 @@ impl Tracker {
     }
 
     fn record_unconfirmed_deletes(&self, cids: &[Cid], until: Instant) {
+        debug_assert!(
+            cids.len() <= MAX_UNCONFIRMED_DELETES,
+            "a batch is too large to be remembered"
+        );
+
         let mut state = self.state.lock();
         let now = Instant::now();
         state.unconfirmed_deletes.retain(|_, until| *until > now);
@@ -141,17 +149,21 @@ impl Tracker {
         }
     }
 
+    /// Protects `cids` for the rest of the pass. Waits while a batch is being deleted, and fails if an
+    /// unconfirmed deletion may still remove one of them.
     async fn touch(&self, cids: &[Cid]) -> Result<(), BackendError> {
-        let _together = self.gate.read().await;
+        let _shared = self.gate.read().await;
         let state = self.state.lock();
         if let Some(touched) = &state.touched {
-            cids.iter().for_each(|cid| touched.insert(cid));
+            for cid in cids {
+                touched.insert(cid);
+            }
         }
 
         let now = Instant::now();
-        let gone =
+        let may_vanish =
             |cid: &&Cid| state.unconfirmed_deletes.get(cid).is_some_and(|until| *until > now);
-        match cids.iter().find(gone) {
+        match cids.iter().find(may_vanish) {
             None => Ok(()),
             Some(cid) => {
                 let message = format!(
@@ -193,24 +205,24 @@ mod tests {
     async fn blocks_used_during_gc_are_not_deleted() {
         let inner = Arc::new(MemoryBackend::new("m"));
         let tracker = Arc::new(Tracker::default());
-        let place = tracker.wrap(Arc::clone(&inner) as Arc<dyn Backend>);
+        let tracked = tracker.wrap(Arc::clone(&inner) as Arc<dyn Backend>);
         let [queried, put, known, dead] = [1, 2, 3, 4].map(block);
         let all = [queried.clone(), put.clone(), known.clone(), dead.clone()];
-        place.put_many(&all).await.unwrap();
+        tracked.put_many(&all).await.unwrap();
 
         let cids = all.each_ref().map(|block| block.cid);
         assert_eq!(
-            tracker.delete(&*place, &cids).await.unwrap(),
+            tracker.delete(&*tracked, &cids).await.unwrap(),
             [],
             "nothing is deleted without a watch"
         );
 
         let watch = tracker.watch().unwrap();
         assert!(tracker.watch().is_none(), "only one watch at a time");
-        place.presence(&[queried.cid]).await.unwrap();
-        place.put(&put).await.unwrap();
-        place.put_many(std::slice::from_ref(&known)).await.unwrap();
-        assert_eq!(tracker.delete(&*place, &cids).await.unwrap(), [dead.cid]);
+        tracked.presence(&[queried.cid]).await.unwrap();
+        tracked.put(&put).await.unwrap();
+        tracked.put_many(std::slice::from_ref(&known)).await.unwrap();
+        assert_eq!(tracker.delete(&*tracked, &cids).await.unwrap(), [dead.cid]);
 
         let left = [true, true, true, false];
         assert_eq!(cids.map(|cid| inner.contains(&cid)), left);
@@ -222,24 +234,24 @@ mod tests {
     async fn unconfirmed_delete_makes_blocks_untrusted() {
         let inner = Arc::new(MemoryBackend::new("m"));
         let tracker = Arc::new(Tracker::default());
-        let place = tracker.wrap(Arc::clone(&inner) as Arc<dyn Backend>);
+        let tracked = tracker.wrap(Arc::clone(&inner) as Arc<dyn Backend>);
         let late = block(1);
         let other = block(2);
-        place.put(&late).await.unwrap();
+        tracked.put(&late).await.unwrap();
         let watch = tracker.watch().unwrap();
         inner.fail(Operation::DeleteMany, ErrorKind::Timeout);
-        assert!(tracker.delete(&*place, &[late.cid]).await.is_err());
+        assert!(tracker.delete(&*tracked, &[late.cid]).await.is_err());
 
         inner.heal();
         drop(watch);
-        assert!(place.put(&late).await.is_err(), "the delete may still be in flight");
-        assert!(place.presence(&[late.cid]).await.is_err());
-        place.put(&other).await.unwrap();
-        assert_eq!(place.presence(&[other.cid]).await.unwrap(), [Presence::Present(10)]);
+        assert!(tracked.put(&late).await.is_err(), "the delete may still be in flight");
+        assert!(tracked.presence(&[late.cid]).await.is_err());
+        tracked.put(&other).await.unwrap();
+        assert_eq!(tracked.presence(&[other.cid]).await.unwrap(), [Presence::Present(10)]);
 
         // A later, confirmed deletion removes the uncertainty.
         let _watch = tracker.watch().unwrap();
-        assert_eq!(tracker.delete(&*place, &[late.cid]).await.unwrap(), [late.cid]);
-        place.put(&late).await.unwrap();
+        assert_eq!(tracker.delete(&*tracked, &[late.cid]).await.unwrap(), [late.cid]);
+        tracked.put(&late).await.unwrap();
     }
 }

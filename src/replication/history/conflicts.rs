@@ -58,8 +58,8 @@ impl Conflict {
 /// The unresolved conflicts of a volume.
 pub(crate) struct Conflicts {
     dir: PathBuf,
-    all: Mutex<Vec<Conflict>>,
-    /// Serialises changes to the folder. Unlike `all`, it is held during downloads.
+    unresolved: Mutex<Vec<Conflict>>,
+    /// Serialises changes to the folder. Unlike `unresolved`, it is held during downloads.
     changing: Mutex<()>,
 }
 
@@ -71,7 +71,7 @@ impl Conflicts {
 
     /// Loads the conflicts in `dir`, and removes those that `history` has since resolved.
     pub fn open(dir: &Path, history: &LocalHistory) -> Result<Self, ReplicationError> {
-        let mut all = Vec::new();
+        let mut conflicts = Vec::new();
         let entries = match fs::read_dir(dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             entries => entries?.collect::<Result<_, _>>()?,
@@ -89,24 +89,31 @@ impl Conflicts {
                 Some(head) => {
                     let dir = entry.path();
                     let is_leftover = dir.join(LEFTOVER).try_exists()?;
-                    all.push(Conflict { id: id_of(&head), head, dir, is_leftover });
+                    conflicts.push(Conflict { id: id_of(&head), head, dir, is_leftover });
                 }
                 // Resolved or damaged. A damaged one is restored from its name on the backends.
                 None => fs::remove_dir_all(entry.path())?,
             }
         }
 
-        all.sort_by_key(|conflict| conflict.head.manifest.created);
-        Ok(Self { dir: dir.to_owned(), all: Mutex::new(all), changing: Mutex::default() })
+        conflicts.sort_by_key(|conflict| conflict.head.manifest.created);
+        Ok(Self {
+            dir: dir.to_owned(),
+            unresolved: Mutex::new(conflicts),
+            changing: Mutex::default(),
+        })
     }
 
     pub fn list(&self) -> Vec<Conflict> {
-        self.all.lock().clone()
+        self.unresolved.lock().clone()
     }
 
     /// Returns whether `head` is the other side of a conflict, or an ancestor of one.
     pub fn contain(&self, head: &Manifest) -> bool {
-        self.all.lock().iter().any(|conflict| !conflict.is_leftover && conflict.contains(head))
+        self.unresolved
+            .lock()
+            .iter()
+            .any(|conflict| !conflict.is_leftover && conflict.contains(head))
     }
 
     /// Records a diverged head, in place of its ancestors. Returns false if it was known.
@@ -130,15 +137,20 @@ impl Conflicts {
         head: &Head,
         sources: &[Source<'_>],
     ) -> Result<bool, ReplicationError> {
-        let _one = self.changing.lock();
+        let _changing = self.changing.lock();
+        // A head that continues a real conflict is one too, whatever its name says.
+        let continues_conflict = |old: &Conflict| {
+            !old.is_leftover && Version::of(&old.head.manifest).is_in(&head.manifest.versions)
+        };
         let is_leftover = name.rsplit_once('-').is_some_and(|(_, end)| end == LEFTOVER)
-            && self.all.lock().iter().all(|old| {
-                old.is_leftover || !Version::of(&old.head.manifest).is_in(&head.manifest.versions)
-            });
-        if self.all.lock().iter().any(|old| {
+            && !self.unresolved.lock().iter().any(continues_conflict);
+
+        // A leftover does not stand in for a real conflict, because it expires.
+        let covers_head = |old: &Conflict| {
             old.head.cid == head.cid
                 || ((is_leftover || !old.is_leftover) && old.contains(&head.manifest))
-        }) {
+        };
+        if self.unresolved.lock().iter().any(covers_head) {
             return Ok(false);
         }
 
@@ -158,7 +170,7 @@ impl Conflicts {
         }
 
         replace_file(&conflict.dir.join(MANIFEST), &head.bytes, 0o600)?;
-        self.all.lock().push(conflict.clone());
+        self.unresolved.lock().push(conflict.clone());
         if conflict.is_complete() {
             self.remove_where(|old| {
                 old.id != conflict.id && conflict.contains(&old.head.manifest)
@@ -169,12 +181,13 @@ impl Conflicts {
 
     /// Removes the conflicts whose heads have become part of `history`.
     pub fn remove_resolved(&self, history: &LocalHistory) -> std::io::Result<()> {
-        let _one = self.changing.lock();
+        let _changing = self.changing.lock();
         self.remove_where(|conflict| history.contains(&conflict.head.manifest))
     }
 
     fn remove_where(&self, matches: impl Fn(&Conflict) -> bool) -> std::io::Result<()> {
-        let removed: Vec<_> = self.all.lock().extract_if(.., |one| matches(one)).collect();
+        let removed: Vec<_> =
+            self.unresolved.lock().extract_if(.., |conflict| matches(conflict)).collect();
         removed.iter().try_for_each(|conflict| fs::remove_dir_all(&conflict.dir))
     }
 }

@@ -16,7 +16,7 @@ use crate::replication::checkpoint::transfer::{Source, has_content, is_damage};
 use crate::replication::error::Result;
 use crate::replication::journal::reader::{Changed, JournalCopy};
 use crate::runtime::{if_exists, replace_file};
-use crate::types::{Cid, Timestamp, VolumeId, cid};
+use crate::types::{ByteSize, Cid, VolumeId, cid, counted};
 
 pub(crate) fn conflict_prefix(volume: &VolumeId) -> String {
     format!("volumes/{volume}/conflict-")
@@ -56,7 +56,9 @@ impl Head {
 
     pub fn read_journal(&self, sources: &[Source<'_>]) -> Result<Arc<JournalCopy>> {
         let mut copy = JournalCopy::default();
-        sources.iter().try_for_each(|source| copy.download(source, self.manifest.volume))?;
+        for source in sources {
+            copy.download(source, self.manifest.volume)?;
+        }
         Ok(Arc::new(copy))
     }
 
@@ -77,7 +79,8 @@ impl Head {
 
     /// Returns whether damage in the journal explains a missing patch, also before the checkpoint.
     pub fn has_damaged_journal(&self) -> Result<bool> {
-        self.journal.as_ref().map_or(Ok(false), |journal| journal.copy.has_inner_damage())
+        let Some(journal) = &self.journal else { return Ok(false) };
+        journal.copy.has_inner_damage()
     }
 
     /// Returns whether the patches of this head come from the journals of all surveyed backends.
@@ -129,7 +132,9 @@ impl Head {
 
         for file in self.manifest.files() {
             let path = dir.join(Manifest::local_name(file));
-            if let Some(delta) = delta.filter(|_| file.sequence == self.manifest.sequence) {
+            if let Some(delta) = delta
+                && file.sequence == self.manifest.sequence
+            {
                 replace_file(&path, delta, 0o644)?;
                 continue;
             }
@@ -142,21 +147,7 @@ impl Head {
                 continue;
             }
 
-            let mut result =
-                Err(BackendError::new(ErrorKind::NotFound, "no backend has it").into());
-            for source in sources {
-                match (source.file(root, file.bytes, &path), &result) {
-                    (Ok(()), _) => {
-                        result = Ok(());
-                        break;
-                    }
-                    // Prefer a transient error to damage on another source, because a retry may
-                    // succeed.
-                    (Err(_), Err(earlier)) if !is_damage(earlier) => {}
-                    (Err(error), _) => result = Err(error),
-                }
-            }
-
+            let result = download_from_any(sources, root, file.bytes, &path);
             let is_dispensable = dispensable.is_some_and(|table| table.name() == file.table);
             match result {
                 Err(error) if is_dispensable && is_damage(&error) => {
@@ -169,6 +160,19 @@ impl Head {
 
         Ok(())
     }
+}
+
+/// Downloads a file of `size` bytes from the first source that has it intact.
+fn download_from_any(sources: &[Source<'_>], root: Cid, size: u64, path: &Path) -> Result<()> {
+    let mut failure = BackendError::new(ErrorKind::NotFound, "no backend has it").into();
+    for source in sources {
+        let Err(error) = source.file(root, size, path) else { return Ok(()) };
+        // Prefer a transient error to damage on another source, because a retry may succeed.
+        if is_damage(&failure) {
+            failure = error;
+        }
+    }
+    Err(failure)
 }
 
 /// The heads of one volume on one backend.
@@ -200,7 +204,9 @@ impl Heads {
         }
 
         for (name, id) in conflicts {
-            heads.conflicts.extend(Head::read_if_intact(source, &id)?.map(|head| (name, head)));
+            if let Some(head) = Head::read_if_intact(source, &id)? {
+                heads.conflicts.push((name, head));
+            }
         }
         Ok(heads)
     }
@@ -215,19 +221,19 @@ impl Heads {
 #[derive(Debug, Clone)]
 pub(crate) struct VolumeSummary {
     pub id: VolumeId,
-    /// Time, file count and size of its newest intact manifest.
-    newest: Option<(Timestamp, u64, u64)>,
+    /// Its newest intact manifest.
+    newest: Option<Arc<Manifest>>,
 }
 
 impl VolumeSummary {
     /// Describes the newest state.
     pub fn contents(&self) -> String {
-        let Some((written, files, bytes)) = self.newest else {
+        let Some(newest) = &self.newest else {
             return "no readable manifest".to_owned();
         };
-        let written = humantime::format_rfc3339_seconds(written.to_system());
-        let files = crate::types::counted(files, "file", "files");
-        format!("last written {written}, {files}, {}", crate::types::ByteSize(bytes))
+        let written = humantime::format_rfc3339_seconds(newest.created.to_system());
+        let files = counted(newest.files, "file", "files");
+        format!("last written {written}, {files}, {}", ByteSize(newest.bytes))
     }
 }
 
@@ -243,8 +249,7 @@ pub(crate) fn volumes_on(source: &Source<'_>) -> Result<Vec<VolumeSummary>> {
     let ids: BTreeSet<VolumeId> = names.iter().filter_map(|(name, _)| volume_of(name)).collect();
     let mut volumes = Vec::new();
     for id in ids.into_iter().filter(|id| !manifest_names(id, &names).is_empty()) {
-        let newest = Heads::read(source, &id)?.newest;
-        let newest = newest.map(|Head { manifest: m, .. }| (m.created, m.files, m.bytes));
+        let newest = Heads::read(source, &id)?.newest.map(|head| head.manifest);
         volumes.push(VolumeSummary { id, newest });
     }
     Ok(volumes)

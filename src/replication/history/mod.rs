@@ -139,9 +139,10 @@ impl LocalHistory {
         }
 
         let newest = newest_local(checkpoints)?.map(|(manifest, _)| manifest);
-        let version = newest
-            .as_ref()
-            .map_or_else(|| Version { writer: writer.to_string(), sequence: known }, Version::of);
+        let version = match &newest {
+            Some(manifest) => Version::of(manifest),
+            None => Version { writer: writer.to_string(), sequence: known },
+        };
         if let Some(manifest) = &newest {
             history.merge(&manifest.versions);
             for id in manifest.backends.keys().filter_map(|id| id.parse().ok()) {

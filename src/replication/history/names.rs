@@ -2,7 +2,7 @@
 //!
 //! Each manifest has the name `manifest-<sequence>`. The journal before the newest one is trimmed, so
 //! losing that name would lose changes. It therefore has a *second name*, which ends with a checksum of
-//! its value: a flipped bit can leave a valid CID, and this tells which of two is right.
+//! its value: a flipped bit can leave a valid CID, and the checksum shows which of two is right.
 
 use std::collections::BTreeMap;
 
@@ -56,7 +56,11 @@ pub(crate) fn manifest_names(volume: &VolumeId, names: &[(String, Cid)]) -> Vec<
 
     // An earlier release leaves a second name behind, and may have collected its manifest.
     let highest = manifests.last_key_value().map_or(0, |(sequence, _)| *sequence);
-    manifests.extend(newest_second.filter(|(sequence, _)| *sequence >= highest));
+    if let Some((sequence, id)) = newest_second
+        && sequence >= highest
+    {
+        manifests.insert(sequence, id);
+    }
     manifests.into_iter().collect()
 }
 

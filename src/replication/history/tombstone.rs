@@ -66,9 +66,11 @@ impl Tombstone {
 
     pub async fn write(&self, backend: &dyn Backend, volume: &VolumeId) -> Result<()> {
         let block = Block::raw(serde_json::to_vec(self).map_err(std::io::Error::other)?.into());
-        match backend.put(&block).await {
-            Err(error) if error.kind != ErrorKind::Full => return Err(error.into()),
-            _ => {}
+        // The name alone is enough on a full backend.
+        if let Err(error) = backend.put(&block).await
+            && error.kind != ErrorKind::Full
+        {
+            return Err(error.into());
         }
 
         let name = format!("{}{:020}{SUFFIX}", manifest_prefix(volume), self.remaining.sequence);

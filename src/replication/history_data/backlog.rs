@@ -19,13 +19,13 @@ pub(super) struct BacklogTrend {
 impl BacklogTrend {
     /// Returns whether the backlog has shrunk, each time that a period ends.
     pub fn observe(&mut self, now_s: u64, contents: u64) -> Option<bool> {
-        let now = Sample { at_s: now_s, contents };
-        let start = *self.start.get_or_insert(now);
+        let sample = Sample { at_s: now_s, contents };
+        let start = *self.start.get_or_insert(sample);
         if now_s.saturating_sub(start.at_s) < PATIENCE_S {
             return None;
         }
 
-        self.start = Some(now);
+        self.start = Some(sample);
         Some(contents < start.contents)
     }
 }

@@ -16,7 +16,7 @@ pub(crate) struct VersionTally {
     pub bytes: u64,
 }
 
-/// Looks after the earlier versions that the listed restore points keep.
+/// Counts and moves the earlier versions that the listed restore points keep.
 pub(crate) struct Evacuation<'e> {
     replicator: &'e Replicator,
     shared: &'e Shared,
@@ -48,9 +48,9 @@ impl<'e> Evacuation<'e> {
 
     /// Counts the versions that would have no replica without `locations`.
     pub fn only_at(&self, locations: &[BackendId]) -> Result<VersionTally, MetadataError> {
-        let places = self.shared.registry.locations();
+        let configured = self.shared.registry.locations();
         let remains = |id: &BackendId| {
-            !locations.contains(id) && places.get(id).is_some_and(Candidate::holds_copies)
+            !locations.contains(id) && configured.get(id).is_some_and(Candidate::holds_copies)
         };
 
         let mut tally = VersionTally::default();
@@ -66,7 +66,10 @@ impl<'e> Evacuation<'e> {
     /// Copies the versions that no other backend has off `from`, preferably to `successor`. Without
     /// any backend that takes them, they go to the local store. Returns what only `from` still has.
     pub fn run(&self, from: &BackendId, successor: Option<&BackendId>) -> Result<VersionTally> {
-        copy_in_rounds(|| self.plan(from, successor), |to, roots| self.copy(to, roots))?;
+        copy_in_rounds(
+            || self.plan(from, successor),
+            |destination, roots| self.copy(destination, roots),
+        )?;
         Ok(self.only_at(std::slice::from_ref(from))?)
     }
 
@@ -75,20 +78,21 @@ impl<'e> Evacuation<'e> {
         from: &BackendId,
         successor: Option<&BackendId>,
     ) -> Result<Round, MetadataError> {
-        let places = self.shared.registry.locations();
-        let is_readable = places.get(from).is_some_and(|place| place.readable);
+        let locations = self.shared.registry.locations();
+        let is_readable = locations.get(from).is_some_and(|location| location.readable);
 
         let mut round = Round::default();
         self.each_version_at(std::slice::from_ref(from), &mut |root, record| {
-            let is_elsewhere = places.lasting_holders(record).any(|place| place.id != *from);
+            let is_elsewhere =
+                locations.lasting_holders(record).any(|location| location.id != *from);
             if round.is_full() || is_elsewhere || !(is_readable || record.is_here()) {
                 return;
             }
 
-            let backend = one_backend_for(self.shared, &places, root, record, successor);
-            let local = places.local_replica().filter(|_| !record.is_here());
+            let backend = one_backend_for(self.shared, &locations, root, record, successor);
+            let local = if record.is_here() { None } else { locations.local_replica() };
             if let Some(number) = backend.or(local) {
-                round.add(&places.all[number].id, root);
+                round.add(&locations.all[number].id, root);
             }
         })?;
         Ok(round)

@@ -1,4 +1,4 @@
-//! Gives the unreferenced versions in held points the backend copies that their policy asks for.
+//! Gives the unreferenced versions in held points the backend copies that their policy requires.
 //!
 //! The hold after a mass change takes no references: those would download everything that was deleted,
 //! and count it in the status. The user's hold takes none to a version that only a cache has.
@@ -21,13 +21,18 @@ use crate::types::{BackendId, Cid};
 /// The longest time between two passes while a point is held.
 const INTERVAL: Duration = Duration::from_hours(1);
 
-/// The held points, and the backends that take uploads. A change of either calls for a pass.
-type Occasion = (Vec<u64>, Vec<BackendId>);
+/// What the work of a pass depends on. A change calls for another pass.
+#[derive(Default, PartialEq, Eq)]
+struct PassInputs {
+    held_points: Vec<u64>,
+    /// The backends that take uploads.
+    backends: Vec<BackendId>,
+}
 
 /// Runs the passes in the background, one at a time.
 pub(crate) struct HeldCopies {
     shared: Arc<Shared>,
-    last_occasion: Occasion,
+    last_inputs: PassInputs,
     last_start: Instant,
     pass: Option<JoinHandle<()>>,
 }
@@ -36,7 +41,7 @@ impl HeldCopies {
     pub fn new(replicator: &Replicator) -> Self {
         Self {
             shared: Arc::clone(&replicator.shared),
-            last_occasion: Occasion::default(),
+            last_inputs: PassInputs::default(),
             last_start: Instant::now(),
             pass: None,
         }
@@ -55,10 +60,14 @@ impl HeldCopies {
             return Ok(());
         }
 
-        let places = shared.registry.locations();
-        let backends = places.all.iter().filter(|place| !place.id.is_local() && place.takes(0));
-        let occasion = (held, backends.map(|place| place.id.clone()).collect());
-        let is_new = occasion != self.last_occasion && shared.namespace.stats().queued == 0;
+        let locations = shared.registry.locations();
+        let backends =
+            locations.all.iter().filter(|location| !location.id.is_local() && location.takes(0));
+        let inputs = PassInputs {
+            held_points: held,
+            backends: backends.map(|location| location.id.clone()).collect(),
+        };
+        let is_new = inputs != self.last_inputs && shared.namespace.stats().queued == 0;
         if !is_new && self.last_start.elapsed() < INTERVAL {
             return Ok(());
         }
@@ -69,19 +78,19 @@ impl HeldCopies {
             Err(error) => tracing::warn!(%error, "cannot replicate a held restore point"),
         };
         self.pass = Some(Worker::new("cairn-held").spawn(work)?);
-        self.last_occasion = occasion;
+        self.last_inputs = inputs;
         self.last_start = Instant::now();
         Ok(())
     }
 }
 
 fn run_pass(shared: &Shared) -> Result<()> {
-    copy_in_rounds(|| plan(shared), |to, roots| upload(shared, to, roots))
+    copy_in_rounds(|| plan(shared), |destination, roots| upload(shared, destination, roots))
 }
 
 fn plan(shared: &Shared) -> Result<Round, MetadataError> {
-    let places = shared.registry.locations();
-    let is_readable = |id: &BackendId| places.get(id).is_some_and(|place| place.readable);
+    let locations = shared.registry.locations();
+    let is_readable = |id: &BackendId| locations.get(id).is_some_and(|location| location.readable);
     let mut round = Round::default();
 
     shared.namespace.needed.each_in_points(&mut |root, needs| {
@@ -95,10 +104,10 @@ fn plan(shared: &Shared) -> Result<Round, MetadataError> {
         // A cache has no replica records. If its index cannot be read, the upload reports that.
         let is_cached = || shared.fetcher.is_here(root).unwrap_or(true);
         let has_source = || record.good_copies().any(|copy| is_readable(&copy.backend));
-        let destinations = destinations(shared, &places, root, &record);
+        let destinations = destinations(shared, &locations, root, &record);
         if !destinations.is_empty() && (has_source() || is_cached()) {
             for number in destinations {
-                round.add(&places.all[number].id, root);
+                round.add(&locations.all[number].id, root);
             }
         }
         Ok::<(), MetadataError>(())
@@ -109,26 +118,28 @@ fn plan(shared: &Shared) -> Result<Round, MetadataError> {
 /// Returns the backends that would get a copy if a file referred to the content.
 fn destinations(
     shared: &Shared,
-    places: &Locations,
+    locations: &Locations,
     root: &Cid,
     record: &ContentRecord,
 ) -> BTreeSet<usize> {
     let policy = shared.machine.policy_of(record);
     let bytes = record.stored_bytes();
-    let holders = places.lasting_holders(record).filter_map(|place| places.number(&place.id));
+    let holders =
+        locations.lasting_holders(record).filter_map(|location| locations.number(&location.id));
     let holders: Vec<usize> = holders.collect();
 
     let lacks_copy = |number: &usize| {
-        let place = &places.all[*number];
+        let location = &locations.all[*number];
         !holders.contains(number)
-            && place.takes(bytes)
-            && places.gets_every_file(&place.id, &policy)
+            && location.takes(bytes)
+            && locations.gets_every_file(&location.id, &policy)
     };
-    let mut chosen: BTreeSet<usize> = places.complete.iter().copied().filter(lacks_copy).collect();
+    let mut chosen: BTreeSet<usize> =
+        locations.complete.iter().copied().filter(lacks_copy).collect();
 
     let mut covered = DomainSet::default();
-    for number in holders.iter().chain(&chosen).copied().chain(places.local_replica()) {
-        covered.insert(places.domain(number, policy.distinct));
+    for number in holders.iter().chain(&chosen).copied().chain(locations.local_replica()) {
+        covered.insert(locations.domain(number, policy.distinct));
     }
 
     let wanted = Wanted {
@@ -140,6 +151,6 @@ fn destinations(
         successor: None,
         untimely: &[],
     };
-    chosen.extend(choose(&wanted, &covered, &[], places).selected);
+    chosen.extend(choose(&wanted, &covered, &[], locations).selected);
     chosen
 }

@@ -15,7 +15,7 @@ const NEEDED_SET_BYTES: u64 = 8 << 20;
 /// The rules of retention, for one state of the locations.
 pub(crate) struct Retention<'r> {
     namespace: &'r Namespace,
-    places: Arc<Locations>,
+    locations: Arc<Locations>,
 }
 
 fn has_copy_at(record: &ContentRecord, id: &BackendId) -> bool {
@@ -23,18 +23,19 @@ fn has_copy_at(record: &ContentRecord, id: &BackendId) -> bool {
 }
 
 impl<'r> Retention<'r> {
-    pub fn new(namespace: &'r Namespace, places: Arc<Locations>) -> Self {
-        Self { namespace, places }
+    pub fn new(namespace: &'r Namespace, locations: Arc<Locations>) -> Self {
+        Self { namespace, locations }
     }
 
     /// Returns whether a content is not yet wherever its policy puts it.
     pub fn is_waiting(&self, root: &Cid) -> Result<bool, MetadataError> {
         let Some(record) = self.namespace.content(root)? else { return Ok(false) };
         // Nothing is queued for an unplugged disk.
-        let mut complete = self.places.complete.iter().map(|number| &self.places.all[*number]);
+        let mut complete =
+            self.locations.complete.iter().map(|number| &self.locations.all[*number]);
         Ok(!record.is_elsewhere()
             || matches!(record.pin, PinState::BelowMin | PinState::BelowTarget)
-            || complete.any(|place| !place.readable && !has_copy_at(&record, &place.id))
+            || complete.any(|location| !location.readable && !has_copy_at(&record, &location.id))
             || self.namespace.queue_row(root)?.is_some())
     }
 
@@ -99,7 +100,9 @@ impl<'r> Retention<'r> {
         needs: &[Need<'_>],
     ) -> Result<bool, MetadataError> {
         let is_on_another = |record: ContentRecord| {
-            self.places.lasting_holders(&record).any(|place| place.id != *id && place.readable)
+            self.locations
+                .lasting_holders(&record)
+                .any(|location| location.id != *id && location.readable)
         };
         let is_elsewhere = self.namespace.content(root)?.is_some_and(is_on_another);
 
@@ -113,12 +116,12 @@ impl<'r> Retention<'r> {
     }
 
     fn forget_replicas(&self, id: &BackendId, roots: &[Cid]) -> Result<(), MetadataError> {
-        let updated = self.namespace.update_contents(roots, &mut |_, record, _| {
+        self.namespace.update_contents(roots, &mut |_, record, _| {
             if record.refs == 0 {
                 record.copies.retain(|copy| copy.backend != *id);
             }
-        });
-        updated.map(drop)
+        })?;
+        Ok(())
     }
 
     /// Returns whether the row of a content must stay, because some backend keeps its blocks.
@@ -138,9 +141,9 @@ impl<'r> Retention<'r> {
         Ok(false)
     }
 
-    /// Returns whether the local store should keep a content while it has room.
+    /// Returns whether the local store should keep a content while it has free space.
     pub fn is_kept_locally(&self, record: &ContentRecord, needs: &[Need<'_>]) -> bool {
-        let is_reachable = self.places.lasting_holders(record).any(|place| place.readable);
+        let is_reachable = self.locations.lasting_holders(record).any(|location| location.readable);
         needs.iter().any(|need| match need {
             Need::Listed | Need::Held => !is_reachable,
             Need::Goal(backend) => self.lacks(backend, record),
@@ -149,12 +152,12 @@ impl<'r> Retention<'r> {
     }
 
     fn lacks(&self, id: &BackendId, record: &ContentRecord) -> bool {
-        !self.places.has_trusted_copy(record, id)
+        !self.locations.has_trusted_copy(record, id)
     }
 
     /// Returns whether a backend lacks a content that is still on its way.
     fn awaits(&self, id: &BackendId, root: &Cid) -> Result<bool, MetadataError> {
-        let has_copy = self.namespace.content(root)?.is_some_and(|one| has_copy_at(&one, id));
+        let has_copy = self.namespace.content(root)?.is_some_and(|record| has_copy_at(&record, id));
         Ok(!has_copy && self.is_waiting(root)?)
     }
 }

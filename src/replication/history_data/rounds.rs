@@ -29,7 +29,7 @@ impl Round {
     }
 }
 
-/// Plans and runs rounds until one has room to spare or makes no progress. `copy` returns the number
+/// Plans and runs rounds until one is not full or makes no progress. `copy` returns the number
 /// of contents that it has copied.
 pub(super) fn copy_in_rounds(
     plan: impl Fn() -> Result<Round, MetadataError>,
@@ -52,7 +52,7 @@ pub(super) fn copy_in_rounds(
 /// Returns the number of the backend that would get the only copy of a content.
 pub(super) fn one_backend_for(
     shared: &Shared,
-    places: &Locations,
+    locations: &Locations,
     root: &Cid,
     record: &ContentRecord,
     preferred: Option<&BackendId>,
@@ -63,8 +63,8 @@ pub(super) fn one_backend_for(
         policy: &shared.machine.policy_of(record),
         copies: 1,
         tier: None,
-        successor: preferred.and_then(|id| places.number(id)),
+        successor: preferred.and_then(|id| locations.number(id)),
         untimely: &[],
     };
-    choose(&wanted, &DomainSet::default(), &[], places).selected.first().copied()
+    choose(&wanted, &DomainSet::default(), &[], locations).selected.first().copied()
 }

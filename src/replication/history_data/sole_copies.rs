@@ -56,7 +56,7 @@ impl SoleCopies {
         let shared = Arc::clone(&self.shared);
         let work = move || match copy_in_rounds(
             || plan(&shared),
-            |to, roots| upload(&shared, to, roots),
+            |backend, roots| upload(&shared, backend, roots),
         ) {
             Ok(()) | Err(ReplicationError::ShuttingDown) => {}
             Err(error) => tracing::warn!(%error, "cannot upload the data of the restore points"),
@@ -65,11 +65,11 @@ impl SoleCopies {
         Ok(true)
     }
 
-    /// Waits for a pass that starts after this call, but for no longer than `patience`.
-    pub fn upload_within(&self, patience: Duration) -> std::io::Result<()> {
+    /// Waits for a pass that starts after this call, but for no longer than `timeout`.
+    pub fn upload_within(&self, timeout: Duration) -> std::io::Result<()> {
         let start = Instant::now();
         let mut has_started = false;
-        while start.elapsed() < patience && !self.shared.is_stopped() {
+        while start.elapsed() < timeout && !self.shared.is_stopped() {
             has_started = has_started || self.start()?;
             if has_started && !self.is_running() {
                 break;
@@ -99,16 +99,19 @@ fn is_sole_copy(
 
 fn destination(
     shared: &Shared,
-    places: &Locations,
+    locations: &Locations,
     root: &Cid,
     record: &ContentRecord,
 ) -> Option<usize> {
     let is_writer = shared.registry.write_refusal().is_none() && !shared.registry.is_passive();
-    one_backend_for(shared, places, root, record, None).filter(|_| is_writer)
+    if !is_writer {
+        return None;
+    }
+    one_backend_for(shared, locations, root, record, None)
 }
 
 fn plan(shared: &Shared) -> Result<Round, MetadataError> {
-    let places = shared.registry.locations();
+    let locations = shared.registry.locations();
     let mut round = Round::default();
 
     shared.namespace.needed.each_in_points(&mut |root, needs| {
@@ -117,9 +120,9 @@ fn plan(shared: &Shared) -> Result<Round, MetadataError> {
             && is_sole_copy(shared, root, &record, needs)?
             // If the store's index cannot be read, the upload reports that.
             && shared.fetcher.is_here(root).unwrap_or(true)
-            && let Some(number) = destination(shared, &places, root, &record)
+            && let Some(number) = destination(shared, &locations, root, &record)
         {
-            round.add(&places.all[number].id, root);
+            round.add(&locations.all[number].id, root);
         }
 
         Ok::<(), MetadataError>(())

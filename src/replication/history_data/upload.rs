@@ -28,7 +28,9 @@ impl Drop for InFlight<'_> {
         let mut uploads = self.shared.unqueued_uploads.lock();
         for root in self.roots {
             // Another backend may be receiving the same content.
-            if let Some(position) = uploads.iter().position(|one| one == root) {
+            let position = uploads.iter().position(|upload| upload == root);
+            debug_assert!(position.is_some(), "an upload in flight was hidden from GC");
+            if let Some(position) = position {
                 uploads.swap_remove(position);
             }
         }
@@ -69,12 +71,12 @@ pub(super) fn upload(shared: &Shared, id: &BackendId, roots: &[Cid]) -> Result<u
 
 /// Returns a task for each content that the backend can take now.
 fn tasks_for(shared: &Shared, id: &BackendId, roots: &[Cid]) -> Result<Vec<Task>> {
-    let places = shared.registry.locations();
+    let locations = shared.registry.locations();
     let mut tasks = Vec::new();
     for root in roots {
         let Some(record) = shared.namespace.content(root)? else { continue };
         let bytes = record.stored_bytes();
-        if !places.get(id).is_some_and(|place| place.takes(bytes)) {
+        if !locations.get(id).is_some_and(|location| location.takes(bytes)) {
             continue;
         }
 

@@ -51,7 +51,7 @@ pub(in crate::replication) fn is_recorded(checkpointer: &Checkpointer, mark: &Wh
 }
 
 /// A backend's progress towards its next whole point. Times are those of the points' clock.
-struct Pursuit {
+struct GoalProgress {
     trusted_since: Timestamp,
     behind_since_s: u64,
     next_scan_s: u64,
@@ -85,7 +85,7 @@ pub(crate) struct WholePoints {
     checkpointer: Arc<Checkpointer>,
     store: Arc<LocalStore>,
     /// Locked during each step.
-    pursuits: Mutex<HashMap<BackendId, Pursuit>>,
+    progress_by_backend: Mutex<HashMap<BackendId, GoalProgress>>,
 }
 
 impl WholePoints {
@@ -95,7 +95,7 @@ impl WholePoints {
         store: Arc<LocalStore>,
     ) -> Self {
         let shared = Arc::clone(&replicator.shared);
-        Self { shared, checkpointer, store, pursuits: Mutex::default() }
+        Self { shared, checkpointer, store, progress_by_backend: Mutex::default() }
     }
 
     fn namespace(&self) -> &Namespace {
@@ -104,13 +104,13 @@ impl WholePoints {
 
     /// Returns the point that a recovery from the backend alone is known to reach.
     pub fn restorable_from(&self, id: &BackendId) -> Result<Option<RestorePoint>, MetadataError> {
-        let places = self.shared.registry.locations();
-        let Some(place) = places.get(id) else { return Ok(None) };
+        let locations = self.shared.registry.locations();
+        let Some(location) = locations.get(id) else { return Ok(None) };
 
         let points = self.namespace().points.list();
         let mut marked = points.whole_on(id).into_iter().rev();
         let found = marked.find(|(_, mark)| {
-            mark.trusted_since >= place.trusted_since && is_recorded(&self.checkpointer, mark)
+            mark.trusted_since >= location.trusted_since && is_recorded(&self.checkpointer, mark)
         });
         let Some((point, _)) = found else { return Ok(None) };
 
@@ -127,13 +127,13 @@ impl WholePoints {
 
     /// Returns whether a new point could become the whole point of some backend at once.
     pub fn has_caught_up_backend(&self) -> Result<bool> {
-        let places = self.shared.registry.locations();
+        let locations = self.shared.registry.locations();
         let points = self.namespace().points.list();
         let is_empty = self.namespace().stats().files == 0;
 
-        for place in self.ready_backends(&places) {
-            if (!is_empty || !points.whole_on(&place.id).is_empty())
-                && self.namespace().whole.lacking_contents(&place.id, 0)?.is_some()
+        for location in self.ready_backends(&locations) {
+            if (!is_empty || !points.whole_on(&location.id).is_empty())
+                && self.namespace().whole.lacking_contents(&location.id, 0)?.is_some()
             {
                 return Ok(true);
             }
@@ -143,17 +143,17 @@ impl WholePoints {
 
     /// Makes the newest point the whole point of each backend that already has its data.
     pub fn advance_now(&self) -> Result<()> {
-        let mut pursuits = self.pursuits.lock();
-        let places = self.shared.registry.locations();
+        let mut progress_by_backend = self.progress_by_backend.lock();
+        let locations = self.shared.registry.locations();
 
-        for place in self.ready_backends(&places) {
+        for location in self.ready_backends(&locations) {
             let points = self.namespace().points.list();
-            if let Some(newest) = next_point(&points, place)
-                && self.namespace().whole.lacking_contents(&place.id, 0)?.is_some()
-                && self.missing(&places, &place.id, newest.number)?.is_empty()
+            if let Some(newest) = next_point(&points, location)
+                && self.namespace().whole.lacking_contents(&location.id, 0)?.is_some()
+                && self.missing(&locations, &location.id, newest.number)?.is_empty()
             {
-                self.mark(place, newest.number)?;
-                pursuits.remove(&place.id);
+                self.mark(location, newest.number)?;
+                progress_by_backend.remove(&location.id);
             }
         }
         Ok(())
@@ -162,31 +162,42 @@ impl WholePoints {
     /// Takes the next step for each backend. It waits for none of them. `interval` is that of the
     /// periodic points.
     pub fn step(&self, interval: Duration) -> Result<()> {
-        let mut pursuits = self.pursuits.lock();
-        let places = self.shared.registry.locations();
+        let mut progress_by_backend = self.progress_by_backend.lock();
+        let locations = self.shared.registry.locations();
         let points = self.namespace().points.list();
-        pursuits.retain(|id, _| places.get(id).is_some());
+        progress_by_backend.retain(|id, _| locations.get(id).is_some());
 
-        let ready = self.ready_backends(&places);
-        for place in places.all.iter().filter(|place| !place.id.is_local()) {
-            let is_ready = ready.iter().any(|one| one.id == place.id);
-            let has_work = is_ready || points.goal_of(&place.id).is_some();
-            let Some(newest) = next_point(&points, place).filter(|_| has_work) else { continue };
+        let ready = self.ready_backends(&locations);
+        for location in locations.all.iter().filter(|location| !location.id.is_local()) {
+            let is_ready = ready.iter().any(|backend| backend.id == location.id);
+            if !is_ready && points.goal_of(&location.id).is_none() {
+                continue;
+            }
+            let Some(newest) = next_point(&points, location) else { continue };
 
-            let pursuit = pursuits.entry(place.id.clone()).or_insert_with(|| Pursuit {
-                trusted_since: place.trusted_since,
-                behind_since_s: points.clock.seconds(),
-                next_scan_s: 0,
-                awaited: None,
-                upload: None,
-                has_upload_failed: false,
-                backlog: BacklogTrend::default(),
-            });
+            let progress =
+                progress_by_backend.entry(location.id.clone()).or_insert_with(|| GoalProgress {
+                    trusted_since: location.trusted_since,
+                    behind_since_s: points.clock.seconds(),
+                    next_scan_s: 0,
+                    awaited: None,
+                    upload: None,
+                    has_upload_failed: false,
+                    backlog: BacklogTrend::default(),
+                });
 
-            let mut step =
-                Step { whole: self, places: &places, place, points: &points, interval, pursuit };
+            let mut step = Step {
+                whole: self,
+                locations: &locations,
+                location,
+                points: &points,
+                interval,
+                progress,
+            };
             match step.run(newest, is_ready) {
-                Ok(true) => drop(pursuits.remove(&place.id)),
+                Ok(true) => {
+                    progress_by_backend.remove(&location.id);
+                }
                 // The point has just been removed, and the next step takes another.
                 Ok(false) | Err(ReplicationError::Metadata(MetadataError::NotFound)) => {}
                 Err(error) => return Err(error),
@@ -198,8 +209,8 @@ impl WholePoints {
 
     /// Ends a backend's whole point and its goal. Returns whether it had a whole point.
     pub fn abandon(&self, id: &BackendId) -> Result<bool, MetadataError> {
-        let mut pursuits = self.pursuits.lock();
-        pursuits.remove(id);
+        let mut progress_by_backend = self.progress_by_backend.lock();
+        progress_by_backend.remove(id);
         self.set_alarm(id, None);
         self.namespace().whole.forget(id)
     }
@@ -220,7 +231,7 @@ impl WholePoints {
     }
 
     /// Returns the backends that are to hold every file, and whose replica records can be trusted.
-    fn ready_backends<'p>(&self, places: &'p Locations) -> Vec<&'p Candidate> {
+    fn ready_backends<'p>(&self, locations: &'p Locations) -> Vec<&'p Candidate> {
         let registry = &self.shared.registry;
         if registry.write_refusal().is_some() || registry.is_passive() {
             return Vec::new();
@@ -228,33 +239,33 @@ impl WholePoints {
 
         let policy = self.shared.policies.base();
         let being_checked = registry.backend_table().read().returned();
-        let is_ready = |place: &&Candidate| {
-            !place.id.is_local()
-                && place.readable
-                && !place.given_up
-                && place.state != BackendState::ReadOnly
-                && places.gets_every_file(&place.id, &policy)
-                && !being_checked.contains(&place.id)
-                && self.checkpointer.is_reconciled(&place.id)
+        let is_ready = |location: &&Candidate| {
+            !location.id.is_local()
+                && location.readable
+                && !location.given_up
+                && location.state != BackendState::ReadOnly
+                && locations.gets_every_file(&location.id, &policy)
+                && !being_checked.contains(&location.id)
+                && self.checkpointer.is_reconciled(&location.id)
         };
-        places.all.iter().filter(is_ready).collect()
+        locations.all.iter().filter(is_ready).collect()
     }
 
     /// Returns what a backend lacks of the files that have changed since a point.
-    fn missing(&self, places: &Locations, id: &BackendId, point: u64) -> Result<Missing> {
+    fn missing(&self, locations: &Locations, id: &BackendId, point: u64) -> Result<Missing> {
         let namespace = self.namespace();
         let mut missing = Missing::default();
         if namespace.points.is_current(point)? {
             return Ok(missing);
         }
 
-        let is_there = |root: &Cid| {
+        let is_on_backend = |root: &Cid| {
             let record = namespace.content(root)?;
             Ok(is_self_contained(root)
-                || record.is_some_and(|one| places.has_trusted_copy(&one, id)))
+                || record.is_some_and(|record| locations.has_trusted_copy(&record, id)))
         };
-        namespace.whole.each_changed_content(point, &is_there, &mut |root| {
-            if is_there(root)? || missing.roots.contains(root) {
+        namespace.whole.each_changed_content(point, &is_on_backend, &mut |root| {
+            if is_on_backend(root)? || missing.roots.contains(root) {
                 return Ok(());
             }
 
@@ -279,20 +290,20 @@ impl WholePoints {
 
     /// Marks a point. The backend's recorded mark stays, and so does one that may be on its way, or
     /// on a busy volume each would be replaced before it was recorded.
-    fn mark(&self, place: &Candidate, number: u64) -> Result<()> {
+    fn mark(&self, location: &Candidate, number: u64) -> Result<()> {
         let namespace = self.namespace();
         let points = namespace.points.list();
         let started = namespace.noted_checkpoint()?;
-        let marks = points.whole_on(&place.id);
+        let marks = points.whole_on(&location.id);
 
         let recorded = marks.iter().rposition(|(_, mark)| is_recorded(&self.checkpointer, mark));
         let later = &marks[recorded.map_or(0, |position| position + 1)..];
-        let on_its_way = later.first().filter(|(_, mark)| started > mark.after_checkpoint);
-        let kept = recorded.map(|position| &marks[position]).into_iter().chain(on_its_way);
+        let in_flight = later.first().filter(|(_, mark)| started > mark.after_checkpoint);
+        let kept = recorded.map(|position| &marks[position]).into_iter().chain(in_flight);
         let kept: Vec<u64> = kept.map(|(point, _)| point.number).collect();
 
-        namespace.whole.mark(&place.id, number, place.trusted_since, &kept)?;
-        self.set_alarm(&place.id, None);
+        namespace.whole.mark(&location.id, number, location.trusted_since, &kept)?;
+        self.set_alarm(&location.id, None);
         Ok(())
     }
 
@@ -310,18 +321,18 @@ impl WholePoints {
 }
 
 /// Returns the newest point, if it is later than the backend's whole point and worth marking.
-fn next_point<'p>(points: &'p Points, place: &Candidate) -> Option<&'p RestorePoint> {
+fn next_point<'p>(points: &'p Points, location: &Candidate) -> Option<&'p RestorePoint> {
     let newest = points.newest_finished()?;
-    let is_wanted = match points.whole_on(&place.id).last() {
+    let is_wanted = match points.whole_on(&location.id).last() {
         Some((point, mark)) => {
-            point.number < newest.number || mark.trusted_since < place.trusted_since
+            point.number < newest.number || mark.trusted_since < location.trusted_since
         }
         None => newest.files > 0,
     };
     is_wanted.then_some(newest)
 }
 
-fn outpaced(id: &BackendId) -> String {
+fn outpaced_message(id: &BackendId) -> String {
     format!(
         "Files change faster than backend \"{id}\" receives them, so its last whole state does not \
          advance"
@@ -331,11 +342,11 @@ fn outpaced(id: &BackendId) -> String {
 /// One step of one backend towards its goal.
 struct Step<'s> {
     whole: &'s WholePoints,
-    places: &'s Locations,
-    place: &'s Candidate,
+    locations: &'s Locations,
+    location: &'s Candidate,
     points: &'s Points,
     interval: Duration,
-    pursuit: &'s mut Pursuit,
+    progress: &'s mut GoalProgress,
 }
 
 impl Step<'_> {
@@ -344,32 +355,36 @@ impl Step<'_> {
         if self.is_uploading() {
             return Ok(false);
         }
-        if self.pursuit.trusted_since != self.place.trusted_since {
-            self.pursuit.trusted_since = self.place.trusted_since;
-            self.pursuit.awaited = None;
+        if self.progress.trusted_since != self.location.trusted_since {
+            self.progress.trusted_since = self.location.trusted_since;
+            self.progress.awaited = None;
         }
 
-        let goal = self.points.goal_of(&self.place.id).unwrap_or(newest);
+        let goal = self.points.goal_of(&self.location.id).unwrap_or(newest);
         if !is_ready || !self.has_queued_contents(goal.number)? {
-            return self.wait(goal, is_ready).map(|()| false);
+            self.wait(goal, is_ready)?;
+            return Ok(false);
         }
 
         let is_current = self.whole.namespace().points.is_current(goal.number)?;
         if !is_current && !self.may_scan() {
             self.whole.shared.registry.activity().note();
-            return self.set_goal(goal.number).map(|()| false);
+            self.set_goal(goal.number)?;
+            return Ok(false);
         }
-        let missing = self.whole.missing(self.places, &self.place.id, goal.number)?;
+
+        let missing = self.whole.missing(self.locations, &self.location.id, goal.number)?;
         if missing.is_empty() {
-            return self.whole.mark(self.place, goal.number).map(|()| true);
+            self.whole.mark(self.location, goal.number)?;
+            return Ok(true);
         }
 
         // A newer point may need no upload at all, so those are tried for some time.
         let patience = MAX_PATIENCE.min(self.interval * 2);
-        let behind_s = self.points.clock.seconds().saturating_sub(self.pursuit.behind_since_s);
+        let behind_s = self.points.clock.seconds().saturating_sub(self.progress.behind_since_s);
         let is_possible = !missing.is_lost
-            && !std::mem::take(&mut self.pursuit.has_upload_failed)
-            && self.place.takes(missing.bytes);
+            && !std::mem::take(&mut self.progress.has_upload_failed)
+            && self.location.takes(missing.bytes);
         if behind_s >= patience.as_secs() && is_possible {
             self.set_goal(goal.number)?;
             self.start_upload(missing.roots.into_iter().collect())?;
@@ -379,20 +394,23 @@ impl Step<'_> {
         Ok(false)
     }
 
+    /// Collects the result of a finished upload. Returns whether one is still running.
     fn is_uploading(&mut self) -> bool {
-        if let Some(upload) = self.pursuit.upload.take_if(|upload| upload.is_finished()) {
+        if let Some(upload) = self.progress.upload.take_if(|upload| upload.is_finished()) {
             let has_stored = upload.join().unwrap_or(false);
-            self.pursuit.has_upload_failed = !has_stored;
+            self.progress.has_upload_failed = !has_stored;
             if has_stored {
-                self.pursuit.next_scan_s = 0;
+                self.progress.next_scan_s = 0;
             }
         }
-        self.pursuit.upload.is_some()
+        self.progress.upload.is_some()
     }
 
     fn start_upload(&mut self, roots: Vec<Cid>) -> Result<()> {
+        debug_assert!(self.progress.upload.is_none(), "a backend has two uploads for its goal");
+
         let shared = Arc::clone(&self.whole.shared);
-        let id = self.place.id.clone();
+        let id = self.location.id.clone();
         let work = move || match upload(&shared, &id, &roots) {
             Ok(stored) => stored > 0,
             Err(ReplicationError::ShuttingDown) => false,
@@ -401,22 +419,22 @@ impl Step<'_> {
                 false
             }
         };
-        self.pursuit.upload = Some(Worker::new("cairn-goal").spawn(work)?);
+        self.progress.upload = Some(Worker::new("cairn-goal").spawn(work)?);
         Ok(())
     }
 
     /// Returns whether the pause since the last scan has passed, and begins the next one if so.
     fn may_scan(&mut self) -> bool {
         let now_s = self.points.clock.seconds();
-        if now_s < self.pursuit.next_scan_s {
+        if now_s < self.progress.next_scan_s {
             return false;
         }
-        self.pursuit.next_scan_s = now_s + MAX_SCAN_PAUSE.min(self.interval).as_secs();
+        self.progress.next_scan_s = now_s + MAX_SCAN_PAUSE.min(self.interval).as_secs();
         true
     }
 
     fn set_goal(&self, number: u64) -> Result<()> {
-        let id = &self.place.id;
+        let id = &self.location.id;
         if self.points.goal_of(id).is_none_or(|goal| goal.number != number) {
             self.whole.namespace().whole.set_goal(id, Some(number))?;
         }
@@ -426,23 +444,25 @@ impl Step<'_> {
     /// Returns whether the backend has every content that has been referenced ever since the goal.
     fn has_queued_contents(&mut self, goal: u64) -> Result<bool> {
         let namespace = self.whole.namespace();
-        let id = &self.place.id;
+        let id = &self.location.id;
 
         if namespace.whole.lacking_contents(id, 0)?.is_some() {
-            self.pursuit.awaited = Some((goal, Vec::new()));
-        } else if self.pursuit.awaited.as_ref().is_none_or(|(number, _)| *number != goal) {
-            self.pursuit.awaited = None;
-            if self.points.clock.seconds() >= self.pursuit.next_scan_s {
+            self.progress.awaited = Some((goal, Vec::new()));
+        } else if self.progress.awaited.as_ref().is_none_or(|(number, _)| *number != goal) {
+            self.progress.awaited = None;
+            if self.points.clock.seconds() >= self.progress.next_scan_s {
                 let lacking = namespace.whole.lacking_contents(id, MAX_AWAITED)?;
-                self.pursuit.awaited = lacking.map(|roots| (goal, roots));
+                self.progress.awaited = lacking.map(|roots| (goal, roots));
             }
         }
-        let Some((_, awaited)) = &mut self.pursuit.awaited else { return Ok(false) };
+        let Some((_, awaited)) = &mut self.progress.awaited else { return Ok(false) };
 
         // A content that has lost its references is among the goal's versions, if the goal has it.
         while let Some(root) = awaited.last() {
             let record = namespace.content(root)?;
-            if record.is_some_and(|one| one.refs > 0 && !self.places.has_trusted_copy(&one, id)) {
+            if record.is_some_and(|record| {
+                record.refs > 0 && !self.locations.has_trusted_copy(&record, id)
+            }) {
                 return Ok(false);
             }
             awaited.pop();
@@ -451,31 +471,31 @@ impl Step<'_> {
     }
 
     /// Keeps the goal within its budget while the backend receives the queued contents or is offline,
-    /// and reports a backend that has no room for them.
+    /// and reports a backend that has no space for them.
     fn wait(&mut self, goal: &RestorePoint, is_ready: bool) -> Result<()> {
-        let id = &self.place.id;
-        if is_ready && self.pursuit.awaited.is_some() {
+        let id = &self.location.id;
+        if is_ready && self.progress.awaited.is_some() {
             self.set_goal(goal.number)?;
         }
-        let has_no_room = is_ready && self.has_no_room()?;
-        let is_scan_needed = goal.is_unlisted || has_no_room || self.pursuit.awaited.is_none();
+        let lacks_space = is_ready && self.lacks_space()?;
+        let is_scan_needed = goal.is_unlisted || lacks_space || self.progress.awaited.is_none();
         if !is_scan_needed || !self.may_scan() {
             return Ok(());
         }
 
         if goal.is_unlisted && goal.goal_of.contains(id) {
-            let missing = self.whole.missing(self.places, id, goal.number)?;
+            let missing = self.whole.missing(self.locations, id, goal.number)?;
             if missing.is_lost || missing.bytes > self.whole.goal_budget()? {
                 self.whole.namespace().whole.set_goal(id, None)?;
                 if is_ready {
-                    self.whole.set_alarm(id, Some(&outpaced(id)));
+                    self.whole.set_alarm(id, Some(&outpaced_message(id)));
                 }
             }
         }
 
-        if has_no_room {
+        if lacks_space {
             self.whole.set_alarm(id, self.obstruction()?.as_deref());
-        } else if is_ready && !self.place.paused && self.pursuit.awaited.is_none() {
+        } else if is_ready && !self.location.paused && self.progress.awaited.is_none() {
             self.watch_backlog();
         }
         Ok(())
@@ -483,24 +503,25 @@ impl Step<'_> {
 
     /// Reports a backend that stays too far behind to get a goal.
     fn watch_backlog(&mut self) {
-        let id = &self.place.id;
+        let id = &self.location.id;
         let lacking = self.whole.namespace().whole.lacking_count(id);
         if lacking <= MAX_AWAITED {
             return;
         }
 
-        if let Some(has_shrunk) = self.pursuit.backlog.observe(self.points.clock.seconds(), lacking)
+        if let Some(has_shrunk) =
+            self.progress.backlog.observe(self.points.clock.seconds(), lacking)
         {
             let is_stuck = !has_shrunk && !self.points.whole_on(id).is_empty();
-            self.whole.set_alarm(id, is_stuck.then(|| outpaced(id)).as_deref());
+            self.whole.set_alarm(id, is_stuck.then(|| outpaced_message(id)).as_deref());
         }
     }
 
-    /// Says so if the whole point is what keeps the present files off the backend. If they would not
-    /// fit without it either, nothing may suggest giving it up.
+    /// Returns an alarm's text if the whole point is what keeps the present files off the backend. If
+    /// they would not fit without it either, nothing may suggest abandoning it.
     fn obstruction(&self) -> Result<Option<String>> {
-        let superseded = self.whole.superseded_bytes(&self.place.id)?;
-        let free = self.place.space.map_or(0, |(_, free)| free);
+        let superseded = self.whole.superseded_bytes(&self.location.id)?;
+        let free = self.location.space.map_or(0, |(_, free)| free);
         if superseded == 0 || self.lacking_bytes()? > free.saturating_add(superseded) {
             return Ok(None);
         }
@@ -508,7 +529,7 @@ impl Step<'_> {
         Ok(Some(format!(
             "Backend \"{}\" has no room for the present files beside its last whole state, which \
              keeps {} of earlier versions",
-            self.place.id,
+            self.location.id,
             ByteSize(superseded)
         )))
     }
@@ -516,11 +537,11 @@ impl Step<'_> {
     /// Returns the size of the referenced contents that the backend lacks, or an estimate for many.
     fn lacking_bytes(&self) -> Result<u64> {
         let namespace = self.whole.namespace();
-        let id = &self.place.id;
+        let id = &self.location.id;
         let Some(roots) = namespace.whole.lacking_contents(id, MAX_AWAITED)? else {
             let stored = namespace.stats().backends;
-            let most = stored.values().map(|(_, bytes)| *bytes).max().unwrap_or(0);
-            return Ok(most - stored.get(id).map_or(0, |(_, bytes)| *bytes));
+            let largest = stored.values().map(|(_, bytes)| *bytes).max().unwrap_or(0);
+            return Ok(largest - stored.get(id).map_or(0, |(_, bytes)| *bytes));
         };
 
         let mut bytes = 0u64;
@@ -531,13 +552,18 @@ impl Step<'_> {
         Ok(bytes)
     }
 
-    fn has_no_room(&self) -> Result<bool> {
-        let next = self.pursuit.awaited.as_ref().and_then(|(_, awaited)| awaited.last());
-        let record = next.map(|root| self.whole.namespace().content(root)).transpose()?.flatten();
-        let bytes = record.map_or(0, |record| record.stored_bytes());
+    /// Returns whether the backend cannot take the next content that the goal awaits.
+    fn lacks_space(&self) -> Result<bool> {
+        let next = self.progress.awaited.as_ref().and_then(|(_, awaited)| awaited.last());
+        let bytes = match next {
+            Some(root) => {
+                self.whole.namespace().content(root)?.map_or(0, |record| record.stored_bytes())
+            }
+            None => 0,
+        };
 
-        Ok(self.place.state == BackendState::Full
-            || self.place.stopped
-            || self.place.space.is_some_and(|(_, free)| free < bytes))
+        Ok(self.location.state == BackendState::Full
+            || self.location.stopped
+            || self.location.space.is_some_and(|(_, free)| free < bytes))
     }
 }

@@ -5,11 +5,10 @@
 //! of a run is followed by a check of the claim. On other stores, every write is.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::segments::{Segment, SegmentId};
+use super::segments::{MAX_SEGMENT_BYTES, Segment, SegmentId};
 use super::streams::Batch;
 use crate::backends::{BackendError, ErrorKind, JournalMode, JournalStore};
 use crate::replication::backend::calls::BackendCalls;
@@ -27,8 +26,10 @@ const PREALLOCATE_MAX: u64 = 2 << 20;
 
 /// The last segment of the current run.
 struct OpenSegment {
+    /// Identifies the run, by the record after which it begins.
     run: u64,
     segment: Segment,
+    /// The number of bytes that records occupy. The rest is preallocated.
     used: u64,
     /// The store was seen to refuse an existing name. Some accept the condition and ignore it.
     is_exclusive: bool,
@@ -46,10 +47,12 @@ impl Appender {
         let streams = self.checkpointer.streams();
         let mut open = None::<OpenSegment>;
         while let Some(batch) = streams.next_batch(&self.id, &self.stop) {
-            match self.write(&batch, open.take().filter(|open| open.run == batch.run.after)) {
-                Ok(next) => {
+            // A new run never continues a segment of an earlier one.
+            let continued = open.take().filter(|open| open.run == batch.run.after);
+            match self.write(&batch, continued) {
+                Ok(segment) => {
                     failpoint::reach("journal.record.stored");
-                    open = Some(next);
+                    open = Some(segment);
                     streams.stored(&batch);
                     if let Some(cipher) =
                         batch.target.backend.journal().and_then(JournalStore::cipher)
@@ -68,11 +71,16 @@ impl Appender {
         }
     }
 
+    /// Stores a batch in the `open` segment if it fits, or else in a new one. Returns the segment that
+    /// holds it.
     fn write(
         &self,
         batch: &Batch,
         open: Option<OpenSegment>,
     ) -> Result<OpenSegment, ReplicationError> {
+        debug_assert!(!batch.records.is_empty(), "a batch has no records");
+        debug_assert!(batch.run.stored > batch.run.after, "a batch ends before its run begins");
+
         let checkpointer = &self.checkpointer;
         let backend = &batch.target.backend;
         let calls = self.shared.calls.until(batch.target.down.clone());
@@ -83,7 +91,8 @@ impl Appender {
 
         let verify =
             || checkpointer.verify_claim(&self.id, &Source { backend, bridge: &calls.bridge });
-        let refused = |id: SegmentId| {
+        // A name that is taken is normally a new owner's fence, which the check of the claim reports.
+        let fail_as_taken = |id: SegmentId| {
             verify()?;
             let text =
                 format!("{} already has the journal segment {}", backend.location(), id.name());
@@ -100,7 +109,7 @@ impl Appender {
         }
 
         let used = data.len() as u64;
-        if used > super::segments::MAX_SEGMENT_BYTES {
+        if used > MAX_SEGMENT_BYTES {
             return Err(std::io::Error::other("the journal segment would be too long").into());
         }
 
@@ -108,13 +117,14 @@ impl Appender {
             let id = open.segment.id;
             let next = open.segment.id.plus(1);
             checkpointer.streams().writing(batch, open.segment);
-            if !calls.wait(store.append_to_segment(
+            let is_appended = calls.wait(store.append_to_segment(
                 &id.name(),
                 open.used,
                 data.into(),
                 &next.name(),
-            ))? {
-                return refused(next);
+            ))?;
+            if !is_appended {
+                return fail_as_taken(next);
             }
             return Ok(OpenSegment { used: open.used + used, ..*open });
         }
@@ -130,15 +140,18 @@ impl Appender {
         let segment = Segment { id, len: data.len() as u64 };
         let data = Bytes::from(data);
         checkpointer.streams().writing(batch, segment);
-        let start = Instant::now();
+
+        let start = self.shared.clock.instant();
         if !create(&calls, store, &id.name(), &data)? {
-            return refused(id);
+            return fail_as_taken(id);
         }
 
         if store.mode() != JournalMode::Append {
-            checkpointer.streams().write_times.note(&self.id, used, start.elapsed(), start);
+            let duration = self.shared.clock.instant().duration_since(start);
+            checkpointer.streams().write_times.record(&self.id, used, duration, start);
         }
 
+        // The first segment of a run is created twice, to find out whether the store refuses that.
         let is_exclusive = store.mode() == JournalMode::Exclusive
             && match &open {
                 Some(open) => open.is_exclusive,
@@ -158,6 +171,10 @@ fn create(
     name: &str,
     data: &Bytes,
 ) -> Result<bool, ReplicationError> {
-    Ok(calls.wait(store.create_segment(name, data.clone()))?
-        || calls.wait(store.read_segment(name, data.len() as u64))?.as_ref() == Some(data))
+    if calls.wait(store.create_segment(name, data.clone()))? {
+        return Ok(true);
+    }
+
+    let existing = calls.wait(store.read_segment(name, data.len() as u64))?;
+    Ok(existing.as_ref() == Some(data))
 }

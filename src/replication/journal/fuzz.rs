@@ -21,15 +21,10 @@ pub fn fuzz_journal(input: &[u8]) {
             let bytes: u64 = record.header.patches.iter().map(|patch| patch.edit.bytes()).sum();
             assert_eq!(bytes, record.data.len() as u64);
 
-            let again = record.header.encode(&record.rows, &record.data).ok();
-            let again = again.and_then(|encoded| Decoded::of(encoded).ok());
-            assert!(
-                again.is_some_and(|one| one
-                    .records
-                    .iter()
-                    .map(|one| &one.header)
-                    .eq([&record.header]))
-            );
+            let encoded = record.header.encode(&record.rows, &record.data).ok();
+            let reparsed =
+                encoded.and_then(|encoded| Decoded::of(encoded).ok()).unwrap_or_default();
+            assert!(reparsed.records.iter().map(|record| &record.header).eq([&record.header]));
         }
     }
 }

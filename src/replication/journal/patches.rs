@@ -40,21 +40,26 @@ impl SavedPatches {
             ))
         };
 
-        let mut at = 0;
+        let mut position = 0;
         let end = file.metadata()?.len();
-        while at < end {
+        while position < end {
             let mut bytes = vec![0; PREFIX_LEN];
-            file.read_exact_at(&mut bytes, at)?;
-            let len = Prefix::parse(&bytes).map(|prefix| prefix.record_len());
-            bytes.resize(len.filter(|len| *len as u64 <= end - at).ok_or_else(damaged)?, 0);
-            file.read_exact_at(&mut bytes, at)?;
-            at += bytes.len() as u64;
+            file.read_exact_at(&mut bytes, position)?;
+            let record_len = Prefix::parse(&bytes).ok_or_else(damaged)?.record_len();
+            if record_len as u64 > end - position {
+                return Err(damaged().into());
+            }
+
+            bytes.resize(record_len, 0);
+            file.read_exact_at(&mut bytes, position)?;
+            position += bytes.len() as u64;
 
             let record = Record::decode(&bytes.into())?.ok_or_else(damaged)?;
-            let mut offset = at - record.data.len() as u64;
+            let mut offset = position - record.data.len() as u64;
             for patch in record.header.patches {
                 let chain = saved.chains.entry(patch.chain).or_default();
                 let len = patch.edit.bytes();
+                // The patches after a gap in their chain cannot be applied.
                 if patch.index == chain.len() as u64 {
                     chain.push(SavedEdit { edit: patch.edit, offset });
                 }

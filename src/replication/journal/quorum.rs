@@ -13,18 +13,17 @@ pub(crate) struct Quorum {
 
 impl Quorum {
     /// Returns the number of failure domains that the policy's level needs.
-    pub(super) fn level_copies(&self, places: &Locations) -> usize {
-        LevelProgress::of(None, &self.policy, places).want
+    pub(super) fn level_copies(&self, locations: &Locations) -> usize {
+        LevelProgress::of(None, &self.policy, locations).want
     }
 
     /// Returns whether a backend may hold `bytes` more of this policy's file data.
-    pub(super) fn allows_data(&self, place: &Candidate, bytes: u64) -> bool {
+    pub(super) fn allows_data(&self, location: &Candidate, bytes: u64) -> bool {
         let policy = &self.policy;
-        let weightless =
-            policy.strategy == Strategy::Custom && policy.weights.get(&place.id) == Some(&0);
-        policy.tiers.is_empty()
-            && !policy.exclude.contains(&place.id)
-            && !weightless
-            && (!place.available || (!place.draining && place.takes(bytes)))
+        let has_zero_weight =
+            policy.strategy == Strategy::Custom && policy.weights.get(&location.id) == Some(&0);
+        let is_allowed =
+            policy.tiers.is_empty() && !policy.exclude.contains(&location.id) && !has_zero_weight;
+        is_allowed && (!location.available || (!location.draining && location.takes(bytes)))
     }
 }

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Write;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
@@ -32,6 +32,7 @@ const BATCH_BYTES: u64 = 16 << 20;
 pub(crate) struct JournalCopy {
     file: Option<File>,
     len: u64,
+    /// Where each record is in the file, by stream and sequence.
     records: BTreeMap<(WriterId, u64), Range<u64>>,
     /// For each stream, the records that are followed by a damaged one, or 0 for its start.
     torn_after: BTreeMap<WriterId, BTreeSet<u64>>,
@@ -60,17 +61,19 @@ impl JournalCopy {
         listed.retain(|segment| !segment.is_fence());
 
         let mut rest = listed.as_slice();
-        let mut last = BTreeMap::new();
+        let mut last_sequences = BTreeMap::new();
         while !rest.is_empty() {
-            let batch;
-            (batch, rest) = rest.split_at(batch_len(rest));
-            let read =
+            let (batch, later) = rest.split_at(batch_len(rest));
+            rest = later;
+            let downloads =
                 source.call(try_join_all(batch.iter().map(|segment| segment.read(store))))?;
-            for (segment, decoded) in batch.iter().zip(read) {
+
+            for (segment, decoded) in batch.iter().zip(downloads) {
                 let stream = segment.id.stream;
                 let decoded = decoded?;
-                let last = last.entry(stream).or_insert(0);
-                for record in decoded.records.iter().filter(|one| one.header.stream == stream) {
+                let last = last_sequences.entry(stream).or_insert(0);
+                for record in decoded.records.iter().filter(|record| record.header.stream == stream)
+                {
                     *last = record.header.sequence;
                     self.insert(record)?;
                 }
@@ -100,20 +103,27 @@ impl JournalCopy {
 
     fn insert(&mut self, record: &Record) -> std::io::Result<()> {
         let key = (record.header.stream, record.header.sequence);
-        if !self.records.contains_key(&key) {
-            let file = self.file.take().map_or_else(tempfile::tempfile, Ok)?;
-            self.file.insert(file).write_all_at(&record.encoded, self.len)?;
-            let start = self.len;
-            self.len += record.encoded.len() as u64;
-            self.records.insert(key, start..self.len);
+        if self.records.contains_key(&key) {
+            return Ok(());
         }
+
+        let file = match self.file.take() {
+            Some(file) => file,
+            None => tempfile::tempfile()?,
+        };
+        self.file.insert(file).write_all_at(&record.encoded, self.len)?;
+
+        let start = self.len;
+        self.len += record.encoded.len() as u64;
+        self.records.insert(key, start..self.len);
         Ok(())
     }
 
-    fn read(&self, at: &Range<u64>) -> Result<Record> {
+    fn read(&self, extent: &Range<u64>) -> Result<Record> {
+        debug_assert!(extent.end <= self.len, "a record lies beyond the end of the temporary file");
         let damaged = || std::io::Error::other("the temporary copy of the journal is damaged");
-        let mut bytes = vec![0; (at.end - at.start) as usize];
-        self.file.as_ref().ok_or_else(damaged)?.read_exact_at(&mut bytes, at.start)?;
+        let mut bytes = vec![0; (extent.end - extent.start) as usize];
+        self.file.as_ref().ok_or_else(damaged)?.read_exact_at(&mut bytes, extent.start)?;
         Ok(Record::decode(&bytes.into())?.ok_or_else(damaged)?)
     }
 
@@ -125,26 +135,27 @@ impl JournalCopy {
         let mut usable = Vec::new();
         let mut last = None;
         let mut problem = None;
-        for (_, at) in self.records.range((stream, position.saturating_add(1))..=(stream, u64::MAX))
-        {
-            let header = self.read(at)?.header;
+        for (_, extent) in self.records.range(keys_after(stream, position)) {
+            let header = self.read(extent)?.header;
             if header.previous != position {
                 problem = Some("is missing or damaged");
-            } else if header.anchor > manifest.sequence {
-                problem = Some("needs a checkpoint that is missing");
+                break;
             }
-
-            if problem.is_some() {
+            if header.anchor > manifest.sequence {
+                problem = Some("needs a checkpoint that is missing");
                 break;
             }
 
             position = header.sequence;
-            usable.push(at);
+            usable.push(extent);
             last = Some(header);
         }
 
-        let is_torn = self.torn_after.get(&stream).and_then(BTreeSet::last) >= Some(&position);
-        tail.damage = problem.or(is_torn.then_some("is incomplete")).map(|problem| {
+        let last_tear = self.torn_after.get(&stream).and_then(BTreeSet::last);
+        if problem.is_none() && last_tear.is_some_and(|tear| *tear >= position) {
+            problem = Some("is incomplete");
+        }
+        tail.damage = problem.map(|problem| {
             format!("the journal after record {position}: the next record {problem}")
         });
         tail.lost = self.lost_after(stream, position)?;
@@ -152,11 +163,13 @@ impl JournalCopy {
         let Some(last) = last else { return Ok(tail) };
         let scratch = tempfile::tempdir()?;
         let mut delta = DeltaWriter::create(scratch.path().join("delta.parquet"), position)?;
-        for at in usable {
-            decode_rows(&self.read(at)?.rows)?.iter().try_for_each(|row| delta.push(row))?;
+        for extent in usable {
+            for row in &decode_rows(&self.read(extent)?.rows)? {
+                delta.push(row)?;
+            }
         }
-
         let delta = delta.finish()?;
+
         let mut applied = Manifest {
             // The records may have added the first snapshot or restore point.
             format: Manifest::FORMAT_WITH_RESTORE_POINTS,
@@ -176,15 +189,15 @@ impl JournalCopy {
     /// Returns what the records after `position` change, if damage lies before them. A
     /// mere gap proves no loss, because uploads can complete out of order.
     fn lost_after(&self, stream: WriterId, position: u64) -> Result<Option<Changed>> {
-        let later = (stream, position.saturating_add(1))..=(stream, u64::MAX);
+        let later = keys_after(stream, position);
         let mut lost: Option<Changed> = None;
         for (_, changed) in self.after_damage.range(later.clone()) {
             lost.get_or_insert_default().add(changed);
         }
 
         if self.torn_after.contains_key(&stream) {
-            for (index, (_, at)) in self.records.range(later).enumerate() {
-                let record = self.read(at)?;
+            for (index, (_, extent)) in self.records.range(later).enumerate() {
+                let record = self.read(extent)?;
                 if index == 0 && record.header.previous == position {
                     // This one waits for a checkpoint that was still being uploaded.
                     return Ok(None);
@@ -205,9 +218,8 @@ impl JournalCopy {
 
         for (stream, positions) in &self.torn_after {
             for position in positions {
-                let later = (*stream, position.saturating_add(1))..=(*stream, u64::MAX);
-                if let Some((_, at)) = self.records.range(later).next()
-                    && self.read(at)?.header.previous != *position
+                if let Some((_, extent)) = self.records.range(keys_after(*stream, *position)).next()
+                    && self.read(extent)?.header.previous != *position
                 {
                     return Ok(true);
                 }
@@ -223,9 +235,9 @@ impl JournalCopy {
         }
 
         let mut file = tempfile::NamedTempFile::new_in(dir)?;
-        for ((stream, sequence), at) in &self.records {
+        for ((stream, sequence), extent) in &self.records {
             if versions.get(&stream.to_string()) >= Some(sequence) {
-                let record = self.read(at)?;
+                let record = self.read(extent)?;
                 if !record.header.patches.is_empty() {
                     file.write_all(&record.encoded)?;
                 }
@@ -236,6 +248,11 @@ impl JournalCopy {
         file.persist(dir.join(PATCH_FILE)).map_err(|failed| failed.error)?;
         Ok(File::open(dir)?.sync_all()?)
     }
+}
+
+/// Returns the keys of the records of `stream` after the one with the sequence `position`.
+fn keys_after(stream: WriterId, position: u64) -> RangeInclusive<(WriterId, u64)> {
+    (stream, position.saturating_add(1))..=(stream, u64::MAX)
 }
 
 /// The files that some records change, for a report.
@@ -288,11 +305,11 @@ impl Changed {
             let mut parts = vec![name.as_bytes()];
             let mut top = *parent;
             // Renames can make these names form a cycle.
-            while let Some((above, name, _)) = self.names.get(&top)
+            while let Some((grandparent, name, _)) = self.names.get(&top)
                 && parts.len() <= self.names.len()
             {
                 parts.push(name.as_bytes());
-                top = *above;
+                top = *grandparent;
             }
 
             let is_known = namespace.tree.linked_inode(top)?.is_some();
@@ -317,9 +334,15 @@ impl Changed {
 /// Returns how many of the first segments to download at once.
 pub(crate) fn batch_len(segments: &[Segment]) -> usize {
     let mut bytes = 0u64;
-    let fits = |segment: &&Segment| {
+    let mut count = 0;
+    for segment in segments.iter().take(BATCH_SEGMENTS) {
         bytes = bytes.saturating_add(segment.len);
-        bytes <= BATCH_BYTES
-    };
-    segments.iter().take(BATCH_SEGMENTS).take_while(fits).count().max(1)
+        if bytes > BATCH_BYTES {
+            break;
+        }
+        count += 1;
+    }
+
+    // A segment that exceeds the limit by itself is downloaded alone.
+    count.max(1)
 }

@@ -30,7 +30,7 @@ impl Edit {
     }
 }
 
-/// An edit and its place in a [`crate::metadata::Chain`].
+/// An edit and its position in a [`crate::metadata::Chain`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Patch {
     pub chain: u64,
@@ -60,6 +60,8 @@ pub(super) fn with_checksum(parts: [&[u8]; 3]) -> std::io::Result<Bytes> {
     for part in parts {
         prefix.extend(u32::try_from(part.len()).map_err(std::io::Error::other)?.to_le_bytes());
     }
+    debug_assert_eq!(prefix.len(), PREFIX_LEN, "the prefix does not match its declared length");
+
     let mut record = [&prefix, parts[0], parts[1], parts[2]].concat();
     let checksum = cid::sha256(&record[CHECKED_FROM..]);
     record[MAGIC.len()..CHECKED_FROM].copy_from_slice(&checksum);
@@ -72,10 +74,12 @@ impl Header {
         with_checksum([&serde_json::to_vec(self)?[..], rows, data])
     }
 
+    /// Returns whether all ranges lie within their files, and add up to the length of `data`.
     fn describes(&self, data: &[u8]) -> bool {
         let mut edits = self.patches.iter().map(|patch| &patch.edit);
-        let is_valid =
-            |edit: &Edit| edit.ranges.iter().all(|at| at.start <= at.end && at.end <= edit.size);
+        let is_valid = |edit: &Edit| {
+            edit.ranges.iter().all(|range| range.start <= range.end && range.end <= edit.size)
+        };
         edits.clone().all(is_valid)
             && edits.try_fold(data.len() as u64, |left, edit| left.checked_sub(edit.bytes()))
                 == Some(0)
@@ -98,8 +102,11 @@ pub(super) struct Prefix {
 
 impl Prefix {
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        let mut fields =
-            bytes.get(CHECKED_FROM..PREFIX_LEN).filter(|_| bytes.starts_with(MAGIC))?;
+        if !bytes.starts_with(MAGIC) {
+            return None;
+        }
+
+        let mut fields = bytes.get(CHECKED_FROM..PREFIX_LEN)?;
         let format = fields.get_u32_le();
         Some(Self { format, lengths: std::array::from_fn(|_| fields.get_u32_le() as usize) })
     }
@@ -115,8 +122,11 @@ impl Record {
     /// # Errors
     /// `TooNew` for an intact record of a later format.
     pub fn decode(bytes: &Bytes) -> Result<Option<Self>, MetadataError> {
-        let prefix = Prefix::parse(bytes).filter(|prefix| prefix.record_len() <= bytes.len());
-        let Some(prefix) = prefix else { return Ok(None) };
+        let Some(prefix) = Prefix::parse(bytes) else { return Ok(None) };
+        if prefix.record_len() > bytes.len() {
+            return Ok(None);
+        }
+
         let encoded = bytes.slice(..prefix.record_len());
         if cid::sha256(&encoded[CHECKED_FROM..])[..] != encoded[MAGIC.len()..CHECKED_FROM] {
             return Ok(None);
@@ -127,9 +137,11 @@ impl Record {
 
         let mut body = encoded.slice(PREFIX_LEN..);
         let [header, rows, data] = prefix.lengths.map(|len| body.split_to(len));
-        let header = serde_json::from_slice::<Header>(&header).ok();
-        let header = header.filter(|header| header.describes(&data));
-        Ok(header.map(|header| Self { header, rows, data, encoded }))
+        let Ok(header) = serde_json::from_slice::<Header>(&header) else { return Ok(None) };
+        if !header.describes(&data) {
+            return Ok(None);
+        }
+        Ok(Some(Self { header, rows, data, encoded }))
     }
 }
 
@@ -221,16 +233,17 @@ mod tests {
     #[test]
     fn damage_at_any_byte_ends_the_segment_at_the_last_complete_record() {
         let headers = [header(1), header(2)];
-        let [first, second] = headers.each_ref().map(|one| one.encode(b"rows", b"abc").unwrap());
+        let [first, second] =
+            headers.each_ref().map(|header| header.encode(b"rows", b"abc").unwrap());
         let decode = |tail: &[u8]| Decoded::of([&first, tail, &[0; 500]].concat().into()).unwrap();
         let whole = decode(&second);
         assert!(!whole.is_torn && whole.records.iter().map(|record| &record.header).eq(&headers));
 
-        for at in 1..second.len() {
+        for offset in 1..second.len() {
             let mut flipped = second.to_vec();
-            flipped[at] ^= 4;
-            for found in [decode(&flipped), decode(&second[..at])] {
-                assert!(found.is_torn && found.records.len() == 1, "byte {at}");
+            flipped[offset] ^= 4;
+            for found in [decode(&flipped), decode(&second[..offset])] {
+                assert!(found.is_torn && found.records.len() == 1, "byte {offset}");
             }
         }
     }

@@ -44,8 +44,11 @@ impl SegmentId {
         let mut parts = name.split('.');
         let volume = parts.next()?.parse().ok()?;
         let stream = WriterId::parse(parts.next()?)?;
-        Some(Self { volume, stream, number: parts.next()?.parse().ok()? })
-            .filter(|id| id.name() == name)
+        let number = parts.next()?.parse().ok()?;
+
+        // Only the exact spelling counts, without further parts or other padding.
+        let id = Self { volume, stream, number };
+        (id.name() == name).then_some(id)
     }
 }
 
@@ -66,23 +69,29 @@ impl Segment {
         store: &dyn JournalStore,
     ) -> Result<Result<Decoded, MetadataError>, BackendError> {
         let mut best = Decoded { is_torn: true, ..Decoded::default() };
+        if self.len > MAX_SEGMENT_BYTES {
+            return Ok(Ok(best));
+        }
+
         let mut first_rest = None;
-        for _ in (0..READ_ATTEMPTS).filter(|_| self.len <= MAX_SEGMENT_BYTES) {
-            let data = store.read_segment(&self.id.name(), self.len).await?;
-            let decode = |data| match store.cipher() {
+        for _ in 0..READ_ATTEMPTS {
+            let Some(data) = store.read_segment(&self.id.name(), self.len).await? else {
+                return Ok(Ok(Decoded::default()));
+            };
+            let decoded = match store.cipher() {
                 Some(cipher) => Decoded::of_encrypted(data, cipher),
                 None => Decoded::of(data),
             };
-            match data.map_or_else(|| Ok(Decoded::default()), decode) {
-                Ok(mut read) if read.is_torn => {
-                    // Bytes that change between reads are being written, and are not damage.
-                    if *first_rest.get_or_insert_with(|| read.rest.clone()) != read.rest {
-                        read.rest.clear();
-                    }
-                    best = std::cmp::max_by_key(best, read, |one| one.records.len());
-                }
-                intact => return Ok(intact),
+            let mut torn = match decoded {
+                Ok(decoded) if decoded.is_torn => decoded,
+                conclusive => return Ok(conclusive),
+            };
+
+            // Bytes that change between reads are being written, and are not damage.
+            if *first_rest.get_or_insert_with(|| torn.rest.clone()) != torn.rest {
+                torn.rest.clear();
             }
+            best = std::cmp::max_by_key(best, torn, |decoded| decoded.records.len());
         }
 
         Ok(Ok(best))
@@ -98,8 +107,8 @@ pub(crate) fn list(source: &Source<'_>, volume: VolumeId) -> Result<Vec<Segment>
 /// The part of [`list`] that needs no backend.
 pub(crate) fn parse_listing(names: Vec<(String, u64)>, volume: VolumeId) -> Vec<Segment> {
     let parse = |(name, len): (String, u64)| Some(Segment { id: SegmentId::parse(&name)?, len });
-    let all = names.into_iter().filter_map(parse);
-    let mut segments: Vec<_> = all.filter(|segment| segment.id.volume == volume).collect();
+    let parsed = names.into_iter().filter_map(parse);
+    let mut segments: Vec<_> = parsed.filter(|segment| segment.id.volume == volume).collect();
     segments.sort_by_key(|segment| (segment.id.stream, segment.id.number));
     segments
 }
@@ -111,7 +120,9 @@ pub(crate) fn last_record(
     stream: WriterId,
 ) -> Result<u64> {
     let Some(store) = source.backend.journal() else { return Ok(0) };
-    for segment in listed.iter().rev().filter(|one| one.id.stream == stream && !one.is_fence()) {
+    for segment in
+        listed.iter().rev().filter(|segment| segment.id.stream == stream && !segment.is_fence())
+    {
         if let Some(record) = source.call(segment.read(store))??.records.last() {
             return Ok(record.header.sequence);
         }
@@ -130,9 +141,9 @@ pub(crate) fn fence_others(
     let Some(store) = source.backend.journal() else { return Ok(Vec::new()) };
     for round in 0..FENCE_ROUNDS {
         let listed = list(source, volume)?;
-        let others = listed.chunk_by(|a, b| a.id.stream == b.id.stream);
+        let streams = listed.chunk_by(|a, b| a.id.stream == b.id.stream);
         let open: Vec<_> =
-            others.filter_map(unfenced_end).filter(|id| Some(id.stream) != own).collect();
+            streams.filter_map(unfenced_end).filter(|id| Some(id.stream) != own).collect();
         if open.is_empty() {
             return Ok(listed);
         }
@@ -153,6 +164,10 @@ pub(crate) fn fence_others(
 
 /// Returns the last segment of a stream, unless a fence follows it directly.
 fn unfenced_end(stream: &[Segment]) -> Option<SegmentId> {
+    debug_assert!(
+        stream.is_sorted_by_key(|segment| segment.id.number),
+        "segments are out of order"
+    );
     let last = stream.iter().rposition(|segment| !segment.is_fence())?;
     let id = stream[last].id;
     stream.get(last + 1).is_none_or(|fence| fence.id != id.plus(1)).then_some(id)

@@ -19,7 +19,7 @@ use super::write_times::WriteTimes;
 use crate::backends::Backend;
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::Result;
-use crate::runtime::{Cancel, failpoint};
+use crate::runtime::{Cancel, Clock, failpoint};
 use crate::types::{BackendId, WriterId};
 
 /// A backend that falls this far behind ends its run.
@@ -58,6 +58,7 @@ pub(super) struct Batch {
     pub records: Vec<Bytes>,
 }
 
+/// A backend's current run, with the records that wait to be written.
 struct Active {
     backend: Weak<dyn Backend>,
     down: Cancel,
@@ -70,11 +71,29 @@ struct Active {
 }
 
 impl Active {
+    /// Begins a run with the record that follows `after`.
+    fn new(target: &Target, after: u64) -> Self {
+        let run = Run { after, stored: 0, anchor: 0 };
+        Self {
+            backend: Arc::downgrade(&target.backend),
+            down: target.down.clone(),
+            run,
+            queued: run,
+            queue: Vec::new(),
+            pace: target.pace,
+            last_write: None,
+        }
+    }
+
+    fn queued_bytes(&self) -> usize {
+        self.queue.iter().map(Bytes::len).sum()
+    }
+
     /// Returns how much longer the queue waits, if no caller needs a record after `needed`.
-    fn pause(&self, needed: u64) -> Option<Duration> {
-        let left = self.pace.checked_sub(self.last_write?.elapsed())?;
-        let is_small = self.queue.iter().map(Bytes::len).sum::<usize>() < MAX_PACED_BYTES;
-        (is_small && needed <= self.run.stored).then_some(left)
+    fn pause(&self, needed: u64, now: Instant) -> Option<Duration> {
+        let remaining = self.pace.checked_sub(now.duration_since(self.last_write?))?;
+        let may_wait = self.queued_bytes() < MAX_PACED_BYTES && needed <= self.run.stored;
+        may_wait.then_some(remaining)
     }
 
     /// A backend that was down or reopened may not be the storage that has the earlier records.
@@ -83,11 +102,19 @@ impl Active {
     }
 }
 
+/// A segment whose write has begun, and the last record that was sent to it.
 struct Written {
     segment: Segment,
     last_record: u64,
 }
 
+impl Written {
+    fn weight(&self) -> u64 {
+        self.segment.len.max(MIN_SEGMENT_WEIGHT)
+    }
+}
+
+/// This session's stream on one backend.
 #[derive(Default)]
 struct Stream {
     active: Option<Active>,
@@ -100,20 +127,41 @@ struct Stream {
     foreign: Vec<SegmentId>,
 }
 
+impl Stream {
+    /// Returns the segments that `trim` allows to delete.
+    fn obsolete_segments(&self, trim: Trim) -> Vec<SegmentId> {
+        let mut obsolete = if trim.foreign { self.foreign.clone() } else { Vec::new() };
+
+        // The newest entry may still be in flight, so the last stored one marks the end.
+        let last_stored = self.active.as_ref().map(|active| active.run.stored);
+        for written in &self.written {
+            let is_end = last_stored.is_some_and(|stored| written.last_record >= stored);
+            if written.last_record <= trim.through && (trim.is_final || !is_end) {
+                obsolete.push(written.segment.id);
+            }
+        }
+        obsolete
+    }
+}
+
 /// The segments that a backend does not need any more.
 #[derive(Clone, Copy)]
 pub(crate) struct Trim {
     /// This session's records up to this one.
     pub through: u64,
+    /// The segments of other sessions.
     pub foreign: bool,
     /// The session is ending. Until then its last segment stays, for a new owner to fence.
     pub is_final: bool,
 }
 
-#[derive(Default)]
+/// This session's stream on every backend.
 pub(crate) struct Streams {
-    all: Mutex<BTreeMap<BackendId, Stream>>,
+    clock: Arc<dyn Clock>,
+    by_backend: Mutex<BTreeMap<BackendId, Stream>>,
+    /// Wakes the appenders.
     queued: Condvar,
+    /// Wakes the callers that wait for a record to be stored.
     progress: watch::Sender<()>,
     /// A run has ended, so chains may have fewer copies than were acknowledged.
     interrupted: AtomicBool,
@@ -123,41 +171,56 @@ pub(crate) struct Streams {
 }
 
 impl Streams {
+    pub fn new(clock: Arc<dyn Clock>) -> Self {
+        Self {
+            clock,
+            by_backend: Mutex::default(),
+            queued: Condvar::new(),
+            progress: watch::Sender::default(),
+            interrupted: AtomicBool::new(false),
+            needed: AtomicU64::new(0),
+            write_times: WriteTimes::default(),
+        }
+    }
+
     pub(super) fn subscribe(&self) -> watch::Receiver<()> {
         self.progress.subscribe()
     }
 
+    /// Returns whether a write to the backend has failed within the retry delay.
     pub(super) fn is_backing_off(&self, id: &BackendId) -> bool {
-        let failed_at = self.all.lock().get(id).and_then(|stream| stream.failed_at);
-        failed_at.is_some_and(|at| at.elapsed() < RETRY_DELAY)
+        let failed_at = self.by_backend.lock().get(id).and_then(|stream| stream.failed_at);
+        failed_at.is_some_and(|failed_at| self.clock.instant() < failed_at + RETRY_DELAY)
     }
 
     pub(super) fn run_at(&self, target: &Target) -> Option<Run> {
-        let all = self.all.lock();
-        let active = all.get(&target.id)?.active.as_ref()?;
+        let streams = self.by_backend.lock();
+        let active = streams.get(&target.id)?.active.as_ref()?;
         active.continues_at(target).then_some(active.run)
     }
 
     /// Returns the size of the largest journal among the backends with a run.
     pub(super) fn bytes(&self) -> u64 {
-        let all = self.all.lock();
-        all.values().filter(|one| one.active.is_some()).map(|one| one.bytes).max().unwrap_or(0)
+        let streams = self.by_backend.lock();
+        let running = streams.values().filter(|stream| stream.active.is_some());
+        running.map(|stream| stream.bytes).max().unwrap_or(0)
     }
 
     /// Ends the runs that cannot continue at `targets`. Returns whether any run has ended since the
     /// last call.
     pub(super) fn take_interrupted(&self, targets: &[Target]) -> bool {
-        for stream in self.all.lock().values_mut() {
-            self.end_if(stream, |active| !targets.iter().any(|one| active.continues_at(one)));
+        for stream in self.by_backend.lock().values_mut() {
+            self.end_if(stream, |active| !targets.iter().any(|target| active.continues_at(target)));
         }
         self.interrupted.swap(false, Ordering::AcqRel)
     }
 
-    /// Has every journaled file committed, as after the end of a run.
+    /// Requests that every journaled file be committed, as after the end of a run.
     pub fn request_sealing(&self) {
         self.interrupted.store(true, Ordering::Release);
     }
 
+    /// Ends the stream's run if `ends` returns true for it. Returns whether it did.
     fn end_if(&self, stream: &mut Stream, ends: impl FnOnce(&mut Active) -> bool) -> bool {
         let ended = stream.active.take_if(ends).is_some();
         if ended {
@@ -169,22 +232,22 @@ impl Streams {
 
     /// Ends every run, because a record was lost before it was queued.
     pub(super) fn end_all(&self) {
-        for stream in self.all.lock().values_mut() {
+        for stream in self.by_backend.lock().values_mut() {
             self.end_if(stream, |_| true);
         }
     }
 
     /// Ends a backend's run, so that its last segment can be trimmed.
     pub fn end(&self, id: &BackendId) {
-        if let Some(stream) = self.all.lock().get_mut(id) {
+        if let Some(stream) = self.by_backend.lock().get_mut(id) {
             self.end_if(stream, |_| true);
         }
     }
 
     /// Ends a backend's run after a failed write.
     pub(super) fn fail(&self, id: &BackendId) {
-        if let Some(stream) = self.all.lock().get_mut(id) {
-            stream.failed_at = Some(Instant::now());
+        if let Some(stream) = self.by_backend.lock().get_mut(id) {
+            stream.failed_at = Some(self.clock.instant());
             self.end_if(stream, |_| true);
         }
     }
@@ -197,8 +260,10 @@ impl Streams {
         record: &Bytes,
         start: impl FnOnce() -> std::io::Result<()>,
     ) -> std::io::Result<()> {
-        let mut all = self.all.lock();
-        let stream = all.entry(target.id.clone()).or_default();
+        debug_assert!(header.sequence > header.previous, "a record's sequence did not rise");
+
+        let mut streams = self.by_backend.lock();
+        let stream = streams.entry(target.id.clone()).or_default();
         if !stream.has_appender {
             start()?;
             stream.has_appender = true;
@@ -207,31 +272,20 @@ impl Streams {
         self.end_if(stream, |active| {
             !active.continues_at(target)
                 || active.queued.stored != header.previous
-                || active.queue.iter().map(Bytes::len).sum::<usize>() > MAX_QUEUED_BYTES
+                || active.queued_bytes() > MAX_QUEUED_BYTES
         });
 
-        let active = stream.active.get_or_insert_with(|| {
-            let run = Run { after: header.previous, stored: 0, anchor: 0 };
-            let backend = Arc::downgrade(&target.backend);
-            let down = target.down.clone();
-            Active {
-                backend,
-                down,
-                run,
-                queued: run,
-                queue: Vec::new(),
-                pace: target.pace,
-                last_write: None,
-            }
-        });
-        (active.queued.stored, active.queued.anchor) = (header.sequence, header.anchor);
+        let active = stream.active.get_or_insert_with(|| Active::new(target, header.previous));
+        active.queued.stored = header.sequence;
+        active.queued.anchor = header.anchor;
         active.queue.push(record.clone());
         Ok(())
     }
 
     /// Wakes the appenders.
     pub(super) fn notify(&self) {
-        drop(self.all.lock());
+        // An appender holds the lock from its check until it waits, so it cannot miss this.
+        drop(self.by_backend.lock());
         self.queued.notify_all();
     }
 
@@ -244,20 +298,22 @@ impl Streams {
 
     /// Waits for a backend's queued records. Returns `None` when its appender should exit.
     pub(super) fn next_batch(&self, id: &BackendId, stop: &Cancel) -> Option<Batch> {
-        let mut all = self.all.lock();
+        let mut streams = self.by_backend.lock();
         loop {
-            let stream = all.get_mut(id)?;
+            let stream = streams.get_mut(id)?;
             let backend = stream.active.as_ref().and_then(|active| active.backend.upgrade());
-            let Some((active, backend)) =
-                stream.active.as_mut().zip(backend).filter(|_| !stop.is_cancelled())
-            else {
-                stream.has_appender = false;
-                return None;
+            let (active, backend) = match (stream.active.as_mut(), backend) {
+                (Some(active), Some(backend)) if !stop.is_cancelled() => (active, backend),
+                _ => {
+                    stream.has_appender = false;
+                    return None;
+                }
             };
 
-            let pause = active.pause(self.needed.load(Ordering::Acquire));
+            let now = self.clock.instant();
+            let pause = active.pause(self.needed.load(Ordering::Acquire), now);
             if !active.queue.is_empty() && pause.is_none() {
-                active.last_write = Some(Instant::now());
+                active.last_write = Some(now);
                 let target = Target {
                     id: id.clone(),
                     backend,
@@ -270,31 +326,46 @@ impl Streams {
                     records: std::mem::take(&mut active.queue),
                 });
             }
+
+            // A waiting appender must not keep the backend open.
             drop(backend);
             match pause {
-                Some(pause) => drop(self.queued.wait_for(&mut all, pause)),
-                None => self.queued.wait(&mut all),
+                Some(pause) => {
+                    self.queued.wait_for(&mut streams, pause);
+                }
+                None => self.queued.wait(&mut streams),
             }
         }
     }
 
     /// Notes a write before it starts, so that the segment is trimmed even if the write fails.
     pub(super) fn writing(&self, batch: &Batch, segment: Segment) {
-        let mut all = self.all.lock();
-        let stream = all.entry(batch.target.id.clone()).or_default();
-        if stream.written.pop_if(|last| last.segment.id == segment.id).is_none() {
-            stream.bytes += segment.len.max(MIN_SEGMENT_WEIGHT);
+        let mut streams = self.by_backend.lock();
+        let stream = streams.entry(batch.target.id.clone()).or_default();
+        let written = Written { segment, last_record: batch.run.stored };
+        let is_append = stream.written.pop_if(|last| last.segment.id == segment.id).is_some();
+        if !is_append {
+            stream.bytes += written.weight();
         }
-        stream.written.push(Written { segment, last_record: batch.run.stored });
+        stream.written.push(written);
     }
 
+    /// Notes that a batch is durable, unless its run has ended meanwhile.
     pub(super) fn stored(&self, batch: &Batch) {
-        let mut all = self.all.lock();
-        let active = all.get_mut(&batch.target.id).and_then(|stream| stream.active.as_mut());
+        let mut streams = self.by_backend.lock();
+        let active = streams.get_mut(&batch.target.id).and_then(|stream| stream.active.as_mut());
         if let Some(active) = active.filter(|active| active.run.after == batch.run.after) {
+            debug_assert!(
+                batch.run.stored > active.run.stored,
+                "a run's last record went backwards"
+            );
+            debug_assert!(
+                batch.run.stored <= active.queued.stored,
+                "a stored record was never queued"
+            );
             active.run = batch.run;
         }
-        drop(all);
+        drop(streams);
         self.progress.send_replace(());
     }
 
@@ -306,14 +377,19 @@ impl Streams {
         own: WriterId,
         list: impl FnOnce() -> Result<Vec<Segment>>,
     ) -> Result<Vec<Segment>> {
-        let run = self.all.lock().get(id).and_then(|stream| Some(stream.active.as_ref()?.run));
+        // The run is read first, so the listing must have every segment that it counts as stored.
+        let run =
+            self.by_backend.lock().get(id).and_then(|stream| Some(stream.active.as_ref()?.run));
         let listed = list()?;
         let (ours, others): (Vec<&Segment>, _) =
-            listed.iter().partition(|one| one.id.stream == own);
-        let found: HashSet<_> = ours.iter().map(|one| (one.id.number, one.len)).collect();
-        let mut all = self.all.lock();
-        let stream = all.entry(id.clone()).or_default();
-        stream.foreign = others.iter().filter(|one| !one.is_fence()).map(|one| one.id).collect();
+            listed.iter().partition(|segment| segment.id.stream == own);
+        let found: HashSet<_> =
+            ours.iter().map(|segment| (segment.id.number, segment.len)).collect();
+
+        let mut streams = self.by_backend.lock();
+        let stream = streams.entry(id.clone()).or_default();
+        stream.foreign =
+            others.iter().filter(|segment| !segment.is_fence()).map(|segment| segment.id).collect();
 
         let is_lost = stream.written.iter().any(|Written { segment, last_record }| {
             run.is_some_and(|run| (run.after + 1..=run.stored).contains(last_record))
@@ -328,16 +404,10 @@ impl Streams {
     /// Deletes obsolete segments from a backend.
     pub fn trim(&self, id: &BackendId, source: &Source<'_>, trim: Trim) -> Result<()> {
         let Some(store) = source.backend.journal() else { return Ok(()) };
-        let obsolete: Vec<SegmentId> = self.all.lock().get(id).map_or_else(Vec::new, |stream| {
-            // The newest entry may still be in flight, so the last stored one marks the end.
-            let stored = stream.active.as_ref().map(|active| active.run.stored);
-            let is_end =
-                |one: &Written| !trim.is_final && stored.is_some_and(|at| one.last_record >= at);
-            let own =
-                stream.written.iter().filter(|one| one.last_record <= trim.through && !is_end(one));
-            let foreign = stream.foreign.iter().copied().filter(|_| trim.foreign);
-            foreign.chain(own.map(|one| one.segment.id)).collect()
-        });
+        let obsolete = match self.by_backend.lock().get(id) {
+            Some(stream) => stream.obsolete_segments(trim),
+            None => Vec::new(),
+        };
 
         for batch in obsolete.chunks(DELETE_BATCH) {
             let names: Vec<String> = batch.iter().map(SegmentId::name).collect();
@@ -345,14 +415,61 @@ impl Streams {
             source.call(store.delete_segments(&names))?;
             failpoint::reach("journal.trim.deleted");
 
-            if let Some(stream) = self.all.lock().get_mut(id) {
+            if let Some(stream) = self.by_backend.lock().get_mut(id) {
                 stream.foreign.retain(|segment| !batch.contains(segment));
-                stream.written.retain(|one| !batch.contains(&one.segment.id));
-                stream.bytes =
-                    stream.written.iter().map(|one| one.segment.len.max(MIN_SEGMENT_WEIGHT)).sum();
+                stream.written.retain(|written| !batch.contains(&written.segment.id));
+                stream.bytes = stream.written.iter().map(Written::weight).sum();
             }
         }
 
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::PausedClock;
+
+    fn paced_run(last_write: Instant) -> Active {
+        let run = Run { after: 0, stored: 1, anchor: 1 };
+        Active {
+            backend: Weak::<crate::backends::MemoryBackend>::new(),
+            down: Cancel::default(),
+            run,
+            queued: run,
+            queue: Vec::new(),
+            pace: Duration::from_secs(10),
+            last_write: Some(last_write),
+        }
+    }
+
+    #[test]
+    fn failed_backend_gets_no_records_until_the_retry_delay_ends() {
+        let clock = Arc::new(PausedClock::new());
+        let streams = Streams::new(clock.clone());
+        let id: BackendId = "b".parse().unwrap();
+        streams.by_backend.lock().insert(id.clone(), Stream::default());
+        assert!(!streams.is_backing_off(&id));
+
+        streams.fail(&id);
+        clock.advance(RETRY_DELAY.saturating_sub(Duration::from_millis(1)));
+        assert!(streams.is_backing_off(&id));
+
+        clock.advance(Duration::from_millis(1));
+        assert!(!streams.is_backing_off(&id));
+    }
+
+    #[test]
+    fn paced_queue_waits_unless_a_caller_needs_it() {
+        let clock = PausedClock::new();
+        let active = paced_run(clock.instant());
+
+        clock.advance(Duration::from_secs(4));
+        assert_eq!(active.pause(1, clock.instant()), Some(Duration::from_secs(6)));
+        assert_eq!(active.pause(2, clock.instant()), None);
+
+        clock.advance(Duration::from_secs(7));
+        assert_eq!(active.pause(1, clock.instant()), None);
     }
 }

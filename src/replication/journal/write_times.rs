@@ -1,4 +1,4 @@
-//! Learns from the journal's own writes which lines are too slow for uploading data twice.
+//! Learns from the journal's own writes which network links are too slow for uploading data twice.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -7,16 +7,18 @@ use parking_lot::Mutex;
 
 use crate::types::BackendId;
 
-/// Smaller writes say nothing about a line, and cost less than the requests for a pack.
+/// Smaller writes say nothing about a link, and cost less than the requests for a pack.
 const SMALL_BYTES: u64 = 32 << 10;
 /// A transfer is slow if it takes this much longer than two of the shortest writes.
 const TOLERANCE: Duration = Duration::from_millis(20);
-/// A line is slow once consecutive slow transfers have taken this long.
+/// A link is slow once consecutive slow transfers have taken this long.
 const EVIDENCE: Duration = Duration::from_secs(2);
 /// A measurement expires after this time. The next large journal write provides a new one.
 const VALIDITY: Duration = Duration::from_mins(30);
 
-struct Line {
+/// The measurements of the connection to one backend.
+struct Link {
+    /// The shortest write so far, which stands for the latency of a request.
     shortest: Duration,
     /// The sums over the latest slow writes. The time excludes `shortest`.
     slow_bytes: u64,
@@ -24,7 +26,7 @@ struct Line {
     measured_at: Instant,
 }
 
-impl Line {
+impl Link {
     fn transfer_time(&self, bytes: u64) -> Duration {
         let micros =
             self.slow_time.as_micros() * u128::from(bytes) / u128::from(self.slow_bytes.max(1));
@@ -37,39 +39,40 @@ impl Line {
 }
 
 #[derive(Default)]
-pub(super) struct WriteTimes(Mutex<HashMap<BackendId, Line>>);
+pub(super) struct WriteTimes(Mutex<HashMap<BackendId, Link>>);
 
 impl WriteTimes {
-    pub fn note(&self, id: &BackendId, bytes: u64, took: Duration, now: Instant) {
-        let mut lines = self.0.lock();
-        let new =
-            Line { shortest: took, slow_bytes: 0, slow_time: Duration::ZERO, measured_at: now };
-        let line = lines.entry(id.clone()).or_insert(new);
-        line.shortest = line.shortest.min(took);
-        let transfer_time = took.saturating_sub(line.shortest);
+    /// Records that a write of `bytes` took `duration`.
+    pub fn record(&self, id: &BackendId, bytes: u64, duration: Duration, now: Instant) {
+        let mut links = self.0.lock();
+        let unmeasured =
+            Link { shortest: duration, slow_bytes: 0, slow_time: Duration::ZERO, measured_at: now };
+        let link = links.entry(id.clone()).or_insert(unmeasured);
+        link.shortest = link.shortest.min(duration);
+        let transfer_time = duration.saturating_sub(link.shortest);
         if bytes <= SMALL_BYTES {
             return;
         }
 
-        if !line.is_slow(transfer_time) || now.duration_since(line.measured_at) > VALIDITY {
-            line.slow_bytes = 0;
-            line.slow_time = Duration::ZERO;
+        if !link.is_slow(transfer_time) || now.duration_since(link.measured_at) > VALIDITY {
+            link.slow_bytes = 0;
+            link.slow_time = Duration::ZERO;
         }
 
-        if line.is_slow(transfer_time) {
-            line.slow_bytes += bytes;
-            line.slow_time += transfer_time;
-            line.measured_at = now;
+        if link.is_slow(transfer_time) {
+            link.slow_bytes += bytes;
+            link.slow_time += transfer_time;
+            link.measured_at = now;
         }
     }
 
     /// Returns whether sending `bytes` to a backend takes longer than one more request.
     pub fn is_slow_for(&self, id: &BackendId, bytes: u64, now: Instant) -> bool {
-        self.0.lock().get(id).is_some_and(|line| {
+        self.0.lock().get(id).is_some_and(|link| {
             bytes > SMALL_BYTES
-                && line.slow_time >= EVIDENCE
-                && now.duration_since(line.measured_at) <= VALIDITY
-                && line.is_slow(line.transfer_time(bytes))
+                && link.slow_time >= EVIDENCE
+                && now.duration_since(link.measured_at) <= VALIDITY
+                && link.is_slow(link.transfer_time(bytes))
         })
     }
 }
@@ -77,13 +80,14 @@ impl WriteTimes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::{Clock, PausedClock};
 
     #[test]
     fn line_is_slow_for_what_takes_longer_than_a_request() {
         let times = WriteTimes::default();
         let id: BackendId = "b".parse().unwrap();
-        let now = Instant::now();
-        let write = |bytes, millis| times.note(&id, bytes, Duration::from_millis(millis), now);
+        let now = PausedClock::new().instant();
+        let write = |bytes, millis| times.record(&id, bytes, Duration::from_millis(millis), now);
         write(300, 30);
         write(1_000_000, 1000);
         write(1_000_000, 40);

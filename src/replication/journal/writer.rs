@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use parking_lot::Mutex;
@@ -53,6 +53,7 @@ impl Ticket {
         run.after < self.record && self.patches_after.is_none_or(|after| run.after <= after)
     }
 
+    /// Returns whether a backend with this run and this newest checkpoint could restore the ticket.
     fn is_stored(&self, run: Option<Run>, checkpoint: u64) -> bool {
         let in_run =
             |run: Run| self.is_within(&run) && run.stored >= self.record && checkpoint > run.after;
@@ -134,22 +135,28 @@ impl Journal {
             return Vec::new();
         }
 
-        let target = |place: &Candidate| {
-            let (backend, down) = registry.get_with_cancel(&place.id)?;
-            let backend = registry.paced_if_limited(&place.id).unwrap_or(backend);
-            // Such a kind allows few requests, and a write takes several.
-            let is_paced =
-                kind_named(backend.kind()).is_some_and(|kind| kind.gather > DEFAULT_DELAY);
-            let pace = place.settings.gather.filter(|_| is_paced).unwrap_or_default() / 2;
-            backend.journal()?.takes_records().then(|| Target {
-                id: place.id.clone(),
-                backend,
-                down,
-                pace,
-            })
+        let locations = registry.locations();
+        let usable = locations.all.iter().filter(|location| location.available && location.durable);
+        usable.filter_map(|location| self.target_at(location)).collect()
+    }
+
+    /// Returns `None` if the backend is down, or takes no records.
+    fn target_at(&self, location: &Candidate) -> Option<Target> {
+        let registry = &self.shared.registry;
+        let (backend, down) = registry.get_with_cancel(&location.id)?;
+        let backend = registry.paced_if_limited(&location.id).unwrap_or(backend);
+        if !backend.journal()?.takes_records() {
+            return None;
+        }
+
+        // Such a kind allows few requests, and a write takes several.
+        let is_paced = kind_named(backend.kind()).is_some_and(|kind| kind.gather > DEFAULT_DELAY);
+        let pace = if is_paced {
+            location.settings.gather.unwrap_or_default() / 2
+        } else {
+            Duration::ZERO
         };
-        let places = registry.locations();
-        places.all.iter().filter(|one| one.available && one.durable).filter_map(target).collect()
+        Some(Target { id: location.id.clone(), backend, down, pace })
     }
 
     /// Like [`Self::targets`], without the backends on which a write has just failed.
@@ -167,27 +174,30 @@ impl Journal {
         expected: &[Target],
         quorum: &Quorum,
     ) -> Vec<Requirement> {
-        let places = self.shared.registry.locations();
+        let locations = self.shared.registry.locations();
         let requirement = |kind, want| {
-            let held = stored.iter().map(|target| &target.id);
-            let all = held.clone().chain(expected.iter().map(|target| &target.id));
-            let have = domains_of(&places, held, kind).len();
-            Requirement::new(have, want, domains_of(&places, all, kind).len())
+            let holders = stored.iter().map(|target| &target.id);
+            let eventual = holders.clone().chain(expected.iter().map(|target| &target.id));
+            let have = domains_of(&locations, holders, kind).len();
+            Requirement::new(have, want, domains_of(&locations, eventual, kind).len())
         };
 
-        let mut all = vec![requirement(quorum.policy.distinct, quorum.level_copies(&places))];
+        let mut requirements =
+            vec![requirement(quorum.policy.distinct, quorum.level_copies(&locations))];
         if quorum.with_metadata {
-            all.push(requirement(Domain::Device, self.checkpointer.quorum(&quorum.policy)));
+            requirements
+                .push(requirement(Domain::Device, self.checkpointer.quorum(&quorum.policy)));
         }
-        all
+        requirements
     }
 
     /// Returns the nodes that get copies of the records. Voters make those unnecessary.
     fn workers(&self) -> Option<&Arc<dyn Peers>> {
-        self.shared.registry.peers().filter(|_| !self.shared.registry.voting.has_voters())
+        let peers = self.shared.registry.peers()?;
+        if self.shared.registry.voting.has_voters() { None } else { Some(peers) }
     }
 
-    fn suffice(&self, targets: &[Target], quorum: &Quorum) -> bool {
+    fn can_reach_quorum(&self, targets: &[Target], quorum: &Quorum) -> bool {
         self.requirements(targets, &[], quorum).into_iter().all(Requirement::is_met)
     }
 
@@ -199,8 +209,11 @@ impl Journal {
         ticket: Ticket,
         quorum: &Quorum,
     ) -> Option<Requirement> {
-        let peers = self.workers().filter(|_| quorum.with_metadata)?;
-        let workers = peers.copies_of(ticket.record);
+        if !quorum.with_metadata {
+            return None;
+        }
+
+        let workers = self.workers()?.copies_of(ticket.record);
         let backends = stored.iter().map(|target| &target.id);
         let devices = domains_of(&self.shared.registry.locations(), backends, Domain::Device).len();
         let reachable = devices + workers.reachable;
@@ -211,20 +224,24 @@ impl Journal {
     /// Returns a number that changes whenever a backend stores a record or a checkpoint.
     pub fn published(&self) -> u64 {
         let streams = self.checkpointer.streams();
-        let records: u64 =
-            self.targets().iter().filter_map(|one| streams.run_at(one)).map(|run| run.stored).sum();
+        let records: u64 = self
+            .targets()
+            .iter()
+            .filter_map(|target| streams.run_at(target))
+            .map(|run| run.stored)
+            .sum();
         let locations = self.shared.registry.locations();
         let members = self.shared.registry.voting.in_sync().len() as u64;
-        members
-            + records
-            + locations.all.iter().map(|one| self.checkpointer.held_by(&one.id)).sum::<u64>()
+        let checkpoints: u64 =
+            locations.all.iter().map(|location| self.checkpointer.held_by(&location.id)).sum();
+        members + records + checkpoints
     }
 
-    /// Waits until [`Journal::published`] differs from `seen`.
-    pub async fn await_published(&self, seen: u64) {
+    /// Waits until [`Journal::published`] differs from `previous`.
+    pub async fn await_published(&self, previous: u64) {
         let mut records = self.checkpointer.streams().subscribe();
         let mut checkpoints = self.checkpointer.subscribe();
-        while self.published() == seen {
+        while self.published() == previous {
             tokio::select! {
                 _ = records.changed() => {}
                 _ = checkpoints.changed() => {}
@@ -245,7 +262,8 @@ impl Journal {
         let stores: Vec<_> = self.shared.registry.voting.in_sync().into_values().collect();
         let targets = self.targets();
         let record_at = |id: &BackendId| {
-            targets.iter().find(|one| one.id == *id).and_then(|one| self.usable_record(one))
+            let target = targets.iter().find(|target| target.id == *id)?;
+            self.usable_record(target)
         };
         let record = stores.iter().map(record_at).min()?.unwrap_or(0);
         Some(Watermark {
@@ -261,32 +279,33 @@ impl Journal {
         if self.shared.registry.voting.is_enforced() {
             return quorum.policy.level != Level::LocalDurability;
         }
-        let places = self.shared.registry.locations();
-        quorum.level_copies(&places) > usize::from(places.local_replica().is_some())
-            && self.suffice(&self.targets(), quorum)
+        let locations = self.shared.registry.locations();
+        quorum.level_copies(&locations) > usize::from(locations.local_replica().is_some())
+            && self.can_reach_quorum(&self.targets(), quorum)
     }
 
     /// Returns whether the journal takes `bytes` of file data. Every backend gets the same records,
     /// so the policy must allow the data on all of them.
     ///
-    /// Journaled bytes are uploaded twice. Under an upload limit or on a slow line, they must
+    /// Journaled bytes are uploaded twice. Under an upload limit or on a slow link, they must
     /// therefore be much fewer than the `leaf_bytes` that a commit would upload.
     pub fn takes_data(&self, quorum: &Quorum, bytes: u64, leaf_bytes: u64) -> bool {
-        let is_affordable = |place: &Candidate| {
+        let is_affordable = |location: &Candidate| {
             let times = &self.checkpointer.streams().write_times;
-            let is_slow = place.settings.bandwidth.is_some()
-                || times.is_slow_for(&place.id, bytes, Instant::now());
-            !place.available || !is_slow || bytes * 2 < leaf_bytes
+            let is_slow = location.settings.bandwidth.is_some()
+                || times.is_slow_for(&location.id, bytes, self.shared.clock.instant());
+            !location.available || !is_slow || bytes * 2 < leaf_bytes
         };
 
-        let places = self.shared.registry.locations();
+        let locations = self.shared.registry.locations();
         let total = self.bytes() + bytes;
-        let mut backends = places.all.iter().filter(|place| !place.id.is_local());
+        let mut backends = locations.all.iter().filter(|location| !location.id.is_local());
         total < MAX_BYTES
             && self.shared.namespace.chains.count() < MAX_CHAINS
             && self.pending.lock().data.len() < MAX_PENDING_BYTES
-            && backends.all(|place| quorum.allows_data(place, total) && is_affordable(place))
-            && self.suffice(&self.ready_targets(), quorum)
+            && backends
+                .all(|location| quorum.allows_data(location, total) && is_affordable(location))
+            && self.can_reach_quorum(&self.ready_targets(), quorum)
     }
 
     /// Returns the replication progress of a content, without the replicas that need an audit. None
@@ -295,24 +314,24 @@ impl Journal {
         let shared = &self.shared;
         let age = shared.machine.options().dedup_proof;
         let now = shared.clock.now();
-        Ok(shared.namespace.content(root)?.map(|mut record| {
-            record.copies.retain(|copy| !is_aged(copy, age, now));
-            let places = shared.registry.locations();
-            let progress = LevelProgress::of_write(&record, policy, &places);
-            let awaited = shared.registry.voting.awaited();
+        let Some(mut record) = shared.namespace.content(root)? else { return Ok(None) };
+        record.copies.retain(|copy| !is_aged(copy, age, now));
 
-            // A dead member stays in the set until another store is filled, which waits for the chains.
-            let is_pending = |id: &BackendId| {
-                shared.registry.get(id).is_some() && !has_good_copy(&record, id, &places)
-            };
-            if awaited.is_empty() {
-                progress
-            } else if awaited.iter().any(is_pending) || !shared.namespace.db.is_settled(&record) {
-                LevelProgress { have: 0, want: 1, ..progress }
-            } else {
-                LevelProgress { want: progress.want.min(progress.reachable), ..progress }
-            }
-        }))
+        let locations = shared.registry.locations();
+        let progress = LevelProgress::of_write(&record, policy, &locations);
+        let awaited = shared.registry.voting.awaited();
+        if awaited.is_empty() {
+            return Ok(Some(progress));
+        }
+
+        // A dead member stays in the set until another store is filled, which waits for the chains.
+        let is_pending = |id: &BackendId| {
+            shared.registry.get(id).is_some() && !has_good_copy(&record, id, &locations)
+        };
+        if awaited.iter().any(is_pending) || !shared.namespace.db.is_settled(&record) {
+            return Ok(Some(LevelProgress { have: 0, want: 1, ..progress }));
+        }
+        Ok(Some(LevelProgress { want: progress.want.min(progress.reachable), ..progress }))
     }
 
     /// Adds an edit of `inode` to the next record, and returns the file's chain. It continues
@@ -325,6 +344,8 @@ impl Journal {
         edit: Edit,
         data: &[u8],
     ) -> Result<Chain> {
+        debug_assert_eq!(edit.bytes(), data.len() as u64, "an edit's ranges do not match its data");
+
         let namespace = &self.shared.namespace;
         // The lock puts the row and its patch into the same record.
         let mut pending = self.pending.lock();
@@ -361,12 +382,25 @@ impl Journal {
         let mut built = self.built.lock();
         let targets = self.ready_targets();
         let streams = self.checkpointer.streams();
+        // A capture that began after this call already has the caller's changes.
         if built.capture <= begun {
-            *built = self.build(&targets).inspect_err(|_| streams.end_all())?;
+            match self.build(&targets) {
+                Ok(next) => {
+                    debug_assert!(next.capture > built.capture, "captures were built out of order");
+                    *built = next;
+                }
+                Err(error) => {
+                    streams.end_all();
+                    return Err(error);
+                }
+            }
         }
 
         let ticket = Ticket { patches_after: chain.map(|chain| chain.after), ..built.ticket };
         drop(built);
+
+        // A record counts only on top of a checkpoint that is at least its anchor, and that covers the
+        // gap before its run. Write one if there is none yet.
         let gaps =
             targets.iter().filter_map(|target| streams.run_at(target)).map(|run| run.after + 1);
         let newest = self.checkpointer.newest().map_or(0, |(manifest, _)| manifest.sequence);
@@ -376,7 +410,11 @@ impl Journal {
         Ok(ticket)
     }
 
+    /// Captures the changes since the last record, makes them durable locally, and queues their record
+    /// for `targets`. The caller holds the `built` lock.
     fn build(&self, targets: &[Target]) -> Result<Built> {
+        debug_assert!(self.built.is_locked(), "a record is built outside the group commit");
+
         let namespace = &self.shared.namespace;
         let streams = self.checkpointer.streams();
         let held = targets.iter().map(|target| self.checkpointer.held_by(&target.id)).min();
@@ -418,7 +456,9 @@ impl Journal {
         }
 
         streams.notify();
-        if let Some(peers) = self.workers().filter(|_| !targets.is_empty()) {
+        if let Some(peers) = self.workers()
+            && !targets.is_empty()
+        {
             peers.send_record(header.sequence, &record);
         }
         Ok(built)
@@ -442,7 +482,7 @@ impl Journal {
     /// Fails in a fenced session, or if the deadline passes and the policy fails degraded writes.
     pub async fn wait(&self, ticket: Ticket, quorum: &Quorum) -> Result<Receipt> {
         let streams = self.checkpointer.streams();
-        let start = Instant::now();
+        let start = self.shared.clock.instant();
         let mut records = streams.subscribe();
         let mut checkpoints = self.checkpointer.subscribe();
         let mut workers = self.shared.registry.peers().map(|peers| peers.subscribe());
@@ -472,6 +512,8 @@ impl Journal {
             }
 
             requirements.extend(self.worker_quorum(&stored, ticket, quorum));
+
+            // Paced backends write early only in a cluster, or if the quorum needs them.
             if expected.iter().any(|target| !target.pace.is_zero()) {
                 expected.retain(|target| target.pace.is_zero());
                 let unpaced = self.requirements(&stored, &expected, quorum);
@@ -480,9 +522,11 @@ impl Journal {
                 }
             }
 
-            let is_late = start.elapsed() >= self.shared.options.level_deadline;
+            let waited = self.shared.clock.instant().duration_since(start);
+            let is_late = waited >= self.shared.options.level_deadline;
             let waiter = self.shared.registry.waiter(&quorum.policy, !stored.is_empty(), is_late);
-            let is_in_sync = voters.is_met(|id| stored.iter().any(|one| one.id == *id), is_late)?;
+            let is_in_sync =
+                voters.is_met(|id| stored.iter().any(|target| target.id == *id), is_late)?;
             let decision = if is_in_sync { waiter.decide(&requirements) } else { Decision::Wait };
             match decision {
                 Decision::Wait => {}
@@ -528,7 +572,7 @@ impl Journal {
         record == 0 || Ticket { record, anchor, patches_after }.is_stored(run, checkpoint)
     }
 
-    /// Has the journaled files committed soon, for a backend that lacks their patches.
+    /// Requests that the journaled files be committed soon, for a backend that lacks their patches.
     pub fn request_sealing(&self) {
         if self.shared.namespace.chains.count() > 0 {
             self.checkpointer.streams().request_sealing();
@@ -548,12 +592,12 @@ impl Journal {
     /// Returns whether every writable backend has received, or is receiving, all of a chain.
     pub fn reaches_every_backend(&self, chain: &Chain) -> bool {
         let targets = self.targets();
-        let has_chain = |place: &Candidate| {
-            let target = targets.iter().find(|target| target.id == place.id);
+        let has_chain = |location: &Candidate| {
+            let target = targets.iter().find(|target| target.id == location.id);
             let run = target.and_then(|target| self.checkpointer.streams().run_at(target));
             run.is_some_and(|run| run.after <= chain.after)
         };
-        let is_writable = |place: &&Candidate| !place.id.is_local() && place.available;
+        let is_writable = |location: &&Candidate| !location.id.is_local() && location.available;
         self.shared.registry.locations().all.iter().filter(is_writable).all(has_chain)
     }
 
@@ -561,15 +605,15 @@ impl Journal {
     pub fn lag(&self) -> Duration {
         let held = |id: &BackendId| self.checkpointer.held_by(id);
         let checkpoints =
-            self.shared.registry.locations().all.iter().map(|one| held(&one.id)).max();
-        let records = self.targets().iter().filter_map(|one| self.usable_record(one)).max();
+            self.shared.registry.locations().all.iter().map(|location| held(&location.id)).max();
+        let records = self.targets().iter().filter_map(|target| self.usable_record(target)).max();
         self.shared.namespace.journal.change_lag(checkpoints.max(records).unwrap_or(0))
     }
 
     /// Returns the shortest `gather=` of the backends that take records now, if there are any.
     pub fn batching_delay(&self) -> Option<Duration> {
-        let places = self.shared.registry.locations();
-        let delay = |target: &Target| places.get(&target.id).and_then(|one| one.settings.gather);
+        let locations = self.shared.registry.locations();
+        let delay = |target: &Target| locations.get(&target.id)?.settings.gather;
         self.ready_targets().iter().map(|target| delay(target).unwrap_or(DEFAULT_DELAY)).min()
     }
 

@@ -229,7 +229,8 @@ impl Ownership {
         // A vanished claim is renewed at its old epoch, so that it cannot undo a takeover.
         let renewed = self.held.lock().get(id).map(|held| held.epoch);
         let next = || listed.highest().map_or(0, |claim| claim.epoch).saturating_add(1);
-        if let Some((epoch, claim)) = self.elected.zip(listed.highest())
+        if let Some(epoch) = self.elected
+            && let Some(claim) = listed.highest()
             && claim.epoch >= epoch
             && claim.session != self.session
         {
@@ -238,9 +239,14 @@ impl Ownership {
         }
 
         self.publish(id, source, renewed.or(self.elected).unwrap_or_else(next), false)?;
-        listed.all.iter().for_each(|claim| self.supersede(claim));
+        for claim in &listed.all {
+            self.supersede(claim);
+        }
+
+        // Listing again shows a session that has claimed the backend at the same time.
         let claims = self.claims(id, source)?;
-        if let (None, ClaimState::Lost(winner)) = (renewed, self.state(id, &claims))
+        if renewed.is_none()
+            && let ClaimState::Lost(winner) = self.state(id, &claims)
             && matches!(OwnerRecord::read(source, winner), Ok(Some(owner)) if owner.released)
         {
             self.held.lock().remove(id);
@@ -266,7 +272,10 @@ impl Ownership {
             return Ok(());
         }
         self.publish(id, source, held.epoch, false)?;
-        claims.pings.iter().try_for_each(|ping| source.discard_name(ping))
+        for ping in &claims.pings {
+            source.discard_name(ping)?;
+        }
+        Ok(())
     }
 
     /// Rewrites the record of a held backend if the settings changed.
@@ -280,22 +289,27 @@ impl Ownership {
 
     /// Marks the claim as released, so that the next owner need not wait for a ping.
     pub fn release(&self, id: &BackendId, source: &Source<'_>) -> Result<()> {
-        let held = self.held.lock().get(id).map(|held| held.epoch);
-        held.filter(|_| self.description.is_some())
-            .map_or(Ok(()), |epoch| self.publish(id, source, epoch, true))
+        if self.description.is_none() {
+            return Ok(());
+        }
+
+        let Some(epoch) = self.held.lock().get(id).map(|held| held.epoch) else { return Ok(()) };
+        self.publish(id, source, epoch, true)
     }
 
     /// Withdraws the release of a claim that is still held, as on an ejected disk that has returned.
     pub fn resume(&self, id: &BackendId, source: &Source<'_>) -> Result<()> {
         let released =
             self.held.lock().get(id).filter(|held| held.is_released).map(|held| held.epoch);
-        released.map_or(Ok(()), |epoch| self.publish(id, source, epoch, false))
+        let Some(epoch) = released else { return Ok(()) };
+        self.publish(id, source, epoch, false)
     }
 
     fn settings(&self) -> serde_json::Value {
         self.description.as_ref().map(|description| (description.settings)()).unwrap_or_default()
     }
 
+    /// Writes this session's record, and then its claim at `epoch`.
     fn publish(
         &self,
         id: &BackendId,
@@ -304,7 +318,7 @@ impl Ownership {
         released: bool,
     ) -> Result<()> {
         let lock = Arc::clone(self.publishing.lock().entry(id.clone()).or_default());
-        let _alone = lock.lock();
+        let _publishing = lock.lock();
         let settings = self.settings();
         let mut value = no_record(&self.session);
         if let Some(description) = &self.description {
@@ -339,14 +353,14 @@ impl Ownership {
     /// Returns the record of the session that made `claim`, if it is known to be running and this
     /// session may not take over from it. An owner on another host is pinged through the backend.
     ///
-    /// `own_sessions` were started from this volume directory. `waiting` is called before a ping.
+    /// `own_sessions` were started from this volume directory. `on_wait` is called before a ping.
     pub fn live_owner(
         &self,
         source: &Source<'_>,
         claim: &Claim,
         own_sessions: &[String],
         shutdown: &Shutdown,
-        waiting: &dyn Fn(&OwnerRecord, Duration),
+        on_wait: &dyn Fn(&OwnerRecord, Duration),
     ) -> Result<Option<OwnerRecord>> {
         if self.take_over
             || claim.session == self.session
@@ -376,24 +390,26 @@ impl Ownership {
 
         // A failed poll is retried soon, so there is no need to wait for a second long interval.
         let poll = Duration::from_millis(record.poll_ms).min(MAX_POLL);
-        let patience = poll + poll.min(ACTIVE_POLL) + PING_SLACK;
-        waiting(&record, patience);
+        let timeout = poll + poll.min(ACTIVE_POLL) + PING_SLACK;
+        on_wait(&record, timeout);
+
         let ping = ping_name(&self.volume, &self.session);
         source.call(source.backend.put_name(&ping, &no_record(&self.session)))?;
-        let answer = self.await_response(source, claim, patience, shutdown);
+        let response = self.await_response(source, claim, timeout, shutdown);
         source.discard_name(&ping)?;
-        answer
+        response
     }
 
+    /// Waits for the highest claim to change, which is how an owner responds to a ping.
     fn await_response(
         &self,
         source: &Source<'_>,
         pinged: &Claim,
-        patience: Duration,
+        timeout: Duration,
         shutdown: &Shutdown,
     ) -> Result<Option<OwnerRecord>> {
         let start = Instant::now();
-        while start.elapsed() < patience {
+        while start.elapsed() < timeout {
             if shutdown.wait(PING_POLL) {
                 return Err(ReplicationError::ShuttingDown);
             }

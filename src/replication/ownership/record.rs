@@ -33,13 +33,18 @@ impl Host {
     pub fn current() -> Self {
         let read = |path| std::fs::read_to_string(path).unwrap_or_default().trim().to_owned();
         let network = std::fs::read_link("/proc/self/ns/net").unwrap_or_default();
-        let machine = Some(read("/etc/machine-id")).filter(|id| !id.is_empty());
+
+        // The id itself is confidential: machine-id(5).
+        let machine_id = read("/etc/machine-id");
+        let machine = if machine_id.is_empty() {
+            String::new()
+        } else {
+            cid::of_raw(format!("cairn:{machine_id}").as_bytes()).to_string()
+        };
+
         Self {
             name: read("/proc/sys/kernel/hostname"),
-            // The id itself is confidential: machine-id(5).
-            machine: machine
-                .map(|id| cid::of_raw(format!("cairn:{id}").as_bytes()).to_string())
-                .unwrap_or_default(),
+            machine,
             boot: read("/proc/sys/kernel/random/boot_id"),
             network: network.display().to_string(),
         }

@@ -10,7 +10,9 @@ use super::loss_list::{Loss, LossList, path_of_entry};
 use super::survey::{Survey, Surveyed};
 use crate::backends::Presence;
 use crate::content::{inline_block, is_self_contained};
-use crate::metadata::{ContentRecord, CopyRecord, CopyState, Namespace, VerifyMethod};
+use crate::metadata::{
+    ContentRecord, CopyRecord, CopyState, MetadataError, Namespace, VerifyMethod,
+};
 use crate::replication::error::Result;
 use crate::types::{BackendId, Cid, Ino, Timestamp, printable_path};
 
@@ -84,34 +86,35 @@ fn check_pins(
 
         let mut found = HashSet::new();
         let mut changes = HashMap::<_, Vec<_>>::new();
+        // First confirm the recorded replicas. Then search the other backends for the pins that are
+        // still missing.
         for recorded in [true, false] {
-            for one in &survey.backends {
+            for surveyed in &survey.backends {
                 let wanted = |(root, record): &&(Cid, ContentRecord)| {
-                    let missing = !found.contains(root) && !record.is_here();
-                    match (recorded, record.good_copies().any(|copy| copy.backend == one.id)) {
-                        (true, true) => true,
-                        (false, false) => missing && record.refs > 0,
-                        _ => false,
+                    let has_record = record.good_copies().any(|copy| copy.backend == surveyed.id);
+                    if recorded {
+                        return has_record;
                     }
+                    !has_record && record.refs > 0 && !record.is_here() && !found.contains(root)
                 };
                 let roots: Vec<Cid> = page.iter().filter(wanted).map(|(root, _)| *root).collect();
                 if roots.is_empty() {
                     continue;
                 }
 
-                let answers = presence(survey, one, &roots, &mut failed);
-                for (root, answer) in roots.into_iter().zip(answers) {
-                    let state = match (answer, recorded) {
+                let responses = presence(survey, surveyed, &roots, &mut failed);
+                for (root, response) in roots.into_iter().zip(responses) {
+                    let state = match (response, recorded) {
                         (Presence::Absent, true) => Some(CopyState::Lost),
                         (Presence::Present(_), false) => Some(CopyState::Claimed),
                         _ => None,
                     };
-                    if answer != Presence::Absent {
+                    if response != Presence::Absent {
                         found.insert(root);
                     }
 
                     if let Some(state) = state {
-                        let backend = one.id.clone();
+                        let backend = surveyed.id.clone();
                         let method = VerifyMethod::None;
                         let copy = CopyRecord { backend, state, at: now, method };
                         changes.entry(root).or_default().push(copy);
@@ -139,18 +142,18 @@ fn check_pins(
 /// its records stay unchanged.
 fn presence<'s>(
     survey: &Survey,
-    one: &'s Surveyed,
+    surveyed: &'s Surveyed,
     roots: &[Cid],
     failed: &mut BTreeSet<&'s BackendId>,
 ) -> Vec<Presence> {
-    if !failed.contains(&one.id) {
-        match survey.source(one).call(one.backend.presence(roots)) {
-            Ok(answers) => return answers,
+    if !failed.contains(&surveyed.id) {
+        match survey.source(surveyed).call(surveyed.backend.presence(roots)) {
+            Ok(responses) => return responses,
             Err(error) => {
-                tracing::warn!(%error, backend = %one.id, "cannot check the backend's replicas; keeping their records");
+                tracing::warn!(%error, backend = %surveyed.id, "cannot check the backend's replicas; keeping their records");
             }
         }
-        failed.insert(&one.id);
+        failed.insert(&surveyed.id);
     }
 
     vec![Presence::Unknown; roots.len()]
@@ -166,24 +169,25 @@ pub(crate) fn unreadable(
 ) -> Result<Unreadable> {
     let mut report = Unreadable::default();
     let is_reachable = |id: &BackendId| id.is_local() || reachable.contains(id);
-    let lacking =
-        namespace.holdings.coverage().files(|all| !all.copies.iter().any(|c| is_reachable(&c.id)));
+    let lacking = namespace
+        .holdings
+        .coverage()
+        .files(|holders| !holders.copies.iter().any(|copy| is_reachable(&copy.id)));
     if lacking == 0 && awaiting.is_empty() {
         return Ok(report);
     }
 
-    let mut linked = HashSet::new();
+    let mut hard_linked = HashSet::new();
     namespace.each_name(Ino::ROOT, &mut |parent, name, entry| {
         let inode = namespace.inode(entry.ino)?;
-        let root = inode.content.filter(|root| !is_self_contained(root));
-        let record = root.map(|root| namespace.content(&root)).transpose()?.flatten();
-        let backends: Vec<_> = match record {
+        let backends: Vec<_> = match stored_content(namespace, inode.content)? {
             // No record says which journal has the patches.
             _ if awaiting.contains(&entry.ino) => Vec::new(),
             Some(record) => record.good_copies().map(|copy| copy.backend.clone()).collect(),
             None => return Ok(ControlFlow::Continue(())),
         };
-        if backends.iter().any(is_reachable) || (inode.nlink > 1 && !linked.insert(entry.ino)) {
+        if backends.iter().any(is_reachable) || (inode.nlink > 1 && !hard_linked.insert(entry.ino))
+        {
             return Ok(ControlFlow::Continue(()));
         }
 
@@ -202,12 +206,22 @@ pub(crate) fn unreadable(
     Ok(report)
 }
 
+/// Returns the record of a file's content, unless the file needs no stored block.
+fn stored_content(
+    namespace: &Namespace,
+    root: Option<Cid>,
+) -> Result<Option<ContentRecord>, MetadataError> {
+    match root {
+        Some(root) if !is_self_contained(&root) => namespace.content(&root),
+        _ => Ok(None),
+    }
+}
+
 /// Lists every name of the files that the local store lacks. Returns their number.
 pub(crate) fn list_not_downloaded(namespace: &Namespace, losses: &mut LossList) -> Result<u64> {
     let mut names = 0;
     namespace.each_name(Ino::ROOT, &mut |parent, name, entry| {
-        let root = namespace.inode(entry.ino)?.content.filter(|root| !is_self_contained(root));
-        let record = root.map(|root| namespace.content(&root)).transpose()?.flatten();
+        let record = stored_content(namespace, namespace.inode(entry.ino)?.content)?;
         if record.is_some_and(|record| !record.is_here()) {
             names += 1;
             losses.add(Loss::NotDownloaded, namespace, parent, name)?;

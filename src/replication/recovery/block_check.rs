@@ -1,4 +1,4 @@
-//! Looks for every block of the files in a recovered tree.
+//! Checks that the backends have every block of the files in a recovered tree.
 //!
 //! A present root does not prove that its leaves are present, for example on an incomplete copy of
 //! a backend. This check needs requests for each file of several blocks, so `cairn recover` begins
@@ -88,7 +88,7 @@ impl BlockCheck<'_> {
 
                 let found = in_parallel(batch, |(root, record)| self.bad_copies(root, record));
                 for ((root, _), bad) in batch.iter().zip(found) {
-                    if self.record(root, &bad?)? {
+                    if self.record_bad_copies(root, &bad?)? {
                         changed.push(*root);
                     }
                 }
@@ -132,7 +132,12 @@ impl BlockCheck<'_> {
         Ok(bad)
     }
 
-    fn record(&self, root: &Cid, bad: &[(BackendId, CopyState)]) -> Result<bool, MetadataError> {
+    /// Marks the `bad` copies of a content in its record. Returns whether there were any.
+    fn record_bad_copies(
+        &self,
+        root: &Cid,
+        bad: &[(BackendId, CopyState)],
+    ) -> Result<bool, MetadataError> {
         if bad.is_empty() {
             return Ok(false);
         }

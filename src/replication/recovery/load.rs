@@ -59,11 +59,11 @@ impl std::fmt::Display for Recovered {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "checkpoint {}", self.manifest.sequence)?;
         let Unsent { earlier, missing } = &self.unsent;
-        for (count, what) in
+        for (count, outcome) in
             [(earlier.count, "rolled back to their previous content"), (missing.count, "missing")]
         {
             if count > 0 {
-                write!(f, ", {count} files {what}")?;
+                write!(f, ", {count} files {outcome}")?;
             }
         }
         Ok(())
@@ -118,7 +118,7 @@ pub(crate) fn choose_volume(source: &RecoverSource, bridge: &Bridge) -> Result<V
     Err(ReplicationError::NoCheckpoint { location: source.backend.location(), reason })
 }
 
-/// The origin of a loaded tree's patches, which tells whether missing ones may still turn up.
+/// The origin of a loaded tree's patches, which determines whether missing ones may still be found.
 #[derive(Debug, Clone, Copy)]
 enum PatchSource {
     SomeJournals,
@@ -143,7 +143,7 @@ pub(crate) struct Loaded {
 }
 
 impl Loaded {
-    /// Makes do with the saved patches, for a tree that no mount will complete.
+    /// Treats the saved patches as all that exist, for a tree that no mount will complete.
     pub fn without_further_patches(self) -> Self {
         Self { patch_source: PatchSource::Final, ..self }
     }
@@ -198,9 +198,46 @@ impl Loaded {
     /// Returns whether every backend of the checkpoint is in the survey. One whose id is unknown is
     /// surveyed as `local`.
     fn is_covered_by(&self, survey: &Survey) -> bool {
-        let is_surveyed = |id: &str| survey.backends.iter().any(|one| one.id.as_str() == id);
+        let is_surveyed =
+            |id: &str| survey.backends.iter().any(|surveyed| surveyed.id.as_str() == id);
         let absent = self.recovered.manifest.backends.keys().filter(|id| !is_surveyed(id));
-        absent.count() <= survey.backends.iter().filter(|one| one.id.is_local()).count()
+        absent.count() <= survey.backends.iter().filter(|surveyed| surveyed.id.is_local()).count()
+    }
+}
+
+/// The manifests that the surveyed backends have names for.
+#[derive(Default)]
+struct ListedHeads {
+    heads: Vec<Head>,
+    /// The sequence of each manifest that could not be read, with the error.
+    failures: Vec<(u64, ReplicationError)>,
+    /// The highest sequence whose manifest is damaged, or 0.
+    newest_damaged: u64,
+}
+
+impl ListedHeads {
+    fn read(survey: &Survey) -> Self {
+        let mut listed = Self::default();
+        for surveyed in &survey.backends {
+            for (sequence, id) in &surveyed.heads.names {
+                if listed.heads.iter().any(|head| head.cid == *id) {
+                    continue;
+                }
+
+                match Head::read(&survey.source(surveyed), id) {
+                    Ok(head) => listed.heads.push(head),
+                    Err(error) => {
+                        // A name without a valid CID may be another program's file.
+                        if is_damage(&error) && *id != cid::of_nothing() {
+                            listed.newest_damaged = listed.newest_damaged.max(*sequence);
+                        }
+                        listed.failures.push((*sequence, error));
+                    }
+                }
+            }
+        }
+
+        listed
     }
 }
 
@@ -222,26 +259,7 @@ pub(crate) fn load_newest(
     }
 
     let name = |sequence: u64| manifest_name(&survey.volume, sequence);
-    let mut heads = Vec::<Head>::new();
-    let mut failures = Vec::new();
-    let mut newest_damaged = 0;
-    for one in &survey.backends {
-        for (sequence, id) in &one.heads.names {
-            if heads.iter().all(|head| head.cid != *id) {
-                match Head::read(&survey.source(one), id) {
-                    Ok(head) => heads.push(head),
-                    Err(error) => {
-                        // A name without a valid CID may be a stranger's file.
-                        if is_damage(&error) && *id != cid::of_nothing() {
-                            newest_damaged = newest_damaged.max(*sequence);
-                        }
-                        failures.push((*sequence, error));
-                    }
-                }
-            }
-        }
-    }
-
+    let ListedHeads { heads, mut failures, mut newest_damaged } = ListedHeads::read(survey);
     let describe = |failures: &[(u64, ReplicationError)], after: u64| -> Vec<String> {
         let newer = failures.iter().filter(|(sequence, _)| *sequence > after);
         newer.map(|(sequence, error)| format!("{}: {error}", name(*sequence))).collect()
@@ -276,17 +294,22 @@ pub(crate) fn load_newest(
         }
     }
 
-    let reason = match describe(&failures, 0) {
-        none if none.is_empty() => format!("none found for volume {}", survey.volume),
-        all => all.join("; "),
+    let reasons = describe(&failures, 0);
+    let reason = if reasons.is_empty() {
+        format!("none found for volume {}", survey.volume)
+    } else {
+        reasons.join("; ")
     };
     Err(ReplicationError::NoCheckpoint { location: location.to_owned(), reason })
 }
 
 /// Returns the newest checkpoint in the volume's own directory, if all its files exist.
 pub(crate) fn newest_local_head(checkpoints: &Path) -> Result<Option<Head>> {
-    let newest = newest_local(checkpoints)?.filter(|(manifest, _)| !manifest.base.files.is_empty());
-    Ok(newest.map(|(manifest, _)| Head::decode(manifest.encode()?.into())).transpose()?)
+    let Some((manifest, _)) = newest_local(checkpoints)? else { return Ok(None) };
+    if manifest.base.files.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(Head::decode(manifest.encode()?.into())?))
 }
 
 /// Loads a head, whose files are in `checkpoints`, into an empty tree. `own` means that this volume
@@ -311,14 +334,14 @@ pub(crate) fn load_head(
     let deltas: Vec<_> =
         manifest.deltas.iter().map(|file| checkpoints.join(Manifest::local_name(file))).collect();
     let mut ruled = false;
-    let tree = || {
+    let load_tree = || {
         let rows = load_tables(&base, &deltas, &[Table::Inodes, Table::Dentries, Table::Xattrs])?;
         namespace.load_rows(&mut rows.inspect(|row| {
             ruled |= matches!(row, Ok(Change::Inode(_, Some(inode))) if !inode.policy.is_empty());
         }))
     };
 
-    let contents = || {
+    let load_contents = || {
         let rows = load_tables(&base, &deltas, &[Table::Contents])?;
         namespace.load_in_bulk(&mut rows.map(|mut row| {
             if let Ok(Change::Content(_, Some(record))) = &mut row {
@@ -328,14 +351,16 @@ pub(crate) fn load_head(
         }))
     };
 
-    let loaded = side_by_side(tree, contents)?;
-    let count = loaded.0? + loaded.1?;
+    let (tree_rows, content_rows) = side_by_side(load_tree, load_contents)?;
+    let count = tree_rows? + content_rows?;
     failpoint::reach("recover.loaded");
     LocalHistory::of(&manifest).store(namespace)?;
     namespace.note_checkpoint(manifest.sequence)?;
 
-    let policy =
-        manifest.policy.parse().map_err(|e| ReplicationError::Io(std::io::Error::other(e)))?;
+    let policy = manifest
+        .policy
+        .parse()
+        .map_err(|error| ReplicationError::Io(std::io::Error::other(error)))?;
     let backends = manifest
         .backends
         .iter()

@@ -20,7 +20,8 @@ pub(crate) enum Loss {
 }
 
 impl Loss {
-    fn word(self) -> &'static str {
+    /// Returns the first column of the list.
+    fn label(self) -> &'static str {
         match self {
             Self::RolledBack => "rolled_back",
             Self::Removed => "removed",
@@ -68,12 +69,12 @@ impl LossList {
         };
         let file = match &mut self.file {
             Some(file) => file,
-            none => {
+            unopened => {
                 let file = File::options().create(true).append(true).open(list);
-                none.insert(BufWriter::new(file.map_err(cannot_write)?))
+                unopened.insert(BufWriter::new(file.map_err(cannot_write)?))
             }
         };
-        writeln!(file, "{}\t{}", loss.word(), printable_path(path)).map_err(cannot_write)
+        writeln!(file, "{}\t{}", loss.label(), printable_path(path)).map_err(cannot_write)
     }
 
     /// Makes the list durable.

@@ -1,7 +1,7 @@
-//! Remembers that a tree was loaded while some backends could not be asked for its contents.
+//! Remembers that a tree was loaded while some backends could not be queried for its contents.
 //!
 //! Such a backend may hold the newest version of a file, even one that no record mentions. The
-//! rollback therefore waits until each backend has answered or has been removed.
+//! rollback therefore waits until each backend has responded or has been removed.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::ControlFlow;
@@ -66,7 +66,10 @@ impl PendingRollback {
     ) -> Result<Option<HashSet<Cid>>, ReplicationError> {
         let found = find_unrecorded_copies(namespace, survey, now)?;
         let unplaced = unplaced_contents(namespace)?;
-        Ok(found.is_conclusive.then(|| &found.unsent & &unplaced))
+        if !found.is_conclusive {
+            return Ok(None);
+        }
+        Ok(Some(&found.unsent & &unplaced))
     }
 }
 

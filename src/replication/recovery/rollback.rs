@@ -67,9 +67,10 @@ pub(crate) fn rewind_to_chains(
         let mut has_all_changes = has_all_patches;
 
         if chain.is_sealed(&inode) {
-            let sealed = inode.content.map(|root| namespace.content(&root)).transpose()?.flatten();
-            let Some(sealed) = sealed else { continue };
-            let is_surveyed = |id: &BackendId| survey.backends.iter().any(|one| one.id == *id);
+            let Some(root) = inode.content else { continue };
+            let Some(sealed) = namespace.content(&root)? else { continue };
+            let is_surveyed =
+                |id: &BackendId| survey.backends.iter().any(|surveyed| surveyed.id == *id);
             let is_readable =
                 sealed.is_here() || sealed.good_copies().map(|copy| &copy.backend).any(is_surveyed);
             has_all_changes &= chain.ends_at(inode.size, inode.mtime);
@@ -129,7 +130,10 @@ pub(crate) fn may_be_acknowledged(
     namespace: &Namespace,
     inode: &InodeRecord,
 ) -> Result<bool, MetadataError> {
-    let record = inode.content.map(|root| namespace.content(&root)).transpose()?.flatten();
+    let record = match &inode.content {
+        Some(root) => namespace.content(root)?,
+        None => None,
+    };
     if record.iter().flat_map(|record| &record.copies).any(|copy| !copy.backend.is_local()) {
         return Ok(true);
     }
@@ -147,13 +151,14 @@ pub(crate) fn roll_back(
     incomplete: &HashSet<Ino>,
     losses: &mut LossList,
 ) -> Result<RolledBack> {
-    let mut done = RolledBack::default();
+    let mut report = RolledBack::default();
     if lost.is_empty() && incomplete.is_empty() {
-        return Ok(done);
+        return Ok(report);
     }
 
-    let RolledBack { unsent, has_undone_acknowledged } = &mut done;
-    let mut seen = HashSet::new();
+    let RolledBack { unsent, has_undone_acknowledged } = &mut report;
+    // A file with several names is handled once.
+    let mut visited = HashSet::new();
     namespace.each_name(Ino::ROOT, &mut |parent, name, dentry| {
         let inode = match namespace.inode(dentry.ino) {
             Err(MetadataError::NotFound) => return Ok(ControlFlow::Continue(())),
@@ -163,15 +168,15 @@ pub(crate) fn roll_back(
         if is_lost && inode.kind == FileKind::Directory {
             // Only its imported CID is lost, not its entries.
             namespace.catalog.set_directory_blocks(dentry.ino, None)?;
-        } else if is_lost && seen.insert(dentry.ino) {
+        } else if is_lost && visited.insert(dentry.ino) {
             *has_undone_acknowledged |= may_be_acknowledged(namespace, &inode)?;
-            let back =
+            let is_restored =
                 restore_fallback(&namespace.catalog, &namespace.fallbacks, dentry.ino, &inode)?;
-            let list = if back { &mut unsent.earlier } else { &mut unsent.missing };
+            let list = if is_restored { &mut unsent.earlier } else { &mut unsent.missing };
             list.add(namespace, parent, name)?;
-            let loss = if back { Loss::RolledBack } else { Loss::Removed };
+            let loss = if is_restored { Loss::RolledBack } else { Loss::Removed };
             losses.add(loss, namespace, parent, name)?;
-        } else if incomplete.contains(&dentry.ino) && seen.insert(dentry.ino) {
+        } else if incomplete.contains(&dentry.ino) && visited.insert(dentry.ino) {
             *has_undone_acknowledged |=
                 namespace.facts.has_unreplicated_acknowledgement(inode.ctime.seconds)?;
             unsent.earlier.add(namespace, parent, name)?;
@@ -180,7 +185,7 @@ pub(crate) fn roll_back(
 
         Ok(ControlFlow::Continue(()))
     })?;
-    Ok(done)
+    Ok(report)
 }
 
 /// Rolls back the files that a cluster's nodes still have open, if their content is in `lost`. None
@@ -240,7 +245,7 @@ pub(crate) fn names_of_contents(
 }
 
 /// Removes the files of a loaded tree that never reached a backend, as a power cut before their
-/// creation would have, and returns them. Every backend must have been asked. `is_cached` tells
+/// creation would have, and returns them. Every backend must have been queried. `is_cached` returns
 /// whether the local store has a content, for which a cache keeps no replica record.
 pub(crate) fn remove_unsent(
     namespace: &Namespace,
@@ -249,10 +254,12 @@ pub(crate) fn remove_unsent(
 ) -> Result<NamedFiles> {
     let mut removed = NamedFiles::default();
     for file in names_of_contents(namespace, &unplaced_contents(namespace)?)? {
-        if file.kind == FileKind::File
-            && !is_cached(&file.root)?
-            && namespace.unlink(file.parent, &file.name, now)?.inode.nlink == 0
-        {
+        if file.kind != FileKind::File || is_cached(&file.root)? {
+            continue;
+        }
+
+        let unlinked = namespace.unlink(file.parent, &file.name, now)?;
+        if unlinked.inode.nlink == 0 {
             namespace.reap(file.ino)?;
             removed.add(namespace, file.parent, &file.name)?;
         }
@@ -294,7 +301,7 @@ fn restore_content(
     inode: &InodeRecord,
     earlier: Cid,
 ) -> Result<bool, MetadataError> {
-    let former = Some(earlier).filter(|root| *root != cid::of_nothing());
+    let former = (earlier != cid::of_nothing()).then_some(earlier);
     let known = match (former, inode.content) {
         (Some(root), _) => {
             catalog.content(&root)?.filter(|known| known.is_elsewhere() || is_self_contained(&root))
@@ -319,7 +326,7 @@ fn restore_content(
     };
 
     match catalog.commit_contents(&[commit]) {
-        Ok(done) => Ok(done == [true]),
+        Ok(committed) => Ok(committed == [true]),
         // The previous content is larger and exceeds the quota.
         Err(MetadataError::QuotaExceeded(_)) => Ok(false),
         Err(error) => Err(error),
@@ -329,8 +336,8 @@ fn restore_content(
 impl NamedFiles {
     /// Returns the subject and the detail of an event for each path, and of one for the other files.
     pub(crate) fn events(&self, detail: &'static str) -> impl Iterator<Item = (&str, String)> {
-        let more = self.count - self.paths.len() as u64;
-        let others = (more > 0).then(|| ("volume", format!("{more} more: {detail}")));
+        let unlisted = self.count - self.paths.len() as u64;
+        let others = (unlisted > 0).then(|| ("volume", format!("{unlisted} more: {detail}")));
         self.paths.iter().map(|path| (path.as_str(), detail.to_owned())).chain(others)
     }
 

@@ -202,27 +202,27 @@ impl Survey {
         Self { volume, bridge: bridge.clone(), backends }
     }
 
-    pub(crate) fn source<'s>(&'s self, one: &'s Surveyed) -> Source<'s> {
-        Source { backend: &one.backend, bridge: &self.bridge }
+    pub(crate) fn source<'s>(&'s self, surveyed: &'s Surveyed) -> Source<'s> {
+        Source { backend: &surveyed.backend, bridge: &self.bridge }
     }
 
     /// Returns all backends as sources, starting with those that have a name for `head`.
     pub fn sources_of(&self, head: &Head) -> Vec<Source<'_>> {
-        let mut all: Vec<&Surveyed> = self.backends.iter().collect();
-        all.sort_by_key(|one| one.heads.names.iter().all(|(_, id)| *id != head.cid));
-        all.into_iter().map(|one| self.source(one)).collect()
+        let mut backends: Vec<&Surveyed> = self.backends.iter().collect();
+        backends.sort_by_key(|surveyed| surveyed.heads.names.iter().all(|(_, id)| *id != head.cid));
+        backends.into_iter().map(|surveyed| self.source(surveyed)).collect()
     }
 
     /// Returns the newest head of each backend, best first.
     pub fn heads(&self) -> Vec<Head> {
-        ranked(self.backends.iter().filter_map(|one| one.heads.newest.clone()).collect())
+        ranked(self.backends.iter().filter_map(|surveyed| surveyed.heads.newest.clone()).collect())
     }
 
     /// Returns whether `history` contains the newest head and record of every backend.
     pub fn is_within(&self, history: &LocalHistory) -> bool {
-        self.backends.iter().all(|one| {
-            one.heads.newest.iter().all(|head| history.contains(&head.manifest))
-                && one.last_record.iter().all(|record| record.is_in(&history.vector))
+        self.backends.iter().all(|surveyed| {
+            surveyed.heads.newest.iter().all(|head| history.contains(&head.manifest))
+                && surveyed.last_record.iter().all(|record| record.is_in(&history.vector))
         })
     }
 
@@ -230,10 +230,10 @@ impl Survey {
     /// may not after a forced promotion.
     pub fn has_adopted(&self, history: &LocalHistory) -> bool {
         let Some(best) = self.heads().into_iter().next() else { return false };
-        self.backends.iter().all(|one| {
-            let heads = one.heads.newest.iter().map(|head| Version::of(&head.manifest));
+        self.backends.iter().all(|surveyed| {
+            let heads = surveyed.heads.newest.iter().map(|head| Version::of(&head.manifest));
             heads
-                .chain(one.last_record.clone())
+                .chain(surveyed.last_record.clone())
                 .all(|last| !last.is_in(&history.vector) || last.is_in(&best.manifest.versions))
         })
     }
@@ -243,24 +243,26 @@ impl Survey {
     pub fn read_journal(&mut self) -> SurveyedJournal {
         let mut copy = JournalCopy::default();
         let mut failures = Vec::new();
-        for one in self.backends.iter_mut().filter(|one| one.backend.journal().is_some()) {
-            let source = Source { backend: &one.backend, bridge: &self.bridge };
+        for surveyed in
+            self.backends.iter_mut().filter(|surveyed| surveyed.backend.journal().is_some())
+        {
+            let source = Source { backend: &surveyed.backend, bridge: &self.bridge };
             let mut read = || {
                 for _ in 0..JOURNAL_ATTEMPTS {
                     copy.download(&source, self.volume)?;
                     let heads = Heads::read(&source, &self.volume)?;
-                    if heads.highest() <= one.heads.highest() {
+                    if heads.highest() <= surveyed.heads.highest() {
                         return Ok(());
                     }
-                    one.heads = heads;
+                    surveyed.heads = heads;
                 }
                 copy.download(&source, self.volume)
             };
 
             if let Err(error) = read() {
-                tracing::warn!(%error, backend = %one.id, "cannot read the journal");
+                tracing::warn!(%error, backend = %surveyed.id, "cannot read the journal");
                 copy.mark_partial();
-                failures.push((one.id.clone(), error));
+                failures.push((surveyed.id.clone(), error));
             }
         }
 
@@ -269,10 +271,10 @@ impl Survey {
 
     /// Returns the records of the sessions that own the backends, latest first.
     pub fn owners(&self) -> Vec<OwnerRecord> {
-        let read = |one: &Surveyed| {
-            let record = OwnerRecord::read(&self.source(one), one.claims.highest()?);
+        let read = |surveyed: &Surveyed| {
+            let record = OwnerRecord::read(&self.source(surveyed), surveyed.claims.highest()?);
             record.unwrap_or_else(|error| {
-                tracing::warn!(%error, backend = %one.id, "cannot read the owner's record");
+                tracing::warn!(%error, backend = %surveyed.id, "cannot read the owner's record");
                 None
             })
         };
@@ -282,8 +284,9 @@ impl Survey {
     }
 
     fn writable_claims(&self) -> Vec<(&Surveyed, &Claim)> {
-        let writable = self.backends.iter().filter(|one| !one.backend.capabilities().read_only);
-        writable.filter_map(|one| Some((one, one.claims.highest()?))).collect()
+        let writable =
+            self.backends.iter().filter(|surveyed| !surveyed.backend.capabilities().read_only);
+        writable.filter_map(|surveyed| Some((surveyed, surveyed.claims.highest()?))).collect()
     }
 
     /// Acquires the backends from sessions of other volume directories, or returns the owner if one
@@ -293,35 +296,42 @@ impl Survey {
         &mut self,
         ownership: &Ownership,
         own_sessions: &[String],
-        waiting: &(dyn Fn(&OwnerRecord, Duration) + Sync),
+        on_wait: &(dyn Fn(&OwnerRecord, Duration) + Sync),
         deadline: Duration,
     ) -> Result<Takeover> {
         let claims = self.writable_claims();
-        let check = |(one, claim): &(&Surveyed, &Claim)| {
+        let check = |(surveyed, claim): &(&Surveyed, &Claim)| {
             ownership.live_owner(
-                &self.source(one),
+                &self.source(surveyed),
                 claim,
                 own_sessions,
                 &Shutdown::default(),
-                waiting,
+                on_wait,
             )
         };
 
         let mut dead = Vec::new();
-        for ((one, claim), owner) in claims.iter().zip(in_parallel(&claims, check)) {
+        for ((surveyed, claim), owner) in claims.iter().zip(in_parallel(&claims, check)) {
             match owner {
                 Ok(Some(owner)) => return Ok(Takeover::Refused(Box::new(owner))),
-                Ok(None) => dead.push((*one, *claim)),
+                Ok(None) => dead.push((*surveyed, *claim)),
                 // The backend's publisher checks again before it claims.
-                Err(error) => tracing::warn!(%error, backend = %one.id, "cannot check the owner"),
+                Err(error) => {
+                    tracing::warn!(%error, backend = %surveyed.id, "cannot check the owner");
+                }
             }
         }
 
-        dead.iter().for_each(|(_, claim)| ownership.supersede(claim));
-        let abandoned = |(one, claim): &(&Surveyed, &Claim)| {
+        for (_, claim) in &dead {
+            ownership.supersede(claim);
+        }
+
+        let abandoned = |(surveyed, claim): &(&Surveyed, &Claim)| {
             // A session whose record cannot be read may not have ended, so it is fenced too.
-            let record = OwnerRecord::read(&self.source(one), claim);
-            let is_open = record.map_or(true, |record| record.is_some_and(|one| !one.released));
+            let is_open = match OwnerRecord::read(&self.source(surveyed), claim) {
+                Ok(record) => record.is_some_and(|record| !record.released),
+                Err(_) => true,
+            };
             is_open && !own_sessions.contains(&claim.session)
         };
         dead.retain(abandoned);
@@ -329,12 +339,13 @@ impl Survey {
             return Ok(Takeover::Unowned);
         }
 
-        let acquire = |(one, _): &(&Surveyed, &Claim)| self.claim_and_fence(ownership, one);
-        for ((one, _), result) in dead.iter().zip(in_parallel(&dead, acquire)) {
+        let acquire =
+            |(surveyed, _): &(&Surveyed, &Claim)| self.claim_and_fence(ownership, surveyed);
+        for ((surveyed, _), result) in dead.iter().zip(in_parallel(&dead, acquire)) {
             match result {
                 Err(error @ ReplicationError::Fenced { .. }) => return Err(error),
                 Err(error) => {
-                    tracing::warn!(%error, backend = %one.id, "cannot claim the backend yet");
+                    tracing::warn!(%error, backend = %surveyed.id, "cannot claim the backend yet");
                 }
                 Ok(()) => {}
             }
@@ -348,8 +359,8 @@ impl Survey {
     /// has fenced every surveyed backend.
     pub fn seize(&mut self, ownership: &Ownership, deadline: Duration) -> Result<()> {
         let mut writable: Vec<_> = self.backends.iter().collect();
-        writable.retain(|one| !one.backend.capabilities().read_only);
-        let fenced = in_parallel(&writable, |one| self.claim_and_fence(ownership, one));
+        writable.retain(|surveyed| !surveyed.backend.capabilities().read_only);
+        let fenced = in_parallel(&writable, |surveyed| self.claim_and_fence(ownership, surveyed));
         fenced.into_iter().collect::<Result<(), _>>()?;
 
         let backends = self.opened();
@@ -358,11 +369,11 @@ impl Survey {
         Ok(())
     }
 
-    fn claim_and_fence(&self, ownership: &Ownership, one: &Surveyed) -> Result<()> {
-        let source = self.source(one);
-        let claims = ownership.claim(&one.id, &source, &one.claims)?;
+    fn claim_and_fence(&self, ownership: &Ownership, surveyed: &Surveyed) -> Result<()> {
+        let source = self.source(surveyed);
+        let claims = ownership.claim(&surveyed.id, &source, &surveyed.claims)?;
 
-        let verify = || ownership.verify(&one.id, &source).map(drop);
+        let verify = || ownership.verify(&surveyed.id, &source).map(drop);
         let fence = || segments::fence_others(&source, self.volume, None, &verify);
         let (fenced, removed) = side_by_side(fence, || ownership.remove_lower(&source, &claims))?;
         fenced.and(removed)
@@ -371,18 +382,21 @@ impl Survey {
     /// Returns the survey of some of the backends.
     pub fn only(&self, ids: &[BackendId]) -> Self {
         let mut part = self.clone();
-        part.backends.retain(|one| ids.contains(&one.id));
+        part.backends.retain(|surveyed| ids.contains(&surveyed.id));
         part
     }
 
     /// Returns the surveyed backends.
     pub fn opened(&self) -> Vec<(BackendId, Arc<dyn Backend>)> {
-        self.backends.iter().map(|one| (one.id.clone(), Arc::clone(&one.backend))).collect()
+        self.backends
+            .iter()
+            .map(|surveyed| (surveyed.id.clone(), Arc::clone(&surveyed.backend)))
+            .collect()
     }
 
     /// Returns the highest epoch of any claim, or 0.
     pub fn highest_epoch(&self) -> u64 {
-        let claims = self.backends.iter().filter_map(|one| one.claims.highest());
+        let claims = self.backends.iter().filter_map(|surveyed| surveyed.claims.highest());
         claims.map(|claim| claim.epoch).max().unwrap_or(0)
     }
 }
@@ -417,8 +431,9 @@ pub(crate) fn ranked(mut heads: Vec<Head>) -> Vec<Head> {
                     && version.is_in(&other.manifest.versions)
             })
         };
-        // The head with the highest sequence is always a tip.
-        ordered.push(heads.remove(heads.iter().rposition(is_tip).unwrap_or(0)));
+        let tip = heads.iter().rposition(is_tip);
+        debug_assert!(tip.is_some(), "the head with the highest sequence is not a tip");
+        ordered.push(heads.remove(tip.unwrap_or(0)));
     }
 
     ordered

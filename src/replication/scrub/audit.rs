@@ -18,16 +18,17 @@ pub(super) const SAMPLE_LEAVES: usize = 16;
 /// A uniform random sample of leaves (reservoir sampling, Vitter's algorithm R).
 struct Sample {
     leaves: Vec<Cid>,
-    met: usize,
+    /// The number of leaves that the sample was drawn from.
+    population: usize,
     size: usize,
 }
 
 impl Sample {
     fn add(&mut self, leaf: Cid, random: &mut fastrand::Rng) {
-        self.met += 1;
+        self.population += 1;
         if self.leaves.len() < self.size {
             self.leaves.push(leaf);
-        } else if let Some(slot) = self.leaves.get_mut(random.usize(..self.met)) {
+        } else if let Some(slot) = self.leaves.get_mut(random.usize(..self.population)) {
             *slot = leaf;
         }
     }
@@ -74,32 +75,31 @@ pub(crate) fn audit_sample(
             Ok(data)
         }
         Ok(_) => Err(ContentError::Mismatch(*id)),
-        Err(ReplicationError::Backend(e)) if e.kind == ErrorKind::Corrupt => {
+        Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Corrupt => {
             Err(ContentError::Mismatch(*id))
         }
-        Err(ReplicationError::Backend(e)) if e.kind == ErrorKind::NotFound => {
+        Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::NotFound => {
             Err(ContentError::Missing(*id))
         }
         Err(error) => Err(fail(error)),
     };
 
-    let mut met = VisitedBlocks::default();
-    let mut sample = Sample { leaves: Vec::new(), met: 0, size: leaves };
+    let mut visited = VisitedBlocks::default();
+    let mut sample = Sample { leaves: Vec::new(), population: 0, size: leaves };
     let mut walk = || -> Result<(), ContentError> {
         walk_post_order(
             root,
-            &mut |id| Ok(id == root || (id.codec() != cid::RAW && met.first(id))),
+            &mut |id| Ok(id == root || (id.codec() != cid::RAW && visited.first(id))),
             &mut |id| {
                 let data = read(id)?;
                 if id.codec() != cid::RAW {
-                    let below = children(&parse_node(id, &data)?);
-                    let below = below.into_iter().filter(|(id, _)| id.codec() == cid::RAW);
-                    let leaves: Vec<_> = below.collect();
+                    let mut leaves = children(&parse_node(id, &data)?);
+                    leaves.retain(|(id, _)| id.codec() == cid::RAW);
                     let ids: Vec<Cid> = leaves.iter().map(|(id, _)| *id).collect();
                     let found = calls.wait(backend.presence(&ids)).map_err(fail)?;
                     for ((leaf, len), presence) in leaves.iter().zip(found) {
                         match presence {
-                            Presence::Present(there) if len.is_none_or(|len| len == there) => {}
+                            Presence::Present(stored) if len.is_none_or(|len| len == stored) => {}
                             Presence::Present(_) => return Err(ContentError::Mismatch(*leaf)),
                             Presence::Absent => return Err(ContentError::Missing(*leaf)),
                             Presence::Unknown => {
@@ -116,15 +116,19 @@ pub(crate) fn audit_sample(
             },
             &mut |_, _| Ok(()),
         )?;
-        sample.leaves.iter().try_for_each(|leaf| read(leaf).map(drop))
+
+        for leaf in &sample.leaves {
+            read(leaf)?;
+        }
+        Ok(())
     };
 
-    let looked = walk();
-    let all = sample.met <= leaves;
+    let walked = walk();
+    let has_read_all = sample.population <= leaves;
     let bytes = bytes.into_inner();
-    match (failure.into_inner(), looked) {
+    match (failure.into_inner(), walked) {
         (Some(error), _) => Err(error),
-        (None, Ok(())) => Ok((if all { Found::Good } else { Found::Sound }, bytes)),
+        (None, Ok(())) => Ok((if has_read_all { Found::Good } else { Found::Sound }, bytes)),
         (None, Err(ContentError::Mismatch(_))) => Ok((Found::Wrong, bytes)),
         (None, Err(ContentError::Missing(_))) => Ok((Found::Missing, bytes)),
         (None, Err(error)) => Err(ReplicationError::Io(std::io::Error::other(error))),

@@ -23,12 +23,12 @@ struct Budget {
 impl Budget {
     /// Selects replicas at random, so that each has the same chance in every scrub period.
     fn depth(&self, bytes: u64, random: &mut fastrand::Rng) -> Depth {
-        let left = self.monthly.saturating_sub(self.spent);
+        let remaining = self.monthly.saturating_sub(self.spent);
         let is_selected = random.u64(..self.stored.max(1)) < self.monthly;
-        if is_selected && bytes <= left {
+        if is_selected && bytes <= remaining {
             Depth::Full
         } else if is_selected || bytes > self.monthly {
-            Depth::Sample(SAMPLE_LEAVES.min((left >> 20) as usize))
+            Depth::Sample(SAMPLE_LEAVES.min((remaining >> 20) as usize))
         } else {
             Depth::Sample(0)
         }
@@ -41,7 +41,7 @@ pub(super) fn depth(
     root: &Cid,
 ) -> Result<Depth, ReplicationError> {
     let registry = &shared.registry;
-    if registry.locations().get(id).is_none_or(|place| place.settings.scrub == Scrub::Full) {
+    if registry.locations().get(id).is_none_or(|location| location.settings.scrub == Scrub::Full) {
         return Ok(Depth::Full);
     }
     let Some(monthly) = registry.spec_of(id).and_then(|spec| spec.scrub_budget()) else {

@@ -39,8 +39,8 @@ pub(in crate::replication) fn is_scrub_due(shared: &Shared, root: &Cid, old: &Co
 }
 
 fn verified_ancestor(shared: &Shared, root: &Cid, copy: &CopyRecord) -> Result<Option<Cid>> {
-    let places = shared.registry.locations();
-    let counts = |copy: &CopyRecord| matches!(places.standing(copy), Some((_, Standing::Good)));
+    let locations = shared.registry.locations();
+    let counts = |copy: &CopyRecord| matches!(locations.standing(copy), Some((_, Standing::Good)));
     let is_new = copy.state == CopyState::Claimed && copy.method == VerifyMethod::Written;
     let spec = shared.registry.spec_of(&copy.backend);
     if !is_new || !counts(copy) || spec.is_none_or(|spec| spec.reads_everything_back()) {
@@ -67,7 +67,7 @@ fn verified_ancestor(shared: &Shared, root: &Cid, copy: &CopyRecord) -> Result<O
 
 /// Returns blocks of `old`. It descends both DAGs level by level, but only where they differ.
 fn blocks_along_changes(shared: &Shared, old: Cid, new: Cid) -> Result<HashSet<Cid>> {
-    let below = |level: &HashSet<Cid>, unchanged: &HashSet<Cid>| {
+    let changed_children = |level: &HashSet<Cid>, unchanged: &HashSet<Cid>| {
         let mut next = HashSet::new();
         for node in level.difference(unchanged).filter(|block| block.codec() == cid::DAG_PB) {
             if next.len() >= MAX_BLOCKS {
@@ -84,9 +84,9 @@ fn blocks_along_changes(shared: &Shared, old: Cid, new: Cid) -> Result<HashSet<C
     let mut new = HashSet::from([new]);
     while !old.is_empty() && found.len() < MAX_BLOCKS {
         found.extend(old.iter().copied());
-        old = below(&old, &new)?;
+        old = changed_children(&old, &new)?;
         if old.iter().any(|block| block.codec() == cid::DAG_PB) {
-            new = below(&new, &found)?;
+            new = changed_children(&new, &found)?;
         }
     }
     Ok(found)

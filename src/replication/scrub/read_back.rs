@@ -52,7 +52,10 @@ impl<'a> UnhashedLeaves<'a> {
         }
 
         self.blocks.push(block);
-        Ok((self.blocks.len() < batch_len || self.hash()?).then_some(data))
+        if self.blocks.len() >= batch_len && !self.hash()? {
+            return Ok(None);
+        }
+        Ok(Some(data))
     }
 
     /// Empties the batch, and returns whether all of it was intact.
@@ -76,21 +79,21 @@ pub(in crate::replication) fn read_back(
 ) -> Result<(Found, u64)> {
     let failure = RefCell::new(None);
     let mut bytes = 0;
-    let mut met = VisitedBlocks::default();
+    let mut visited = VisitedBlocks::default();
     let mut leaves = UnhashedLeaves::new(shared, calls);
     let walked = walk_post_order(
         root,
-        &mut |id| Ok((id == root || !verified.contains(id)) && met.first(id)),
+        &mut |id| Ok((id == root || !verified.contains(id)) && visited.first(id)),
         &mut |id| match calls.wait(backend.get(id, None)).and_then(|data| leaves.check(id, data)) {
             Ok(Some(data)) => {
                 bytes += data.len() as u64;
                 Ok(data)
             }
             Ok(None) => Err(ContentError::Mismatch(*id)),
-            Err(ReplicationError::Backend(e)) if e.kind == ErrorKind::Corrupt => {
+            Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Corrupt => {
                 Err(ContentError::Mismatch(*id))
             }
-            Err(ReplicationError::Backend(e)) if e.kind == ErrorKind::NotFound => {
+            Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::NotFound => {
                 Err(ContentError::Missing(*id))
             }
             Err(error) => {

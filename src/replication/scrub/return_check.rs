@@ -1,6 +1,6 @@
 //! Checks a backend that has returned after its grace period, without reading its data back.
 //!
-//! The checkpoint publisher compares its marker and its newest checkpoint. This check looks for every
+//! The checkpoint publisher compares its marker and its newest checkpoint. This check searches for every
 //! recorded block in a listing, and reads a sample. If it finds damage, every replica there is
 //! suspect until it has been verified.
 
@@ -78,17 +78,17 @@ pub(super) fn check_returned(shared: &Shared) -> Result<()> {
 #[derive(Default)]
 struct Sample {
     blocks: Vec<(Cid, Cid)>,
-    met: usize,
-    met_bytes: u64,
+    offered: usize,
+    offered_bytes: u64,
 }
 
 impl Sample {
     fn offer(&mut self, root: &Cid, block: Cid, len: u64) {
-        self.met += 1;
-        self.met_bytes += len;
+        self.offered += 1;
+        self.offered_bytes += len;
         if self.blocks.len() < SAMPLE_BLOCKS {
             self.blocks.push((*root, block));
-        } else if let Some(slot) = self.blocks.get_mut(fastrand::usize(..self.met)) {
+        } else if let Some(slot) = self.blocks.get_mut(fastrand::usize(..self.offered)) {
             *slot = (*root, block);
         }
     }
@@ -118,22 +118,23 @@ impl ReturnCheck<'_> {
             return Ok(Some("it has lost blocks while it was unreachable"));
         }
 
-        Ok(self
-            .has_corrupt_sample()?
-            .then_some("some of its blocks were damaged while it was unreachable"))
+        if self.has_corrupt_sample()? {
+            return Ok(Some("some of its blocks were damaged while it was unreachable"));
+        }
+        Ok(None)
     }
 
     fn list(&self) -> Result<MarkSet> {
         let blocks = self.shared.namespace.stats().blocks_estimate().max(FILTER_MIN_BLOCKS);
         let listed = MarkSet::new(blocks.saturating_mul(FILTER_FACTOR), FILTER_BYTES);
-        let mut from: Option<String> = None;
+        let mut cursor: Option<String> = None;
         loop {
-            let page = self.calls.wait(self.backend.list(from.as_deref(), PAGE))?;
+            let page = self.calls.wait(self.backend.list(cursor.as_deref(), PAGE))?;
             for (block, len) in &page.blocks {
                 listed.insert(&filter_key(block, *len));
             }
-            from = page.next;
-            if from.is_none() {
+            cursor = page.next;
+            if cursor.is_none() {
                 return Ok(listed);
             }
         }
@@ -146,10 +147,10 @@ impl ReturnCheck<'_> {
             let Some((last, _)) = page.last() else { return Ok(false) };
             after = Some(*last);
             for (root, record) in &page {
-                let is_here = record.good_copies().any(|copy| copy.backend == *self.id);
+                let has_copy = record.good_copies().any(|copy| copy.backend == *self.id);
                 // The listing may be stale, or older than the upload.
                 if record.refs > 0
-                    && is_here
+                    && has_copy
                     && !is_self_contained(root)
                     && self.walk(root, record, listed)?.is_break()
                     && self.is_damaged(root)?
@@ -208,12 +209,13 @@ impl ReturnCheck<'_> {
     }
 
     fn has_corrupt_sample(&mut self) -> Result<bool> {
-        let mut left = (self.sample.met_bytes / SAMPLE_DIVISOR).max(SAMPLE_MIN_BYTES);
+        let mut remaining_bytes =
+            (self.sample.offered_bytes / SAMPLE_DIVISOR).max(SAMPLE_MIN_BYTES);
         fastrand::shuffle(&mut self.sample.blocks);
         for (root, block) in &self.sample.blocks {
             match self.calls.wait(self.backend.get(block, None)) {
                 Ok(data) if cid::verify(block, &data) == cid::Verdict::Match => {
-                    left = left.saturating_sub(data.len() as u64);
+                    remaining_bytes = remaining_bytes.saturating_sub(data.len() as u64);
                 }
                 Err(ReplicationError::Backend(error))
                     if !matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) =>
@@ -227,7 +229,7 @@ impl ReturnCheck<'_> {
                 Err(error) => return Err(error),
             }
 
-            if left == 0 {
+            if remaining_bytes == 0 {
                 break;
             }
         }

@@ -47,11 +47,12 @@ impl ScrubSummary {
 
         self.reported_at = now;
         let tallies = std::mem::take(&mut self.tallies).into_iter();
-        let some = tallies.filter(|(_, tally)| tally.good + tally.bad > 0);
-        some.map(|(id, Tally { good, bad, bytes })| {
-            (id, format!("{good} copies are good, {bad} bad; {} read", ByteSize(bytes)))
-        })
-        .collect()
+        let active = tallies.filter(|(_, tally)| tally.good + tally.bad > 0);
+        active
+            .map(|(id, Tally { good, bad, bytes })| {
+                (id, format!("{good} copies are good, {bad} bad; {} read", ByteSize(bytes)))
+            })
+            .collect()
     }
 }
 

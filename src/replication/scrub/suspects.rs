@@ -31,7 +31,7 @@ pub(crate) struct Damage {
 struct State {
     /// The leader has not confirmed these yet.
     unreported: BTreeSet<Damage>,
-    suspect: BTreeSet<Suspect>,
+    suspects: BTreeSet<Suspect>,
     /// Round-robin cursor, so that suspects that cannot be handled yet do not block others.
     last: Option<Suspect>,
 }
@@ -44,8 +44,8 @@ pub(crate) struct SuspectReplicas(Mutex<State>);
 impl SuspectReplicas {
     pub fn add(&self, root: Cid, id: &BackendId) {
         let mut state = self.0.lock();
-        if state.suspect.len() < MAX_SUSPECTS {
-            state.suspect.insert((root, id.clone()));
+        if state.suspects.len() < MAX_SUSPECTS {
+            state.suspects.insert((root, id.clone()));
         }
     }
 
@@ -72,22 +72,25 @@ impl SuspectReplicas {
 
     /// Passes the next batch of suspects to `settle`, and removes those for which it returns true.
     pub fn settle(&self, mut settle: impl FnMut(&Cid, &BackendId) -> bool) {
-        let turn: Vec<Suspect> = {
+        let batch: Vec<Suspect> = {
             let mut state = self.0.lock();
             let after = state.last.take().map_or(Bound::Unbounded, Bound::Excluded);
-            let turn: Vec<Suspect> = state
-                .suspect
+            let batch: Vec<Suspect> = state
+                .suspects
                 .range((after, Bound::Unbounded))
                 .take(MAX_PER_TICK)
                 .cloned()
                 .collect();
-            state.last = turn.last().filter(|_| turn.len() == MAX_PER_TICK).cloned();
-            turn
+            // After a short batch, the next one starts from the beginning.
+            if batch.len() == MAX_PER_TICK {
+                state.last = batch.last().cloned();
+            }
+            batch
         };
 
-        for one in turn {
-            if settle(&one.0, &one.1) {
-                self.0.lock().suspect.remove(&one);
+        for (root, id) in batch {
+            if settle(&root, &id) {
+                self.0.lock().suspects.remove(&(root, id));
             }
         }
     }
@@ -107,14 +110,14 @@ mod tests {
             suspects.add(cid::of_raw(&n.to_le_bytes()), &id);
         }
 
-        let mut looked = BTreeSet::new();
+        let mut checked = BTreeSet::new();
         for _ in 0..MAX_SUSPECTS / MAX_PER_TICK {
             suspects.settle(|root, _| {
-                looked.insert(*root);
-                looked.len() % 2 == 0
+                checked.insert(*root);
+                checked.len() % 2 == 0
             });
         }
-        assert_eq!(looked.len(), MAX_SUSPECTS, "each suspect is checked once per round");
+        assert_eq!(checked.len(), MAX_SUSPECTS, "each suspect is checked once per round");
 
         let mut left = 0;
         for _ in 0..=MAX_SUSPECTS / MAX_PER_TICK / 2 {

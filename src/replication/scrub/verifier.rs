@@ -68,22 +68,22 @@ fn run(shared: &Shared) {
     let mut summary = ScrubSummary::new(Instant::now());
     let mut pacing = LargeReadPacing { since: Instant::now(), deferred: false };
     let mut rest = PAUSE;
-    let mut read = 0;
-    while pause(shared, rest, read) {
-        read = 0;
+    let mut last_slice_bytes = 0;
+    while pause(shared, rest, last_slice_bytes) {
+        last_slice_bytes = 0;
         let start = Instant::now();
-        let looked =
+        let verification =
             check_returned(shared).and_then(|()| verify_slice(shared, &mut summary, &mut pacing));
         for (id, text) in summary.due(Instant::now()) {
             shared.options.events.emit(EventKind::ScrubFinished, id.as_str(), &text);
         }
 
-        rest = match looked {
+        rest = match verification {
             Ok((0, _)) if pacing.deferred => LONG_PAUSE,
             Ok((0, _)) if shared.registry.activity().sleep() => Duration::ZERO,
             Ok((0, _)) => PAUSE,
             Ok((_, bytes)) => {
-                read = bytes;
+                last_slice_bytes = bytes;
                 start.elapsed() * if shared.is_idle() { REST_FACTOR } else { BUSY_REST_FACTOR }
             }
             Err(ReplicationError::ShuttingDown) => return,
@@ -96,18 +96,18 @@ fn run(shared: &Shared) {
     }
 }
 
-/// Sleeps for at least `least`, and long enough that `bytes` stays within the scrub rate limit,
+/// Sleeps for at least `min_duration`, and long enough that `bytes` stays within the scrub rate limit,
 /// which may change meanwhile. Returns false on shutdown.
-fn pause(shared: &Shared, least: Duration, bytes: u64) -> bool {
+fn pause(shared: &Shared, min_duration: Duration, bytes: u64) -> bool {
     let start = Instant::now();
     loop {
         let rate = shared.machine.options().scrub_bytes_per_second.max(1);
-        let due = Duration::from_millis(bytes.saturating_mul(1000) / rate).max(least);
-        let left = due.saturating_sub(start.elapsed());
-        if left.is_zero() {
+        let due = Duration::from_millis(bytes.saturating_mul(1000) / rate).max(min_duration);
+        let remaining = due.saturating_sub(start.elapsed());
+        if remaining.is_zero() {
             return !shared.is_stopped();
         }
-        if !shared.calls.pause(left.min(LONG_PAUSE)) {
+        if !shared.calls.pause(remaining.min(LONG_PAUSE)) {
             return false;
         }
     }
@@ -125,20 +125,20 @@ fn verify_slice(
     batch.sort_by(|a, b| a.0.cmp(&b.0));
 
     let mut count = 0;
-    let mut all = 0;
-    let mut left = Vec::new();
-    for of_one in batch.chunk_by(|a, b| a.0 == b.0) {
-        let Some(id) = of_one.first().map(|(id, _)| id.clone()) else { continue };
-        if shared.machine.locations().get(&id).is_some_and(|place| place.paused) {
+    let mut total_bytes = 0;
+    let mut postponed = Vec::new();
+    for replicas in batch.chunk_by(|a, b| a.0 == b.0) {
+        let Some(id) = replicas.first().map(|(id, _)| id.clone()) else { continue };
+        if shared.machine.locations().get(&id).is_some_and(|location| location.paused) {
             // The next full scan finds these replicas again.
             continue;
         }
 
         let mut outcomes = Vec::new();
         let mut bytes = 0;
-        for (n, (_, root)) in of_one.iter().enumerate() {
+        for (index, (_, root)) in replicas.iter().enumerate() {
             if start.elapsed() >= SLICE {
-                left.extend_from_slice(&of_one[n..]);
+                postponed.extend_from_slice(&replicas[index..]);
                 break;
             }
 
@@ -152,29 +152,29 @@ fn verify_slice(
                 }
             }
 
-            let looked = if id.is_local() {
+            let (results, bytes_read) = if id.is_local() {
                 verify_local_copy(shared, &[*root])?
             } else {
                 // The backend is unreachable. Its replicas are verified when it returns.
                 let Some(backend) = shared.registry.get(&id) else { break };
-                let Some(looked) = verify_remote(shared, &id, &backend, root)? else {
+                let Some(verification) = verify_remote(shared, &id, &backend, root)? else {
                     // Requeue these directly: a backend may fail every second, too often for a full
                     // scan.
-                    shared.machine.look_again(&id, of_one[n..].iter().map(|(_, root)| root));
+                    shared.machine.look_again(&id, replicas[index..].iter().map(|(_, root)| root));
                     break;
                 };
-                looked
+                verification
             };
-            if looked.1 > LARGE_BYTES {
+            if bytes_read > LARGE_BYTES {
                 pacing.since = Instant::now();
             }
 
             count += 1;
-            outcomes.extend(looked.0);
-            bytes += looked.1;
+            outcomes.extend(results);
+            bytes += bytes_read;
         }
 
-        all += bytes;
+        total_bytes += bytes;
         shared.record(&id, &outcomes)?;
         summary.add(&id, &outcomes, bytes);
         let bad = outcomes.iter().filter(|(_, outcome)| matches!(outcome, Outcome::Bad(_)));
@@ -182,8 +182,8 @@ fn verify_slice(
         shared.options.events.emit_many(EventKind::ScrubMismatch, &id, bad, "");
     }
 
-    shared.machine.put_back_proofs(left);
-    Ok((count, all))
+    shared.machine.put_back_proofs(postponed);
+    Ok((count, total_bytes))
 }
 
 /// The outcomes of a verification and the number of bytes read.
@@ -197,7 +197,7 @@ fn verify_remote(
     root: &Cid,
 ) -> Result<Option<Verification>> {
     let Some(before) = current_copy(shared, id, root)? else { return Ok(Some((Vec::new(), 0))) };
-    let looked = match depth(shared, id, root)? {
+    let verification = match depth(shared, id, root)? {
         Depth::Full => {
             read_back(shared, backend, &shared.calls, root, &verified_blocks(shared, root, &before))
         }
@@ -206,11 +206,13 @@ fn verify_remote(
         }
     };
 
-    match looked {
+    match verification {
         Ok((found, bytes)) => {
-            let same = current_copy(shared, id, root)?.as_ref() == Some(&before);
-            let outcome = same.then(|| (*root, outcome_of(id, root, found)));
-            Ok(Some((outcome.into_iter().collect(), bytes)))
+            let mut outcomes = Vec::new();
+            if current_copy(shared, id, root)?.as_ref() == Some(&before) {
+                outcomes.push((*root, outcome_of(id, root, found)));
+            }
+            Ok(Some((outcomes, bytes)))
         }
         Err(ReplicationError::Backend(error)) => {
             shared.registry.unread(id, &error);
@@ -231,21 +233,22 @@ pub(crate) fn verify_local_copy(
     roots: &[Cid],
 ) -> Result<(Vec<(Cid, Outcome)>, u64)> {
     let mut outcomes = Vec::new();
-    let mut all = 0;
+    let mut total_bytes = 0;
     for root in roots {
         match shared.fetcher.verify_local(root) {
             Ok((true, bytes)) => {
-                all += bytes;
+                total_bytes += bytes;
                 outcomes.push((*root, Outcome::Verified(VerifyMethod::ReadBack)));
             }
             Ok((false, bytes)) => {
-                all += bytes;
+                total_bytes += bytes;
 
                 // Unless the record still counts and the root is absent, the replica was just
                 // removed or is being written.
                 let copy = current_copy(shared, &BackendId::local(), root)?;
-                let counts =
-                    |c: CopyRecord| matches!(c.state, CopyState::Claimed | CopyState::Verified);
+                let counts = |copy: CopyRecord| {
+                    matches!(copy.state, CopyState::Claimed | CopyState::Verified)
+                };
                 if copy.is_some_and(counts) && !shared.fetcher.is_here(root)? {
                     tracing::error!(cid = %root, "the local replica is missing; downloading it again");
                     outcomes.push((*root, Outcome::Bad(CopyState::Lost)));
@@ -262,7 +265,7 @@ pub(crate) fn verify_local_copy(
         }
     }
 
-    Ok((outcomes, all))
+    Ok((outcomes, total_bytes))
 }
 
 /// Returns the replica record that a verification applies to, or `None` if the replica is released

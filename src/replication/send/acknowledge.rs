@@ -62,7 +62,7 @@ pub(crate) async fn wait(
     let mut polls = 1u32;
     let mut blocked = None;
     let start = Instant::now();
-    let mut has_asked_all = false;
+    let mut has_hurried_all = false;
     loop {
         shared.registry.refuse_if_fenced()?;
         let record = shared.namespace.content(&root)?;
@@ -74,17 +74,17 @@ pub(crate) async fn wait(
         // A replica that has not been verified for a long time counts only after an audit.
         let age = shared.machine.options().dedup_proof;
         let now = shared.clock.now();
-        let all = record.copies.len();
+        let recorded_copies = record.copies.len();
         record.copies.retain(|copy| !is_aged(copy, age, now));
+        let has_aged_copy = record.copies.len() < recorded_copies;
 
-        let aged = record.copies.len() < all;
         let is_late = lateness.is_late(&shared, &root, &record)?;
         let needs_all = {
-            let places = shared.registry.locations();
-            let progress = measure(&record, &policy, &places);
+            let locations = shared.registry.locations();
+            let progress = measure(&record, &policy, &locations);
             let level = Requirement::from(&progress);
-            let is_on_backend = level.have > usize::from(!places.is_local_cache());
-            let is_in_sync = voters.is_met(|id| has_good_copy(&record, id, &places), is_late)?;
+            let is_on_backend = level.have > usize::from(!locations.is_local_cache());
+            let is_in_sync = voters.is_met(|id| has_good_copy(&record, id, &locations), is_late)?;
             let waiter = shared.registry.waiter(&policy, is_on_backend, is_late && !level.is_met());
             let decision = if is_in_sync { waiter.decide(&[level]) } else { Decision::Wait };
             if matches!(decision, Decision::Degrade | Decision::Fail(_)) {
@@ -103,15 +103,17 @@ pub(crate) async fn wait(
                 Decision::Succeed => return Ok(WriteResult::QuorumAchieved),
                 Decision::Degrade if is_on_backend => return Ok(WriteResult::BelowQuorum),
                 Decision::Degrade => return Ok(WriteResult::NoReplication),
-                Decision::Fail(level) => return Err(failure(&shared, level, &places)),
+                Decision::Fail(level) => return Err(failure(&shared, level, &locations)),
             }
 
-            level.want > prompt_places(&places) || start.elapsed() >= PROMPT_PATIENCE
+            level.want > prompt_locations(&locations) || start.elapsed() >= PROMPT_PATIENCE
         };
 
         blocked.get_or_insert_with(|| BlockedCaller::new(&shared, root));
-        let is_widened = needs_all && !std::mem::replace(&mut has_asked_all, true);
-        if is_widened || polls.is_power_of_two() && (aged || polls == 1) {
+        let is_widened = needs_all && !has_hurried_all;
+        has_hurried_all |= needs_all;
+        let is_retry_due = polls == 1 || (has_aged_copy && polls.is_power_of_two());
+        if is_widened || is_retry_due {
             // Skip the backoff, because a caller is waiting. This also retries a failed audit.
             shared.machine.queues().lock().hurry_where_needed(&root, needs_all);
             shared.ask_for(&[root]);
@@ -123,15 +125,15 @@ pub(crate) async fn wait(
 }
 
 /// Counts the locations that take a copy without a long batching delay.
-fn prompt_places(places: &Locations) -> usize {
-    let is_prompt = |place: &&Candidate| {
-        if place.id.is_local() {
-            !places.is_local_cache()
+fn prompt_locations(locations: &Locations) -> usize {
+    let is_prompt = |location: &&Candidate| {
+        if location.id.is_local() {
+            !locations.is_local_cache()
         } else {
-            place.available && place.settings.gather.is_none_or(|delay| delay < LONG_DELAY)
+            location.available && location.settings.gather.is_none_or(|delay| delay < LONG_DELAY)
         }
     };
-    places.all.iter().filter(is_prompt).count()
+    locations.all.iter().filter(is_prompt).count()
 }
 
 /// Decides when a wait must end, because no replica will come in time.
@@ -171,7 +173,7 @@ impl Lateness {
     }
 }
 
-fn failure(shared: &Shared, level: Requirement, places: &Locations) -> ReplicationError {
+fn failure(shared: &Shared, level: Requirement, locations: &Locations) -> ReplicationError {
     if shared.is_stopped() {
         return ReplicationError::ShuttingDown;
     }
@@ -179,20 +181,20 @@ fn failure(shared: &Shared, level: Requirement, places: &Locations) -> Replicati
     let reason = if level.is_attainable() {
         "the backends are too slow".to_owned()
     } else {
-        let why = describe_unavailable(shared, places);
-        format!("too few backends in distinct failure domains are reachable ({why})")
+        let causes = describe_unavailable(shared, locations);
+        format!("too few backends in distinct failure domains are reachable ({causes})")
     };
     ReplicationError::BelowLevel { have: level.have, want: level.want, reason }
 }
 
 /// Describes why each location cannot provide another replica.
-fn describe_unavailable(shared: &Shared, places: &Locations) -> String {
-    let domain = places.domain_of(&BackendId::local());
+fn describe_unavailable(shared: &Shared, locations: &Locations) -> String {
+    let domain = locations.domain_of(&BackendId::local());
     let mut reasons =
         vec![format!("local: {}", domain.unwrap_or("a cache, not counted as a copy"))];
     for status in shared.registry.statuses() {
         reasons.push(match status.last_error.as_str() {
-            _ if places.get(&status.id).is_some_and(|place| place.paused) => {
+            _ if locations.get(&status.id).is_some_and(|location| location.paused) => {
                 format!("{}: paused (`cairn queue resume`)", status.id)
             }
             "" => format!("{}: {}", status.id, status.domain),

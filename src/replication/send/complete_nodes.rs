@@ -40,7 +40,7 @@ impl CompleteNodes {
 pub(crate) struct BackendNodes<'b> {
     pub id: &'b BackendId,
     pub backend: &'b Arc<dyn Backend>,
-    pub whole: &'b CompleteNodes,
+    pub complete: &'b CompleteNodes,
     pub evidence: &'b Evidence,
     /// How long a cache entry stays valid.
     pub age: Duration,
@@ -48,12 +48,12 @@ pub(crate) struct BackendNodes<'b> {
 
 impl BackendNodes<'_> {
     /// Returns whether the node's subtree was recently found complete.
-    pub fn is_whole(&self, node: &Cid) -> bool {
-        let all = self.whole.0.lock();
-        let Some(known) = all.get(self.id).filter(|known| known.is_of(self.backend)) else {
+    pub fn is_complete(&self, node: &Cid) -> bool {
+        let caches = self.complete.0.lock();
+        let Some(cache) = caches.get(self.id).filter(|cache| cache.is_of(self.backend)) else {
             return false;
         };
-        known.nodes.get(node).is_some_and(|at| at.elapsed() <= self.age)
+        cache.nodes.get(node).is_some_and(|checked_at| checked_at.elapsed() <= self.age)
     }
 
     /// Records that the subtrees of `nodes` are complete.
@@ -62,25 +62,25 @@ impl BackendNodes<'_> {
             return;
         }
 
-        let mut all = self.whole.0.lock();
-        let known = all.entry(self.id.clone()).or_default();
-        if !known.is_of(self.backend) {
-            *known =
+        let mut caches = self.complete.0.lock();
+        let cache = caches.entry(self.id.clone()).or_default();
+        if !cache.is_of(self.backend) {
+            *cache =
                 NodeCache { handle: Some(Arc::downgrade(self.backend)), ..NodeCache::default() };
         }
 
-        if known.nodes.len() + nodes.len() > MAX_NODES {
-            known.nodes.clear();
+        if cache.nodes.len() + nodes.len() > MAX_NODES {
+            cache.nodes.clear();
         }
 
         let now = Instant::now();
-        known.nodes.extend(nodes.iter().take(MAX_NODES).map(|node| (*node, now)));
+        cache.nodes.extend(nodes.iter().take(MAX_NODES).map(|node| (*node, now)));
     }
 }
 
 impl NodeCache {
     fn is_of(&self, backend: &Arc<dyn Backend>) -> bool {
-        let held = self.handle.as_ref();
-        held.is_some_and(|held| Weak::ptr_eq(held, &Arc::downgrade(backend)))
+        let handle = self.handle.as_ref();
+        handle.is_some_and(|handle| Weak::ptr_eq(handle, &Arc::downgrade(backend)))
     }
 }

@@ -47,14 +47,14 @@ pub(super) type WorkerSlots = Mutex<HashMap<BackendId, HashSet<usize>>>;
 /// A worker's slot in its backend's pool, freed on drop.
 pub(super) struct Slot {
     pub(super) id: BackendId,
-    pub(super) n: usize,
+    pub(super) number: usize,
     pub(super) slots: Arc<WorkerSlots>,
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
         if let Some(running) = self.slots.lock().get_mut(&self.id) {
-            running.remove(&self.n);
+            running.remove(&self.number);
         }
     }
 }
@@ -75,9 +75,9 @@ impl Drop for TaskGuard<'_> {
 }
 
 /// Takes the next tasks from a backend's queue. Returns none after a timeout or on shutdown.
-fn next(shared: &Shared, slot: &Slot, notifier: &Notifier) -> Vec<Task> {
+fn next_tasks(shared: &Shared, slot: &Slot, notifier: &Notifier) -> Vec<Task> {
     let generation = notifier.generation();
-    let most = match shared.machine.take(&slot.id, slot.n) {
+    let timeout = match shared.machine.take(&slot.id, slot.number) {
         Taken::Tasks(tasks) => {
             if shared.machine.queues().lock().wants_scan() {
                 shared.scheduler.notify();
@@ -92,17 +92,18 @@ fn next(shared: &Shared, slot: &Slot, notifier: &Notifier) -> Vec<Task> {
     };
 
     if !shared.is_stopped() {
-        notifier.wait(generation, most);
+        notifier.wait(generation, timeout);
     }
     Vec::new()
 }
 
+/// Runs a worker until the volume closes or its backend is removed.
 pub(super) fn work(shared: &Arc<Shared>, slot: &Slot) {
     let id = &slot.id;
     let notifier = shared.workers.of(&slot.id);
-    let is_express = slot.n == EXPRESS_WORKER;
+    let is_express = slot.number == EXPRESS_WORKER;
     while !shared.is_stopped() && (id.is_local() || shared.registry.contains(id)) {
-        let tasks = next(shared, slot, &notifier);
+        let tasks = next_tasks(shared, slot, &notifier);
         let Some(first) = tasks.first() else { continue };
         let roots: Vec<Cid> = tasks.iter().map(|task| task.root).collect();
         let taken = TaskGuard { shared, id, roots: roots.clone() };
@@ -112,10 +113,10 @@ pub(super) fn work(shared: &Arc<Shared>, slot: &Slot) {
             Job::Verify | Job::Audit if id.is_local() => verify_local(shared, &tasks),
             Job::Send | Job::Repair if id.is_local() => fetch_local(shared, &tasks),
             job => match shared.registry.get_with_cancel(id) {
-                Some(place) if matches!(job, Job::Verify | Job::Audit) => {
-                    verify(shared, id, &place.0, place.1, &tasks)
+                Some((backend, down)) if matches!(job, Job::Verify | Job::Audit) => {
+                    verify(shared, id, &backend, down, &tasks)
                 }
-                Some(place) => send(shared, id, place.1, &tasks, is_express),
+                Some((_, down)) => send(shared, id, down, &tasks, is_express),
                 None => Vec::new(),
             },
         };
@@ -161,7 +162,7 @@ fn resubmit_failed(shared: &Shared, outcomes: &[(Cid, Outcome)]) {
 fn done_bytes(tasks: &[Task], outcomes: &[(Cid, Outcome)]) -> u64 {
     let failed = |outcome: &Outcome| matches!(outcome, Outcome::Failed(_));
     let done: HashSet<&Cid> =
-        outcomes.iter().filter(|(_, o)| !failed(o)).map(|(root, _)| root).collect();
+        outcomes.iter().filter(|(_, outcome)| !failed(outcome)).map(|(root, _)| root).collect();
     tasks.iter().filter(|task| done.contains(&task.root)).map(|task| task.bytes).sum()
 }
 
@@ -179,7 +180,7 @@ fn verify(
     let mut outcomes = Vec::new();
     for task in tasks {
         let Ok(Some(before)) = verifier::current_copy(shared, id, &task.root) else { continue };
-        let looked = if task.job == Job::Audit {
+        let checked = if task.job == Job::Audit {
             audit(backend, &calls, &task.root, &mut fastrand::Rng::new())
         } else {
             read_back(
@@ -191,11 +192,12 @@ fn verify(
             )
         };
 
-        let outcome = match looked {
+        let outcome = match checked {
             Ok((found, _)) => match verifier::current_copy(shared, id, &task.root) {
-                Ok(now) if now.as_ref() == Some(&before) => {
+                Ok(after) if after.as_ref() == Some(&before) => {
                     verifier::outcome_of(id, &task.root, found)
                 }
+                // The record has changed meanwhile, so the result may be out of date.
                 _ => continue,
             },
             Err(ReplicationError::ShuttingDown) => break,
@@ -207,15 +209,16 @@ fn verify(
             }
         };
 
-        let takes =
-            || shared.registry.locations().get(id).is_some_and(|place| place.takes(task.bytes));
+        let has_space = || {
+            shared.registry.locations().get(id).is_some_and(|location| location.takes(task.bytes))
+        };
         if matches!(outcome, Outcome::Bad(_))
             && matches!(before.state, CopyState::Corrupt | CopyState::Lost)
-            && takes()
+            && has_space()
         {
             let repair_task = Task { job: Job::Repair, ..*task };
-            let mended = send(shared, id, down.clone(), &[repair_task], false);
-            if let Some((_, stored @ Outcome::Stored(..))) = mended.into_iter().next() {
+            let repaired = send(shared, id, down.clone(), &[repair_task], false);
+            if let Some((_, stored @ Outcome::Stored(..))) = repaired.into_iter().next() {
                 outcomes.push((task.root, stored));
                 continue;
             }
@@ -251,8 +254,8 @@ pub(crate) fn confirm(
 ) -> Result<HashMap<Cid, Vec<BackendId>>, ReplicationError> {
     let mut to_confirm: BTreeMap<BackendId, Vec<Cid>> = BTreeMap::new();
     {
-        let places = shared.registry.locations();
-        let moment = shared.machine.moment(&places);
+        let locations = shared.registry.locations();
+        let moment = shared.machine.moment(&locations);
         for root in roots {
             let Some(record) = shared.namespace.content(root)? else { continue };
             let policy = shared.machine.policy_of(&record);
@@ -267,18 +270,20 @@ pub(crate) fn confirm(
 
     let mut confirmed: HashMap<Cid, Vec<BackendId>> = HashMap::new();
     for (witness, roots) in to_confirm {
-        let mut there = Vec::new();
+        let mut has_root = Vec::new();
         if witness.is_local() {
             for root in &roots {
-                there.push(shared.fetcher.here(root)?.is_some());
+                has_root.push(shared.fetcher.here(root)?.is_some());
             }
         } else if let Some((backend, down)) = shared.registry.get_with_cancel(&witness) {
             // A backend that does not respond confirms nothing.
-            let answer = shared.calls.until(down).wait(backend.presence(&roots));
-            there.extend(answer.iter().flatten().map(|p| matches!(p, Presence::Present(_))));
+            let presences =
+                shared.calls.until(down).wait(backend.presence(&roots)).unwrap_or_default();
+            has_root
+                .extend(presences.iter().map(|presence| matches!(presence, Presence::Present(_))));
         }
 
-        for (root, _) in roots.iter().zip(there).filter(|(_, there)| *there) {
+        for (root, _) in roots.iter().zip(has_root).filter(|(_, has_root)| *has_root) {
             confirmed.entry(*root).or_default().push(witness.clone());
         }
     }
@@ -291,16 +296,18 @@ fn verify_local(shared: &Arc<Shared>, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
     let mut outcomes = Vec::new();
     for task in tasks {
         match verifier::verify_local_copy(shared, &[task.root]) {
-            Ok((proven, _))
-                if matches!(proven.first(), None | Some((_, Outcome::Bad(CopyState::Lost)))) =>
+            Ok((verified, _))
+                if matches!(verified.first(), None | Some((_, Outcome::Bad(CopyState::Lost)))) =>
             {
                 match fetch_local(shared, std::slice::from_ref(task)).pop() {
                     // Record the loss even though the download failed.
-                    Some((_, Outcome::Failed(_))) if !proven.is_empty() => outcomes.extend(proven),
-                    brought => outcomes.extend(brought),
+                    Some((_, Outcome::Failed(_))) if !verified.is_empty() => {
+                        outcomes.extend(verified);
+                    }
+                    fetched => outcomes.extend(fetched),
                 }
             }
-            Ok((proven, _)) => outcomes.extend(proven),
+            Ok((verified, _)) => outcomes.extend(verified),
             Err(ReplicationError::ShuttingDown) => break,
             Err(error) => outcomes.push((task.root, Outcome::Failed(error.to_string()))),
         }
@@ -333,7 +340,7 @@ fn fetch_local(shared: &Arc<Shared>, tasks: &[Task]) -> Vec<(Cid, Outcome)> {
 struct Failure {
     reason: String,
     /// The backend's error, if the backend caused the failure.
-    place: Option<BackendError>,
+    backend_error: Option<BackendError>,
     stopped: bool,
 }
 
@@ -341,8 +348,10 @@ impl From<ReplicationError> for Failure {
     fn from(error: ReplicationError) -> Self {
         let reason = error.to_string();
         match error {
-            ReplicationError::ShuttingDown => Self { reason, stopped: true, place: None },
-            ReplicationError::Backend(place) => Self { reason, place: Some(place), stopped: false },
+            ReplicationError::ShuttingDown => Self { reason, stopped: true, backend_error: None },
+            ReplicationError::Backend(error) => {
+                Self { reason, backend_error: Some(error), stopped: false }
+            }
             _ => Self { reason, ..Self::default() },
         }
     }
@@ -376,6 +385,7 @@ fn are_skipped_verified(
     Ok(false)
 }
 
+/// Uploads or repairs the contents of `tasks` on a backend. A task that was interrupted has no outcome.
 pub(in crate::replication) fn send(
     shared: &Shared,
     id: &BackendId,
@@ -396,13 +406,13 @@ pub(in crate::replication) fn send(
     let is_verified = |root: &Cid, skipped| {
         let has_checksums = backend.confirms_checksums() && trusts_checksums();
         backend.capabilities().verifies
-            // Without an answer, the replica is read back.
+            // If that cannot be determined, the replica is read back.
             || (has_checksums && are_skipped_verified(shared, id, root, skipped).unwrap_or(false))
     };
 
     let mut outcomes = Vec::new();
     let mut sent = Vec::new();
-    let mut blamed = false;
+    let mut has_backend_failed = false;
     for (task, result) in tasks.iter().zip(results) {
         let outcome = match result {
             Ok(skipped) => {
@@ -419,10 +429,10 @@ pub(in crate::replication) fn send(
             Err(failure) if failure.stopped => continue,
             Err(failure) => {
                 telemetry::metrics().replication_rounds_failed.inc();
-                if let Some(error) = failure.place
+                if let Some(error) = failure.backend_error
                     && !gate.as_ref().is_some_and(|gate| gate.is_source_of(&error))
                 {
-                    blamed = true;
+                    has_backend_failed = true;
                     shared.registry.failed(id, &error);
                 }
                 Outcome::Failed(failure.reason)
@@ -431,7 +441,7 @@ pub(in crate::replication) fn send(
         outcomes.push((task.root, outcome));
     }
 
-    if !blamed && !sent.is_empty() {
+    if !has_backend_failed && !sent.is_empty() {
         shared.registry.succeeded(id, None);
     }
     outcomes
@@ -447,35 +457,35 @@ fn send_batch(
     gate: Option<SpaceGate>,
     tasks: &[Task],
 ) -> Vec<Result<Skipped, Failure>> {
-    let most = backend.capabilities().parallel_puts.clamp(1, 4);
+    let max_puts = backend.capabilities().parallel_puts.clamp(1, 4);
     // Each worker fills one batch while others are in flight. Lazily read leaves need no budget.
     let large =
         tasks.iter().any(|task| task.bytes > BATCH_BYTES as u64) && backend.leaves_from().is_none();
-    let lent = shared.worker_memory(large);
-    let share = lent.bytes;
-    let in_flight = (share / BATCH_BYTES).saturating_sub(1).clamp(1, most);
+    let memory = shared.worker_memory(large);
+    let share = memory.bytes;
+    let in_flight = (share / BATCH_BYTES).saturating_sub(1).clamp(1, max_puts);
 
     // A backend that keeps a record per batch prefers larger batches, if memory allows.
     let batches = backend.capabilities().layout == Layout::Batches;
-    let full = if batches { 4 * BATCH_BYTES } else { BATCH_BYTES };
-    let batch_bytes = full.min(share / (in_flight + 1));
+    let max_batch_bytes = if batches { 4 * BATCH_BYTES } else { BATCH_BYTES };
+    let batch_bytes = max_batch_bytes.min(share / (in_flight + 1));
     let age = shared.machine.options().dedup_proof;
-    let below = BackendNodes {
+    let nodes = BackendNodes {
         id,
         backend,
-        whole: &shared.complete_nodes,
+        complete: &shared.complete_nodes,
         evidence: &shared.evidence,
         age,
     };
 
-    // The cache in `below` belongs to one handle, so only the sender gets the wrapped one.
+    // The cache in `nodes` belongs to one handle, so only the sender gets the wrapped one.
     let gated: Arc<dyn Backend> = match gate {
         Some(gate) => Arc::new(Wrapped::new(Arc::clone(backend), gate)),
         None => Arc::clone(backend),
     };
 
-    let sender = || Sender::new(&gated, calls, &shared.fetcher, &below, in_flight, batch_bytes);
-    let alone = |task: &Task| -> Result<Skipped, Failure> {
+    let sender = || Sender::new(&gated, calls, &shared.fetcher, &nodes, in_flight, batch_bytes);
+    let send_alone = |task: &Task| -> Result<Skipped, Failure> {
         let mut sender = sender();
         let result = match task.job {
             Job::Repair => sender.repair(&task.root).map(|()| {
@@ -489,7 +499,7 @@ fn send_batch(
         result.map_err(|error| Failure::from(sender.fault().unwrap_or(error)))
     };
     if tasks.len() == 1 || tasks.iter().any(|task| task.job == Job::Repair) {
-        return tasks.iter().map(alone).collect();
+        return tasks.iter().map(send_alone).collect();
     }
 
     let mut together = sender();
@@ -515,12 +525,18 @@ fn send_batch(
     match failed.or_else(|| together.finish().err()) {
         None => results,
         Some(ReplicationError::Backend(error)) if may_be_content_specific(error.kind) => {
-            tasks.iter().map(alone).collect()
+            tasks.iter().map(send_alone).collect()
         }
         Some(error) => {
             // Count one failure against the backend, however many pins the call covered.
-            let Failure { reason, mut place, stopped } = error.into();
-            let failure = |_| Err(Failure { reason: reason.clone(), place: place.take(), stopped });
+            let Failure { reason, mut backend_error, stopped } = error.into();
+            let failure = |_| {
+                Err(Failure {
+                    reason: reason.clone(),
+                    backend_error: backend_error.take(),
+                    stopped,
+                })
+            };
             tasks.iter().map(failure).collect()
         }
     }

@@ -26,7 +26,8 @@ pub(crate) struct Share<'r> {
 
 impl Drop for Share<'_> {
     fn drop(&mut self) {
-        self.free.fetch_add(self.lent, Ordering::AcqRel);
+        let free = self.free.fetch_add(self.lent, Ordering::AcqRel);
+        debug_assert!(free + self.lent <= MAX_LOANS, "more loans were returned than taken");
     }
 }
 
@@ -35,11 +36,11 @@ impl MemoryBudget {
         Self { bytes, free: AtomicUsize::new(MAX_LOANS) }
     }
 
-    /// Returns the share of one worker, given `places` backends with `workers` each. For a `large`
+    /// Returns the share of one worker, given `backends` backends with `workers` each. For a `large`
     /// file it includes a loan, if one is available.
-    pub fn share(&self, places: usize, workers: usize, large: bool) -> Share<'_> {
-        let own = self.bytes / 2 / (places * workers).max(1);
-        let wanted = if large { MAX_LOANS.div_ceil(places.max(1)) } else { 0 };
+    pub fn share(&self, backends: usize, workers: usize, large: bool) -> Share<'_> {
+        let own = self.bytes / 2 / (backends * workers).max(1);
+        let wanted = if large { MAX_LOANS.div_ceil(backends.max(1)) } else { 0 };
         let take = |free: usize| Some(free - free.min(wanted));
         let free = self.free.fetch_update(Ordering::AcqRel, Ordering::Acquire, take);
         let lent = free.map_or(0, |free| free.min(wanted));
@@ -53,22 +54,22 @@ mod tests {
 
     #[test]
     fn shares_stay_within_budget_and_loans_return() {
-        let room = MemoryBudget::new(48 << 20);
-        let mut shares: Vec<Share<'_>> = (0..12).map(|_| room.share(3, 4, true)).collect();
-        let all: usize = shares.iter().map(|share| share.bytes).sum();
-        assert_eq!(all, 48 << 20);
+        let budget = MemoryBudget::new(48 << 20);
+        let mut shares: Vec<Share<'_>> = (0..12).map(|_| budget.share(3, 4, true)).collect();
+        let total: usize = shares.iter().map(|share| share.bytes).sum();
+        assert_eq!(total, 48 << 20);
 
         let large: Vec<usize> = shares.iter().map(|share| share.bytes >> 20).collect();
         assert_eq!(large, [14, 14, 2, 2, 2, 2, 2, 2, 2, 2, 2, 2]);
         shares.remove(0);
-        assert_eq!(room.share(3, 4, false).bytes, 2 << 20, "small uploads do not borrow");
+        assert_eq!(budget.share(3, 4, false).bytes, 2 << 20, "small uploads do not borrow");
 
-        let again = room.share(3, 4, true);
+        let again = budget.share(3, 4, true);
         assert_eq!(again.bytes, 14 << 20);
         drop((again, shares));
-        assert_eq!(room.free.load(Ordering::Acquire), MAX_LOANS);
+        assert_eq!(budget.free.load(Ordering::Acquire), MAX_LOANS);
 
-        let shares = [room.share(1, 4, true), room.share(1, 4, true)];
+        let shares = [budget.share(1, 4, true), budget.share(1, 4, true)];
         assert_eq!(
             shares.map(|share| share.bytes >> 20),
             [30, 6],

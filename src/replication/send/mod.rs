@@ -6,6 +6,7 @@ pub(super) mod deadline;
 pub(super) mod evidence;
 pub(super) mod executor;
 pub(super) mod memory_budget;
+mod presence;
 pub(super) mod scheduler;
 pub(super) mod sender;
 pub(super) mod space;

@@ -28,15 +28,15 @@ fn schedule(shared: &Arc<Shared>) {
         let generation = shared.scheduler.generation();
         start_workers(shared, &slots);
         verify_suspects(shared);
-        let more = match shared.machine.turn() {
-            Ok(turn) => {
-                if turn.back || !turn.given_up.is_empty() {
+        let has_more_work = match shared.machine.turn() {
+            Ok(tick) => {
+                if tick.back || !tick.given_up.is_empty() {
                     shared.waiters.notify_all();
                 }
-                for id in turn.given_up {
+                for id in tick.given_up {
                     tracing::warn!(backend = %id, "backend unreachable for longer than the grace period; replacing its replicas");
                 }
-                turn.more
+                tick.more
             }
             Err(error) => {
                 tracing::error!(%error, "cannot process the replication queue; retrying");
@@ -47,7 +47,7 @@ fn schedule(shared: &Arc<Shared>) {
         };
 
         shared.wake_workers();
-        if !more {
+        if !has_more_work {
             shared.scheduler.wait(generation, TICK);
         }
     }
@@ -55,19 +55,19 @@ fn schedule(shared: &Arc<Shared>) {
 
 /// Queues the verification of replicas in which a read found a fault.
 fn verify_suspects(shared: &Shared) {
-    let mut places = None;
+    let mut locations = None;
     shared.fetcher.suspects.settle(|root, id| {
-        let places = places.get_or_insert_with(|| shared.registry.locations());
-        match places.get(id) {
+        let locations = locations.get_or_insert_with(|| shared.registry.locations());
+        match locations.get(id) {
             // The backend was removed, and its replica records with it.
             None => return true,
-            Some(place) if place.paused || !place.readable => return false,
+            Some(location) if location.paused || !location.readable => return false,
             Some(_) => {}
         }
 
         match shared.namespace.content(root) {
             Ok(Some(record))
-                if record.refs > 0 && record.good_copies().any(|c| c.backend == *id) =>
+                if record.refs > 0 && record.good_copies().any(|copy| copy.backend == *id) =>
             {
                 let id = std::slice::from_ref(id);
                 shared.machine.ask_for_proofs(id, Job::Verify, (root, &record), false)
@@ -83,21 +83,27 @@ fn verify_suspects(shared: &Shared) {
 
 /// Starts the missing workers of each backend queue.
 fn start_workers(shared: &Arc<Shared>, slots: &Arc<WorkerSlots>) {
-    let standard = shared.options.parallel_rounds.max(2);
+    let default_workers = shared.options.parallel_rounds.max(2);
     let mut queues = vec![(BackendId::local(), PlaceSettings::default())];
     queues.extend(shared.registry.settings());
     for (id, settings) in queues {
-        let workers = settings.parallel.unwrap_or(standard);
+        let workers = settings.parallel.unwrap_or(default_workers);
         shared.machine.queues().lock().limit(&id, &settings, shared.clock.now());
         let missing: Vec<usize> = {
             let mut slots = slots.lock();
             let running = slots.entry(id.clone()).or_default();
             let express = (!id.is_local()).then_some(EXPRESS_WORKER);
-            (0..workers).chain(express).filter(|n| running.insert(*n)).collect()
+            let mut missing = Vec::new();
+            for number in (0..workers).chain(express) {
+                if running.insert(number) {
+                    missing.push(number);
+                }
+            }
+            missing
         };
 
-        for n in missing {
-            let slot = Slot { id: id.clone(), n, slots: Arc::clone(slots) };
+        for number in missing {
+            let slot = Slot { id: id.clone(), number, slots: Arc::clone(slots) };
             let shared = Arc::clone(shared);
             if let Err(error) = Worker::new("cairn-send").run(move || work(&shared, &slot)) {
                 // Dropping the closure freed the slot, so the next tick retries.

@@ -6,7 +6,7 @@
 //! its children, wherever the upload is interrupted.
 
 use std::cell::RefCell;
-use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -15,9 +15,10 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::complete_nodes::BackendNodes;
 use super::evidence::Skipped;
+use super::presence::PresenceQueries;
 use crate::backends::wrap::discard_damaged;
-use crate::backends::{Backend, BackendError, ErrorKind, Layout, Leaves, Presence, Source};
-use crate::content::{ContentError, is_self_contained, parse_node, walk_post_order};
+use crate::backends::{Backend, BackendError, ErrorKind, Layout, Leaves, Source};
+use crate::content::{is_self_contained, parse_node, walk_post_order};
 use crate::replication::backend::calls::BackendCalls;
 use crate::replication::dag_walk::{children, outcome, stopped};
 use crate::replication::error::{ReplicationError, Result};
@@ -30,8 +31,6 @@ use crate::types::{Block, Cid, cid};
 /// one being filled.
 pub(crate) const BATCH_BYTES: usize = 4 << 20;
 
-/// Number of blocks per presence query. Later blocks are queried while earlier ones upload.
-const PRESENCE_BATCH: usize = 128;
 /// Limit on the blocks remembered as uploaded. A forgotten block may be uploaded again.
 const REMEMBERED: usize = 65_536;
 
@@ -46,7 +45,7 @@ pub(crate) struct Sender<'s> {
     pub(crate) backend: &'s Arc<dyn Backend>,
     pub(crate) calls: &'s BackendCalls,
     fetcher: &'s Arc<Fetcher>,
-    below: &'s BackendNodes<'s>,
+    nodes: &'s BackendNodes<'s>,
     batch: Vec<Block>,
     /// Lazy leaves and their lengths, uploaded before `batch`.
     lazy_leaves: Vec<(Cid, u64)>,
@@ -91,7 +90,7 @@ impl Source for LocalLeaves {
 /// A node that is uploaded once its descendants are stored.
 struct PendingNode {
     /// The last batch that may contain a descendant.
-    below: u64,
+    last_batch: u64,
     pub(crate) cid: Cid,
     /// The node's bytes, or `None` if the backend already has the node.
     pub(crate) data: Option<Bytes>,
@@ -102,7 +101,7 @@ impl<'s> Sender<'s> {
         backend: &'s Arc<dyn Backend>,
         calls: &'s BackendCalls,
         fetcher: &'s Arc<Fetcher>,
-        below: &'s BackendNodes<'s>,
+        nodes: &'s BackendNodes<'s>,
         max_in_flight: usize,
         batch_bytes: usize,
     ) -> Self {
@@ -117,7 +116,7 @@ impl<'s> Sender<'s> {
             backend,
             calls,
             fetcher,
-            below,
+            nodes,
             batch: Vec::new(),
             lazy_leaves: Vec::new(),
             source: Arc::new(LocalLeaves {
@@ -147,7 +146,8 @@ impl<'s> Sender<'s> {
         }
         if root.codec() == cid::RAW {
             let data = self.fetcher.block(root)?;
-            return self.push(Block { cid: *root, data }).map(|()| Skipped::default());
+            self.push(Block { cid: *root, data })?;
+            return Ok(Skipped::default());
         }
         self.add_dag(root)
     }
@@ -155,10 +155,10 @@ impl<'s> Sender<'s> {
     /// Walks a DAG and uploads its missing blocks. Skips leaves that the backend has with the right
     /// length, and subtrees recently found complete. Descends into other present nodes.
     fn add_dag(&mut self, root: &Cid) -> Result<Skipped> {
-        let calls = self.calls;
-        let backend = self.backend;
+        let queries = RefCell::new(PresenceQueries::new(self.backend.as_ref(), self.calls));
         let fetcher = self.fetcher;
-        let below = self.below;
+        let nodes = self.nodes;
+        // The nodes that the backend has, and below which the walk checks anyway.
         let held_nodes: RefCell<HashSet<Cid>> = RefCell::default();
         let failure = RefCell::new(None);
         let fail = |error: ReplicationError| {
@@ -166,81 +166,21 @@ impl<'s> Sender<'s> {
             stopped()
         };
 
-        // Presence results for the children of nodes on the current path, and the children still to
-        // query.
-        let there: RefCell<HashMap<Cid, bool>> = RefCell::default();
-        let ahead: RefCell<VecDeque<(Cid, Option<u64>)>> = RefCell::default();
-
-        // Leaves that will be read as they are uploaded.
-        let lazy_leaves: RefCell<HashMap<Cid, u64>> = RefCell::default();
-        let late_from = backend.leaves_from().unwrap_or(u64::MAX);
-        let look = |wanted: &[(Cid, Option<u64>)]| {
-            // Deduplicate: a sparse file's node may link to the same zero leaf a thousand times.
-            let mut queried = HashSet::new();
-            let wanted: Vec<_> = wanted.iter().filter(|(id, _)| queried.insert(*id)).collect();
-            let cids: Vec<Cid> = wanted.iter().map(|(id, _)| *id).collect();
-            let is_late = |len: &Option<u64>| len.is_some_and(|len| len >= late_from);
-            let ask = |cids: &[Cid]| calls.wait(backend.presence_for_upload(cids)).map_err(fail);
-
-            // Leaves are uploaded in order, so if both ends of a run are missing, assume that all
-            // of it is.
-            let found = match cids.as_slice() {
-                [first, _, .., last]
-                    if wanted.iter().all(|(_, len)| is_late(len))
-                        && ask(&[*first, *last])? == [Presence::Absent; 2] =>
-                {
-                    vec![Presence::Absent; cids.len()]
-                }
-                all => ask(all)?,
-            };
-
-            let mut there = there.borrow_mut();
-            for ((id, len), presence) in wanted.iter().zip(found) {
-                let held =
-                    matches!(presence, Presence::Present(n) if len.is_none_or(|len| len == n));
-                there.insert(*id, held);
-                if let Some(len) = len.filter(|len| *len >= late_from)
-                    && presence == Presence::Absent
-                {
-                    lazy_leaves.borrow_mut().insert(*id, len);
-                }
-            }
-
-            Ok::<(), ContentError>(())
-        };
-
-        let holds = |id: &Cid| {
-            if let Some(held) = there.borrow_mut().remove(id) {
-                return Ok(held);
-            }
-
-            let mut wanted: Vec<_> = {
-                let mut ahead = ahead.borrow_mut();
-                let many = ahead.len().min(PRESENCE_BATCH);
-                ahead.drain(..many).collect()
-            };
-            if !wanted.iter().any(|(next, _)| next == id) {
-                wanted.push((*id, None));
-            }
-            look(&wanted)?;
-            Ok::<bool, ContentError>(there.borrow_mut().remove(id).unwrap_or(false))
-        };
-
         let sender = RefCell::new(self);
         let mut skipped = Skipped::default();
         let walked = walk_post_order(
             root,
             &mut |id| {
-                let held = holds(id)?;
+                let held = queries.borrow_mut().is_present(id).map_err(fail)?;
                 let is_node = id.codec() != cid::RAW;
-                let descends = held && is_node && !below.is_whole(id);
+                let descends = held && is_node && !nodes.is_complete(id);
                 if !held {
-                    below.evidence.note_upload(below.id, id, below.age);
+                    nodes.evidence.note_upload(nodes.id, id, nodes.age);
                 } else if descends || !is_node {
-                    below.evidence.note_skip(below.id, id, below.age, &mut skipped);
+                    nodes.evidence.note_skip(nodes.id, id, nodes.age, &mut skipped);
                 } else {
                     // This session may have uploaded the node without all of its descendants.
-                    below.evidence.note_skipped_subtree(below.id, id, &mut skipped);
+                    nodes.evidence.note_skipped_subtree(nodes.id, id, &mut skipped);
                 }
 
                 if descends {
@@ -249,21 +189,19 @@ impl<'s> Sender<'s> {
                 Ok(descends || !held)
             },
             &mut |id| {
-                if lazy_leaves.borrow().contains_key(id) {
+                if queries.borrow().lazy_leaves.contains_key(id) {
                     return Ok(Bytes::new());
                 }
 
                 let data = fetcher.block(id).map_err(fail)?;
                 if id.codec() == cid::DAG_PB {
-                    let mut ahead = ahead.borrow_mut();
-                    let next = children(&parse_node(id, &data)?).into_iter().rev();
-                    next.for_each(|child| ahead.push_front(child));
+                    queries.borrow_mut().expect_next(children(&parse_node(id, &data)?));
                 }
                 Ok(data)
             },
             &mut |id, data| {
                 let mut sender = sender.borrow_mut();
-                if let Some(len) = lazy_leaves.borrow_mut().remove(id) {
+                if let Some(len) = queries.borrow_mut().lazy_leaves.remove(id) {
                     return sender.push_lazy(*id, len).map_err(fail);
                 }
 
@@ -273,20 +211,20 @@ impl<'s> Sender<'s> {
                 {
                     return sender.push(Block { cid: *id, data: data.clone() }).map_err(fail);
                 }
-                sender.node(id, (!held).then(|| data.clone())).map_err(fail)
+                sender.queue_node(id, (!held).then(|| data.clone())).map_err(fail)
             },
         );
         outcome(failure.into_inner(), walked).map(|()| skipped)
     }
 
     /// Queues a node behind its descendants. `data` is `None` if the backend already has the node.
-    pub(crate) fn node(&mut self, id: &Cid, data: Option<Bytes>) -> Result<()> {
+    fn queue_node(&mut self, id: &Cid, data: Option<Bytes>) -> Result<()> {
         if data.is_some() && !self.pushed.insert(*id) {
             return Ok(());
         }
 
         self.waiting_bytes += data.as_ref().map_or(0, Bytes::len);
-        self.waiting.push_back(PendingNode { below: self.number, cid: *id, data });
+        self.waiting.push_back(PendingNode { last_batch: self.number, cid: *id, data });
         self.release()?;
         while self.waiting_bytes > self.batch_bytes {
             self.flush()?;
@@ -299,7 +237,7 @@ impl<'s> Sender<'s> {
     /// Moves waiting nodes into the batch once their children are stored or precede them in it.
     fn release(&mut self) -> Result<()> {
         let is_due = |next: &PendingNode, in_flight_batches: &BTreeSet<u64>| {
-            in_flight_batches.first().is_none_or(|first| *first > next.below)
+            in_flight_batches.first().is_none_or(|first| *first > next.last_batch)
         };
         while let Some(next) =
             self.waiting.pop_front_if(|next| is_due(next, &self.in_flight_batches))
@@ -308,22 +246,23 @@ impl<'s> Sender<'s> {
             let last = self.number - u64::from(next.data.is_none() && self.is_empty());
             self.walked.push_back((last, next.cid));
             if let Some(data) = next.data {
+                debug_assert!(self.waiting_bytes >= data.len(), "a waiting node was not counted");
                 self.waiting_bytes -= data.len();
                 self.released = true;
                 self.gather(Block { cid: next.cid, data })?;
             }
         }
 
-        self.settle();
+        self.record_complete_subtrees();
         Ok(())
     }
 
     /// Records complete subtrees as soon as they are durable, so that a retry resumes from there.
-    fn settle(&mut self) {
+    fn record_complete_subtrees(&mut self) {
         let open = self.in_flight_batches.first().copied().unwrap_or(self.number);
         let done = self.walked.partition_point(|(last, _)| *last < open);
         let nodes: Vec<Cid> = self.walked.drain(..done).map(|(_, id)| id).collect();
-        self.below.note(&nodes);
+        self.nodes.note(&nodes);
     }
 
     /// Records a leaf. Returns false if it is remembered as already added.
@@ -382,6 +321,7 @@ impl<'s> Sender<'s> {
         self.source.failure.lock().take()
     }
 
+    /// Adds a block to the batch, and starts its upload once it is full.
     fn gather(&mut self, block: Block) -> Result<()> {
         self.bytes += block.data.len();
         self.batch.push(block);
@@ -398,19 +338,21 @@ impl<'s> Sender<'s> {
             return Ok(());
         }
 
-        let most = if self.lazy_leaves.is_empty() { self.max_in_flight } else { MAX_LAZY_PUTS };
+        let max_puts = if self.lazy_leaves.is_empty() { self.max_in_flight } else { MAX_LAZY_PUTS };
         let put = self.put();
         let number = self.number;
         self.number += 1;
         if std::mem::take(&mut self.released) {
             // Waiting nodes may link to a node in this batch.
-            self.waiting.iter_mut().for_each(|next| next.below = next.below.max(number));
+            for node in &mut self.waiting {
+                node.last_batch = node.last_batch.max(number);
+            }
         }
 
         let in_flight = &mut self.in_flight;
         let in_flight_batches = &mut self.in_flight_batches;
         self.calls.wait(async move {
-            while in_flight.len() >= most {
+            while in_flight.len() >= max_puts {
                 finish_put(in_flight.join_next().await, in_flight_batches)?;
             }
             while let Some(done) = in_flight.try_join_next() {
@@ -445,6 +387,7 @@ impl<'s> Sender<'s> {
             self.drain()?;
         }
 
+        debug_assert_eq!(self.waiting_bytes, 0, "a node was left waiting for its children");
         self.released = false;
         if !self.is_empty() {
             let put = self.put();
@@ -452,7 +395,7 @@ impl<'s> Sender<'s> {
         }
 
         let nodes: Vec<Cid> = self.walked.drain(..).map(|(_, id)| id).collect();
-        self.below.note(&nodes);
+        self.nodes.note(&nodes);
         Ok(())
     }
 
@@ -469,7 +412,7 @@ impl<'s> Sender<'s> {
             &mut |_| Ok(true),
             &mut |id| self.fetcher.block(id).map_err(fail),
             &mut |id, data| {
-                match self.look(id).map_err(fail)? {
+                match self.check_block(id).map_err(fail)? {
                     Found::Good | Found::Sound => return Ok(()),
                     Found::Wrong => {
                         self.calls
@@ -486,14 +429,16 @@ impl<'s> Sender<'s> {
         outcome(failure.into_inner(), walked)
     }
 
-    fn look(&self, id: &Cid) -> Result<Found> {
+    fn check_block(&self, id: &Cid) -> Result<Found> {
         match self.calls.wait(self.backend.get(id, None)) {
             Ok(data) if cid::verify(id, &data) == cid::Verdict::Match => Ok(Found::Good),
             Ok(_) => Ok(Found::Wrong),
-            Err(ReplicationError::Backend(e)) if e.kind == ErrorKind::NotFound => {
+            Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::NotFound => {
                 Ok(Found::Missing)
             }
-            Err(ReplicationError::Backend(e)) if e.kind == ErrorKind::Corrupt => Ok(Found::Wrong),
+            Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Corrupt => {
+                Ok(Found::Wrong)
+            }
             Err(error) => Err(error),
         }
     }
@@ -510,8 +455,8 @@ fn finish_put(put: Option<Put>, in_flight_batches: &mut BTreeSet<u64>) -> Result
             in_flight_batches.remove(&number);
             Ok(())
         }
-        Some(Err(cut)) => {
-            Err(BackendError::new(ErrorKind::Other, format!("an upload was interrupted: {cut}")))
+        Some(Err(error)) => {
+            Err(BackendError::new(ErrorKind::Other, format!("an upload was interrupted: {error}")))
         }
     }
 }

@@ -25,7 +25,7 @@ use crate::replication::policy::Policy;
 use crate::runtime::Bridge;
 use crate::types::BackendId;
 
-/// How often the leader asks each voter for its free space.
+/// How often the leader queries each voter's free space.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the bytes of a store that are kept for metadata and for uploads that are under way.
@@ -38,8 +38,8 @@ fn reserve_of(capacity: u64) -> u64 {
 struct Uploads {
     running: u64,
     ended: u64,
-    asked_at: Option<Instant>,
-    is_asking: bool,
+    queried_at: Option<Instant>,
+    is_querying: bool,
 }
 
 /// The space of one reachable voter.
@@ -50,11 +50,11 @@ struct Voter {
 }
 
 impl Voter {
-    fn room_for_writes(&self) -> u64 {
+    fn space_for_writes(&self) -> u64 {
         self.free.saturating_sub(self.reserve)
     }
 
-    fn has_room_for_uploads(&self) -> bool {
+    fn has_space_for_uploads(&self) -> bool {
         self.free > self.reserve / 2
     }
 }
@@ -71,10 +71,14 @@ impl Voters {
     }
 
     /// Every voter gets every byte, so writes end when the smallest of the best majority is full.
-    fn room_for_writes(&self) -> u64 {
-        let mut rooms: Vec<u64> = self.reachable.iter().map(Voter::room_for_writes).collect();
-        rooms.sort_unstable();
-        rooms[rooms.len() - self.majority]
+    fn space_for_writes(&self) -> u64 {
+        debug_assert!(
+            (1..=self.reachable.len()).contains(&self.majority),
+            "the reachable voters are no majority"
+        );
+        let mut spaces: Vec<u64> = self.reachable.iter().map(Voter::space_for_writes).collect();
+        spaces.sort_unstable();
+        spaces[spaces.len() - self.majority]
     }
 }
 
@@ -83,7 +87,7 @@ pub(crate) struct VoterSpace {
     registry: Arc<Registry>,
     uploads: Mutex<BTreeMap<BackendId, Uploads>>,
     /// The last result of [`Self::room`], which spares most writes its computation.
-    last_room: AtomicU64,
+    last_free_bytes: AtomicU64,
 }
 
 impl VoterSpace {
@@ -91,7 +95,7 @@ impl VoterSpace {
         Arc::new(Self {
             registry: Arc::clone(registry),
             uploads: Mutex::default(),
-            last_room: AtomicU64::new(u64::MAX),
+            last_free_bytes: AtomicU64::new(u64::MAX),
         })
     }
 
@@ -102,18 +106,19 @@ impl VoterSpace {
             return None;
         }
         let set = voting.known()?;
-        let places = self.registry.locations();
+        let locations = self.registry.locations();
 
         let uploads = self.uploads.lock();
-        let voter = |place: &Candidate| {
-            let (capacity, reported) = place.space.unwrap_or((0, u64::MAX));
-            let unreported = uploads.get(&place.id).map_or(0, |one| one.running + one.ended);
-            let is_full = place.state == BackendState::Full || place.stopped;
+        let voter = |location: &Candidate| {
+            let (capacity, reported) = location.space.unwrap_or((0, u64::MAX));
+            let unreported =
+                uploads.get(&location.id).map_or(0, |uploads| uploads.running + uploads.ended);
+            let is_full = location.state == BackendState::Full || location.stopped;
             let free = if is_full { 0 } else { reported.saturating_sub(unreported) };
-            Voter { id: place.id.clone(), free, reserve: reserve_of(capacity) }
+            Voter { id: location.id.clone(), free, reserve: reserve_of(capacity) }
         };
-        let known = set.voters.values().filter_map(|id| places.get(id));
-        let reachable: Vec<Voter> = known.filter(|place| place.readable).map(voter).collect();
+        let known = set.voters.values().filter_map(|id| locations.get(id));
+        let reachable: Vec<Voter> = known.filter(|location| location.readable).map(voter).collect();
 
         let majority = set.majority();
         (majority > 0 && reachable.len() >= majority).then_some(Voters { reachable, majority })
@@ -121,20 +126,20 @@ impl VoterSpace {
 
     /// Returns how many more bytes can be written, if there are voters.
     pub fn room(&self) -> Option<u64> {
-        let room = self.voters().map(|voters| voters.room_for_writes());
-        self.last_room.store(room.unwrap_or(u64::MAX), Ordering::Relaxed);
+        let room = self.voters().map(|voters| voters.space_for_writes());
+        self.last_free_bytes.store(room.unwrap_or(u64::MAX), Ordering::Relaxed);
         room
     }
 
     /// Returns whether a write of `bytes` leaves the reserve alone.
     pub fn admits(&self, bytes: u64) -> bool {
-        self.last_room.load(Ordering::Relaxed) >= bytes
+        self.last_free_bytes.load(Ordering::Relaxed) >= bytes
             || self.room().is_none_or(|room| room >= bytes)
     }
 
-    /// Returns whether too few voters hold a content of `bytes` or have room for it.
+    /// Returns whether too few voters hold a content of `bytes` or have space for it.
     pub fn is_too_small_for(&self, bytes: u64, holds: impl Fn(&BackendId) -> bool) -> bool {
-        let fits = |voter: &Voter| voter.room_for_writes() >= bytes || holds(&voter.id);
+        let fits = |voter: &Voter| voter.space_for_writes() >= bytes || holds(&voter.id);
         !self.admits(bytes) && self.voters().is_some_and(|voters| !voters.is_majority(fits))
     }
 
@@ -151,12 +156,12 @@ impl VoterSpace {
         let is_cause = if self.registry.voting.is_enforced() {
             !self.admits(bytes.max(1))
         } else {
-            let places = self.registry.locations();
-            let none = DomainSet::default();
-            let with_full_ones = places.with(&none, policy, |place| {
-                !place.paused && (place.available || place.state == BackendState::Full)
+            let locations = self.registry.locations();
+            let no_domains = DomainSet::default();
+            let with_full_ones = locations.with(&no_domains, policy, |location| {
+                !location.paused && (location.available || location.state == BackendState::Full)
             });
-            places.reachable(&none, bytes, policy) < *want && with_full_ones >= *want
+            locations.reachable(&no_domains, bytes, policy) < *want && with_full_ones >= *want
         };
         if !is_cause {
             return error;
@@ -164,10 +169,10 @@ impl VoterSpace {
         BackendError::new(ErrorKind::Full, format!("the backends are full: {error}")).into()
     }
 
-    /// Asks the voters whose report is due for their free space. Never blocks.
+    /// Queries the free space of the voters whose report is due. Never blocks.
     pub fn request_reports(self: &Arc<Self>, bridge: &Bridge) {
         let Some(voters) = self.voters() else {
-            return self.last_room.store(u64::MAX, Ordering::Relaxed);
+            return self.last_free_bytes.store(u64::MAX, Ordering::Relaxed);
         };
 
         for Voter { id, .. } in voters.reachable {
@@ -187,8 +192,12 @@ impl VoterSpace {
                 };
 
                 this.change_uploads(&id, |uploads| {
+                    debug_assert!(
+                        uploads.ended >= included,
+                        "two reports included the same uploads"
+                    );
                     uploads.ended -= included;
-                    uploads.is_asking = false;
+                    uploads.is_querying = false;
                 });
             });
         }
@@ -196,24 +205,27 @@ impl VoterSpace {
 
     /// Returns the uploaded bytes that a report from now includes, or `None` if none is due.
     fn begin_report(&self, id: &BackendId) -> Option<u64> {
-        let mut all = self.uploads.lock();
-        let uploads = all.entry(id.clone()).or_default();
-        if uploads.is_asking || uploads.asked_at.is_some_and(|at| at.elapsed() < REPORT_INTERVAL) {
+        let mut by_backend = self.uploads.lock();
+        let uploads = by_backend.entry(id.clone()).or_default();
+        if uploads.is_querying
+            || uploads.queried_at.is_some_and(|time| time.elapsed() < REPORT_INTERVAL)
+        {
             return None;
         }
 
-        uploads.is_asking = true;
-        uploads.asked_at = Some(Instant::now());
+        uploads.is_querying = true;
+        uploads.queried_at = Some(Instant::now());
         Some(uploads.ended)
     }
 
     fn change_uploads(&self, id: &BackendId, change: impl FnOnce(&mut Uploads)) {
         change(self.uploads.lock().entry(id.clone()).or_default());
+        // Refreshes the cached value.
         self.room();
     }
 
     /// Returns the middleware for uploads of file data to `id`, if that is in the in-sync set. A store
-    /// that is catching up gets only what the others have had room for.
+    /// that is catching up gets only what the others have had space for.
     pub(super) fn gate(self: &Arc<Self>, id: &BackendId) -> Option<SpaceGate> {
         let is_member = self.registry.voting.in_sync().values().any(|member| member == id);
         is_member.then(|| SpaceGate {
@@ -240,9 +252,9 @@ impl SpaceGate {
 
     fn is_closed_now(&self) -> bool {
         self.space.voters().is_some_and(|voters| {
-            let is_short = |voter: &Voter| voter.id == self.id && !voter.has_room_for_uploads();
+            let is_short = |voter: &Voter| voter.id == self.id && !voter.has_space_for_uploads();
             voters.reachable.iter().any(is_short)
-                && !voters.is_majority(Voter::has_room_for_uploads)
+                && !voters.is_majority(Voter::has_space_for_uploads)
         })
     }
 }
@@ -257,6 +269,7 @@ struct RunningUpload<'g> {
 impl Drop for RunningUpload<'_> {
     fn drop(&mut self) {
         self.gate.space.change_uploads(&self.gate.id, |uploads| {
+            debug_assert!(uploads.running >= self.bytes, "a running upload was not counted");
             uploads.running -= self.bytes;
             uploads.ended += if self.is_sent { self.bytes } else { 0 };
         });

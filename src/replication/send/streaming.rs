@@ -47,24 +47,30 @@ impl Default for BackendPermits {
 
 /// See [`crate::replication::Replicator::send_early`].
 pub(crate) fn send(shared: &Shared, policy: &Policy, file_bytes: u64, run: &Arc<Leaves>) -> bool {
-    let places = shared.registry.locations();
-    let Some(chosen) = certain(policy, file_bytes.saturating_mul(HEADROOM), &places) else {
+    let locations = shared.registry.locations();
+    let Some(chosen) = certain(policy, file_bytes.saturating_mul(HEADROOM), &locations) else {
         return false;
     };
     // Without garbage collection, leaves that never become part of a file would stay forever.
-    let collected = chosen.iter().filter(|place| place.settings.collect);
-    let begun = collected.filter(|place| begin(shared, &place.id, run).is_some()).count();
-    begun + usize::from(places.local_replica().is_some()) >= usize::from(policy.target)
+    let mut begun = 0;
+    for location in chosen.iter().filter(|location| location.settings.collect) {
+        if begin(shared, &location.id, run).is_some() {
+            begun += 1;
+        }
+    }
+
+    begun + usize::from(locations.local_replica().is_some()) >= usize::from(policy.target)
 }
 
+/// Starts the upload of a run to one backend. Returns `None` if that cannot take it now.
 fn begin(shared: &Shared, id: &BackendId, run: &Arc<Leaves>) -> Option<()> {
     let backend = shared.registry.paced(id)?;
     let (_, down) = shared.registry.get_with_cancel(id)?;
-    let from = backend.leaves_from()?;
+    let min_leaf_bytes = backend.leaves_from()?;
 
     // On such a backend a put creates a pin, which announces data that may never become a file.
-    let pins = backend.capabilities().layout == Layout::Batches;
-    if pins || run.rows().iter().any(|(_, len)| *len < from) {
+    let creates_pins = backend.capabilities().layout == Layout::Batches;
+    if creates_pins || run.rows().iter().any(|(_, len)| *len < min_leaf_bytes) {
         return None;
     }
 
@@ -105,13 +111,15 @@ async fn put(
     before_upload: impl Fn(&Cid),
 ) -> Result<(), BackendError> {
     let (Some(run), Some(backend)) = (run.upgrade(), registry.paced(id)) else { return Ok(()) };
-    if !registry.locations().get(id).is_some_and(|place| place.takes(run.bytes())) {
+    if !registry.locations().get(id).is_some_and(|location| location.takes(run.bytes())) {
         return Ok(());
     }
 
     let cids: Vec<Cid> = run.rows().iter().map(|(id, _)| *id).collect();
     let found = backend.presence_for_upload(&cids).await?;
     let absent = run.only(found.iter().map(|presence| *presence == Presence::Absent));
-    absent.rows().iter().for_each(|(leaf, _)| before_upload(leaf));
+    for (leaf, _) in absent.rows() {
+        before_upload(leaf);
+    }
     if absent.rows().is_empty() { Ok(()) } else { backend.put_leaves(&absent).await }
 }

@@ -49,12 +49,12 @@ impl Throttle {
         let window = Window { in_flight: 0, since: Instant::now(), bytes: 0 };
 
         // Three quarters of the calls that `wrap::standard` admits (twice `parallel_puts`).
-        let most = backend.capabilities().parallel_puts.max(1) * 3 / 2;
+        let max_puts = backend.capabilities().parallel_puts.max(1) * 3 / 2;
         Self {
             id: spec.id.clone(),
             backend_table,
             limit,
-            puts: backend.leaves_from().map(|_| Semaphore::new(most)),
+            puts: backend.leaves_from().map(|_| Semaphore::new(max_puts)),
             window: Mutex::new(window),
         }
     }
@@ -66,19 +66,20 @@ impl Throttle {
             *window = Window { in_flight: 0, since: Instant::now(), bytes: 0 };
         }
         window.in_flight += 1;
-        PutGuard { pace: self, stored: 0 }
+        PutGuard { throttle: self, stored: 0 }
     }
 }
 
 /// A put in flight. Updates the measured rate on drop.
 struct PutGuard<'p> {
-    pace: &'p Throttle,
+    throttle: &'p Throttle,
     stored: u64,
 }
 
 impl Drop for PutGuard<'_> {
     fn drop(&mut self) {
-        let mut window = self.pace.window.lock();
+        let mut window = self.throttle.window.lock();
+        debug_assert!(window.in_flight > 0, "more puts ended than began");
         window.in_flight -= 1;
         window.bytes += self.stored;
         if window.in_flight > 0 && window.bytes < REPORT_BYTES {
@@ -86,13 +87,14 @@ impl Drop for PutGuard<'_> {
         }
 
         let bytes = window.bytes;
-        let took = window.since.elapsed();
-        (window.bytes, window.since) = (0, Instant::now());
+        let duration = window.since.elapsed();
+        window.bytes = 0;
+        window.since = Instant::now();
         drop(window);
         if bytes > 0
-            && let Some(health) = self.pace.backend_table.write().health_mut(&self.pace.id)
+            && let Some(health) = self.throttle.backend_table.write().health_mut(&self.throttle.id)
         {
-            health.sent(bytes, took);
+            health.sent(bytes, duration);
         }
     }
 }
@@ -106,7 +108,7 @@ impl Around for Throttle {
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
         let is_put = matches!(operation, Operation::Put | Operation::PutMany);
-        if operation == Operation::PutName || is_put && is_express() {
+        if operation == Operation::PutName || (is_put && is_express()) {
             self.limit.admit_urgent(bytes).await;
         }
 
@@ -115,7 +117,7 @@ impl Around for Throttle {
         }
 
         self.limit.admit(bytes).await;
-        let _turn = match &self.puts {
+        let _permit = match &self.puts {
             Some(puts) => puts.acquire().await.ok(),
             None => None,
         };
@@ -155,10 +157,11 @@ mod tests {
         let record = BackendRecord::default();
         let now = Timestamp::default();
         backend_table.write().add(id.clone(), spec.url.clone(), spec.settings(), record, now);
-        let place = Arc::new(MemoryBackend::new("there"));
-        place.set_leaves_from(Some(16));
-        let pace = Throttle::new(&spec, place.as_ref(), Arc::clone(&backend_table), Arc::default());
-        (Wrapped::new(place, pace), backend_table, id)
+        let backend = Arc::new(MemoryBackend::new("there"));
+        backend.set_leaves_from(Some(16));
+        let throttle =
+            Throttle::new(&spec, backend.as_ref(), Arc::clone(&backend_table), Arc::default());
+        (Wrapped::new(backend, throttle), backend_table, id)
     }
 
     fn mib(n: u8) -> Block {
@@ -167,15 +170,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn throttle_limits_only_content_uploads() {
-        let (place, backend_table, id) = paced("file:///b?bandwidth=1MiB");
+        let (backend, backend_table, id) = paced("file:///b?bandwidth=1MiB");
         let one = mib(1);
         let two = mib(2);
         let start = Instant::now();
-        let puts = async { tokio::join!(place.put(&one), place.put(&two)) };
+        let puts = async { tokio::join!(backend.put(&one), backend.put(&two)) };
         let others = async {
             tokio::time::sleep(Duration::from_millis(100)).await;
-            place.get(&one.cid, None).await.unwrap();
-            place.put_name("manifest", &one.cid).await.unwrap();
+            backend.get(&one.cid, None).await.unwrap();
+            backend.put_name("manifest", &one.cid).await.unwrap();
             start.elapsed().as_millis()
         };
         let ((first, second), read) = tokio::join!(puts, others);
@@ -184,18 +187,18 @@ mod tests {
         assert!((1_000..1_010).contains(&start.elapsed().as_millis()), "{:?}", start.elapsed());
 
         let backend_table = backend_table.read();
-        let told = backend_table.statuses().into_iter().find(|status| status.id == id).unwrap();
-        assert!(told.send_mebibyte.is_some(), "the upload is measured");
+        let status = backend_table.statuses().into_iter().find(|status| status.id == id).unwrap();
+        assert!(status.send_mebibyte.is_some(), "the upload is measured");
     }
 
     #[tokio::test(start_paused = true)]
     async fn journal_records_go_first_and_count_against_the_limit() {
-        let (place, ..) = paced("file:///b?bandwidth=1MiB");
+        let (backend, ..) = paced("file:///b?bandwidth=1MiB");
         let start = Instant::now();
         let now = || -> futures_util::future::BoxFuture<'_, Result<u64, BackendError>> {
             Box::pin(async move { Ok(start.elapsed().as_secs()) })
         };
-        let send = |operation, mib: u64| place.around().around(operation, mib << 20, &now);
+        let send = |operation, mib: u64| backend.around().around(operation, mib << 20, &now);
         assert_eq!(send(Operation::Put, 10).await.unwrap(), 0);
         assert_eq!(send(Operation::PutName, 2).await.unwrap(), 0);
         assert_eq!(send(Operation::PutName, 1).await.unwrap(), 2);
@@ -210,10 +213,10 @@ mod tests {
 
     #[tokio::test]
     async fn failed_put_records_no_throughput() {
-        let (place, backend_table, _) = paced("file:///b");
+        let (backend, backend_table, _) = paced("file:///b");
         let wrong = Block { data: bytes::Bytes::from(vec![0; 1 << 20]), ..mib(1) };
-        let stored = place.put(&wrong).await.is_ok();
+        let stored = backend.put(&wrong).await.is_ok();
         assert_eq!(backend_table.read().statuses()[0].send_mebibyte.is_some(), stored);
-        assert_eq!(place.around().window.lock().in_flight, 0);
+        assert_eq!(backend.around().window.lock().in_flight, 0);
     }
 }

@@ -8,7 +8,7 @@ use parking_lot::RwLock;
 use crate::backends::wrap::VariableRate;
 use crate::types::input::timetable::Timetable;
 
-/// How often a waiting upload looks for a change of the limit.
+/// How often a waiting upload checks for a change of the limit.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -30,7 +30,7 @@ impl UploadLimit {
         self.timetable.read().ever_limits_uploads()
     }
 
-    fn now(&self) -> Option<u64> {
+    fn current_limit(&self) -> Option<u64> {
         self.timetable.read().now().upload
     }
 
@@ -42,17 +42,17 @@ impl UploadLimit {
     /// Like [`Self::admit`]. Such uploads wait only for each other, and the others wait longer.
     pub async fn admit_urgent(&self, bytes: u64) {
         self.wait(&self.urgent, bytes).await;
-        if let Some(rate) = self.bulk.at(self.now()) {
+        if let Some(rate) = self.bulk.at(self.current_limit()) {
             rate.reserve(bytes);
         }
     }
 
     async fn wait(&self, rate: &VariableRate, bytes: u64) {
         loop {
-            let limit = self.now();
+            let limit = self.current_limit();
             let Some(rate) = rate.at(limit) else { return };
             let changed = async {
-                while self.now() == limit {
+                while self.current_limit() == limit {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };

@@ -28,10 +28,10 @@ impl Shard {
 pub(crate) struct Watch(watch::Receiver<u64>);
 
 impl Watch {
-    /// Waits until a pin in the shard has changed since the last call, or for at most `most`.
-    pub async fn changed(&mut self, most: Duration) {
+    /// Waits until a pin in the shard has changed since the last call, or for at most `timeout`.
+    pub async fn changed(&mut self, timeout: Duration) {
         // The result can be ignored, because the caller rechecks the pin either way.
-        drop(tokio::time::timeout(most, self.0.changed()).await);
+        drop(tokio::time::timeout(timeout, self.0.changed()).await);
     }
 }
 

@@ -15,9 +15,8 @@ pub(crate) fn await_backlog(replicator: &Replicator) -> Result<()> {
         let Some((last, _)) = page.last() else { break };
         after = Some(*last);
         for (root, _) in &page {
-            let unsettled =
-                namespace.content(root)?.filter(|record| !namespace.db.is_settled(record));
-            if let Some(record) = unsettled
+            if let Some(record) = namespace.content(root)?
+                && !namespace.db.is_settled(&record)
                 && replicator.is_here(root)?
             {
                 replicator.wait(root, &replicator.machine().policy_of(&record))?;

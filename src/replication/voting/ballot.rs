@@ -21,13 +21,16 @@ pub(super) fn voter_of(backend: &dyn Backend) -> Option<&dyn Voter> {
 
 /// Like [`voter_of`], if this session has the rights that a leader needs there.
 pub(super) fn writable_voter(backend: &dyn Backend) -> Option<&dyn Voter> {
-    let can = backend.capabilities();
-    voter_of(backend).filter(|_| can.delete && can.durable && !can.read_only)
+    let capabilities = backend.capabilities();
+    let is_writable = capabilities.delete && capabilities.durable && !capabilities.read_only;
+    if is_writable { voter_of(backend) } else { None }
 }
 
+/// Awaits a request, and fails with `Timeout` after [`DEADLINE`].
 pub(super) async fn in_time(request: Request<'_>) -> Result<Vote, BackendError> {
-    let late = || BackendError::new(ErrorKind::Timeout, format!("no response within {DEADLINE:?}"));
-    tokio::time::timeout(DEADLINE, request).await.map_err(|_| late())?
+    let timed_out =
+        || BackendError::new(ErrorKind::Timeout, format!("no response within {DEADLINE:?}"));
+    tokio::time::timeout(DEADLINE, request).await.map_err(|_| timed_out())?
 }
 
 /// The responses of the surveyed storage nodes.
@@ -39,33 +42,39 @@ pub(crate) struct Ballot {
 }
 
 impl Ballot {
+    /// Sends `request` to all surveyed stores at once, and gathers their votes.
     fn collect<'s>(
         survey: &'s Survey,
         voting: &Voting,
         request: impl Fn(&'s dyn Backend) -> Option<Request<'s>>,
     ) -> Self {
-        let call = |one: &'s Surveyed| {
-            let sent = request(one.backend.as_ref())?;
-            Some(async move { (one, in_time(sent).await) })
+        let call = |surveyed: &'s Surveyed| {
+            let sent = request(surveyed.backend.as_ref())?;
+            Some(async move { (surveyed, in_time(sent).await) })
         };
 
+        let responses = survey.bridge.block_on(join_all(survey.backends.iter().filter_map(call)));
+
         let mut ballot = Self::default();
-        for (one, response) in
-            survey.bridge.block_on(join_all(survey.backends.iter().filter_map(call)))
-        {
+        for (surveyed, response) in responses {
             match response {
                 Ok(vote) => {
                     voting.learn(vote.in_sync.as_ref());
                     ballot.highest_epoch = ballot.highest_epoch.max(vote.epoch());
-                    ballot.responding.extend(one.backend.id().map(|store| (store, one.id.clone())));
+                    if let Some(store) = surveyed.backend.id() {
+                        ballot.responding.insert(store, surveyed.id.clone());
+                    }
                 }
-                Err(error) => tracing::warn!(%error, backend = %one.id, "a store does not vote"),
+                Err(error) => {
+                    tracing::warn!(%error, backend = %surveyed.id, "a store does not vote");
+                }
             }
         }
 
         ballot.newest = voting.known();
-        ballot.highest_epoch =
-            ballot.newest.iter().map(|set| set.epoch).fold(ballot.highest_epoch, u64::max);
+        if let Some(set) = &ballot.newest {
+            ballot.highest_epoch = ballot.highest_epoch.max(set.epoch);
+        }
         ballot
     }
 
@@ -76,7 +85,9 @@ impl Ballot {
     /// Makes the stores refuse every earlier leader.
     pub fn fence(survey: &Survey, voting: &Voting, term: Term) -> Self {
         Self::collect(survey, voting, |backend| {
-            Some(writable_voter(backend).inspect(|voter| voter.bind(term))?.advance(None))
+            let voter = writable_voter(backend)?;
+            voter.bind(term);
+            Some(voter.advance(None))
         })
     }
 
@@ -92,7 +103,8 @@ impl Ballot {
         let inherited = if is_forced { Some(InSyncSet::default()) } else { self.newest };
         let set = voting.lead(term, inherited.as_ref());
         Self::collect(survey, voting, |backend| {
-            inherited.as_ref().and(writable_voter(backend)).map(|voter| voter.advance(Some(&set)))
+            let voter = writable_voter(backend)?;
+            inherited.is_some().then(|| voter.advance(Some(&set)))
         })
     }
 }

@@ -47,6 +47,8 @@ impl Fill {
         self.await_checkpoint()?;
         self.replicator.rescan_all();
         self.await_contents()?;
+
+        // From here on, every new write waits for the store. The second pass covers the earlier ones.
         shared.registry.voting.change(|roster| roster.joining.insert(self.store, self.id.clone()));
         self.await_chains()?;
         self.await_contents()?;
@@ -83,10 +85,15 @@ impl Fill {
                 !is_self_contained(root) && record.good_copies().any(|copy| copy.backend == self.id)
             });
 
-            let mut roots: Vec<_> = page.into_iter().map(|(root, _)| root).collect();
-            let mut found = calls.wait(backend.presence(&roots))?.into_iter();
-            roots.retain(|_| found.next() == Some(Presence::Absent));
-            shared.namespace.update_contents(&roots, &mut |_, record, _| {
+            let roots: Vec<_> = page.into_iter().map(|(root, _)| root).collect();
+            let presences = calls.wait(backend.presence(&roots))?;
+            let absent: Vec<_> = roots
+                .into_iter()
+                .zip(presences)
+                .filter(|(_, presence)| *presence == Presence::Absent)
+                .map(|(root, _)| root)
+                .collect();
+            shared.namespace.update_contents(&absent, &mut |_, record, _| {
                 record.copies.retain(|copy| copy.backend != self.id);
             })?;
         }
@@ -116,10 +123,11 @@ impl Fill {
 
     /// Returns whether the store lacks a content that can be copied to it.
     fn lacks(&self, root: &Cid, record: &ContentRecord) -> Result<bool> {
-        let places = self.replicator.registry().locations();
-        let is_readable = |id: &BackendId| places.get(id).is_some_and(|place| place.readable);
+        let locations = self.replicator.registry().locations();
+        let is_readable =
+            |id: &BackendId| locations.get(id).is_some_and(|location| location.readable);
         if record.refs == 0
-            || has_good_copy(record, &self.id, &places)
+            || has_good_copy(record, &self.id, &locations)
             || !record.good_copies().any(|copy| is_readable(&copy.backend))
         {
             return Ok(false);
@@ -146,11 +154,15 @@ impl Fill {
             let mut is_requested = false;
             self.wait_until(|| {
                 for (root, record) in std::mem::take(&mut page) {
-                    if self.lacks(&root, &record)? {
-                        page.extend(shared.namespace.content(&root)?.map(|now| (root, now)));
+                    if self.lacks(&root, &record)?
+                        && let Some(current) = shared.namespace.content(&root)?
+                    {
+                        page.push((root, current));
                     }
                 }
-                if !std::mem::replace(&mut is_requested, true) {
+
+                if !is_requested {
+                    is_requested = true;
                     shared.submit(&page.iter().map(|(root, _)| *root).collect::<Vec<_>>());
                 }
                 Ok(page.is_empty())

@@ -1,14 +1,14 @@
 //! The thread that reads one storage node's vote at short intervals, and reopens it after an outage.
 
 use std::sync::{Arc, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use super::ballot::{in_time, voter_of};
 use super::liveness::silence;
 use crate::backends::ErrorKind;
 use crate::replication::error::ReplicationError;
 use crate::replication::replicator::Replicator;
-use crate::runtime::Shutdown;
+use crate::runtime::{Clock, Shutdown};
 use crate::types::{BackendId, VolumeId};
 
 const INTERVAL: Duration = Duration::from_millis(200);
@@ -20,6 +20,7 @@ const SPACE_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) struct Heartbeat {
     pub replicator: Weak<Replicator>,
+    pub clock: Arc<dyn Clock>,
     pub volume: VolumeId,
     pub id: BackendId,
 }
@@ -28,7 +29,7 @@ impl Heartbeat {
     /// Runs until the session ends or the backend is removed.
     pub fn run(self, shutdown: &Shutdown) {
         let mut pause = Duration::ZERO;
-        let mut measured = Instant::now();
+        let mut space_read_at = self.clock.instant();
         while !shutdown.wait(pause)
             && let Some(replicator) = self.replicator.upgrade()
         {
@@ -41,14 +42,15 @@ impl Heartbeat {
                 replicator.probe_now(&self.id);
             }
 
-            if measured.elapsed() >= SPACE_INTERVAL
+            let now = self.clock.instant();
+            if now.duration_since(space_read_at) >= SPACE_INTERVAL
                 && registry.voting.filling().contains_key(&self.id)
             {
-                measured = Instant::now();
+                space_read_at = now;
                 self.refresh_space(&replicator);
             }
 
-            let is_up = self.beat(&replicator).is_some();
+            let is_up = self.beat(&replicator);
             pause = if is_up && registry.voting.has_voters() { INTERVAL } else { SLOW_INTERVAL };
         }
     }
@@ -64,12 +66,15 @@ impl Heartbeat {
         });
     }
 
-    fn beat(&self, replicator: &Replicator) -> Option<()> {
+    /// Reads the store's vote, and fences this session if it is for a later leader. Returns false if the
+    /// store is down or has no vote.
+    fn beat(&self, replicator: &Replicator) -> bool {
         let registry = replicator.registry();
         let voting = &registry.voting;
-        let (backend, down) = registry.get_with_cancel(&self.id)?;
-        let request = voter_of(backend.as_ref())?.read_vote(self.volume);
-        let sent = Instant::now();
+        let Some((backend, down)) = registry.get_with_cancel(&self.id) else { return false };
+        let Some(voter) = voter_of(backend.as_ref()) else { return false };
+        let request = voter.read_vote(self.volume);
+        let sent = self.clock.instant();
         voting.liveness.sent(&self.id, sent);
 
         let vote = match replicator.shared.calls.until(down).wait(in_time(request)) {
@@ -78,12 +83,12 @@ impl Heartbeat {
                 if error.kind != ErrorKind::Timeout {
                     registry.failed(&self.id, &error);
                 } else if voting.has_voters() && !voting.filling().contains_key(&self.id) {
-                    // Otherwise uploads may be saturating a slow line, and they have their own timeout.
+                    // Otherwise uploads may be saturating a slow link, and they have their own timeout.
                     registry.failed(&self.id, &silence());
                 }
-                return Some(());
+                return true;
             }
-            Err(_) => return None,
+            Err(_) => return false,
         };
 
         voting.liveness.answered(&self.id, sent);
@@ -99,6 +104,6 @@ impl Heartbeat {
             }
         }
 
-        Some(())
+        true
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use uuid::Uuid;
@@ -35,6 +35,17 @@ struct RunningFill {
     cancel: Shutdown,
     /// `None` once it has succeeded.
     thread: Option<JoinHandle<Result<()>>>,
+}
+
+impl RunningFill {
+    /// Joins the thread if it has finished, and returns why the fill has failed, if it has.
+    fn take_failure(&mut self) -> Option<String> {
+        match self.thread.take_if(|thread| thread.is_finished())?.join() {
+            Ok(Ok(())) => None,
+            Ok(Err(error)) => Some(error.to_string()),
+            Err(_) => Some("the fill has panicked".to_owned()),
+        }
+    }
 }
 
 impl Drop for RunningFill {
@@ -77,7 +88,9 @@ impl Keeper {
         let mut is_failing = false;
         loop {
             let result = self.step();
-            if let (Err(error), false) = (&result, is_failing) {
+            if let Err(error) = &result
+                && !is_failing
+            {
                 tracing::warn!(%error, "cannot change the in-sync set; retrying");
             }
             is_failing = result.is_err();
@@ -89,6 +102,7 @@ impl Keeper {
         }
     }
 
+    /// Watches the storage nodes. On the leader, also runs the fills and commits the next in-sync set.
     fn step(&mut self) -> Result<()> {
         let registry = Arc::clone(&self.registry);
         let voting = &registry.voting;
@@ -99,7 +113,11 @@ impl Keeper {
         voting.learn(registry.peers().and_then(|peers| peers.in_sync_set()).as_ref());
         let voters = voting.known().unwrap_or_default().voters;
         self.replicator.shared.namespace.db.set_voters(voters.into_values().collect());
-        let Some(roster) = voting.roster().filter(|_| !registry.is_fenced()) else { return Ok(()) };
+
+        let Some(roster) = voting.roster() else { return Ok(()) };
+        if registry.is_fenced() {
+            return Ok(());
+        }
 
         nodes.retain(|spec| self.is_in_service(spec));
         let is_leaving = |id: &BackendId| nodes.iter().all(|spec| spec.id != *id);
@@ -107,17 +125,20 @@ impl Keeper {
         wanted.extend(roster.set.voters.clone());
         wanted.extend(roster.in_sync.clone());
         registry.backend_table().write().set_voters(wanted.values().cloned().collect());
-        let mut seen = self.observe(&wanted, &roster);
-        seen.leaving =
+
+        let mut observed = self.observe(&wanted, &roster);
+        observed.leaving =
             wanted.iter().filter(|(_, id)| is_leaving(id)).map(|(store, _)| *store).collect();
 
+        // Fill the usable stores that are not in sync yet.
         wanted.retain(|store, _| !roster.in_sync.contains_key(store));
         voting.filling.lock().retain(|id, _| wanted.values().any(|other| other == id));
-        wanted.retain(|store, _| seen.usable.contains(store));
-        seen.filled = self.run_fills(&wanted, &roster)?;
+        wanted.retain(|store, _| observed.usable.contains(store));
+        observed.filled = self.run_fills(&wanted, &roster)?;
+
         let proposal = voting.change(|roster| {
             roster.joining.retain(|store, _| self.fills.contains_key(store));
-            roster.propose(&seen)
+            roster.propose(&observed)
         });
         let Some(set) = proposal.flatten() else { return Ok(()) };
         self.fills.retain(|store, _| !set.members.contains(store));
@@ -130,6 +151,7 @@ impl Keeper {
             if !self.heartbeats.contains_key(id) {
                 let heartbeat = Heartbeat {
                     replicator: Arc::downgrade(&self.replicator),
+                    clock: Arc::clone(&self.replicator.shared.clock),
                     volume: self.checkpointer.segment_id(0).volume,
                     id: id.clone(),
                 };
@@ -147,7 +169,9 @@ impl Keeper {
     fn is_in_service(&self, spec: &BackendSpec) -> bool {
         let table = self.registry.backend_table().read();
         let options = spec.options();
-        table.get(&spec.id).is_some_and(|one| !one.record.draining && !one.record.read_only)
+        table
+            .get(&spec.id)
+            .is_some_and(|member| !member.record.draining && !member.record.read_only)
             && !table.moves.is_retiring(&spec.id)
             && !options.read_only
             && options.complete != Some(false)
@@ -163,16 +187,22 @@ impl Keeper {
 
         let mut policies = if is_first { self.replicator.policies().all() } else { Vec::new() };
         policies.push(Arc::new(self.checkpointer.policy()));
-        let rivals = if is_first { self.registry.specs().len() } else { nodes.len() };
+        let competing_backends = if is_first { self.registry.specs().len() } else { nodes.len() };
+
         let candidate = |spec: &BackendSpec| {
             let is_complete =
                 spec.options().complete == Some(true) || voters.values().any(|id| *id == spec.id);
             let fills = |policy: &Arc<Policy>| {
                 !policy.exclude.contains(&spec.id)
                     && (is_complete
-                        || (usize::from(policy.target) >= rivals && policy.tiers.is_empty()))
+                        || (usize::from(policy.target) >= competing_backends
+                            && policy.tiers.is_empty()))
             };
-            let backend = self.registry.get(&spec.id).filter(|_| policies.iter().all(fills))?;
+            if !policies.iter().all(fills) {
+                return None;
+            }
+
+            let backend = self.registry.get(&spec.id)?;
             writable_voter(backend.as_ref())?;
             Some((backend.id()?, spec.id.clone()))
         };
@@ -183,10 +213,11 @@ impl Keeper {
     /// Finds the usable stores, and notes whether enough members accept writes.
     fn observe(&self, stores: &Stores, roster: &Roster) -> Observed {
         let voting = &self.registry.voting;
-        let places = self.registry.locations();
+        let locations = self.registry.locations();
         let markers = self.registry.markers();
         let accepts = |(store, id): &(&Uuid, &BackendId)| {
-            markers.get(id) == Some(store) && places.get(id).is_some_and(|place| place.takes(0))
+            markers.get(id) == Some(store)
+                && locations.get(id).is_some_and(|location| location.takes(0))
         };
         let members = roster.in_sync.iter().filter(accepts).count();
         *voting.obstacle.lock() = (members < roster.set.majority()).then(|| {
@@ -198,16 +229,18 @@ impl Keeper {
         });
 
         let mut stragglers = voting.stragglers.lock();
-        stragglers.retain(|_, since| since.elapsed() < COOLDOWN);
+        let now = voting.now();
+        stragglers.retain(|_, since| now.duration_since(*since) < COOLDOWN);
         let is_prompt = |(store, id): &(&Uuid, &BackendId)| {
             !voting.liveness.is_silent(id) && !stragglers.contains_key(store)
         };
 
-        // A fill saturates a slow line, which must not end it.
+        // A fill saturates a slow link, which must not end it.
         let is_loading = |(store, _): &(&Uuid, &BackendId)| {
             self.fills.contains_key(store) && roster.awaited().all(|(other, _)| other != *store)
         };
-        let usable = stores.iter().filter(accepts).filter(|one| is_prompt(one) || is_loading(one));
+        let usable =
+            stores.iter().filter(accepts).filter(|store| is_prompt(store) || is_loading(store));
         Observed { usable: usable.map(|(store, _)| *store).collect(), ..Observed::default() }
     }
 
@@ -224,6 +257,12 @@ impl Keeper {
                 continue;
             }
 
+            // The records of a wiped store are dropped only by the first fill of its replacement.
+            let mut has_stale_records = false;
+            if replaces {
+                has_stale_records = self.replacements.insert(id.clone(), *store) != Some(*store);
+            }
+
             let cancel = Shutdown::default();
             let fill = Fill {
                 replicator: Arc::clone(&self.replicator),
@@ -231,8 +270,7 @@ impl Keeper {
                 store: *store,
                 id: id.clone(),
                 is_voter,
-                has_stale_records: replaces
-                    && self.replacements.insert(id.clone(), *store) != Some(*store),
+                has_stale_records,
                 cancel: cancel.clone(),
             };
 
@@ -241,23 +279,22 @@ impl Keeper {
             self.fills.insert(*store, RunningFill { id: id.clone(), cancel, thread });
         }
 
-        self.fills.retain(|store, fill| {
-            let error =
-                match fill.thread.take_if(|thread| thread.is_finished()).map(JoinHandle::join) {
-                    None | Some(Ok(Ok(()))) => return true,
-                    Some(Ok(Err(error))) => error.to_string(),
-                    Some(Err(_)) => "the fill has panicked".to_owned(),
-                };
-            tracing::warn!(error, backend = %fill.id, "cannot bring a store up to date; retrying");
-            voting.filling.lock().insert(fill.id.clone(), Some(error));
-            voting.stragglers.lock().insert(*store, Instant::now());
-            false
-        });
+        let mut failed = Vec::new();
+        for (store, fill) in &mut self.fills {
+            if let Some(error) = fill.take_failure() {
+                tracing::warn!(error, backend = %fill.id, "cannot bring a store up to date; retrying");
+                voting.filling.lock().insert(fill.id.clone(), Some(error));
+                voting.stragglers.lock().insert(*store, voting.now());
+                failed.push(*store);
+            }
+        }
+        self.fills.retain(|store, _| !failed.contains(store));
 
         let filled = self.fills.iter().filter(|(_, fill)| fill.thread.is_none());
         Ok(filled.map(|(store, fill)| (*store, fill.id.clone())).collect())
     }
 
+    /// Writes a proposed set to etcd and then to all of its members.
     fn commit(&self, set: &InSyncSet, before: &Roster) -> Result<()> {
         let registry = &self.registry;
         registry.peers().ok_or(ReplicationError::ShuttingDown)?.commit_in_sync_set(set)?;

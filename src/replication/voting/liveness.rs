@@ -1,4 +1,4 @@
-//! Tells from the heartbeats which stores have fallen silent.
+//! Determines from the heartbeats which stores have fallen silent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,10 +9,11 @@ use parking_lot::Mutex;
 
 use crate::backends::wrap::{Around, Attempt, Operation, Wrapped};
 use crate::backends::{Backend, BackendError, ErrorKind};
+use crate::runtime::Clock;
 use crate::types::BackendId;
 
 /// A store is silent once another has answered a heartbeat that was sent this much later. A pause
-/// of this process or a queue on its own line therefore singles out no store.
+/// of this process or a queue on its own link therefore singles out no store.
 const OVERTAKEN: Duration = Duration::from_secs(1);
 /// It is also silent after this long.
 const UNANSWERED: Duration = Duration::from_secs(5);
@@ -26,39 +27,51 @@ struct Heartbeats {
     answered: Option<Instant>,
 }
 
-#[derive(Default)]
-pub(crate) struct Liveness(Mutex<Heartbeats>);
+/// Tracks the heartbeats that the stores have not answered.
+pub(crate) struct Liveness {
+    clock: Arc<dyn Clock>,
+    heartbeats: Mutex<Heartbeats>,
+}
 
+/// Returns the error of a call to a silent store.
 pub(super) fn silence() -> BackendError {
     BackendError::new(ErrorKind::Unavailable, "the store has stopped responding")
 }
 
 impl Liveness {
-    pub(super) fn sent(&self, id: &BackendId, at: Instant) {
-        self.0.lock().pending.entry(id.clone()).or_default().get_or_insert(at);
+    pub(super) fn new(clock: Arc<dyn Clock>) -> Self {
+        Self { clock, heartbeats: Mutex::default() }
     }
 
-    pub(super) fn answered(&self, id: &BackendId, sent: Instant) {
-        let mut all = self.0.lock();
-        all.pending.insert(id.clone(), None);
-        all.answered = all.answered.max(Some(sent));
+    /// Notes a heartbeat to a store. Only the oldest unanswered one counts.
+    pub(super) fn sent(&self, id: &BackendId, sent_at: Instant) {
+        self.heartbeats.lock().pending.entry(id.clone()).or_default().get_or_insert(sent_at);
+    }
+
+    /// Notes the response to the heartbeat that was sent at `sent_at`.
+    pub(super) fn answered(&self, id: &BackendId, sent_at: Instant) {
+        let mut heartbeats = self.heartbeats.lock();
+        heartbeats.pending.insert(id.clone(), None);
+        heartbeats.answered = heartbeats.answered.max(Some(sent_at));
     }
 
     pub(super) fn forget(&self, id: &BackendId) {
-        self.0.lock().pending.remove(id);
+        self.heartbeats.lock().pending.remove(id);
     }
 
     pub fn is_silent(&self, id: &BackendId) -> bool {
-        let all = self.0.lock();
-        let since = all.pending.get(id).copied().flatten();
-        since.is_some_and(|at| all.answered >= Some(at + OVERTAKEN) || at.elapsed() >= UNANSWERED)
+        let heartbeats = self.heartbeats.lock();
+        let Some(&Some(sent_at)) = heartbeats.pending.get(id) else { return false };
+        let is_overtaken = heartbeats.answered >= Some(sent_at + OVERTAKEN);
+        is_overtaken || self.clock.instant() >= sent_at + UNANSWERED
     }
 
     /// Makes each backend's calls fail while it is silent and another of them is not.
     pub fn impatient(self: &Arc<Self>, backends: &mut [(BackendId, Arc<dyn Backend>)]) {
-        let all: Vec<_> = backends.iter().map(|(id, _)| id.clone()).collect();
+        let group: Vec<_> = backends.iter().map(|(id, _)| id.clone()).collect();
         for (id, backend) in backends {
-            let around = Impatient { liveness: Arc::clone(self), id: id.clone(), all: all.clone() };
+            let around =
+                Impatient { liveness: Arc::clone(self), id: id.clone(), group: group.clone() };
             *backend = Arc::new(Wrapped::new(Arc::clone(backend), around));
         }
     }
@@ -67,7 +80,8 @@ impl Liveness {
 struct Impatient {
     liveness: Arc<Liveness>,
     id: BackendId,
-    all: Vec<BackendId>,
+    /// The backends that can serve in its stead, and itself.
+    group: Vec<BackendId>,
 }
 
 #[async_trait]
@@ -80,11 +94,57 @@ impl Around for Impatient {
     ) -> Result<T, BackendError> {
         let is_silent = |id: &BackendId| self.liveness.is_silent(id);
         let mut call = std::pin::pin!(attempt());
-        while !is_silent(&self.id) || self.all.iter().all(is_silent) {
+        while !is_silent(&self.id) || self.group.iter().all(is_silent) {
             if let Ok(result) = tokio::time::timeout(POLL_INTERVAL, &mut call).await {
                 return result;
             }
         }
         Err(silence())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::runtime::PausedClock;
+
+    fn id(name: &str) -> BackendId {
+        name.parse().unwrap()
+    }
+
+    #[test]
+    fn store_is_silent_from_its_oldest_unanswered_heartbeat_until_it_responds() {
+        let clock = Arc::new(PausedClock::new());
+        let liveness = Liveness::new(clock.clone());
+        liveness.sent(&id("a"), clock.instant());
+        clock.advance(UNANSWERED / 2);
+        let second = clock.instant();
+        liveness.sent(&id("a"), second);
+        assert!(!liveness.is_silent(&id("a")));
+
+        clock.advance(UNANSWERED / 2);
+        assert!(liveness.is_silent(&id("a")));
+
+        liveness.answered(&id("a"), second);
+        clock.advance(UNANSWERED);
+        assert!(!liveness.is_silent(&id("a")));
+    }
+
+    #[test]
+    fn store_is_silent_once_another_answers_a_later_heartbeat() {
+        let clock = Arc::new(PausedClock::new());
+        let liveness = Liveness::new(clock.clone());
+        let start = clock.instant();
+        liveness.sent(&id("a"), start);
+        liveness.sent(&id("b"), start);
+
+        clock.advance(OVERTAKEN);
+        liveness.answered(&id("b"), start);
+        assert!(!liveness.is_silent(&id("a")), "a late response alone singles out no store");
+
+        liveness.sent(&id("b"), clock.instant());
+        liveness.answered(&id("b"), clock.instant());
+        assert!(liveness.is_silent(&id("a")));
+        assert!(!liveness.is_silent(&id("b")));
     }
 }

@@ -26,7 +26,7 @@ impl Election {
     pub fn new(set: &InSyncSet, responding: &Stores) -> Option<Self> {
         let mut present = responding.clone();
         present.retain(|store, _| set.voters.contains_key(store));
-        (!set.voters.is_empty()).then(|| Self { set: set.clone(), present })
+        if set.voters.is_empty() { None } else { Some(Self { set: set.clone(), present }) }
     }
 
     /// Returns the stores that have every acknowledged write.
@@ -42,14 +42,16 @@ impl Election {
 
     /// Returns why the present voters cannot elect a leader.
     pub fn obstacle(&self) -> Option<String> {
-        (self.present.len() < self.set.majority() || self.sources().is_empty()).then(|| {
-            let absent: Vec<_> = self.absent().iter().map(|id| format!("\"{id}\"")).collect();
-            format!(
-                "the {} voting stores have no majority without {}",
-                self.set.voters.len(),
-                absent.join(" and ")
-            )
-        })
+        if self.present.len() >= self.set.majority() && !self.sources().is_empty() {
+            return None;
+        }
+
+        let absent: Vec<_> = self.absent().iter().map(|id| format!("\"{id}\"")).collect();
+        Some(format!(
+            "the {} voting stores have no majority without {}",
+            self.set.voters.len(),
+            absent.join(" and ")
+        ))
     }
 }
 
@@ -124,32 +126,32 @@ impl Roster {
     }
 
     /// Returns the largest set for `voters`, unless it would be no majority.
-    fn set_for(&self, voters: Stores, seen: &Observed) -> Option<InSyncSet> {
+    fn set_for(&self, voters: Stores, observed: &Observed) -> Option<InSyncSet> {
         let is_member = |store: &Uuid| {
-            seen.usable.contains(store)
-                && (self.in_sync.contains_key(store) || seen.filled.contains_key(store))
+            observed.usable.contains(store)
+                && (self.in_sync.contains_key(store) || observed.filled.contains_key(store))
         };
         let members = voters.keys().copied().filter(is_member).collect();
-        Some(InSyncSet { voters, members, ..self.set.clone() })
-            .filter(|set| set.members.len() >= set.majority())
+        let set = InSyncSet { voters, members, ..self.set.clone() };
+        (set.members.len() >= set.majority()).then_some(set)
     }
 
     /// Adds or removes one voter, so that the old and the new majorities intersect.
-    fn with_other_voters(&self, seen: &Observed) -> Option<InSyncSet> {
+    fn with_other_voters(&self, observed: &Observed) -> Option<InSyncSet> {
         let voters = &self.set.voters;
         if voters.is_empty() {
             return self
-                .set_for(seen.filled.clone(), seen)
+                .set_for(observed.filled.clone(), observed)
                 .filter(|set| set.members.len() >= MIN_VOTERS);
         }
 
-        let mut new = seen.filled.iter().filter(|(store, _)| !voters.contains_key(store));
+        let mut new = observed.filled.iter().filter(|(store, _)| !voters.contains_key(store));
         for (store, id) in voters {
             let mut rest = voters.clone();
             rest.remove(store);
             // A wiped store stays a voter until its replacement is filled.
-            if (seen.leaving.contains(store) || new.clone().any(|(_, other)| other == id))
-                && let Some(set) = self.set_for(rest, seen)
+            if (observed.leaving.contains(store) || new.clone().any(|(_, other)| other == id))
+                && let Some(set) = self.set_for(rest, observed)
             {
                 return Some(set);
             }
@@ -158,17 +160,23 @@ impl Roster {
         let (store, id) = new.find(|(_, id)| voters.values().all(|taken| taken != *id))?;
         let mut more = voters.clone();
         more.insert(*store, id.clone());
-        self.set_for(more, seen)
+        self.set_for(more, observed)
     }
 
     /// Returns the set to write to etcd and then to all of its members, if any.
-    pub fn propose(&mut self, seen: &Observed) -> Option<InSyncSet> {
-        let changed = self.is_committed.then(|| self.with_other_voters(seen)).flatten();
-        let next = changed.or_else(|| self.set_for(self.set.voters.clone(), seen))?;
+    pub fn propose(&mut self, observed: &Observed) -> Option<InSyncSet> {
+        // The voters change only after the previous change has been committed.
+        let changed = if self.is_committed { self.with_other_voters(observed) } else { None };
+        let next = changed.or_else(|| self.set_for(self.set.voters.clone(), observed))?;
         if next == self.set && self.is_committed {
             return None;
         }
 
+        debug_assert!(next.members.len() >= next.majority(), "a proposed set is no majority");
+        debug_assert!(
+            self.set.voters.is_empty() || next.voters.len().abs_diff(self.set.voters.len()) <= 1,
+            "a proposal changes more than one voter"
+        );
         self.set = InSyncSet { version: next.version + 1, ..next };
         self.note_stream();
         self.in_sync.extend(members_of(&self.set));

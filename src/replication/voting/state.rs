@@ -11,10 +11,11 @@ use uuid::Uuid;
 use super::liveness::Liveness;
 use super::rules::Roster;
 use crate::backends::journal::vote::{InSyncSet, Stores, Term};
+use crate::runtime::Clock;
 use crate::types::{BackendId, WriterId};
 
-#[derive(Default)]
 pub(crate) struct Voting {
+    clock: Arc<dyn Clock>,
     pub liveness: Arc<Liveness>,
     /// The newest set that etcd or a store has reported.
     known: Mutex<Option<InSyncSet>>,
@@ -29,8 +30,28 @@ pub(crate) struct Voting {
 }
 
 impl Voting {
+    pub fn new(clock: Arc<dyn Clock>) -> Self {
+        Self {
+            liveness: Arc::new(Liveness::new(Arc::clone(&clock))),
+            clock,
+            known: Mutex::default(),
+            roster: watch::Sender::default(),
+            stragglers: Mutex::default(),
+            filling: Mutex::default(),
+            obstacle: Mutex::default(),
+        }
+    }
+
+    /// Returns the monotonic time by which the voting measures its timeouts.
+    pub(super) fn now(&self) -> Instant {
+        self.clock.instant()
+    }
+
+    /// Remembers a reported set, if it is newer than the known one.
     pub fn learn(&self, set: Option<&InSyncSet>) {
-        set.inspect(|set| set.update(&mut self.known.lock()));
+        if let Some(set) = set {
+            set.update(&mut self.known.lock());
+        }
     }
 
     pub fn known(&self) -> Option<InSyncSet> {
@@ -50,7 +71,9 @@ impl Voting {
     pub(super) fn lead(&self, term: Term, inherited: Option<&InSyncSet>) -> InSyncSet {
         let roster = Roster::new(term, inherited);
         let set = roster.set.clone();
-        self.learn(inherited.and(Some(&set)));
+        if inherited.is_some() {
+            self.learn(Some(&set));
+        }
         self.roster.send_replace(Some(Arc::new(roster)));
         set
     }
@@ -63,11 +86,11 @@ impl Voting {
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut Roster) -> T) -> Option<T> {
         let mut result = None;
         self.roster.send_if_modified(|roster| {
-            roster.as_mut().map(Arc::make_mut).is_some_and(|roster| {
-                let before = (roster.is_committed, roster.joining.len());
-                result = Some(change(roster));
-                before != (roster.is_committed, roster.joining.len())
-            })
+            let Some(roster) = roster else { return false };
+            let roster = Arc::make_mut(roster);
+            let before = (roster.is_committed, roster.joining.len());
+            result = Some(change(roster));
+            before != (roster.is_committed, roster.joining.len())
         });
         result
     }

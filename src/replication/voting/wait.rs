@@ -16,17 +16,18 @@ const STRAGGLER_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a write waits while too few stores are in sync.
 const OBSTACLE_PATIENCE: Duration = Duration::from_secs(15);
 
-pub(crate) fn has_good_copy(record: &ContentRecord, id: &BackendId, places: &Locations) -> bool {
+pub(crate) fn has_good_copy(record: &ContentRecord, id: &BackendId, locations: &Locations) -> bool {
     let mut copies = record.copies.iter().filter(|copy| copy.backend == *id);
-    copies.any(|copy| matches!(places.standing(copy), Some((_, Standing::Good))))
+    copies.any(|copy| matches!(locations.standing(copy), Some((_, Standing::Good))))
 }
 
 /// Returns when the stores that still lack a write are dropped. The uploads may share the leader's
-/// line unevenly, so the other stores get as much time again as the majority has taken.
+/// link unevenly, so the other stores get as much time again as the majority has taken.
 fn straggler_deadline(started: Instant, on_majority: Instant) -> Instant {
     on_majority + STRAGGLER_PATIENCE.max(on_majority - started)
 }
 
+/// One acknowledgement's wait for the in-sync set.
 pub(crate) struct VoterWait<'w> {
     registry: &'w Registry,
     policy: &'w Policy,
@@ -39,28 +40,32 @@ pub(crate) struct VoterWait<'w> {
 
 impl<'w> VoterWait<'w> {
     pub fn new(registry: &'w Registry, policy: &'w Policy) -> Self {
-        Self { registry, policy, started: Instant::now(), on_majority: None, blocked: None }
+        Self { registry, policy, started: registry.voting.now(), on_majority: None, blocked: None }
     }
 
     /// Fails if the policy keeps file data off a member.
     pub fn refuse_exclusion(&self) -> Result<()> {
+        if self.policy.level == Level::LocalDurability {
+            return Ok(());
+        }
+
         let members = self.registry.voting.in_sync();
-        let excluded = members.values().find(|id| self.policy.exclude.contains(id));
-        excluded.filter(|_| self.policy.level != Level::LocalDurability).map_or(Ok(()), |id| {
-            let reason = format!(
-                "the file's policy excludes \"{id}\", but a voting store must hold every file"
-            );
-            Err(ReplicationError::BelowLevel { have: 0, want: members.len(), reason })
-        })
+        let Some(id) = members.values().find(|id| self.policy.exclude.contains(id)) else {
+            return Ok(());
+        };
+        let reason =
+            format!("the file's policy excludes \"{id}\", but a voting store must hold every file");
+        Err(ReplicationError::BelowLevel { have: 0, want: members.len(), reason })
     }
 
     /// Returns whether every awaited store `holds` the write. Fails if they will not in time.
     pub fn is_met(&mut self, holds: impl Fn(&BackendId) -> bool, is_late: bool) -> Result<bool> {
-        let voting = &self.registry.voting;
-        let Some(roster) = voting.roster().filter(|_| self.policy.level != Level::LocalDurability)
-        else {
+        if self.policy.level == Level::LocalDurability {
             return Ok(true);
-        };
+        }
+
+        let voting = &self.registry.voting;
+        let Some(roster) = voting.roster() else { return Ok(true) };
 
         let holds = |store: &Uuid, id: &BackendId| {
             holds(id) && self.registry.get(id).is_some_and(|backend| backend.id() == Some(*store))
@@ -70,19 +75,22 @@ impl<'w> VoterWait<'w> {
         }
 
         let have = roster.in_sync.iter().filter(|(store, id)| holds(store, id)).count();
-        let now = Instant::now();
-        let is_on_majority = have >= roster.set.majority();
-        if is_on_majority
-            && now >= straggler_deadline(self.started, *self.on_majority.get_or_insert(now))
-        {
-            let lacking: Vec<_> =
-                roster.awaited().filter(|(store, id)| !holds(store, id)).collect();
-            voting.stragglers.lock().extend(lacking.into_iter().map(|(store, _)| (*store, now)));
+        let now = voting.now();
+        if have >= roster.set.majority() {
+            let on_majority = *self.on_majority.get_or_insert(now);
+            if now >= straggler_deadline(self.started, on_majority) {
+                let lacking: Vec<_> =
+                    roster.awaited().filter(|(store, id)| !holds(store, id)).collect();
+                voting
+                    .stragglers
+                    .lock()
+                    .extend(lacking.into_iter().map(|(store, _)| (*store, now)));
+            }
         }
 
         let obstacle = voting.obstacle();
-        self.blocked = obstacle.as_ref().and(self.blocked.or(Some(now)));
-        if is_late || self.blocked.is_some_and(|since| since.elapsed() >= OBSTACLE_PATIENCE) {
+        self.blocked = if obstacle.is_some() { self.blocked.or(Some(now)) } else { None };
+        if is_late || self.blocked.is_some_and(|since| now >= since + OBSTACLE_PATIENCE) {
             let reason =
                 obstacle.unwrap_or_else(|| "the in-sync stores have not all stored it".to_owned());
             return Err(ReplicationError::BelowLevel {
@@ -99,10 +107,11 @@ impl<'w> VoterWait<'w> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::{Clock, PausedClock};
 
     #[test]
     fn stragglers_get_as_long_as_the_majority_took() {
-        let started = Instant::now();
+        let started = PausedClock::new().instant();
         let after = |seconds: u64| started + Duration::from_secs(seconds);
 
         assert_eq!(straggler_deadline(started, after(1)), after(6));

@@ -115,10 +115,10 @@ impl LocalStore {
 
     /// Returns whether `bytes` more bytes would be admitted now. Never waits for eviction.
     pub fn has_room(&self, bytes: u64) -> bool {
-        let within = self.budget.as_ref().is_none_or(|budget| {
+        let is_within_budget = self.budget.as_ref().is_none_or(|budget| {
             self.used().is_ok_and(|used| used.saturating_add(bytes) <= budget.bytes())
         });
-        within && self.admit(bytes, 0).is_ok()
+        is_within_budget && self.admit(bytes, 0).is_ok()
     }
 
     /// Returns the number of bytes to evict: 0 for a full replica or a cache within its budget.
@@ -147,7 +147,7 @@ impl LocalStore {
         Ok(!self.take_credit(&budget.write_credit, bytes, owed)?)
     }
 
-    /// Asks for an eviction pass on behalf of a waiting writer. Returns the number of passes so far.
+    /// Requests an eviction pass on behalf of a waiting writer. Returns the number of passes so far.
     pub(crate) fn request_eviction(&self) -> u64 {
         self.budget.as_ref().map_or(0, Budget::request_for_writer)
     }
@@ -216,13 +216,13 @@ impl LocalStore {
 
     /// Returns whether the copy of `block` at `location` is known to have come from a backend.
     pub(crate) fn is_download(&self, block: &Cid, location: &Location) -> bool {
-        self.downloads.as_ref().is_some_and(|all| all.contains(block, location.segment))
+        self.downloads.as_ref().is_some_and(|downloads| downloads.contains(block, location.segment))
     }
 
     /// Returns whether the content at `root` was read within `period`.
     pub(crate) fn was_read_within(&self, root: &Cid, period: Duration) -> bool {
         let read = self.budget.as_ref().and_then(|budget| budget.last_read(root));
-        read.is_some_and(|at| Duration::from_micros(now_us().saturating_sub(at)) < period)
+        read.is_some_and(|read_us| Duration::from_micros(now_us().saturating_sub(read_us)) < period)
     }
 
     /// Returns when the content at `root` was last used, in microseconds since the Unix epoch, or
@@ -233,7 +233,9 @@ impl LocalStore {
     pub fn last_used(&self, root: &Cid) -> Result<Option<u64>> {
         let Some(location) = self.find(root)? else { return Ok(None) };
         let read = self.budget.as_ref().and_then(|budget| budget.last_read(root));
-        Ok(Some((location.segment.0 >> 1).max(read.unwrap_or(0))))
+        // A segment id is the time of its creation, followed by one bit for its kind.
+        let stored_us = location.segment.0 >> 1;
+        Ok(Some(stored_us.max(read.unwrap_or(0))))
     }
 }
 

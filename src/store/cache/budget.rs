@@ -48,7 +48,7 @@ struct ReadTimes {
 /// The disk budget. Its locks are taken last.
 pub(crate) struct Budget {
     configured: u64,
-    /// The configured size, or less if the disk had no room for it at the last pass.
+    /// The configured size, or less if the disk had no space for it at the last pass.
     bytes: AtomicU64,
     /// Bytes that may be written before the free share of the disk is checked again.
     pub write_credit: AtomicU64,
@@ -86,9 +86,9 @@ impl Budget {
     }
 
     pub fn fit_to_disk(&self, usage: &StoreUsage) {
-        let room = usage.used_bytes.saturating_add(usage.available_bytes);
-        let room = room.saturating_sub(free_share(usage.capacity_bytes));
-        self.bytes.store(self.configured.min(room), Ordering::Relaxed);
+        let usable = usage.used_bytes.saturating_add(usage.available_bytes);
+        let usable = usable.saturating_sub(free_share(usage.capacity_bytes));
+        self.bytes.store(self.configured.min(usable), Ordering::Relaxed);
     }
 
     /// Wakes the evictor, and returns the number of passes that it has finished.
@@ -127,24 +127,25 @@ impl Budget {
         }
     }
 
-    /// Requests room for `len` bytes and waits for one pass. Returns false without waiting if the
+    /// Requests space for `len` bytes and waits for one pass. Returns false without waiting if the
     /// evictor is stuck or [`SPACE_TIMEOUT`] has passed since `start`.
     pub fn wait_for_eviction(&self, len: u64, start: Instant) -> bool {
         let mut eviction = self.eviction.lock();
         eviction.requested = true;
         self.eviction_needed.notify_all();
-        let left = SPACE_TIMEOUT.saturating_sub(start.elapsed());
-        if eviction.stuck || left.is_zero() {
+        let remaining = SPACE_TIMEOUT.saturating_sub(start.elapsed());
+        if eviction.stuck || remaining.is_zero() {
             return false;
         }
 
         eviction.waiting_bytes += len;
-        self.eviction_done.wait_for(&mut eviction, left);
+        self.eviction_done.wait_for(&mut eviction, remaining);
+        debug_assert!(eviction.waiting_bytes >= len, "a waiting download was not counted");
         eviction.waiting_bytes -= len;
         true
     }
 
-    /// Returns the bytes to evict when `used` bytes are in use. One pass makes room for all waiting
+    /// Returns the bytes to evict when `used` bytes are in use. One pass frees space for all waiting
     /// downloads, up to half of the cache.
     pub fn excess(&self, used: u64) -> u64 {
         let eviction = self.eviction.lock();
@@ -166,9 +167,10 @@ impl Budget {
     /// Ends an eviction pass and wakes the writers. `stuck` means that it found nothing to evict.
     pub fn finish_eviction(&self, stuck: bool) {
         let mut eviction = self.eviction.lock();
-        let passes = eviction.passes + 1;
-        *eviction =
-            Eviction { stuck, passes, requested: false, has_waiting_writer: false, ..*eviction };
+        eviction.stuck = stuck;
+        eviction.passes += 1;
+        eviction.requested = false;
+        eviction.has_waiting_writer = false;
         self.eviction_done.notify_all();
     }
 

@@ -101,7 +101,7 @@ impl ReadCache {
     /// leaf. Without the slot, both would read and hash it.
     pub fn streamed(&self, cid: &Cid, location: &Location) -> Option<Slot> {
         let mut streamed = self.streamed.lock();
-        if let Some((_, slot)) = streamed.iter().find(|(of, _)| of == cid) {
+        if let Some((_, slot)) = streamed.iter().find(|(block, _)| block == cid) {
             return Some(Arc::clone(slot));
         }
         if Self::is_cacheable(location.len as usize) || self.was_read(location) {
@@ -128,7 +128,7 @@ impl ReadCache {
 
     pub fn forget(&self, cid: &Cid, location: Option<&Location>) {
         self.blocks.remove(cid);
-        self.streamed.lock().retain(|(of, _)| of != cid);
+        self.streamed.lock().retain(|(block, _)| block != cid);
         if let Some(location) = location {
             self.verified.remove(&(location.segment, location.offset));
         }

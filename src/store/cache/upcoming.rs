@@ -41,17 +41,21 @@ pub(crate) struct Readers(Mutex<Vec<Weak<UpcomingLeaves>>>);
 
 impl Readers {
     fn with_leaves(&self) -> Vec<Arc<UpcomingLeaves>> {
-        let all = self.0.lock();
-        all.iter().filter_map(Weak::upgrade).filter(|reader| !reader.0.lock().is_empty()).collect()
+        let readers = self.0.lock();
+        readers
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(|reader| !reader.0.lock().is_empty())
+            .collect()
     }
 
     /// Returns the list for a new reader.
     pub fn register(&self) -> Arc<UpcomingLeaves> {
-        let mut all = self.0.lock();
-        all.retain(|reader| reader.strong_count() > 0);
+        let mut readers = self.0.lock();
+        readers.retain(|reader| reader.strong_count() > 0);
 
         let reader = Arc::default();
-        all.push(Arc::downgrade(&reader));
+        readers.push(Arc::downgrade(&reader));
         reader
     }
 
@@ -71,12 +75,16 @@ impl Readers {
         }
         ranked.sort_by_key(|(rank, _)| *rank);
 
-        let mut room = cache_bytes / 2;
-        let fitting = ranked.into_iter().map_while(|(_, (bytes, leaf))| {
-            room = room.checked_sub(bytes)?;
-            Some(leaf)
-        });
-        fitting.collect()
+        let mut allowance = cache_bytes / 2;
+        let mut spared = HashSet::new();
+        for (_, (bytes, leaf)) in ranked {
+            if bytes > allowance {
+                break;
+            }
+            allowance -= bytes;
+            spared.insert(leaf);
+        }
+        spared
     }
 }
 

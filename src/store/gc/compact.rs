@@ -79,55 +79,61 @@ fn choose(
     busy: &HashSet<SegmentId>,
     segment_usage: &HashMap<SegmentId, SegmentUsage>,
 ) -> Result<HashSet<SegmentId>> {
-    let mut found = Vec::new();
+    let mut candidates = Vec::new();
     for id in files.difference(busy) {
         let Some(usage) = segment_usage.get(id) else { continue };
         let allocated = store.allocated(*id)?;
         let garbage = allocated.saturating_sub(usage.bytes);
-        let enough = match layout::kind(*id) {
+        let is_worthwhile = match layout::kind(*id) {
             SegmentKind::Flat => garbage >= MIN_GARBAGE_BYTES && !store.is_passed_through(*id),
             // The cost is proportional to the live bytes, so more than half must be garbage.
             SegmentKind::Pack => garbage >= MIN_GARBAGE_BYTES && garbage > allocated / 2,
         };
-        if enough {
-            found.push((garbage, *id, *usage));
+        if is_worthwhile {
+            candidates.push((garbage, *id, *usage));
         }
     }
 
-    found.sort_by_key(|(garbage, id, _)| (std::cmp::Reverse(*garbage), *id));
+    candidates.sort_by_key(|(garbage, id, _)| (std::cmp::Reverse(*garbage), *id));
     let mut entries = 0;
     let mut moved = 0;
-    found.retain(|(_, id, usage)| {
-        let bytes = if layout::kind(*id) == SegmentKind::Pack { usage.bytes } else { 0 };
-        let fits = entries + usage.blocks <= ENTRIES_MAX && moved + bytes <= MOVED_MAX;
-        if fits {
+    let mut chosen = HashSet::new();
+    for (_, id, usage) in candidates {
+        let bytes = if layout::kind(id) == SegmentKind::Pack { usage.bytes } else { 0 };
+        if entries + usage.blocks <= ENTRIES_MAX && moved + bytes <= MOVED_MAX {
             entries += usage.blocks;
             moved += bytes;
+            chosen.insert(id);
         }
-        fits
-    });
+    }
 
-    Ok(found.into_iter().map(|(_, id, _)| id).collect())
+    Ok(chosen)
 }
 
 /// Punches out the gaps between `locations` and returns the bytes freed. An old flat segment never
 /// gains index entries, so the gaps stay unreferenced.
 fn trim(store: &LocalStore, id: SegmentId, locations: &[(Cid, Location)]) -> Result<u64> {
+    debug_assert!(
+        locations.is_sorted_by_key(|(_, location)| location.offset),
+        "unsorted locations would punch out live blocks"
+    );
+
     let path = store.layout.file(id);
-    let io = |e| StoreError::io(&path, e);
+    let io = |error| StoreError::io(&path, error);
     let file = store.files.open_for_writing(id)?;
     let before = file.stat().map_err(io)?;
-    let mut at = 0;
+
+    let mut gap_start = 0;
     for (_, location) in locations {
-        if location.offset > at {
-            punch_pages(file.as_ref(), at, location.offset, before.len).map_err(io)?;
+        if location.offset > gap_start {
+            punch_pages(file.as_ref(), gap_start, location.offset, before.len).map_err(io)?;
             failpoint::reach("store.compact.trimmed");
         }
-        at = at.max(location.offset + u64::from(location.len));
+        gap_start = gap_start.max(location.offset + u64::from(location.len));
     }
 
-    if at < before.len {
-        punch_pages(file.as_ref(), at, before.len, before.len).map_err(io)?;
+    if gap_start < before.len {
+        punch_pages(file.as_ref(), gap_start, before.len, before.len).map_err(io)?;
     }
 
     let after = file.stat().map_err(io)?;
@@ -145,7 +151,7 @@ fn relocate(
     let mut batch: Vec<Block> = Vec::new();
     let mut downloaded: Vec<Cid> = Vec::new();
     let mut bytes = 0;
-    for (at, (cid, location)) in locations.iter().enumerate() {
+    for (index, (cid, location)) in locations.iter().enumerate() {
         if live(cid) && store.index.get(cid)? == Some(*location) {
             let gate = store.gate.read();
             // The copy gets a new checksum, which must not cover damage.
@@ -153,14 +159,16 @@ fn relocate(
                 Ok(data) => {
                     bytes += data.len();
                     batch.push(Block { cid: *cid, data });
-                    downloaded.extend(store.is_download(cid, location).then_some(*cid));
+                    if store.is_download(cid, location) {
+                        downloaded.push(*cid);
+                    }
                 }
                 Err(error) => tracing::warn!(%error, "cannot read a block; compaction skips it"),
             }
             drop(gate);
         }
 
-        if bytes >= BATCH_BYTES || at + 1 == locations.len() {
+        if bytes >= BATCH_BYTES || index + 1 == locations.len() {
             let ticket = {
                 let recent = store.gate.read();
                 let blocks: Vec<&Block> = batch.iter().collect();
@@ -168,7 +176,10 @@ fn relocate(
             };
             store.sync(ticket)?;
             failpoint::reach("store.compact.moved");
-            downloaded.drain(..).try_for_each(|cid| store.note_download(&cid))?;
+
+            for cid in downloaded.drain(..) {
+                store.note_download(&cid)?;
+            }
             moved += bytes as u64;
             batch.clear();
             bytes = 0;

@@ -39,8 +39,11 @@ impl MarkSet {
     /// Returns whether over three quarters of the bits are set, making false positives common.
     #[must_use]
     pub fn is_saturated(&self) -> bool {
-        let ones: u64 =
-            self.words.iter().map(|w| u64::from(w.load(Ordering::Relaxed).count_ones())).sum();
+        let ones: u64 = self
+            .words
+            .iter()
+            .map(|word| u64::from(word.load(Ordering::Relaxed).count_ones()))
+            .sum();
         ones > self.words.len() as u64 * 64 * 3 / 4
     }
 
@@ -48,9 +51,9 @@ impl MarkSet {
     /// (Kirsch and Mitzenmacher, "Less hashing, same performance").
     fn bit_positions(&self, cid: &Cid) -> impl Iterator<Item = (usize, u64)> + '_ {
         let digest = cid.hash().digest();
-        let word = |at: usize| {
+        let word = |start: usize| {
             let mut bytes = [0; 8];
-            for (to, from) in bytes.iter_mut().zip(digest.iter().skip(at)) {
+            for (to, from) in bytes.iter_mut().zip(digest.iter().skip(start)) {
                 *to = *from;
             }
             u64::from_le_bytes(bytes)
@@ -60,8 +63,8 @@ impl MarkSet {
         let step = word(8) | 1;
         let bits = self.words.len() as u64 * 64;
         (0..HASHES).map(move |i| {
-            let at = first.wrapping_add(step.wrapping_mul(i)) % bits;
-            ((at / 64) as usize, 1 << (at % 64))
+            let position = first.wrapping_add(step.wrapping_mul(i)) % bits;
+            ((position / 64) as usize, 1 << (position % 64))
         })
     }
 }

@@ -29,6 +29,7 @@ impl Drop for RetainedBlocks {
     fn drop(&mut self) {
         let mut counts = self.counts.0.lock();
         for block in &self.blocks {
+            debug_assert!(counts.contains_key(block), "a retained block has no count");
             if let Entry::Occupied(mut count) = counts.entry(*block) {
                 *count.get_mut() -= 1;
                 if *count.get() == 0 {

@@ -41,12 +41,17 @@ impl LocalStore {
     pub fn remove_aside(&self, aside: Aside) -> Result<Option<Unlinked>, StoreError> {
         let path = self.layout.file(aside.id);
         // If the open fails, the unlink frees the blocks synchronously.
-        let open =
-            (aside.bytes > FAST_FREE_BYTES).then(|| self.disk.open(&path, OpenMode::Read).ok());
+        let open = if aside.bytes > FAST_FREE_BYTES {
+            self.disk.open(&path, OpenMode::Read).ok()
+        } else {
+            None
+        };
         match self.disk.remove(&path) {
             // A GC pass may have removed it already.
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(StoreError::io(&path, e)),
-            _ => Ok(open.flatten().map(|open| Unlinked { _open: open })),
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                Err(StoreError::io(&path, error))
+            }
+            _ => Ok(open.map(|open| Unlinked { _open: open })),
         }
     }
 }

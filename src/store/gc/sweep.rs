@@ -37,7 +37,8 @@ pub struct Hold {
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        self.holds.fetch_sub(1, Ordering::AcqRel);
+        let holds = self.holds.fetch_sub(1, Ordering::AcqRel);
+        debug_assert!(holds > 0, "more holds ended than began");
     }
 }
 
@@ -50,7 +51,8 @@ pub struct CommitGuard<'a> {
 
 impl Drop for CommitGuard<'_> {
     fn drop(&mut self) {
-        self.running.fetch_sub(1, Ordering::AcqRel);
+        let running = self.running.fetch_sub(1, Ordering::AcqRel);
+        debug_assert!(running > 0, "more commits ended than began");
     }
 }
 
@@ -207,6 +209,7 @@ impl Collection<'_> {
 
             let mut kept: Vec<Location> = kept.into_iter().map(|(_, location)| location).collect();
             let before = dead.len();
+            // A hold ends the scan.
             report.more = !self.drop_entries(&candidates, &mut kept, &mut dead)?;
             for location in &kept {
                 unused.remove(&location.segment);
@@ -216,7 +219,8 @@ impl Collection<'_> {
             }
 
             report.blocks_removed += (dead.len() - before) as u64;
-            report.bytes_removed += dead[before..].iter().map(|p| u64::from(p.len)).sum::<u64>();
+            report.bytes_removed +=
+                dead[before..].iter().map(|location| u64::from(location.len)).sum::<u64>();
             if report.more {
                 // The entries not yet scanned may refer to any segment.
                 unused.clear();
@@ -250,6 +254,7 @@ impl Collection<'_> {
         }
 
         if !report.more {
+            // An open pack that is mostly garbage is closed, so that the next pass can collect it.
             for (id, usage) in segment_usage.iter().filter(|(id, _)| busy.contains(id)) {
                 if usage.dead >= super::compact::MIN_GARBAGE_BYTES && usage.dead > usage.bytes / 2 {
                     store.packs.retire(*id);
@@ -309,14 +314,19 @@ impl Collection<'_> {
         Ok(freed)
     }
 
+    /// Punches sorted ranges out of their segment, and returns the bytes freed.
     fn punch(&self, locations: &[Location]) -> Result<u64> {
         let id = locations[0].segment;
+        debug_assert!(
+            locations.iter().all(|location| location.segment == id),
+            "dead ranges of another segment would be punched out of this one"
+        );
         if self.store.is_passed_through(id) {
             return Ok(0);
         }
 
         let path = self.store.layout.file(id);
-        let io = |e| StoreError::io(&path, e);
+        let io = |error| StoreError::io(&path, error);
         let file = match self.store.files.open_for_writing(id) {
             Ok(file) => file,
             Err(StoreError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
@@ -341,7 +351,7 @@ impl Collection<'_> {
     fn remove_file(&self, id: SegmentId) -> Result<u64> {
         let store = self.store;
         let path = store.layout.file(id);
-        let io = |e| StoreError::io(&path, e);
+        let io = |error| StoreError::io(&path, error);
         let freed = store.files.open_for_writing(id)?.stat().map_err(io)?.allocated;
         store.disk.remove(&path).map_err(io)?;
         failpoint::reach("store.collect.removed");

@@ -38,26 +38,28 @@ impl OpenSegments {
         };
         if end > segment.len.load(Ordering::Relaxed) {
             let path = self.layout.file(location.segment);
-            let len = segment.file.stat().map_err(|e| StoreError::io(&path, e))?.len;
+            let len = segment.file.stat().map_err(|error| StoreError::io(&path, error))?.len;
             segment.len.store(len, Ordering::Relaxed);
             return Ok(end <= len);
         }
         Ok(true)
     }
 
-    /// Fills `buf` from byte `at` of the block at `location`.
-    pub fn read(&self, cid: &Cid, location: &Location, at: u64, buf: &mut [u8]) -> Result<()> {
+    /// Fills `buf` from byte `offset` of the block at `location`.
+    pub fn read(&self, cid: &Cid, location: &Location, offset: u64, buf: &mut [u8]) -> Result<()> {
         let missing = || StoreError::SegmentMissing { cid: *cid, segment: location.segment };
         let segment = self.segment(location.segment)?.ok_or_else(missing)?;
-        let got = segment.file.read_at(location.offset + at, buf);
-        let got = got.map_err(|e| StoreError::io(&self.layout.file(location.segment), e))?;
-        if got == buf.len() { Ok(()) } else { Err(missing()) }
+        let count = segment
+            .file
+            .read_at(location.offset + offset, buf)
+            .map_err(|error| StoreError::io(&self.layout.file(location.segment), error))?;
+        if count == buf.len() { Ok(()) } else { Err(missing()) }
     }
 
     /// Opens a writable handle, bypassing the cache.
     pub fn open_for_writing(&self, id: SegmentId) -> Result<Arc<dyn DiskFile>> {
         let path = self.layout.file(id);
-        self.disk.open(&path, OpenMode::ReadWrite).map_err(|e| StoreError::io(&path, e))
+        self.disk.open(&path, OpenMode::ReadWrite).map_err(|error| StoreError::io(&path, error))
     }
 
     pub fn forget(&self, id: SegmentId) {
@@ -72,8 +74,8 @@ impl OpenSegments {
         let path = self.layout.file(id);
         let file = match self.disk.open(&path, OpenMode::Read) {
             Ok(file) => file,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(e) => return Err(StoreError::io(&path, e)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(StoreError::io(&path, error)),
         };
         let segment = Arc::new(OpenSegment { file, len: AtomicU64::new(0) });
         self.open.insert(id, segment.clone());

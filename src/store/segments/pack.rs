@@ -51,6 +51,7 @@ pub(crate) fn prefix() -> Vec<u8> {
     begin_section(&mut out, &[], header.len());
     out.extend(header);
     begin_section(&mut out, &root, 0);
+    debug_assert_eq!(out.len() as u64, PREFIX_LEN, "the prefix does not match its declared length");
     out
 }
 
@@ -80,8 +81,8 @@ struct State {
     appended: u64,
     synced: u64,
     /// Index changes for the next group commit, in append order.
-    order: Vec<IndexChange>,
-    /// The checksums of the large blocks in `order`.
+    unindexed: Vec<IndexChange>,
+    /// The checksums of the large blocks in `unindexed`.
     checksums: HashMap<Cid, RangeChecksums>,
     /// Framing buffer, reused between appends. At most 2 MiB of it are used.
     frames: Vec<u8>,
@@ -91,6 +92,15 @@ struct State {
     sealing: Vec<SegmentId>,
 }
 
+impl State {
+    fn end_commit(&mut self) {
+        debug_assert!(self.committing, "a group commit ended twice");
+        self.committing = false;
+        self.sealing.clear();
+    }
+}
+
+/// Appends to the open pack, and starts a new one when it is full.
 pub(crate) struct PackWriter {
     disk: Arc<dyn Disk>,
     layout: Layout,
@@ -165,8 +175,8 @@ impl PackWriter {
     }
 
     /// Appends blocks without consulting the index. Blocks that are already pending are skipped
-    /// unless `again` is set. Returns their locations and the ticket to sync.
-    pub fn append(&self, blocks: &[&Block], again: bool) -> Result<(Vec<Location>, u64)> {
+    /// unless `rewrite` is set. Returns their locations and the ticket to sync.
+    pub fn append(&self, blocks: &[&Block], rewrite: bool) -> Result<(Vec<Location>, u64)> {
         if blocks.iter().any(|block| block.data.len() > Block::MAX_LEN) {
             return Err(StoreError::TooLarge);
         }
@@ -175,7 +185,7 @@ impl PackWriter {
         let checksums: Vec<_> =
             large.map(|block| (block.cid, RangeChecksums::of(&block.data))).collect();
         let mut state = self.state.lock();
-        if state.order.len() > PENDING_MAX {
+        if state.unindexed.len() > PENDING_MAX {
             let ticket = state.appended;
             drop(state);
             self.sync(ticket)?;
@@ -189,7 +199,8 @@ impl PackWriter {
         let mut locations = Vec::with_capacity(blocks.len());
         let mut rest = blocks;
         while !rest.is_empty() {
-            let count = self.append_run(&mut state, rest, again, &mut locations)?;
+            let count = self.append_run(&mut state, rest, rewrite, &mut locations)?;
+            debug_assert!(count > 0, "an append made no progress");
             rest = &rest[count..];
         }
 
@@ -205,7 +216,7 @@ impl PackWriter {
         &self,
         state: &mut State,
         blocks: &[&Block],
-        again: bool,
+        rewrite: bool,
         locations: &mut Vec<Location>,
     ) -> Result<usize> {
         let mut pack = match state.open.take() {
@@ -224,7 +235,7 @@ impl PackWriter {
         let mut buf = std::mem::take(&mut state.frames);
         buf.clear();
         let mut fresh: HashMap<Cid, Location> = HashMap::new();
-        let mut order = Vec::new();
+        let mut unindexed = Vec::new();
         let mut count = 0;
 
         // The data of a last, large block, which is written from its own memory.
@@ -240,10 +251,10 @@ impl PackWriter {
 
             let known = fresh.get(&block.cid).copied().or_else(|| self.pending(&block.cid));
             let location = match known {
-                Some(location) if !again => location,
+                Some(location) if !rewrite => location,
                 _ => {
                     begin_section(&mut buf, &block.cid.to_bytes(), block.data.len());
-                    let at = buf.len() as u64;
+                    let data_start = buf.len() as u64;
                     if block.data.len() > MAX_COPIED_BYTES {
                         uncopied = &block.data;
                     } else {
@@ -251,9 +262,10 @@ impl PackWriter {
                     }
 
                     let len = block.data.len() as u32;
-                    let location = Location { segment: pack.id, offset: pack.len + at, len };
+                    let location =
+                        Location { segment: pack.id, offset: pack.len + data_start, len };
                     fresh.insert(block.cid, location);
-                    order.push(IndexChange::Put(block.cid, location));
+                    unindexed.push(IndexChange::Put(block.cid, location));
                     location
                 }
             };
@@ -268,10 +280,10 @@ impl PackWriter {
         self.pending.lock().extend(fresh);
 
         let metrics = telemetry::metrics();
-        metrics.store_packs_appended.inc_by(order.len() as u64);
+        metrics.store_packs_appended.inc_by(unindexed.len() as u64);
         let bytes = (buf.len() + uncopied.len()) as u64;
         metrics.store_bytes_written.inc_by(bytes);
-        state.order.append(&mut order);
+        state.unindexed.append(&mut unindexed);
         state.appended += bytes;
         state.frames = buf;
         Ok(count)
@@ -284,8 +296,8 @@ impl PackWriter {
         let end = middle + rest.len() as u64;
         if end > pack.reserved {
             // Space beyond the pack's limit would stay allocated until its sync, and overfill a cache.
-            let left = self.pack_bytes.saturating_sub(pack.len);
-            let step = RESERVE_STEP.min(left).max(end - pack.len);
+            let remaining = self.pack_bytes.saturating_sub(pack.len);
+            let step = RESERVE_STEP.min(remaining).max(end - pack.len);
             // Preallocation is only an optimization. If the disk is full, the write reports it.
             match pack.file.reserve(pack.len, step) {
                 Ok(()) => pack.reserved = pack.len + step,
@@ -296,19 +308,22 @@ impl PackWriter {
             }
         }
 
-        pack.file.write_at(pack.len, buf).map_err(|e| StoreError::io(&pack.path, e))?;
+        pack.file.write_at(pack.len, buf).map_err(|error| StoreError::io(&pack.path, error))?;
         if !rest.is_empty() {
-            pack.file.write_at(middle, rest).map_err(|e| StoreError::io(&pack.path, e))?;
+            pack.file.write_at(middle, rest).map_err(|error| StoreError::io(&pack.path, error))?;
         }
         pack.len = end;
         Ok(())
     }
 
+    /// Creates a pack, and writes its prefix.
     fn begin(&self) -> Result<OpenPack> {
         let id = layout::new_id(SegmentKind::Pack);
         let path = self.layout.file(id);
-        let file =
-            self.disk.open(&path, OpenMode::CreateNew).map_err(|e| StoreError::io(&path, e))?;
+        let file = self
+            .disk
+            .open(&path, OpenMode::CreateNew)
+            .map_err(|error| StoreError::io(&path, error))?;
         let mut pack = OpenPack { id, path, file, len: 0, reserved: 0, named: false };
         if let Err(error) = self.write(&mut pack, &prefix(), &[]) {
             if let Err(error) = self.disk.remove(&pack.path) {
@@ -344,21 +359,27 @@ impl PackWriter {
         let group = Group::take(&mut state);
         drop(state);
         let result = self.commit(&group);
-        self.finish_group(group, &result);
+        if result.is_ok() {
+            self.finish_group(group);
+        } else {
+            self.requeue_group(group);
+        }
         result
     }
 
     /// Syncs and indexes a group. The leader calls this without holding the lock.
     fn commit(&self, group: &Group) -> Result<()> {
         for (path, file) in &group.files {
-            file.sync_data().map_err(|e| self.poison(StoreError::io(path, e)))?;
+            file.sync_data().map_err(|error| self.poison(StoreError::io(path, error)))?;
             telemetry::metrics().store_syncs.inc();
         }
         failpoint::reach("store.pack.synced");
 
         if group.unnamed {
             let packs = self.layout.packs();
-            self.disk.sync_dir(&packs).map_err(|e| self.poison(StoreError::io(&packs, e)))?;
+            self.disk
+                .sync_dir(&packs)
+                .map_err(|error| self.poison(StoreError::io(&packs, error)))?;
             failpoint::reach("store.pack.named");
         }
 
@@ -375,42 +396,49 @@ impl PackWriter {
         error
     }
 
-    fn finish_group(&self, group: Group, result: &Result<()>) {
+    /// Ends a group commit that has succeeded: its blocks are no longer pending.
+    fn finish_group(&self, group: Group) {
         let mut state = self.state.lock();
-        state.committing = false;
-        state.sealing.clear();
-        if result.is_ok() {
-            state.synced = state.synced.max(group.end);
-            self.pending_checksums.lock().retain(|cid, _| !group.checksums.contains_key(cid));
-            let mut pending = self.pending.lock();
-            for change in &group.changes {
-                if let IndexChange::Put(cid, location) = change
-                    && pending.get(cid) == Some(location)
-                {
-                    pending.remove(cid);
-                }
-            }
+        state.end_commit();
+        debug_assert!(group.end <= state.appended, "more bytes were synced than appended");
+        state.synced = state.synced.max(group.end);
 
-            if let Some(pack) = &mut state.open {
-                pack.named |= group.open == Some(pack.id);
+        self.pending_checksums.lock().retain(|cid, _| !group.checksums.contains_key(cid));
+        let mut pending = self.pending.lock();
+        for change in &group.changes {
+            // A block that was written again meanwhile stays pending at its new location.
+            if let IndexChange::Put(cid, location) = change
+                && pending.get(cid) == Some(location)
+            {
+                pending.remove(cid);
             }
-        } else {
-            // The index update failed or the store is poisoned. Requeue the changes for the next
-            // group. That writes its own marks: an old one would undo them, and the next open would
-            // truncate the pack there.
-            let mut changes = group.changes;
-            changes.retain(|change| !matches!(change, IndexChange::Mark(..)));
-            let later = std::mem::replace(&mut state.order, changes);
-            state.order.extend(later);
-            state.checksums.extend(group.checksums);
-            state.full.extend(group.full);
-            self.group_done.notify_all();
-            return;
+        }
+        drop(pending);
+
+        if let Some(pack) = &mut state.open {
+            pack.named |= group.open == Some(pack.id);
         }
         self.group_done.notify_all();
         drop(state);
 
         group.full.iter().for_each(release_reservation);
+    }
+
+    /// Ends a group commit after the index update has failed or the store was poisoned, and leaves its
+    /// changes to the next group.
+    fn requeue_group(&self, group: Group) {
+        let mut state = self.state.lock();
+        state.end_commit();
+
+        // The next group writes its own marks. An old one would undo them, and the next open would
+        // truncate the pack there.
+        let mut changes = group.changes;
+        changes.retain(|change| !matches!(change, IndexChange::Mark(..)));
+        let later = std::mem::replace(&mut state.unindexed, changes);
+        state.unindexed.extend(later);
+        state.checksums.extend(group.checksums);
+        state.full.extend(group.full);
+        self.group_done.notify_all();
     }
 }
 
@@ -427,25 +455,29 @@ struct Group {
     files: Vec<(PathBuf, Arc<dyn DiskFile>)>,
     full: Vec<OpenPack>,
     open: Option<SegmentId>,
+    /// The directory entry of some pack is not durable yet.
     unnamed: bool,
     changes: Vec<IndexChange>,
     checksums: HashMap<Cid, RangeChecksums>,
+    /// The ticket up to which the group makes appends durable.
     end: u64,
 }
 
 impl Group {
+    /// Begins a group commit of everything appended so far.
     fn take(state: &mut State) -> Self {
+        debug_assert!(!state.committing, "two group commits run at once");
         state.committing = true;
         let full = std::mem::take(&mut state.full);
         state.sealing = full.iter().map(|pack| pack.id).collect();
-        let order = std::mem::take(&mut state.order);
+        let unindexed = std::mem::take(&mut state.unindexed);
         let checksums = std::mem::take(&mut state.checksums);
         let packs = || full.iter().chain(&state.open);
 
         // Marks come first, so that even if the index applies only a prefix of the changes, no
         // indexed block is beyond its pack's mark.
         let marks = packs().map(|pack| IndexChange::Mark(pack.id, pack.len));
-        let changes = marks.chain(order).collect();
+        let changes = marks.chain(unindexed).collect();
         Self {
             files: packs().map(|pack| (pack.path.clone(), pack.file.clone())).collect(),
             unnamed: packs().any(|pack| !pack.named),

@@ -42,7 +42,11 @@ impl LocalStore {
         size: u64,
         accept: impl FnOnce(&File) -> io::Result<T>,
     ) -> Result<Option<T>, StoreError> {
-        let Some(first) = leaves.first().filter(|_| self.budget.is_none()) else { return Ok(None) };
+        if self.budget.is_some() {
+            return Ok(None);
+        }
+        let Some(first) = leaves.first() else { return Ok(None) };
+
         // Hold the gate until the file is tagged. GC takes it between dropping an entry and freeing
         // the data.
         let _gate = self.gate.read();
@@ -57,15 +61,16 @@ impl LocalStore {
         }
 
         let path = self.layout.file(segment);
-        let io = |e| StoreError::io(&path, e);
+        let io = |error| StoreError::io(&path, error);
         let file = File::open(&path).map_err(io)?;
         if offset != size || file.metadata().map_err(io)?.len() != size {
             return Ok(None);
         }
 
         let accepted = accept(&file).map_err(io)?;
-        let mark = |id: Vec<u8>| Ok(fsetxattr(&file, PASSTHROUGH_XATTR, &id, XattrFlags::empty())?);
-        boot_id().and_then(mark).map_err(io)?;
+        let boot_id = boot_id().map_err(io)?;
+        fsetxattr(&file, PASSTHROUGH_XATTR, &boot_id, XattrFlags::empty())
+            .map_err(|errno| io(errno.into()))?;
         Ok(Some(accepted))
     }
 

@@ -24,6 +24,12 @@ const PARALLEL_SYNCS: usize = 4;
 type Item<'a> = (&'a mut Staging, Vec<SealedLeaf>);
 type Checksums = HashMap<Cid, RangeChecksums>;
 
+/// A staging file that becomes a flat segment.
+struct FlatFile<'a> {
+    staging: &'a mut Staging,
+    leaves: &'a [SealedLeaf],
+}
+
 impl LocalStore {
     /// Turns staging files into flat segments: fdatasync, rename, directory sync, then index. The
     /// files of a batch share the directory syncs, and everything is durable and indexed on return.
@@ -75,23 +81,27 @@ impl LocalStore {
         let mut ticket = None;
         // A file with no new blocks produces no segment.
         let mut flat = Vec::new();
-        for item in sealed.iter_mut().filter(|item| !item.1.is_empty()) {
-            if item.0.is_in_memory() {
-                let blocks = memory_blocks(item.0, &item.1)?;
+        for (staging, leaves) in sealed.iter_mut().filter(|(_, leaves)| !leaves.is_empty()) {
+            if staging.is_in_memory() {
+                let blocks = memory_blocks(staging, leaves)?;
                 let blocks: Vec<&Block> = blocks.iter().collect();
                 let recent = self.gate.read();
                 ticket = ticket.max(Some(self.put(&recent, &blocks, false)?));
-            } else if !self.has_all(&item.1)? {
-                flat.push(item);
+            } else if !self.has_all(leaves)? {
+                flat.push(FlatFile { staging, leaves });
             }
         }
 
         self.sync_files(&mut flat)?;
         self.rename_and_index(&mut flat, checksums)?;
-        for (staging, _) in flat {
-            staging.sealed = true;
+        for file in flat {
+            file.staging.sealed = true;
         }
-        ticket.map_or(Ok(()), |ticket| self.sync(ticket))
+
+        if let Some(ticket) = ticket {
+            self.sync(ticket)?;
+        }
+        Ok(())
     }
 
     /// Returns whether every leaf is already stored and was verified since the store was opened, as
@@ -99,10 +109,8 @@ impl LocalStore {
     fn has_all(&self, leaves: &[SealedLeaf]) -> Result<bool> {
         let recent = self.gate.read();
         for leaf in leaves {
-            let location =
-                self.index.get(&leaf.cid)?.filter(|location| self.cache.is_verified(location));
-            let present = location.map_or(Ok(false), |location| self.files.holds(&location))?;
-            if !present {
+            let Some(location) = self.index.get(&leaf.cid)? else { return Ok(false) };
+            if !self.cache.is_verified(&location) || !self.files.holds(&location)? {
                 return Ok(false);
             }
             recent.touch(&leaf.cid);
@@ -113,17 +121,17 @@ impl LocalStore {
 
     /// Syncs the files in parallel. A staging whose sync failed is poisoned, because the kernel
     /// reports lost data only once.
-    fn sync_files(&self, items: &mut [&mut Item<'_>]) -> Result<()> {
+    fn sync_files(&self, items: &mut [FlatFile<'_>]) -> Result<()> {
         for item in items.iter() {
-            item.0.check_poison()?;
+            item.staging.check_poison()?;
         }
 
         let files: Vec<_> = items
             .iter()
             .enumerate()
-            .filter(|(_, item)| !item.0.synced)
-            .filter_map(|(at, item)| match &item.0.body {
-                Body::File { path, file } => Some((at, path.clone(), file.clone())),
+            .filter(|(_, item)| !item.staging.synced)
+            .filter_map(|(index, item)| match &item.staging.body {
+                Body::File { path, file } => Some((index, path.clone(), file.clone())),
                 Body::Nothing | Body::Memory(_) => None,
             })
             .collect();
@@ -132,18 +140,20 @@ impl LocalStore {
         let failed = Mutex::new(Vec::new());
         let work = || {
             loop {
-                let Some((at, path, file)) = queue.lock().next() else { return };
+                let Some((index, path, file)) = queue.lock().next() else { return };
                 match file.sync_data() {
-                    Ok(()) => drop(telemetry::metrics().store_syncs.inc()),
-                    Err(error) => failed.lock().push((at, StoreError::io(&path, error))),
+                    Ok(()) => {
+                        telemetry::metrics().store_syncs.inc();
+                    }
+                    Err(error) => failed.lock().push((index, StoreError::io(&path, error))),
                 }
             }
         };
         crate::runtime::on_threads(items.len().min(PARALLEL_SYNCS), work);
 
         let mut outcome = Ok(());
-        for (at, error) in failed.into_inner() {
-            items[at].0.poisoned = true;
+        for (index, error) in failed.into_inner() {
+            items[index].staging.poisoned = true;
             outcome = Err(self.packs.poison(error));
         }
 
@@ -155,51 +165,55 @@ impl LocalStore {
     }
 
     /// Renames and indexes the files, undoing the renames on failure.
-    fn rename_and_index(&self, items: &mut [&mut Item<'_>], checksums: &Checksums) -> Result<()> {
+    fn rename_and_index(&self, items: &mut [FlatFile<'_>], checksums: &Checksums) -> Result<()> {
         let mut renamed: Vec<(usize, PathBuf)> = Vec::new();
         let result =
             self.rename_all(items, &mut renamed).and_then(|()| self.index_all(items, checksums));
-        if let Err(error) = result {
-            let lost = self.poisoned.load(Ordering::Acquire);
-            for (at, old) in renamed {
-                // After a failed directory sync, the durability of the name is unknown.
-                items[at].0.poisoned |= lost;
-                let Body::File { path, file } = &mut items[at].0.body else { continue };
-                // If this fails too, the staging continues under its new name.
-                match self.disk.rename(path, &old) {
-                    Ok(()) => {
-                        file.renamed(&old);
-                        *path = old;
-                    }
-                    Err(e) => tracing::error!(error = %e, path = %path.display(), "cannot unseal"),
-                }
-            }
-            return Err(error);
+        if result.is_err() {
+            self.undo_renames(items, renamed);
         }
+        result
+    }
 
-        Ok(())
+    /// Moves files back to their staging names. `renamed` has each one's index in `items`, and that name.
+    fn undo_renames(&self, items: &mut [FlatFile<'_>], renamed: Vec<(usize, PathBuf)>) {
+        let is_poisoned = self.poisoned.load(Ordering::Acquire);
+        for (index, old) in renamed {
+            // After a failed directory sync, the durability of the name is unknown.
+            items[index].staging.poisoned |= is_poisoned;
+            let Body::File { path, file } = &mut items[index].staging.body else { continue };
+
+            // If this fails too, the staging continues under its new name.
+            match self.disk.rename(path, &old) {
+                Ok(()) => {
+                    file.renamed(&old);
+                    *path = old;
+                }
+                Err(error) => tracing::error!(%error, path = %path.display(), "cannot unseal"),
+            }
+        }
     }
 
     fn rename_all(
         &self,
-        items: &mut [&mut Item<'_>],
+        items: &mut [FlatFile<'_>],
         renamed: &mut Vec<(usize, PathBuf)>,
     ) -> Result<()> {
         let mut shards = BTreeSet::new();
         let mut has_records = false;
-        for (at, item) in items.iter_mut().enumerate() {
-            let staging = &mut *item.0;
+        for (index, item) in items.iter_mut().enumerate() {
+            let staging = &mut *item.staging;
             if staging.sealed {
                 continue;
             }
 
             let folder = self.layout.folder(staging.id);
             let target = self.layout.file(staging.id);
-            self.disk.make_dir(&folder).map_err(|e| StoreError::io(&folder, e))?;
+            self.disk.make_dir(&folder).map_err(|error| StoreError::io(&folder, error))?;
             if let Body::File { path, file } = &mut staging.body {
-                self.disk.rename(path, &target).map_err(|e| StoreError::io(&target, e))?;
+                self.disk.rename(path, &target).map_err(|error| StoreError::io(&target, error))?;
                 file.renamed(&target);
-                renamed.push((at, std::mem::replace(path, target)));
+                renamed.push((index, std::mem::replace(path, target)));
                 failpoint::reach("store.seal.renamed");
             }
 
@@ -214,7 +228,7 @@ impl LocalStore {
         for shard in shards {
             self.sync_shard(shard)?;
         }
-        // A crash may bring back a staging name. Without a record, the next mount just removes it.
+        // A crash may restore a staging name. Without a record, the next mount just removes it.
         // With one, the file would be adopted, and written to although it is a segment.
         if has_records {
             self.sync_folder(&self.layout.staging())?;
@@ -236,16 +250,15 @@ impl LocalStore {
     }
 
     fn sync_folder(&self, folder: &Path) -> Result<()> {
-        self.disk.sync_dir(folder).map_err(|e| self.packs.poison(StoreError::io(folder, e)))
+        self.disk.sync_dir(folder).map_err(|error| self.packs.poison(StoreError::io(folder, error)))
     }
 
-    fn index_all(&self, items: &[&mut Item<'_>], checksums: &Checksums) -> Result<()> {
+    fn index_all(&self, items: &[FlatFile<'_>], checksums: &Checksums) -> Result<()> {
         let mut changes = Vec::new();
         let mut bytes = 0;
         let recent = self.gate.read();
-        for item in items {
-            let (staging, leaves) = &**item;
-            for leaf in leaves {
+        for FlatFile { staging, leaves } in items {
+            for leaf in *leaves {
                 recent.touch(&leaf.cid);
                 changes.push(IndexChange::Put(leaf.cid, location_of(staging, leaf)));
                 bytes += u64::from(leaf.len);
@@ -258,9 +271,8 @@ impl LocalStore {
 
         self.index.apply_with_range_checksums(&changes, checksums)?;
         failpoint::reach("store.seal.indexed");
-        for item in items {
-            let (staging, leaves) = &**item;
-            for leaf in leaves {
+        for FlatFile { staging, leaves } in items {
+            for leaf in *leaves {
                 self.cache.set_verified(&location_of(staging, leaf), Trust::Stored);
             }
         }
@@ -276,11 +288,11 @@ fn location_of(staging: &Staging, leaf: &SealedLeaf) -> Location {
 }
 
 fn check_leaves(staging: &Staging, leaves: &[SealedLeaf]) -> Result<()> {
-    let inside = |leaf: &SealedLeaf| {
+    let is_in_range = |leaf: &SealedLeaf| {
         leaf.offset.checked_add(leaf.len.into()).is_some_and(|end| end <= staging.len())
             && leaf.len as usize <= Block::MAX_LEN
     };
-    if leaves.iter().all(inside) {
+    if leaves.iter().all(is_in_range) {
         Ok(())
     } else {
         Err(StoreError::invalid(&staging.dir, "a sealed leaf lies outside of its file"))

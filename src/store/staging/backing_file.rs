@@ -60,10 +60,13 @@ impl Staging {
     ) -> Result<Self> {
         if let Some((_, row)) = pages.iter().find(|(leaf, _)| *leaf == Self::BYTES_LEAF) {
             let mut staging = Self::on(disk, dir, ino, 0, options);
-            let bytes = staging.load_inline_row(row).filter(|bytes| *bytes == size);
-            let refuse =
-                || StoreError::invalid(dir, "a staged record's length does not match its data");
-            return bytes.map(|_| staging).ok_or_else(refuse);
+            if staging.load_inline_row(row) != Some(size) {
+                return Err(StoreError::invalid(
+                    dir,
+                    "a staged record's length does not match its data",
+                ));
+            }
+            return Ok(staging);
         }
 
         let (id, original_size) = match header_of(pages) {
@@ -110,14 +113,14 @@ impl Staging {
         let sealed = Layout::new(self.dir.parent().unwrap_or(&self.dir)).file(id);
         let (found, file) = match self.disk.open(&path, OpenMode::ReadWrite) {
             Ok(file) => (path, file),
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 let file = self.disk.open(&sealed, OpenMode::Read);
-                (sealed.clone(), file.map_err(|_| StoreError::io(&path, e))?)
+                (sealed.clone(), file.map_err(|_| StoreError::io(&path, error))?)
             }
-            Err(e) => return Err(StoreError::io(&path, e)),
+            Err(error) => return Err(StoreError::io(&path, error)),
         };
 
-        let stat = file.stat().map_err(|e| StoreError::io(&found, e))?;
+        let stat = file.stat().map_err(|error| StoreError::io(&found, error))?;
         (self.record.checksums, self.record.damage) = Checksums::verify(file.as_ref(), pages);
         if found != sealed && stat.links < 2 {
             self.id = id;
@@ -133,7 +136,7 @@ impl Staging {
         self.id = layout::new_id(SegmentKind::Flat);
         let path = self.own_path();
         let file = create(self.disk.as_ref(), &path)?;
-        copy_sparse(from, file.as_ref()).map_err(|e| StoreError::io(&path, e))?;
+        copy_sparse(from, file.as_ref()).map_err(|error| StoreError::io(&path, error))?;
         self.body = Body::File { path, file };
         self.record.checksums.filled(self.len);
         self.frozen = FrozenReaders::default();
@@ -164,15 +167,16 @@ impl Staging {
         self.frozen = FrozenReaders::default();
         self.mark_unsynced();
         self.named = false;
-        (self.sealed, self.recorded) = (false, false);
+        self.sealed = false;
+        self.recorded = false;
         Ok(())
     }
 
     fn truncate_to_record(&mut self, size: u64) -> Result<()> {
         let Body::File { path, file } = &self.body else { return Ok(()) };
-        let found = file.stat().map_err(|e| StoreError::io(path, e))?.len;
+        let found = file.stat().map_err(|error| StoreError::io(path, error))?.len;
         if found > size {
-            file.set_len(size).map_err(|e| StoreError::io(path, e))?;
+            file.set_len(size).map_err(|error| StoreError::io(path, error))?;
         } else if found < size {
             tracing::warn!(
                 ino = self.ino.0,
@@ -231,8 +235,9 @@ impl Staging {
         self.spill()?;
         self.sync_bytes()?;
         if !self.named {
+            // A failure returns early, and leaves the staging poisoned.
             self.poisoned = true;
-            self.disk.sync_dir(&self.dir).map_err(|e| StoreError::io(&self.dir, e))?;
+            self.disk.sync_dir(&self.dir).map_err(|error| StoreError::io(&self.dir, error))?;
             self.poisoned = false;
             self.named = true;
             failpoint::reach("store.staging.named");
@@ -249,16 +254,18 @@ impl Staging {
     /// `Poisoned`, `NoSpace`, `Io`, as for [`Staging::sync`].
     pub fn sync_bytes(&mut self) -> Result<()> {
         self.check_poison()?;
-        match &self.body {
-            Body::File { path, file } if !self.synced => {
-                self.poisoned = true;
-                file.sync_data().map_err(|e| StoreError::io(path, e))?;
-                (self.poisoned, self.synced) = (false, true);
-                failpoint::reach("store.staging.synced");
-                Ok(())
-            }
-            _ => Ok(()),
+        let Body::File { path, file } = &self.body else { return Ok(()) };
+        if self.synced {
+            return Ok(());
         }
+
+        // A failure returns early, and leaves the staging poisoned.
+        self.poisoned = true;
+        file.sync_data().map_err(|error| StoreError::io(path, error))?;
+        self.poisoned = false;
+        self.synced = true;
+        failpoint::reach("store.staging.synced");
+        Ok(())
     }
 
     /// Starts writing the file's data to the disk, so that its sync has less to wait for.
@@ -318,19 +325,19 @@ impl Staging {
     /// `Io`.
     pub fn give_back(&self, data: impl Iterator<Item = Range<u64>> + Clone) -> Result<()> {
         let Body::File { path, file } = &self.body else { return Ok(()) };
-        let io = |e| StoreError::io(path, e);
+        let io = |error| StoreError::io(path, error);
         let allocated = file.stat().map_err(io)?.allocated;
         let needed: u64 = data.clone().map(|range| range.end - range.start).sum();
         if self.sealed || allocated <= needed.saturating_add(self.options.leaf_size) {
             return Ok(());
         }
 
-        let mut at = 0;
+        let mut position = 0;
         for range in data.chain(std::iter::once(self.len..self.len)) {
-            if at < range.start {
-                file.punch(at, range.start - at).map_err(io)?;
+            if position < range.start {
+                file.punch(position, range.start - position).map_err(io)?;
             }
-            at = range.end;
+            position = range.end;
         }
 
         // Truncate to free KEEP_SIZE preallocation, because ext4 does not punch past the end.
@@ -355,6 +362,7 @@ impl Staging {
         self.release()
     }
 
+    /// Removes or retires the file, unless it has become a segment.
     pub(super) fn release(&self) -> Result<()> {
         let Body::File { path, file } = &self.body else { return Ok(()) };
         if self.sealed {
@@ -362,12 +370,13 @@ impl Staging {
         }
 
         self.frozen.before_removal();
-        let gone = if self.recorded {
+        let removed = if self.recorded {
             self.retire_file(path, file.as_ref())
         } else {
             self.disk.remove(path)
         };
-        if_exists(gone).map(drop).map_err(|e| StoreError::io(path, e))
+        if_exists(removed).map_err(|error| StoreError::io(path, error))?;
+        Ok(())
     }
 
     fn retire_file(&self, path: &Path, file: &dyn DiskFile) -> std::io::Result<()> {
@@ -383,15 +392,15 @@ impl Staging {
     /// Prepares the body for writes up to `end`: in memory if small enough, otherwise in a file.
     pub(super) fn materialize(&mut self, end: u64, base: &dyn BaseReader) -> Result<()> {
         self.copy_if_sealed()?;
-        let small = end.max(self.len) <= self.options.memory_limit;
+        let is_small = end.max(self.len) <= self.options.memory_limit;
         match &self.body {
-            Body::Nothing if small => {
+            Body::Nothing if is_small => {
                 let mut bytes = vec![0; self.len as usize];
                 self.read_base(0, &mut bytes, base)?;
                 self.body = Body::Memory(bytes);
                 Ok(())
             }
-            Body::Memory(_) if small => Ok(()),
+            Body::Memory(_) if is_small => Ok(()),
             _ => self.spill(),
         }
     }
@@ -402,20 +411,24 @@ impl Staging {
         let Body::File { path, file } = &self.body else {
             return Err(StoreError::invalid(&self.dir, "staged bytes are not in a file"));
         };
+        debug_assert!(!self.sealed, "writing to a file that has become a segment");
+
         self.synced = false;
         let range = offset..offset + data.len() as u64;
         self.frozen.before_write(&range);
         self.record.checksums.before_change(file.as_ref(), &range);
 
-        let written = file.write_at(offset, data).or_else(|error| {
-            if offset + data.len() as u64 > self.len {
-                file.set_len(self.len)?;
+        if let Err(mut error) = file.write_at(offset, data) {
+            if range.end > self.len
+                && let Err(truncation_error) = file.set_len(self.len)
+            {
+                error = truncation_error;
             }
-            Err(error)
-        });
-        written
-            .map_err(|error| StoreError::io(path, error))
-            .inspect_err(|_| self.mark_unsynced())?;
+            let error = StoreError::io(path, error);
+            self.mark_unsynced();
+            return Err(error);
+        }
+
         self.record.wrote(offset, data);
         Ok(())
     }
@@ -432,12 +445,12 @@ fn header_of(pages: &[(u64, Vec<u8>)]) -> Option<&[u8]> {
 
 /// Finds the file of a record that has no header. Fails unless the inode has exactly one.
 fn only_file_of(disk: &dyn Disk, dir: &Path, ino: Ino) -> Result<SegmentId> {
-    let names = disk.list(dir).map_err(|e| StoreError::io(dir, e))?;
-    let mut of_ino = names
+    let names = disk.list(dir).map_err(|error| StoreError::io(dir, error))?;
+    let mut files = names
         .iter()
         .filter_map(|name| layout::parse_staging_name(name))
-        .filter(|(of, _)| *of == ino);
-    match (of_ino.next(), of_ino.next()) {
+        .filter(|(owner, _)| *owner == ino);
+    match (files.next(), files.next()) {
         (Some((_, id)), None) => Ok(id),
         _ => Err(StoreError::invalid(dir, format!("inode {ino} has no single staging file"))),
     }
@@ -447,18 +460,18 @@ fn copy_sparse(from: &dyn DiskFile, to: &dyn DiskFile) -> std::io::Result<()> {
     let len = from.stat()?.len;
     to.set_len(len)?;
     let mut buf = vec![0; 1 << 20];
-    let mut at = 0;
-    while let Some(start) = from.seek(at, false)? {
+    let mut position = 0;
+    while let Some(start) = from.seek(position, false)? {
         let end = from.seek(start, true)?.unwrap_or(len);
-        at = start;
-        while at < end {
-            let want = (end - at).min(buf.len() as u64) as usize;
-            let got = from.read_at(at, &mut buf[..want])?;
-            if got == 0 {
+        position = start;
+        while position < end {
+            let wanted = (end - position).min(buf.len() as u64) as usize;
+            let count = from.read_at(position, &mut buf[..wanted])?;
+            if count == 0 {
                 return Ok(());
             }
-            to.write_at(at, &buf[..got])?;
-            at += got as u64;
+            to.write_at(position, &buf[..count])?;
+            position += count as u64;
         }
     }
 

@@ -57,7 +57,8 @@ impl Checksums {
             .filter(|(chunk, sum)| range.start < *chunk * CHUNK + u64::from(sum.len))
             .map(|(chunk, _)| *chunk)
             .collect();
-        if !stale.is_empty() && !std::mem::replace(&mut self.is_overwritten, true) {
+        if !stale.is_empty() && !self.is_overwritten {
+            self.is_overwritten = true;
             set_tag(file, self.generation);
         }
 
@@ -74,8 +75,8 @@ impl Checksums {
     }
 
     fn add_changed(&mut self, chunks: Range<u64>) {
-        let room = MAX_CHANGED.saturating_sub(self.changed.len());
-        self.changed.extend(chunks.take(room));
+        let capacity = MAX_CHANGED.saturating_sub(self.changed.len());
+        self.changed.extend(chunks.take(capacity));
     }
 
     /// Computes the checksums of the changed chunks. The file must be synced.
@@ -86,7 +87,11 @@ impl Checksums {
             set_tag(file, self.generation - 1);
         }
 
-        self.generation += u64::from(std::mem::take(&mut self.is_overwritten));
+        if self.is_overwritten {
+            self.is_overwritten = false;
+            self.generation += 1;
+        }
+
         let mut buffer = vec![0; CHUNK as usize];
         for chunk in std::mem::take(&mut self.changed) {
             match Checksum::read(file, chunk, &mut buffer) {
@@ -129,7 +134,8 @@ impl Checksums {
         let generation = generation.and_then(|(_, page)| page.first_chunk().copied());
         let generation = generation.map_or(0, u64::from_le_bytes);
         let is_unchanged = file.tag().is_some_and(|tag| tag < generation);
-        let mut sound = Self::default();
+
+        let mut matching = Self::default();
         let mut damage = None;
         let mut buffer = vec![0; CHUNK as usize];
         for (leaf, page) in pages.iter().filter(|(leaf, _)| CHECKSUM_LEAVES.contains(leaf)) {
@@ -138,7 +144,10 @@ impl Checksums {
                 let len = u32::from_le_bytes([a, b, c, d]).min(CHUNK as u32);
                 let expected = Checksum { len, hash: u32::from_le_bytes([e, f, g, h]) };
                 match Checksum::read(file, chunk, &mut buffer[..len as usize]) {
-                    Ok(found) if found == expected => drop(sound.chunks.insert(chunk, found)),
+                    Ok(found) if found == expected => {
+                        matching.chunks.insert(chunk, found);
+                    }
+                    // The chunk may have been overwritten after the record, which is no damage.
                     Ok(_) if !is_unchanged => {}
                     Ok(_) | Err(_) => {
                         damage.get_or_insert(chunk * CHUNK..chunk * CHUNK + u64::from(len));
@@ -147,7 +156,7 @@ impl Checksums {
             }
         }
 
-        (sound, damage)
+        (matching, damage)
     }
 }
 

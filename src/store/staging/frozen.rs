@@ -125,9 +125,8 @@ impl SavedPages {
     }
 
     fn check(&self) -> io::Result<()> {
-        self.failure.as_ref().map_or(Ok(()), |(kind, text)| {
-            Err(io::Error::new(*kind, format!("cannot keep the earlier data: {text}")))
-        })
+        let Some((kind, text)) = &self.failure else { return Ok(()) };
+        Err(io::Error::new(*kind, format!("cannot keep the earlier data: {text}")))
     }
 }
 
@@ -172,23 +171,30 @@ impl FrozenFile {
 
     /// Like [`FrozenFile::save`], but skips holes, which a truncation or a punch leaves as they are.
     fn save_data(&self, saved: &mut SavedPages, range: Range<u64>) -> io::Result<()> {
-        let mut at = range.start;
+        let mut position = range.start;
         let end = range.end.min(self.len);
-        while at < end
-            && let Some(start) = self.live.seek(at, false)?.filter(|start| *start < end)
+        while position < end
+            && let Some(start) = self.live.seek(position, false)?.filter(|start| *start < end)
         {
-            at = self.live.seek(start, true)?.unwrap_or(end).clamp(start + 1, end);
-            self.save(saved, start..at)?;
+            position = self.live.seek(start, true)?.unwrap_or(end).clamp(start + 1, end);
+            self.save(saved, start..position)?;
         }
         Ok(())
     }
 
     /// Calls `read` on the live file without blocking its writer.
     fn with_live<T>(&self, mut read: impl FnMut(&dyn DiskFile) -> io::Result<T>) -> io::Result<T> {
-        read(self.live.as_ref()).or_else(|error| {
-            let pinned = self.saved.lock().pinned.clone();
-            pinned.map_or(Err(error), |file| read(file.as_ref()))
-        })
+        let result = read(self.live.as_ref());
+        if result.is_ok() {
+            return result;
+        }
+
+        // The pool cannot reopen a file that has been removed.
+        let pinned = self.saved.lock().pinned.clone();
+        match pinned {
+            Some(file) => read(file.as_ref()),
+            None => result,
+        }
     }
 }
 
@@ -205,16 +211,17 @@ impl DiskFile for FrozenFile {
         let saved = self.saved.lock();
         saved.check()?;
 
-        let mut at = offset;
+        let Some(file) = &saved.file else { return Ok(count as usize) };
+        let mut position = offset;
         let end = offset + count;
-        while let Some(file) = saved.file.as_ref().filter(|_| at < end) {
-            let (is_saved, stop) = saved.pages.run(at / PAGE, end.div_ceil(PAGE));
+        while position < end {
+            let (is_saved, stop) = saved.pages.run(position / PAGE, end.div_ceil(PAGE));
             let stop = end.min(stop * PAGE);
             if is_saved {
-                let part = &mut buf[(at - offset) as usize..(stop - offset) as usize];
-                read_padded(file.as_ref(), at, part)?;
+                let part = &mut buf[(position - offset) as usize..(stop - offset) as usize];
+                read_padded(file.as_ref(), position, part)?;
             }
-            at = stop;
+            position = stop;
         }
 
         Ok(count as usize)
@@ -228,14 +235,20 @@ impl DiskFile for FrozenFile {
         let live = self.with_live(|live| live.seek(offset, false))?;
         let saved = self.saved.lock();
         saved.check()?;
-        let earlier = saved.file.as_ref().map(|file| file.seek(offset, false)).transpose()?;
-        Ok(live.into_iter().chain(earlier.flatten()).min().filter(|at| *at < self.len))
+        let earlier = match &saved.file {
+            Some(file) => file.seek(offset, false)?,
+            None => None,
+        };
+        Ok(live.into_iter().chain(earlier).min().filter(|position| *position < self.len))
     }
 
     fn sync_data(&self) -> io::Result<()> {
         self.live.sync_data()?;
         let file = self.saved.lock().file.clone();
-        file.map_or(Ok(()), |file| file.sync_data())
+        if let Some(file) = file {
+            file.sync_data()?;
+        }
+        Ok(())
     }
 
     fn is_lost(&self) -> bool {
@@ -276,6 +289,7 @@ impl FrozenReaders {
         self.0.iter().all(|reader| reader.strong_count() == 0)
     }
 
+    /// Runs `step` for each reader. A failure only fails that reader, and never the writer.
     fn each(&self, step: impl Fn(&FrozenFile, &mut SavedPages) -> io::Result<()>) {
         for reader in self.0.iter().filter_map(Weak::upgrade) {
             let mut saved = reader.saved.lock();

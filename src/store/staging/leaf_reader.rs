@@ -51,13 +51,13 @@ pub(super) fn read_exact(
     offset: u64,
     buf: &mut [u8],
 ) -> Result<(), StoreError> {
-    let got = file.read_at(offset, buf).map_err(|e| StoreError::io(path, e))?;
-    if got == buf.len() {
+    let count = file.read_at(offset, buf).map_err(|error| StoreError::io(path, error))?;
+    if count == buf.len() {
         Ok(())
     } else {
         Err(StoreError::invalid(
             path,
-            format!("unexpected end of file at offset {}", offset + got as u64),
+            format!("unexpected end of file at offset {}", offset + count as u64),
         ))
     }
 }

@@ -22,18 +22,20 @@ use crate::types::{Cid, Ino, SegmentId};
 /// Estimated disk overhead of a block in a pack, including its index entry.
 const FRAME_BYTES: u64 = 512;
 
+/// Returns the disk space for a write of `len` bytes, and for each base leaf that it is the first to
+/// change. `is_changed` returns whether a leaf has been changed before.
 fn cost(
     base_size: u64,
     options: &StagingOptions,
-    has: &dyn Fn(u64) -> bool,
+    is_changed: &dyn Fn(u64) -> bool,
     offset: u64,
     len: u64,
 ) -> u64 {
-    let leaf = options.leaf_size;
+    let leaf_size = options.leaf_size;
     let end = offset.saturating_add(len).min(base_size);
-    let below = offset / leaf..end.div_ceil(leaf);
-    let whole = below.filter(|index| !has(*index)).count() as u64;
-    len.saturating_add(whole.saturating_mul(leaf))
+    let base_leaves = offset / leaf_size..end.div_ceil(leaf_size);
+    let newly_changed = base_leaves.filter(|leaf| !is_changed(*leaf)).count() as u64;
+    len.saturating_add(newly_changed.saturating_mul(leaf_size))
 }
 
 /// The leaves that a commit must rebuild.
@@ -261,21 +263,26 @@ impl Staging {
         match &self.body {
             Body::Nothing => self.read_base(offset, buf, base)?,
             Body::Memory(bytes) => {
+                debug_assert_eq!(
+                    bytes.len() as u64,
+                    self.len,
+                    "memory does not hold the whole file"
+                );
                 let start = offset.min(self.len) as usize;
                 buf.copy_from_slice(&bytes[start..start + buf.len()]);
             }
             Body::File { path, file } => {
                 let end = offset + count;
-                let mut at = offset;
-                while at < end {
-                    let (own, stop) = self.run(at, end);
-                    let part = &mut buf[(at - offset) as usize..(stop - offset) as usize];
-                    if own {
-                        read_exact(path, file.as_ref(), at, part)?;
+                let mut position = offset;
+                while position < end {
+                    let (is_in_body, stop) = self.run(position, end);
+                    let part = &mut buf[(position - offset) as usize..(stop - offset) as usize];
+                    if is_in_body {
+                        read_exact(path, file.as_ref(), position, part)?;
                     } else {
-                        self.read_base(at, part, base)?;
+                        self.read_base(position, part, base)?;
                     }
-                    at = stop;
+                    position = stop;
                 }
             }
         }
@@ -347,7 +354,7 @@ impl Staging {
                 if len < self.len {
                     self.record.checksums.before_change(file.as_ref(), &(len..self.len));
                 }
-                file.set_len(len).map_err(|e| StoreError::io(path, e))?;
+                file.set_len(len).map_err(|error| StoreError::io(path, error))?;
             }
         }
 
@@ -376,8 +383,8 @@ impl Staging {
         }
 
         let range = range.start..end.min(self.len);
-        let nothing_below = matches!(self.body, Body::Nothing) && range.start >= self.base_size;
-        if range.is_empty() || nothing_below {
+        let is_already_zero = matches!(self.body, Body::Nothing) && range.start >= self.base_size;
+        if range.is_empty() || is_already_zero {
             return Ok(());
         }
 
@@ -392,7 +399,7 @@ impl Staging {
                 self.frozen.before_discard(&range);
                 self.record.checksums.before_change(file.as_ref(), &range);
                 file.punch(range.start, range.end - range.start)
-                    .map_err(|e| StoreError::io(path, e))?;
+                    .map_err(|error| StoreError::io(path, error))?;
             }
         }
 
@@ -422,8 +429,8 @@ impl Staging {
         if let Body::File { path, file } = &self.body {
             match file.reserve(range.start, end - range.start) {
                 // The filesystem cannot preallocate, so only the length is set.
-                Err(e) if e.kind() == std::io::ErrorKind::Unsupported => {}
-                other => other.map_err(|e| StoreError::io(path, e))?,
+                Err(error) if error.kind() == std::io::ErrorKind::Unsupported => {}
+                other => other.map_err(|error| StoreError::io(path, error))?,
             }
         }
         if end > self.len && !keep_size { self.resize(end) } else { Ok(()) }
@@ -435,35 +442,37 @@ impl Staging {
     /// # Errors
     /// `Io`, or an error from the base.
     pub fn seek(&self, offset: u64, hole: bool, base: &dyn BaseReader) -> Result<Option<u64>> {
-        let mut at = offset;
-        while at < self.len {
-            let (own, stop) = self.run(at, self.len);
-            let found = if own {
-                self.seek_own(at, hole)?.filter(|found| *found < stop)
-            } else if at < self.base_size {
+        let mut position = offset;
+        while position < self.len {
+            let (is_in_body, stop) = self.run(position, self.len);
+            let found = if is_in_body {
+                self.seek_in_body(position, hole)?.filter(|found| *found < stop)
+            } else if position < self.base_size {
                 // The part of the last page beyond the base is zeros.
                 let end = stop.min(self.base_size);
-                let found = base.seek(at, hole)?.filter(|found| *found < end);
+                let found = base.seek(position, hole)?.filter(|found| *found < end);
                 found.or((hole && end < stop).then_some(end))
             } else {
-                hole.then_some(at)
+                hole.then_some(position)
             };
             if found.is_some() {
                 return Ok(found);
             }
-            at = stop;
+            position = stop;
         }
 
         Ok((hole && offset < self.len).then_some(self.len))
     }
 
     /// Seeks within the body, ignoring the base.
-    fn seek_own(&self, at: u64, hole: bool) -> Result<Option<u64>> {
+    fn seek_in_body(&self, position: u64, hole: bool) -> Result<Option<u64>> {
         match &self.body {
-            Body::File { path, file } => file.seek(at, hole).map_err(|e| StoreError::io(path, e)),
+            Body::File { path, file } => {
+                file.seek(position, hole).map_err(|error| StoreError::io(path, error))
+            }
             // Nothing was written, so everything after the base is a hole.
-            Body::Nothing => Ok(hole.then_some(at)),
-            Body::Memory(_) => Ok((!hole).then_some(at)),
+            Body::Nothing => Ok(hole.then_some(position)),
+            Body::Memory(_) => Ok((!hole).then_some(position)),
         }
     }
 
@@ -473,21 +482,23 @@ impl Staging {
     /// # Errors
     /// `Io`.
     pub fn data_bytes(&self, base_holes: u64) -> Result<u64> {
-        let below = self.base_size.saturating_sub(base_holes);
-        let own = match &self.body {
+        let base_bytes = self.base_size.saturating_sub(base_holes);
+        let body_bytes = match &self.body {
             Body::Nothing => 0,
             Body::Memory(_) => self.len,
             Body::File { path, file } => {
-                file.stat().map_err(|e| StoreError::io(path, e))?.allocated
+                file.stat().map_err(|error| StoreError::io(path, error))?.allocated
             }
         };
-        Ok(below.saturating_add(own).min(self.len))
+        Ok(base_bytes.saturating_add(body_bytes).min(self.len))
     }
 
     /// Returns the sorted, disjoint runs of leaves that differ from the base's DAG: written leaves,
     /// leaves beyond the old end, and the old or new last leaf if its length changed.
     #[must_use]
     pub fn dirty_runs(&self) -> Vec<Range<u64>> {
+        debug_assert!(self.base_size <= self.len, "the base is visible beyond the end of the file");
+
         let size = self.options.leaf_size;
         let count = self.len.div_ceil(size);
 
@@ -529,7 +540,7 @@ impl Staging {
             let mut leaf = run.start;
             while leaf < run.end {
                 let data = self.next_data(leaf * size, (run.end * size).min(self.len))?;
-                let next = data.map_or(run.end, |at| at / size);
+                let next = data.map_or(run.end, |position| position / size);
                 // A short last leaf cannot use the full-size zero leaf.
                 let full = next.min(self.len / size).max(leaf);
                 match found.zeros.last_mut() {
@@ -550,16 +561,16 @@ impl Staging {
 
     /// Returns the first offset in `from..end` that may hold data. The base counts as data.
     fn next_data(&self, from: u64, end: u64) -> Result<Option<u64>> {
-        let mut at = from;
-        while at < end {
-            let (own, stop) = self.run(at, end);
-            if !own {
-                return Ok(Some(at));
+        let mut position = from;
+        while position < end {
+            let (is_in_body, stop) = self.run(position, end);
+            if !is_in_body {
+                return Ok(Some(position));
             }
-            if let Some(found) = self.seek_own(at, false)?.filter(|found| *found < stop) {
+            if let Some(found) = self.seek_in_body(position, false)?.filter(|found| *found < stop) {
                 return Ok(Some(found));
             }
-            at = stop;
+            position = stop;
         }
 
         Ok(None)
@@ -572,22 +583,23 @@ impl Staging {
     /// Fails if the base cannot be read or the staging file cannot be written.
     pub fn complete_leaf(&mut self, leaf: u64, base: &dyn BaseReader) -> Result<()> {
         let Some(range) = self.leaf_range(leaf) else { return Ok(()) };
-        let mut at = range.start;
-        while at < range.end {
-            let (own, stop) = self.run(at, range.end);
-            if !own && matches!(self.body, Body::Nothing) {
+        let mut position = range.start;
+        while position < range.end {
+            let (is_in_body, stop) = self.run(position, range.end);
+            if !is_in_body && matches!(self.body, Body::Nothing) {
                 self.materialize(self.len, base)?;
                 continue;
             }
 
-            if !own {
+            if !is_in_body {
                 self.copy_if_sealed()?;
-                let bytes =
-                    buffers::filled((stop - at) as usize, |buf| self.read_base(at, buf, base))?;
-                self.write_file(at, &bytes)?;
-                self.mark_valid(at..stop);
+                let bytes = buffers::filled((stop - position) as usize, |buf| {
+                    self.read_base(position, buf, base)
+                })?;
+                self.write_file(position, &bytes)?;
+                self.mark_valid(position..stop);
             }
-            at = stop;
+            position = stop;
         }
 
         Ok(())
@@ -600,7 +612,8 @@ impl Staging {
     pub fn read_leaf(&self, leaf: u64, buffer: &mut Vec<u8>) -> Result<()> {
         let range = self.leaf_range(leaf).unwrap_or(0..0);
         buffer.resize((range.end - range.start) as usize, 0);
-        self.read_at(range.start, buffer, &NoBase).map(drop)
+        self.read_at(range.start, buffer, &NoBase)?;
+        Ok(())
     }
 
     fn leaf_range(&self, leaf: u64) -> Option<Range<u64>> {
@@ -615,8 +628,12 @@ impl Staging {
     pub fn leaf_reader(&self, leaf: u64) -> Option<LeafReader> {
         let Body::File { path, file } = &self.body else { return None };
         let Range { start, end } = self.leaf_range(leaf)?;
-        let whole = self.run(start, end) == (true, end);
-        whole.then(|| LeafReader {
+        let (is_in_body, stop) = self.run(start, end);
+        if !is_in_body || stop != end {
+            return None;
+        }
+
+        Some(LeafReader {
             path: path.clone(),
             file: file.clone(),
             offset: start,
@@ -625,22 +642,23 @@ impl Staging {
         })
     }
 
-    /// Returns whether the byte at `at` comes from the body, and where that run ends (at most
+    /// Returns whether the byte at `position` comes from the body, and where that run ends (at most
     /// `end`). Requires `at < end <= len`.
-    fn run(&self, at: u64, end: u64) -> (bool, u64) {
+    fn run(&self, position: u64, end: u64) -> (bool, u64) {
+        debug_assert!(position < end && end <= self.len, "a run is empty or ends beyond the file");
         match &self.body {
-            Body::Nothing if at < self.base_size => (false, self.base_size.min(end)),
+            Body::Nothing if position < self.base_size => (false, self.base_size.min(end)),
             Body::Nothing | Body::Memory(_) => (true, end),
             Body::File { .. } => {
                 let pages = self.base_size.div_ceil(PAGE);
-                let page = at / PAGE;
+                let page = position / PAGE;
                 if page >= pages {
                     return (true, end);
                 }
-                let (own, stop) = self.valid.run(page, pages);
+                let (is_in_body, stop) = self.valid.run(page, pages);
                 // Everything after the base's last page also comes from the body.
-                let stop = if own && stop == pages { end } else { stop * PAGE };
-                (own, stop.min(end))
+                let stop = if is_in_body && stop == pages { end } else { stop * PAGE };
+                (is_in_body, stop.min(end))
             }
         }
     }
@@ -662,6 +680,7 @@ impl Staging {
     /// Fills the unwritten parts of the first and last page of `written` from the base, so that
     /// both pages can be marked valid.
     fn complete_edges(&mut self, written: Range<u64>, base: &dyn BaseReader) -> Result<()> {
+        debug_assert!(!written.is_empty(), "an empty write has no edges");
         let first = written.start / PAGE;
         let last = (written.end - 1) / PAGE;
         self.complete_edge(first, &written, base)?;
@@ -697,6 +716,7 @@ impl Staging {
         self.valid.set(range.start / PAGE, range.end.div_ceil(PAGE).min(pages));
     }
 
+    /// Advances the generation of the leaves that the bytes `start..end` lie in.
     fn touch(&mut self, start: u64, end: u64) {
         let size = self.options.leaf_size;
         self.generations.touch(start.min(end - 1) / size, (end - 1) / size);
@@ -721,5 +741,5 @@ impl fmt::Debug for Staging {
 
 /// Creates a new file, open for reading and writing.
 pub(crate) fn create(disk: &dyn Disk, path: &Path) -> Result<Arc<dyn DiskFile>> {
-    disk.open(path, OpenMode::CreateNew).map_err(|e| StoreError::io(path, e))
+    disk.open(path, OpenMode::CreateNew).map_err(|error| StoreError::io(path, error))
 }

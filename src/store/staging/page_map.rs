@@ -57,15 +57,17 @@ impl PageMap {
             }
 
             let bits = self.leaves.entry(leaf).or_insert_with(|| vec![0; bytes]);
-            let at = page % self.per_leaf;
-            let byte = &mut bits[(at / 8) as usize];
-            let bit = 1 << (at % 8);
+            let index = page % self.per_leaf;
+            let byte = &mut bits[(index / 8) as usize];
+            let bit = 1 << (index % 8);
             self.pages += u64::from(*byte & bit == 0);
             *byte |= bit;
         }
     }
 
+    /// Marks all pages of the leaves `first..last`.
     fn set_whole(&mut self, mut first: u64, mut last: u64) {
+        debug_assert!(first < last, "a run of leaves is empty");
         let inside: Vec<u64> = self.leaves.range(first..last).map(|(leaf, _)| *leaf).collect();
         for leaf in inside {
             let bits = self.leaves.remove(&leaf).unwrap_or_default();
@@ -78,7 +80,8 @@ impl PageMap {
                 break;
             }
             self.whole.remove(&start);
-            (first, last) = (first.min(start), last.max(end));
+            first = first.min(start);
+            last = last.max(end);
         }
         self.whole.insert(first, last);
     }
@@ -103,8 +106,8 @@ impl PageMap {
 
         let mut rest = self.leaves.split_off(&leaf);
         if let Some(mut bits) = rest.remove(&leaf) {
-            for at in start % self.per_leaf..self.per_leaf {
-                bits[(at / 8) as usize] &= !(1 << (at % 8));
+            for index in start % self.per_leaf..self.per_leaf {
+                bits[(index / 8) as usize] &= !(1 << (index % 8));
             }
             if bits.iter().any(|byte| *byte != 0) {
                 self.leaves.insert(leaf, bits);
@@ -129,38 +132,40 @@ impl PageMap {
 
     /// Returns whether `page` is set, and where that run of pages ends (at most `end`).
     pub fn run(&self, page: u64, end: u64) -> (bool, u64) {
-        let first = self.bit(page);
-        let mut at = page + 1;
-        while at < end {
-            let leaf = at / self.per_leaf;
-            if first && let Some((_, last)) = self.run_of(leaf) {
-                at = (last * self.per_leaf).min(end);
-            } else if !first && at.is_multiple_of(self.per_leaf) && !self.leaves.contains_key(&leaf)
+        let is_set = self.bit(page);
+        let mut stop = page + 1;
+        while stop < end {
+            let leaf = stop / self.per_leaf;
+            if is_set && let Some((_, last)) = self.run_of(leaf) {
+                stop = (last * self.per_leaf).min(end);
+            } else if !is_set
+                && stop.is_multiple_of(self.per_leaf)
+                && !self.leaves.contains_key(&leaf)
             {
                 if self.run_of(leaf).is_some() {
                     break;
                 }
 
                 // A leaf without a bitmap has no page set, so skip to the next bitmap or run.
-                let bits = self.leaves.range(leaf..).next().map(|(n, _)| *n);
-                let whole = self.whole.range(leaf..).next().map(|(n, _)| *n);
-                let next = bits.into_iter().chain(whole).min();
-                at = next.map_or(end, |next| next * self.per_leaf).min(end);
-            } else if self.bit(at) == first {
-                at += 1;
+                let next_bitmap = self.leaves.range(leaf..).next().map(|(leaf, _)| *leaf);
+                let next_run = self.whole.range(leaf..).next().map(|(leaf, _)| *leaf);
+                let next = next_bitmap.into_iter().chain(next_run).min();
+                stop = next.map_or(end, |next| next * self.per_leaf).min(end);
+            } else if self.bit(stop) == is_set {
+                stop += 1;
             } else {
                 break;
             }
         }
 
-        (first, at.min(end))
+        (is_set, stop.min(end))
     }
 
     fn bit(&self, page: u64) -> bool {
         let leaf = page / self.per_leaf;
-        let at = page % self.per_leaf;
+        let index = page % self.per_leaf;
         match self.leaves.get(&leaf) {
-            Some(bits) => bits[(at / 8) as usize] & (1 << (at % 8)) != 0,
+            Some(bits) => bits[(index / 8) as usize] & (1 << (index % 8)) != 0,
             None => self.run_of(leaf).is_some(),
         }
     }
@@ -243,6 +248,7 @@ pub(crate) struct Generations {
 impl Generations {
     /// Records a change to leaves `first..=last`.
     pub fn touch(&mut self, first: u64, last: u64) {
+        debug_assert!(first <= last, "a change ends before it begins");
         self.clock += 1;
         if last - first > 64 {
             return self.touch_from(first);
@@ -262,7 +268,8 @@ impl Generations {
 
     pub fn of(&self, leaf: u64) -> u64 {
         let own = self.leaves.get(&leaf).copied().unwrap_or(0);
-        let tail = self.tail.filter(|(first, _)| leaf >= *first).map_or(0, |(_, at)| at);
+        let tail =
+            self.tail.filter(|(first, _)| leaf >= *first).map_or(0, |(_, generation)| generation);
         own.max(tail)
     }
 }
@@ -321,7 +328,7 @@ mod tests {
                 for map in [&map, &copy] {
                     for page in 0..80 {
                         let set = pages[page];
-                        let stop = (page..80).find(|at| pages[*at] != set).unwrap_or(80);
+                        let stop = (page..80).find(|index| pages[*index] != set).unwrap_or(80);
                         assert_eq!(map.run(page as u64, 80), (set, stop as u64), "{page} {map:?}");
                     }
                 }
@@ -350,16 +357,16 @@ mod tests {
 
     #[test]
     fn leaf_generation_increases_on_touch() {
-        let mut g = Generations::default();
-        g.touch(3, 3);
-        let three = g.of(3);
-        g.touch(4, 4);
-        assert_eq!(g.of(3), three);
-        g.touch_from(2);
-        assert!(g.of(3) > three && g.of(2) > 0 && g.of(1) == 0);
+        let mut generations = Generations::default();
+        generations.touch(3, 3);
+        let three = generations.of(3);
+        generations.touch(4, 4);
+        assert_eq!(generations.of(3), three);
+        generations.touch_from(2);
+        assert!(generations.of(3) > three && generations.of(2) > 0 && generations.of(1) == 0);
 
-        let three = g.of(3);
-        g.touch(3, 3);
-        assert!(g.of(3) > three);
+        let three = generations.of(3);
+        generations.touch(3, 3);
+        assert!(generations.of(3) > three);
     }
 }

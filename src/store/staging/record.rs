@@ -62,12 +62,13 @@ impl Record {
 
     /// Tracks a successful write, dropping the tail unless the write is an append that fits.
     pub fn wrote(&mut self, offset: u64, data: &[u8]) {
-        self.tail.take_if(|tail| {
-            let held = tail.bytes.len();
-            offset != tail.offset + held as u64 || held + data.len() > ROW_BYTES
-        });
-        if let Some(tail) = &mut self.tail {
+        let Some(tail) = &mut self.tail else { return };
+        let buffered = tail.bytes.len();
+        let is_append = offset == tail.offset + buffered as u64;
+        if is_append && buffered + data.len() <= ROW_BYTES {
             tail.bytes.extend_from_slice(data);
+        } else {
+            self.tail = None;
         }
     }
 }
@@ -86,7 +87,8 @@ impl Staging {
 
     /// Notes a change that can only be made durable by syncing the file.
     pub(super) fn mark_unsynced(&mut self) {
-        (self.synced, self.record.tail) = (false, None);
+        self.synced = false;
+        self.record.tail = None;
     }
 
     /// Returns whether [`Staging::record`] alone captures all changes, without a [`Staging::sync`].
@@ -95,9 +97,13 @@ impl Staging {
         self.is_row() || (self.appended().is_some() && self.check_poison().is_ok())
     }
 
+    /// Returns the unsynced appends, if they are the only change and the record has a leaf for them.
     fn appended(&self) -> Option<&Tail> {
+        if self.synced {
+            return None;
+        }
         let fits = |tail: &&Tail| !tail.bytes.is_empty() && APPEND_LEAVES.contains(&tail.leaf);
-        self.record.tail.as_ref().filter(fits).filter(|_| !self.synced)
+        self.record.tail.as_ref().filter(fits)
     }
 
     /// Updates the record by calling `put`, which must be atomic.
@@ -105,36 +111,42 @@ impl Staging {
     /// # Errors
     /// Returns the error from `put`.
     pub fn record<E>(&mut self, put: impl FnOnce(StagedPages) -> Result<(), E>) -> Result<(), E> {
-        let mut next = APPEND_LEAVES.start;
+        let mut next_leaf = APPEND_LEAVES.start;
         if let Some(&Tail { leaf, offset, ref bytes }) = self.appended() {
             put(StagedPages::Changed(vec![(leaf, [&offset.to_le_bytes(), &bytes[..]].concat())]))?;
             self.record.pages.insert(leaf, Vec::new());
-            next = leaf + 1;
+            next_leaf = leaf + 1;
         } else {
-            let mut new = BTreeMap::from_iter(self.pages());
-            if let Body::File { file, .. } = &self.body
-                && self.synced
-            {
-                self.record.checksums.update(file.as_ref());
-                new.append(&mut self.record.checksums.pages());
-            }
-
-            let old = &self.record.pages;
-            let other = new.iter().filter(|(leaf, page)| old.get(leaf) != Some(page));
-            let mut pages: Vec<_> = other.map(|(leaf, page)| (*leaf, page.clone())).collect();
-            let gone = old.keys().filter(|leaf| !new.contains_key(leaf));
-            pages.extend(gone.map(|leaf| (*leaf, Vec::new())));
-            put(if old.is_empty() {
-                StagedPages::All(pages)
-            } else {
-                StagedPages::Changed(pages)
-            })?;
-            new.entry(Self::BYTES_LEAF).and_modify(|bytes| *bytes = Vec::new());
-            self.record.pages = new;
+            self.record_changed_pages(put)?;
         }
 
-        let tail = Tail { leaf: next, offset: self.len, bytes: Vec::new() };
+        let tail = Tail { leaf: next_leaf, offset: self.len, bytes: Vec::new() };
         self.record.tail = (!self.is_in_memory()).then_some(tail);
+        Ok(())
+    }
+
+    /// Calls `put` with the pages that differ from the record's. That also deletes its logged appends.
+    fn record_changed_pages<E>(
+        &mut self,
+        put: impl FnOnce(StagedPages) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut new = BTreeMap::from_iter(self.pages());
+        if let Body::File { file, .. } = &self.body
+            && self.synced
+        {
+            self.record.checksums.update(file.as_ref());
+            new.append(&mut self.record.checksums.pages());
+        }
+
+        let old = &self.record.pages;
+        let changed = new.iter().filter(|(leaf, page)| old.get(leaf) != Some(page));
+        let mut pages: Vec<_> = changed.map(|(leaf, page)| (*leaf, page.clone())).collect();
+        let removed = old.keys().filter(|leaf| !new.contains_key(leaf));
+        pages.extend(removed.map(|leaf| (*leaf, Vec::new())));
+        put(if old.is_empty() { StagedPages::All(pages) } else { StagedPages::Changed(pages) })?;
+
+        new.entry(Self::BYTES_LEAF).and_modify(|bytes| *bytes = Vec::new());
+        self.record.pages = new;
         Ok(())
     }
 

@@ -9,8 +9,9 @@ use crate::replication::policy::{Domain, Level, Policy, WriteResult};
 use crate::replication::send::deadline::{LevelDeadline, Patience};
 use crate::replication::voting::wait::VoterWait;
 
-fn majority(places: usize) -> usize {
-    3.max(places / 2 + 1).min(places)
+/// Returns the metadata quorum among this many locations.
+fn majority(locations: usize) -> usize {
+    3.max(locations / 2 + 1).min(locations)
 }
 
 impl Checkpointer {
@@ -94,23 +95,22 @@ impl Checkpointer {
                 let outcome = match decision {
                     Decision::Wait => {
                         this.note_awaited(sequence);
-                        None
+                        // The result can be ignored: without further changes, the deadline ends the
+                        // loop.
+                        drop(tokio::time::timeout(POLL_INTERVAL, changes.changed()).await);
+                        continue;
                     }
-                    Decision::Succeed => Some(Ok(WriteResult::TargetAchieved)),
-                    Decision::Degrade if is_on_backend => Some(Ok(WriteResult::BelowQuorum)),
-                    Decision::Degrade => Some(Ok(WriteResult::NoReplication)),
+                    Decision::Succeed => Ok(WriteResult::TargetAchieved),
+                    Decision::Degrade if is_on_backend => Ok(WriteResult::BelowQuorum),
+                    Decision::Degrade => Ok(WriteResult::NoReplication),
                     Decision::Fail(Requirement { have, want, .. }) => {
                         let reason = "the metadata has not reached enough backends".to_owned();
-                        Some(Err(ReplicationError::BelowLevel { have, want, reason }))
+                        Err(ReplicationError::BelowLevel { have, want, reason })
                     }
                 };
-                if let Some(outcome) = outcome {
-                    this.require(sequence);
-                    return outcome;
-                }
 
-                // The result can be ignored: without further changes, the deadline ends the loop.
-                drop(tokio::time::timeout(POLL_INTERVAL, changes.changed()).await);
+                this.require(sequence);
+                return outcome;
             }
         }
     }
@@ -131,21 +131,22 @@ impl Checkpointer {
 
     /// Returns the number of failure domains that must have the metadata for an `fsync`.
     pub(crate) fn quorum(&self, policy: &Policy) -> usize {
-        self.wanted(policy).max(self.least(policy))
+        self.metadata_copies(policy).max(self.data_copies(policy))
     }
 
     /// Like [`Checkpointer::quorum`], if `workers` other nodes also count as locations.
     pub(crate) fn quorum_with(&self, policy: &Policy, workers: usize) -> usize {
-        let places = self.registry.prompt_places_now() + workers;
-        match policy.level {
-            Level::Quorum => majority(places),
-            Level::All => places,
+        let locations = self.registry.prompt_places_now() + workers;
+        let with_workers = match policy.level {
+            Level::Quorum => majority(locations),
+            Level::All => locations,
             _ => 0,
-        }
-        .max(self.quorum(policy))
+        };
+        with_workers.max(self.quorum(policy))
     }
 
-    fn least(&self, policy: &Policy) -> usize {
+    /// Returns the number of copies that the level requires of file data.
+    fn data_copies(&self, policy: &Policy) -> usize {
         let configured = self.registry.locations().configured(&DomainSet::default(), policy);
         policy.copies_to_wait_for(configured, !self.registry.is_local_cache()).min(configured)
     }
@@ -155,12 +156,16 @@ impl Checkpointer {
     fn requirements(&self, sequence: u64, policy: &Policy) -> [Requirement; 2] {
         let mut holders = self.state.lock().complete.clone();
         holders.retain(|_, held| *held >= sequence);
-        let places = self.registry.locations();
-        let held = domains_of(&places, holders.keys(), policy.distinct);
-        let devices = domains_of(&places, holders.keys(), Domain::Device);
-        let wanted = self.wanted(policy);
+        let locations = self.registry.locations();
+        let held = domains_of(&locations, holders.keys(), policy.distinct);
+        let devices = domains_of(&locations, holders.keys(), Domain::Device);
+        let wanted = self.metadata_copies(policy);
         [
-            Requirement::new(held.len(), self.least(policy), places.reachable(&held, 0, policy)),
+            Requirement::new(
+                held.len(),
+                self.data_copies(policy),
+                locations.reachable(&held, 0, policy),
+            ),
             Requirement::new(devices.len(), wanted, wanted),
         ]
     }
@@ -168,25 +173,25 @@ impl Checkpointer {
     /// Returns the number of metadata replicas that the level requires. For N reachable locations
     /// the quorum is `max(3, N/2 + 1)`, capped at N. A backend whose writes wait for a blockchain
     /// counts towards N only if the file data needs it too.
-    fn wanted(&self, policy: &Policy) -> usize {
+    fn metadata_copies(&self, policy: &Policy) -> usize {
         if self.registry.voting.has_voters() {
             // The in-sync set takes the place of this quorum.
             return 0;
         }
 
-        let places = self.registry.places_now().max(1);
+        let locations = self.registry.places_now().max(1);
         let local_counts = !self.registry.is_local_cache();
         match policy.level {
             Level::LocalDurability => usize::from(local_counts),
             Level::Progressive => 1,
             Level::Single | Level::Tiered => {
-                policy.copies_to_wait_for(places, local_counts).min(places)
+                policy.copies_to_wait_for(locations, local_counts).min(locations)
             }
             Level::Quorum => {
-                let for_data = policy.copies_to_wait_for(places, local_counts).min(places);
+                let for_data = policy.copies_to_wait_for(locations, local_counts).min(locations);
                 majority(self.registry.prompt_places_now().max(for_data))
             }
-            Level::All => places,
+            Level::All => locations,
         }
     }
 }

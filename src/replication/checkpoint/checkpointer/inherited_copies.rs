@@ -2,7 +2,7 @@
 //!
 //! A new leader does not know which checkpoint its predecessor last stored on a backend, so it cannot
 //! tell one that lags from one that was restored from an image. Such an image has every replica that
-//! is older than its newest checkpoint, so only the later ones are looked for.
+//! is older than its newest checkpoint, so only the later ones are checked.
 
 use crate::backends::Presence;
 use crate::content::is_self_contained;
@@ -18,7 +18,7 @@ const PAGE: usize = 1000;
 const CLOCK_MARGIN_S: i64 = 600;
 
 /// Returns whether a backend whose newest checkpoint is in `heads` lacks a replica that is recorded.
-pub(super) fn has_lost_some(
+pub(super) fn lacks_recorded_replica(
     namespace: &Namespace,
     id: &BackendId,
     source: &Source<'_>,

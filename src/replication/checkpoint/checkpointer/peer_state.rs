@@ -7,7 +7,7 @@ use crate::replication::history::BackendNote;
 use crate::runtime::Cancel;
 
 /// Uploads in a row, each after the backend has returned, that still count as progress.
-const HOPEFUL_UPLOADS: u32 = 3;
+const MAX_UNFINISHED_UPLOADS: u32 = 3;
 
 /// One uninterrupted period in which a backend is open and reachable.
 #[derive(Clone)]
@@ -58,7 +58,9 @@ impl Peer {
     /// Retries after a failure do not count, because they may never end. A backend that refuses only
     /// writes returns after each of them, so its return counts only a few times.
     pub fn is_uploading(&self) -> bool {
-        self.upload.strong_count() > 0 && !self.failed && self.unfinished_uploads <= HOPEFUL_UPLOADS
+        self.upload.strong_count() > 0
+            && !self.failed
+            && self.unfinished_uploads <= MAX_UNFINISHED_UPLOADS
     }
 
     /// Returns the token of a new upload, which lasts until that is dropped.

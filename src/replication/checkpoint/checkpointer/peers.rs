@@ -46,7 +46,7 @@ impl Checkpointer {
         self.update_peer(id, |peer| peer.reserve = ReserveUse::Allowed);
     }
 
-    /// Returns whether the attempt that [`Self::allow_reserve`] has asked for is still to end.
+    /// Returns whether the attempt that [`Self::allow_reserve`] has requested is still to end.
     pub(crate) fn is_using_reserve(&self, id: &BackendId) -> bool {
         self.state.lock().peers.get(id).is_some_and(|peer| peer.reserve == ReserveUse::Allowed)
     }
@@ -71,19 +71,18 @@ impl Checkpointer {
 
     pub(crate) fn is_reconciled(&self, id: &BackendId) -> bool {
         let peer = self.peer(id);
-        let current = self.registry.get(id);
-        peer.reconciled.zip(current).is_some_and(|((opening, request), current)| {
-            request == peer.requested
-                && !opening.down.is_cancelled()
-                && opening.backend.ptr_eq(&Arc::downgrade(&current))
-        })
+        let Some(current) = self.registry.get(id) else { return false };
+        let Some((opening, request)) = peer.reconciled else { return false };
+        request == peer.requested
+            && !opening.down.is_cancelled()
+            && opening.backend.ptr_eq(&Arc::downgrade(&current))
     }
 
     /// Waits until a backend is reconciled. Returns false if that fails or takes too long.
     pub(crate) fn await_backend(&self, id: &BackendId) -> bool {
         let start = Instant::now();
         loop {
-            let seen = *self.events.borrow();
+            let last_event = *self.events.borrow();
             if self.is_reconciled(id) {
                 return true;
             }
@@ -93,7 +92,7 @@ impl Checkpointer {
             if is_over || start.elapsed() >= self.options.level_deadline {
                 return false;
             }
-            self.wait_for_change(seen, POLL_INTERVAL);
+            self.wait_for_change(last_event, POLL_INTERVAL);
         }
     }
 
@@ -122,7 +121,8 @@ impl Checkpointer {
 
     /// Deletes the segments that a backend's checkpoint has made obsolete.
     pub(crate) fn trim_journal(&self, id: &BackendId, source: &Source<'_>) -> Result<()> {
-        self.trim_for(self.held_by(id)).map_or(Ok(()), |trim| self.trim(id, source, trim))
+        let Some(trim) = self.trim_for(self.held_by(id)) else { return Ok(()) };
+        self.trim(id, source, trim)
     }
 
     pub(super) fn trim(&self, id: &BackendId, source: &Source<'_>, trim: Trim) -> Result<()> {
@@ -152,7 +152,8 @@ impl Checkpointer {
     pub(crate) fn reconcile_all(&self, deadline: Duration) {
         for id in self.backend_ids() {
             self.update_peer(&id, |peer| {
-                (peer.requested, peer.failed) = (peer.requested + 1, false);
+                peer.requested += 1;
+                peer.failed = false;
             });
         }
         self.await_reconciled(deadline);
@@ -184,13 +185,13 @@ impl Checkpointer {
         }
 
         while !self.is_fenced() && !self.shutdown.is_triggered() && start.elapsed() < deadline {
-            let seen = *self.events.borrow();
+            let last_event = *self.events.borrow();
             let checking = requested.iter().filter(|id| self.peer(id).claim_wanted).cloned();
             let pending: Vec<_> = checking.chain(self.metadata_state().unchecked).collect();
             if pending.iter().all(|id| self.peer(id).failed) {
                 return;
             }
-            self.wait_for_change(seen, POLL_INTERVAL.min(deadline));
+            self.wait_for_change(last_event, POLL_INTERVAL.min(deadline));
         }
     }
 
@@ -206,11 +207,11 @@ impl Checkpointer {
     pub(crate) fn await_first_checkpoint(&self, id: &BackendId, deadline: Duration) {
         let start = Instant::now();
         while !self.shutdown.is_triggered() && start.elapsed() < deadline {
-            let seen = *self.events.borrow();
+            let last_event = *self.events.borrow();
             if !self.lacks_first_checkpoint(id) || self.peer(id).failed {
                 return;
             }
-            self.wait_for_change(seen, POLL_INTERVAL);
+            self.wait_for_change(last_event, POLL_INTERVAL);
         }
     }
 
@@ -226,24 +227,24 @@ impl Checkpointer {
             (state.required, self.local_syncs.load(Ordering::Acquire) > state.local_syncs_written)
         };
 
-        let mut found = MetadataState { local_syncs, ..MetadataState::default() };
+        let mut metadata = MetadataState { local_syncs, ..MetadataState::default() };
         for id in self.backend_ids() {
             let peer = self.peer(&id);
             let is_compared = !self.is_fenced() && !self.registry.is_passive();
             if self.registry.get(&id).is_some() && is_compared && !self.is_reconciled(&id) {
-                found.unchecked.push(id.clone());
+                metadata.unchecked.push(id.clone());
             }
 
             if peer.ahead {
-                found.ahead.push(id.clone());
+                metadata.ahead.push(id.clone());
             }
 
             if peer.note.covers >= required {
-                found.holders.push(id);
+                metadata.holders.push(id);
             }
         }
 
-        found
+        metadata
     }
 
     /// Returns the reason why garbage collection must not delete from any backend, if there is one.
@@ -251,7 +252,8 @@ impl Checkpointer {
         if let Some(reason) = self.registry.write_refusal() {
             return Some(reason);
         }
-        if let Some(conflict) = self.conflicts.list().iter().find(|one| !one.is_leftover) {
+        if let Some(conflict) = self.conflicts.list().iter().find(|conflict| !conflict.is_leftover)
+        {
             return Some(format!(
                 "conflict {} is not resolved; see `cairn conflict ls`",
                 conflict.id
@@ -259,8 +261,8 @@ impl Checkpointer {
         }
 
         let unchecked = self.metadata_state().unchecked;
-        let waits = |id: &&BackendId| unchecked.contains(id) || self.peer(id).note.unchecked;
-        self.backend_ids().iter().find(waits).map(|id| {
+        let is_unchecked = |id: &&BackendId| unchecked.contains(id) || self.peer(id).note.unchecked;
+        self.backend_ids().iter().find(is_unchecked).map(|id| {
             format!(
                 "backend \"{id}\" has not been checked for changes by another copy of this volume; \
                  attach it, or run `cairn backend remove {id}`"
@@ -282,17 +284,14 @@ impl Checkpointer {
 
     /// Releases this session's claims on the backends. A failure only delays the next owner.
     pub(crate) fn release(&self) -> std::io::Result<()> {
-        let writes = self.registry.access() == BackendAccess::Write;
-        let held: Vec<(Option<Trim>, BackendId, Arc<dyn Backend>)> = self
-            .backend_ids()
-            .into_iter()
-            .filter(|_| writes)
-            .filter_map(|id| {
-                self.registry
-                    .get(&id)
-                    .map(|backend| (self.trim_for(self.held_by(&id)), id, backend))
-            })
-            .collect();
+        let mut held = Vec::new();
+        if self.registry.access() == BackendAccess::Write {
+            for id in self.backend_ids() {
+                if let Some(backend) = self.registry.get(&id) {
+                    held.push((self.trim_for(self.held_by(&id)), id, backend));
+                }
+            }
+        }
 
         let ownership = Arc::clone(&self.session.ownership);
         let bridge = self.bridge.clone();
@@ -360,8 +359,8 @@ impl Checkpointer {
                 tracing::debug!(%error, backend = %id, "cannot store the settings yet");
             }
         };
-        let all = move || crate::runtime::in_parallel(&backends, publish);
-        if let Err(error) = within(RELEASE_DEADLINE, all) {
+        let publish_all = move || crate::runtime::in_parallel(&backends, publish);
+        if let Err(error) = within(RELEASE_DEADLINE, publish_all) {
             tracing::warn!(%error, "cannot store the settings on the backends yet");
         }
     }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use super::peer_state::{Opening, Peer, ReserveUse};
 use super::{Checkpointer, inherited_copies};
 use crate::backends::wrap::{Reserve, Wrapped};
-use crate::backends::{Backend, BackendSpec, ErrorKind, Topic, kind_named};
+use crate::backends::{Backend, BackendSpec, Topic, kind_named};
 use crate::metadata::EventKind;
 use crate::metadata::checkpoint::{FileEntry, Manifest};
 use crate::replication::alerts::alarms::{AlarmKind, WHOLE_POINT_ALARM};
@@ -78,19 +78,22 @@ impl<'c> Publisher<'c> {
                 return checkpointer.forget_backend(id);
             }
 
-            let seen = *checkpointer.events.borrow();
+            let last_event = *checkpointer.events.borrow();
             let result = if let Some((backend, down)) = registry.get_with_cancel(id) {
                 self.step(&backend, Opening::new(&backend, down))
             } else {
-                checkpointer.remote_checks.doubt(id);
+                checkpointer.remote_checks.check_soon(id);
                 Ok(false)
             };
 
             match result {
                 Ok(true) => {}
                 Ok(false) => {
-                    if !registry.activity().sleep_unless(|| *checkpointer.events.borrow() != seen) {
-                        checkpointer.wait_for_change(seen, IDLE_WAIT);
+                    if !registry
+                        .activity()
+                        .sleep_unless(|| *checkpointer.events.borrow() != last_event)
+                    {
+                        checkpointer.wait_for_change(last_event, IDLE_WAIT);
                     }
                 }
                 Err(error) => {
@@ -127,13 +130,12 @@ impl<'c> Publisher<'c> {
             checkpointer.fence(checkpointer.session.ownership.describe_loss(self.id, &source));
         }
 
-        match &result {
-            _ if !self.uses_reserve => {}
-            Err(ReplicationError::Backend(error)) if error.kind == ErrorKind::Full => {
-                self.report_insufficient_reserve();
+        if self.uses_reserve {
+            match &result {
+                Err(error) if is_full(error) => self.report_insufficient_reserve(),
+                Ok(false) => self.end_use_of_reserve(),
+                _ => {}
             }
-            Ok(false) => self.end_use_of_reserve(),
-            _ => {}
         }
         result
     }
@@ -160,12 +162,14 @@ impl<'c> Publisher<'c> {
         events.observe(AlarmKind::Capacity, &subject, cause, Duration::ZERO);
     }
 
+    /// Does the first of these that is due: reconcile, check the claim, copy a conflict, publish the
+    /// newest checkpoint, or check that the backend still has it. Returns false if none was.
     fn work(&mut self, source: &Source<'_>, opening: Opening, writable: bool) -> Result<bool> {
         let checkpointer = self.checkpointer;
         let id = self.id;
         let session = &checkpointer.session;
         let idle = checkpointer.registry.activity().is_idle();
-        let overdue = self.reconciled_at.is_none_or(|at| at.elapsed() >= session.recheck);
+        let overdue = self.reconciled_at.is_none_or(|time| time.elapsed() >= session.recheck);
         if overdue && idle && checkpointer.is_reconciled(id) {
             // One listing shows a rollback or a newer head; a full comparison costs four times that.
             let volume = &checkpointer.options.volume;
@@ -179,36 +183,47 @@ impl<'c> Publisher<'c> {
         if overdue || !checkpointer.is_reconciled(id) {
             let requested = checkpointer.peer(id).requested;
             self.reconcile(source, writable)?;
-            (self.reconciled_at, self.polled_at) = (Some(Instant::now()), Instant::now());
+            self.reconciled_at = Some(Instant::now());
+            self.polled_at = Instant::now();
             checkpointer.update_peer(id, |peer| {
-                (peer.reconciled, peer.failed) = (Some((opening, requested)), false);
+                peer.reconciled = Some((opening, requested));
+                peer.failed = false;
             });
             return Ok(true);
         }
 
-        let wanted = checkpointer.peer(id).claim_wanted;
+        let is_check_requested = checkpointer.peer(id).claim_wanted;
         let ownership = &session.ownership;
-        let poll = if idle && !wanted { ownership.idle_poll() } else { ownership.poll() };
-        let due = writable && self.polled_at.elapsed() >= poll;
-        if due {
-            self.check(source)?;
+        let poll =
+            if idle && !is_check_requested { ownership.idle_poll() } else { ownership.poll() };
+        let is_check_due = writable && self.polled_at.elapsed() >= poll;
+        if is_check_due {
+            self.check_claim(source)?;
         }
 
-        if wanted {
+        if is_check_requested {
             checkpointer.update_peer(id, |peer| peer.claim_wanted = false);
         }
 
-        if due || !writable {
-            return Ok(due);
+        if is_check_due || !writable {
+            return Ok(is_check_due);
         }
         if self.preserve_conflicts(source)? {
             return Ok(true);
         }
 
+        self.update_checkpoint(source)
+    }
+
+    /// Publishes the newest checkpoint if the backend lacks it, or else checks from time to time that it
+    /// is still there. Returns false if there was nothing to do.
+    fn update_checkpoint(&mut self, source: &Source<'_>) -> Result<bool> {
+        let checkpointer = self.checkpointer;
+        let id = self.id;
         let Some((manifest, cid)) = checkpointer.newest() else { return Ok(false) };
-        let have = checkpointer.held_by(id);
-        if manifest.sequence > have && !manifest.base.files.is_empty() {
-            if self.is_gathering(source, have) {
+        let held_sequence = checkpointer.held_by(id);
+        if manifest.sequence > held_sequence && !manifest.base.files.is_empty() {
+            if self.is_gathering(source, held_sequence) {
                 return Ok(false);
             }
 
@@ -216,15 +231,17 @@ impl<'c> Publisher<'c> {
                 let bytes = manifest.encode()?.into();
                 let sequence = manifest.sequence;
                 let trim = checkpointer.trim_for(manifest.sequence);
-                self.publish(source, Head { cid, bytes, manifest, journal: None }, have)?;
-                if let Some(trim) = trim.filter(|_| checkpointer.held_by(id) == sequence) {
+                self.publish(source, Head { cid, bytes, manifest, journal: None }, held_sequence)?;
+                if let Some(trim) = trim
+                    && checkpointer.held_by(id) == sequence
+                {
                     unless_deletion_is_refused(checkpointer.trim(id, source, trim))?;
                 }
             }
             return Ok(true);
         }
 
-        if manifest.sequence == have
+        if manifest.sequence == held_sequence
             && checkpointer.remote_checks.is_lost(
                 id,
                 &checkpointer.registry,
@@ -243,19 +260,22 @@ impl<'c> Publisher<'c> {
 
     /// Returns whether a backend that charges for each write should skip a checkpoint that nobody
     /// waits for, because its `gather=` is longer than the interval of checkpoints.
-    fn is_gathering(&self, source: &Source<'_>, have: u64) -> bool {
+    fn is_gathering(&self, source: &Source<'_>, held_sequence: u64) -> bool {
         let checkpointer = self.checkpointer;
-        let gather =
-            checkpointer.registry.locations().get(self.id).and_then(|one| one.settings.gather);
-        let gather = gather.filter(|gather| *gather > checkpointer.options.delta_interval);
-        charges_per_write(source)
-            && checkpointer.state.lock().awaited <= have
-            && have > 0
-            && self.published_at.zip(gather).is_some_and(|(at, gather)| at.elapsed() < gather)
+        let locations = checkpointer.registry.locations();
+        let Some(gather) = locations.get(self.id).and_then(|location| location.settings.gather)
+        else {
+            return false;
+        };
+        gather > checkpointer.options.delta_interval
+            && charges_per_write(source)
+            && checkpointer.state.lock().awaited <= held_sequence
+            && held_sequence > 0
+            && self.published_at.is_some_and(|time| time.elapsed() < gather)
     }
 
     /// Checks the claim and answers pings.
-    fn check(&mut self, source: &Source<'_>) -> Result<()> {
+    fn check_claim(&mut self, source: &Source<'_>) -> Result<()> {
         let claims = Claims::read(source, &self.checkpointer.options.volume)?;
         if self.still_holds(&claims) {
             self.checkpointer.session.ownership.refresh(self.id, source, &claims)?;
@@ -288,6 +308,8 @@ impl<'c> Publisher<'c> {
         held
     }
 
+    /// Claims the backend if it is `writable`, and compares it with what this folder last saw there. Its
+    /// replicas are distrusted if it may have lost some.
     fn reconcile(&mut self, source: &Source<'_>, writable: bool) -> Result<()> {
         let checkpointer = self.checkpointer;
         let id = self.id;
@@ -298,43 +320,12 @@ impl<'c> Publisher<'c> {
         let claims = session.ownership.claims(id, source)?;
 
         let mut distrusted = false;
-        let must_claim = match session.ownership.state(id, &claims) {
-            _ if !writable => false,
-            ClaimState::Held => false,
-            ClaimState::Missing => true,
-            ClaimState::Lost(claim) => {
-                let location = source.backend.location();
-                return Err(ReplicationError::Fenced { location, epoch: claim.epoch });
-            }
-        };
-
-        if must_claim {
-            let own: Vec<String> = note.claim.iter().chain(&session.previous).cloned().collect();
-            if let Some(claim) = claims.highest() {
-                let shutdown = &checkpointer.shutdown;
-                if session
-                    .ownership
-                    .live_owner(source, claim, &own, shutdown, &|_, _| ())?
-                    .is_some()
-                {
-                    let location = source.backend.location();
-                    return Err(ReplicationError::Fenced { location, epoch: claim.epoch });
-                }
-            }
-
-            let is_ours = |claim: &Claim| {
-                own.contains(&claim.session) || claim.session == session.ownership.session()
-            };
-            if note.claim.is_some() && !claims.highest().is_some_and(is_ours) {
-                // Recorded first: the new claim erases the evidence.
-                self.distrust("it was restored, replaced, or used by another copy of the volume")?;
-                checkpointer.await_other_backends(id)?;
-                distrusted = true;
-            }
-            session.ownership.acquire(id, source, &claims)?;
-        }
-
         if writable {
+            match session.ownership.state(id, &claims) {
+                ClaimState::Held => {}
+                ClaimState::Missing => distrusted = self.acquire(source, &note, &claims)?,
+                ClaimState::Lost(claim) => return Err(fenced_by(source, claim)),
+            }
             session.ownership.resume(id, source)?;
             note.claim = Some(session.ownership.session().to_owned());
         }
@@ -342,16 +333,22 @@ impl<'c> Publisher<'c> {
         let journal = self.list_journal(source, writable)?;
         let last_seen = note.head.as_ref().map_or(0, |head| head.sequence);
         let heads = relist(|| Heads::read(source, volume), |heads| heads.highest() >= last_seen)?;
-        let tip = heads.newest.as_ref().map(|head| self.tip(source, head, &journal)).transpose()?;
+        let tip = match &heads.newest {
+            Some(head) => Some(self.tip(source, head, &journal)?),
+            None => None,
+        };
         let diverged = self.compare(source, &Heads { newest: tip.clone(), ..heads.clone() })?;
 
         let marker = source.backend.id();
         let spec = checkpointer.registry.specs().into_iter().find(|spec| spec.id == *id);
         let spec = spec.as_ref().map(BackendSpec::without_auth);
         // The URL of a program's own backend has no kind that could compare two addresses.
-        let has_moved = note.url.take().zip(spec.as_ref()).is_some_and(|(url, spec)| {
-            url != spec.url && !spec.is_same_place(&BackendSpec { id: id.clone(), url })
-        });
+        let has_moved = match (note.url.take(), &spec) {
+            (Some(url), Some(spec)) => {
+                url != spec.url && !spec.is_same_place(&BackendSpec { id: id.clone(), url })
+            }
+            _ => false,
+        };
         note.url = spec.map(|spec| spec.url);
 
         let reason = if note.marker.is_some() && note.marker != marker {
@@ -370,7 +367,9 @@ impl<'c> Publisher<'c> {
             checkpointer.await_other_backends(id)?;
         }
 
-        if let Some(reason) = reason.filter(|_| !distrusted) {
+        if let Some(reason) = reason
+            && !distrusted
+        {
             self.distrust(reason)?;
         }
 
@@ -378,9 +377,38 @@ impl<'c> Publisher<'c> {
             checkpointer.state.lock().complete.remove(id);
         }
 
-        (note.marker, note.unchecked) = (marker, false);
+        note.marker = marker;
+        note.unchecked = false;
         self.heads = heads;
         self.save(note, tip.as_ref())
+    }
+
+    /// Claims a backend that has no claim of this session, unless its owner is running. Returns whether
+    /// its replicas were distrusted, because this folder's earlier claim is no longer the highest.
+    fn acquire(&self, source: &Source<'_>, note: &BackendNote, claims: &Claims) -> Result<bool> {
+        let checkpointer = self.checkpointer;
+        let session = &checkpointer.session;
+        let ownership = &session.ownership;
+        let own: Vec<String> = note.claim.iter().chain(&session.previous).cloned().collect();
+        if let Some(claim) = claims.highest() {
+            let owner =
+                ownership.live_owner(source, claim, &own, &checkpointer.shutdown, &|_, _| ())?;
+            if owner.is_some() {
+                return Err(fenced_by(source, claim));
+            }
+        }
+
+        let is_ours =
+            |claim: &Claim| own.contains(&claim.session) || claim.session == ownership.session();
+        let is_suspect = note.claim.is_some() && !claims.highest().is_some_and(is_ours);
+        if is_suspect {
+            // Recorded first: the new claim erases the evidence.
+            self.distrust("it was restored, replaced, or used by another copy of the volume")?;
+            checkpointer.await_other_backends(self.id)?;
+        }
+
+        ownership.acquire(self.id, source, claims)?;
+        Ok(is_suspect)
     }
 
     /// For a backend that a leader sees for the first time. One with the newest checkpoint is no
@@ -389,7 +417,9 @@ impl<'c> Publisher<'c> {
         let Checkpointer { namespace, shutdown, .. } = self.checkpointer;
         let newest = self.checkpointer.newest().map_or(0, |(manifest, _)| manifest.sequence);
         Ok(heads.highest() < newest
-            && inherited_copies::has_lost_some(namespace, self.id, source, heads, shutdown)?)
+            && inherited_copies::lacks_recorded_replica(
+                namespace, self.id, source, heads, shutdown,
+            )?)
     }
 
     /// Lists the journal. An owner also fences the other streams, and audits its own.
@@ -453,7 +483,8 @@ impl<'c> Publisher<'c> {
         let is_own = head.manifest.writer.stream() == checkpointer.options.writer.stream();
         let voting = &checkpointer.registry.voting;
         if !is_own && voting.covers(head.manifest.writer) {
-            return conflicts.add_leftover(head, sources).map(|_| false);
+            conflicts.add_leftover(head, sources)?;
+            return Ok(false);
         }
 
         // An election loads from the in-sync set alone, so it would never fast-forward to this head.
@@ -480,9 +511,13 @@ impl<'c> Publisher<'c> {
         }
 
         // A read-only session does not track every checkpoint of a diverged owner.
-        Ok((owns || self.reconciled_at.is_none()) && conflicts.add(head, sources)?)
+        if !owns && self.reconciled_at.is_some() {
+            return Ok(false);
+        }
+        conflicts.add(head, sources)
     }
 
+    /// Durably stops counting the backend's replicas until they have been verified.
     fn distrust(&self, reason: &str) -> Result<()> {
         let checkpointer = self.checkpointer;
         let id = self.id;
@@ -495,6 +530,7 @@ impl<'c> Publisher<'c> {
         Ok(())
     }
 
+    /// Stores the backend's note, with its newest head and what `tip` covers of the local history.
     fn save(&self, mut note: BackendNote, tip: Option<&Head>) -> Result<()> {
         let checkpointer = self.checkpointer;
         let newest = self.heads.newest.as_ref().map(|head| head.manifest.as_ref());
@@ -510,10 +546,11 @@ impl<'c> Publisher<'c> {
     /// Copies one conflict that the backend lacks; returns false if it has all of them.
     fn preserve_conflicts(&mut self, source: &Source<'_>) -> Result<bool> {
         let checkpointer = self.checkpointer;
-        let is_there = |conflict: &Conflict| {
+        let is_on_backend = |conflict: &Conflict| {
             self.heads.conflicts.iter().any(|(_, head)| head.cid == conflict.head.cid)
         };
-        let Some(conflict) = checkpointer.conflicts.list().into_iter().find(|one| !is_there(one))
+        let Some(conflict) =
+            checkpointer.conflicts.list().into_iter().find(|conflict| !is_on_backend(conflict))
         else {
             return Ok(false);
         };
@@ -536,19 +573,25 @@ impl<'c> Publisher<'c> {
         Ok(true)
     }
 
-    /// Uploads the files after checkpoint `have`, then the manifest, then its name.
-    fn publish(&mut self, source: &Source<'_>, head: Head, have: u64) -> Result<()> {
+    /// Uploads the files after checkpoint `held_sequence`, then the manifest, then its name.
+    fn publish(&mut self, source: &Source<'_>, head: Head, held_sequence: u64) -> Result<()> {
+        debug_assert!(
+            head.manifest.sequence > held_sequence,
+            "publishing a checkpoint that the backend holds"
+        );
+
         let checkpointer = self.checkpointer;
         let id = self.id;
         let backend = source.backend;
         let ownership = &checkpointer.session.ownership;
         let manifest = Arc::clone(&head.manifest);
         let newest = self.heads.names.last().copied().unwrap_or((0, cid::of_nothing()));
-        let is_there = newest == (manifest.sequence, head.cid);
+        let is_on_backend = newest == (manifest.sequence, head.cid);
         let replaces_damaged = newest == (manifest.sequence, cid::of_nothing());
-        if newest.0 >= manifest.sequence && !is_there && !replaces_damaged {
+        let (highest, _) = newest;
+        if highest >= manifest.sequence && !is_on_backend && !replaces_damaged {
             // A recovery starts from the highest name, so the owner's must be the highest.
-            return checkpointer.rewrite_above(newest.0);
+            return checkpointer.rewrite_above(highest);
         }
 
         let start = Instant::now();
@@ -558,12 +601,12 @@ impl<'c> Publisher<'c> {
 
         // A new session publishes the whole checkpoint, most of which is there. A full upload also
         // replaces damaged blocks, which a repair needs and a local disk does cheaply.
-        let is_repair = self.published_at.is_some() && have == 0;
+        let is_repair = self.published_at.is_some() && held_sequence == 0;
         let send = if is_repair || backend.kind() == "dir" { upload } else { upload_missing };
 
         // The newest deltas go first, because they are merged and removed during a long upload.
         let files = manifest.deltas.iter().rev().chain(&manifest.base.files);
-        for file in files.filter(|file| file.sequence > have) {
+        for file in files.filter(|file| file.sequence > held_sequence) {
             let path = checkpointer.options.dir.join(Manifest::local_name(file));
             match send(source.bridge, backend, &path) {
                 Ok(id) if id.to_string() == file.cid => {}
@@ -576,7 +619,7 @@ impl<'c> Publisher<'c> {
 
         source.call(backend.put(&Block { cid: head.cid, data: head.bytes.clone() }))?;
         failpoint::reach("checkpoint.upload.manifest");
-        self.add_second_copies(source, &head, have)?;
+        self.add_second_copies(source, &head, held_sequence)?;
 
         let name = self.name(manifest.sequence);
         if !self.is_listed(&name, &head.cid) {
@@ -618,17 +661,22 @@ impl<'c> Publisher<'c> {
         self.listed.iter().any(|(listed, id)| listed == name && id == manifest)
     }
 
-    /// Stores the files after checkpoint `have` and the manifest again, if there is room. A whole
+    /// Stores the files after checkpoint `held_sequence` and the manifest again, if there is space. A whole
     /// checkpoint includes the marker.
-    fn add_second_copies(&self, source: &Source<'_>, head: &Head, have: u64) -> Result<()> {
+    fn add_second_copies(
+        &self,
+        source: &Source<'_>,
+        head: &Head,
+        held_sequence: u64,
+    ) -> Result<()> {
         if self.uses_reserve {
             return Ok(());
         }
         let dir = &self.checkpointer.options.dir;
-        let files = head.manifest.files().filter(|file| file.sequence > have);
+        let files = head.manifest.files().filter(|file| file.sequence > held_sequence);
         let paths: Vec<_> = files.map(|file| dir.join(Manifest::local_name(file))).collect();
         let manifest = Block { cid: head.cid, data: head.bytes.clone() };
-        if have == 0 {
+        if held_sequence == 0 {
             repair_marker(source)?;
         }
 
@@ -681,15 +729,19 @@ impl<'c> Publisher<'c> {
     }
 }
 
+fn fenced_by(source: &Source<'_>, claim: &Claim) -> ReplicationError {
+    ReplicationError::Fenced { location: source.backend.location(), epoch: claim.epoch }
+}
+
 fn charges_per_write(source: &Source<'_>) -> bool {
     kind_named(source.backend.kind()).is_some_and(|kind| kind.fees.is_some())
 }
 
 fn is_replaced(checkpointer: &Checkpointer, file: &FileEntry) -> bool {
-    checkpointer.newest().is_some_and(|(newest, _)| newest.files().all(|one| one != file))
+    checkpointer.newest().is_some_and(|(newest, _)| newest.files().all(|listed| listed != file))
 }
 
 /// Returns whether the error means that a local file does not exist.
 fn is_missing(error: &ReplicationError) -> bool {
-    matches!(error, ReplicationError::Io(e) if e.kind() == std::io::ErrorKind::NotFound)
+    matches!(error, ReplicationError::Io(error) if error.kind() == std::io::ErrorKind::NotFound)
 }

@@ -26,20 +26,20 @@ impl Checkpointer {
     /// Returns `Backend` if the backend does not respond, or if re-uploaded blocks are still
     /// damaged.
     pub fn prove(&self, id: &BackendId) -> Result<u64> {
-        let mut mended = 0;
+        let mut repaired = 0;
         for _ in 0..ROUNDS {
             self.wait_until_complete(id)?;
-            let Some((manifest, cid)) = self.newest() else { return Ok(mended) };
+            let Some((manifest, cid)) = self.newest() else { return Ok(repaired) };
             let unreachable =
                 || BackendError::new(ErrorKind::Unavailable, "the backend is unreachable");
             let backend = self.registry.get(id).ok_or_else(unreachable)?;
             let source = Source { backend: &backend, bridge: &self.bridge };
-            let bad = read_back(&source, &manifest, &cid)?;
-            if bad == 0 {
-                return Ok(mended);
+            let damaged = read_back(&source, &manifest, &cid)?;
+            if damaged == 0 {
+                return Ok(repaired);
             }
 
-            mended += bad;
+            repaired += damaged;
             let mut state = self.state.lock();
             state.complete.remove(id);
             self.notify();
@@ -58,8 +58,8 @@ impl Checkpointer {
         let mut deadline =
             LevelDeadline::new(Patience::WhileUploading, self.options.level_deadline);
         while !self.is_complete_at(id) {
-            if let Some(why) = self.registry.write_refusal() {
-                return Err(BackendError::new(ErrorKind::Denied, why).into());
+            if let Some(reason) = self.registry.write_refusal() {
+                return Err(BackendError::new(ErrorKind::Denied, reason).into());
             }
             if deadline.has_expired(|| self.is_uploading_to(id)) {
                 let text = "timed out uploading the newest checkpoint";

@@ -13,7 +13,7 @@ use crate::metadata::checkpoint::{
 use crate::metadata::{MarkToken, Note};
 use crate::replication::checkpoint::delta_merge::EarlierDeltas;
 use crate::replication::checkpoint::local_manifests::{entry, remove_before, remove_merged};
-use crate::replication::error::{ReplicationError, Result};
+use crate::replication::error::Result;
 use crate::replication::history::Version;
 use crate::replication::policy::Policy;
 use crate::runtime::failpoint;
@@ -25,6 +25,21 @@ const MAX_DELTAS: usize = 4096;
 
 fn sync_dir(dir: &Path) -> std::io::Result<()> {
     File::open(dir)?.sync_all()
+}
+
+/// Writes an encoded manifest atomically and durably.
+fn store_manifest(dir: &Path, sequence: u64, bytes: &[u8]) -> std::io::Result<()> {
+    let path = dir.join(format!("manifest-{sequence:012}.json"));
+    let temporary = path.with_extension("tmp");
+    let mut file = File::create(&temporary)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    failpoint::reach("checkpoint.manifest.written");
+
+    fs::rename(&temporary, &path)?;
+    sync_dir(dir)?;
+    failpoint::reach("checkpoint.manifest.named");
+    Ok(())
 }
 
 impl Checkpointer {
@@ -46,13 +61,16 @@ impl Checkpointer {
         }
 
         // The delta written together with the base counts as part of it.
-        let since = manifest.deltas.iter().filter(|d| d.sequence > manifest.base.sequence);
-        let (count, bytes) = since.fold((0, 0), |(n, all), delta| (n + 1, all + delta.bytes));
-        let old = state.base_written.is_some_and(|at| at.elapsed() >= self.options.base_interval);
-        let grown =
-            bytes >= self.options.base_bytes || count >= self.options.max_deltas.min(MAX_DELTAS);
+        let later = manifest.deltas.iter().filter(|delta| delta.sequence > manifest.base.sequence);
+        let delta_count = later.clone().count();
+        let delta_bytes: u64 = later.map(|delta| delta.bytes).sum();
         let base_bytes: u64 = manifest.base.files.iter().map(|file| file.bytes).sum();
-        grown || (old && bytes * 2 >= base_bytes)
+
+        let is_old =
+            state.base_written.is_some_and(|time| time.elapsed() >= self.options.base_interval);
+        let has_grown = delta_bytes >= self.options.base_bytes
+            || delta_count >= self.options.max_deltas.min(MAX_DELTAS);
+        has_grown || (is_old && delta_bytes * 2 >= base_bytes)
     }
 
     /// Writes the changes since the last checkpoint, or since the base snapshot `since`.
@@ -107,7 +125,11 @@ impl Checkpointer {
             return Ok((token, base, Vec::new()));
         }
 
-        let since = continued.map_or(token, |_| self.namespace.marks.with_earlier_marks(&token));
+        let since = if continued.is_some() {
+            self.namespace.marks.with_earlier_marks(&token)
+        } else {
+            token
+        };
         let (token, delta) =
             self.write_delta(sequence, Some(&since), MergedDeltas::default(), continued)?;
         Ok((token, base, vec![delta]))
@@ -144,16 +166,24 @@ impl Checkpointer {
         }
 
         let sequence = self.namespace.journal.reserve_checkpoint(sequence);
+        debug_assert!(
+            previous.is_none_or(|old| sequence > old.sequence),
+            "the checkpoint sequence did not rise"
+        );
         let start = Instant::now();
         let dir = &self.options.dir;
         let mut versions = self.advance_history(sequence)?;
         self.namespace.note_checkpoint(sequence)?;
         failpoint::reach("checkpoint.write.noted");
 
-        let extended = previous.filter(|_| !base).and_then(|previous| {
-            let damaged = |error: &ReplicationError| tracing::error!(%error, "writing a new base");
-            Some((previous, EarlierDeltas::of(previous, dir).inspect_err(damaged).ok()?))
-        });
+        // A damaged earlier delta cannot be extended, so it forces a new base.
+        let mut extended = None;
+        if !base && let Some(previous) = previous {
+            match EarlierDeltas::of(previous, dir) {
+                Ok(earlier) => extended = Some((previous, earlier)),
+                Err(error) => tracing::error!(%error, "writing a new base"),
+            }
+        }
         let base = extended.is_none();
         let (token, base_entry, deltas) = match extended {
             Some((previous, EarlierDeltas { mut kept, merged })) => {
@@ -191,15 +221,7 @@ impl Checkpointer {
         };
 
         let bytes = manifest.encode()?;
-        let path = dir.join(format!("manifest-{sequence:012}.json"));
-        let temporary = path.with_extension("tmp");
-        let mut file = File::create(&temporary)?;
-        file.write_all(&bytes)?;
-        file.sync_all()?;
-        failpoint::reach("checkpoint.manifest.written");
-        fs::rename(&temporary, &path)?;
-        sync_dir(dir)?;
-        failpoint::reach("checkpoint.manifest.named");
+        store_manifest(dir, sequence, &bytes)?;
 
         if self.history().has_marked_changes(&self.namespace, Some(&token))? {
             // Stored before the marks are cleared: one of the two always shows the change.
@@ -212,9 +234,9 @@ impl Checkpointer {
 
         let metrics = telemetry::metrics();
         metrics.checkpoint_deltas_written.inc();
-        let new = manifest.files().filter(|file| file.sequence == sequence);
-        let new: u64 = new.map(|file| file.bytes).sum();
-        metrics.checkpoint_bytes_written.inc_by(new + bytes.len() as u64);
+        let new_files = manifest.files().filter(|file| file.sequence == sequence);
+        let new_bytes: u64 = new_files.map(|file| file.bytes).sum();
+        metrics.checkpoint_bytes_written.inc_by(new_bytes + bytes.len() as u64);
         metrics.checkpoint_seconds.observe(start.elapsed().as_secs_f64());
 
         if base {

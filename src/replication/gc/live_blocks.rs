@@ -1,0 +1,293 @@
+//! Decides which blocks of a backend are live, and marks them.
+//!
+//! A missed block would be deleted, so every approximation here keeps too much.
+//! `src/docs/design/garbage-collection.md` lists what is live, and why.
+
+use std::collections::{HashMap, HashSet};
+use std::ops::ControlFlow;
+
+use super::collector::{Collected, Marked, Pass};
+use super::condemned::{self, Condemned};
+use super::lost_files;
+use super::mark::Mark;
+use super::nodes::NodeReader;
+use crate::backends::ErrorKind;
+use crate::metadata::checkpoint::Manifest;
+use crate::metadata::{ContentRecord, Need};
+use crate::replication::checkpoint::event_files;
+use crate::replication::error::{ReplicationError, Result};
+use crate::replication::history::{Heads, manifest_names, manifest_prefix};
+use crate::replication::history_data::retention::Retention;
+use crate::replication::ownership::claim_prefix;
+use crate::types::{Cid, cid};
+
+/// Maximum number of released replicas handled per pass. The rest stay marked as live.
+const MAX_RELEASED: usize = 4096;
+/// More lost files than this stop a pass, wherever they are.
+const MAX_LOST: usize = 100_000;
+
+impl Pass<'_> {
+    /// Runs the mark phase.
+    pub(super) fn mark(&self) -> Result<Marked> {
+        let namespace = &self.shared.namespace;
+        let stats = namespace.stats();
+        let blocks = stats.blocks_estimate();
+        let mut mark = Mark::new(blocks);
+        // An undersized filter only spares more blocks than necessary.
+        let mut spared = Mark::new(blocks / 8);
+
+        self.mark_names(&mut mark)?;
+
+        // Uploads in progress, and the content beneath each staged file.
+        let in_progress: HashSet<Cid> =
+            self.shared.machine.queues().lock().all_in_hand().into_iter().collect();
+        let mut lost = HashSet::new();
+        for root in &in_progress {
+            self.mark_unless_lost(&mut mark, root, namespace.content(root)?.as_ref(), &mut lost)?;
+        }
+
+        let unqueued = self.shared.unqueued_uploads.lock().clone();
+        for root in &unqueued {
+            self.keep_readable(&mut mark, root)?;
+        }
+
+        for (_, staged) in namespace.staged()? {
+            if let Some(base) = staged.base {
+                self.mark_content(&mut mark, &base)?;
+            }
+        }
+
+        let mut released = Vec::new();
+        self.try_each_content(|root, record| {
+            let is_released = record.is_given_up_at(self.id) && !in_progress.contains(root);
+            if record.refs == 0 {
+                if self.has_replica_record(record) {
+                    self.keep_readable(&mut spared, root)?;
+                }
+            } else if is_released && released.len() < MAX_RELEASED {
+                released.push((*root, record.clone()));
+            } else {
+                self.mark_unless_lost(&mut mark, root, Some(record), &mut lost)?;
+            }
+            self.check_running()
+        })?;
+        if let Some(reason) = lost_files::objection(namespace, &lost)? {
+            return Err(self.refusal(reason));
+        }
+
+        // A content can lose its last reference during the scan above, and become needed in the same
+        // transaction. Reading this list afterwards finds it in at least one of the two.
+        let retention = Retention::new(namespace, self.shared.registry.locations());
+        namespace.needed.each(&mut |root, needs| {
+            self.check_running()?;
+            if retention.is_kept_on(self.id, root, needs)?
+                || self.is_unsent_edit(&retention, root, needs)?
+            {
+                self.keep_readable(&mut mark, root)?;
+            }
+            Ok::<(), ReplicationError>(())
+        })?;
+        Ok(Marked { live: mark, spared, released })
+    }
+
+    /// Calls `visit` for each content, until it fails.
+    fn try_each_content(
+        &self,
+        mut visit: impl FnMut(&Cid, &ContentRecord) -> Result<()>,
+    ) -> Result<()> {
+        let mut outcome = Ok(());
+        self.shared.namespace.each_content(&mut |root, record| {
+            outcome = visit(root, record);
+            if outcome.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        outcome
+    }
+
+    /// Returns whether a version is kept only as local changes to blocks on the backends.
+    fn is_unsent_edit(
+        &self,
+        retention: &Retention<'_>,
+        root: &Cid,
+        needs: &[Need<'_>],
+    ) -> Result<bool> {
+        let is_kept =
+            |record: ContentRecord| !record.is_here() && retention.is_kept_locally(&record, needs);
+        Ok(self.shared.namespace.content(root)?.is_some_and(is_kept)
+            && self.shared.fetcher.here(root)?.is_some())
+    }
+
+    pub(super) fn mark_content(&self, mark: &mut Mark, root: &Cid) -> Result<()> {
+        mark.content(root, false, &mut |id| self.shared.fetcher.block(id).map(Some))
+    }
+
+    /// Marks a content. If it has no good copy and an unreadable node, marks what can be reached, and
+    /// adds it to `lost`.
+    fn mark_unless_lost(
+        &self,
+        mark: &mut Mark,
+        root: &Cid,
+        record: Option<&ContentRecord>,
+        lost: &mut HashSet<Cid>,
+    ) -> Result<()> {
+        let has_no_copy = record.is_some_and(|record| record.good_copies().next().is_none());
+        // A failed walk would leave its nodes in `mark` as completely marked.
+        if has_no_copy
+            && lost.len() < MAX_LOST
+            && self.mark_content(&mut Mark::new(0), root).is_err()
+        {
+            lost.insert(*root);
+            return self.keep_readable(mark, root);
+        }
+        self.mark_content(mark, root)
+    }
+
+    /// Returns whether a listed block must be kept, in which case its descendants are marked too.
+    /// The mark is a Bloom filter; a false positive on a node is detected by an unmarked child.
+    pub(super) fn is_needed(&self, mark: &mut Mark, id: &Cid) -> Result<bool> {
+        let is_node = id.codec() == cid::DAG_PB;
+        if self.tracker.is_touched(id) {
+            if is_node && !mark.is_walked(id) {
+                self.keep(mark, id)?;
+            }
+            return Ok(true);
+        }
+
+        if !mark.contains(id) {
+            return Ok(false);
+        }
+        if !is_node || mark.is_walked(id) {
+            return Ok(true);
+        }
+        Ok(self.node_reader().links(id)?.iter().all(|child| mark.contains(child)))
+    }
+
+    pub(super) fn node_reader(&self) -> NodeReader<'_> {
+        NodeReader { shared: self.shared, source: self.source() }
+    }
+
+    /// Marks a block that stays on the backend, and all its descendants.
+    pub(super) fn keep(&self, mark: &mut Mark, id: &Cid) -> Result<()> {
+        let source = self.source();
+        mark.content(id, false, &mut |id| match self.shared.fetcher.here(id)? {
+            Some(data) => Ok(Some(data)),
+            None => source.block(id).map(Some),
+        })
+    }
+
+    /// Returns whether the pin records a good replica on the backend. A writer of the same data
+    /// would rely on that record.
+    pub(super) fn has_replica_record(&self, record: &ContentRecord) -> bool {
+        record.good_copies().any(|copy| copy.backend == *self.id)
+    }
+
+    /// Like [`Pass::keep`], but skips missing and corrupt nodes.
+    fn keep_readable(&self, mark: &mut Mark, id: &Cid) -> Result<()> {
+        let source = self.source();
+        mark.content(id, true, &mut |id| match self.shared.fetcher.here(id)? {
+            Some(data) => Ok(Some(data)),
+            None => match source.block(id) {
+                Err(ReplicationError::Backend(error))
+                    if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Corrupt) =>
+                {
+                    Ok(None)
+                }
+                block => block.map(Some),
+            },
+        })
+    }
+
+    /// Marks the blocks of each unreferenced pin whose root is not due for deletion. A listing may
+    /// omit the root, and the replica record is removed only together with the root.
+    pub(super) fn keep_unlisted(&self, mark: &mut Mark, due: &[Condemned]) -> Result<()> {
+        let due: HashSet<[u8; 32]> = due.iter().map(|block| condemned::key(&block.cid)).collect();
+        self.try_each_content(|root, record| {
+            if record.refs == 0
+                && self.has_replica_record(record)
+                && !due.contains(&condemned::key(root))
+            {
+                self.keep_readable(mark, root)?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Marks the blocks reachable from the volume's names: claims, checkpoints and event files.
+    fn mark_names(&self, mark: &mut Mark) -> Result<()> {
+        let source = self.source();
+        let unresolved = |referrer: &str, error: &dyn std::fmt::Display| {
+            self.refusal(format!("cannot resolve the blocks that {referrer} references: {error}"))
+        };
+        let mut files: HashMap<Cid, String> = HashMap::new();
+        let (claims, names) =
+            source.names_of_both(&claim_prefix(&self.volume), &manifest_prefix(&self.volume))?;
+        for (_, record) in &claims {
+            mark.block(record);
+        }
+
+        let intact = |(_, id): &(u64, Cid)| *id != cid::of_nothing();
+        for (sequence, id) in manifest_names(&self.volume, &names).into_iter().filter(intact) {
+            let name = format!("{}{sequence:020}", manifest_prefix(&self.volume));
+            mark.block(&id);
+            let block = source.block(&id).map_err(|error| unresolved(&name, &error))?;
+            for file in Manifest::decode(&block).map_err(|error| unresolved(&name, &error))?.files()
+            {
+                let root = file.cid.parse().map_err(|error| unresolved(&name, &error))?;
+                files.insert(root, name.clone());
+            }
+        }
+
+        // The files of the newest checkpoint are not uploaded twice, so protect them even if the
+        // listing omitted its name.
+        if let Some((manifest, id)) = self.checkpointer.newest() {
+            mark.block(&id);
+            for file in manifest.files() {
+                let root = file
+                    .cid
+                    .parse()
+                    .map_err(|error| unresolved("the newest checkpoint", &error))?;
+                self.keep_readable(mark, &root)?;
+            }
+        }
+
+        if self.shared.registry.peers().is_some() || !self.checkpointer.diverged_heads().is_empty()
+        {
+            // Leftovers, and what a former leader has uploaded since the backend was reconciled.
+            for (_, head) in Heads::read(&source, &self.volume)?.conflicts {
+                mark.block(&head.cid);
+                for root in &head.manifest.roots()? {
+                    self.keep_readable(mark, root)?;
+                }
+            }
+        }
+
+        let events = source.call(self.backend.names(&event_files::prefix(&self.volume)))?;
+        files.extend(events.into_iter().map(|(name, id)| (id, name)));
+        for (root, name) in files {
+            self.check_running()?;
+            mark.content(&root, false, &mut |id| source.block(id).map(Some))
+                .map_err(|error| unresolved(&name, &error))?;
+        }
+        Ok(())
+    }
+
+    /// Marks the released replicas that cannot be deleted yet.
+    pub(super) fn mark_retained_releases(
+        &self,
+        mark: &mut Mark,
+        released: &[(Cid, ContentRecord)],
+        report: &mut Collected,
+    ) -> Result<()> {
+        let roots: Vec<Cid> = released.iter().map(|(root, _)| *root).collect();
+        let due = self.collectable(&roots)?;
+        for root in &roots {
+            if due.contains(root) {
+                report.released_copies += 1;
+            } else {
+                self.mark_content(mark, root)?;
+                report.waiting_copies += 1;
+            }
+        }
+
+        Ok(())
+    }
+}

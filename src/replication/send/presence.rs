@@ -1,0 +1,101 @@
+//! Finds out which blocks of a DAG a backend already has, a batch ahead of the walk that uploads it.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+
+use crate::backends::{Backend, Presence};
+use crate::replication::backend::calls::BackendCalls;
+use crate::replication::error::Result;
+use crate::types::Cid;
+
+/// Number of blocks per presence query. Later blocks are queried while earlier ones upload.
+const PRESENCE_BATCH: usize = 128;
+
+/// A block, and its length if its parent records that.
+type Child = (Cid, Option<u64>);
+
+/// The presence queries of one walk.
+pub(super) struct PresenceQueries<'q> {
+    backend: &'q dyn Backend,
+    calls: &'q BackendCalls,
+    /// A missing leaf of at least this length is read only as it is uploaded.
+    lazy_from: u64,
+    /// The children still to query, in the order of the walk.
+    upcoming: VecDeque<Child>,
+    /// Whether the backend has each block that was queried and has not been visited yet.
+    results: HashMap<Cid, bool>,
+    /// The leaves that will be read as they are uploaded, with their lengths.
+    pub lazy_leaves: HashMap<Cid, u64>,
+}
+
+impl<'q> PresenceQueries<'q> {
+    pub fn new(backend: &'q dyn Backend, calls: &'q BackendCalls) -> Self {
+        Self {
+            backend,
+            calls,
+            lazy_from: backend.leaves_from().unwrap_or(u64::MAX),
+            upcoming: VecDeque::new(),
+            results: HashMap::new(),
+            lazy_leaves: HashMap::new(),
+        }
+    }
+
+    /// Notes the children of a node that the walk has loaded. It visits them next.
+    pub fn expect_next(&mut self, children: Vec<Child>) {
+        for child in children.into_iter().rev() {
+            self.upcoming.push_front(child);
+        }
+    }
+
+    /// Returns whether the backend has the block that the walk visits now, with the right length.
+    pub fn is_present(&mut self, id: &Cid) -> Result<bool> {
+        if let Some(is_present) = self.results.remove(id) {
+            return Ok(is_present);
+        }
+
+        let count = self.upcoming.len().min(PRESENCE_BATCH);
+        let mut batch: Vec<Child> = self.upcoming.drain(..count).collect();
+        if !batch.iter().any(|(next, _)| next == id) {
+            batch.push((*id, None));
+        }
+
+        self.query(&batch)?;
+        Ok(self.results.remove(id).unwrap_or(false))
+    }
+
+    fn query(&mut self, batch: &[Child]) -> Result<()> {
+        // Deduplicate: a sparse file's node may link to the same zero leaf a thousand times.
+        let mut distinct = HashSet::new();
+        let batch: Vec<Child> =
+            batch.iter().filter(|(id, _)| distinct.insert(*id)).copied().collect();
+
+        for ((id, len), presence) in batch.iter().zip(self.presences(&batch)?) {
+            let is_present = matches!(presence, Presence::Present(stored) if len.is_none_or(|len| len == stored));
+            self.results.insert(*id, is_present);
+
+            if let Some(len) = *len
+                && len >= self.lazy_from
+                && presence == Presence::Absent
+            {
+                self.lazy_leaves.insert(*id, len);
+            }
+        }
+
+        Ok(())
+    }
+
+    fn presences(&self, batch: &[Child]) -> Result<Vec<Presence>> {
+        let request = |cids: &[Cid]| self.calls.wait(self.backend.presence_for_upload(cids));
+        let cids: Vec<Cid> = batch.iter().map(|(id, _)| *id).collect();
+        let are_all_lazy =
+            batch.iter().all(|(_, len)| len.is_some_and(|len| len >= self.lazy_from));
+
+        // Leaves are uploaded in order, so if both ends of a run are missing, assume that all of it is.
+        if let [first, _, .., last] = cids.as_slice()
+            && are_all_lazy
+            && request(&[*first, *last])? == [Presence::Absent; 2]
+        {
+            return Ok(vec![Presence::Absent; cids.len()]);
+        }
+        request(&cids)
+    }
+}
