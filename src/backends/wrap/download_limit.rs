@@ -46,6 +46,7 @@ impl Around for DownloadLimit {
         let Some(rate) = self.rate_of_calls().filter(|_| operation == Operation::Get) else {
             return call().await;
         };
+
         // The reads that hold the permits have timeouts of their own.
         let _permit = progress::paused(self.reads.acquire()).await.ok();
         rate.turn(0).await;
