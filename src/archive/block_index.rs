@@ -88,10 +88,15 @@ impl BlockTable {
         let Self { rows, table, hasher, .. } = self;
         let key = Key::of(id);
         let hash = hasher.hash_one(&key);
-        let reached = false;
-        let aliased = false;
-        let indexed = false;
-        rows.push(BlockEntry { key, offset, len, head, reached, aliased, indexed });
+        rows.push(BlockEntry {
+            key,
+            offset,
+            len,
+            head,
+            reached: false,
+            aliased: false,
+            indexed: false,
+        });
         let hash_of = |row: &u32| hasher.hash_one(&rows[*row as usize].key);
         table.insert_unique(hash, rows.len() as u32 - 1, hash_of);
         true

@@ -1,7 +1,7 @@
 //! The plain directory into which a backup is restored, or an archive extracted.
 //!
-//! Another user may own it and change it meanwhile, and an archive may hold any link. So every name is reached through open
-//! directories, and no symbolic link below the top is followed.
+//! Another user may own it and change it meanwhile, and an archive may hold any link. So every name
+//! is reached through open directories, and no symbolic link below the top is followed.
 
 use std::cell::RefCell;
 use std::ffi::OsStr;
@@ -15,17 +15,17 @@ use std::rc::Rc;
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 use rustix::io::Errno;
 
-use crate::archive::backup::error::{BackupError, Result};
+use crate::archive::backup::error::{BackupError, Message, Result};
 use crate::runtime::{Directory, if_exists, open_entry, rename_new};
 use crate::types::{FileKind, printable};
 
 /// The path of one name. It is valid while this value exists.
-pub(super) struct Place {
+pub(super) struct ResolvedPath {
     _directory: Rc<Directory>,
     path: PathBuf,
 }
 
-impl std::ops::Deref for Place {
+impl std::ops::Deref for ResolvedPath {
     type Target = Path;
 
     fn deref(&self) -> &Path {
@@ -52,9 +52,9 @@ impl Destination {
             Ok(top) => Some(top),
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(error) if error.kind() == ErrorKind::NotADirectory => {
-                return Err(BackupError::Usage(format!(
-                    "{} is not a directory\nhint: --to names the directory that gets the files",
-                    printable(&path.to_string_lossy())
+                return Err(BackupError::Usage(Message::with_hint(
+                    format!("{} is not a directory", printable(&path.to_string_lossy())),
+                    "--to names the directory that gets the files",
                 )));
             }
             Err(error) => return Err(BackupError::at(path)(error)),
@@ -88,11 +88,12 @@ impl Destination {
         Ok(directory)
     }
 
-    pub fn place(&self, path: &[u8]) -> io::Result<Place> {
+    /// Opens the directory of the name at a relative path.
+    pub fn resolve(&self, path: &[u8]) -> io::Result<ResolvedPath> {
         let path = Path::new(OsStr::from_bytes(path));
         let directory = self.directory(path.parent().unwrap_or(path).as_os_str().as_bytes())?;
         let path = directory.entry(path.file_name().unwrap_or_default());
-        Ok(Place { _directory: directory, path })
+        Ok(ResolvedPath { _directory: directory, path })
     }
 }
 
@@ -154,11 +155,11 @@ pub(crate) fn create_empty(
     }
 
     let created = File::from(open_entry(path)?);
-    let found = created.metadata()?;
+    let metadata = created.metadata()?;
     let is_device = matches!(kind, FileKind::CharDevice | FileKind::BlockDevice);
-    let is_same = kind_of(&found) == kind
-        && found.nlink() == 1
-        && (!is_device || found.rdev() == u64::from(rdev));
+    let is_same = kind_of(&metadata) == kind
+        && metadata.nlink() == 1
+        && (!is_device || metadata.rdev() == u64::from(rdev));
     if is_same { Ok(created) } else { Err(replaced()) }
 }
 

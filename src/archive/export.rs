@@ -37,12 +37,12 @@ fn list(
     roots: &[WideCid],
     lengths: bool,
     load: &mut Load<'_>,
-    soon: &mut Soon<'_>,
+    prefetch: &mut Soon<'_>,
 ) -> Result<Vec<ListedBlock>, ArchiveError> {
     let mut announce = |next: &Child| {
         let is_loaded = next.cid.codec() != cid::RAW || (lengths && next.size.is_none());
         if is_loaded && next.inline.is_none() {
-            soon(&next.cid, next.size);
+            prefetch(&next.cid, next.size);
         }
     };
 
@@ -51,8 +51,8 @@ fn list(
     let mut order = Vec::new();
     let mut stack: Vec<Child> = roots.iter().rev().map(|id| (*id).into()).collect();
     while let Some(Child { cid: id, inline, size }) = stack.pop() {
-        if let Some(at) = stack.len().checked_sub(LOOKAHEAD_BLOCKS) {
-            announce(&stack[at]);
+        if let Some(index) = stack.len().checked_sub(LOOKAHEAD_BLOCKS) {
+            announce(&stack[index]);
         }
 
         if let Some(block) = inline {
@@ -108,7 +108,8 @@ pub fn export(
     export_telling(out, version, roots, (load, &mut |_, _| {}), progress)
 }
 
-/// Like [`export`], but announces upcoming blocks to `soon`, so that remote ones can be prefetched.
+/// Like [`export`], but announces upcoming blocks to `prefetch`, so that remote ones can be
+/// fetched early.
 ///
 /// # Errors
 /// Same as [`export`].
@@ -116,11 +117,11 @@ pub fn export_telling(
     out: &mut dyn Write,
     version: u8,
     roots: &[Cid],
-    (load, soon): (&mut Load<'_>, &mut Soon<'_>),
+    (load, prefetch): (&mut Load<'_>, &mut Soon<'_>),
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<ExportReport, ArchiveError> {
     let roots: Vec<WideCid> = roots.iter().map(|root| (*root).into()).collect();
-    export_measured(out, version, &roots, load, soon, &mut |written| {
+    export_measured(out, version, &roots, load, prefetch, &mut |written| {
         progress(written.blocks, written.total_blocks);
     })
 }
@@ -142,7 +143,7 @@ pub(crate) fn export_measured(
     version: u8,
     roots: &[WideCid],
     load: &mut Load<'_>,
-    soon: &mut Soon<'_>,
+    prefetch: &mut Soon<'_>,
     progress: &mut dyn FnMut(ExportProgress),
 ) -> Result<ExportReport, ArchiveError> {
     let indexed = match version {
@@ -151,28 +152,28 @@ pub(crate) fn export_measured(
         _ => return Err(ArchiveError::Unusable(format!("unsupported CAR version {version}"))),
     };
 
-    let order = list(roots, indexed, load, soon)?;
+    let order = list(roots, indexed, load, prefetch)?;
     let header = encode_wide_header(roots)?;
-    let mut before = 0;
+    let mut data_offset = 0;
     if indexed {
         let sections =
             order.iter().map(|(key, len)| section_len(&key.cid(), u64::from(len.unwrap_or(0))));
         put_v2_header(out, header.len() as u64 + sections.sum::<u64>())?;
-        before = V2_DATA_OFFSET;
+        data_offset = V2_DATA_OFFSET;
     }
 
     let mut stream = CarStream::start(out, roots)?;
     let mut offset = header.len() as u64;
     let mut index = IndexBuilder::default();
-    let mut announce = |(key, len): &ListedBlock| soon(&key.cid(), len.map(u64::from));
+    let mut announce = |(key, len): &ListedBlock| prefetch(&key.cid(), len.map(u64::from));
     order.iter().take(LOOKAHEAD_BLOCKS).for_each(&mut announce);
 
     let total_bytes = order.iter().map(|(_, len)| len.map(u64::from)).sum();
     let mut written =
         ExportProgress { blocks: 0, total_blocks: order.len() as u64, bytes: 0, total_bytes };
-    for (done, (key, len)) in order.iter().enumerate() {
+    for (position, (key, len)) in order.iter().enumerate() {
         let id = key.cid();
-        if let Some(later) = order.get(done + LOOKAHEAD_BLOCKS) {
+        if let Some(later) = order.get(position + LOOKAHEAD_BLOCKS) {
             announce(later);
         }
 
@@ -193,7 +194,7 @@ pub(crate) fn export_measured(
         progress(written);
     }
 
-    let mut bytes = before + offset;
+    let mut bytes = data_offset + offset;
     if indexed {
         bytes += index.write(out)?;
     }

@@ -92,10 +92,11 @@ impl Attributes {
             return refusals;
         }
 
-        let set = self.set_mode_and_time(&descriptor_path(&file));
-        Vec::from_iter(
-            set.err().map(|error| Refusal { attribute: "the mode or time".into(), error }),
-        )
+        let result = self.set_mode_and_time(&descriptor_path(&file));
+        match result {
+            Ok(()) => Vec::new(),
+            Err(error) => vec![Refusal { attribute: "the mode or time".into(), error }],
+        }
     }
 
     /// Sets the attributes that `UnixFS` itself can hold.
@@ -245,16 +246,16 @@ impl Extractor<'_, '_> {
     }
 
     fn create_directory(&mut self, path: &[u8], node: &ImportNode) -> Result<()> {
-        let place = self.destination.place(path)?;
-        let found = if_exists(place.symlink_metadata())?;
-        if found.as_ref().is_some_and(fs::Metadata::is_dir) {
+        let final_path = self.destination.resolve(path)?;
+        let existing = if_exists(final_path.symlink_metadata())?;
+        if existing.as_ref().is_some_and(fs::Metadata::is_dir) {
             return self.use_directory(path, node, self.options.overwrite);
         }
 
-        if found.is_some() && self.options.overwrite {
-            fs::remove_file(&*place)?;
+        if existing.is_some() && self.options.overwrite {
+            fs::remove_file(&*final_path)?;
         }
-        DirBuilder::new().mode(initial_mode(node)).create(&*place)?;
+        DirBuilder::new().mode(initial_mode(node)).create(&*final_path)?;
         self.use_directory(path, node, true)
     }
 
@@ -293,20 +294,20 @@ impl Extractor<'_, '_> {
     /// Creates a name that is no directory.
     fn create_name(&mut self, path: &[u8], entry: &Entry) -> Result<()> {
         let Entry { node, id, .. } = entry;
-        let place = self.destination.place(path)?;
-        let found = if_exists(place.symlink_metadata())?;
-        if found.as_ref().is_some_and(fs::Metadata::is_dir) {
+        let final_path = self.destination.resolve(path)?;
+        let existing = if_exists(final_path.symlink_metadata())?;
+        if existing.as_ref().is_some_and(fs::Metadata::is_dir) {
             self.report.failed.add(path, "a directory has this name and is not replaced");
             return Ok(());
         }
-        let exists = found.is_some();
+        let exists = existing.is_some();
         if exists && !self.options.overwrite {
             return Err(io::Error::from(ErrorKind::AlreadyExists).into());
         }
 
-        let temporary = place.with_file_name(&self.temporary);
+        let temporary = final_path.with_file_name(&self.temporary);
         let created = self.create_temporary(&temporary, path, entry, exists);
-        if let Err(error) = created.and_then(|()| Ok(publish(&temporary, &place, exists)?)) {
+        if let Err(error) = created.and_then(|()| Ok(publish(&temporary, &final_path, exists)?)) {
             remove_if_present(&temporary)?;
             return Err(error);
         }
@@ -335,7 +336,7 @@ impl Extractor<'_, '_> {
                 .query_row([id.cast_signed()], |row| row.get(0))
                 .optional()?;
         if let Some(first_name) = first_name {
-            return Ok(fs::hard_link(&*self.destination.place(&first_name)?, temporary)?);
+            return Ok(fs::hard_link(&*self.destination.resolve(&first_name)?, temporary)?);
         }
 
         let created = if let Some(content) = &node.content {
@@ -432,7 +433,9 @@ impl Extractor<'_, '_> {
                 Err(error) => self.report.failed.add(&path, error),
             }
         }
-        top.map(rustix::fs::syncfs).transpose().map_err(io::Error::from)?;
+        if let Some(top) = top {
+            rustix::fs::syncfs(top).map_err(io::Error::from)?;
+        }
 
         let paths = self.options.paths.iter().zip(&self.is_found);
         let unmatched = paths.filter(|(_, is_found)| !**is_found);
@@ -476,7 +479,9 @@ pub(crate) fn extract(
             ArchiveError::Io(ErrorKind::Other.into())
         })
     });
-    failure.map_or(Ok(()), Err)?;
+    if let Some(error) = failure {
+        return Err(error);
+    }
     let notes = walked.map_err(archive_failure)?;
 
     notes.iter().for_each(|note| extractor.report.warnings.add(b"", note));

@@ -75,8 +75,8 @@ impl CarFolder {
                 continue;
             }
 
-            let before = varint_len(body.len() as u64) + (body.len() - section.data.len()) as u64;
-            let offset = section.offset + before;
+            let head_len = varint_len(body.len() as u64) + (body.len() - section.data.len()) as u64;
+            let offset = section.offset + head_len;
             let len = section.data.len() as u32;
             self.blocks.entry(Key::of(&section.cid)).or_insert(BlockLocation {
                 archive,
@@ -113,10 +113,10 @@ impl CarFolder {
     /// # Errors
     /// Fails on an I/O error, including `UnexpectedEof` if the archive has since been truncated.
     pub fn block(&self, id: &Cid) -> std::io::Result<Option<Bytes>> {
-        let Some(at) = self.blocks.get(&Key::of(id)) else { return Ok(None) };
-        let Some(path) = self.files.get(at.archive as usize) else { return Ok(None) };
-        let mut data = vec![0; at.len as usize];
-        File::open(path)?.read_exact_at(&mut data, at.offset)?;
+        let Some(location) = self.blocks.get(&Key::of(id)) else { return Ok(None) };
+        let Some(path) = self.files.get(location.archive as usize) else { return Ok(None) };
+        let mut data = vec![0; location.len as usize];
+        File::open(path)?.read_exact_at(&mut data, location.offset)?;
         Ok(Some(data.into()))
     }
 }

@@ -128,7 +128,7 @@ impl Archive {
     /// Returns whether a block is inline, or is stored and reachable from a root.
     pub(crate) fn has(&self, id: &Cid) -> bool {
         inline_block(id).is_some()
-            || self.scanned.block_table.get(id).is_some_and(|one| one.reached)
+            || self.scanned.block_table.get(id).is_some_and(|stored| stored.reached)
     }
 
     /// Returns the roots as the archive spells them.

@@ -168,7 +168,7 @@ impl Totals {
 #[derive(Debug, Default)]
 pub(super) struct DagStats {
     /// Totals of all roots, treated as the entries of one directory.
-    pub all: Totals,
+    pub roots: Totals,
     /// Number of links in the distinct blocks reachable from the roots.
     pub links: u64,
     /// A codec whose links could not be followed.
@@ -196,17 +196,17 @@ impl DagStats {
         const REPACK: &str = "repack the data with a standard chunker and layout";
         const SPLIT: &str = "split it into several archives";
 
-        let refuse = |cause: String, limit: &str, next: &str| {
-            Err(ArchiveError::Unusable(format!("{cause} ({limit} limit); {next}")))
+        let refuse = |cause: String, limit: &str, advice: &str| {
+            Err(ArchiveError::Unusable(format!("{cause} ({limit} limit); {advice}")))
         };
-        let Self { all, links, largest_file, max_small_blocks, .. } = self;
+        let Self { roots: totals, links, largest_file, max_small_blocks, .. } = self;
         // The root and the innermost entry are not levels below the root.
-        if u64::from(all.depth) > MAX_DEPTH + 2 {
+        if u64::from(totals.depth) > MAX_DEPTH + 2 {
             let cause = format!("directories nest too deep, over {} levels", grouped(MAX_DEPTH));
             return refuse(cause, "depth", "import its subtrees separately");
         }
 
-        if u64::from(all.file_depth) > MAX_FILE_DEPTH {
+        if u64::from(totals.file_depth) > MAX_FILE_DEPTH {
             let cause = format!("a file's nodes nest too deep, over {MAX_FILE_DEPTH} levels");
             return refuse(cause, "depth", REPACK);
         }
@@ -215,16 +215,16 @@ impl DagStats {
             return refuse(cause, "file size", "split that file or leave it out");
         }
 
-        let expands = |max_count: u64, what: &str| {
+        let expands = |max_count: u64, unit: &str| {
             format!(
-                "its {} links expand to more than {} {what}",
+                "its {} links expand to more than {} {unit}",
                 grouped(*links),
                 grouped(max_count)
             )
         };
 
         let max_count = self.max_entries();
-        if u64::from(all.entries) > max_count {
+        if u64::from(totals.entries) > max_count {
             let limit = if max_count == MAX_ENTRIES { "entry" } else { "expansion" };
             return refuse(expands(max_count, "directory entries"), limit, SPLIT);
         }
@@ -233,10 +233,10 @@ impl DagStats {
         if *max_small_blocks > max_in_file {
             return refuse(expands(max_in_file, "small blocks in one file"), "expansion", REPACK);
         }
-        if all.small_blocks().max(all.nodes.into()) > max_count {
+        if totals.small_blocks().max(totals.nodes.into()) > max_count {
             return refuse(expands(max_count, "nodes or small blocks"), "expansion", SPLIT);
         }
-        if all.bytes > MAX_TOTAL_SIZE {
+        if totals.bytes > MAX_TOTAL_SIZE {
             let cause = format!("its files total more than {}", ByteSize(MAX_TOTAL_SIZE));
             return refuse(cause, "total size", SPLIT);
         }

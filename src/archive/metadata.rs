@@ -133,12 +133,14 @@ fn copy_out(archive: &Archive, root: &Cid, path: &Path) -> Result<(), ArchiveErr
     }
 
     let mut out = File::create_new(path)?;
-    leaves(&link, 0..link.size, load, &mut |leaf| match parse_node(
-        &leaf.cid,
-        &archive.load_node(&leaf.cid)?,
-    )? {
-        Node::Raw(data) | Node::File { data, .. } => out.write_all(&data).map_err(ContentError::Io),
-        _ => Err(ContentError::Missing(leaf.cid)),
+    leaves(&link, 0..link.size, load, &mut |leaf| {
+        let block = archive.load_node(&leaf.cid)?;
+        match parse_node(&leaf.cid, &block)? {
+            Node::Raw(data) | Node::File { data, .. } => {
+                out.write_all(&data).map_err(ContentError::Io)
+            }
+            _ => Err(ContentError::Missing(leaf.cid)),
+        }
     })?;
     Ok(())
 }

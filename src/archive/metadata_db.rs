@@ -31,7 +31,7 @@ const SCHEMA: &str = "
     CREATE TABLE names (parent, name, ino, taken, PRIMARY KEY (parent, name)) WITHOUT ROWID;
     CREATE TABLE xattrs (ino, name, value);
     CREATE INDEX xattrs_by_inode ON xattrs (ino);
-    CREATE TABLE made (ino INTEGER PRIMARY KEY, node, cid);";
+    CREATE TABLE created (ino INTEGER PRIMARY KEY, node, cid);";
 
 pub(super) fn file_name(table: Table) -> String {
     format!("{}.parquet", table.name())
@@ -87,7 +87,7 @@ impl MetadataDb {
 
     /// Starts a traversal, clearing the matched names and created nodes of any earlier one.
     pub fn lookup(&self) -> Result<Lookup<'_>, ArchiveError> {
-        let reset = "DELETE FROM made; UPDATE names SET taken = 0 WHERE taken";
+        let reset = "DELETE FROM created; UPDATE names SET taken = 0 WHERE taken";
         self.db.execute_batch(reset).map_err(spool_error)?;
         let prepare = |sql| self.db.prepare(sql).map_err(spool_error);
         Ok(Lookup {
@@ -100,8 +100,8 @@ impl MetadataDb {
             )?,
             inode: prepare("SELECT attributes FROM inodes WHERE ino = ?1")?,
             xattrs: prepare("SELECT name, value FROM xattrs WHERE ino = ?1 ORDER BY rowid")?,
-            made: prepare("SELECT node, cid FROM made WHERE ino = ?1")?,
-            set_made: prepare("INSERT OR REPLACE INTO made VALUES (?1, ?2, ?3)")?,
+            select_created: prepare("SELECT node, cid FROM created WHERE ino = ?1")?,
+            insert_created: prepare("INSERT OR REPLACE INTO created VALUES (?1, ?2, ?3)")?,
         })
     }
 }
@@ -145,9 +145,10 @@ fn fill(
                     let kind = row.kind;
                     let mode = row.mode & 0o7777;
                     let rdev = row.rdev;
-                    let kept = Attributes { kind, mode, uid: row.uid, gid: row.gid, rdev, times };
-                    let kept = postcard::to_stdvec(&kept).map_err(spool_error)?;
-                    if inodes.execute(params![key(ino), kept]).map_err(spool_error)? == 0 {
+                    let attributes =
+                        Attributes { kind, mode, uid: row.uid, gid: row.gid, rdev, times };
+                    let attributes = postcard::to_stdvec(&attributes).map_err(spool_error)?;
+                    if inodes.execute(params![key(ino), attributes]).map_err(spool_error)? == 0 {
                         return Err(unusable("an inode occurs twice"));
                     }
                 }
@@ -185,8 +186,8 @@ pub(super) struct Lookup<'t> {
     untaken: Statement<'t>,
     inode: Statement<'t>,
     xattrs: Statement<'t>,
-    made: Statement<'t>,
-    set_made: Statement<'t>,
+    select_created: Statement<'t>,
+    insert_created: Statement<'t>,
 }
 
 impl Lookup<'_> {
@@ -211,8 +212,8 @@ impl Lookup<'_> {
         Ok(Some((Name::new(name).map_err(spool_error)?, ino_of(ino))))
     }
 
-    pub fn made(&mut self, ino: Ino) -> Result<Option<CreatedNode>, ArchiveError> {
-        let found = self.made.query_row([key(ino)], |row| Ok((row.get(0)?, row.get(1)?)));
+    pub fn created_node(&mut self, ino: Ino) -> Result<Option<CreatedNode>, ArchiveError> {
+        let found = self.select_created.query_row([key(ino)], |row| Ok((row.get(0)?, row.get(1)?)));
         let Some((node, cid)): Option<(i64, Option<Vec<u8>>)> =
             found.optional().map_err(spool_error)?
         else {
@@ -222,9 +223,14 @@ impl Lookup<'_> {
         Ok(Some(CreatedNode { node: node.cast_unsigned(), cid }))
     }
 
-    pub fn set_made(&mut self, ino: Ino, made: &CreatedNode) -> Result<(), ArchiveError> {
-        let row = params![key(ino), made.node.cast_signed(), made.cid.map(|id| id.to_bytes())];
-        self.set_made.execute(row).map(drop).map_err(spool_error)
+    pub fn set_created_node(
+        &mut self,
+        ino: Ino,
+        created: &CreatedNode,
+    ) -> Result<(), ArchiveError> {
+        let row =
+            params![key(ino), created.node.cast_signed(), created.cid.map(|id| id.to_bytes())];
+        self.insert_created.execute(row).map(drop).map_err(spool_error)
     }
 
     fn attributes(&mut self, ino: Ino) -> Result<Option<Attributes>, ArchiveError> {
@@ -239,8 +245,14 @@ impl Lookup<'_> {
         let Some(row) = self.attributes(ino)?.filter(|row| row.kind == node.kind) else {
             return Ok(false);
         };
-        [node.mode, node.uid, node.gid] = [row.mode, row.uid, row.gid].map(Some);
-        [node.atime, node.mtime, node.ctime, node.btime] = row.times.map(Some);
+        let [atime, mtime, ctime, btime] = row.times;
+        node.mode = Some(row.mode);
+        node.uid = Some(row.uid);
+        node.gid = Some(row.gid);
+        node.atime = Some(atime);
+        node.mtime = Some(mtime);
+        node.ctime = Some(ctime);
+        node.btime = Some(btime);
 
         let xattrs = self.xattrs.query_map([key(ino)], |row| Ok((row.get(0)?, row.get(1)?)));
         let mut bytes = 0;
@@ -260,11 +272,11 @@ impl Lookup<'_> {
     /// Returns the node for `ino` if it is a FIFO, socket or device, which `UnixFS` cannot express.
     pub fn special(&mut self, ino: Ino) -> Result<Option<ImportNode>, ArchiveError> {
         let Some(row) = self.attributes(ino)? else { return Ok(None) };
-        let known = matches!(
+        let is_special = matches!(
             row.kind,
             FileKind::Fifo | FileKind::Socket | FileKind::CharDevice | FileKind::BlockDevice
         );
         let mut node = ImportNode { rdev: row.rdev, ..ImportNode::of(row.kind) };
-        Ok((known && self.describe(ino, &mut node)?).then_some(node))
+        Ok((is_special && self.describe(ino, &mut node)?).then_some(node))
     }
 }

@@ -42,7 +42,9 @@ pub(super) fn car_file(
     budget: &mut u64,
     sink: &mut Sink<'_>,
 ) -> Result<ImportContent, ArchiveError> {
-    if let Some(codec) = archive.dag_stats().unknown_codec.filter(|_| !archive.extra.is_empty()) {
+    if let Some(codec) = archive.dag_stats().unknown_codec
+        && !archive.extra.is_empty()
+    {
         return Err(ArchiveError::Unusable(format!(
             "the links of codec 0x{codec:x} cannot be followed, so an import could lose blocks; \
              copy the archive into the mount as a file instead"

@@ -22,9 +22,9 @@ const VALUE_COST: u64 = 8;
 /// Page headers may carry statistics, which writers keep short.
 const MAX_HEADER: usize = 16 << 10;
 
-pub(super) fn too_large(what: &str) -> ArchiveError {
+pub(super) fn too_large(excess: &str) -> ArchiveError {
     ArchiveError::Unusable(format!(
-        "its metadata has {what} (metadata limit); export it in parts, or without --metadata"
+        "its metadata has {excess} (metadata limit); export it in parts, or without --metadata"
     ))
 }
 
@@ -48,7 +48,8 @@ pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, Archiv
         return Err(too_large(&format!("a footer of more than {}", ByteSize(MAX_FOOTER))));
     }
 
-    let metadata = ParquetMetaDataReader::new().parse_and_finish(&file).map_err(|e| damaged(&e))?;
+    let metadata =
+        ParquetMetaDataReader::new().parse_and_finish(&file).map_err(|error| damaged(&error))?;
     let schema = metadata.file_metadata().schema_descr();
     if schema.columns().iter().any(|column| column.max_rep_level() > 0) {
         return Err(damaged(&"a column holds lists").into());
@@ -87,15 +88,15 @@ pub(super) fn rows_per_batch(path: &Path, max_rows: u64) -> Result<usize, Archiv
 }
 
 /// Returns the decoded size of a column chunk's largest page, or `None` if a header is malformed.
-fn largest_page(file: &File, mut at: u64, end: u64) -> std::io::Result<Option<u64>> {
+fn largest_page(file: &File, mut offset: u64, end: u64) -> std::io::Result<Option<u64>> {
     let mut largest = 0;
     let mut buffer = vec![0; MAX_HEADER];
-    while at < end {
-        let head = &mut buffer[..MAX_HEADER.min((end - at) as usize)];
-        file.read_exact_at(head, at)?;
+    while offset < end {
+        let head = &mut buffer[..MAX_HEADER.min((end - offset) as usize)];
+        file.read_exact_at(head, offset)?;
         let Some(header) = PageHeader::parse(head) else { return Ok(None) };
         largest = largest.max(header.decoded + header.values * VALUE_COST);
-        at += header.len as u64 + header.stored;
+        offset += header.len as u64 + header.stored;
     }
     Ok(Some(largest))
 }

@@ -55,17 +55,17 @@ impl Archive {
     fn plan_with(&self, own: Option<&Profile>) -> Result<ImportPlan, ArchiveError> {
         let mut plan = ImportPlan::default();
         let notes = Tree::of(self)?.walk(own, None, &mut |step| {
-            let (place, node) = match step {
-                Step::Make { place, node, .. } => {
+            let (parent_and_name, node) = match step {
+                Step::Make { place: parent_and_name, node, .. } => {
                     plan.nodes.push(node);
-                    (place, plan.nodes.len() - 1)
+                    (parent_and_name, plan.nodes.len() - 1)
                 }
                 Step::Link { parent, name, node, .. } => (Some((parent, name)), node as usize),
                 Step::Filled { node, .. } | Step::Origin { node, .. } => (None, node as usize),
                 Step::Lost { reason, .. } => return Err(ArchiveError::Unusable(reason)),
             };
 
-            if let Some((parent, name)) = place {
+            if let Some((parent, name)) = parent_and_name {
                 plan.entries.push(ImportEntry { parent: parent as usize, name, node });
             }
             Ok(node as u64)

@@ -135,19 +135,19 @@ impl fmt::Display for Report {
 
         let mut parts: Vec<String> = Vec::new();
         parts.extend(self.fault.iter().map(ToString::to_string));
-        for (what, found) in [("damaged", &self.damaged), ("missing", &self.missing)] {
+        for (category, findings) in [("damaged", &self.damaged), ("missing", &self.missing)] {
             // The missing blocks of one file follow each other, and have the same note.
-            let groups = found.listed.chunk_by(|a, b| what == "missing" && a.note == b.note);
+            let groups = findings.listed.chunk_by(|a, b| category == "missing" && a.note == b.note);
             let shown: Vec<_> = groups.filter_map(<[_]>::first).take(MAX_SHOWN).collect();
-            let is_partial = found.count > shown.len() as u64;
+            let is_partial = findings.count > shown.len() as u64;
             let shown = shown.into_iter();
-            parts.extend(shown.map(|one| match what {
-                "missing" => format!("missing: {one}"),
-                _ => one.to_string(),
+            parts.extend(shown.map(|finding| match category {
+                "missing" => format!("missing: {finding}"),
+                _ => finding.to_string(),
             }));
 
             if is_partial {
-                parts.push(format!("{} blocks are {what} in total", found.count));
+                parts.push(format!("{} blocks are {category} in total", findings.count));
             }
         }
 

@@ -169,12 +169,14 @@ impl<'a> Tree<'a> {
             walk.step(Step::Lost { path: TreePath::default(), reason })?;
         }
 
-        if let Some(top) = top.filter(|_| !self.archive.orphans().is_empty()) {
+        if let Some(top) = top
+            && !self.archive.orphans().is_empty()
+        {
             walk.forest(Some(top), self.archive.orphans())?;
         }
 
-        while let Some(open) = walk.stack.pop() {
-            walk.fill(&open)?;
+        while let Some(dir) = walk.stack.pop() {
+            walk.fill(&dir)?;
         }
         self.car_files.set(walk.car_files);
         Ok(walk.notes)
@@ -208,8 +210,9 @@ fn private_directory() -> ImportNode {
 }
 
 fn name_of(text: String) -> Result<Name, ArchiveError> {
-    Name::new(text.as_bytes())
-        .map_err(|e| ArchiveError::Unusable(format!("cannot use root {text} as a name: {e}")))
+    Name::new(text.as_bytes()).map_err(|error| {
+        ArchiveError::Unusable(format!("cannot use root {text} as a name: {error}"))
+    })
 }
 
 struct Walk<'a, 'v, 's> {
@@ -334,7 +337,7 @@ impl Walk<'_, '_, '_> {
     /// Creates a node from the DAG. `ino` is its inode in the metadata tables.
     fn make(
         &mut self,
-        place: Option<(u64, Name)>,
+        parent_and_name: Option<(u64, Name)>,
         path: TreePath,
         node: ImportNode,
         origin: Option<Origin>,
@@ -345,14 +348,17 @@ impl Walk<'_, '_, '_> {
         let atime = node.atime;
         let mtime = node.mtime;
         let dag = self.dag_of(&node, cid);
-        let node = self.step(Step::Make { place, path: path.clone(), node, dag })?;
-        if let Some(origin) = origin.filter(|_| self.sink.is_some()) {
+        let node =
+            self.step(Step::Make { place: parent_and_name, path: path.clone(), node, dag })?;
+        if let Some(origin) = origin
+            && self.sink.is_some()
+        {
             self.step(Step::Origin { node, origin, blocks: None })?;
         }
 
         if let (Some(rows), Some(ino)) = (&mut self.rows, ino) {
             // Directories cannot be hard-linked, so store `None`, which matches no CID.
-            rows.set_made(ino, &CreatedNode { node, cid: (!is_directory).then_some(cid) })?;
+            rows.set_created_node(ino, &CreatedNode { node, cid: (!is_directory).then_some(cid) })?;
         }
 
         if is_directory {
@@ -378,7 +384,7 @@ impl Walk<'_, '_, '_> {
 
     /// Creates the entries of a directory. The tree is authoritative; metadata rows add attributes,
     /// hard links and the nodes that `UnixFS` cannot express.
-    fn fill(&mut self, open: &PendingDirectory) -> Result<(), ArchiveError> {
+    fn fill(&mut self, dir: &PendingDirectory) -> Result<(), ArchiveError> {
         let archive = self.archive;
         let mut listing = Listing::default();
         let mut lost_shard = None;
@@ -392,27 +398,31 @@ impl Walk<'_, '_, '_> {
             loaded => loaded.map(Some),
         };
 
-        let read = read_present_shards(&open.cid, &mut load, &mut |entry| {
-            self.entry(open, &entry, &mut listing).map_err(|error| {
+        let read = read_present_shards(&dir.cid, &mut load, &mut |entry| {
+            self.entry(dir, &entry, &mut listing).map_err(|error| {
                 // This error only stops the traversal; `failure` is the one reported.
                 failure = Some(error);
-                ContentError::Missing(open.cid)
+                ContentError::Missing(dir.cid)
             })
         });
 
-        failure.map_or(Ok(()), Err)?;
+        if let Some(error) = failure {
+            return Err(error);
+        }
+
         let damage = read.err().or(lost_shard);
         let lacks_names = damage.is_some();
         if let Some(error) = damage {
-            self.skip(open.path.clone(), error.into())?;
+            self.skip(dir.path.clone(), error.into())?;
         }
 
-        self.create_special_files(open, lacks_names)?;
-        if let Some(sink) = self.sink.as_mut().filter(|_| !lacks_names && !listing.is_incomplete) {
-            let (origin, blocks) = listing.original.finish(archive, &open.cid, sink)?;
-            self.step(Step::Origin { node: open.node, origin, blocks })?;
+        self.create_special_files(dir, lacks_names)?;
+        let keeps_its_cid = !lacks_names && !listing.is_incomplete;
+        if keeps_its_cid && let Some(sink) = &mut self.sink {
+            let (origin, blocks) = listing.original.finish(archive, &dir.cid, sink)?;
+            self.step(Step::Origin { node: dir.node, origin, blocks })?;
         }
-        self.step(Step::Filled { node: open.node, atime: open.atime, mtime: open.mtime }).map(drop)
+        self.step(Step::Filled { node: dir.node, atime: dir.atime, mtime: dir.mtime }).map(drop)
     }
 
     /// Returns the name of an entry. `names` holds the hashes of the directory's earlier names.
@@ -421,10 +431,10 @@ impl Walk<'_, '_, '_> {
         entry: &DirectoryEntry,
         names: &mut HashSet<u128>,
     ) -> Result<Name, ArchiveError> {
-        let name = Name::new(unescape_name(&entry.name)).map_err(|e| {
+        let name = Name::new(unescape_name(&entry.name)).map_err(|error| {
             let shown: String = entry.name.chars().take(Name::MAX_LEN).collect();
             ArchiveError::Unusable(format!(
-                "cannot use the name `{}`: {e}; {AS_CAR}",
+                "cannot use the name `{}`: {error}; {AS_CAR}",
                 printable(&shown)
             ))
         })?;
@@ -443,7 +453,7 @@ impl Walk<'_, '_, '_> {
 
     fn entry(
         &mut self,
-        open: &PendingDirectory,
+        dir: &PendingDirectory,
         entry: &DirectoryEntry,
         listing: &mut Listing,
     ) -> Result<(), ArchiveError> {
@@ -451,18 +461,18 @@ impl Walk<'_, '_, '_> {
             Ok(name) => name,
             Err(error) => {
                 listing.is_incomplete = true;
-                return self.skip(open.path.clone(), error);
+                return self.skip(dir.path.clone(), error);
             }
         };
-        let path = open.path.join(name.as_bytes());
-        let row = match (&mut self.rows, open.ino) {
+        let path = dir.path.join(name.as_bytes());
+        let row = match (&mut self.rows, dir.ino) {
             (Some(rows), Some(directory)) => rows.take(directory, &name)?,
             _ => None,
         };
 
         let cid = entry.link.cid;
         let (mut node, origin) = match self.node(&cid) {
-            Ok(found) => found,
+            Ok(decoded) => decoded,
             Err(error) => {
                 listing.is_incomplete = true;
                 return self.skip(path, error);
@@ -475,56 +485,56 @@ impl Walk<'_, '_, '_> {
         }
 
         let mut ino = None;
-        if let (Some(rows), Some(found)) = (&mut self.rows, row) {
-            match rows.made(found)? {
-                Some(made) if made.cid == Some(cid) => {
-                    rows.describe(found, &mut node)?;
-                    let parent = open.node;
+        if let (Some(rows), Some(row_ino)) = (&mut self.rows, row) {
+            match rows.created_node(row_ino)? {
+                Some(created) if created.cid == Some(cid) => {
+                    rows.describe(row_ino, &mut node)?;
+                    let parent = dir.node;
                     let dag = self.dag_of(&node, cid);
                     let link =
-                        Step::Link { parent, name, path, node: made.node, original: node, dag };
+                        Step::Link { parent, name, path, node: created.node, original: node, dag };
                     return self.step(link).map(drop);
                 }
                 Some(_) => {}
-                None => ino = Some(found),
+                None => ino = Some(row_ino),
             }
         }
 
-        if let (Some(rows), Some(found)) = (&mut self.rows, ino)
-            && !rows.describe(found, &mut node)?
+        if let (Some(rows), Some(row_ino)) = (&mut self.rows, ino)
+            && !rows.describe(row_ino, &mut node)?
         {
             ino = None;
         }
 
-        if ino.is_none() && open.ino.is_some() {
+        if ino.is_none() && dir.ino.is_some() {
             self.note(|| format!("{name:?} is in the tree but has no matching metadata"));
         }
-        self.make(Some((open.node, name)), path, node, origin, cid, ino).map(drop)
+        self.make(Some((dir.node, name)), path, node, origin, cid, ino).map(drop)
     }
 
     /// Creates the entries that exist only in the metadata. With `lacks_names`, the others among them
     /// were in a part of the directory that is lost.
     fn create_special_files(
         &mut self,
-        open: &PendingDirectory,
+        dir: &PendingDirectory,
         lacks_names: bool,
     ) -> Result<(), ArchiveError> {
-        let parent = open.node;
+        let parent = dir.node;
         let mut last = None;
-        while let (Some(rows), Some(directory)) = (&mut self.rows, open.ino)
+        while let (Some(rows), Some(directory)) = (&mut self.rows, dir.ino)
             && let Some((name, ino)) = rows.untaken(directory, last.as_ref())?
         {
             self.archive.allowance().proceed()?;
             last = Some(name.clone());
-            let path = open.path.join(name.as_bytes());
-            match (rows.made(ino)?, rows.special(ino)?) {
+            let path = dir.path.join(name.as_bytes());
+            match (rows.created_node(ino)?, rows.special(ino)?) {
                 (Some(CreatedNode { node, cid: None }), Some(original)) => {
                     (self.visit)(Step::Link { parent, name, path, node, original, dag: None })?;
                 }
                 (None, Some(node)) => {
                     let place = Some((parent, name));
                     let node = (self.visit)(Step::Make { place, path, node, dag: None })?;
-                    rows.set_made(ino, &CreatedNode { node, cid: None })?;
+                    rows.set_created_node(ino, &CreatedNode { node, cid: None })?;
                 }
                 _ if lacks_names => {
                     let reason = "its directory entry is damaged or missing".to_owned();
@@ -540,8 +550,8 @@ impl Walk<'_, '_, '_> {
     /// Decodes the node that `id` refers to. Returns an origin too, unless it is a directory or
     /// its content has that CID.
     fn node(&mut self, id: &Cid) -> Result<(ImportNode, Option<Origin>), ArchiveError> {
-        if let Some(known) = self.nodes.get(id) {
-            return Ok(known.clone());
+        if let Some(cached) = self.nodes.get(id) {
+            return Ok(cached.clone());
         }
 
         let archive = self.archive;
@@ -549,7 +559,7 @@ impl Walk<'_, '_, '_> {
         let is_raw = id.codec() == cid::RAW && !self.as_car;
         // A raw block is always a file, so it need not be loaded.
         let block = if is_raw { Bytes::new() } else { archive.load(id)? };
-        let found = if self.as_car || !ipld::is_unixfs(id, &block) {
+        let decoded = if self.as_car || !ipld::is_unixfs(id, &block) {
             let no_files = || ArchiveError::Unusable(format!("block {id} is not UnixFS"));
             let sink = self.sink.as_mut().ok_or_else(no_files)?;
             let content = origin::car_file(archive, id, &mut self.opaque_budget, sink)?;
@@ -578,9 +588,9 @@ impl Walk<'_, '_, '_> {
             if self.nodes.len() >= CACHED_NODES {
                 self.nodes.clear();
             }
-            self.nodes.insert(*id, found.clone());
+            self.nodes.insert(*id, decoded.clone());
         }
-        Ok(found)
+        Ok(decoded)
     }
 
     fn unixfs_node(&self, id: &Cid, parsed: Node) -> Result<ImportNode, ArchiveError> {
@@ -606,17 +616,17 @@ impl Walk<'_, '_, '_> {
 
     fn content(&self, id: &Cid) -> Result<Option<ImportContent>, ArchiveError> {
         let archive = self.archive;
-        let found =
+        let measured =
             measure_file(id, &mut |id| archive.load_node(id), &mut |id| archive.block_len(id))?;
-        if found.link.size == 0 {
+        if measured.link.size == 0 {
             return Ok(None);
         }
 
-        let profile = match found.profile.map(|profile| profile.name) {
+        let profile = match measured.profile.map(|profile| profile.name) {
             Some(name) if Some(name) == self.own => String::new(),
             Some(name) => name.to_owned(),
             None => "foreign".to_owned(),
         };
-        Ok(Some(ImportContent { link: found.link, blocks: found.blocks, profile }))
+        Ok(Some(ImportContent { link: measured.link, blocks: measured.blocks, profile }))
     }
 }

@@ -19,8 +19,9 @@ impl TreePath {
 
     /// Returns the names, separated by slashes. The top has none.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let components = std::iter::successors(self.0.as_deref(), |one| one.parent.0.as_deref());
-        let mut names: Vec<&[u8]> = components.map(|one| one.name.as_slice()).collect();
+        let components =
+            std::iter::successors(self.0.as_deref(), |component| component.parent.0.as_deref());
+        let mut names: Vec<&[u8]> = components.map(|component| component.name.as_slice()).collect();
         names.reverse();
         names.join(&b'/')
     }

@@ -249,7 +249,7 @@ pub trait Backend: Send + Sync + 'static {
     #[doc(hidden)]
     fn index_only(&self, _pack: Option<String>) {}
 
-    /// Makes `presence` answer from the first listing of the packs, for a short-lived reader.
+    /// Makes `presence` rely on the first listing of the packs, for a short-lived reader.
     #[doc(hidden)]
     fn trust_listing(&self) {}
 

@@ -29,8 +29,8 @@ pub(crate) fn block(block: &Block) -> Result<()> {
 
 /// Returns the requested range, or the whole block if there is none. Rejects a range that is out of
 /// bounds.
-pub(crate) fn range(cid: &Cid, asked: Option<Range<u64>>, len: u64) -> Result<Range<u64>> {
-    let range = asked.unwrap_or(0..len);
+pub(crate) fn range(cid: &Cid, requested: Option<Range<u64>>, len: u64) -> Result<Range<u64>> {
+    let range = requested.unwrap_or(0..len);
     if range.start <= range.end && range.end <= len {
         return Ok(range);
     }
@@ -73,8 +73,8 @@ pub(crate) fn name(name: &str) -> Result<()> {
 }
 
 /// Returns the requested range of a block that was downloaded whole.
-pub(crate) fn slice(cid: &Cid, asked: Option<Range<u64>>, data: Bytes) -> Result<Bytes> {
-    let range = range(cid, asked, data.len() as u64)?;
+pub(crate) fn slice(cid: &Cid, requested: Option<Range<u64>>, data: Bytes) -> Result<Bytes> {
+    let range = range(cid, requested, data.len() as u64)?;
     Ok(data.slice(range.start as usize..range.end as usize))
 }
 

@@ -28,7 +28,7 @@ pub struct Violation {
 
 type Check = Result<(), Violation>;
 
-fn hold(rule: &'static str, holds: bool, found: impl std::fmt::Debug) -> Check {
+fn require(rule: &'static str, holds: bool, found: impl std::fmt::Debug) -> Check {
     if holds { Ok(()) } else { Err(Violation { rule, found: format!("{found:?}") }) }
 }
 
@@ -39,7 +39,7 @@ fn equal<T: PartialEq + std::fmt::Debug>(rule: &'static str, found: &T, wanted: 
     Err(Violation { rule, found: format!("found {found:.200?}, wanted {wanted:.200?}") })
 }
 
-fn done<T>(rule: &'static str, result: Result<T>) -> Result<T, Violation> {
+fn succeeds<T>(rule: &'static str, result: Result<T>) -> Result<T, Violation> {
     result.map_err(|error| Violation { rule, found: format!("{error} ({:?})", error.kind) })
 }
 
@@ -71,10 +71,10 @@ fn shapes() -> Vec<Block> {
 ///
 /// # Errors
 /// Returns the first violation.
-pub async fn run<F, Made>(empty: F) -> Check
+pub async fn run<F, Opening>(empty: F) -> Check
 where
-    F: Fn() -> Made,
-    Made: Future<Output = Arc<dyn Backend>>,
+    F: Fn() -> Opening,
+    Opening: Future<Output = Arc<dyn Backend>>,
 {
     run_with_names_up_to(NAME_MAX, empty).await
 }
@@ -84,10 +84,10 @@ where
 ///
 /// # Errors
 /// Returns the first violation.
-pub async fn run_with_names_up_to<F, Made>(longest: usize, empty: F) -> Check
+pub async fn run_with_names_up_to<F, Opening>(longest: usize, empty: F) -> Check
 where
-    F: Fn() -> Made,
-    Made: Future<Output = Arc<dyn Backend>>,
+    F: Fn() -> Opening,
+    Opening: Future<Output = Arc<dyn Backend>>,
 {
     reads_what_was_put(&*empty().await).await?;
     refuses_what_cannot_be(&*empty().await).await?;
@@ -104,16 +104,16 @@ where
 
 async fn reads_what_was_put(backend: &dyn Backend) -> Check {
     for block in shapes() {
-        done("a block can be put", backend.put(&block).await)?;
-        done("a block can be put again", backend.put(&block).await)?;
-        let data = done("a block can be read", backend.get(&block.cid, None).await)?;
-        hold("a read gives the bytes that were put", data == block.data, block.cid)?;
+        succeeds("a block can be put", backend.put(&block).await)?;
+        succeeds("a block can be put again", backend.put(&block).await)?;
+        let data = succeeds("a block can be read", backend.get(&block.cid, None).await)?;
+        require("a read gives the bytes that were put", data == block.data, block.cid)?;
         let len = block.data.len() as u64;
         for range in [0..len, 0..0, len..len, len / 3..len / 2, len.saturating_sub(1)..len] {
             let part = backend.get(&block.cid, Some(range.clone())).await;
-            let part = done("a part of a block can be read", part)?;
+            let part = succeeds("a part of a block can be read", part)?;
             let wanted = block.data.slice(range.start as usize..range.end as usize);
-            hold("a part is the bytes of its range", part == wanted, (block.cid, range))?;
+            require("a part is the bytes of its range", part == wanted, (block.cid, range))?;
         }
     }
 
@@ -122,7 +122,7 @@ async fn reads_what_was_put(backend: &dyn Backend) -> Check {
 
 async fn refuses_what_cannot_be(backend: &dyn Backend) -> Check {
     let stored = block(1, 100);
-    done("a block can be put", backend.put(&stored).await)?;
+    succeeds("a block can be put", backend.put(&stored).await)?;
     let rule = "a range beyond the block is Invalid";
     refused(rule, backend.get(&stored.cid, Some(0..101)).await, ErrorKind::Invalid)?;
     refused(rule, backend.get(&stored.cid, Some(101..102)).await, ErrorKind::Invalid)?;
@@ -137,44 +137,49 @@ async fn refuses_what_cannot_be(backend: &dyn Backend) -> Check {
     let large = block(3, Block::MAX_LEN + 1);
     let rule = "a block above the limit is Invalid";
     refused(rule, backend.put(&large).await, ErrorKind::Invalid)?;
-    let presence = done("presence answers", backend.presence(&[large.cid]).await)?;
+    let presence = succeeds("presence answers", backend.presence(&[large.cid]).await)?;
     equal("a rejected block is absent", &presence, &vec![Presence::Absent])
 }
 
 async fn answers_presence_in_order(backend: &dyn Backend) -> Check {
-    let none = done("an empty presence query succeeds", backend.presence(&[]).await)?;
-    equal("an empty presence query returns nothing", &none, &Vec::new())?;
-    let here = block(1, 11);
-    let gone = block(2, 22);
+    let empty = succeeds("an empty presence query succeeds", backend.presence(&[]).await)?;
+    equal("an empty presence query returns nothing", &empty, &Vec::new())?;
+    let stored = block(1, 11);
+    let missing = block(2, 22);
     let rule = "presence follows the order of the query, duplicates included";
-    done("a block can be put", backend.put(&here).await)?;
-    let asked = [gone.cid, here.cid, gone.cid, here.cid];
-    let found = done("presence answers", backend.presence(&asked).await)?;
-    let yes = Presence::Present(11);
-    let no = Presence::Absent;
-    equal(rule, &found, &vec![no, yes, no, yes])
+    succeeds("a block can be put", backend.put(&stored).await)?;
+    let query = [missing.cid, stored.cid, missing.cid, stored.cid];
+    let found = succeeds("presence answers", backend.presence(&query).await)?;
+    let present = Presence::Present(11);
+    let absent = Presence::Absent;
+    equal(rule, &found, &vec![absent, present, absent, present])
 }
 
 async fn puts_many_in_order(backend: &dyn Backend) -> Check {
-    done("an empty batch can be put", backend.put_many(&[]).await)?;
+    succeeds("an empty batch can be put", backend.put_many(&[]).await)?;
     let mut blocks = shapes();
     blocks.push(blocks[2].clone());
-    done("a block can be put", backend.put(&blocks[1]).await)?;
-    done("blocks can be put together", backend.put_many(&blocks).await)?;
+    succeeds("a block can be put", backend.put(&blocks[1]).await)?;
+    succeeds("blocks can be put together", backend.put_many(&blocks).await)?;
     for block in &blocks {
-        let data = done("a block of a batch can be read", backend.get(&block.cid, None).await)?;
-        hold("a read gives the bytes that were put", data == block.data, block.cid)?;
+        let data = succeeds("a block of a batch can be read", backend.get(&block.cid, None).await)?;
+        require("a read gives the bytes that were put", data == block.data, block.cid)?;
     }
 
     // The third block is rejected, so the stored blocks must be a prefix of the batch.
-    let some = [block(10, 10), block(11, 10), block(12, Block::MAX_LEN + 1), block(13, 10)];
+    let batch = [block(10, 10), block(11, 10), block(12, Block::MAX_LEN + 1), block(13, 10)];
     let rule = "blocks put together with a bad one are Invalid";
-    refused(rule, backend.put_many(&some).await, ErrorKind::Invalid)?;
-    let cids: Vec<Cid> = some.iter().map(|block| block.cid).collect();
-    let found = done("presence answers", backend.presence(&cids).await)?;
-    let there = found.iter().take_while(|p| matches!(p, Presence::Present(_))).count();
-    let rest_absent = found[there..].iter().all(|p| *p == Presence::Absent);
-    hold("blocks put together leave a prefix when one is refused", there <= 2 && rest_absent, found)
+    refused(rule, backend.put_many(&batch).await, ErrorKind::Invalid)?;
+    let cids: Vec<Cid> = batch.iter().map(|block| block.cid).collect();
+    let found = succeeds("presence answers", backend.presence(&cids).await)?;
+    let stored =
+        found.iter().take_while(|presence| matches!(presence, Presence::Present(_))).count();
+    let rest_absent = found[stored..].iter().all(|presence| *presence == Presence::Absent);
+    require(
+        "blocks put together leave a prefix when one is refused",
+        stored <= 2 && rest_absent,
+        found,
+    )
 }
 
 /// A source that serves these blocks and fails for any other.
@@ -189,57 +194,58 @@ impl Source for BlockSource {
 
 async fn puts_leaves_while_they_are_read(backend: &dyn Backend) -> Check {
     let blocks: Vec<Block> = (0..12).map(|seed| block(200 + seed, 100_000)).collect();
-    let rows = |blocks: &[Block]| blocks.iter().map(|b| (b.cid, b.data.len() as u64)).collect();
+    let rows =
+        |blocks: &[Block]| blocks.iter().map(|leaf| (leaf.cid, leaf.data.len() as u64)).collect();
     let leaves = Leaves::new(rows(&blocks[..9]), Arc::new(BlockSource(blocks.clone())));
-    done("leaves can be put while they are read", backend.put_leaves(&leaves).await)?;
-    done("they can be put again", backend.put_leaves(&leaves).await)?;
+    succeeds("leaves can be put while they are read", backend.put_leaves(&leaves).await)?;
+    succeeds("they can be put again", backend.put_leaves(&leaves).await)?;
     for block in &blocks[..9] {
-        let data = done("a stored leaf can be read", backend.get(&block.cid, None).await)?;
-        hold("a read gives the bytes that were put", data == block.data, block.cid)?;
+        let data = succeeds("a stored leaf can be read", backend.get(&block.cid, None).await)?;
+        require("a read gives the bytes that were put", data == block.data, block.cid)?;
     }
 
     let short = Leaves::new(rows(&blocks[9..]), Arc::new(BlockSource(blocks[9..11].to_vec())));
     let rule = "a leaf that cannot be read ends the put with the reason";
     refused(rule, backend.put_leaves(&short).await, ErrorKind::Invalid)?;
 
-    let gone = done("presence answers", backend.presence(&[blocks[11].cid]).await)?;
-    equal("an unreadable leaf is absent", &gone, &vec![Presence::Absent])?;
-    done("the remaining leaves can be put", backend.put_many(&blocks[9..]).await)?;
+    let presence = succeeds("presence answers", backend.presence(&[blocks[11].cid]).await)?;
+    equal("an unreadable leaf is absent", &presence, &vec![Presence::Absent])?;
+    succeeds("the remaining leaves can be put", backend.put_many(&blocks[9..]).await)?;
     let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
-    let found = done("presence answers", backend.presence(&cids).await)?;
+    let found = succeeds("presence answers", backend.presence(&cids).await)?;
     equal("all leaves are present", &found, &vec![Presence::Present(100_000); 12])?;
     if !backend.capabilities().delete {
         return Ok(());
     }
 
-    done("they can be deleted", backend.delete_many(&cids[1..]).await)?;
-    let found = done("presence answers", backend.presence(&cids[..2]).await)?;
+    succeeds("they can be deleted", backend.delete_many(&cids[1..]).await)?;
+    let found = succeeds("presence answers", backend.presence(&cids[..2]).await)?;
     let wanted = vec![Presence::Present(100_000), Presence::Absent];
     equal("those that were deleted are gone", &found, &wanted)
 }
 
 async fn takes_puts_at_the_same_time(backend: Arc<dyn Backend>) -> Check {
-    let same = block(1, 100_000);
+    let shared = block(1, 100_000);
     let tasks = (0..16u64).map(|i| {
         let backend = Arc::clone(&backend);
-        let same = same.clone();
+        let shared = shared.clone();
         tokio::spawn(async move {
             let own = block(100 + i, 1000);
-            backend.put_many(&[same.clone(), own.clone()]).await?;
-            Ok::<_, BackendError>((backend.get(&same.cid, None).await?, own))
+            backend.put_many(&[shared.clone(), own.clone()]).await?;
+            Ok::<_, BackendError>((backend.get(&shared.cid, None).await?, own))
         })
     });
 
     for task in join_all(tasks).await {
-        let ended = task.map_err(|error| Violation {
+        let result = task.map_err(|error| Violation {
             rule: "concurrent puts finish",
             found: error.to_string(),
         })?;
-        let (data, own) = done("the same block can be put by many at once", ended)?;
-        hold("an acknowledged block is whole", data == same.data, same.cid)?;
+        let (data, own) = succeeds("the same block can be put by many at once", result)?;
+        require("an acknowledged block is whole", data == shared.data, shared.cid)?;
         let data =
-            done("a concurrently stored block can be read", backend.get(&own.cid, None).await)?;
-        hold("a read gives the bytes that were put", data == own.data, own.cid)?;
+            succeeds("a concurrently stored block can be read", backend.get(&own.cid, None).await)?;
+        require("a read gives the bytes that were put", data == own.data, own.cid)?;
     }
 
     Ok(())
@@ -248,50 +254,54 @@ async fn takes_puts_at_the_same_time(backend: Arc<dyn Backend>) -> Check {
 async fn deletes(backend: &dyn Backend) -> Check {
     let gone = block(1, 10);
     let kept = block(2, 10);
-    done("blocks can be put", backend.put_many(&[gone.clone(), kept.clone()]).await)?;
+    succeeds("blocks can be put", backend.put_many(&[gone.clone(), kept.clone()]).await)?;
     if !backend.capabilities().delete {
         let rule = "a backend without delete says Unsupported";
         return refused(rule, backend.delete(&gone.cid).await, ErrorKind::Unsupported);
     }
 
-    done("a block can be deleted", backend.delete(&gone.cid).await)?;
-    done("a block can be deleted again", backend.delete(&gone.cid).await)?;
-    let presence = done("presence answers", backend.presence(&[gone.cid, kept.cid]).await)?;
+    succeeds("a block can be deleted", backend.delete(&gone.cid).await)?;
+    succeeds("a block can be deleted again", backend.delete(&gone.cid).await)?;
+    let presence = succeeds("presence answers", backend.presence(&[gone.cid, kept.cid]).await)?;
     let wanted = vec![Presence::Absent, Presence::Present(10)];
     equal("a deleted block is absent, others stay", &presence, &wanted)?;
-    done("a deleted block can be put again", backend.put(&gone).await)?;
-    let data = done("a block put again can be read", backend.get(&gone.cid, None).await)?;
-    hold("a read gives the bytes that were put", data == gone.data, gone.cid)?;
+    succeeds("a deleted block can be put again", backend.put(&gone).await)?;
+    let data = succeeds("a block put again can be read", backend.get(&gone.cid, None).await)?;
+    require("a read gives the bytes that were put", data == gone.data, gone.cid)?;
     let many: Vec<Block> = (3..9).map(|seed| block(seed, 20)).collect();
-    done("blocks can be put", backend.put_many(&many).await)?;
+    succeeds("blocks can be put", backend.put_many(&many).await)?;
 
     // One CID is repeated, and the last one is not stored.
     let wanted = [many[1].cid, many[3].cid, many[1].cid, block(99, 20).cid];
-    done("several blocks can be deleted", backend.delete_many(&wanted).await)?;
+    succeeds("several blocks can be deleted", backend.delete_many(&wanted).await)?;
     let cids: Vec<Cid> = many.iter().map(|block| block.cid).collect();
-    let presence = done("presence answers", backend.presence(&cids).await)?;
-    let here = Presence::Present(20);
-    let gone = Presence::Absent;
-    let wanted = vec![here, gone, here, gone, here, here];
+    let presence = succeeds("presence answers", backend.presence(&cids).await)?;
+    let present = Presence::Present(20);
+    let absent = Presence::Absent;
+    let wanted = vec![present, absent, present, absent, present, present];
     equal("those that were named are gone, others stay", &presence, &wanted)?;
-    done("an empty batch can be deleted", backend.delete_many(&[]).await)
+    succeeds("an empty batch can be deleted", backend.delete_many(&[]).await)
 }
 
 async fn list_all(backend: &dyn Backend, limit: usize) -> Result<Vec<(Cid, u64)>, Violation> {
-    let mut seen = Vec::new();
+    let mut listed = Vec::new();
     let mut from = None::<String>;
     loop {
-        let page = done("a page can be listed", backend.list(from.as_deref(), limit).await)?;
+        let page = succeeds("a page can be listed", backend.list(from.as_deref(), limit).await)?;
         let len = page.blocks.len();
-        hold("a page has at most as many blocks as were asked for", len <= limit, len)?;
-        hold("a page that is not the last has blocks", page.next.is_none() || len > 0, &page.next)?;
-        seen.extend(page.blocks);
+        require("a page has at most as many blocks as were asked for", len <= limit, len)?;
+        require(
+            "a page that is not the last has blocks",
+            page.next.is_none() || len > 0,
+            &page.next,
+        )?;
+        listed.extend(page.blocks);
         match page.next {
             Some(next) => {
-                hold("the cursor moves", from.as_ref() != Some(&next), &next)?;
+                require("the cursor moves", from.as_ref() != Some(&next), &next)?;
                 from = Some(next);
             }
-            None => return Ok(seen),
+            None => return Ok(listed),
         }
     }
 }
@@ -302,22 +312,22 @@ async fn lists_in_pages(backend: &dyn Backend) -> Check {
         return refused(rule, backend.list(None, 10).await, ErrorKind::Unsupported);
     }
 
-    let none = list_all(backend, 10).await?;
-    equal("an empty backend lists nothing", &none, &Vec::new())?;
+    let empty = list_all(backend, 10).await?;
+    equal("an empty backend lists nothing", &empty, &Vec::new())?;
     let mut blocks = shapes();
     blocks.extend((0..60).map(|i| block(1000 + i, 8)));
-    done("blocks can be put", backend.put_many(&blocks).await)?;
+    succeeds("blocks can be put", backend.put_many(&blocks).await)?;
 
     let wanted: BTreeSet<(Cid, u64)> =
         blocks.iter().map(|block| (block.cid, block.data.len() as u64)).collect();
     let mut first = None;
     for limit in [1, 7, wanted.len(), 1000] {
-        let seen = list_all(backend, limit).await?;
-        hold("no block is listed twice", seen.len() == wanted.len(), seen.len())?;
-        let set: BTreeSet<(Cid, u64)> = seen.iter().copied().collect();
+        let listed = list_all(backend, limit).await?;
+        require("no block is listed twice", listed.len() == wanted.len(), listed.len())?;
+        let set: BTreeSet<(Cid, u64)> = listed.iter().copied().collect();
         equal("every block is listed with its length", &set, &wanted)?;
-        let order = first.get_or_insert_with(|| seen.clone());
-        equal("the order of a listing does not depend on its pages", &seen, order)?;
+        let order = first.get_or_insert_with(|| listed.clone());
+        equal("the order of a listing does not depend on its pages", &listed, order)?;
     }
 
     Ok(())
@@ -329,86 +339,88 @@ async fn lists_while_blocks_go(backend: &dyn Backend) -> Check {
     }
 
     let blocks: Vec<Block> = (0..30).map(|i| block(i, 8)).collect();
-    done("blocks can be put", backend.put_many(&blocks).await)?;
-    let first = done("a page can be listed", backend.list(None, 10).await)?;
+    succeeds("blocks can be put", backend.put_many(&blocks).await)?;
+    let first = succeeds("a page can be listed", backend.list(None, 10).await)?;
     for (cid, _) in &first.blocks {
-        done("a block can be deleted", backend.delete(cid).await)?;
+        succeeds("a block can be deleted", backend.delete(cid).await)?;
     }
 
-    let mut seen = first.blocks.len();
+    let mut listed = first.blocks.len();
     let mut from = first.next;
     while let Some(next) = from {
         let page = backend.list(Some(&next), 10).await;
-        let page = done("a listing continues after its last block was deleted", page)?;
-        seen += page.blocks.len();
+        let page = succeeds("a listing continues after its last block was deleted", page)?;
+        listed += page.blocks.len();
         from = page.next;
     }
-    equal("a listing has every remaining block despite deletes", &seen, &blocks.len())
+    equal("a listing has every remaining block despite deletes", &listed, &blocks.len())
 }
 
 async fn keeps_names(backend: &dyn Backend, longest: usize) -> Check {
-    let one = cid::of_raw(b"1");
-    let two = cid::v0(&cid::sha256(b"2"));
+    let first_target = cid::of_raw(b"1");
+    let second_target = cid::v0(&cid::sha256(b"2"));
     let longest = format!("l/{}", "x".repeat(longest - 2));
     let given = ["volumes/v/b", "volumes/v/a", "volumes/v-1", "other", "volumes/v.x_0/1", &longest];
     for name in given {
-        done("a name can be put", backend.put_name(name, &one).await)?;
+        succeeds("a name can be put", backend.put_name(name, &first_target).await)?;
     }
 
-    done("a name can be put again", backend.put_name("volumes/v/a", &two).await)?;
-    let all = done("names can be listed", backend.names("").await)?;
+    succeeds("a name can be put again", backend.put_name("volumes/v/a", &second_target).await)?;
+    let listed = succeeds("names can be listed", backend.names("").await)?;
     let mut wanted: Vec<(String, Cid)> = given
         .iter()
-        .map(|name| ((*name).to_owned(), if *name == "volumes/v/a" { two } else { one }))
+        .map(|name| {
+            ((*name).to_owned(), if *name == "volumes/v/a" { second_target } else { first_target })
+        })
         .collect();
     wanted.sort();
-    equal("names are sorted, with their last CID", &all, &wanted)?;
+    equal("names are sorted, with their last CID", &listed, &wanted)?;
 
     for prefix in ["volumes/", "volumes/v", "volumes/v/", "volumes/v/a", "vol", "none", "other/"] {
-        let found = done("names can be listed", backend.names(prefix).await)?;
+        let found = succeeds("names can be listed", backend.names(prefix).await)?;
         let wanted: Vec<(String, Cid)> =
-            all.iter().filter(|(name, _)| name.starts_with(prefix)).cloned().collect();
+            listed.iter().filter(|(name, _)| name.starts_with(prefix)).cloned().collect();
         equal("names are those with the prefix", &found, &wanted)?;
     }
 
-    done("a name can be deleted", backend.delete_name("volumes/v/a").await)?;
-    done("a name can be deleted again", backend.delete_name("volumes/v/a").await)?;
-    done("a missing name can be deleted", backend.delete_name("no/such/name").await)?;
-    let found = done("names can be listed", backend.names("volumes/v/").await)?;
-    equal("a deleted name is gone", &found, &vec![("volumes/v/b".to_owned(), one)])?;
+    succeeds("a name can be deleted", backend.delete_name("volumes/v/a").await)?;
+    succeeds("a name can be deleted again", backend.delete_name("volumes/v/a").await)?;
+    succeeds("a missing name can be deleted", backend.delete_name("no/such/name").await)?;
+    let found = succeeds("names can be listed", backend.names("volumes/v/").await)?;
+    equal("a deleted name is gone", &found, &vec![("volumes/v/b".to_owned(), first_target)])?;
 
     let too_long = "x".repeat(NAME_MAX + 1);
     let bad =
         ["", "/", "/a", "a/", "a//b", "..", "../a", "a/../b", ".", "A", "a b", "ä", "a\n", "a\0"];
     for name in bad.into_iter().chain([too_long.as_str()]) {
         let rule = "an invalid name is Invalid";
-        refused(rule, backend.put_name(name, &one).await, ErrorKind::Invalid)?;
+        refused(rule, backend.put_name(name, &first_target).await, ErrorKind::Invalid)?;
     }
     Ok(())
 }
 
 async fn reports_itself(backend: &dyn Backend) -> Check {
-    hold("it has a kind", !backend.kind().is_empty(), backend.kind())?;
-    hold("it has a location", !backend.location().is_empty(), backend.location())?;
-    let can = backend.capabilities();
-    hold("it has a failure domain", !can.failure_domain.is_empty(), &can)?;
-    hold("it takes at least one put at a time", can.parallel_puts > 0, &can)?;
-    hold("it is not read-only", !can.read_only, &can)?;
-    done("it answers a probe", backend.probe().await)?;
-    let before = done("it reports its usage", backend.usage().await)?;
+    require("it has a kind", !backend.kind().is_empty(), backend.kind())?;
+    require("it has a location", !backend.location().is_empty(), backend.location())?;
+    let capabilities = backend.capabilities();
+    require("it has a failure domain", !capabilities.failure_domain.is_empty(), &capabilities)?;
+    require("it takes at least one put at a time", capabilities.parallel_puts > 0, &capabilities)?;
+    require("it is not read-only", !capabilities.read_only, &capabilities)?;
+    succeeds("it answers a probe", backend.probe().await)?;
+    let before = succeeds("it reports its usage", backend.usage().await)?;
 
     // Large enough that padding and framing are less than a second copy.
-    done("a block can be put", backend.put(&block(1, 100_000)).await)?;
-    done("a block can be put again", backend.put(&block(1, 100_000)).await)?;
-    let after = done("it reports its usage", backend.usage().await)?;
+    succeeds("a block can be put", backend.put(&block(1, 100_000)).await)?;
+    succeeds("a block can be put again", backend.put(&block(1, 100_000)).await)?;
+    let after = succeeds("it reports its usage", backend.usage().await)?;
     if let (Some(before), Some(after)) = (before.used_bytes, after.used_bytes) {
-        hold(
+        require(
             "a block counts once",
             (100_000..120_000).contains(&(after - before)),
             (before, after),
         )?;
     }
 
-    let listed = done("names can be listed", backend.names("").await)?;
+    let listed = succeeds("names can be listed", backend.names("").await)?;
     equal("blocks are not listed as names", &listed, &Vec::new())
 }

@@ -27,8 +27,8 @@ pub(crate) fn public_warning(spec: &BackendSpec) -> Option<String> {
 
 /// The warning for a new backend that gets plaintext, although one of `others` is encrypted.
 pub(crate) fn plaintext_warning(spec: &BackendSpec, others: &[BackendSpec]) -> Option<String> {
-    others.iter().find(|other| other.is_encrypted())?;
-    if spec.mentions_encryption() || spec.is_read_only() {
+    let has_encrypted_backend = others.iter().any(BackendSpec::is_encrypted);
+    if !has_encrypted_backend || spec.mentions_encryption() || spec.is_read_only() {
         return None;
     }
 

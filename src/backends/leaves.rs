@@ -112,8 +112,8 @@ impl Leaves {
 
 /// Flattens the result of a read task, mapping a panic or cancellation to an error.
 pub(super) fn join_read(read: Result<Result<Bytes>, tokio::task::JoinError>) -> Result<Bytes> {
-    read.unwrap_or_else(|cut| {
-        let message = format!("a block read was interrupted: {cut}");
+    read.unwrap_or_else(|error| {
+        let message = format!("a block read was interrupted: {error}");
         Err(BackendError::new(ErrorKind::Other, message))
     })
 }

@@ -105,16 +105,16 @@ impl Marker {
         Ok(text)
     }
 
-    /// Parses the marker of the backend at `place`. Callers need to read at most [`MARKER_MAX`] + 1
-    /// bytes.
+    /// Parses the marker of the backend at `location`. Callers need to read at most
+    /// [`MARKER_MAX`] + 1 bytes.
     ///
     /// # Errors
     /// `Invalid` if the marker is damaged; `Unsupported` if a newer version of Cairn wrote it.
-    pub fn decode(bytes: &[u8], place: &str) -> Result<Self, BackendError> {
-        let damaged = |what: String| {
+    pub fn decode(bytes: &[u8], location: &str) -> Result<Self, BackendError> {
+        let damaged = |problem: String| {
             let message = format!(
-                "{MARKER} in {place} is damaged ({what}): if the rest is sound, remove it and \
-                 {SECOND_MARKER}, and run `cairn backend add URL`"
+                "{MARKER} in {location} is damaged ({problem}): if the rest is sound, remove it \
+                 and {SECOND_MARKER}, and run `cairn backend add URL`"
             );
             BackendError::new(ErrorKind::Invalid, message)
         };
@@ -128,10 +128,10 @@ impl Marker {
         let format = value.get("format").and_then(serde_json::Value::as_u64).unwrap_or(0);
         let marker = serde_json::from_value::<Self>(value);
         let is_verified =
-            marker.as_ref().is_ok_and(|one| one.checksum == Some(checksum_of(one.id)));
+            marker.as_ref().is_ok_and(|parsed| parsed.checksum == Some(checksum_of(parsed.id)));
         if format > u64::from(FORMAT) && !is_verified {
             let message = format!(
-                "{place} has format {format}, but this version supports up to {FORMAT}: use a \
+                "{location} has format {format}, but this version supports up to {FORMAT}: use a \
                  newer cairn"
             );
             return Err(BackendError::new(ErrorKind::Unsupported, message));

@@ -104,7 +104,9 @@ impl Notices {
     pub fn set(&self, topic: Topic, text: Option<String>) {
         match text {
             Some(text) => self.raise(topic, text),
-            None => drop(self.0.lock().remove(&topic)),
+            None => {
+                self.0.lock().remove(&topic);
+            }
         }
     }
 

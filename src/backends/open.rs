@@ -94,8 +94,15 @@ impl Parsed {
 
     /// Returns `usb` for `/mnt/usb/cairn`, and `None` unless the directory is called `cairn`.
     pub(super) fn disk_name(&self) -> Option<String> {
-        let path = self.config.local_path().filter(|_| self.config.default_id() == "cairn")?;
+        let path = self.config.local_path()?;
+        if self.config.default_id() != "cairn" {
+            return None;
+        }
         Some(as_id(&path.parent()?.file_name()?.to_string_lossy().to_lowercase()))
+    }
+
+    fn writable_s3_settings(&self) -> Option<&S3Settings> {
+        if self.options.read_only { None } else { self.config.downcast_ref() }
     }
 }
 
@@ -138,8 +145,9 @@ pub(super) fn parse(text: &str) -> Result<Parsed, InvalidBackendUrl> {
         // In a plain path, `?`, `#` and `%` are ordinary characters.
         Url::from_file_path(text).map_err(|()| invalid("it is not an absolute path".into()))?
     } else {
-        Url::parse(text)
-            .map_err(|e| or_sftp(format!("not a URL ({e}): write /path or file:///path")))?
+        Url::parse(text).map_err(|parse_error| {
+            or_sftp(format!("not a URL ({parse_error}): write /path or file:///path"))
+        })?
     };
     if url.fragment().is_some() {
         return Err(invalid("write `#` in a URL path as %23".into()));
@@ -187,7 +195,7 @@ fn apply_settings(
 ) -> Result<(Option<BackendId>, PlaceOptions)> {
     let mut options = PlaceOptions::default();
     let mut id = None;
-    let mut seen: Vec<Cow<'_, str>> = Vec::new();
+    let mut seen_keys: Vec<Cow<'_, str>> = Vec::new();
     for (key, value) in url.query_pairs() {
         let size = || value.parse::<ByteSize>().map_err(|error| usage(error).after(&key));
         match (&*key, &*value) {
@@ -212,10 +220,10 @@ fn apply_settings(
             },
         }
 
-        if seen.contains(&key) {
+        if seen_keys.contains(&key) {
             return Err(usage(format!("`{key}` is set twice")));
         }
-        seen.push(key);
+        seen_keys.push(key);
     }
 
     if options.as_is {
@@ -293,19 +301,19 @@ pub fn retriever(spec: &BackendSpec) -> Result<Option<Retriever>, BackendError> 
 /// Returns the Object Lock that a URL asks for, unless the URL is read-only. Sends no request.
 pub(crate) fn object_lock(spec: &BackendSpec) -> Result<Option<ObjectLock>, BackendError> {
     let parsed = parse_spec(spec)?;
-    let settings = parsed.config.downcast_ref::<S3Settings>().filter(|_| !parsed.options.read_only);
-    settings.map_or(Ok(None), S3Settings::object_lock)
+    let Some(settings) = parsed.writable_s3_settings() else { return Ok(None) };
+    settings.object_lock()
 }
 
 /// Returns `spec` with the `lock=` that was last renewed at its address, if it has none of its own and
 /// those locks have not ended. May send a request.
 pub(crate) fn with_recorded_lock(spec: &BackendSpec) -> Result<Option<BackendSpec>, BackendError> {
     let parsed = parse_spec(spec)?;
-    let settings = parsed.config.downcast_ref::<S3Settings>().filter(|_| !parsed.options.read_only);
-    let recorded = settings.map_or(Ok(None), |settings| settings.recorded_lock(OPEN_DEADLINE))?;
+    let Some(settings) = parsed.writable_s3_settings() else { return Ok(None) };
+    let recorded = settings.recorded_lock(OPEN_DEADLINE)?;
     let locked = recorded
-        .filter(|one| one.until() > SystemTime::now())
-        .map(|one| spec.with(&one.settings()));
+        .filter(|lock| lock.until() > SystemTime::now())
+        .map(|lock| spec.with(&lock.settings()));
     locked.transpose().map_err(BackendError::invalid)
 }
 

@@ -32,12 +32,12 @@ pub fn overlaps(a: &Path, b: &Path) -> std::io::Result<bool> {
         Err(error) if error.kind() == IoKind::NotFound => Vec::new(),
         Err(error) => return Err(error),
     };
-    let (Some((one, inner)), Some((two, outer))) =
+    let (Some((device_a, path_a)), Some((device_b, path_b))) =
         (inside(&a.path, &mounts), inside(&b.path, &mounts))
     else {
         return Ok(false);
     };
-    Ok(one == two && (inner.starts_with(&outer) || outer.starts_with(&inner)))
+    Ok(device_a == device_b && (path_a.starts_with(&path_b) || path_b.starts_with(&path_a)))
 }
 
 /// Returns the mountpoint of the filesystem that holds a path, or would hold it.
@@ -97,8 +97,8 @@ impl Resolved {
         }
 
         let outer = std::fs::metadata(&self.path)?;
-        for at in inner.existing.ancestors() {
-            let meta = std::fs::metadata(at)?;
+        for ancestor in inner.existing.ancestors() {
+            let meta = std::fs::metadata(ancestor)?;
             if (meta.dev(), meta.ino()) == (outer.dev(), outer.ino()) {
                 return Ok(true);
             }
@@ -123,21 +123,24 @@ pub fn refuse_overlap(
     volume: &Path,
     mountpoint: Option<&Path>,
 ) -> Result<(), BackendError> {
-    let places = [("volume folder", Some(volume)), ("mountpoint", mountpoint)];
-    for (what, place) in places.into_iter().filter_map(|(what, place)| Some((what, place?))) {
-        let clash = overlaps(backend, place).map_err(|error| {
-            let one = backend.display();
-            let two = place.display();
-            let message =
-                format!("cannot tell whether {one} and {two} lie inside each other: {error}");
+    let directories = [("volume folder", Some(volume)), ("mountpoint", mountpoint)];
+    for (role, directory) in
+        directories.into_iter().filter_map(|(role, directory)| Some((role, directory?)))
+    {
+        let is_nested = overlaps(backend, directory).map_err(|error| {
+            let backend_path = backend.display();
+            let other_path = directory.display();
+            let message = format!(
+                "cannot tell whether {backend_path} and {other_path} lie inside each other: {error}"
+            );
             BackendError::new(ErrorKind::Unavailable, message).caused_by(error)
         })?;
 
-        if clash {
+        if is_nested {
             let message = format!(
-                "the backend {} and the {what} {} lie inside each other: choose another directory",
+                "the backend {} and the {role} {} lie inside each other: choose another directory",
                 backend.display(),
-                place.display()
+                directory.display()
             );
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }

@@ -170,12 +170,12 @@ pub(crate) struct Rate {
 struct Reserved<'r> {
     rate: &'r Rate,
     amount: u64,
-    came: bool,
+    is_consumed: bool,
 }
 
 impl Drop for Reserved<'_> {
     fn drop(&mut self) {
-        if !self.came {
+        if !self.is_consumed {
             self.rate.state.lock().0.refund(self.amount);
         }
     }
@@ -188,11 +188,11 @@ impl Rate {
 
     /// Waits until `amount` may be consumed. Cancelling the wait consumes nothing.
     pub(crate) async fn turn(&self, amount: u64) {
-        let mut reserved = Reserved { rate: self, amount, came: false };
+        let mut reserved = Reserved { rate: self, amount, is_consumed: false };
         let start = self.reserve(amount);
         restart_deadline(start);
         tokio::time::sleep_until(start).await;
-        reserved.came = true;
+        reserved.is_consumed = true;
     }
 
     /// Reserves `amount` and returns the time at which it may be consumed.

@@ -1,6 +1,5 @@
 //! URL parameters common to all backend kinds: placement labels, prices and limits.
 
-use std::borrow::Cow;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -115,11 +114,11 @@ impl PlaceOptions {
     ///
     /// # Errors
     /// `ReadOnly` if the URL sets `read_only=1`.
-    pub(super) fn refuse_writes(&self, place: &str) -> Result<(), BackendError> {
+    pub(super) fn refuse_writes(&self, location: &str) -> Result<(), BackendError> {
         if !self.read_only {
             return Ok(());
         }
-        let message = format!("{place} is read-only: its URL has `read_only=1`");
+        let message = format!("{location} is read-only: its URL has `read_only=1`");
         Err(BackendError::new(ErrorKind::ReadOnly, message))
     }
 }
@@ -168,9 +167,9 @@ impl Price {
     /// Returns the cost of downloading `bytes_out` and making `requests` requests.
     #[must_use]
     pub fn of_use(&self, bytes_out: u64, requests: u64) -> Micros {
-        let out = u128::from(self.gb_out.0) * u128::from(bytes_out) / 1_000_000_000;
-        let asked = u128::from(self.request.0) * u128::from(requests);
-        Micros(u64::try_from(out.saturating_add(asked)).unwrap_or(u64::MAX))
+        let download_cost = u128::from(self.gb_out.0) * u128::from(bytes_out) / 1_000_000_000;
+        let request_cost = u128::from(self.request.0) * u128::from(requests);
+        Micros(u64::try_from(download_cost.saturating_add(request_cost)).unwrap_or(u64::MAX))
     }
 }
 
@@ -222,16 +221,16 @@ fn number<T: std::str::FromStr + PartialEq + Default>(key: &str, value: &str) ->
 impl PlaceSettings {
     /// Applies a URL parameter. Returns `None` if `key` is not one of these settings.
     pub(super) fn set(&mut self, key: &str, value: &str) -> Option<Result<()>> {
-        let name = |to: &mut Option<String>| {
+        let name = |field: &mut Option<String>| {
             if !is_name(value) || value.contains(['/', ':']) && key == "tier" {
                 return Err(usage(format!("{key}= must consist of letters, digits and -_.")));
             }
-            *to = Some(value.to_owned());
+            *field = Some(value.to_owned());
             Ok(())
         };
 
-        let money = |to: &mut Micros| {
-            *to = Micros(parse_amount(value).map_err(|error| usage(format!("{key}: {error}")))?);
+        let money = |field: &mut Micros| {
+            *field = Micros(parse_amount(value).map_err(|error| usage(format!("{key}: {error}")))?);
             Ok(())
         };
         let bytes = || {
@@ -245,7 +244,7 @@ impl PlaceSettings {
         };
 
         Some(match key {
-            "collect" => flag(key, value).map(|yes| self.collect = yes),
+            "collect" => flag(key, value).map(|collect| self.collect = collect),
             "scrub" => match value {
                 "full" | "audit" => {
                     self.scrub = if value == "full" { Scrub::Full } else { Scrub::Audit };
@@ -305,8 +304,6 @@ impl PlaceSettings {
     pub(super) fn of(url: &Url) -> Self {
         let mut settings = Self::default();
         for (key, value) in url.query_pairs() {
-            let key: Cow<'_, str> = key;
-            let value: Cow<'_, str> = value;
             if let Some(Err(reason)) = settings.set(&key, &value) {
                 tracing::warn!(%reason, "ignoring an invalid backend setting");
             }

@@ -71,12 +71,12 @@ impl BackendSpec {
             parsed.id.as_ref().map_or_else(|| parsed.default_id(), |id| id.as_str().to_owned());
         let is_taken = |text: &str| text == "local" || taken.iter().any(|id| id.as_str() == text);
         if parsed.id.is_some() && is_taken(&base) {
-            let why = if base == "local" {
+            let problem = if base == "local" {
                 "is reserved for the volume's local store"
             } else {
                 "is taken"
             };
-            return Err(invalid(format!("the id `{base}` {why}: choose another one with id=")));
+            return Err(invalid(format!("the id `{base}` {problem}: choose another one with id=")));
         }
 
         let mut name = base.clone();
@@ -131,7 +131,11 @@ impl BackendSpec {
 
     /// Fails if creating this backend would also create the mount directory of an absent disk.
     pub(crate) fn check_parent(&self) -> Result<(), InvalidBackendUrl> {
-        let Some(path) = self.path().filter(|_| !self.is_read_only()) else { return Ok(()) };
+        let Some(path) = self.path() else { return Ok(()) };
+        if self.is_read_only() {
+            return Ok(());
+        }
+
         url_input::refuse_missing_parent(&path, self.options().has_domain)
             .map_err(|reason| InvalidBackendUrl::new(&path.to_string_lossy(), reason))
     }
@@ -150,7 +154,10 @@ impl BackendSpec {
     /// Like [`Self::pinned`], if the backend is removable and its marker is known.
     pub(crate) fn pinned_if_removable(self, marker: Option<Uuid>) -> Self {
         let needs_pin = self.is_removable() && pinned_disk(&self.url).is_none();
-        marker.filter(|_| needs_pin).map(|marker| self.pinned(marker)).unwrap_or(self)
+        match marker {
+            Some(marker) if needs_pin => self.pinned(marker),
+            _ => self,
+        }
     }
 
     /// Returns a copy without `disk=`.
@@ -246,7 +253,7 @@ impl BackendSpec {
     /// Returns the monthly egress budget of the scrub, unless `scrub=` selects a mode. Cloud object
     /// stores have one by default.
     pub(crate) fn scrub_budget(&self) -> Option<u64> {
-        let UrlOptions { scrub_budget: set, scrub_is_full, .. } = self.options();
+        let UrlOptions { scrub_budget: configured, scrub_is_full, .. } = self.options();
         let is_cloud = || {
             parse(&self.url).is_ok_and(|parsed| {
                 matches!(
@@ -255,14 +262,15 @@ impl BackendSpec {
                 )
             })
         };
-        let budget = set.map(u64::from).or_else(|| is_cloud().then_some(DEFAULT_SCRUB_BUDGET));
-        budget.filter(|_| scrub_is_full.is_none())
+        let budget =
+            configured.map(u64::from).or_else(|| is_cloud().then_some(DEFAULT_SCRUB_BUDGET));
+        if scrub_is_full.is_none() { budget } else { None }
     }
 
     /// Returns how long opening this backend may take, where most kinds get `usual`.
     pub(crate) fn open_deadline(&self, usual: Duration, create: bool) -> Duration {
-        let least = if create { CREATE_DEADLINE.max(usual) } else { usual };
-        parse(&self.url).map_or(least, |parsed| parsed.kind.open_deadline(create).max(least))
+        let minimum = if create { CREATE_DEADLINE.max(usual) } else { usual };
+        parse(&self.url).map_or(minimum, |parsed| parsed.kind.open_deadline(create).max(minimum))
     }
 
     /// Returns the notices that the URL does not already accept.
@@ -301,9 +309,9 @@ impl BackendSpec {
     /// and folder.
     #[must_use]
     pub fn is_same_place(&self, other: &Self) -> bool {
-        let (Ok(one), Ok(two)) = (parse(&self.url), parse(&other.url)) else { return false };
+        let (Ok(ours), Ok(theirs)) = (parse(&self.url), parse(&other.url)) else { return false };
         let disks = pinned_disk(&self.url).zip(pinned_disk(&other.url));
-        one.config.is_same_storage(two.config.as_ref()) && disks.is_none_or(|(a, b)| a == b)
+        ours.config.is_same_storage(theirs.config.as_ref()) && disks.is_none_or(|(a, b)| a == b)
     }
 
     /// Whether both URLs name one backend. `as_is=1` makes a separate backend of a location.
@@ -354,11 +362,11 @@ impl BackendSpec {
         if CREDENTIAL_KEYS.contains(&keyword(key).as_str()) {
             return SettingRole::Credential;
         }
-        self.described(key).map_or(SettingRole::Ordinary, |found| found.role)
+        self.described(key).map_or(SettingRole::Ordinary, |setting| setting.role)
     }
 
     fn names_server(&self, key: &str) -> bool {
-        self.described(key).is_some_and(|found| found.names_server)
+        self.described(key).is_some_and(|setting| setting.names_server)
     }
 
     /// Returns whether the setting `key` controls connection or authentication.
@@ -374,7 +382,8 @@ impl BackendSpec {
         // This URL may come from a backend, and must not choose who receives the credentials.
         let is_foreign = |key: &str| {
             other.names_server(key)
-                && self.settings_where(|one| one == key) != other.settings_where(|one| one == key)
+                && self.settings_where(|name| name == key)
+                    != other.settings_where(|name| name == key)
         };
         let is_taken = |key: &str| other.is_access_setting(key) || is_foreign(key);
         let taken: Vec<(String, String)> = from
@@ -393,20 +402,20 @@ impl BackendSpec {
             return Self { id: self.id.clone(), url: other.url.clone() };
         };
 
-        let one_kind = kind_of(&self.url) == kind_of(&other.url);
+        let is_same_kind = kind_of(&self.url) == kind_of(&other.url);
         // `endpoint` and the access settings belong to the old address. The others describe the
         // backend's role in the volume.
         let stays = |key: &str, value: &str| {
             matches!(key, "domain" | "capacity" | "read_only" | "as_is" | "complete" | SCRUB_BUDGET)
                 || matches!(key, "encrypt" | "compress")
                 || PlaceSettings::default().set(key, value).is_some()
-                || one_kind && key != "endpoint" && !self.is_access_setting(key)
+                || is_same_kind && key != "endpoint" && !self.is_access_setting(key)
         };
 
-        let said = |key: &str| to.query_pairs().any(|(given, _)| given == key);
+        let is_given = |key: &str| to.query_pairs().any(|(given, _)| given == key);
         let kept: Vec<(String, String)> = from
             .query_pairs()
-            .filter(|(key, value)| stays(key, value) && !said(key))
+            .filter(|(key, value)| stays(key, value) && !is_given(key))
             .map(|(key, value)| (key.into_owned(), value.into_owned()))
             .collect();
         let url = other.keeping(|_| true, &kept).url;
@@ -463,15 +472,15 @@ impl BackendSpec {
         Ok(changed)
     }
 
-    /// Returns a copy with only the parameters that `keep` accepts, followed by `more`.
-    fn keeping(&self, keep: impl Fn(&str) -> bool, more: &[(String, String)]) -> Self {
+    /// Returns a copy with only the parameters that `keep` accepts, followed by `added`.
+    fn keeping(&self, keep: impl Fn(&str) -> bool, added: &[(String, String)]) -> Self {
         let Ok(mut url) = Url::parse(&self.url) else { return self.clone() };
         let mut kept: Vec<(String, String)> = url
             .query_pairs()
             .filter(|(key, _)| keep(key))
             .map(|(key, value)| (key.into_owned(), value.into_owned()))
             .collect();
-        kept.extend_from_slice(more);
+        kept.extend_from_slice(added);
         url.set_query(None);
         if !kept.is_empty() {
             url.query_pairs_mut().extend_pairs(kept);

@@ -123,7 +123,8 @@ pub(super) fn setting(key: &str, value: &str) -> (String, String) {
 /// With `has_domain`, one missing level is allowed outside the usual mount directories: trials and
 /// tests simulate disks as `DIR/disk-b/cairn?domain=b`.
 pub(super) fn refuse_missing_parent(path: &Path, has_domain: bool) -> Result<()> {
-    let is_missing = |dir: &&Path| dir.metadata().is_err_and(|e| e.kind() == ErrorKind::NotFound);
+    let is_missing =
+        |dir: &&Path| dir.metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound);
     let missing: Vec<&Path> = path.ancestors().skip(1).take_while(is_missing).collect();
     let (Some(parent), Some(topmost)) = (missing.first(), missing.last()) else { return Ok(()) };
     let may_be_disk = topmost.parent() == Some(Path::new("/"))

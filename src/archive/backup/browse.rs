@@ -149,8 +149,8 @@ impl Walk {
         let next = match &mut directory.listing {
             _ if directory.is_damaged => Ok(None),
             Some(listing) => listing.next_entry(),
-            none => (browser.reader.listing(&directory.entry))
-                .and_then(|listing| none.insert(listing).next_entry()),
+            unopened => (browser.reader.listing(&directory.entry))
+                .and_then(|listing| unopened.insert(listing).next_entry()),
         };
 
         Ok(match catch_damage(next)? {
@@ -158,7 +158,7 @@ impl Walk {
                 self.path = join(&self.path, name.as_bytes());
                 Some(self.visit(Some(name), entry))
             }
-            Ok(None) => self.open.pop().map(|done| Visit::Leave(done.entry)),
+            Ok(None) => self.open.pop().map(|finished| Visit::Leave(finished.entry)),
             Err(reason) => {
                 directory.is_damaged = true;
                 Some(Visit::Damage(reason))
@@ -184,10 +184,12 @@ impl<'t> Browser<'t> {
     /// Returns the entry at a path, which has no leading or trailing slash.
     pub fn find(&mut self, manifest: &Manifest, path: &[u8]) -> Result<Entry> {
         let mut entry = manifest.root.clone();
-        for wanted in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
+        for component in path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()) {
             let missing = || {
                 let path = printable_path(path);
-                BackupError::NotFound(format!("the backup of {} has no {path}", manifest.path))
+                BackupError::NotFound(
+                    format!("the backup of {} has no {path}", manifest.path).into(),
+                )
             };
             if entry.kind != FileKind::Directory {
                 return Err(missing());
@@ -196,7 +198,7 @@ impl<'t> Browser<'t> {
             let mut listing = self.reader.listing(&entry)?;
             entry = loop {
                 let (name, child) = listing.next_entry()?.ok_or_else(missing)?;
-                if name.as_bytes() == wanted {
+                if name.as_bytes() == component {
                     break child;
                 }
             };

@@ -82,13 +82,13 @@ impl<'r, 't> Marker<'r, 't> {
         self.walk += 1;
         self.lost_nodes = Problems::default();
         let mut affected = Problems::default();
-        let mut done = 0;
+        let mut checked = 0;
         let mut stack: Vec<(Vec<u8>, Listing)> = Vec::new();
         let mut next = Some((Vec::new(), manifest.root.clone()));
         loop {
             if let Some((path, entry)) = next.take() {
-                done += 1;
-                progress("files checked", done, None)?;
+                checked += 1;
+                progress("files checked", checked, None)?;
                 if let Some(reason) = self.mark_node(&path, &entry)? {
                     affected.add(&path, reason);
                 } else if entry.kind == FileKind::Directory && self.is_new(&entry)? {
@@ -105,7 +105,9 @@ impl<'r, 't> Marker<'r, 't> {
             let Some((path, listing)) = stack.last_mut() else { break };
             match catch_damage(listing.next_entry())? {
                 Ok(Some((name, entry))) => next = Some((join(path, name.as_bytes()), entry)),
-                Ok(None) => drop(stack.pop()),
+                Ok(None) => {
+                    stack.pop();
+                }
                 Err(reason) => {
                     self.incomplete = true;
                     affected.add(path, reason);
@@ -158,14 +160,14 @@ impl<'r, 't> Marker<'r, 't> {
 
     fn mark_leaf(&self, id: &Cid) -> Result<(), BackupError> {
         let index = &self.reader.index;
-        index.see(id)?;
+        index.mark_seen(id)?;
         let is_stored = inline_block(id).is_some() || !index.holders(id)?.is_empty();
         if is_stored { Ok(()) } else { Err(missing(id)) }
     }
 
     fn mark_directory(&mut self, root: &Cid) -> Result<(), BackupError> {
         let reader = &mut *self.reader;
-        let mut load = |id: &Cid| Ok(reader.index.see(id).and_then(|_| reader.block(id))?);
+        let mut load = |id: &Cid| Ok(reader.index.mark_seen(id).and_then(|_| reader.block(id))?);
         read_directory(root, &mut load, &mut |_| Ok(()))?;
         Ok(())
     }
@@ -174,7 +176,7 @@ impl<'r, 't> Marker<'r, 't> {
         let mut lost = None;
         let mut visit = |index: &Index, piece| {
             let (Piece::Loaded { cid, .. } | Piece::Leaf { cid, .. }) = piece;
-            index.see(&cid)?;
+            index.mark_seen(&cid)?;
             if lost.is_none() && inline_block(&cid).is_none() && index.holders(&cid)?.is_empty() {
                 lost = Some(missing(&cid).to_string());
             }
@@ -256,8 +258,10 @@ pub(crate) fn verify(
 /// Returns the tree parts, the suspect parts and a random `fraction` of the rest, rounded up.
 #[expect(clippy::cast_precision_loss, clippy::cast_sign_loss, reason = "a count times 0 to 1")]
 fn sample(index: &Index, fraction: f64) -> Vec<usize> {
-    let (mut chosen, mut rest): (Vec<usize>, Vec<usize>) = (0..index.parts.len())
-        .partition(|at| index.parts[*at].suspect || index.parts[*at].kind == PartKind::Tree);
+    let (mut chosen, mut rest): (Vec<usize>, Vec<usize>) =
+        (0..index.parts.len()).partition(|number| {
+            index.parts[*number].suspect || index.parts[*number].kind == PartKind::Tree
+        });
     fastrand::shuffle(&mut rest);
     rest.truncate((rest.len() as f64 * fraction).ceil() as usize);
     chosen.extend(rest);

@@ -38,8 +38,8 @@ impl Compression {
     /// Returns the compression that an object's name declares.
     pub(super) fn of_name(name: &str) -> Self {
         let name = name.strip_suffix(".age").unwrap_or(name);
-        let mut all = [Self::Zstd, Self::Gzip].into_iter();
-        all.find(|compression| name.ends_with(compression.suffix())).unwrap_or(Self::None)
+        let mut compressions = [Self::Zstd, Self::Gzip].into_iter();
+        compressions.find(|compression| name.ends_with(compression.suffix())).unwrap_or(Self::None)
     }
 }
 

@@ -100,7 +100,11 @@ impl<'s> Duplicated<'s> {
             return Ok(false);
         }
 
-        if is_original { self.store.put(&self.name, &data) } else { self.put_spare(&data) }?;
+        if is_original {
+            self.store.put(&self.name, &data)?;
+        } else {
+            self.put_spare(&data)?;
+        }
         self.store.try_delete(std::slice::from_ref(&self.marker))?;
         Ok(true)
     }

@@ -11,7 +11,7 @@ use tempfile::SpooledTempFile;
 
 use super::Progress;
 use super::codec::Compression;
-use super::error::{BackupError, Result};
+use super::error::{BackupError, Message, Result};
 use super::index::{Index, PartKind};
 use super::lock::Lock;
 use super::manifest::{Entry, FORMAT, Manifest, Problems, join};
@@ -162,7 +162,7 @@ impl Blocks<'_> {
     fn add_to_tree(&mut self, block: Block) -> Result<()> {
         let holders = if self.full { Vec::new() } else { self.index.holders(&block.cid)? };
         let sound = holders.iter().filter(|number| !self.index.parts[**number].suspect).count();
-        if sound < self.trees.len() && self.index.see(&block.cid)? {
+        if sound < self.trees.len() && self.index.mark_seen(&block.cid)? {
             self.trees[sound..].iter_mut().try_for_each(|tree| tree.push(&block))?;
         }
         Ok(())
@@ -178,9 +178,11 @@ struct Exclusions {
 impl Exclusions {
     /// Returns whether only the tag of a directory is backed up. An unreadable tag marks nothing.
     fn is_cache(&self, view: &TreeView<'_>, directory: Ino, load: &mut Load<'_>) -> Result<bool> {
-        let Some(name) = self.caches.then(|| Name::new(CACHE_TAG).ok()).flatten() else {
+        if !self.caches {
             return Ok(false);
-        };
+        }
+
+        let Ok(name) = Name::new(CACHE_TAG) else { return Ok(false) };
         let tag = view.resolve(directory, &[name])?.map(|ino| view.inode(ino)).transpose()?;
         let Some(root) = tag.filter(|tag| tag.kind == FileKind::File).and_then(|tag| tag.content)
         else {
@@ -230,9 +232,9 @@ impl Frame {
         write_line(&mut line, entry)?;
         if line.len() as u64 > super::reader::MAX_ENTRY_BYTES {
             let path = printable_path(&join(&self.path, entry.name.as_bytes()));
-            return Err(BackupError::Failed(format!(
-                "/{path} has too many extended attributes for a backup\nhint: remove some, or \
-                 exclude it"
+            return Err(BackupError::Blocked(Message::with_hint(
+                format!("/{path} has too many extended attributes for a backup"),
+                "remove some, or exclude it",
             )));
         }
         Ok(self.listing.write_all(&line)?)
@@ -303,9 +305,9 @@ fn describe(
         },
         backends: Vec::new(),
         origin: view.origin(ino, inode)?,
-        block_file: match inode.content.filter(|_| is_directory) {
-            Some(root) => Some((cid::text(&root), view.content(&root)?.size)),
-            None => None,
+        block_file: match inode.content {
+            Some(root) if is_directory => Some((cid::text(&root), view.content(&root)?.size)),
+            _ => None,
         },
     })
 }
@@ -416,8 +418,10 @@ fn store_tree(
                     if content.good_copies().all(|copy| copy.backend != *backend) {
                         continue;
                     }
-                    let holders = content.good_copies().map(|copy| copy.backend.to_string());
-                    entry.backends = holders.filter(|_| !is_bare).collect();
+                    if !is_bare {
+                        entry.backends =
+                            content.good_copies().map(|copy| copy.backend.to_string()).collect();
+                    }
                 }
 
                 entry.size = content.size;
@@ -508,7 +512,7 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
         if links.is_empty() {
             self.done_bytes += size;
             if inline.is_none() && !self.blocks.has(&id)? {
-                self.blocks.index.see(&id)?;
+                self.blocks.index.mark_seen(&id)?;
                 batch.push(Block { cid: id, data });
             }
             return Ok(true);
@@ -531,7 +535,8 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
             return self.blocks.has(id);
         }
         let parts = &self.blocks.index.parts;
-        let has_leaf = |at: &usize| parts[*at].kind == PartKind::Data && !parts[*at].suspect;
+        let has_leaf =
+            |number: &usize| parts[*number].kind == PartKind::Data && !parts[*number].suspect;
         Ok(!self.blocks.full && self.blocks.index.holders(id)?.iter().any(has_leaf))
     }
 
@@ -545,18 +550,18 @@ impl<R: BufRead> NewLeaves<'_, '_, '_, R> {
 }
 
 /// Deletes the cached indexes of parts that have not been seen for a long time. A part that the
-/// target lacks now may be on another disk that takes turns at its path.
+/// target lacks now may be on another disk that is swapped in at its path.
 fn trim_cache(cache: &Path, index: &Index) -> std::io::Result<()> {
     const KEPT: Duration = Duration::from_hours(400 * 24);
     /// A file's time says when its part was last seen. It is renewed rarely, so that disks can sleep.
     const RENEWED: Duration = Duration::from_hours(30 * 24);
 
     let now = SystemTime::now();
-    let known: HashSet<&str> = index.parts.iter().map(|part| stem(&part.name)).collect();
+    let current_parts: HashSet<&str> = index.parts.iter().map(|part| stem(&part.name)).collect();
     for entry in std::fs::read_dir(cache)? {
         let entry = entry?;
         let age = now.duration_since(entry.metadata()?.modified()?).unwrap_or_default();
-        let is_present = known.contains(entry.file_name().to_string_lossy().as_ref());
+        let is_present = current_parts.contains(entry.file_name().to_string_lossy().as_ref());
         if is_present && age >= RENEWED {
             std::fs::File::open(entry.path())?.set_modified(now)?;
         } else if age >= KEPT {
@@ -639,11 +644,11 @@ pub(crate) fn create(
     manifest.unreadable_files = unreadable.count;
     let fingerprint = hex(&cid::sha256(&serde_json::to_vec(&manifest.root)?));
     let is_whole = unreadable.count == 0 && written.iter().all(|written| written.blocks == 0);
-    let same =
-        options.unless_same_as.as_ref().filter(|(_, known)| is_whole && *known == fingerprint);
+    let same_backup =
+        options.unless_same_as.as_ref().filter(|(_, earlier)| is_whole && *earlier == fingerprint);
 
     let mut head_bytes = 0;
-    if let Some((id, _)) = same
+    if let Some((id, _)) = same_backup
         && target.has_head(id)?
     {
         manifest.id.clone_from(id);

@@ -1,30 +1,77 @@
 //! The error of a backup operation.
 
-use std::io;
 use std::path::Path;
+use std::{fmt, io};
 
 use crate::backends::{BackendError, ErrorKind};
 use crate::content::ContentError;
 use crate::metadata::MetadataError;
+use crate::types::error::Error;
 use crate::types::printable;
 
 pub(crate) type Result<T, E = BackupError> = std::result::Result<T, E>;
+
+/// What went wrong, and the user's next step if there is one.
+#[derive(Debug)]
+pub(crate) struct Message {
+    problem: String,
+    hint: Option<String>,
+}
+
+impl Message {
+    pub(in crate::archive) fn with_hint(
+        problem: impl Into<String>,
+        hint: impl Into<String>,
+    ) -> Self {
+        Self { problem: problem.into(), hint: Some(hint.into()) }
+    }
+}
+
+impl From<String> for Message {
+    fn from(problem: String) -> Self {
+        Self { problem, hint: None }
+    }
+}
+
+impl From<&str> for Message {
+    fn from(problem: &str) -> Self {
+        problem.to_owned().into()
+    }
+}
+
+impl From<Error> for Message {
+    fn from(error: Error) -> Self {
+        Self { problem: error.problem().to_owned(), hint: error.hint().map(str::to_owned) }
+    }
+}
+
+impl fmt::Display for Message {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.hint {
+            Some(hint) => write!(f, "{}\nhint: {hint}", self.problem),
+            None => f.write_str(&self.problem),
+        }
+    }
+}
 
 /// An error in creating, reading or pruning backups.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum BackupError {
     /// The arguments or keys do not fit the target.
     #[error("{0}")]
-    Usage(String),
+    Usage(Message),
     /// No such target, backup or path.
     #[error("{0}")]
-    NotFound(String),
+    NotFound(Message),
     /// Another process holds a conflicting lock.
     #[error("{0}")]
-    Busy(String),
+    Busy(Message),
     /// Stored data is missing or does not decode.
     #[error("{0}")]
     Damaged(String),
+    /// The operation cannot go on until the user has followed the hint.
+    #[error("{0}")]
+    Blocked(Message),
     /// The operation stopped for another reason.
     #[error("{0}")]
     Failed(String),

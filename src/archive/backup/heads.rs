@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::codec::Compression;
 use super::copies::{Duplicated, SPARE};
-use super::error::{BackupError, Result, catch_damage};
+use super::error::{BackupError, Message, Result, catch_damage};
 use super::index::{DAMAGED, HEADS};
 use super::lock::Lock;
 use super::manifest::Manifest;
@@ -20,7 +20,7 @@ use crate::types::input::time::parse_time;
 use crate::types::{Block, Cid, Timestamp, printable};
 
 const HOLDS: &str = "holds";
-const CHOOSE_ONE: &str = "hint: choose one with --at ID; `cairn backup ls` lists them";
+const CHOOSE_ONE: &str = "choose one with --at ID; `cairn backup ls` lists them";
 const MANIFEST: &str = "backup.json";
 /// A marker: the last backup was removed on purpose, so parts without any head are unused.
 const EMPTIED: &str = "emptied";
@@ -123,7 +123,9 @@ impl Repository {
             let manifest = catch_damage(self.read_head(&object))?;
             heads.push(Head { held: holds.contains(&id), id, manifest, object });
         }
-        heads.sort_by_key(|head| head.manifest.as_ref().ok().map(|found| found.created.as_nanos()));
+        heads.sort_by_key(|head| {
+            head.manifest.as_ref().ok().map(|readable| readable.created.as_nanos())
+        });
         Ok(heads)
     }
 
@@ -136,19 +138,22 @@ impl Repository {
     }
 
     /// Returns the backup with this ID, or the newest at or before this time, or else the newest.
-    pub fn select(&self, at: Option<&str>) -> Result<Manifest> {
-        let Some(at) = at.map(str::trim).filter(|at| *at != "latest") else {
+    pub fn select(&self, selector: Option<&str>) -> Result<Manifest> {
+        let Some(selector) = selector.map(str::trim).filter(|selector| *selector != "latest")
+        else {
             return self.newest(None);
         };
-        match (self.head(at), parse_time(at, SystemClock.now())) {
+        match (self.head(selector), parse_time(selector, SystemClock.now())) {
             (Ok(head), _) => head.manifest.map_err(|reason| {
-                BackupError::Damaged(format!("{} is damaged: {reason}", printable(at)))
+                BackupError::Damaged(format!("{} is damaged: {reason}", printable(selector)))
             }),
             (Err(BackupError::NotFound(_)), Ok(time)) => self.newest(Some(time)),
-            (Err(BackupError::NotFound(_)), Err(reason)) => Err(BackupError::NotFound(format!(
-                "--at is neither a backup's ID nor a time: {reason}\nhint: `cairn backup ls` lists \
-                 the IDs"
-            ))),
+            (Err(BackupError::NotFound(_)), Err(reason)) => {
+                Err(BackupError::NotFound(Message::with_hint(
+                    format!("--at is neither a backup's ID nor a time: {reason}"),
+                    "`cairn backup ls` lists the IDs",
+                )))
+            }
             (Err(error), _) => Err(error),
         }
     }
@@ -156,10 +161,9 @@ impl Repository {
     /// Returns the backup with this id.
     pub fn head(&self, id: &str) -> Result<Head> {
         self.heads()?.into_iter().find(|head| head.id == id).ok_or_else(|| {
-            BackupError::NotFound(format!(
-                "{} has no backup `{}`\nhint: `cairn backup ls` lists them",
-                self.location,
-                printable(id)
+            BackupError::NotFound(Message::with_hint(
+                format!("{} has no backup `{}`", self.location, printable(id)),
+                "`cairn backup ls` lists them",
             ))
         })
     }
@@ -171,7 +175,7 @@ impl Repository {
                 let id = printable(&head.id);
                 BackupError::Damaged(format!(
                     "cannot tell which backup is the newest, because {id} is damaged: \
-                     {reason}\n{CHOOSE_ONE}"
+                     {reason}\nhint: {CHOOSE_ONE}"
                 ))
             })
         };
@@ -181,20 +185,18 @@ impl Repository {
     /// Returns the newest backup of each directory.
     pub fn newest_of_each(&self) -> Result<Vec<Manifest>> {
         let manifests = self.manifests()?;
-        let newest: BTreeMap<_, _> = manifests.iter().map(|one| (one.source(), one)).collect();
+        let newest: BTreeMap<_, _> =
+            manifests.iter().map(|manifest| (manifest.source(), manifest)).collect();
         Ok(newest.into_values().cloned().collect())
     }
 
     /// Returns the newest backup, or the newest that is not later than `time`. Fails if the choice
     /// could be a backup of the wrong directory, or hide a newer one that is damaged.
     pub fn newest(&self, time: Option<Timestamp>) -> Result<Manifest> {
-        let hint = CHOOSE_ONE;
         let manifests = self.manifests()?;
         if manifests.windows(2).any(|pair| pair[0].source() != pair[1].source()) {
-            let location = &self.location;
-            return Err(BackupError::Usage(format!(
-                "{location} has backups of several directories\n{hint}"
-            )));
+            let problem = format!("{} has backups of several directories", self.location);
+            return Err(BackupError::Usage(Message::with_hint(problem, CHOOSE_ONE)));
         }
 
         // A time in whole seconds, as `ls` prints it, includes that second.
@@ -210,7 +212,7 @@ impl Repository {
         manifests.into_iter().rfind(|manifest| manifest.created.as_nanos() <= limit).ok_or_else(
             || {
                 let when = if time.is_some() { " from that time or earlier" } else { "" };
-                BackupError::NotFound(format!("{} has no backup{when}", self.location))
+                BackupError::NotFound(format!("{} has no backup{when}", self.location).into())
             },
         )
     }
@@ -228,8 +230,9 @@ impl Repository {
         let head = self.head(id)?;
         if head.held {
             let id = printable(id);
-            return Err(BackupError::Usage(format!(
-                "{id} is held\nhint: run `cairn backup release` first"
+            return Err(BackupError::Usage(Message::with_hint(
+                format!("{id} is held"),
+                "run `cairn backup release` first",
             )));
         }
 
@@ -264,7 +267,8 @@ impl Repository {
             let is_due = match checked {
                 Some(heads) => heads.iter().any(|head| {
                     head.object == object
-                        && (has_both || head.manifest.as_ref().is_ok_and(|one| one.one_moment))
+                        && (has_both
+                            || head.manifest.as_ref().is_ok_and(|manifest| manifest.one_moment))
                 }),
                 None => !has_both,
             };

@@ -45,8 +45,8 @@ named_enum! {
 
 impl PartKind {
     fn of_name(name: &str) -> Option<Self> {
-        let mut all = [Self::Tree, Self::Data].into_iter();
-        all.find(|kind| stem(name).ends_with(kind.as_str()))
+        let mut kinds = [Self::Tree, Self::Data].into_iter();
+        kinds.find(|kind| stem(name).ends_with(kind.as_str()))
     }
 }
 
@@ -143,6 +143,14 @@ impl Part {
         format!("{DAMAGED}/{}", stem(&self.name))
     }
 
+    /// Marks the part as suspect, also in the target, unless it is so already.
+    fn mark_suspect(&mut self, target: &Repository) {
+        if !self.suspect {
+            self.suspect = true;
+            target.store.remember_damage(&self.marker());
+        }
+    }
+
     /// Returns the part's objects in the order in which they can be deleted.
     pub fn objects(&self, target: &Repository) -> [String; 3] {
         [index_name(target, &self.name), self.object(), self.marker()]
@@ -195,7 +203,7 @@ impl Index {
         let mut index = Self { db, parts, rebuilt: 0, unknown: 0 };
         for number in 0..index.parts.len() {
             match index.read_part_index(target, number, cache, repair)? {
-                Some(found) => index.insert(number, &found)?,
+                Some(part_index) => index.insert(number, &part_index)?,
                 None => index.unknown += u64::from(!index.parts[number].missing),
             }
         }
@@ -206,9 +214,7 @@ impl Index {
     pub fn suspect_unavailable(&mut self, target: &Repository) -> Result<u64> {
         let unavailable = target.store.unavailable(PARTS)?;
         for part in self.parts.iter_mut().filter(|part| unavailable.contains(&part.name)) {
-            if !std::mem::replace(&mut part.suspect, true) {
-                target.store.remember_damage(&part.marker());
-            }
+            part.mark_suspect(target);
         }
         Ok(unavailable.len() as u64)
     }
@@ -226,21 +232,21 @@ impl Index {
         }
 
         match catch_damage(PartIndex::stored(target, &part.name))? {
-            Ok(found) => Ok(Some(found)),
+            Ok(part_index) => Ok(Some(part_index)),
             Err(_) if part.missing => Ok(None),
             Err(_) => {
-                let (found, damage) = PartIndex::scan(target, &part.name)?;
-                if damage.is_some() && !std::mem::replace(&mut part.suspect, true) {
-                    target.store.remember_damage(&part.marker());
+                let (part_index, damage) = PartIndex::scan(target, &part.name)?;
+                if damage.is_some() {
+                    part.mark_suspect(target);
                 }
 
                 if repair && damage.is_none() && target.can_write() {
-                    match found.save(target, None) {
+                    match part_index.save(target, None) {
                         Ok(_) => self.rebuilt += 1,
                         Err(error) => tracing::warn!(%error, "cannot store a rebuilt index"),
                     }
                 }
-                Ok(Some(found))
+                Ok(Some(part_index))
             }
         }
     }
@@ -266,7 +272,7 @@ impl Index {
     }
 
     /// Adds a block to the set `seen`. Returns whether it is new there.
-    pub fn see(&self, id: &Cid) -> Result<bool> {
+    pub fn mark_seen(&self, id: &Cid) -> Result<bool> {
         let mut insert = self.db.prepare_cached("INSERT OR IGNORE INTO seen VALUES (?)")?;
         Ok(insert.execute([cid::bytes(id)])? == 1)
     }

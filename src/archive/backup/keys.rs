@@ -8,7 +8,7 @@ use std::sync::Arc;
 use age::secrecy::ExposeSecret;
 use serde::{Deserialize, Serialize};
 
-use super::error::BackupError;
+use super::error::{BackupError, Message};
 use crate::backends::encryption::passphrase::Passphrase;
 use crate::backends::{AgeIdentity, AgePayload, AgeRecipient, NewAgeFile, age_stream};
 use crate::types::error::Result;
@@ -41,8 +41,10 @@ fn read_key_file<T>(path: &Path, decode: fn(&[u8]) -> Result<T>) -> Result<T, Ba
     let mut bytes = Vec::new();
     let file = std::fs::File::open(path);
     let read = file.and_then(|file| file.take(MAX_KEY_FILE_BYTES).read_to_end(&mut bytes));
-    read.map_err(|error| error.to_string()).and_then(|_| Ok(decode(&bytes)?)).map_err(|why| {
-        BackupError::Usage(format!("cannot read {}: {why}", printable(&path.to_string_lossy())))
+    read.map_err(|error| error.to_string()).and_then(|_| Ok(decode(&bytes)?)).map_err(|reason| {
+        BackupError::Usage(
+            format!("cannot read {}: {reason}", printable(&path.to_string_lossy())).into(),
+        )
     })
 }
 
@@ -58,11 +60,12 @@ impl Credentials {
         if let Some(path) = identity {
             let text = read_key_file(path, decode_text)?;
             let lines = text.lines().map(str::trim);
-            identities
-                .extend(lines.filter(|l| !l.is_empty() && !l.starts_with('#')).map(Into::into));
+            identities.extend(
+                lines.filter(|line| !line.is_empty() && !line.starts_with('#')).map(Into::into),
+            );
             if identities.is_empty() {
                 let path = printable(&path.to_string_lossy());
-                return Err(BackupError::Usage(format!("{path} has no private key")));
+                return Err(BackupError::Usage(format!("{path} has no private key").into()));
             }
         }
 
@@ -94,10 +97,10 @@ impl Credentials {
 
     /// Fails unless a new target could be created with the passphrase, if there is one.
     pub fn check_for_new_target(&self) -> Result<(), BackupError> {
-        let check = |passphrase: Passphrase| passphrase.for_new_key().map(drop);
-        self.parse_passphrase()?
-            .map_or(Ok(()), check)
-            .map_err(|error| BackupError::Usage(error.into()))
+        if let Some(passphrase) = self.parse_passphrase()? {
+            passphrase.for_new_key().map_err(|error| BackupError::Usage(error.into()))?;
+        }
+        Ok(())
     }
 
     pub fn is_empty(&self) -> bool {
@@ -126,11 +129,11 @@ impl Keys {
                 derived.push(identity.to_public().to_string());
                 keys.identities.push(Arc::new(identity));
             } else {
-                return Err(BackupError::Usage(
+                return Err(BackupError::Usage(Message::with_hint(
                     "the identity file has a line that is not an age private key \
-                     (AGE-SECRET-KEY-…)\nhint: pass the file that `age-keygen` wrote"
-                        .into(),
-                ));
+                     (AGE-SECRET-KEY-…)",
+                    "pass the file that `age-keygen` wrote",
+                )));
             }
         }
 
@@ -141,11 +144,10 @@ impl Keys {
                 keys.recipients.push((recipient.to_string(), Arc::new(recipient)));
             } else {
                 // The text is not repeated, because it may be a private key.
-                return Err(BackupError::Usage(
-                    "--encrypt-to is not an age public key (age1…)\nhint: `age-keygen -y KEYFILE` \
-                     prints it"
-                        .into(),
-                ));
+                return Err(BackupError::Usage(Message::with_hint(
+                    "--encrypt-to is not an age public key (age1…)",
+                    "`age-keygen -y KEYFILE` prints it",
+                )));
             }
         }
 
@@ -213,8 +215,9 @@ impl Keys {
     }
 
     pub fn new_file(&self) -> Result<NewAgeFile, BackupError> {
-        NewAgeFile::for_all(self.recipients.iter().map(|(_, key)| key))
-            .map_err(|error| BackupError::Usage(format!("cannot encrypt to these keys: {error}")))
+        NewAgeFile::for_all(self.recipients.iter().map(|(_, key)| key)).map_err(|error| {
+            BackupError::Usage(format!("cannot encrypt to these keys: {error}").into())
+        })
     }
 
     /// Opens the payload of an age file of `len` bytes that starts with `header`.

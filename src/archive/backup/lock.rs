@@ -14,7 +14,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 
 use super::Progress;
-use super::error::{BackupError, Result};
+use super::error::{BackupError, Message, Result};
 use super::store::Store;
 use crate::types::{cid, hex};
 
@@ -114,7 +114,10 @@ impl<'s> Lock<'s> {
         let name = format!("{mode}-{machine}-{}-{nonce}", std::process::id());
         HELD.lock().insert(name.clone());
         let stored = store.put_marker(&format!("{FOLDER}/{name}"));
-        stored.inspect_err(|_| drop(HELD.lock().take(&name)))?;
+        if let Err(error) = stored {
+            HELD.lock().remove(&name);
+            return Err(error);
+        }
         let lock = Self { store, name };
 
         let (held, released) = list(store)?;
@@ -127,23 +130,25 @@ impl<'s> Lock<'s> {
             if other_machine == machine && is_stale(other, pid) {
                 release(store, other)?;
             } else if mode == "exclusive" || other_mode == "exclusive" {
-                let place = if other_machine == machine { "this" } else { "another" };
-                return Err(BackupError::Busy(format!(
-                    "the backup target is in use by process {pid} on {place} machine\nhint: wait \
-                     for it to finish; if it has ended, run `cairn backup unlock`"
+                let which = if other_machine == machine { "this" } else { "another" };
+                return Err(BackupError::Busy(Message::with_hint(
+                    format!("the backup target is in use by process {pid} on {which} machine"),
+                    "wait for it to finish; if it has ended, run `cairn backup unlock`",
                 )));
             }
         }
 
         // Only a process that deletes needs keys which can.
-        for name in released.iter().filter(|_| mode == "exclusive") {
+        if mode != "exclusive" {
+            return Ok(lock);
+        }
+        for name in &released {
             let objects = [format!("{FOLDER}/{name}"), format!("{FOLDER}/{name}{RELEASED}")];
             if !store.try_delete(&objects)? {
-                return Err(BackupError::Failed(
-                    "the target refuses deletions, so nothing was removed\nhint: run `cairn backup \
-                     prune` with keys that can delete"
-                        .into(),
-                ));
+                return Err(BackupError::Blocked(Message::with_hint(
+                    "the target refuses deletions, so nothing was removed",
+                    "run `cairn backup prune` with keys that can delete",
+                )));
             }
         }
         Ok(lock)

@@ -90,6 +90,7 @@ impl<'t> PartWriter<'t> {
         part.out.end_section()?;
         part.bytes += len;
         part.index.blocks.push((cid::text(&block.cid), block.data.len() as u32));
+        debug_assert!(part.index.blocks.len() <= MAX_PART_BLOCKS, "a part has too many blocks");
         self.open = Some(part);
         Ok(())
     }

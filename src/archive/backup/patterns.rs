@@ -69,7 +69,8 @@ pub(crate) struct Patterns(Gitignore);
 impl Patterns {
     /// Each line is one pattern, a comment or empty.
     pub fn parse<'l>(lines: impl IntoIterator<Item = &'l str>) -> Result<Self, BackupError> {
-        let invalid = |error: ignore::Error| BackupError::Usage(printable(&error.to_string()));
+        let invalid =
+            |error: ignore::Error| BackupError::Usage(printable(&error.to_string()).into());
         let mut builder = GitignoreBuilder::new(".");
         for line in lines {
             // For git, `./name` matches nothing.
@@ -83,10 +84,9 @@ impl Patterns {
     pub fn read_file(path: &Path) -> Result<Vec<String>, BackupError> {
         let bytes = crate::runtime::own_mount::read_file(path).map_err(|error| error.to_string());
         let text = bytes.and_then(|bytes| Ok(decode_text(&bytes)?)).map_err(|reason| {
-            BackupError::Usage(format!(
-                "cannot read {}: {reason}",
-                printable(&path.to_string_lossy())
-            ))
+            BackupError::Usage(
+                format!("cannot read {}: {reason}", printable(&path.to_string_lossy())).into(),
+            )
         })?;
         Ok(text.lines().map(str::to_owned).collect())
     }

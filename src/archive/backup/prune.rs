@@ -87,17 +87,19 @@ impl Pruning<'_> {
         keep: &mut dyn FnMut(usize, &'static str),
     ) {
         let (complete, incomplete): (Vec<usize>, Vec<usize>) =
-            positions.into_iter().partition(|at| backups[*at].1.unreadable_files == 0);
-        let times: Vec<_> = complete.iter().map(|at| backups[*at].1.created).collect();
-        for (at, reasons) in
+            positions.into_iter().partition(|position| backups[*position].1.unreadable_files == 0);
+        let times: Vec<_> = complete.iter().map(|position| backups[*position].1.created).collect();
+        for (position, reasons) in
             complete.iter().zip(rules.reasons(&times, self.now, &TimeZone::system()))
         {
-            reasons.into_iter().for_each(|reason| keep(*at, reason));
+            reasons.into_iter().for_each(|reason| keep(*position, reason));
         }
 
-        for at in incomplete {
-            if complete.last().is_none_or(|newest| *newest < at) || *rules == Retention::default() {
-                keep(at, "incomplete");
+        for position in incomplete {
+            if complete.last().is_none_or(|newest| *newest < position)
+                || *rules == Retention::default()
+            {
+                keep(position, "incomplete");
             }
         }
     }
@@ -109,13 +111,14 @@ impl Pruning<'_> {
         };
 
         let mut decisions: Vec<Decision> = backups.iter().map(undecided).collect();
-        let mut keep = |at: usize, reason: &'static str| decisions[at].kept_by.push(reason.into());
+        let mut keep =
+            |position: usize, reason: &'static str| decisions[position].kept_by.push(reason.into());
         let mut series: BTreeMap<_, Vec<usize>> = BTreeMap::new();
-        for (at, (_, manifest)) in backups.iter().enumerate() {
+        for (position, (_, manifest)) in backups.iter().enumerate() {
             if self.schedule.as_ref().is_none_or(|scope| scope.covers(manifest)) {
-                series.entry(manifest.source()).or_default().push(at);
+                series.entry(manifest.source()).or_default().push(position);
             } else {
-                keep(at, "not of this schedule");
+                keep(position, "not of this schedule");
             }
         }
 
@@ -125,9 +128,9 @@ impl Pruning<'_> {
 
         if let Some(scope) = &self.schedule {
             for (name, rules) in &scope.others {
-                let is_theirs = |at: &usize| {
-                    backups[*at].1.source() == scope.series
-                        && ScheduleScope::may_belong_to(name, backups[*at].1)
+                let is_theirs = |position: &usize| {
+                    backups[*position].1.source() == scope.series
+                        && ScheduleScope::may_belong_to(name, backups[*position].1)
                 };
                 self.apply(
                     rules,
@@ -202,7 +205,8 @@ fn unknown_references(id: &str, reason: &str) -> BackupError {
 fn with_manifests(heads: &[Head]) -> Result<Vec<(&Head, &Manifest)>> {
     let mut backups = Vec::new();
     for head in heads {
-        let manifest = head.manifest.as_ref().map_err(|why| unknown_references(&head.id, why))?;
+        let manifest =
+            head.manifest.as_ref().map_err(|reason| unknown_references(&head.id, reason))?;
         backups.push((head, manifest));
     }
     Ok(backups)
@@ -244,7 +248,7 @@ fn assign_keepers(index: &Index) -> Result<Vec<PartUse>> {
     )?;
     let usage = (0..index.parts.len() as u32).map(|number| {
         select.query_row([number], |row| {
-            let column = |at: usize| row.get::<_, i64>(at).map(i64::cast_unsigned);
+            let column = |field: usize| row.get::<_, i64>(field).map(i64::cast_unsigned);
             Ok(PartUse {
                 bytes: column(0)?,
                 live_bytes: column(1)?,
@@ -355,7 +359,7 @@ pub(crate) fn prune(
 ) -> Result<Pruned> {
     let store = target.store.as_ref();
     let lock = if dry_run { Lock::for_reading(store)? } else { Some(Lock::exclusive(store)?) };
-    let exclusive = lock.as_ref().filter(|_| !dry_run);
+    let exclusive = if dry_run { None } else { lock.as_ref() };
     let heads = target.heads()?;
     let backups = with_manifests(&heads)?;
     let mut decisions = pruning.decide(&backups);
@@ -372,7 +376,8 @@ pub(crate) fn prune(
     let lacks_blocks = pruning.mark_kept(&mut reader, &backups, &mut decisions, progress)?;
     let usage = assign_keepers(&reader.index)?;
     if let Some(lock) = exclusive {
-        let expired = heads.iter().zip(&decisions).filter(|(_, one)| one.kept_by.is_empty());
+        let expired =
+            heads.iter().zip(&decisions).filter(|(_, decision)| decision.kept_by.is_empty());
         lock.confirm()?;
         target.delete_heads(&expired.map(|(head, _)| head).collect::<Vec<_>>())?;
         failpoint::reach("backup.prune.forgotten");
@@ -381,11 +386,12 @@ pub(crate) fn prune(
     let mut pruned = Pruned { dry_run, backups: decisions, ..Pruned::default() };
     let mut sweep = Sweep { target, reader, verified: HashMap::new(), obsolete: Vec::new() };
 
-    // Unused parts come first, because deleting them makes room to rewrite the others.
+    // Unused parts come first, because deleting them frees the space to rewrite the others.
     let mut parts: Vec<(usize, PartUse)> = usage.into_iter().enumerate().collect();
     parts.sort_by_key(|(_, used)| used.live_blocks > 0);
     for (done, &(number, used)) in parts.iter().enumerate() {
         progress("parts checked", done as u64, Some(parts.len() as u64))?;
+        debug_assert!(used.live_bytes <= used.bytes, "a part keeps more bytes than it has");
         let unused = used.bytes - used.live_bytes;
         let is_live = used.live_blocks > 0;
         let part = &sweep.reader.index.parts[number];

@@ -41,12 +41,21 @@ impl Piece {
     }
 }
 
-/// The blocks of a file that are still to be visited, each with its offset, length and depth.
-pub(super) struct FileWalk(Vec<(Cid, u64, u64, usize)>);
+/// A block of a file's DAG, with the range of the file that it covers.
+#[derive(Clone, Copy)]
+struct Subtree {
+    cid: Cid,
+    offset: u64,
+    len: u64,
+    depth: usize,
+}
+
+/// The blocks of a file that are still to be visited, the next one last.
+pub(super) struct FileWalk(Vec<Subtree>);
 
 impl FileWalk {
     pub fn new(root: Cid, size: u64) -> Self {
-        Self(vec![(root, 0, size, 0)])
+        Self(vec![Subtree { cid: root, offset: 0, len: size, depth: 0 }])
     }
 }
 
@@ -176,7 +185,7 @@ impl<'t> Reader<'t> {
     ) -> Result<()> {
         let mut walk = FileWalk::new(root, size);
         let mut seen_zeros = Vec::new();
-        while let Some(&(id, _, len, _)) = walk.0.last() {
+        while let Some(&Subtree { cid: id, len, .. }) = walk.0.last() {
             if seen_zeros.contains(&(id, len)) {
                 walk.0.pop();
                 continue;
@@ -202,7 +211,7 @@ impl<'t> Reader<'t> {
 
     /// Returns the next block of a file, each node before its children.
     pub fn next_piece(&mut self, walk: &mut FileWalk) -> Result<Option<Piece>> {
-        let Some((cid, offset, len, depth)) = walk.0.pop() else { return Ok(None) };
+        let Some(Subtree { cid, offset, len, depth }) = walk.0.pop() else { return Ok(None) };
         if inline_block(&cid).is_none()
             && (cid.codec() == cid::RAW || self.is_in_data_part(&cid)?)
         {
@@ -221,7 +230,7 @@ impl<'t> Reader<'t> {
         let mut end = offset + len;
         for link in links.iter().rev().filter(|link| link.size > 0) {
             end -= link.size;
-            walk.0.push((link.cid, end, link.size, depth + 1));
+            walk.0.push(Subtree { cid: link.cid, offset: end, len: link.size, depth: depth + 1 });
         }
         Ok(Some(Piece::Loaded { cid, offset, data }))
     }
@@ -231,7 +240,7 @@ impl<'t> Reader<'t> {
         let mut text = tempfile::spooled_tempfile(LISTING_IN_MEMORY);
         let mut stack = vec![directory.listing_cid()?];
         while let Some(id) = stack.pop() {
-            self.index.see(&id)?;
+            self.index.mark_seen(&id)?;
             match parse_node(&id, &self.block(&id)?)? {
                 Node::Raw(data) => text.write_all(&data)?,
                 node => stack.extend(node.children().into_iter().rev()),
@@ -243,7 +252,9 @@ impl<'t> Reader<'t> {
 
     /// Returns the name and damage of each part that was found damaged.
     pub fn damaged_parts(&self) -> impl Iterator<Item = (String, &str)> {
-        self.damage.iter().map(|(at, reason)| (self.index.parts[*at].object(), reason.as_str()))
+        self.damage
+            .iter()
+            .map(|(number, reason)| (self.index.parts[*number].object(), reason.as_str()))
     }
 }
 

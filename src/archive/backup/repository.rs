@@ -14,7 +14,7 @@ use tempfile::NamedTempFile;
 pub(super) use self::archive_reader::read_archive;
 use super::codec::{self, Compression, Encoder};
 use super::copies::{Duplicated, SPARE};
-use super::error::{BackupError, Result, catch_damage};
+use super::error::{BackupError, Message, Result, catch_damage};
 use super::index::{HEADS, PARTS, PartIndex};
 use super::keys::{Credentials, Keys};
 use super::lock::{self, Lock};
@@ -94,7 +94,7 @@ pub(crate) struct Repository {
 }
 
 fn usage(text: String) -> BackupError {
-    BackupError::Usage(text)
+    BackupError::Usage(text.into())
 }
 
 /// Returns an object's name without its suffixes.
@@ -112,7 +112,7 @@ pub(super) fn is_object(name: &str, extension: &str) -> bool {
 
 /// Returns whether the store has a copy of a file of the configuration.
 fn has_config(store: &dyn Store, name: &str) -> Result<bool> {
-    let is_in = |folder| store.list(folder).map(|names| names.iter().any(|one| one == name));
+    let is_in = |folder| store.list(folder).map(|names| names.iter().any(|listed| listed == name));
     Ok(is_in(CONFIG_FOLDER)? || is_in(SPARE)?)
 }
 
@@ -143,9 +143,9 @@ impl Repository {
         target.keys = keys;
         let Some(encryption) = target.stored_encryption(access)? else {
             if access == Access::Read {
-                return Err(BackupError::NotFound(format!(
-                    "{location} is not a backup target\nhint: name the directory or URL that \
-                     `cairn backup create --to` was given"
+                return Err(BackupError::NotFound(Message::with_hint(
+                    format!("{location} is not a backup target"),
+                    "name the directory or URL that `cairn backup create --to` was given",
                 )));
             }
             target.initialize(passphrase)?;
@@ -235,7 +235,10 @@ impl Repository {
             None => catch_damage(object.spare())?.ok().as_deref().and_then(Config::decode_sound),
             sound => sound,
         };
-        sound.map_or_else(|| Config::decode(&original.map_err(BackupError::Damaged)?), Ok)
+        match sound {
+            Some(config) => Ok(config),
+            None => Config::decode(&original.map_err(BackupError::Damaged)?),
+        }
     }
 
     /// Opens the key file with the passphrase. Damage can look like a wrong passphrase, so a spare
@@ -253,7 +256,8 @@ impl Repository {
                 _ => return Err(error),
             },
         };
-        (self.keys, self.wrapped_key) = (keys, Some(wrapped));
+        self.keys = keys;
+        self.wrapped_key = Some(wrapped);
         Ok(())
     }
 
@@ -322,27 +326,30 @@ impl Repository {
         let location = &self.location;
         match (&self.encryption, passphrase) {
             (Encryption::None, _) if passphrase.is_some() || self.keys.can_encrypt() => {
-                Err(usage(format!(
-                    "{location} is not encrypted, but a key or passphrase was given\nhint: leave \
-                     it out, or start a new target for encrypted backups"
+                Err(BackupError::Usage(Message::with_hint(
+                    format!("{location} is not encrypted, but a key or passphrase was given"),
+                    "leave it out, or start a new target for encrypted backups",
                 )))
             }
             (Encryption::Passphrase, Some(passphrase)) => self.unwrap_key(passphrase),
-            (Encryption::Passphrase, None) => Err(usage(format!(
-                "{location} is encrypted with a passphrase\nhint: pass --passphrase-file FILE, or \
-                 set CAIRN_BACKUP_PASSPHRASE"
+            (Encryption::Passphrase, None) => Err(BackupError::Usage(Message::with_hint(
+                format!("{location} is encrypted with a passphrase"),
+                "pass --passphrase-file FILE, or set CAIRN_BACKUP_PASSPHRASE",
             ))),
             (Encryption::Recipients { .. }, _) if access == Access::Write && !self.can_write() => {
-                Err(usage(format!(
-                    "{location} is encrypted to {} age keys\nhint: pass the same --encrypt-to keys \
-                     as for its first backup, or start a new target",
-                    if self.keys.can_encrypt() { "other" } else { "a set of" }
+                Err(BackupError::Usage(Message::with_hint(
+                    format!(
+                        "{location} is encrypted to {} age keys",
+                        if self.keys.can_encrypt() { "other" } else { "a set of" }
+                    ),
+                    "pass the same --encrypt-to keys as for its first backup, or start a new \
+                     target",
                 )))
             }
             (Encryption::Recipients { .. }, _) if !self.can_read() && access == Access::Read => {
-                Err(usage(format!(
-                    "{location} is encrypted to an age key\nhint: pass its private key with \
-                     --identity FILE"
+                Err(BackupError::Usage(Message::with_hint(
+                    format!("{location} is encrypted to an age key"),
+                    "pass its private key with --identity FILE",
                 )))
             }
             (Encryption::Recipients { .. }, _) if self.can_read() && !self.key_fits()? => {
@@ -430,7 +437,9 @@ impl Repository {
         let read = self.reader(&name).and_then(|input| {
             read_archive(input, &mut |block| {
                 visited.insert(block.cid);
-                visit(block).inspect_err(|_| is_refused = true)
+                let result = visit(block);
+                is_refused |= result.is_err();
+                result
             })
         });
 
@@ -469,7 +478,7 @@ impl Repository {
     pub fn unlock(location: &Location) -> Result<u64> {
         let store = location.open(false)?;
         if store.list(CONFIG_FOLDER)?.is_empty() {
-            return Err(BackupError::NotFound(format!("{location} is not a backup target")));
+            return Err(BackupError::NotFound(format!("{location} is not a backup target").into()));
         }
         let names = store.list(lock::FOLDER)?;
         let names: Vec<_> = names.iter().map(|name| format!("{}/{name}", lock::FOLDER)).collect();
@@ -480,10 +489,14 @@ impl Repository {
 
 pub(super) fn refuse_newer(record: &serde_json::Value) -> Result<()> {
     match record["format"].as_u64() {
-        Some(format) if format > u64::from(FORMAT) => Err(BackupError::Failed(format!(
-            "the backup target has format {format}, and this version reads up to {FORMAT}\nhint: \
-             upgrade cairn"
-        ))),
+        Some(format) if format > u64::from(FORMAT) => {
+            Err(BackupError::Blocked(Message::with_hint(
+                format!(
+                    "the backup target has format {format}, and this version reads up to {FORMAT}"
+                ),
+                "upgrade cairn",
+            )))
+        }
         _ => Ok(()),
     }
 }

@@ -33,10 +33,10 @@ pub(crate) fn parse_within(text: &str) -> Result<(Duration, Option<String>)> {
     let as_minutes = parse_duration(text)?;
     let mut as_months = String::new();
     let chars: Vec<char> = text.chars().collect();
-    for (at, c) in chars.iter().enumerate() {
-        let is_letter = |at: usize| chars.get(at).is_some_and(|c| c.is_alphabetic());
+    for (index, c) in chars.iter().enumerate() {
+        let is_letter = |index: usize| chars.get(index).is_some_and(|c| c.is_alphabetic());
         as_months.push(*c);
-        if *c == 'm' && !is_letter(at.wrapping_sub(1)) && !is_letter(at + 1) {
+        if *c == 'm' && !is_letter(index.wrapping_sub(1)) && !is_letter(index + 1) {
             as_months.push_str("onths");
         }
     }
@@ -101,14 +101,14 @@ impl Retention {
             ("yearly", self.yearly, "%Y"),
         ];
 
-        for (rule, mut left, format) in calendar {
+        for (rule, mut periods_left, format) in calendar {
             let mut previous = None;
             for (position, time) in times.iter().enumerate().rev() {
                 let time = jiff::Timestamp::from_second(time.seconds).unwrap_or_default();
                 let period = Some(time.to_zoned(zone.clone()).strftime(format).to_string());
-                if left > 0 && (period != previous || position == 0) {
+                if periods_left > 0 && (period != previous || position == 0) {
                     reasons[position].push(rule);
-                    left -= 1;
+                    periods_left -= 1;
                 }
                 previous = period;
             }

@@ -125,9 +125,9 @@ impl Timing {
     pub fn after(self, last: Timestamp, zone: &TimeZone) -> Timestamp {
         let every_s = self.every.as_secs().cast_signed();
         let on_time = || {
-            let at = self.at?;
+            let time_of_day = self.at?;
             let last = jiff::Timestamp::from_second(last.seconds).ok()?;
-            let slot = |day: civil::Date| day.to_datetime(at).to_zoned(zone.clone()).ok();
+            let slot = |day: civil::Date| day.to_datetime(time_of_day).to_zoned(zone.clone()).ok();
             let day = last.to_zoned(zone.clone()).date();
             let days = every_s / DAY_S.cast_signed() - i64::from(last < slot(day)?.timestamp());
             Some(slot(day.checked_add(days.days()).ok()?)?.timestamp().as_second())
@@ -220,12 +220,12 @@ impl ScheduleSpec {
         let has_keys = !self.encrypt_to.is_empty()
             || self.identity.is_some()
             || self.passphrase_file.is_some();
-        let Some(target) = self.target.as_deref().filter(|_| self.task == ScheduleTask::Backup)
-        else {
+        if self.task != ScheduleTask::Backup {
             return Ok(());
-        };
+        }
+        let Some(target) = &self.target else { return Ok(()) };
         Location::refuse_encrypt_setting(target.trim(), has_keys)
-            .map_err(|e| usage(format!("target: {e}")))
+            .map_err(|error| usage(format!("target: {error}")))
     }
 
     /// Returns the share of the data that a verification reads.
@@ -265,7 +265,7 @@ impl ScheduleSpec {
         self.timing()?;
         self.fraction()?;
         Patterns::parse(self.exclude.iter().map(String::as_str))
-            .map_err(|e| usage(format!("exclude: {e}")))?;
+            .map_err(|error| usage(format!("exclude: {error}")))?;
 
         let has_rules = self.retention()? != Retention::default();
         let files = [

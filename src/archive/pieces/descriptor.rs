@@ -63,7 +63,11 @@ impl Descriptor {
         root: &Cid,
         load: &dyn Fn(&Cid) -> std::io::Result<Option<Bytes>>,
     ) -> Result<Vec<Cid>, ArchiveError> {
-        let mut stack = Vec::from_iter(Self::find(root, load)?.map(|_| *root));
+        if Self::find(root, load)?.is_none() {
+            return Ok(Vec::new());
+        }
+
+        let mut stack = vec![*root];
         let mut blocks = HashSet::new();
         while let Some(id) = stack.pop() {
             if !blocks.insert(id) {
@@ -102,8 +106,8 @@ impl Descriptor {
             _ => None,
         };
         let stored = file.and_then(|data| serde_json::from_slice::<Stored>(&data).ok());
-        let root =
-            stored.filter(|one| one.format == FORMAT).and_then(|one| WideCid::parse(&one.root));
+        let Some(stored) = stored.filter(|stored| stored.format == FORMAT) else { return Ok(None) };
+        let root = WideCid::parse(&stored.root);
         Ok(root.map(|root| Self { root }))
     }
 }

@@ -44,11 +44,11 @@ struct Planner {
     current: Vec<PlannedBlock>,
     used: u64,
     /// The piece and position of each block.
-    placed: HashMap<Key, (usize, usize)>,
+    assigned: HashMap<Key, (usize, usize)>,
 }
 
 impl Planner {
-    fn place(&mut self, id: &Cid, len: u32, below: &[Key]) -> Result<(), ArchiveError> {
+    fn assign(&mut self, id: &Cid, len: u32, below: &[Key]) -> Result<(), ArchiveError> {
         // A `CIDv0` grows by two bytes as a raw alias, and its length prefix by at most one.
         let bytes = section_len(id, len.into()) + 3 + entry_bytes(id);
         if FIXED_BYTES + bytes > self.capacity {
@@ -65,13 +65,13 @@ impl Planner {
 
         let piece = self.pieces.len();
         let complete_here = |key: &Key| {
-            let (_, at) = self.placed.get(key).filter(|(number, _)| *number == piece)?;
-            self.current[*at].is_complete.then_some(*at)
+            let (_, position) = self.assigned.get(key).filter(|(number, _)| *number == piece)?;
+            self.current[*position].is_complete.then_some(*position)
         };
         let positions: Option<Vec<usize>> = below.iter().map(complete_here).collect();
         let mut tsize = u64::from(len);
-        for at in positions.iter().flatten() {
-            let child = &mut self.current[*at];
+        for position in positions.iter().flatten() {
+            let child = &mut self.current[*position];
             tsize = tsize.saturating_add(child.tsize);
             if std::mem::take(&mut child.is_top) {
                 self.used -= entry_bytes(&child.key.cid());
@@ -79,9 +79,11 @@ impl Planner {
         }
 
         self.used += bytes;
+        debug_assert!(self.used <= self.capacity, "a piece is overfull");
+
         let key = Key::of(id);
         let is_complete = positions.is_some();
-        self.placed.insert(key.clone(), (piece, self.current.len()));
+        self.assigned.insert(key.clone(), (piece, self.current.len()));
         self.current.push(PlannedBlock { key, len, tsize, is_complete, is_top: true });
         Ok(())
     }
@@ -93,16 +95,21 @@ pub(super) fn plan(
     capacity: u64,
     load: &mut Load<'_>,
 ) -> Result<Vec<Vec<PlannedBlock>>, ArchiveError> {
-    let (pieces, current, placed) = Default::default();
-    let mut planner = Planner { capacity, pieces, current, used: FIXED_BYTES, placed };
+    let mut planner = Planner {
+        capacity,
+        pieces: Vec::new(),
+        current: Vec::new(),
+        used: FIXED_BYTES,
+        assigned: HashMap::new(),
+    };
     let pending = vec![Child::from(root)].into_iter();
     let mut stack = vec![Frame { cid: root.narrow(), len: None, pending, below: Vec::new() }];
     while let Some(frame) = stack.last_mut() {
         let Some(Child { cid: id, inline, size }) = frame.pending.next() else {
-            let Some(done) = stack.pop() else { break };
-            match (done.len, stack.last_mut()) {
-                (Some(len), _) => planner.place(&done.cid, len, &done.below)?,
-                (None, Some(parent)) => parent.below.extend(done.below),
+            let Some(finished) = stack.pop() else { break };
+            match (finished.len, stack.last_mut()) {
+                (Some(len), _) => planner.assign(&finished.cid, len, &finished.below)?,
+                (None, Some(parent)) => parent.below.extend(finished.below),
                 (None, None) => {}
             }
             continue;
@@ -111,13 +118,13 @@ pub(super) fn plan(
         let is_inline = inline.is_some();
         if !is_inline {
             frame.below.push(Key::of(&id));
-            if planner.placed.contains_key(&Key::of(&id)) {
+            if planner.assigned.contains_key(&Key::of(&id)) {
                 continue;
             }
-            if let Some(len) =
-                size.filter(|_| id.codec() == cid::RAW).and_then(|len| len.try_into().ok())
+            if id.codec() == cid::RAW
+                && let Some(len) = size.and_then(|len| len.try_into().ok())
             {
-                planner.place(&id, len, &[])?;
+                planner.assign(&id, len, &[])?;
                 continue;
             }
         }

@@ -56,16 +56,19 @@ pub(crate) fn check_piece_size(bytes: u64) -> Result<()> {
 }
 
 /// A piece's file and its commitment.
-struct Output(BufWriter<File>, CommP);
+struct Output {
+    file: BufWriter<File>,
+    commitment: CommP,
+}
 
 impl Write for Output {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        self.0.write_all(data)?;
-        self.1.write_all(data).map(|()| data.len())
+        self.file.write_all(data)?;
+        self.commitment.write_all(data).map(|()| data.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
+        self.file.flush()
     }
 }
 
@@ -82,7 +85,7 @@ fn cid_in_piece(block: &PlannedBlock) -> Cid {
 struct Writer<'w, 'l, 's> {
     dir: &'w Path,
     load: &'w mut Load<'l>,
-    soon: &'w mut Soon<'s>,
+    prefetch: &'w mut Soon<'s>,
     /// Receives the length of each block that was written.
     progress: &'w mut dyn FnMut(u64),
 }
@@ -94,8 +97,8 @@ impl Writer<'_, '_, '_> {
         root_blocks: Vec<Block>,
         blocks: &[PlannedBlock],
     ) -> Result<Piece, ArchiveError> {
-        let mut out =
-            Output(BufWriter::with_capacity(1 << 20, create_partial(self.dir)?), CommP::default());
+        let file = BufWriter::with_capacity(1 << 20, create_partial(self.dir)?);
+        let mut out = Output { file, commitment: CommP::default() };
         let mut stream = CarStream::start(&mut out, &[payload])?;
         for block in root_blocks {
             stream.write(&mut out, &block.cid, &block.data)?;
@@ -104,7 +107,7 @@ impl Writer<'_, '_, '_> {
         let mut upcoming = blocks.iter();
         for (position, block) in blocks.iter().enumerate() {
             for later in upcoming.by_ref().take(if position == 0 { LOOKAHEAD_BLOCKS } else { 1 }) {
-                (self.soon)(&later.key.cid(), Some(later.len.into()));
+                (self.prefetch)(&later.key.cid(), Some(later.len.into()));
             }
             let data = (self.load)(&block.key.cid())?;
             stream.write(&mut out, &cid_in_piece(block), &data)?;
@@ -112,8 +115,8 @@ impl Writer<'_, '_, '_> {
         }
 
         out.flush()?;
-        out.0.get_ref().sync_all()?;
-        let commitment = out.1.finish()?;
+        out.file.get_ref().sync_all()?;
+        let commitment = out.commitment.finish()?;
         let file = format!("{}.car", commitment.v1);
         fs::rename(self.dir.join(PARTIAL_NAME), self.dir.join(&file))?;
         Ok(Piece {
@@ -134,7 +137,7 @@ pub(crate) fn write_pieces(
     root: WideCid,
     piece_size: u64,
     load: &mut Load<'_>,
-    soon: &mut Soon<'_>,
+    prefetch: &mut Soon<'_>,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Manifest, ArchiveError> {
     let planned = plan(root, capacity(piece_size), load)?;
@@ -145,7 +148,7 @@ pub(crate) fn write_pieces(
         progress(done, total);
     };
 
-    let mut writer = Writer { dir, load, soon, progress };
+    let mut writer = Writer { dir, load, prefetch, progress };
     let mut manifest = Manifest { format: 1, root_cid: root.to_string(), pieces: Vec::new() };
     for (number, blocks) in (1..).zip(&planned) {
         let (payload, root_blocks) = if planned.len() == 1 {

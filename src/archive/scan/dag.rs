@@ -93,6 +93,7 @@ impl<'a> DagScan<'a> {
             }
         }
 
+        debug_assert_eq!(self.pending, 0, "a frame's cost was never released");
         Ok(self.dag_stats)
     }
 
@@ -109,7 +110,9 @@ impl<'a> DagScan<'a> {
             let offset = parent.offset;
             let parent = parent.cid;
             for child in ipld::children(&parent, &self.load(&parent)?)? {
-                if let Some(block) = child.inline.filter(|_| inline_block(&child.cid).is_none()) {
+                if let Some(block) = child.inline
+                    && inline_block(&child.cid).is_none()
+                {
                     self.block_table.insert_inline(&child.cid, offset, block);
                 }
             }
@@ -135,7 +138,9 @@ impl<'a> DagScan<'a> {
     /// Returns the path of the file or directory that `id`, the next child, belongs to.
     fn path_to(&mut self, id: &Cid, edge: Edge) -> Result<String, ArchiveError> {
         let mut names = Vec::new();
-        if let Some(parent) = self.stack.last().filter(|_| edge == Edge::Entry) {
+        if edge == Edge::Entry
+            && let Some(parent) = self.stack.last()
+        {
             names.push(self.name_in(&parent.cid, id)?);
         }
 
@@ -193,8 +198,8 @@ impl<'a> DagScan<'a> {
                 (self.load(&id)?, Some(row), offset)
             } else {
                 let leaf = Totals::leaf(stored.len.into());
-                let known = if id.codec() == cid::RAW { leaf } else { self.totals[row] };
-                self.finish(None, edge, known);
+                let known_totals = if id.codec() == cid::RAW { leaf } else { self.totals[row] };
+                self.finish(None, edge, known_totals);
                 return Ok(());
             }
         } else {
@@ -241,6 +246,7 @@ impl<'a> DagScan<'a> {
 
     fn leave(&mut self) {
         let Some(frame) = self.stack.pop() else { return };
+        debug_assert!(self.pending >= frame.cost, "a frame's cost was never counted");
         self.pending -= frame.cost;
         if frame.is_file {
             self.dag_stats.add_file(&frame.totals);
@@ -254,7 +260,7 @@ impl<'a> DagScan<'a> {
             self.totals[row] = totals;
         }
         let parent =
-            self.stack.last_mut().map_or(&mut self.dag_stats.all, |frame| &mut frame.totals);
+            self.stack.last_mut().map_or(&mut self.dag_stats.roots, |frame| &mut frame.totals);
         parent.add(edge, &totals);
     }
 

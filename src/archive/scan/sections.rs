@@ -97,7 +97,8 @@ impl Scanner {
         progress: &mut dyn FnMut(u64),
     ) -> Result<(), ArchiveError> {
         let mut input = Decompressed::open(input)?;
-        let file = file.filter(|_| !input.is_compressed);
+        // A compressed file does not have the sections at their offsets, so it cannot be reread.
+        let file = if input.is_compressed { None } else { file };
         if self.tolerance != Tolerance::Damage {
             return self.read_sections(&mut input, file, progress).map(drop);
         }
@@ -254,7 +255,7 @@ impl Scanner {
     fn add_section(&mut self, read: &ReadSection) -> Result<bool, ArchiveError> {
         let ReadSection { section, verdict, body } = read;
         let id = section.cid;
-        let at = Some(section.offset);
+        let section_offset = Some(section.offset);
         let len = section.data.len();
         let offset = self.end;
         let prefix = varint_len(body.len() as u64);
@@ -269,12 +270,14 @@ impl Scanner {
             cid::Verdict::Match => {
                 let head = prefix as u8 + id.encoded_len() as u8;
                 if !self.block_table.insert(&id, offset, head, len as u32) {
-                    self.report.duplicates.push(id, at, "");
+                    self.report.duplicates.push(id, section_offset, "");
                     return Ok(false);
                 }
                 self.report.bytes += len as u64;
             }
-            cid::Verdict::Mismatch => self.report.damaged.push(id, at, "does not match its hash"),
+            cid::Verdict::Mismatch => {
+                self.report.damaged.push(id, section_offset, "does not match its hash");
+            }
             cid::Verdict::UnknownHash => {
                 return Err(ArchiveError::Unusable(format!(
                     "block {id} uses an unknown hash function (0x{:x}), so it cannot be verified",
@@ -299,21 +302,21 @@ impl Scanner {
         let block_table = &mut self.block_table;
         let mut visit = |row: &IndexRow<'_>| {
             let offset = data_offset.saturating_add(row.offset);
-            let nothing = || {
+            let no_block = || {
                 format!("an entry points to offset {offset}, where no block with its hash starts")
             };
-            let id = spool.cid_at(offset).ok_or_else(nothing)?;
+            let id = spool.cid_at(offset).ok_or_else(no_block)?;
             if let Some(block) = id.inline_block() {
                 let is_right =
                     block == row.digest && row.code.is_none_or(|code| code == cid::IDENTITY);
-                return if is_right { Ok(()) } else { Err(nothing()) };
+                return if is_right { Ok(()) } else { Err(no_block()) };
             }
 
             let id = id.narrow();
             if id.hash().digest() != row.digest
                 || row.code.is_some_and(|code| code != id.hash().code())
             {
-                return Err(nothing());
+                return Err(no_block());
             }
 
             // Data inside a block could be mistaken for a section.
@@ -322,7 +325,7 @@ impl Scanner {
                     stored.indexed = true;
                     Ok(())
                 }
-                _ => Err(nothing()),
+                _ => Err(no_block()),
             }
         };
 
@@ -348,7 +351,8 @@ impl Scanner {
         let may_have_placeholder =
             self.archives > 1 || (self.roots.len() == 1 && self.block_table.len() > 0);
         for root in &self.roots {
-            let root = Descriptor::find(&root.narrow(), &load)?.map_or(*root, |one| one.root);
+            let root = Descriptor::find(&root.narrow(), &load)?
+                .map_or(*root, |descriptor| descriptor.root);
             let is_placeholder = may_have_placeholder && root.narrow() == cid::of_nothing();
             if !is_placeholder && (seen.insert(root) || self.archives == 1) {
                 roots.push(root);
@@ -394,9 +398,9 @@ impl Scanner {
             orphans = find_orphans(&block_table, &spool, &allowance, &declared, MAX_ROOTS)?;
             // The limits apply to the orphans too, so everything is added up again.
             block_table.forget_reached();
-            let all = roots.iter().copied().chain(orphans.iter().map(|id| (*id).into()));
+            let all_roots = roots.iter().copied().chain(orphans.iter().map(|id| (*id).into()));
             dag_stats = DagScan::new(&mut block_table, &mut Report::default(), &spool, &allowance)
-                .run(all)?;
+                .run(all_roots)?;
         }
 
         // Reachability is unknown if a section is damaged or the archive is truncated.

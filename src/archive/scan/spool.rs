@@ -85,7 +85,11 @@ impl Spool {
     /// Adds the next section of the current archive, without its length prefix.
     pub fn append(&mut self, body: &[u8]) -> io::Result<()> {
         let is_copied = self.parts.last().is_some_and(|part| part.file.is_none());
-        let Some(copy) = self.copy.as_mut().filter(|_| is_copied) else { return Ok(()) };
+        if !is_copied {
+            return Ok(());
+        }
+
+        let Some(copy) = &mut self.copy else { return Ok(()) };
         let mut buffer = unsigned_varint::encode::u64_buffer();
         let prefix = unsigned_varint::encode::u64(body.len() as u64, &mut buffer);
         self.copied += (prefix.len() + body.len()) as u64;
@@ -94,11 +98,14 @@ impl Spool {
     }
 
     pub fn flush(&mut self) -> io::Result<()> {
-        self.copy.as_mut().map_or(Ok(()), Write::flush)
+        match &mut self.copy {
+            Some(copy) => copy.flush(),
+            None => Ok(()),
+        }
     }
 
     /// Calls `read` with the file and position of `offset`, and whether the file is shared.
-    fn at<T>(
+    fn with_file<T>(
         &self,
         offset: u64,
         read: impl FnOnce(&File, u64, bool) -> io::Result<T>,
@@ -121,7 +128,7 @@ impl Spool {
     }
 
     pub fn block(&self, id: &Cid, stored: &BlockEntry) -> io::Result<Bytes> {
-        self.at(stored.offset, |file, position, is_shared| {
+        self.with_file(stored.offset, |file, position, is_shared| {
             let read = |buf: &mut [u8]| file.read_exact_at(buf, position + u64::from(stored.head));
             let bytes = buffers::filled(stored.len as usize, read)?;
             if is_shared && cid::verify(id, &bytes) != cid::Verdict::Match {
@@ -137,7 +144,8 @@ impl Spool {
     /// Parses the CID of the section at `offset`, or returns `None` if none can be parsed.
     pub fn cid_at(&self, offset: u64) -> Option<WideCid> {
         let mut head = [0; 192];
-        let len = self.at(offset, |file, position, _| file.read_at(&mut head, position)).ok()?;
+        let len =
+            self.with_file(offset, |file, position, _| file.read_at(&mut head, position)).ok()?;
         let (_, mut rest) = unsigned_varint::decode::u64(&head[..len]).ok()?;
         WideCid::read(&mut rest).ok()
     }

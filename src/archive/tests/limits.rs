@@ -69,7 +69,7 @@ fn stored_links_raise_the_expansion_limit() {
     };
     let check = |all: Totals, links| {
         let mut dag_stats = DagStats::default();
-        (dag_stats.all, dag_stats.links) = (all, links);
+        (dag_stats.roots, dag_stats.links) = (all, links);
         dag_stats.check()
     };
 

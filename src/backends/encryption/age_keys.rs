@@ -83,7 +83,7 @@ pub(super) fn encrypt_with_passphrase(
 
 /// Returns a reader of an age file's content, or `None` if no identity opens it.
 pub(super) fn open<'f>(file: &'f [u8], identities: &[Identity]) -> Option<impl Read + use<'f>> {
-    let identities = identities.iter().map(|one| one.as_ref() as &dyn age::Identity);
+    let identities = identities.iter().map(|identity| identity.as_ref() as &dyn age::Identity);
     age::Decryptor::new_buffered(file).and_then(|file| file.decrypt(identities)).ok()
 }
 

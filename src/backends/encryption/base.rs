@@ -56,7 +56,7 @@ impl EncryptedBase {
     /// Returns the storage of unencrypted blocks, if a conversion is unfinished.
     async fn converting(&self) -> Result<Option<&dyn Backend>> {
         self.session.ready().await?;
-        Ok(self.unencrypted_blocks().filter(|_| self.session.accepts_plaintext()))
+        Ok(if self.session.accepts_plaintext() { self.unencrypted_blocks() } else { None })
     }
 
     fn refuse_writes(&self) -> Result<()> {
@@ -68,8 +68,9 @@ impl EncryptedBase {
 
     async fn segments(&self) -> Result<&dyn JournalStore> {
         self.session.ready().await?;
-        let none = || BackendError::new(ErrorKind::Unsupported, "the backend has no journal");
-        self.base().journal().ok_or_else(none)
+        let unsupported =
+            || BackendError::new(ErrorKind::Unsupported, "the backend has no journal");
+        self.base().journal().ok_or_else(unsupported)
     }
 
     /// Rewrites some names with the current key. Returns whether there were any.
@@ -82,7 +83,7 @@ impl EncryptedBase {
             return Ok(false);
         }
 
-        let _alone = self.names.write().await;
+        let _exclusive = self.names.write().await;
         let mut outdated = Vec::new();
         for (name, value) in session.storage.names("").await? {
             match names::decrypt(&keys, oldest_epoch, &name, &value) {

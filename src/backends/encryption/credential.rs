@@ -23,8 +23,9 @@ impl Credential {
         if !key.starts_with(IDENTITY_PREFIX) {
             return Ok(Self::Passphrase(text));
         }
-        KeyPair::parse(&key)
-            .ok_or_else(|| usage("the key has a typing error: its checksum does not match"))?;
+        if KeyPair::parse(&key).is_none() {
+            return Err(usage("the key has a typing error: its checksum does not match"));
+        }
         Ok(Self::Identities(vec![Secret::new(key)]))
     }
 
@@ -32,7 +33,8 @@ impl Credential {
     pub fn identity_file(path: &Path) -> Result<Self> {
         let text = SecretSource::File(path.to_owned()).read().map_err(usage)?;
         let lines = text.expose().lines().map(str::trim);
-        let keys: Vec<&str> = lines.filter(|l| !l.is_empty() && !l.starts_with('#')).collect();
+        let keys: Vec<&str> =
+            lines.filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
         if keys.is_empty() || keys.iter().any(|key| KeyPair::parse(key).is_none()) {
             let path = printable_path(path.as_os_str().as_encoded_bytes());
             return Err(usage(format!(

@@ -53,7 +53,8 @@ impl EpochKeys {
     }
 
     pub fn recipient(&self, post_quantum: bool) -> Recipient {
-        if post_quantum { &self.post_quantum } else { &self.classic }.recipient.clone()
+        let pair = if post_quantum { &self.post_quantum } else { &self.classic };
+        pair.recipient.clone()
     }
 
     pub fn identities(&self) -> Vec<Identity> {

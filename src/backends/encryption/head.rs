@@ -40,11 +40,11 @@ impl AuthenticatedStore {
         session.ready().await?;
 
         // Taken first, so that a concurrent update does not make this read look like a replay.
-        let seen = session.generation();
+        let known_generation = session.generation();
         let oldest_epoch = session.oldest_epoch();
         let (bytes, tag) = match self.inner().head(known).await? {
             HeadState::Is(bytes, tag) => (bytes, tag),
-            HeadState::None if seen > 0 => {
+            HeadState::None if known_generation > 0 => {
                 session.report_damage("the pack head is missing")?;
                 return Ok((HeadState::None, false));
             }
@@ -56,13 +56,13 @@ impl AuthenticatedStore {
             Some(signed) if keys.find(&signed.key).is_none() => return Err(session.unknown_key()),
             Some(signed) if signed.is_authentic(&keys, &self.purpose(), oldest_epoch) => {
                 let body: Body = serde_json::from_str(&signed.body).map_err(failure)?;
-                if body.generation >= seen {
-                    self.saw(body.generation)?;
+                if body.generation >= known_generation {
+                    self.record_generation(body.generation)?;
                     let is_current = signed.key == session.key().id;
                     return Ok((HeadState::Is(body.head.into(), tag), is_current));
                 }
             }
-            None if oldest_epoch == 0 && seen == 0 => {
+            None if oldest_epoch == 0 && known_generation == 0 => {
                 return Ok((HeadState::Is(bytes, tag), false));
             }
             _ => {}
@@ -72,7 +72,7 @@ impl AuthenticatedStore {
         Ok((HeadState::Is(empty_head().map_err(failure)?.into(), tag), false))
     }
 
-    fn saw(&self, generation: u64) -> Result<()> {
+    fn record_generation(&self, generation: u64) -> Result<()> {
         if generation <= self.0.generation() {
             return Ok(());
         }
@@ -137,7 +137,7 @@ impl PackStore for AuthenticatedStore {
         let signed = Signed::encode(&self.0.key(), &self.purpose(), &body)?;
         let swapped = self.inner().swap(before, signed.into()).await?;
         if swapped {
-            self.saw(body.generation)?;
+            self.record_generation(body.generation)?;
         }
         Ok(swapped)
     }

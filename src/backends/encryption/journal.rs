@@ -59,7 +59,7 @@ impl EnvelopeWriter {
     pub fn encrypt(&self, session: &Session, records: &[u8]) -> Result<Vec<u8>, BackendError> {
         let key = session.key();
         let prepared = self.next.lock().take().filter(|(id, _)| *id == key.id);
-        let new = || NewFile::new(&key.recipient(session.uses_post_quantum()));
+        let new_header = || NewFile::new(&key.recipient(session.uses_post_quantum()));
         let mut file = Vec::with_capacity(records.len() + records.len() / 16 + 4 * PADDING_STEP);
         let fill = |out: &mut Vec<u8>| {
             let start = out.len();
@@ -68,7 +68,10 @@ impl EnvelopeWriter {
                 .map(|()| frames::pad(out, start, PADDING_STEP))
         };
 
-        let header = prepared.map_or_else(new, |(_, header)| Ok(header));
+        let header = match prepared {
+            Some((_, header)) => Ok(header),
+            None => new_header(),
+        };
         header.and_then(|header| header.write(&mut file, fill)).map_err(failure)?;
         let len = u32::try_from(file.len()).map_err(failure)?.to_le_bytes();
         Ok([MAGIC, key.id.as_bytes(), key.mac(PURPOSE, &file).as_ref(), &len, &file].concat())

@@ -59,8 +59,9 @@ impl KeyFile {
 
     pub fn open(&self, identities: &[Identity]) -> Option<Keyring> {
         let slots = self.body.slots.iter().map(|slot| &slot.keyring);
-        let mut all = slots.chain([&self.body.current]);
-        all.find_map(|keyring| Keyring::decode(&age_keys::decrypt(keyring, identities)?).ok())
+        let mut encrypted_keyrings = slots.chain([&self.body.current]);
+        encrypted_keyrings
+            .find_map(|keyring| Keyring::decode(&age_keys::decrypt(keyring, identities)?).ok())
     }
 }
 
@@ -152,14 +153,16 @@ impl KeyFiles {
                 (self.0.iter().find_map(with_any), "the key opens no slot")
             }
             Credential::Passphrase(passphrase) => {
-                let mut seen = std::collections::HashSet::new();
+                let mut distinct = std::collections::HashSet::new();
                 let slots = self.0.iter().flat_map(|file| &file.body.slots);
                 let wrapped = slots.filter_map(|slot| slot.identity.as_deref());
-                let wrapped: Vec<&str> =
-                    wrapped.filter(|one| seen.insert(*one)).take(MAX_PASSPHRASE_ATTEMPTS).collect();
+                let wrapped: Vec<&str> = wrapped
+                    .filter(|encrypted| distinct.insert(*encrypted))
+                    .take(MAX_PASSPHRASE_ATTEMPTS)
+                    .collect();
                 let opened = passphrase.forms().iter().find_map(|form| {
-                    wrapped.iter().find_map(|one| {
-                        let identity = age_keys::decrypt_with_passphrase(one, form.expose())?;
+                    wrapped.iter().find_map(|encrypted| {
+                        let identity = age_keys::decrypt_with_passphrase(encrypted, form.expose())?;
                         self.0.iter().find_map(|file| open(file, &identity))
                     })
                 });

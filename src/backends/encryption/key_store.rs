@@ -54,6 +54,14 @@ pub(crate) fn no_keys() -> BackendError {
     BackendError::new(ErrorKind::NotFound, text).caused_by(Condition::MissingKey)
 }
 
+/// The attributes by which a replaced keyring file is noticed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct FileVersion {
+    inode: u64,
+    mtime_nsec: i64,
+    len: u64,
+}
+
 #[derive(Debug, Clone)]
 pub(crate) struct KeyStore {
     dir: PathBuf,
@@ -130,7 +138,7 @@ impl KeyStore {
         let stored = self.read(SLOT_SECRETS)?.and_then(|text| serde_json::from_str(&text).ok());
         let stored: Vec<SlotSecret> = stored.unwrap_or_default();
         let mut secrets = stored.clone();
-        secrets.extend(new.iter().copied().filter(|one| !stored.contains(one)).cloned());
+        secrets.extend(new.iter().copied().filter(|added| !stored.contains(added)).cloned());
         secrets.retain(|secret| keyring.has_slot(&secret.recipient));
         if secrets != stored {
             self.write(SLOT_SECRETS, &serde_json::to_string(&secrets).map_err(failure)?)?;
@@ -186,9 +194,9 @@ impl KeyStore {
     }
 
     /// Returns a value that changes whenever the keyring does.
-    pub(super) fn version(&self) -> Option<(u64, i64, u64)> {
+    pub(super) fn version(&self) -> Option<FileVersion> {
         let file = fs::metadata(self.path(KEYRING)).ok()?;
-        Some((file.ino(), file.mtime_nsec(), file.len()))
+        Some(FileVersion { inode: file.ino(), mtime_nsec: file.mtime_nsec(), len: file.len() })
     }
 }
 

@@ -32,8 +32,8 @@ fn random_hex<const BYTES: usize>() -> Result<String> {
 
 /// The error does not repeat the text, because it may be a private key.
 fn check_recipient(text: &str) -> Result<()> {
-    let wrong = "that is not an age public key (age1...); `age-keygen -y KEYFILE` prints it";
-    age_keys::parse_recipient(text).map(drop).ok_or_else(|| invalid(wrong))
+    let problem = "that is not an age public key (age1...); `age-keygen -y KEYFILE` prints it";
+    age_keys::parse_recipient(text).map(drop).ok_or_else(|| invalid(problem))
 }
 
 fn now_s() -> i64 {
@@ -96,9 +96,10 @@ impl SlotSecret {
 
     pub(super) fn has_endorsed(&self, keyring: &Keyring) -> bool {
         let expected = self.endorsement(keyring);
-        let matches =
-            |one: &String| subtle::ConstantTimeEq::ct_eq(one.as_bytes(), expected.as_bytes());
-        keyring.endorsements.iter().any(|one| matches(one).into())
+        let matches = |endorsement: &String| {
+            subtle::ConstantTimeEq::ct_eq(endorsement.as_bytes(), expected.as_bytes())
+        };
+        keyring.endorsements.iter().any(|endorsement| matches(endorsement).into())
     }
 }
 
@@ -199,10 +200,9 @@ impl Keyring {
 
     /// Returns a text that determines the keyring's ID and every key of its epochs.
     fn epochs_text(&self) -> String {
-        let keys = self
-            .epochs
-            .iter()
-            .map(|one| (one.number, &one.id, &one.classic, &one.post_quantum, &one.secret));
+        let keys = self.epochs.iter().map(|epoch| {
+            (epoch.number, &epoch.id, &epoch.classic, &epoch.post_quantum, &epoch.secret)
+        });
         serde_json::json!([self.id.to_string(), keys.collect::<Vec<_>>()]).to_string()
     }
 
@@ -293,7 +293,9 @@ impl Keyring {
         for epoch in &self.epochs {
             lines.push(format!("# epoch {}, key {}", epoch.number, epoch.id));
             lines.push(epoch.classic.clone());
-            lines.extend(post_quantum.then(|| epoch.post_quantum.clone()));
+            if post_quantum {
+                lines.push(epoch.post_quantum.clone());
+            }
         }
         Secret::new(lines.join("\n") + "\n")
     }

@@ -95,7 +95,7 @@ pub(super) fn merge(
     // A slot that only one copy has may have been removed from the other.
     // The user vouches for the one that has opened a trusted keyring.
     let is_opened =
-        |slot: &Slot| evidence.opened.is_some_and(|one| one.recipient == slot.recipient);
+        |slot: &Slot| evidence.opened.is_some_and(|opened| opened.recipient == slot.recipient);
     let is_kept =
         |slot: &&Slot| evidence.is_from_leader || own.has_slot(&slot.recipient) || is_opened(slot);
     let mut slots: Vec<Slot> = other.slots.iter().filter(is_kept).cloned().collect();

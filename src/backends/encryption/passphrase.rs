@@ -60,7 +60,7 @@ impl Passphrase {
                 Self::of_file_text(text.trim_start_matches('\u{feff}'))
             }
             utf8 => Self::of_file_text(
-                &decode_text(bytes).or_else(|why| utf8.map(Into::into).or(Err(why)))?,
+                &decode_text(bytes).or_else(|reason| utf8.map(Into::into).or(Err(reason)))?,
             ),
         }
     }
@@ -91,8 +91,10 @@ impl Passphrase {
     /// return, which is a line end in old files.
     fn trimmed(&self) -> &str {
         let given = self.given().trim_end();
-        let first = given.split('\r').next().filter(|_| !given.contains('\n'));
-        first.unwrap_or(given).trim_end()
+        if given.contains('\n') {
+            return given;
+        }
+        given.split('\r').next().unwrap_or(given).trim_end()
     }
 
     fn canonical(&self) -> String {
@@ -102,10 +104,9 @@ impl Passphrase {
     /// Returns the text to protect a new key with.
     pub fn for_new_key(&self) -> Result<Secret> {
         if self.is_comment {
-            return Err(usage(
-                "the first line of the passphrase's source looks like a comment, and would \
-                        become the passphrase\nhint: keep only the passphrase there",
-            ));
+            let problem = "the first line of the passphrase's source looks like a comment, and \
+                           would become the passphrase";
+            return Err(usage(problem).with_hint("keep only the passphrase there"));
         }
         let text = self.canonical();
         if text.is_empty() { Err(usage(EMPTY)) } else { Ok(Secret::new(text)) }

@@ -11,17 +11,23 @@ use tokio::sync::{Mutex as AsyncMutex, OnceCell};
 
 use super::epoch::{EpochKeys, Keys};
 use super::key_file::{KeyFile, KeyFiles};
+use super::key_store::FileVersion;
 use super::merge::Evidence;
 use super::state::{State, StateFile};
 use super::storage::Storage;
 use crate::backends::error::{BackendError, Condition, ErrorKind, Result};
 
+/// The keys, and the version of the file that they came from.
+struct LoadedKeys {
+    version: Option<FileVersion>,
+    keys: Arc<Keys>,
+}
+
 pub(super) struct Session {
     pub storage: Storage,
     is_public: bool,
     file: StateFile,
-    /// The keys, and the version of the file that they came from.
-    keys: Mutex<(Option<(u64, i64, u64)>, Arc<Keys>)>,
+    keys: Mutex<LoadedKeys>,
     state: Mutex<State>,
     loaded: OnceCell<()>,
     publishing: AsyncMutex<()>,
@@ -43,7 +49,7 @@ impl Session {
                 storage.base.location()
             )));
         };
-        let keys = Mutex::new((version, Arc::new(Keys::new(keyring)?)));
+        let keys = Mutex::new(LoadedKeys { version, keys: Arc::new(Keys::new(keyring)?) });
 
         // Until the key files have been read, nothing is authentic.
         let state = Mutex::new(State { oldest_epoch: u32::MAX, ..State::default() });
@@ -66,15 +72,17 @@ impl Session {
     /// Returns the keys. `cairn key` changes them from another process.
     pub fn keys(&self) -> Arc<Keys> {
         let version = self.file.keys.version();
-        let mut keys = self.keys.lock();
-        if version.is_some() && version != keys.0 {
-            keys.0 = version;
-            match self.file.keys.load().and_then(|found| found.map(Keys::new).transpose()) {
-                Ok(Some(new)) if new.keyring.id == keys.1.keyring.id => keys.1 = Arc::new(new),
+        let mut loaded = self.keys.lock();
+        if version.is_some() && version != loaded.version {
+            loaded.version = version;
+            match self.file.keys.load().and_then(|keyring| keyring.map(Keys::new).transpose()) {
+                Ok(Some(new)) if new.keyring.id == loaded.keys.keyring.id => {
+                    loaded.keys = Arc::new(new);
+                }
                 other => tracing::warn!(error = ?other.err(), "ignoring the changed keyring"),
             }
         }
-        Arc::clone(&keys.1)
+        Arc::clone(&loaded.keys)
     }
 
     /// Returns the key for new data.
@@ -84,7 +92,7 @@ impl Session {
     }
 
     pub fn uses_post_quantum(&self) -> bool {
-        self.is_public || self.keys.lock().1.keyring.post_quantum
+        self.is_public || self.keys.lock().keys.keyring.post_quantum
     }
 
     pub fn oldest_epoch(&self) -> u32 {
@@ -106,9 +114,9 @@ impl Session {
         Ok(())
     }
 
-    /// Logs tampering or damage, and asks for the repair.
-    pub fn report_damage(&self, what: &str) -> Result<()> {
-        tracing::warn!(backend = self.location(), "{what}; it will be rewritten");
+    /// Logs tampering or damage, and marks the backend as needing repair.
+    pub fn report_damage(&self, problem: &str) -> Result<()> {
+        tracing::warn!(backend = self.location(), "{problem}; it will be rewritten");
         self.remember(|state| state.needs_repair = true)
     }
 
@@ -131,7 +139,7 @@ impl Session {
                 )));
             }
 
-            self.learn(&files)?;
+            self.apply_key_files(&files)?;
             let revision = self.state.lock().revision;
             if files.iter().filter(|file| file.body.revision >= revision).count() < KeyFiles::COPIES
             {
@@ -150,7 +158,7 @@ impl Session {
     /// the writer's changes for damage, and show an old state as the current one.
     pub async fn refuse_if_rotated(&self) -> Result<()> {
         if self.is_reader() && self.has_met_unknown_key.load(Ordering::Acquire) {
-            self.learn(&self.authentic_key_files().await?)?;
+            self.apply_key_files(&self.authentic_key_files().await?)?;
             self.has_met_unknown_key.store(false, Ordering::Release);
         }
         Ok(())
@@ -159,10 +167,10 @@ impl Session {
     /// Lets a reader see the end of the writer's rotation, after which it rejects the old keys too.
     pub async fn follow_rotation(&self) -> Result<()> {
         let keys = self.keys();
-        let is_behind = self.oldest_epoch() < keys.newest.number
+        let is_lagging = self.oldest_epoch() < keys.newest.number
             || self.state.lock().revision < keys.keyring.revision;
-        if is_behind && self.is_reader() {
-            self.learn(&self.authentic_key_files().await?)?;
+        if is_lagging && self.is_reader() {
+            self.apply_key_files(&self.authentic_key_files().await?)?;
         }
         Ok(())
     }
@@ -194,7 +202,7 @@ impl Session {
     }
 
     /// Adopts what authentic key files say, unless this machine has seen something later.
-    fn learn(&self, files: &[KeyFile]) -> Result<()> {
+    fn apply_key_files(&self, files: &[KeyFile]) -> Result<()> {
         let keys = self.keys();
         // The holder of a removed slot can sign with any key but the newest.
         let is_trusted = |file: &KeyFile| file.key() == keys.newest.id;
@@ -224,9 +232,9 @@ impl Session {
     /// Stores the current keyring on the backend unless it is there, and rejects the epochs before
     /// `oldest_epoch` from then on.
     pub async fn publish(&self, oldest_epoch: u32) -> Result<()> {
-        let _alone = self.publishing.lock().await;
+        let _publishing = self.publishing.lock().await;
         let files = self.authentic_key_files().await?;
-        self.learn(&files)?;
+        self.apply_key_files(&files)?;
 
         let keys = self.keys();
         let oldest_epoch = oldest_epoch.max(self.oldest_epoch());

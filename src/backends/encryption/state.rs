@@ -82,9 +82,9 @@ impl StateFile {
         change: impl FnOnce(&mut State),
     ) -> Result<State, BackendError> {
         self.keys.edit(&self.name, |text| {
-            let known = text.and_then(|text| serde_json::from_str::<State>(text).ok());
-            let known = known.filter(|state| state.backend == backend);
-            let mut state = known.unwrap_or_else(|| State { backend, ..State::default() });
+            let stored = text.and_then(|text| serde_json::from_str::<State>(text).ok());
+            let stored = stored.filter(|state| state.backend == backend);
+            let mut state = stored.unwrap_or_else(|| State { backend, ..State::default() });
             change(&mut state);
             Ok((serde_json::to_string(&state).map_err(failure)?, state))
         })

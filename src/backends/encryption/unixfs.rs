@@ -44,7 +44,8 @@ fn unless_lost<T>(result: Result<T>) -> Result<Option<T>> {
 /// Splits a stored name into a pack's name and its length.
 fn pack_of(stored: &str) -> Option<(&str, u64)> {
     let (name, len) = stored.strip_prefix(PREFIX)?.rsplit_once('.')?;
-    Some((name, len.parse().ok()?)).filter(|_| is_pack(name))
+    let len = len.parse().ok()?;
+    is_pack(name).then_some((name, len))
 }
 
 impl UnixfsStore {
@@ -63,9 +64,9 @@ impl UnixfsStore {
     /// Returns the stored name and the root of an object.
     async fn find(&self, name: &str) -> Result<Option<(String, Cid)>> {
         let exact = format!("{PREFIX}{name}");
-        let is_it =
-            |stored: &str| stored == exact || pack_of(stored).is_some_and(|(of, _)| of == name);
-        Ok(self.backend.names(&exact).await?.into_iter().find(|(stored, _)| is_it(stored)))
+        let is_match =
+            |stored: &str| stored == exact || pack_of(stored).is_some_and(|(pack, _)| pack == name);
+        Ok(self.backend.names(&exact).await?.into_iter().find(|(stored, _)| is_match(stored)))
     }
 
     async fn block(&self, cid: Cid) -> Result<Option<Bytes>> {
@@ -108,7 +109,7 @@ impl UnixfsStore {
         let mut reads = Vec::new();
         let mut start = 0;
         for (cid, len) in leaves.iter().copied() {
-            let within = |at: u64| at.saturating_sub(start).min(len);
+            let within = |offset: u64| offset.saturating_sub(start).min(len);
             let part = within(range.start)..within(range.end);
             if !part.is_empty() && len <= Block::MAX_LEN as u64 {
                 reads.push(self.read_leaf(cid, len, part));
@@ -238,7 +239,9 @@ impl PackStore for UnixfsStore {
             }
         }
 
-        if let Some(root) = root.filter(|_| is_pack(name)) {
+        if let Some(root) = root
+            && is_pack(name)
+        {
             self.roots.insert(name.to_owned(), root);
         }
         Ok(Some(data))

@@ -80,12 +80,19 @@ impl Address {
         };
 
         let folder = folder(url.path().trim_matches('/'))
-            .map_err(|why| usage(format!("the folder after the port {why}")))?;
+            .map_err(|reason| usage(format!("the folder after the port {reason}")))?;
         let port = url.port().unwrap_or(if tls { TLS_PORT } else { scheme.port });
-        let root = None;
-        let auth = None;
-        let ca = None;
-        Ok(Self { scheme, tls, host, port, root, folder, auth, ca, durable: false })
+        Ok(Self {
+            scheme,
+            tls,
+            host,
+            port,
+            root: None,
+            folder,
+            auth: None,
+            ca: None,
+            durable: false,
+        })
     }
 
     /// Like [`Address::of`], but treats the URL path as the base path of the API.
@@ -117,7 +124,7 @@ impl Address {
     pub fn set(&mut self, key: &str, value: &str) -> Option<Result<()>> {
         Some(match key {
             "auth" => client::auth(value, AUTH_HELP).map(|source| self.auth = Some(source)),
-            "durable" => flag(key, value).map(|yes| self.durable = yes),
+            "durable" => flag(key, value).map(|is_durable| self.durable = is_durable),
             "ca" if !self.tls => Err(usage(format!("ca= requires {}://", self.scheme.tls))),
             "ca" => client::ca(value).map(|path| self.ca = Some(path)),
             _ => return None,
@@ -146,9 +153,10 @@ impl Address {
 
     /// Returns whether both address the same folder on the same server.
     pub fn is_same_place(&self, other: &Self) -> bool {
-        let host = self.host_for_domain() == other.host_for_domain();
-        let here = |one: &Self| (one.port, one.root.clone(), one.folder.clone());
-        host && here(self) == here(other)
+        let is_same_host = self.host_for_domain() == other.host_for_domain();
+        let endpoint_of =
+            |address: &Self| (address.port, address.root.clone(), address.folder.clone());
+        is_same_host && endpoint_of(self) == endpoint_of(other)
     }
 
     /// Returns the URL for display, without settings.
@@ -156,8 +164,11 @@ impl Address {
         let scheme = if self.tls { self.scheme.tls } else { self.scheme.plain };
         if let Some(root) = &self.root {
             let root = root.trim_end_matches('/');
-            let which = if self.folder.is_empty() { "" } else { "?folder=" };
-            return format!("{scheme}://{}:{}{root}{which}{}", self.host, self.port, self.folder);
+            let separator = if self.folder.is_empty() { "" } else { "?folder=" };
+            return format!(
+                "{scheme}://{}:{}{root}{separator}{}",
+                self.host, self.port, self.folder
+            );
         }
         let slash = if self.folder.is_empty() { "" } else { "/" };
         format!("{scheme}://{}:{}{slash}{}", self.host, self.port, self.folder)

@@ -65,7 +65,7 @@ pub(crate) fn builder_with_identity(
     let invalid = "cert= and key= must name a certificate and its key, in PEM form";
     if let Some(path) = ca {
         let trust =
-            Trust::read(path).map_err(|why| usage(format!("ca={}{why}", path.display())))?;
+            Trust::read(path).map_err(|reason| usage(format!("ca={}{reason}", path.display())))?;
         builder = builder
             .tls_backend_preconfigured(trust.into_config(identity).ok_or_else(|| usage(invalid))?);
     } else if let Some(pem) = identity {
@@ -122,7 +122,7 @@ impl TransportFailure {
         texts.dedup();
         let text = texts.join(": ");
         // rustls reports `InvalidContentType` when the first bytes are not a TLS record.
-        let cut = if tls && text.contains("InvalidContentType") {
+        let failure = if tls && text.contains("InvalidContentType") {
             Self::Plain
         } else if tls {
             Self::Tls
@@ -137,7 +137,7 @@ impl TransportFailure {
         } else {
             Self::Broken
         };
-        (cut, said(&text))
+        (failure, said(&text))
     }
 
     /// Returns the corresponding backend error kind.
@@ -177,18 +177,18 @@ impl TransportFailure {
 
 /// Returns `error` and its source chain, including the inner errors that `io::Error::source` skips.
 pub(crate) fn causes<'e>(error: &'e (dyn Error + 'static)) -> Vec<&'e (dyn Error + 'static)> {
-    let mut all = Vec::new();
+    let mut chain = Vec::new();
     let mut next = Some(error);
-    while let Some(at) = next {
-        all.push(at);
-        let hidden = at.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+    while let Some(cause) = next {
+        chain.push(cause);
+        let hidden = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
         next = match hidden {
             Some(inner) => Some(inner as &(dyn Error + 'static)),
-            None => at.source(),
+            None => cause.source(),
         };
     }
 
-    all
+    chain
 }
 
 /// Escapes and truncates untrusted text for use in a one-line message.
@@ -205,8 +205,8 @@ pub(crate) fn retry_after_ms(headers: &HeaderMap) -> Option<u64> {
         return Some(seconds.saturating_mul(1000));
     }
     let until = humantime::parse_rfc3339(&rfc3339(text)?).ok()?;
-    let left = until.duration_since(std::time::SystemTime::now()).unwrap_or_default();
-    Some(u64::try_from(left.as_millis()).unwrap_or(u64::MAX))
+    let remaining = until.duration_since(std::time::SystemTime::now()).unwrap_or_default();
+    Some(u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Converts an HTTP date such as `Sun, 06 Nov 1994 08:49:37 GMT` (RFC 9110, 5.6.7) to
@@ -218,7 +218,7 @@ fn rfc3339(date: &str) -> Option<String> {
     let month = words.next()?;
     let year = words.next()?;
     let time = words.next()?;
-    let month = MONTHS.find(month).filter(|at| at % 3 == 0 && month.len() == 3)? / 3 + 1;
+    let month = MONTHS.find(month).filter(|index| index % 3 == 0 && month.len() == 3)? / 3 + 1;
     Some(format!("{year}-{month:02}-{day}T{time}Z"))
 }
 
@@ -305,16 +305,16 @@ pub(crate) fn secret_in_url_error(auth_help: &str) -> String {
 ///
 /// # Errors
 /// `Unavailable` on timeout, as for a hung disk; otherwise the error from `probe`.
-pub(crate) fn block_on_open<T, Asking>(
+pub(crate) fn block_on_open<T, Probe>(
     location: &str,
     deadline: Duration,
-    probe: impl FnOnce() -> Asking + Send + 'static,
+    probe: impl FnOnce() -> Probe + Send + 'static,
 ) -> Result<T, BackendError>
 where
     T: Send + 'static,
-    Asking: Future<Output = Result<T, BackendError>>,
+    Probe: Future<Output = Result<T, BackendError>>,
 {
-    let late = || {
+    let timed_out = || {
         let message = format!("{location}: timed out: check the server and the network");
         BackendError::new(ErrorKind::Unavailable, message)
     };
@@ -329,7 +329,7 @@ where
     // Allow an extra second so that the bridge's own timeout fires first.
     let response =
         unless_stalled_blocking(deadline + Duration::from_secs(1), work).map_err(no_thread)?;
-    response.ok_or_else(late)?.map_err(no_thread)?.map_err(|_| late())?
+    response.ok_or_else(timed_out)?.map_err(no_thread)?.map_err(|_| timed_out())?
 }
 
 /// Fails if `url` has a user or a password.

@@ -42,26 +42,26 @@ pub(crate) fn is_absent(error: &BackendError) -> bool {
 
 /// Maps an HTTP status to an error without inspecting the body.
 pub(crate) fn of_status(
-    words: &ErrorHints,
-    at: &str,
+    hints: &ErrorHints,
+    location: &str,
     status: StatusCode,
     retry_after_ms: Option<u64>,
 ) -> BackendError {
-    let (kind, what) = match status.as_u16() {
-        401 | 403 => (ErrorKind::Denied, words.denied),
-        404 | 405 => (ErrorKind::Invalid, words.other),
-        300..=399 => (ErrorKind::Invalid, words.elsewhere),
+    let (kind, advice) = match status.as_u16() {
+        401 | 403 => (ErrorKind::Denied, hints.denied),
+        404 | 405 => (ErrorKind::Invalid, hints.other),
+        300..=399 => (ErrorKind::Invalid, hints.elsewhere),
         408 | 504 => (ErrorKind::Timeout, "the server or a proxy timed out"),
-        413 => (ErrorKind::Invalid, words.long),
+        413 => (ErrorKind::Invalid, hints.long),
         429 => (ErrorKind::Throttled, "rate limited: set requests= or parallel="),
-        502 => (ErrorKind::Unavailable, words.away),
+        502 => (ErrorKind::Unavailable, hints.away),
         503 => (ErrorKind::Throttled, "the server is overloaded"),
         507 => (ErrorKind::Full, "the server is out of space"),
         400..=499 => (ErrorKind::Invalid, "the server rejected the request"),
         _ => (ErrorKind::Other, "it failed"),
     };
 
-    let mut error = BackendError::new(kind, format!("{at} answered {status}: {what}"));
+    let mut error = BackendError::new(kind, format!("{location} answered {status}: {advice}"));
     if matches!(kind, ErrorKind::Throttled | ErrorKind::Unavailable) {
         error.retry_after_ms = retry_after_ms;
     }
@@ -69,24 +69,28 @@ pub(crate) fn of_status(
 }
 
 /// Maps a request that produced no complete response.
-pub(crate) fn of_transport(words: &ErrorHints, at: &str, error: reqwest::Error) -> BackendError {
+pub(crate) fn of_transport(
+    hints: &ErrorHints,
+    location: &str,
+    error: reqwest::Error,
+) -> BackendError {
     // If reading the request body failed locally, report that error.
     let ours = causes(&error).into_iter().find_map(|cause| cause.downcast_ref::<BackendError>());
     if let Some(ours) = ours {
         return ours.duplicate();
     }
 
-    let (cut, text) = TransportFailure::of(error);
-    let hint = match cut {
-        TransportFailure::Refused => words.refused,
-        _ => cut.hint(),
+    let (failure, text) = TransportFailure::of(error);
+    let hint = match failure {
+        TransportFailure::Refused => hints.refused,
+        _ => failure.hint(),
     };
-    BackendError::new(cut.kind(), format!("{at}: {text}; {hint}"))
+    BackendError::new(failure.kind(), format!("{location}: {text}; {hint}"))
 }
 
 /// Maps an error text from a server whose texts carry no usable classification.
-pub(crate) fn of_message(at: &str, text: &str) -> BackendError {
-    BackendError::new(ErrorKind::Other, format!("{at} reported: {}", said(text)))
+pub(crate) fn of_message(location: &str, text: &str) -> BackendError {
+    BackendError::new(ErrorKind::Other, format!("{location} reported: {}", said(text)))
 }
 
 /// Maps the status of an IPFS gateway.
@@ -94,13 +98,13 @@ pub(crate) fn of_message(at: &str, text: &str) -> BackendError {
 /// A gateway reports a missing block as 404, 410 or 412. It uses 412 when the request forbids
 /// fetching from other peers (Path Gateway specification, `Cache-Control: only-if-cached`).
 pub(crate) fn of_gateway_status(
-    words: &ErrorHints,
-    at: &str,
+    hints: &ErrorHints,
+    location: &str,
     status: StatusCode,
     retry_after_ms: Option<u64>,
 ) -> BackendError {
     if matches!(status.as_u16(), 404 | 410 | 412) {
-        return BackendError::new(ErrorKind::NotFound, format!("{at} answered {status}"));
+        return BackendError::new(ErrorKind::NotFound, format!("{location} answered {status}"));
     }
-    of_status(words, at, status, retry_after_ms)
+    of_status(hints, location, status, retry_after_ms)
 }

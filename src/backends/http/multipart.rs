@@ -19,14 +19,14 @@ pub(crate) const CONTENT_TYPE: &str =
 #[derive(Debug)]
 pub(crate) struct ChunkedBody {
     pub(crate) pieces: VecDeque<Bytes>,
-    left: u64,
+    remaining_bytes: u64,
 }
 
 impl ChunkedBody {
     /// Creates a body that sends `pieces` in order.
     pub fn new(pieces: VecDeque<Bytes>) -> Self {
-        let left = pieces.iter().map(|piece| piece.len() as u64).sum();
-        Self { pieces, left }
+        let remaining_bytes = pieces.iter().map(|piece| piece.len() as u64).sum();
+        Self { pieces, remaining_bytes }
     }
 }
 
@@ -40,7 +40,7 @@ impl Body for ChunkedBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let next = self.pieces.pop_front();
         if let Some(piece) = &next {
-            self.left -= piece.len() as u64;
+            self.remaining_bytes -= piece.len() as u64;
         }
         Poll::Ready(next.map(|piece| Ok(Frame::data(piece))))
     }
@@ -50,7 +50,7 @@ impl Body for ChunkedBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left)
+        SizeHint::with_exact(self.remaining_bytes)
     }
 }
 

@@ -38,18 +38,18 @@ impl Login {
     }
 
     pub fn note_rejection(self) {
-        let mut all = REJECTIONS.lock();
-        let pause = match all.get(&self) {
+        let mut rejections = REJECTIONS.lock();
+        let pause = match rejections.get(&self) {
             // This request was in flight together with the first.
             Some(last) if last.at.elapsed() < last.pause => return,
             Some(last) => LONGEST_PAUSE.min(2 * last.pause),
             None => FIRST_PAUSE,
         };
 
-        if all.len() >= MAX_RECORDS {
-            all.pop_first();
+        if rejections.len() >= MAX_RECORDS {
+            rejections.pop_first();
         }
-        all.insert(self, Rejection { at: Instant::now(), pause });
+        rejections.insert(self, Rejection { at: Instant::now(), pause });
     }
 
     pub fn note_acceptance(self) {

@@ -37,11 +37,11 @@ const MIN_BYTES_PER_SECOND: u64 = 32 << 10;
 
 /// A client for one server.
 pub(crate) struct Rpc {
-    words: &'static ErrorHints,
+    hints: &'static ErrorHints,
     client: Client,
     queues: SendQueues,
     base: Url,
-    at: String,
+    location: String,
     source: Option<SecretSource>,
     /// Header that carries the secret verbatim, in place of `Authorization`.
     key_header: Option<HeaderName>,
@@ -69,14 +69,14 @@ fn header(secret: &Secret, is_key: bool) -> Result<HeaderValue> {
 fn read(
     source: Option<&SecretSource>,
     is_key: bool,
-    at: &str,
+    location: &str,
 ) -> Result<Option<HeaderValue>, BackendError> {
     let Some(source) = source else { return Ok(None) };
     let secret = source.read_token().and_then(|secret| header(&secret, is_key));
-    secret.map(Some).map_err(|why| {
+    secret.map(Some).map_err(|reason| {
         BackendError::new(
             ErrorKind::Denied,
-            format!("{at}: cannot load the auth= credentials: {why}"),
+            format!("{location}: cannot load the auth= credentials: {reason}"),
         )
     })
 }
@@ -88,10 +88,10 @@ impl Rpc {
     /// # Errors
     /// `Denied` if the secret cannot be read; `Invalid` for bad certificates.
     pub fn new(address: &Address) -> Result<Self, BackendError> {
-        let at = address.shown();
-        let secret = read(address.auth.as_ref(), address.key_header().is_some(), &at)?;
+        let location = address.shown();
+        let secret = read(address.auth.as_ref(), address.key_header().is_some(), &location)?;
         if secret.is_some() && address.is_unencrypted() {
-            tracing::warn!(backend = %at, "the auth= credentials are sent unencrypted; use TLS (+https)");
+            tracing::warn!(backend = %location, "the auth= credentials are sent unencrypted; use TLS (+https)");
         }
         Self::with(address, secret)
     }
@@ -105,24 +105,24 @@ impl Rpc {
     }
 
     fn with(address: &Address, secret: Option<HeaderValue>) -> Result<Self, BackendError> {
-        let at = address.shown();
+        let location = address.shown();
         let base = Url::parse(&address.base())
-            .map_err(|error| invalid(format!("{at} is not a valid address: {error}")))?;
+            .map_err(|error| invalid(format!("{location} is not a valid address: {error}")))?;
         let queues = SendQueues::default();
         let client = client::client(address.ca.as_deref(), address.is_loopback(), &queues)
-            .map_err(|why| invalid(format!("{at}: {why}")))?;
+            .map_err(|reason| invalid(format!("{location}: {reason}")))?;
         let source = address.auth.clone();
         let secret = RwLock::new(secret);
 
         let key_header = address.key_header().map(HeaderName::from_static);
-        let words = address.words();
+        let hints = address.words();
         let refused = AtomicBool::new(false);
         Ok(Self {
-            words,
+            hints,
             client,
             queues,
             base,
-            at,
+            location,
             source,
             key_header,
             secret,
@@ -139,7 +139,7 @@ impl Rpc {
 
     /// Returns the address for display, without secrets.
     pub fn at(&self) -> &str {
-        &self.at
+        &self.location
     }
 
     /// Returns the base URL of the API.
@@ -156,11 +156,13 @@ impl Rpc {
         }
 
         let source = source.clone();
-        let at = self.at.clone();
+        let location = self.location.clone();
         let is_key = self.key_header.is_some();
-        let again = tokio::task::spawn_blocking(move || read(Some(&source), is_key, &at)).await;
-        let again = again.map_err(|cut| BackendError::new(ErrorKind::Other, cut.to_string()))?;
-        *self.secret.write() = again?;
+        let reloaded =
+            tokio::task::spawn_blocking(move || read(Some(&source), is_key, &location)).await;
+        let reloaded =
+            reloaded.map_err(|cause| BackendError::new(ErrorKind::Other, cause.to_string()))?;
+        *self.secret.write() = reloaded?;
         self.refused.store(false, Ordering::Release);
         Ok(())
     }
@@ -222,7 +224,7 @@ impl Rpc {
         body: Option<(&'static str, Body)>,
     ) -> Result<Answer, BackendError> {
         let mut url = self.base.join(path).map_err(|error| {
-            invalid(format!("{}: invalid request path {path}: {error}", self.at))
+            invalid(format!("{}: invalid request path {path}: {error}", self.location))
         })?;
         if !arguments.is_empty() {
             url.query_pairs_mut().extend_pairs(arguments);
@@ -232,7 +234,8 @@ impl Rpc {
         let login = secret.as_ref().and_then(|secret| self.login(secret));
         if login.is_some_and(Login::is_paused) {
             self.refused.store(true, Ordering::Release);
-            let mut error = (self.words.answer)(&self.at, StatusCode::UNAUTHORIZED, None, b"");
+            let mut error =
+                (self.hints.answer)(&self.location, StatusCode::UNAUTHORIZED, None, b"");
             error.message = format!("{} {PAUSE_NOTE}", error.message);
             return Err(error);
         }
@@ -260,7 +263,7 @@ impl Rpc {
             .queues
             .send(request)
             .await
-            .map_err(|cut| error::of_transport(self.words, &self.at, cut))?;
+            .map_err(|cause| error::of_transport(self.hints, &self.location, cause))?;
         let status = response.status();
         match login {
             Some(login) if status == StatusCode::UNAUTHORIZED => login.note_rejection(),
@@ -268,15 +271,15 @@ impl Rpc {
             _ => {}
         }
 
-        let wait = client::retry_after_ms(response.headers());
-        let words = self.words;
-        let at = self.at.clone();
+        let retry_after_ms = client::retry_after_ms(response.headers());
+        let hints = self.hints;
+        let location = self.location.clone();
         let headers = response.headers().clone();
         let body = response.into();
         let buffer = BytesMut::new();
-        let answer = Answer { words, status, headers, body, at, buffer };
+        let reply = Answer { hints, status, headers, body, location, buffer };
         if status.is_success() {
-            return Ok(answer);
+            return Ok(reply);
         }
 
         if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
@@ -284,8 +287,8 @@ impl Rpc {
         }
 
         // Report the status even if the error body cannot be read.
-        let body = answer.whole(LINE_MAX).await.unwrap_or_default();
-        Err((self.words.answer)(&self.at, status, wait, &body))
+        let body = reply.whole(LINE_MAX).await.unwrap_or_default();
+        Err((self.hints.answer)(&self.location, status, retry_after_ms, &body))
     }
 
     /// Returns `None` for a token. A service may refuse one for a single path, and blocks nobody for it.
@@ -305,24 +308,24 @@ impl Rpc {
 }
 
 fn parse<T: DeserializeOwned>(
-    words: &ErrorHints,
-    at: &str,
+    hints: &ErrorHints,
+    location: &str,
     text: &[u8],
 ) -> Result<T, BackendError> {
     serde_json::from_slice(text).map_err(|error| {
         let message =
-            format!("{at} sent a response that is not valid for {} ({error})", words.server);
+            format!("{location} sent a response that is not valid for {} ({error})", hints.server);
         BackendError::new(ErrorKind::Other, message)
     })
 }
 
 /// A streaming response.
 pub(crate) struct Answer {
-    words: &'static ErrorHints,
+    hints: &'static ErrorHints,
     pub status: StatusCode,
     headers: HeaderMap,
     body: Body,
-    at: String,
+    location: String,
     buffer: BytesMut,
 }
 
@@ -339,7 +342,7 @@ impl Answer {
             let frame = match poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await {
                 None => return Ok(None),
                 Some(frame) => {
-                    frame.map_err(|cut| error::of_transport(self.words, &self.at, cut))?
+                    frame.map_err(|cause| error::of_transport(self.hints, &self.location, cause))?
                 }
             };
 
@@ -354,7 +357,7 @@ impl Answer {
                     let mut error_text = trailers.get_all("x-stream-error").iter();
                     if let Some(error_text) = error_text.find(|error_text| !error_text.is_empty()) {
                         let text = String::from_utf8_lossy(error_text.as_bytes());
-                        return Err((self.words.message)(&self.at, &text));
+                        return Err((self.hints.message)(&self.location, &text));
                     }
                 }
             }
@@ -366,21 +369,21 @@ impl Answer {
     /// # Errors
     /// `Corrupt` if it exceeds `max` bytes.
     pub async fn whole(mut self, max: usize) -> Result<Bytes, BackendError> {
-        let mut all = BytesMut::new();
+        let mut body = BytesMut::new();
         let mut transfer = Transfer::begin();
         while let Some(piece) = self.piece().await? {
             // A response that arrives at once may be one of an endless series of polls.
-            if !all.is_empty() {
+            if !body.is_empty() {
                 transfer.received(piece.len());
             }
-            if all.len() + piece.len() > max {
-                let message = format!("{} sent a response of more than {max} bytes", self.at);
+            if body.len() + piece.len() > max {
+                let message = format!("{} sent a response of more than {max} bytes", self.location);
                 return Err(BackendError::new(ErrorKind::Corrupt, message));
             }
-            all.extend_from_slice(&piece);
+            body.extend_from_slice(&piece);
         }
 
-        Ok(all.freeze())
+        Ok(body.freeze())
     }
 
     /// Reads the rest of the body into memory, for [`Self::line`] to parse later.
@@ -388,12 +391,12 @@ impl Answer {
     /// # Errors
     /// `Corrupt` if it exceeds `max` bytes.
     pub async fn buffered(self, max: usize) -> Result<Self, BackendError> {
-        let words = self.words;
+        let hints = self.hints;
         let status = self.status;
-        let at = self.at.clone();
+        let location = self.location.clone();
         let headers = self.headers.clone();
         let buffer = self.whole(max).await?.into();
-        Ok(Self { words, status, headers, body: Body::default(), at, buffer })
+        Ok(Self { hints, status, headers, body: Body::default(), location, buffer })
     }
 
     /// Parses the whole body as one JSON value.
@@ -403,35 +406,35 @@ impl Answer {
 
     /// Parses a body of at most `max` bytes as one JSON value.
     pub async fn json_of<T: DeserializeOwned>(self, max: usize) -> Result<T, BackendError> {
-        let words = self.words;
-        let at = self.at.clone();
-        parse(words, &at, &self.whole(max).await?)
+        let hints = self.hints;
+        let location = self.location.clone();
+        parse(hints, &location, &self.whole(max).await?)
     }
 
     /// Parses the next non-blank line as JSON. Returns `None` at the end of the body.
     pub async fn line<T: DeserializeOwned>(&mut self) -> Result<Option<T>, BackendError> {
-        let mut seen = 0;
+        let mut searched = 0;
         loop {
-            if let Some(end) = self.buffer[seen..].iter().position(|byte| *byte == b'\n') {
-                let line = self.buffer.split_to(seen + end);
+            if let Some(end) = self.buffer[searched..].iter().position(|byte| *byte == b'\n') {
+                let line = self.buffer.split_to(searched + end);
                 self.buffer.advance(1);
                 if line.iter().all(u8::is_ascii_whitespace) {
-                    seen = 0;
+                    searched = 0;
                     continue;
                 }
-                return parse(self.words, &self.at, &line).map(Some);
+                return parse(self.hints, &self.location, &line).map(Some);
             }
 
-            seen = self.buffer.len();
-            if seen > LINE_MAX {
-                let message = format!("{} sent an unterminated response line", self.at);
+            searched = self.buffer.len();
+            if searched > LINE_MAX {
+                let message = format!("{} sent an unterminated response line", self.location);
                 return Err(BackendError::new(ErrorKind::Other, message));
             }
 
             match self.piece().await? {
                 Some(piece) => self.buffer.extend_from_slice(&piece),
                 None if self.buffer.is_empty() => return Ok(None),
-                None => return parse(self.words, &self.at, &self.buffer.split()).map(Some),
+                None => return parse(self.hints, &self.location, &self.buffer.split()).map(Some),
             }
         }
     }

@@ -78,13 +78,13 @@ impl SendQueues {
     }
 
     async fn report_progress(&self) -> std::convert::Infallible {
-        let mut seen = Some(Instant::now());
+        let mut last_reported = Some(Instant::now());
         loop {
             tokio::time::sleep(SAMPLE_INTERVAL).await;
             self.sample_if_due().await;
             let moved = self.0.lock().moved;
-            if moved > seen {
-                seen = moved;
+            if moved > last_reported {
+                last_reported = moved;
                 progress::report();
             }
         }
@@ -93,7 +93,7 @@ impl SendQueues {
     async fn sample_if_due(&self) {
         let known: Vec<Ports> = {
             let mut samples = self.0.lock();
-            if samples.sampled.is_some_and(|at| at.elapsed() < SAMPLE_INTERVAL / 2) {
+            if samples.sampled.is_some_and(|sampled| sampled.elapsed() < SAMPLE_INTERVAL / 2) {
                 return;
             }
             samples.sampled = Some(Instant::now());
@@ -136,9 +136,9 @@ pub(crate) async fn report_uploads_of(pid: u32) -> std::convert::Infallible {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         let sampled = tokio::task::spawn_blocking(move || busy_queues_of(pid)).await;
         match sampled.map_err(std::io::Error::other).flatten() {
-            Ok(now) if now != before => {
+            Ok(current) if current != before => {
                 progress::report();
-                before = now;
+                before = current;
             }
             Ok(_) => {}
             Err(error) => tracing::debug!(pid, %error, "cannot read the send queues"),

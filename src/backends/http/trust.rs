@@ -32,7 +32,11 @@ fn parse<'c>(certificate: &'c CertificateDer<'_>) -> Result<X509Certificate<'c>,
 
 /// The common name counts only in a certificate without alternative names.
 fn has_common_name(certificate: &X509Certificate<'_>, name: &ServerName<'_>) -> bool {
-    let common = certificate.subject().iter_common_name().last().and_then(|one| one.as_str().ok());
+    let common = certificate
+        .subject()
+        .iter_common_name()
+        .last()
+        .and_then(|attribute| attribute.as_str().ok());
     matches!(certificate.subject_alternative_name(), Ok(None))
         && common.is_some_and(|common| common.eq_ignore_ascii_case(&name.to_str()))
 }
@@ -41,15 +45,15 @@ impl Trust {
     /// Reads a PEM file. The error follows the file's name in a message.
     pub fn read(path: &Path) -> Result<Self> {
         let pem = std::fs::read(path).map_err(|error| usage(format!(": {error}")))?;
-        let none = || usage(" has no certificate in PEM form");
+        let no_certificate = || usage(" has no certificate in PEM form");
         let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
-        let certificates = certificates.map_err(|_| none())?;
+        let certificates = certificates.map_err(|_| no_certificate())?;
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates.iter().cloned());
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let verifier =
             WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
-        Ok(Self { certificates, verifier: verifier.map_err(|_| none())? })
+        Ok(Self { certificates, verifier: verifier.map_err(|_| no_certificate())? })
     }
 
     /// Returns a client's configuration. `identity` has its certificate and key in PEM form.

@@ -13,23 +13,23 @@ use crate::types::{Block, Cid};
 /// Locks that prevent concurrent uploads of the same block.
 #[derive(Default)]
 pub(crate) struct PutLocks {
-    putting: Mutex<HashSet<Cid>>,
-    put: Notify,
+    locked: Mutex<HashSet<Cid>>,
+    released: Notify,
 }
 
 /// Holds the locks for one upload and releases them on drop.
 pub(crate) struct PutGuard<'t> {
-    of: &'t PutLocks,
+    locks: &'t PutLocks,
     cids: Vec<Cid>,
 }
 
 impl Drop for PutGuard<'_> {
     fn drop(&mut self) {
-        let mut putting = self.of.putting.lock();
-        self.cids.iter().for_each(|id| {
-            putting.remove(id);
-        });
-        self.of.put.notify_waiters();
+        let mut locked = self.locks.locked.lock();
+        for id in &self.cids {
+            locked.remove(id);
+        }
+        self.locks.released.notify_waiters();
     }
 }
 
@@ -43,14 +43,14 @@ impl PutLocks {
     pub async fn lock_cids(&self, cids: Vec<Cid>) -> PutGuard<'_> {
         loop {
             // Register for the notification before checking, so that no release is missed.
-            let changed = self.put.notified();
+            let changed = self.released.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
             {
-                let mut putting = self.putting.lock();
-                if !cids.iter().any(|id| putting.contains(id)) {
-                    putting.extend(&cids);
-                    return PutGuard { of: self, cids };
+                let mut locked = self.locked.lock();
+                if !cids.iter().any(|id| locked.contains(id)) {
+                    locked.extend(&cids);
+                    return PutGuard { locks: self, cids };
                 }
             }
             changed.await;
@@ -81,6 +81,6 @@ pub(crate) async fn all<T, Work>(at_once: usize, work: Vec<Work>) -> Result<Vec<
 where
     Work: Future<Output = Result<T, BackendError>>,
 {
-    let ended: Vec<_> = iter(work).buffered(at_once).collect().await;
-    ended.into_iter().collect()
+    let results: Vec<_> = iter(work).buffered(at_once).collect().await;
+    results.into_iter().collect()
 }

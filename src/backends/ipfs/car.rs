@@ -47,35 +47,35 @@ pub(crate) fn form(roots: &[Cid], blocks: &[&Block]) -> Result<ChunkedBody, CarE
 /// Groups blocks into dependency levels, so that no block links to its own or a later level. Raw
 /// blocks have no links and form the first level.
 pub(crate) fn generations(blocks: &[Block]) -> Vec<Vec<&Block>> {
-    let mut of: HashMap<Cid, usize> = HashMap::new();
-    let mut all: Vec<Vec<&Block>> = Vec::new();
+    let mut level_of: HashMap<Cid, usize> = HashMap::new();
+    let mut levels: Vec<Vec<&Block>> = Vec::new();
     for block in blocks {
         let id = raw(&block.cid);
-        let number = if block.cid.codec() == cid::RAW {
+        let level = if block.cid.codec() == cid::RAW {
             0
         } else {
             let children = parse_node(&block.cid, &block.data).map(|node| node.children());
             match children {
                 Ok(children) => children
                     .iter()
-                    .filter_map(|child| of.get(&raw(child)))
-                    .map(|number| number + 1)
+                    .filter_map(|child| level_of.get(&raw(child)))
+                    .map(|level| level + 1)
                     .max()
                     .unwrap_or(1)
                     .max(1),
                 // The links are unknown, so order this block after all preceding ones.
-                Err(_) => all.len().max(1),
+                Err(_) => levels.len().max(1),
             }
         };
 
-        of.entry(id).and_modify(|known| *known = number.max(*known)).or_insert(number);
-        if all.len() <= number {
-            all.resize_with(number + 1, Vec::new);
+        level_of.entry(id).and_modify(|known| *known = level.max(*known)).or_insert(level);
+        if levels.len() <= level {
+            levels.resize_with(level + 1, Vec::new);
         }
-        all[number].push(block);
+        levels[level].push(block);
     }
 
-    all
+    levels
 }
 
 #[cfg(test)]

@@ -161,8 +161,10 @@ impl Holders {
 
     /// Returns the holder that pins the whole DAG under `root`.
     pub fn of_tree(&self, root: &Cid) -> Option<Cid> {
+        if ![cid::RAW, cid::DAG_PB].contains(&root.codec()) {
+            return None;
+        }
         self.node(&alias(root, root.codec()), 0, codec_of(root)?)
-            .filter(|_| [cid::RAW, cid::DAG_PB].contains(&root.codec()))
     }
 
     /// Returns the root of the DAG that `holder` pins.
@@ -172,7 +174,11 @@ impl Holders {
     }
 
     fn node(&self, link: &Cid, len: u64, codec: u8) -> Option<Cid> {
-        let link = has_supported_hash(link).then(|| link.to_bytes())?;
+        if !has_supported_hash(link) {
+            return None;
+        }
+
+        let link = link.to_bytes();
         let mut buffer = encode::u64_buffer();
         let len = encode::u64(len, &mut buffer);
         let mut node = vec![0x12, (2 + link.len() + 3 + len.len()) as u8, 0x0a, link.len() as u8];
@@ -244,11 +250,11 @@ impl Holders {
         let Ok(Ipld::List(list)) = serde_ipld_dagcbor::from_slice(holder.hash().digest()) else {
             return None;
         };
-        let [Ipld::Bytes(found), Ipld::Integer(number), Ipld::Link(target)] = list.as_slice()
+        let [Ipld::Bytes(name_tag), Ipld::Integer(number), Ipld::Link(target)] = list.as_slice()
         else {
             return None;
         };
-        if *found != tag(pin_name) {
+        if *name_tag != tag(pin_name) {
             return None;
         }
 

@@ -102,9 +102,7 @@ impl Pins {
         }
         Ok(None)
     }
-}
 
-impl Pins {
     /// Returns this folder's next inventory pin as `(holder, inventory CID)`.
     pub async fn next_inventory(&mut self, holders: &Holders) -> Result<Option<(Cid, Cid)>> {
         while let Some(holder) = self.next_pin().await? {
@@ -141,9 +139,9 @@ pub(crate) struct Listings(Mutex<Option<Listing>>);
 impl Listings {
     /// Drops the paused listing if it has been idle for [`LISTING_TTL`].
     pub fn forget_old(&self) {
-        let mut kept = self.0.lock();
-        if kept.as_ref().is_some_and(|listing| listing.since.elapsed() >= LISTING_TTL) {
-            *kept = None;
+        let mut paused = self.0.lock();
+        if paused.as_ref().is_some_and(|listing| listing.since.elapsed() >= LISTING_TTL) {
+            *paused = None;
         }
     }
 
@@ -158,12 +156,12 @@ impl Listings {
         let Some(text) = from else {
             return self.read_page(store, store.pins().await?, None, limit).await;
         };
-        let not_one = || check::invalid_cursor(text);
-        let last = text.parse::<Cid>().map_err(|_| not_one())?;
-        store.holders().block_of(&last).ok_or_else(not_one)?;
+        let invalid_cursor = || check::invalid_cursor(text);
+        let last = text.parse::<Cid>().map_err(|_| invalid_cursor())?;
+        store.holders().block_of(&last).ok_or_else(invalid_cursor)?;
 
-        let kept = self.0.lock().take().filter(|listing| listing.last == last);
-        if let Some(listing) = kept {
+        let paused = self.0.lock().take().filter(|listing| listing.last == last);
+        if let Some(listing) = paused {
             // The stream may have been closed, for example by a Kubo restart.
             match self.read_page(store, listing.pins, None, limit).await {
                 Ok(page) => return Ok(page),
@@ -173,21 +171,21 @@ impl Listings {
         self.read_page(store, store.pins().await?, Some(&last), limit).await
     }
 
-    /// Reads one page from `pins`, first skipping up to and including `behind` if it is given.
+    /// Reads one page from `pins`, first skipping up to and including `after` if it is given.
     async fn read_page(
         &self,
         store: &dyn Pinned,
         mut pins: Pins,
-        behind: Option<&Cid>,
+        after: Option<&Cid>,
         limit: usize,
     ) -> Result<ListPage> {
         let mut page = ListPage::default();
-        let wanted = behind.map(|id| store.order(id));
-        let mut before = Vec::new();
+        let cursor_key = after.map(|id| store.order(id));
+        let mut previous_key = Vec::new();
         while let Some((holder, id, len)) = pins.next(store.holders()).await? {
-            if let Some(wanted) = &wanted {
+            if let Some(cursor_key) = &cursor_key {
                 let key = store.order(&holder);
-                if before >= key {
+                if previous_key >= key {
                     let message = format!(
                         "the listing of {} was interrupted and cannot resume because its pins \
                          are unordered; restart the listing",
@@ -196,8 +194,8 @@ impl Listings {
                     return Err(BackendError::new(ErrorKind::Other, message));
                 }
 
-                before = key;
-                if before <= *wanted {
+                previous_key = key;
+                if previous_key <= *cursor_key {
                     continue;
                 }
             }

@@ -27,9 +27,9 @@ pub(crate) async fn all(store: &dyn NameStore, prefix: &str) -> Result<Vec<(Stri
 /// leaves both, the higher version number wins.
 pub(crate) async fn point(store: &dyn NameStore, name: &str, target: &Cid) -> Result<()> {
     check::name(name)?;
-    let mut there = pins_of(store, name).await?;
-    there.sort_by_key(order);
-    let newest = there.pop();
+    let mut outdated = pins_of(store, name).await?;
+    outdated.sort_by_key(order);
+    let newest = outdated.pop();
     let number = match &newest {
         Some(newest) if newest.target == *target => newest.number,
         Some(newest) => newest.number.saturating_add(1),
@@ -39,8 +39,11 @@ pub(crate) async fn point(store: &dyn NameStore, name: &str, target: &Cid) -> Re
     let holder = store.holders().of_name(name, number, target)?;
     let is_listed = newest.as_ref().is_some_and(|newest| newest.holder == holder);
     store.pin_name(&store.holders().pin_name(name), &holder, is_listed).await?;
-    there.extend(newest.filter(|_| !is_listed));
-    for old in &there {
+
+    if !is_listed {
+        outdated.extend(newest);
+    }
+    for old in &outdated {
         store.unpin(&old.holder).await?;
     }
     Ok(())

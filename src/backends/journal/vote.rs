@@ -67,7 +67,9 @@ impl Vote {
     /// Returns the state after a request of `term`, unless that is fenced.
     pub fn advanced(&self, term: &Term, set: Option<&InSyncSet>) -> Option<Self> {
         let mut in_sync = self.in_sync.clone();
-        set.inspect(|set| set.update(&mut in_sync));
+        if let Some(set) = set {
+            set.update(&mut in_sync);
+        }
         self.admits(term).then_some(Self { term: Some(*term), in_sync })
     }
 }

@@ -43,7 +43,8 @@ pub struct BackendKind {
     /// What `cairn backend add` says about fees.
     pub(crate) fees: Option<&'static str>,
     /// The time allowed for opening and for creating a backend, if the usual one is too short.
-    open_deadlines: (Duration, Duration),
+    open_deadline: Duration,
+    create_deadline: Duration,
 }
 
 impl BackendKind {
@@ -77,7 +78,8 @@ impl BackendKind {
             gather: Duration::from_secs(1),
             confirmation_time: Duration::ZERO,
             fees: None,
-            open_deadlines: (Duration::ZERO, Duration::ZERO),
+            open_deadline: Duration::ZERO,
+            create_deadline: Duration::ZERO,
         }
     }
 
@@ -132,11 +134,11 @@ impl BackendKind {
     }
 
     pub(crate) const fn with_open_deadlines(self, open: Duration, create: Duration) -> Self {
-        Self { open_deadlines: (open, create), ..self }
+        Self { open_deadline: open, create_deadline: create, ..self }
     }
 
     pub(crate) fn open_deadline(&self, create: bool) -> Duration {
-        if create { self.open_deadlines.1 } else { self.open_deadlines.0 }
+        if create { self.create_deadline } else { self.open_deadline }
     }
 
     pub(crate) fn has_scheme(&self, scheme: &str) -> bool {

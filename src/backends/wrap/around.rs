@@ -120,7 +120,8 @@ impl<A: Around> Backend for Wrapped<A> {
     }
 
     fn leaves_from(&self) -> Option<u64> {
-        self.inner.leaves_from().filter(|_| self.around.takes_long_calls())
+        let min_len = self.inner.leaves_from()?;
+        self.around.takes_long_calls().then_some(min_len)
     }
 
     async fn put_leaves(&self, leaves: &Leaves) -> Result<()> {
@@ -136,8 +137,8 @@ impl<A: Around> Backend for Wrapped<A> {
             .as_ref()
             .map_or(Block::MAX_LEN as u64, |range| range.end.saturating_sub(range.start));
         let attempt = || self.inner.get(cid, range.clone());
-        let got = self.around.around(Operation::Get, max, &attempt).await?;
-        Ok(self.around.received(got))
+        let data = self.around.around(Operation::Get, max, &attempt).await?;
+        Ok(self.around.received(data))
     }
 
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
@@ -193,8 +194,8 @@ impl<A: Around> Backend for Wrapped<A> {
 
     async fn get_with_neighbours(&self, cid: &Cid) -> Result<Bytes> {
         let attempt = || self.inner.get_with_neighbours(cid);
-        let got = self.around.around(Operation::Get, Block::MAX_LEN as u64, &attempt).await?;
-        Ok(self.around.received(got))
+        let data = self.around.around(Operation::Get, Block::MAX_LEN as u64, &attempt).await?;
+        Ok(self.around.received(data))
     }
 
     fn stored_bytes(&self, estimate: u64) -> u64 {
@@ -223,9 +224,10 @@ impl<A: Around> Backend for Wrapped<A> {
         is_wanted: &(dyn for<'c> Fn(&'c Cid) -> bool + Sync),
     ) -> Result<Vec<Block>> {
         let attempt = || self.inner.get_neighbours(cid, is_wanted);
-        let got = self.around.around(Operation::Get, 2 * Block::MAX_LEN as u64, &attempt).await?;
+        let blocks =
+            self.around.around(Operation::Get, 2 * Block::MAX_LEN as u64, &attempt).await?;
         let received = |Block { cid, data }| Block { cid, data: self.around.received(data) };
-        Ok(got.into_iter().map(received).collect())
+        Ok(blocks.into_iter().map(received).collect())
     }
 
     fn needs_maintenance(&self) -> bool {

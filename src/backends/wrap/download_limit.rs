@@ -30,7 +30,8 @@ impl DownloadLimit {
     }
 
     fn rate_of_calls(&self) -> Option<Arc<Rate>> {
-        self.rate.now().filter(|_| !self.rate.paces_http.load(Ordering::Relaxed))
+        let rate = self.rate.now()?;
+        if self.rate.paces_http.load(Ordering::Relaxed) { None } else { Some(rate) }
     }
 }
 
@@ -43,8 +44,9 @@ impl Around for DownloadLimit {
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
         let call = || with_download_rate(Arc::clone(&self.rate), attempt());
-        let Some(rate) = self.rate_of_calls().filter(|_| operation == Operation::Get) else {
-            return call().await;
+        let rate = match self.rate_of_calls() {
+            Some(rate) if operation == Operation::Get => rate,
+            _ => return call().await,
         };
 
         // The reads that hold the permits have timeouts of their own.

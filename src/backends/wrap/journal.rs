@@ -11,8 +11,9 @@ use crate::backends::operation::Operation;
 
 impl<A> Wrapped<A> {
     fn inner_journal(&self) -> Result<&dyn JournalStore> {
-        let none = || BackendError::new(ErrorKind::Unsupported, "the backend has no journal");
-        self.inner.journal().ok_or_else(none)
+        let unsupported =
+            || BackendError::new(ErrorKind::Unsupported, "the backend has no journal");
+        self.inner.journal().ok_or_else(unsupported)
     }
 }
 

@@ -15,9 +15,9 @@ use crate::runtime::progress;
 /// Limits concurrent calls, requests per second and bytes per second. Excess calls wait in FIFO
 /// order.
 pub struct Limit {
-    places: Semaphore,
+    permits: Semaphore,
     /// Further permits, so that a journal record does not queue behind transfers.
-    urgent_places: Semaphore,
+    urgent_permits: Semaphore,
     requests: Option<Arc<RequestRate>>,
     bytes: Option<Rate>,
 }
@@ -29,12 +29,12 @@ impl Limit {
     /// Allows `calls` concurrent calls (at least one).
     #[must_use]
     pub fn new(calls: usize) -> Self {
-        let places = Semaphore::new(calls.max(1));
-        Self { places, urgent_places: Semaphore::new(0), requests: None, bytes: None }
+        let permits = Semaphore::new(calls.max(1));
+        Self { permits, urgent_permits: Semaphore::new(0), requests: None, bytes: None }
     }
 
     pub(super) fn with_urgent_calls(self, calls: usize) -> Self {
-        Self { urgent_places: Semaphore::new(calls), ..self }
+        Self { urgent_permits: Semaphore::new(calls), ..self }
     }
 
     /// Sets the request rate limit. It counts the HTTP requests of the built-in kinds, and the calls
@@ -69,21 +69,21 @@ impl Around for Limit {
 
         if let Some(rate) = &self.bytes {
             // Reads are charged in `received`, once their size is known.
-            let sends = if operation == Operation::Get { 0 } else { bytes };
-            rate.turn(sends).await;
+            let sent_bytes = if operation == Operation::Get { 0 } else { bytes };
+            rate.turn(sent_bytes).await;
         }
 
         let priority = Priority::of(operation);
-        let place = async {
+        let permit = async {
             tokio::select! {
                 biased;
-                place = self.places.acquire() => place,
-                place = self.urgent_places.acquire(), if priority == Priority::Urgent => place,
+                permit = self.permits.acquire() => permit,
+                permit = self.urgent_permits.acquire(), if priority == Priority::Urgent => permit,
             }
         };
 
         // The calls that hold the permits have timeouts of their own.
-        let _place = progress::paused(place).await.map_err(|error| {
+        let _permit = progress::paused(permit).await.map_err(|error| {
             BackendError::new(ErrorKind::Unavailable, "the backend was closed").caused_by(error)
         })?;
         priority.apply(with_request_rate(self.requests.clone(), attempt())).await

@@ -45,7 +45,7 @@ impl Metered {
         self.stats.lock().clone()
     }
 
-    fn ended(&self, operation: Operation, outcome: &'static str, sent: u64, elapsed: Duration) {
+    fn record(&self, operation: Operation, outcome: &'static str, sent: u64, elapsed: Duration) {
         let metrics = telemetry::metrics();
         metrics.backend_call(self.kind, operation.as_str(), outcome, elapsed);
         metrics.backend_sent(self.kind, sent);
@@ -73,7 +73,7 @@ struct Running<'a> {
 impl Drop for Running<'_> {
     fn drop(&mut self) {
         if !self.ended {
-            self.metered.ended(self.operation, "cancelled", 0, self.start.elapsed());
+            self.metered.record(self.operation, "cancelled", 0, self.start.elapsed());
         }
     }
 }
@@ -94,7 +94,7 @@ impl Around for Metered {
             Ok(_) => ("ok", bytes),
             Err(error) => (error.kind.as_str(), 0),
         };
-        self.ended(operation, outcome, sent, running.start.elapsed());
+        self.record(operation, outcome, sent, running.start.elapsed());
         result
     }
 

@@ -60,10 +60,11 @@ impl Around for Retry {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
             };
-            let pause = (Self::should_retry(&error) && tries + 1 < self.attempts)
-                .then(|| self.pause(tries, &error))
-                .flatten();
-            let Some(pause) = pause else { return Err(error) };
+            if !Self::should_retry(&error) || tries + 1 >= self.attempts {
+                return Err(error);
+            }
+            let Some(pause) = self.pause(tries, &error) else { return Err(error) };
+
             tracing::debug!(operation = operation.as_str(), %error, tries, ?pause, "retrying");
             tokio::time::sleep(pause).await;
             tries += 1;

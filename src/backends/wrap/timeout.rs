@@ -58,8 +58,8 @@ impl Around for Timeout {
         };
         let deadline =
             if operation.writes() { deadline + self.confirmation_time } else { deadline };
-        let ended = unless_stalled(deadline, Some(Arc::clone(&self.progress)), attempt()).await;
-        ended.unwrap_or_else(|| {
+        let result = unless_stalled(deadline, Some(Arc::clone(&self.progress)), attempt()).await;
+        result.unwrap_or_else(|| {
             let message = format!("{} timed out after {deadline:?}", operation.as_str());
             Err(BackendError::new(ErrorKind::Timeout, message))
         })

@@ -170,10 +170,14 @@ impl<'d, 't> Download<'d, 't> {
     /// Fills the gaps of the window, and sends it.
     fn flush(&mut self) -> Result<()> {
         let reader = &mut self.browser.reader;
-        let mut read = BTreeSet::new();
+        let mut parts_read = BTreeSet::new();
         while let Some(wanted) = self.gaps.keys().next().copied() {
-            let part = reader.index.holders(&wanted)?.into_iter().find(|part| read.insert(*part));
-            reader.read_part(part.ok_or_else(|| missing(&wanted))?, &mut |_, block| {
+            let holders = reader.index.holders(&wanted)?;
+            let unread = holders.into_iter().find(|part| !parts_read.contains(part));
+            let part = unread.ok_or_else(|| missing(&wanted))?;
+            parts_read.insert(part);
+
+            reader.read_part(part, &mut |_, block| {
                 (self.progress)("bytes sent", self.sent_bytes, None)?;
                 let Some(ranges) = self.gaps.get(&block.cid) else { return Ok(()) };
                 let data = leaf_content(&block)?;

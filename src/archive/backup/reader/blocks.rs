@@ -59,9 +59,13 @@ impl OrderedBlocks {
             return reader.block(id);
         }
         let key = cid::bytes(id);
-        let used = "UPDATE expected SET files = files - 1 WHERE cid = ? RETURNING files";
-        let left: Option<i64> =
-            reader.index.db.prepare_cached(used)?.query_row([&key], |row| row.get(0)).optional()?;
+        let count_use = "UPDATE expected SET files = files - 1 WHERE cid = ? RETURNING files";
+        let files_left: Option<i64> = reader
+            .index
+            .db
+            .prepare_cached(count_use)?
+            .query_row([&key], |row| row.get(0))
+            .optional()?;
 
         let mut select =
             reader.index.db.prepare_cached("SELECT data FROM waiting WHERE cid = ?")?;
@@ -69,7 +73,7 @@ impl OrderedBlocks {
         drop(select);
 
         if let Some(data) = waiting {
-            if left.is_none_or(|files| files <= 0) {
+            if files_left.is_none_or(|files| files <= 0) {
                 reader
                     .index
                     .db

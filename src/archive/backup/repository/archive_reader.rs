@@ -58,7 +58,10 @@ pub(in crate::archive::backup) fn read_archive(
         })
     };
     let (visited, decoded) = side_by_side(consume, move || decode(input, &mut send))?;
-    let roots = decoded.and_then(|roots| mismatch.map_or(Ok(roots), Err));
+    let roots = match (decoded, mismatch) {
+        (Err(damage), _) | (Ok(_), Some(damage)) => Err(damage),
+        (Ok(roots), None) => Ok(roots),
+    };
     visited.and(roots.map_err(|error| BackupError::Damaged(error.to_string())))
 }
 

@@ -44,7 +44,7 @@ pub(super) fn restrict(directory: impl AsFd, step: &Step, options: &Options) {
 
 /// Sets the entry's policy. This precedes the content, so that no copy goes to a backend that the
 /// policy excludes.
-pub(super) fn apply_policy(place: &Path, step: &Step, options: &Options, report: &mut Restored) {
+pub(super) fn apply_policy(path: &Path, step: &Step, options: &Options, report: &mut Restored) {
     let policy = &step.entry.policy;
     if policy.is_empty() {
         return;
@@ -53,7 +53,7 @@ pub(super) fn apply_policy(place: &Path, step: &Step, options: &Options, report:
     if !options.into_mount {
         report.unapplied_rules += 1;
     } else if let Err(error) =
-        lsetxattr(place, "user.cairn.policy", policy.as_bytes(), XattrFlags::empty())
+        lsetxattr(path, "user.cairn.policy", policy.as_bytes(), XattrFlags::empty())
     {
         let reason = format!("cannot set the policy `{}`: {error}", printable(policy));
         report.warnings.add(&step.path, reason);
@@ -67,13 +67,16 @@ pub(super) fn apply_flags(
     options: &Options,
     report: &mut Restored,
 ) {
-    let stored = step.entry.xattrs.get(InodeFlags::ATTRIBUTE);
-    let Some(letters) = stored.filter(|_| options.attributes) else { return };
-    let set = BASE64.decode(letters.as_bytes()).map_err(io::Error::other).and_then(|letters| {
+    if !options.attributes {
+        return;
+    }
+
+    let Some(letters) = step.entry.xattrs.get(InodeFlags::ATTRIBUTE) else { return };
+    let applied = BASE64.decode(letters.as_bytes()).map_err(io::Error::other).and_then(|letters| {
         InodeFlags::from_letters(&letters)
-            .add_to(&open_for_reading(&destination.place(&step.path)?)?)
+            .add_to(&open_for_reading(&destination.resolve(&step.path)?)?)
     });
-    if let Err(error) = set {
+    if let Err(error) = applied {
         report.warnings.add(&step.path, format_args!("cannot set the chattr flags: {error}"));
     }
 }

@@ -171,9 +171,9 @@ impl Step {
 
 /// Returns the temporary name of a file. It depends on the content, so a leftover is continued only
 /// by a restore of the same bytes.
-pub(super) fn temporary(place: &Path, entry: &Entry) -> PathBuf {
-    let name = place.file_name().unwrap_or_default().as_bytes();
+pub(super) fn temporary(final_path: &Path, entry: &Entry) -> PathBuf {
+    let name = final_path.file_name().unwrap_or_default().as_bytes();
     let content = entry.cid.as_deref().unwrap_or_default().as_bytes();
     let hash = cid::sha256(&[name, b"/", content].concat());
-    place.with_file_name(format!(".cairn-restore-{}", hex(&hash[..12])))
+    final_path.with_file_name(format!(".cairn-restore-{}", hex(&hash[..12])))
 }

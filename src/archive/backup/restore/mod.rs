@@ -60,8 +60,8 @@ pub(crate) fn restore(
 
 /// Deletes what this user's drills left in `scratch` when they were killed.
 fn remove_abandoned_drills(scratch: &Path) {
-    let is_own = |found: std::fs::Metadata| {
-        found.is_dir() && found.uid() == rustix::process::geteuid().as_raw()
+    let is_own = |metadata: std::fs::Metadata| {
+        metadata.is_dir() && metadata.uid() == rustix::process::geteuid().as_raw()
     };
     for entry in std::fs::read_dir(scratch).into_iter().flatten().flatten() {
         if entry.file_name().to_string_lossy().starts_with(DRILL_PREFIX)

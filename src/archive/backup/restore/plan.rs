@@ -13,7 +13,7 @@ use super::graft::{Grafter, keeps_its_cid};
 use super::job::{Job, OnConflict, Options, Restored, SCHEMA, StepKind, temporary};
 use super::selection::Selection;
 use crate::archive::backup::Progress;
-use crate::archive::backup::error::{BackupError, Result, catch_damage};
+use crate::archive::backup::error::{BackupError, Message, Result, catch_damage};
 use crate::archive::backup::index::Index;
 use crate::archive::backup::manifest::{Entry, Manifest, Problems, join};
 use crate::archive::backup::reader::{Listing, Piece, Reader};
@@ -51,8 +51,10 @@ enum Found {
 }
 
 /// Returns whether a file is this user's, and has no other name.
-pub(super) fn is_own_file(found: &Metadata) -> bool {
-    found.is_file() && found.nlink() == 1 && found.uid() == rustix::process::geteuid().as_raw()
+pub(super) fn is_own_file(metadata: &Metadata) -> bool {
+    metadata.is_file()
+        && metadata.nlink() == 1
+        && metadata.uid() == rustix::process::geteuid().as_raw()
 }
 
 struct Planner<'p, 't> {
@@ -69,24 +71,24 @@ struct Planner<'p, 't> {
 
 impl Planner<'_, '_> {
     /// Returns whether an existing file has the entry's content.
-    fn has_content(&mut self, place: &Path, entry: &Entry) -> Result<bool> {
-        let Ok(file) = open_for_reading(place) else { return Ok(false) };
+    fn has_content(&mut self, final_path: &Path, entry: &Entry) -> Result<bool> {
+        let Ok(file) = open_for_reading(final_path) else { return Ok(false) };
         has_content(self.reader, &file, entry, self.progress)
     }
 
     fn inspect(&mut self, path: &[u8], entry: &Entry) -> Result<Found> {
-        let place = self.destination.place(path)?;
-        let Some(metadata) = if_exists(place.symlink_metadata())? else {
+        let final_path = self.destination.resolve(path)?;
+        let Some(metadata) = if_exists(final_path.symlink_metadata())? else {
             return Ok(Found::Nothing);
         };
-        let same = kind_of(&metadata) == entry.kind
+        let is_same = kind_of(&metadata) == entry.kind
             && match entry.kind {
                 FileKind::File => {
                     metadata.len() == entry.size
-                        && (entry.size == 0 || self.has_content(&place, entry)?)
+                        && (entry.size == 0 || self.has_content(&final_path, entry)?)
                 }
                 FileKind::Symlink => {
-                    place.read_link()?.as_os_str().as_bytes() == unescape_name(&entry.target)
+                    final_path.read_link()?.as_os_str().as_bytes() == unescape_name(&entry.target)
                 }
                 FileKind::CharDevice | FileKind::BlockDevice => {
                     metadata.rdev() == u64::from(entry.rdev)
@@ -101,7 +103,7 @@ impl Planner<'_, '_> {
             && self.updates_existing()
             && (changes_hands || is_privileged(entry));
 
-        Ok(match (same, metadata.is_dir()) {
+        Ok(match (is_same, metadata.is_dir()) {
             (true, _) if is_rewritten => Found::Untrusted,
             (true, _) => Found::Same,
             (false, true) => Found::OtherDirectory,
@@ -161,7 +163,8 @@ impl Planner<'_, '_> {
         let listing = self.reader.listing(entry)?;
         let exists = found == Found::Same;
         // An existing top directory may be a home directory or `/tmp`, whose mode must stay.
-        if !exists || if path.is_empty() { self.is_fresh } else { self.updates_existing() } {
+        let may_update = if path.is_empty() { self.is_fresh } else { self.updates_existing() };
+        if !exists || may_update {
             self.add_step(StepKind::Directory, &path, entry, found)?;
         } else if self.is_more_open(&path, entry) {
             let reason = format!(
@@ -177,8 +180,8 @@ impl Planner<'_, '_> {
 
     /// Returns whether more users can enter an existing directory than `entry` allows.
     fn is_more_open(&self, path: &[u8], entry: &Entry) -> bool {
-        let found = self.destination.directory(path).and_then(|open| open.itself().metadata());
-        found.is_ok_and(|found| found.mode() & !entry.mode & 0o011 != 0)
+        let metadata = self.destination.directory(path).and_then(|open| open.itself().metadata());
+        metadata.is_ok_and(|metadata| metadata.mode() & !entry.mode & 0o011 != 0)
     }
 
     /// Plans a name that is not a directory.
@@ -239,8 +242,8 @@ impl Planner<'_, '_> {
         }
 
         // Only a file of this user is continued. Another user could still have theirs open.
-        let place = self.destination.place(path).ok();
-        let leftover = place.as_ref().map(|place| temporary(place, entry));
+        let final_path = self.destination.resolve(path).ok();
+        let leftover = final_path.as_ref().map(|final_path| temporary(final_path, entry));
         let leftover =
             leftover.filter(|path| path.symlink_metadata().is_ok_and(|found| is_own_file(&found)));
         let leftover = leftover.and_then(|path| open_for_reading(&path).ok());
@@ -253,7 +256,9 @@ impl Planner<'_, '_> {
         let db = &self.reader.index.db;
         match planned {
             Ok(false) => {}
-            Ok(true) => drop(db.execute("UPDATE steps SET resumed = 1 WHERE id = ?", [step])?),
+            Ok(true) => {
+                db.execute("UPDATE steps SET resumed = 1 WHERE id = ?", [step])?;
+            }
             Err(_) => {
                 db.execute("DELETE FROM wants WHERE step = ?", [step])?;
                 db.execute("DELETE FROM steps WHERE id = ?", [step])?;
@@ -316,7 +321,9 @@ impl Planner<'_, '_> {
 
             Ok(())
         })?;
-        leftover.map_or(Ok(false), |file| has_only_zeros(file, end..entry.size, progress))
+
+        let Some(file) = leftover else { return Ok(false) };
+        has_only_zeros(file, end..entry.size, progress)
     }
 
     /// Plans one entry of `parent`. Returns its frame if it is a directory to enter.
@@ -366,12 +373,16 @@ pub(super) fn plan(
     reader.index.db.execute_batch(SCHEMA)?;
     let (selection, unknown) = Selection::resolve(reader, &manifest.root, &options.include)?;
     if let Some(path) = unknown {
-        return Err(BackupError::NotFound(format!(
-            "backup {} has no `{}`; nothing was restored\nhint: --include is relative to the \
-             directory that was backed up, {}",
-            printable(&manifest.id),
-            printable(&String::from_utf8_lossy(path)),
-            printable(&manifest.path)
+        return Err(BackupError::NotFound(Message::with_hint(
+            format!(
+                "backup {} has no `{}`; nothing was restored",
+                printable(&manifest.id),
+                printable(&String::from_utf8_lossy(path))
+            ),
+            format!(
+                "--include is relative to the directory that was backed up, {}",
+                printable(&manifest.path)
+            ),
         )));
     }
 
@@ -404,7 +415,9 @@ pub(super) fn plan(
                 Ok(below) => stack.extend(below),
                 Err(error) => planner.confine(&join(&frame.source, name.as_bytes()), error)?,
             },
-            Ok(None) => drop(stack.pop()),
+            Ok(None) => {
+                stack.pop();
+            }
             Err(reason) => {
                 planner.confine(&frame.source, BackupError::Damaged(reason))?;
                 stack.pop();
@@ -413,11 +426,13 @@ pub(super) fn plan(
     }
 
     match planner.conflicts.first.first() {
-        Some(first) => Err(BackupError::Failed(format!(
-            "{} from the backup, such as `{}`; nothing was restored\nhint: restore into an empty \
-             directory, or pass --on-conflict skip, overwrite or rename",
-            counted(planner.conflicts.count, "existing file differs", "existing files differ"),
-            first.path
+        Some(first) => Err(BackupError::Blocked(Message::with_hint(
+            format!(
+                "{} from the backup, such as `{}`; nothing was restored",
+                counted(planner.conflicts.count, "existing file differs", "existing files differ"),
+                first.path
+            ),
+            "restore into an empty directory, or pass --on-conflict skip, overwrite or rename",
         ))),
         None => Ok(()),
     }

@@ -13,7 +13,7 @@ pub(super) struct Selection {
     paths: BTreeSet<Vec<u8>>,
 }
 
-/// A path that was asked for.
+/// A path that `--include` names.
 struct Wanted<'w> {
     path: &'w [u8],
     /// Set if the path has a wildcard. It then also selects whatever it matches.
@@ -42,25 +42,30 @@ impl Selection {
 
         let mut paths = BTreeSet::new();
         let mut stack = Vec::new();
-        stack.extend((!wanted.is_empty()).then(|| (Vec::new(), root.clone())));
+        if !wanted.is_empty() {
+            stack.push((Vec::new(), root.clone()));
+        }
         while let Some((directory, entry)) = stack.pop() {
             let listed = reader.listing(&entry).and_then(|mut listing| {
                 while let Some((name, entry)) = listing.next_entry()? {
                     let path = join(&directory, name.as_bytes());
                     let is_directory = entry.kind == FileKind::Directory;
-                    for one in &mut wanted {
-                        if one.path == path
-                            || one.pattern.as_ref().is_some_and(|p| p.matches(&path, is_directory))
+                    for request in &mut wanted {
+                        if request.path == path
+                            || request
+                                .pattern
+                                .as_ref()
+                                .is_some_and(|pattern| pattern.matches(&path, is_directory))
                         {
-                            one.is_found = true;
+                            request.is_found = true;
                             paths.insert(path.clone());
                         }
                     }
 
                     if is_directory
-                        && wanted
-                            .iter()
-                            .any(|one| one.pattern.is_some() || is_below(one.path, &path))
+                        && wanted.iter().any(|request| {
+                            request.pattern.is_some() || is_below(request.path, &path)
+                        })
                     {
                         stack.push((path, entry));
                     }
@@ -71,14 +76,14 @@ impl Selection {
 
             // A damaged directory may contain selected paths, so the restore must report it.
             if catch_damage(listed)?.is_err() {
-                for one in &mut wanted {
-                    if one.pattern.is_some()
+                for request in &mut wanted {
+                    if request.pattern.is_some()
                         || directory.is_empty()
-                        || is_below(one.path, &directory)
+                        || is_below(request.path, &directory)
                     {
-                        one.is_found = true;
+                        request.is_found = true;
                         paths.insert(join(&directory, b""));
-                        paths.insert(one.path.to_vec());
+                        paths.insert(request.path.to_vec());
                     }
                 }
             }
@@ -87,12 +92,16 @@ impl Selection {
         if include.iter().any(Vec::is_empty) {
             paths.clear();
         }
-        Ok((Self { paths }, wanted.iter().find(|one| !one.is_found).map(|one| one.path)))
+        Ok((
+            Self { paths },
+            wanted.iter().find(|request| !request.is_found).map(|request| request.path),
+        ))
     }
 
     /// Returns whether an entry is selected, or is a directory above one that is.
     pub fn covers(&self, path: &[u8], is_directory: bool) -> bool {
-        let ends = path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
+        let ends =
+            path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(index, _)| index);
         let leads_on =
             || self.paths.range(join(path, b"")..).next().is_some_and(|next| is_below(next, path));
         self.paths.is_empty()

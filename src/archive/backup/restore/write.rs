@@ -14,7 +14,7 @@ use super::attributes;
 use super::job::{Job, Options, Restored, Step, StepKind, temporary};
 use super::plan::is_own_file;
 use crate::archive::backup::Progress;
-use crate::archive::backup::error::{BackupError, Result, catch_damage};
+use crate::archive::backup::error::{BackupError, Message, Result, catch_damage};
 use crate::archive::backup::reader::{Reader, leaf_content, missing};
 use crate::archive::destination::{
     Destination, close_written, create_empty, is_about_one_name, kind_of, publish,
@@ -62,50 +62,53 @@ impl Writer<'_, '_> {
                 self.report.failed.add(path, error);
                 Ok(())
             }
-            Err(error) => Err(BackupError::Failed(format!(
-                "cannot write {}: {error}\nhint: fix the cause and run the same command to continue",
-                printable(&self.options.path_of(path).to_string_lossy())
+            Err(error) => Err(BackupError::Blocked(Message::with_hint(
+                format!(
+                    "cannot write {}: {error}",
+                    printable(&self.options.path_of(path).to_string_lossy())
+                ),
+                "fix the cause and run the same command to continue",
             ))),
             Ok(()) => Ok(()),
         }
     }
 
     fn make_directory(&mut self, db: &Connection, step: &Step) -> Result<()> {
-        let made = self.destination.place(&step.path).and_then(|place| {
-            if place.symlink_metadata().is_ok_and(|found| found.is_dir()) {
+        let created = self.destination.resolve(&step.path).and_then(|final_path| {
+            if final_path.symlink_metadata().is_ok_and(|found| found.is_dir()) {
                 attributes::restrict(&*self.destination.directory(&step.path)?, step, self.options);
             } else {
                 if step.replace {
-                    fs::remove_file(&*place)?;
+                    fs::remove_file(&*final_path)?;
                 }
-                DirBuilder::new().mode(0o700).create(&*place)?;
+                DirBuilder::new().mode(0o700).create(&*final_path)?;
             }
 
-            attributes::apply_policy(&place, step, self.options, self.report);
+            attributes::apply_policy(&final_path, step, self.options, self.report);
             Ok(())
         });
 
-        if made.is_err() {
+        if created.is_err() {
             // The name may be a symbolic link, which must not be followed.
             let below = "SELECT id FROM steps WHERE id = ?1 OR substr(path, 1, length(?2)) = ?2";
             let key = params![step.id, [step.path.as_slice(), b"/"].concat()];
             db.execute(&format!("DELETE FROM wants WHERE step IN ({below})"), key)?;
             db.execute(&format!("UPDATE steps SET kind = NULL WHERE id IN ({below})"), key)?;
         }
-        self.confine(&step.path, made)
+        self.confine(&step.path, created)
     }
 
     /// Opens the temporary file of a step, and creates it on first use.
     fn open_file(&mut self, db: &Connection, step: &Step) -> Result<io::Result<File>> {
-        let place = match self.destination.place(&step.path) {
-            Ok(place) => place,
+        let final_path = match self.destination.resolve(&step.path) {
+            Ok(final_path) => final_path,
             Err(error) => return Ok(Err(error)),
         };
-        let path = temporary(&place, &step.entry);
+        let path = temporary(&final_path, &step.entry);
         let mut select = db.prepare_cached("SELECT inode FROM started WHERE step = ?")?;
-        let known: Option<i64> = select.query_row([step.id], |row| row.get(0)).optional()?;
+        let known_inode: Option<i64> = select.query_row([step.id], |row| row.get(0)).optional()?;
 
-        let create = known.is_none() && !step.resumed;
+        let create = known_inode.is_none() && !step.resumed;
         let open = || {
             let mut options = File::options();
             options.write(true).create_new(create).mode(0o600);
@@ -118,28 +121,28 @@ impl Writer<'_, '_> {
             }
             result => result,
         };
-        let (file, found) = match opened.and_then(|file| file.metadata().map(|found| (file, found)))
-        {
-            Ok(opened) => opened,
-            Err(error) => return Ok(Err(error)),
-        };
+        let (file, metadata) =
+            match opened.and_then(|file| file.metadata().map(|metadata| (file, metadata))) {
+                Ok(opened) => opened,
+                Err(error) => return Ok(Err(error)),
+            };
 
         // The directory's owner may have put another file there. Filesystems without owners, which
         // need no such care, can also lack stable inode numbers.
-        let inode = found.ino().cast_signed();
-        let is_ours = match known {
-            None => create || is_own_file(&found),
-            Some(NOT_OWNED) => found.is_file() && found.nlink() == 1,
-            Some(known) => known == inode && is_own_file(&found),
+        let inode = metadata.ino().cast_signed();
+        let is_ours = match known_inode {
+            None => create || is_own_file(&metadata),
+            Some(NOT_OWNED) => metadata.is_file() && metadata.nlink() == 1,
+            Some(known_inode) => known_inode == inode && is_own_file(&metadata),
         };
         if !is_ours {
             return Ok(Err(replaced()));
         }
 
-        if known.is_none() {
+        if known_inode.is_none() {
             let is_guarded = rustix::process::geteuid().is_root()
-                && is_own_file(&found)
-                && found.mode().trailing_zeros() >= 6;
+                && is_own_file(&metadata)
+                && metadata.mode().trailing_zeros() >= 6;
             let row = [step.id, if is_guarded { inode } else { NOT_OWNED }];
             db.prepare_cached("INSERT INTO started VALUES (?, ?)")?.execute(row)?;
             attributes::apply_policy(&path, step, self.options, self.report);
@@ -160,8 +163,8 @@ impl Writer<'_, '_> {
 
     /// Syncs a complete file if it replaces another, sets its attributes and gives it its name.
     fn complete(&mut self, step: &Step, file: File) -> io::Result<()> {
-        let place = self.destination.place(&step.path)?;
-        let path = temporary(&place, &step.entry);
+        let final_path = self.destination.resolve(&step.path)?;
+        let path = temporary(&final_path, &step.entry);
         if file.metadata()?.len() != step.entry.size {
             file.set_len(step.entry.size)?;
         }
@@ -173,7 +176,7 @@ impl Writer<'_, '_> {
         let written = close_written(file)?;
         attributes::apply(&written, step, self.options, self.report);
         drop(written);
-        publish(&path, &place, step.replace)?;
+        publish(&path, &final_path, step.replace)?;
         self.report.files += 1;
         self.report.bytes += step.entry.size;
         Ok(())
@@ -183,8 +186,10 @@ impl Writer<'_, '_> {
     fn abandon(&mut self, db: &Connection, step: &Step) -> Result<()> {
         db.execute("DELETE FROM wants WHERE step = ?", [step.id])?;
         db.execute("INSERT OR IGNORE INTO abandoned VALUES (?)", [&step.path])?;
-        let place = self.destination.place(&step.path);
-        if let Err(error) = place.and_then(|at| remove_if_present(&temporary(&at, &step.entry))) {
+        let final_path = self.destination.resolve(&step.path);
+        if let Err(error) =
+            final_path.and_then(|resolved| remove_if_present(&temporary(&resolved, &step.entry)))
+        {
             tracing::debug!(%error, "cannot remove a temporary file");
         }
         Ok(())
@@ -218,8 +223,8 @@ impl Writer<'_, '_> {
                 continue;
             }
 
-            let done = "DELETE FROM wants WHERE cid = ? AND step = ? AND offset = ?";
-            db.prepare_cached(done)?.execute(params![key, id, offset])?;
+            let remove_range = "DELETE FROM wants WHERE cid = ? AND step = ? AND offset = ?";
+            db.prepare_cached(remove_range)?.execute(params![key, id, offset])?;
             let is_last = !db.prepare_cached("SELECT 1 FROM wants WHERE step = ?")?.exists([id])?;
             let written = file.and_then(|file| {
                 // Zeros are left as a hole, unless the file may hold other bytes there.
@@ -265,7 +270,7 @@ impl Writer<'_, '_> {
         Ok(())
     }
 
-    /// Writes the blocks that are inlined in their CIDs, and gives up the files that need any other.
+    /// Writes the blocks that are inlined in their CIDs, and abandons the files that need others.
     fn settle_remaining(&mut self, reader: &Reader<'_>) -> Result<()> {
         while let Some((key, id)) =
             (reader.index.db.prepare_cached("SELECT cid, step FROM wants LIMIT 1")?)
@@ -309,32 +314,34 @@ impl Writer<'_, '_> {
 
     fn create_name(&mut self, step: &Step) -> io::Result<()> {
         let entry = &step.entry;
-        let place = self.destination.place(&step.path)?;
-        let path = temporary(&place, entry);
+        let final_path = self.destination.resolve(&step.path)?;
+        let path = temporary(&final_path, entry);
         remove_if_present(&path)?;
 
         if let Some(origin) = &step.origin {
-            fs::hard_link(&*self.destination.place(origin)?, &path)?;
+            fs::hard_link(&*self.destination.resolve(origin)?, &path)?;
         } else {
             let created =
                 create_empty(&path, entry.kind, &unescape_name(&entry.target), entry.rdev)?;
             attributes::apply_policy(&path, step, self.options, self.report);
             attributes::apply(created, step, self.options, self.report);
         }
-        publish(&path, &place, step.replace).or_else(|e| remove_if_present(&path).and(Err(e)))
+        publish(&path, &final_path, step.replace)
+            .or_else(|error| remove_if_present(&path).and(Err(error)))
     }
 
     /// Sets the attributes of a name that the plan has found to be right.
     fn update_attributes(&mut self, step: &Step) -> io::Result<()> {
-        let place = self.destination.place(&step.path)?;
-        let existing = File::from(open_entry(&place)?);
-        let found = existing.metadata()?;
-        let changes_hands = rustix::process::geteuid().is_root() && found.uid() != step.entry.uid;
-        if kind_of(&found) != step.entry.kind || changes_hands && self.options.attributes {
+        let final_path = self.destination.resolve(&step.path)?;
+        let existing = File::from(open_entry(&final_path)?);
+        let metadata = existing.metadata()?;
+        let changes_hands =
+            rustix::process::geteuid().is_root() && metadata.uid() != step.entry.uid;
+        if kind_of(&metadata) != step.entry.kind || changes_hands && self.options.attributes {
             return Err(replaced());
         }
 
-        attributes::apply_policy(&place, step, self.options, self.report);
+        attributes::apply_policy(&final_path, step, self.options, self.report);
         attributes::apply(existing, step, self.options, self.report);
         Ok(())
     }

@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::copied::CopiedStore;
 use super::object::{Store, temporary_file};
-use crate::archive::backup::error::{BackupError, Result, catch_damage};
+use crate::archive::backup::error::{BackupError, Message, Result, catch_damage};
 use crate::backends::{
     self, Backend, BackendSpec, ErrorKind, Layout, NoMarker, Presence, Topic, wrap,
 };
@@ -74,7 +74,8 @@ pub(super) struct BackendStore {
 impl BackendStore {
     /// Opens the target at a backend's address, in whichever layout it has.
     pub fn open(url: &str, create: bool) -> Result<Box<dyn Store>> {
-        let spec = BackendSpec::parse(url, &[]).map_err(|e| BackupError::Usage(e.to_string()))?;
+        let spec = BackendSpec::parse(url, &[])
+            .map_err(|error| BackupError::Usage(error.to_string().into()))?;
         let opened = match backends::open::open_with_folder(&spec) {
             (Ok(backend), _) => Ok(backend),
             (Err(error), folder) => {
@@ -89,15 +90,15 @@ impl BackendStore {
         let opened = opened.map_err(|error| {
             // The backend's own advice is for the backends of a volume.
             let Some(cause) = error.source_as::<NoMarker>() else { return error.into() };
-            BackupError::NotFound(format!("not a backup target: {cause}"))
+            BackupError::NotFound(format!("not a backup target: {cause}").into())
         })?;
-        if let Some(past) =
-            opened.notices().iter().find(|one| create && one.topic == Topic::PastVersions)
+        let notices = opened.notices();
+        if create
+            && let Some(past) = notices.iter().find(|notice| notice.topic == Topic::PastVersions)
         {
-            return Err(BackupError::Failed(format!(
-                "{} takes no new backup: {}\nhint: restore from it, and back up to another prefix",
-                opened.location(),
-                past.text
+            return Err(BackupError::Blocked(Message::with_hint(
+                format!("{} takes no new backup: {}", opened.location(), past.text),
+                "restore from it, and back up to another prefix",
             )));
         }
 
@@ -192,9 +193,9 @@ impl BackendStore {
         let mut leaves = blocks.into_iter().filter(|id| id.codec() == cid::RAW);
 
         // A listing can be stale, so the backend is asked for each leaf that it omits.
-        let mut doubtful = Vec::from_iter(leaves.next());
-        doubtful.extend(leaves.filter(|id| listed.is_some_and(|listed| !listed.contains(id))));
-        Ok(!self.backend.presence(&doubtful).await?.contains(&Presence::Absent))
+        let mut to_check = Vec::from_iter(leaves.next());
+        to_check.extend(leaves.filter(|id| listed.is_some_and(|listed| !listed.contains(id))));
+        Ok(!self.backend.presence(&to_check).await?.contains(&Presence::Absent))
     }
 }
 
@@ -277,9 +278,9 @@ impl Store for BackendStore {
 
     fn claim(&self) -> Result<()> {
         if self.names("volumes/")?.iter().any(|(name, _)| name != GC_GUARD) {
-            return Err(BackupError::Usage(format!(
-                "{} is a backend of a volume\nhint: give the backups a folder or bucket of their own",
-                self.backend.location()
+            return Err(BackupError::Usage(Message::with_hint(
+                format!("{} is a backend of a volume", self.backend.location()),
+                "give the backups a folder or bucket of their own",
             )));
         }
         let guard = Block::raw(Bytes::from_static(GC_GUARD.as_bytes()));
@@ -291,8 +292,10 @@ impl Store for BackendStore {
         let prefix = format!("{PREFIX}{folder}/");
         let names = self.names(&prefix)?;
         // The listing of an IPFS node has everything else that it stores, too.
-        let lists = self.backend.capabilities().layout == Layout::Packs && !names.is_empty();
-        let listed = lists.then(|| self.bridge.block_on(ListedBlocks::read(&*self.backend)));
+        let needs_listing =
+            self.backend.capabilities().layout == Layout::Packs && !names.is_empty();
+        let listed =
+            needs_listing.then(|| self.bridge.block_on(ListedBlocks::read(&*self.backend)));
         let listed = listed.transpose()?;
 
         let checks =

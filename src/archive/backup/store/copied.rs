@@ -9,7 +9,7 @@ use std::time::Duration;
 use tempfile::NamedTempFile;
 
 use super::object::{Store, is_stray, temporary_file};
-use crate::archive::backup::error::{BackupError, Result};
+use crate::archive::backup::error::{BackupError, Message, Result};
 use crate::backends::{BackendError, PlainFolder};
 use crate::runtime::Bridge;
 
@@ -56,9 +56,8 @@ impl Store for CopiedStore {
         let len = file.as_file().metadata()?.len();
         let mut data = Vec::new();
         if len > MAX_FILE_BYTES {
-            let text = "a target that was copied to a server takes parts of up to 256 MiB\nhint: \
-                        lower --split";
-            return Err(BackupError::Usage(text.into()));
+            let problem = "a target that was copied to a server takes parts of up to 256 MiB";
+            return Err(BackupError::Usage(Message::with_hint(problem, "lower --split")));
         }
 
         file.rewind()?;

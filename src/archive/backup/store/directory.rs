@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 
 use super::object::{Store, is_stray};
-use crate::archive::backup::error::{BackupError, Result};
+use crate::archive::backup::error::{BackupError, Message, Result};
 use crate::runtime::if_exists;
 use crate::types::printable;
 
@@ -30,10 +30,15 @@ fn sync_directory(path: &Path) -> Result<()> {
     }
 }
 
+fn sync_parent(path: &Path) -> Result<()> {
+    let Some(parent) = path.parent() else { return Ok(()) };
+    sync_directory(parent)
+}
+
 /// Creates one directory, but never its parents: they may be the mountpoint of an absent disk.
 fn ensure_directory(path: &Path) -> Result<()> {
     match DirBuilder::new().mode(0o700).create(path) {
-        Ok(()) => path.parent().map_or(Ok(()), sync_directory),
+        Ok(()) => sync_parent(path),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
         Err(error) => Err(BackupError::at(path)(error)),
     }
@@ -43,9 +48,9 @@ impl DirectoryStore {
     pub fn open(root: &Path, create: bool) -> Result<Self> {
         let required = if create { root.parent().unwrap_or(root) } else { root };
         if !required.try_exists().map_err(BackupError::at(required))? {
-            return Err(BackupError::NotFound(format!(
-                "{} does not exist\nhint: check the path, and that its disk is mounted",
-                printable(&required.to_string_lossy())
+            return Err(BackupError::NotFound(Message::with_hint(
+                format!("{} does not exist", printable(&required.to_string_lossy())),
+                "check the path, and that its disk is mounted",
             )));
         }
 
@@ -60,7 +65,7 @@ impl DirectoryStore {
         match fs::remove_file(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             Err(error) => Err(BackupError::at(&path)(error)),
-            Ok(()) => path.parent().map_or(Ok(()), sync_directory),
+            Ok(()) => sync_parent(&path),
         }
     }
 }
@@ -118,11 +123,13 @@ impl Store for DirectoryStore {
 
     fn claim(&self) -> Result<()> {
         match self.list("")?.iter().find(|name| !TOLERATED.contains(&name.as_str())) {
-            Some(name) => Err(BackupError::Usage(format!(
-                "{} is neither empty nor a backup target: it holds `{}`\nhint: name a new \
-                 directory inside it",
-                printable(&self.root.to_string_lossy()),
-                printable(name)
+            Some(name) => Err(BackupError::Usage(Message::with_hint(
+                format!(
+                    "{} is neither empty nor a backup target: it holds `{}`",
+                    printable(&self.root.to_string_lossy()),
+                    printable(name)
+                ),
+                "name a new directory inside it",
             ))),
             None => Ok(()),
         }

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::object::Store;
-use super::error::{BackupError, Result};
+use super::error::{BackupError, Message, Result};
 use crate::backends::{BackendSpec, UrlOptions};
 use crate::types::printable;
 
@@ -28,7 +28,7 @@ pub(crate) enum Location {
 impl Location {
     /// Parses a path or a backend URL. A `file://` URL means the same as its path.
     pub fn parse(text: &str) -> Result<Self> {
-        let usage = |error: &dyn fmt::Display| BackupError::Usage(error.to_string());
+        let usage = |error: &dyn fmt::Display| BackupError::Usage(error.to_string().into());
         let url = BackendSpec::absolute_url(text).map_err(|error| usage(&error))?;
         let spec = BackendSpec::parse(&url, &[]).map_err(|error| usage(&error))?;
         Ok(spec.path().map_or(Self::Backend(url), Self::Directory))
@@ -44,11 +44,10 @@ impl Location {
             return Ok(());
         }
 
-        Err(BackupError::Usage(
-            "encrypt=1 does not encrypt backups\nhint: remove it from the URL, and pass --encrypt-to \
-             KEY or --passphrase-file FILE"
-                .into(),
-        ))
+        Err(BackupError::Usage(Message::with_hint(
+            "encrypt=1 does not encrypt backups",
+            "remove it from the URL, and pass --encrypt-to KEY or --passphrase-file FILE",
+        )))
     }
 
     /// Opens the target's storage. With `create`, a missing directory or prefix is created.
@@ -56,8 +55,9 @@ impl Location {
         Ok(match self {
             // It was written through a server, or copied from one.
             Self::Directory(path) if path.join("names/cairn-backup").is_dir() => {
-                let url = url::Url::from_file_path(path)
-                    .map_err(|()| BackupError::Usage(format!("{self} is not an absolute path")))?;
+                let url = url::Url::from_file_path(path).map_err(|()| {
+                    BackupError::Usage(format!("{self} is not an absolute path").into())
+                })?;
                 backend::BackendStore::open(url.as_str(), false)?
             }
             Self::Directory(path) => Box::new(directory::DirectoryStore::open(path, create)?),

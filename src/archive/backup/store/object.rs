@@ -12,9 +12,9 @@ use crate::types::error::Error;
 
 /// Returns whether a file was left by a file manager, a NAS or a copy tool.
 pub(super) fn is_stray(name: &str) -> bool {
-    let known =
+    let stray_names =
         ["Thumbs.db", "desktop.ini", "#recycle", "$RECYCLE.BIN", "System Volume Information"];
-    name.starts_with(['.', '@']) || known.iter().any(|one| one.eq_ignore_ascii_case(name))
+    name.starts_with(['.', '@']) || stray_names.iter().any(|stray| stray.eq_ignore_ascii_case(name))
 }
 
 /// Returns a local file for an object of a remote store.

@@ -55,8 +55,9 @@ impl Location {
     /// scan.
     fn failure(&self) -> Option<BackendError> {
         let failed = self.failed.lock();
-        let (at, kind, message) = failed.as_ref()?;
-        (at.elapsed() < RESCAN_DELAY).then(|| BackendError::new(*kind, message.clone()))
+        let (failed_at, kind, message) = failed.as_ref()?;
+        let is_recent = failed_at.elapsed() < RESCAN_DELAY;
+        is_recent.then(|| BackendError::new(*kind, message.clone()))
     }
 }
 
@@ -72,7 +73,7 @@ enum Candidate {
     Section { archive: String, offset: u64, len: u64 },
 }
 
-pub(super) fn local(error: &std::io::Error) -> BackendError {
+pub(super) fn index_error(error: &std::io::Error) -> BackendError {
     BackendError::new(ErrorKind::Other, format!("as_is index: {error}"))
 }
 
@@ -85,7 +86,8 @@ impl AsIsBackend {
         let hash = cid::sha256(format!("cairn found {}", files.location()).as_bytes());
         let mut source = [0; 16];
         source.copy_from_slice(&hash[..16]);
-        let index = Index::open(dir, Uuid::from_bytes(source)).map_err(|error| local(&error))?;
+        let index =
+            Index::open(dir, Uuid::from_bytes(source)).map_err(|error| index_error(&error))?;
         let phase = watch::Sender::new(Phase::Idle);
         let source = Location { files, index, phase, failed: Mutex::default() };
         Ok(Self { source: Arc::new(source), options })
@@ -100,23 +102,24 @@ impl AsIsBackend {
     /// Returns the indexed locations of a block. The caller must check that the file still exists.
     fn candidates(&self, id: &Cid) -> Result<Vec<Candidate>> {
         let index = &self.source.index;
-        let mut found = index.find_all(id).map_err(|error| local(&error))?;
+        let mut locations = index.find_all(id).map_err(|error| index_error(&error))?;
         // A file named by multihash matches every CID with that hash.
         if let Ok(digest) = id.hash().digest().try_into()
             && cid::v1(cid::RAW, digest) != *id
         {
-            let raw = index.find_all(&cid::v1(cid::RAW, digest)).map_err(|error| local(&error))?;
-            found.extend(raw.into_iter().filter(|at| is_by_hash(&at.pack)));
+            let raw =
+                index.find_all(&cid::v1(cid::RAW, digest)).map_err(|error| index_error(&error))?;
+            locations.extend(raw.into_iter().filter(|location| is_by_hash(&location.pack)));
         }
 
-        let spot = |at: BlockLocation| {
-            let len = u64::from(at.len);
-            if let Some((base, archive)) = part_of(&at.pack) {
-                return Some(Candidate::Section { archive, offset: base + at.offset, len });
+        let candidate_at = |location: BlockLocation| {
+            let len = u64::from(location.len);
+            if let Some((base, archive)) = part_of(&location.pack) {
+                return Some(Candidate::Section { archive, offset: base + location.offset, len });
             }
-            path_of(&at.pack, id).map(|path| Candidate::File { path, len })
+            path_of(&location.pack, id).map(|path| Candidate::File { path, len })
         };
-        Ok(found.into_iter().filter_map(spot).collect())
+        Ok(locations.into_iter().filter_map(candidate_at).collect())
     }
 
     fn is_scanned(&self) -> bool {
@@ -138,18 +141,18 @@ impl AsIsBackend {
 
     async fn presence_of(&self, id: &Cid) -> Result<Presence> {
         let files = &self.source.files;
-        for spot in self.candidates(id)? {
-            let (found, wanted, len) = match &spot {
+        for candidate in self.candidates(id)? {
+            let (actual_len, indexed_len, len) = match &candidate {
                 Candidate::File { path, len } => (files.length(path).await?, Some(*len), *len),
                 Candidate::Section { archive, len, .. } => {
                     (files.length(archive).await?, length_of(&self.source.index, archive), *len)
                 }
             };
-            if found.is_some() && found == wanted {
+            if actual_len.is_some() && actual_len == indexed_len {
                 return Ok(Presence::Present(len));
             }
 
-            if found.is_some() {
+            if actual_len.is_some() {
                 // The file was rewritten. Report `Unknown` until it has been rescanned.
                 self.source.index.forget([SCAN_COMPLETE]);
             }
@@ -159,13 +162,16 @@ impl AsIsBackend {
     }
 
     /// Waits up to [`SCAN_WAIT`] for the scan. Returns `false` if it is still running.
-    async fn ended(&self) -> Result<bool> {
+    async fn wait_for_scan(&self) -> Result<bool> {
         let mut phase = self.source.phase.subscribe();
-        let ended = phase.wait_for(|phase| *phase == Phase::Idle);
-        if tokio::time::timeout(SCAN_WAIT, ended).await.is_err() {
+        let idle = phase.wait_for(|phase| *phase == Phase::Idle);
+        if tokio::time::timeout(SCAN_WAIT, idle).await.is_err() {
             return Ok(false);
         }
-        self.source.failure().map_or(Ok(true), Err)
+        match self.source.failure() {
+            Some(error) => Err(error),
+            None => Ok(true),
+        }
     }
 }
 
@@ -202,11 +208,11 @@ impl Backend for AsIsBackend {
         // The first read starts the scan. Failing at once would mark the backend as down.
         if !self.is_scanned() && self.candidates(cid)?.is_empty() {
             self.absent().await?;
-            self.ended().await?;
+            self.wait_for_scan().await?;
         }
 
-        for spot in self.candidates(cid)? {
-            let (path, start, len) = match &spot {
+        for candidate in self.candidates(cid)? {
+            let (path, start, len) = match &candidate {
                 Candidate::File { path, len } => (path, 0, *len),
                 Candidate::Section { archive, offset, len } => (archive, *offset, *len),
             };
@@ -244,17 +250,19 @@ impl Backend for AsIsBackend {
         }
 
         let from = from.filter(|from| *from != SCANNING_CURSOR);
-        if from.is_none() && !self.ended().await? {
+        if from.is_none() && !self.wait_for_scan().await? {
             return Ok(ListPage { blocks: Vec::new(), next: Some(SCANNING_CURSOR.to_owned()) });
         }
 
-        let refuse = |text: &str| check::invalid_cursor(text);
-        let after: Option<Cid> =
-            from.map(|text| text.parse().map_err(|_| refuse(text))).transpose()?;
+        let after: Option<Cid> = match from {
+            Some(text) => Some(text.parse().map_err(|_| check::invalid_cursor(text))?),
+            None => None,
+        };
         let limit = limit.clamp(1, 10_000);
         let blocks =
-            self.source.index.page(after.as_ref(), limit).map_err(|error| local(&error))?;
-        let next = blocks.last().filter(|_| blocks.len() == limit).map(|(id, _)| id.to_string());
+            self.source.index.page(after.as_ref(), limit).map_err(|error| index_error(&error))?;
+        let is_full = blocks.len() == limit;
+        let next = if is_full { blocks.last().map(|(id, _)| id.to_string()) } else { None };
         Ok(ListPage { blocks, next })
     }
 

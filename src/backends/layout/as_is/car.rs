@@ -30,21 +30,21 @@ struct Window<'f> {
 }
 
 impl Window<'_> {
-    /// Returns the bytes from offset `at`, covering at least one section header unless the file
+    /// Returns the bytes from `offset` on, covering at least one section header unless the file
     /// ends first. The result is empty if the file has shrunk.
-    async fn at(&mut self, at: u64) -> Result<Bytes> {
+    async fn bytes_from(&mut self, offset: u64) -> Result<Bytes> {
         let end = self.start + self.bytes.len() as u64;
-        let wanted = (at + HEAD).min(self.len);
-        if at < self.start || wanted > end {
+        let header_end = (offset + HEAD).min(self.len);
+        if offset < self.start || header_end > end {
             // Double the read size while sections are close together.
-            let is_near = at <= end + READ_MIN;
-            self.step = if is_near { (self.step * 2).min(READ_MAX) } else { READ_MIN };
-            let range = at..(at + self.step).min(self.len);
+            let is_adjacent = offset <= end + READ_MIN;
+            self.step = if is_adjacent { (self.step * 2).min(READ_MAX) } else { READ_MIN };
+            let range = offset..(offset + self.step).min(self.len);
             self.bytes = self.files.read(self.path, range).await?.unwrap_or_default();
-            self.start = at;
+            self.start = offset;
         }
 
-        let from = (at - self.start) as usize;
+        let from = (offset - self.start) as usize;
         Ok(if from < self.bytes.len() { self.bytes.slice(from..) } else { Bytes::new() })
     }
 }
@@ -53,11 +53,11 @@ impl Window<'_> {
 /// damage to the archive.
 async fn bounds(files: &dyn Files, path: &str, len: u64) -> Result<Result<(u64, u64), String>> {
     let mut head = Vec::new();
-    let mut wanted = READ_MIN;
+    let mut read_len = READ_MIN;
     loop {
-        while (head.len() as u64) < wanted.min(len) {
+        while (head.len() as u64) < read_len.min(len) {
             let from = head.len() as u64;
-            let part = files.read(path, from..wanted.min(len).min(from + READ_MAX)).await?;
+            let part = files.read(path, from..read_len.min(len).min(from + READ_MAX)).await?;
             match part {
                 Some(part) if !part.is_empty() => head.extend_from_slice(&part),
                 _ => return Ok(Err("the file no longer exists".into())),
@@ -70,8 +70,8 @@ async fn bounds(files: &dyn Files, path: &str, len: u64) -> Result<Result<(u64, 
                 let end = header.data_size.map_or(len, |size| header.data_offset + size);
                 Ok((reader.first_section(), end.min(len)))
             }
-            Err(CarError::Truncated { .. }) if wanted < len && wanted < HEADER_MAX => {
-                wanted *= 8;
+            Err(CarError::Truncated { .. }) if read_len < len && read_len < HEADER_MAX => {
+                read_len *= 8;
                 continue;
             }
             Err(error) => Err(error.to_string()),
@@ -90,16 +90,16 @@ pub(super) async fn sections(
     len: u64,
     each: EachSection<'_>,
 ) -> Result<Option<String>> {
-    let (mut at, end) = match bounds(files, path, len).await? {
+    let (mut offset, end) = match bounds(files, path, len).await? {
         Ok(bounds) => bounds,
         Err(damage) => return Ok(Some(damage)),
     };
 
     let mut window = Window { files, path, len, start: 0, bytes: Bytes::new(), step: READ_MIN };
-    while at < end {
-        let head = window.at(at).await?;
-        let damage = |what: &str| Ok(Some(format!("at byte {at}: {what}")));
-        let Ok((section, rest)) = unsigned_varint::decode::u64(&head) else {
+    while offset < end {
+        let head = window.bytes_from(offset).await?;
+        let damage = |problem: &str| Ok(Some(format!("at byte {offset}: {problem}")));
+        let Ok((section_len, rest)) = unsigned_varint::decode::u64(&head) else {
             return damage("invalid length");
         };
         let mut data = rest;
@@ -107,19 +107,20 @@ pub(super) async fn sections(
             return damage("invalid CID");
         };
 
-        let before = (head.len() - rest.len()) as u64;
-        let named = (rest.len() - data.len()) as u64;
-        let Some(len) = section.checked_sub(named).filter(|len| *len <= Block::MAX_LEN as u64)
+        let prefix_len = (head.len() - rest.len()) as u64;
+        let cid_len = (rest.len() - data.len()) as u64;
+        let Some(len) =
+            section_len.checked_sub(cid_len).filter(|len| *len <= Block::MAX_LEN as u64)
         else {
             return damage("a section exceeds the maximum block size or is shorter than its CID");
         };
 
-        let next = at + before + section;
+        let next = offset + prefix_len + section_len;
         if next > end {
             return damage("it is truncated");
         }
-        each(id, at + before + named, len as u32)?;
-        at = next;
+        each(id, offset + prefix_len + cid_len, len as u32)?;
+        offset = next;
     }
 
     Ok(None)

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use ::cid::multibase::{self, Base};
 use ::cid::multihash::Multihash;
 
-use super::backend::{Location, Phase, local};
+use super::backend::{Location, Phase, index_error};
 use super::car;
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::layout::blocks::{BY_CID, block_paths};
@@ -45,19 +45,19 @@ pub(super) fn part_of(pack: &str) -> Option<(u64, String)> {
 }
 
 /// Parses the naming scheme from an `=` name.
-fn form_of(pack: &str) -> Option<usize> {
+fn scheme_of(pack: &str) -> Option<usize> {
     pack.strip_prefix('=')?.split_once('/')?.0.parse().ok()
 }
 
 /// Returns the file path of a block in an `=` pseudo-pack.
 pub(super) fn path_of(pack: &str, id: &Cid) -> Option<String> {
-    let path = block_paths(Path::new(""), id).into_iter().nth(form_of(pack)?)?;
+    let path = block_paths(Path::new(""), id).into_iter().nth(scheme_of(pack)?)?;
     path.into_os_string().into_string().ok()
 }
 
 /// Returns whether the pseudo-pack's files are named by multihash alone.
 pub(super) fn is_by_hash(pack: &str) -> bool {
-    form_of(pack).is_some_and(|form| form >= BY_CID)
+    scheme_of(pack).is_some_and(|scheme| scheme >= BY_CID)
 }
 
 /// Returns the recorded length of an archive, if it is fully indexed.
@@ -67,7 +67,7 @@ pub(super) fn length_of(index: &Index, path: &str) -> Option<u64> {
 
 /// Recognises a block file by its path. Returns the naming scheme, as an index into
 /// [`block_paths`], and the CID.
-fn named(path: &str) -> Option<(usize, Cid)> {
+fn parse_block_path(path: &str) -> Option<(usize, Cid)> {
     let mut parts = path.rsplit('/');
     let mut name = parts.next()?;
     if name == "data" {
@@ -78,35 +78,35 @@ fn named(path: &str) -> Option<(usize, Cid)> {
     let hash = multibase::decode(format!("{}{key}", Base::Base32Upper.code())).ok();
     let hash = hash.and_then(|(_, bytes)| Multihash::<64>::from_bytes(&bytes).ok());
     let by_hash = hash.map(|hash| Cid::new_v1(cid::RAW, hash));
-    let forms = |id: Cid| {
+    let with_scheme = |id: Cid| {
         let mut known = block_paths(Path::new(""), &id).into_iter();
-        known.position(|known| known == Path::new(path)).map(|form| (form, id))
+        known.position(|known| known == Path::new(path)).map(|scheme| (scheme, id))
     };
-    name.parse().ok().and_then(forms).or_else(|| by_hash.and_then(forms))
+    name.parse().ok().and_then(with_scheme).or_else(|| by_hash.and_then(with_scheme))
 }
 
 /// Collects block files into pseudo-packs, grouped by naming scheme.
 struct Groups<'p> {
     source: &'p Location,
     /// Start time of this scan, which distinguishes its pseudo-packs from older ones.
-    when: u128,
+    started_ns: u128,
     number: usize,
-    forms: Vec<Vec<label::Row>>,
+    schemes: Vec<Vec<label::Row>>,
 }
 
 impl Groups<'_> {
-    fn add(&mut self, form: usize, id: Cid, len: u32) -> Result<()> {
-        if self.forms.len() <= form {
-            self.forms.resize_with(form + 1, Vec::new);
+    fn add(&mut self, scheme: usize, id: Cid, len: u32) -> Result<()> {
+        if self.schemes.len() <= scheme {
+            self.schemes.resize_with(scheme + 1, Vec::new);
         }
-        self.forms[form].push(label::Row { cid: id, offset: 0, len });
-        if self.forms[form].len() == ROWS { self.end(form) } else { Ok(()) }
+        self.schemes[scheme].push(label::Row { cid: id, offset: 0, len });
+        if self.schemes[scheme].len() == ROWS { self.end(scheme) } else { Ok(()) }
     }
 
-    fn end(&mut self, form: usize) -> Result<()> {
-        let rows = std::mem::take(&mut self.forms[form]);
+    fn end(&mut self, scheme: usize) -> Result<()> {
+        let rows = std::mem::take(&mut self.schemes[scheme]);
         self.number += 1;
-        let name = format!("={form}/{}/{}", self.when, self.number);
+        let name = format!("={scheme}/{}/{}", self.started_ns, self.number);
         if rows.is_empty() { Ok(()) } else { self.source.add(&name, 0, rows) }
     }
 }
@@ -114,7 +114,7 @@ impl Groups<'_> {
 impl Location {
     fn add(&self, name: &str, bytes: u64, rows: Vec<label::Row>) -> Result<()> {
         let label = label::Label { backend: uuid::Uuid::nil(), created: 0, rows, end: 0 };
-        self.index.add(name, bytes, &label).map_err(|error| local(&error))
+        self.index.add(name, bytes, &label).map_err(|error| index_error(&error))
     }
 }
 
@@ -134,16 +134,16 @@ impl Scan {
     }
 
     fn request(source: &Arc<Location>, if_running: Phase) {
-        let begins = |phase: &mut Phase| {
-            let idle = *phase == Phase::Idle;
+        let update_phase = |phase: &mut Phase| {
+            let was_idle = *phase == Phase::Idle;
             *phase = match *phase {
                 Phase::Idle => Phase::UnderWay,
                 Phase::UnderWay => if_running,
                 Phase::Outdated => Phase::Outdated,
             };
-            idle
+            was_idle
         };
-        if source.phase.send_if_modified(begins) {
+        if source.phase.send_if_modified(update_phase) {
             Self::spawn(source);
         }
     }
@@ -165,18 +165,18 @@ impl Scan {
                 () = closed => return,
             };
             if let Err(error) = result {
-                let at = source.files.location();
-                tracing::warn!(source = at, %error, "cannot scan the as_is backend");
+                let location = source.files.location();
+                tracing::warn!(source = location, %error, "cannot scan the as_is backend");
                 *source.failed.lock() = Some((Instant::now(), error.kind, error.message));
             }
 
-            let mut again = false;
+            let mut is_outdated = false;
             source.phase.send_modify(|phase| {
-                again = *phase == Phase::Outdated;
-                *phase = if again { Phase::UnderWay } else { Phase::Idle };
+                is_outdated = *phase == Phase::Outdated;
+                *phase = if is_outdated { Phase::UnderWay } else { Phase::Idle };
             });
 
-            if again {
+            if is_outdated {
                 Self::spawn(&source);
             }
         });
@@ -185,17 +185,17 @@ impl Scan {
 
 async fn scan(source: &Location) -> Result<()> {
     *source.failed.lock() = None;
-    let when = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_nanos());
-    let mut groups = Groups { source, when, number: 0, forms: Vec::new() };
+    let started_ns = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_nanos());
+    let mut groups = Groups { source, started_ns, number: 0, schemes: Vec::new() };
     let mut archives = Vec::new();
-    let mut any = false;
-    let mut each = |path: String, len: u64| {
-        any = true;
+    let mut has_files = false;
+    let mut visit_file = |path: String, len: u64| {
+        has_files = true;
         let file = path.rsplit('/').next().unwrap_or_default();
-        if let Some((form, id)) = named(&path) {
+        if let Some((scheme, id)) = parse_block_path(&path) {
             // A larger file is not a block but a whole file named by its root CID.
             if len <= Block::MAX_LEN as u64 && Index::takes(&id) {
-                groups.add(form, id, len as u32)?;
+                groups.add(scheme, id, len as u32)?;
             }
         } else if Path::new(file).extension().is_some_and(|end| end == "car") && !is_pack(file) {
             if archives.len() == ARCHIVES_MAX {
@@ -211,39 +211,39 @@ async fn scan(source: &Location) -> Result<()> {
         Ok(())
     };
 
-    source.files.list(&mut each).await?;
-    if !any {
+    source.files.list(&mut visit_file).await?;
+    if !has_files {
         source.files.check().await?;
     }
 
-    for form in 0..groups.forms.len() {
-        groups.end(form)?;
+    for scheme in 0..groups.schemes.len() {
+        groups.end(scheme)?;
     }
 
-    forget_old(source, &archives, when);
+    forget_old(source, &archives, started_ns);
     for (path, len) in archives {
         if length_of(&source.index, &path) != Some(len) {
             scan_archive(source, &path, len).await?;
         }
     }
     source.add(SCAN_COMPLETE, 0, Vec::new())?;
-    source.index.keep().map_err(|error| local(&error))
+    source.index.keep().map_err(|error| index_error(&error))
 }
 
 /// Removes the results of earlier scans, except for archives that are unchanged.
-fn forget_old(source: &Location, archives: &[(String, u64)], when: u128) {
-    let there: HashMap<&str, u64> =
+fn forget_old(source: &Location, archives: &[(String, u64)], started_ns: u128) {
+    let listed: HashMap<&str, u64> =
         archives.iter().map(|(path, len)| (path.as_str(), *len)).collect();
-    let stays = |path: &str| {
-        let known = length_of(&source.index, path);
-        known.is_some() && known == there.get(path).copied()
+    let is_unchanged = |path: &str| {
+        let indexed_len = length_of(&source.index, path);
+        indexed_len.is_some() && indexed_len == listed.get(path).copied()
     };
 
-    let when = format!("/{when}/");
+    let this_scan = format!("/{started_ns}/");
     let is_old = |pack: &String| match pack.chars().next() {
-        Some('=') => !pack.contains(&when),
-        Some('@') => part_of(pack).is_none_or(|(_, path)| !stays(&path)),
-        Some('#') => !stays(&pack[1..]),
+        Some('=') => !pack.contains(&this_scan),
+        Some('@') => part_of(pack).is_none_or(|(_, path)| !is_unchanged(&path)),
+        Some('#') => !is_unchanged(&pack[1..]),
         _ => false,
     };
     let packs: Vec<String> = source.index.packs().into_iter().map(|(name, _)| name).collect();
@@ -272,8 +272,13 @@ async fn scan_archive(source: &Location, path: &str, len: u64) -> Result<()> {
     };
 
     if let Some(damage) = car::sections(&*source.files, path, len, &mut each).await? {
-        let at = source.files.location();
-        tracing::warn!(source = at, archive = path, damage, "ignoring rest of damaged archive");
+        let location = source.files.location();
+        tracing::warn!(
+            source = location,
+            archive = path,
+            damage,
+            "ignoring rest of damaged archive"
+        );
     }
 
     if !rows.is_empty() {

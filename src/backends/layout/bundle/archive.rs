@@ -43,8 +43,8 @@ fn raw(id: &Cid) -> Cid {
     Cid::new_v1(cid::RAW, *id.hash())
 }
 
-fn broken(why: impl std::fmt::Display) -> BackendError {
-    BackendError::new(ErrorKind::Other, format!("cannot build a bundle: {why}"))
+fn broken(reason: impl std::fmt::Display) -> BackendError {
+    BackendError::new(ErrorKind::Other, format!("cannot build a bundle: {reason}"))
 }
 
 /// Returns the ID that marks bundles as belonging to `folder`.
@@ -73,8 +73,10 @@ impl Bundle {
             let link = Link { cid: raw(id), size: 0, tsize: len as u64 };
             DirectoryEntry { name, link }
         };
-        let mut entries: Vec<DirectoryEntry> =
-            blocks.iter().map(|b| entry(b.cid.to_string(), &b.cid, b.data.len())).collect();
+        let mut entries: Vec<DirectoryEntry> = blocks
+            .iter()
+            .map(|block| entry(block.cid.to_string(), &block.cid, block.data.len()))
+            .collect();
         entries.push(entry(LABEL.to_owned(), &label.cid, label.data.len()));
 
         let mut nodes = Vec::new();
@@ -83,7 +85,7 @@ impl Bundle {
             Ok(())
         };
         let link = build_directory(&Profile::UNIXFS_V1_2025, entries, &mut sink).map_err(broken)?;
-        let Some(node) = nodes.pop().filter(|_| nodes.is_empty()) else {
+        let Ok([node]) = <[Bytes; 1]>::try_from(nodes) else {
             return Err(broken("too many for one directory"));
         };
         Ok(Self { root: link.cid, label, node, blocks: blocks.to_vec() })
@@ -126,8 +128,8 @@ impl Dead {
         if bits.len() > BLOCKS_MAX / 8 {
             return Err(damaged(format!("it lists more than {BLOCKS_MAX} blocks")));
         }
-        let set = |at: &u32| bits[*at as usize / 8] & (1 << (at % 8)) != 0;
-        Ok(Self((0..bits.len() as u32 * 8).filter(set).collect()))
+        let is_set = |position: &u32| bits[*position as usize / 8] & (1 << (position % 8)) != 0;
+        Ok(Self((0..bits.len() as u32 * 8).filter(is_set).collect()))
     }
 
     /// Returns whether no block is deleted.

@@ -106,7 +106,7 @@ pub(crate) struct BundleBackend<A> {
     changes: RwLock<()>,
 }
 
-fn local(error: &std::io::Error) -> BackendError {
+fn index_error(error: &std::io::Error) -> BackendError {
     BackendError::new(ErrorKind::Other, format!("bundle index: {error}"))
 }
 
@@ -121,7 +121,7 @@ impl<A: Account> BundleBackend<A> {
     /// `Other` if the index cannot be created.
     pub fn new(account: A, dir: Option<&Path>) -> Result<Self> {
         let backend_id = folder_id(account.folder());
-        let index = Index::open(dir, backend_id).map_err(|error| local(&error))?;
+        let index = Index::open(dir, backend_id).map_err(|error| index_error(&error))?;
         Ok(Self {
             account,
             backend_id,
@@ -157,36 +157,36 @@ impl<A: Account> BundleBackend<A> {
         self.index.is_known(&key) && self.entries.lock().contains_key(&key)
     }
 
-    /// Updates the index from the account's listing: every bundle if `all`, otherwise only new
-    /// ones.
-    async fn refresh(&self, all: bool) -> Result<()> {
-        let _alone = self.refreshing.lock().await;
+    /// Updates the index from the account's listing: every bundle if `is_full_scan`, otherwise
+    /// only new ones.
+    async fn refresh(&self, is_full_scan: bool) -> Result<()> {
+        let _refreshing = self.refreshing.lock().await;
         let mut from = None::<String>;
-        let mut seen = BTreeSet::new();
+        let mut listed = BTreeSet::new();
         loop {
             let page = self.account.page(from.as_deref()).await?;
             let count = page.entries.len();
             let (known, new): (Vec<_>, Vec<_>) =
                 page.entries.into_iter().partition(|entry| self.is_known(entry));
-            seen.extend(known.iter().chain(&new).map(|entry| entry.root.to_string()));
-            if seen.len() > BUNDLES_MAX {
+            listed.extend(known.iter().chain(&new).map(|entry| entry.root.to_string()));
+            if listed.len() > BUNDLES_MAX {
                 let message = format!("{} has more than {BUNDLES_MAX} bundles", self.account.at());
                 return Err(BackendError::new(ErrorKind::Invalid, message));
             }
 
-            let ends = !all && count > 0 && new.is_empty();
-            known.iter().for_each(|entry| self.learn(entry));
-            let takes: Vec<_> = new.iter().map(|entry| self.load_bundle(entry)).collect();
-            iter(takes).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
+            let has_caught_up = !is_full_scan && count > 0 && new.is_empty();
+            known.iter().for_each(|entry| self.record_entry(entry));
+            let loads: Vec<_> = new.iter().map(|entry| self.load_bundle(entry)).collect();
+            iter(loads).buffer_unordered(CONCURRENCY).try_collect::<()>().await?;
             match page.next {
-                Some(next) if !ends && from.as_ref() != Some(&next) => from = Some(next),
+                Some(next) if !has_caught_up && from.as_ref() != Some(&next) => from = Some(next),
                 _ => break,
             }
         }
 
-        if all {
-            let gone = self.index.packs().into_iter().filter(|(key, _)| !seen.contains(key));
-            for (key, _) in gone {
+        if is_full_scan {
+            let unlisted = self.index.packs().into_iter().filter(|(key, _)| !listed.contains(key));
+            for (key, _) in unlisted {
                 // A listing may be stale or skip entries that move between pages, so confirm the
                 // removal.
                 let entry = self.entries.lock().get(&key).cloned();
@@ -207,7 +207,7 @@ impl<A: Account> BundleBackend<A> {
     }
 
     /// Records the current entry and dead set of an indexed bundle.
-    fn learn(&self, entry: &Entry) {
+    fn record_entry(&self, entry: &Entry) {
         let key = entry.root.to_string();
         self.index.add_dead(&key, entry.dead.0.iter().copied());
         self.entries.lock().insert(key, entry.clone());
@@ -224,8 +224,8 @@ impl<A: Account> BundleBackend<A> {
         let rows = rows.iter().map(row).collect();
         let label = Label { backend: self.backend_id, created: 0, rows, end: 0 };
         let key = entry.root.to_string();
-        self.index.add(&key, bytes, &label).map_err(|error| local(&error))?;
-        self.learn(entry);
+        self.index.add(&key, bytes, &label).map_err(|error| index_error(&error))?;
+        self.record_entry(entry);
         Ok(())
     }
 
@@ -238,7 +238,7 @@ impl<A: Account> BundleBackend<A> {
         }
 
         let (backend_id, _, rows) = label::parse(&bytes, 2)
-            .map_err(|why| corrupt(format!("cannot parse the label of {root}: {why}")))?;
+            .map_err(|reason| corrupt(format!("cannot parse the label of {root}: {reason}")))?;
         if backend_id != self.backend_id || rows.len() > archive::BLOCKS_MAX {
             return Err(corrupt(format!("the label of {root} belongs to another folder")));
         }
@@ -247,7 +247,7 @@ impl<A: Account> BundleBackend<A> {
 
     async fn load_bundle(&self, entry: &Entry) -> Result<()> {
         if self.index.is_known(&entry.root.to_string()) {
-            self.learn(entry);
+            self.record_entry(entry);
             return Ok(());
         }
 
@@ -270,20 +270,20 @@ impl<A: Account> BundleBackend<A> {
     }
 
     /// Refreshes the state of these bundles. Returns whether all of them still exist.
-    async fn there(&self, keys: BTreeSet<String>) -> Result<bool> {
+    async fn confirm_bundles(&self, keys: BTreeSet<String>) -> Result<bool> {
         let probes = keys.into_iter().map(|key| async move {
-            let now = match self.entry(&key) {
+            let current = match self.entry(&key) {
                 Some(entry) => self.account.fetch_entry(&entry).await?,
                 None => None,
             };
-            match &now {
-                Some(entry) => self.learn(entry),
+            match &current {
+                Some(entry) => self.record_entry(entry),
                 None => self.forget(&key),
             }
-            Ok::<_, BackendError>(now.is_some())
+            Ok::<_, BackendError>(current.is_some())
         });
-        let found: Vec<bool> = iter(probes).buffered(CONCURRENCY).try_collect().await?;
-        Ok(found.into_iter().all(|is_there| is_there))
+        let exists: Vec<bool> = iter(probes).buffered(CONCURRENCY).try_collect().await?;
+        Ok(exists.into_iter().all(|exists_now| exists_now))
     }
 
     /// Returns the length of each live block, after confirming that its bundle exists.
@@ -291,20 +291,21 @@ impl<A: Account> BundleBackend<A> {
         for _ in 0..ATTEMPTS_MAX {
             let mut keys = BTreeSet::new();
             for id in cids {
-                keys.extend(self.at(id)?.map(|(key, _)| key));
+                keys.extend(self.lookup(id)?.map(|(key, _)| key));
             }
-            if !self.there(keys).await? {
+            if !self.confirm_bundles(keys).await? {
                 continue;
             }
-            return cids.iter().map(|id| Ok(self.at(id)?.map(|(_, len)| len))).collect();
+            return cids.iter().map(|id| Ok(self.lookup(id)?.map(|(_, len)| len))).collect();
         }
 
         Err(self.contended())
     }
 
-    fn at(&self, id: &Cid) -> Result<Option<(String, u64)>> {
-        let at = self.index.find(id).map_err(|error| local(&error))?;
-        Ok(at.map(|at| (at.pack, at.len.into())))
+    /// Returns the key of the bundle in which a block is live, and the block's length.
+    fn lookup(&self, id: &Cid) -> Result<Option<(String, u64)>> {
+        let location = self.index.find(id).map_err(|error| index_error(&error))?;
+        Ok(location.map(|location| (location.pack, location.len.into())))
     }
 
     /// Uploads blocks that have no live copy as one bundle.
@@ -327,38 +328,38 @@ impl<A: Account> BundleBackend<A> {
 
     async fn put_all(&self, blocks: &[Block]) -> Result<()> {
         let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
-        let there = self.find(&cids).await?;
+        let stored_lens = self.find(&cids).await?;
         let mut seen = HashSet::new();
-        let due = blocks
+        let missing = blocks
             .iter()
-            .zip(there)
+            .zip(stored_lens)
             .filter(|(block, len)| *len != Some(block.data.len() as u64) && seen.insert(block.cid));
 
-        let due: Vec<Block> = due.map(|(block, _)| block.clone()).collect();
-        let more: u64 = due.iter().map(|block| block.data.len() as u64).sum();
+        let missing: Vec<Block> = missing.map(|(block, _)| block.clone()).collect();
+        let added_bytes: u64 = missing.iter().map(|block| block.data.len() as u64).sum();
         let capacity = self.account.options().capacity.unwrap_or(u64::MAX);
-        if self.index.bytes().saturating_add(more) > capacity && !may_use_reserve() {
+        if self.index.bytes().saturating_add(added_bytes) > capacity && !may_use_reserve() {
             let message =
                 format!("{} would exceed its capacity= of {capacity} bytes", self.account.at());
             return Err(BackendError::new(ErrorKind::Full, message));
         }
 
-        for part in parts(due) {
+        for part in parts(missing) {
             self.commit(&part).await?;
         }
         Ok(())
     }
 
     async fn bytes(&self, id: &Cid) -> Result<Bytes> {
-        let mut queried_all = false;
+        let mut has_refreshed = false;
         for _ in 0..ATTEMPTS_MAX {
-            let Some((key, len)) = self.at(id)? else {
-                if queried_all {
+            let Some((key, len)) = self.lookup(id)? else {
+                if has_refreshed {
                     return Err(self.not_found(id));
                 }
                 // The block may be in another writer's bundle.
                 self.refresh(false).await?;
-                queried_all = true;
+                has_refreshed = true;
                 continue;
             };
 
@@ -367,7 +368,7 @@ impl<A: Account> BundleBackend<A> {
                 continue;
             };
             let Some(bytes) = self.account.read(&entry.root, &id.to_string()).await? else {
-                if !self.there(BTreeSet::from([key])).await? {
+                if !self.confirm_bundles(BTreeSet::from([key])).await? {
                     continue;
                 }
                 let message = format!(
@@ -391,14 +392,14 @@ impl<A: Account> BundleBackend<A> {
 
     /// Marks blocks as dead, and removes bundles that have no live blocks left.
     async fn mark_dead(&self, cids: &[Cid]) -> Result<()> {
-        let mut more: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
+        let mut newly_dead: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
         for id in cids {
-            for at in self.index.find_all(id).map_err(|error| local(&error))? {
-                more.entry(at.pack).or_default().insert(at.position.into());
+            for location in self.index.find_all(id).map_err(|error| index_error(&error))? {
+                newly_dead.entry(location.pack).or_default().insert(location.position.into());
             }
         }
 
-        let changes = more.into_iter().map(|(key, positions)| async move {
+        let changes = newly_dead.into_iter().map(|(key, positions)| async move {
             let Some(entry) = self.entry(&key) else {
                 self.forget(&key);
                 return Ok(());
@@ -414,7 +415,7 @@ impl<A: Account> BundleBackend<A> {
                 self.forget(&key);
             } else {
                 self.account.mark(&entry, &entry.dead).await?;
-                self.learn(&entry);
+                self.record_entry(&entry);
             }
             Ok::<(), BackendError>(())
         });
@@ -427,27 +428,28 @@ impl<A: Account> BundleBackend<A> {
         let is_due = |(key, entry): &(&String, &Entry)| {
             !entry.dead.is_empty() && entry.dead.0.len() * 2 >= self.index.rows(key)
         };
-        let (entry, more) = {
+        let (entry, has_more) = {
             let entries = self.entries.lock();
             let mut due = entries.iter().filter(is_due);
             (due.next().map(|(_, entry)| entry.clone()), due.next().is_some())
         };
 
         let Some(entry) = entry else { return Ok(false) };
-        let _alone = self.changes.write().await;
+        let _exclusive = self.changes.write().await;
         let key = entry.root.to_string();
         let Some(entry) = self.account.fetch_entry(&entry).await? else {
             self.forget(&key);
-            return Ok(more);
+            return Ok(has_more);
         };
-        let Some(rows) = self.rows(&entry).await? else { return Ok(more) };
-        let lives = |(n, _): &(usize, &(Cid, u64))| !entry.dead.0.contains(&(*n as u32));
-        let living: Vec<Cid> =
-            rows.iter().enumerate().filter(lives).map(|(_, (id, _))| *id).collect();
+        let Some(rows) = self.rows(&entry).await? else { return Ok(has_more) };
+        let is_live =
+            |(position, _): &(usize, &(Cid, u64))| !entry.dead.0.contains(&(*position as u32));
+        let live_cids: Vec<Cid> =
+            rows.iter().enumerate().filter(is_live).map(|(_, (id, _))| *id).collect();
 
         let entry = &entry;
         let this = self;
-        let reads = living.into_iter().map(|id| async move {
+        let reads = live_cids.into_iter().map(|id| async move {
             let data = this.account.read(&entry.root, &id.to_string()).await?;
             let block = Block { cid: id, data: data.ok_or_else(|| this.not_found(&id))? };
             if block.is_intact() {
@@ -467,7 +469,7 @@ impl<A: Account> BundleBackend<A> {
 
         self.account.remove(entry).await?;
         self.forget(&key);
-        Ok(more)
+        Ok(has_more)
     }
 }
 
@@ -492,14 +494,14 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
     async fn put_many(&self, blocks: &[Block]) -> Result<()> {
         self.refuse_writes()?;
         blocks.iter().try_for_each(check::block)?;
-        if let Some(odd) = blocks.iter().find(|block| !Index::takes(&block.cid)) {
-            let message = format!("{} has an unsupported hash function or codec", odd.cid);
+        if let Some(unsupported) = blocks.iter().find(|block| !Index::takes(&block.cid)) {
+            let message = format!("{} has an unsupported hash function or codec", unsupported.cid);
             return Err(BackendError::new(ErrorKind::Invalid, message));
         }
 
         self.ready().await?;
-        let _alone = self.put_locks.lock_blocks(blocks).await;
-        let _stays = self.changes.read().await;
+        let _block_locks = self.put_locks.lock_blocks(blocks).await;
+        let _shared = self.changes.read().await;
         self.put_all(blocks).await
     }
 
@@ -526,7 +528,7 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
     async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
         self.refuse_writes()?;
         self.ready().await?;
-        let _alone = self.changes.write().await;
+        let _exclusive = self.changes.write().await;
         self.refresh(false).await?;
         self.mark_dead(cids).await
     }
@@ -542,17 +544,17 @@ impl<A: Account + 'static> Backend for BundleBackend<A> {
             Some(text) => Some(text.parse().map_err(|_| check::invalid_cursor(text))?),
         };
 
-        let blocks = self.index.page(last.as_ref(), limit).map_err(|error| local(&error))?;
-        let next = blocks.last().filter(|_| blocks.len() == limit).map(|(id, _)| id.to_string());
-        // Return a cursor only if more blocks follow, to avoid an empty final page.
-        let next = match next {
-            Some(next) => {
-                let after = next.parse::<Cid>().ok();
-                let rest = self.index.page(after.as_ref(), 1).map_err(|error| local(&error))?;
-                Some(next).filter(|_| !rest.is_empty())
+        let blocks = self.index.page(last.as_ref(), limit).map_err(|error| index_error(&error))?;
+        let mut next = None;
+        if blocks.len() == limit
+            && let Some((id, _)) = blocks.last()
+        {
+            // Return a cursor only if more blocks follow, to avoid an empty final page.
+            let rest = self.index.page(Some(id), 1).map_err(|error| index_error(&error))?;
+            if !rest.is_empty() {
+                next = Some(id.to_string());
             }
-            None => None,
-        };
+        }
         Ok(ListPage { blocks, next })
     }
 

@@ -26,14 +26,14 @@ pub(super) const HEAD: u64 = 32 << 10;
 /// Computes the rows of `blocks` and the end offset of the data, given the lengths of the header
 /// and label.
 fn rows_of(blocks: &[(Cid, u32)], header_len: u64, label: &Cid, label_len: u64) -> (Vec<Row>, u64) {
-    let mut at = V2_DATA_OFFSET + header_len + section_len(label, label_len);
+    let mut position = V2_DATA_OFFSET + header_len + section_len(label, label_len);
     let mut rows = Vec::with_capacity(blocks.len());
     for (id, len) in blocks {
         let section = section_len(id, u64::from(*len));
-        rows.push(Row { cid: *id, offset: at + section - u64::from(*len), len: *len });
-        at += section;
+        rows.push(Row { cid: *id, offset: position + section - u64::from(*len), len: *len });
+        position += section;
     }
-    (rows, at)
+    (rows, position)
 }
 
 /// A pack without the sections of its blocks.
@@ -54,11 +54,11 @@ pub(super) fn outline(
     created: i64,
     lens: &[(Cid, u32)],
 ) -> Result<Outline> {
-    let message = |error: &dyn std::fmt::Display| damaged(error.to_string());
+    let to_error = |error: &dyn std::fmt::Display| damaged(error.to_string());
     let rows =
         lens.iter().map(|(id, len)| vec![Ipld::Bytes(id.to_bytes()), Ipld::Integer((*len).into())]);
     let label = Block::raw(label::encode(backend, id, created, rows)?.into());
-    let header = encode_header(&[label.cid]).map_err(|error| message(&error))?;
+    let header = encode_header(&[label.cid]).map_err(|error| to_error(&error))?;
     let header_len = header.len() as u64;
     let label_len = label.data.len() as u64;
     let (rows, end) = rows_of(lens, header_len, &label.cid, label_len);
@@ -78,7 +78,7 @@ pub(super) fn outline(
         put_section(&mut start, &label.cid, &label.data)?;
         builder.write(&mut index).map(drop)
     };
-    write().map_err(|error| message(&error))?;
+    write().map_err(|error| to_error(&error))?;
     Ok(Outline { start, index, label: Label { backend, created, rows, end } })
 }
 
@@ -145,9 +145,9 @@ pub(super) fn read_label(head: &[u8]) -> Result<Read> {
         .filter(|len| *len <= Block::MAX_LEN as u64)
         .ok_or_else(|| damaged("its label exceeds the maximum block size"))?;
 
-    let wanted = encode_header(&[id]).map_err(damaged)?;
+    let expected_header = encode_header(&[id]).map_err(damaged)?;
     let header = &head[data_offset..section as usize];
-    if header != wanted {
+    if header != expected_header {
         return Err(damaged("its first block is not its root"));
     }
 
@@ -162,11 +162,11 @@ pub(super) fn read_label(head: &[u8]) -> Result<Read> {
 
     let (backend, created, blocks) = label::parse(data, 2)?;
     let blocks: Vec<(Cid, u32)> = blocks.into_iter().map(|(id, len, _)| (id, len)).collect();
-    let (rows, whole) = rows_of(&blocks, header_len, &id, label_len);
-    if whole != V2_DATA_OFFSET + data_size {
+    let (rows, data_end) = rows_of(&blocks, header_len, &id, label_len);
+    if data_end != V2_DATA_OFFSET + data_size {
         return Err(damaged("its length does not match its label"));
     }
-    Ok(Read::Whole(Label { backend, created, rows, end: whole }))
+    Ok(Read::Whole(Label { backend, created, rows, end: data_end }))
 }
 
 /// Recovers the contents of a pack with an unreadable label from its sections. Corrupt
@@ -175,8 +175,8 @@ pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
     // A header with one raw root has a fixed length.
     let header = encode_header(&[cid::of_raw(b"")]).map_or(0, |header| header.len());
     let start = V2_DATA_OFFSET as usize;
-    let message = bytes.get(start - 16..start - 8).and_then(|field| field.try_into().ok());
-    let end = V2_DATA_OFFSET.saturating_add(message.map_or(u64::MAX, u64::from_le_bytes));
+    let size_field = bytes.get(start - 16..start - 8).and_then(|field| field.try_into().ok());
+    let end = V2_DATA_OFFSET.saturating_add(size_field.map_or(u64::MAX, u64::from_le_bytes));
     let end = usize::try_from(end).unwrap_or(usize::MAX).min(bytes.len());
     let walked = scan_sections(bytes, start + header..end);
 
@@ -191,27 +191,32 @@ pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
 /// Returns a row for each section in `range`, and the offset at which the walk ended.
 pub(super) fn scan_sections(bytes: &[u8], range: Range<usize>) -> (Vec<Row>, usize) {
     let mut rows = Vec::new();
-    let mut at = range.start;
-    while at < range.end && rows.len() <= BLOCKS_MAX {
-        let Ok((len, prefix)) = varint(&bytes[at..range.end]) else { break };
+    let mut position = range.start;
+    while position < range.end && rows.len() <= BLOCKS_MAX {
+        let Ok((len, prefix)) = varint(&bytes[position..range.end]) else { break };
         let section = usize::try_from(len).ok().and_then(|len| {
-            let body = bytes.get(at + prefix..(at + prefix).checked_add(len)?)?;
+            let body = bytes.get(position + prefix..(position + prefix).checked_add(len)?)?;
             (!body.is_empty()).then_some(body)
         });
         let Some(body) = section else { break };
         let mut rest = body;
-        let read = Cid::read_bytes(&mut rest).ok().filter(|_| rest.len() <= Block::MAX_LEN);
-        let offset = (at + prefix + body.len() - rest.len()) as u64;
+        let parsed = Cid::read_bytes(&mut rest);
+        let offset = (position + prefix + body.len() - rest.len()) as u64;
 
         // A corrupt block gets a placeholder that matches no real CID.
-        rows.push(match read.filter(|id| cid::verify(id, rest) == cid::Verdict::Match) {
-            Some(cid) => Row { cid, offset, len: rest.len() as u32 },
-            None => lost(offset),
+        rows.push(match parsed {
+            Ok(cid)
+                if rest.len() <= Block::MAX_LEN
+                    && cid::verify(&cid, rest) == cid::Verdict::Match =>
+            {
+                Row { cid, offset, len: rest.len() as u32 }
+            }
+            _ => lost(offset),
         });
-        at += prefix + body.len();
+        position += prefix + body.len();
     }
 
-    (rows, at)
+    (rows, position)
 }
 
 #[cfg(test)]

@@ -55,6 +55,10 @@ impl ReadCoalescer {
         let Some(request) = read.request.get().filter(|request| request.range != wanted) else {
             return store.read_content(pack, wanted).await;
         };
+        debug_assert!(
+            request.range.start <= wanted.start && wanted.end <= request.range.end,
+            "a merged request does not cover one of its reads"
+        );
         let send = || store.read_content(pack, request.range.clone());
         let Ok(data) = request.data.get_or_try_init(send).await else {
             // The failure may be in a neighbour's range.
@@ -82,7 +86,8 @@ impl ReadCoalescer {
                 && next.range.start <= range.end + MAX_GAP
                 && next.range.end <= range.start + MAX_REQUEST_BYTES
             {
-                (range.end, count) = (range.end.max(next.range.end), count + 1);
+                range.end = range.end.max(next.range.end);
+                count += 1;
             }
 
             let request = Arc::new(Request { range, data: OnceCell::new() });

@@ -28,7 +28,7 @@ pub(super) struct Waiting {
 
 impl PackBackend {
     /// Splits blocks into groups that each fit in one pack.
-    pub(super) fn parts(&self, blocks: Vec<Block>) -> Vec<Vec<Block>> {
+    pub(super) fn split_into_packs(&self, blocks: Vec<Block>) -> Vec<Vec<Block>> {
         let mut parts: Vec<Vec<Block>> = Vec::new();
         let mut bytes = 0;
         for block in blocks {
@@ -51,31 +51,33 @@ impl PackBackend {
     /// Queues `blocks` and waits until they are stored. The caller that obtains an upload permit
     /// writes the queued batch on behalf of the others.
     pub(super) async fn commit(&self, blocks: Vec<Block>) -> Result<()> {
+        debug_assert!(blocks.len() <= BLOCKS_MAX, "a put was not split into packs");
+
         // A batch is written with the privileges of whichever caller gets the permit.
         if is_express() || may_use_reserve() {
             return self.store(&blocks).await;
         }
 
         loop {
-            let (done, mut reported) = oneshot::channel();
+            let (done, mut outcome) = oneshot::channel();
             self.waiting.lock().push(Waiting { blocks: blocks.clone(), done });
-            let turn = tokio::select! {
+            let permit = tokio::select! {
                 biased;
-                response = &mut reported => match response {
-                    Ok(response) => return response,
+                result = &mut outcome => match result {
+                    Ok(result) => return result,
                     // The caller writing this batch was cancelled, so queue the blocks again.
                     Err(_) => continue,
                 },
-                turn = self.turns.acquire() => turn.map_err(|_| self.contended())?,
+                permit = self.upload_permits.acquire() => permit.map_err(|_| self.contended())?,
             };
 
             let batch = self.take_waiting();
             if !batch.is_empty() {
-                self.make(batch).await;
+                self.store_batch(batch).await;
             }
-            drop(turn);
-            if let Ok(response) = reported.await {
-                return response;
+            drop(permit);
+            if let Ok(result) = outcome.await {
+                return result;
             }
         }
     }
@@ -87,18 +89,19 @@ impl PackBackend {
         let mut count = 0usize;
         let mut taken = Vec::new();
         let mut rest = Vec::new();
-        for one in waiting.drain(..) {
-            let size: usize = one.blocks.iter().map(|block| block.data.len()).sum();
-            let fits = bytes + size <= self.limits.pack && count + one.blocks.len() <= BLOCKS_MAX;
-            if one.done.is_closed() {
+        for put in waiting.drain(..) {
+            let size: usize = put.blocks.iter().map(|block| block.data.len()).sum();
+            let fits = bytes + size <= self.limits.pack && count + put.blocks.len() <= BLOCKS_MAX;
+            if put.done.is_closed() {
                 continue;
             }
 
             if taken.is_empty() || (fits && rest.is_empty()) {
-                (bytes, count) = (bytes + size, count + one.blocks.len());
-                taken.push(one);
+                bytes += size;
+                count += put.blocks.len();
+                taken.push(put);
             } else {
-                rest.push(one);
+                rest.push(put);
             }
         }
 
@@ -106,21 +109,21 @@ impl PackBackend {
         taken
     }
 
-    async fn make(&self, batch: Vec<Waiting>) {
+    async fn store_batch(&self, batch: Vec<Waiting>) {
         let mut seen = HashSet::new();
-        let all = batch.iter().flat_map(|one| &one.blocks);
-        let blocks: Vec<Block> = all.filter(|block| seen.insert(block.cid)).cloned().collect();
-        let response = self.store(&blocks).await;
-        for one in batch {
+        let queued = batch.iter().flat_map(|put| &put.blocks);
+        let blocks: Vec<Block> = queued.filter(|block| seen.insert(block.cid)).cloned().collect();
+        let result = self.store(&blocks).await;
+        for put in batch {
             // Sending fails only if the caller was cancelled.
-            drop(one.done.send(response.as_ref().copied().map_err(BackendError::duplicate)));
+            drop(put.done.send(result.as_ref().copied().map_err(BackendError::duplicate)));
         }
     }
 
     /// Seals and uploads a pack. A batch below the minimum count is stored unpacked in the inner
     /// backend.
     async fn store(&self, blocks: &[Block]) -> Result<()> {
-        if blocks.len() < self.limits.least {
+        if blocks.len() < self.limits.min_blocks {
             return self.put_unpacked(blocks).await;
         }
         let (name, sealed) = self.seal(self.limits.form, blocks.to_vec()).await?;
@@ -140,17 +143,17 @@ impl PackBackend {
 
         self.pack_store.refuse_beyond_capacity(sealed.bytes.len() as u64).await?;
         self.pack_store.put(name, sealed.bytes.clone()).await?;
-        self.learn(name, sealed);
+        self.index_new_pack(name, sealed);
         Ok(())
     }
 
     /// Encodes and names a pack on the blocking pool, since compression is CPU-bound.
     pub(super) async fn seal(
         &self,
-        form: PackFormat,
+        format: PackFormat,
         blocks: Vec<Block>,
     ) -> Result<(String, Sealed)> {
-        let encode = self.encoder(form);
+        let encode = self.encoder(format);
         build(move || encode(&Contents::of(&blocks))).await
     }
 
@@ -182,24 +185,27 @@ impl PackBackend {
             };
             let rows = blocks.iter().map(|((cid, len), _)| (*cid, *len as u32)).collect();
             let sealed = encode(&Contents { rows, read: Box::new(read) });
-            failure.take().map_or(sealed, Err)
+            match failure.take() {
+                Some(read_error) => Err(read_error),
+                None => sealed,
+            }
         })
         .await
     }
 
     fn encoder(
         &self,
-        form: PackFormat,
+        format: PackFormat,
     ) -> impl Fn(&Contents<'_>) -> Result<(String, Sealed)> + use<> {
         let id = self.id;
         let encoding = self.encoding.clone();
         move |contents| {
-            let at = now();
-            let named = |sealed: Sealed| (pack_name(form, at, &sealed.bytes), sealed);
+            let created = now();
+            let named = |sealed: Sealed| (pack_name(format, created, &sealed.bytes), sealed);
             let sealed = if encoding.is_plain() {
-                form.seal(id, at, contents).map(named)
+                format.seal(id, created, contents).map(named)
             } else {
-                encoding.seal(id, at, contents)
+                encoding.seal(id, created, contents)
             };
             sealed.map_err(cannot_build)
         }
@@ -212,6 +218,6 @@ async fn build(
     tokio::task::spawn_blocking(work).await.map_err(cannot_build)?
 }
 
-fn cannot_build(why: impl std::fmt::Display) -> BackendError {
-    BackendError::new(ErrorKind::Other, format!("cannot build a pack: {why}"))
+fn cannot_build(reason: impl std::fmt::Display) -> BackendError {
+    BackendError::new(ErrorKind::Other, format!("cannot build a pack: {reason}"))
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::backend::{ATTEMPTS_MAX, CachedHead, PackBackend, local};
+use super::backend::{ATTEMPTS_MAX, CachedHead, PackBackend, index_error};
 use super::damage::salvage::read_around_damage;
 use super::format::PackFormat;
 use super::head::{Head, Positions, READER_GRACE_S, RETIRED_MAX};
@@ -21,20 +21,32 @@ use crate::backends::backend::Backend;
 use crate::backends::error::{ErrorKind, Result};
 use crate::types::Block;
 
-/// With room for fewer packs than this, replaced packs are deleted at once.
+/// With free space for fewer packs than this, replaced packs are deleted at once.
 const LOW_SPACE_PACKS: u64 = 16;
 /// A pack below `1 / SMALL_PACK_DIVISOR` of the target size is small. Small packs are merged in
-/// groups of at least [`FEW`].
+/// groups of at least [`MERGE_MIN`].
 const SMALL_PACK_DIVISOR: u64 = 8;
-const FEW: usize = 16;
+const MERGE_MIN: usize = 16;
 /// Maximum number of packs merged at once.
 const MERGE_MAX: usize = 64;
 /// How long one step of a re-encryption continues.
 pub(super) const STEP_TIME: Duration = Duration::from_secs(3);
 
-/// A live block being repacked, with its source pack and position.
+/// The position of a block in a pack.
+struct PackPosition {
+    pack: String,
+    position: u32,
+}
+
+/// Where repacking takes a block from, and where it puts it.
+struct Relocation {
+    from: PackPosition,
+    to: PackPosition,
+}
+
+/// A live block being repacked.
 struct Moved {
-    from: (String, u32),
+    from: PackPosition,
     block: Block,
 }
 
@@ -44,23 +56,26 @@ struct Groups {
     target: u64,
     /// The position and the bytes of the last group of first copies, and of second ones.
     open: [Option<(usize, u64)>; 2],
-    all: Vec<Vec<String>>,
+    /// The names of the packs in each group.
+    members: Vec<Vec<String>>,
 }
 
 impl Groups {
     fn new(target: u64) -> Self {
-        Self { target, open: [None; 2], all: Vec::new() }
+        Self { target, open: [None; 2], members: Vec::new() }
     }
 
     fn add(&mut self, name: String, bytes: u64) {
         match &mut self.open[usize::from(is_second(&name))] {
-            Some((at, sum)) if self.all[*at].len() < MERGE_MAX && *sum + bytes <= self.target => {
+            Some((index, sum))
+                if self.members[*index].len() < MERGE_MAX && *sum + bytes <= self.target =>
+            {
                 *sum += bytes;
-                self.all[*at].push(name);
+                self.members[*index].push(name);
             }
             open => {
-                *open = Some((self.all.len(), bytes));
-                self.all.push(vec![name]);
+                *open = Some((self.members.len(), bytes));
+                self.members.push(vec![name]);
             }
         }
     }
@@ -123,9 +138,10 @@ impl PackBackend {
     /// Deletes retired packs whose grace period has expired and removes them from the head. Returns
     /// their number. Plaintext and older keys get no grace period.
     pub(super) async fn delete_retired(&self) -> Result<u64> {
-        let due = now().seconds - READER_GRACE_S;
+        let cutoff = now().seconds - READER_GRACE_S;
         let is_outdated = self.encoding.outdated();
-        self.delete_retired_where(|name, at| at <= due || is_outdated(name)).await
+        self.delete_retired_where(|name, retired_at| retired_at <= cutoff || is_outdated(name))
+            .await
     }
 
     /// Deletes replaced packs without a grace period. A reader with a stale index has to refresh it.
@@ -156,25 +172,25 @@ impl PackBackend {
     async fn delete_retired_where(&self, is_due: impl Fn(&str, i64) -> bool) -> Result<u64> {
         let head = &self.refresh_head().await?.head;
         self.replaced.lock().retain(|name| head.retired.contains_key(name));
-        let old = head.retired.iter().filter(|(name, at)| is_due(name, **at));
-        let old: Vec<String> = old.map(|(name, _)| name.clone()).collect();
-        if old.is_empty() {
+        let expired = head.retired.iter().filter(|(name, retired_at)| is_due(name, **retired_at));
+        let expired: Vec<String> = expired.map(|(name, _)| name.clone()).collect();
+        if expired.is_empty() {
             return Ok(0);
         }
 
-        let spares = old.iter().filter_map(|name| self.spare_of(name));
-        let objects: Vec<String> = spares.chain(old.iter().cloned()).collect();
+        let spares = expired.iter().filter_map(|name| self.spare_of(name));
+        let objects: Vec<String> = spares.chain(expired.iter().cloned()).collect();
         self.pack_store.delete(&objects).await?;
-        self.forget(old.iter().map(String::as_str));
+        self.forget(expired.iter().map(String::as_str));
         for _ in 0..ATTEMPTS_MAX {
-            let known = self.refresh_head().await?;
-            let leave = |head: &mut Head| {
-                old.iter().for_each(|name| {
+            let current = self.refresh_head().await?;
+            let drop_from_head = |head: &mut Head| {
+                for name in &expired {
                     head.retired.remove(name);
-                });
+                }
             };
-            if self.change(known, Positions::new(), leave).await? {
-                return Ok(old.len() as u64);
+            if self.swap_head(current, Positions::new(), drop_from_head).await? {
+                return Ok(expired.len() as u64);
             }
         }
 
@@ -191,10 +207,12 @@ impl PackBackend {
         let dead_blocks = self.index.dead_blocks();
         let counted = tokio::task::spawn_blocking(move || dead_blocks.count()).await;
         let counted = counted.map_err(std::io::Error::other).flatten();
-        let counted = counted.map_err(|error| local(&error))?;
+        let counted = counted.map_err(|error| index_error(&error))?;
 
         let target = self.limits.pack as u64;
-        let [mut unused, mut worn, mut small] = [target; 3].map(Groups::new);
+        let mut all_dead = Groups::new(target);
+        let mut to_rewrite = Groups::new(target);
+        let mut small = Groups::new(target);
         let is_outdated = self.encoding.outdated();
         for (name, bytes) in self.index.sizes() {
             let blocks = counted.get(&name).copied().unwrap_or_default();
@@ -204,13 +222,13 @@ impl PackBackend {
             }
 
             let rows = self.index.rows(&name) as u64;
-            let gone = dead.get(&name).map_or(0, BTreeSet::len) as u64;
-            if rows > 0 && gone == rows {
-                unused.add(name, 0);
-            } else if blocks.dead * 2 > blocks.all || is_outdated(&name) {
+            let dead_rows = dead.get(&name).map_or(0, BTreeSet::len) as u64;
+            if rows > 0 && dead_rows == rows {
+                all_dead.add(name, 0);
+            } else if blocks.dead * 2 > blocks.total || is_outdated(&name) {
                 // The dead blocks take their share of the label, and may be compressed.
-                let dead_bytes = (bytes * blocks.dead).checked_div(blocks.all).unwrap_or(0);
-                worn.add(name, bytes.saturating_sub(dead_bytes));
+                let dead_bytes = (bytes * blocks.dead).checked_div(blocks.total).unwrap_or(0);
+                to_rewrite.add(name, bytes.saturating_sub(dead_bytes));
             } else if bytes < target / SMALL_PACK_DIVISOR
                 && rows * 2 < BLOCKS_MAX as u64
                 && merges_small
@@ -220,8 +238,8 @@ impl PackBackend {
         }
 
         // Merging only a few small packs is not worth the cost.
-        let small = small.all.into_iter().filter(|group| group.len() >= FEW);
-        Ok(unused.all.into_iter().chain(worn.all).chain(small).collect())
+        let small = small.members.into_iter().filter(|group| group.len() >= MERGE_MIN);
+        Ok(all_dead.members.into_iter().chain(to_rewrite.members).chain(small).collect())
     }
 
     /// Returns a pack's content and label, or `None` if it is missing or cannot be decoded.
@@ -264,20 +282,20 @@ impl PackBackend {
             return Ok(None);
         }
 
-        let form = PackFormat::of(name);
+        let format = PackFormat::of(name);
         let mut moved = Vec::new();
         for (position, row) in (0u32..).zip(&label.rows) {
             if is_dead(position) {
                 continue;
             }
 
-            let Some(block) = form.block(&bytes, 0, row) else {
+            let Some(block) = format.block(&bytes, 0, row) else {
                 // A later read detects the corruption, and repair uploads the block to another
                 // pack.
                 tracing::warn!(pack = name, cid = %row.cid, "corrupt block; pack not compacted");
                 return Ok(None);
             };
-            moved.push(Moved { from: (name.to_owned(), position), block });
+            moved.push(Moved { from: PackPosition { pack: name.to_owned(), position }, block });
         }
 
         Ok(Some(moved))
@@ -305,14 +323,17 @@ impl PackBackend {
         }
 
         // With packing disabled, keep the existing format.
-        let form = match self.limits.block {
+        let format = match self.limits.block {
             Some(_) => self.limits.form,
             None => PackFormat::of(&old[0]),
         };
         let are_second = is_second(&old[0]);
-        debug_assert!(old.iter().all(|name| is_second(name) == are_second));
+        debug_assert!(
+            old.iter().all(|name| is_second(name) == are_second),
+            "a group mixes first and second copies"
+        );
 
-        let (packs, places) = self.seal_all(form, moved, are_second).await?;
+        let (packs, relocations) = self.seal_all(format, moved, are_second).await?;
         let names: Vec<&String> = packs.iter().map(|(name, _)| name).collect();
         if names.iter().any(|name| old.contains(name)) {
             return Ok((0, 0));
@@ -320,10 +341,10 @@ impl PackBackend {
 
         // Mark the new packs retired before uploading, so that readers ignore them until the
         // switch.
-        self.edit(|head| {
-            names.iter().for_each(|name| {
+        self.edit_head(|head| {
+            for name in &names {
                 head.retired.insert((*name).clone(), now().seconds);
-            });
+            }
         })
         .await?;
 
@@ -332,22 +353,23 @@ impl PackBackend {
         }
 
         for _ in 0..ATTEMPTS_MAX {
-            let known = self.refresh_head().await?;
-            if !names.iter().all(|name| known.head.retired.contains_key(*name)) {
+            let current = self.refresh_head().await?;
+            if !names.iter().all(|name| current.head.retired.contains_key(*name)) {
                 // Another writer has cleaned them up as leftovers of a crash.
                 return Ok((0, 0));
             }
 
-            let mut more = Positions::new();
-            for (from, (name, position)) in &places {
-                if known.dead.get(&from.0).is_some_and(|dead| dead.contains(&from.1)) {
-                    more.entry(name.clone()).or_default().insert(*position);
+            // A block that was deleted during the repacking must be dead in its new pack too.
+            let mut newly_dead = Positions::new();
+            for Relocation { from, to } in &relocations {
+                if current.dead.get(&from.pack).is_some_and(|dead| dead.contains(&from.position)) {
+                    newly_dead.entry(to.pack.clone()).or_default().insert(to.position);
                 }
             }
 
             // Index the new packs before activating them, so that live blocks can always be found.
             for (name, sealed) in &packs {
-                self.learn(name, sealed);
+                self.index_new_pack(name, sealed);
             }
 
             let replace_packs = |head: &mut Head| {
@@ -356,7 +378,7 @@ impl PackBackend {
                 }
                 head.retired.extend(old.iter().map(|name| (name.clone(), now().seconds)));
             };
-            if self.change(known, more, replace_packs).await? {
+            if self.swap_head(current, newly_dead, replace_packs).await? {
                 self.replaced.lock().extend(old.iter().cloned());
                 return Ok((old.len(), names.len()));
             }
@@ -366,20 +388,20 @@ impl PackBackend {
     }
 
     /// Deduplicates the blocks and seals them into full packs. Also returns the old and new
-    /// `(pack, position)` of each block.
+    /// position of each block.
     async fn seal_all(
         &self,
-        form: PackFormat,
+        format: PackFormat,
         moved: Vec<Moved>,
         are_second: bool,
-    ) -> Result<(Vec<(String, Sealed)>, Vec<((String, u32), (String, u32))>)> {
-        let mut first: BTreeMap<Vec<u8>, (usize, u32)> = BTreeMap::new();
+    ) -> Result<(Vec<(String, Sealed)>, Vec<Relocation>)> {
+        let mut position_of: BTreeMap<Vec<u8>, (usize, u32)> = BTreeMap::new();
         let mut parts: Vec<Vec<Block>> = Vec::new();
-        let mut froms: Vec<((String, u32), (usize, u32))> = Vec::new();
+        let mut moves: Vec<(PackPosition, (usize, u32))> = Vec::new();
         let mut bytes = 0;
         for Moved { from, block } in moved {
-            if let Some(to) = first.get(&block.cid.to_bytes()) {
-                froms.push((from, *to));
+            if let Some(to) = position_of.get(&block.cid.to_bytes()) {
+                moves.push((from, *to));
                 continue;
             }
 
@@ -392,27 +414,30 @@ impl PackBackend {
             bytes += block.data.len();
             let number = parts.len() - 1;
             let to = (number, parts[number].len() as u32);
-            first.insert(block.cid.to_bytes(), to);
-            froms.push((from, to));
+            position_of.insert(block.cid.to_bytes(), to);
+            moves.push((from, to));
             parts[number].push(block);
         }
 
         let mut packs = Vec::with_capacity(parts.len());
         for part in parts {
-            let (name, sealed) = self.seal(form, part).await?;
+            let (name, sealed) = self.seal(format, part).await?;
             packs.push((if are_second { as_second(&name) } else { name }, sealed));
         }
 
-        let named = |(number, position): (usize, u32)| (packs[number].0.clone(), position);
-        let places = froms.into_iter().map(|(from, to)| (from, named(to))).collect();
-        Ok((packs, places))
+        let mut relocations = Vec::with_capacity(moves.len());
+        for (from, (number, position)) in moves {
+            let to = PackPosition { pack: packs[number].0.clone(), position };
+            relocations.push(Relocation { from, to });
+        }
+        Ok((packs, relocations))
     }
 
     /// Applies `edit` to the head, retrying on conflicts.
-    pub(super) async fn edit(&self, edit: impl Fn(&mut Head)) -> Result<()> {
+    pub(super) async fn edit_head(&self, edit: impl Fn(&mut Head)) -> Result<()> {
         for _ in 0..ATTEMPTS_MAX {
-            let known = self.refresh_head().await?;
-            if self.change(known, Positions::new(), &edit).await? {
+            let current = self.refresh_head().await?;
+            if self.swap_head(current, Positions::new(), &edit).await? {
                 return Ok(());
             }
         }

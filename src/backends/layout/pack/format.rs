@@ -32,7 +32,7 @@ impl PackFormat {
 
     /// Returns the format for a file extension or URL scheme.
     pub fn named(name: &str) -> Option<Self> {
-        [Self::Car, Self::Parquet].into_iter().find(|form| form.name() == name)
+        [Self::Car, Self::Parquet].into_iter().find(|format| format.name() == name)
     }
 
     /// Returns the format of a pack from its name, defaulting to CAR.
@@ -129,7 +129,7 @@ impl PackFormat {
     pub(super) fn range(self, offset: u64, len: u32, part: &Range<u64>) -> Range<u64> {
         match self {
             Self::Car => offset + part.start..offset + part.end,
-            Self::Parquet => offset..offset + parquet_page::most(len),
+            Self::Parquet => offset..offset + parquet_page::max_stored_len(len),
         }
     }
 

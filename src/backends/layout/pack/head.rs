@@ -75,13 +75,13 @@ impl Head {
 
     /// Returns whether the grace period of a retired pack has expired.
     pub fn has_expired_packs(&self) -> bool {
-        let due = now().seconds - READER_GRACE_S;
-        self.retired.values().any(|at| *at <= due)
+        let cutoff = now().seconds - READER_GRACE_S;
+        self.retired.values().any(|retired_at| *retired_at <= cutoff)
     }
 
-    pub fn retire_index_objects(&mut self, names: &[String], at: i64) {
+    pub fn retire_index_objects(&mut self, names: &[String], retired_at: i64) {
         let retired = self.index.extract_if(.., |object| names.contains(&object.name));
-        self.retired.extend(retired.map(|object| (object.name, at)));
+        self.retired.extend(retired.map(|object| (object.name, retired_at)));
     }
 
     /// Serialises the head with its checksum.
@@ -146,21 +146,21 @@ pub(super) fn encode_dead(dead: &Positions) -> String {
     let mut text = format!("{TITLE}\n");
     for (pack, positions) in dead.iter().filter(|(_, positions)| !positions.is_empty()) {
         text.push_str(pack);
-        let mut before = ' ';
-        let mut left = positions.iter().copied().peekable();
-        while let Some(first) = left.next() {
+        let mut separator = ' ';
+        let mut remaining = positions.iter().copied().peekable();
+        while let Some(first) = remaining.next() {
             let mut last = first;
-            while left.next_if(|next| *next == last + 1).is_some() {
+            while remaining.next_if(|next| *next == last + 1).is_some() {
                 last += 1;
             }
 
-            text.push(before);
+            text.push(separator);
             text.push_str(&first.to_string());
             if last > first {
                 text.push('-');
                 text.push_str(&last.to_string());
             }
-            before = ',';
+            separator = ',';
         }
         text.push('\n');
     }
@@ -182,7 +182,7 @@ pub(super) fn decode_dead(name: &str, text: &[u8], max: u32, dead: &mut Position
         return Err(damaged("it is not a dead list in a supported format"));
     }
 
-    let mut read = Positions::new();
+    let mut parsed = Positions::new();
     let mut ended = false;
     for line in lines {
         if ended {
@@ -193,14 +193,14 @@ pub(super) fn decode_dead(name: &str, text: &[u8], max: u32, dead: &mut Position
             continue;
         }
 
-        let wrong = || damaged(format!("invalid line `{}`", line.escape_debug()));
-        let (pack, ranges) = line.split_once(' ').ok_or_else(wrong)?;
-        let positions = read.entry(pack.to_owned()).or_default();
+        let invalid = || damaged(format!("invalid line `{}`", line.escape_debug()));
+        let (pack, ranges) = line.split_once(' ').ok_or_else(invalid)?;
+        let positions = parsed.entry(pack.to_owned()).or_default();
         for range in ranges.split(',') {
             let (first, last) = range.split_once('-').unwrap_or((range, range));
             let (first, last): (u32, u32) = match (first.parse(), last.parse()) {
                 (Ok(first), Ok(last)) if first <= last && last < max => (first, last),
-                _ => return Err(wrong()),
+                _ => return Err(invalid()),
             };
             positions.extend(first..=last);
         }
@@ -210,7 +210,7 @@ pub(super) fn decode_dead(name: &str, text: &[u8], max: u32, dead: &mut Position
         return Err(damaged("it is truncated"));
     }
 
-    for (pack, positions) in read {
+    for (pack, positions) in parsed {
         dead.entry(pack).or_default().extend(positions);
     }
     Ok(())

@@ -121,9 +121,9 @@ pub(crate) fn encode(
 /// Parses a label whose rows have `columns` fields. Returns the backend ID, the creation time and
 /// each block's `(CID, length, offset)`. The offset is 0 if the rows have none.
 pub(crate) fn parse(data: &[u8], columns: usize) -> Result<(Uuid, i64, Vec<(Cid, u32, u64)>)> {
-    let wrong = || damaged("its label is invalid");
+    let invalid = || damaged("its label is invalid");
     let Ok(Ipld::Map(map)) = serde_ipld_dagcbor::from_slice::<Ipld>(data) else {
-        return Err(wrong());
+        return Err(invalid());
     };
     match map.get("format") {
         Some(Ipld::Integer(FORMAT)) => {}
@@ -132,36 +132,36 @@ pub(crate) fn parse(data: &[u8], columns: usize) -> Result<(Uuid, i64, Vec<(Cid,
                 "it has format {format}, but this version supports up to {FORMAT}: use a newer cairn"
             )));
         }
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     }
 
     let (Some(Ipld::Bytes(backend)), Some(Ipld::Integer(created)), Some(Ipld::List(list))) =
         (map.get("backend"), map.get("created"), map.get("blocks"))
     else {
-        return Err(wrong());
+        return Err(invalid());
     };
     if list.len() > BLOCKS_MAX {
-        return Err(wrong());
+        return Err(invalid());
     }
 
     let mut blocks = Vec::with_capacity(list.len());
     for row in list {
-        let Ipld::List(row) = row else { return Err(wrong()) };
+        let Ipld::List(row) = row else { return Err(invalid()) };
         let (id, len, offset) = match &row[..] {
             [Ipld::Bytes(id), Ipld::Integer(len)] if columns == 2 => (id, len, 0),
             [Ipld::Bytes(id), Ipld::Integer(len), Ipld::Integer(offset)] if columns == 3 => {
                 (id, len, *offset)
             }
-            _ => return Err(wrong()),
+            _ => return Err(invalid()),
         };
-        let id = Cid::try_from(&id[..]).map_err(|_| wrong())?;
-        let len = u32::try_from(*len).map_err(|_| wrong())?;
+        let id = Cid::try_from(&id[..]).map_err(|_| invalid())?;
+        let len = u32::try_from(*len).map_err(|_| invalid())?;
         if len as usize > Block::MAX_LEN {
-            return Err(wrong());
+            return Err(invalid());
         }
-        blocks.push((id, len, u64::try_from(offset).map_err(|_| wrong())?));
+        blocks.push((id, len, u64::try_from(offset).map_err(|_| invalid())?));
     }
 
-    let backend = Uuid::from_slice(backend).map_err(|_| wrong())?;
-    Ok((backend, i64::try_from(*created).map_err(|_| wrong())?, blocks))
+    let backend = Uuid::from_slice(backend).map_err(|_| invalid())?;
+    Ok((backend, i64::try_from(*created).map_err(|_| invalid())?, blocks))
 }

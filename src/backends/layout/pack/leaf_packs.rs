@@ -51,7 +51,8 @@ impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         let mut reserved = self.packs.reserved.lock();
         for (cid, _) in self.leaves.rows() {
-            reserved.remove(cid);
+            let was_reserved = reserved.remove(cid);
+            debug_assert!(was_reserved, "a leaf was released twice");
         }
         self.packs.released.notify_waiters();
     }
@@ -72,7 +73,7 @@ impl LeafPacks {
         }
     }
 
-    /// Returns the size of a full pack, with room for its framing and padding.
+    /// Returns the size of a full pack, including its framing and padding.
     pub fn largest_object(&self) -> usize {
         (self.pack_bytes + self.pack_bytes / 32) as usize
     }
@@ -80,16 +81,16 @@ impl LeafPacks {
     /// Returns which blocks are in packs. Needs no request for fresh packs.
     async fn packed(&self, backend: &PackBackend, cids: &[Cid]) -> Result<Vec<Presence>> {
         backend.usable().await?;
-        let is_fresh = |at: &BlockLocation| {
-            self.fresh.lock().get(&at.pack).is_some_and(|at| at.elapsed() < FRESH)
+        let is_fresh = |location: &BlockLocation| {
+            self.fresh.lock().get(&location.pack).is_some_and(|uploaded| uploaded.elapsed() < FRESH)
         };
-        let mut found = backend.found(cids)?;
+        let mut found = backend.find_indexed(cids)?;
         if !found.iter().flatten().all(is_fresh) {
             found = backend.locate(cids).await?;
         }
 
-        let presence = |at: Option<BlockLocation>| {
-            at.map_or(Presence::Absent, |at| Presence::Present(at.len.into()))
+        let presence = |location: Option<BlockLocation>| {
+            location.map_or(Presence::Absent, |location| Presence::Present(location.len.into()))
         };
         Ok(found.into_iter().map(presence).collect())
     }
@@ -97,30 +98,24 @@ impl LeafPacks {
     /// See [`crate::backends::Backend::presence_for_upload`].
     pub async fn presence(&self, backend: &PackBackend, cids: &[Cid]) -> Result<Vec<Presence>> {
         let mut found = self.packed(backend, cids).await?;
-        let (others, slots): (Vec<Cid>, Vec<_>) = cids
+        let (unpacked, slots): (Vec<Cid>, Vec<_>) = cids
             .iter()
             .copied()
             .zip(&mut found)
-            .filter(|(_, one)| **one == Presence::Absent)
+            .filter(|(_, state)| **state == Presence::Absent)
             .unzip();
 
-        if others.len() > FEW {
+        if unpacked.len() > FEW {
             let sample: Vec<Cid> =
-                others.chunks(SAMPLE_STEP).map(|run| run[run.len() / 2]).collect();
-            if backend
-                .inner
-                .presence_for_upload(&sample)
-                .await?
-                .iter()
-                .all(|one| *one == Presence::Absent)
-            {
+                unpacked.chunks(SAMPLE_STEP).map(|run| run[run.len() / 2]).collect();
+            let sampled = backend.inner.presence_for_upload(&sample).await?;
+            if sampled.iter().all(|state| *state == Presence::Absent) {
                 return Ok(found);
             }
         }
 
-        for (slot, presence) in
-            slots.into_iter().zip(backend.inner.presence_for_upload(&others).await?)
-        {
+        let responses = backend.inner.presence_for_upload(&unpacked).await?;
+        for (slot, presence) in slots.into_iter().zip(responses) {
             *slot = presence;
         }
         Ok(found)
@@ -128,23 +123,23 @@ impl LeafPacks {
 
     /// Stores the leaves that are in no pack, and waits for those that another call is uploading.
     pub async fn put(&self, backend: &PackBackend, leaves: &Leaves) -> Result<()> {
-        let mut left = leaves.clone();
-        while !left.rows().is_empty() {
+        let mut remaining = leaves.clone();
+        while !remaining.rows().is_empty() {
             let released = self.released.notified();
             let is_ours: Vec<bool> = {
                 let mut reserved = self.reserved.lock();
-                left.rows().iter().map(|(cid, _)| reserved.insert(*cid)).collect()
+                remaining.rows().iter().map(|(cid, _)| reserved.insert(*cid)).collect()
             };
             if is_ours.contains(&true) {
                 let reservation =
-                    Reservation { packs: self, leaves: left.only(is_ours.iter().copied()) };
+                    Reservation { packs: self, leaves: remaining.only(is_ours.iter().copied()) };
                 // A node must not be stored before the leaves that another call has.
-                let is_all = reservation.leaves.rows().len() == leaves.rows().len();
-                let trailer = if is_all { leaves.pending_trailer() } else { &[] };
+                let has_all_leaves = reservation.leaves.rows().len() == leaves.rows().len();
+                let trailer = if has_all_leaves { leaves.pending_trailer() } else { &[] };
                 if self.put_reserved(backend, &reservation.leaves, trailer).await? {
                     leaves.note_trailer_stored();
                 }
-                left = left.only(is_ours.iter().map(|ours| !ours));
+                remaining = remaining.only(is_ours.iter().map(|ours| !ours));
             } else {
                 released.await;
             }
@@ -162,37 +157,41 @@ impl LeafPacks {
     ) -> Result<bool> {
         let cids: Vec<Cid> = leaves.rows().iter().map(|(cid, _)| *cid).collect();
         let found = self.packed(backend, &cids).await?;
-        let due = leaves.only(
-            leaves.rows().iter().zip(found).map(|((_, len), one)| one != Presence::Present(*len)),
+        let missing = leaves.only(
+            leaves
+                .rows()
+                .iter()
+                .zip(found)
+                .map(|((_, len), state)| state != Presence::Present(*len)),
         );
         if !cids.iter().all(Index::takes) {
-            return due.put_by_parts(backend).await.map(|()| false);
+            return missing.put_by_parts(backend).await.map(|()| false);
         }
-        if !Self::may_pack_trailer(backend, &due, trailer)? {
-            return self.put_without_trailer(backend, &due).await.map(|()| false);
+        if !Self::may_pack_trailer(backend, &missing, trailer)? {
+            return self.put_without_trailer(backend, &missing).await.map(|()| false);
         }
 
-        let files = FileBlocks::group(due.rows(), trailer);
+        let files = FileBlocks::group(missing.rows(), trailer);
         if self.fit_one_pack(&files) {
-            return self.put_pack(backend, &due, files).await.map(|()| true);
+            return self.put_pack(backend, &missing, files).await.map(|()| true);
         }
 
         let (whole, rest): (Vec<_>, Vec<_>) = files
             .into_iter()
             .partition(|file| !file.leaves.is_empty() && self.fit_one_pack(slice::from_ref(file)));
         if whole.iter().all(|file| file.trailer.is_empty()) {
-            return self.put_without_trailer(backend, &due).await.map(|()| false);
+            return self.put_without_trailer(backend, &missing).await.map(|()| false);
         }
-        self.put_packs(backend, &due, self.divide_into_packs(whole)).await?;
+        self.put_packs(backend, &missing, self.divide_into_packs(whole)).await?;
 
         // The remaining files either need several packs or have no large leaf.
         let rows: Vec<_> = rest.iter().flat_map(|file| file.leaves.iter().copied()).collect();
-        self.put_without_trailer(backend, &due.with_rows(&rows)).await?;
-        let left: HashSet<Cid> =
+        self.put_without_trailer(backend, &missing.with_rows(&rows)).await?;
+        let remaining: HashSet<Cid> =
             rest.iter().flat_map(|file| &file.trailer).map(|block| block.cid).collect();
         // The trailer's own order has each node behind its children.
         let blocks: Vec<Block> =
-            trailer.iter().filter(|block| left.contains(&block.cid)).cloned().collect();
+            trailer.iter().filter(|block| remaining.contains(&block.cid)).cloned().collect();
         backend.put_many(&blocks).await.map(|()| true)
     }
 
@@ -205,7 +204,7 @@ impl LeafPacks {
 
         let cids: Vec<Cid> = trailer.iter().map(|block| block.cid).collect();
         let is_leaf = |cid: &Cid| leaves.rows().iter().any(|(leaf, _)| leaf == cid);
-        Ok(!cids.iter().any(is_leaf) && backend.found(&cids)?.iter().all(Option::is_none))
+        Ok(!cids.iter().any(is_leaf) && backend.find_indexed(&cids)?.iter().all(Option::is_none))
     }
 
     fn fit_one_pack(&self, files: &[FileBlocks]) -> bool {
@@ -236,9 +235,9 @@ impl LeafPacks {
         }
 
         let longest = leaves.rows().iter().map(|(_, len)| *len).fold(1, u64::max);
-        let most = (self.pack_bytes / longest).max(1) as usize;
+        let max_leaves = (self.pack_bytes / longest).max(1) as usize;
         let count = leaves.bytes().div_ceil(self.pack_bytes) as usize;
-        let per_pack = leaves.rows().len().div_ceil(count).min(most);
+        let per_pack = leaves.rows().len().div_ceil(count).min(max_leaves);
         let pack_of =
             |rows: &[(Cid, u64)]| vec![FileBlocks { leaves: rows.to_vec(), trailer: Vec::new() }];
         let packs = leaves.rows().chunks(per_pack).map(pack_of).collect();
@@ -272,19 +271,15 @@ impl LeafPacks {
         let _permit = if is_express() {
             None
         } else {
-            Some(
-                self.uploads
-                    .acquire_many(self.permits_per_pack(backend))
-                    .await
-                    .map_err(|_| backend.contended())?,
-            )
+            let permits = self.uploads.acquire_many(self.permits_per_pack(backend)).await;
+            Some(permits.map_err(|_| backend.contended())?)
         };
         let (name, sealed) = backend.seal_files(source.clone(), files).await?;
         backend.upload(&name, &sealed).await?;
 
         if !backend.is_directory() {
             let mut fresh = self.fresh.lock();
-            fresh.retain(|_, at| at.elapsed() < FRESH);
+            fresh.retain(|_, uploaded| uploaded.elapsed() < FRESH);
             fresh.insert(name, Instant::now());
         }
         Ok(())

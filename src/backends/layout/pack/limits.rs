@@ -22,30 +22,30 @@ pub(crate) struct Limits {
     /// Format of new packs. Existing packs may use another.
     pub form: PackFormat,
     /// Minimum blocks per pack. Smaller batches are stored in the inner backend.
-    pub least: usize,
+    pub min_blocks: usize,
 }
 
 impl Limits {
     /// Packs every block, for a directory of archives.
     pub fn archives(form: PackFormat, pack: usize) -> Self {
-        Self { block: Some(Block::MAX_LEN), pack, form, least: 1 }
+        Self { block: Some(Block::MAX_LEN), pack, form, min_blocks: 1 }
     }
 
     /// Writes no new packs. Existing ones remain readable.
     pub fn none(pack: usize) -> Self {
-        Self { block: None, pack, form: PackFormat::Car, least: 1 }
+        Self { block: None, pack, form: PackFormat::Car, min_blocks: 1 }
     }
 
     /// Packs small blocks and stores larger ones as separate objects.
     pub fn small_blocks(pack: usize) -> Self {
-        Self { block: Some(BLOCK_MAX), pack, form: PackFormat::Car, least: 1 }
+        Self { block: Some(BLOCK_MAX), pack, form: PackFormat::Car, min_blocks: 1 }
     }
 
     /// Like [`Self::small_blocks`], but leaves batches of fewer than [`FEW`] blocks unpacked. On a
     /// disk, a separate file is flushed just like a pack, is deleted in one call and needs no
     /// compaction. See `src/docs/design/storage.md`.
     pub fn small_files(pack: usize) -> Self {
-        Self { least: FEW, ..Self::small_blocks(pack) }
+        Self { min_blocks: FEW, ..Self::small_blocks(pack) }
     }
 }
 

@@ -23,8 +23,8 @@ pub(super) fn now() -> Timestamp {
 const COMPRESSED: &str = "car.zst";
 const ENCRYPTED: &str = ".car.zst.age";
 
-fn name(at: Timestamp, digest: &[u8], extension: &str) -> String {
-    let ms = at.seconds.max(0) * 1000 + i64::from(at.nanoseconds / 1_000_000);
+fn name(created: Timestamp, digest: &[u8], extension: &str) -> String {
+    let ms = created.seconds.max(0) * 1000 + i64::from(created.nanoseconds / 1_000_000);
     format!("{ms:0DIGITS$}-{}.{extension}", Base::Base32Lower.encode(digest))
 }
 
@@ -35,15 +35,15 @@ fn identifying(bytes: &[u8]) -> &[u8] {
 }
 
 /// Returns `<ms>-<digest>.<format>`, which sorts by creation time.
-pub(super) fn pack_name(form: PackFormat, at: Timestamp, bytes: &[u8]) -> String {
-    let bytes = if form == PackFormat::Car { identifying(bytes) } else { bytes };
-    name(at, &cid::sha256(bytes), form.name())
+pub(super) fn pack_name(format: PackFormat, created: Timestamp, bytes: &[u8]) -> String {
+    let bytes = if format == PackFormat::Car { identifying(bytes) } else { bytes };
+    name(created, &cid::sha256(bytes), format.name())
 }
 
 /// Returns the name of a compressed pack, or of one that is encrypted with `key`.
-pub(super) fn encoded_name(at: Timestamp, key: Option<&str>, bytes: &[u8]) -> String {
+pub(super) fn encoded_name(created: Timestamp, key: Option<&str>, bytes: &[u8]) -> String {
     let extension = key.map_or_else(|| COMPRESSED.to_owned(), |key| format!("{key}{ENCRYPTED}"));
-    name(at, blake3::hash(identifying(bytes)).as_bytes(), &extension)
+    name(created, blake3::hash(identifying(bytes)).as_bytes(), &extension)
 }
 
 /// Returns the ID of the key that a pack is encrypted with.

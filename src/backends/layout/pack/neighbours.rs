@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::backend::{PackBackend, local};
+use super::backend::{PackBackend, index_error};
 use super::damage::salvage::read_around_damage;
 use super::format::PackFormat;
 use super::label::Row;
@@ -25,12 +25,12 @@ impl PackBackend {
         is_wanted: &(dyn Fn(&Cid) -> bool + Sync),
     ) -> Result<Vec<Block>, BackendError> {
         self.refresh_head().await?;
-        let Some(at) = self.index.find(cid).map_err(|error| local(&error))? else {
+        let Some(location) = self.index.find(cid).map_err(|error| index_error(&error))? else {
             return Ok(Vec::new());
         };
-        let pack = at.pack.as_str();
+        let pack = location.pack.as_str();
         let Some(len) = self.index.length(pack) else { return Ok(Vec::new()) };
-        let form = PackFormat::of(pack);
+        let format = PackFormat::of(pack);
         let wanted = |rows: &[Row]| -> Vec<Row> {
             let live = (0..).zip(rows).filter(|(position, _)| !self.index.is_dead(pack, *position));
             live.map(|(_, row)| *row).filter(|row| is_wanted(&row.cid)).collect()
@@ -41,15 +41,16 @@ impl PackBackend {
                 return Ok(Vec::new());
             };
             let rows = wanted(&label.rows);
-            return Ok(rows.iter().filter_map(|row| form.block(&bytes, 0, row)).collect());
+            return Ok(rows.iter().filter_map(|row| format.block(&bytes, 0, row)).collect());
         }
 
         let Some(label) = self.read_label(pack, len).await? else { return Ok(Vec::new()) };
         let rows = wanted(&label.rows);
-        let range_of = |row: &Row| form.range(row.offset, row.len, &(0..row.len.into()));
-        let is_adjacent = |one: &Row, next: &Row| next.offset <= range_of(one).end + MAX_GAP;
+        let range_of = |row: &Row| format.range(row.offset, row.len, &(0..row.len.into()));
+        let is_adjacent =
+            |previous: &Row, next: &Row| next.offset <= range_of(previous).end + MAX_GAP;
         let mut blocks = Vec::new();
-        for run in window(&rows, at.offset).chunk_by(is_adjacent) {
+        for run in window(&rows, location.offset).chunk_by(is_adjacent) {
             let start = run[0].offset;
             let end = run.iter().map(|row| range_of(row).end).max().unwrap_or(start);
             // If damage failed the whole run, the caller would request it again for each of its blocks.
@@ -59,7 +60,7 @@ impl PackBackend {
                 read_around_damage(&*self.pack_store, pack, start..end.min(len)).await?
             };
             let Some(bytes) = bytes else { break };
-            blocks.extend(run.iter().filter_map(|row| form.block(&bytes, start, row)));
+            blocks.extend(run.iter().filter_map(|row| format.block(&bytes, start, row)));
         }
 
         Ok(blocks)

@@ -76,33 +76,33 @@ fn properties() -> Result<WriterProperties, ParquetError> {
 /// # Errors
 /// Fails if there are no blocks, or too many. Encoder errors do not occur in practice.
 pub(super) fn seal(backend: Uuid, id: Uuid, created: i64, blocks: &[Block]) -> Result<Sealed> {
-    let message = |error: ParquetError| damaged(error.to_string());
-    let schema = Arc::new(parse_message_type(SCHEMA).map_err(message)?);
-    let properties = Arc::new(properties().map_err(message)?);
-    let mut writer = SerializedFileWriter::new(Vec::new(), schema, properties).map_err(message)?;
+    let to_error = |error: ParquetError| damaged(error.to_string());
+    let schema = Arc::new(parse_message_type(SCHEMA).map_err(to_error)?);
+    let properties = Arc::new(properties().map_err(to_error)?);
+    let mut writer = SerializedFileWriter::new(Vec::new(), schema, properties).map_err(to_error)?;
     let text = |text: String| ByteArray::from(text.into_bytes());
     let cids: Vec<ByteArray> = blocks.iter().map(|block| text(block.cid.to_string())).collect();
     let codecs: Vec<ByteArray> =
         blocks.iter().map(|block| text(codec_of(&block.cid).to_owned())).collect();
 
-    let mut group = writer.next_row_group().map_err(message)?;
+    let mut group = writer.next_row_group().map_err(to_error)?;
     for texts in [Some(&cids), Some(&codecs), None] {
-        let column = group.next_column().map_err(message)?;
+        let column = group.next_column().map_err(to_error)?;
         let mut column = column.ok_or_else(|| damaged("the schema lacks the expected columns"))?;
         let typed = column.typed::<ByteArrayType>();
         if let Some(texts) = texts {
-            typed.write_batch(texts, None, None).map_err(message)?;
+            typed.write_batch(texts, None, None).map_err(to_error)?;
         } else {
             // The writer ends a page only between batches, so write one block per batch.
             for block in blocks {
-                let one = ByteArray::from(block.data.clone());
-                typed.write_batch(&[one], None, None).map_err(message)?;
+                let value = ByteArray::from(block.data.clone());
+                typed.write_batch(&[value], None, None).map_err(to_error)?;
             }
         }
-        column.close().map_err(message)?;
+        column.close().map_err(to_error)?;
     }
 
-    group.close().map_err(message)?;
+    group.close().map_err(to_error)?;
     writer.flush().map_err(damaged)?;
     let (pages, end) = pages_of(writer.inner(), blocks.len())?;
     let rows: Vec<Row> = blocks
@@ -121,32 +121,32 @@ pub(super) fn seal(backend: Uuid, id: Uuid, created: i64, blocks: &[Block]) -> R
     let label = label::encode(backend, id, created, encoded)?;
     writer.write_all(&label).map_err(damaged)?;
 
-    let where_it_is = format!("{end} {} {}", label.len(), cid::of_raw(&label));
-    writer.append_key_value_metadata(KeyValue::new(LABEL.to_owned(), where_it_is));
-    let bytes = writer.into_inner().map_err(message)?.into();
+    let label_location = format!("{end} {} {}", label.len(), cid::of_raw(&label));
+    writer.append_key_value_metadata(KeyValue::new(LABEL.to_owned(), label_location));
+    let bytes = writer.into_inner().map_err(to_error)?.into();
     Ok(Sealed { bytes, label: Label { backend, created, rows, end } })
 }
 
 /// Returns the offset of each block's page in a partly written file, and the end of the last page.
 fn pages_of(bytes: &[u8], blocks: usize) -> Result<(Vec<u64>, u64)> {
-    let mut at = MAGIC.len();
+    let mut position = MAGIC.len();
     let mut pages = Vec::with_capacity(blocks);
     // The `cid` and `codec` pages precede the block pages.
     for n in 0..blocks + 2 {
-        let page = Page::read(bytes.get(at..).unwrap_or_default())?;
+        let page = Page::read(bytes.get(position..).unwrap_or_default())?;
         if page.values != (if n < 2 { blocks } else { 1 }) {
             return Err(damaged("its pages are not aligned with blocks"));
         }
         if n >= 2 {
-            pages.push(at as u64);
+            pages.push(position as u64);
         }
-        at += page.len;
+        position += page.len;
     }
 
-    if at != bytes.len() {
+    if position != bytes.len() {
         return Err(damaged("it has more pages than blocks"));
     }
-    Ok((pages, at as u64))
+    Ok((pages, position as u64))
 }
 
 /// Parses the label from the last bytes of a pack of `len` bytes.
@@ -167,16 +167,17 @@ pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read> {
     let metadata = ParquetMetaDataReader::decode_metadata(metadata)
         .map_err(|error| damaged(format!("its metadata does not decode: {error}")))?;
     let pairs = metadata.file_metadata().key_value_metadata().into_iter().flatten();
-    let message = pairs.filter(|pair| pair.key == LABEL).find_map(|pair| pair.value.as_deref());
-    let message = message.ok_or_else(|| damaged("it has no label location"))?;
-    let wrong = || damaged("its label location is invalid");
+    let label_location =
+        pairs.filter(|pair| pair.key == LABEL).find_map(|pair| pair.value.as_deref());
+    let label_location = label_location.ok_or_else(|| damaged("it has no label location"))?;
+    let invalid = || damaged("its label location is invalid");
 
-    let mut words = message.split(' ');
-    let mut number = || words.next().and_then(|word| word.parse::<u64>().ok()).ok_or_else(wrong);
+    let mut words = label_location.split(' ');
+    let mut number = || words.next().and_then(|word| word.parse::<u64>().ok()).ok_or_else(invalid);
     let end = number()?;
     let label_len = number()?;
-    let id: Cid = words.next().and_then(|word| word.parse().ok()).ok_or_else(wrong)?;
-    let behind = end.checked_add(label_len).filter(|at| *at < len).ok_or_else(wrong)?;
+    let id: Cid = words.next().and_then(|word| word.parse().ok()).ok_or_else(invalid)?;
+    let label_end = end.checked_add(label_len).filter(|at| *at < len).ok_or_else(invalid)?;
     if label_len > TEXTS_MAX as u64 {
         return Err(damaged("its label is too long"));
     }
@@ -184,7 +185,8 @@ pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read> {
         return Ok(Read::More(len - end));
     }
 
-    let data = tail.get((end - start) as usize..(behind - start) as usize).ok_or_else(wrong)?;
+    let data =
+        tail.get((end - start) as usize..(label_end - start) as usize).ok_or_else(invalid)?;
     if cid::verify(&id, data) != cid::Verdict::Match {
         return Err(damaged("its label does not match its hash"));
     }
@@ -205,19 +207,19 @@ pub(super) fn read_label(tail: &[u8], len: u64) -> Result<Read> {
 /// Nothing can be recovered without the `cid` page.
 pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
     let mut rows = Vec::new();
-    let mut at = MAGIC.len();
-    let page_at = |at: usize| Page::read(bytes.get(at..)?).ok();
+    let mut position = MAGIC.len();
+    let page_at = |position: usize| Page::read(bytes.get(position..)?).ok();
     let mut cids = Vec::new();
-    if let Some(page) = page_at(at).filter(|page| page.values <= BLOCKS_MAX) {
+    if let Some(page) = page_at(position).filter(|page| page.values <= BLOCKS_MAX) {
         cids = page.texts(TEXTS_MAX).unwrap_or_default();
-        at += page.len;
-        at += page_at(at).map_or(0, |codecs| codecs.len);
+        position += page.len;
+        position += page_at(position).map_or(0, |codecs| codecs.len);
     }
 
     for id in &cids {
-        let Some(page) = page_at(at) else { break };
-        let offset = at as u64;
-        let good = id.parse().ok().and_then(|id: Cid| {
+        let Some(page) = page_at(position) else { break };
+        let offset = position as u64;
+        let intact_row = id.parse().ok().and_then(|id: Cid| {
             let data = page.value(Block::MAX_LEN).ok()?;
             (cid::verify(&id, &data) == cid::Verdict::Match).then_some(Row {
                 cid: id,
@@ -225,11 +227,11 @@ pub(super) fn scan(backend: Uuid, bytes: &[u8]) -> Label {
                 len: data.len() as u32,
             })
         });
-        rows.push(good.unwrap_or_else(|| lost(offset)));
-        at += page.len;
+        rows.push(intact_row.unwrap_or_else(|| lost(offset)));
+        position += page.len;
     }
 
-    Label { backend, created: 0, rows, end: at as u64 }
+    Label { backend, created: 0, rows, end: position as u64 }
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ const PREFIX: usize = 4;
 
 /// Returns the maximum stored size of a page for a block of `len` bytes: the zstd worst case plus
 /// the header.
-pub(super) fn most(len: u32) -> u64 {
+pub(super) fn max_stored_len(len: u32) -> u64 {
     let plain = u64::from(len) + PREFIX as u64;
     plain + plain / 256 + 128 + HEADER_MAX
 }
@@ -47,11 +47,11 @@ impl<'b> Page<'b> {
         Ok(Self { values: header.values as usize, plain_len: header.decoded as usize, body, len })
     }
 
-    /// Decompresses the length-prefixed values, failing if they exceed `most` bytes.
-    fn plain(&self, most: usize) -> Result<Vec<u8>> {
-        if self.plain_len > most {
+    /// Decompresses the length-prefixed values, failing if they exceed `limit` bytes.
+    fn plain(&self, limit: usize) -> Result<Vec<u8>> {
+        if self.plain_len > limit {
             return Err(damaged(format!(
-                "a page has {} bytes; the limit is {most}",
+                "a page has {} bytes; the limit is {limit}",
                 self.plain_len
             )));
         }
@@ -65,12 +65,12 @@ impl<'b> Page<'b> {
         Ok(plain)
     }
 
-    /// Returns the page's single value, of at most `most` bytes.
+    /// Returns the page's single value, of at most `limit` bytes.
     ///
     /// # Errors
     /// Fails if the page cannot be decompressed or does not hold exactly one value.
-    pub fn value(&self, most: usize) -> Result<Bytes> {
-        let plain = Bytes::from(self.plain(most + PREFIX)?);
+    pub fn value(&self, limit: usize) -> Result<Bytes> {
+        let plain = Bytes::from(self.plain(limit + PREFIX)?);
         match plain.split_first_chunk::<PREFIX>() {
             Some((len, rest))
                 if self.values == 1 && u32::from_le_bytes(*len) as usize == rest.len() =>
@@ -81,20 +81,20 @@ impl<'b> Page<'b> {
         }
     }
 
-    /// Returns the page's values as strings, of at most `most` bytes in total.
+    /// Returns the page's values as strings, of at most `limit` bytes in total.
     ///
     /// # Errors
     /// Fails if the page cannot be decompressed or its values are not valid strings.
-    pub fn texts(&self, most: usize) -> Result<Vec<String>> {
-        let plain = self.plain(most)?;
+    pub fn texts(&self, limit: usize) -> Result<Vec<String>> {
+        let plain = self.plain(limit)?;
         let mut rest = &plain[..];
         let mut texts = Vec::new();
-        while let Some((len, more)) = rest.split_first_chunk::<PREFIX>() {
+        while let Some((len, tail)) = rest.split_first_chunk::<PREFIX>() {
             let len = u32::from_le_bytes(*len) as usize;
-            let (text, more) =
-                more.split_at_checked(len).ok_or_else(|| damaged("a string is truncated"))?;
+            let (text, tail) =
+                tail.split_at_checked(len).ok_or_else(|| damaged("a string is truncated"))?;
             texts.push(std::str::from_utf8(text).map_err(damaged)?.to_owned());
-            rest = more;
+            rest = tail;
         }
 
         if !rest.is_empty() || texts.len() != self.values {

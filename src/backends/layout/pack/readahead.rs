@@ -43,7 +43,7 @@ struct Extent {
     since: Instant,
     /// Start offsets already served. Each is served from the cache only once, because a caller that
     /// reads again wants the backend's current data.
-    given: HashSet<u64>,
+    served: HashSet<u64>,
     /// The fetched bytes, or `None` if the pack does not exist.
     data: Data,
 }
@@ -97,7 +97,11 @@ impl Readahead {
         wanted: Range<u64>,
         unit: &Range<u64>,
     ) -> Result<Option<Bytes>, BackendError> {
-        let (range, data) = self.piece(pack, &wanted, unit);
+        let (range, data) = self.extent_for(pack, &wanted, unit);
+        debug_assert!(
+            range.start <= wanted.start && wanted.end <= range.end,
+            "the extent does not cover the read"
+        );
         let read = || reader.read_content(pack, range.clone());
         let whole = match data.get_or_try_init(read).await {
             // The failure may be in the readahead region, so retry with the exact range.
@@ -112,41 +116,42 @@ impl Readahead {
     }
 
     /// Returns the cached extent that covers `wanted`, or registers a new one.
-    fn piece(&self, pack: &str, wanted: &Range<u64>, unit: &Range<u64>) -> (Range<u64>, Data) {
-        let mut pieces = self.extents.lock();
+    fn extent_for(&self, pack: &str, wanted: &Range<u64>, unit: &Range<u64>) -> (Range<u64>, Data) {
+        let mut extents = self.extents.lock();
         let now = Instant::now();
-        let stale = pieces.partition_point(|piece| now.duration_since(piece.since) >= EXTENT_TTL);
-        pieces.drain(..stale);
-        let has = |piece: &&mut Extent| {
-            let range = &piece.range;
-            range.start <= wanted.start && wanted.end <= range.end && piece.pack == pack
+        let stale =
+            extents.partition_point(|extent| now.duration_since(extent.since) >= EXTENT_TTL);
+        extents.drain(..stale);
+        let covers = |extent: &&mut Extent| {
+            let range = &extent.range;
+            range.start <= wanted.start && wanted.end <= range.end && extent.pack == pack
         };
 
-        let mut again = false;
-        if let Some(piece) = pieces.iter_mut().rev().find(has) {
-            again = !piece.given.insert(wanted.start);
-            if !again {
-                return (piece.range.clone(), Arc::clone(&piece.data));
+        let mut is_repeated = false;
+        if let Some(extent) = extents.iter_mut().rev().find(covers) {
+            is_repeated = !extent.served.insert(wanted.start);
+            if !is_repeated {
+                return (extent.range.clone(), Arc::clone(&extent.data));
             }
         }
 
-        let of = || pieces.iter().rev().filter(|piece| piece.pack == pack);
+        let of_pack = || extents.iter().rev().filter(|extent| extent.pack == pack);
         let follows = |range: &Range<u64>| {
             (range.start..range.end.saturating_add(SEQUENTIAL_GAP)).contains(&wanted.start)
         };
-        let before = of().find(|piece| follows(&piece.range));
-        let ahead = before.map(|piece| (piece.range.end - piece.range.start) * 2);
-        let range = match ahead {
-            _ if again => wanted.clone(),
-            Some(ahead) => wanted.start..wanted.end.max(wanted.start + ahead.min(READ_MAX)),
-            None if of().count() >= RANDOM_READS_THRESHOLD => {
+        let previous = of_pack().find(|extent| follows(&extent.range));
+        let readahead = previous.map(|extent| (extent.range.end - extent.range.start) * 2);
+        let range = match readahead {
+            _ if is_repeated => wanted.clone(),
+            Some(readahead) => wanted.start..wanted.end.max(wanted.start + readahead.min(READ_MAX)),
+            None if of_pack().count() >= RANDOM_READS_THRESHOLD => {
                 let start = wanted.start / READ_MAX * READ_MAX;
                 start..wanted.end.max(start + READ_MAX)
             }
             None => wanted.clone(),
         };
         let range = range.start.min(unit.start)..range.end.max(unit.end);
-        (range.clone(), register(&mut pieces, pack, range, HashSet::from([wanted.start])))
+        (range.clone(), register(&mut extents, pack, range, HashSet::from([wanted.start])))
     }
 }
 
@@ -155,7 +160,7 @@ fn register(
     extents: &mut VecDeque<Extent>,
     pack: &str,
     range: Range<u64>,
-    given: HashSet<u64>,
+    served: HashSet<u64>,
 ) -> Data {
     let data = Data::default();
     let since = Instant::now();
@@ -163,13 +168,15 @@ fn register(
         pack: pack.to_owned(),
         range,
         since,
-        given,
+        served,
         data: Arc::clone(&data),
     });
 
-    let mut kept: u64 = extents.iter().map(|one| one.range.end - one.range.start).sum();
-    while (kept > BUDGET || extents.len() > EXTENTS_MAX) && extents.len() > 1 {
-        kept -= extents.pop_front().map_or(0, |one| one.range.end - one.range.start);
+    let mut cached_bytes: u64 =
+        extents.iter().map(|extent| extent.range.end - extent.range.start).sum();
+    while (cached_bytes > BUDGET || extents.len() > EXTENTS_MAX) && extents.len() > 1 {
+        cached_bytes -=
+            extents.pop_front().map_or(0, |extent| extent.range.end - extent.range.start);
     }
     data
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 
-use super::backend::{ATTEMPTS_MAX, CONCURRENCY, CachedHead, PackBackend, encode, local};
+use super::backend::{ATTEMPTS_MAX, CONCURRENCY, CachedHead, PackBackend, encode, index_error};
 use super::damage::salvage::read_around_damage;
 use super::format::PackFormat;
 use super::head::{HEAD_MAX, Head, Positions, decode_dead};
@@ -40,9 +40,9 @@ impl PackBackend {
     pub(super) async fn ready(&self) -> Result<()> {
         let open = || async {
             self.refresh(true).await?;
-            let known = self.known.lock().await.clone();
-            let new = known.is_some_and(|known| known.tag.is_none());
-            if new && self.limits.block.is_some() && !self.capabilities().read_only {
+            let known = self.cached_head.lock().await.clone();
+            let lacks_head = known.is_some_and(|known| known.tag.is_none());
+            if lacks_head && self.limits.block.is_some() && !self.capabilities().read_only {
                 let head = encode(&Head::new())?;
                 // If another writer wins the race, its head is read on the next refresh.
                 self.pack_store.swap(None, head).await?;
@@ -56,10 +56,13 @@ impl PackBackend {
     /// confirm a pack that it finds, and must not conclude that a block is absent.
     pub(super) async fn usable(&self) -> Result<()> {
         let needs_listing = self.trusts_listing.load(Ordering::Relaxed);
-        match self.resumed.as_ref().filter(|_| !needs_listing && !self.opened.initialized()) {
-            Some(resumed) => resumed.get_or_try_init(|| self.refresh(false)).await.map(drop),
-            None => self.ready().await,
+        if let Some(resumed) = &self.resumed
+            && !needs_listing
+            && !self.opened.initialized()
+        {
+            return resumed.get_or_try_init(|| self.refresh(false)).await.map(drop);
         }
+        self.ready().await
     }
 
     /// Fetches the current head and applies it to the index.
@@ -67,11 +70,11 @@ impl PackBackend {
     /// A damaged head counts as an empty one, on which all readers and writers agree. Deleted blocks
     /// are then live again until the next garbage collection.
     pub(super) async fn refresh_head(&self) -> Result<Arc<CachedHead>> {
-        let mut known = self.known.lock().await;
+        let mut known = self.cached_head.lock().await;
         for attempt in 1..=ATTEMPTS_MAX {
-            let before = known.as_ref().and_then(|known| known.tag.as_ref());
+            let cached_tag = known.as_ref().and_then(|known| known.tag.as_ref());
             let mut is_damaged = false;
-            let (mut head, tag) = match self.pack_store.head(before).await? {
+            let (mut head, tag) = match self.pack_store.head(cached_tag).await? {
                 HeadState::None => (Head::new(), None),
                 HeadState::Same => match known.as_ref() {
                     Some(known) => return Ok(Arc::clone(known)),
@@ -89,12 +92,12 @@ impl PackBackend {
                     (Head::new(), Some(tag))
                 }
                 HeadState::Is(bytes, tag) => {
-                    let head = Head::decode(&bytes).map_err(|why| match why.code {
+                    let head = Head::decode(&bytes).map_err(|reason| match reason.code {
                         ErrorCode::Usage => BackendError::new(
                             ErrorKind::Unavailable,
                             format!("{} is encrypted; add encrypt=1 to its URL", self.location()),
                         ),
-                        _ => self.unusable_head(why.problem()),
+                        _ => self.unusable_head(reason.problem()),
                     });
                     (head?, Some(tag))
                 }
@@ -105,9 +108,9 @@ impl PackBackend {
                 continue;
             };
             let retired = head.retired.keys().cloned().collect();
-            let now = known.insert(Arc::new(CachedHead { head, tag, dead, is_damaged }));
-            self.index.set_dead(&now.dead, retired);
-            return Ok(Arc::clone(now));
+            let current = known.insert(Arc::new(CachedHead { head, tag, dead, is_damaged }));
+            self.index.set_dead(&current.dead, retired);
+            return Ok(Arc::clone(current));
         }
 
         Err(self.contended())
@@ -133,8 +136,8 @@ impl PackBackend {
             let list = list.ok_or_else(|| damaged("it is missing or unreadable"));
             match list.and_then(|list| decode_dead(&name, &list, BLOCKS_MAX as u32, &mut dead)) {
                 Ok(()) => head.dead.push(name),
-                Err(why) if is_last_attempt => {
-                    tracing::warn!(list = name, %why, "dropping a dead list");
+                Err(reason) if is_last_attempt => {
+                    tracing::warn!(list = name, why = %reason, "dropping a dead list");
                 }
                 Err(_) => return Ok(None),
             }
@@ -150,12 +153,13 @@ impl PackBackend {
         }
     }
 
-    /// Updates the index from the store's listing: every pack if `all`, otherwise only recent ones.
+    /// Updates the index from the store's listing: every pack if `is_full_scan`, otherwise only
+    /// recent ones.
     ///
     /// The head is read first. Replacement packs are written before the head retires the originals,
     /// so the listing that follows includes them.
-    pub(super) async fn refresh(&self, all: bool) -> Result<()> {
-        let known = self.refresh_head().await?;
+    pub(super) async fn refresh(&self, is_full_scan: bool) -> Result<()> {
+        let current = self.refresh_head().await?;
         if let Some(only) = self.only.get() {
             if let Some(name) = only
                 && let Some(len) = self.pack_store.length(name).await?
@@ -165,7 +169,7 @@ impl PackBackend {
             return Ok(());
         }
 
-        let newest = if all { None } else { self.index.newest() };
+        let newest = if is_full_scan { None } else { self.index.newest() };
         let mut after = newest.as_deref().map(before).unwrap_or_default();
 
         // The index takes over these names, of which there may be a million.
@@ -175,7 +179,7 @@ impl PackBackend {
             let page = self.pack_store.list(&after, self.pack_store.page()).await?;
             progress::report();
             let is_last = page.len() < self.pack_store.page();
-            if all {
+            if is_full_scan {
                 unconfirmed.extend(self.index.unconfirmed(&after, &page, is_last));
             }
 
@@ -189,12 +193,12 @@ impl PackBackend {
         }
 
         unknown.sort_unstable();
-        self.load_stored_index(&known.head, &unknown).await?;
+        self.load_stored_index(&current.head, &unknown).await?;
         unknown.retain(|(name, _)| !self.index.is_known(name));
         self.load_labels(unknown).await?;
-        if all {
-            // A listing can be stale, or older than an upload, so ask for each pack that it omits.
-            self.there(unconfirmed).await?;
+        if is_full_scan {
+            // A listing can be stale, or older than an upload, so check each pack that it omits.
+            self.confirm_packs(unconfirmed).await?;
             if let Err(error) = self.index.keep() {
                 tracing::warn!(%error, "cannot save the pack index");
             }
@@ -225,7 +229,7 @@ impl PackBackend {
 
     async fn load_pack(&self, name: &str, len: u64) -> Result<()> {
         match self.read_label(name, len).await? {
-            Some(label) => self.index.add(name, len, &label).map_err(|error| local(&error)),
+            Some(label) => self.index.add(name, len, &label).map_err(|error| index_error(&error)),
             None => Ok(()),
         }
     }
@@ -243,37 +247,38 @@ impl PackBackend {
             };
         }
 
-        let form = PackFormat::of(name);
-        let why = match self.read_plain_label(name, len).await? {
+        let format = PackFormat::of(name);
+        let reason = match self.read_plain_label(name, len).await? {
             StoredLabel::Missing => return Ok(None),
-            StoredLabel::Unusable(why) => why,
+            StoredLabel::Unusable(reason) => reason,
             StoredLabel::Intact(mut label) => {
-                let there = label.rows.iter().take_while(|row| form.is_within(row, len)).count();
-                if there < label.rows.len() {
+                let stored_rows =
+                    label.rows.iter().take_while(|row| format.is_within(row, len)).count();
+                if stored_rows < label.rows.len() {
                     tracing::warn!(pack = name, "truncated pack; ignoring missing blocks");
-                    label.rows.truncate(there);
+                    label.rows.truncate(stored_rows);
                 }
                 return Ok(Some(label));
             }
         };
 
-        let whole = match why.code {
+        let whole = match reason.code {
             ErrorCode::Damaged => read_around_damage(&*self.pack_store, name, 0..len).await?,
             _ => None,
         };
-        let found = whole.map(|bytes| form.label_or_scan(self.id, &bytes));
+        let found = whole.map(|bytes| format.label_or_scan(self.id, &bytes));
         let label: Option<Label> = found.filter(|label| !label.rows.is_empty());
         let found = label.as_ref().map_or(0, |label| label.rows.len());
-        tracing::warn!(pack = name, %why, found, "cannot read the pack label");
+        tracing::warn!(pack = name, why = %reason, found, "cannot read the pack label");
         Ok(label)
     }
 
     /// Reads the label of a pack that is not encoded, without falling back on a scan.
     pub(super) async fn read_plain_label(&self, name: &str, len: u64) -> Result<StoredLabel> {
-        let form = PackFormat::of(name);
-        let mut wanted = form.label_read_len().min(len);
+        let format = PackFormat::of(name);
+        let mut wanted = format.label_read_len().min(len);
         for _ in 0..3 {
-            let part = match self.pack_store.read(name, Some(form.part(wanted, len))).await {
+            let part = match self.pack_store.read(name, Some(format.part(wanted, len))).await {
                 Ok(Some(part)) => part,
                 Ok(None) => return Ok(StoredLabel::Missing),
                 Err(error) if error.kind == ErrorKind::Corrupt => {
@@ -282,11 +287,11 @@ impl PackBackend {
                 Err(error) => return Err(error),
             };
 
-            match form.read_label(&part, len) {
+            match format.read_label(&part, len) {
                 Ok(Read::Whole(label)) => return Ok(StoredLabel::Intact(label)),
                 Ok(Read::More(more)) if more <= len && more > wanted => wanted = more,
                 Ok(Read::More(_)) => break,
-                Err(why) => return Ok(StoredLabel::Unusable(why)),
+                Err(reason) => return Ok(StoredLabel::Unusable(reason)),
             }
         }
 
@@ -295,6 +300,6 @@ impl PackBackend {
 
     /// Replaces a damaged head by the empty one that it counts as.
     pub(super) async fn replace_damaged_head(&self) -> Result<()> {
-        if self.refresh_head().await?.is_damaged { self.edit(|_| {}).await } else { Ok(()) }
+        if self.refresh_head().await?.is_damaged { self.edit_head(|_| {}).await } else { Ok(()) }
     }
 }

@@ -141,8 +141,10 @@ impl<'g> Grafting<'g> {
 /// Returns the graft that creates the temporary file of a step, and removes that of an earlier run.
 fn file_graft(writer: &Writer<'_, '_>, step: &Step) -> Graft {
     let entry = &step.entry;
-    let place = writer.destination.place(&step.path);
-    if let Err(error) = place.and_then(|place| remove_if_present(&temporary(&place, entry))) {
+    let final_path = writer.destination.resolve(&step.path);
+    if let Err(error) =
+        final_path.and_then(|final_path| remove_if_present(&temporary(&final_path, entry)))
+    {
         // The graft then fails, and is reported.
         tracing::debug!(%error, "cannot remove a temporary file");
     }

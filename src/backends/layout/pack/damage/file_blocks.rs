@@ -73,9 +73,9 @@ impl DisjointSets {
         index
     }
 
-    fn join(&mut self, one: usize, other: usize) {
-        let one = self.first_of(one);
-        let other = self.first_of(other);
-        self.0[one.max(other)] = one.min(other);
+    fn join(&mut self, first: usize, second: usize) {
+        let first = self.first_of(first);
+        let second = self.first_of(second);
+        self.0[first.max(second)] = first.min(second);
     }
 }

@@ -27,6 +27,7 @@ pub(in crate::backends::layout::pack) async fn read_around_damage(
     name: &str,
     range: Range<u64>,
 ) -> Result<Option<Bytes>> {
+    // A range that fails is halved. `ends` is the stack of the ends of the ranges left to read.
     let mut whole = Vec::new();
     let mut failed_reads = 0;
     let mut ends = vec![range.end];
@@ -61,8 +62,10 @@ pub(in crate::backends::layout::pack) fn rows_by_index(bytes: &[u8]) -> Option<(
     // The header that has the position of the index may be lost too.
     let starts = (bytes.len().saturating_sub(INDEX_BYTES_MAX)..bytes.len()).rev();
     let (offsets, end) = starts
-        .filter(|at| bytes[*at..].starts_with(&INDEX_START))
-        .find_map(|at| Some((section_offsets(&bytes[at..], at)?, at)))?;
+        .filter(|start_offset| bytes[*start_offset..].starts_with(&INDEX_START))
+        .find_map(|start_offset| {
+            Some((section_offsets(&bytes[start_offset..], start_offset)?, start_offset))
+        })?;
 
     let ends = offsets.iter().copied().skip(1).chain([end]);
     let rows = offsets.iter().zip(ends).map(|(&start, end)| {

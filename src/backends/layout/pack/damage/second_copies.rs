@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::backends::error::{ErrorKind, Result};
 use crate::backends::kind_named;
-use crate::backends::layout::pack::backend::{ATTEMPTS_MAX, PackBackend, local};
+use crate::backends::layout::pack::backend::{ATTEMPTS_MAX, PackBackend, index_error};
 use crate::backends::layout::pack::head::Positions;
 use crate::backends::layout::pack::index::{BlockLocation, Index};
 use crate::backends::layout::pack::name::{as_second, is_second};
@@ -65,9 +65,9 @@ impl PackBackend {
 
     async fn inspect(&self, cid: &Cid) -> Result<Inspection> {
         self.ready().await?;
-        let found = self.inspect_indexed(cid).await?;
-        if !self.needs_repair(cid, &found) {
-            return Ok(found);
+        let inspection = self.inspect_indexed(cid).await?;
+        if !self.needs_repair(cid, &inspection) {
+            return Ok(inspection);
         }
         // Another writer may have moved a copy.
         self.refresh(false).await?;
@@ -75,47 +75,47 @@ impl PackBackend {
     }
 
     async fn inspect_indexed(&self, cid: &Cid) -> Result<Inspection> {
-        let mut found = Inspection::default();
-        for at in self.index.find_all(cid).map_err(|error| local(&error))? {
-            match verify(cid, || self.read_at(cid, &at, None)).await? {
+        let mut inspection = Inspection::default();
+        for location in self.index.find_all(cid).map_err(|error| index_error(&error))? {
+            match verify(cid, || self.read_at(cid, &location, None)).await? {
                 Found::Intact(data) => {
-                    found.intact = Some(data);
-                    found.has_second |= is_second(&at.pack);
-                    found.has_first |= !is_second(&at.pack);
+                    inspection.intact = Some(data);
+                    inspection.has_second |= is_second(&location.pack);
+                    inspection.has_first |= !is_second(&location.pack);
                 }
-                Found::Damaged => found.damaged_in_packs.push(at),
-                Found::Missing => self.forget([at.pack.as_str()]),
+                Found::Damaged => inspection.damaged_in_packs.push(location),
+                Found::Missing => self.forget([location.pack.as_str()]),
             }
         }
-        if found.has_first {
-            return Ok(found);
+        if inspection.has_first {
+            return Ok(inspection);
         }
 
         match verify(cid, || async { self.inner.get(cid, None).await.map(Some) }).await? {
             Found::Intact(data) => {
-                found.intact = Some(data);
-                found.has_first = true;
+                inspection.intact = Some(data);
+                inspection.has_first = true;
             }
-            Found::Damaged => found.has_damaged_unpacked = true,
+            Found::Damaged => inspection.has_damaged_unpacked = true,
             Found::Missing => {}
         }
-        Ok(found)
+        Ok(inspection)
     }
 
-    fn needs_repair(&self, cid: &Cid, found: &Inspection) -> bool {
-        let lacks_second = !found.has_second && self.keeps_twice(cid);
-        !found.has_first || lacks_second || !found.damaged_in_packs.is_empty()
+    fn needs_repair(&self, cid: &Cid, inspection: &Inspection) -> bool {
+        let lacks_second = !inspection.has_second && self.keeps_twice(cid);
+        !inspection.has_first || lacks_second || !inspection.damaged_in_packs.is_empty()
     }
 
-    async fn give_up(&self, copies: &[BlockLocation]) -> Result<()> {
+    async fn release_copies(&self, copies: &[BlockLocation]) -> Result<()> {
         let mut dead = Positions::new();
-        for at in copies {
-            dead.entry(at.pack.clone()).or_default().insert(at.position.into());
+        for location in copies {
+            dead.entry(location.pack.clone()).or_default().insert(location.position.into());
         }
 
         for _ in 0..ATTEMPTS_MAX {
             if dead.is_empty()
-                || self.change(self.refresh_head().await?, dead.clone(), |_| {}).await?
+                || self.swap_head(self.refresh_head().await?, dead.clone(), |_| {}).await?
             {
                 return Ok(());
             }
@@ -128,13 +128,15 @@ impl PackBackend {
 impl SecondCopies for PackBackend {
     fn wants_second_copy(&self, cid: &Cid) -> bool {
         // If the index cannot be read, another copy does no harm.
-        let has_one = |all: Vec<BlockLocation>| all.iter().any(|at| is_second(&at.pack));
-        self.keeps_twice(cid) && !self.index.find_all(cid).is_ok_and(has_one)
+        let has_second = |locations: Vec<BlockLocation>| {
+            locations.iter().any(|location| is_second(&location.pack))
+        };
+        self.keeps_twice(cid) && !self.index.find_all(cid).is_ok_and(has_second)
     }
 
     async fn put_second_copies(&self, blocks: &[Block]) -> Result<()> {
         self.usable().await?;
-        for part in self.parts(blocks.to_vec()) {
+        for part in self.split_into_packs(blocks.to_vec()) {
             let (name, sealed) = self.seal(self.limits.form, part).await?;
             self.upload(&as_second(&name), &sealed).await?;
         }
@@ -142,30 +144,32 @@ impl SecondCopies for PackBackend {
     }
 
     async fn read_copies(&self, cid: &Cid) -> Result<Copies> {
-        let found = self.inspect(cid).await?;
-        Ok(Copies { needs_repair: self.needs_repair(cid, &found), intact: found.intact })
+        let inspection = self.inspect(cid).await?;
+        Ok(Copies { needs_repair: self.needs_repair(cid, &inspection), intact: inspection.intact })
     }
 
     async fn repair_copies(&self, block: &Block) -> Result<()> {
-        let found = self.inspect(&block.cid).await?;
+        let inspection = self.inspect(&block.cid).await?;
         let blocks = std::slice::from_ref(block);
-        if !found.has_second && self.keeps_twice(&block.cid) {
+        if !inspection.has_second && self.keeps_twice(&block.cid) {
             self.put_second_copies(blocks).await?;
         }
 
-        if found.has_damaged_unpacked {
+        if inspection.has_damaged_unpacked {
             match self.inner.delete(&block.cid).await {
                 // The upload then overwrites it.
                 Err(error) if error.kind == ErrorKind::Denied => {}
                 deleted => deleted?,
             }
         }
-        match found.has_first {
-            true => {}
-            false if self.is_small(block) => self.commit(blocks.to_vec()).await?,
-            false => self.put_unpacked(blocks).await?,
+        if !inspection.has_first {
+            if self.is_small(block) {
+                self.commit(blocks.to_vec()).await?;
+            } else {
+                self.put_unpacked(blocks).await?;
+            }
         }
-        self.give_up(&found.damaged_in_packs).await
+        self.release_copies(&inspection.damaged_in_packs).await
     }
 
     async fn repair_marker(&self) -> Result<bool> {

@@ -21,7 +21,7 @@ impl PackBackend {
         (is_encoded(pack) && !has_few_blocks).then(|| spare_name(pack))
     }
 
-    /// Stores the verified `start` of a pack, unless its spare is intact or there is no room.
+    /// Stores the verified `start` of a pack, unless its spare is intact or the store is full.
     pub(super) async fn keep_spare_start(&self, pack: &str, start: Bytes) -> Result<()> {
         let Some(spare) = self.spare_of(pack) else { return Ok(()) };
         match self.pack_store.read(&spare, None).await {
@@ -31,7 +31,7 @@ impl PackBackend {
         }
 
         // A compaction that deleted the pack now would leave the spare behind.
-        let _alone = self.compacting.lock().await;
+        let _compacting = self.compacting.lock().await;
         if self.index.length(pack).is_none() {
             return Ok(());
         }

@@ -31,7 +31,7 @@ impl PackBackend {
                 Err(error) if error.kind == ErrorKind::Corrupt => {
                     tracing::warn!(%error, "rewriting a pack");
                     // One that has also lost a live block stays until that block is repaired.
-                    let _alone = self.compacting.lock().await;
+                    let _compacting = self.compacting.lock().await;
                     let (retired, _) = self.repack(std::slice::from_ref(name)).await?;
                     repaired += retired as u64;
                 }
@@ -41,7 +41,7 @@ impl PackBackend {
         }
 
         let has_more = packs.len() == PACKS_PER_STEP;
-        let next = packs.pop().filter(|_| has_more).map(|(name, _)| name);
+        let next = if has_more { packs.pop().map(|(name, _)| name) } else { None };
         Ok(ScrubStep { repaired, next })
     }
 
@@ -56,8 +56,8 @@ impl PackBackend {
 
         let label = match self.read_plain_label(name, len).await? {
             StoredLabel::Intact(label) if PackFormat::of(name) == PackFormat::Car => label,
-            StoredLabel::Unusable(why) if why.code == ErrorCode::Damaged => {
-                return Err(self.corrupt(name, &why.to_string()));
+            StoredLabel::Unusable(reason) if reason.code == ErrorCode::Damaged => {
+                return Err(self.corrupt(name, &reason.to_string()));
             }
             _ => return Ok(()),
         };

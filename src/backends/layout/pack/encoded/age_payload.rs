@@ -54,8 +54,11 @@ impl<'k, K: ?Sized> KeyRecorder<'k, K> {
 
 impl age::Identity for KeyRecorder<'_, [Identity]> {
     fn unwrap_stanza(&self, stanza: &Stanza) -> Option<Result<FileKey, age::DecryptError>> {
-        let unwrapped = self.keys.iter().find_map(|one| one.unwrap_stanza(stanza))?;
-        Some(unwrapped.inspect(|key| self.file_key.set(Some(*key.expose_secret()))))
+        let unwrapped = self.keys.iter().find_map(|identity| identity.unwrap_stanza(stanza))?;
+        if let Ok(key) = &unwrapped {
+            self.file_key.set(Some(*key.expose_secret()));
+        }
+        Some(unwrapped)
     }
 }
 
@@ -123,7 +126,8 @@ impl NewFile {
     /// Starts a file that each of the recipients can decrypt.
     pub fn for_all<'r>(recipients: impl IntoIterator<Item = &'r Recipient>) -> io::Result<Self> {
         let recorders: Vec<_> = recipients.into_iter().map(KeyRecorder::new).collect();
-        let encryptor = age::Encryptor::with_recipients(recorders.iter().map(|one| one as _));
+        let encryptor =
+            age::Encryptor::with_recipients(recorders.iter().map(|recorder| recorder as _));
         let mut start = Vec::new();
         drop(encryptor.map_err(io::Error::other)?.wrap_output(&mut start)?);
         if start.len() > super::age_stream::MAX_HEADER_BYTES {
@@ -159,15 +163,16 @@ impl NewFile {
     pub(super) fn copy_header_into(&self, plaintext: &mut [u8]) -> io::Result<()> {
         let number = plaintext.len().saturating_sub(1) / CHUNK as usize;
         let last_chunk = &mut plaintext[number * CHUNK as usize..];
-        let at = last_chunk.len().checked_sub(self.start.len());
-        let at = at.ok_or_else(|| io::Error::other("the header exceeds the last chunk"))?;
+        let header_start = last_chunk.len().checked_sub(self.start.len());
+        let header_start =
+            header_start.ok_or_else(|| io::Error::other("the header exceeds the last chunk"))?;
 
         // Applying the key stream twice restores the header. A second tag for the same nonce would
         // allow forgeries, so this one must never be stored.
-        let mut scratch = vec![0; at];
+        let mut scratch = vec![0; header_start];
         scratch.extend_from_slice(&self.start);
         let _unused_tag = self.cipher.seal(number as u64, true, &mut scratch)?;
-        last_chunk[at..].copy_from_slice(&scratch[at..]);
+        last_chunk[header_start..].copy_from_slice(&scratch[header_start..]);
         Ok(())
     }
 
@@ -222,9 +227,10 @@ impl Payload {
         identities: &[Identity],
     ) -> Result<(Self, Bytes)> {
         let mut starts = suffix.len().saturating_sub(HEADER_BYTES + TAG_BYTES)..suffix.len();
-        let at = starts.rfind(|at| suffix[*at..].starts_with(FIRST_LINE));
-        let at = at.ok_or_else(|| damaged("its header has no copy"))?;
-        let payload = Self::open(&suffix[at..], len, identities)?;
+        let header_start =
+            starts.rfind(|header_start| suffix[*header_start..].starts_with(FIRST_LINE));
+        let header_start = header_start.ok_or_else(|| damaged("its header has no copy"))?;
+        let payload = Self::open(&suffix[header_start..], len, identities)?;
 
         // The first chunk lies beside the header, and may share its damage.
         let suffix_start = len.saturating_sub(suffix.len() as u64);
@@ -238,8 +244,9 @@ impl Payload {
 
     /// Returns the stored range of the chunks that hold `range`, cut at the end of the file.
     pub fn stored_range(&self, range: &Range<u64>) -> Range<u64> {
-        let at = |chunk: u64| (self.stored.start + chunk * STORED_CHUNK).min(self.stored.end);
-        at(range.start / CHUNK)..at(range.end.div_ceil(CHUNK))
+        let offset_of =
+            |chunk: u64| (self.stored.start + chunk * STORED_CHUNK).min(self.stored.end);
+        offset_of(range.start / CHUNK)..offset_of(range.end.div_ceil(CHUNK))
     }
 
     /// Decrypts the stored chunk that holds `offset`, and returns its bytes from there on. Damage
@@ -264,14 +271,15 @@ impl Payload {
         let mut out = Buffer::with_capacity(chunks.len());
         for (number, chunk) in (range.start / CHUNK..).zip(chunks.chunks(STORED_CHUNK as usize)) {
             let is_last = self.stored.start + (number + 1) * STORED_CHUNK >= self.stored.end;
-            let at = out.len();
+            let chunk_start = out.len();
             out.extend_from_slice(chunk);
-            let len = self.cipher.open(number, is_last, &mut out[at..])?;
-            out.truncate(at + len);
+            let len = self.cipher.open(number, is_last, &mut out[chunk_start..])?;
+            out.truncate(chunk_start + len);
         }
 
         let base = range.start / CHUNK * CHUNK;
-        let [start, end] = [range.start, range.end].map(|at| ((at - base) as usize).min(out.len()));
+        let start = ((range.start - base) as usize).min(out.len());
+        let end = ((range.end - base) as usize).min(out.len());
         Ok(out.freeze().slice(start..end))
     }
 }

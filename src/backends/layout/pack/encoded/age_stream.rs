@@ -41,6 +41,7 @@ impl<W: Write> Writer<W> {
     }
 
     fn write_chunk(&mut self, is_last: bool) -> io::Result<()> {
+        debug_assert!(self.chunk.len() <= CHUNK as usize, "a chunk is too long");
         let tag = self.cipher.seal(self.number, is_last, &mut self.chunk)?;
         // Counted before the write, so that a retry after an error cannot reuse the nonce.
         self.number += 1;

@@ -75,9 +75,10 @@ impl OpenPack {
     /// Returns the ranges of the CAR and of the zstd stream that consecutive frames span.
     fn spans(&self, numbers: &Range<usize>) -> (Range<u64>, Range<u64>) {
         let frames = &self.frames[numbers.clone()];
-        frames.first().zip(frames.last()).map_or((0..0, 0..0), |(first, last)| {
-            (first.content.start..last.content.end, first.stream.start..last.stream.end)
-        })
+        let (Some(first), Some(last)) = (frames.first(), frames.last()) else {
+            return (0..0, 0..0);
+        };
+        (first.content.start..last.content.end, first.stream.start..last.stream.end)
     }
 
     fn stored_range(&self, numbers: &Range<usize>) -> Range<u64> {
@@ -96,11 +97,11 @@ impl OpenPack {
         let mut frames = decrypted.as_deref().unwrap_or(stored);
         buffers::filled(len_of(&content), |out| {
             for frame in &self.frames[numbers.clone()] {
-                let (one, rest) = frames
+                let (encoded, rest) = frames
                     .split_at_checked(len_of(&frame.stream))
                     .ok_or_else(|| damaged("it is truncated"))?;
-                let at = (frame.content.start - content.start) as usize;
-                Frame::decode(one, &mut out[at..at + len_of(&frame.content)])?;
+                let offset = (frame.content.start - content.start) as usize;
+                Frame::decode(encoded, &mut out[offset..offset + len_of(&frame.content)])?;
                 frames = rest;
             }
             Ok(())
@@ -112,10 +113,10 @@ impl OpenPack {
     fn decode_intact(&self, numbers: Range<usize>, stored: &[u8], start: u64) -> Vec<u8> {
         let mut content = Vec::with_capacity(len_of(&self.spans(&numbers).0));
         for number in numbers {
-            let one = number..number + 1;
-            let range = self.stored_range(&one);
+            let single = number..number + 1;
+            let range = self.stored_range(&single);
             let range = range.start.saturating_sub(start)..range.end.saturating_sub(start);
-            match self.decode(&one, part(stored, &range)) {
+            match self.decode(&single, part(stored, &range)) {
                 Ok(decoded) => content.extend_from_slice(&decoded),
                 Err(_) => content.resize(content.len() + len_of(&self.frames[number].content), 0),
             }
@@ -177,8 +178,8 @@ impl Default for Tables {
 }
 
 impl EncodedPack<'_> {
-    fn corrupt(&self, why: &str) -> BackendError {
-        let message = format!("{} in {} is damaged: {why}", self.name, self.store.location());
+    fn corrupt(&self, reason: &str) -> BackendError {
+        let message = format!("{} in {} is damaged: {reason}", self.name, self.store.location());
         BackendError::new(ErrorKind::Corrupt, message)
     }
 
@@ -190,7 +191,7 @@ impl EncodedPack<'_> {
         let result = tokio::task::spawn_blocking(work).await.map_err(|error| {
             BackendError::new(ErrorKind::Other, format!("cannot decode {}: {error}", self.name))
         })?;
-        result.map_err(|why| self.corrupt(&why.to_string()))
+        result.map_err(|reason| self.corrupt(&reason.to_string()))
     }
 
     async fn fetch(&self, range: Range<u64>) -> Result<Option<Bytes>, BackendError> {
@@ -267,11 +268,13 @@ impl EncodedPack<'_> {
     async fn cached(&self) -> Result<Option<Arc<OpenPack>>, BackendError> {
         let key = (self.name.to_owned(), self.len);
         let known = self.tables.0.get(&key).filter(|(since, _)| since.elapsed() < TABLE_TTL);
-        let (_, cell) = known.unwrap_or_else(|| {
-            let new = (Instant::now(), CachedTable::default());
-            self.tables.0.insert(key, new.clone());
-            new
-        });
+        let cell = if let Some((_, cell)) = known {
+            cell
+        } else {
+            let cell = CachedTable::default();
+            self.tables.0.insert(key, (Instant::now(), Arc::clone(&cell)));
+            cell
+        };
 
         let read = || async {
             match self.prefix().await? {
@@ -360,7 +363,10 @@ impl EncodedPack<'_> {
             let table = part(&prefix, &(0..pack.frames[0].stream.start));
             return Ok(Some(with_checksum(table).into()));
         }
-        let first_chunk = first_chunk.filter(|_| !has_copy && self.len > SUFFIX_BYTES);
+
+        if has_copy || self.len <= SUFFIX_BYTES {
+            return Ok(None);
+        }
         Ok(first_chunk.map(|chunk| prefix.slice_ref(part(&prefix, &(0..chunk.end)))))
     }
 

@@ -58,10 +58,10 @@ impl Encoding {
     pub(in crate::backends::layout::pack) fn seal(
         &self,
         backend: Uuid,
-        at: Timestamp,
+        created: Timestamp,
         contents: &Contents<'_>,
     ) -> Result<(String, Sealed)> {
-        let outline = car::outline(backend, Uuid::new_v4(), at.seconds, &contents.rows)?;
+        let outline = car::outline(backend, Uuid::new_v4(), created.seconds, &contents.rows)?;
         // Enough for incompressible data with its padding, so that the buffer is never moved.
         let len = outline.label.end as usize + outline.index.len();
         let mut bytes = Buffer::aligned(len + len / 32 + 4 * PADDING_STEP);
@@ -72,7 +72,7 @@ impl Encoding {
                 .map(|table_copy| bytes.extend(table_copy.unwrap_or_default())),
         };
         written.map_err(damaged)?;
-        let name = encoded_name(at, key.as_ref().map(|(id, _)| id.as_str()), &bytes);
+        let name = encoded_name(created, key.as_ref().map(|(id, _)| id.as_str()), &bytes);
         Ok((name, Sealed { bytes: bytes.freeze(), label: outline.label }))
     }
 

@@ -120,11 +120,11 @@ pub(crate) fn pad(out: &mut Vec<u8>, start: usize, step: usize) {
 
 /// Like [`pad`], for a stream that ends with the frames in `trailer`.
 pub(super) fn pad_before(out: &mut Vec<u8>, start: usize, step: usize, trailer: &[u8]) {
-    let least = out.len() - start + SKIPPABLE_HEADER + trailer.len();
-    let exponent = least.ilog2();
+    let unpadded = out.len() - start + SKIPPABLE_HEADER + trailer.len();
+    let exponent = unpadded.ilog2();
     let padded =
-        least.next_multiple_of(step.max(1 << exponent.saturating_sub(exponent.ilog2() + 2)));
-    append_zeros(out, padded - least);
+        unpadded.next_multiple_of(step.max(1 << exponent.saturating_sub(exponent.ilog2() + 2)));
+    append_zeros(out, padded - unpadded);
     out.extend_from_slice(trailer);
 }
 
@@ -211,6 +211,7 @@ pub(super) fn encode(
     }
 
     append(&outline.index, 0)?;
+    debug_assert_eq!(row, table_end, "the table does not have one row for each frame");
     if !has_copy {
         return Ok(None);
     }
@@ -243,8 +244,8 @@ impl Table {
     /// Finds the copy of the table in the `end` of a zstd stream.
     pub fn find_copy(end: &[u8]) -> Result<Self> {
         let magic = TABLE_MAGIC.to_le_bytes();
-        let starts = (0..end.len()).rev().filter(|at| end[*at..].starts_with(&magic));
-        let mut tables = starts.filter_map(|at| Self::parse(&end[at..]).ok());
+        let starts = (0..end.len()).rev().filter(|offset| end[*offset..].starts_with(&magic));
+        let mut tables = starts.filter_map(|offset| Self::parse(&end[offset..]).ok());
         tables.find(|table| table.has_copy).ok_or_else(|| damaged("its frame table has no copy"))
     }
 }
@@ -260,7 +261,7 @@ fn parse_rows(mut start: &[u8]) -> Result<Vec<Frame>> {
     let rows = rows.filter(|rows| !rows.is_empty() && rows.len() % ROW_BYTES == 0);
     let mut stream = (SKIPPABLE_HEADER + len) as u64;
     let mut content = 0;
-    let mut all_blocks = 0;
+    let mut total_blocks = 0;
     let mut frames = Vec::new();
     for mut row in rows.ok_or_else(invalid)?.chunks(ROW_BYTES) {
         let [stored, plain, blocks] = std::array::from_fn(|_| u64::from(row.get_u32_le()));
@@ -270,10 +271,12 @@ fn parse_rows(mut start: &[u8]) -> Result<Vec<Frame>> {
             blocks: blocks as u32,
         };
 
-        (stream, content, all_blocks) = (frame.stream.end, frame.content.end, all_blocks + blocks);
+        stream = frame.stream.end;
+        content = frame.content.end;
+        total_blocks += blocks;
         if stored.max(plain) > MAX_FRAME_BYTES
             || stream.max(content) > MAX_CONTENT_BYTES
-            || all_blocks > BLOCKS_MAX as u64
+            || total_blocks > BLOCKS_MAX as u64
         {
             return Err(invalid());
         }

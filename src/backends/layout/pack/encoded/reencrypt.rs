@@ -54,7 +54,7 @@ impl PackBackend {
             .filter(|name| is_outdated(name))
             .collect();
         if !outdated.is_empty() {
-            self.edit(|head| head.retire_index_objects(&outdated, now().seconds)).await?;
+            self.edit_head(|head| head.retire_index_objects(&outdated, now().seconds)).await?;
         }
 
         self.delete_retired().await?;
@@ -69,13 +69,13 @@ impl PackBackend {
     async fn pack_unencrypted(&self, plain: &dyn Backend) -> Result<Unpacked> {
         let start = Instant::now();
         let mut from = None::<String>;
-        let mut left = Unpacked::None;
+        let mut outcome = Unpacked::None;
         loop {
             let page = plain.list(from.as_deref(), LISTING_PAGE).await?;
             let mut bytes = 0;
-            let fits = |a: &(Cid, u64), b: &(Cid, u64)| {
-                let fits = bytes + a.1 + b.1 <= self.limits.pack as u64;
-                bytes = if fits { bytes + a.1 } else { 0 };
+            let fits = |(_, len): &(Cid, u64), (_, next_len): &(Cid, u64)| {
+                let fits = bytes + len + next_len <= self.limits.pack as u64;
+                bytes = if fits { bytes + len } else { 0 };
                 fits
             };
 
@@ -83,7 +83,7 @@ impl PackBackend {
             for batch in batches {
                 let moved = self.move_to_pack(plain, batch).await?;
                 if moved < batch.len() {
-                    left = Unpacked::Stuck;
+                    outcome = Unpacked::Stuck;
                 }
                 if moved > 0 && start.elapsed() >= STEP_TIME {
                     return Ok(Unpacked::More);
@@ -92,7 +92,7 @@ impl PackBackend {
 
             from = page.next;
             if from.is_none() {
-                return Ok(left);
+                return Ok(outcome);
             }
         }
     }

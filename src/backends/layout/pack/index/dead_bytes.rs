@@ -10,11 +10,11 @@ use super::{Bits, Index};
 /// The lengths of a pack's blocks, before any compression.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::backends::layout::pack) struct PackBytes {
-    pub all: u64,
+    pub total: u64,
     pub dead: u64,
 }
 
-struct WornPack {
+struct PartlyDeadPack {
     name: Arc<str>,
     dead: Bits,
     bytes: PackBytes,
@@ -22,7 +22,7 @@ struct WornPack {
 
 /// The packs that have dead blocks, with the parts of the index that hold their rows.
 pub(in crate::backends::layout::pack) struct DeadBlocks {
-    packs: HashMap<u32, WornPack>,
+    packs: HashMap<u32, PartlyDeadPack>,
     fresh: Vec<Entry>,
     runs: Vec<Arc<Run>>,
 }
@@ -33,9 +33,10 @@ impl Index {
         let mut packs = HashMap::new();
         for (name, dead) in &state.dead {
             let Some(pack) = state.packs.get(name) else { continue };
-            let bytes = PackBytes { all: pack.blocks, dead: 0 };
-            let worn = WornPack { name: Arc::clone(&pack.name), dead: dead.clone(), bytes };
-            packs.insert(pack.number, worn);
+            let bytes = PackBytes { total: pack.blocks, dead: 0 };
+            let partly_dead =
+                PartlyDeadPack { name: Arc::clone(&pack.name), dead: dead.clone(), bytes };
+            packs.insert(pack.number, partly_dead);
         }
 
         let oldest = packs.keys().min().copied().unwrap_or(u32::MAX);

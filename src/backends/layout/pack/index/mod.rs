@@ -71,6 +71,7 @@ impl Bits {
 #[derive(Debug, Default)]
 struct State {
     packs: PackTable,
+    /// The number that the next pack gets.
     next: u32,
     /// Total size of all packs.
     bytes: u64,
@@ -97,7 +98,8 @@ pub(crate) struct Index {
 }
 
 impl State {
-    fn is_live(&self, entry: &Entry) -> Option<&str> {
+    /// Returns the name of the row's pack, unless the row is dead or the pack is retired or gone.
+    fn live_pack(&self, entry: &Entry) -> Option<&str> {
         let name: &str = &self.packs.numbered(entry.pack)?.name;
         let dead = self.dead.get(name).is_some_and(|dead| dead.has(entry.position));
         (!dead && !self.retired.contains(name)).then_some(name)
@@ -113,8 +115,8 @@ impl State {
         Ok(rows)
     }
 
-    fn at(&self, entry: &Entry) -> Option<BlockLocation> {
-        let pack = self.is_live(entry)?.to_owned();
+    fn location_of(&self, entry: &Entry) -> Option<BlockLocation> {
+        let pack = self.live_pack(entry)?.to_owned();
         Some(BlockLocation {
             pack,
             position: entry.position,
@@ -199,7 +201,7 @@ impl Index {
         };
 
         let entries: Vec<Entry> = (0..=u16::MAX).zip(rows).filter_map(entry).collect();
-        let known = IndexedPack {
+        let indexed = IndexedPack {
             name,
             number,
             bytes,
@@ -209,7 +211,7 @@ impl Index {
             stored_in: 0,
         };
 
-        state.packs.insert(known);
+        state.packs.insert(indexed);
         state.bytes += bytes;
         state.next += 1;
         state.fresh.extend(entries);
@@ -224,27 +226,29 @@ impl Index {
 
     /// Flushes the in-memory rows to a new run, merging in the runs of similar size.
     fn flush(&self, state: &mut State) -> io::Result<()> {
-        let mut keep = state.runs.len();
+        let mut kept_runs = state.runs.len();
         let mut rows = state.fresh.len() as u64;
-        while keep > 0 && state.runs[keep - 1].rows < rows.saturating_mul(RATIO) {
-            keep -= 1;
-            rows += state.runs[keep].rows;
+        while kept_runs > 0 && state.runs[kept_runs - 1].rows < rows.saturating_mul(RATIO) {
+            kept_runs -= 1;
+            rows += state.runs[kept_runs].rows;
         }
 
         let name = format!("{}.run", Uuid::new_v4().simple());
         let run = {
             let mut sources: Vec<Box<dyn Iterator<Item = io::Result<Entry>> + '_>> =
                 vec![Box::new(state.fresh.iter().map(|row| Ok(*row)))];
-            for run in &state.runs[keep..] {
+            for run in &state.runs[kept_runs..] {
                 sources.push(Box::new(run.from(Key::FIRST)));
             }
             // Drop the rows of packs that no longer exist.
-            let known = |row: &Entry| state.packs.numbered(row.pack).is_some();
-            let mut merged = Merged::new(sources).filter(|row| row.as_ref().map_or(true, known));
+            let is_indexed = |row: &Entry| state.packs.numbered(row.pack).is_some();
+            let mut merged =
+                Merged::new(sources).filter(|row| row.as_ref().map_or(true, is_indexed));
             Run::write(&self.dir().join(&name), &mut merged)?
         };
 
-        let old: Vec<PathBuf> = state.runs.drain(keep..).map(|run| run.path().to_owned()).collect();
+        let old: Vec<PathBuf> =
+            state.runs.drain(kept_runs..).map(|run| run.path().to_owned()).collect();
         state.runs.push(Arc::new(run));
         state.unsaved_rows += state.fresh.len() as u64;
         state.fresh.clear();
@@ -256,6 +260,8 @@ impl Index {
 
     /// Writes the manifest. All rows must have been flushed.
     fn save(&self, state: &mut State) -> io::Result<()> {
+        debug_assert!(state.fresh.is_empty(), "the manifest would list packs without their rows");
+
         let runs: Vec<PathBuf> = state.runs.iter().map(|run| run.path().to_owned()).collect();
         let name = |run: &PathBuf| run.file_name().map(|n| n.to_string_lossy().into_owned());
         let manifest = Manifest {
@@ -289,17 +295,18 @@ impl Index {
     /// Removes packs that no longer exist on the backend.
     pub fn forget<'n>(&self, names: impl IntoIterator<Item = &'n str>) {
         let mut state = self.state.write();
-        let mut gone = HashSet::new();
+        let mut removed = HashSet::new();
         for name in names {
             state.dead.remove(name);
             state.retired.remove(name);
-            let Some(known) = state.packs.remove(name) else { continue };
-            state.bytes -= known.bytes;
-            gone.insert(known.number);
+            let Some(indexed) = state.packs.remove(name) else { continue };
+            debug_assert!(state.bytes >= indexed.bytes, "the total size omits a pack");
+            state.bytes -= indexed.bytes;
+            removed.insert(indexed.number);
         }
 
-        if !gone.is_empty() {
-            state.fresh.retain(|row| !gone.contains(&row.pack));
+        if !removed.is_empty() {
+            state.fresh.retain(|row| !removed.contains(&row.pack));
         }
     }
 
@@ -326,9 +333,9 @@ impl Index {
     /// # Errors
     /// Fails if a run cannot be read.
     pub fn find(&self, id: &Cid) -> io::Result<Option<BlockLocation>> {
-        let all = self.find_all(id)?;
-        let is_first = |at: &BlockLocation| !super::name::is_second(&at.pack);
-        Ok(all.into_iter().max_by(|a, b| (is_first(a), &a.pack).cmp(&(is_first(b), &b.pack))))
+        let locations = self.find_all(id)?;
+        let is_first = |location: &BlockLocation| !super::name::is_second(&location.pack);
+        Ok(locations.into_iter().max_by(|a, b| (is_first(a), &a.pack).cmp(&(is_first(b), &b.pack))))
     }
 
     /// Returns every live location of the block.
@@ -338,7 +345,7 @@ impl Index {
     pub fn find_all(&self, id: &Cid) -> io::Result<Vec<BlockLocation>> {
         let Some(key) = Key::of(id) else { return Ok(Vec::new()) };
         let state = self.state.read();
-        Ok(state.rows(&key)?.iter().filter_map(|entry| state.at(entry)).collect())
+        Ok(state.rows(&key)?.iter().filter_map(|entry| state.location_of(entry)).collect())
     }
 
     /// Returns up to `limit` distinct live blocks that follow `after`, in digest order.
@@ -351,8 +358,8 @@ impl Index {
         let mut page: Vec<(Key, u64)> = Vec::new();
         for row in state.from(from.unwrap_or(Key::FIRST)) {
             let row = row?;
-            let seen = page.last().is_some_and(|(key, _)| *key == row.key);
-            if from == Some(row.key) || seen || state.is_live(&row).is_none() {
+            let is_repeated = page.last().is_some_and(|(key, _)| *key == row.key);
+            if from == Some(row.key) || is_repeated || state.live_pack(&row).is_none() {
                 continue;
             }
             if page.len() == limit {
@@ -445,14 +452,14 @@ fn remove_run(path: &Path) {
 }
 
 fn load(directory: &Directory, backend: Uuid) -> io::Result<State> {
-    let bad = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
+    let invalid = |text: String| io::Error::new(io::ErrorKind::InvalidData, text);
     let dir = directory.path();
     let Some(manifest) = directory.read_manifest::<IndexedPack>()? else {
         directory.clear()?;
         return Ok(State::default());
     };
     if manifest.format != FORMAT || manifest.backend != backend {
-        return Err(bad("it belongs to another backend or version".into()));
+        return Err(invalid("it belongs to another backend or version".into()));
     }
 
     let mut state = State::default();
@@ -461,26 +468,27 @@ fn load(directory: &Directory, backend: Uuid) -> io::Result<State> {
         state.saved_runs.push(dir.join(name));
     }
 
-    for known in &manifest.packs {
-        state.next = state.next.max(known.number + 1);
-        state.bytes += known.bytes;
+    for indexed in &manifest.packs {
+        state.next = state.next.max(indexed.number + 1);
+        state.bytes += indexed.bytes;
     }
-    state.packs = PackTable::of(manifest.packs).ok_or_else(|| bad("it repeats a pack".into()))?;
+    state.packs =
+        PackTable::of(manifest.packs).ok_or_else(|| invalid("it repeats a pack".into()))?;
 
     // Never reuse a pack number that still appears in a run, even if the manifest omits it.
-    let mut found: HashMap<u32, u32> = HashMap::new();
+    let mut rows_by_pack: HashMap<u32, u32> = HashMap::new();
     for run in &state.runs {
         for row in reporting(run.from(Key::FIRST)) {
             let pack = row?.pack;
             state.next = state.next.max(pack.saturating_add(1));
-            *found.entry(pack).or_default() += 1;
+            *rows_by_pack.entry(pack).or_default() += 1;
         }
     }
 
     // A run that has lost whole pages passes its checksums, and would report stored blocks as absent.
     for pack in reporting(state.packs.iter()) {
-        if found.get(&pack.number).unwrap_or(&0).saturating_add(pack.skipped) != pack.rows {
-            return Err(bad(format!("it lacks blocks of {}", pack.name)));
+        if rows_by_pack.get(&pack.number).unwrap_or(&0).saturating_add(pack.skipped) != pack.rows {
+            return Err(invalid(format!("it lacks blocks of {}", pack.name)));
         }
     }
     directory.remove_leftovers(&manifest.runs)?;

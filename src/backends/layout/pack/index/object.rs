@@ -60,6 +60,7 @@ pub(super) fn groups(packs: &[PackRows]) -> Vec<&[PackRows]> {
 pub(super) fn encode(packs: &[PackRows]) -> Block {
     let mut out = TITLE.to_vec();
     for pack in packs {
+        debug_assert!(u8::try_from(pack.name.len()).is_ok(), "a pack's name is too long");
         out.push(pack.name.len() as u8);
         out.extend_from_slice(pack.name.as_bytes());
         out.extend_from_slice(&pack.bytes.to_le_bytes());

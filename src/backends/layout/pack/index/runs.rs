@@ -98,8 +98,9 @@ impl Entry {
     fn decode(row: &[u8; ROW]) -> Self {
         let mut key = [0; 33];
         key.copy_from_slice(&row[..33]);
-        let number =
-            |at: usize| u32::from_le_bytes([row[at], row[at + 1], row[at + 2], row[at + 3]]);
+        let number = |offset: usize| {
+            u32::from_le_bytes([row[offset], row[offset + 1], row[offset + 2], row[offset + 3]])
+        };
         Self {
             key: Key(key),
             pack: number(33),
@@ -155,7 +156,7 @@ impl Run {
 
         for row in rows {
             let row = row?;
-            debug_assert!(last < Some(row), "rows come in order");
+            debug_assert!(last < Some(row), "the rows are not sorted");
             last = Some(row);
             newest_pack = newest_pack.max(row.pack);
             if in_page == 0 {
@@ -163,7 +164,8 @@ impl Run {
             }
 
             row.encode(&mut page);
-            (in_page, count) = (in_page + 1, count + 1);
+            in_page += 1;
+            count += 1;
             if usize::from(in_page) == ROWS {
                 end_page(&mut page, &mut in_page)?;
             }

@@ -13,7 +13,7 @@ use futures_util::{StreamExt, stream};
 use super::export::{Membership, PackCount};
 use super::object::{self, PackRows};
 use crate::backends::error::{ErrorKind, Result};
-use crate::backends::layout::pack::backend::{PackBackend, local};
+use crate::backends::layout::pack::backend::{PackBackend, index_error};
 use crate::backends::layout::pack::format::PackFormat;
 use crate::backends::layout::pack::head::{Head, IndexObject};
 use crate::backends::layout::pack::name::{index_name, now};
@@ -40,10 +40,12 @@ impl Plan {
     /// Drops the objects that are outdated or mostly describe deleted packs. New packs are merged
     /// with the last objects while those are of a similar size.
     fn new(head: &Head, membership: &Membership, is_outdated: impl Fn(&str) -> bool) -> Self {
-        let members = |one: &IndexObject| membership.get(&one.id()).copied().unwrap_or_default();
-        let (mut kept, mut dropped): (Vec<_>, Vec<_>) = (head.index.iter())
-            .partition(|one| members(one).packs * 2 > one.packs && !is_outdated(&one.name));
-        let ids: HashSet<u64> = kept.iter().map(|one| one.id()).collect();
+        let members =
+            |object: &IndexObject| membership.get(&object.id()).copied().unwrap_or_default();
+        let (mut kept, mut dropped): (Vec<_>, Vec<_>) = (head.index.iter()).partition(|object| {
+            members(object).packs * 2 > object.packs && !is_outdated(&object.name)
+        });
+        let ids: HashSet<u64> = kept.iter().map(|object| object.id()).collect();
         let mut new = PackCount::default();
         for (_, count) in membership.iter().filter(|(id, _)| !ids.contains(id)) {
             new.packs += count.packs;
@@ -62,8 +64,8 @@ impl Plan {
         }
 
         Self {
-            kept: kept.iter().map(|one| one.id()).collect(),
-            dropped: dropped.iter().map(|one| one.name.clone()).collect(),
+            kept: kept.iter().map(|object| object.id()).collect(),
+            dropped: dropped.iter().map(|object| object.name.clone()).collect(),
             has_new_packs,
         }
     }
@@ -92,8 +94,12 @@ impl PackBackend {
         };
 
         progress::report();
-        if let Err(why) = &decoded {
-            tracing::warn!(object = stored.name, why, "ignoring a part of the stored pack index");
+        if let Err(reason) = &decoded {
+            tracing::warn!(
+                object = stored.name,
+                why = reason,
+                "ignoring a part of the stored pack index"
+            );
         }
         Ok(decoded.ok())
     }
@@ -104,14 +110,15 @@ impl PackBackend {
         head: &Head,
         unknown: &[(Arc<str>, u64)],
     ) -> Result<()> {
+        debug_assert!(unknown.is_sorted(), "the unknown packs are not sorted by name");
         if unknown.len() < MIN_UNKNOWN_PACKS {
             return Ok(());
         }
 
         let membership = self.index.membership();
         let reads: Vec<_> = (head.index.iter())
-            .filter(|one| !membership.contains_key(&one.id()))
-            .map(|one| async move { (one.id(), self.read_index_object(one).await) })
+            .filter(|object| !membership.contains_key(&object.id()))
+            .map(|object| async move { (object.id(), self.read_index_object(object).await) })
             .collect();
 
         let mut reads = stream::iter(reads).buffered(CONCURRENT_READS);
@@ -119,10 +126,12 @@ impl PackBackend {
             let packs = packs?.unwrap_or_default();
             for pack in &packs {
                 let found = unknown.binary_search_by(|(name, _)| (**name).cmp(&pack.name));
-                if let Some((name, bytes)) = found.ok().and_then(|at| unknown.get(at))
+                if let Some((name, bytes)) = found.ok().and_then(|index| unknown.get(index))
                     && *bytes == pack.bytes
                 {
-                    self.index.add_stored(Arc::clone(name), pack).map_err(|error| local(&error))?;
+                    self.index
+                        .add_stored(Arc::clone(name), pack)
+                        .map_err(|error| index_error(&error))?;
                 }
             }
             self.index.set_stored(id, &packs);
@@ -137,15 +146,17 @@ impl PackBackend {
 
     /// Takes one step towards a stored index that has every pack. Returns false if none was needed.
     pub(in crate::backends::layout::pack) async fn store_index(&self) -> Result<bool> {
-        let known = self.refresh_head().await?;
+        let current = self.refresh_head().await?;
         let membership = self.index.membership();
         // Another machine may have written an object for packs that were indexed from their labels.
-        for one in known.head.index.iter().filter(|one| !membership.contains_key(&one.id())) {
-            let packs = self.read_index_object(one).await?.unwrap_or_default();
-            self.index.set_stored(one.id(), &packs);
+        for object in
+            current.head.index.iter().filter(|object| !membership.contains_key(&object.id()))
+        {
+            let packs = self.read_index_object(object).await?.unwrap_or_default();
+            self.index.set_stored(object.id(), &packs);
         }
 
-        let plan = Plan::new(&known.head, &self.index.membership(), self.encoding.outdated());
+        let plan = Plan::new(&current.head, &self.index.membership(), self.encoding.outdated());
         if plan.is_empty() {
             return Ok(false);
         }
@@ -154,7 +165,10 @@ impl PackBackend {
         if plan.has_new_packs {
             let export = self.index.export(&plan.kept, STEP_ROWS);
             let read = tokio::task::spawn_blocking(move || export.read()).await;
-            packs = read.map_err(std::io::Error::other).flatten().map_err(|error| local(&error))?;
+            packs = read
+                .map_err(std::io::Error::other)
+                .flatten()
+                .map_err(|error| index_error(&error))?;
         }
 
         let groups = object::groups(&packs);
@@ -164,9 +178,9 @@ impl PackBackend {
         }
 
         if groups.is_empty() {
-            self.edit(|head| head.retire_index_objects(&plan.dropped, now().seconds)).await?;
+            self.edit_head(|head| head.retire_index_objects(&plan.dropped, now().seconds)).await?;
         }
-        self.index.keep().map_err(|error| local(&error))?;
+        self.index.keep().map_err(|error| index_error(&error))?;
         Ok(true)
     }
 
@@ -179,13 +193,13 @@ impl PackBackend {
         self.pack_store.refuse_beyond_capacity(bytes).await?;
 
         // As for a compaction's packs, this lets a later pass delete what a crash leaves.
-        self.edit(|head| {
+        self.edit_head(|head| {
             head.retired.insert(new.name.clone(), now().seconds);
         })
         .await?;
 
         self.pack_store.put(&new.name, sealed.bytes).await?;
-        self.edit(|head| {
+        self.edit_head(|head| {
             if head.retired.remove(&new.name).is_some() {
                 head.index.push(new.clone());
                 head.retire_index_objects(replaced, now().seconds);

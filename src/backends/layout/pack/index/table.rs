@@ -46,10 +46,10 @@ pub(super) struct PackTable {
 impl PackTable {
     /// Returns `None` if two packs have the same name or number.
     pub fn of(mut slots: Vec<IndexedPack>) -> Option<Self> {
-        slots.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        slots.sort_unstable_by(|pack, other| pack.name.cmp(&other.name));
         let numbers = slots.iter().enumerate().map(|(slot, pack)| (pack.number, slot as u32));
         let by_number: HashMap<u32, u32> = numbers.collect();
-        let is_distinct = slots.is_sorted_by(|one, next| one.name < next.name);
+        let is_distinct = slots.is_sorted_by(|pack, next| pack.name < next.name);
         let by_name = (0..slots.len() as u32).collect();
         (is_distinct && by_number.len() == slots.len()).then_some(Self {
             slots,
@@ -58,13 +58,13 @@ impl PackTable {
         })
     }
 
-    fn at(&self, slot: u32) -> &IndexedPack {
+    fn pack_in(&self, slot: u32) -> &IndexedPack {
         &self.slots[slot as usize]
     }
 
     /// Returns the position of a name in `by_name`, or where it belongs.
     fn rank(&self, name: &str) -> Result<usize, usize> {
-        self.by_name.binary_search_by(|slot| (*self.at(*slot).name).cmp(name))
+        self.by_name.binary_search_by(|slot| (*self.pack_in(*slot).name).cmp(name))
     }
 
     pub fn len(&self) -> usize {
@@ -72,27 +72,28 @@ impl PackTable {
     }
 
     pub fn get(&self, name: &str) -> Option<&IndexedPack> {
-        Some(self.at(self.by_name[self.rank(name).ok()?]))
+        Some(self.pack_in(self.by_name[self.rank(name).ok()?]))
     }
 
     pub fn numbered(&self, number: u32) -> Option<&IndexedPack> {
-        Some(self.at(*self.by_number.get(&number)?))
+        Some(self.pack_in(*self.by_number.get(&number)?))
     }
 
     /// Iterates in the order of names.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &IndexedPack> {
-        self.by_name.iter().map(|slot| self.at(*slot))
+        self.by_name.iter().map(|slot| self.pack_in(*slot))
     }
 
     /// Iterates over the packs whose names sort after `name`.
     pub fn after(&self, name: &str) -> impl Iterator<Item = &IndexedPack> {
         let first = self.rank(name).map_or_else(|next| next, |same| same + 1);
-        self.by_name[first..].iter().map(|slot| self.at(*slot))
+        self.by_name[first..].iter().map(|slot| self.pack_in(*slot))
     }
 
     /// Adds a pack with an unused number. Does nothing if its name is taken.
     pub fn insert(&mut self, pack: IndexedPack) {
         let Err(rank) = self.rank(&pack.name) else { return };
+        debug_assert!(!self.by_number.contains_key(&pack.number), "a pack number is reused");
         let slot = self.slots.len() as u32;
         self.by_name.insert(rank, slot);
         self.by_number.insert(pack.number, slot);
@@ -120,6 +121,7 @@ impl PackTable {
         self.by_name.remove(rank);
         let removed = self.slots.swap_remove(slot as usize);
         self.by_number.remove(&removed.number);
+        debug_assert_eq!(self.by_number.len(), self.slots.len(), "a pack has lost its number");
         Some(removed)
     }
 }

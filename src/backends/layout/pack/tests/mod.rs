@@ -1,8 +1,10 @@
 //! Tests of the pack layout against an in-memory store with injected failures.
 
+mod compaction;
 mod damage;
 mod golden;
 mod memory_store;
+mod reads;
 mod saved_index;
 mod stored_index;
 mod whole_files;
@@ -19,7 +21,6 @@ use uuid::Uuid;
 
 use self::memory_store::{MemoryStore, Objects};
 use super::backend::PackBackend;
-use super::coalesce::ReadCoalescer;
 use super::format::PackFormat;
 use super::head::LISTS_MAX;
 use super::limits::Limits;
@@ -31,7 +32,7 @@ use crate::backends::{MemoryBackend, conformance};
 use crate::types::{Block, Cid, cid};
 
 const SMALL: Limits =
-    Limits { block: Some(1 << 10), pack: 1 << 14, form: PackFormat::Car, least: 1 };
+    Limits { block: Some(1 << 10), pack: 1 << 14, form: PackFormat::Car, min_blocks: 1 };
 const FORMS: [PackFormat; 2] = [PackFormat::Car, PackFormat::Parquet];
 
 /// Storage that outlives the backends opened on it.
@@ -41,7 +42,7 @@ struct Fixture {
     /// Format of new packs.
     form: PackFormat,
     /// Minimum blocks per pack.
-    least: usize,
+    min_blocks: usize,
     /// Packs per page of a listing.
     page: usize,
     index_dir: Option<PathBuf>,
@@ -57,7 +58,7 @@ impl Fixture {
             inner: Arc::new(MemoryBackend::new("m")),
             objects: Arc::default(),
             form,
-            least: 1,
+            min_blocks: 1,
             page: 1000,
             index_dir: None,
         }
@@ -90,7 +91,7 @@ impl Fixture {
 
         let inner = Arc::clone(&self.inner) as Arc<dyn Backend>;
         let dynamic = Arc::clone(&pack_store) as Arc<dyn PackStore>;
-        let limits = Limits { form: self.form, least: self.least, ..SMALL };
+        let limits = Limits { form: self.form, min_blocks: self.min_blocks, ..SMALL };
         (
             pack_store,
             PackBackend::new(
@@ -114,8 +115,8 @@ fn block(n: u64, len: usize) -> Block {
 #[tokio::test]
 async fn pack_backend_passes_conformance() {
     for form in FORMS {
-        for least in [1, 8] {
-            let fixture = || Fixture { least, ..Fixture::of(form) };
+        for min_blocks in [1, 8] {
+            let fixture = || Fixture { min_blocks, ..Fixture::of(form) };
             let made = || async { Arc::new(fixture().open().1) as Arc<dyn Backend> };
             conformance::run(made).await.unwrap();
         }
@@ -133,49 +134,8 @@ async fn pack_that_a_listing_omits_stays_readable() {
 }
 
 #[tokio::test]
-async fn compaction_ends_while_small_packs_keep_arriving() {
-    let (_, backend) = Fixture::new().open();
-    let blocks: Vec<Block> = (0..1500).map(|n| block(n, 10)).collect();
-    let mut steps = 0;
-    for arrivals in blocks.chunks(150) {
-        for block in arrivals {
-            backend.put(block).await.unwrap();
-        }
-        steps += 1;
-        if !backend.compact().await.unwrap() {
-            break;
-        }
-    }
-
-    assert!((2..10).contains(&steps), "{steps}");
-    // The next run merges those that arrived meanwhile.
-    assert!(backend.compact().await.unwrap());
-
-    for block in &blocks[..steps * 150] {
-        assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn adjacent_leaves_share_requests() {
-    const LEAF: u64 = 1 << 20;
-
-    let (store, _) = Fixture::new().open();
-    let pack = block(1, 12 << 20).data;
-    store.put("pack", pack.clone()).await.unwrap();
-    let coalescer = ReadCoalescer::default();
-    let ranges = [3, 0, 1, 2, 4, 5, 8, 11].map(|n| n * (LEAF + 40)..n * (LEAF + 40) + LEAF);
-    let reads = ranges.clone().map(|range| coalescer.read(&*store, "pack", range));
-    for (range, data) in ranges.iter().zip(futures_util::future::join_all(reads).await) {
-        let end = pack.len().min(range.end as usize);
-        assert!(data.unwrap().unwrap() == pack[range.start as usize..end]);
-    }
-    assert_eq!(store.reads.load(Ordering::SeqCst), 4);
-}
-
-#[tokio::test]
 async fn small_blocks_are_packed_only_above_threshold() {
-    let fixture = Fixture { least: 8, ..Fixture::new() };
+    let fixture = Fixture { min_blocks: 8, ..Fixture::new() };
     let (pack_store, backend) = fixture.open();
     let puts = || pack_store.puts.load(Ordering::SeqCst);
     let few: Vec<Block> = (0..7).map(|n| block(n, 100)).collect();
@@ -304,48 +264,13 @@ async fn presence_flags(fixture: &Fixture, blocks: &[Block]) -> Vec<bool> {
 }
 
 #[tokio::test]
-async fn repacking_keeps_live_blocks_and_frees_dead_ones() {
-    for form in FORMS {
-        repacks(form).await;
-    }
-}
-
-async fn repacks(form: PackFormat) {
-    let fixture = Fixture::of(form);
-    let (_, backend) = fixture.open();
-    let blocks: Vec<Block> = (0..600).map(|n| block(n, 100)).collect();
-    for part in blocks.chunks(5) {
-        backend.put_many(part).await.unwrap();
-    }
-
-    let dead: Vec<Cid> =
-        blocks.iter().enumerate().filter(|(n, _)| n % 3 > 0).map(|(_, b)| b.cid).collect();
-    backend.delete_many(&dead).await.unwrap();
-    let packs = || fixture.objects.lock().all.keys().filter(|name| is_pack(name)).count();
-    let before = packs();
-    while backend.compact().await.unwrap() {}
-
-    let (_, other) = fixture.open();
-    other.ready().await.unwrap();
-    let retired = other.refresh_head().await.unwrap().head.retired.len();
-    assert!(
-        retired >= 64 && packs() - before < retired / 10,
-        "{retired} of {before} packs retired"
-    );
-
-    let wanted: Vec<bool> = (0..600).map(|n| n % 3 == 0).collect();
-    assert_eq!(presence_flags(&fixture, &blocks).await, wanted);
-    assert!(packs() > before, "retired packs stay for an hour");
-}
-
-#[tokio::test]
 async fn interruption_neither_loses_nor_resurrects_blocks() {
     for form in FORMS {
-        is_cut(form).await;
+        check_interruptions(form).await;
     }
 }
 
-async fn is_cut(form: PackFormat) {
+async fn check_interruptions(form: PackFormat) {
     let blocks: Vec<Block> = (0..200).map(|n| block(n, 100)).collect();
     let gone: Vec<Cid> = blocks[..120].iter().map(|block| block.cid).collect();
     for step in ["put", "delete", "compact"] {
@@ -405,53 +330,6 @@ async fn is_cut(form: PackFormat) {
                 }
             }
         }
-    }
-}
-
-#[tokio::test]
-async fn concurrent_delete_repack_and_put_match_model() {
-    for form in FORMS {
-        agrees(form).await;
-    }
-}
-
-async fn agrees(form: PackFormat) {
-    let seed = crate::runtime::test_seed();
-    println!("seed {seed}");
-    let mut random = fastrand::Rng::with_seed(seed);
-    let fixture = Fixture::of(form);
-    let writers = [Arc::new(fixture.open().1), Arc::new(fixture.open().1)];
-
-    // Each writer has its own blocks, and both compact.
-    let mut model: HashMap<u64, bool> = HashMap::new();
-    for _ in 0..40 {
-        let mut calls = Vec::new();
-        for (n, writer) in writers.iter().enumerate() {
-            let of: Vec<u64> = (0..8).map(|_| random.u64(0..60) * 2 + n as u64).collect();
-            let blocks: Vec<Block> = of.iter().map(|n| block(*n, 300)).collect();
-            let writer = Arc::clone(writer);
-            let what = random.u8(0..5);
-            if what < 4 {
-                model.extend(of.iter().map(|n| (*n, what < 2)));
-            }
-
-            calls.push(tokio::spawn(async move {
-                let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
-                match what {
-                    0 | 1 => writer.put_many(&blocks).await,
-                    2 | 3 => writer.delete_many(&cids).await,
-                    _ => writer.compact().await.map(drop),
-                }
-            }));
-        }
-
-        for call in calls {
-            call.await.unwrap().unwrap();
-        }
-
-        let all: Vec<Block> = (0..120).map(|n| block(n, 300)).collect();
-        let wanted: Vec<bool> = (0..120).map(|n| model.get(&n).copied().unwrap_or(false)).collect();
-        assert_eq!(presence_flags(&fixture, &all).await, wanted, "seed {seed}");
     }
 }
 
@@ -535,20 +413,6 @@ async fn damaged_head_or_dead_list_only_revives_deleted_blocks() {
 }
 
 #[tokio::test]
-async fn pack_with_few_but_large_dead_blocks_is_compacted() {
-    let fixture = Fixture::new();
-    let (_, backend) = fixture.open();
-    let blocks = [block(1, 1000), block(2, 10), block(3, 10)];
-    backend.put_many(&blocks).await.unwrap();
-    let before = backend.pack_of(&blocks[1].cid);
-    backend.delete(&blocks[0].cid).await.unwrap();
-
-    while backend.compact().await.unwrap() {}
-    assert_ne!(backend.pack_of(&blocks[1].cid), before);
-    assert_eq!(backend.get(&blocks[1].cid, None).await.unwrap(), blocks[1].data);
-}
-
-#[tokio::test]
 async fn block_deleted_elsewhere_is_absent_until_put() {
     let fixture = Fixture::new();
     let (_, one) = fixture.open();
@@ -571,11 +435,11 @@ async fn block_deleted_elsewhere_is_absent_until_put() {
 #[tokio::test]
 async fn immediate_put_after_delete_survives() {
     for form in FORMS {
-        puts_again(form).await;
+        check_put_after_delete(form).await;
     }
 }
 
-async fn puts_again(form: PackFormat) {
+async fn check_put_after_delete(form: PackFormat) {
     let fixture = Fixture::of(form);
     let (_, backend) = fixture.open();
     let one = block(1, 100);
@@ -585,87 +449,6 @@ async fn puts_again(form: PackFormat) {
         backend.delete(&one.cid).await.unwrap();
         let gone = backend.get(&one.cid, None).await.unwrap_err();
         assert_eq!(gone.kind, ErrorKind::NotFound);
-    }
-}
-
-#[tokio::test]
-async fn sequential_reads_coalesce_and_single_read_is_exact() {
-    let fixture = Fixture::new();
-    let (pack_store, backend) = fixture.open();
-    let blocks: Vec<Block> = (0..160).map(|n| block(n, 100)).collect();
-    backend.put_many(&blocks[..80]).await.unwrap();
-    backend.put_many(&blocks[80..]).await.unwrap();
-    let before = pack_store.reads.load(Ordering::SeqCst);
-    for block in &blocks {
-        assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
-    }
-
-    let reads = pack_store.reads.load(Ordering::SeqCst) - before;
-    assert!((2..20).contains(&reads), "{reads}");
-
-    // Read one pack in random order.
-    let before = pack_store.reads.load(Ordering::SeqCst);
-    let mut order: Vec<&Block> = blocks[..80].iter().collect();
-    fastrand::Rng::with_seed(1).shuffle(&mut order);
-    for block in &order {
-        assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
-    }
-
-    // Each block was already served once, so it is fetched again on its own.
-    assert_eq!(pack_store.reads.load(Ordering::SeqCst) - before, 80);
-
-    let (pack_store, backend) = fixture.open();
-    backend.ready().await.unwrap();
-    let before = pack_store.reads.load(Ordering::SeqCst);
-    for block in &order {
-        assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
-    }
-
-    let reads = pack_store.reads.load(Ordering::SeqCst) - before;
-    assert!((2..16).contains(&reads), "{reads}");
-
-    // A repeated read bypasses the cache.
-    let at = backend.index.find(&blocks[3].cid).unwrap().unwrap();
-    let damaged = |n: usize| {
-        let mut objects = fixture.objects.lock();
-        let pack = objects.all.get_mut(&at.pack).unwrap();
-        *pack = [&pack[..n], &[pack[n] ^ 1], &pack[n + 1..]].concat().into();
-    };
-    damaged(at.offset as usize);
-    assert_ne!(backend.get(&blocks[3].cid, None).await.unwrap(), blocks[3].data);
-}
-
-#[tokio::test]
-async fn sequential_parquet_reads_coalesce_within_bounds() {
-    let fixture = Fixture::of(PackFormat::Parquet);
-    let (pack_store, backend) = fixture.open();
-
-    // Some blocks are much larger than their compressed pages.
-    let blocks: Vec<Block> =
-        (0..200).map(|n| if n % 3 == 0 { text(n) } else { block(n, 60) }).collect();
-    backend.put_many(&blocks[..30]).await.unwrap();
-    backend.put_many(&blocks[30..]).await.unwrap();
-    let before = pack_store.reads.load(Ordering::SeqCst);
-    for block in &blocks {
-        assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
-    }
-
-    let reads = pack_store.reads.load(Ordering::SeqCst) - before;
-    assert!((2..60).contains(&reads), "{reads}");
-
-    // An isolated read transfers only its block and the page overhead.
-    for n in [0, 29, 199] {
-        let (pack_store, backend) = fixture.open();
-        backend.ready().await.unwrap();
-        let one = &blocks[n];
-        pack_store.ends.lock().clear();
-        assert_eq!(backend.get(&one.cid, None).await.unwrap(), one.data);
-
-        let at = backend.index.find(&one.cid).unwrap().unwrap();
-        let len = backend.index.length(&at.pack).unwrap();
-        let max = len.min(at.offset + one.data.len() as u64 + 256);
-        let ends = pack_store.ends.lock().clone();
-        assert!(ends.len() == 1 && ends[0] <= max, "{n}: {ends:?}, {max}");
     }
 }
 
@@ -760,75 +543,4 @@ async fn damaged_parquet_pack_serves_only_intact_blocks() {
     let (_, other) = fixture.open();
     other.put_many(&blocks).await.unwrap();
     assert_eq!(presence_flags(&fixture, &blocks).await, all);
-}
-
-#[tokio::test]
-async fn oversized_head_opens_and_pauses_compaction() {
-    let fixture = Fixture::of(PackFormat::Car);
-    let (_, backend) = fixture.open();
-    let blocks: Vec<Block> = (0..200).map(|n| block(n, 100)).collect();
-    for part in blocks.chunks(5) {
-        backend.put_many(part).await.unwrap();
-    }
-
-    let retire = |head: &mut super::head::Head| {
-        head.retired.extend((0..50_000).map(|n| (format!("{n:070}.car"), i64::from(u32::MAX))));
-        assert!(head.encode().unwrap().len() > 4 << 20);
-    };
-    let known = backend.refresh_head().await.unwrap();
-    assert!(backend.change(known, super::head::Positions::new(), retire).await.unwrap());
-
-    let (_, other) = fixture.open();
-    while other.compact().await.unwrap() {}
-    assert_eq!(other.refresh_head().await.unwrap().head.retired.len(), 50_000);
-    assert_eq!(presence_flags(&fixture, &blocks).await, [true; 200]);
-}
-
-#[tokio::test]
-async fn mixed_pack_formats_coexist_and_converge() {
-    let mut fixture = Fixture::of(PackFormat::Car);
-    let blocks: Vec<Block> = (0..300).map(|n| block(n, 100)).collect();
-    for (part, form) in blocks.chunks(5).zip(FORMS.iter().cycle()) {
-        fixture.form = *form;
-        fixture.open().1.put_many(part).await.unwrap();
-    }
-
-    // Delete most of each pack, so that all are compacted.
-    let gone = blocks.iter().enumerate().filter(|(n, _)| n % 3 > 0);
-    let gone: Vec<Cid> = gone.map(|(_, block)| block.cid).collect();
-    fixture.open().1.delete_many(&gone).await.unwrap();
-    let wanted: Vec<bool> = (0..300).map(|n| n % 3 == 0).collect();
-    assert_eq!(presence_flags(&fixture, &blocks).await, wanted);
-    fixture.form = PackFormat::Parquet;
-    let (_, backend) = fixture.open();
-    while backend.compact().await.unwrap() {}
-    assert_eq!(presence_flags(&fixture, &blocks).await, wanted);
-
-    let retired = backend.refresh_head().await.unwrap().head.retired.clone();
-    let left = |form: PackFormat| {
-        let objects = fixture.objects.lock();
-        let packs = objects.all.keys().filter(|name| is_pack(name) && PackFormat::of(name) == form);
-        packs.filter(|name| !retired.contains_key(*name)).count()
-    };
-    assert!(left(PackFormat::Car) == 0 && left(PackFormat::Parquet) > 0);
-}
-
-#[tokio::test]
-async fn well_compressed_full_packs_are_not_repacked() {
-    let fixture = Fixture::of(PackFormat::Parquet);
-    let (_, backend) = fixture.open();
-
-    // Each pack compresses to a tenth of its contents.
-    let blocks: Vec<Block> = (0..400).map(text).collect();
-    backend.put_many(&blocks).await.unwrap();
-    let names = || -> Vec<String> {
-        fixture.objects.lock().all.keys().filter(|name| is_pack(name)).cloned().collect()
-    };
-    let before = names();
-    assert!(before.len() >= 20, "{}", before.len());
-
-    let bytes: usize = fixture.objects.lock().all.values().map(Bytes::len).sum();
-    assert!(bytes < 400 * 800 / 2, "{bytes}");
-    assert!(!backend.compact().await.unwrap());
-    assert_eq!(names(), before);
 }

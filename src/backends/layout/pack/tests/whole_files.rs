@@ -61,7 +61,8 @@ async fn root_lies_right_behind_the_leaves_of_its_file() {
             // A larger file needs several packs.
             if len < 8 * MIB {
                 let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
-                let found: Vec<_> = backend.found(&cids).unwrap().into_iter().flatten().collect();
+                let found: Vec<_> =
+                    backend.find_indexed(&cids).unwrap().into_iter().flatten().collect();
                 assert_eq!(found.len(), blocks.len());
                 for (at, position) in found.iter().zip(found[0].position..) {
                     assert_eq!((&at.pack, at.position), (&found[0].pack, position), "{len} bytes");

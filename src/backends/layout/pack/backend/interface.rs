@@ -1,0 +1,389 @@
+//! Implements [`Backend`] for [`PackBackend`]: routes each call to the packs, to the inner backend,
+//! or to both.
+
+use std::any::Any;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::SystemTime;
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use tokio::sync::OnceCell;
+use uuid::Uuid;
+
+use super::{CachedHead, PackBackend, index_error};
+use crate::backends::backend::{Backend, Capabilities, Layout, ListPage, Presence, Trial, Usage};
+use crate::backends::check;
+use crate::backends::error::{ErrorKind, Result};
+use crate::backends::journal::JournalStore;
+use crate::backends::layout::pack::index::BlockLocation;
+use crate::backends::layout::pack::label::BLOCK_MAX;
+use crate::backends::layout::pack::name::{is_encoded, is_second};
+use crate::backends::layout::second_copies::SecondCopies;
+use crate::backends::leaves::Leaves;
+use crate::backends::notice::Notice;
+use crate::types::{Block, Cid, cid};
+
+/// Cursor prefixes. A listing covers packed blocks first, then the inner backend.
+const IN_PACKS: char = 'p';
+const IN_BLOCKS: char = 'b';
+
+#[async_trait]
+impl Backend for PackBackend {
+    fn kind(&self) -> &'static str {
+        self.kind
+    }
+
+    fn location(&self) -> String {
+        self.inner.location()
+    }
+
+    fn id(&self) -> Option<Uuid> {
+        Some(self.id)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        Capabilities { layout: Layout::Packs, ..self.inner.capabilities() }
+    }
+
+    fn journal(&self) -> Option<&dyn JournalStore> {
+        self.inner.journal()
+    }
+
+    fn second_copies(&self) -> Option<&dyn SecondCopies> {
+        self.has_free_writes().then_some(self as &dyn SecondCopies)
+    }
+
+    async fn put(&self, block: &Block) -> Result<()> {
+        self.put_many(std::slice::from_ref(block)).await
+    }
+
+    async fn put_many(&self, blocks: &[Block]) -> Result<()> {
+        blocks.iter().try_for_each(check::block)?;
+        if self.capabilities().read_only {
+            return self.inner.put_many(blocks).await;
+        }
+        self.usable().await?;
+
+        // Small and large blocks are uploaded concurrently, but a DAG node must be stored after its
+        // children or in the same pack.
+        let mut small = Vec::new();
+        let mut large = Vec::new();
+        for block in blocks {
+            let is_small = self.is_small(block);
+            let is_node = block.cid.codec() != cid::RAW;
+            if is_node && is_small {
+                self.put_unpacked(&std::mem::take(&mut large)).await?;
+            } else if is_node {
+                self.put_small(&std::mem::take(&mut small)).await?;
+            }
+            if is_small {
+                small.push(block.clone());
+            } else {
+                large.push(block.clone());
+            }
+        }
+
+        let (small, large) = tokio::join!(self.put_small(&small), self.put_unpacked(&large));
+        small.and(large)
+    }
+
+    fn leaves_from(&self) -> Option<u64> {
+        let packed = self.limits.block.unwrap_or(0) as u64;
+        if self.leaf_packs.is_some() {
+            return Some(packed.min(BLOCK_MAX as u64) + 1);
+        }
+        self.inner.leaves_from().filter(|from| *from > packed)
+    }
+
+    async fn put_leaves(&self, leaves: &Leaves) -> Result<()> {
+        if let Some(packs) = &self.leaf_packs
+            && !self.capabilities().read_only
+        {
+            return packs.put(self, leaves).await;
+        }
+
+        match self.leaves_from() {
+            Some(from) if leaves.rows().iter().all(|(_, len)| *len >= from) => {
+                self.inner.put_leaves(leaves).await?;
+                self.unpacked.add(leaves.bytes());
+                Ok(())
+            }
+            _ => leaves.put_by_parts(self).await,
+        }
+    }
+
+    async fn get(&self, cid: &Cid, range: Option<Range<u64>>) -> Result<Bytes> {
+        // On a disk, checkpoint blocks are mostly separate files, so recovery need not wait for the
+        // index.
+        if self.limits.min_blocks > 1
+            && !self.opened.initialized()
+            && let Ok(data) = self.inner.get(cid, range.clone()).await
+        {
+            return Ok(data);
+        }
+
+        // A block that the saved index has need not wait for the listing of all packs.
+        if !self.opened.initialized() && self.pack_of(cid).is_some() {
+            self.refresh_head().await?;
+            if let Some(data) = self.get_small(cid, range.as_ref()).await? {
+                return Ok(data);
+            }
+        }
+
+        self.usable().await?;
+        if let Some(data) = self.get_small(cid, range.as_ref()).await? {
+            return Ok(data);
+        }
+
+        match self.inner.get(cid, range.clone()).await {
+            Err(error) if error.kind == ErrorKind::NotFound => {
+                // The block may be in another writer's pack.
+                self.ready().await?;
+                self.refresh(false).await?;
+                self.get_small(cid, range.as_ref()).await?.ok_or(error)
+            }
+            other => other,
+        }
+    }
+
+    async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
+        self.usable().await?;
+        let presence_at = |location: Option<BlockLocation>| {
+            location.map_or(Presence::Absent, |location| Presence::Present(location.len.into()))
+        };
+        let mut found: Vec<Presence> =
+            self.locate(cids).await?.into_iter().map(presence_at).collect();
+        let find_absent = |found: &[Presence]| -> Vec<usize> {
+            let find_absent =
+                found.iter().enumerate().filter(|(_, presence)| **presence == Presence::Absent);
+            find_absent.map(|(index, _)| index).collect()
+        };
+        let absent_indices = find_absent(&found);
+        if absent_indices.is_empty() {
+            return Ok(found);
+        }
+
+        let requests: Vec<Cid> = absent_indices.iter().map(|index| cids[*index]).collect();
+        for (index, response) in absent_indices.iter().zip(self.inner.presence(&requests).await?) {
+            found[*index] = response;
+        }
+
+        let absent_indices = find_absent(&found);
+        if absent_indices.is_empty() {
+            return Ok(found);
+        }
+
+        // The missing blocks may be in another writer's packs.
+        self.ready().await?;
+        self.refresh(false).await?;
+        let requests: Vec<Cid> = absent_indices.iter().map(|index| cids[*index]).collect();
+        for (index, location) in absent_indices.iter().zip(self.locate(&requests).await?) {
+            found[*index] = presence_at(location);
+        }
+        Ok(found)
+    }
+
+    async fn delete(&self, cid: &Cid) -> Result<()> {
+        let cids = std::slice::from_ref(cid);
+        let deleted = self.delete_many(cids).await;
+        // Keys that cannot delete can still release a packed copy, as a repair needs.
+        if deleted.as_ref().is_err_and(|error| error.kind == ErrorKind::Denied) {
+            self.ready().await?;
+            self.refresh(false).await?;
+            self.mark_dead(cids).await?;
+        }
+        deleted
+    }
+
+    async fn delete_many(&self, cids: &[Cid]) -> Result<()> {
+        self.inner.delete_many(cids).await?;
+        self.ready().await?;
+        if cids.iter().any(|cid| self.pack_of(cid).is_none_or(|pack| is_second(&pack))) {
+            self.unpacked.note_deletion();
+        }
+        self.refresh(false).await?;
+        self.mark_dead(cids).await
+    }
+
+    async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage> {
+        self.ready().await?;
+        let limit = limit.clamp(1, 10_000);
+        let invalid_cursor = |text: &str| check::invalid_cursor(text);
+        let mut chars = from.unwrap_or_default().chars();
+        let section = chars.next();
+        let rest = chars.as_str();
+        if from.is_none() || section == Some(IN_PACKS) {
+            if from.is_none() {
+                self.refresh(true).await?;
+            }
+
+            let last: Option<Cid> = match section {
+                None => None,
+                Some(_) => Some(rest.parse().map_err(|_| invalid_cursor(rest))?),
+            };
+            let blocks =
+                self.index.page(last.as_ref(), limit).map_err(|error| index_error(&error))?;
+            if blocks.len() == limit {
+                let next = blocks.last().map(|(id, _)| format!("{IN_PACKS}{id}"));
+                return Ok(ListPage { blocks, next });
+            }
+            if !blocks.is_empty() {
+                return Ok(ListPage { blocks, next: Some(IN_BLOCKS.into()) });
+            }
+        } else if section != Some(IN_BLOCKS) {
+            return Err(invalid_cursor(from.unwrap_or_default()));
+        }
+
+        let inner = Some(rest).filter(|rest| section == Some(IN_BLOCKS) && !rest.is_empty());
+        let mut page = self.inner.list(inner, limit).await?;
+        page.next = page.next.map(|next| format!("{IN_BLOCKS}{next}"));
+        Ok(page)
+    }
+
+    async fn put_name(&self, name: &str, cid: &Cid) -> Result<()> {
+        self.inner.put_name(name, cid).await
+    }
+
+    async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
+        self.inner.names(prefix).await
+    }
+
+    async fn delete_name(&self, name: &str) -> Result<()> {
+        self.inner.delete_name(name).await
+    }
+
+    async fn usage(&self) -> Result<Usage> {
+        self.usable().await?;
+        let usage = self.inner.usage().await?;
+        self.unpacked.note_usage(&usage, self.index.bytes());
+        self.unpacked.save();
+        Ok(usage)
+    }
+
+    fn stored_bytes(&self, estimate: u64) -> u64 {
+        self.unpacked.total(self.index.bytes(), estimate)
+    }
+
+    async fn probe(&self) -> Result<()> {
+        self.inner.probe().await
+    }
+
+    async fn compact(&self) -> Result<bool> {
+        if self.capabilities().read_only {
+            return Ok(false);
+        }
+
+        let _compacting = self.compacting.lock().await;
+        let has_more = match &self.encoding.encryption {
+            Some(encryption) => self.compact_encrypted(encryption.as_ref()).await?,
+            None => self.compact_some().await?,
+        };
+        if !has_more
+            && let Err(error) = self.unpacked.recount(self.inner.as_ref(), self.index.bytes()).await
+        {
+            tracing::warn!(%error, "cannot count the unpacked blocks; the next GC tries again");
+        }
+        Ok(has_more)
+    }
+
+    fn needs_maintenance(&self) -> bool {
+        let known = self.cached_head.try_lock().ok().and_then(|known| known.clone());
+        let is_due = |known: Arc<CachedHead>| {
+            known.is_damaged
+                || known.head.has_expired_packs()
+                || self.is_stored_index_due(&known.head)
+        };
+        let is_resumed = self.resumed.as_ref().is_some_and(OnceCell::initialized);
+        (self.opened.initialized() || is_resumed)
+            && !self.capabilities().read_only
+            && known.is_some_and(is_due)
+    }
+
+    async fn maintain(&self) -> Result<()> {
+        let _compacting = self.compacting.lock().await;
+        self.ready().await?;
+        if self.cached_head.lock().await.as_ref().is_some_and(|known| known.is_damaged) {
+            self.replace_damaged_head().await?;
+        }
+        self.delete_retired().await?;
+        self.store_index().await.map(drop)
+    }
+
+    async fn get_neighbours(
+        &self,
+        cid: &Cid,
+        is_wanted: &(dyn for<'c> Fn(&'c Cid) -> bool + Sync),
+    ) -> Result<Vec<Block>> {
+        self.read_neighbours(cid, is_wanted).await
+    }
+
+    fn trust_listing(&self) {
+        self.trusts_listing.store(true, Ordering::Relaxed);
+    }
+
+    async fn presence_for_upload(&self, cids: &[Cid]) -> Result<Vec<Presence>> {
+        match &self.leaf_packs {
+            Some(packs) => packs.presence(self, cids).await,
+            None => self.presence(cids).await,
+        }
+    }
+
+    async fn get_with_neighbours(&self, cid: &Cid) -> Result<Bytes> {
+        // A node lies beside the leaves of its own file, which the reader fetches one by one.
+        if self.merges_reads() && cid.codec() == cid::RAW {
+            if self.pack_of(cid).is_none() {
+                self.usable().await?;
+            }
+
+            let found = self.index.find(cid).map_err(|error| index_error(&error))?;
+            if let Some(location) = found.filter(|location| location.len as usize <= BLOCK_MAX)
+                && let Some(len) = self.index.length(&location.pack)
+            {
+                // The decoder cuts a range at the end of the content.
+                let len = if is_encoded(&location.pack) { u64::MAX } else { len };
+                self.readahead.include_neighbours(&location.pack, len, location.offset);
+            }
+        }
+
+        self.get(cid, None).await
+    }
+
+    fn confirms_checksums(&self) -> bool {
+        self.inner.confirms_checksums()
+    }
+
+    fn pack_of(&self, cid: &Cid) -> Option<String> {
+        // This is only a hint for a check, which itself fails if the index is unreadable.
+        Some(self.index.find(cid).ok()??.pack)
+    }
+
+    fn index_only(&self, pack: Option<String>) {
+        self.only.get_or_init(|| pack);
+    }
+
+    async fn repair_head(&self) -> Result<()> {
+        self.replace_damaged_head().await
+    }
+
+    fn notices(&self) -> Vec<Notice> {
+        self.inner.notices()
+    }
+
+    fn locked_until(&self) -> Option<SystemTime> {
+        self.inner.locked_until()
+    }
+
+    async fn run_trial(&self, trial: Trial) -> Result<bool> {
+        let trial = match (trial, &self.leaf_packs) {
+            (Trial::FullPack(0), Some(packs)) => Trial::FullPack(packs.largest_object()),
+            _ => trial,
+        };
+        self.inner.run_trial(trial).await
+    }
+
+    fn as_any(&self) -> Option<&dyn Any> {
+        Some(self)
+    }
+}
