@@ -250,8 +250,8 @@ impl Machine {
     /// Consumes a pending `ask_for` request for the content. A busy content keeps its request until
     /// it is replanned.
     fn take_request(&self, root: &Cid) -> bool {
-        let mut asked = self.asked.lock();
-        !asked.is_empty() && self.queues.lock().in_hand(root) == 0 && asked.remove(root)
+        let mut requested = self.requested.lock();
+        !requested.is_empty() && self.queues.lock().in_hand(root) == 0 && requested.remove(root)
     }
 
     /// Queues verification of the replicas whose last check is too old to justify collecting a

@@ -112,7 +112,7 @@ pub struct Machine {
     pub(super) stepping: Mutex<()>,
     pub(super) random: Mutex<fastrand::Rng>,
     /// Contents written by a file since they were last planned.
-    pub(super) asked: Mutex<HashSet<Cid>>,
+    pub(super) requested: Mutex<HashSet<Cid>>,
     pub(super) samples: Mutex<SampleSchedule>,
     /// The backend table's epoch and loss counters at the last tick.
     last_counters: Mutex<TableCounters>,
@@ -159,7 +159,7 @@ impl Machine {
             ended: Mutex::default(),
             stepping: Mutex::default(),
             random: Mutex::new(fastrand::Rng::with_seed(seed)),
-            asked: Mutex::default(),
+            requested: Mutex::default(),
             samples: Mutex::default(),
             last_counters: Mutex::new(counters),
             watched: Mutex::default(),
@@ -241,9 +241,9 @@ impl Machine {
     /// audited if they have not been checked recently.
     pub fn ask_for(&self, roots: &[Cid]) {
         {
-            let mut asked = self.asked.lock();
-            let capacity = MAX_REQUESTED.saturating_sub(asked.len());
-            asked.extend(roots.iter().take(capacity));
+            let mut requested = self.requested.lock();
+            let capacity = MAX_REQUESTED.saturating_sub(requested.len());
+            requested.extend(roots.iter().take(capacity));
         }
         self.submit(roots);
     }

@@ -143,10 +143,10 @@ fn alarm_is_raised_and_cleared_once_across_restarts() {
 
     events.flush();
     let all = rows(&tree);
-    let told: Vec<(&str, &str, Severity)> =
+    let reported: Vec<(&str, &str, Severity)> =
         all.iter().map(|(_, e)| (&*e.kind, &*e.backend, e.severity)).collect();
     let wanted = [("alarm_raised", "b", Severity::Alarm), ("alarm_cleared", "b", Severity::Notice)];
-    assert_eq!(told, wanted);
+    assert_eq!(reported, wanted);
     assert!(all[0].1.detail.starts_with("backend_down: no answer"));
     drop(events);
     assert!(open_events().alarms().is_empty());

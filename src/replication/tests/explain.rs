@@ -95,12 +95,13 @@ fn explain_matches_actual_placement() {
                 let mut begun = world.record(&root);
                 let copies = good(&begun);
                 begun.copies.retain(|copy| copy.backend.is_local());
-                let told = world.replicator().explain(Some((&root, &begun)), &policy).unwrap();
-                let chosen = told.places.iter().filter(|place| place.chosen);
+                let explanation =
+                    world.replicator().explain(Some((&root, &begun)), &policy).unwrap();
+                let chosen = explanation.places.iter().filter(|place| place.chosen);
                 let chosen: BTreeSet<BackendId> = chosen.map(|place| place.id.clone()).collect();
-                assert_eq!(chosen, copies, "seed {seed}, {kind}, {text}: {told:#?}");
+                assert_eq!(chosen, copies, "seed {seed}, {kind}, {text}: {explanation:#?}");
 
-                for place in &told.places {
+                for place in &explanation.places {
                     assert_eq!(place.chosen, place.why_not.is_empty(), "{place:?}");
                     assert_eq!(
                         place.chosen && !place.id.is_local(),
@@ -111,8 +112,12 @@ fn explain_matches_actual_placement() {
 
                 // Once replication is complete, the explanation lists no steps.
                 let record = world.record(&root);
-                let told = world.replicator().explain(Some((&root, &record)), &policy).unwrap();
-                assert!(told.places.iter().all(|place| place.steps.is_empty()), "{told:#?}");
+                let explanation =
+                    world.replicator().explain(Some((&root, &record)), &policy).unwrap();
+                assert!(
+                    explanation.places.iter().all(|place| place.steps.is_empty()),
+                    "{explanation:#?}"
+                );
             }
         }
     }

@@ -91,7 +91,8 @@ impl DiskWatcher {
             let Some(spec) = specs.iter().find(|spec| spec.id == status.id) else { continue };
             if !status.draining && !status.given_up && !status.read_only && !spec.is_read_only() {
                 // The path of an unreachable backend may hang, or lie on another disk.
-                let path = spec.path().filter(|_| self.registry.get(&status.id).is_some());
+                let is_reachable = self.registry.get(&status.id).is_some();
+                let path = if is_reachable { spec.path() } else { None };
                 locations.push(Location { id: status.id, domain: status.domain, path });
             }
         }

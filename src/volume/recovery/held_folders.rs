@@ -59,9 +59,9 @@ fn urls_below(source: &BackendSpec, bridge: &Bridge) -> Result<Vec<Url>> {
     if let Some(path) = source.path() {
         let below = directories_below(&path).into_iter().filter(|dir| has_marker(dir));
         let mut urls: Vec<Url> = below.filter_map(|dir| Url::from_file_path(dir).ok()).collect();
+        let query = if top.scheme() == "file" { top.query() } else { None };
         for url in &mut urls {
-            let is_plain = top.scheme() == "file";
-            url.set_query(top.query().filter(|_| is_plain));
+            url.set_query(query);
         }
         return Ok(urls);
     }

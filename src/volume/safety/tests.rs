@@ -82,7 +82,7 @@ fn each_fact_that_denies_ok_has_its_condition() {
 
     for (row, (change, kind, words)) in table.into_iter().enumerate() {
         let found = conditions(&facts_with(change));
-        let kinds: Vec<&str> = found.iter().map(|one| one.kind.as_str()).collect();
+        let kinds: Vec<&str> = found.iter().map(|condition| condition.kind.as_str()).collect();
         assert_eq!(kinds, [kind], "row {row}");
         assert!(found[0].detail.contains(words), "row {row}: {}", found[0].detail);
     }

@@ -49,7 +49,7 @@ pub(super) fn coverage(facts: &SafetyFacts, backend: &BackendFacts) -> BackendCo
     let is_trusted = !is_lost && !backend.is_out_of_sync && !backend.is_being_checked;
 
     // A disk in a drawer keeps its whole point, even after its copies have stopped counting.
-    let whole_as_of = backend.whole_as_of.filter(|_| can_start && !backend.is_wiped);
+    let whole_as_of = if can_start && !backend.is_wiped { backend.whole_as_of } else { None };
     BackendCoverage {
         id: backend.id.to_string(),
         complete: backend.lacking_files == 0 && checkpoint && is_trusted,

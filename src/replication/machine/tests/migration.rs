@@ -25,18 +25,18 @@ fn moving(
 fn migration_copies_verifies_then_releases() {
     let all = || places(&["a", "b", "c"]);
     let rules = policy(2, 3, 5);
-    let way = ("a", "c");
+    let route = ("a", "c");
     let mut held = record(&[("local", Verified), ("a", Verified), ("b", Verified)]);
-    let (stage, verdict) = moving(&held, &rules, all(), way);
+    let (stage, verdict) = moving(&held, &rules, all(), route);
     assert_eq!((stage, jobs(&verdict)), (Stage::Send, vec!["Send c".to_owned()]));
 
     held.copies.push(copy("c", Claimed));
-    let (stage, verdict) = moving(&held, &rules, all(), way);
+    let (stage, verdict) = moving(&held, &rules, all(), route);
     assert_eq!((stage, jobs(&verdict)), (Stage::Leave, vec!["Verify c".to_owned()]));
     held.copies[3].state = Verified;
-    assert_eq!(jobs(&moving(&held, &rules, all(), way).1), ["Release a"]);
+    assert_eq!(jobs(&moving(&held, &rules, all(), route).1), ["Release a"]);
     held.copies[1].state = Released;
-    let (stage, verdict) = moving(&held, &rules, all(), way);
+    let (stage, verdict) = moving(&held, &rules, all(), route);
     assert_eq!((stage, verdict.plan), (Stage::Done, Plan::Satisfied));
     assert_eq!(planned(&held, &rules, all()).plan, Plan::Satisfied);
 }

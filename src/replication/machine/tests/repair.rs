@@ -64,12 +64,16 @@ fn surplus_bad_copy_is_repaired_or_released() {
     assert_eq!(jobs(&bad(4)), ["Repair c"]);
     assert_eq!(jobs(&bad(3)), ["Release c"]);
 
-    let mut one = all.clone();
-    one[3].domains = one[2].domains.clone();
+    let mut shared_domain = all.clone();
+    shared_domain[3].domains = shared_domain[2].domains.clone();
     let held = record(&[("local", Verified), ("a", Verified), ("b", Verified), ("c", Lost)]);
-    assert_eq!(jobs(&planned(&held, &policy(2, 3, 5), one.clone())), ["Release c"]);
-    (one[3].readable, one[3].available) = (false, false);
-    assert_eq!(planned(&held, &policy(2, 3, 5), one).plan, Plan::Satisfied, "it is offline");
+    assert_eq!(jobs(&planned(&held, &policy(2, 3, 5), shared_domain.clone())), ["Release c"]);
+    (shared_domain[3].readable, shared_domain[3].available) = (false, false);
+    assert_eq!(
+        planned(&held, &policy(2, 3, 5), shared_domain).plan,
+        Plan::Satisfied,
+        "it is offline"
+    );
 
     let only = record(&[("local", Verified), ("c", Corrupt)]);
     assert_eq!(jobs(&planned(&only, &policy(1, 1, 1), all.clone())), ["Release c"]);
@@ -108,9 +112,13 @@ fn audit_keeps_state_and_permits_no_release() {
     assert!(apply_at(&all, &mut held, "a"));
     assert_eq!(state(&held, 2), (Verified, VerifyMethod::Audit));
 
-    let mut one = all.clone();
-    one[2].draining = true;
-    assert_eq!(jobs(&planned(&held, &policy, one)), ["Verify a"], "full verification comes first");
+    let mut draining = all.clone();
+    draining[2].draining = true;
+    assert_eq!(
+        jobs(&planned(&held, &policy, draining)),
+        ["Verify a"],
+        "full verification comes first"
+    );
 }
 
 #[test]
