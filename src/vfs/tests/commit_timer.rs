@@ -87,8 +87,9 @@ fn a_rename_and_a_new_mtime_survive_a_power_cut() {
     for seed in 0..20 {
         let mut world = local_world();
         let vfs = world.vfs();
-        let made = vfs.make(Ino::ROOT, &name("part"), FileKind::Directory, (0o755, 0), (0, 0), b"");
-        let (ino, id) = create(vfs, made.unwrap().ino, "file");
+        let created =
+            vfs.make(Ino::ROOT, &name("part"), FileKind::Directory, (0o755, 0), (0, 0), b"");
+        let (ino, id) = create(vfs, created.unwrap().ino, "file");
         vfs.write(id, 0, &vec![1; 20_000]).unwrap();
         tick_when_due(vfs);
         let mtime = Timestamp { seconds: 1234, nanoseconds: 5 };

@@ -18,8 +18,9 @@ const WRITE: OpenOptions =
 
 fn make(world: &TestVolume, name: &str) -> (Ino, HandleId) {
     let name = Name::new(name).unwrap();
-    let made = world.vfs().make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap();
-    (made.ino, world.vfs().open_file(made.ino, WRITE).unwrap())
+    let created =
+        world.vfs().make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap();
+    (created.ino, world.vfs().open_file(created.ino, WRITE).unwrap())
 }
 
 fn resize(world: &TestVolume, ino: Ino, size: u64) {

@@ -13,13 +13,13 @@ fn world(policy: &str) -> (TestVolume, Ino) {
     let world = TestVolume::new(Storage::Embedded, policy, 1 << 20, 8 << 20);
     let vfs = world.vfs();
     let name = Name::new("file").unwrap();
-    let made = vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap();
+    let created = vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap();
     let write = OpenOptions { write: true, ..OpenOptions::default() };
-    let id = vfs.open_file(made.ino, write).unwrap();
+    let id = vfs.open_file(created.ino, write).unwrap();
     vfs.write(id, 0, b"some bytes").unwrap();
     vfs.release(id).unwrap();
-    vfs.info(made.ino).unwrap();
-    (world, made.ino)
+    vfs.info(created.ino).unwrap();
+    (world, created.ino)
 }
 
 fn recorded(world: &TestVolume, ino: Ino) -> i64 {

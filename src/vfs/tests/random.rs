@@ -99,29 +99,29 @@ impl Run {
         }
     }
 
-    pub fn note(&mut self, what: impl Into<String>) {
-        self.trace.push(what.into());
+    pub fn note(&mut self, operation: impl Into<String>) {
+        self.trace.push(operation.into());
     }
 
     /// Checks a result against the expected one, and returns `None` for errors. After a power cut,
     /// any error is accepted.
     fn agree<T>(
         &mut self,
-        what: impl Into<String>,
+        operation: impl Into<String>,
         got: Result<T, VfsError>,
         expected: Result<(), Errno>,
     ) -> Option<T> {
-        let what = what.into();
+        let operation = operation.into();
         let line = match &got {
-            Ok(_) => what.clone(),
-            Err(error) => format!("{what}: {error}"),
+            Ok(_) => operation.clone(),
+            Err(error) => format!("{operation}: {error}"),
         };
         self.note(line);
         match (got, expected) {
             (Ok(value), Ok(())) => Some(value),
             (Err(_), _) if self.world.is_off() => None,
             (Err(error), Err(wanted)) if error.errno().0 == wanted.raw_os_error() => None,
-            (got, wanted) => panic!("{what}: {:?}, the model says {wanted:?}", got.map(drop)),
+            (got, wanted) => panic!("{operation}: {:?}, the model says {wanted:?}", got.map(drop)),
         }
     }
 
@@ -129,14 +129,14 @@ impl Run {
     /// even if a power cut interrupted it.
     fn apply<T>(
         &mut self,
-        what: impl Into<String>,
+        operation: impl Into<String>,
         got: Result<T, VfsError>,
         (expected, after): (Result<(), Errno>, Model),
     ) -> Option<T> {
         if expected.is_ok() {
             self.model = after;
         }
-        self.agree(what, got, expected)
+        self.agree(operation, got, expected)
     }
 
     /// Applies `change` to a copy of the model, and returns the outcome and the copy.
@@ -275,10 +275,10 @@ impl Run {
 
         let target: &[u8] = if kind == FileKind::Symlink { b"to\xffwhere" } else { b"" };
         let mode = self.random.u32(0..0o7777) & !0o2000;
-        let made = self.world.vfs().make(parent, &name, kind, (mode, 0), (3, 4), target);
+        let created = self.world.vfs().make(parent, &name, kind, (mode, 0), (3, 4), target);
         let expected = self.model.free(parent, &name);
-        let what = format!("make {kind:?} {parent}/{name:?}");
-        if let Some(made) = self.agree(what, made, expected) {
+        let operation = format!("make {kind:?} {parent}/{name:?}");
+        if let Some(created) = self.agree(operation, created, expected) {
             let mut node = new_node(kind, parent);
             node.mode = mode;
             node.owner = (3, 4);
@@ -289,9 +289,9 @@ impl Run {
             }
 
             node.data = Arc::new(target.to_vec());
-            self.model.add(parent, &name, made.ino, node);
+            self.model.add(parent, &name, created.ino, node);
             if kind == FileKind::File && self.random.bool() {
-                self.open_file(made.ino, OpenOptions { write: true, ..OpenOptions::default() });
+                self.open_file(created.ino, OpenOptions { write: true, ..OpenOptions::default() });
             }
         }
     }
@@ -335,8 +335,8 @@ impl Run {
         self.model.write(ino, offset, &bytes);
         self.changed(ino);
         self.handles[at].wrote = true;
-        let what = format!("write {ino} {offset}+{}", bytes.len());
-        if let Some(size) = self.agree(what, got, Ok(())) {
+        let operation = format!("write {ino} {offset}+{}", bytes.len());
+        if let Some(size) = self.agree(operation, got, Ok(())) {
             assert_eq!(size, self.model.of(ino).data.len() as u64);
             self.is_later(ino, before);
         }
@@ -450,8 +450,8 @@ impl Run {
             self.handles[to].wrote = true;
         }
 
-        let what = format!("copy {source} {offset}+{len} to {target} {to_offset}");
-        if let Some(copied) = self.agree(what, got, expected) {
+        let operation = format!("copy {source} {offset}+{len} to {target} {to_offset}");
+        if let Some(copied) = self.agree(operation, got, expected) {
             assert_eq!(copied, count);
         }
     }
@@ -572,10 +572,14 @@ impl Run {
     fn attributes(&mut self, now: Timestamp) {
         let ino = self.any();
         let random = &mut self.random;
-        let mut some = |most: u32| random.bool().then(|| random.u32(0..most));
-        let mut set =
-            SetAttr { mode: some(0o7777), uid: some(9), gid: some(9), ..Default::default() };
-        let seconds = some(u32::MAX).map(i64::from);
+        let mut maybe_below = |most: u32| random.bool().then(|| random.u32(0..most));
+        let mut set = SetAttr {
+            mode: maybe_below(0o7777),
+            uid: maybe_below(9),
+            gid: maybe_below(9),
+            ..Default::default()
+        };
+        let seconds = maybe_below(u32::MAX).map(i64::from);
         let at = seconds.map(|s| Timestamp { seconds: s - (1 << 31), nanoseconds: 123_456_789 });
         set.mtime = at.map(Some);
 

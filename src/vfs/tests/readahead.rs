@@ -46,16 +46,16 @@ impl Cold {
         let data: Vec<u8> = std::iter::repeat_with(|| random.u8(..)).take(leaves * LEAF).collect();
         let vfs = world.vfs();
         let name = Name::new("file").unwrap();
-        let made = vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap();
+        let created = vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap();
         let write = OpenOptions { write: true, ..OpenOptions::default() };
-        let id = vfs.open_file(made.ino, write).unwrap();
+        let id = vfs.open_file(created.ino, write).unwrap();
         for (n, part) in data.chunks(1 << 20).enumerate() {
             vfs.write(id, (n << 20) as u64, part).unwrap();
         }
 
         vfs.fsync(id).unwrap();
         vfs.release(id).unwrap();
-        let root = vfs.info(made.ino).unwrap().link.cid;
+        let root = vfs.info(created.ino).unwrap().link.cid;
         let start = std::time::Instant::now();
         let pace = Shutdown::default();
         let copied = || {
@@ -73,7 +73,7 @@ impl Cold {
         }
 
         let blocks = lose(&world, &root);
-        let mut cold = Self { world, backend, watch, data, ino: made.ino, blocks };
+        let mut cold = Self { world, backend, watch, data, ino: created.ino, blocks };
         // Reopen to drop cached blocks too.
         cold.world.reopen();
 

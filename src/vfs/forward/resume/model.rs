@@ -157,7 +157,8 @@ impl Model {
     }
 
     fn take_over(&mut self, node: Option<usize>) {
-        let Some(tenure) = self.tenure.filter(|one| Some(one.client.0 as usize) != node) else {
+        let Some(tenure) = self.tenure.filter(|tenure| Some(tenure.client.0 as usize) != node)
+        else {
             return;
         };
         self.sync();
@@ -220,7 +221,7 @@ impl Model {
         if finishes {
             self.change_file(call, offset);
             self.tenure = Some(Tenure { client, serial: number.serial, is_synced: false });
-            if !self.history.iter().any(|one| (one.0, one.1) == (node, number.serial)) {
+            if !self.history.iter().any(|change| (change.0, change.1) == (node, number.serial)) {
                 self.history.push((node, number.serial, call.clone()));
             }
         }
@@ -295,7 +296,7 @@ impl Model {
             match self.serve(node, &call, number, true)? {
                 Answer::NotApplied => {
                     // The program sends it again, so the file must not have it.
-                    self.history.retain(|one| (one.0, one.1) != (node, serial));
+                    self.history.retain(|change| (change.0, change.1) != (node, serial));
                     log.resolve(serial, &call, Err(Fault::NotRun));
                 }
                 answer => log.resolve(serial, &call, Ok(answer)),

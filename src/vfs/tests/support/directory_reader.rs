@@ -13,13 +13,13 @@ pub struct Walk {
     still: BTreeMap<Name, Ino>,
     /// Names that were added, removed or replaced during the listing.
     touched: BTreeSet<Name>,
-    seen: Vec<(Name, Ino)>,
+    listed: Vec<(Name, Ino)>,
 }
 
 impl Walk {
     pub fn begin(directory: Ino, model: &Model) -> Self {
         let still = model.of(directory).entries.clone();
-        Self { directory, cookie: 0, still, touched: BTreeSet::new(), seen: Vec::new() }
+        Self { directory, cookie: 0, still, touched: BTreeSet::new(), listed: Vec::new() }
     }
 
     /// Records changes to the directory. It is called after each operation, so a name cannot be
@@ -48,17 +48,17 @@ impl Walk {
             match entry.name.as_slice() {
                 b"." => assert_eq!(entry.ino, self.directory),
                 b".." => {}
-                name => self.seen.push((Name::new(name).unwrap(), entry.ino)),
+                name => self.listed.push((Name::new(name).unwrap(), entry.ino)),
             }
         }
     }
 
     pub fn end(self) {
         for (name, ino) in &self.still {
-            let times = self.seen.iter().filter(|(seen, _)| seen == name).count();
+            let times = self.listed.iter().filter(|(listed, _)| listed == name).count();
             assert_eq!(times, 1, "{name:?} ({ino}) in {}", self.directory);
         }
-        for (name, ino) in &self.seen {
+        for (name, ino) in &self.listed {
             let known = self.still.get(name) == Some(ino) || self.touched.contains(name);
             assert!(known, "{name:?} ({ino}) was never in {}", self.directory);
         }
