@@ -53,9 +53,9 @@ pub(crate) trait FileVisitor {
     }
 }
 
-struct Callbacks<'fit, 'l> {
-    load: &'fit mut Load<'l>,
-    raw_len: &'fit mut dyn FnMut(&Cid) -> Result<u64, ContentError>,
+struct Callbacks<'c, 'l> {
+    load: &'c mut Load<'l>,
+    raw_len: &'c mut dyn FnMut(&Cid) -> Result<u64, ContentError>,
 }
 
 impl FileVisitor for Callbacks<'_, '_> {

@@ -122,7 +122,7 @@ pub(crate) fn settled_content(tx: &Tx<'_>, inode: &InodeRecord) -> Result<Option
     Ok(if settled { Some(root) } else { inode.former })
 }
 
-/// Adds a reference to `root`, which a file referenced in the engine snapshot `snapshot`.
+/// Adds a reference to `root`, which a file referenced in the engine's `snapshot`.
 pub(crate) fn share_content(
     tx: &mut Tx<'_>,
     root: &Cid,

@@ -1,6 +1,6 @@
 //! Rows as lines of JSON, for journal records, which are too small for Parquet.
 //!
-//! A line has the shape of a delta's row: `{"table":"inodes","op":"is_put","inodes":{...}}`. Binary
+//! A line has the shape of a delta's row: `{"table":"inodes","op":"put","inodes":{...}}`. Binary
 //! columns are Base64.
 
 use std::io::Write;

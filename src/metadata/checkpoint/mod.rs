@@ -19,7 +19,7 @@ mod sql;
 pub(super) mod tables;
 mod write;
 
-pub(crate) use self::apply::{PreparedUpdate, RowSet, TreeUpdate};
+pub(crate) use self::apply::{RowSet, TreeUpdate};
 pub(crate) use self::json_rows::decode_rows;
 pub use self::manifest::{BaseEntry, FileEntry, Manifest};
 pub(crate) use self::merge::MergedDeltas;

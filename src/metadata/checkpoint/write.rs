@@ -375,7 +375,7 @@ fn flush(buffered: &mut ColumnBuffer, encoder: &mut Encoder) -> Result<()> {
     encoder.send(buffered.table as usize, batch)
 }
 
-/// Writes a delta. The columns are `table`, `op` (`is_put` or `delete`) and one struct column per
+/// Writes a delta. The columns are `table`, `op` (`put` or `delete`) and one struct column per
 /// table; each row fills one of the struct columns.
 pub struct DeltaWriter {
     /// The output file, until an encoder thread takes it over.

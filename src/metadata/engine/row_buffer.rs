@@ -27,7 +27,7 @@ impl RowBuffer {
         self.0.extend_from_slice(value.unwrap_or_default());
     }
 
-    /// Returns the row at offset `offset` and the offset of the next row.
+    /// Returns the row at `offset` and the offset of the next row.
     pub fn row_at(&self, offset: usize) -> Option<(Row<'_>, usize)> {
         let (row, rest) = first_row(self.0.get(offset..)?)?;
         Some((row, self.0.len() - rest.len()))

@@ -33,7 +33,7 @@ pub(super) const LATEST: usize = usize::MAX;
 static SEED: LazyLock<u64> = LazyLock::new(|| fastrand::u64(..));
 
 /// Callback that receives each key and value of a scan.
-pub(super) type Visit<'version> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'version;
+pub(super) type Visit<'v> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'v;
 
 /// An append-only store of row versions. Must stay below 4 GiB.
 #[derive(Default)]
