@@ -292,7 +292,7 @@ impl World {
     /// Checks that all data referenced by the index and the records is present and intact.
     fn check(&self) {
         for (cid, _) in self.engine.page(None, 10_000).unwrap() {
-            let data = self.store.get(&cid).unwrap_or_else(|e| panic!("{e}"));
+            let data = self.store.get(&cid).unwrap_or_else(|error| panic!("{error}"));
             assert!(
                 Block { cid, data: data.expect("an indexed block should be readable") }.is_intact()
             );
@@ -307,7 +307,7 @@ impl World {
             let disk = Arc::new(self.disk.clone());
             let dir = self.store.staging_dir();
             let staging = Staging::adopt_on(disk, &dir, *ino, *sizes, pages, options)
-                .unwrap_or_else(|e| panic!("record of inode {ino} has no bytes: {e}"));
+                .unwrap_or_else(|error| panic!("record of inode {ino} has no bytes: {error}"));
             let mut bytes = vec![0; sizes.0 as usize + 1];
             let count = staging.read_at(0, &mut bytes, &NoBase).unwrap();
             assert!(bytes[..count] == file_bytes(ino.0, sizes.0), "inode {ino} is torn");

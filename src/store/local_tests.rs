@@ -236,8 +236,8 @@ async fn a_pack_is_a_valid_car_when_full_and_after_a_crash() {
     let index = Arc::new(MemoryIndex::default());
     let store = open(dir.path(), &index);
     let blocks: Vec<Block> = (0..40).map(block).collect();
-    for some in blocks.chunks(7) {
-        store.sync(store.append(some).unwrap()).unwrap();
+    for batch in blocks.chunks(7) {
+        store.sync(store.append(batch).unwrap()).unwrap();
     }
 
     store.append(&(40..45).map(block).collect::<Vec<_>>()).unwrap();

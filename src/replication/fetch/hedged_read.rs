@@ -128,7 +128,10 @@ impl<'r> HedgedRead<'r> {
                 let Some(source) = waiting.next() else { break };
                 let mut slot = None;
                 if self.tried.is_empty() {
-                    (permit, slot) = self.permit(&source).await.unzip();
+                    if let Some((acquired, admitted)) = self.permit(&source).await {
+                        permit = Some(acquired);
+                        slot = Some(admitted);
+                    }
                 } else {
                     metrics.replication_read_failovers.inc();
                 }

@@ -96,31 +96,31 @@ impl Model {
     }
 
     fn elect(&mut self) -> Option<Leader> {
-        let epochs = self.reachable().into_iter().map(|at| self.stores[at].vote.epoch());
+        let epochs = self.reachable().into_iter().map(|machine| self.stores[machine].vote.epoch());
         let epoch = epochs.chain(self.etcd.leader.map(|term| term.epoch)).max().unwrap_or(0) + 1;
         let term = Term { volume: self.volume, epoch, session: WriterId::random() };
         self.etcd.leader = Some(term);
 
         let mut fenced = self.reachable();
-        fenced.retain(|at| self.stores[*at].advance(&term, None));
+        fenced.retain(|machine| self.stores[*machine].advance(&term, None));
         let mut newest = self.etcd.set.clone();
-        for set in fenced.iter().flat_map(|at| &self.stores[*at].vote.in_sync) {
+        for set in fenced.iter().flat_map(|machine| &self.stores[*machine].vote.in_sync) {
             set.update(&mut newest);
         }
 
         let newest = newest?;
-        let identify = |at: &usize| {
-            let store = &self.stores[*at];
+        let identify = |machine: &usize| {
+            let store = &self.stores[*machine];
             let namesake = newest.voters.iter().find(|(_, name)| **name == store.name);
             let namesake = namesake.filter(|_| self.bug == Some(Bug::WipedStoreVotes));
             (namesake.map_or(store.id, |(id, _)| *id), store.name.clone())
         };
 
         let election = Election::new(&newest, &fenced.iter().map(identify).collect())
-            .filter(|one| one.obstacle().is_none())?;
+            .filter(|election| election.obstacle().is_none())?;
         let roster = Roster::new(term, Some(&newest));
-        for at in fenced {
-            self.stores[at].advance(&term, Some(&roster.set));
+        for machine in fenced {
+            self.stores[machine].advance(&term, Some(&roster.set));
             if self.random.u8(..16) == 0 {
                 return None;
             }
@@ -142,7 +142,7 @@ impl Model {
 
     fn propose(&mut self, leader: &mut Leader) {
         let usable: BTreeSet<_> =
-            self.reachable().into_iter().map(|at| self.stores[at].id).collect();
+            self.reachable().into_iter().map(|machine| self.stores[machine].id).collect();
         let roster = &mut leader.roster;
         roster.joining.retain(|store, _| usable.contains(store));
         leader.filled.retain(|store, _| roster.joining.contains_key(store));
@@ -184,7 +184,9 @@ impl Model {
     fn act(&mut self, leader: &mut Leader, step: usize) {
         let store = &mut self.stores[self.random.usize(..MACHINES)];
         match self.random.u8(..12) {
-            0 => drop(leader.writes.insert(step)),
+            0 => {
+                leader.writes.insert(step);
+            }
             1 if !leader.roster.in_sync.contains_key(&store.id) => {
                 leader.roster.joining.insert(store.id, store.name.clone());
             }
@@ -202,7 +204,7 @@ impl Model {
 
         let is_acknowledged = |write: &&usize| {
             leader.roster.may_acknowledge(|store, _| {
-                leader.stored.get(store).is_some_and(|all| all.contains(write))
+                leader.stored.get(store).is_some_and(|writes| writes.contains(write))
             })
         };
         self.acknowledged.extend(leader.writes.iter().filter(is_acknowledged));
@@ -226,10 +228,10 @@ impl Model {
                     self.leaders.extend(elected);
                 }
                 roll if !self.leaders.is_empty() => {
-                    let at = self.leaders.len().saturating_sub(if roll < 80 { 2 } else { 1 });
-                    let mut leader = self.leaders.remove(at);
+                    let machine = self.leaders.len().saturating_sub(if roll < 80 { 2 } else { 1 });
+                    let mut leader = self.leaders.remove(machine);
                     self.act(&mut leader, step);
-                    self.leaders.insert(at, leader);
+                    self.leaders.insert(machine, leader);
                 }
                 _ => {}
             }

@@ -121,7 +121,10 @@ impl Staging {
         };
 
         let stat = file.stat().map_err(|error| StoreError::io(&found, error))?;
-        (self.record.checksums, self.record.damage) = Checksums::verify(file.as_ref(), pages);
+        let (checksums, damage) = Checksums::verify(file.as_ref(), pages);
+        self.record.checksums = checksums;
+        self.record.damage = damage;
+
         if found != sealed && stat.links < 2 {
             self.id = id;
             layout::note_id(id);

@@ -12,12 +12,12 @@ fn registry() -> Registry {
 fn with_one() -> (Registry, BackendId, Arc<MemoryBackend>) {
     let registry = registry();
     let id: BackendId = "a".parse().unwrap();
-    let place = Arc::new(MemoryBackend::new("a"));
-    place.set_durable(true);
+    let memory = Arc::new(MemoryBackend::new("a"));
+    memory.set_durable(true);
     let spec = BackendSpec { id: id.clone(), url: "memory:a".into() };
-    let backend = Arc::clone(&place) as Arc<dyn Backend>;
+    let backend = Arc::clone(&memory) as Arc<dyn Backend>;
     registry.add(spec, BackendRecord::default(), Ok(backend));
-    (registry, id, place)
+    (registry, id, memory)
 }
 
 fn epoch_of(registry: &Registry) -> u64 {
@@ -53,13 +53,13 @@ fn breaker_opens_on_failures_and_closes_on_success() {
 
 #[test]
 fn reconfigured_backend_is_usable_immediately() {
-    let (registry, id, place) = with_one();
+    let (registry, id, memory) = with_one();
     fail(&registry, &id, ErrorKind::Timeout);
     assert_eq!(fail(&registry, &id, ErrorKind::Timeout), BackendState::Down);
     assert!(registry.get_with_cancel(&id).is_none());
 
     let spec = BackendSpec { id: id.clone(), url: "file:///a?tier=disk".into() };
-    registry.change(spec.clone(), Ok(place as Arc<dyn Backend>));
+    registry.change(spec.clone(), Ok(memory as Arc<dyn Backend>));
     let (_, down) = registry.get_with_cancel(&id).unwrap();
     assert!(!down.is_cancelled());
     assert_eq!(
@@ -81,12 +81,12 @@ fn breaker_opens_early_on_timeouts_never_on_not_found() {
 
 #[test]
 fn read_only_backend_is_still_read() {
-    let (registry, id, place) = with_one();
-    place.set_read_only(true);
+    let (registry, id, memory) = with_one();
+    memory.set_read_only(true);
     assert_eq!(fail(&registry, &id, ErrorKind::ReadOnly), BackendState::ReadOnly);
     assert!(registry.get(&id).is_some() && registry.places_now() == 1);
     assert!(!registry.succeeded(&id, None), "a probe does not make it writable");
-    place.set_read_only(false);
+    memory.set_read_only(false);
     assert!(registry.succeeded(&id, None));
 }
 
@@ -132,9 +132,12 @@ fn unopened_backend_counts_as_expected_location() {
     let spec = BackendSpec { id: "x".parse().unwrap(), url: "file:///x".into() };
     let error = BackendError::new(ErrorKind::Unavailable, "not mounted");
     registry.add(spec, BackendRecord::default(), Err(error));
-    let places = registry.locations();
+    let locations = registry.locations();
     let none = DomainSet::default();
     let policy = Policy::default();
-    assert_eq!((places.reachable(&none, 0, &policy), places.configured(&none, &policy)), (1, 2));
+    assert_eq!(
+        (locations.reachable(&none, 0, &policy), locations.configured(&none, &policy)),
+        (1, 2)
+    );
     assert_eq!(registry.statuses()[0].last_error, "not mounted");
 }
