@@ -73,7 +73,7 @@ fn nested_targets(folder: &Path) -> std::io::Result<Vec<String>> {
     let mut targets = Vec::new();
     for entry in folder.read_dir()?.take(MAX_NESTED) {
         let entry = entry?;
-        // A directory that cannot be read, such as `lost+description`, is no usable target.
+        // A directory that cannot be read, such as `lost+found`, is no usable target.
         if entry.file_type()?.is_dir()
             && Repository::exists(&Location::Directory(entry.path())).unwrap_or(false)
         {

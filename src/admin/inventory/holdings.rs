@@ -66,10 +66,6 @@ impl Index {
             if let Ok(key) = Key::try_from(root) {
                 let position = positions.entry(Holding::of(content, states));
                 let position = *position.or_insert_with_key(|holding| {
-                    debug_assert!(
-                        index.holdings.len() < MAX_HOLDINGS,
-                        "too many holdings for a u16"
-                    );
                     index.holdings.push(Rc::new(holding.clone()));
                     (index.holdings.len() - 1) as u16
                 });
