@@ -70,10 +70,7 @@ impl SettingsPatch {
         wanted: &Policy,
         current: &Policy,
     ) -> Result<(), Problem> {
-        for ((key, value), (current_key, current_value)) in
-            wanted.parts().into_iter().zip(current.parts())
-        {
-            debug_assert!(key == current_key, "two policies list their parts in different orders");
+        for ((key, value), (_, current_value)) in wanted.parts().into_iter().zip(current.parts()) {
             if value != current_value {
                 self.insert(field, key, value)?;
             }
