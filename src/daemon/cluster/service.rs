@@ -89,8 +89,8 @@ fn serve_peers(elector: &Arc<Elector>, dir: &Path) -> Result<(SocketAddr, String
 
     Worker::new("cairn-peers").run(serve).map_err(failed)?;
     let address = receiver.recv().map_err(failed)?;
-    let hint = "hint: choose another address with peer=IP:PORT in the cluster's URL";
-    Ok((address.map_err(|error| failed(format!("{error}\n{hint}")))?, certificate))
+    let hint = "choose another address with peer=IP:PORT in the cluster's URL";
+    Ok((address.map_err(|error| failed(error).with_hint(hint))?, certificate))
 }
 
 /// Returns whether the leader has this node's store among the volume's backends now.
