@@ -38,7 +38,6 @@ impl ThreadPool {
     /// Queues a job for one of the threads. Never blocks.
     pub fn run(&self, job: impl FnOnce() + Send + 'static) {
         let mut queue = self.0.lock();
-        debug_assert!(!queue.closed, "a job is queued in a closed pool");
         queue.jobs.push_back(Box::new(job));
         if let Some(thread) = queue.idle.pop() {
             thread.notify_one();

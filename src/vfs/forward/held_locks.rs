@@ -1,6 +1,5 @@
 //! The locks that this node's programs believe they hold. One that the next session cannot reclaim
-//! is
-//! *lost*, and stops its holder's changes until it is unlocked or closed.
+//! is *lost*, and stops its holder's changes until it is unlocked or closed.
 //!
 //! A range is removed here before its release is sent to the leader, and added after the leader has
 //! granted it. So a reclaim never names a range that the old leader may have given to another node.
