@@ -228,10 +228,10 @@ impl Model {
                     self.leaders.extend(elected);
                 }
                 roll if !self.leaders.is_empty() => {
-                    let machine = self.leaders.len().saturating_sub(if roll < 80 { 2 } else { 1 });
-                    let mut leader = self.leaders.remove(machine);
+                    let index = self.leaders.len().saturating_sub(if roll < 80 { 2 } else { 1 });
+                    let mut leader = self.leaders.remove(index);
                     self.act(&mut leader, step);
-                    self.leaders.insert(machine, leader);
+                    self.leaders.insert(index, leader);
                 }
                 _ => {}
             }

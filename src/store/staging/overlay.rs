@@ -643,7 +643,7 @@ impl Staging {
     }
 
     /// Returns whether the byte at `position` comes from the body, and where that run ends (at most
-    /// `end`). Requires `at < end <= len`.
+    /// `end`). Requires `position < end <= len`.
     fn run(&self, position: u64, end: u64) -> (bool, u64) {
         debug_assert!(position < end && end <= self.len, "a run is empty or ends beyond the file");
         match &self.body {
