@@ -445,8 +445,8 @@ impl BackendSpec {
             ));
         }
         if settings.contains_key("as_is") {
-            let reason = "as_is cannot be changed on an existing backend: add a separate backend with \
-                 as_is=1";
+            let reason = "as_is cannot be changed on an existing backend: add a separate backend \
+                          with as_is=1";
             return Err(invalid(reason.into()));
         }
 
@@ -455,8 +455,8 @@ impl BackendSpec {
         let changed = self.keeping(|key| !settings.contains_key(key), &given);
         let kind = parse(&changed.url)?.kind;
         if self.is_encrypted() && !changed.is_encrypted() {
-            let reason = "a backend cannot be decrypted in place: use `cairn backend replace` with a \
-                 new location and encrypt=0";
+            let reason = "a backend cannot be decrypted in place: use `cairn backend replace` \
+                          with a new location and encrypt=0";
             return Err(invalid(reason.into()));
         }
 
@@ -465,8 +465,8 @@ impl BackendSpec {
             return Err(invalid(kind.unknown_setting_error(unknown)));
         }
         if !changed.is_same_place(self) {
-            let reason = "that is a different location: use `cairn backend replace` to move the copies \
-                 there";
+            let reason = "that is a different location: use `cairn backend replace` to move the \
+                          copies there";
             return Err(invalid(reason.into()));
         }
         Ok(changed)

@@ -26,9 +26,11 @@ pub(super) enum CacheVerb {
     #[command(after_help = "Example:\n  cairn cache warm ~/data/photos/2024")]
     Warm(CachePath),
     /// Download files and never evict them, for offline use.
-    #[command(
-        after_help = "Example:\n  cairn cache keep ~/data/thesis\n\nFiles that are written into a kept folder are kept too. Run it again after files were moved there, or were written on another machine."
-    )]
+    #[command(after_help = "\
+            Example:\n  \
+            cairn cache keep ~/data/thesis\n\n\
+            Files that are written into a kept folder are kept too. Run it again after files \
+            were moved there, or were written on another machine.")]
     Keep(CachePath),
     /// Stop keeping files, and evict those that are verified on backends. Nothing is deleted.
     #[command(after_help = "Example:\n  cairn cache drop ~/data/thesis")]

@@ -337,9 +337,10 @@ TEXT is a comma-separated list of these parts; omitted parts are inherited:
 #[derive(Debug, Subcommand)]
 pub(super) enum PolicyVerb {
     /// Show the effective policy.
-    #[command(
-        after_help = "Examples:\n  cairn policy show ~/data/thesis\n  cairn policy show archive ~/data     (a named policy; ./archive is a path)"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn policy show ~/data/thesis\n  \
+            cairn policy show archive ~/data     (a named policy; ./archive is a path)")]
     Show {
         /// Path in a mount, or a policy name (default: the volume's policy).
         #[arg(value_name = "PATH|NAME")]

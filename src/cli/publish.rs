@@ -26,9 +26,13 @@ const REQUEST_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// Arguments of `cairn publish`.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn publish ~/data/site --to kubo --ipns site\n  cairn publish ~/data/site --to ipfs://127.0.0.1:5001 --mfs /site\n  cairn publish ~/data/site --to kubo --mfs /site --stop\n\nTo publish later changes, run the command again; it replaces the previous publication.\nEverything below PATH becomes public, whatever its permissions."
-)]
+#[command(after_help = "\
+        Examples:\n  \
+        cairn publish ~/data/site --to kubo --ipns site\n  \
+        cairn publish ~/data/site --to ipfs://127.0.0.1:5001 --mfs /site\n  \
+        cairn publish ~/data/site --to kubo --mfs /site --stop\n\n\
+        To publish later changes, run the command again; it replaces the previous publication.\n\
+        Everything below PATH becomes public, whatever its permissions.")]
 pub(super) struct Publish {
     /// Path in a mount (with --volume, relative to the volume root).
     path: PathBuf,

@@ -31,9 +31,12 @@ const MAX_LISTED_REASONS: usize = 8;
 #[derive(Debug, Subcommand)]
 pub(super) enum QueueVerb {
     /// List the files that wait for copies, most at risk first.
-    #[command(
-        after_help = "Examples:\n  cairn queue ls ~/data\n  cairn --json queue ls ~/data --limit 1000 --after CURSOR\n\nFiles are listed in processing order: fewest verified copies first, then oldest. The ETA uses each backend's recent throughput."
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn queue ls ~/data\n  \
+            cairn --json queue ls ~/data --limit 1000 --after CURSOR\n\n\
+            Files are listed in processing order: fewest verified copies first, then oldest. The \
+            ETA uses each backend's recent throughput.")]
     Ls {
         #[command(flatten)]
         target: MountOrVolume,
@@ -45,9 +48,13 @@ pub(super) enum QueueVerb {
         after: Option<String>,
     },
     /// Pause uploads to all backends, or to one, until `cairn queue resume`.
-    #[command(
-        after_help = "Examples:\n  cairn queue pause ~/data\n  cairn queue pause ~/data --backend disk-b\n\nA pause persists across restarts. Uploads in progress finish. Writers waiting for copies follow `on_degraded`, as if the backend were unreachable. Reads and metadata replication continue."
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn queue pause ~/data\n  \
+            cairn queue pause ~/data --backend disk-b\n\n\
+            A pause persists across restarts. Uploads in progress finish. Writers waiting for \
+            copies follow `on_degraded`, as if the backend were unreachable. Reads and metadata \
+            replication continue.")]
     Pause {
         #[command(flatten)]
         target: MountOrVolume,
@@ -64,17 +71,20 @@ pub(super) enum QueueVerb {
         backend: Option<String>,
     },
     /// Retry delayed or cancelled replication now.
-    #[command(
-        after_help = "Examples:\n  cairn queue retry ~/data     (the whole queue)\n  cairn queue retry ~/data/thesis"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn queue retry ~/data     (the whole queue)\n  \
+            cairn queue retry ~/data/thesis")]
     Retry {
         #[command(flatten)]
         named: PinSelection,
     },
     /// Suspend replication of the given files for a day, or until `cairn queue retry`.
-    #[command(
-        after_help = "Example:\n  cairn queue cancel ~/data/huge.iso\n\nCancelled files remain below target and are reported as such. Existing copies are kept."
-    )]
+    #[command(after_help = "\
+            Example:\n  \
+            cairn queue cancel ~/data/huge.iso\n\n\
+            Cancelled files remain below target and are reported as such. Existing copies are \
+            kept.")]
     Cancel {
         #[command(flatten)]
         named: RequiredPinSelection,

@@ -69,9 +69,13 @@ pub(super) struct QuotaPath {
 #[derive(Debug, Subcommand)]
 pub(super) enum QuotaVerb {
     /// Set a directory's limits. Limits on the mount's root apply to the whole volume.
-    #[command(
-        after_help = "Examples:\n  cairn quota set ~/data/home/ann --size 10GiB --inodes 1000000\n  cairn quota set ~/data --size 1TiB     (the whole volume)\n  cairn quota set ~/data/home/ann --inodes 0     (removes this limit)\n\nSize is the total length of the files under the directory. An operation that would exceed a quota fails with EDQUOT, or with ENOSPC for the volume's quota."
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn quota set ~/data/home/ann --size 10GiB --inodes 1000000\n  \
+            cairn quota set ~/data --size 1TiB     (the whole volume)\n  \
+            cairn quota set ~/data/home/ann --inodes 0     (removes this limit)\n\n\
+            Size is the total length of the files under the directory. An operation that would \
+            exceed a quota fails with EDQUOT, or with ENOSPC for the volume's quota.")]
     Set {
         #[command(flatten)]
         target: QuotaPath,

@@ -22,9 +22,12 @@ use crate::types::input::time::{exact_local_time, local_time, parse_time};
 use crate::types::{ByteSize, Suggestion, counted, grouped};
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn versions ~/data/thesis.tex\n  cairn versions ~/data     (every restore point and snapshot)\n\nThe path need not exist any more. Pass a name from the column AT to `cairn restore` or `cairn diff`."
-)]
+#[command(after_help = "\
+        Examples:\n  \
+        cairn versions ~/data/thesis.tex\n  \
+        cairn versions ~/data     (every restore point and snapshot)\n\n\
+        The path need not exist any more. Pass a name from the column AT to `cairn restore` or \
+        `cairn diff`.")]
 pub(super) struct Versions {
     /// Path in a mount (with --volume, relative to the volume root) [default: the root].
     path: Option<PathBuf>,
@@ -33,9 +36,12 @@ pub(super) struct Versions {
 }
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn diff 2h now ~/data\n  cairn diff before-upgrade daily-17 ~/data/thesis\n\n+ is added, - removed, M modified, and A has other attributes. A time without an offset is in UTC."
-)]
+#[command(after_help = "\
+        Examples:\n  \
+        cairn diff 2h now ~/data\n  \
+        cairn diff before-upgrade daily-17 ~/data/thesis\n\n\
+        + is added, - removed, M modified, and A has other attributes. A time without an offset \
+        is in UTC.")]
 pub(super) struct Diff {
     /// A time (2h, 2026-11-22T08:00Z), or the name of a restore point or snapshot.
     from: String,
@@ -51,9 +57,14 @@ pub(super) struct Diff {
 }
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn restore ~/data/thesis     (it was deleted)\n  cairn restore ~/data/thesis.tex --at 2h --to ~/data/thesis-old.tex\n  cairn restore ~/data --at '2026-11-22 09:00 +01:00' --delete\n\nWithout --to, files that differ are replaced. A restore point of the current state is created first, so that this can be undone. `cairn diff TIME now PATH` shows what would change."
-)]
+#[command(after_help = "\
+        Examples:\n  \
+        cairn restore ~/data/thesis     (it was deleted)\n  \
+        cairn restore ~/data/thesis.tex --at 2h --to ~/data/thesis-old.tex\n  \
+        cairn restore ~/data --at '2026-11-22 09:00 +01:00' --delete\n\n\
+        Without --to, files that differ are replaced. A restore point of the current state is \
+        created first, so that this can be undone. `cairn diff TIME now PATH` shows what would \
+        change.")]
 pub(super) struct Restore {
     /// Path in a mount (with --volume, relative to the volume root); need not exist any more.
     path: PathBuf,

@@ -28,9 +28,15 @@ use crate::volume::file_names::printable_once;
 #[derive(Debug, Subcommand)]
 pub(super) enum ScheduleVerb {
     /// Add a schedule to cairn.toml. It runs while the volume is mounted.
-    #[command(
-        after_help = "Examples:\n  cairn schedule add hourly snapshot --every 1h --keep-hourly 48 --keep-daily 30 ~/data\n  cairn schedule add nightly backup --every 1d --at 02:30 --to /mnt/usb/backups --keep-daily 7 ~/data\n  cairn schedule add check verify --every 7d --from /mnt/usb/backups --sample 5% ~/data\n  cairn schedule add practice drill --every 30d --from /mnt/usb/backups ~/data"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn schedule add hourly snapshot --every 1h --keep-hourly 48 --keep-daily 30 \
+            ~/data\n  \
+            cairn schedule add nightly backup --every 1d --at 02:30 --to /mnt/usb/backups \
+            --keep-daily 7 ~/data\n  \
+            cairn schedule add check verify --every 7d --from /mnt/usb/backups --sample 5% \
+            ~/data\n  \
+            cairn schedule add practice drill --every 30d --from /mnt/usb/backups ~/data")]
     Add(Box<Add>),
     /// List the schedules with their last and next runs.
     Ls {

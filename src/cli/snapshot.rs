@@ -21,9 +21,13 @@ use crate::volume::identity::Identity;
 #[derive(Debug, Subcommand)]
 pub(super) enum SnapshotVerb {
     /// Take a snapshot of a directory, including names, attributes and file content.
-    #[command(
-        after_help = "Examples:\n  cairn snapshot create before-upgrade ~/data\n  cairn snapshot create --path ~/data/thesis     (named after the current time)\n  cairn snapshot create --volume ~/volume     (the whole volume)\n\nA snapshot copies no data. It is readable at MOUNT/.snapshots/NAME, which `ls` and `cp -a` of the mount do not show."
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn snapshot create before-upgrade ~/data\n  \
+            cairn snapshot create --path ~/data/thesis     (named after the current time)\n  \
+            cairn snapshot create --volume ~/volume     (the whole volume)\n\n\
+            A snapshot copies no data. It is readable at MOUNT/.snapshots/NAME, which `ls` and \
+            `cp -a` of the mount do not show.")]
     Create {
         /// Snapshot name (default: derived from the current time).
         name: Option<String>,
@@ -70,9 +74,12 @@ pub(super) enum SnapshotVerb {
         target: MountOrVolume,
     },
     /// Restore all or part of a snapshot to a new path.
-    #[command(
-        after_help = "Examples:\n  cairn snapshot restore before-upgrade --to ~/data/as-it-was\n  cairn snapshot restore before-upgrade thesis/letter.txt --to ~/data/letter-old.txt\n\nNothing is replaced: DEST must not exist. No data is copied."
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn snapshot restore before-upgrade --to ~/data/as-it-was\n  \
+            cairn snapshot restore before-upgrade thesis/letter.txt --to \
+            ~/data/letter-old.txt\n\n\
+            Nothing is replaced: DEST must not exist. No data is copied.")]
     Restore {
         /// Snapshot name.
         name: String,

@@ -78,9 +78,11 @@ pub(super) enum Verb {
     /// Mount a volume and wait until it is ready.
     Mount(Mount),
     /// Wait for pending replication, then unmount.
-    #[command(
-        after_help = "Examples:\n  cairn umount ~/data\n  cairn umount --volume ~/volume --timeout 5m\n  cairn umount ~/data --force     (reports pending work, which the next mount resumes)"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn umount ~/data\n  \
+            cairn umount --volume ~/volume --timeout 5m\n  \
+            cairn umount ~/data --force     (reports pending work, which the next mount resumes)")]
     Umount {
         /// Mountpoint or volume directory.
         #[arg(value_name = "MOUNT")]
@@ -95,9 +97,12 @@ pub(super) enum Verb {
         force: bool,
     },
     /// Show whether the data is safe, and what to do next.
-    #[command(
-        after_help = "Examples:\n  cairn status ~/data\n  cairn status --all\n  cairn status --volume ~/volume --json\n  cairn status ~/data --check     (for monitoring)"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn status ~/data\n  \
+            cairn status --all\n  \
+            cairn status --volume ~/volume --json\n  \
+            cairn status ~/data --check     (for monitoring)")]
     Status {
         #[command(flatten)]
         target: MountOrVolume,
@@ -120,9 +125,13 @@ pub(super) enum Verb {
         volume: Option<PathBuf>,
     },
     /// Print the IPFS CIDs of files and directories.
-    #[command(
-        after_help = "Examples:\n  cairn cid ~/data/photos\n  cairn cid --profile unixfs-v0-2015 file\n\nThe CIDs are those of `ipfs add`, inside or outside a mount.\nHidden files are included outside a mount, just as inside one; --no-hidden excludes them, as plain `ipfs add -r` does."
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn cid ~/data/photos\n  \
+            cairn cid --profile unixfs-v0-2015 file\n\n\
+            The CIDs are those of `ipfs add`, inside or outside a mount.\n\
+            Hidden files are included outside a mount, just as inside one; --no-hidden excludes \
+            them, as plain `ipfs add -r` does.")]
     Cid {
         /// Files or directories.
         #[arg(required = true)]
@@ -164,9 +173,11 @@ pub(super) enum Verb {
     /// Skips retry delays and probes unreachable backends.
     Heal(Heal),
     /// Release copies in excess of their policy now.
-    #[command(
-        after_help = "Example:\n  cairn trim ~/data --wait\n\nTrimming also runs automatically. A copy is removed only if enough other copies are verified; unverified copies are read back first."
-    )]
+    #[command(after_help = "\
+            Example:\n  \
+            cairn trim ~/data --wait\n\n\
+            Trimming also runs automatically. A copy is removed only if enough other copies are \
+            verified; unverified copies are read back first.")]
     Trim {
         #[command(flatten)]
         target: MountOrVolume,
@@ -244,9 +255,10 @@ pub(super) enum Verb {
     /// next periodic checkpoint (`checkpoint.delta_interval_s`). With --now, a checkpoint is
     /// written immediately and uploaded to the reachable backends. An unmounted volume is always
     /// checkpointed immediately.
-    #[command(
-        after_help = "Examples:\n  cairn checkpoint --now ~/data\n  cairn checkpoint --now --volume ~/volume"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn checkpoint --now ~/data\n  \
+            cairn checkpoint --now --volume ~/volume")]
     Checkpoint {
         /// Write the checkpoint immediately instead of waiting for the interval.
         #[arg(long)]
@@ -265,9 +277,11 @@ pub(super) enum Verb {
         verb: ConflictVerb,
     },
     /// Check metadata, blocks, contents, checkpoints and events.
-    #[command(
-        after_help = "Examples:\n  cairn fsck ~/data\n  cairn fsck --volume ~/volume --deep     (re-hashes every block)\n  cairn fsck --volume ~/volume --repair   (not mounted)"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn fsck ~/data\n  \
+            cairn fsck --volume ~/volume --deep     (re-hashes every block)\n  \
+            cairn fsck --volume ~/volume --repair   (not mounted)")]
     Fsck {
         #[command(flatten)]
         target: MountOrVolume,
@@ -300,9 +314,12 @@ pub(super) enum Verb {
     /// Serve a volume's contents over HTTP, by path and by CID.
     Gateway(GatewayArguments),
     /// Print a sign-in link for the dashboard of a mount.
-    #[command(
-        after_help = "Example:\n  cairn open ~/data\n\nThe URL signs in one browser and expires after five minutes. If no dashboard is running, one starts on a free port of 127.0.0.1 until the unmount. For a fixed address, use `cairn mount --http 127.0.0.1:7182`, or set http.listen in cairn.toml."
-    )]
+    #[command(after_help = "\
+            Example:\n  \
+            cairn open ~/data\n\n\
+            The URL signs in one browser and expires after five minutes. If no dashboard is \
+            running, one starts on a free port of 127.0.0.1 until the unmount. For a fixed \
+            address, use `cairn mount --http 127.0.0.1:7182`, or set http.listen in cairn.toml.")]
     Open {
         #[command(flatten)]
         target: MountOrVolume,

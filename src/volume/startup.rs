@@ -591,10 +591,11 @@ impl Startup<'_> {
                 let written = survey.heads().first().map(|head| head.manifest.created);
                 let active = written.unwrap_or_default().max(owner.updated).to_system();
                 let active = humantime::format_rfc3339_seconds(active);
-                Err(busy(format!("the volume is in use on {owner}, last active {active}")).with_hint(
-"unmount it there, mount it here with --read-only, or use --take-over to stop \
-                     that mount's writes",
-))
+                Err(busy(format!("the volume is in use on {owner}, last active {active}"))
+                    .with_hint(
+                        "unmount it there, mount it here with --read-only, or use --take-over to \
+                         stop that mount's writes",
+                    ))
             }
             Err(error) => Err(busy(error.to_string())),
         }

@@ -239,7 +239,8 @@ pub(crate) fn verify(
     let mut damaged_parts = Problems::default();
     reader.damaged_parts().for_each(|(name, reason)| damaged_parts.add(name.as_bytes(), reason));
     if !reader.index.parts.is_empty() && target.has_lost_its_heads()? {
-        let reason = "there are parts, but no backup: the heads are lost, or the first backup has not finished";
+        let reason = "there are parts, but no backup: the heads are lost, or the first backup has \
+                      not finished";
         damaged_parts.add(HEADS.as_bytes(), reason);
     }
 

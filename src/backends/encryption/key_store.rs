@@ -49,8 +49,8 @@ impl KeyEdit {
 }
 
 pub(crate) fn no_keys() -> BackendError {
-    let text = "the volume has no keys; `cairn key add` creates them, and `cairn key unlock` fetches \
-                those of an encrypted backend";
+    let text = "the volume has no keys; `cairn key add` creates them, and `cairn key unlock` \
+                fetches those of an encrypted backend";
     BackendError::new(ErrorKind::NotFound, text).caused_by(Condition::MissingKey)
 }
 

@@ -53,9 +53,14 @@ const SETTLE_TIME: Duration = Duration::from_secs(30);
 const STATUS_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn adopt ~/Pictures --backend /mnt/usb/pictures\n  cairn adopt /srv/data --backend 's3://bucket/data?encrypt=1' --yes --autostart\n  cairn adopt ~/Pictures     (continues after an interruption)\n\nWithout --volume, the volume is the one last mounted on the folder, the one that it has left, or a new one on its filesystem.\nAt a terminal and without --yes, it proposes --autostart and daily snapshots."
-)]
+#[command(after_help = "\
+        Examples:\n  \
+        cairn adopt ~/Pictures --backend /mnt/usb/pictures\n  \
+        cairn adopt /srv/data --backend 's3://bucket/data?encrypt=1' --yes --autostart\n  \
+        cairn adopt ~/Pictures     (continues after an interruption)\n\n\
+        Without --volume, the volume is the one last mounted on the folder, the one that it has \
+        left, or a new one on its filesystem.\n\
+        At a terminal and without --yes, it proposes --autostart and daily snapshots.")]
 #[expect(clippy::struct_excessive_bools, reason = "each is a command-line flag")]
 pub(crate) struct Adopt {
     /// The folder, which becomes the mountpoint.

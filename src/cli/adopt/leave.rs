@@ -25,9 +25,11 @@ use crate::volume::mountpoint::transition::Transition;
 use crate::volume::startup::Intent;
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Example:\n  cairn leave ~/Pictures\n\nThe same command continues after an interruption, and undoes an adoption that has not finished."
-)]
+#[command(after_help = "\
+        Example:\n  \
+        cairn leave ~/Pictures\n\n\
+        The same command continues after an interruption, and undoes an adoption that has not \
+        finished.")]
 pub(crate) struct Leave {
     /// The mountpoint, which becomes a plain folder.
     folder: PathBuf,

@@ -486,10 +486,12 @@ fn refuse_overlapping_backends(folder: &Path, backends: &[BackendSpec]) -> Resul
 fn refuse_used_backends(urls: &[String], folder: &Path, volume: &Path) -> Result<()> {
     let Some((url, _)) = existing_volumes(urls)?.pop() else { return Ok(()) };
     let problem = format!("the backend {} already holds a volume", printable(&readable_url(&url)));
-    Err(usage(problem).with_hint("for another folder, name a new directory or prefix").with_hint(format!(
-        "if this folder has left that volume, name its directory with --volume; if that is deleted, \
-         run {}, then {}",
-        Suggestion::cairn("recover --from").arg(&url).on(volume),
-        Suggestion::cairn("adopt").path(folder).on(volume)
-    )))
+    Err(usage(problem).with_hint("for another folder, name a new directory or prefix").with_hint(
+        format!(
+            "if this folder has left that volume, name its directory with --volume; if that is \
+             deleted, run {}, then {}",
+            Suggestion::cairn("recover --from").arg(&url).on(volume),
+            Suggestion::cairn("adopt").path(folder).on(volume)
+        ),
+    ))
 }

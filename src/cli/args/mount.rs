@@ -14,9 +14,24 @@ const SHARING: &str = "Several machines";
 
 #[expect(clippy::struct_excessive_bools, reason = "each field is a command-line flag")]
 #[derive(Debug, Default, Args)]
-#[command(
-    after_help = "Examples:\n  cairn mount ~/data --volume ~/volume --backend /mnt/b/cairn --backend /mnt/c/cairn\n  cairn mount ~/data -o level=LOCAL_DURABILITY,wait_on=fsync\n  cairn mount ~/data --volume ~/follower --follow s3://bucket/cairn\n  cairn mount /srv/data --volume /srv/volume --cluster etcd://a,b,c/lab --store /mnt/disk/lab\n  mount -t cairn /srv/volume /srv/data -o noatime\n  /srv/volume /srv/data cairn defaults,_netdev 0 0     (an fstab entry)\n\nOptions for -o: level=, wait_on=, on_degraded=, min=, target=, max= (this mount only), volume=, passthrough=unverified (the kernel reads large files of snapshots and of ro mounts directly, without verification; requires root), ro, rw, allow_other, noatime, nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync, take_over, follow=, cluster= (in double quotes if it has commas), no_cluster, role=, store=, writes=forward (makes every node of a cluster writable), create (lets mount.cairn create a missing volume), nofail (mount.cairn succeeds if the volume is missing), nonempty (no warning about hidden files). Generic fstab options (defaults, auto, user, _netdev, x-*) are ignored."
-)]
+#[command(after_help = "\
+        Examples:\n  \
+        cairn mount ~/data --volume ~/volume --backend /mnt/b/cairn --backend /mnt/c/cairn\n  \
+        cairn mount ~/data -o level=LOCAL_DURABILITY,wait_on=fsync\n  \
+        cairn mount ~/data --volume ~/follower --follow s3://bucket/cairn\n  \
+        cairn mount /srv/data --volume /srv/volume --cluster etcd://a,b,c/lab --store \
+        /mnt/disk/lab\n  \
+        mount -t cairn /srv/volume /srv/data -o noatime\n  \
+        /srv/volume /srv/data cairn defaults,_netdev 0 0     (an fstab entry)\n\n\
+        Options for -o: level=, wait_on=, on_degraded=, min=, target=, max= (this mount only), \
+        volume=, passthrough=unverified (the kernel reads large files of snapshots and of ro \
+        mounts directly, without verification; requires root), ro, rw, allow_other, noatime, \
+        nodiratime, nosuid, nodev, noexec, nosymfollow, sync, dirsync, take_over, follow=, \
+        cluster= (in double quotes if it has commas), no_cluster, role=, store=, writes=forward \
+        (makes every node of a cluster writable), create (lets mount.cairn create a missing \
+        volume), nofail (mount.cairn succeeds if the volume is missing), nonempty (no warning \
+        about hidden files). Generic fstab options (defaults, auto, user, _netdev, x-*) are \
+        ignored.")]
 pub(crate) struct Mount {
     /// Directory to mount the volume on. The volume (--volume) is created if it does not exist.
     pub mountpoint: PathBuf,

@@ -61,9 +61,11 @@ pub(crate) enum BackendVerb {
         volume: Option<PathBuf>,
     },
     /// Move all copies off a backend.
-    #[command(
-        after_help = "Examples:\n  cairn backend drain disk-b ~/data --dry-run\n  cairn backend drain disk-b ~/data --wait\n  cairn backend drain disk-b --stop     (returns the backend to service)"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn backend drain disk-b ~/data --dry-run\n  \
+            cairn backend drain disk-b ~/data --wait\n  \
+            cairn backend drain disk-b --stop     (returns the backend to service)")]
     Drain {
         /// Backend ID, as in `cairn backend list`.
         id: String,
@@ -90,9 +92,13 @@ pub(crate) enum BackendVerb {
         volume: Option<PathBuf>,
     },
     /// Register data that is already on a backend, instead of uploading it.
-    #[command(
-        after_help = "Examples:\n  cairn backend import disk-b --dry-run ~/data\n  cairn backend import disk-b --from /mnt/old/blocks     (files named by their CID)\n\nOnly content that belongs to this volume is imported; to create files from an archive, use `cairn import`. To read a directory or bucket of external files in place, add it as a separate backend with `as_is=1` in its URL."
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn backend import disk-b --dry-run ~/data\n  \
+            cairn backend import disk-b --from /mnt/old/blocks     (files named by their CID)\n\n\
+            Only content that belongs to this volume is imported; to create files from an \
+            archive, use `cairn import`. To read a directory or bucket of external files in \
+            place, add it as a separate backend with `as_is=1` in its URL.")]
     Import {
         /// Backend ID, as in `cairn backend list`.
         id: String,
@@ -108,9 +114,10 @@ pub(crate) enum BackendVerb {
         volume: Option<PathBuf>,
     },
     /// Export the content stored on a backend to a CAR archive, keyed by CID.
-    #[command(
-        after_help = "Example:\n  cairn backend export disk-b -o disk-b.car ~/data\n\nTo export files by path, use `cairn export`."
-    )]
+    #[command(after_help = "\
+            Example:\n  \
+            cairn backend export disk-b -o disk-b.car ~/data\n\n\
+            To export files by path, use `cairn export`.")]
     Export {
         /// Backend ID, as in `cairn backend list`.
         id: String,
@@ -124,9 +131,11 @@ pub(crate) enum BackendVerb {
         volume: Option<PathBuf>,
     },
     /// Move the copies of a backend to a new one, then remove it.
-    #[command(
-        after_help = "Examples:\n  cairn backend replace disk-b /mnt/new/cairn --wait ~/data\n  cairn backend replace disk-b --wait     (resumes the replacement)\n  cairn backend replace disk-b --stop     (returns disk-b to service)"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn backend replace disk-b /mnt/new/cairn --wait ~/data\n  \
+            cairn backend replace disk-b --wait     (resumes the replacement)\n  \
+            cairn backend replace disk-b --stop     (returns disk-b to service)")]
     Replace {
         /// ID of the backend to replace.
         old: String,
@@ -145,9 +154,11 @@ pub(crate) enum BackendVerb {
         stop: bool,
     },
     /// Move copies from fuller backends to emptier ones of the same tier.
-    #[command(
-        after_help = "Examples:\n  cairn backend rebalance --dry-run ~/data\n  cairn backend rebalance --wait\n\nBackends are balanced when none exceeds its share by 5 percent of its capacity."
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn backend rebalance --dry-run ~/data\n  \
+            cairn backend rebalance --wait\n\n\
+            Backends are balanced when none exceeds its share by 5 percent of its capacity.")]
     Rebalance {
         #[command(flatten)]
         options: MoveOptions,
@@ -155,9 +166,13 @@ pub(crate) enum BackendVerb {
         volume: Option<PathBuf>,
     },
     /// Change a backend's tier, prices, limits or connection settings.
-    #[command(
-        after_help = "Examples:\n  cairn backend set disk-b tier=archive bandwidth=10MiB ~/data\n  cairn backend set disk-b bandwidth=     (restores the default)\n\nThe settings are the backend's URL parameters (the manual: reference/backends) and take effect immediately. To move the copies to a different directory, bucket or host, use `cairn backend replace`."
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn backend set disk-b tier=archive bandwidth=10MiB ~/data\n  \
+            cairn backend set disk-b bandwidth=     (restores the default)\n\n\
+            The settings are the backend's URL parameters (the manual: reference/backends) and \
+            take effect immediately. To move the copies to a different directory, bucket or \
+            host, use `cairn backend replace`.")]
     Set {
         /// Backend ID, as in `cairn backend list`.
         id: String,
@@ -168,9 +183,10 @@ pub(crate) enum BackendVerb {
         volume: Option<PathBuf>,
     },
     /// Stop writing to a backend, but keep reading from it.
-    #[command(
-        after_help = "Examples:\n  cairn backend read-only disk-b ~/data\n  cairn backend read-only disk-b --off"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn backend read-only disk-b ~/data\n  \
+            cairn backend read-only disk-b --off")]
     ReadOnly {
         /// Backend ID, as in `cairn backend list`.
         id: String,
@@ -181,9 +197,13 @@ pub(crate) enum BackendVerb {
         volume: Option<PathBuf>,
     },
     /// Bring a disk up to date and close it, so that it can be unmounted.
-    #[command(
-        after_help = "Examples:\n  cairn backend eject usb ~/data && umount /mnt/usb\n  cairn backend eject /mnt/usb     (the disk that is mounted there)\n\nIt is ejected from each of your mounted folders that uses it. The disk catches up when it is plugged in again. With removable=1, its absence raises no alarm until max_away= (14 days)."
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn backend eject usb ~/data && umount /mnt/usb\n  \
+            cairn backend eject /mnt/usb     (the disk that is mounted there)\n\n\
+            It is ejected from each of your mounted folders that uses it. The disk catches up \
+            when it is plugged in again. With removable=1, its absence raises no alarm until \
+            max_away= (14 days).")]
     Eject {
         /// Backend ID, or the path of its disk.
         id: String,
@@ -197,9 +217,10 @@ pub(crate) enum BackendVerb {
         volume: Option<PathBuf>,
     },
     /// Reconnect a backend now and verify its copies.
-    #[command(
-        after_help = "Example:\n  cairn backend recover disk-b ~/data --wait\n\nTo restore a lost volume from a backend, use `cairn recover`."
-    )]
+    #[command(after_help = "\
+            Example:\n  \
+            cairn backend recover disk-b ~/data --wait\n\n\
+            To restore a lost volume from a backend, use `cairn recover`.")]
     Recover {
         /// Backend ID, as in `cairn backend list`.
         id: String,
@@ -211,9 +232,10 @@ pub(crate) enum BackendVerb {
     },
     /// Sign in to Google Drive.
     #[cfg(feature = "rclone")]
-    #[command(
-        after_help = "Examples:\n  cairn backend login gdrive://cairn     (explains how to create an OAuth client)\n  cairn backend login 'gdrive://cairn?account=work' --client client_secret.json"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn backend login gdrive://cairn     (explains how to create an OAuth client)\n  \
+            cairn backend login 'gdrive://cairn?account=work' --client client_secret.json")]
     Login {
         /// URL of the backend: `gdrive://FOLDER`.
         url: String,
@@ -222,9 +244,10 @@ pub(crate) enum BackendVerb {
         client: Option<PathBuf>,
     },
     /// Check that a backend supports what recovery, repair and GC need.
-    #[command(
-        after_help = "Examples:\n  cairn backend test disk-b ~/data     (a backend of the volume)\n  cairn backend test 's3://backups/cairn' --make     (a new location, before adding it)"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn backend test disk-b ~/data     (a backend of the volume)\n  \
+            cairn backend test 's3://backups/cairn' --make     (a new location, before adding it)")]
     Test {
         /// Backend ID, or the path or URL of any location.
         #[arg(value_name = "ID|URL")]

@@ -78,9 +78,12 @@ fn print_report(report: &HealReport, summary: String, output: &Output) {
 }
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn heal ~/data --wait\n  cairn heal ~/data --backend disk-b\n  cairn heal ~/data/thesis --wait\n\nExits with code 4 and reports the reason if any file stays below its minimum."
-)]
+#[command(after_help = "\
+        Examples:\n  \
+        cairn heal ~/data --wait\n  \
+        cairn heal ~/data --backend disk-b\n  \
+        cairn heal ~/data/thesis --wait\n\n\
+        Exits with code 4 and reports the reason if any file stays below its minimum.")]
 pub(crate) struct Heal {
     /// Mount or volume to heal, or a file or directory in a mount.
     #[arg(value_name = "PATH")]

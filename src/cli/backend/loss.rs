@@ -156,9 +156,13 @@ fn unplaced_lines(heal: &HealEstimate) -> Vec<String> {
 }
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn simulate-loss disk-b ~/data\n  cairn simulate-loss local disk-b ~/data     (loses this machine and that disk together)\n\nThe simulation changes nothing. Identical files share their copies, and count once in sizes."
-)]
+#[command(after_help = "\
+        Examples:\n  \
+        cairn simulate-loss disk-b ~/data\n  \
+        cairn simulate-loss local disk-b ~/data     (loses this machine and that disk \
+        together)\n\n\
+        The simulation changes nothing. Identical files share their copies, and count once in \
+        sizes.")]
 pub(crate) struct SimulateLoss {
     /// Backends to treat as lost at the same time; `local` is the local store. A mount or volume
     /// may follow.

@@ -96,9 +96,13 @@ pub(crate) fn migrate(args: Migrate, output: &Output) -> Result<()> {
 }
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn migrate disk-b disk-c ~/data --dry-run\n  cairn migrate disk-b disk-c ~/data/old --wait\n  cairn migrate disk-b disk-c ~/data --stop\n\nEach new copy is written and verified before the old one is released.\nCopies that a policy requires in their current location are not moved."
-)]
+#[command(after_help = "\
+        Examples:\n  \
+        cairn migrate disk-b disk-c ~/data --dry-run\n  \
+        cairn migrate disk-b disk-c ~/data/old --wait\n  \
+        cairn migrate disk-b disk-c ~/data --stop\n\n\
+        Each new copy is written and verified before the old one is released.\n\
+        Copies that a policy requires in their current location are not moved.")]
 pub(crate) struct Migrate {
     /// ID of the source backend.
     pub from: String,

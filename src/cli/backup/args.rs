@@ -27,9 +27,12 @@ pub(crate) enum BackupVerb {
     ///
     /// Only blocks that the target lacks are written. An interrupted backup is not listed, and the
     /// next one continues it.
-    #[command(
-        after_help = "Examples:\n  cairn backup create ~/data --to /mnt/usb/backups\n  cairn backup create ~/data/thesis --to s3://bucket/backups --encrypt-to age1...\n  cairn backup create / --volume ~/volume --to /mnt/usb/backups     (need not be mounted)"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn backup create ~/data --to /mnt/usb/backups\n  \
+            cairn backup create ~/data/thesis --to s3://bucket/backups --encrypt-to age1...\n  \
+            cairn backup create / --volume ~/volume --to /mnt/usb/backups     (need not be \
+            mounted)")]
     Create(Create),
     /// List the backups of a target, oldest first.
     Ls(Target),
@@ -61,16 +64,18 @@ pub(crate) enum BackupVerb {
     ///
     /// Files that are already right are skipped, so running it again continues an interrupted
     /// restore. Policies and quotas are restored into a mount.
-    #[command(
-        after_help = "Examples:\n  cairn backup restore --from /mnt/usb/backups --to ~/restored\n  cairn backup restore --from /mnt/usb/backups --to ~/data --at 2d --include thesis --on-conflict rename"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn backup restore --from /mnt/usb/backups --to ~/restored\n  \
+            cairn backup restore --from /mnt/usb/backups --to ~/data --at 2d --include thesis \
+            --on-conflict rename")]
     Restore(Restore),
     /// Remove the backups that no rule keeps, and free unused space.
     ///
     /// Without rules, every backup is kept. The rules apply to each directory's backups separately.
-    #[command(
-        after_help = "Example:\n  cairn backup prune --from /mnt/usb/backups --keep-daily 7 --keep-monthly 12 --dry-run"
-    )]
+    #[command(after_help = "\
+            Example:\n  \
+            cairn backup prune --from /mnt/usb/backups --keep-daily 7 --keep-monthly 12 --dry-run")]
     Prune(Prune),
     /// Restore a backup into a temporary directory, check every file, and delete it again.
     Drill {
@@ -93,9 +98,9 @@ pub(crate) enum BackupVerb {
     /// Renew the Object Lock of a target with lock=; needs no volume and no key.
     ///
     /// Each backup does this too, and so does a mounted volume for the targets that it has used.
-    #[command(
-        after_help = "Example:\n  cairn backup renew --from 's3://vault/backups?region=eu-central-1&lock=30d'"
-    )]
+    #[command(after_help = "\
+            Example:\n  \
+            cairn backup renew --from 's3://vault/backups?region=eu-central-1&lock=30d'")]
     Renew {
         /// Backend URL that holds the backups.
         #[arg(long, value_name = "TARGET")]

@@ -20,9 +20,13 @@ use crate::types::error::{Result, usage};
 use crate::types::{ByteSize, counted};
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn export ~/data/set -o set.car\n  cairn export ~/data/set -o - --car-version 1 | ssh host 'ipfs dag import'\n  cairn export ~/data/set -o set.car --metadata     (includes modes, owners, times, xattrs and hard links)\n  cairn export ~/data/set --pieces pieces --piece-size 32GiB"
-)]
+#[command(after_help = "\
+        Examples:\n  \
+        cairn export ~/data/set -o set.car\n  \
+        cairn export ~/data/set -o - --car-version 1 | ssh host 'ipfs dag import'\n  \
+        cairn export ~/data/set -o set.car --metadata     (includes modes, owners, times, xattrs \
+        and hard links)\n  \
+        cairn export ~/data/set --pieces pieces --piece-size 32GiB")]
 pub(in crate::cli) struct ExportArguments {
     /// Path in a mount (with --volume, relative to the volume root).
     path: PathBuf,

@@ -20,7 +20,9 @@ use crate::types::{ByteSize, FileKind, counted, printable, printable_path};
 #[derive(Debug, Args)]
 #[command(
     override_usage = "cairn car extract [OPTIONS] <FILE>... --to <DIR> [PATH]...",
-    after_help = "Examples:\n  cairn car extract backup.car --to restored\n  cairn car extract backup.car --to restored photos/2020 notes.txt\n  ssh host cat backup.car.zst | cairn car extract - --to restored"
+    after_help = "Examples:\n  cairn car extract backup.car --to restored\n  cairn car extract \
+                  backup.car --to restored photos/2020 notes.txt\n  ssh host cat backup.car.zst | \
+                  cairn car extract - --to restored"
 )]
 struct Declared {
     /// Archives to read as one, or directories of them; `-` for standard input. They may be

@@ -20,9 +20,11 @@ use crate::types::error::{ErrorCode, Result, failed, usage};
 use crate::types::{counted, printable};
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn import set.car ~/data/set\n  ipfs dag export CID | cairn import - ~/data/set\n  cairn import shards/ ~/data/set --root CID"
-)]
+#[command(after_help = "\
+        Examples:\n  \
+        cairn import set.car ~/data/set\n  \
+        ipfs dag export CID | cairn import - ~/data/set\n  \
+        cairn import shards/ ~/data/set --root CID")]
 pub(in crate::cli) struct ImportArguments {
     /// Archives to read as one, or directories of them; `-` for standard input. They may be
     /// compressed with zstd or gzip.

@@ -31,9 +31,11 @@ pub(crate) enum KeyVerb {
     /// Add a passphrase, an age key or a recovery key.
     ///
     /// The first one creates the volume's keys, and prints a recovery key.
-    #[command(
-        after_help = "Examples:\n  cairn key add --label laptop ~/data     (asks for a passphrase)\n  cairn key add --recipient \"$(age-keygen -y key.txt)\" ~/data\n\nTo change a passphrase, add the new one and remove the old slot."
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn key add --label laptop ~/data     (asks for a passphrase)\n  \
+            cairn key add --recipient \"$(age-keygen -y key.txt)\" ~/data\n\n\
+            To change a passphrase, add the new one and remove the old slot.")]
     Add(AddKey),
     /// Remove a slot, and rotate the keys so that it opens no new data.
     Rm {

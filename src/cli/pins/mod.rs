@@ -29,9 +29,17 @@ const MAX_SCANNED_ROWS: u64 = 1_000_000;
 #[derive(Debug, Subcommand)]
 pub(super) enum PinVerb {
     /// List files with their CIDs and copies.
-    #[command(
-        after_help = "Examples:\n  cairn pin ls ~/data --state below_min\n  cairn pin ls ~/data --backend disk-b --state corrupt\n  cairn pin ls ~/data/thesis --min-size 1.5GiB\n  cairn --json pin ls ~/data --limit 1000 --after CURSOR     (`next` from the previous page)\n\nA pin is the content of a file; identical files share one.\nPin states: below_min, below_target, at_target, over_max.\nCopy states: wanted, queued, sending, claimed, verified, stale, corrupt, lost, draining, blocked."
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn pin ls ~/data --state below_min\n  \
+            cairn pin ls ~/data --backend disk-b --state corrupt\n  \
+            cairn pin ls ~/data/thesis --min-size 1.5GiB\n  \
+            cairn --json pin ls ~/data --limit 1000 --after CURSOR     (`next` from the previous \
+            page)\n\n\
+            A pin is the content of a file; identical files share one.\n\
+            Pin states: below_min, below_target, at_target, over_max.\n\
+            Copy states: wanted, queued, sending, claimed, verified, stale, corrupt, lost, \
+            draining, blocked.")]
     Ls {
         #[command(flatten)]
         target: MountOrVolume,
@@ -68,17 +76,26 @@ pub(super) enum PinVerb {
         after: Option<String>,
     },
     /// Show the copies of files, or the totals of a directory or volume.
-    #[command(
-        after_help = "Examples:\n  cairn pin status ~/data     (totals)\n  cairn pin status ~/data/thesis\n  cairn pin status ~/data/thesis/chapter-1.tex"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn pin status ~/data     (totals)\n  \
+            cairn pin status ~/data/thesis\n  \
+            cairn pin status ~/data/thesis/chapter-1.tex")]
     Status {
         #[command(flatten)]
         named: PinSelection,
     },
     /// Read copies back to verify them, and repair bad ones.
-    #[command(
-        after_help = "Examples:\n  cairn pin verify ~/data/thesis --wait\n  cairn pin verify ~/data/thesis --backend disk-b --wait\n  cairn pin verify ~/data --audit --wait\n  cairn pin verify ~/data --older-than 12h --wait     (resumes a run interrupted within that time)\n\nUnmounting or killing the daemon stops verification; results so far are kept. Exit codes with --wait: 6 if a copy is bad and cannot be repaired, 4 if a copy could not be read."
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn pin verify ~/data/thesis --wait\n  \
+            cairn pin verify ~/data/thesis --backend disk-b --wait\n  \
+            cairn pin verify ~/data --audit --wait\n  \
+            cairn pin verify ~/data --older-than 12h --wait     (resumes a run interrupted \
+            within that time)\n\n\
+            Unmounting or killing the daemon stops verification; results so far are kept. Exit \
+            codes with --wait: 6 if a copy is bad and cannot be repaired, 4 if a copy could not \
+            be read.")]
     Verify {
         #[command(flatten)]
         named: RequiredPinSelection,
@@ -98,17 +115,22 @@ pub(super) enum PinVerb {
         wait: bool,
     },
     /// Count files by directory, state and age of verification.
-    #[command(
-        after_help = "Examples:\n  cairn pin map ~/data\n  cairn pin map ~/data/thesis\n\nDAY, WEEK, MONTH and OLDER count the files at their target by when their copies were last verified."
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn pin map ~/data\n  \
+            cairn pin map ~/data/thesis\n\n\
+            DAY, WEEK, MONTH and OLDER count the files at their target by when their copies were \
+            last verified.")]
     Map {
         #[command(flatten)]
         target: MountOrVolume,
     },
     /// Create missing copies now, skipping retry delays.
-    #[command(
-        after_help = "Examples:\n  cairn pin replicate ~/data/thesis --wait     (exit code 4 if no further progress is possible)\n  cairn pin replicate ~/data/thesis --to disk-c --wait"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn pin replicate ~/data/thesis --wait     (exit code 4 if no further progress is \
+            possible)\n  \
+            cairn pin replicate ~/data/thesis --to disk-c --wait")]
     Replicate {
         #[command(flatten)]
         named: RequiredPinSelection,
@@ -120,9 +142,14 @@ pub(super) enum PinVerb {
         wait: bool,
     },
     /// Stop replicating files and keep one verified copy.
-    #[command(
-        after_help = "Examples:\n  cairn pin unpin ~/data/cache --dry-run\n  cairn pin unpin ~/data/cache\n  cairn pin unpin bafk... ~/data --files --dry-run     (lists the files with this content)\n\nUnpinning sets the policy min=1,target=1,max=1 on the path; `cairn policy set '' PATH` undoes it. Copies that another file requires are kept."
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn pin unpin ~/data/cache --dry-run\n  \
+            cairn pin unpin ~/data/cache\n  \
+            cairn pin unpin bafk... ~/data --files --dry-run     (lists the files with this \
+            content)\n\n\
+            Unpinning sets the policy min=1,target=1,max=1 on the path; `cairn policy set '' \
+            PATH` undoes it. Copies that another file requires are kept.")]
     Unpin {
         #[command(flatten)]
         named: RequiredPinSelection,

@@ -20,9 +20,11 @@ use crate::volume::recovery::whole::Wanted;
 use crate::volume::recovery::{Recovery, recover};
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn inventory ~/data -o files.parquet\n  cairn inventory ~/data/photos --at 7d -o last-week.csv\n  cairn inventory --from /mnt/disk-b/cairn -o files.parquet"
-)]
+#[command(after_help = "\
+        Examples:\n  \
+        cairn inventory ~/data -o files.parquet\n  \
+        cairn inventory ~/data/photos --at 7d -o last-week.csv\n  \
+        cairn inventory --from /mnt/disk-b/cairn -o files.parquet")]
 pub(in crate::cli) struct Inventory {
     /// Directory in a mount (with --volume or --from, relative to the volume root) [default: all].
     path: Option<PathBuf>,

@@ -17,9 +17,16 @@ use crate::types::error::Result;
 use crate::types::printable;
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn query \"SELECT path, size FROM files ORDER BY size DESC LIMIT 10\" ~/data\n  cairn query \"SELECT backend, state, count(*) FROM copies GROUP BY 1, 2\"\n  cairn query \"SELECT path FROM files GROUP BY cid HAVING count(*) > 1\" --json\n  cairn query \"SELECT * FROM files JOIN copies USING (cid)\" -o copies.parquet\n\nTables: files, paths; inodes, dentries, xattrs, contents, copies as in the Parquet files of\ncheckpoints (the manual: reference/formats). Queries use the SQLite dialect and are read-only."
-)]
+#[command(after_help = "\
+        Examples:\n  \
+        cairn query \"SELECT path, size FROM files ORDER BY size DESC LIMIT 10\" ~/data\n  \
+        cairn query \"SELECT backend, state, count(*) FROM copies GROUP BY 1, 2\"\n  \
+        cairn query \"SELECT path FROM files GROUP BY cid HAVING count(*) > 1\" --json\n  \
+        cairn query \"SELECT * FROM files JOIN copies USING (cid)\" -o copies.parquet\n\n\
+        Tables: files, paths; inodes, dentries, xattrs, contents, copies as in the Parquet files \
+        of\n\
+        checkpoints (the manual: reference/formats). Queries use the SQLite dialect and are \
+        read-only.")]
 pub(in crate::cli) struct Query {
     /// A single SELECT statement.
     pub sql: String,

@@ -160,9 +160,15 @@ pub(crate) fn test_hooks(volume: Option<PathBuf>, output: &Output) -> Result<()>
 }
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn events ~/data --since 2h --severity warning\n  cairn events --path ~/data/thesis.pdf\n  cairn events ~/data --follow --kind backend_down,backend_back\n  cairn --json events ~/data --after 1041     (later events; event numbers always increase)\n\nEvents for many copies within one second are merged into one, with the count and the first CIDs. Retention is set by events.keep_days and events.keep_bytes (cairn.toml)."
-)]
+#[command(after_help = "\
+        Examples:\n  \
+        cairn events ~/data --since 2h --severity warning\n  \
+        cairn events --path ~/data/thesis.pdf\n  \
+        cairn events ~/data --follow --kind backend_down,backend_back\n  \
+        cairn --json events ~/data --after 1041     (later events; event numbers always \
+        increase)\n\n\
+        Events for many copies within one second are merged into one, with the count and the \
+        first CIDs. Retention is set by events.keep_days and events.keep_bytes (cairn.toml).")]
 pub(crate) struct EventsArguments {
     #[command(flatten)]
     pub target: MountOrVolume,

@@ -14,9 +14,11 @@ use crate::types::{ByteSize, grouped, printable};
 
 /// The metrics and time range to show.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn history ~/data --since 7d\n  cairn --json history ~/data --metric backend_bytes,backend_free_bytes\n\nResolution: 1 minute for the last day, 15 minutes for two weeks, 12 hours for two years."
-)]
+#[command(after_help = "\
+        Examples:\n  \
+        cairn history ~/data --since 7d\n  \
+        cairn --json history ~/data --metric backend_bytes,backend_free_bytes\n\n\
+        Resolution: 1 minute for the last day, 15 minutes for two weeks, 12 hours for two years.")]
 pub(crate) struct HistoryArguments {
     #[command(flatten)]
     pub target: MountOrVolume,

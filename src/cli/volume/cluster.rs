@@ -26,9 +26,10 @@ pub(crate) enum ClusterVerb {
     /// with a new host to add a machine, or with --renew before the certificates expire.
     Certs(super::certs::Certs),
     /// Show the role, health, lag and epoch of each node.
-    #[command(
-        after_help = "Examples:\n  cairn cluster status /srv/data\n  cairn cluster status /srv/data --check     (for monitoring)"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn cluster status /srv/data\n  \
+            cairn cluster status /srv/data --check     (for monitoring)")]
     Status {
         #[command(flatten)]
         target: MountOrVolume,
@@ -40,9 +41,10 @@ pub(crate) enum ClusterVerb {
     ///
     /// The current leader stops accepting writes and uploads all of its changes first. Its files that
     /// are open for writing fail with EROFS from then on, unless the mount has writes=forward.
-    #[command(
-        after_help = "Examples:\n  cairn cluster promote /srv/data\n  cairn cluster promote /srv/data --node b"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn cluster promote /srv/data\n  \
+            cairn cluster promote /srv/data --node b")]
     Promote {
         #[command(flatten)]
         target: MountOrVolume,
@@ -60,9 +62,10 @@ pub(crate) enum ClusterVerb {
     /// the backends other than the nodes' stores. A node that is down is only removed from the list.
     /// Its --store is removed from the volume. An unmounted volume only forgets its cluster, so that
     /// it no longer rejoins.
-    #[command(
-        after_help = "Examples:\n  cairn cluster leave /srv/data\n  cairn cluster leave /srv/data --node old-server"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn cluster leave /srv/data\n  \
+            cairn cluster leave /srv/data --node old-server")]
     Leave {
         #[command(flatten)]
         target: MountOrVolume,

@@ -30,9 +30,11 @@ pub(crate) enum ConflictVerb {
         target: MountOrVolume,
     },
     /// List what differs between the two sides, or mount the other side to copy files from it.
-    #[command(
-        after_help = "Examples:\n  cairn conflict show ~/data\n  cairn conflict show ~/data --mount ~/theirs\n  cp -a ~/theirs/report.txt ~/data/ && cairn umount ~/theirs"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn conflict show ~/data\n  \
+            cairn conflict show ~/data --mount ~/theirs\n  \
+            cp -a ~/theirs/report.txt ~/data/ && cairn umount ~/theirs")]
     Show {
         #[command(flatten)]
         target: MountOrVolume,
@@ -50,9 +52,11 @@ pub(crate) enum ConflictVerb {
         mount: Option<PathBuf>,
     },
     /// Keep one side. Garbage collection later deletes what only the other side has.
-    #[command(
-        after_help = "Examples:\n  cairn conflict resolve ~/data --keep mine\n  cairn conflict resolve --volume ~/volume --keep theirs     (unmount first, except in a cluster)"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn conflict resolve ~/data --keep mine\n  \
+            cairn conflict resolve --volume ~/volume --keep theirs     (unmount first, except in \
+            a cluster)")]
     Resolve {
         #[command(flatten)]
         target: MountOrVolume,

@@ -21,9 +21,15 @@ use crate::types::{ByteSize, Timestamp, counted, printable};
 use crate::volume::file_names::printable_once;
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn gc ~/data\n  cairn gc ~/data --run\n  cairn gc --volume ~/volume --backend disk-b --run --no-grace\n\nWithout --run nothing is deleted. A block is deleted from a backend after two scans, replication.collect_grace_s apart (cairn.toml), find it unreferenced. Until then, `cairn trash` can restore the content. A mounted volume scans automatically every replication.collect_interval_s."
-)]
+#[command(after_help = "\
+        Examples:\n  \
+        cairn gc ~/data\n  \
+        cairn gc ~/data --run\n  \
+        cairn gc --volume ~/volume --backend disk-b --run --no-grace\n\n\
+        Without --run nothing is deleted. A block is deleted from a backend after two scans, \
+        replication.collect_grace_s apart (cairn.toml), find it unreferenced. Until then, `cairn \
+        trash` can restore the content. A mounted volume scans automatically every \
+        replication.collect_interval_s.")]
 pub(crate) struct GcArguments {
     #[command(flatten)]
     pub target: MountOrVolume,
@@ -47,9 +53,11 @@ pub(crate) struct GcArguments {
 #[derive(Debug, Subcommand)]
 pub(crate) enum TrashVerb {
     /// List deleted files that can be restored, ordered by CID.
-    #[command(
-        after_help = "Example:\n  cairn trash ls ~/data\n\nThe path is the last one that a restore point or a local checkpoint recorded. It is unknown for short-lived files."
-    )]
+    #[command(after_help = "\
+            Example:\n  \
+            cairn trash ls ~/data\n\n\
+            The path is the last one that a restore point or a local checkpoint recorded. It is \
+            unknown for short-lived files.")]
     Ls {
         #[command(flatten)]
         target: MountOrVolume,
@@ -61,9 +69,15 @@ pub(crate) enum TrashVerb {
         after: Option<String>,
     },
     /// Restore deleted files by their last path, or content by its CID.
-    #[command(
-        after_help = "Examples:\n  cairn trash restore ~/data/thesis     (every deleted file that was below it)\n  cairn trash restore ~/data/ledger ~/data/ledger.old     (the last overwritten content)\n  cairn trash restore bafybeigdyrzt5sfp7udm7hu76uh7y26nf3efuylqabf3oclgtqy55fbzdi ~/data/thesis.pdf\n\nNothing is replaced. The trash has one entry per content, so `cairn restore` is the more complete way back."
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn trash restore ~/data/thesis     (every deleted file that was below it)\n  \
+            cairn trash restore ~/data/ledger ~/data/ledger.old     (the last overwritten \
+            content)\n  \
+            cairn trash restore bafybeigdyrzt5sfp7udm7hu76uh7y26nf3efuylqabf3oclgtqy55fbzdi \
+            ~/data/thesis.pdf\n\n\
+            Nothing is replaced. The trash has one entry per content, so `cairn restore` is the \
+            more complete way back.")]
     Restore {
         /// Last known path of a file or directory, or the CID of the content.
         #[arg(value_name = "PATH|CID")]
@@ -260,8 +274,10 @@ fn restore_path(
 
     output.lines(&restored, &lines);
     if restored.directories > 0 {
-        output.note("the trash may lack the latest changes, and has files that were deleted earlier, such as \
-             lock files; `cairn versions PATH` lists the states of one moment");
+        output.note(
+            "the trash may lack the latest changes, and has files that were deleted earlier, such \
+             as lock files; `cairn versions PATH` lists the states of one moment",
+        );
     }
 
     let Some(omission) = restored.omission() else { return Ok(()) };

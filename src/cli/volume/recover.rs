@@ -429,9 +429,14 @@ fn list(lines: impl ExactSizeIterator<Item = String>, total: u64, dir: &Path) {
 }
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn recover --from /mnt/disk-b     (lists the folders on that disk)\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --full\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --at 3h\n  cairn recover --from /mnt/disk-b/cairn --volume ~/volume --whole\n\nAt a terminal, it goes on to offer the mount, autostart and the schedules."
-)]
+#[command(after_help = "\
+        Examples:\n  \
+        cairn recover --from /mnt/disk-b     (lists the folders on that disk)\n  \
+        cairn recover --from /mnt/disk-b/cairn --volume ~/volume\n  \
+        cairn recover --from /mnt/disk-b/cairn --volume ~/volume --full\n  \
+        cairn recover --from /mnt/disk-b/cairn --volume ~/volume --at 3h\n  \
+        cairn recover --from /mnt/disk-b/cairn --volume ~/volume --whole\n\n\
+        At a terminal, it goes on to offer the mount, autostart and the schedules.")]
 pub(crate) struct Recover {
     /// One of the volume's backends, or a disk or bucket with such. The others are found through it; none is written to.
     #[arg(long, value_name = "URL")]

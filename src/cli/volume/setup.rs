@@ -65,9 +65,10 @@ pub(crate) enum ConfigVerb {
     /// Change settings in the configuration file.
     ///
     /// Settings that govern how copies are kept apply immediately, the others at the next mount.
-    #[command(
-        after_help = "Examples:\n  cairn config set replication.grace_s=1h ~/data\n  cairn config set replication.automatic=false capacity.alarm_bytes=2TB"
-    )]
+    #[command(after_help = "\
+            Examples:\n  \
+            cairn config set replication.grace_s=1h ~/data\n  \
+            cairn config set replication.automatic=false capacity.alarm_bytes=2TB")]
     Set {
         /// Settings to change, named as in `cairn config show`. A mountpoint or volume directory may follow.
         #[arg(required = true, value_name = "SECTION.KEY=VALUE")]

@@ -95,7 +95,10 @@ pub(super) fn html(page: &Page<'_>) -> Response {
         out.extend(["<p><code>", &escaped(cid), "</code></p>"]);
     }
 
-    out.push_str("<table><thead><tr><th scope=\"col\">Name<th scope=\"col\">Size<th scope=\"col\">Modified (UTC)<tbody>");
+    out.push_str(
+        "<table><thead><tr><th scope=\"col\">Name<th scope=\"col\">Size<th scope=\"col\">Modified \
+         (UTC)<tbody>",
+    );
     let is_below_files = page.path.starts_with("/files/") && page.path != "/files/";
     let has_parent = page.path.trim_matches('/').contains('/') || is_below_files;
     if has_parent {

@@ -54,7 +54,8 @@ const STRATEGIES: &[(&str, Strategy)] = &[
 ];
 const CLOCKS: &[(&str, TierClock)] = &[("age", TierClock::Age), ("access", TierClock::Access)];
 
-const KEYS: &str = "min, target, max, level, wait_on, on_degraded, distinct, strategy, weights, prefer, exclude or tiers";
+const KEYS: &str = "min, target, max, level, wait_on, on_degraded, distinct, strategy, weights, \
+                    prefer, exclude or tiers";
 
 /// Looks up a keyword, ignoring case. The error lists the accepted keywords.
 fn value_of<T: Copy>(key: &str, word: &str, words: &[(&str, T)]) -> Result<T> {

@@ -222,8 +222,8 @@ impl BackendConfig for ClusterSettings {
             || self.replication_max.is_some()
             || !self.allocations.is_empty();
         if self.peer.is_some() && chosen {
-            let text = "peer= selects the only peer that stores the blocks: remove replication_min=, \
-                 replication_max= and allocations=";
+            let text = "peer= selects the only peer that stores the blocks: remove \
+                        replication_min=, replication_max= and allocations=";
             return Err(text.into());
         }
 

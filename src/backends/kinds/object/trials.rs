@@ -80,8 +80,8 @@ impl Bucket {
         let written = with_damage(self.store.small.write(&key, data).into_future()).await;
         match written.map_err(|error| self.fail_to_write("a test object", error)) {
             Ok(_) => {
-                let text = "the store accepts an upload that does not match its checksum, so damage \
-                            in transit can lose the latest synced changes";
+                let text = "the store accepts an upload that does not match its checksum, so \
+                            damage in transit can lose the latest synced changes";
                 self.store.notices.raise(Topic::UncheckedUploads, text);
             }
             // Stores differ in the code of this refusal, and they have just accepted intact uploads.

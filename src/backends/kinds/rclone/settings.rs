@@ -151,7 +151,8 @@ impl RcloneSettings {
             let dir =
                 variable("XDG_CONFIG_HOME").or_else(|| Some(std::env::home_dir()?.join(".config")));
             let dir = dir.ok_or_else(|| {
-                let text = "the user has no home directory: name the file of the Drive sign-in with config=";
+                let text = "the user has no home directory: name the file of the Drive sign-in \
+                            with config=";
                 BackendError::new(ErrorKind::Invalid, text)
             })?;
             config = Some(dir.join(format!("cairn/gdrive-{account}.conf")));

@@ -114,8 +114,8 @@ impl S3Settings {
         }
 
         if bucket.ends_with("--x-s3") {
-            let reason = "directory buckets (S3 Express) are not supported because their listings are \
-                 unordered: use another bucket";
+            let reason = "directory buckets (S3 Express) are not supported because their listings \
+                          are unordered: use another bucket";
             return Err(usage(reason));
         }
 

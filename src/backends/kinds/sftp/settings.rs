@@ -14,11 +14,11 @@ use crate::backends::http::rejections::Login;
 use crate::backends::settings::flag;
 use crate::types::error::{Result, usage};
 
-const USAGE: &str = "write sftp://USER@HOST/folder, or sftp://HOST/~/folder for a folder in the user's home \
-     directory";
+const USAGE: &str = "write sftp://USER@HOST/folder, or sftp://HOST/~/folder for a folder in the \
+                     user's home directory";
 /// Explains in error messages why a password or `auth=` is not accepted.
-pub(crate) const AUTH_HELP: &str = "nothing: SSH finds keys and agents by itself, or \
-    write identity=/path/of/key";
+pub(crate) const AUTH_HELP: &str =
+    "nothing: SSH finds keys and agents by itself, or write identity=/path/of/key";
 /// The default SSH port.
 const PORT: u16 = 22;
 /// Connection timeout in seconds.

@@ -52,10 +52,14 @@ impl Layout {
             Some(known) => {
                 return Err(usage(format!(
                     "the cluster already has the machine {}={}",
-known.name, known.at(known.client_port)
-)).with_hint(format!(
-"give each machine its own name and address; to replace that one, add --remove {}", known.name
-)));
+                    known.name,
+                    known.at(known.client_port)
+                ))
+                .with_hint(format!(
+                    "give each machine its own name and address; to replace that one, add \
+                     --remove {}",
+                    known.name
+                )));
             }
         }
 

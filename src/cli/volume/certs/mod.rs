@@ -28,9 +28,12 @@ const LAYOUT_FILE: &str = "cluster.json";
 const DEFAULT_NAME: &str = "cairn";
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Examples:\n  cairn cluster certs --name lab a=10.0.0.1 b=10.0.0.2 c=10.0.0.3\n  cairn cluster certs d=10.0.0.4                (adds a machine)\n  cairn cluster certs --remove b b=10.0.0.5     (replaces one)\n  cairn cluster certs --renew"
-)]
+#[command(after_help = "\
+        Examples:\n  \
+        cairn cluster certs --name lab a=10.0.0.1 b=10.0.0.2 c=10.0.0.3\n  \
+        cairn cluster certs d=10.0.0.4                (adds a machine)\n  \
+        cairn cluster certs --remove b b=10.0.0.5     (replaces one)\n  \
+        cairn cluster certs --renew")]
 pub(crate) struct Certs {
     #[arg(
         value_name = "HOST",

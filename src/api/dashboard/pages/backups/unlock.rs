@@ -17,7 +17,8 @@ use crate::protocol::operations::backup::{
 };
 use crate::types::path_in_url;
 
-const HELP: &str = "It is not saved. The backups stay unlocked for this session, until 15 minutes after their last use.";
+const HELP: &str = "It is not saved. The backups stay unlocked for this session, until 15 minutes \
+                    after their last use.";
 
 fn field_of(target: &TargetName) -> (&'static str, &str) {
     match target {

@@ -275,7 +275,8 @@ impl HttpTransport for Transport {
         let uri = request.uri().clone();
         let response = self.send(request).await;
         if response.as_ref().is_err_and(Failure::is_archived) {
-            let text = "objects have moved to an archive tier and cannot be read, so their copies do not count";
+            let text = "objects have moved to an archive tier and cannot be read, so their copies \
+                        do not count";
             self.notices.raise(Topic::Archived, text);
         }
 
