@@ -16,6 +16,7 @@ mod cancel;
 mod clock;
 pub mod failpoint;
 pub(crate) mod key_file;
+pub(crate) mod lock_order;
 mod os;
 mod pipeline;
 pub(crate) mod progress;

@@ -8,10 +8,8 @@
 //! committed or flushed content. As on a local disk, later writes may survive in part, because the
 //! staging file is written in place.
 //!
-//! Lock order: a directory's stripe, then one inode's state. Only the committer holds the states of
-//! several inodes, and it locks them in inode order, which `Committer::lock_files` asserts. A
-//! request holds neither a lock nor a thread while it waits for a backend; see `read::demand_fetch`
-//! and `ops::sync`.
+//! `lock_order` has the order of the locks. A request holds neither a lock nor a thread while it
+//! waits for a backend; see `read::demand_fetch` and `ops::sync`.
 
 mod active;
 mod appends;
@@ -26,6 +24,7 @@ pub(crate) mod forward;
 mod handle;
 pub(crate) mod interface;
 mod journal;
+mod lock_order;
 mod node;
 mod node_state;
 mod ops;

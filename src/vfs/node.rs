@@ -4,12 +4,14 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::Mutex;
 
 use super::error::{Errno, Result, VfsError};
+use super::lock_order::FILE_STATE;
 use super::node_state::NodeState;
 use super::write::pending::Pending;
 use crate::metadata::InodeRecord;
+use crate::runtime::lock_order::{OrderedReadGuard, OrderedRwLock};
 use crate::types::Ino;
 
 /// Number of shards in the node table.
@@ -18,7 +20,7 @@ const SHARDS: usize = 64;
 /// An inode that is open or dirty.
 pub(crate) struct Node {
     pub ino: Ino,
-    pub state: RwLock<NodeState>,
+    pub state: OrderedRwLock<NodeState>,
     /// Number of open handles.
     pub opens: AtomicU32,
     /// Set while the inode is in the commit queue.
@@ -64,7 +66,7 @@ impl Node {
 
     /// Locks the state for reading, or returns the record snapshot as `Err` if a commit or sync
     /// holds the lock.
-    pub fn read_or_snapshot(&self) -> Result<RwLockReadGuard<'_, NodeState>, InodeRecord> {
+    pub fn read_or_snapshot(&self) -> Result<OrderedReadGuard<'_, NodeState>, InodeRecord> {
         if let Some(state) = self.state.try_read() {
             return Ok(state);
         }
@@ -174,7 +176,7 @@ impl NodeTable {
         let state = NodeState::new(load()?);
         let node = Arc::new(Node {
             ino,
-            state: RwLock::new(state),
+            state: OrderedRwLock::new(&FILE_STATE, state),
             opens: AtomicU32::new(0),
             queued: AtomicBool::new(false),
             linkable: AtomicBool::new(false),

@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use parking_lot::Mutex;
 use tokio::sync::watch::Receiver;
 
 use super::appender::Appender;
@@ -27,6 +26,7 @@ use crate::replication::policy::{Domain, Level, Policy};
 use crate::replication::replicator::Replicator;
 use crate::replication::shared::Shared;
 use crate::replication::voting::wait::{VoterWait, has_good_copy};
+use crate::runtime::lock_order::{OrderedMutex, Rank};
 use crate::runtime::{Cancel, Worker, failpoint};
 use crate::types::{BackendId, Cid, Ino};
 
@@ -88,12 +88,15 @@ struct Built {
     ticket: Ticket,
 }
 
-/// A volume's replicated journal. Lock order: `built`, then `pending`.
+static BUILT: Rank = Rank::first("the journal's last record");
+static PENDING: Rank = BUILT.then("the journal's pending patches");
+
+/// A volume's replicated journal.
 pub(crate) struct Journal {
     shared: Arc<Shared>,
     checkpointer: Arc<Checkpointer>,
-    pending: Mutex<Pending>,
-    built: Mutex<Built>,
+    pending: OrderedMutex<Pending>,
+    built: OrderedMutex<Built>,
     /// The highest record and anchor of any acknowledgement.
     acknowledged: AtomicU64,
     acknowledged_anchor: AtomicU64,
@@ -111,8 +114,8 @@ impl Journal {
         Arc::new(Self {
             shared: Arc::clone(&replicator.shared),
             checkpointer: Arc::clone(checkpointer),
-            pending: Mutex::default(),
-            built: Mutex::default(),
+            pending: OrderedMutex::new(&PENDING, Pending::default()),
+            built: OrderedMutex::new(&BUILT, Built::default()),
             acknowledged: AtomicU64::new(0),
             acknowledged_anchor: AtomicU64::new(0),
             stop: Cancel::default(),

@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
-
 use super::following::FollowedTree;
 use crate::metadata::{InodeFlags, InodeRecord, MetadataError, Tree};
+use crate::runtime::lock_order::{OrderedMutex, OrderedMutexGuard};
 use crate::types::macros::component;
 use crate::types::{Ino, printable_path};
 use crate::vfs::cache::directory_cids::DirectoryCidCache;
 use crate::vfs::cache::inodes::InodeCache;
 use crate::vfs::cache::kernel::KernelCaches;
 use crate::vfs::error::Result;
+use crate::vfs::lock_order::DIRECTORY_STRIPE;
 use crate::vfs::node::{Node, NodeTable};
 use crate::vfs::node_state::NodeState;
 use crate::vfs::shared::Shared;
@@ -30,7 +30,8 @@ component! {
         kernel: &Arc<KernelCaches>,
         following: &Arc<FollowedTree>,
     ) {
-        stripes: Vec<Mutex<()>> = (0..STRIPES).map(|_| Mutex::new(())).collect(),
+        stripes: Vec<OrderedMutex<()>> =
+            (0..STRIPES).map(|_| OrderedMutex::new(&DIRECTORY_STRIPE, ())).collect(),
         tree: Arc<Tree> = Arc::clone(&shared.namespace.tree),
         nodes: Arc<NodeTable> = Arc::clone(&shared.nodes),
         inode_cache: Arc<InodeCache> = Arc::clone(&shared.inode_cache),
@@ -49,7 +50,7 @@ impl Inodes {
         }
     }
 
-    pub fn stripe(&self, directory: Ino) -> MutexGuard<'_, ()> {
+    pub fn stripe(&self, directory: Ino) -> OrderedMutexGuard<'_, ()> {
         self.stripes[(directory.0 as usize) % STRIPES].lock()
     }
 
@@ -58,7 +59,7 @@ impl Inodes {
         &self,
         from: Ino,
         to: Ino,
-    ) -> (MutexGuard<'_, ()>, Option<MutexGuard<'_, ()>>) {
+    ) -> (OrderedMutexGuard<'_, ()>, Option<OrderedMutexGuard<'_, ()>>) {
         let from_stripe = (from.0 as usize) % STRIPES;
         let to_stripe = (to.0 as usize) % STRIPES;
         if from_stripe == to_stripe {

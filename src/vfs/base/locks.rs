@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 use rustix::io::Errno;
 use tokio::sync::watch;
 
 use crate::metadata::Tree;
 use crate::replication::Replicator;
+use crate::runtime::lock_order::{OrderedReadGuard, OrderedWriteGuard};
 use crate::types::macros::component;
 use crate::types::{Ino, Name};
 use crate::vfs::cut::capture::Captures;
@@ -51,7 +51,7 @@ impl FileLocks {
     ///
     /// # Errors
     /// Aborts the work in the scope if the file is busy.
-    pub fn read_node<'n>(&self, node: &'n Node) -> Result<RwLockReadGuard<'n, NodeState>> {
+    pub fn read_node<'n>(&self, node: &'n Node) -> Result<OrderedReadGuard<'n, NodeState>> {
         self.refuse_if_busy(node)?;
         Ok(node.state.read())
     }
@@ -60,7 +60,7 @@ impl FileLocks {
     ///
     /// # Errors
     /// Aborts the work in the scope if the file is busy.
-    pub fn write_node<'n>(&self, node: &'n Node) -> Result<RwLockWriteGuard<'n, NodeState>> {
+    pub fn write_node<'n>(&self, node: &'n Node) -> Result<OrderedWriteGuard<'n, NodeState>> {
         self.refuse_if_busy(node)?;
         let mut state = node.state.write();
         self.captures.before_change(node.ino, &mut state);

@@ -1,18 +1,16 @@
 //! Records what each file had at the moment of a cut, before anything changes it.
-//!
-//! Lock order: a file's state, the list of captures, then the files of one capture.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use parking_lot::{Mutex, RwLock};
-
 use crate::content::Link;
 use crate::metadata::{ContentCommit, InodeRecord};
+use crate::runtime::lock_order::{OrderedMutex, OrderedRwLock};
 use crate::store::FrozenStaging;
 use crate::types::Ino;
+use crate::vfs::lock_order::{CAPTURE_LIST, CAPTURED_FILES};
 use crate::vfs::node_state::NodeState;
 
 /// The data of a file that was uncommitted at a cut.
@@ -52,11 +50,16 @@ struct Files {
 }
 
 /// The cuts that have not seen every dirty file yet.
-#[derive(Default)]
 pub(crate) struct Captures {
     /// The length of `active`, so that a write takes no lock while it is empty.
     count: AtomicUsize,
-    active: RwLock<Vec<Arc<Mutex<Files>>>>,
+    active: OrderedRwLock<Vec<Arc<OrderedMutex<Files>>>>,
+}
+
+impl Default for Captures {
+    fn default() -> Self {
+        Self { count: AtomicUsize::new(0), active: OrderedRwLock::new(&CAPTURE_LIST, Vec::new()) }
+    }
 }
 
 impl Captures {
@@ -89,12 +92,13 @@ impl Captures {
 /// The capture of one cut. Dropping it ends the capture.
 pub(super) struct Capture {
     captures: Arc<Captures>,
-    files: Arc<Mutex<Files>>,
+    files: Arc<OrderedMutex<Files>>,
 }
 
 impl Capture {
     pub fn new(captures: &Arc<Captures>) -> Self {
-        Self { captures: Arc::clone(captures), files: Arc::default() }
+        let files = Arc::new(OrderedMutex::new(&CAPTURED_FILES, Files::default()));
+        Self { captures: Arc::clone(captures), files }
     }
 
     /// Must be called at the moment of the cut, while no metadata can be committed.

@@ -11,7 +11,6 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 
 use futures_util::future::BoxFuture;
-use parking_lot::RwLockWriteGuard;
 use tokio::sync::oneshot;
 
 use super::blocked_commits::BlockedCommits;
@@ -24,6 +23,7 @@ use super::staged::Flusher;
 use super::write_behind::LeafHasher;
 use crate::metadata::{Catalog, ContentCommit, MetadataError, QuotaMeter, Tree};
 use crate::replication::Replicator;
+use crate::runtime::lock_order::OrderedWriteGuard;
 use crate::runtime::{Clock, Step, failpoint};
 use crate::store::{LocalStore, SealedLeaf, Staging};
 use crate::telemetry;
@@ -47,7 +47,7 @@ use crate::vfs::read::demand_fetch::DemandFetch;
 use crate::vfs::shared::Shared;
 
 /// A file of a batch, with the write lock of its state.
-type LockedFile<'n> = (&'n Arc<Node>, RwLockWriteGuard<'n, NodeState>);
+type LockedFile<'n> = (&'n Arc<Node>, OrderedWriteGuard<'n, NodeState>);
 
 /// The loop of a commit thread. It also does the periodic work that has no thread of its own.
 fn run_committer(weak: &Weak<Committer>) {

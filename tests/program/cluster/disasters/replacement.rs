@@ -84,12 +84,15 @@ fn new_node_passes_over_a_store_without_a_checkpoint() {
     let leader = site.mount_with_store("c");
     write_synced(&leader.path("file"), "data").unwrap();
 
-    // New nodes try the stores in the order of their names. The pause keeps the first one empty.
-    site.cairn("c", &["queue", "pause"]).ok();
-    let _empty = site.mount_with_store("a");
+    let _added = site.mount_with_store("a");
     let etcd_lists_a =
         || site.etcd.control(&["get", "/cairn/lab/volume"]).ok().stdout.contains("node://a");
     wait_until("etcd lists the store", etcd_lists_a);
+
+    // New nodes try the stores in the order of their names. Take from the first one its
+    // checkpoints, which it also lacks for a moment after it was added.
+    site.cairn("c", &["sync", leader.at.to_str().unwrap()]).ok();
+    world.run_ok("find", &["a.store/names", "-name", "manifest-*", "-delete"]);
 
     let joined = site.join("b");
     await_file(&joined, "file", "data");
