@@ -1,5 +1,6 @@
 //! [`BackendError`] and the kinds of failure that callers distinguish.
 
+use crate::types::error::text_with_hint;
 use crate::types::macros::named_enum;
 
 pub(crate) type Result<T, E = BackendError> = std::result::Result<T, E>;
@@ -81,6 +82,12 @@ impl BackendError {
     /// Creates the error for a setting that cannot be used.
     pub(crate) fn invalid(cause: impl ToString) -> Self {
         Self::new(ErrorKind::Invalid, cause.to_string())
+    }
+
+    /// Adds the user's next step. It becomes part of the message, because this released struct can
+    /// gain no field.
+    pub(crate) fn with_hint(self, hint: &str) -> Self {
+        Self { message: text_with_hint(&self.message, hint), ..self }
     }
 
     /// Attaches the underlying error.

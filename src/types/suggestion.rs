@@ -84,6 +84,9 @@ impl Display for Suggestion {
 }
 
 /// Adds `volume` to each `cairn` command in `message` that needs a volume and names none.
+///
+/// The commands are found by their backticks, because a daemon's messages arrive as text, in a
+/// `Failure` or in a released field of a response.
 pub(crate) fn name_volume(message: &str, volume: &Path) -> String {
     let mut completed = String::with_capacity(message.len());
     let mut rest = message;

@@ -8,7 +8,7 @@ use crate::metadata::{InodeRecord, Principal};
 use crate::protocol::auth::Access;
 use crate::protocol::handler::{Expected, Progress, ProgressReport};
 use crate::protocol::operations::files::{EditFiles, EditedFiles, FileEdit};
-use crate::types::error::{Error, Result, busy, failed, not_found, usage};
+use crate::types::error::{Result, busy, failed, not_found, usage};
 use crate::types::{FileKind, Ino, printable_path};
 use crate::vfs::HIDDEN;
 use crate::volume::Volume;
@@ -128,9 +128,7 @@ impl Editor<'_> {
         match result {
             Ok(()) => Ok(deleted),
             Err(error) if deleted == 0 => Err(error),
-            Err(error) => {
-                Err(Error::new(error.code, format!("{error}; entries already deleted: {deleted}")))
-            }
+            Err(error) => Err(error.followed_by(&format!("; entries already deleted: {deleted}"))),
         }
     }
 

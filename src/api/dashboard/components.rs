@@ -12,6 +12,7 @@ use crate::protocol::operations::status::report::VolumeState;
 use crate::protocol::operations::status::volume::Location;
 use crate::replication::BackendState;
 use crate::runtime::Mount;
+use crate::types::error::text_on_one_line;
 use crate::types::{ByteSize, Timestamp, grouped, path_in_url};
 
 /// Number of characters of a message shown before it is collapsed.
@@ -91,8 +92,7 @@ pub(super) fn capital(text: &str) -> String {
 
 /// Renders a hint as a sentence, with a capital letter and a full stop.
 pub(super) fn sentence(text: &str) -> Markup {
-    // Responses and jobs carry an error as one text, with its hint on the last line.
-    let one_line = text.replace("\nhint: ", "; ");
+    let one_line = text_on_one_line(text);
     // A leading backticked command keeps its case.
     html! { (words(&capital(&one_line))) @if !text.ends_with(['.', '?']) { "." } }
 }

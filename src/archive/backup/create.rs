@@ -321,10 +321,9 @@ fn store_small_node(
 ) -> Result<Option<Link>> {
     let (link, data) = match inode.kind {
         FileKind::File if inode.size > 0 => {
-            return Err(BackupError::Damaged(format!(
-                "/{} has {} bytes, but no content\nhint: run `cairn fsck`",
-                printable_path(path),
-                inode.size
+            return Err(BackupError::BlockedByDamage(Message::with_hint(
+                format!("/{} has {} bytes, but no content", printable_path(path), inode.size),
+                "run `cairn fsck`",
             )));
         }
         FileKind::File => {

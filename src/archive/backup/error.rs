@@ -6,13 +6,13 @@ use std::{fmt, io};
 use crate::backends::{BackendError, ErrorKind};
 use crate::content::ContentError;
 use crate::metadata::MetadataError;
-use crate::types::error::Error;
+use crate::types::error::{Error, ErrorCode, text_with_hint};
 use crate::types::printable;
 
 pub(crate) type Result<T, E = BackupError> = std::result::Result<T, E>;
 
 /// What went wrong, and the user's next step if there is one.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Message {
     problem: String,
     hint: Option<String>,
@@ -24,6 +24,13 @@ impl Message {
         hint: impl Into<String>,
     ) -> Self {
         Self { problem: problem.into(), hint: Some(hint.into()) }
+    }
+
+    fn about_index(cause: &rusqlite::Error) -> Self {
+        Self::with_hint(
+            format!("cannot use the temporary index: {cause}"),
+            "set TMPDIR to a disk with free space",
+        )
     }
 }
 
@@ -48,7 +55,7 @@ impl From<Error> for Message {
 impl fmt::Display for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.hint {
-            Some(hint) => write!(f, "{}\nhint: {hint}", self.problem),
+            Some(hint) => f.write_str(&text_with_hint(&self.problem, hint)),
             None => f.write_str(&self.problem),
         }
     }
@@ -69,6 +76,9 @@ pub(crate) enum BackupError {
     /// Stored data is missing or does not decode.
     #[error("{0}")]
     Damaged(String),
+    /// Damage that ends the whole operation, so [`catch_damage`] passes it on.
+    #[error("{0}")]
+    BlockedByDamage(Message),
     /// The operation cannot go on until the user has followed the hint.
     #[error("{0}")]
     Blocked(Message),
@@ -79,13 +89,35 @@ pub(crate) enum BackupError {
     Backend(#[from] BackendError),
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    #[error("cannot use the temporary index: {0}\nhint: set TMPDIR to a disk with free space")]
+    #[error("{}", Message::about_index(.0))]
     Index(#[from] rusqlite::Error),
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
 impl BackupError {
+    fn code(&self) -> ErrorCode {
+        match self {
+            Self::Usage(_) => ErrorCode::Usage,
+            Self::NotFound(_) => ErrorCode::NotFound,
+            Self::Busy(_) => ErrorCode::Busy,
+            Self::Damaged(_) | Self::BlockedByDamage(_) => ErrorCode::Damaged,
+            _ => ErrorCode::Failed,
+        }
+    }
+
+    fn message(&self) -> Message {
+        match self {
+            Self::Usage(message)
+            | Self::NotFound(message)
+            | Self::Busy(message)
+            | Self::BlockedByDamage(message)
+            | Self::Blocked(message) => message.clone(),
+            Self::Index(cause) => Message::about_index(cause),
+            other => other.to_string().into(),
+        }
+    }
+
     /// Returns whether the target has no space left.
     pub(super) fn is_full(&self) -> bool {
         match self {
@@ -102,6 +134,17 @@ impl BackupError {
         move |error| {
             let text = format!("{}: {error}", printable(&path.to_string_lossy()));
             Self::Io(io::Error::new(error.kind(), text))
+        }
+    }
+}
+
+impl From<BackupError> for Error {
+    fn from(source: BackupError) -> Self {
+        let Message { problem, hint } = source.message();
+        let error = Self::new(source.code(), problem).caused_by(source);
+        match hint {
+            Some(hint) => error.with_hint(hint),
+            None => error,
         }
     }
 }

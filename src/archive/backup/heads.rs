@@ -173,10 +173,10 @@ impl Repository {
         let manifest = |head: Head| {
             head.manifest.map_err(|reason| {
                 let id = printable(&head.id);
-                BackupError::Damaged(format!(
-                    "cannot tell which backup is the newest, because {id} is damaged: \
-                     {reason}\nhint: {CHOOSE_ONE}"
-                ))
+                let problem = format!(
+                    "cannot tell which backup is the newest, because {id} is damaged: {reason}"
+                );
+                BackupError::BlockedByDamage(Message::with_hint(problem, CHOOSE_ONE))
             })
         };
         self.heads()?.into_iter().map(manifest).collect()

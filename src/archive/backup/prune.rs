@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::Progress;
 use super::check::Marker;
 use super::codec::Compression;
-use super::error::{BackupError, Result};
+use super::error::{BackupError, Message, Result};
 use super::heads::Head;
 use super::index::{Index, PartKind};
 use super::lock::Lock;
@@ -196,9 +196,11 @@ impl Pruning<'_> {
 
 fn unknown_references(id: &str, reason: &str) -> BackupError {
     let id = printable(id);
-    BackupError::Damaged(format!(
-        "nothing was pruned, because the blocks that backup {id} needs are unknown: {reason}\n\
-         hint: run `cairn backup verify`, restore what you need, then `cairn backup rm {id}`"
+    BackupError::BlockedByDamage(Message::with_hint(
+        format!(
+            "nothing was pruned, because the blocks that backup {id} needs are unknown: {reason}"
+        ),
+        format!("run `cairn backup verify`, restore what you need, then `cairn backup rm {id}`"),
     ))
 }
 
@@ -366,11 +368,10 @@ pub(crate) fn prune(
 
     let mut reader = Reader::new(target, Index::load(target, None, !dry_run)?)?;
     if !reader.index.parts.is_empty() && target.has_lost_its_heads()? {
-        return Err(BackupError::Damaged(
-            "nothing was pruned, because the target has data but lists no backup\nhint: put the \
-             files of its folder `backups` back, or finish a backup that was interrupted"
-                .into(),
-        ));
+        return Err(BackupError::BlockedByDamage(Message::with_hint(
+            "nothing was pruned, because the target has data but lists no backup",
+            "put the files of its folder `backups` back, or finish a backup that was interrupted",
+        )));
     }
 
     let lacks_blocks = pruning.mark_kept(&mut reader, &backups, &mut decisions, progress)?;

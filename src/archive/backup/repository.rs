@@ -304,10 +304,9 @@ impl Repository {
     /// configuration. Nothing is added to such a target, because its recipients are unknown.
     fn infer_encryption(&self, reason: &str, access: Access) -> Result<Encryption> {
         if access == Access::Write {
-            return Err(BackupError::Damaged(format!(
-                "cannot read config/{CONFIG} of {}: {reason}\nhint: its backups can still be restored; \
-                 write new ones to a new target",
-                self.location
+            return Err(BackupError::BlockedByDamage(Message::with_hint(
+                format!("cannot read config/{CONFIG} of {}: {reason}", self.location),
+                "its backups can still be restored; write new ones to a new target",
             )));
         }
 

@@ -34,10 +34,12 @@ fn contains_epochs(keyring: &Keyring, other: &Keyring) -> bool {
 
 fn unauthenticated() -> BackendError {
     let text = "its keyring lacks this volume's newest key, and nothing shows who made it; nothing \
-                was changed\nhint: if another copy of the volume has changed the keys, run `cairn key \
-                ls` there, and pass its fingerprint with --trust. Otherwise somebody else can write to \
-                the backend: revoke that access, and run `cairn backend replace`";
-    BackendError::new(ErrorKind::Denied, text)
+                was changed";
+    BackendError::new(ErrorKind::Denied, text).with_hint(
+        "if another copy of the volume has changed the keys, run `cairn key ls` there, and pass \
+         its fingerprint with --trust. Otherwise somebody else can write to the backend: revoke \
+         that access, and run `cairn backend replace`",
+    )
 }
 
 pub(super) fn merge(

@@ -15,6 +15,7 @@ use crate::protocol::operations::status::volume::Location;
 use crate::replication::BackendState;
 use crate::runtime::progress::unless_stalled_blocking;
 use crate::runtime::{Bridge, in_parallel};
+use crate::types::error::failed;
 use crate::types::{ByteSize, Suggestion};
 
 /// Deadline for opening and probing one backend.
@@ -43,6 +44,11 @@ fn probe(spec: BackendSpec, keys: KeyStore) -> Result<Probed, BackendError> {
         Ok(Probed { usage, is_writable: !backend.capabilities().read_only })
     };
     unless_stalled_blocking(PROBE_TIMEOUT, work).map_err(other)?.unwrap_or_else(|| Err(timeout()))
+}
+
+fn backend_problem(check: Check<'_>, spec: &BackendSpec, error: BackendError) -> Finding {
+    let fix = fix_for(spec, &error);
+    check.error(&failed(error), &fix)
 }
 
 fn fix_for(spec: &BackendSpec, error: &BackendError) -> String {
@@ -117,7 +123,7 @@ fn check_backend(
     let spec_to_probe = if read_only { spec.read_only() } else { spec.clone() };
     let probed = match probe(spec_to_probe, keys.clone()) {
         Ok(probed) => probed,
-        Err(error) => return check.error(&error, &fix_for(spec, &error)),
+        Err(error) => return backend_problem(check, spec, error),
     };
 
     if let Some(daemon) = daemon.filter(|daemon| daemon.state == BackendState::Down) {
@@ -132,7 +138,7 @@ fn check_backend(
 
     if !probed.is_writable && !read_only {
         let error = BackendError::new(ErrorKind::ReadOnly, "readable, but not writable");
-        return check.error(&error, &fix_for(spec, &error));
+        return backend_problem(check, spec, error);
     }
 
     let access = if read_only { "readable (set to read-only)" } else { "readable and writable" };

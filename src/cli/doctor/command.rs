@@ -66,7 +66,7 @@ pub(crate) fn doctor(arguments: Doctor, output: &Output) -> Result<()> {
             }
             let recover = Suggestion::cairn("recover --from URL --volume DIR");
             let fix = format!("if its disk is not mounted, mount it; if it is lost, run {recover}");
-            checks.push(Check("volume").error(failure, &fix));
+            checks.push(Check("volume").error(&failure, &fix));
         }
     }
 
@@ -101,7 +101,7 @@ fn check_volume(target: &Target, output: &Output) -> Vec<Finding> {
     let config = match Settings::load(dir) {
         Ok(settings) => settings.config,
         Err(error) => {
-            checks.push(Check("settings").error(error, "correct that line, or remove it"));
+            checks.push(Check("settings").error(&failed(error), "correct that line, or remove it"));
             return checks;
         }
     };

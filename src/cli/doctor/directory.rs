@@ -58,7 +58,9 @@ pub(super) fn permissions(dir: &Path) -> Finding {
 pub(super) fn filesystem(dir: &Path) -> Finding {
     match check_folder(dir) {
         Ok(()) => Check("filesystem").ok("supports locks, sockets and fsync"),
-        Err(failure) => Check("filesystem").error(failure, "move the volume to ext4, XFS or btrfs"),
+        Err(failure) => {
+            Check("filesystem").error(&failure, "move the volume to ext4, XFS or btrfs")
+        }
     }
 }
 

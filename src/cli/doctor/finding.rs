@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde::Serialize;
 
-use crate::types::error::failed;
+use crate::types::error::Error;
 use crate::types::name_volume;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -52,9 +52,8 @@ impl Check<'_> {
         self.finding(Outcome::Problem, detail.into(), Some(fix.into()))
     }
 
-    /// Reports a problem from an error message, which may end with a `hint:` line.
-    pub fn error(self, error: impl std::fmt::Display, default_fix: &str) -> Finding {
-        let error = failed(error.to_string());
+    /// Reports an error as a problem. Its hint, if it has one, is the fix.
+    pub fn error(self, error: &Error, default_fix: &str) -> Finding {
         self.problem(error.problem(), error.hint().unwrap_or(default_fix))
     }
 

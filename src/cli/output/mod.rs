@@ -111,7 +111,11 @@ impl Output {
 
     /// Like [`Output::advice`], for the message of a failure.
     pub fn failure(&self, failure: &Error) -> Error {
-        Error::new(failure.code, self.advice(&failure.to_string()))
+        let error = Error::new(failure.code, self.advice(failure.problem()));
+        match failure.hint() {
+            Some(hint) => error.with_hint(self.advice(hint)),
+            None => error,
+        }
     }
 
     pub fn progress(&self) -> Progress {

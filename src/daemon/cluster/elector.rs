@@ -563,12 +563,12 @@ impl Elector {
 }
 
 fn cannot_lead(error: Error) -> Error {
-    let hint = if error.code == ErrorCode::Degraded {
+    let remark = if error.code == ErrorCode::Degraded {
         " (see `cairn cluster promote --help`)"
     } else {
         ""
     };
-    Error::new(error.code, format!("cannot lead: {error}{hint}"))
+    error.after("cannot lead").followed_by(remark)
 }
 
 fn registered_backends<'v>(view: &'v View, volume: &Volume) -> Option<&'v BackendList> {

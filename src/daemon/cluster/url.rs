@@ -46,7 +46,7 @@ impl ClusterUrl {
             return Ok(name.clone());
         }
         let name = check_name("node", &Host::current().name);
-        name.map_err(|error| usage(format!("{error}; set node=NAME in the cluster's URL")))
+        name.map_err(|error| error.followed_by("; set node=NAME in the cluster's URL"))
     }
 }
 

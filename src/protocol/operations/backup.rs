@@ -8,7 +8,6 @@ use crate::archive::backup::Location;
 use crate::archive::backup::browse::{BackupFile, ListedBackups};
 use crate::archive::backup::check::Verified;
 use crate::archive::backup::create::{Created, MIN_SPLIT, Options};
-use crate::archive::backup::error::BackupError;
 use crate::archive::backup::keys::Credentials;
 use crate::archive::backup::manifest::{Manifest, Problems};
 use crate::archive::backup::prune::Pruned;
@@ -19,7 +18,7 @@ use crate::archive::backup::retention::Retention;
 use crate::protocol::request::{Request, request};
 use crate::runtime::{Clock, SystemClock};
 use crate::types::ByteSize;
-use crate::types::error::{Error, ErrorCode, Result, usage};
+use crate::types::error::{Result, usage};
 use crate::types::input::time::rfc3339;
 use crate::types::macros::named_enum;
 
@@ -300,19 +299,6 @@ pub(crate) struct ImportedBackup {
     pub damaged: Problems,
     /// Policies and quotas that could not be set, and copies that are still missing.
     pub warnings: Problems,
-}
-
-impl From<BackupError> for Error {
-    fn from(error: BackupError) -> Self {
-        let code = match error {
-            BackupError::Usage(_) => ErrorCode::Usage,
-            BackupError::NotFound(_) => ErrorCode::NotFound,
-            BackupError::Busy(_) => ErrorCode::Busy,
-            BackupError::Damaged(_) => ErrorCode::Damaged,
-            _ => ErrorCode::Failed,
-        };
-        Self::from_source(code, error)
-    }
 }
 
 /// A backup that was made or drilled.

@@ -20,6 +20,17 @@ type Source = dyn std::error::Error + Send + Sync;
 
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
+/// Returns the text of an error that has a hint. [`Error::new`] takes it apart again.
+pub(crate) fn text_with_hint(problem: &str, hint: &str) -> String {
+    format!("{problem}{HINT}{hint}")
+}
+
+/// Like [`Error::one_line`], for an error of which a released type, such as the API's `Job`, has
+/// kept only the text.
+pub(crate) fn text_on_one_line(text: &str) -> String {
+    text.replace(HINT, "; ")
+}
+
 /// The category of a failure, which determines the CLI's exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -75,7 +86,11 @@ pub struct Error {
 }
 
 impl Error {
-    /// Creates an error from its text, in which other error types put their hint on a last line.
+    /// Creates an error from its text. A new hint is added with [`Self::with_hint`].
+    ///
+    /// The text may end with the hint of an earlier error, which is split off here. The released
+    /// types [`Failure`], `BackendError` and `ConfigError` have no field for a hint, and neither has
+    /// `io::Error`. Their text arrives here alone or at the end of a longer message.
     pub(crate) fn new(code: ErrorCode, text: impl Into<String>) -> Self {
         let text = super::pinned::with_named_paths(text.into());
         let (message, hint) = match text.split_once(HINT) {
@@ -109,6 +124,13 @@ impl Error {
         Self { message: format!("{context}: {}", self.message), ..self }
     }
 
+    /// Adds `remark` to the very end of the text, which is the hint if there is one. The result is
+    /// no longer a plain [`PathError`].
+    pub(crate) fn followed_by(mut self, remark: &str) -> Self {
+        self.hint.as_mut().unwrap_or(&mut self.message).push_str(remark);
+        Self { condition: None, ..self }
+    }
+
     /// Returns the text without the hint.
     pub(crate) fn problem(&self) -> &str {
         &self.message
@@ -120,7 +142,7 @@ impl Error {
 
     /// Returns the text for a table or an alarm, with the hint after a semicolon.
     pub(crate) fn one_line(&self) -> String {
-        self.to_string().replace(HINT, "; ")
+        text_on_one_line(&self.to_string())
     }
 }
 
@@ -161,6 +183,14 @@ mod tests {
             (ErrorCode::Busy, "cannot prune: locked", Some("wait"))
         );
         assert!(failed(error).source.unwrap().is::<std::io::Error>());
+    }
+
+    #[test]
+    fn remark_ends_the_text() {
+        assert_eq!(busy("locked").followed_by("; 2 done"), busy("locked; 2 done"));
+
+        let error = busy("locked").with_hint("wait").followed_by("; 2 done");
+        assert_eq!((error.problem(), error.hint()), ("locked", Some("wait; 2 done")));
     }
 
     #[test]

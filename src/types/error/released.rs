@@ -31,8 +31,9 @@ impl From<Error> for Failure {
 impl From<Failure> for Error {
     fn from(Failure { code, message }: Failure) -> Self {
         let error = Self::new(code, message);
-        let has = |one: &PathError| error.message.ends_with(&format!(": {}", one.as_str()));
-        Self { condition: PathError::ALL.into_iter().find(has), ..error }
+        let ends_message =
+            |condition: &PathError| error.message.ends_with(&format!(": {}", condition.as_str()));
+        Self { condition: PathError::ALL.into_iter().find(ends_message), ..error }
     }
 }
 

@@ -206,11 +206,11 @@ impl Store for BackendStore {
 
     fn commit(&self, name: &str, file: NamedTempFile) -> Result<()> {
         if name.starts_with("parts/") && self.parts.fetch_add(1, Ordering::Relaxed) >= MAX_PARTS {
-            let text = format!(
-                "a target on a backend holds at most {MAX_PARTS} parts\nhint: prune it, or use a \
-                 new target and a larger --split"
-            );
-            return Err(backends::BackendError::new(ErrorKind::Full, text).into());
+            let text = format!("a target on a backend holds at most {MAX_PARTS} parts");
+            let full = backends::BackendError::new(ErrorKind::Full, text);
+            return Err(full
+                .with_hint("prune it, or use a new target and a larger --split")
+                .into());
         }
 
         let mut file = file.into_file();
