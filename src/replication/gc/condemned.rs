@@ -108,11 +108,13 @@ fn parse(line: &str) -> Option<Condemned> {
     })
 }
 
-/// Replaces a backend's list atomically and durably.
+/// Replaces a backend's list atomically and durably. It omits the blocks beyond the limit of
+/// [`load`], so a later pass begins their grace period again.
 ///
 /// # Errors
 /// Fails if the file cannot be written or synced.
 pub fn store(dir: &Path, id: &BackendId, blocks: &[Condemned], now_s: i64) -> std::io::Result<()> {
+    let blocks = &blocks[..blocks.len().min(MAX_CONDEMNED)];
     fs::create_dir_all(dir)?;
     replace_file_with(&path(dir, id), 0o666, |file| {
         let mut out = BufWriter::new(file);
@@ -160,6 +162,16 @@ mod tests {
         store(dir.path(), &id, &sample(), 1_700_100_000).unwrap();
         assert_eq!(fs::read_to_string(path(dir.path(), &id)).unwrap(), GOLDEN);
         assert_eq!(load(dir.path(), &id).unwrap(), sample());
+    }
+
+    #[test]
+    fn overlong_list_keeps_its_first_blocks() {
+        let dir = tempfile::tempdir().unwrap();
+        let id: BackendId = "b".parse().unwrap();
+        let blocks = vec![sample()[0]; MAX_CONDEMNED + 1];
+
+        store(dir.path(), &id, &blocks, 1_700_100_000).unwrap();
+        assert_eq!(load(dir.path(), &id).unwrap().len(), MAX_CONDEMNED);
     }
 
     #[test]
