@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
-use super::input::size::{SIZE_SYNTAX, size_in_bytes};
+use super::input::size::{SizeError, size_in_bytes};
 
 /// A POSIX timestamp: seconds since the Unix epoch, possibly negative, plus a forward offset of
 /// `0..1_000_000_000` nanoseconds.
@@ -86,7 +86,7 @@ pub struct InvalidByteSize(pub String);
 
 impl fmt::Display for InvalidByteSize {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let cause = size_in_bytes(&self.0).err().unwrap_or(SIZE_SYNTAX);
+        let cause = size_in_bytes(&self.0).err().unwrap_or(SizeError::Syntax);
         write!(f, "`{}` is not a size: {cause}", self.0)
     }
 }

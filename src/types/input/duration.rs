@@ -2,10 +2,21 @@
 
 use std::time::Duration;
 
-use super::number::{AMBIGUOUS_COMMA, parse_count};
+use super::number::{NumberError, parse_count};
 use crate::types::error::{Result, usage};
 
-const SYNTAX: &str = "use a number and a unit, as in 90s, 15m, 2h or 7d";
+/// Why a text is not a duration.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+pub(super) enum DurationError {
+    #[error("use a number and a unit, as in 90s, 15m, 2h or 7d")]
+    Syntax,
+    #[error("M is ambiguous here; write min or months")]
+    AmbiguousUnit,
+    #[error("it is too large or too precise")]
+    Overflow,
+    #[error(transparent)]
+    Number(#[from] NumberError),
+}
 
 /// Parses a duration with units, such as `90s`, `1.5 Hours` or `1h 30m`. Units ignore case, except
 /// that `M` is months and `m` is minutes.
@@ -31,9 +42,9 @@ pub(crate) fn parse_seconds(text: &str) -> Result<Duration> {
     })
 }
 
-pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
+pub(super) fn duration(text: &str) -> Result<Duration, DurationError> {
     if text.starts_with('-') {
-        return Err("it cannot be negative");
+        return Err(NumberError::Negative.into());
     }
     if text == "0" {
         return Ok(Duration::ZERO);
@@ -51,16 +62,16 @@ pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
     let has_clock_unit = terms.iter().any(|(_, unit)| unit.starts_with(['h', 'H', 's', 'S']));
     match humantime::parse_duration(&joined(str::to_lowercase)) {
         Ok(_) if !has_clock_unit && terms.iter().any(|(_, unit)| *unit == "M") => {
-            Err("M is ambiguous here; write min or months")
+            Err(DurationError::AmbiguousUnit)
         }
         Ok(duration) => Ok(duration),
-        Err(humantime::DurationError::NumberOverflow) => Err("it is too large or too precise"),
-        Err(_) => Err(SYNTAX),
+        Err(humantime::DurationError::NumberOverflow) => Err(DurationError::Overflow),
+        Err(_) => Err(DurationError::Syntax),
     }
 }
 
 /// Splits a duration into numbers and their units. Spaces, commas and `and` may separate terms.
-fn terms(text: &str) -> Result<Vec<(String, &str)>, &'static str> {
+fn terms(text: &str) -> Result<Vec<(String, &str)>, DurationError> {
     let mut terms = Vec::new();
     let mut rest = text;
     while !rest.is_empty() {
@@ -69,12 +80,12 @@ fn terms(text: &str) -> Result<Vec<(String, &str)>, &'static str> {
         let number = number.trim();
         let (unit, tail) = tail.split_at(unit_end);
         if number.contains(',') {
-            return Err(AMBIGUOUS_COMMA);
+            return Err(NumberError::AmbiguousComma.into());
         }
 
         // `humantime` would read `1 5h` as 15 hours.
         if number.is_empty() || unit.is_empty() || number.contains(char::is_whitespace) {
-            return Err(SYNTAX);
+            return Err(DurationError::Syntax);
         }
 
         terms.push((format!("0{number}"), unit));

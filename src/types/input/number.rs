@@ -2,15 +2,29 @@
 
 use crate::types::error::{Result, usage};
 
-pub(super) const AMBIGUOUS_COMMA: &str =
-    "the comma is ambiguous; write decimals with a point (1.5) and thousands without a separator";
-const AMBIGUOUS_POINT: &str =
-    "the point is ambiguous; write a whole number without a thousands separator";
-const NOT_A_NUMBER: &str = "expected a number";
-const NOT_WHOLE: &str = "expected a whole number";
-const TOO_LARGE: &str = "it is too large";
 /// Further decimal places are ignored: they are below one byte in the largest unit.
 const MAX_DECIMALS: usize = 18;
+
+/// Why a text is not an acceptable number.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+pub(crate) enum NumberError {
+    #[error("expected a number")]
+    NotANumber,
+    #[error("expected a whole number")]
+    NotWhole,
+    #[error("it cannot be negative")]
+    Negative,
+    #[error("it is too large")]
+    TooLarge,
+    #[error("it has more than six decimal places")]
+    TooPrecise,
+    #[error(
+        "the comma is ambiguous; write decimals with a point (1.5) and thousands without a separator"
+    )]
+    AmbiguousComma,
+    #[error("the point is ambiguous; write a whole number without a thousands separator")]
+    AmbiguousPoint,
+}
 
 /// An exact, non-negative decimal number.
 #[derive(Debug, Clone, Copy)]
@@ -23,9 +37,9 @@ pub(super) struct Decimal {
 impl Decimal {
     /// Parses `1.5`, `.5`, `1_000` or `1,234,567`. `1,500` and `1.500` each have two readings, so
     /// the caller says whether the quantity can have a fraction at all.
-    pub(super) fn parse(text: &str, fractional: bool) -> Result<Self, &'static str> {
+    pub(super) fn parse(text: &str, fractional: bool) -> Result<Self, NumberError> {
         if text.starts_with(['-', '\u{2212}']) {
-            return Err("it cannot be negative");
+            return Err(NumberError::Negative);
         }
 
         let text = text.strip_prefix('+').unwrap_or(text);
@@ -34,10 +48,14 @@ impl Decimal {
         let groups: Vec<&str> = whole.split(is_separator).collect();
         let has_digit = text.bytes().any(|byte| byte.is_ascii_digit());
         if !has_digit || !groups.iter().all(|group| is_digits(group)) {
-            return Err(NOT_A_NUMBER);
+            return Err(NumberError::NotANumber);
         }
         if !is_digits(decimals) {
-            return Err(if decimals.contains(',') { AMBIGUOUS_COMMA } else { NOT_A_NUMBER });
+            return Err(if decimals.contains(',') {
+                NumberError::AmbiguousComma
+            } else {
+                NumberError::NotANumber
+            });
         }
 
         if let [first, rest @ ..] = groups.as_slice()
@@ -48,21 +66,21 @@ impl Decimal {
                 && rest.iter().all(|group| group.len() == 3);
             let may_be_decimal = fractional && rest.len() == 1 && decimals.is_empty();
             if whole.contains(',') && (!in_thousands || may_be_decimal) {
-                return Err(AMBIGUOUS_COMMA);
+                return Err(NumberError::AmbiguousComma);
             }
             if !in_thousands {
-                return Err(NOT_A_NUMBER);
+                return Err(NumberError::NotANumber);
             }
         }
 
         if !fractional && decimals.len() == 3 {
-            return Err(AMBIGUOUS_POINT);
+            return Err(NumberError::AmbiguousPoint);
         }
         if !fractional && decimals.bytes().any(|digit| digit != b'0') {
-            return Err(NOT_WHOLE);
+            return Err(NumberError::NotWhole);
         }
 
-        let whole = format!("0{}", groups.concat()).parse().map_err(|_| TOO_LARGE)?;
+        let whole = format!("0{}", groups.concat()).parse().map_err(|_| NumberError::TooLarge)?;
         let (numerator, denominator) = decimals
             .bytes()
             .take(MAX_DECIMALS)
@@ -71,10 +89,10 @@ impl Decimal {
     }
 
     /// Multiplies by `factor` and rounds to the nearest integer.
-    pub(super) fn times(self, factor: u64) -> Result<u64, &'static str> {
+    pub(super) fn times(self, factor: u64) -> Result<u64, NumberError> {
         let factor = u128::from(factor);
         let fraction = (self.numerator * factor + self.denominator / 2) / self.denominator;
-        u64::try_from(u128::from(self.whole) * factor + fraction).map_err(|_| TOO_LARGE)
+        u64::try_from(u128::from(self.whole) * factor + fraction).map_err(|_| NumberError::TooLarge)
     }
 }
 
@@ -88,7 +106,9 @@ pub(crate) fn parse_count(text: &str) -> Result<u64> {
     Decimal::parse(text, false)
         .and_then(|number| number.times(1))
         .map_err(|cause| match cause {
-            NOT_A_NUMBER | NOT_WHOLE => format!("`{text}` is not a whole number"),
+            NumberError::NotANumber | NumberError::NotWhole => {
+                format!("`{text}` is not a whole number")
+            }
             cause => format!("`{text}` is not a valid number: {cause}"),
         })
         .map_err(usage)
@@ -99,12 +119,14 @@ pub(crate) fn parse_amount(text: &str) -> Result<u64> {
     let text = text.trim();
     let parsed = Decimal::parse(text, true).and_then(|number| {
         let is_exact = (number.numerator * 1_000_000).is_multiple_of(number.denominator);
-        if is_exact { number.times(1_000_000) } else { Err("it has more than six decimal places") }
+        if is_exact { number.times(1_000_000) } else { Err(NumberError::TooPrecise) }
     });
 
     parsed
         .map_err(|cause| match cause {
-            NOT_A_NUMBER => format!("`{text}` is not an amount such as 12.50, without a currency"),
+            NumberError::NotANumber => {
+                format!("`{text}` is not an amount such as 12.50, without a currency")
+            }
             cause => format!("`{text}` is not a valid amount: {cause}"),
         })
         .map_err(usage)

@@ -1,10 +1,16 @@
 //! Parses sizes and transfer rates.
 
-use super::number::Decimal;
+use super::number::{Decimal, NumberError};
 use crate::types::error::{Result, usage};
 
-pub(crate) const SIZE_SYNTAX: &str =
-    "use a number with B, KB, KiB, MB, MiB, GB, GiB, TB, TiB, PB or PiB, such as 1.5TiB";
+/// Why a text is not a size.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+pub(crate) enum SizeError {
+    #[error("use a number with B, KB, KiB, MB, MiB, GB, GiB, TB, TiB, PB or PiB, such as 1.5TiB")]
+    Syntax,
+    #[error(transparent)]
+    Number(#[from] NumberError),
+}
 
 /// Returns the bytes in a lower-case unit. `k`, `ki` and `kib` are binary; `kb` is decimal.
 fn unit_bytes(unit: &str) -> Option<u64> {
@@ -33,16 +39,16 @@ fn unit_bytes(unit: &str) -> Option<u64> {
     })
 }
 
-/// Parses a size into bytes. The error is the cause alone.
-pub(crate) fn size_in_bytes(text: &str) -> Result<u64, &'static str> {
+/// Parses a size into bytes.
+pub(crate) fn size_in_bytes(text: &str) -> Result<u64, SizeError> {
     let text = text.trim().to_ascii_lowercase();
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     if number.is_empty() {
-        return Err(SIZE_SYNTAX);
+        return Err(SizeError::Syntax);
     }
 
-    let factor = unit_bytes(unit).ok_or(SIZE_SYNTAX)?;
-    Decimal::parse(number.trim_end(), factor > 1)?.times(factor)
+    let factor = unit_bytes(unit).ok_or(SizeError::Syntax)?;
+    Ok(Decimal::parse(number.trim_end(), factor > 1)?.times(factor)?)
 }
 
 /// Parses a rate into bytes per second: a size with an optional `/s`, or bits as in `100Mbit/s`.
@@ -53,19 +59,18 @@ pub(crate) fn parse_rate(text: &str) -> Result<u64> {
         Some((size, per)) if matches!(per.trim(), "s" | "sec" | "second") => size.trim_end(),
         _ => &lower,
     };
-    let bytes = if size.ends_with("bps") {
-        Err("bps can mean bits or bytes; write Mbit/s or MB/s")
-    } else if let Some(bits) = size.strip_suffix("bit").or_else(|| size.strip_suffix("bits")) {
-        size_in_bytes(&format!("{bits}b")).map(|bits| bits / 8)
-    } else {
-        size_in_bytes(size)
-    };
 
-    bytes
-        .map_err(|cause| {
-            let cause =
-                if cause == SIZE_SYNTAX { "use a size per second, such as 10MiB/s" } else { cause };
-            format!("`{text}` is not a rate: {cause}")
-        })
-        .map_err(usage)
+    let invalid = |cause: &str| usage(format!("`{text}` is not a rate: {cause}"));
+    if size.ends_with("bps") {
+        return Err(invalid("bps can mean bits or bytes; write Mbit/s or MB/s"));
+    }
+
+    let bytes = match size.strip_suffix("bit").or_else(|| size.strip_suffix("bits")) {
+        Some(bits) => size_in_bytes(&format!("{bits}b")).map(|bits| bits / 8),
+        None => size_in_bytes(size),
+    };
+    bytes.map_err(|error| match error {
+        SizeError::Syntax => invalid("use a size per second, such as 10MiB/s"),
+        SizeError::Number(cause) => invalid(&cause.to_string()),
+    })
 }

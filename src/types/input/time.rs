@@ -5,7 +5,8 @@ use std::time::SystemTime;
 use jiff::SignedDuration;
 use jiff::civil::DateTime;
 
-use super::duration::duration;
+use super::duration::{DurationError, duration};
+use super::number::NumberError;
 use crate::types::error::{Result, usage};
 use crate::types::units::Timestamp;
 
@@ -41,13 +42,12 @@ pub(crate) fn parse_time(text: &str, now: Timestamp) -> Result<Timestamp> {
     let date: Vec<&str> = text.split(' ').next().unwrap_or(text).split(['/', '.', '-']).collect();
     let cause = match (date.as_slice(), age) {
         ([first, _, _], _) if first.len() <= 2 => {
-            "the order of day and month is ambiguous; write the date as YYYY-MM-DD"
+            "the order of day and month is ambiguous; write the date as YYYY-MM-DD".to_owned()
         }
-        (_, Err(cause @ super::number::AMBIGUOUS_COMMA)) => cause,
-        _ => {
-            "use an age (30m, 2h, 7d), a date (2026-11-22) or a time (2026-11-22T08:00:00Z, \
+        (_, Err(DurationError::Number(cause @ NumberError::AmbiguousComma))) => cause.to_string(),
+        _ => "use an age (30m, 2h, 7d), a date (2026-11-22) or a time (2026-11-22T08:00:00Z, \
              2026-11-22 09:00 +01:00)"
-        }
+            .to_owned(),
     };
     Err(usage(format!("`{text}` is not a valid time: {cause}")))
 }
