@@ -108,6 +108,7 @@ async fn reads_what_was_put(backend: &dyn Backend) -> Check {
         succeeds("a block can be put again", backend.put(&block).await)?;
         let data = succeeds("a block can be read", backend.get(&block.cid, None).await)?;
         require("a read gives the bytes that were put", data == block.data, block.cid)?;
+
         let len = block.data.len() as u64;
         for range in [0..len, 0..0, len..len, len / 3..len / 2, len.saturating_sub(1)..len] {
             let part = backend.get(&block.cid, Some(range.clone())).await;
@@ -148,6 +149,7 @@ async fn answers_presence_in_order(backend: &dyn Backend) -> Check {
     let missing = block(2, 22);
     let rule = "presence follows the order of the query, duplicates included";
     succeeds("a block can be put", backend.put(&stored).await)?;
+
     let query = [missing.cid, stored.cid, missing.cid, stored.cid];
     let found = succeeds("presence answers", backend.presence(&query).await)?;
     let present = Presence::Present(11);
@@ -170,6 +172,7 @@ async fn puts_many_in_order(backend: &dyn Backend) -> Check {
     let batch = [block(10, 10), block(11, 10), block(12, Block::MAX_LEN + 1), block(13, 10)];
     let rule = "blocks put together with a bad one are Invalid";
     refused(rule, backend.put_many(&batch).await, ErrorKind::Invalid)?;
+
     let cids: Vec<Cid> = batch.iter().map(|block| block.cid).collect();
     let found = succeeds("presence answers", backend.presence(&cids).await)?;
     let stored =
@@ -210,6 +213,7 @@ async fn puts_leaves_while_they_are_read(backend: &dyn Backend) -> Check {
 
     let presence = succeeds("presence answers", backend.presence(&[blocks[11].cid]).await)?;
     equal("an unreadable leaf is absent", &presence, &vec![Presence::Absent])?;
+
     succeeds("the remaining leaves can be put", backend.put_many(&blocks[9..]).await)?;
     let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
     let found = succeeds("presence answers", backend.presence(&cids).await)?;
@@ -270,7 +274,6 @@ async fn deletes(backend: &dyn Backend) -> Check {
     require("a read gives the bytes that were put", data == gone.data, gone.cid)?;
     let many: Vec<Block> = (3..9).map(|seed| block(seed, 20)).collect();
     succeeds("blocks can be put", backend.put_many(&many).await)?;
-
     // One CID is repeated, and the last one is not stored.
     let wanted = [many[1].cid, many[3].cid, many[1].cid, block(99, 20).cid];
     succeeds("several blocks can be deleted", backend.delete_many(&wanted).await)?;
@@ -280,6 +283,7 @@ async fn deletes(backend: &dyn Backend) -> Check {
     let absent = Presence::Absent;
     let wanted = vec![present, absent, present, absent, present, present];
     equal("those that were named are gone, others stay", &presence, &wanted)?;
+
     succeeds("an empty batch can be deleted", backend.delete_many(&[]).await)
 }
 
@@ -295,6 +299,7 @@ async fn list_all(backend: &dyn Backend, limit: usize) -> Result<Vec<(Cid, u64)>
             page.next.is_none() || len > 0,
             &page.next,
         )?;
+
         listed.extend(page.blocks);
         match page.next {
             Some(next) => {
@@ -406,6 +411,7 @@ async fn reports_itself(backend: &dyn Backend) -> Check {
     require("it has a failure domain", !capabilities.failure_domain.is_empty(), &capabilities)?;
     require("it takes at least one put at a time", capabilities.parallel_puts > 0, &capabilities)?;
     require("it is not read-only", !capabilities.read_only, &capabilities)?;
+
     succeeds("it answers a probe", backend.probe().await)?;
     let before = succeeds("it reports its usage", backend.usage().await)?;
 

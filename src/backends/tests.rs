@@ -177,6 +177,7 @@ async fn archives_that_another_folder_replaced_say_nothing_of_what_is_absent() {
     let spec = BackendSpec::parse(&format!("car://{}", root.display()), &[]).unwrap();
     let archives = open(&spec, true).unwrap();
     archives.put(&block(1)).await.unwrap();
+
     let packs = root.join("packs");
     std::fs::rename(&packs, root.join("away")).unwrap();
     std::fs::create_dir(&packs).unwrap();
@@ -187,6 +188,7 @@ async fn archives_that_another_folder_replaced_say_nothing_of_what_is_absent() {
     assert_eq!(put.kind, ErrorKind::Unavailable);
     assert!(put.message.contains("was it replaced?"), "{put}");
     assert_eq!(std::fs::read_dir(&packs).unwrap().count(), 0, "the replacement folder stays empty");
+
     std::fs::remove_dir(&packs).unwrap();
     std::fs::rename(root.join("away"), &packs).unwrap();
     assert_eq!(archives.presence(&[block(1).cid]).await.unwrap(), [Presence::Present(10)]);
@@ -448,6 +450,7 @@ async fn a_place_that_asks_for_time_gets_it() {
     for (asked, at_least) in [(1_000, 2_000), (60_000, 0)] {
         let throttled = Arc::new(Wrapped::new(memory(), Throttling(asked)));
         let backend = Wrapped::new(throttled, Retry::default());
+
         let start = Instant::now();
         let error = backend.probe().await.unwrap_err();
         assert_eq!(error.retry_after_ms, Some(asked));
@@ -461,6 +464,7 @@ async fn a_stalled_call_ends_at_a_deadline_that_grows_with_its_bytes() {
     let plan = FaultPlan { stalled: 100, ..FaultPlan::default() };
     let stalled = Arc::new(Wrapped::new(memory(), Fault::new(plan, 1)));
     let backend = Wrapped::new(stalled, Timeout::new(Duration::from_secs(3)));
+
     let start = Instant::now();
     assert_eq!(backend.probe().await.unwrap_err().kind, ErrorKind::Timeout);
     assert_eq!(start.elapsed().as_secs(), 3);
@@ -516,6 +520,7 @@ async fn limits_bound_calls_requests_and_bytes() {
 async fn calls_are_counted_by_how_they_end() {
     let inner = Arc::new(MemoryBackend::new("m"));
     let backend = Wrapped::new(inner.clone(), Metered::new("counted"));
+
     backend.put(&block(1)).await.unwrap();
     backend.get(&block(1).cid, None).await.unwrap();
     backend.get(&block(2).cid, None).await.unwrap_err();
@@ -659,6 +664,7 @@ async fn a_spec_opens_what_it_names_with_its_settings() {
     std::fs::set_permissions(dir.path().join("c"), Permissions::from_mode(0o755)).unwrap();
     let text = dir.path().join("c").display().to_string();
     open(&BackendSpec::parse(&text, &[]).unwrap(), true).unwrap();
+
     let mode = |name: &str| std::fs::metadata(dir.path().join(name)).unwrap().permissions().mode();
     assert_eq!((mode("c") & 0o777, mode("c/blocks") & 0o777), (0o755, 0o700));
 }

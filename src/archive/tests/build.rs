@@ -70,6 +70,7 @@ pub fn tree(blocks: &Blocks, profile: &Profile) -> Link {
     let small = blocks.file(profile, b"hello world\n");
     let empty = blocks.file(profile, b"");
     let zeros = blocks.file(profile, &vec![0; 2 << 20]);
+
     let inner = blocks.directory(profile, &[("a", small), ("zeros", zeros)]);
     let nothing = blocks.directory(profile, &[]);
     let link = blocks.symlink(profile, b"sub/a");

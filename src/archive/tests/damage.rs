@@ -25,6 +25,7 @@ fn non_archive_input_is_rejected() {
     refused(&header(&[id], 3), "unsupported version 3");
     refused(&header(&[id], 2), "unsupported version 2");
     refused(&header(&[], 1), "no root");
+
     // Declares a 63 GiB header that is absent.
     refused(&varint(63 << 30), "a header of");
     refused(&[varint(32 << 20), vec![0xa2]].concat(), "truncated");
@@ -38,14 +39,17 @@ fn bad_length_is_rejected_before_allocation() {
     refused(&[&head[..], &varint(2 * 1024 * 1024 + 161)].concat(), "a section of");
     let error = refused(&[&head[..], &varint(2 * 1024 * 1024)].concat(), "truncated");
     assert!(error.is_damage());
+
     refused(&[&car[..], &[0, 0, 1]].concat(), "an empty section");
     assert!(read(&[&car[..], &[0; 100]].concat()).is_ok(), "zeros at the end are padding");
 
     refused(&[&head[..], &[0xaf, 0x00]].concat(), "over-long");
     refused(&[&head[..], &[0xff; 10]].concat(), "over 63 bits");
+
     let large = vec![0; 2 * 1024 * 1024 + 1];
     let id = cid::of_raw(&large);
     refused(&car_v1(&[id], &[(id, &large)]), "the limit is 2097152");
+
     let large = &large[1..];
     let id = cid::of_raw(large);
     assert!(read(&car_v1(&[id], &[(id, large)])).is_ok(), "a 2 MiB block is accepted");
@@ -93,11 +97,13 @@ fn truncation_at_section_lists_missing_blocks() {
     let root = blocks.directory(&V1, &[("a", file)]);
     let sections = [(root.cid, &blocks.get(&root.cid)[..])];
     let car = car_v1(&[root.cid], &sections);
+
     let found = report(&car);
     assert_eq!(found.missing.count, 1);
     assert_eq!(found.missing.listed[0].cid, file.cid);
     assert_eq!(found.missing.listed[0].offset, Some(header(&[root.cid], 1).len() as u64));
     assert!(found.missing.listed[0].note.contains(&root.cid.to_string()));
+
     refused(&car, &format!("missing: block {}", file.cid));
     refused(&car_v1(&[root.cid], &[]), "is a root");
 }
@@ -244,6 +250,7 @@ fn every_carv2_section_is_validated() {
     beyond[35..43].copy_from_slice(&(1u64 << 40).to_le_bytes());
     refused(&beyond, "truncated");
     refused(&car[..40], "the CARv2 header");
+
     // A `CARv2` nested in another, and a non-canonical pragma.
     refused(&car_v2(&car, &[], (0, 0)), "unsupported version 2");
 
@@ -323,6 +330,7 @@ fn damage_report_length_is_bounded() {
     let blocks: Vec<Cid> = (0..1500u32).map(|i| cid::of_raw(&i.to_le_bytes())).collect();
     let mut sections: Vec<(Cid, &[u8])> = vec![(id, b"root")];
     sections.extend(blocks.iter().map(|id| (*id, &b"wrong"[..])));
+
     let found = report(&car_v1(&[id], &sections));
     assert_eq!((found.damaged.count, found.damaged.listed.len()), (1500, 1000));
     let text = found.to_string();

@@ -56,6 +56,7 @@ fn directories_nest_up_to_the_depth_limit() {
     // The root and 2,048 levels below it.
     let deepest = (0..2049).fold(blocks.file(&V1, b"x"), |inner, _| wrap(inner));
     let plan = |root: Link| read(&blocks.car(1, &[root.cid])).unwrap().plan();
+
     assert_eq!(plan(deepest).unwrap().nodes.len(), 2050);
     names_limit(plan(wrap(deepest)), "depth");
 }
@@ -86,6 +87,7 @@ fn the_memory_budget_limits_the_blocks() {
     let blocks = Blocks::default();
     let car = blocks.car(1, &[tree(&blocks, &V1).cid]);
     let count = read(&car).unwrap().blocks();
+
     read_within(&car, &Allowance::new(count * 128, || Ok(()))).unwrap();
     names_limit(read_within(&car, &Allowance::new(count * 128 - 1, || Ok(()))), "block");
 }
@@ -118,6 +120,7 @@ fn a_repeated_shard_is_malformed() {
     };
     let twice = |below| shard(3, &[(below, "00"), (below, "01")]);
     let list = |root| read_directory(&root, &mut blocks.load(), &mut |_| Ok(()));
+
     list(twice(shard(0, &[]))).unwrap();
     let error = list(twice(twice(shard(0, &[])))).unwrap_err().to_string();
     assert!(error.contains("a shard occurs twice"), "{error}");
@@ -133,6 +136,7 @@ fn cancellation_stops_reading_and_planning() {
         if stopped.load(Ordering::Relaxed) { Err(std::io::Error::other("stop")) } else { Ok(()) }
     });
     let archive = read_within(&car, &allowance).unwrap();
+
     stop.store(true, Ordering::Relaxed);
     assert_eq!(archive.plan().unwrap_err().to_string(), "stop");
     assert_eq!(read_within(&car, &allowance).err().unwrap().to_string(), "stop");
@@ -159,6 +163,7 @@ fn parquet_pages_are_measured_before_they_are_decoded() {
         let properties = properties.set_compression(Compression::ZSTD(ZstdLevel::default()));
         let mut writer =
             SerializedFileWriter::new(file.as_file(), schema, properties.build().into()).unwrap();
+
         let mut group = writer.next_row_group().unwrap();
         let mut column = group.next_column().unwrap().unwrap();
         let values = vec![ByteArray::from(vec![0; value_len]); rows];
@@ -166,6 +171,7 @@ fn parquet_pages_are_measured_before_they_are_decoded() {
         column.close().unwrap();
         group.close().unwrap();
         writer.close().unwrap();
+
         assert!(file.as_file().metadata().unwrap().len() < 64 << 10);
         rows_per_batch(file.path(), max_rows)
     };

@@ -102,6 +102,7 @@ fn sample() -> Sample {
     sample.name(3, b"link", 4, Symlink);
     sample.name(3, b"null", 6, CharDevice);
     sample.name(3, b"pipe2", 5, Fifo);
+
     sample.xattr(2, b"user.color", b"blue\0\xff");
     sample.xattr(1, b"user.top", b"");
     sample.xattr(2, b"user.cairn.cid", b"virtual: never stored");
@@ -180,6 +181,7 @@ fn single_file_keeps_its_attributes() {
     let mut sample = Sample { blocks, rows: Vec::new(), root };
     sample.inode(FileKind::File, 9, 9);
     sample.xattr(9, b"user.a", b"b");
+
     let plan = sample.plan();
     assert_eq!((plan.nodes.len(), plan.nodes[0].uid), (1, Some(1009)));
     assert_eq!(plan.nodes[0].xattrs.len(), 1);
@@ -191,6 +193,7 @@ fn tree_wins_over_conflicting_metadata() {
     let changed = sample.blocks.file(&V1, b"written meanwhile");
     let entries: Vec<(&str, Link)> = vec![("dir", changed), ("file", changed), ("new", changed)];
     sample.root = sample.blocks.directory(&V1, &entries).cid;
+
     let plan = sample.plan();
     let found = paths(&plan);
     let names: Vec<&str> = found.keys().map(String::as_str).collect();
@@ -211,6 +214,7 @@ fn hard_links_with_different_content_are_split() {
     let b = sample.blocks.file(&V1, b"b");
     let dir = sample.blocks.directory(&V1, &[("hard", b)]);
     sample.root = sample.blocks.directory(&V1, &[("dir", dir), ("file", a)]).cid;
+
     let plan = sample.plan();
     let found = paths(&plan);
     assert_ne!(found["/file"], found["/dir/hard"]);

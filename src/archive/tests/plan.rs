@@ -33,6 +33,7 @@ fn a_tree_becomes_nodes_and_names() {
         let blocks = Blocks::default();
         let root = tree(&blocks, &profile);
         let archive = read(&blocks.car(2, &[root.cid])).unwrap();
+
         let plan = archive.plan().unwrap();
         let found = paths(&plan);
         let expected = [
@@ -77,6 +78,7 @@ fn a_tree_becomes_nodes_and_names() {
 fn single_file_plans_one_node() {
     let blocks = Blocks::default();
     let file = blocks.file(&V1, b"alone");
+
     let plan = plan(&blocks, file.cid).unwrap();
     assert_eq!((plan.nodes.len(), plan.entries.len(), plan.root), (1, 0, 0));
     assert_eq!(plan.nodes[0].content.as_ref().unwrap().link, file);
@@ -87,6 +89,7 @@ fn multiple_roots_become_a_directory() {
     let blocks = Blocks::default();
     let file = blocks.file(&V1, b"one").cid;
     let dir = tree(&blocks, &V1).cid;
+
     let plan = read(&blocks.car(1, &[file, dir, file])).unwrap().plan().unwrap();
     let found = paths(&plan);
     assert_eq!(plan.nodes[found[&format!("/{file}")]].kind, FileKind::File);
@@ -99,6 +102,7 @@ fn escaped_names_decode_to_bytes() {
     let file = blocks.file(&V1, b"x");
     let escaped = crate::content::escape_name(b"bad\xff\xfe");
     let root = blocks.directory(&V1, &[(&escaped, file), ("\u{FFFD}", file)]);
+
     let plan = plan(&blocks, root.cid).unwrap();
     let mut names: Vec<&[u8]> = plan.entries.iter().map(|entry| entry.name.as_bytes()).collect();
     names.sort_unstable();
@@ -144,6 +148,7 @@ fn mode_and_mtime_of_unixfs_1_5_are_kept() {
     let block = [vec![0x0a], with_length(&data)].concat();
     let blocks = Blocks::default();
     let root = blocks.put(cid::of_dag_pb(&block), block);
+
     let plan = plan(&blocks, root).unwrap();
     let node = &plan.nodes[0];
     assert_eq!((node.mode, node.uid), (Some(0o640), None));
@@ -162,6 +167,7 @@ fn wrong_declared_length_is_detected() {
     let block = [&[0x12][..], &with_length(&link), &[0x0a, 6, 8, 2, 0x18, 6, 0x20, 6]].concat();
     let root = blocks.put(cid::of_dag_pb(&block), block.clone());
     let car = car_v1(&[root], &[(root, &block), (part, b"12345")]);
+
     let error = read(&car).unwrap().plan().unwrap_err().to_string();
     assert!(error.contains("actual size is 5"), "{error}");
 
@@ -179,13 +185,12 @@ fn archive_expansion_is_bounded() {
     for _ in 0..30 {
         dir = blocks.directory(&V1, &[("a", dir), ("b", dir), ("c", dir), ("d", dir)]);
     }
-
     let error = plan(&blocks, dir.cid).unwrap_err().to_string();
     assert!(error.contains("expand to more than"), "{error}");
+
     for _ in 0..2100 {
         dir = blocks.directory(&V1, &[("a", Link { tsize: 1, ..dir })]);
     }
-
     let error = plan(&blocks, dir.cid).unwrap_err().to_string();
     assert!(error.contains("too deep"), "{error}");
 }

@@ -40,6 +40,7 @@ fn blocks_are_written_once_in_preorder() {
         let root = tree(&blocks, &profile);
         let mut expected = Vec::new();
         depth_first(&blocks, root.cid, &mut expected);
+
         for version in [1, 2] {
             assert_eq!(order(&blocks.car(version, &[root.cid])), expected);
         }
@@ -54,6 +55,7 @@ fn shards_are_written_in_link_order() {
     let link = blocks.file(&profile, b"x");
     let entries = (0..6000).map(|i| DirectoryEntry { name: format!("file-{i:05}.txt"), link });
     let root = build_directory(&profile, entries.collect(), &mut blocks.sink()).unwrap();
+
     let mut expected = Vec::new();
     depth_first(&blocks, root.cid, &mut expected);
     assert_eq!(order(&blocks.car(1, &[root.cid])), expected);
@@ -68,6 +70,7 @@ fn an_archive_reads_back_as_it_was_written() {
         for version in [1, 2] {
             let blocks = Blocks::default();
             let root = tree(&blocks, &profile);
+
             let archive = read(&blocks.car(version, &[root.cid])).unwrap();
             assert_eq!(archive.roots(), [root.cid]);
             assert_eq!(archive.indexed, version == 2);
@@ -97,6 +100,7 @@ fn carv2_matches_go_car_bytes() {
     let b = blocks.file(&profile, b"b");
     let root = blocks.directory(&profile, &[("a", a), ("b", b)]);
     let data = blocks.car(1, &[root.cid]);
+
     let mut rows: Vec<(Vec<u8>, u64)> = Vec::new();
     let mut at = header(&[root.cid], 1).len() as u64;
     for id in [root.cid, a.cid, b.cid] {
@@ -113,6 +117,7 @@ fn carv2_matches_go_car_bytes() {
         index.extend_from_slice(&digest);
         index.extend_from_slice(&offset.to_le_bytes());
     }
+
     assert_eq!(blocks.car(2, &[root.cid]), car_v2(&data, &index, (0, 0)));
 }
 
@@ -121,6 +126,7 @@ async fn iroh_car_reads_what_we_write() {
     let blocks = Blocks::default();
     let root = tree(&blocks, &Profile::UNIXFS_V1_2025);
     let car = blocks.car(1, &[root.cid]);
+
     let mut reader = IrohReader::new(&car[..]).await.unwrap();
     assert_eq!(reader.header().roots(), [root.cid]);
 
@@ -136,6 +142,7 @@ async fn iroh_car_reads_what_we_write() {
 async fn we_read_what_iroh_car_writes() {
     let blocks = Blocks::default();
     let root = tree(&blocks, &Profile::UNIXFS_V0_2015);
+
     let mut car = Vec::new();
     let mut writer = IrohWriter::new(IrohHeader::new_v1(vec![root.cid]), &mut car);
     let all = blocks.0.borrow().clone();
@@ -161,6 +168,7 @@ fn identity_blocks_are_not_written() {
     let inline = identity(b"inline");
     let link = crate::content::Link { cid: inline, size: 6, tsize: 6 };
     let root = blocks.directory(&Profile::UNIXFS_V1_2025, &[("inline", link)]);
+
     let car = blocks.car(2, &[root.cid]);
     assert_eq!(order(&car), [root.cid]);
     let plan = read(&car).unwrap().plan().unwrap();
@@ -174,6 +182,7 @@ fn a_missing_node_fails_before_anything_is_written() {
     let root = tree(&blocks, &Profile::UNIXFS_V1_2025);
     let node = parse_node(&root.cid, &blocks.get(&root.cid)).unwrap().children()[0];
     blocks.0.borrow_mut().remove(&node);
+
     let mut out = Vec::new();
     let error = export(&mut out, 1, &[root.cid], &mut blocks.load(), &mut |_, _| {}).unwrap_err();
     assert!(error.to_string().contains(&node.to_string()), "{error}");
@@ -186,6 +195,7 @@ fn leaves_of_large_files_are_loaded_once() {
     let blocks = Blocks::default();
     let data: Vec<u8> = (0..5_000_000u32).map(|i| (i / 7 % 251) as u8).collect();
     let root = blocks.file(&Profile::UNIXFS_V1_2025, &data);
+
     for version in [1, 2] {
         let mut raw = 0;
         let mut load = blocks.load();

@@ -477,6 +477,7 @@ async fn rotation_leaves_nothing_for_the_old_key() {
     stale.import(&old, Evidence::default()).unwrap();
     let locked = open_with_keys(&site.spec("b", "encrypt=1"), false, None, Some(stale)).unwrap();
     assert!(locked.probe().await.unwrap_err().message.contains("cairn key unlock"));
+
     // Replaying the old key files does not bring the old key back.
     fs::write(site.path("names/a"), old_name).unwrap();
     for name in ["packs/keys-1.json", "packs/keys-2.json"] {

@@ -58,6 +58,7 @@ fn later_session_fences_the_earlier() {
     let [first, second] = [(); 2].map(|()| Ownership::anonymous(fixture.volume));
     fixture.acquire(&first).unwrap();
     first.verify(&fixture.id, &fixture.source()).unwrap();
+
     fixture.acquire(&second).unwrap();
     for refused in [first.verify(&fixture.id, &fixture.source()).map(drop), fixture.acquire(&first)]
     {
@@ -73,10 +74,12 @@ fn later_session_fences_the_earlier() {
 fn simultaneous_claims_have_one_winner() {
     let fixture = Fixture::new();
     let sessions = [(); 2].map(|()| Ownership::anonymous(fixture.volume));
+
     for session in &sessions {
         // Both listed the claims before either wrote one.
         drop(session.acquire(&fixture.id, &fixture.source(), &Claims::default()));
     }
+
     let holds = |session: &&Ownership| session.holds(&fixture.id, &fixture.source()).unwrap();
     assert_eq!(sessions.iter().filter(holds).count(), 1);
 }
@@ -93,6 +96,7 @@ fn vanished_claim_is_renewed_at_its_epoch() {
     let name = claim_name(&fixture.volume, 2, session.session());
     fixture.source().call(fixture.backend.delete_name(&name)).unwrap();
     assert_eq!(session.state(&fixture.id, &fixture.claims()), ClaimState::Missing);
+
     fixture.acquire(&session).unwrap();
     assert_eq!(fixture.claims().all, before);
 }
@@ -107,6 +111,7 @@ fn owner_on_this_host_is_checked_without_a_ping() {
         fixture.owner(&contender, &[], &|| panic!("no ping expected")).as_deref(),
         Some("/a")
     );
+
     drop(owner);
     assert_eq!(fixture.owner(&contender, &[], &|| panic!("no ping expected")), None);
 }
@@ -177,6 +182,7 @@ fn own_claim_under_a_corrupted_name_is_implausible() {
     assert!(session.is_plausible(&fixture.id, &corrupted));
     (corrupted.all[0].epoch, corrupted.all[0].session) = (1, "f".repeat(33));
     assert!(!session.is_plausible(&fixture.id, &corrupted));
+
     fixture.acquire(&fixture.session(Host::current(), "/b")).unwrap();
     assert!(session.is_plausible(&fixture.id, &fixture.claims()), "a takeover is believed at once");
 }

@@ -12,6 +12,7 @@ fn quorum_is_acknowledged_while_third_backend_hangs() {
     let (mut world, places) = World::without_deadlines(&["a", "b", "slow"]);
     places[2].set_delay(Some(Duration::from_hours(1)));
     let policy = policy("min=2,target=4,max=5,level=QUORUM");
+
     for n in 0..300 {
         let root = world.commit(&bytes(n, 200), &policy);
         let reached = world.acknowledge(&root, &policy).unwrap();
@@ -32,7 +33,6 @@ fn total_outage_queues_write_and_catches_up() {
     let policy = policy("");
     let root = world.commit(&bytes(1, 500), &policy);
     assert_eq!(world.acknowledge(&root, &policy).unwrap(), WriteResult::NoReplication);
-
     eventually("the queue row records the error", || {
         world.row(&root).is_some_and(|row| row.last_error.contains("down"))
     });
@@ -80,6 +80,7 @@ fn non_durable_backend_is_neither_counted_nor_used() {
     world.add("lost", lost.clone());
     world.disable_deadlines();
     world.start();
+
     let policy = policy("min=2,target=3,max=5,level=ALL");
     let root = world.commit(&bytes(1, 500), &policy);
     world.acknowledge(&root, &policy).unwrap();
@@ -99,6 +100,7 @@ fn on_degraded_fail_reports_the_shortfall() {
     places[0].fail_all(ErrorKind::Unavailable);
     let policy = policy("on_degraded=fail");
     let root = world.commit(b"precious", &policy);
+
     let error = world.acknowledge(&root, &policy).unwrap_err();
     assert!(matches!(error, ReplicationError::BelowLevel { have: 1, want: 2, .. }));
     assert!(error.to_string().contains("a: "), "{error}");
@@ -113,10 +115,10 @@ fn levels_wait_for_copies_in_distinct_domains() {
     for name in ["a", "b"] {
         world.registry.remove(&name.parse().unwrap());
     }
-
     world.add("a", a.clone());
     world.add("b", b.clone());
     world.start();
+
     let replicator = world.replicator().clone();
     let quorum = policy("min=3,target=3,max=5");
     let root = world.commit(b"on two places of one host", &quorum);
@@ -146,6 +148,7 @@ fn level_all_is_not_met_while_a_backend_is_offline() {
     places[1].fail_all(ErrorKind::Unavailable);
     let policy = policy("level=ALL");
     let root = world.commit(b"all", &policy);
+
     assert_eq!(world.acknowledge(&root, &policy).unwrap(), WriteResult::BelowQuorum);
 }
 
@@ -155,6 +158,7 @@ fn shutdown_wakes_waiters() {
     places[0].set_delay(Some(Duration::from_hours(1)));
     let policy = policy("");
     let root = world.commit(b"waits", &policy);
+
     let replicator = world.replicator().clone();
     let waiter = std::thread::spawn(move || replicator.wait(&root, &policy));
     eventually("the upload starts", || places[0].calls(Operation::PutMany) > 0);

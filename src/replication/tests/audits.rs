@@ -56,6 +56,7 @@ fn rewritten_content_is_audited_before_copies_count() {
     let root = world.commit(&data, &wishes);
     world.until_verified(&root, "a");
     world.until_verified(&root, "b");
+
     clock.advance(DAY * 6);
     places[1].fail(Operation::Get, ErrorKind::Other);
     world.commit(&data, &wishes);
@@ -143,6 +144,7 @@ fn random_sample_is_reverified_daily() {
         let looked = |root: &&Cid| copy_at(world, root, "a").2 > start;
         roots.iter().filter(looked).count()
     };
+
     clock.advance(Duration::from_hours(2));
     eventually("a sample is verified", || seen(&world) >= 2);
     finish_sample(&mut world, 100);
@@ -171,6 +173,7 @@ fn lost_blocks_under_existing_node_are_resent() {
     let data = bytes(4, 32 * 16);
     let root = world.commit(&data, &policy(""));
     world.until_verified(&root, "a");
+
     world.crash();
     world.registry.remove(&"a".parse().unwrap());
     world.add("a", places[0].clone());
@@ -203,6 +206,7 @@ fn audit_finds_missing_short_and_corrupt_blocks() {
     let all = blocks(&world, &root);
     let place = Arc::clone(&places[0]);
     world.stop();
+
     let calls = crate::replication::backend::calls::BackendCalls {
         bridge: world.bridge.clone(),
         stop: crate::runtime::Cancel::default(),

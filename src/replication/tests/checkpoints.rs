@@ -133,6 +133,7 @@ fn damaged_manifest_forces_new_base() {
     session.end(&world);
     let path = folder(&world).join("manifest-000000000002.json");
     fs::write(&path, b"{ \"format\": 1, \"vol").unwrap();
+
     let session = start(&world, volume);
     world.commit(b"3", &policy(""));
     assert_eq!(session.checkpointer.checkpoint(false).unwrap().sequence, 3);
@@ -216,6 +217,7 @@ fn sequence_resumes_from_backends_after_local_loss() {
     let before = newest_name(&world, &places[0]);
     assert!(before.ends_with("00003"), "{before}");
     session.end(&world);
+
     fs::remove_dir_all(folder(&world)).unwrap();
     let session = start(&world, volume);
     world.commit(b"4", &policy(""));
@@ -311,6 +313,7 @@ fn corrupt_remote_checkpoint_is_repaired_within_a_day() {
     let harm = || stored.iter().for_each(|block| assert!(place.corrupt(block)));
     harm();
     assert!(!stored.iter().any(is_good));
+
     // An explicit verification repairs the damage immediately.
     assert_eq!(session.checkpointer.prove(&id).unwrap(), stored.len() as u64);
     assert!(stored.iter().all(is_good));

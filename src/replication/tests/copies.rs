@@ -38,6 +38,7 @@ fn queue_resumes_after_crash() {
     eventually("an upload attempt fails", || {
         world.row(&roots[0]).is_some_and(|row| row.attempts > 0)
     });
+
     world.crash();
     places.iter().for_each(|place| place.heal());
     assert_eq!(world.namespace.stats().queued, 50);
@@ -57,6 +58,7 @@ fn claimed_copies_of_earlier_session_are_verified() {
     eventually("the replica is marked claimed", || {
         world.state_at(&root, "a") == Some(CopyState::Claimed)
     });
+
     world.crash();
     places[0].heal();
     world.registry.remove(&"a".parse().unwrap());
@@ -194,6 +196,7 @@ fn new_backend_receives_under_replicated_content() {
     // Every available location has a replica, so the queue empties.
     world.until_drained();
     assert_eq!(world.record(&root).pin, PinState::BelowTarget);
+
     world.add_memory("b");
     assert_eq!(world.replicator().replan().unwrap(), 1);
     eventually("the target is reached", || world.record(&root).pin == PinState::AtTarget);
@@ -221,6 +224,7 @@ fn remote_only_content_is_downloaded() {
     let root = world.commit(&bytes(9, 3000), &policy(""));
     world.until_verified(&root, "a");
     world.until_verified(&root, "b");
+
     world.stop();
     world.lose_local_blocks();
     world

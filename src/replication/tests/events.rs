@@ -45,11 +45,11 @@ fn bursts_of_copy_events_are_coalesced() {
     let events = Events::new(Arc::clone(&tree), clock()).unwrap();
     let b: BackendId = "b".parse().unwrap();
     let roots: Vec<_> = (0..100_000u32).map(|n| cid::of_raw(&n.to_le_bytes())).collect();
+
     let start = std::time::Instant::now();
     for batch in roots.chunks(500) {
         events.emit_many(EventKind::CopyPlaced, &b, batch, "");
     }
-
     eprintln!("100,000 copies are events after {:?}", start.elapsed());
     events.emit_many(EventKind::CopyVerified, &b, &roots[..3], "");
     events.flush();
@@ -92,6 +92,7 @@ fn metadata_write_failure_loses_no_event() {
     let engine = Arc::new(FailingEngine::default());
     let tree = Arc::new(Namespace::open(engine.clone(), Timestamp::default()).unwrap());
     let events = Events::new(Arc::clone(&tree), clock()).unwrap();
+
     engine.fail(Fails::Commit(0), true);
     for subject in ["first", "second"] {
         events.emit(EventKind::PolicySet, subject, "");
@@ -136,6 +137,7 @@ fn alarm_is_raised_and_cleared_once_across_restarts() {
     assert_eq!(events.alarms()[0].subject, "b");
     events.observe(AlarmKind::BackendDown, "b", Some("no answer"), minute);
     assert!(events.take_fires().is_empty());
+
     events.observe(AlarmKind::BackendDown, "b", None, minute);
     events.observe(AlarmKind::BackendDown, "b", None, minute);
     let fires = events.take_fires();
@@ -159,6 +161,7 @@ fn each_copy_transition_emits_an_event() {
     let events = Events::new(Arc::clone(&world.namespace), Arc::clone(&world.clock)).unwrap();
     world.options.events = events.clone();
     world.start();
+
     let root = world.commit(&bytes(1, 100), &policy("min=1,target=2,max=2"));
     eventually("the replica is verified", || {
         world.state_at(&root, "a") == Some(CopyState::Verified)
@@ -291,6 +294,7 @@ fn recovered_events_survive_new_events() {
     let tree = tree();
     let row = |number| Ok((number, EventRecord::new(Timestamp::default(), EventKind::Mount, "x")));
     tree.load_events(0, &mut (1..=50).map(row)).unwrap();
+
     let event = EventRecord::new(Timestamp::default(), EventKind::Recover, "a");
     tree.append_event(&event).unwrap();
     let all = rows(&tree);

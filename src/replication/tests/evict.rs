@@ -63,8 +63,10 @@ fn cached_content_does_not_count_as_a_copy() {
     let two = policy("min=2,target=2,level=QUORUM,on_degraded=queue");
     let root = world.commit(&bytes(1, SIZE), &two);
     world.until_verified(&root, "a");
+
     let record = world.record(&root);
     assert_eq!((record.copies.len(), record.pin), (1, PinState::BelowMin));
+
     eventually("b is down", || world.registry.places_now() == 1);
     let waited = world.replicator().wait(&root, &two).unwrap();
     assert_eq!(waited, WriteResult::BelowQuorum);
@@ -111,6 +113,7 @@ fn verified_content_is_evicted_lru_and_refetched() {
     let roots = commit_many(&mut world, 48, "min=2,target=2");
     until_proven(&world, &roots, &["a", "b"]);
     world.store.note_read(&roots[0]);
+
     let evictor = evictor(&world);
     assert!(used(&world) > 12 * MIB);
     assert!(drain(&world, &evictor) >= 4 * MIB);
@@ -168,7 +171,6 @@ fn eviction_waits_for_verification() {
 
     let evictor = evictor(&world);
     assert_eq!(drain(&world, &evictor), 0);
-
     let state = evictor.state();
     assert!(state.stuck && state.waits_for_copies_bytes >= 8 * MIB, "{state:?}");
     assert!(roots.iter().all(|root| is_here(&world, root)));
@@ -196,6 +198,7 @@ fn stale_verifications_are_renewed_immediately() {
     let evictor = evictor(&world);
     assert_eq!(drain(&world, &evictor), 0, "nothing is evicted on stale verifications");
     assert!(evictor.state().waits_for_proof_bytes >= 8 * MIB);
+
     eventually("the cache drains", || {
         drain(&world, &evictor);
         used(&world) <= 4 * MIB
@@ -218,6 +221,7 @@ fn cache_of_old_downloads() -> (World, Vec<Arc<MemoryBackend>>, Vec<Cid>) {
     let roots = commit_many(&mut world, 16, "min=2,target=2");
     until_proven(&world, &roots, &["a", "b"]);
     close_pack(&world, 0);
+
     eventually("the cache is empty", || {
         evictor(&world).evict(&roots.iter().copied().collect()).unwrap();
         !roots.iter().any(|root| is_here(&world, root))

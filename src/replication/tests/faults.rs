@@ -87,6 +87,7 @@ proptest! {
             prop_assert_eq!(copies.iter().collect::<BTreeSet<_>>().len(), 3, "{:?}", copies);
             prop_assert_eq!(copies.len(), 3, "one replica record per backend");
         }
+
         prop_assert_eq!(order_holds(&world, &a.stored()), Ok(()));
         prop_assert_eq!(order_holds(&world, &b.stored()), Ok(()));
     }
@@ -118,6 +119,7 @@ fn unreadable_content_does_not_fail_its_batch() {
     let mut roots: Vec<Cid> = (0..10).map(|n| world.commit(&bytes(n, 20), &policy(""))).collect();
     let lost = roots.remove(4);
     eventually("all contents are queued", || world.namespace.stats().queued == 10);
+
     world.stop();
     crate::store::BlockIndex::apply(
         world.index.as_ref(),
@@ -158,6 +160,7 @@ fn unreadable_source_leaf_is_not_a_backend_fault() {
     world.crash();
     places[0].heal();
     world.start();
+
     eventually("the other contents are uploaded", || world.namespace.stats().queued == 1);
     assert!(roots.iter().all(|root| places[0].contains(root)));
     assert!(!places[0].contains(&broken) && !places[0].contains(&lost));

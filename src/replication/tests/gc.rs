@@ -516,6 +516,7 @@ fn release_keeps_blocks_of_rewritable_content() {
         volume.clock.advance(Duration::from_millis(50));
         volume.world.state_at(&live_file, "a") == Some(CopyState::Released)
     });
+
     eventually("the content is collected", || {
         volume.world.replicator().replan().unwrap();
         volume.pass("a", DAY).unwrap().released_copies == 1

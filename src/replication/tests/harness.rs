@@ -219,6 +219,7 @@ impl World {
 
         let ticket = self.store.append(&blocks).unwrap();
         self.store.sync(ticket).unwrap();
+
         let now = self.clock.now();
         let local = CopyRecord {
             backend: BackendId::local(),

@@ -32,9 +32,11 @@ fn idle_backend_gets_one_write_probe_a_day() {
     let backend = world.add_memory("a");
     world.start();
     make_idle(&world);
+
     let before = probes_after_rounds(&backend);
     clock.advance(Duration::from_hours(23));
     assert_eq!(probes_after_rounds(&backend), before);
+
     clock.advance(Duration::from_hours(2));
     assert_eq!(probes_after_rounds(&backend), before + 1);
 }
@@ -44,8 +46,10 @@ fn idle_volume_notices_an_outage_and_its_end() {
     let (world, backends) = World::with(&["a"]);
     let id = "a".parse().unwrap();
     make_idle(&world);
+
     backends[0].fail_all(ErrorKind::Timeout);
     eventually("the backend is down", || world.registry.get(&id).is_none());
+
     make_idle(&world);
     backends[0].heal();
     eventually("the backend is back", || world.registry.get(&id).is_some());
@@ -55,6 +59,7 @@ fn idle_volume_notices_an_outage_and_its_end() {
 fn new_content_ends_the_idle_state() {
     let (mut world, _backends) = World::with(&["a"]);
     make_idle(&world);
+
     let root = world.commit(&bytes(1, 100), &policy("min=2,target=2,max=2"));
     assert!(!world.registry.activity().is_idle());
     world.until_verified(&root, "a");

@@ -48,6 +48,7 @@ fn paused_backend_gets_no_work_and_blocks_none() {
     pause(&world, Some("a"), true);
     let policy = policy("level=ALL");
     let root = world.commit(&bytes(1, 200), &policy);
+
     // A paused backend is treated as unreachable: the wait does not last until the deadline.
     assert_eq!(world.acknowledge(&root, &policy).unwrap(), WriteResult::BelowQuorum);
     world.until_verified(&root, "b");
@@ -109,7 +110,6 @@ fn cancelled_work_stays_cancelled_until_retried() {
         replicator.machine().request_sweep();
         replicator.hurry();
         replicator.submit(&[root]);
-
         // A waiter returns immediately.
         let told = replicator.wait(&root, &policy).unwrap();
         assert_eq!(told, WriteResult::NoReplication);
@@ -425,11 +425,13 @@ fn queue_items_report_eta_or_blocker() {
     let (eta, waits, waits_for) = item(&world, &held);
     assert_eq!((eta, waits_for), (None, vec![id("b")]));
     assert!(waits.contains("waits for backend b (paused"), "{waits}");
+
     assert!(world.replicator().machine().cancel(&held).unwrap());
 
     let (eta, waits, _) = item(&world, &held);
     assert_eq!(eta, None);
     assert!(waits.contains("cancelled by the user"), "{waits}");
+
     world.registry.backend_table().write().set_paused(Some(&id("b")), false);
     world.replicator().pauses_changed();
     a.heal();

@@ -120,6 +120,7 @@ proptest! {
             Policy { distinct: other.distinct, wait_on: WaitOn::Fsync, ..policy.clone() };
         prop_assert_eq!(changed, wanted);
         prop_assert_eq!(policy.overridden_by("").unwrap(), policy.clone());
+
         // Overriding every key replaces the whole policy.
         let all: Vec<String> = other.parts().map(|(key, value)| format!("{key}={value}")).into();
         prop_assert_eq!(policy.overridden_by(&all.join(",")).unwrap(), other);

@@ -61,6 +61,7 @@ fn a_name_resets_and_parts_after_it_override() {
         book.check_rule(&base, &base, "archive,target=2").is_err(),
         "a target below min is rejected"
     );
+
     assert!(
         check_definition(&base, "a", "archive,min=2").is_err(),
         "a definition cannot name a policy"
@@ -85,6 +86,7 @@ fn redefinition_updates_existing_policy_ids() {
     book.define(&Policy { max: 8, ..base.clone() }, &definitions(&[("archive", "min=1")])).unwrap();
     assert_eq!((book.of(&[archive]).min, book.of(&[archive]).max), (1, 8));
     assert_eq!(book.of(&[]).max, 8);
+
     book.define(&base, &definitions(&[])).unwrap();
     assert_eq!(*book.of(&[archive]), base, "the policy inherits from the base");
     assert_eq!(book.of(&[below]).max, 9);

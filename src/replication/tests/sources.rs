@@ -170,6 +170,7 @@ fn hung_backend_is_not_tried_for_every_block() {
     world.stop();
     world.disable_deadlines();
     world.start();
+
     a.set_delay(Some(Duration::from_hours(1)));
     let before = gets(&a);
     read_all(&world, &root, &all);
@@ -272,6 +273,7 @@ fn prefetch_yields_to_demand_and_never_blocks() {
 
     // Prefetches occupy twelve of the backend's 16 request slots, leaving slots free for readers.
     eventually("prefetch reaches its concurrency limit", || watch.now.load(Ordering::SeqCst) == 12);
+
     // Prefetch this block only now, so that it cannot be among the first twelve.
     assert!(ahead(last));
     *watch.delay.lock() = Duration::ZERO;

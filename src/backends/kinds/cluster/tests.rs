@@ -213,6 +213,7 @@ fn open_rejects_offline_old_or_lossy_cluster() {
         let spec = BackendSpec::parse(&format!("{}{more}", url(canned)), &[]).unwrap();
         open(&spec, true).err().unwrap()
     };
+
     let old = Canned::new(|path| match path {
         _ if path.starts_with("/id") => ok(r#"{"version":"0.14.5"}"#),
         _ => well(path),

@@ -104,6 +104,7 @@ async fn block_paths_match_documented_layout() {
     let scene = Scene::new();
     let backend = scene.open(true).unwrap();
     backend.put(&Block::raw(Bytes::from_static(b"cairn"))).await.unwrap();
+
     let name = cid::of_raw(b"cairn").to_string();
     let shard = &name[name.len() - 3..name.len() - 1];
     assert_eq!(fs::read(scene.root().join("blocks").join(shard).join(&name)).unwrap(), b"cairn");
@@ -203,6 +204,7 @@ async fn wrong_length_file_is_replaced_and_counted_once() {
     backend.put(&block).await.unwrap();
     fs::write(file_of(&scene.root(), &block), "wh").unwrap();
     assert_eq!(backend.presence(&[block.cid]).await.unwrap(), [Presence::Present(2)]);
+
     backend.put(&block).await.unwrap();
     assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
 }
@@ -277,6 +279,7 @@ async fn capacity_holds_across_reopens_and_deletes() {
     let usage = backend.usage().await.unwrap();
     assert_eq!((usage.used_bytes, usage.capacity_bytes), (Some(5), Some(10)));
     assert_eq!(usage.available_bytes, Some(5));
+
     backend.delete(&block("12345").cid).await.unwrap();
     backend.put(&block("1234567890")).await.unwrap();
 }
@@ -322,6 +325,7 @@ async fn damaged_name_lists_as_empty_cid() {
     let values: Vec<_> = backend.names("").await.unwrap().into_iter().map(|(_, id)| id).collect();
     assert_eq!(values, [block("1").cid, crate::types::cid::of_nothing()]);
     assert_eq!(backend.names("other").await.unwrap(), []);
+
     // A name cannot be the parent directory of another name.
     assert_eq!(kind(backend.put_name("volumes", &block("1").cid).await), ErrorKind::Invalid);
 }

@@ -309,6 +309,7 @@ fn secret_is_sent_redacted_and_reloaded_on_denial() {
     let refused = open(&spec, false).err().unwrap();
     assert_eq!(refused.kind, ErrorKind::Denied);
     assert!(refused.message.contains("AllowedPaths"), "{refused}");
+
     write_secret(&path, "bearer:first-hidden\n");
     let backend = open(&spec, false).unwrap();
     wait(backend.probe()).unwrap();
@@ -318,6 +319,7 @@ fn secret_is_sent_redacted_and_reloaded_on_denial() {
     write_secret(&path, "second-hidden\n");
     assert_eq!(wait(backend.probe()).unwrap_err().kind, ErrorKind::Denied);
     wait(backend.probe()).unwrap();
+
     for text in [spec.url.clone(), backend.location(), format!("{refused:?}")] {
         assert!(!text.contains("hidden"), "{text}");
     }

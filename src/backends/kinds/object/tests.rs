@@ -181,6 +181,7 @@ fn recovered_backend_uses_local_credentials() {
 
     let disk = spec("/mnt/b?domain=x");
     assert_eq!(disk.with_auth_of(&disk).url, disk.url);
+
     let recorded_spec = spec("s3://b00/p?endpoint=http://h&auth=file:/old&profile=x&region=a");
     assert_eq!(recorded_spec.without_auth().url, "s3://b00/p?endpoint=http%3A%2F%2Fh&region=a");
 }
@@ -202,6 +203,7 @@ fn missing_or_exposed_keys_fail_before_any_request() {
     let error = refused();
     assert!(error.message.ends_with("has no AWS_SECRET_ACCESS_KEY"), "{error}");
     assert!(!error.message.contains("hidden"), "{error}");
+
     std::fs::write(&file, "AWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY=hidden\n").unwrap();
     let error = refused();
     assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");

@@ -249,6 +249,7 @@ async fn first_read_waits_for_the_scan() {
     let index = tempfile::tempdir().unwrap();
     let blocks = [block(1, 100)];
     fs::write(folder.path().join("one.car"), archive(&blocks)).unwrap();
+
     let backend = open(folder.path(), index.path());
     assert_eq!(backend.get(&blocks[0].cid, None).await.unwrap(), blocks[0].data);
 }

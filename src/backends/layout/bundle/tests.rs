@@ -106,6 +106,7 @@ impl Account for Memory {
         entries.sort_by_key(|entry| std::cmp::Reverse(number(entry)));
         entries.retain(|entry| number(entry) < from);
         entries.truncate(self.page);
+
         let next = entries.last().map(|last| last.handle.clone());
         Ok(EntryPage { entries, next })
     }
@@ -339,7 +340,6 @@ async fn corrupt_bundle_does_not_hide_others() {
     for file in account.kept.lock().bundles[2].1.values_mut() {
         *file = Bytes::from_static(b"evil");
     }
-
     let error = other.get(&block.cid, None).await.unwrap_err();
     assert_eq!(error.kind, ErrorKind::Corrupt);
     account.kept.lock().bundles[2].1.clear();

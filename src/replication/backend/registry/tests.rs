@@ -35,6 +35,7 @@ fn breaker_opens_on_failures_and_closes_on_success() {
     for _ in 0..4 {
         assert_eq!(fail(&registry, &id, ErrorKind::Other), BackendState::Degraded);
     }
+
     registry.answered(&id, 1, Duration::from_millis(1));
     assert_eq!(registry.statuses()[0].state, BackendState::Up);
 
@@ -86,6 +87,7 @@ fn read_only_backend_is_still_read() {
     assert_eq!(fail(&registry, &id, ErrorKind::ReadOnly), BackendState::ReadOnly);
     assert!(registry.get(&id).is_some() && registry.places_now() == 1);
     assert!(!registry.succeeded(&id, None), "a probe does not make it writable");
+
     memory.set_read_only(false);
     assert!(registry.succeeded(&id, None));
 }
@@ -102,6 +104,7 @@ fn full_backend_recovers_when_space_is_freed() {
     };
     registry.set_usage(&id, space(1 << 20));
     assert!(!registry.succeeded(&id, None));
+
     registry.set_usage(&id, space(1 << 29));
     assert!(registry.succeeded(&id, None));
 }
@@ -120,8 +123,10 @@ fn gradual_space_growth_retries_blocked_work() {
     let epoch = epoch_of(&registry);
     registry.set_usage(&id, space((2 << 20) + (512 << 10)));
     assert_eq!(epoch_of(&registry), epoch);
+
     registry.set_usage(&id, space((3 << 20) + 1));
     assert_eq!(epoch_of(&registry), epoch + 1);
+
     registry.set_usage(&id, Usage::default());
     assert_eq!(epoch_of(&registry), epoch + 2);
 }
@@ -132,6 +137,7 @@ fn unopened_backend_counts_as_expected_location() {
     let spec = BackendSpec { id: "x".parse().unwrap(), url: "file:///x".into() };
     let error = BackendError::new(ErrorKind::Unavailable, "not mounted");
     registry.add(spec, BackendRecord::default(), Err(error));
+
     let locations = registry.locations();
     let none = DomainSet::default();
     let policy = Policy::default();

@@ -97,6 +97,7 @@ proptest! {
             moves.add(cid::of_raw(b"root"), &id(from), &id(to));
             places.moves = moves.into();
         }
+
         let mut record = record(&[("local", Verified)]);
         for (n, state, age) in &copies {
             let id: BackendId = format!("b{n}").parse().unwrap();
@@ -107,12 +108,14 @@ proptest! {
             let at = Timestamp { seconds: NOW.seconds - i64::try_from(*age).unwrap(), ..NOW };
             record.copies.push(CopyRecord { backend: id, state, at, method: VerifyMethod::ReadBack });
         }
+
         let root = cid::of_raw(b"root");
         let moment = Moment { places: &places, now: NOW, proof_age: DAY };
         for round in 0.. {
             prop_assert!(round < 40, "planning does not terminate: {record:?}");
             let content = Content { root: &root, record: &record, policy: &policy };
             let Plan::Act(jobs) = plan(&content, &moment).plan else { break };
+
             // Apply one result at a time, as the executor does.
             let (id, job) = jobs[0].clone();
             let outcome = match job {
@@ -124,6 +127,7 @@ proptest! {
             let before = places.copies(&record, &policy);
             let witnesses = content.witnesses(&moment).len();
             prop_assert!(apply(&root, &mut record, &policy, (&id, &outcome), &moment), "{id} {job:?}");
+
             if job == Job::Release {
                 let after = places.copies(&record, &policy);
                 prop_assert!(witnesses >= usize::from(policy.target).min(before));

@@ -53,6 +53,7 @@ fn release_needs_enough_confirmations() {
     let policy = policy(2, 3, 3);
     let moment = Moment { places: &places, now: NOW, proof_age: DAY };
     let content = Content { root: &root, record: &full, policy: &policy };
+
     let Plan::Act(jobs) = plan(&content, &moment).plan else { panic!() };
     let [(gone, Job::Release)] = jobs.as_slice() else { panic!("{jobs:?}") };
     let witnesses = content.witnesses(&moment);

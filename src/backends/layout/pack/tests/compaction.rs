@@ -7,6 +7,7 @@ use crate::backends::layout::pack::head::{Head, Positions};
 async fn compaction_ends_while_small_packs_keep_arriving() {
     let (_, backend) = Fixture::new().open();
     let blocks: Vec<Block> = (0..1500).map(|n| block(n, 10)).collect();
+
     let mut steps = 0;
     for arrivals in blocks.chunks(150) {
         for block in arrivals {
@@ -19,6 +20,7 @@ async fn compaction_ends_while_small_packs_keep_arriving() {
     }
 
     assert!((2..10).contains(&steps), "{steps}");
+
     // The next run merges those that arrived meanwhile.
     assert!(backend.compact().await.unwrap());
 
@@ -182,6 +184,7 @@ async fn well_compressed_full_packs_are_not_repacked() {
     // Each pack compresses to a tenth of its contents.
     let blocks: Vec<Block> = (0..400).map(text).collect();
     backend.put_many(&blocks).await.unwrap();
+
     let names = || -> Vec<String> {
         fixture.objects.lock().all.keys().filter(|name| is_pack(name)).cloned().collect()
     };
@@ -190,6 +193,7 @@ async fn well_compressed_full_packs_are_not_repacked() {
 
     let bytes: usize = fixture.objects.lock().all.values().map(Bytes::len).sum();
     assert!(bytes < 400 * 800 / 2, "{bytes}");
+
     assert!(!backend.compact().await.unwrap());
     assert_eq!(names(), before);
 }

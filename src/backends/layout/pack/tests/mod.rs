@@ -128,6 +128,7 @@ async fn pack_that_a_listing_omits_stays_readable() {
     let (store, backend) = Fixture::new().open();
     let block = block(1, 100);
     backend.put(&block).await.unwrap();
+
     store.is_listing_stale.store(true, Ordering::SeqCst);
     backend.list(None, 10).await.unwrap();
     assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
@@ -138,6 +139,7 @@ async fn small_blocks_are_packed_only_above_threshold() {
     let fixture = Fixture { min_blocks: 8, ..Fixture::new() };
     let (pack_store, backend) = fixture.open();
     let puts = || pack_store.puts.load(Ordering::SeqCst);
+
     let few: Vec<Block> = (0..7).map(|n| block(n, 100)).collect();
     backend.put_many(&few).await.unwrap();
     assert_eq!((puts(), fixture.inner.len()), (0, 7));
@@ -241,6 +243,7 @@ async fn presence_flags(fixture: &Fixture, blocks: &[Block]) -> Vec<bool> {
     let (_, backend) = fixture.open();
     let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
     let presence = backend.presence(&cids).await.unwrap();
+
     let mut listed = BTreeSet::new();
     let mut from = None::<String>;
     loop {

@@ -11,6 +11,7 @@ async fn adjacent_leaves_share_requests() {
     let pack = block(1, 12 << 20).data;
     store.put("pack", pack.clone()).await.unwrap();
     let coalescer = ReadCoalescer::default();
+
     let ranges = [3, 0, 1, 2, 4, 5, 8, 11].map(|n| n * (LEAF + 40)..n * (LEAF + 40) + LEAF);
     let reads = ranges.clone().map(|range| coalescer.read(&*store, "pack", range));
     for (range, data) in ranges.iter().zip(futures_util::future::join_all(reads).await) {
@@ -27,11 +28,11 @@ async fn sequential_reads_coalesce_and_single_read_is_exact() {
     let blocks: Vec<Block> = (0..160).map(|n| block(n, 100)).collect();
     backend.put_many(&blocks[..80]).await.unwrap();
     backend.put_many(&blocks[80..]).await.unwrap();
+
     let before = pack_store.reads.load(Ordering::SeqCst);
     for block in &blocks {
         assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
     }
-
     let reads = pack_store.reads.load(Ordering::SeqCst) - before;
     assert!((2..20).contains(&reads), "{reads}");
 
@@ -52,7 +53,6 @@ async fn sequential_reads_coalesce_and_single_read_is_exact() {
     for block in &order {
         assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
     }
-
     let reads = pack_store.reads.load(Ordering::SeqCst) - before;
     assert!((2..16).contains(&reads), "{reads}");
 
@@ -77,11 +77,11 @@ async fn sequential_parquet_reads_coalesce_within_bounds() {
         (0..200).map(|n| if n % 3 == 0 { text(n) } else { block(n, 60) }).collect();
     backend.put_many(&blocks[..30]).await.unwrap();
     backend.put_many(&blocks[30..]).await.unwrap();
+
     let before = pack_store.reads.load(Ordering::SeqCst);
     for block in &blocks {
         assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
     }
-
     let reads = pack_store.reads.load(Ordering::SeqCst) - before;
     assert!((2..60).contains(&reads), "{reads}");
 

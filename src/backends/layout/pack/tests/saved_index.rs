@@ -54,6 +54,7 @@ async fn block_is_absent_only_after_a_complete_listing() {
         let fixture = with_saved_index(&dir).await;
         let restored = block(100, 20);
         put_on_day(&fixture, &restored, 7).await;
+
         let (_, backend) = fixture.open();
         if is_read {
             assert_eq!(backend.get(&restored.cid, None).await.unwrap(), restored.data);

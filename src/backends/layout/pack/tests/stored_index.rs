@@ -61,6 +61,7 @@ async fn new_machine_reads_only_the_labels_that_the_index_lacks() {
         let all = blocks(0..620);
         let fixture = Fixture::of(form).with_stored_index(&all[..600]).await;
         assert_eq!(fixture.reads_to_open().await, 1);
+
         let (_, backend) = fixture.open();
         put_pairs(&backend, &all[600..]).await;
         assert!(!backend.needs_maintenance());
@@ -160,6 +161,7 @@ async fn index_of_collected_packs_is_retired() {
     backend.delete_many(&cids(&all[10..])).await.unwrap();
     while backend.compact().await.unwrap() {}
     maintain(&backend).await;
+
     assert_eq!(backend.refresh_head().await.unwrap().head.index, []);
     let expected: Vec<bool> = (0..520).map(|n| n < 10).collect();
     assert_eq!(presence_flags(&fixture, &all).await, expected);

@@ -89,6 +89,7 @@ fn locations_track_the_backend_table() {
     let ids: Vec<BackendId> = (0..4).map(|n| format!("b{n}").parse().unwrap()).collect();
     let mut backend_table = BackendTable::new("here".into(), Duration::from_mins(15));
     let mut seconds = 1000;
+
     for step in 0..4000 {
         let id = &ids[random.usize(..ids.len())];
         seconds += random.i64(0..600);
@@ -155,7 +156,6 @@ fn used_space_is_last_report_plus_uploads() {
     let id: BackendId = "a".parse().unwrap();
     let mut settings = PlaceSettings { stop_bytes: Some(1000), ..PlaceSettings::default() };
     settings.price.gb_month = Micros(2_000_000_000);
-
     let record = BackendRecord::default();
     backend_table.add(id.clone(), String::new(), settings, record, Timestamp::default());
     let held = |bytes| BTreeMap::from([(id.clone(), (1, bytes))]);
@@ -163,6 +163,7 @@ fn used_space_is_last_report_plus_uploads() {
         let member = backend_table.get(&id).unwrap();
         (member.used(), member.stopped())
     };
+
     backend_table.set_held(&held(400));
     assert_eq!(state(&backend_table), (400, false), "uploads count as used space");
 
@@ -176,6 +177,7 @@ fn used_space_is_last_report_plus_uploads() {
     backend_table.set_usage(&id, usage(500));
     assert_eq!(state(&backend_table), (500, false));
     assert_eq!(backend_table.epoch(), epoch + 1, "freed space triggers replanning");
+
     backend_table.set_ceiling(Some(Micros(1399)));
     assert_eq!(backend_table.costs(), (Micros(1400), Some(Micros(1399))));
     assert!(backend_table.locations().thrifty);

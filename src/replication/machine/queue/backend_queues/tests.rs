@@ -53,6 +53,7 @@ fn full_queue_defers_least_urgent_to_scan() {
 
     queues.assign(Risk::new(3, false, 0), &[(id.clone(), task(MAX_QUEUE_LEN, 3))]);
     assert!(!queues.is_busy(&task(MAX_QUEUE_LEN, 0).root), "more urgent work fills the queue");
+
     queues.assign(Risk::new(1, false, 0), &[(id.clone(), task(MAX_QUEUE_LEN + 1, 3))]);
     assert!(!queues.is_busy(&task(MAX_QUEUE_LEN - 1, 0).root), "the least urgent task is dropped");
     assert_eq!(queues.lane(&id).0, MAX_QUEUE_LEN);
@@ -90,8 +91,10 @@ fn full_queue_blocks_no_other_and_requests_scan() {
 fn submitted_roots_overflow_to_a_scan() {
     let mut queues = BackendQueues::default();
     let roots: Vec<Cid> = (0..=MAX_INCOMING).map(|n| task(n, 0).root).collect();
+
     queues.submit(&roots);
     queues.submit(&roots[..5]);
+
     assert_eq!(queues.take_incoming(usize::MAX).len(), MAX_INCOMING);
     assert_eq!(queues.scans().begin(NOW).map(|scan| scan.hurry), Some(false));
 }
@@ -102,10 +105,13 @@ fn content_submitted_while_busy_is_replanned() {
     let id = BackendId::local();
     queues.assign(risk(1), &[(id.clone(), task(1, 1))]);
     let root = take(&mut queues, &id, 0)[0].root;
+
     queues.submit(&[root]);
     assert!(queues.take_incoming(9).is_empty());
+
     assert!(queues.finished(&[root]));
     assert_eq!(queues.take_incoming(9), [root]);
+
     queues.planned();
     assert!(queues.is_idle());
 }
@@ -121,6 +127,7 @@ fn held_queue_accepts_no_tasks() {
     // A task planned before the pause arrives late.
     queues.assign(risk(1), &[(id.clone(), task(2, 1))]);
     assert!(queues.is_empty() && queues.busy.is_empty());
+
     queues.pause(&id, false);
     queues.assign(risk(1), &[(id.clone(), task(2, 1))]);
     assert_eq!(take(&mut queues, &id, 0).len(), 1);
@@ -197,11 +204,14 @@ fn eta_is_backlog_over_throughput() {
     // Two workers double the throughput.
     take(&mut queues, &id, 2);
     assert_eq!(seconds(&etas(&queues)[2]), Some(3));
+
     queues.done(&id, &roots[..1]);
     assert_eq!(etas(&queues)[0], None);
+
     queues.withdraw(&roots[2]);
     assert_eq!(etas(&queues)[2], None);
     assert_eq!(queues.lane(&id).1, 0, "no bytes are queued");
+
     queues.done(&id, &roots[1..2]);
     assert!(queues.busy.is_empty());
 }
@@ -212,6 +222,7 @@ fn large_contents_leave_a_worker_to_small_ones() {
     let id = BackendId::local();
     queues.assign(risk(1), &[(id.clone(), task(1, BATCH_BYTES + 1))]);
     queues.assign(risk(1), &[(id.clone(), task(2, 1))]);
+
     assert_eq!(take(&mut queues, &id, 0), [task(2, 1)]);
     assert_eq!(take(&mut queues, &id, 0), []);
     assert_eq!(take(&mut queues, &id, 1), [task(1, BATCH_BYTES + 1)]);
@@ -225,11 +236,13 @@ fn queue_honors_rate_limit_and_pause() {
     queues.limit(&id, &settings, NOW);
     queues.assign(risk(1), &[(id.clone(), task(1, 3000))]);
     queues.assign(risk(1), &[(id.clone(), task(2, 3 << 20))]);
+
     queues.pause(&id, true);
     assert_eq!(queues.take(&id, 0, NOW), Taken::Empty);
 
     queues.pause(&id, false);
     assert_eq!(take(&mut queues, &id, 0).len(), 2, "one batch may overdraw");
+
     queues.assign(risk(1), &[(id.clone(), task(3, 1))]);
     let Taken::Later(until) = queues.take(&id, 0, NOW) else {
         panic!("the rate limit should apply")
