@@ -52,15 +52,17 @@ fn refused<T>(rule: &'static str, result: Result<T>, kind: ErrorKind) -> Check {
 }
 
 /// Returns a block of `len` pseudo-random bytes derived from `seed`.
-fn block(seed: u64, len: usize) -> Block {
+fn random_block(seed: u64, len: usize) -> Block {
     let mut random = fastrand::Rng::with_seed(seed);
     Block::raw((0..len).map(|_| random.u8(..)).collect::<Vec<u8>>().into())
 }
 
 /// Returns edge-case blocks: empty, small, maximum size, and dag-pb with both CID versions.
-fn shapes() -> Vec<Block> {
-    let mut blocks: Vec<Block> =
-        [0, 1, 100, 4096, Block::MAX_LEN].into_iter().map(|len| block(len as u64, len)).collect();
+fn edge_case_blocks() -> Vec<Block> {
+    let mut blocks: Vec<Block> = [0, 1, 100, 4096, Block::MAX_LEN]
+        .into_iter()
+        .map(|len| random_block(len as u64, len))
+        .collect();
     let directory = Bytes::from_static(&[0x0a, 0x02, 0x08, 0x01]);
     blocks.push(Block { cid: cid::of_dag_pb(&directory), data: directory.clone() });
     blocks.push(Block { cid: cid::v0(&cid::sha256(&directory)), data: directory });
@@ -90,20 +92,20 @@ where
     Opening: Future<Output = Arc<dyn Backend>>,
 {
     reads_what_was_put(&*empty().await).await?;
-    refuses_what_cannot_be(&*empty().await).await?;
-    answers_presence_in_order(&*empty().await).await?;
+    refuses_invalid_requests(&*empty().await).await?;
+    reports_presence_in_order(&*empty().await).await?;
     puts_many_in_order(&*empty().await).await?;
     puts_leaves_while_they_are_read(&*empty().await).await?;
-    takes_puts_at_the_same_time(empty().await).await?;
+    accepts_concurrent_puts(empty().await).await?;
     deletes(&*empty().await).await?;
     lists_in_pages(&*empty().await).await?;
-    lists_while_blocks_go(&*empty().await).await?;
+    lists_during_deletes(&*empty().await).await?;
     keeps_names(&*empty().await, longest.clamp(10, NAME_MAX)).await?;
     reports_itself(&*empty().await).await
 }
 
 async fn reads_what_was_put(backend: &dyn Backend) -> Check {
-    for block in shapes() {
+    for block in edge_case_blocks() {
         succeeds("a block can be put", backend.put(&block).await)?;
         succeeds("a block can be put again", backend.put(&block).await)?;
         let data = succeeds("a block can be read", backend.get(&block.cid, None).await)?;
@@ -121,8 +123,8 @@ async fn reads_what_was_put(backend: &dyn Backend) -> Check {
     Ok(())
 }
 
-async fn refuses_what_cannot_be(backend: &dyn Backend) -> Check {
-    let stored = block(1, 100);
+async fn refuses_invalid_requests(backend: &dyn Backend) -> Check {
+    let stored = random_block(1, 100);
     succeeds("a block can be put", backend.put(&stored).await)?;
     let rule = "a range beyond the block is Invalid";
     refused(rule, backend.get(&stored.cid, Some(0..101)).await, ErrorKind::Invalid)?;
@@ -131,22 +133,24 @@ async fn refuses_what_cannot_be(backend: &dyn Backend) -> Check {
     let reversed = std::ops::Range { start: 50, end: 40 };
     refused(rule, backend.get(&stored.cid, Some(reversed)).await, ErrorKind::Invalid)?;
 
-    let absent = block(2, 100);
+    let absent = random_block(2, 100);
     let rule = "a missing block is NotFound";
     refused(rule, backend.get(&absent.cid, None).await, ErrorKind::NotFound)?;
     refused(rule, backend.get(&absent.cid, Some(0..1)).await, ErrorKind::NotFound)?;
-    let large = block(3, Block::MAX_LEN + 1);
+
+    let large = random_block(3, Block::MAX_LEN + 1);
     let rule = "a block above the limit is Invalid";
     refused(rule, backend.put(&large).await, ErrorKind::Invalid)?;
     let presence = succeeds("presence answers", backend.presence(&[large.cid]).await)?;
     equal("a rejected block is absent", &presence, &vec![Presence::Absent])
 }
 
-async fn answers_presence_in_order(backend: &dyn Backend) -> Check {
+async fn reports_presence_in_order(backend: &dyn Backend) -> Check {
     let empty = succeeds("an empty presence query succeeds", backend.presence(&[]).await)?;
     equal("an empty presence query returns nothing", &empty, &Vec::new())?;
-    let stored = block(1, 11);
-    let missing = block(2, 22);
+
+    let stored = random_block(1, 11);
+    let missing = random_block(2, 22);
     let rule = "presence follows the order of the query, duplicates included";
     succeeds("a block can be put", backend.put(&stored).await)?;
 
@@ -159,7 +163,8 @@ async fn answers_presence_in_order(backend: &dyn Backend) -> Check {
 
 async fn puts_many_in_order(backend: &dyn Backend) -> Check {
     succeeds("an empty batch can be put", backend.put_many(&[]).await)?;
-    let mut blocks = shapes();
+
+    let mut blocks = edge_case_blocks();
     blocks.push(blocks[2].clone());
     succeeds("a block can be put", backend.put(&blocks[1]).await)?;
     succeeds("blocks can be put together", backend.put_many(&blocks).await)?;
@@ -169,7 +174,12 @@ async fn puts_many_in_order(backend: &dyn Backend) -> Check {
     }
 
     // The third block is rejected, so the stored blocks must be a prefix of the batch.
-    let batch = [block(10, 10), block(11, 10), block(12, Block::MAX_LEN + 1), block(13, 10)];
+    let batch = [
+        random_block(10, 10),
+        random_block(11, 10),
+        random_block(12, Block::MAX_LEN + 1),
+        random_block(13, 10),
+    ];
     let rule = "blocks put together with a bad one are Invalid";
     refused(rule, backend.put_many(&batch).await, ErrorKind::Invalid)?;
 
@@ -196,10 +206,10 @@ impl Source for BlockSource {
 }
 
 async fn puts_leaves_while_they_are_read(backend: &dyn Backend) -> Check {
-    let blocks: Vec<Block> = (0..12).map(|seed| block(200 + seed, 100_000)).collect();
-    let rows =
+    let blocks: Vec<Block> = (0..12).map(|seed| random_block(200 + seed, 100_000)).collect();
+    let cids_and_lengths =
         |blocks: &[Block]| blocks.iter().map(|leaf| (leaf.cid, leaf.data.len() as u64)).collect();
-    let leaves = Leaves::new(rows(&blocks[..9]), Arc::new(BlockSource(blocks.clone())));
+    let leaves = Leaves::new(cids_and_lengths(&blocks[..9]), Arc::new(BlockSource(blocks.clone())));
     succeeds("leaves can be put while they are read", backend.put_leaves(&leaves).await)?;
     succeeds("they can be put again", backend.put_leaves(&leaves).await)?;
     for block in &blocks[..9] {
@@ -207,10 +217,10 @@ async fn puts_leaves_while_they_are_read(backend: &dyn Backend) -> Check {
         require("a read gives the bytes that were put", data == block.data, block.cid)?;
     }
 
-    let short = Leaves::new(rows(&blocks[9..]), Arc::new(BlockSource(blocks[9..11].to_vec())));
+    let partly_unreadable =
+        Leaves::new(cids_and_lengths(&blocks[9..]), Arc::new(BlockSource(blocks[9..11].to_vec())));
     let rule = "a leaf that cannot be read ends the put with the reason";
-    refused(rule, backend.put_leaves(&short).await, ErrorKind::Invalid)?;
-
+    refused(rule, backend.put_leaves(&partly_unreadable).await, ErrorKind::Invalid)?;
     let presence = succeeds("presence answers", backend.presence(&[blocks[11].cid]).await)?;
     equal("an unreadable leaf is absent", &presence, &vec![Presence::Absent])?;
 
@@ -228,13 +238,13 @@ async fn puts_leaves_while_they_are_read(backend: &dyn Backend) -> Check {
     equal("those that were deleted are gone", &found, &wanted)
 }
 
-async fn takes_puts_at_the_same_time(backend: Arc<dyn Backend>) -> Check {
-    let shared = block(1, 100_000);
+async fn accepts_concurrent_puts(backend: Arc<dyn Backend>) -> Check {
+    let shared = random_block(1, 100_000);
     let tasks = (0..16u64).map(|i| {
         let backend = Arc::clone(&backend);
         let shared = shared.clone();
         tokio::spawn(async move {
-            let own = block(100 + i, 1000);
+            let own = random_block(100 + i, 1000);
             backend.put_many(&[shared.clone(), own.clone()]).await?;
             Ok::<_, BackendError>((backend.get(&shared.cid, None).await?, own))
         })
@@ -256,27 +266,29 @@ async fn takes_puts_at_the_same_time(backend: Arc<dyn Backend>) -> Check {
 }
 
 async fn deletes(backend: &dyn Backend) -> Check {
-    let gone = block(1, 10);
-    let kept = block(2, 10);
-    succeeds("blocks can be put", backend.put_many(&[gone.clone(), kept.clone()]).await)?;
+    let deleted = random_block(1, 10);
+    let kept = random_block(2, 10);
+    succeeds("blocks can be put", backend.put_many(&[deleted.clone(), kept.clone()]).await)?;
     if !backend.capabilities().delete {
         let rule = "a backend without delete says Unsupported";
-        return refused(rule, backend.delete(&gone.cid).await, ErrorKind::Unsupported);
+        return refused(rule, backend.delete(&deleted.cid).await, ErrorKind::Unsupported);
     }
 
-    succeeds("a block can be deleted", backend.delete(&gone.cid).await)?;
-    succeeds("a block can be deleted again", backend.delete(&gone.cid).await)?;
-    let presence = succeeds("presence answers", backend.presence(&[gone.cid, kept.cid]).await)?;
+    succeeds("a block can be deleted", backend.delete(&deleted.cid).await)?;
+    succeeds("a block can be deleted again", backend.delete(&deleted.cid).await)?;
+    let presence = succeeds("presence answers", backend.presence(&[deleted.cid, kept.cid]).await)?;
     let wanted = vec![Presence::Absent, Presence::Present(10)];
     equal("a deleted block is absent, others stay", &presence, &wanted)?;
-    succeeds("a deleted block can be put again", backend.put(&gone).await)?;
-    let data = succeeds("a block put again can be read", backend.get(&gone.cid, None).await)?;
-    require("a read gives the bytes that were put", data == gone.data, gone.cid)?;
-    let many: Vec<Block> = (3..9).map(|seed| block(seed, 20)).collect();
+
+    succeeds("a deleted block can be put again", backend.put(&deleted).await)?;
+    let data = succeeds("a block put again can be read", backend.get(&deleted.cid, None).await)?;
+    require("a read gives the bytes that were put", data == deleted.data, deleted.cid)?;
+
+    let many: Vec<Block> = (3..9).map(|seed| random_block(seed, 20)).collect();
     succeeds("blocks can be put", backend.put_many(&many).await)?;
     // One CID is repeated, and the last one is not stored.
-    let wanted = [many[1].cid, many[3].cid, many[1].cid, block(99, 20).cid];
-    succeeds("several blocks can be deleted", backend.delete_many(&wanted).await)?;
+    let to_delete = [many[1].cid, many[3].cid, many[1].cid, random_block(99, 20).cid];
+    succeeds("several blocks can be deleted", backend.delete_many(&to_delete).await)?;
     let cids: Vec<Cid> = many.iter().map(|block| block.cid).collect();
     let presence = succeeds("presence answers", backend.presence(&cids).await)?;
     let present = Presence::Present(20);
@@ -289,9 +301,9 @@ async fn deletes(backend: &dyn Backend) -> Check {
 
 async fn list_all(backend: &dyn Backend, limit: usize) -> Result<Vec<(Cid, u64)>, Violation> {
     let mut listed = Vec::new();
-    let mut from = None::<String>;
+    let mut cursor = None::<String>;
     loop {
-        let page = succeeds("a page can be listed", backend.list(from.as_deref(), limit).await)?;
+        let page = succeeds("a page can be listed", backend.list(cursor.as_deref(), limit).await)?;
         let len = page.blocks.len();
         require("a page has at most as many blocks as were asked for", len <= limit, len)?;
         require(
@@ -303,8 +315,8 @@ async fn list_all(backend: &dyn Backend, limit: usize) -> Result<Vec<(Cid, u64)>
         listed.extend(page.blocks);
         match page.next {
             Some(next) => {
-                require("the cursor moves", from.as_ref() != Some(&next), &next)?;
-                from = Some(next);
+                require("the cursor moves", cursor.as_ref() != Some(&next), &next)?;
+                cursor = Some(next);
             }
             None => return Ok(listed),
         }
@@ -319,44 +331,45 @@ async fn lists_in_pages(backend: &dyn Backend) -> Check {
 
     let empty = list_all(backend, 10).await?;
     equal("an empty backend lists nothing", &empty, &Vec::new())?;
-    let mut blocks = shapes();
-    blocks.extend((0..60).map(|i| block(1000 + i, 8)));
+
+    let mut blocks = edge_case_blocks();
+    blocks.extend((0..60).map(|i| random_block(1000 + i, 8)));
     succeeds("blocks can be put", backend.put_many(&blocks).await)?;
 
     let wanted: BTreeSet<(Cid, u64)> =
         blocks.iter().map(|block| (block.cid, block.data.len() as u64)).collect();
-    let mut first = None;
+    let mut first_listing = None;
     for limit in [1, 7, wanted.len(), 1000] {
         let listed = list_all(backend, limit).await?;
         require("no block is listed twice", listed.len() == wanted.len(), listed.len())?;
         let set: BTreeSet<(Cid, u64)> = listed.iter().copied().collect();
         equal("every block is listed with its length", &set, &wanted)?;
-        let order = first.get_or_insert_with(|| listed.clone());
+        let order = first_listing.get_or_insert_with(|| listed.clone());
         equal("the order of a listing does not depend on its pages", &listed, order)?;
     }
 
     Ok(())
 }
 
-async fn lists_while_blocks_go(backend: &dyn Backend) -> Check {
+async fn lists_during_deletes(backend: &dyn Backend) -> Check {
     if !backend.capabilities().list || !backend.capabilities().delete {
         return Ok(());
     }
 
-    let blocks: Vec<Block> = (0..30).map(|i| block(i, 8)).collect();
+    let blocks: Vec<Block> = (0..30).map(|i| random_block(i, 8)).collect();
     succeeds("blocks can be put", backend.put_many(&blocks).await)?;
-    let first = succeeds("a page can be listed", backend.list(None, 10).await)?;
-    for (cid, _) in &first.blocks {
+    let first_page = succeeds("a page can be listed", backend.list(None, 10).await)?;
+    for (cid, _) in &first_page.blocks {
         succeeds("a block can be deleted", backend.delete(cid).await)?;
     }
 
-    let mut listed = first.blocks.len();
-    let mut from = first.next;
-    while let Some(next) = from {
+    let mut listed = first_page.blocks.len();
+    let mut cursor = first_page.next;
+    while let Some(next) = cursor {
         let page = backend.list(Some(&next), 10).await;
         let page = succeeds("a listing continues after its last block was deleted", page)?;
         listed += page.blocks.len();
-        from = page.next;
+        cursor = page.next;
     }
     equal("a listing has every remaining block despite deletes", &listed, &blocks.len())
 }
@@ -364,15 +377,16 @@ async fn lists_while_blocks_go(backend: &dyn Backend) -> Check {
 async fn keeps_names(backend: &dyn Backend, longest: usize) -> Check {
     let first_target = cid::of_raw(b"1");
     let second_target = cid::v0(&cid::sha256(b"2"));
-    let longest = format!("l/{}", "x".repeat(longest - 2));
-    let given = ["volumes/v/b", "volumes/v/a", "volumes/v-1", "other", "volumes/v.x_0/1", &longest];
-    for name in given {
+    let longest_name = format!("l/{}", "x".repeat(longest - 2));
+    let valid_names =
+        ["volumes/v/b", "volumes/v/a", "volumes/v-1", "other", "volumes/v.x_0/1", &longest_name];
+    for name in valid_names {
         succeeds("a name can be put", backend.put_name(name, &first_target).await)?;
     }
 
     succeeds("a name can be put again", backend.put_name("volumes/v/a", &second_target).await)?;
     let listed = succeeds("names can be listed", backend.names("").await)?;
-    let mut wanted: Vec<(String, Cid)> = given
+    let mut wanted: Vec<(String, Cid)> = valid_names
         .iter()
         .map(|name| {
             ((*name).to_owned(), if *name == "volumes/v/a" { second_target } else { first_target })
@@ -395,9 +409,9 @@ async fn keeps_names(backend: &dyn Backend, longest: usize) -> Check {
     equal("a deleted name is gone", &found, &vec![("volumes/v/b".to_owned(), first_target)])?;
 
     let too_long = "x".repeat(NAME_MAX + 1);
-    let bad =
+    let invalid_names =
         ["", "/", "/a", "a/", "a//b", "..", "../a", "a/../b", ".", "A", "a b", "ä", "a\n", "a\0"];
-    for name in bad.into_iter().chain([too_long.as_str()]) {
+    for name in invalid_names.into_iter().chain([too_long.as_str()]) {
         let rule = "an invalid name is Invalid";
         refused(rule, backend.put_name(name, &first_target).await, ErrorKind::Invalid)?;
     }
@@ -416,8 +430,8 @@ async fn reports_itself(backend: &dyn Backend) -> Check {
     let before = succeeds("it reports its usage", backend.usage().await)?;
 
     // Large enough that padding and framing are less than a second copy.
-    succeeds("a block can be put", backend.put(&block(1, 100_000)).await)?;
-    succeeds("a block can be put again", backend.put(&block(1, 100_000)).await)?;
+    succeeds("a block can be put", backend.put(&random_block(1, 100_000)).await)?;
+    succeeds("a block can be put again", backend.put(&random_block(1, 100_000)).await)?;
     let after = succeeds("it reports its usage", backend.usage().await)?;
     if let (Some(before), Some(after)) = (before.used_bytes, after.used_bytes) {
         require(

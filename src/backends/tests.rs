@@ -32,20 +32,20 @@ fn block(seed: u8) -> Block {
     Block::raw(Bytes::from(vec![seed; 10]))
 }
 
-async fn conforms(make: impl Fn() -> Arc<dyn Backend>) {
+async fn assert_conforms(make: impl Fn() -> Arc<dyn Backend>) {
     conformance::run(|| std::future::ready(make())).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_conforms() {
-    conforms(memory).await;
+    assert_conforms(memory).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_conforms() {
     let dir = tempfile::tempdir().unwrap();
     let count = AtomicU64::new(0);
-    conforms(|| {
+    assert_conforms(|| {
         let path = dir.path().join(count.fetch_add(1, Ordering::Relaxed).to_string());
         Arc::new(DirBackend::open(&path, PlaceOptions::default(), true).unwrap())
     })
@@ -56,7 +56,7 @@ async fn a_directory_conforms() {
 async fn directories_conform(settings: &str) {
     let dir = tempfile::tempdir().unwrap();
     let count = AtomicU64::new(0);
-    conforms(|| {
+    assert_conforms(|| {
         let number = count.fetch_add(1, Ordering::Relaxed);
         let url = format!("file://{}/{number}{settings}", dir.path().display());
         let index = dir.path().join("index");
@@ -79,22 +79,23 @@ async fn small_blocks_share_a_file_in_a_directory_unless_it_is_told_not_to() {
         BackendSpec::parse(&url, &[]).unwrap()
     };
 
-    let packs = || {
+    let pack_count = || {
         let files = std::fs::read_dir(dir.path().join("place/packs")).into_iter().flatten();
         let files = files.map(|entry| entry.unwrap().path());
-        files.filter(|path| path.extension().is_some_and(|end| end == "car")).count()
+        files.filter(|path| path.extension().is_some_and(|extension| extension == "car")).count()
     };
-    let some = |from: u8| -> Vec<Block> { (from..from + 20).map(block).collect() };
+
+    let twenty_blocks = |first: u8| -> Vec<Block> { (first..first + 20).map(block).collect() };
 
     // Start with a backend written without packs.
-    let old = open(&spec("?packs=0"), true).unwrap();
-    old.put_many(&some(0)).await.unwrap();
+    let unpacked = open(&spec("?packs=0"), true).unwrap();
+    unpacked.put_many(&twenty_blocks(0)).await.unwrap();
     assert!(!dir.path().join("place/packs").exists());
 
-    let place = open(&spec(""), false).unwrap();
-    place.put_many(&some(100)).await.unwrap();
-    place.put(&block(200)).await.unwrap();
-    assert_eq!(packs(), 1);
+    let backend = open(&spec(""), false).unwrap();
+    backend.put_many(&twenty_blocks(100)).await.unwrap();
+    backend.put(&block(200)).await.unwrap();
+    assert_eq!(pack_count(), 1);
     assert_eq!(
         (spec("").settings().gather, spec("?gather=1s").settings().gather),
         (None, Some(Duration::from_secs(1)))
@@ -102,26 +103,26 @@ async fn small_blocks_share_a_file_in_a_directory_unless_it_is_told_not_to() {
 
     // Packed and unpacked blocks are readable, even with packing or writes disabled.
     for settings in ["", "?packs=0", "?read_only=1"] {
-        let place = open(&spec(settings), false).unwrap();
-        for one in some(0).iter().chain(&some(100)).chain([&block(200)]) {
-            assert_eq!(place.get(&one.cid, None).await.unwrap(), one.data, "{settings}");
+        let backend = open(&spec(settings), false).unwrap();
+        for written in twenty_blocks(0).iter().chain(&twenty_blocks(100)).chain([&block(200)]) {
+            assert_eq!(backend.get(&written.cid, None).await.unwrap(), written.data, "{settings}");
         }
 
         let mut listed = 0;
-        let mut from = None::<String>;
+        let mut cursor = None::<String>;
         loop {
-            let page = place.list(from.as_deref(), 100).await.unwrap();
+            let page = backend.list(cursor.as_deref(), 100).await.unwrap();
             listed += page.blocks.len();
-            from = page.next;
-            if from.is_none() {
+            cursor = page.next;
+            if cursor.is_none() {
                 break;
             }
         }
         assert_eq!(listed, 41, "{settings}");
     }
 
-    open(&spec("?packs=0"), false).unwrap().put_many(&some(220)).await.unwrap();
-    assert_eq!(packs(), 1);
+    open(&spec("?packs=0"), false).unwrap().put_many(&twenty_blocks(220)).await.unwrap();
+    assert_eq!(pack_count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -140,32 +141,32 @@ async fn archives_conform(form: &str) {
 
     let count = AtomicU64::new(0);
     let index = dir.path().join("index");
-    conforms(|| {
+    assert_conforms(|| {
         let name = count.fetch_add(1, Ordering::Relaxed).to_string();
         open_in(&spec(form, &name), true, Some(&index)).unwrap()
     })
     .await;
 
-    let all = [block(1), block(2), Block::raw(Bytes::from(vec![3; 1 << 20]))];
+    let blocks = [block(1), block(2), Block::raw(Bytes::from(vec![3; 1 << 20]))];
     let archives = open(&spec(form, "last"), true).unwrap();
     assert_eq!((archives.kind(), archives.capabilities().layout), (form, Layout::Packs));
-    archives.put_many(&all).await.unwrap();
-    let files = || std::fs::read_dir(dir.path().join("last/packs")).unwrap().count();
-    assert_eq!(files(), 3, "one archive, the head and its lock file");
+    archives.put_many(&blocks).await.unwrap();
+    let file_count = || std::fs::read_dir(dir.path().join("last/packs")).unwrap().count();
+    assert_eq!(file_count(), 3, "one archive, the head and its lock file");
     drop(archives);
 
     // Opened as a plain directory, the backend reads the archives but adds none.
     let plain = open(&spec("file", "last"), false).unwrap();
-    for one in &all {
-        assert_eq!(plain.get(&one.cid, None).await.unwrap(), one.data);
+    for written in &blocks {
+        assert_eq!(plain.get(&written.cid, None).await.unwrap(), written.data);
     }
 
     plain.put(&block(4)).await.unwrap();
-    plain.delete(&all[0].cid).await.unwrap();
-    assert_eq!(files(), 4, "deletion adds a dead list");
+    plain.delete(&blocks[0].cid).await.unwrap();
+    assert_eq!(file_count(), 4, "deletion adds a dead list");
 
     let archives = open(&spec(form, "last"), false).unwrap();
-    let cids = [all[0].cid, all[1].cid, block(4).cid];
+    let cids = [blocks[0].cid, blocks[1].cid, block(4).cid];
     let found = archives.presence(&cids).await.unwrap();
     assert_eq!(found, [Presence::Absent, Presence::Present(10), Presence::Present(10)]);
 }
@@ -181,12 +182,12 @@ async fn archives_that_another_folder_replaced_say_nothing_of_what_is_absent() {
     let packs = root.join("packs");
     std::fs::rename(&packs, root.join("away")).unwrap();
     std::fs::create_dir(&packs).unwrap();
-    let asked = archives.presence(&[block(2).cid]).await;
-    assert_eq!(asked.unwrap_err().kind, ErrorKind::Unavailable);
+    let presence = archives.presence(&[block(2).cid]).await;
+    assert_eq!(presence.unwrap_err().kind, ErrorKind::Unavailable);
 
-    let put = archives.put(&block(2)).await.unwrap_err();
-    assert_eq!(put.kind, ErrorKind::Unavailable);
-    assert!(put.message.contains("was it replaced?"), "{put}");
+    let put_error = archives.put(&block(2)).await.unwrap_err();
+    assert_eq!(put_error.kind, ErrorKind::Unavailable);
+    assert!(put_error.message.contains("was it replaced?"), "{put_error}");
     assert_eq!(std::fs::read_dir(&packs).unwrap().count(), 0, "the replacement folder stays empty");
 
     std::fs::remove_dir(&packs).unwrap();
@@ -203,12 +204,14 @@ async fn archives_that_another_folder_replaced_say_nothing_of_what_is_absent() {
 
 #[tokio::test]
 async fn every_wrapper_conforms() {
-    conforms(|| Arc::new(Wrapped::new(memory(), Limit::new(2)))).await;
-    conforms(|| Arc::new(Wrapped::new(memory(), Timeout::new(Duration::from_secs(5))))).await;
-    conforms(|| Arc::new(Wrapped::new(memory(), Retry::default()))).await;
-    conforms(|| Arc::new(Wrapped::new(memory(), Metered::new("memory")))).await;
-    conforms(|| Arc::new(Wrapped::new(memory(), Fault::new(FaultPlan::default(), 1)))).await;
-    conforms(|| wrap::standard(memory(), Duration::from_secs(5), &PlaceSettings::default())).await;
+    assert_conforms(|| Arc::new(Wrapped::new(memory(), Limit::new(2)))).await;
+    assert_conforms(|| Arc::new(Wrapped::new(memory(), Timeout::new(Duration::from_secs(5)))))
+        .await;
+    assert_conforms(|| Arc::new(Wrapped::new(memory(), Retry::default()))).await;
+    assert_conforms(|| Arc::new(Wrapped::new(memory(), Metered::new("memory")))).await;
+    assert_conforms(|| Arc::new(Wrapped::new(memory(), Fault::new(FaultPlan::default(), 1)))).await;
+    assert_conforms(|| wrap::standard(memory(), Duration::from_secs(5), &PlaceSettings::default()))
+        .await;
 }
 
 #[tokio::test]
@@ -220,9 +223,10 @@ async fn the_suite_finds_a_backend_that_lies() {
         FaultPlan { applied_then_failed: 100, ..FaultPlan::default() },
     ];
     for plan in plans {
-        let make = || -> Arc<dyn Backend> { Arc::new(Wrapped::new(memory(), Fault::new(plan, 7))) };
-        let run = conformance::run(|| std::future::ready(make())).await;
-        assert!(run.is_err(), "{plan:?}");
+        let faulty_backend =
+            || -> Arc<dyn Backend> { Arc::new(Wrapped::new(memory(), Fault::new(plan, 7))) };
+        let outcome = conformance::run(|| std::future::ready(faulty_backend())).await;
+        assert!(outcome.is_err(), "{plan:?}");
     }
 }
 
@@ -233,7 +237,7 @@ struct Recording {
 }
 
 impl Recording {
-    fn note(&self, operation: Operation) {
+    fn record(&self, operation: Operation) {
         self.calls.lock().push(operation);
     }
 }
@@ -252,82 +256,82 @@ impl Backend for Recording {
         capabilities
     }
     async fn put(&self, _: &Block) -> Result<(), BackendError> {
-        self.note(Operation::Put);
+        self.record(Operation::Put);
         Ok(())
     }
     async fn put_many(&self, blocks: &[Block]) -> Result<(), BackendError> {
         assert_eq!(blocks.len(), 2);
-        self.note(Operation::PutMany);
+        self.record(Operation::PutMany);
         Ok(())
     }
     async fn get(&self, _: &Cid, range: Option<Range<u64>>) -> Result<Bytes, BackendError> {
         assert_eq!(range, Some(1..2));
-        self.note(Operation::Get);
+        self.record(Operation::Get);
         Ok(Bytes::from_static(b"g"))
     }
     async fn presence(&self, cids: &[Cid]) -> Result<Vec<Presence>, BackendError> {
-        self.note(Operation::Presence);
+        self.record(Operation::Presence);
         Ok(vec![Presence::Unknown; cids.len()])
     }
     async fn delete(&self, _: &Cid) -> Result<(), BackendError> {
-        self.note(Operation::Delete);
+        self.record(Operation::Delete);
         Ok(())
     }
     async fn delete_many(&self, cids: &[Cid]) -> Result<(), BackendError> {
         assert_eq!(cids.len(), 1);
-        self.note(Operation::DeleteMany);
+        self.record(Operation::DeleteMany);
         Ok(())
     }
     async fn list(&self, from: Option<&str>, limit: usize) -> Result<ListPage, BackendError> {
         assert_eq!((from, limit), (Some("f"), 3));
-        self.note(Operation::List);
+        self.record(Operation::List);
         Ok(ListPage { blocks: Vec::new(), next: Some("n".to_owned()) })
     }
     async fn put_name(&self, name: &str, _: &Cid) -> Result<(), BackendError> {
         assert_eq!(name, "put");
-        self.note(Operation::PutName);
+        self.record(Operation::PutName);
         Ok(())
     }
     async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>, BackendError> {
-        self.note(Operation::Names);
+        self.record(Operation::Names);
         Ok(vec![(prefix.to_owned(), block(0).cid)])
     }
     async fn delete_name(&self, name: &str) -> Result<(), BackendError> {
         assert_eq!(name, "delete");
-        self.note(Operation::DeleteName);
+        self.record(Operation::DeleteName);
         Ok(())
     }
     async fn usage(&self) -> Result<Usage, BackendError> {
-        self.note(Operation::Usage);
+        self.record(Operation::Usage);
         Ok(Usage { used_bytes: Some(1), capacity_bytes: Some(2), available_bytes: Some(3) })
     }
     async fn probe(&self) -> Result<(), BackendError> {
-        self.note(Operation::Probe);
+        self.record(Operation::Probe);
         Ok(())
     }
     async fn compact(&self) -> Result<bool, BackendError> {
-        self.note(Operation::Compact);
+        self.record(Operation::Compact);
         Ok(true)
     }
 }
 
-async fn forwards<A: Around>(around: A) {
+async fn assert_forwards<A: Around>(around: A) {
     let inner = Arc::new(Recording::default());
     let wrapped = Wrapped::new(inner.clone(), around);
     assert_eq!((wrapped.kind(), wrapped.location().as_str()), ("recording", "here"));
     assert_eq!(wrapped.capabilities().failure_domain, "recorded");
 
-    let one = block(1);
-    let two = block(2);
-    wrapped.put(&one).await.unwrap();
-    wrapped.put_many(&[one.clone(), two]).await.unwrap();
-    assert_eq!(wrapped.get(&one.cid, Some(1..2)).await.unwrap(), "g");
-    assert_eq!(wrapped.presence(&[one.cid]).await.unwrap(), [Presence::Unknown]);
-    wrapped.delete(&one.cid).await.unwrap();
-    wrapped.delete_many(&[one.cid]).await.unwrap();
+    let first = block(1);
+    let second = block(2);
+    wrapped.put(&first).await.unwrap();
+    wrapped.put_many(&[first.clone(), second]).await.unwrap();
+    assert_eq!(wrapped.get(&first.cid, Some(1..2)).await.unwrap(), "g");
+    assert_eq!(wrapped.presence(&[first.cid]).await.unwrap(), [Presence::Unknown]);
+    wrapped.delete(&first.cid).await.unwrap();
+    wrapped.delete_many(&[first.cid]).await.unwrap();
     assert_eq!(wrapped.list(Some("f"), 3).await.unwrap().next.as_deref(), Some("n"));
 
-    wrapped.put_name("put", &one.cid).await.unwrap();
+    wrapped.put_name("put", &first.cid).await.unwrap();
     assert_eq!(wrapped.names("p").await.unwrap()[0].0, "p");
     wrapped.delete_name("delete").await.unwrap();
     assert_eq!(wrapped.usage().await.unwrap().available_bytes, Some(3));
@@ -338,11 +342,11 @@ async fn forwards<A: Around>(around: A) {
 
 #[tokio::test]
 async fn every_wrapper_forwards_every_method_once() {
-    forwards(Limit::new(1)).await;
-    forwards(Timeout::new(Duration::from_secs(5))).await;
-    forwards(Retry::default()).await;
-    forwards(Metered::new("recording")).await;
-    forwards(Fault::new(FaultPlan::default(), 1)).await;
+    assert_forwards(Limit::new(1)).await;
+    assert_forwards(Timeout::new(Duration::from_secs(5))).await;
+    assert_forwards(Retry::default()).await;
+    assert_forwards(Metered::new("recording")).await;
+    assert_forwards(Fault::new(FaultPlan::default(), 1)).await;
 }
 
 /// Injects each fault alone, then all together, through the middleware stack. Acknowledged writes
@@ -405,14 +409,15 @@ async fn faults_cause_no_false_success_and_no_wrong_byte() {
 #[tokio::test(start_paused = true)]
 async fn only_what_may_pass_by_itself_is_tried_again() {
     use ErrorKind::{
-        Corrupt, Denied, Full, Invalid, NotFound, Other, ReadOnly, Throttled, Timeout as Late,
-        Unavailable, Unsupported,
+        Corrupt, Denied, Full, Invalid, NotFound, Other, ReadOnly, Throttled, Timeout, Unavailable,
+        Unsupported,
     };
 
-    let repeated = [Throttled, Corrupt, Other];
+    let retried = [Throttled, Corrupt, Other];
     // A timeout is not retried here; the caller requeues the work.
-    let once = [NotFound, Denied, ReadOnly, Full, Unavailable, Late, Invalid, Unsupported];
-    for (kinds, calls) in [(&repeated[..], 3), (&once[..], 1)] {
+    let not_retried =
+        [NotFound, Denied, ReadOnly, Full, Unavailable, Timeout, Invalid, Unsupported];
+    for (kinds, calls) in [(&retried[..], 3), (&not_retried[..], 1)] {
         for kind in kinds {
             let inner = Arc::new(MemoryBackend::new("m"));
             inner.fail_with(Some(*kind));
@@ -447,15 +452,18 @@ impl Around for Throttling {
 
 #[tokio::test(start_paused = true)]
 async fn a_place_that_asks_for_time_gets_it() {
-    for (asked, at_least) in [(1_000, 2_000), (60_000, 0)] {
-        let throttled = Arc::new(Wrapped::new(memory(), Throttling(asked)));
+    for (retry_after_ms, min_wait_ms) in [(1_000, 2_000), (60_000, 0)] {
+        let throttled = Arc::new(Wrapped::new(memory(), Throttling(retry_after_ms)));
         let backend = Wrapped::new(throttled, Retry::default());
 
         let start = Instant::now();
         let error = backend.probe().await.unwrap_err();
-        assert_eq!(error.retry_after_ms, Some(asked));
-        let waited = start.elapsed().as_millis();
-        assert!((at_least..at_least + 500).contains(&waited), "{asked}: {waited}");
+        assert_eq!(error.retry_after_ms, Some(retry_after_ms));
+        let waited_ms = start.elapsed().as_millis();
+        assert!(
+            (min_wait_ms..min_wait_ms + 500).contains(&waited_ms),
+            "{retry_after_ms}: {waited_ms}"
+        );
     }
 }
 
@@ -477,13 +485,13 @@ async fn a_stalled_call_ends_at_a_deadline_that_grows_with_its_bytes() {
 
 #[tokio::test(start_paused = true)]
 async fn limits_bound_calls_requests_and_bytes() {
-    let slow = || {
+    let slow_backend = || {
         let inner = Arc::new(MemoryBackend::new("m"));
         inner.set_delay(Some(Duration::from_secs(1)));
         inner
     };
-    let calls = |limit: Limit| {
-        let backend = Wrapped::new(slow(), limit);
+    let millis_for_ten_puts = |limit: Limit| {
+        let backend = Wrapped::new(slow_backend(), limit);
         async move {
             let start = Instant::now();
             let puts: Vec<Block> = (0..10).map(block).collect();
@@ -492,19 +500,23 @@ async fn limits_bound_calls_requests_and_bytes() {
         }
     };
 
-    assert_eq!(calls(Limit::new(10)).await, 1_000);
-    assert_eq!(calls(Limit::new(5)).await, 2_000);
+    assert_eq!(millis_for_ten_puts(Limit::new(10)).await, 1_000);
+    assert_eq!(millis_for_ten_puts(Limit::new(5)).await, 2_000);
     // The tenth request starts after nine tenths of a second.
-    assert!((1_900..1_950).contains(&calls(Limit::new(10).requests_per_second(10)).await));
+    assert!(
+        (1_900..1_950).contains(&millis_for_ten_puts(Limit::new(10).requests_per_second(10)).await)
+    );
     // With ten 10-byte blocks, the last starts after 90 bytes have been sent.
-    assert!((10_000..10_050).contains(&calls(Limit::new(10).bytes_per_second(10)).await));
+    assert!(
+        (10_000..10_050).contains(&millis_for_ten_puts(Limit::new(10).bytes_per_second(10)).await)
+    );
 
     // A call cancelled while waiting consumes no allowance.
     let backend = Wrapped::new(memory(), Limit::new(1).bytes_per_second(1));
     let start = Instant::now();
     backend.put(&block(1)).await.unwrap();
-    let cut = tokio::time::timeout(Duration::from_secs(1), backend.put(&block(2))).await;
-    assert!(cut.is_err(), "the rate limit delays the call by nine seconds");
+    let cancelled = tokio::time::timeout(Duration::from_secs(1), backend.put(&block(2))).await;
+    assert!(cancelled.is_err(), "the rate limit delays the call by nine seconds");
     backend.put(&block(3)).await.unwrap();
     assert!((10_000..10_050).contains(&start.elapsed().as_millis()), "{:?}", start.elapsed());
 
@@ -525,8 +537,9 @@ async fn calls_are_counted_by_how_they_end() {
     backend.get(&block(1).cid, None).await.unwrap();
     backend.get(&block(2).cid, None).await.unwrap_err();
     inner.set_delay(Some(Duration::from_mins(1)));
-    let cut = tokio::time::timeout(Duration::from_secs(1), backend.get(&block(1).cid, None)).await;
-    assert!(cut.is_err());
+    let cancelled =
+        tokio::time::timeout(Duration::from_secs(1), backend.get(&block(1).cid, None)).await;
+    assert!(cancelled.is_err());
 
     let stats = backend.around().stats();
     let put = stats[&Operation::Put];
@@ -567,9 +580,9 @@ fn urls_become_specs() {
     }
     assert_eq!(parse("/what?#100%").path().unwrap(), std::path::Path::new("/what?#100%"));
 
-    let here = std::env::current_dir().unwrap();
-    assert_eq!(parse("some/where").path().unwrap(), here.join("some/where"));
-    assert_eq!(parse("./a:b").path().unwrap(), here.join("a:b"));
+    let current_dir = std::env::current_dir().unwrap();
+    assert_eq!(parse("some/where").path().unwrap(), current_dir.join("some/where"));
+    assert_eq!(parse("./a:b").path().unwrap(), current_dir.join("a:b"));
 
     let taken: Vec<BackendId> = vec!["b".parse().unwrap(), "b-2".parse().unwrap()];
     assert_eq!(BackendSpec::parse("/x/b", &taken).unwrap().id.as_str(), "b-3");

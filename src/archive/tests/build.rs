@@ -72,7 +72,7 @@ pub fn tree(blocks: &Blocks, profile: &Profile) -> Link {
     let zeros = blocks.file(profile, &vec![0; 2 << 20]);
 
     let inner = blocks.directory(profile, &[("a", small), ("zeros", zeros)]);
-    let nothing = blocks.directory(profile, &[]);
+    let empty_directory = blocks.directory(profile, &[]);
     let link = blocks.symlink(profile, b"sub/a");
     blocks.directory(
         profile,
@@ -82,7 +82,7 @@ pub fn tree(blocks: &Blocks, profile: &Profile) -> Link {
             ("large", large),
             ("line\nbreak", small),
             ("link", link),
-            ("nothing", nothing),
+            ("nothing", empty_directory),
             ("sub", inner),
         ],
     )
@@ -166,8 +166,8 @@ pub fn identity(data: &[u8]) -> Cid {
 pub fn read(car: &[u8]) -> Result<Archive, ArchiveError> {
     let spool = tempfile::tempdir().unwrap();
     let archive = Archive::read(&mut &car[..], spool.path(), &mut |_| {});
-    let left = std::fs::read_dir(spool.path()).unwrap().count();
-    assert_eq!(left, 0, "the spool file is unlinked");
+    let files_left = std::fs::read_dir(spool.path()).unwrap().count();
+    assert_eq!(files_left, 0, "the spool file is unlinked");
     archive
 }
 

@@ -10,7 +10,8 @@ use crate::types::{Cid, cid};
 
 const V1: Profile = Profile::UNIXFS_V1_2025;
 
-fn one() -> (Cid, Vec<u8>) {
+/// Returns the CID of the block `hello world`, and a `CARv1` that holds only that block.
+fn single_block_car() -> (Cid, Vec<u8>) {
     let id = cid::of_raw(b"hello world");
     (id, car_v1(&[id], &[(id, b"hello world")]))
 }
@@ -21,7 +22,8 @@ fn non_archive_input_is_rejected() {
     refused(b"nonsense", "not a CAR");
     refused(&[0; 100], "not a CAR");
     refused(&with_length(b"\xa0"), "not a CAR");
-    let (id, _) = one();
+
+    let (id, _) = single_block_car();
     refused(&header(&[id], 3), "unsupported version 3");
     refused(&header(&[id], 2), "unsupported version 2");
     refused(&header(&[], 1), "no root");
@@ -33,7 +35,7 @@ fn non_archive_input_is_rejected() {
 
 #[test]
 fn bad_length_is_rejected_before_allocation() {
-    let (id, car) = one();
+    let (id, car) = single_block_car();
     let head = header(&[id], 1);
     refused(&[&head[..], &varint(1 << 40)].concat(), "a section of");
     refused(&[&head[..], &varint(2 * 1024 * 1024 + 161)].concat(), "a section of");
@@ -68,8 +70,8 @@ fn file_changed_after_check_yields_no_bad_block() {
         let archive = Archive::read_file(input, &dir.path().join("no spool"), &mut |_| {}).unwrap();
         assert_eq!(archive.load(&file.cid).unwrap(), "a small file");
 
-        let at = car.windows(5).position(|bytes| bytes == b"small").unwrap();
-        car[at] ^= 1;
+        let offset = car.windows(5).position(|bytes| bytes == b"small").unwrap();
+        car[offset] ^= 1;
         std::fs::write(&path, &car).unwrap();
         let error = archive.load(&file.cid).unwrap_err().to_string();
         assert!(error.contains("changed while the archive was being read"), "{error}");
@@ -123,14 +125,18 @@ fn all_damaged_blocks_are_named_with_their_offsets() {
         ],
     );
 
-    let first = header(&[root.cid], 1).len() + section(&root.cid, &blocks.get(&root.cid)).len();
+    let first_file_offset =
+        header(&[root.cid], 1).len() + section(&root.cid, &blocks.get(&root.cid)).len();
     let found = report(&car);
     assert_eq!((found.damaged.count, found.missing.count, found.sections), (2, 0, 4));
     assert_eq!(found.damaged.listed[0].cid, files[0].cid);
-    assert_eq!(found.damaged.listed[0].offset, Some(first as u64));
-    assert_eq!(found.damaged.listed[1].offset, Some(first as u64 + 2 * 40));
+    assert_eq!(found.damaged.listed[0].offset, Some(first_file_offset as u64));
+    assert_eq!(found.damaged.listed[1].offset, Some(first_file_offset as u64 + 2 * 40));
 
-    let error = refused(&car, &format!("block {} at offset {first} does not match", files[0].cid));
+    let error = refused(
+        &car,
+        &format!("block {} at offset {first_file_offset} does not match", files[0].cid),
+    );
     assert!(matches!(error, ArchiveError::Faulty(_)) && error.is_damage());
 
     // With truncation too, both defects are reported.
@@ -141,9 +147,9 @@ fn all_damaged_blocks_are_named_with_their_offsets() {
     // The streaming reader stops at the first mismatch.
     let mut reader = CarReader::new(&car[..]).unwrap();
     assert_eq!(reader.next_section().unwrap().unwrap().cid, root.cid);
-    assert!(
-        matches!(reader.next_section(), Err(CarError::Mismatch { offset, .. }) if offset == first as u64)
-    );
+    let expected = first_file_offset as u64;
+    let second = reader.next_section();
+    assert!(matches!(second, Err(CarError::Mismatch { offset, .. }) if offset == expected));
 }
 
 #[test]
@@ -153,24 +159,26 @@ fn unverifiable_blocks_are_refused() {
     let md5 = Cid::new_v1(cid::RAW, multihash::Multihash::wrap(0xd5, &[7; 16]).unwrap());
     assert!(!refused(&car_v1(&[md5], &[(md5, b"x")]), "hash function (0xd5)").is_damage());
 
-    let pb = cid::of_dag_pb(b"not protobuf");
-    refused(&car_v1(&[pb], &[(pb, b"not protobuf")]), "is not valid UnixFS");
+    let dag_pb = cid::of_dag_pb(b"not protobuf");
+    refused(&car_v1(&[dag_pb], &[(dag_pb, b"not protobuf")]), "is not valid UnixFS");
+
     let cbor = cid::v1(cid::DAG_CBOR, &cid::sha256(b"\xa0"));
     assert!(read(&car_v1(&[cbor], &[(cbor, b"\xa0")])).is_ok());
+    let torn_cbor = cid::v1(cid::DAG_CBOR, &cid::sha256(b"\xa1"));
+    refused(&car_v1(&[torn_cbor], &[(torn_cbor, b"\xa1")]), "dag-cbor");
 
-    let torn = cid::v1(cid::DAG_CBOR, &cid::sha256(b"\xa1"));
-    refused(&car_v1(&[torn], &[(torn, b"\xa1")]), "dag-cbor");
-    let (id, _) = one();
-    let mut wrong = header(&[id], 1);
-    wrong.extend(with_length(&[9; 40]));
-    refused(&wrong, "invalid CID");
+    let (id, _) = single_block_car();
+    let mut bad_cid_car = header(&[id], 1);
+    bad_cid_car.extend(with_length(&[9; 40]));
+    refused(&bad_cid_car, "invalid CID");
+
     // An identity CID whose section holds different data.
     refused(&car_v1(&[id], &[(identity(b"abc"), b"abd"), (id, b"hello world")]), "does not match");
 }
 
 #[test]
 fn harmless_anomalies_are_accepted_and_reported() {
-    let (id, car) = one();
+    let (id, car) = single_block_car();
     let twice = [&car[..], &section(&id, b"hello world")].concat();
     let archive = read(&twice).unwrap();
     assert_eq!((archive.duplicates, archive.blocks(), archive.cids()), (1, 1, vec![id]));
@@ -218,11 +226,11 @@ fn index(rows: &[(Cid, u64)]) -> Vec<u8> {
 
 #[test]
 fn every_carv2_section_is_validated() {
-    let (id, data) = one();
-    let at = header(&[id], 1).len() as u64;
-    let good = index(&[(id, at)]);
+    let (id, data) = single_block_car();
+    let block_offset = header(&[id], 1).len() as u64;
+    let valid_index = index(&[(id, block_offset)]);
     for padding in [(0, 0), (1333, 777)] {
-        let archive = read(&car_v2(&data, &good, padding)).unwrap();
+        let archive = read(&car_v2(&data, &valid_index, padding)).unwrap();
         assert!(archive.indexed);
         assert_eq!(archive.header().version, 2);
     }
@@ -231,12 +239,13 @@ fn every_carv2_section_is_validated() {
     let trailing = [&car_v2(&data, &[], (0, 0))[..], b"rest"].concat();
     assert_eq!(read(&trailing).unwrap().report().trailing_bytes, 4);
 
-    let car = car_v2(&data, &good, (0, 0));
-    let patched = |at: usize, value: u64| {
+    let car = car_v2(&data, &valid_index, (0, 0));
+    let patched = |field_offset: usize, value: u64| {
         let mut car = car.clone();
-        car[at..at + 8].copy_from_slice(&value.to_le_bytes());
+        car[field_offset..field_offset + 8].copy_from_slice(&value.to_le_bytes());
         car
     };
+    // The header has the data's offset at byte 27, its length at 35 and the index's offset at 43.
     refused(&patched(27, 50), "inside the header");
     refused(&patched(27, u64::MAX), "overflows");
     refused(&patched(35, 20), "shorter than the data's header");
@@ -246,51 +255,51 @@ fn every_carv2_section_is_validated() {
     refused(&patched(43, 1 << 40), "the padding before the index");
 
     let no_index = car_v2(&data, &[], (0, 0));
-    let mut beyond = no_index.clone();
-    beyond[35..43].copy_from_slice(&(1u64 << 40).to_le_bytes());
-    refused(&beyond, "truncated");
+    let mut oversized = no_index.clone();
+    oversized[35..43].copy_from_slice(&(1u64 << 40).to_le_bytes());
+    refused(&oversized, "truncated");
     refused(&car[..40], "the CARv2 header");
 
     // A `CARv2` nested in another, and a non-canonical pragma.
     refused(&car_v2(&car, &[], (0, 0)), "unsupported version 2");
-
-    let mut long = b"\x0b\xa1\x67version\x18\x02".to_vec();
-    long.extend_from_slice(&car[11..]);
-    refused(&long, "not a CAR");
+    let mut long_pragma = b"\x0b\xa1\x67version\x18\x02".to_vec();
+    long_pragma.extend_from_slice(&car[11..]);
+    refused(&long_pragma, "not a CAR");
 }
 
 #[test]
 fn invalid_index_is_detected() {
-    let (id, data) = one();
+    let (id, data) = single_block_car();
     let other = cid::of_raw(b"other");
-    let at = header(&[id], 1).len() as u64;
-    let wrong = |index: &[u8], word: &str| {
+    let first_offset = header(&[id], 1).len() as u64;
+    let assert_index_refused = |index: &[u8], word: &str| {
         refused(&car_v2(&data, index, (0, 0)), word);
     };
-    wrong(&index(&[(id, at + 1)]), "where no block with its hash starts");
-    wrong(&index(&[(id, 1 << 50)]), "where no block with its hash starts");
-    wrong(&index(&[(id, u64::MAX)]), "where no block with its hash starts");
-    wrong(&index(&[(other, at)]), "where no block with its hash starts");
-    wrong(&index(&[]), "is not indexed");
-    wrong(&[&index(&[(id, at)])[..], &[0, 1]].concat(), "trailing bytes");
-    wrong(&index(&[(id, at)])[..50], "truncated");
-    wrong(&[0x82, 0x08], "unknown index codec");
-    wrong(&[0x81, 0x88, 0x00], "over-long");
 
-    let mut code = index(&[(id, at)]);
-    code[6] = 0x13;
-    wrong(&code, "where no block");
+    assert_index_refused(&index(&[(id, first_offset + 1)]), "where no block with its hash starts");
+    assert_index_refused(&index(&[(id, 1 << 50)]), "where no block with its hash starts");
+    assert_index_refused(&index(&[(id, u64::MAX)]), "where no block with its hash starts");
+    assert_index_refused(&index(&[(other, first_offset)]), "where no block with its hash starts");
+    assert_index_refused(&index(&[]), "is not indexed");
+    assert_index_refused(&[&index(&[(id, first_offset)])[..], &[0, 1]].concat(), "trailing bytes");
+    assert_index_refused(&index(&[(id, first_offset)])[..50], "truncated");
+    assert_index_refused(&[0x82, 0x08], "unknown index codec");
+    assert_index_refused(&[0x81, 0x88, 0x00], "over-long");
 
-    let mut width = index(&[(id, at)]);
-    width[18] = 39;
-    wrong(&width, "rows of 39");
+    let mut wrong_hash_code = index(&[(id, first_offset)]);
+    wrong_hash_code[6] = 0x13;
+    assert_index_refused(&wrong_hash_code, "where no block");
+
+    let mut wrong_row_width = index(&[(id, first_offset)]);
+    wrong_row_width[18] = 39;
+    assert_index_refused(&wrong_row_width, "rows of 39");
 
     // Unsorted rows would make a binary search miss blocks.
     let a = cid::of_raw(b"a");
     let b = cid::of_raw(b"b");
     let pair = car_v1(&[a], &[(a, b"a"), (b, b"b")]);
-    let second = at + section(&a, b"a").len() as u64;
-    let mut swapped = index(&[(a, at), (b, second)]);
+    let second_offset = first_offset + section(&a, b"a").len() as u64;
+    let mut swapped = index(&[(a, first_offset), (b, second_offset)]);
     assert!(read(&car_v2(&pair, &swapped, (0, 0))).unwrap().indexed);
 
     let rows = swapped.split_off(30);
@@ -302,24 +311,28 @@ fn invalid_index_is_detected() {
     let fake = [&b"...."[..], &section(&b, b"b")].concat();
     let outer = cid::of_raw(&fake);
     let car = car_v1(&[outer], &[(outer, &fake), (b, b"b")]);
-    let inside = header(&[outer], 1).len() as u64 + 37 + 4;
-    let real = header(&[outer], 1).len() as u64 + section(&outer, &fake).len() as u64;
-    let rows = |b_at| index(&[(outer, at), (b, b_at)]);
-    assert!(read(&car_v2(&car, &rows(real), (0, 0))).unwrap().indexed);
-    refused(&car_v2(&car, &rows(inside), (0, 0)), "where no block with its hash starts");
+    let fake_offset = header(&[outer], 1).len() as u64 + 37 + 4;
+    let real_offset = header(&[outer], 1).len() as u64 + section(&outer, &fake).len() as u64;
+    let rows = |b_offset| index(&[(outer, first_offset), (b, b_offset)]);
+    assert!(read(&car_v2(&car, &rows(real_offset), (0, 0))).unwrap().indexed);
+    refused(&car_v2(&car, &rows(fake_offset), (0, 0)), "where no block with its hash starts");
 }
 
 #[test]
 fn legacy_index_and_duplicate_rows_are_read() {
-    let (id, mut data) = one();
-    let at = header(&[id], 1).len() as u64;
-    let whole = index(&[(id, at)]);
-    let older = [&[0x80, 0x08], &whole[14..]].concat();
-    assert!(read(&car_v2(&data, &older, (0, 0))).unwrap().indexed);
+    let (id, mut data) = single_block_car();
+    let first_offset = header(&[id], 1).len() as u64;
+    let current_index = index(&[(id, first_offset)]);
+    let legacy_index = [&[0x80, 0x08], &current_index[14..]].concat();
+    assert!(read(&car_v2(&data, &legacy_index, (0, 0))).unwrap().indexed);
 
-    let again = data.len() as u64;
+    let duplicate_offset = data.len() as u64;
     data.extend(section(&id, b"hello world"));
-    for rows in [vec![(id, at), (id, again)], vec![(id, at)], vec![(id, again)]] {
+    for rows in [
+        vec![(id, first_offset), (id, duplicate_offset)],
+        vec![(id, first_offset)],
+        vec![(id, duplicate_offset)],
+    ] {
         assert!(read(&car_v2(&data, &index(&rows), (0, 0))).unwrap().indexed);
     }
 }
@@ -338,7 +351,7 @@ fn damage_report_length_is_bounded() {
     assert_eq!(found.index, IndexState::Absent);
 }
 
-fn sample() -> (Blocks, Cid) {
+fn sample_tree() -> (Blocks, Cid) {
     let blocks = Blocks::default();
     let file = blocks.file(&V1, b"the content of a file");
     let link = blocks.symlink(&V1, b"file");
@@ -352,17 +365,18 @@ proptest! {
 
     /// Any single-byte change is either detected or harmless.
     #[test]
-    fn flipped_byte_is_detected_or_harmless(v2: bool, at in 0usize..2000, flip in 1u8..) {
-        let (blocks, root) = sample();
+    fn flipped_byte_is_detected_or_harmless(v2: bool, offset in 0usize..2000, flip in 1u8..) {
+        let (blocks, root) = sample_tree();
         let car = blocks.car(if v2 { 2 } else { 1 }, &[root]);
-        let whole = read(&car).unwrap();
-        let at = at % car.len();
-        let mut bad = car.clone();
-        bad[at] ^= flip;
-        if let Ok(archive) = read(&bad) {
-            prop_assert_eq!(archive.roots(), &[root], "offset {}", at);
-            prop_assert_eq!(archive.cids(), whole.cids());
-            prop_assert_eq!(archive.plan().unwrap(), whole.plan().unwrap());
+        let intact = read(&car).unwrap();
+        let offset = offset % car.len();
+        let mut damaged = car.clone();
+        damaged[offset] ^= flip;
+
+        if let Ok(archive) = read(&damaged) {
+            prop_assert_eq!(archive.roots(), &[root], "offset {}", offset);
+            prop_assert_eq!(archive.cids(), intact.cids());
+            prop_assert_eq!(archive.plan().unwrap(), intact.plan().unwrap());
             for id in archive.cids() {
                 prop_assert_eq!(archive.load(&id).unwrap(), blocks.get(&id));
             }
@@ -370,9 +384,11 @@ proptest! {
     }
 
     #[test]
-    fn reader_never_panics_on_arbitrary_input(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+    fn reader_never_panics_on_arbitrary_input(
+        bytes in proptest::collection::vec(any::<u8>(), 0..300),
+    ) {
         drop(read(&bytes));
-        let (id, mut car) = one();
+        let (id, mut car) = single_block_car();
         car.extend_from_slice(&bytes);
         drop(read(&car));
         let index = [&[0x81, 0x08], &bytes[..]].concat();

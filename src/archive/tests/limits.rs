@@ -21,7 +21,7 @@ use crate::types::{Cid, cid};
 const V1: Profile = Profile::UNIXFS_V1_2025;
 
 #[track_caller]
-fn names_limit<T>(result: Result<T, impl ToString>, limit: &str) {
+fn assert_limit_exceeded<T>(result: Result<T, impl ToString>, limit: &str) {
     let error = result.err().expect("the limit should be enforced").to_string();
     assert!(error.contains(&format!("({limit} limit)")), "{error}");
 }
@@ -58,28 +58,34 @@ fn directories_nest_up_to_the_depth_limit() {
     let plan = |root: Link| read(&blocks.car(1, &[root.cid])).unwrap().plan();
 
     assert_eq!(plan(deepest).unwrap().nodes.len(), 2050);
-    names_limit(plan(wrap(deepest)), "depth");
+    assert_limit_exceeded(plan(wrap(deepest)), "depth");
 }
 
 #[test]
 fn stored_links_raise_the_expansion_limit() {
     let repeat = |edge, child: Totals, times| {
         let mut parent = Totals::default();
-        (0..times).for_each(|_| parent.add(edge, &child));
+        for _ in 0..times {
+            parent.add(edge, &child);
+        }
         parent
     };
-    let check = |all: Totals, links| {
+    let check = |totals: Totals, links| {
         let mut dag_stats = DagStats::default();
-        (dag_stats.roots, dag_stats.links) = (all, links);
+        dag_stats.roots = totals;
+        dag_stats.links = links;
         dag_stats.check()
     };
 
     let folder = repeat(Edge::Entry, Totals::leaf(100), 100_000);
     // A hundred snapshots of 100,000 files, and as many entries from a few links.
     check(repeat(Edge::Entry, folder, 100), 100_100).unwrap();
-    names_limit(check(repeat(Edge::Entry, folder, 100), 1000), "expansion");
-    names_limit(check(repeat(Edge::Entry, folder, 3000), 1 << 30), "entry");
-    names_limit(check(repeat(Edge::Entry, Totals::leaf(1 << 50), 1025), 1025), "total size");
+    assert_limit_exceeded(check(repeat(Edge::Entry, folder, 100), 1000), "expansion");
+    assert_limit_exceeded(check(repeat(Edge::Entry, folder, 3000), 1 << 30), "entry");
+    assert_limit_exceeded(
+        check(repeat(Edge::Entry, Totals::leaf(1 << 50), 1025), 1025),
+        "total size",
+    );
 }
 
 #[test]
@@ -89,27 +95,28 @@ fn the_memory_budget_limits_the_blocks() {
     let count = read(&car).unwrap().blocks();
 
     read_within(&car, &Allowance::new(count * 128, || Ok(()))).unwrap();
-    names_limit(read_within(&car, &Allowance::new(count * 128 - 1, || Ok(()))), "block");
+    assert_limit_exceeded(read_within(&car, &Allowance::new(count * 128 - 1, || Ok(()))), "block");
 }
 
 #[test]
 fn a_path_of_wide_nodes_is_refused() {
     let blocks = Blocks::default();
-    let wide = |below: Cid, _| {
+    let wide_node = |below: Cid, _| {
         let mut links = vec![(identity(b""), ""); 150_000];
         links[0].0 = below;
         node(&blocks, &links, &[8, 1])
     };
-    let root = (0..8).fold(identity(b""), wide);
-    let all = blocks.0.borrow();
-    let sections: Vec<_> = all.iter().map(|(id, data)| (*id, &data[..])).collect();
-    names_limit(read(&car_v1(&[root], &sections)), "path");
+    let root = (0..8).fold(identity(b""), wide_node);
+
+    let stored = blocks.0.borrow();
+    let sections: Vec<_> = stored.iter().map(|(id, data)| (*id, &data[..])).collect();
+    assert_limit_exceeded(read(&car_v1(&[root], &sections)), "path");
 }
 
 #[test]
 fn a_header_of_too_many_roots_is_refused() {
     let header = encode_header(&vec![identity(b""); (1 << 18) + 1]).unwrap();
-    names_limit(CarReader::new(&header[..]), "root");
+    assert_limit_exceeded(CarReader::new(&header[..]), "root");
 }
 
 #[test]
@@ -149,14 +156,18 @@ fn a_metadata_table_cannot_be_larger_than_its_archive() {
     let unixfs = [&[8, 2][..], &[0x20, 0x80, 0x80, 0x40].repeat(100)].concat();
     let table = Link { cid: node(&blocks, &[(leaf.cid, ""); 100], &unixfs), ..leaf };
     let tables = ["dentries.parquet", "inodes.parquet", "xattrs.parquet"].map(|name| (name, table));
-    let second = blocks.directory(&V1, &tables);
+    let metadata_root = blocks.directory(&V1, &tables);
+
     let spool = tempfile::tempdir().unwrap();
-    names_limit(read_in(&spool, &blocks.car(1, &[leaf.cid, second.cid])).plan(), "metadata");
+    assert_limit_exceeded(
+        read_in(&spool, &blocks.car(1, &[leaf.cid, metadata_root.cid])).plan(),
+        "metadata",
+    );
 }
 
 #[test]
 fn parquet_pages_are_measured_before_they_are_decoded() {
-    let batch = |value_len: usize, rows: usize, max_rows| {
+    let batch_size = |value_len: usize, rows: usize, max_rows| {
         let file = tempfile::NamedTempFile::new().unwrap();
         let schema = Arc::new(parse_message_type("message m { required binary v; }").unwrap());
         let properties = WriterProperties::builder();
@@ -175,19 +186,23 @@ fn parquet_pages_are_measured_before_they_are_decoded() {
         assert!(file.as_file().metadata().unwrap().len() < 64 << 10);
         rows_per_batch(file.path(), max_rows)
     };
-    assert_eq!(batch(10, 100, 100).unwrap(), 1024);
-    assert_eq!(batch(40 << 20, 1, 100).unwrap(), 2);
-    names_limit(batch(100 << 20, 1, 100), "metadata");
-    names_limit(batch(10, 101, 100), "metadata");
+
+    assert_eq!(batch_size(10, 100, 100).unwrap(), 1024);
+    assert_eq!(batch_size(40 << 20, 1, 100).unwrap(), 2);
+    assert_limit_exceeded(batch_size(100 << 20, 1, 100), "metadata");
+    assert_limit_exceeded(batch_size(10, 101, 100), "metadata");
 }
 
 #[test]
 fn export_warns_exactly_when_an_import_would_refuse_its_blocks() {
-    let allowed = |memory| Allowance::new(memory, || Ok(())).blocks;
+    let allowed_blocks = |memory| Allowance::new(memory, || Ok(())).blocks;
     let memory = 512 << 20;
-    assert_eq!(import_warning(allowed(memory), memory), None);
-    assert!(import_warning(allowed(memory) + 1, memory).unwrap().ends_with("=513MiB"));
-    assert!(allowed(513 << 20) > allowed(memory));
-    assert_eq!(import_warning(allowed(u64::MAX), u64::MAX), None);
-    assert!(import_warning(allowed(u64::MAX) + 1, u64::MAX).unwrap().contains("cannot read"));
+    assert_eq!(import_warning(allowed_blocks(memory), memory), None);
+    assert!(import_warning(allowed_blocks(memory) + 1, memory).unwrap().ends_with("=513MiB"));
+    assert!(allowed_blocks(513 << 20) > allowed_blocks(memory));
+
+    assert_eq!(import_warning(allowed_blocks(u64::MAX), u64::MAX), None);
+    assert!(
+        import_warning(allowed_blocks(u64::MAX) + 1, u64::MAX).unwrap().contains("cannot read")
+    );
 }

@@ -9,7 +9,7 @@ use crate::types::{Cid, FileKind, Ino, Name, Timestamp};
 
 const V1: Profile = Profile::UNIXFS_V1_2025;
 
-fn row(kind: FileKind, ino: u64, parent: u64) -> (Ino, InodeRecord) {
+fn inode_row(kind: FileKind, ino: u64, parent: u64) -> (Ino, InodeRecord) {
     let time = |seconds| Timestamp { seconds, nanoseconds: ino as u32 };
     let record = InodeRecord {
         kind,
@@ -46,7 +46,7 @@ struct Sample {
 
 impl Sample {
     fn inode(&mut self, kind: FileKind, ino: u64, parent: u64) {
-        let (ino, record) = row(kind, ino, parent);
+        let (ino, record) = inode_row(kind, ino, parent);
         self.rows.push(Change::Inode(ino, Some(record)));
     }
 
@@ -60,11 +60,11 @@ impl Sample {
     }
 
     fn archive(&self, spool: &tempfile::TempDir) -> Archive {
-        let (second, tables) = encode_metadata(&self.rows, spool.path()).unwrap();
+        let (metadata_root, tables) = encode_metadata(&self.rows, spool.path()).unwrap();
         for block in tables {
             self.blocks.put(block.cid, block.data);
         }
-        read_in(spool, &self.blocks.car(2, &[self.root, second]))
+        read_in(spool, &self.blocks.car(2, &[self.root, metadata_root]))
     }
 
     fn plan(&self) -> ImportPlan {
@@ -82,11 +82,12 @@ fn sample() -> Sample {
 
     let blocks = Blocks::default();
     let file = blocks.file(&V1, b"shared content");
-    let other = blocks.file(&V1, b"");
+    let empty = blocks.file(&V1, b"");
     let link = blocks.symlink(&V1, b"file");
     let dir = blocks.directory(&V1, &[("hard", file), ("link", link)]);
-    let odd = escape_name(b"odd\xff");
-    let root = blocks.directory(&V1, &[("dir", dir), ("file", file), (&odd, other)]).cid;
+    let non_utf8_name = escape_name(b"odd\xff");
+    let root = blocks.directory(&V1, &[("dir", dir), ("file", file), (&non_utf8_name, empty)]).cid;
+
     let mut sample = Sample { blocks, rows: Vec::new(), root };
     let inodes =
         [(Directory, 1, 1), (File, 2, 1), (Directory, 3, 1), (Symlink, 4, 3), (Fifo, 5, 1)];
@@ -116,11 +117,11 @@ fn format_1_metadata_is_readable() {
     let sample = sample();
     let spool = tempfile::tempdir().unwrap();
     if std::env::var_os("CAIRN_WRITE_GOLDEN").is_some() && !path.exists() {
-        let (second, tables) = encode_metadata(&sample.rows, spool.path()).unwrap();
+        let (metadata_root, tables) = encode_metadata(&sample.rows, spool.path()).unwrap();
         for block in tables {
             sample.blocks.put(block.cid, block.data);
         }
-        std::fs::write(&path, sample.blocks.car(2, &[sample.root, second])).unwrap();
+        std::fs::write(&path, sample.blocks.car(2, &[sample.root, metadata_root])).unwrap();
     }
 
     let stored = std::fs::read(&path).unwrap();
@@ -132,7 +133,7 @@ fn format_1_metadata_is_readable() {
 #[test]
 fn attributes_links_and_special_files_round_trip() {
     let plan = sample().plan();
-    let found = paths(&plan);
+    let node_at = paths(&plan);
     let names = [
         "",
         "/dir",
@@ -144,16 +145,16 @@ fn attributes_links_and_special_files_round_trip() {
         "/odd\\xff",
         "/pipe",
     ];
-    assert_eq!(found.keys().map(String::as_str).collect::<Vec<_>>(), names);
-    assert_eq!(found["/file"], found["/dir/hard"]);
-    assert_eq!(found["/pipe"], found["/dir/pipe2"]);
+    assert_eq!(node_at.keys().map(String::as_str).collect::<Vec<_>>(), names);
+    assert_eq!(node_at["/file"], node_at["/dir/hard"]);
+    assert_eq!(node_at["/pipe"], node_at["/dir/pipe2"]);
     assert_eq!(plan.nodes.len(), 7);
 
     for (path, ino) in
         [("", 1), ("/file", 2), ("/dir", 3), ("/dir/link", 4), ("/pipe", 5), ("/odd\\xff", 7)]
     {
-        let node = &plan.nodes[found[path]];
-        let (_, row) = row(node.kind, ino, 1);
+        let node = &plan.nodes[node_at[path]];
+        let (_, row) = inode_row(node.kind, ino, 1);
         assert_eq!(
             (node.mode, node.uid, node.gid),
             (Some(row.mode), Some(row.uid), Some(row.gid)),
@@ -163,13 +164,13 @@ fn attributes_links_and_special_files_round_trip() {
         assert_eq!(times, (Some(row.atime), Some(row.mtime), Some(row.ctime), Some(row.btime)));
     }
 
-    let file = &plan.nodes[found["/file"]];
+    let file = &plan.nodes[node_at["/file"]];
     assert_eq!(file.xattrs, [(b"user.color".to_vec(), b"blue\0\xff".to_vec())]);
     assert_eq!(file.content.as_ref().unwrap().link.size, 14);
-    assert_eq!(plan.nodes[found[""]].xattrs, [(b"user.top".to_vec(), Vec::new())]);
-    assert_eq!(plan.nodes[found["/dir/link"]].target, b"file");
+    assert_eq!(plan.nodes[node_at[""]].xattrs, [(b"user.top".to_vec(), Vec::new())]);
+    assert_eq!(plan.nodes[node_at["/dir/link"]].target, b"file");
 
-    let null = &plan.nodes[found["/dir/null"]];
+    let null = &plan.nodes[node_at["/dir/null"]];
     assert_eq!((null.kind, null.rdev), (FileKind::CharDevice, 0x0103));
     assert!(plan.notes.is_empty(), "{:?}", plan.notes);
 }
@@ -195,11 +196,11 @@ fn tree_wins_over_conflicting_metadata() {
     sample.root = sample.blocks.directory(&V1, &entries).cid;
 
     let plan = sample.plan();
-    let found = paths(&plan);
-    let names: Vec<&str> = found.keys().map(String::as_str).collect();
+    let node_at = paths(&plan);
+    let names: Vec<&str> = node_at.keys().map(String::as_str).collect();
     assert_eq!(names, ["", "/dir", "/file", "/new", "/pipe"], "the FIFO comes from the metadata");
 
-    let node = |path: &str| &plan.nodes[found[path]];
+    let node = |path: &str| &plan.nodes[node_at[path]];
     assert_eq!((node("/dir").kind, node("/dir").uid), (FileKind::File, None));
     assert_eq!(node("/file").uid, Some(1002));
     assert_eq!(node("/file").content.as_ref().unwrap().link, changed);
@@ -216,8 +217,8 @@ fn hard_links_with_different_content_are_split() {
     sample.root = sample.blocks.directory(&V1, &[("dir", dir), ("file", a)]).cid;
 
     let plan = sample.plan();
-    let found = paths(&plan);
-    assert_ne!(found["/file"], found["/dir/hard"]);
+    let node_at = paths(&plan);
+    assert_ne!(node_at["/file"], node_at["/dir/hard"]);
     assert!(!plan.notes.is_empty());
 }
 
@@ -229,13 +230,14 @@ fn cyclic_or_rootless_metadata_is_handled() {
     assert_eq!(plan.nodes.len(), 7);
     assert!(plan.notes.iter().any(|note| note.contains("up")), "{:?}", plan.notes);
 
-    let mut other = sample();
-    other.rows.retain(|row| !matches!(row, Change::Inode(Ino(1), _)));
+    let mut rootless = sample();
+    rootless.rows.retain(|row| !matches!(row, Change::Inode(Ino(1), _)));
     let spool = tempfile::tempdir().unwrap();
-    let error = other.archive(&spool).plan().unwrap_err().to_string();
+    let error = rootless.archive(&spool).plan().unwrap_err().to_string();
     assert!(error.contains("no root inode"), "{error}");
-    other.inode(FileKind::File, 1, 1);
-    let error = other.archive(&spool).plan().unwrap_err().to_string();
+
+    rootless.inode(FileKind::File, 1, 1);
+    let error = rootless.archive(&spool).plan().unwrap_err().to_string();
     assert!(error.contains("another tree"), "{error}");
 }
 
@@ -245,8 +247,9 @@ fn tables_that_do_not_decode_are_an_error() {
     let root = tree(&blocks, &V1).cid;
     let junk = blocks.file(&V1, b"no Parquet");
     let tables = ["dentries.parquet", "inodes.parquet", "xattrs.parquet"].map(|name| (name, junk));
-    let second = blocks.directory(&V1, &tables).cid;
+    let metadata_root = blocks.directory(&V1, &tables).cid;
+
     let spool = tempfile::tempdir().unwrap();
-    let error = read_in(&spool, &blocks.car(1, &[root, second])).plan().unwrap_err();
+    let error = read_in(&spool, &blocks.car(1, &[root, metadata_root])).plan().unwrap_err();
     assert!(error.is_damage(), "{error}");
 }

@@ -15,16 +15,16 @@ fn plan(blocks: &Blocks, root: Cid) -> Result<ImportPlan, ArchiveError> {
 
 /// Maps each path in the planned tree to its node index.
 pub fn paths(plan: &ImportPlan) -> BTreeMap<String, usize> {
-    let mut names = BTreeMap::from([(plan.root, String::new())]);
-    let mut found = BTreeMap::from([(String::new(), plan.root)]);
+    let mut path_of = BTreeMap::from([(plan.root, String::new())]);
+    let mut node_at = BTreeMap::from([(String::new(), plan.root)]);
     for entry in &plan.entries {
-        let parent = names.get(&entry.parent).expect("parents come before their entries");
+        let parent = path_of.get(&entry.parent).expect("parents come before their entries");
         let name = entry.name.as_bytes().escape_ascii();
         let path = format!("{parent}/{name}");
-        names.entry(entry.node).or_insert_with(|| path.clone());
-        assert!(found.insert(path, entry.node).is_none());
+        path_of.entry(entry.node).or_insert_with(|| path.clone());
+        assert!(node_at.insert(path, entry.node).is_none());
     }
-    found
+    node_at
 }
 
 #[test]
@@ -35,7 +35,7 @@ fn a_tree_becomes_nodes_and_names() {
         let archive = read(&blocks.car(2, &[root.cid])).unwrap();
 
         let plan = archive.plan().unwrap();
-        let found = paths(&plan);
+        let node_at = paths(&plan);
         let expected = [
             "",
             "/again",
@@ -50,9 +50,9 @@ fn a_tree_becomes_nodes_and_names() {
             "/sub/a",
             "/sub/zeros",
         ];
-        assert_eq!(found.keys().map(String::as_str).collect::<Vec<_>>(), expected);
+        assert_eq!(node_at.keys().map(String::as_str).collect::<Vec<_>>(), expected);
 
-        let node = |path: &str| &plan.nodes[found[path]];
+        let node = |path: &str| &plan.nodes[node_at[path]];
         assert_eq!(node("/link").kind, FileKind::Symlink);
         assert_eq!(node("/link").target, b"sub/a");
         assert_eq!(node("/nothing").kind, FileKind::Directory);
@@ -60,7 +60,7 @@ fn a_tree_becomes_nodes_and_names() {
 
         let large = node("/large").content.as_ref().unwrap();
         assert_eq!((large.link.size, large.profile.as_str()), (2_500_000, profile.name));
-        assert_ne!(found["/sub/a"], found["/again/a"], "identical files are not hard-linked");
+        assert_ne!(node_at["/sub/a"], node_at["/again/a"], "identical files are not hard-linked");
 
         // Repeated blocks are counted each time, so that the directory's CID can be reproduced.
         let zeros = node("/sub/zeros").content.as_ref().unwrap();
@@ -69,8 +69,10 @@ fn a_tree_becomes_nodes_and_names() {
         assert_eq!(zeros.link, blocks.file(&profile, &vec![0; 2 << 20]));
 
         // The profile name is omitted for a volume with the same profile.
-        let own = archive.plan_for(&profile).unwrap();
-        assert!(own.nodes.iter().flat_map(|n| &n.content).all(|c| c.profile.is_empty()));
+        let same_profile_plan = archive.plan_for(&profile).unwrap();
+        assert!(
+            same_profile_plan.nodes.iter().flat_map(|n| &n.content).all(|c| c.profile.is_empty())
+        );
     }
 }
 
@@ -91,9 +93,9 @@ fn multiple_roots_become_a_directory() {
     let dir = tree(&blocks, &V1).cid;
 
     let plan = read(&blocks.car(1, &[file, dir, file])).unwrap().plan().unwrap();
-    let found = paths(&plan);
-    assert_eq!(plan.nodes[found[&format!("/{file}")]].kind, FileKind::File);
-    assert!(found.contains_key(&format!("/{dir}/sub/a")));
+    let node_at = paths(&plan);
+    assert_eq!(plan.nodes[node_at[&format!("/{file}")]].kind, FileKind::File);
+    assert!(node_at.contains_key(&format!("/{dir}/sub/a")));
 }
 
 #[test]
@@ -173,8 +175,8 @@ fn wrong_declared_length_is_detected() {
 
     // An export relies on declared leaf lengths and detects the mismatch too.
     let mut out = Vec::new();
-    let done = crate::archive::export(&mut out, 2, &[root], &mut blocks.load(), &mut |_, _| {});
-    assert!(matches!(done, Err(ArchiveError::Unusable(_))));
+    let exported = crate::archive::export(&mut out, 2, &[root], &mut blocks.load(), &mut |_, _| {});
+    assert!(matches!(exported, Err(ArchiveError::Unusable(_))));
 }
 
 #[test]

@@ -13,7 +13,7 @@ use crate::types::{Cid, cid};
 
 const PROFILES: [Profile; 2] = [Profile::UNIXFS_V1_2025, Profile::UNIXFS_V0_2015];
 
-fn order(car: &[u8]) -> Vec<Cid> {
+fn section_order(car: &[u8]) -> Vec<Cid> {
     let mut reader = CarReader::new(car).unwrap();
     let mut order = Vec::new();
     while let Some(section) = reader.next_section().unwrap() {
@@ -42,7 +42,7 @@ fn blocks_are_written_once_in_preorder() {
         depth_first(&blocks, root.cid, &mut expected);
 
         for version in [1, 2] {
-            assert_eq!(order(&blocks.car(version, &[root.cid])), expected);
+            assert_eq!(section_order(&blocks.car(version, &[root.cid])), expected);
         }
         assert_eq!(expected.len(), blocks.0.borrow().len());
     }
@@ -58,7 +58,7 @@ fn shards_are_written_in_link_order() {
 
     let mut expected = Vec::new();
     depth_first(&blocks, root.cid, &mut expected);
-    assert_eq!(order(&blocks.car(1, &[root.cid])), expected);
+    assert_eq!(section_order(&blocks.car(1, &[root.cid])), expected);
 
     let archive = read(&blocks.car(2, &[root.cid])).unwrap();
     assert_eq!(archive.plan().unwrap().entries.len(), 6000);
@@ -102,10 +102,10 @@ fn carv2_matches_go_car_bytes() {
     let data = blocks.car(1, &[root.cid]);
 
     let mut rows: Vec<(Vec<u8>, u64)> = Vec::new();
-    let mut at = header(&[root.cid], 1).len() as u64;
+    let mut section_offset = header(&[root.cid], 1).len() as u64;
     for id in [root.cid, a.cid, b.cid] {
-        rows.push((id.hash().digest().to_vec(), at));
-        at += section(&id, &blocks.get(&id)).len() as u64;
+        rows.push((id.hash().digest().to_vec(), section_offset));
+        section_offset += section(&id, &blocks.get(&id)).len() as u64;
     }
     rows.sort();
 
@@ -145,15 +145,15 @@ async fn we_read_what_iroh_car_writes() {
 
     let mut car = Vec::new();
     let mut writer = IrohWriter::new(IrohHeader::new_v1(vec![root.cid]), &mut car);
-    let all = blocks.0.borrow().clone();
+    let stored = blocks.0.borrow().clone();
     // Sorted by CID: the order of blocks does not matter to a reader.
-    for (id, data) in &all {
+    for (id, data) in &stored {
         writer.write(*id, data).await.unwrap();
     }
-
     writer.finish().await.unwrap();
+
     let archive = read(&car).unwrap();
-    assert_eq!(archive.blocks() as usize, all.len());
+    assert_eq!(archive.blocks() as usize, stored.len());
 
     let profile = Profile::UNIXFS_V0_2015;
     assert_eq!(
@@ -170,10 +170,10 @@ fn identity_blocks_are_not_written() {
     let root = blocks.directory(&Profile::UNIXFS_V1_2025, &[("inline", link)]);
 
     let car = blocks.car(2, &[root.cid]);
-    assert_eq!(order(&car), [root.cid]);
+    assert_eq!(section_order(&car), [root.cid]);
     let plan = read(&car).unwrap().plan().unwrap();
     assert_eq!(plan.nodes[1].content.as_ref().unwrap().link.cid, inline);
-    assert_eq!(order(&blocks.car(1, &[inline])), [] as [Cid; 0]);
+    assert_eq!(section_order(&blocks.car(1, &[inline])), [] as [Cid; 0]);
 }
 
 #[test]
@@ -197,14 +197,16 @@ fn leaves_of_large_files_are_loaded_once() {
     let root = blocks.file(&Profile::UNIXFS_V1_2025, &data);
 
     for version in [1, 2] {
-        let mut raw = 0;
+        let mut leaf_loads = 0;
         let mut load = blocks.load();
-        let mut counted = |id: &Cid| {
-            raw += u32::from(id.codec() == cid::RAW);
+        let mut counting_load = |id: &Cid| {
+            leaf_loads += u32::from(id.codec() == cid::RAW);
             load(id)
         };
-        export(&mut std::io::sink(), version, &[root.cid], &mut counted, &mut |_, _| {}).unwrap();
-        assert_eq!(raw, 5);
+
+        export(&mut std::io::sink(), version, &[root.cid], &mut counting_load, &mut |_, _| {})
+            .unwrap();
+        assert_eq!(leaf_loads, 5);
     }
 }
 
@@ -218,7 +220,7 @@ fn prefetch_hints_have_bounded_lookahead() {
         let mut hinted_loads = 0;
         let mut unhinted_loads = 0;
         let mut max_pending = 0;
-        let mut watched = |id: &Cid| {
+        let mut counting_load = |id: &Cid| {
             max_pending = max_pending.max(hinted.borrow().len());
             if hinted.borrow_mut().remove(id) {
                 hinted_loads += 1;
@@ -228,12 +230,16 @@ fn prefetch_hints_have_bounded_lookahead() {
             load(id)
         };
 
-        let mut soon = |id: &Cid, _: Option<u64>| {
+        let mut record_hint = |id: &Cid, _: Option<u64>| {
             hinted.borrow_mut().insert(*id);
         };
-        let with = (&mut watched as &mut crate::content::Load<'_>, &mut soon as &mut Soon<'_>);
-        let nothing = &mut |_, _| {};
-        export_telling(&mut std::io::sink(), version, &[root.cid], with, nothing).unwrap();
+        let callbacks = (
+            &mut counting_load as &mut crate::content::Load<'_>,
+            &mut record_hint as &mut Soon<'_>,
+        );
+        let no_progress = &mut |_, _| {};
+
+        export_telling(&mut std::io::sink(), version, &[root.cid], callbacks, no_progress).unwrap();
         assert_eq!(unhinted_loads, 1, "only the root is unhinted; {hinted_loads} hinted");
         assert!(
             hinted_loads > 10 && max_pending <= 64,
@@ -244,8 +250,8 @@ fn prefetch_hints_have_bounded_lookahead() {
 
 #[test]
 fn a_full_disk_is_an_io_error() {
-    struct Full(usize);
-    impl std::io::Write for Full {
+    struct SmallDisk(usize);
+    impl std::io::Write for SmallDisk {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
             let taken = bytes.len().min(self.0);
             self.0 -= taken;
@@ -259,12 +265,14 @@ fn a_full_disk_is_an_io_error() {
     let blocks = Blocks::default();
     let root = tree(&blocks, &Profile::UNIXFS_V1_2025);
     for capacity in [0, 30, 100, 1 << 20] {
-        let done = export(&mut Full(capacity), 2, &[root.cid], &mut blocks.load(), &mut |_, _| {});
-        assert!(matches!(done, Err(ArchiveError::Io(_))));
+        let exported =
+            export(&mut SmallDisk(capacity), 2, &[root.cid], &mut blocks.load(), &mut |_, _| {});
+        assert!(matches!(exported, Err(ArchiveError::Io(_))));
     }
 
     let small = leaf(&Profile::UNIXFS_V1_2025, b"x").0;
     assert!(
-        export(&mut Full(1000), 1, &[small.cid], &mut |_| Ok("x".into()), &mut |_, _| {}).is_ok()
+        export(&mut SmallDisk(1000), 1, &[small.cid], &mut |_| Ok("x".into()), &mut |_, _| {})
+            .is_ok()
     );
 }

@@ -58,7 +58,8 @@ fn every_listed_setting_is_accepted_by_its_parser() {
 fn built_in_access_settings_keep_their_roles() {
     let keys = |role: SettingRole| {
         let settings = BUILT_IN.iter().flat_map(|kind| kind.settings);
-        let keys: BTreeSet<_> = settings.filter(|s| s.role == role).map(|s| s.key).collect();
+        let keys: BTreeSet<_> =
+            settings.filter(|setting| setting.role == role).map(|setting| setting.key).collect();
         Vec::from_iter(keys).join(" ")
     };
 

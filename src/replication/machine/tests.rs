@@ -22,7 +22,7 @@ use crate::types::{BackendId, Cid, Timestamp, cid};
 const NOW: Timestamp = Timestamp { seconds: 10_000_000, nanoseconds: 0 };
 const DAY: Duration = Duration::from_hours(24);
 
-fn place(name: &str, domain: &str, state: BackendState, free: u64) -> Candidate {
+fn candidate(name: &str, domain: &str, state: BackendState, free: u64) -> Candidate {
     let up = matches!(state, BackendState::Up | BackendState::Degraded);
     Candidate {
         id: name.parse().unwrap(),
@@ -46,12 +46,12 @@ fn place(name: &str, domain: &str, state: BackendState, free: u64) -> Candidate 
 }
 
 fn local() -> Candidate {
-    Candidate { space: None, ..place("local", "here", BackendState::Up, 0) }
+    Candidate { space: None, ..candidate("local", "here", BackendState::Up, 0) }
 }
 
 /// Returns the local store and the named backends, all up and in separate domains.
-fn places(names: &[&str]) -> Vec<Candidate> {
-    let up = names.iter().map(|name| place(name, name, BackendState::Up, 900));
+fn local_and(names: &[&str]) -> Vec<Candidate> {
+    let up = names.iter().map(|name| candidate(name, name, BackendState::Up, 900));
     std::iter::once(local()).chain(up).collect()
 }
 
@@ -59,6 +59,7 @@ fn copy(name: &str, state: CopyState) -> CopyRecord {
     CopyRecord { backend: name.parse().unwrap(), state, at: NOW, method: VerifyMethod::ReadBack }
 }
 
+/// Returns the record of a small content with these replicas.
 fn record(copies: &[(&str, CopyState)]) -> ContentRecord {
     ContentRecord {
         size: 10,
@@ -78,11 +79,12 @@ fn record(copies: &[(&str, CopyState)]) -> ContentRecord {
     }
 }
 
-fn planned(record: &ContentRecord, policy: &Policy, all: Vec<Candidate>) -> Verdict {
-    let places = Locations::new(all);
+/// Plans one content against `candidates` at `NOW`.
+fn planned(record: &ContentRecord, policy: &Policy, candidates: Vec<Candidate>) -> Verdict {
+    let locations = Locations::new(candidates);
     let root = cid::of_raw(b"root");
     let content = Content { root: &root, record, policy };
-    plan(&content, &Moment { places: &places, now: NOW, proof_age: DAY })
+    plan(&content, &Moment { places: &locations, now: NOW, proof_age: DAY })
 }
 
 /// Returns the planned jobs as sorted strings.
@@ -91,6 +93,13 @@ fn jobs(verdict: &Verdict) -> Vec<String> {
     let mut jobs: Vec<String> = jobs.iter().map(|(id, job)| format!("{job:?} {id}")).collect();
     jobs.sort();
     jobs
+}
+
+/// Makes the backend unreachable.
+fn take_offline(candidate: &mut Candidate) {
+    candidate.state = BackendState::Down;
+    candidate.readable = false;
+    candidate.available = false;
 }
 
 fn policy(min: u8, target: u8, max: u8) -> Policy {

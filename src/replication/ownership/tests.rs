@@ -41,13 +41,23 @@ impl Fixture {
         session.acquire(&self.id, &self.source(), &self.claims())
     }
 
-    /// Returns the live owner's directory. `pinged` runs once the contender has decided to ping.
-    fn owner(&self, contender: &Ownership, own: &[String], pinged: &dyn Fn()) -> Option<String> {
+    /// Returns the live owner's directory. `on_ping` runs once the contender has decided to ping.
+    fn owner(
+        &self,
+        contender: &Ownership,
+        own_sessions: &[String],
+        on_ping: &dyn Fn(),
+    ) -> Option<String> {
         let claims = self.claims();
         let claim = claims.highest().unwrap();
-        let waiting = |_: &OwnerRecord, _| pinged();
-        let owner =
-            contender.live_owner(&self.source(), claim, own, &Shutdown::default(), &waiting);
+        let on_wait = |_: &OwnerRecord, _| on_ping();
+        let owner = contender.live_owner(
+            &self.source(),
+            claim,
+            own_sessions,
+            &Shutdown::default(),
+            &on_wait,
+        );
         owner.unwrap().map(|record| record.folder)
     }
 }
@@ -55,7 +65,9 @@ impl Fixture {
 #[test]
 fn later_session_fences_the_earlier() {
     let fixture = Fixture::new();
-    let [first, second] = [(); 2].map(|()| Ownership::anonymous(fixture.volume));
+    let first = Ownership::anonymous(fixture.volume);
+    let second = Ownership::anonymous(fixture.volume);
+
     fixture.acquire(&first).unwrap();
     first.verify(&fixture.id, &fixture.source()).unwrap();
 
@@ -160,7 +172,8 @@ fn unlisted_claim_fences_only_if_it_is_open() {
     for released in [true, false] {
         let fixture = Fixture::new();
         fixture.acquire(&Ownership::anonymous(fixture.volume)).unwrap();
-        let [earlier, later] = ["/a", "/b"].map(|folder| fixture.session(Host::current(), folder));
+        let earlier = fixture.session(Host::current(), "/a");
+        let later = fixture.session(Host::current(), "/b");
         fixture.acquire(&earlier).unwrap();
         if released {
             earlier.release(&fixture.id, &fixture.source()).unwrap();
@@ -180,7 +193,9 @@ fn own_claim_under_a_corrupted_name_is_implausible() {
     fixture.acquire(&session).unwrap();
     let mut corrupted = fixture.claims();
     assert!(session.is_plausible(&fixture.id, &corrupted));
-    (corrupted.all[0].epoch, corrupted.all[0].session) = (1, "f".repeat(33));
+
+    corrupted.all[0].epoch = 1;
+    corrupted.all[0].session = "f".repeat(33);
     assert!(!session.is_plausible(&fixture.id, &corrupted));
 
     fixture.acquire(&fixture.session(Host::current(), "/b")).unwrap();

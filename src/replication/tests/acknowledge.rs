@@ -9,8 +9,8 @@ use crate::replication::{ReplicationError, WriteResult};
 
 #[test]
 fn quorum_is_acknowledged_while_third_backend_hangs() {
-    let (mut world, places) = World::without_deadlines(&["a", "b", "slow"]);
-    places[2].set_delay(Some(Duration::from_hours(1)));
+    let (mut world, backends) = World::without_deadlines(&["a", "b", "slow"]);
+    backends[2].set_delay(Some(Duration::from_hours(1)));
     let policy = policy("min=2,target=4,max=5,level=QUORUM");
 
     for n in 0..300 {
@@ -20,7 +20,7 @@ fn quorum_is_acknowledged_while_third_backend_hangs() {
         assert_ne!(world.record(&root).pin, PinState::BelowMin);
     }
     assert_eq!(world.namespace.stats().queued, 300);
-    assert!(places[2].is_empty());
+    assert!(backends[2].is_empty());
 
     // Hung requests do not block shutdown.
     world.stop();
@@ -28,18 +28,23 @@ fn quorum_is_acknowledged_while_third_backend_hangs() {
 
 #[test]
 fn total_outage_queues_write_and_catches_up() {
-    let (mut world, places) = World::without_deadlines(&["a", "b"]);
-    places.iter().for_each(|place| place.fail_all(ErrorKind::Unavailable));
+    let (mut world, backends) = World::without_deadlines(&["a", "b"]);
+    for backend in &backends {
+        backend.fail_all(ErrorKind::Unavailable);
+    }
+
     let policy = policy("");
     let root = world.commit(&bytes(1, 500), &policy);
     assert_eq!(world.acknowledge(&root, &policy).unwrap(), WriteResult::NoReplication);
     eventually("the queue row records the error", || {
         world.row(&root).is_some_and(|row| row.last_error.contains("down"))
     });
-    places[1].heal();
+
+    backends[1].heal();
     eventually("the recovered backend has a replica", || world.state_at(&root, "b").is_some());
     assert_eq!(world.state_at(&root, "a"), None);
-    places[0].heal();
+
+    backends[0].heal();
     eventually("the target is reached", || world.record(&root).pin == PinState::AtTarget);
     world.until_drained();
     assert_eq!(world.acknowledge(&root, &policy).unwrap(), WriteResult::TargetAchieved);
@@ -47,15 +52,16 @@ fn total_outage_queues_write_and_catches_up() {
 
 #[test]
 fn upload_fails_over_when_backend_goes_down() {
-    let (mut world, places) = World::without_deadlines(&["a", "b"]);
-    places[0].set_delay(Some(Duration::from_hours(1)));
+    let (mut world, backends) = World::without_deadlines(&["a", "b"]);
+    backends[0].set_delay(Some(Duration::from_hours(1)));
     let policy = policy("min=2,target=2,max=3,level=QUORUM");
     let roots: Vec<_> = (0..40).map(|n| world.commit(&bytes(n, 300), &policy)).collect();
     world.replicator().submit(&roots);
-    let stored = |root| world.state_at(root, "b").is_some();
+
+    let is_on_b = |root| world.state_at(root, "b").is_some();
     eventually("half the uploads target the hung backend", || {
-        let idle = places[1].calls(Operation::PutMany) > 0 && roots.iter().any(stored);
-        idle && places[0].calls(Operation::Presence) > 0
+        let b_has_some = backends[1].calls(Operation::PutMany) > 0 && roots.iter().any(is_on_b);
+        b_has_some && backends[0].calls(Operation::Presence) > 0
     });
 
     let id = "a".parse().unwrap();
@@ -72,12 +78,12 @@ fn upload_fails_over_when_backend_goes_down() {
 #[test]
 fn non_durable_backend_is_neither_counted_nor_used() {
     let mut world = World::new();
-    let kept = world.add_memory("kept");
-    let lost = world.add_memory("lost");
-    lost.set_durable(false);
+    let durable = world.add_memory("kept");
+    let volatile = world.add_memory("lost");
+    volatile.set_durable(false);
 
     // Durability is read when the backend is opened, so add it again.
-    world.add("lost", lost.clone());
+    world.add("lost", volatile.clone());
     world.disable_deadlines();
     world.start();
 
@@ -85,19 +91,19 @@ fn non_durable_backend_is_neither_counted_nor_used() {
     let root = world.commit(&bytes(1, 500), &policy);
     world.acknowledge(&root, &policy).unwrap();
     world.until_drained();
-    assert!(!kept.is_empty() && lost.is_empty());
+    assert!(!durable.is_empty() && volatile.is_empty());
     assert_ne!(world.record(&root).pin, PinState::AtTarget, "only two of three backends count");
 
     // With the durable backend down, the other one still does not count.
-    kept.fail_all(ErrorKind::Unavailable);
+    durable.fail_all(ErrorKind::Unavailable);
     let second = world.commit(&bytes(2, 500), &policy);
     assert_eq!(world.acknowledge(&second, &policy).unwrap(), WriteResult::NoReplication);
 }
 
 #[test]
 fn on_degraded_fail_reports_the_shortfall() {
-    let (mut world, places) = World::without_deadlines(&["a"]);
-    places[0].fail_all(ErrorKind::Unavailable);
+    let (mut world, backends) = World::without_deadlines(&["a"]);
+    backends[0].fail_all(ErrorKind::Unavailable);
     let policy = policy("on_degraded=fail");
     let root = world.commit(b"precious", &policy);
 
@@ -109,7 +115,8 @@ fn on_degraded_fail_reports_the_shortfall() {
 #[test]
 fn levels_wait_for_copies_in_distinct_domains() {
     let mut world = World::new();
-    let [a, b] = ["a", "b"].map(|name| world.add_memory(name));
+    let a = world.add_memory("a");
+    let b = world.add_memory("b");
     a.set_domain("one-host");
     b.set_domain("one-host");
     for name in ["a", "b"] {
@@ -128,7 +135,7 @@ fn levels_wait_for_copies_in_distinct_domains() {
     assert_eq!((record.pin, record.copies.len()), (PinState::BelowMin, 2));
     assert!(a.is_empty() != b.is_empty(), "two copies in one failure domain");
 
-    for (text, wanted) in [
+    for (text, min_copies) in [
         ("level=LOCAL_DURABILITY", 1),
         ("level=SINGLE", 2),
         ("min=1,target=2,level=QUORUM", 2),
@@ -138,14 +145,14 @@ fn levels_wait_for_copies_in_distinct_domains() {
         let root = world.commit(text.as_bytes(), &policy);
         let reached = replicator.wait(&root, &policy).unwrap();
         assert!(reached <= WriteResult::QuorumAchieved, "{text}: {reached:?}");
-        assert!(world.record(&root).good_copies().count() >= wanted, "{text}");
+        assert!(world.record(&root).good_copies().count() >= min_copies, "{text}");
     }
 }
 
 #[test]
 fn level_all_is_not_met_while_a_backend_is_offline() {
-    let (mut world, places) = World::without_deadlines(&["a", "b"]);
-    places[1].fail_all(ErrorKind::Unavailable);
+    let (mut world, backends) = World::without_deadlines(&["a", "b"]);
+    backends[1].fail_all(ErrorKind::Unavailable);
     let policy = policy("level=ALL");
     let root = world.commit(b"all", &policy);
 
@@ -154,14 +161,15 @@ fn level_all_is_not_met_while_a_backend_is_offline() {
 
 #[test]
 fn shutdown_wakes_waiters() {
-    let (mut world, places) = World::without_deadlines(&["a"]);
-    places[0].set_delay(Some(Duration::from_hours(1)));
+    let (mut world, backends) = World::without_deadlines(&["a"]);
+    backends[0].set_delay(Some(Duration::from_hours(1)));
     let policy = policy("");
     let root = world.commit(b"waits", &policy);
 
     let replicator = world.replicator().clone();
     let waiter = std::thread::spawn(move || replicator.wait(&root, &policy));
-    eventually("the upload starts", || places[0].calls(Operation::PutMany) > 0);
+    eventually("the upload starts", || backends[0].calls(Operation::PutMany) > 0);
+
     world.replicator().shared_for_tests().stop();
     eventually("the waiter returns", || waiter.is_finished());
     assert_eq!(waiter.join().unwrap().unwrap(), WriteResult::NoReplication);
@@ -169,8 +177,8 @@ fn shutdown_wakes_waiters() {
 
 #[test]
 fn tiered_and_progressive_wait_for_first_stage() {
-    let (mut world, places) = World::without_deadlines(&["a"]);
-    places[0].set_delay(Some(Duration::from_hours(1)));
+    let (mut world, backends) = World::without_deadlines(&["a"]);
+    backends[0].set_delay(Some(Duration::from_hours(1)));
     for text in [
         "min=2,target=2,level=PROGRESSIVE",
         // No backend has a tier, so the local store is the first tier.

@@ -16,76 +16,77 @@ use crate::types::{Cid, Timestamp, cid};
 const DAY: Duration = Duration::from_hours(24);
 
 /// Creates a volume with these backends, a manual clock and daily sampling disabled.
-fn world(urls: &[(&str, &str)]) -> (World, Vec<Arc<MemoryBackend>>, Arc<ManualClock>) {
+fn world_with(urls: &[(&str, &str)]) -> (World, Vec<Arc<MemoryBackend>>, Arc<ManualClock>) {
     let mut world = World::new();
     let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1_000_000, nanoseconds: 0 }));
     world.clock = Arc::clone(&clock) as Arc<dyn Clock>;
     world.options.machine.sample_contents = 0;
 
-    let places = urls.iter().map(|(name, parameters)| {
-        let place = Arc::new(MemoryBackend::new(name));
-        place.set_durable(true);
+    let mut backends = Vec::new();
+    for (name, parameters) in urls {
+        let memory = Arc::new(MemoryBackend::new(name));
+        memory.set_durable(true);
         let url = format!("{}{parameters}", spec(name).url);
         let spec = BackendSpec { id: name.parse().unwrap(), url };
-        let backend = Arc::clone(&place) as Arc<dyn Backend>;
+        let backend = Arc::clone(&memory) as Arc<dyn Backend>;
         world.registry.add(spec, BackendRecord::default(), Ok(backend));
-        place
-    });
-    let places = places.collect();
-    (world, places, clock)
+        backends.push(memory);
+    }
+    (world, backends, clock)
 }
 
-fn copy_at(world: &World, root: &Cid, place: &str) -> (CopyState, VerifyMethod, i64) {
+/// Returns the state of a replica, and how and when it was last checked, in seconds.
+fn copy_at(world: &World, root: &Cid, backend: &str) -> (CopyState, VerifyMethod, i64) {
     let record = world.record(root);
-    let copy = record.copies.iter().find(|copy| copy.backend.as_str() == place).unwrap();
+    let copy = record.copies.iter().find(|copy| copy.backend.as_str() == backend).unwrap();
     (copy.state, copy.method, copy.at.seconds)
 }
 
-fn leaf(world: &World, root: &Cid) -> Cid {
-    let all = blocks(world, root);
-    *all.iter().find(|id| id.codec() == cid::RAW).unwrap()
+fn first_leaf(world: &World, root: &Cid) -> Cid {
+    let cids = blocks(world, root);
+    *cids.iter().find(|id| id.codec() == cid::RAW).unwrap()
 }
 
 #[test]
 fn rewritten_content_is_audited_before_copies_count() {
-    let (mut world, places, clock) = world(&[("a", ""), ("b", "")]);
+    let (mut world, backends, clock) = world_with(&[("a", ""), ("b", "")]);
     world.options.level_deadline = Duration::from_secs(2);
     world.start();
-    let wishes = policy("min=3,target=3,max=3,level=ALL");
+    let rules = policy("min=3,target=3,max=3,level=ALL");
     let data = bytes(1, 3000);
-    let root = world.commit(&data, &wishes);
+    let root = world.commit(&data, &rules);
     world.until_verified(&root, "a");
     world.until_verified(&root, "b");
 
     clock.advance(DAY * 6);
-    places[1].fail(Operation::Get, ErrorKind::Other);
-    world.commit(&data, &wishes);
-
-    let reached = world.replicator().wait(&root, &wishes).unwrap();
+    backends[1].fail(Operation::Get, ErrorKind::Other);
+    world.commit(&data, &rules);
+    let reached = world.replicator().wait(&root, &rules).unwrap();
     assert_eq!(reached, WriteResult::TargetAchieved, "recently checked replicas count");
+
     clock.advance(DAY * 2);
-    world.commit(&data, &wishes);
-    let reached = world.replicator().wait(&root, &wishes).unwrap();
+    world.commit(&data, &rules);
+    let reached = world.replicator().wait(&root, &rules).unwrap();
     assert_eq!(reached, WriteResult::BelowQuorum, "stale replicas do not count until audited");
 
-    places[1].heal();
-    let lost = leaf(&world, &root);
-    assert!(places[1].lose(&lost));
-    world.commit(&data, &wishes);
-    let reached = world.replicator().wait(&root, &wishes).unwrap();
+    backends[1].heal();
+    let lost = first_leaf(&world, &root);
+    assert!(backends[1].lose(&lost));
+    world.commit(&data, &rules);
+    let reached = world.replicator().wait(&root, &rules).unwrap();
     assert_eq!(reached, WriteResult::TargetAchieved);
-    assert!(places[1].contains(&lost), "the lost block is restored");
+    assert!(backends[1].contains(&lost), "the lost block is restored");
     assert_eq!(copy_at(&world, &root, "a").2, clock.now().seconds);
 
     // An audit is not a full verification, so one follows at the lowest priority.
     eventually("both replicas are verified", || {
-        ["a", "b"].iter().all(|place| copy_at(&world, &root, place).1 == VerifyMethod::ReadBack)
+        ["a", "b"].iter().all(|backend| copy_at(&world, &root, backend).1 == VerifyMethod::ReadBack)
     });
 }
 
 #[test]
 fn metered_audit_samples_leaves_and_finds_loss() {
-    let (mut world, places, clock) = world(&[("a", "&scrub=audit")]);
+    let (mut world, backends, clock) = world_with(&[("a", "&scrub=audit")]);
     world.start();
     let root = world.commit(&bytes(2, 8000), &policy(""));
     eventually("the replica is audited", || {
@@ -97,18 +98,17 @@ fn metered_audit_samples_leaves_and_finds_loss() {
         "an audit is not a full verification"
     );
 
-    let (all, nodes) = {
-        let all = blocks(&world, &root);
-        (all.len(), all.iter().filter(|id| id.codec() != cid::RAW).count())
-    };
-    let read = places[0].calls(Operation::Get);
-    assert!(read >= nodes as u64 + 16 && read < all as u64, "{read} of {all} blocks read");
+    let cids = blocks(&world, &root);
+    let total = cids.len();
+    let nodes = cids.iter().filter(|id| id.codec() != cid::RAW).count();
+    let read = backends[0].calls(Operation::Get);
+    assert!(read >= nodes as u64 + 16 && read < total as u64, "{read} of {total} blocks read");
 
-    let lost = leaf(&world, &root);
-    assert!(places[0].lose(&lost));
+    let lost = first_leaf(&world, &root);
+    assert!(backends[0].lose(&lost));
     clock.advance(DAY * 31);
     world.replicator().rescan_all();
-    eventually("the missing block is restored", || places[0].contains(&lost));
+    eventually("the missing block is restored", || backends[0].contains(&lost));
 
     // For a small content, the audit reads every block.
     let small = world.commit(&bytes(3, 100), &policy(""));
@@ -116,8 +116,8 @@ fn metered_audit_samples_leaves_and_finds_loss() {
     assert_eq!(copy_at(&world, &small, "a").1, VerifyMethod::ReadBack);
 }
 
-/// Waits for the end of a sample that has begun. The verifier works in order, so that is when it has
-/// verified a later upload.
+/// Waits for the end of a sample that has begun. The verifier works in order, so that is when it
+/// has verified a later upload.
 fn finish_sample(world: &mut World, seed: u64) {
     let later = world.commit(&bytes(seed, 10), &policy(""));
     world.until_verified(&later, "a");
@@ -129,46 +129,49 @@ fn finish_sample(world: &mut World, seed: u64) {
 
 #[test]
 fn random_sample_is_reverified_daily() {
-    let (mut world, places, clock) = world(&[("a", "")]);
+    let (mut world, backends, clock) = world_with(&[("a", "")]);
     world.options.machine.sample_contents = 8;
     world.start();
     let roots: Vec<Cid> =
         (0..40).map(|n| world.commit(&bytes(n, 20 + n as usize * 3), &policy(""))).collect();
     world.until_drained();
-    roots.iter().for_each(|root| world.until_verified(root, "a"));
-    let rotten = |root: &&Cid| places[0].corrupt(root);
-    assert_eq!(roots.iter().filter(rotten).count(), roots.len());
+    for root in &roots {
+        world.until_verified(root, "a");
+    }
+
+    let corrupt_root = |root: &&Cid| backends[0].corrupt(root);
+    assert_eq!(roots.iter().filter(corrupt_root).count(), roots.len());
 
     let start = clock.now().seconds;
-    let seen = |world: &World| {
-        let looked = |root: &&Cid| copy_at(world, root, "a").2 > start;
-        roots.iter().filter(looked).count()
+    let checked_count = |world: &World| {
+        let is_checked = |root: &&Cid| copy_at(world, root, "a").2 > start;
+        roots.iter().filter(is_checked).count()
     };
 
     clock.advance(Duration::from_hours(2));
-    eventually("a sample is verified", || seen(&world) >= 2);
+    eventually("a sample is verified", || checked_count(&world) >= 2);
     finish_sample(&mut world, 100);
-    assert!(seen(&world) <= 8, "{}", seen(&world));
+    assert!(checked_count(&world) <= 8, "{}", checked_count(&world));
 
-    let mut all = BTreeSet::new();
+    let mut ever_sampled = BTreeSet::new();
     for seed in 101..107 {
         clock.advance(DAY);
         let day = clock.now().seconds;
-        let of_day = |world: &World| {
-            let looked = roots.iter().filter(|root| copy_at(world, root, "a").2 >= day);
-            looked.copied().collect::<BTreeSet<Cid>>()
+        let checked_today = |world: &World| {
+            let checked = roots.iter().filter(|root| copy_at(world, root, "a").2 >= day);
+            checked.copied().collect::<BTreeSet<Cid>>()
         };
-        eventually("a sample is verified each day", || of_day(&world).len() >= 2);
+        eventually("a sample is verified each day", || checked_today(&world).len() >= 2);
         finish_sample(&mut world, seed);
-        assert!(of_day(&world).len() <= 8, "{}", of_day(&world).len());
-        all.extend(of_day(&world));
+        assert!(checked_today(&world).len() <= 8, "{}", checked_today(&world).len());
+        ever_sampled.extend(checked_today(&world));
     }
-    assert!(all.len() > 8, "the sample varies by day");
+    assert!(ever_sampled.len() > 8, "the sample varies by day");
 }
 
 #[test]
 fn lost_blocks_under_existing_node_are_resent() {
-    let (mut world, places, _) = world(&[("a", "")]);
+    let (mut world, backends, _) = world_with(&[("a", "")]);
     world.start();
     let data = bytes(4, 32 * 16);
     let root = world.commit(&data, &policy(""));
@@ -176,35 +179,35 @@ fn lost_blocks_under_existing_node_are_resent() {
 
     world.crash();
     world.registry.remove(&"a".parse().unwrap());
-    world.add("a", places[0].clone());
+    world.add("a", backends[0].clone());
     world.start();
 
     // A longer file shares DAG nodes with the damaged one.
-    let lost = leaf(&world, &root);
-    assert!(places[0].lose(&lost));
+    let lost = first_leaf(&world, &root);
+    assert!(backends[0].lose(&lost));
 
     let longer = world.commit(&[data.clone(), bytes(5, 320)].concat(), &policy(""));
     assert!(blocks(&world, &longer).contains(&lost));
     eventually("the longer file is replicated", || world.state_at(&longer, "a").is_some());
-    assert!(places[0].contains(&lost));
+    assert!(backends[0].contains(&lost));
 
     // Subtrees already checked in this session are not queried again.
     world.until_drained();
-    let requests = places[0].calls(Operation::Presence);
-    let again = world.commit(&[data, bytes(6, 320)].concat(), &policy(""));
-    world.until_verified(&again, "a");
-    assert!(places[0].calls(Operation::Presence) - requests < 12);
+    let requests = backends[0].calls(Operation::Presence);
+    let sibling = world.commit(&[data, bytes(6, 320)].concat(), &policy(""));
+    world.until_verified(&sibling, "a");
+    assert!(backends[0].calls(Operation::Presence) - requests < 12);
 }
 
 #[test]
 fn audit_finds_missing_short_and_corrupt_blocks() {
-    let (mut world, places, _) = world(&[("a", "")]);
+    let (mut world, backends, _) = world_with(&[("a", "")]);
     world.start();
     let root = world.commit(&bytes(7, 40 * 32), &policy(""));
     world.until_verified(&root, "a");
 
-    let all = blocks(&world, &root);
-    let place = Arc::clone(&places[0]);
+    let cids = blocks(&world, &root);
+    let memory = Arc::clone(&backends[0]);
     world.stop();
 
     let calls = crate::replication::backend::calls::BackendCalls {
@@ -214,37 +217,37 @@ fn audit_finds_missing_short_and_corrupt_blocks() {
         down: None,
     };
 
-    let backend = Arc::clone(&place) as Arc<dyn Backend>;
-    let look = |seed| {
+    let backend = Arc::clone(&memory) as Arc<dyn Backend>;
+    let audit_with_seed = |seed| {
         let mut random = fastrand::Rng::with_seed(seed);
         audit(&backend, &calls, &root, &mut random).unwrap().0
     };
-    assert_eq!(look(1), Found::Sound);
+    assert_eq!(audit_with_seed(1), Found::Sound);
 
-    let put = |id: &Cid| {
+    let restore = |id: &Cid| {
         let data = world.store.get(id).unwrap().unwrap();
         let block = crate::types::Block { cid: *id, data };
-        place.lose(id);
-        world.bridge.wait(Duration::from_secs(5), place.put(&block)).unwrap().unwrap();
+        memory.lose(id);
+        world.bridge.wait(Duration::from_secs(5), memory.put(&block)).unwrap().unwrap();
     };
 
-    for id in &all {
-        place.lose(id);
-        assert_eq!(look(2), Found::Missing, "{id}");
-        put(id);
-        assert!(place.truncate(id, 3));
-        assert_eq!(look(3), Found::Wrong, "{id}");
-        put(id);
+    for id in &cids {
+        memory.lose(id);
+        assert_eq!(audit_with_seed(2), Found::Missing, "{id}");
+        restore(id);
+        assert!(memory.truncate(id, 3));
+        assert_eq!(audit_with_seed(3), Found::Wrong, "{id}");
+        restore(id);
     }
 
-    let rotten = leaf(&world, &root);
-    assert!(place.corrupt(&rotten));
+    let corrupted = first_leaf(&world, &root);
+    assert!(memory.corrupt(&corrupted));
 
-    let found = (0..40).filter(|seed| look(*seed) == Found::Wrong).count();
-    assert!((8..=28).contains(&found), "16 of 40 leaves are read: {found} of 40");
-    put(&rotten);
-    place.fail(Operation::Presence, ErrorKind::Unavailable);
+    let detections = (0..40).filter(|seed| audit_with_seed(*seed) == Found::Wrong).count();
+    assert!((8..=28).contains(&detections), "16 of 40 leaves are read: {detections} of 40");
 
+    restore(&corrupted);
+    memory.fail(Operation::Presence, ErrorKind::Unavailable);
     let mut random = fastrand::Rng::with_seed(1);
     assert!(
         audit(&backend, &calls, &root, &mut random).is_err(),

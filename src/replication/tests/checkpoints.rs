@@ -63,11 +63,11 @@ fn try_start(world: &World, volume: VolumeId) -> Result<TestSession, Replication
     Ok(TestSession { checkpointer: checkpointer?, shutdown })
 }
 
-/// Recovers the tree from `place` alone, as a new machine would.
-fn recovered_tree(world: &World, place: &Arc<MemoryBackend>) -> (Namespace, Recovered) {
+/// Recovers the tree from one backend alone, as a new machine would.
+fn recovered_tree(world: &World, memory: &Arc<MemoryBackend>) -> (Namespace, Recovered) {
     let engine = Arc::new(MemoryEngine::default()) as Arc<dyn Engine>;
     let tree = Namespace::open(engine, Timestamp::default()).unwrap();
-    let backend = Arc::clone(place) as Arc<dyn Backend>;
+    let backend = Arc::clone(memory) as Arc<dyn Backend>;
     let dir = tempfile::tempdir().unwrap();
     let source = RecoverSource { backend, volume: None };
     let recovered = recover(&source, &tree, dir.path(), &world.bridge).unwrap();
@@ -75,29 +75,29 @@ fn recovered_tree(world: &World, place: &Arc<MemoryBackend>) -> (Namespace, Reco
 }
 
 /// Returns the numbers of the files in the recovered tree.
-pub(super) fn recovered(world: &World, place: &Arc<MemoryBackend>) -> Vec<String> {
-    let (tree, _) = recovered_tree(world, place);
-    let has = |n: &u32| {
+pub(super) fn recovered(world: &World, remote: &Arc<MemoryBackend>) -> Vec<String> {
+    let (tree, _) = recovered_tree(world, remote);
+    let has_file = |n: &u32| {
         let name = Name::new(format!("file-{n}")).unwrap();
         tree.lookup(Ino::ROOT, &name).is_ok()
     };
-    (1..100u32).filter(has).map(|n| n.to_string()).collect()
+    (1..100u32).filter(has_file).map(|n| n.to_string()).collect()
 }
 
-fn newest_name(world: &World, place: &Arc<MemoryBackend>) -> String {
-    let names = world.bridge.wait(Duration::from_secs(5), place.names("volumes/")).unwrap();
+fn newest_name(world: &World, remote: &Arc<MemoryBackend>) -> String {
+    let names = world.bridge.wait(Duration::from_secs(5), remote.names("volumes/")).unwrap();
     let mut manifests = names.unwrap().into_iter().filter(|(name, _)| name.contains("/manifest-"));
     manifests.next_back().map(|(name, _)| name).unwrap_or_default()
 }
 
 #[test]
 fn base_is_complete_despite_concurrent_writer() {
-    let (mut world, places) = World::with(&["a"]);
+    let (mut world, backends) = World::with(&["a"]);
     world.stop();
     let session = start(&world, VolumeId::random());
     let written = AtomicUsize::new(0);
     let before = std::thread::scope(|scope| {
-        let last = scope.spawn(|| {
+        let checkpointing = scope.spawn(|| {
             loop {
                 let before = written.load(Ordering::Acquire);
                 session.checkpointer.checkpoint(true).unwrap();
@@ -111,17 +111,17 @@ fn base_is_complete_despite_concurrent_writer() {
             world.commit(n.to_string().as_bytes(), &policy(""));
             written.store(n, Ordering::Release);
         }
-        last.join().unwrap()
+        checkpointing.join().unwrap()
     });
 
-    let found = recovered(&world, &places[0]);
+    let found = recovered(&world, &backends[0]);
     assert!(found.len() >= before, "expected at least {before} files: {found:?}");
     session.end(&world);
 }
 
 #[test]
 fn damaged_manifest_forces_new_base() {
-    let (mut world, places) = World::with(&["a"]);
+    let (mut world, backends) = World::with(&["a"]);
     world.stop();
     let volume = VolumeId::random();
     let session = start(&world, volume);
@@ -129,8 +129,8 @@ fn damaged_manifest_forces_new_base() {
     assert_eq!(session.checkpointer.checkpoint(false).unwrap().sequence, 1);
     world.commit(b"2", &policy(""));
     assert_eq!(session.checkpointer.checkpoint(false).unwrap().sequence, 2);
-
     session.end(&world);
+
     let path = folder(&world).join("manifest-000000000002.json");
     fs::write(&path, b"{ \"format\": 1, \"vol").unwrap();
 
@@ -138,13 +138,13 @@ fn damaged_manifest_forces_new_base() {
     world.commit(b"3", &policy(""));
     assert_eq!(session.checkpointer.checkpoint(false).unwrap().sequence, 3);
     // Only the damaged manifest referenced the second file.
-    assert_eq!(recovered(&world, &places[0]), ["1", "2", "3"]);
+    assert_eq!(recovered(&world, &backends[0]), ["1", "2", "3"]);
     session.end(&world);
 }
 
 #[test]
 fn merged_deltas_keep_changes_and_deletions() {
-    let (mut world, places) = World::with(&["a"]);
+    let (mut world, backends) = World::with(&["a"]);
     world.stop();
     let session = start(&world, VolumeId::random());
     let mut expected = Vec::new();
@@ -159,14 +159,14 @@ fn merged_deltas_keep_changes_and_deletions() {
         session.checkpointer.checkpoint(false).unwrap();
         let (manifest, _) = session.checkpointer.newest().unwrap();
         assert!(manifest.base.sequence == 1 && manifest.deltas.len() <= 10, "{manifest:?}");
-        assert_eq!(recovered(&world, &places[0]), expected);
+        assert_eq!(recovered(&world, &backends[0]), expected);
     }
     session.end(&world);
 }
 
 #[test]
 fn damaged_delta_is_not_merged() {
-    let (mut world, places) = World::with(&["a"]);
+    let (mut world, backends) = World::with(&["a"]);
     world.stop();
     let session = start(&world, VolumeId::random());
     for n in 1..=12 {
@@ -179,7 +179,7 @@ fn damaged_delta_is_not_merged() {
         }
     }
 
-    assert_eq!(recovered(&world, &places[0]).len(), 12);
+    assert_eq!(recovered(&world, &backends[0]).len(), 12);
     session.end(&world);
 }
 
@@ -196,16 +196,19 @@ fn damaged_delta_is_never_treated_as_complete() {
     let path = folder(&world).join("delta-000000000002.parquet");
     let length = fs::metadata(&path).unwrap().len();
     fs::write(&path, bytes(1, usize::try_from(length).unwrap())).unwrap();
-    let late = world.add_memory("b");
+
+    let new_backend = world.add_memory("b");
     session.checkpointer.serve_backends();
-    eventually("the new backend has a checkpoint", || !newest_name(&world, &late).is_empty());
-    assert_eq!(recovered(&world, &late), ["1", "2"]);
+    eventually("the new backend has a checkpoint", || {
+        !newest_name(&world, &new_backend).is_empty()
+    });
+    assert_eq!(recovered(&world, &new_backend), ["1", "2"]);
     session.end(&world);
 }
 
 #[test]
 fn sequence_resumes_from_backends_after_local_loss() {
-    let (mut world, places) = World::with(&["a"]);
+    let (mut world, backends) = World::with(&["a"]);
     world.stop();
     let volume = VolumeId::random();
     let session = start(&world, volume);
@@ -214,7 +217,7 @@ fn sequence_resumes_from_backends_after_local_loss() {
         session.checkpointer.checkpoint(false).unwrap();
     }
 
-    let before = newest_name(&world, &places[0]);
+    let before = newest_name(&world, &backends[0]);
     assert!(before.ends_with("00003"), "{before}");
     session.end(&world);
 
@@ -222,14 +225,14 @@ fn sequence_resumes_from_backends_after_local_loss() {
     let session = start(&world, volume);
     world.commit(b"4", &policy(""));
     assert_eq!(session.checkpointer.checkpoint(false).unwrap().sequence, 4);
-    assert!(newest_name(&world, &places[0]) > before);
-    assert_eq!(recovered(&world, &places[0]), ["1", "2", "3", "4"]);
+    assert!(newest_name(&world, &backends[0]) > before);
+    assert_eq!(recovered(&world, &backends[0]), ["1", "2", "3", "4"]);
     session.end(&world);
 }
 
 #[test]
 fn rolled_back_metadata_hides_no_newer_checkpoint() {
-    let (mut world, places) = World::with(&["a"]);
+    let (mut world, backends) = World::with(&["a"]);
     world.stop();
     let volume = VolumeId::random();
     let session = start(&world, volume);
@@ -252,13 +255,13 @@ fn rolled_back_metadata_hides_no_newer_checkpoint() {
     eventually("the refusal is reported", || session.checkpointer.status().refused.len() == 1);
     let reason = session.checkpointer.status().refused.remove(0);
     assert!(reason.contains("cairn recover"), "{reason}");
-    assert_eq!(recovered(&world, &places[0]), ["1", "2"]);
+    assert_eq!(recovered(&world, &backends[0]), ["1", "2"]);
     session.end(&world);
 }
 
 #[test]
 fn lost_remote_checkpoint_is_uploaded_again() {
-    let (mut world, places) = World::with(&["a"]);
+    let (mut world, backends) = World::with(&["a"]);
     world.stop();
     let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1_700_000_000, nanoseconds: 0 }));
     world.clock = Arc::clone(&clock) as Arc<dyn Clock>;
@@ -268,33 +271,34 @@ fn lost_remote_checkpoint_is_uploaded_again() {
         session.checkpointer.checkpoint(false).unwrap();
     }
 
-    let place = &places[0];
+    let remote = &backends[0];
     let id = "a".parse().unwrap();
-    let whole = || !newest_name(&world, place).is_empty() && recovered(&world, place) == ["1", "2"];
-    assert!(whole());
+    let is_recoverable =
+        || !newest_name(&world, remote).is_empty() && recovered(&world, remote) == ["1", "2"];
+    assert!(is_recoverable());
 
     // The disk is replaced, and the checkpointer is notified.
-    place.lose_all();
+    remote.lose_all();
     session.checkpointer.doubt(&id);
-    eventually("the checkpoint is uploaded again", whole);
+    eventually("the checkpoint is uploaded again", is_recoverable);
 
     // Only the checkpoint's files are lost, without notice. The next periodic check detects it.
-    let names = world.bridge.wait(Duration::from_secs(5), place.names("volumes/")).unwrap();
+    let names = world.bridge.wait(Duration::from_secs(5), remote.names("volumes/")).unwrap();
     let (_, manifest) = names.unwrap().into_iter().next_back().unwrap();
-    let all = place.len();
-    for block in place.stored().into_iter().filter(|block| *block != manifest) {
-        place.lose(&block);
+    let block_count = remote.len();
+    for block in remote.stored().into_iter().filter(|block| *block != manifest) {
+        remote.lose(&block);
     }
 
     clock.advance(Duration::from_hours(2));
-    eventually("the checkpoint's files are restored", || place.len() >= all);
-    assert!(whole());
+    eventually("the checkpoint's files are restored", || remote.len() >= block_count);
+    assert!(is_recoverable());
     session.end(&world);
 }
 
 #[test]
 fn corrupt_remote_checkpoint_is_repaired_within_a_day() {
-    let (mut world, places) = World::with(&["a"]);
+    let (mut world, backends) = World::with(&["a"]);
     world.stop();
     let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1_700_000_000, nanoseconds: 0 }));
     world.clock = Arc::clone(&clock) as Arc<dyn Clock>;
@@ -302,42 +306,47 @@ fn corrupt_remote_checkpoint_is_repaired_within_a_day() {
     let session = start(&world, VolumeId::random());
     world.commit(b"1", &policy(""));
     session.checkpointer.checkpoint(false).unwrap();
-    let place = &places[0];
+
+    let remote = &backends[0];
     let id = "a".parse().unwrap();
     let is_good = |block: &Cid| {
-        let read = world.bridge.wait(Duration::from_secs(5), place.get(block, None)).unwrap();
+        let read = world.bridge.wait(Duration::from_secs(5), remote.get(block, None)).unwrap();
         read.is_ok_and(|data| cid::verify(block, &data) == cid::Verdict::Match)
     };
 
-    let stored = place.stored();
-    let harm = || stored.iter().for_each(|block| assert!(place.corrupt(block)));
-    harm();
+    let stored = remote.stored();
+    let corrupt_all = || {
+        for block in &stored {
+            assert!(remote.corrupt(block));
+        }
+    };
+    corrupt_all();
     assert!(!stored.iter().any(is_good));
 
     // An explicit verification repairs the damage immediately.
     assert_eq!(session.checkpointer.prove(&id).unwrap(), stored.len() as u64);
     assert!(stored.iter().all(is_good));
-    harm();
 
+    corrupt_all();
     // The check interval starts only once the checkpoint has been uploaded.
     eventually("the checkpoint is repaired", || {
         clock.advance(Duration::from_hours(1));
         stored.iter().all(is_good)
     });
-    assert_eq!(recovered(&world, place), ["1"]);
+    assert_eq!(recovered(&world, remote), ["1"]);
     session.end(&world);
 }
 
 #[test]
 fn recovery_rolls_back_unreplicated_content() {
     // The last checkpoint is either a delta or a base that has no history.
-    for base in [false, true] {
-        let (mut world, places) = World::with(&["a"]);
+    for is_base in [false, true] {
+        let (mut world, backends) = World::with(&["a"]);
         let session = start(&world, VolumeId::random());
-        let wishes = policy("min=1,target=2,max=2");
-        let [changed, replaced, same] =
-            [b"old 1", b"old 2", b"old 3"].map(|data| world.commit(data, &wishes));
-        for root in [&changed, &replaced, &same] {
+        let rules = policy("min=1,target=2,max=2");
+        let [changed, replaced, unchanged] =
+            [b"old 1", b"old 2", b"old 3"].map(|data| world.commit(data, &rules));
+        for root in [&changed, &replaced, &unchanged] {
             world.until_verified(root, "a");
         }
         session.checkpointer.checkpoint(false).unwrap();
@@ -346,19 +355,24 @@ fn recovery_rolls_back_unreplicated_content() {
         world.registry.backend_table().write().set_paused(Some(&"a".parse().unwrap()), true);
         let name = |n: u32| Name::new(format!("file-{n}")).unwrap();
         let ino = |tree: &Namespace, n| tree.lookup(Ino::ROOT, &name(n)).unwrap().ino;
-        world.write(ino(&world.namespace, 1), b"new 1", &wishes);
-        world.commit(b"new 2", &wishes);
+        world.write(ino(&world.namespace, 1), b"new 1", &rules);
+        world.commit(b"new 2", &rules);
 
         let from = (Ino::ROOT, &name(4));
         let to = (Ino::ROOT, &name(2));
         let now = world.clock.now();
-        let gone = world.namespace.rename(from, to, RenameMode::Replace, now).unwrap().unwrap();
-        world.namespace.reap(gone.ino).unwrap();
-        let unseen = world.commit(b"new 5", &wishes);
-        session.checkpointer.checkpoint(base).unwrap();
-        let (tree, recovered) = recovered_tree(&world, &places[0]);
+        let overwritten =
+            world.namespace.rename(from, to, RenameMode::Replace, now).unwrap().unwrap();
+        world.namespace.reap(overwritten.ino).unwrap();
+        let never_uploaded = world.commit(b"new 5", &rules);
+        session.checkpointer.checkpoint(is_base).unwrap();
+
+        let (tree, recovered) = recovered_tree(&world, &backends[0]);
         let root = |n| tree.inode(ino(&tree, n)).unwrap().content.unwrap();
-        assert_eq!([root(1), root(2), root(3), root(5)], [changed, replaced, same, unseen]);
+        assert_eq!(
+            [root(1), root(2), root(3), root(5)],
+            [changed, replaced, unchanged, never_uploaded]
+        );
         assert_eq!(tree.inode(ino(&tree, 1)).unwrap().size, 5);
 
         let Unsent { mut earlier, missing } = recovered.unsent;
@@ -372,17 +386,19 @@ fn recovery_rolls_back_unreplicated_content() {
 
 #[test]
 fn recovery_undoes_unacknowledged_truncation() {
-    let (mut world, places) = World::with(&["a"]);
+    let (mut world, backends) = World::with(&["a"]);
     let session = start(&world, VolumeId::random());
-    let wishes = policy("min=1,target=2,max=2");
-    let old = [b"old 1", b"old 2"].map(|data| world.commit(data, &wishes));
-    old.iter().for_each(|root| world.until_verified(root, "a"));
+    let rules = policy("min=1,target=2,max=2");
+    let old_roots = [b"old 1", b"old 2"].map(|data| world.commit(data, &rules));
+    for root in &old_roots {
+        world.until_verified(root, "a");
+    }
     world.registry.backend_table().write().set_paused(Some(&"a".parse().unwrap()), true);
 
     let ino = |tree: &Namespace, n: usize| {
         tree.lookup(Ino::ROOT, &Name::new(format!("file-{n}")).unwrap()).unwrap().ino
     };
-    for (n, root) in [1, 2].into_iter().zip(old) {
+    for (n, root) in [1, 2].into_iter().zip(old_roots) {
         let ino = ino(&world.namespace, n);
         let emptied = ContentCommit {
             shared: false,
@@ -399,13 +415,16 @@ fn recovery_undoes_unacknowledged_truncation() {
         if n == 2 {
             world.namespace.settle_empty(ino).unwrap();
         }
-        world.write(ino, b"new", &wishes);
+        world.write(ino, b"new", &rules);
     }
 
     session.checkpointer.checkpoint(false).unwrap();
-    let (tree, recovered) = recovered_tree(&world, &places[0]);
-    let found = [1, 2].map(|n| tree.inode(ino(&tree, n)).unwrap());
-    assert_eq!(found.map(|inode| (inode.content, inode.size)), [(Some(old[0]), 5), (None, 0)]);
+    let (tree, recovered) = recovered_tree(&world, &backends[0]);
+    let inodes = [1, 2].map(|n| tree.inode(ino(&tree, n)).unwrap());
+    assert_eq!(
+        inodes.map(|inode| (inode.content, inode.size)),
+        [(Some(old_roots[0]), 5), (None, 0)]
+    );
     assert_eq!((recovered.unsent.earlier.count, recovered.unsent.missing.count), (2, 0));
     assert_eq!(tree.check(false, &mut |problem| eprintln!("{problem}")).unwrap(), 0);
     session.shutdown.trigger();
@@ -413,16 +432,17 @@ fn recovery_undoes_unacknowledged_truncation() {
 
 #[test]
 fn block_corrupted_in_transit_is_kept_and_used() {
-    let (mut world, places) = World::with(&["a"]);
+    let (mut world, backends) = World::with(&["a"]);
     world.stop();
     let session = start(&world, VolumeId::random());
     world.commit(b"one", &policy(""));
     session.checkpointer.checkpoint(true).unwrap();
-    places[0].fail_times(Operation::Get, ErrorKind::Corrupt, 2);
-    assert_eq!(session.checkpointer.prove(&"a".parse().unwrap()).unwrap(), 0);
-    assert_eq!(places[0].calls(Operation::Delete), 0);
 
-    places[0].fail_times(Operation::Get, ErrorKind::Corrupt, 2);
-    assert_eq!(recovered_tree(&world, &places[0]).1.skipped, [""; 0]);
+    backends[0].fail_times(Operation::Get, ErrorKind::Corrupt, 2);
+    assert_eq!(session.checkpointer.prove(&"a".parse().unwrap()).unwrap(), 0);
+    assert_eq!(backends[0].calls(Operation::Delete), 0);
+
+    backends[0].fail_times(Operation::Get, ErrorKind::Corrupt, 2);
+    assert_eq!(recovered_tree(&world, &backends[0]).1.skipped, [""; 0]);
     session.end(&world);
 }

@@ -16,7 +16,7 @@ use crate::replication::{AlarmKind, EventFiles, Events, recover_events};
 use crate::runtime::{Clock, ManualClock, Shutdown};
 use crate::types::{BackendId, Timestamp, VolumeId, WriterId, cid};
 
-fn tree() -> Arc<Namespace> {
+fn empty_tree() -> Arc<Namespace> {
     Arc::new(Namespace::open(Arc::new(MemoryEngine::default()), Timestamp::default()).unwrap())
 }
 
@@ -25,23 +25,23 @@ fn clock() -> Arc<ManualClock> {
 }
 
 /// Returns all event rows in order.
-fn rows(tree: &Namespace) -> Vec<(u64, EventRecord)> {
-    let mut all = Vec::new();
+fn event_rows(tree: &Namespace) -> Vec<(u64, EventRecord)> {
+    let mut rows = Vec::new();
     tree.visit_events(0, &mut |number, event| {
-        all.push((number, event));
+        rows.push((number, event));
         std::ops::ControlFlow::Continue(())
     })
     .unwrap();
-    all
+    rows
 }
 
 pub(super) fn kinds(tree: &Namespace) -> Vec<String> {
-    rows(tree).into_iter().map(|(_, event)| event.kind).collect()
+    event_rows(tree).into_iter().map(|(_, event)| event.kind).collect()
 }
 
 #[test]
 fn bursts_of_copy_events_are_coalesced() {
-    let tree = tree();
+    let tree = empty_tree();
     let events = Events::new(Arc::clone(&tree), clock()).unwrap();
     let b: BackendId = "b".parse().unwrap();
     let roots: Vec<_> = (0..100_000u32).map(|n| cid::of_raw(&n.to_le_bytes())).collect();
@@ -53,21 +53,25 @@ fn bursts_of_copy_events_are_coalesced() {
     eprintln!("100,000 copies are events after {:?}", start.elapsed());
     events.emit_many(EventKind::CopyVerified, &b, &roots[..3], "");
     events.flush();
-    let all = rows(&tree);
-    assert_eq!(all.len(), 4);
 
-    let many = all.iter().find(|(_, event)| event.kind == "copy_placed").unwrap();
-    assert_eq!((many.1.count, many.1.backend.as_str()), (100_000, "b"));
-    assert!(many.1.detail.contains(&roots[15].to_string()), "{}", many.1.detail);
+    let rows = event_rows(&tree);
+    assert_eq!(rows.len(), 4);
 
-    let single: Vec<&str> =
-        all.iter().filter(|(_, e)| e.kind == "copy_verified").map(|(_, e)| &*e.subject).collect();
-    assert_eq!(single, roots[..3].iter().map(ToString::to_string).collect::<Vec<_>>());
+    let (_, placed) = rows.iter().find(|(_, event)| event.kind == "copy_placed").unwrap();
+    assert_eq!((placed.count, placed.backend.as_str()), (100_000, "b"));
+    assert!(placed.detail.contains(&roots[15].to_string()), "{}", placed.detail);
+
+    let verified_subjects: Vec<&str> = rows
+        .iter()
+        .filter(|(_, event)| event.kind == "copy_verified")
+        .map(|(_, event)| &*event.subject)
+        .collect();
+    assert_eq!(verified_subjects, roots[..3].iter().map(ToString::to_string).collect::<Vec<_>>());
 }
 
 #[test]
 fn event_overflow_is_counted_and_keeps_alarms() {
-    let tree = tree();
+    let tree = empty_tree();
     let events = Events::new(Arc::clone(&tree), clock()).unwrap();
     for n in 0..5000 {
         events.emit(EventKind::PolicySet, &n.to_string(), "");
@@ -78,9 +82,9 @@ fn event_overflow_is_counted_and_keeps_alarms() {
     }
 
     events.flush();
-    let all = rows(&tree);
+    let rows = event_rows(&tree);
     let count = |kind: &str| -> u64 {
-        all.iter().filter(|(_, e)| e.kind == kind).map(|(_, e)| e.count).sum()
+        rows.iter().filter(|(_, event)| event.kind == kind).map(|(_, event)| event.count).sum()
     };
     assert_eq!(count("content_at_risk"), 5000);
     assert_eq!(count("policy_set") + count("events_dropped"), 5000);
@@ -103,13 +107,13 @@ fn metadata_write_failure_loses_no_event() {
     engine.heal();
     events.emit(EventKind::PolicySet, "third", "");
     events.flush();
-    let subjects: Vec<_> = rows(&tree).into_iter().map(|(_, event)| event.subject).collect();
+    let subjects: Vec<_> = event_rows(&tree).into_iter().map(|(_, event)| event.subject).collect();
     assert_eq!(subjects, ["first", "second", "third"]);
 }
 
 #[test]
 fn dropping_the_last_handle_flushes_events() {
-    let tree = tree();
+    let tree = empty_tree();
     let events = Events::new(Arc::clone(&tree), clock()).unwrap();
     events.emit(EventKind::PolicySet, "volume", "");
     drop(events);
@@ -118,7 +122,7 @@ fn dropping_the_last_handle_flushes_events() {
 
 #[test]
 fn alarm_is_raised_and_cleared_once_across_restarts() {
-    let tree = tree();
+    let tree = empty_tree();
     let clock = clock();
     let open_events =
         || Events::new(Arc::clone(&tree), Arc::clone(&clock) as Arc<dyn Clock>).unwrap();
@@ -144,12 +148,14 @@ fn alarm_is_raised_and_cleared_once_across_restarts() {
     assert!(fires.len() == 1 && fires[0].cleared);
 
     events.flush();
-    let all = rows(&tree);
+    let rows = event_rows(&tree);
     let reported: Vec<(&str, &str, Severity)> =
-        all.iter().map(|(_, e)| (&*e.kind, &*e.backend, e.severity)).collect();
-    let wanted = [("alarm_raised", "b", Severity::Alarm), ("alarm_cleared", "b", Severity::Notice)];
-    assert_eq!(reported, wanted);
-    assert!(all[0].1.detail.starts_with("backend_down: no answer"));
+        rows.iter().map(|(_, event)| (&*event.kind, &*event.backend, event.severity)).collect();
+    let expected =
+        [("alarm_raised", "b", Severity::Alarm), ("alarm_cleared", "b", Severity::Notice)];
+    assert_eq!(reported, expected);
+    assert!(rows[0].1.detail.starts_with("backend_down: no answer"));
+
     drop(events);
     assert!(open_events().alarms().is_empty());
 }
@@ -170,8 +176,8 @@ fn each_copy_transition_emits_an_event() {
     // The record is updated before the events are emitted.
     eventually("both events are emitted", || {
         events.flush();
-        let happened = kinds(&world.namespace);
-        ["copy_placed", "copy_verified"].iter().all(|kind| happened.contains(&(*kind).into()))
+        let emitted = kinds(&world.namespace);
+        ["copy_placed", "copy_verified"].iter().all(|kind| emitted.contains(&(*kind).into()))
     });
     assert!(events.alarms().is_empty());
 }
@@ -184,26 +190,28 @@ fn losing_last_good_copy_raises_alarm_and_events() {
     world.start();
     let root = world.commit(&bytes(2, 100), &policy("min=1,target=1,max=1"));
     let local = BackendId::local();
-    let core = Arc::clone(world.replicator().shared_for_tests());
+    let shared = Arc::clone(world.replicator().shared_for_tests());
     // The outcomes below are fabricated, so pause the queue to keep workers from checking them.
-    core.machine.queues().lock().pause(&local, true);
+    shared.machine.queues().lock().pause(&local, true);
 
-    let record = |outcome| {
-        core.record(&local, &[(root, outcome)]).unwrap();
+    let record_and_count = |outcome| {
+        shared.record(&local, &[(root, outcome)]).unwrap();
         events.flush();
-        let count = |kind: &str| kinds(&world.namespace).iter().filter(|k| *k == kind).count();
+        let count =
+            |kind: &str| kinds(&world.namespace).iter().filter(|emitted| *emitted == kind).count();
         ["copy_lost", "copy_corrupt", "content_at_risk", "alarm_raised", "copy_repaired"].map(count)
     };
 
     let stored = || Outcome::Stored(CopyState::Verified, VerifyMethod::ReadBack);
-    assert_eq!(record(Outcome::Bad(CopyState::Lost)), [1, 0, 1, 1, 0]);
+    assert_eq!(record_and_count(Outcome::Bad(CopyState::Lost)), [1, 0, 1, 1, 0]);
     assert_eq!(events.alarms()[0].subject, root.to_string());
-    assert_eq!(record(Outcome::Bad(CopyState::Corrupt)), [1, 1, 1, 1, 0], "raised once");
+    assert_eq!(record_and_count(Outcome::Bad(CopyState::Corrupt)), [1, 1, 1, 1, 0], "raised once");
     assert_eq!(events.take_fires().len(), 1);
-    assert_eq!(record(stored()), [1, 1, 1, 1, 1]);
-    assert_eq!(record(stored()), [1, 1, 1, 1, 1], "an unchanged state emits no event");
-    record(Outcome::Failed("no route".into()));
-    let last = rows(&world.namespace).pop().unwrap().1;
+    assert_eq!(record_and_count(stored()), [1, 1, 1, 1, 1]);
+    assert_eq!(record_and_count(stored()), [1, 1, 1, 1, 1], "an unchanged state emits no event");
+
+    record_and_count(Outcome::Failed("no route".into()));
+    let last = event_rows(&world.namespace).pop().unwrap().1;
     assert_eq!((&*last.kind, &*last.detail), ("round_failed", "no route"));
 }
 
@@ -230,13 +238,13 @@ fn manifest(volume: VolumeId) -> Manifest {
 #[test]
 fn sealed_events_are_uploaded_and_recovered() {
     let world = World::new();
-    let places: [Arc<MemoryBackend>; 2] = ["a", "b"].map(|name| world.add_memory(name));
+    let backends: [Arc<MemoryBackend>; 2] = ["a", "b"].map(|name| world.add_memory(name));
     let dir = world.dir.path();
     let log = EventLog::open(&dir.join("events"), Arc::clone(&world.namespace)).unwrap();
     let volume = VolumeId::random();
     let registry = Arc::clone(&world.registry);
     let files = EventFiles::new(registry, world.bridge.clone(), Shutdown::default(), volume);
-    let add = |count: i64| {
+    let append_events = |count: i64| {
         for n in 0..count {
             let at = Timestamp { seconds: n, nanoseconds: 0 };
             let event = EventRecord::new(at, EventKind::CopyPlaced, n.to_string());
@@ -244,20 +252,22 @@ fn sealed_events_are_uploaded_and_recovered() {
         }
     };
 
-    add(100);
+    append_events(100);
     log.seal().unwrap();
-    places[1].set_read_only(true);
-    files.synchronize(&log);
-    add(20);
-    log.seal().unwrap();
-    places[1].set_read_only(false);
+    backends[1].set_read_only(true);
     files.synchronize(&log);
 
-    let names = |place: &Arc<MemoryBackend>| {
-        let names = world.bridge.block_on(place.names(&format!("volumes/{volume}/events-")));
-        names.unwrap().len()
+    append_events(20);
+    log.seal().unwrap();
+    backends[1].set_read_only(false);
+    files.synchronize(&log);
+
+    let event_file_count = |backend: &Arc<MemoryBackend>| {
+        let event_file_count =
+            world.bridge.block_on(backend.names(&format!("volumes/{volume}/events-")));
+        event_file_count.unwrap().len()
     };
-    assert_eq!(places.each_ref().map(names), [2, 2], "the offline backend catches up");
+    assert_eq!(backends.each_ref().map(event_file_count), [2, 2], "the offline backend catches up");
 
     // Recover from a checkpoint whose rows overlap the sealed events.
     let checkpoints = dir.join("checkpoints");
@@ -269,14 +279,14 @@ fn sealed_events_are_uploaded_and_recovered() {
         let event = EventRecord::new(Timestamp::default(), EventKind::Mount, "row");
         writer.push(&crate::metadata::Change::Event(number, event)).unwrap();
     }
-
     writer.finish().unwrap();
-    let again = tree();
-    let place = Arc::clone(&places[0]) as Arc<dyn Backend>;
-    let paths = (checkpoints.as_path(), &*dir.join("again"));
-    recover_events(&place, &manifest(volume), paths, &again, &world.bridge).unwrap();
 
-    let log = EventLog::open(&dir.join("again"), Arc::clone(&again)).unwrap();
+    let recovered_tree = empty_tree();
+    let backend = Arc::clone(&backends[0]) as Arc<dyn Backend>;
+    let paths = (checkpoints.as_path(), &*dir.join("again"));
+    recover_events(&backend, &manifest(volume), paths, &recovered_tree, &world.bridge).unwrap();
+
+    let log = EventLog::open(&dir.join("again"), Arc::clone(&recovered_tree)).unwrap();
     let page = log.query(&EventQuery { limit: 1000, ..EventQuery::default() }).unwrap();
     let numbers: Vec<u64> = page.events.iter().map(|numbered| numbered.number).collect();
     assert_eq!(numbers, (1..=130).collect::<Vec<u64>>());
@@ -285,19 +295,20 @@ fn sealed_events_are_uploaded_and_recovered() {
         "the event is read from the sealed file"
     );
 
-    let before = again.event_numbers().end;
-    assert!(before > 1 << 20, "event numbers are not reused after recovery: {before}");
+    let next_number = recovered_tree.event_numbers().end;
+    assert!(next_number > 1 << 20, "event numbers are not reused after recovery: {next_number}");
 }
 
 #[test]
 fn recovered_events_survive_new_events() {
-    let tree = tree();
+    let tree = empty_tree();
     let row = |number| Ok((number, EventRecord::new(Timestamp::default(), EventKind::Mount, "x")));
     tree.load_events(0, &mut (1..=50).map(row)).unwrap();
 
     let event = EventRecord::new(Timestamp::default(), EventKind::Recover, "a");
     tree.append_event(&event).unwrap();
-    let all = rows(&tree);
-    assert_eq!((all.len(), tree.event_rows(), all[0].0), (51, 51, 1));
-    assert!(all[50].0 > 1 << 20);
+
+    let rows = event_rows(&tree);
+    assert_eq!((rows.len(), tree.event_rows(), rows[0].0), (51, 51, 1));
+    assert!(rows[50].0 > 1 << 20);
 }

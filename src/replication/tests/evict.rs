@@ -27,12 +27,12 @@ fn commit_many(world: &mut World, count: u64, text: &str) -> Vec<Cid> {
     (0..count).map(|seed| world.commit(&bytes(seed, SIZE), &policy)).collect()
 }
 
-fn used(world: &World) -> u64 {
+fn used_bytes(world: &World) -> u64 {
     world.store.recount().unwrap();
     world.store.usage().unwrap().used_bytes
 }
 
-fn is_here(world: &World, id: &Cid) -> bool {
+fn is_cached(world: &World, id: &Cid) -> bool {
     world.store.locate(id).unwrap().is_some()
 }
 
@@ -40,9 +40,9 @@ fn is_here(world: &World, id: &Cid) -> bool {
 fn drain(world: &World, evictor: &Evictor) -> u64 {
     let mut bytes = 0;
     for _ in 0..200 {
-        let done = evictor.pass().unwrap().unwrap();
-        bytes += done.bytes;
-        if done.wanted == 0 || (done.blocks == 0 && !done.more) {
+        let pass = evictor.pass().unwrap().unwrap();
+        bytes += pass.bytes;
+        if pass.wanted == 0 || (pass.blocks == 0 && !pass.more) {
             break;
         }
     }
@@ -50,32 +50,34 @@ fn drain(world: &World, evictor: &Evictor) -> u64 {
     bytes
 }
 
-fn until_proven(world: &World, roots: &[Cid], places: &[&str]) {
-    for (root, place) in roots.iter().flat_map(|root| places.iter().map(move |at| (root, at))) {
-        world.until_verified(root, place);
+fn until_all_verified(world: &World, roots: &[Cid], backends: &[&str]) {
+    for root in roots {
+        for backend in backends {
+            world.until_verified(root, backend);
+        }
     }
 }
 
 #[test]
 fn cached_content_does_not_count_as_a_copy() {
-    let (mut world, places) = World::with_cache(64 * MIB, &["a", "b"]);
-    places[1].fail_all(ErrorKind::Unavailable);
-    let two = policy("min=2,target=2,level=QUORUM,on_degraded=queue");
-    let root = world.commit(&bytes(1, SIZE), &two);
+    let (mut world, backends) = World::with_cache(64 * MIB, &["a", "b"]);
+    backends[1].fail_all(ErrorKind::Unavailable);
+    let queueing = policy("min=2,target=2,level=QUORUM,on_degraded=queue");
+    let root = world.commit(&bytes(1, SIZE), &queueing);
     world.until_verified(&root, "a");
 
     let record = world.record(&root);
     assert_eq!((record.copies.len(), record.pin), (1, PinState::BelowMin));
 
     eventually("b is down", || world.registry.places_now() == 1);
-    let waited = world.replicator().wait(&root, &two).unwrap();
-    assert_eq!(waited, WriteResult::BelowQuorum);
+    let reached = world.replicator().wait(&root, &queueing).unwrap();
+    assert_eq!(reached, WriteResult::BelowQuorum);
 
-    let fails = policy("min=2,target=2,level=QUORUM,on_degraded=fail");
-    let error = world.replicator().wait(&root, &fails).unwrap_err().to_string();
+    let failing = policy("min=2,target=2,level=QUORUM,on_degraded=fail");
+    let error = world.replicator().wait(&root, &failing).unwrap_err().to_string();
     assert!(error.contains("local: a cache, not counted as a copy"), "{error}");
 
-    let explained = world.replicator().explain(Some((&root, &record)), &two).unwrap();
+    let explained = world.replicator().explain(Some((&root, &record)), &queueing).unwrap();
     assert_eq!(explained.copies, Some((1, 2)));
     assert_eq!(explained.places[0].why_not, "a cache does not count as a copy");
     assert!(explained.wait.text.contains("2 distinct copies at backends"), "{explained:?}");
@@ -83,24 +85,25 @@ fn cached_content_does_not_count_as_a_copy() {
     // Fetching the content into the cache does not add a replica.
     world.replicator().fetch_all(&[root]).unwrap();
     assert_eq!(world.record(&root).copies.len(), 1);
-    places[1].heal();
+
+    backends[1].heal();
     world.until_verified(&root, "b");
-    assert_eq!(world.replicator().wait(&root, &two).unwrap(), WriteResult::TargetAchieved);
+    assert_eq!(world.replicator().wait(&root, &queueing).unwrap(), WriteResult::TargetAchieved);
     assert_eq!(world.record(&root).pin, PinState::AtTarget);
 }
 
 #[test]
 fn cache_levels_wait_for_backends_only() {
-    let (mut world, _places) = World::with_cache(64 * MIB, &["a", "b", "c"]);
+    let (mut world, _backends) = World::with_cache(64 * MIB, &["a", "b", "c"]);
     let root = world.commit(&bytes(1, SIZE), &policy("min=2,target=3"));
-    until_proven(&world, &[root], &["a", "b", "c"]);
+    until_all_verified(&world, &[root], &["a", "b", "c"]);
     let record = world.record(&root);
-    for (level, wanted) in
+    for (level, expected) in
         [("LOCAL_DURABILITY", 0), ("SINGLE", 1), ("QUORUM", 2), ("ALL", 3), ("PROGRESSIVE", 1)]
     {
         let policy = policy(&format!("min=2,target=3,level={level}"));
         let explained = world.replicator().explain(Some((&root, &record)), &policy).unwrap();
-        assert_eq!((explained.wait.copies, explained.wait.have), (wanted, Some(3)), "{level}");
+        assert_eq!((explained.wait.copies, explained.wait.have), (expected, Some(3)), "{level}");
     }
 
     // Even a target of one needs a backend, because the cache is not a replica.
@@ -109,41 +112,41 @@ fn cache_levels_wait_for_backends_only() {
 
 #[test]
 fn verified_content_is_evicted_lru_and_refetched() {
-    let (mut world, places) = World::with_cache(8 * MIB, &["a", "b"]);
+    let (mut world, backends) = World::with_cache(8 * MIB, &["a", "b"]);
     let roots = commit_many(&mut world, 48, "min=2,target=2");
-    until_proven(&world, &roots, &["a", "b"]);
+    until_all_verified(&world, &roots, &["a", "b"]);
     world.store.note_read(&roots[0]);
 
     let evictor = evictor(&world);
-    assert!(used(&world) > 12 * MIB);
+    assert!(used_bytes(&world) > 12 * MIB);
     assert!(drain(&world, &evictor) >= 4 * MIB);
-    assert!(used(&world) <= 8 * MIB, "{}", used(&world));
-    assert!(is_here(&world, &roots[0]), "the most recently read content stays");
-    assert!(is_here(&world, &roots[47]) && !is_here(&world, &roots[1]));
+    assert!(used_bytes(&world) <= 8 * MIB, "{}", used_bytes(&world));
+    assert!(is_cached(&world, &roots[0]), "the most recently read content stays");
+    assert!(is_cached(&world, &roots[47]) && !is_cached(&world, &roots[1]));
 
     let state = evictor.state();
     assert!(state.evictable_bytes > 6 * MIB && state.waits_for_proof_bytes == 0, "{state:?}");
 
     // Reading everything in order downloads evicted contents and evicts others.
-    let gets = |places: &[Arc<MemoryBackend>]| -> u64 {
-        places.iter().map(|place| place.calls(Operation::Get)).sum()
+    let gets = |backends: &[Arc<MemoryBackend>]| -> u64 {
+        backends.iter().map(|backend| backend.calls(Operation::Get)).sum()
     };
-    let before = gets(&places);
+    let before = gets(&backends);
     for (seed, root) in roots.iter().enumerate() {
-        let data = whole(&world, root);
+        let data = read_whole(&world, root);
         assert!(data == bytes(seed as u64, SIZE), "content {seed}");
         drain(&world, &evictor);
-        assert!(used(&world) <= 9 * MIB, "{}", used(&world));
+        assert!(used_bytes(&world) <= 9 * MIB, "{}", used_bytes(&world));
     }
-    assert!(gets(&places) > before);
+    assert!(gets(&backends) > before);
 
-    let again = gets(&places);
-    assert!(whole(&world, &roots[47]) == bytes(47, SIZE));
-    assert_eq!(gets(&places), again, "the repeated read hits the cache");
+    let after_first_reads = gets(&backends);
+    assert!(read_whole(&world, &roots[47]) == bytes(47, SIZE));
+    assert_eq!(gets(&backends), after_first_reads, "the repeated read hits the cache");
 }
 
 /// Reads a whole content through the normal read path.
-fn whole(world: &World, root: &Cid) -> Vec<u8> {
+fn read_whole(world: &World, root: &Cid) -> Vec<u8> {
     let mut data = Vec::new();
     crate::content::walk_post_order(
         root,
@@ -162,8 +165,8 @@ fn whole(world: &World, root: &Cid) -> Vec<u8> {
 
 #[test]
 fn eviction_waits_for_verification() {
-    let (mut world, places) = World::with_cache(4 * MIB, &["a", "b"]);
-    places[1].fail_all(ErrorKind::Unavailable);
+    let (mut world, backends) = World::with_cache(4 * MIB, &["a", "b"]);
+    backends[1].fail_all(ErrorKind::Unavailable);
     let roots = commit_many(&mut world, 32, "min=2,target=2");
     for root in &roots {
         world.until_verified(root, "a");
@@ -173,25 +176,29 @@ fn eviction_waits_for_verification() {
     assert_eq!(drain(&world, &evictor), 0);
     let state = evictor.state();
     assert!(state.stuck && state.waits_for_copies_bytes >= 8 * MIB, "{state:?}");
-    assert!(roots.iter().all(|root| is_here(&world, root)));
-    places[1].heal();
+    assert!(roots.iter().all(|root| is_cached(&world, root)));
+
+    backends[1].heal();
     eventually("the cache drains", || {
         drain(&world, &evictor);
-        used(&world) <= 4 * MIB
+        used_bytes(&world) <= 4 * MIB
     });
     assert!(!evictor.state().stuck);
 }
 
 #[test]
 fn stale_verifications_are_renewed_immediately() {
-    let (mut world, _places) = World::with_cache(4 * MIB, &["a"]);
+    let (mut world, _backends) = World::with_cache(4 * MIB, &["a"]);
     let roots = commit_many(&mut world, 32, "min=1,target=1");
-    until_proven(&world, &roots, &["a"]);
+    until_all_verified(&world, &roots, &["a"]);
+
     let long_ago = Timestamp { seconds: world.clock.now().seconds - 100_000, nanoseconds: 0 };
     world
         .namespace
         .update_contents(&roots, &mut |_, record, _| {
-            record.copies.iter_mut().for_each(|copy| copy.at = long_ago);
+            for copy in &mut record.copies {
+                copy.at = long_ago;
+            }
         })
         .unwrap();
 
@@ -201,10 +208,11 @@ fn stale_verifications_are_renewed_immediately() {
 
     eventually("the cache drains", || {
         drain(&world, &evictor);
-        used(&world) <= 4 * MIB
+        used_bytes(&world) <= 4 * MIB
     });
-    let old = |root: &&Cid| world.record(root).copies.iter().any(|copy| copy.at == long_ago);
-    assert!(roots.iter().filter(old).count() > 0, "only necessary replicas are reverified");
+
+    let is_stale = |root: &&Cid| world.record(root).copies.iter().any(|copy| copy.at == long_ago);
+    assert!(roots.iter().filter(is_stale).count() > 0, "only necessary replicas are reverified");
 }
 
 /// Fills the open pack, from which nothing can be evicted.
@@ -217,54 +225,59 @@ fn close_pack(world: &World, seed: u64) {
 
 /// Returns a cache that has downloaded contents that were verified long ago.
 fn cache_of_old_downloads() -> (World, Vec<Arc<MemoryBackend>>, Vec<Cid>) {
-    let (mut world, places) = World::with_cache(8 * MIB, &["a", "b"]);
+    let (mut world, backends) = World::with_cache(8 * MIB, &["a", "b"]);
     let roots = commit_many(&mut world, 16, "min=2,target=2");
-    until_proven(&world, &roots, &["a", "b"]);
+    until_all_verified(&world, &roots, &["a", "b"]);
     close_pack(&world, 0);
 
     eventually("the cache is empty", || {
         evictor(&world).evict(&roots.iter().copied().collect()).unwrap();
-        !roots.iter().any(|root| is_here(&world, root))
+        !roots.iter().any(|root| is_cached(&world, root))
     });
-    roots.iter().for_each(|root| drop(whole(&world, root)));
+
+    for root in &roots {
+        read_whole(&world, root);
+    }
     eventually("the downloads are stored", || {
         roots.iter().all(|root| evictor(&world).has_all_data(root).unwrap())
     });
     close_pack(&world, 1);
 
     let long_ago = Timestamp { seconds: world.clock.now().seconds - 100_000, nanoseconds: 0 };
-    let age = &mut |_: &_, record: &mut ContentRecord, _: &mut _| {
-        record.copies.iter_mut().for_each(|copy| copy.at = long_ago);
+    let make_stale = &mut |_: &_, record: &mut ContentRecord, _: &mut _| {
+        for copy in &mut record.copies {
+            copy.at = long_ago;
+        }
     };
-    world.namespace.update_contents(&roots, age).unwrap();
-    (world, places, roots)
+    world.namespace.update_contents(&roots, make_stale).unwrap();
+    (world, backends, roots)
 }
 
 #[test]
 fn downloads_are_dropped_without_downloading_them_again() {
-    let (world, places, roots) = cache_of_old_downloads();
-    let gets = || places.iter().map(|place| place.calls(Operation::Get)).sum::<u64>();
+    let (world, backends, roots) = cache_of_old_downloads();
+    let gets = || backends.iter().map(|backend| backend.calls(Operation::Get)).sum::<u64>();
     let before = gets();
 
     evictor(&world).evict(&roots.iter().copied().collect()).unwrap();
-    assert!(!roots.iter().any(|root| is_here(&world, root)));
+    assert!(!roots.iter().any(|root| is_cached(&world, root)));
     assert_eq!(gets(), before);
 }
 
 #[test]
 fn download_stays_if_a_backend_has_lost_its_copy() {
-    let (world, places, roots) = cache_of_old_downloads();
+    let (world, backends, roots) = cache_of_old_downloads();
     let bridge = crate::runtime::Bridge::start(1).unwrap();
-    let deleted = bridge.wait_unless_stalled(Duration::from_mins(1), places[1].delete(&roots[0]));
+    let deleted = bridge.wait_unless_stalled(Duration::from_mins(1), backends[1].delete(&roots[0]));
     deleted.unwrap().unwrap();
 
     evictor(&world).evict(&roots[..2].iter().copied().collect()).unwrap();
-    assert!(is_here(&world, &roots[0]) && !is_here(&world, &roots[1]));
+    assert!(is_cached(&world, &roots[0]) && !is_cached(&world, &roots[1]));
 }
 
 #[test]
 fn block_that_was_written_among_downloads_needs_a_verification() {
-    let (world, _places, roots) = cache_of_old_downloads();
+    let (world, _backends, roots) = cache_of_old_downloads();
     let leaf = *blocks(&world, &roots[0]).iter().find(|id| **id != roots[0]).unwrap();
     let data = world.store.get(&leaf).unwrap().unwrap();
     world.store.sync_kept().unwrap();
@@ -275,32 +288,33 @@ fn block_that_was_written_among_downloads_needs_a_verification() {
     assert_eq!(evictor(&world).evict(&[roots[0]].into()).unwrap(), 0);
     eventually("it is verified and evicted", || {
         evictor(&world).evict(&[roots[0]].into()).unwrap();
-        !is_here(&world, &leaf)
+        !is_cached(&world, &leaf)
     });
 }
 
 #[test]
 fn oversized_content_is_partly_evicted() {
-    let (mut world, _places) = World::with_cache(8 * MIB, &["a"]);
+    let (mut world, _backends) = World::with_cache(8 * MIB, &["a"]);
     // Only whole pages of a dead block in a pack are reclaimed, so use large blocks.
     world.profile.chunk_size = 256 << 10;
     let data = bytes(1, 16 << 20);
     let root = world.commit(&data, &policy("min=1,target=1"));
     world.until_verified(&root, "a");
-    let all = blocks(&world, &root);
+    let cids = blocks(&world, &root);
+
     let evictor = evictor(&world);
     drain(&world, &evictor);
-    assert!(used(&world) <= 8 * MIB);
+    assert!(used_bytes(&world) <= 8 * MIB);
 
-    let here = all.iter().filter(|id| is_here(&world, id)).count();
-    assert!(here > all.len() / 4, "{here} of {} blocks are cached", all.len());
-    assert!(is_here(&world, &root), "interior nodes are evicted last");
-    assert!(whole(&world, &root) == data);
+    let cached = cids.iter().filter(|id| is_cached(&world, id)).count();
+    assert!(cached > cids.len() / 4, "{cached} of {} blocks are cached", cids.len());
+    assert!(is_cached(&world, &root), "interior nodes are evicted last");
+    assert!(read_whole(&world, &root) == data);
 }
 
 #[test]
 fn reader_keeps_its_next_leaves_and_the_nodes_above_them() {
-    let (mut world, _places) = World::with_cache(4 * MIB, &["a"]);
+    let (mut world, _backends) = World::with_cache(4 * MIB, &["a"]);
     let roots = commit_many(&mut world, 3, "min=1,target=1");
     let leaf = *blocks(&world, &roots[0]).iter().find(|id| id.codec() == RAW).unwrap();
     let reader = world.store.register_reader().unwrap();
@@ -310,20 +324,20 @@ fn reader_keeps_its_next_leaves_and_the_nodes_above_them() {
     // All of these are more recent.
     let policy = policy("min=1,target=1");
     let others: Vec<Cid> = (3..40).map(|seed| world.commit(&bytes(seed, SIZE), &policy)).collect();
-    until_proven(&world, &[roots.clone(), others].concat(), &["a"]);
+    until_all_verified(&world, &[roots.clone(), others].concat(), &["a"]);
     let evictor = evictor(&world);
     eventually("the oldest contents are evicted", || {
         drain(&world, &evictor);
-        !is_here(&world, &roots[2]) && !evictor.has_data(&roots[1]).unwrap()
+        !is_cached(&world, &roots[2]) && !evictor.has_data(&roots[1]).unwrap()
     });
 
-    assert!(is_here(&world, &leaf) && is_here(&world, &roots[0]));
-    assert!(is_here(&world, &roots[1]), "a leaf that arrives now can be found, and evicted");
+    assert!(is_cached(&world, &leaf) && is_cached(&world, &roots[0]));
+    assert!(is_cached(&world, &roots[1]), "a leaf that arrives now can be found, and evicted");
 }
 
 #[test]
 fn removal_from_cache_is_remembered() {
-    let (mut world, _places) = World::with_cache(16 * MIB, &["a"]);
+    let (mut world, _backends) = World::with_cache(16 * MIB, &["a"]);
     let root = world.commit(&bytes(1, SIZE), &policy("min=1,target=1"));
     world.until_verified(&root, "a");
     assert_eq!(world.record(&root).accessed_s, 0, "a write sets no access time");
@@ -332,8 +346,10 @@ fn removal_from_cache_is_remembered() {
     let name = Name::new("file-1").unwrap();
     let removed = world.namespace.unlink(Ino::ROOT, &name, now).unwrap();
     world.namespace.reap(removed.ino).unwrap();
-    let collect =
-        |at: i64| world.namespace.remove_unreferenced(&[root], (at, at - 86_400)).unwrap();
+
+    let collect = |seconds: i64| {
+        world.namespace.remove_unreferenced(&[root], (seconds, seconds - 86_400)).unwrap()
+    };
     assert_eq!(collect(now.seconds + 3_600), 0);
     assert_eq!(world.record(&root).good_copies().count(), 1);
     assert_eq!(collect(now.seconds + 90_000), 1);
@@ -360,21 +376,22 @@ fn may_delete(
     copies: &[CopyRecord],
     min: usize,
     target: usize,
-    silent: &HashSet<BackendId>,
+    unreachable: &HashSet<BackendId>,
     lacking: &HashSet<BackendId>,
     now: Timestamp,
 ) -> bool {
-    let counted = |copy: &&CopyRecord| {
+    let is_counted = |copy: &&CopyRecord| {
         matches!(copy.state, CopyState::Claimed | CopyState::Verified) && !copy.backend.is_local()
     };
-    let have = copies.iter().filter(counted).count();
-    let proven = copies.iter().filter(counted).filter(|copy| {
+
+    let replicas = copies.iter().filter(is_counted).count();
+    let confirmed = copies.iter().filter(is_counted).filter(|copy| {
         copy.state == CopyState::Verified
             && now.seconds - copy.at.seconds <= 86_400
-            && !silent.contains(&copy.backend)
+            && !unreachable.contains(&copy.backend)
             && !lacking.contains(&copy.backend)
     });
-    proven.count() >= target.min(have).max(min).max(1)
+    confirmed.count() >= target.min(replicas).max(min).max(1)
 }
 
 #[test]
@@ -382,19 +399,20 @@ fn cache_never_evicts_unverified_content() {
     let seed = crate::runtime::test_seed();
     println!("seed {seed}");
     for round in 0..12 {
-        one_round(seed.wrapping_add(round));
+        check_random_cache(seed.wrapping_add(round));
     }
 }
 
-fn one_round(seed: u64) {
+fn check_random_cache(seed: u64) {
     let mut random = fastrand::Rng::with_seed(seed);
     let names = ["a", "b", "c", "d"];
-    let (mut world, places) = World::with_cache(2 * MIB, &names);
+    let (mut world, backends) = World::with_cache(2 * MIB, &names);
     // Pause uploads and verifications so that the test controls the records.
     world.registry.backend_table().write().set_paused(None, true);
 
     let mut leaves: Vec<Vec<u8>> = Vec::new();
-    let mut known: BTreeMap<Cid, (usize, usize)> = BTreeMap::new();
+    // The minimum and the target of each content.
+    let mut limits_of: BTreeMap<Cid, (usize, usize)> = BTreeMap::new();
     for n in 0..24u64 {
         // Some leaves are shared with other files.
         let mut data = Vec::new();
@@ -413,28 +431,28 @@ fn one_round(seed: u64) {
         let policy = policy(&format!("min={min},target={target},max=5"));
         let root = world.commit(&data, &policy);
         // A duplicate content gets the stricter of both policies.
-        let limits = known.entry(root).or_insert((0, 0));
+        let limits = limits_of.entry(root).or_insert((0, 0));
         *limits = (limits.0.max(min), limits.1.max(target));
     }
 
-    let of_root: HashMap<Cid, Vec<Cid>> =
-        known.keys().map(|root| (*root, blocks(&world, root))).collect();
+    let blocks_of: HashMap<Cid, Vec<Cid>> =
+        limits_of.keys().map(|root| (*root, blocks(&world, root))).collect();
 
     // Some backends have silently lost contents.
     let now = world.clock.now();
     let mut lacking: HashMap<Cid, HashSet<BackendId>> = HashMap::new();
-    for (root, all) in &of_root {
-        for (name, place) in names.iter().zip(&places) {
+    for (root, cids) in &blocks_of {
+        for (name, backend) in names.iter().zip(&backends) {
             if random.u8(0..8) == 0 {
                 lacking.entry(*root).or_default().insert(name.parse().unwrap());
                 continue;
             }
 
-            let all: Vec<Block> = all
+            let content: Vec<Block> = cids
                 .iter()
                 .map(|id| Block { cid: *id, data: world.store.get(id).unwrap().unwrap() })
                 .collect();
-            let put = async { place.put_many(&all).await };
+            let put = async { backend.put_many(&content).await };
             world.bridge.wait(Duration::from_secs(5), put).unwrap().unwrap();
         }
 
@@ -450,92 +468,94 @@ fn one_round(seed: u64) {
     // A root may also be a leaf of another content, in which case the backend does hold it.
     for (root, absent) in &mut lacking {
         absent.retain(|id| {
-            let place = &places[names.iter().position(|name| *name == id.as_str()).unwrap()];
-            !place.contains(root)
+            let backend = &backends[names.iter().position(|name| *name == id.as_str()).unwrap()];
+            !backend.contains(root)
         });
     }
 
-    let mut silent: HashSet<BackendId> = HashSet::new();
-    for (name, place) in names.iter().zip(&places) {
+    let mut unreachable: HashSet<BackendId> = HashSet::new();
+    for (name, backend) in names.iter().zip(&backends) {
         if random.u8(0..5) == 0 {
-            place.fail_all(ErrorKind::Unavailable);
-            silent.insert(name.parse().unwrap());
+            backend.fail_all(ErrorKind::Unavailable);
+            unreachable.insert(name.parse().unwrap());
         }
     }
 
-    let none = HashSet::new();
-    let judged: HashMap<Cid, bool> = known
+    let no_backends = HashSet::new();
+    let is_evictable: HashMap<Cid, bool> = limits_of
         .iter()
         .map(|(root, (min, target))| {
             let record = world.record(root);
-            let lacking = lacking.get(root).unwrap_or(&none);
-            (*root, may_delete(&record.copies, *min, *target, &silent, lacking, now))
+            let lacking = lacking.get(root).unwrap_or(&no_backends);
+            (*root, may_delete(&record.copies, *min, *target, &unreachable, lacking, now))
         })
         .collect();
 
     let evictor = evictor(&world);
     drain(&world, &evictor);
-    for (root, all) in &of_root {
-        let gone = all.iter().filter(|id| !is_here(&world, id)).count();
+    for (root, cids) in &blocks_of {
+        let evicted = cids.iter().filter(|id| !is_cached(&world, id)).count();
         let record = world.record(root);
         assert!(
-            gone == 0 || judged[root],
-            "seed {seed}: {gone} blocks of {root} evicted: {:?} {record:?} silent {silent:?}",
-            known[root],
+            evicted == 0 || is_evictable[root],
+            "seed {seed}: {evicted} blocks of {root} evicted: {:?} {record:?} silent {unreachable:?}",
+            limits_of[root],
         );
         assert!(record.copies.iter().all(|copy| !copy.backend.is_local()));
     }
 
     // The rest must be evicted; otherwise the test would pass vacuously.
-    let own: u64 = of_root
+    let still_evictable: u64 = blocks_of
         .iter()
-        .filter(|(root, _)| judged[*root])
-        .flat_map(|(_, all)| all)
+        .filter(|(root, _)| is_evictable[*root])
+        .flat_map(|(_, cids)| cids)
         .filter(|id| {
-            let others = of_root.iter().filter(|(root, _)| !judged[*root]);
-            is_here(&world, id) && !others.into_iter().any(|(_, all)| all.contains(id))
+            let protected = blocks_of.iter().filter(|(root, _)| !is_evictable[*root]);
+            is_cached(&world, id) && !protected.into_iter().any(|(_, cids)| cids.contains(id))
         })
         .count() as u64;
 
-    let left = used(&world);
+    let cache_bytes = used_bytes(&world);
     assert!(
-        left <= 2 * MIB || own == 0 || own * (16 << 10) <= 2 * MIB,
-        "seed {seed}: {own} blocks remain"
+        cache_bytes <= 2 * MIB || still_evictable == 0 || still_evictable * (16 << 10) <= 2 * MIB,
+        "seed {seed}: {still_evictable} blocks remain"
     );
 }
 
 #[test]
 fn cache_repairs_copies_when_none_is_good() {
-    let (mut world, places) = World::with_cache(64 * MIB, &["a", "b"]);
+    let (mut world, backends) = World::with_cache(64 * MIB, &["a", "b"]);
     let root = commit_many(&mut world, 1, "min=2,target=2")[0];
-    until_proven(&world, &[root], &["a", "b"]);
-    let all = blocks(&world, &root);
-    assert!(places[0].corrupt(&all[0]) && places[1].lose(&all[0]));
-    until_all_are_known_to_be_bad(&world, &root);
-    until_good_again(&world, &root);
+    until_all_verified(&world, &[root], &["a", "b"]);
+    let cids = blocks(&world, &root);
+    assert!(backends[0].corrupt(&cids[0]) && backends[1].lose(&cids[0]));
+
+    mark_both_replicas_corrupt(&world, &root);
+    until_both_verified(&world, &root);
 }
 
 #[test]
 fn bad_copies_repair_each_other() {
-    let (mut world, places) = World::with_cache(64 * MIB, &["a", "b"]);
+    let (mut world, backends) = World::with_cache(64 * MIB, &["a", "b"]);
     let root = world.commit(&bytes(1, 3 << 20), &policy("min=2,target=2"));
-    until_proven(&world, &[root], &["a", "b"]);
+    until_all_verified(&world, &[root], &["a", "b"]);
     let leaves: Vec<Cid> = blocks(&world, &root).into_iter().filter(|id| *id != root).collect();
-    assert!(places[0].corrupt(&leaves[0]) && places[1].lose(&leaves[1]));
+    assert!(backends[0].corrupt(&leaves[0]) && backends[1].lose(&leaves[1]));
 
     for id in blocks(&world, &root) {
         world.store.apply(&[IndexChange::Remove(id)]).unwrap();
     }
-    until_all_are_known_to_be_bad(&world, &root);
-    until_good_again(&world, &root);
+
+    mark_both_replicas_corrupt(&world, &root);
+    until_both_verified(&world, &root);
 }
 
 #[test]
 fn unreadable_block_marks_copy_bad() {
-    let (mut world, places) = World::with_cache(64 * MIB, &["a", "b"]);
+    let (mut world, backends) = World::with_cache(64 * MIB, &["a", "b"]);
     let root = commit_many(&mut world, 1, "min=2,target=2")[0];
-    until_proven(&world, &[root], &["a", "b"]);
-    places[0].fail(Operation::Get, ErrorKind::Corrupt);
+    until_all_verified(&world, &[root], &["a", "b"]);
+    backends[0].fail(Operation::Get, ErrorKind::Corrupt);
 
     let machine = world.replicator().machine();
     let a = [BackendId::from_str("a").unwrap()];
@@ -545,30 +565,32 @@ fn unreadable_block_marks_copy_bad() {
     eventually("the replica is marked corrupt", || {
         world.state_at(&root, "a") == Some(CopyState::Corrupt)
     });
-    places[0].heal();
-    until_good_again(&world, &root);
+
+    backends[0].heal();
+    until_both_verified(&world, &root);
 }
 
 /// Marks both replicas corrupt, with no replication work in between.
-fn until_all_are_known_to_be_bad(world: &World, root: &Cid) {
+fn mark_both_replicas_corrupt(world: &World, root: &Cid) {
     let replicator = world.replicator();
-    let hold = |paused| {
+    let set_paused = |paused| {
         world.registry.backend_table().write().set_paused(None, paused);
         replicator.pauses_changed();
     };
-    hold(true);
+
+    set_paused(true);
     for name in ["a", "b"] {
-        let bad = [(*root, Outcome::Bad(CopyState::Corrupt))];
-        replicator.machine().record(&name.parse().unwrap(), &bad, &mut |_, _, _| {}).unwrap();
+        let outcomes = [(*root, Outcome::Bad(CopyState::Corrupt))];
+        replicator.machine().record(&name.parse().unwrap(), &outcomes, &mut |_, _, _| {}).unwrap();
     }
     assert!(world.record(root).good_copies().next().is_none());
-    hold(false);
+    set_paused(false);
 }
 
-fn until_good_again(world: &World, root: &Cid) {
-    let good = |name| world.state_at(root, name) == Some(CopyState::Verified);
+fn until_both_verified(world: &World, root: &Cid) {
+    let is_verified = |name| world.state_at(root, name) == Some(CopyState::Verified);
     eventually("both replicas are verified again", || {
         world.replicator().retry(&[*root]).unwrap();
-        good("a") && good("b")
+        is_verified("a") && is_verified("b")
     });
 }

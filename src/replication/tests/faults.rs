@@ -14,15 +14,15 @@ use crate::types::Cid;
 
 /// Checks that every node was stored after all of its children.
 fn order_holds(world: &World, stored: &[Cid]) -> Result<(), String> {
-    let mut seen = HashSet::new();
+    let mut stored_earlier = HashSet::new();
     for id in stored {
         let data = world.store.get(id).unwrap().unwrap();
         for child in parse_node(id, &data).unwrap().children() {
-            if !seen.contains(&child) {
+            if !stored_earlier.contains(&child) {
                 return Err(format!("{id} was stored before its child {child}"));
             }
         }
-        seen.insert(*id);
+        stored_earlier.insert(*id);
     }
 
     Ok(())
@@ -32,14 +32,13 @@ fn order_holds(world: &World, stored: &[Cid]) -> Result<(), String> {
 fn records_hold(
     world: &World,
     root: &Cid,
-    places: &[(&str, &MemoryBackend)],
+    backends: &[(&str, &MemoryBackend)],
 ) -> Result<(), String> {
-    for (name, place) in places {
-        let counts =
+    for (name, backend) in backends {
+        let is_counted =
             matches!(world.state_at(root, name), Some(CopyState::Claimed | CopyState::Verified));
-        let lacking =
-            super::harness::blocks(world, root).into_iter().find(|id| !place.contains(id));
-        if let (true, Some(block)) = (counts, lacking) {
+        let missing = blocks(world, root).into_iter().find(|id| !backend.contains(id));
+        if is_counted && let Some(block) = missing {
             return Err(format!("a copy of {root} at {name} is recorded, without {block}"));
         }
     }
@@ -48,7 +47,11 @@ fn records_hold(
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: crate::runtime::test_size(4, 12), max_shrink_iters: 4, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: crate::runtime::test_size(4, 12),
+        max_shrink_iters: 4,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn faulty_uploads_keep_order_and_record_no_partial_copy(
@@ -61,29 +64,33 @@ proptest! {
         let mut world = World::new();
         let plan = FaultPlan { refused, applied_then_failed, full, ..FaultPlan::default() };
         let [a, b] = ["a", "b"].map(|name| {
-            let place = Arc::new(MemoryBackend::new(name));
-            place.set_durable(true);
-            place
+            let backend = Arc::new(MemoryBackend::new(name));
+            backend.set_durable(true);
+            backend
         });
-        for (n, (name, place)) in [("a", &a), ("b", &b)].into_iter().enumerate() {
-            let faulty = Wrapped::new(place.clone(), Fault::new(plan, seed.wrapping_add(n as u64)));
+        for (n, (name, backend)) in [("a", &a), ("b", &b)].into_iter().enumerate() {
+            let fault = Fault::new(plan, seed.wrapping_add(n as u64));
+            let faulty = Wrapped::new(backend.clone(), fault);
             world.add(name, Arc::new(faulty));
         }
         world.start();
-        let places = [("a", a.as_ref()), ("b", b.as_ref())];
+
+        let backends = [("a", a.as_ref()), ("b", b.as_ref())];
         // With few seeds, contents share prefixes and their DAGs share blocks.
         let roots: BTreeSet<Cid> =
-            sizes.iter().map(|(of, len)| world.commit(&bytes(*of, *len), &policy(""))).collect();
-        let mut broken = None;
+            sizes.iter().map(|(data_seed, len)| world.commit(&bytes(*data_seed, *len), &policy(""))).collect();
+
+        let mut violation = None;
         eventually("all replicas are stored", || {
-            broken = roots.iter().find_map(|root| records_hold(&world, root, &places).err());
-            broken.is_some() || world.namespace.stats().queued == 0
+            violation = roots.iter().find_map(|root| records_hold(&world, root, &backends).err());
+            violation.is_some() || world.namespace.stats().queued == 0
         });
-        prop_assert_eq!(broken, None);
+        prop_assert_eq!(violation, None);
+
         for root in &roots {
-            prop_assert_eq!(records_hold(&world, root, &places), Ok(()));
+            prop_assert_eq!(records_hold(&world, root, &backends), Ok(()));
             let copies: Vec<String> =
-                world.record(root).copies.iter().map(|c| c.backend.to_string()).collect();
+                world.record(root).copies.iter().map(|copy| copy.backend.to_string()).collect();
             prop_assert_eq!(copies.iter().collect::<BTreeSet<_>>().len(), 3, "{:?}", copies);
             prop_assert_eq!(copies.len(), 3, "one replica record per backend");
         }
@@ -96,26 +103,26 @@ proptest! {
 #[test]
 fn put_falsely_reported_failed_yields_one_copy() {
     let mut world = World::new();
-    let place = Arc::new(MemoryBackend::new("a"));
-    place.set_durable(true);
+    let backend = Arc::new(MemoryBackend::new("a"));
+    backend.set_durable(true);
     let plan = FaultPlan { applied_then_failed: 60, ..FaultPlan::default() };
-    world.add("a", Arc::new(Wrapped::new(place.clone(), Fault::new(plan, 42))));
+    world.add("a", Arc::new(Wrapped::new(backend.clone(), Fault::new(plan, 42))));
     world.start();
 
     let roots: Vec<Cid> = (0..20).map(|n| world.commit(&bytes(n, 30), &policy(""))).collect();
     world.until_drained();
     for root in roots {
         let record = world.record(&root);
-        let there = record.copies.iter().filter(|copy| copy.backend.as_str() == "a").count();
-        assert_eq!(there, 1);
-        assert!(place.contains(&root));
+        let copies_at_a = record.copies.iter().filter(|copy| copy.backend.as_str() == "a").count();
+        assert_eq!(copies_at_a, 1);
+        assert!(backend.contains(&root));
     }
 }
 
 #[test]
 fn unreadable_content_does_not_fail_its_batch() {
-    let (mut world, places) = World::with(&["a"]);
-    places[0].fail_all(crate::backends::ErrorKind::Unavailable);
+    let (mut world, backends) = World::with(&["a"]);
+    backends[0].fail_all(crate::backends::ErrorKind::Unavailable);
     let mut roots: Vec<Cid> = (0..10).map(|n| world.commit(&bytes(n, 20), &policy(""))).collect();
     let lost = roots.remove(4);
     eventually("all contents are queued", || world.namespace.stats().queued == 10);
@@ -126,15 +133,15 @@ fn unreadable_content_does_not_fail_its_batch() {
         &[crate::store::IndexChange::Remove(lost)],
     )
     .unwrap();
-
     world.crash();
-    places[0].heal();
+    backends[0].heal();
     world.start();
+
     eventually("the other contents are uploaded", || world.namespace.stats().queued == 1);
     for root in roots {
-        assert!(places[0].contains(&root));
+        assert!(backends[0].contains(&root));
     }
-    assert!(!places[0].contains(&lost));
+    assert!(!backends[0].contains(&lost));
 
     eventually("the queue row records the error", || {
         world.row(&lost).is_some_and(|row| row.last_error.contains("cannot be read"))
@@ -144,9 +151,9 @@ fn unreadable_content_does_not_fail_its_batch() {
 
 #[test]
 fn unreadable_source_leaf_is_not_a_backend_fault() {
-    let (mut world, places) = World::with(&["ab"]);
-    places[0].set_leaves_from(Some(16));
-    places[0].fail_all(crate::backends::ErrorKind::Unavailable);
+    let (mut world, backends) = World::with(&["ab"]);
+    backends[0].set_leaves_from(Some(16));
+    backends[0].fail_all(crate::backends::ErrorKind::Unavailable);
 
     let mut roots: Vec<Cid> = (0..6).map(|n| world.commit(&bytes(n, 900), &policy(""))).collect();
     let broken = roots.remove(2);
@@ -158,12 +165,12 @@ fn unreadable_source_leaf_is_not_a_backend_fault() {
     let change = crate::store::IndexChange::Remove(lost);
     crate::store::BlockIndex::apply(world.index.as_ref(), &[change]).unwrap();
     world.crash();
-    places[0].heal();
+    backends[0].heal();
     world.start();
 
     eventually("the other contents are uploaded", || world.namespace.stats().queued == 1);
-    assert!(roots.iter().all(|root| places[0].contains(root)));
-    assert!(!places[0].contains(&broken) && !places[0].contains(&lost));
+    assert!(roots.iter().all(|root| backends[0].contains(root)));
+    assert!(!backends[0].contains(&broken) && !backends[0].contains(&lost));
 
     eventually("the queue row records the error", || {
         world.row(&broken).is_some_and(|row| row.last_error.contains("cannot be read"))
@@ -193,7 +200,11 @@ fn failed_uploads_are_always_retried() {
 
     std::thread::scope(|scope| {
         for thread in 0..6 {
-            scope.spawn(move || (0..10).for_each(|round| run(thread * 10 + round)));
+            scope.spawn(move || {
+                for round in 0..10 {
+                    run(thread * 10 + round);
+                }
+            });
         }
     });
 }

@@ -28,8 +28,10 @@ struct Volume {
     clock: Arc<ManualClock>,
     session: Option<TestSession>,
     id: VolumeId,
+    /// The root of each file, by number.
     files: BTreeMap<u32, Cid>,
-    last: u32,
+    /// The number of the newest file.
+    last_file: u32,
 }
 
 impl Volume {
@@ -37,14 +39,14 @@ impl Volume {
         let mut world = World::new();
         let clock = Arc::new(ManualClock::at(NOW));
         world.clock = Arc::clone(&clock) as _;
-        let places = names.iter().map(|name| world.add_memory(name)).collect();
+        let backends = names.iter().map(|name| world.add_memory(name)).collect();
         let mut volume = Self::of(world, clock, VolumeId::random());
         volume.start();
-        (volume, places)
+        (volume, backends)
     }
 
     fn of(world: World, clock: Arc<ManualClock>, id: VolumeId) -> Self {
-        Self { world, clock, session: None, id, files: BTreeMap::new(), last: 0 }
+        Self { world, clock, session: None, id, files: BTreeMap::new(), last_file: 0 }
     }
 
     fn start(&mut self) {
@@ -54,9 +56,9 @@ impl Volume {
 
     fn write(&mut self, data: &[u8], rules: &str) -> u32 {
         let root = self.world.commit(data, &policy(rules));
-        self.last += 1;
-        self.files.insert(self.last, root);
-        self.last
+        self.last_file += 1;
+        self.files.insert(self.last_file, root);
+        self.last_file
     }
 
     fn remove(&mut self, file: u32) -> Cid {
@@ -75,8 +77,8 @@ impl Volume {
         )
     }
 
-    fn pass(&self, place: &str, grace: Duration) -> Result<Collected, ReplicationError> {
-        self.collector().collect(&place.parse().unwrap(), CollectMode::Delete(grace))
+    fn gc_pass(&self, backend: &str, grace: Duration) -> Result<Collected, ReplicationError> {
+        self.collector().collect(&backend.parse().unwrap(), CollectMode::Delete(grace))
     }
 
     /// Waits until all replicas are uploaded and verified, then writes a checkpoint.
@@ -87,15 +89,15 @@ impl Volume {
     }
 }
 
-fn there(place: &MemoryBackend) -> Vec<Cid> {
-    place.stored().into_iter().filter(|id| place.contains(id)).collect()
+fn present_blocks(backend: &MemoryBackend) -> Vec<Cid> {
+    backend.stored().into_iter().filter(|id| backend.contains(id)).collect()
 }
 
 /// Fails one in three deletions, either before or after applying it.
-struct Cuts(Mutex<fastrand::Rng>);
+struct FailingDeletes(Mutex<fastrand::Rng>);
 
 #[async_trait]
-impl Around for Cuts {
+impl Around for FailingDeletes {
     async fn around<T: Send + 'static>(
         &self,
         operation: Operation,
@@ -103,23 +105,25 @@ impl Around for Cuts {
         attempt: Attempt<'_, T>,
     ) -> Result<T, BackendError> {
         let fault = if operation == Operation::DeleteMany { self.0.lock().u8(0..6) } else { 9 };
-        let result = if fault == 0 { None } else { Some(attempt().await) };
-        match result.filter(|_| fault > 1) {
-            Some(result) => result,
-            None => Err(BackendError::new(ErrorKind::Throttled, "a planned fault")),
+        let error = || BackendError::new(ErrorKind::Throttled, "a planned fault");
+        if fault == 0 {
+            return Err(error());
         }
+
+        let result = attempt().await;
+        if fault == 1 { Err(error()) } else { result }
     }
 }
 
-/// Simulates stale listings: once `stands` is set, every listing repeats the same page.
+/// Simulates stale listings: once `is_frozen` is set, every listing repeats the same page.
 #[derive(Clone, Default)]
-struct Old {
-    stands: Arc<AtomicBool>,
+struct StaleListing {
+    is_frozen: Arc<AtomicBool>,
     page: Arc<Mutex<Option<ListPage>>>,
 }
 
 #[async_trait]
-impl Around for Old {
+impl Around for StaleListing {
     async fn around<T: Send + 'static>(
         &self,
         _: Operation,
@@ -130,7 +134,7 @@ impl Around for Old {
     }
 
     fn listed(&self, page: ListPage) -> ListPage {
-        if !self.stands.load(Ordering::Acquire) {
+        if !self.is_frozen.load(Ordering::Acquire) {
             return page;
         }
         assert_eq!(page.next, None, "the listing fits on one page");
@@ -139,14 +143,14 @@ impl Around for Old {
 }
 
 /// Checks that every stored node has all of its children.
-fn is_closed(place: &MemoryBackend, world: &World) -> Result<(), String> {
-    for id in there(place) {
+fn check_no_dangling_links(backend: &MemoryBackend, world: &World) -> Result<(), String> {
+    for id in present_blocks(backend) {
         if id.codec() != cid::DAG_PB {
             continue;
         }
-        let data = world.bridge.block_on(place.get(&id, None)).unwrap();
+        let data = world.bridge.block_on(backend.get(&id, None)).unwrap();
         for child in parse_node(&id, &data).unwrap().children() {
-            if !place.contains(&child) {
+            if !backend.contains(&child) {
                 return Err(format!("{id} is there without {child}"));
             }
         }
@@ -155,31 +159,31 @@ fn is_closed(place: &MemoryBackend, world: &World) -> Result<(), String> {
     Ok(())
 }
 
-fn has_all(place: &MemoryBackend, blocks: &[Cid]) -> bool {
-    blocks.iter().all(|id| place.contains(id))
+fn has_all(backend: &MemoryBackend, blocks: &[Cid]) -> bool {
+    blocks.iter().all(|id| backend.contains(id))
 }
 
 #[test]
 fn gc_deletes_only_garbage_marked_twice_after_grace() {
-    let (mut volume, places) = Volume::new(&["a", "b"]);
+    let (mut volume, backends) = Volume::new(&["a", "b"]);
     let rules = "min=1,target=3,max=3";
     let shared = bytes(1, 2000);
-    let kept = volume.write(&shared, rules);
+    let live_file = volume.write(&shared, rules);
     let mut longer = shared.clone();
     longer.extend(bytes(2, 1500));
-
-    let gone = volume.write(&longer, rules);
+    let dead_file = volume.write(&longer, rules);
     volume.settle();
-    let kept = blocks(&volume.world, &volume.files[&kept]);
+
+    let live = blocks(&volume.world, &volume.files[&live_file]);
     let dead: Vec<Cid> = {
-        let alive: HashSet<Cid> = kept.iter().copied().collect();
-        let all = blocks(&volume.world, &volume.files[&gone]);
-        all.into_iter().filter(|id| !alive.contains(id)).collect()
+        let alive: HashSet<Cid> = live.iter().copied().collect();
+        let cids = blocks(&volume.world, &volume.files[&dead_file]);
+        cids.into_iter().filter(|id| !alive.contains(id)).collect()
     };
     assert!(dead.len() > 50, "the files share only some blocks");
 
-    let root = volume.remove(gone);
-    let first = volume.pass("a", DAY).unwrap();
+    let root = volume.remove(dead_file);
+    let first = volume.gc_pass("a", DAY).unwrap();
     assert_eq!(
         (first.dead_blocks, first.due_blocks, first.deleted_blocks),
         (dead.len() as u64, 0, 0)
@@ -187,137 +191,143 @@ fn gc_deletes_only_garbage_marked_twice_after_grace() {
 
     volume.clock.advance(Duration::from_secs(24 * 3600 - 1));
     assert_eq!(
-        volume.pass("a", DAY).unwrap().deleted_blocks,
+        volume.gc_pass("a", DAY).unwrap().deleted_blocks,
         0,
         "the grace period has one second left"
     );
     volume.clock.advance(Duration::from_secs(1));
 
     // Checkpoints written in the meantime have dead blocks of their own.
-    let second = volume.pass("a", DAY).unwrap();
+    let second = volume.gc_pass("a", DAY).unwrap();
     assert_eq!(second.deleted_blocks, dead.len() as u64);
-    assert!(dead.iter().all(|id| !places[0].contains(id)));
-    assert!(has_all(&places[0], &kept));
-    assert!(has_all(&places[1], &dead) && has_all(&places[1], &kept), "backend b is not collected");
+    assert!(dead.iter().all(|id| !backends[0].contains(id)));
+    assert!(has_all(&backends[0], &live));
+    assert!(
+        has_all(&backends[1], &dead) && has_all(&backends[1], &live),
+        "backend b is not collected"
+    );
     assert_eq!(volume.world.state_at(&root, "a"), Some(CopyState::Released));
     assert_eq!(volume.world.state_at(&root, "b"), Some(CopyState::Verified));
 }
 
 #[test]
 fn offline_backend_is_collected_on_return() {
-    let (mut volume, places) = Volume::new(&["a"]);
-    let gone = volume.write(&bytes(1, 3000), "min=1,target=2,max=2");
+    let (mut volume, backends) = Volume::new(&["a"]);
+    let dead_file = volume.write(&bytes(1, 3000), "min=1,target=2,max=2");
     volume.settle();
-    let dead = blocks(&volume.world, &volume.files[&gone]);
-    places[0].fail_all(ErrorKind::Unavailable);
-    volume.remove(gone);
-    assert!(volume.pass("a", Duration::ZERO).is_err());
+    let dead = blocks(&volume.world, &volume.files[&dead_file]);
 
-    places[0].heal();
+    backends[0].fail_all(ErrorKind::Unavailable);
+    volume.remove(dead_file);
+    assert!(volume.gc_pass("a", Duration::ZERO).is_err());
+
+    backends[0].heal();
     eventually("the backend is back online", || {
         volume.world.registry.get(&"a".parse().unwrap()).is_some()
     });
     volume.session.as_ref().unwrap().checkpointer.checkpoint(false).unwrap();
-    volume.pass("a", Duration::ZERO).unwrap();
-    volume.pass("a", Duration::ZERO).unwrap();
-    assert!(dead.iter().all(|id| !places[0].contains(id)));
+    volume.gc_pass("a", Duration::ZERO).unwrap();
+    volume.gc_pass("a", Duration::ZERO).unwrap();
+    assert!(dead.iter().all(|id| !backends[0].contains(id)));
 }
 
 #[test]
 fn rereferenced_content_survives_gc() {
-    let (mut volume, places) = Volume::new(&["a"]);
+    let (mut volume, backends) = Volume::new(&["a"]);
     let rules = "min=1,target=2,max=2";
     let data = bytes(1, 4000);
     let file = volume.write(&data, rules);
     volume.settle();
-    let all = blocks(&volume.world, &volume.files[&file]);
-    volume.remove(file);
-    volume.pass("a", DAY).unwrap();
+    let cids = blocks(&volume.world, &volume.files[&file]);
 
-    let again = volume.write(&data, rules);
+    volume.remove(file);
+    volume.gc_pass("a", DAY).unwrap();
+
+    let rewritten = volume.write(&data, rules);
     volume.clock.advance(DAY * 2);
-    let report = volume.pass("a", DAY).unwrap();
-    assert!(has_all(&places[0], &all), "{report:?}");
+    let report = volume.gc_pass("a", DAY).unwrap();
+    assert!(has_all(&backends[0], &cids), "{report:?}");
     volume.settle();
-    let root = volume.files[&again];
+    let root = volume.files[&rewritten];
     assert_eq!(volume.world.state_at(&root, "a"), Some(CopyState::Verified));
 
     // When the content becomes garbage again, its grace period restarts.
-    volume.remove(again);
-    volume.pass("a", DAY).unwrap();
-    assert!(has_all(&places[0], &all));
+    volume.remove(rewritten);
+    volume.gc_pass("a", DAY).unwrap();
+    assert!(has_all(&backends[0], &cids));
 }
 
 #[test]
 fn listing_or_read_error_aborts_gc_before_deletion() {
-    let (mut volume, places) = Volume::new(&["a"]);
+    let (mut volume, backends) = Volume::new(&["a"]);
     let rules = "min=1,target=2,max=2";
     let live_file = volume.write(&bytes(1, 4000), rules);
-    let gone = volume.write(&bytes(2, 4000), rules);
+    let dead_file = volume.write(&bytes(2, 4000), rules);
     volume.settle();
 
     let root = volume.files[&live_file];
-    let dead = blocks(&volume.world, &volume.files[&gone]);
-    volume.remove(gone);
-    volume.pass("a", Duration::ZERO).unwrap();
-    places[0].fail(Operation::List, ErrorKind::Other);
-    assert!(volume.pass("a", Duration::ZERO).is_err());
-    assert!(has_all(&places[0], &dead));
-    places[0].heal();
+    let dead = blocks(&volume.world, &volume.files[&dead_file]);
+    volume.remove(dead_file);
+    volume.gc_pass("a", Duration::ZERO).unwrap();
+
+    backends[0].fail(Operation::List, ErrorKind::Other);
+    assert!(volume.gc_pass("a", Duration::ZERO).is_err());
+    assert!(has_all(&backends[0], &dead));
+    backends[0].heal();
 
     // No location has a good copy of a live node.
     volume.world.store.apply(&[crate::store::IndexChange::Remove(root)]).unwrap();
-    places[0].corrupt(&root);
-    assert!(volume.pass("a", Duration::ZERO).is_err());
-    assert!(has_all(&places[0], &dead));
+    backends[0].corrupt(&root);
+    assert!(volume.gc_pass("a", Duration::ZERO).is_err());
+    assert!(has_all(&backends[0], &dead));
 }
 
 #[test]
 fn interrupted_gc_leaves_no_dangling_links() {
-    let mut cuts_in_all = 0;
+    let mut total_interruptions = 0;
     for seed in 0..20 {
         let world = World::new();
-        let place = Arc::new(MemoryBackend::new("a"));
-        place.set_durable(true);
-        let inner = Arc::clone(&place) as Arc<dyn Backend>;
-        let cuts = Cuts(Mutex::new(fastrand::Rng::with_seed(seed)));
-        let faulty = Arc::new(Wrapped::new(inner, cuts));
+        let backend = Arc::new(MemoryBackend::new("a"));
+        backend.set_durable(true);
+        let inner = Arc::clone(&backend) as Arc<dyn Backend>;
+        let failing_deletes = FailingDeletes(Mutex::new(fastrand::Rng::with_seed(seed)));
+        let faulty = Arc::new(Wrapped::new(inner, failing_deletes));
         world.registry.add(spec("a"), BackendRecord::default(), Ok(faulty));
 
         let mut volume = Volume::of(world, Arc::default(), VolumeId::random());
         volume.start();
         let rules = "min=1,target=2,max=2";
         let live_file = volume.write(&bytes(seed, 3000), rules);
-        let gone = volume.write(&bytes(seed + 1000, 30_000), rules);
+        let dead_file = volume.write(&bytes(seed + 1000, 30_000), rules);
         volume.world.until_drained();
-        let live_file = blocks(&volume.world, &volume.files[&live_file]);
-        let dead = blocks(&volume.world, &volume.files[&gone]);
-        volume.remove(gone);
+        let live = blocks(&volume.world, &volume.files[&live_file]);
+        let dead = blocks(&volume.world, &volume.files[&dead_file]);
+        volume.remove(dead_file);
 
-        let mut cut = 0;
+        let mut interruptions = 0;
         eventually("a GC pass completes", || {
-            match volume.pass("a", Duration::ZERO) {
-                Ok(_) => {}
-                Err(_) => cut += 1,
+            if volume.gc_pass("a", Duration::ZERO).is_err() {
+                interruptions += 1;
             }
-            is_closed(&place, &volume.world).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
-            assert!(has_all(&place, &live_file), "seed {seed}");
-            dead.iter().all(|id| !place.contains(id))
+            check_no_dangling_links(&backend, &volume.world)
+                .unwrap_or_else(|problem| panic!("seed {seed}: {problem}"));
+            assert!(has_all(&backend, &live), "seed {seed}");
+            dead.iter().all(|id| !backend.contains(id))
         });
-        cuts_in_all += cut;
+        total_interruptions += interruptions;
     }
-    assert!(cuts_in_all > 20, "{cuts_in_all} passes were interrupted");
+    assert!(total_interruptions > 20, "{total_interruptions} passes were interrupted");
 }
 
 #[test]
 fn released_copy_is_deleted_after_others_are_verified() {
-    let (mut volume, mut places) = Volume::new(&["a", "b"]);
+    let (mut volume, mut backends) = Volume::new(&["a", "b"]);
     let file = volume.write(&bytes(1, 3000), "min=1,target=3,max=3");
     volume.settle();
-    places.push(volume.world.add_memory("c"));
+    backends.push(volume.world.add_memory("c"));
 
     let root = volume.files[&file];
-    let all = blocks(&volume.world, &root);
+    let cids = blocks(&volume.world, &root);
     let a: BackendId = "a".parse().unwrap();
     volume.world.registry.backend_table().write().set_draining(&a, true);
     volume.world.replicator().replan().unwrap();
@@ -331,29 +341,29 @@ fn released_copy_is_deleted_after_others_are_verified() {
     // may be needed to repair it. The released replica may count again until then. Pause that work
     // for now.
     volume.world.registry.backend_table().write().set_paused(None, true);
-    places[1].lose(&root);
+    backends[1].lose(&root);
     volume.clock.advance(DAY * 2);
-    let report = volume.pass("a", DAY).unwrap();
+    let report = volume.gc_pass("a", DAY).unwrap();
     assert_eq!(report.released_copies, 0, "{report:?}");
-    assert!(has_all(&places[0], &all));
+    assert!(has_all(&backends[0], &cids));
 
     volume.world.registry.backend_table().write().set_paused(None, false);
     eventually("the lost replica is repaired and all are reverified", || {
         // If the replica is released again, the full grace period restarts.
         volume.clock.advance(Duration::from_hours(1));
         volume.world.replicator().replan().unwrap();
-        volume.pass("a", DAY).unwrap().released_copies == 1
+        volume.gc_pass("a", DAY).unwrap().released_copies == 1
     });
-    assert!(all.iter().all(|id| !places[0].contains(id)));
-    assert!(has_all(&places[1], &all) && has_all(&places[2], &all));
+    assert!(cids.iter().all(|id| !backends[0].contains(id)));
+    assert!(has_all(&backends[1], &cids) && has_all(&backends[2], &cids));
     assert_eq!(volume.world.state_at(&root, "a"), None);
 }
 
 /// Counts backend requests, except the probes, whose number depends on the time that passes.
-struct Counts(Arc<AtomicU64>);
+struct RequestCounter(Arc<AtomicU64>);
 
 #[async_trait]
-impl Around for Counts {
+impl Around for RequestCounter {
     async fn around<T: Send + 'static>(
         &self,
         operation: Operation,
@@ -372,11 +382,11 @@ fn released_small_copies_are_deleted_in_batches() {
     let mut world = World::new();
     let clock = Arc::new(ManualClock::at(NOW));
     world.clock = Arc::clone(&clock) as _;
-    let place = Arc::new(MemoryBackend::new("a"));
+    let backend = Arc::new(MemoryBackend::new("a"));
     let calls = Arc::<AtomicU64>::default();
-    place.set_durable(true);
-    let inner = Arc::clone(&place) as Arc<dyn Backend>;
-    let counted = Arc::new(Wrapped::new(inner, Counts(Arc::clone(&calls))));
+    backend.set_durable(true);
+    let inner = Arc::clone(&backend) as Arc<dyn Backend>;
+    let counted = Arc::new(Wrapped::new(inner, RequestCounter(Arc::clone(&calls))));
     world.registry.add(spec("a"), BackendRecord::default(), Ok(counted));
     world.add_memory("b");
 
@@ -385,8 +395,8 @@ fn released_small_copies_are_deleted_in_batches() {
     for seed in 0..200 {
         volume.write(&bytes(seed, 100), "min=1,target=3,max=3");
     }
-
     volume.settle();
+
     volume.world.add_memory("c");
     let a: BackendId = "a".parse().unwrap();
     volume.world.registry.backend_table().write().set_draining(&a, true);
@@ -399,45 +409,46 @@ fn released_small_copies_are_deleted_in_batches() {
     });
 
     let before = calls.load(Ordering::Relaxed);
-    let report = volume.pass("a", DAY).unwrap();
+    let report = volume.gc_pass("a", DAY).unwrap();
     assert_eq!(report.released_copies, 200);
     assert!(report.deleted_bytes >= 200, "released replicas count their bytes: {report:?}");
 
     let calls = calls.load(Ordering::Relaxed) - before;
-    assert!(roots.iter().all(|root| !place.contains(root)));
+    assert!(roots.iter().all(|root| !backend.contains(root)));
     assert!(calls < 100, "{calls} requests for 200 contents");
 }
 
 #[test]
 fn gc_refuses_backend_with_another_volume_or_session() {
-    let (mut volume, places) = Volume::new(&["a"]);
-    let gone = volume.write(&bytes(1, 3000), "min=1,target=2,max=2");
+    let (mut volume, backends) = Volume::new(&["a"]);
+    let dead_file = volume.write(&bytes(1, 3000), "min=1,target=2,max=2");
     volume.settle();
-    let dead = blocks(&volume.world, &volume.files[&gone]);
-    volume.remove(gone);
-    volume.pass("a", Duration::ZERO).unwrap();
-    let bridge = &volume.world.bridge;
-    let other = format!("volumes/{}/manifest-1", VolumeId::random());
-    let id = dead[0];
-    bridge.block_on(places[0].put_name(&other, &id)).unwrap();
+    let dead = blocks(&volume.world, &volume.files[&dead_file]);
+    volume.remove(dead_file);
+    volume.gc_pass("a", Duration::ZERO).unwrap();
 
-    let refused = volume.pass("a", Duration::ZERO).unwrap_err();
+    let bridge = &volume.world.bridge;
+    let other_volume = format!("volumes/{}/manifest-1", VolumeId::random());
+    let id = dead[0];
+    bridge.block_on(backends[0].put_name(&other_volume, &id)).unwrap();
+    let refused = volume.gc_pass("a", Duration::ZERO).unwrap_err();
     assert!(refused.to_string().contains("also stores data there"), "{refused}");
-    bridge.block_on(places[0].delete_name(&other)).unwrap();
-    let session = format!("volumes/{}/life-{:020}-ffff", volume.id, 99);
-    bridge.block_on(places[0].put_name(&session, &id)).unwrap();
-    let refused = volume.pass("a", Duration::ZERO).unwrap_err();
+    bridge.block_on(backends[0].delete_name(&other_volume)).unwrap();
+
+    let other_session = format!("volumes/{}/life-{:020}-ffff", volume.id, 99);
+    bridge.block_on(backends[0].put_name(&other_session, &id)).unwrap();
+    let refused = volume.gc_pass("a", Duration::ZERO).unwrap_err();
     assert!(matches!(refused, ReplicationError::Fenced { .. }), "{refused}");
-    assert!(has_all(&places[0], &dead));
+    assert!(has_all(&backends[0], &dead));
 }
 
 #[test]
 fn stale_listing_deletes_no_live_block() {
     let world = World::new();
-    let place = Arc::new(MemoryBackend::new("a"));
-    place.set_durable(true);
-    let old = Old::default();
-    world.add("a", Arc::new(Wrapped::new(Arc::clone(&place) as _, old.clone())));
+    let backend = Arc::new(MemoryBackend::new("a"));
+    backend.set_durable(true);
+    let listing = StaleListing::default();
+    world.add("a", Arc::new(Wrapped::new(Arc::clone(&backend) as _, listing.clone())));
 
     let mut volume = Volume::of(world, Arc::default(), VolumeId::random());
     volume.start();
@@ -446,85 +457,89 @@ fn stale_listing_deletes_no_live_block() {
     let file = volume.write(&data, rules);
     volume.settle();
 
-    let all = blocks(&volume.world, &volume.files[&file]);
-    let twice = |volume: &Volume| {
+    let cids = blocks(&volume.world, &volume.files[&file]);
+    let collect_twice = |volume: &Volume| {
         for _ in 0..2 {
-            volume.pass("a", Duration::ZERO).unwrap();
+            volume.gc_pass("a", Duration::ZERO).unwrap();
         }
     };
 
     // Listed blocks are deleted and then rewritten. New blocks are missing from the stale listing.
-    old.stands.store(true, Ordering::Release);
+    listing.is_frozen.store(true, Ordering::Release);
     volume.remove(file);
-    twice(&volume);
-    assert!(all.iter().all(|id| !place.contains(id)));
-    volume.write(&data, rules);
-    let new = volume.write(&bytes(2, 3000), rules);
-    volume.settle();
-    twice(&volume);
+    collect_twice(&volume);
+    assert!(cids.iter().all(|id| !backend.contains(id)));
 
-    let late = blocks(&volume.world, &volume.files[&new]);
-    assert!(has_all(&place, &all) && has_all(&place, &late));
-    volume.remove(new);
-    twice(&volume);
-    assert!(has_all(&place, &late), "unlisted blocks are kept");
-    old.stands.store(false, Ordering::Release);
-    twice(&volume);
-    assert!(late.iter().all(|id| !place.contains(id)));
-    assert!(has_all(&place, &all));
+    volume.write(&data, rules);
+    let new_file = volume.write(&bytes(2, 3000), rules);
+    volume.settle();
+    collect_twice(&volume);
+
+    let unlisted = blocks(&volume.world, &volume.files[&new_file]);
+    assert!(has_all(&backend, &cids) && has_all(&backend, &unlisted));
+
+    volume.remove(new_file);
+    collect_twice(&volume);
+    assert!(has_all(&backend, &unlisted), "unlisted blocks are kept");
+
+    listing.is_frozen.store(false, Ordering::Release);
+    collect_twice(&volume);
+    assert!(unlisted.iter().all(|id| !backend.contains(id)));
+    assert!(has_all(&backend, &cids));
 }
 
 #[test]
 fn gc_refuses_backend_shared_with_other_writers() {
     let world = World::new();
-    let place = Arc::new(MemoryBackend::new("a"));
-    place.set_durable(true);
+    let memory = Arc::new(MemoryBackend::new("a"));
+    memory.set_durable(true);
 
     let mut shared = spec("a");
     shared.url.push_str("&collect=0");
-    let backend = Arc::clone(&place) as Arc<dyn Backend>;
+    let backend = Arc::clone(&memory) as Arc<dyn Backend>;
     world.registry.add(shared, BackendRecord::default(), Ok(backend));
 
     let mut volume = Volume::of(world, Arc::default(), VolumeId::random());
     volume.start();
-    let gone = volume.write(&bytes(1, 3000), "min=1,target=2,max=2");
+    let dead_file = volume.write(&bytes(1, 3000), "min=1,target=2,max=2");
     volume.settle();
-    let dead = blocks(&volume.world, &volume.files[&gone]);
-    volume.remove(gone);
+    let dead = blocks(&volume.world, &volume.files[&dead_file]);
+    volume.remove(dead_file);
+
     for _ in 0..2 {
-        let refused = volume.pass("a", Duration::ZERO).unwrap_err();
+        let refused = volume.gc_pass("a", Duration::ZERO).unwrap_err();
         assert!(refused.to_string().contains("collect=0"), "{refused}");
     }
-    assert!(has_all(&place, &dead));
+    assert!(has_all(&memory, &dead));
 }
 
 #[test]
 fn release_keeps_blocks_of_rewritable_content() {
-    let (mut volume, mut places) = Volume::new(&["a", "b"]);
+    let (mut volume, mut backends) = Volume::new(&["a", "b"]);
     let shared = bytes(1, 2000);
     let rules = "min=1,target=3,max=3";
-    let [live_file, gone] =
+    let [live_file, dead_file] =
         [2, 3].map(|n| volume.write(&[shared.clone(), bytes(n, 1000)].concat(), rules));
     volume.settle();
 
-    let live_file = volume.files[&live_file];
-    let gone = volume.remove(gone);
-    places.push(volume.world.add_memory("c"));
+    let live_root = volume.files[&live_file];
+    let dead_root = volume.remove(dead_file);
+    backends.push(volume.world.add_memory("c"));
     volume.world.registry.backend_table().write().set_draining(&"a".parse().unwrap(), true);
     volume.world.replicator().replan().unwrap();
     eventually("the replica is released", || {
         volume.clock.advance(Duration::from_millis(50));
-        volume.world.state_at(&live_file, "a") == Some(CopyState::Released)
+        volume.world.state_at(&live_root, "a") == Some(CopyState::Released)
     });
 
     eventually("the content is collected", || {
         volume.world.replicator().replan().unwrap();
-        volume.pass("a", DAY).unwrap().released_copies == 1
+        volume.gc_pass("a", DAY).unwrap().released_copies == 1
     });
-    assert!(!places[0].contains(&live_file));
-    assert_eq!(volume.world.state_at(&gone, "a"), Some(CopyState::Verified));
+    assert!(!backends[0].contains(&live_root));
+    assert_eq!(volume.world.state_at(&dead_root, "a"), Some(CopyState::Verified));
     assert!(
-        has_all(&places[0], &blocks(&volume.world, &gone)),
+        has_all(&backends[0], &blocks(&volume.world, &dead_root)),
         "a recorded replica keeps its blocks"
     );
 }
@@ -534,11 +549,11 @@ fn release_keeps_blocks_of_rewritable_content() {
 fn incomplete_listing_loses_no_copy_or_checkpoint() {
     let mut deleted = 0;
     for seed in 0..4 {
-        let (mut volume, places) = Volume::new(&["a"]);
+        let (mut volume, backends) = Volume::new(&["a"]);
         let rules = "min=1,target=2,max=2";
         volume.write(&bytes(seed + 1000, 2000), rules);
         volume.settle();
-        places[0].leave_out(seed);
+        backends[0].leave_out(seed);
 
         let contents = [1, 2, 3, 4].map(|n| bytes(seed * 10 + n, 1500));
         for round in 0..5 {
@@ -548,43 +563,49 @@ fn incomplete_listing_loses_no_copy_or_checkpoint() {
             for _ in 0..2 {
                 volume.clock.advance(DAY);
                 // An older checkpoint may block the pass, in which case nothing is deleted.
-                deleted += volume.pass("a", DAY).map_or(0, |report| report.deleted_blocks);
+                deleted += volume.gc_pass("a", DAY).map_or(0, |report| report.deleted_blocks);
             }
 
             for root in roots {
                 let state = volume.world.state_at(&root, "a");
-                let counts = matches!(state, Some(CopyState::Verified | CopyState::Claimed));
-                let all = blocks(&volume.world, &root);
-                assert!(!counts || has_all(&places[0], &all), "seed {seed}, round {round}: {root}");
+                let is_counted = matches!(state, Some(CopyState::Verified | CopyState::Claimed));
+                let cids = blocks(&volume.world, &root);
+                assert!(
+                    !is_counted || has_all(&backends[0], &cids),
+                    "seed {seed}, round {round}: {root}"
+                );
             }
-            assert!(has_all(&places[0], &blocks(&volume.world, &volume.files[&1])), "seed {seed}");
+            assert!(
+                has_all(&backends[0], &blocks(&volume.world, &volume.files[&1])),
+                "seed {seed}"
+            );
         }
 
-        places[0].heal();
+        backends[0].heal();
         volume.settle();
-        assert_eq!(checkpoints::recovered(&volume.world, &places[0]), ["1"], "seed {seed}");
+        assert_eq!(checkpoints::recovered(&volume.world, &backends[0]), ["1"], "seed {seed}");
     }
     assert!(deleted > 100, "{deleted} blocks were deleted");
 }
 
 #[test]
 fn recovery_works_after_old_checkpoints_are_collected() {
-    let (mut volume, places) = Volume::new(&["a"]);
+    let (mut volume, backends) = Volume::new(&["a"]);
     for n in 0..30 {
         volume.write(&bytes(n, 100), "min=1,target=2,max=2");
-        let base = n % 10 == 0;
-        volume.session.as_ref().unwrap().checkpointer.checkpoint(base).unwrap();
+        let is_base = n % 10 == 0;
+        volume.session.as_ref().unwrap().checkpointer.checkpoint(is_base).unwrap();
     }
 
     volume.settle();
-    let before = there(&places[0]).len();
+    let before = present_blocks(&backends[0]).len();
     for _ in 0..3 {
-        volume.pass("a", Duration::ZERO).unwrap();
+        volume.gc_pass("a", Duration::ZERO).unwrap();
     }
 
-    let after = there(&places[0]).len();
+    let after = present_blocks(&backends[0]).len();
     assert!(after + 15 < before, "{before} blocks before GC, {after} after");
-    assert_eq!(checkpoints::recovered(&volume.world, &places[0]).len(), 30);
+    assert_eq!(checkpoints::recovered(&volume.world, &backends[0]).len(), 30);
 }
 
 /// Contents are written, deleted and rewritten while two backends are collected continuously with
@@ -594,9 +615,9 @@ fn gc_keeps_counted_copies_under_concurrent_writes() {
     let seed = crate::runtime::test_seed();
     eprintln!("seed {seed}");
     let mut world = World::new();
-    let places = ["a", "b"].map(|name| world.add_memory(name));
-    let time = Arc::clone(&world.clock);
-    world.options.events = Events::new(Arc::clone(&world.namespace), time).unwrap();
+    let backends = ["a", "b"].map(|name| world.add_memory(name));
+    let clock = Arc::clone(&world.clock);
+    world.options.events = Events::new(Arc::clone(&world.namespace), clock).unwrap();
 
     let mut volume = Volume::of(world, Arc::default(), VolumeId::random());
     volume.start();
@@ -645,22 +666,20 @@ fn gc_keeps_counted_copies_under_concurrent_writes() {
 
         volume.world.until_drained();
         done.store(true, Ordering::Relaxed);
-        workers.into_iter().for_each(|worker| worker.join().unwrap());
+        for worker in workers {
+            worker.join().unwrap();
+        }
     });
     assert!(deleted.into_inner() >= 1000, "GC deleted too few blocks");
 
     let roots: HashSet<Cid> = volume.files.values().copied().collect();
     for root in roots {
-        for (id, place) in ["a", "b"].iter().zip(&places) {
-            let all = blocks(&volume.world, &root);
-            if matches!(
-                volume.world.state_at(&root, id),
-                Some(CopyState::Verified | CopyState::Claimed)
-            ) {
-                assert!(has_all(place, &all), "{root} at {id}, seed {seed}");
-            } else {
-                panic!("{root} is not at {id}, seed {seed}");
-            }
+        for (id, backend) in ["a", "b"].iter().zip(&backends) {
+            let cids = blocks(&volume.world, &root);
+            let state = volume.world.state_at(&root, id);
+            let is_counted = matches!(state, Some(CopyState::Verified | CopyState::Claimed));
+            assert!(is_counted, "{root} is not at {id}, seed {seed}");
+            assert!(has_all(backend, &cids), "{root} at {id}, seed {seed}");
         }
     }
 
@@ -670,7 +689,8 @@ fn gc_keeps_counted_copies_under_concurrent_writes() {
     assert!(!kinds.iter().any(|kind| kind == "copy_lost" || kind == "copy_corrupt"), "seed {seed}");
     assert!(kinds.iter().any(|kind| kind == "copy_verified"));
 
-    for place in &places {
-        is_closed(place, &volume.world).unwrap_or_else(|why| panic!("seed {seed}: {why}"));
+    for backend in &backends {
+        check_no_dangling_links(backend, &volume.world)
+            .unwrap_or_else(|problem| panic!("seed {seed}: {problem}"));
     }
 }

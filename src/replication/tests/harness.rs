@@ -45,29 +45,30 @@ pub struct World {
     /// Cache size in bytes, if the local store is a cache.
     budget: Option<u64>,
     replicator: Option<Arc<Replicator>>,
+    /// Files created so far. They are named `file-1`, `file-2` and so on.
     files: u32,
 }
 
 impl World {
     pub fn new() -> Self {
-        Self::of(None)
+        Self::with_budget(None)
     }
 
     /// Starts a volume whose local store is a cache. Files have 16 KiB leaves, eight per node.
     pub fn with_cache(budget: u64, names: &[&str]) -> (Self, Vec<Arc<MemoryBackend>>) {
-        let mut world = Self::of(Some(budget));
+        let mut world = Self::with_budget(Some(budget));
         world.profile = Profile { chunk_size: 16 << 10, max_links: 8, ..Profile::UNIXFS_V1_2025 };
         world.registry.backend_table().write().set_local_cache(true);
-        let places: Vec<_> = names.iter().map(|name| world.add_memory(name)).collect();
+        let backends: Vec<_> = names.iter().map(|name| world.add_memory(name)).collect();
         world.start();
-        (world, places)
+        (world, backends)
     }
 
-    fn of(budget: Option<u64>) -> Self {
+    fn with_budget(budget: Option<u64>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let engine = Arc::new(MemoryEngine::default());
         let index = Arc::new(MemoryIndex::default());
-        let namespace = open(&engine);
+        let namespace = open_namespace(&engine);
         Self {
             store: Arc::new(open_store(&dir, &index, budget)),
             profile: TINY,
@@ -101,9 +102,9 @@ impl World {
     /// Starts a volume with these in-memory backends.
     pub fn with(names: &[&str]) -> (Self, Vec<Arc<MemoryBackend>>) {
         let mut world = Self::new();
-        let places: Vec<_> = names.iter().map(|name| world.add_memory(name)).collect();
+        let backends: Vec<_> = names.iter().map(|name| world.add_memory(name)).collect();
         world.start();
-        (world, places)
+        (world, backends)
     }
 
     /// Like [`Self::with`], but no product deadline expires during the test. An operation that
@@ -139,12 +140,12 @@ impl World {
     }
 
     pub fn add_memory(&self, name: &str) -> Arc<MemoryBackend> {
-        let place = Arc::new(MemoryBackend::new(name));
-        place.set_durable(true);
+        let backend = Arc::new(MemoryBackend::new(name));
+        backend.set_durable(true);
         // Vary the upload path by name length; both paths must behave identically.
-        place.set_leaves_from(name.len().is_multiple_of(2).then_some(16));
-        self.add(name, Arc::clone(&place) as Arc<dyn Backend>);
-        place
+        backend.set_leaves_from(name.len().is_multiple_of(2).then_some(16));
+        self.add(name, Arc::clone(&backend) as Arc<dyn Backend>);
+        backend
     }
 
     pub fn add(&self, name: &str, backend: Arc<dyn Backend>) {
@@ -178,7 +179,7 @@ impl World {
     /// Simulates a crash by discarding all volatile state.
     pub fn crash(&mut self) {
         self.stop();
-        self.namespace = open(&self.engine);
+        self.namespace = open_namespace(&self.engine);
         self.store = Arc::new(open_store(&self.dir, &self.index, self.budget));
     }
 
@@ -288,14 +289,16 @@ impl World {
         self.namespace.content(root).unwrap().unwrap()
     }
 
+    /// Returns the content's row in the replication queue, if it has one.
     pub fn row(&self, root: &Cid) -> Option<QueueRecord> {
         let rows = self.namespace.queue_page(None, usize::MAX).unwrap();
         rows.into_iter().find(|(id, _)| id == root).map(|(_, row)| row)
     }
 
+    /// Returns the recorded state of the content's replica on `backend`.
     pub fn state_at(&self, root: &Cid, backend: &str) -> Option<CopyState> {
         let record = self.record(root);
-        record.copies.iter().find(|c| c.backend.as_str() == backend).map(|copy| copy.state)
+        record.copies.iter().find(|copy| copy.backend.as_str() == backend).map(|copy| copy.state)
     }
 
     pub fn until_verified(&self, root: &Cid, backend: &str) {
@@ -321,7 +324,7 @@ pub fn spec(name: &str) -> BackendSpec {
     BackendSpec { id: name.parse().unwrap(), url: format!("file:///nonexistent/{name}?packs=0") }
 }
 
-fn open(engine: &Arc<MemoryEngine>) -> Arc<Namespace> {
+fn open_namespace(engine: &Arc<MemoryEngine>) -> Arc<Namespace> {
     let engine = Arc::clone(engine) as Arc<dyn Engine>;
     Arc::new(Namespace::open(engine, Timestamp::default()).unwrap())
 }
@@ -334,15 +337,16 @@ pub fn open_store(dir: &TempDir, index: &Arc<MemoryIndex>, budget: Option<u64>) 
 
 /// Polls until `holds` returns true, and panics after `PATIENCE`.
 #[track_caller]
-pub fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+pub fn eventually(description: &str, mut holds: impl FnMut() -> bool) {
     let start = Instant::now();
-    let pace = Shutdown::default();
+    let timer = Shutdown::default();
     while !holds() {
-        assert!(start.elapsed() < PATIENCE, "timed out waiting until {what}");
-        assert!(!pace.wait(Duration::from_millis(2)));
+        assert!(start.elapsed() < PATIENCE, "timed out waiting until {description}");
+        assert!(!timer.wait(Duration::from_millis(2)));
     }
 }
 
+/// Returns `len` pseudo-random bytes derived from `seed`.
 pub fn bytes(seed: u64, len: usize) -> Vec<u8> {
     let mut random = fastrand::Rng::with_seed(seed);
     std::iter::repeat_with(|| random.u8(..)).take(len).collect()
@@ -354,16 +358,16 @@ pub fn policy(text: &str) -> Policy {
 
 /// Returns the CIDs of a content's blocks, read from the local store.
 pub fn blocks(world: &World, root: &Cid) -> Vec<Cid> {
-    let mut all = Vec::new();
+    let mut cids = Vec::new();
     crate::content::walk_post_order(
         root,
         &mut |_| Ok(true),
         &mut |id| Ok(world.store.get(id).unwrap().unwrap()),
         &mut |id, _| {
-            all.push(*id);
+            cids.push(*id);
             Ok(())
         },
     )
     .unwrap();
-    all
+    cids
 }

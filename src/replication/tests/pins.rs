@@ -26,15 +26,16 @@ fn show(world: &World, root: &Cid) -> ShownPin {
 
 /// Returns the location and status of each replica.
 fn copies(pin: &ShownPin) -> Vec<(String, CopyStatus)> {
-    let place = |id: &Option<BackendId>| id.as_ref().map_or("-".to_owned(), ToString::to_string);
-    pin.copies.iter().map(|copy| (place(&copy.backend), copy.state)).collect()
+    let location = |id: &Option<BackendId>| id.as_ref().map_or("-".to_owned(), ToString::to_string);
+    pin.copies.iter().map(|copy| (location(&copy.backend), copy.state)).collect()
 }
 
-fn of(list: &[(&str, CopyStatus)]) -> Vec<(String, CopyStatus)> {
+fn statuses(list: &[(&str, CopyStatus)]) -> Vec<(String, CopyStatus)> {
     list.iter().map(|(name, state)| ((*name).to_owned(), *state)).collect()
 }
 
-fn pause(world: &World, name: Option<&str>, paused: bool) {
+/// Pauses or resumes one backend, or all of them if `name` is `None`.
+fn set_paused(world: &World, name: Option<&str>, paused: bool) {
     let id = name.map(id);
     assert!(world.registry.backend_table().write().set_paused(id.as_ref(), paused));
     world.replicator().pauses_changed();
@@ -44,49 +45,55 @@ fn pause(world: &World, name: Option<&str>, paused: bool) {
 fn paused_backend_gets_no_work_and_blocks_none() {
     use CopyStatus::{Blocked, Verified};
 
-    let (mut world, places) = World::without_deadlines(&["a", "b"]);
-    pause(&world, Some("a"), true);
+    let (mut world, backends) = World::without_deadlines(&["a", "b"]);
+    set_paused(&world, Some("a"), true);
     let policy = policy("level=ALL");
     let root = world.commit(&bytes(1, 200), &policy);
 
     // A paused backend is treated as unreachable: the wait does not last until the deadline.
     assert_eq!(world.acknowledge(&root, &policy).unwrap(), WriteResult::BelowQuorum);
     world.until_verified(&root, "b");
-    assert!(places[0].is_empty());
+    assert!(backends[0].is_empty());
 
     let pin = show(&world, &root);
-    assert_eq!(copies(&pin), of(&[("local", Verified), ("b", Verified), ("-", Blocked)]));
+    assert_eq!(copies(&pin), statuses(&[("local", Verified), ("b", Verified), ("-", Blocked)]));
     assert!(pin.copies[2].reason.contains("a: paused"), "{pin:?}");
 
     // With `on_degraded=fail`, the error names the remedy.
-    let fails = "level=ALL,on_degraded=fail".parse().unwrap();
-    let error = world.acknowledge(&root, &fails).unwrap_err().to_string();
+    let failing = "level=ALL,on_degraded=fail".parse().unwrap();
+    let error = world.acknowledge(&root, &failing).unwrap_err().to_string();
     assert!(error.contains("a: paused (`cairn queue resume`)"), "{error}");
-    pause(&world, Some("a"), false);
+
+    set_paused(&world, Some("a"), false);
     world.until_verified(&root, "a");
     assert_eq!(world.replicator().wait(&root, &policy).unwrap(), WriteResult::TargetAchieved);
 }
 
 #[test]
 fn global_pause_holds_queued_work_without_spinning() {
-    let (mut world, places) = World::with(&["a", "b"]);
-    places.iter().for_each(|place| place.set_delay(Some(Duration::from_millis(50))));
+    let (mut world, backends) = World::with(&["a", "b"]);
+    for backend in &backends {
+        backend.set_delay(Some(Duration::from_millis(50)));
+    }
     let policy = policy("");
     let roots: Vec<Cid> = (0..300).map(|n| world.commit(&bytes(n, 300), &policy)).collect();
-    pause(&world, None, true);
+    set_paused(&world, None, true);
 
     // Running uploads finish, and no new ones start.
     eventually("the replicator is idle", || world.replicator().is_idle());
-    let stored = places.iter().map(|place| place.len()).sum::<usize>();
+    let stored = backends.iter().map(|backend| backend.len()).sum::<usize>();
     let last = world.commit(b"later", &policy);
     assert_eq!(world.replicator().wait(&last, &policy).unwrap(), WriteResult::NoReplication);
 
     world.replicator().hurry();
     world.replicator().machine().request_sweep();
     eventually("the replicator is idle", || world.replicator().is_idle());
-    assert_eq!(places.iter().map(|place| place.len()).sum::<usize>(), stored);
-    places.iter().for_each(|place| place.set_delay(None));
-    pause(&world, None, false);
+    assert_eq!(backends.iter().map(|backend| backend.len()).sum::<usize>(), stored);
+
+    for backend in &backends {
+        backend.set_delay(None);
+    }
+    set_paused(&world, None, false);
     world.until_drained();
     assert!(roots.iter().all(|root| world.record(root).pin == PinState::AtTarget));
 }
@@ -95,8 +102,8 @@ fn global_pause_holds_queued_work_without_spinning() {
 fn cancelled_work_stays_cancelled_until_retried() {
     use CopyStatus::{Blocked, Verified};
 
-    let (mut world, places) = World::with(&["a"]);
-    places[0].fail(Operation::PutMany, ErrorKind::Other);
+    let (mut world, backends) = World::with(&["a"]);
+    backends[0].fail(Operation::PutMany, ErrorKind::Other);
     let policy = policy("min=1,target=2,max=2,level=ALL");
     let root = world.commit(&bytes(1, 300), &policy);
     eventually("an upload attempt fails", || world.row(&root).is_some_and(|row| row.attempts > 0));
@@ -104,30 +111,32 @@ fn cancelled_work_stays_cancelled_until_retried() {
 
     // An upload that is already running is not cancelled, and would succeed after the repair.
     eventually("no upload is running", || world.replicator().is_idle());
-    places[0].heal();
-    let untouched = |world: &World| {
+    backends[0].heal();
+    let assert_still_cancelled = |world: &World| {
         let replicator = world.replicator();
         replicator.machine().request_sweep();
         replicator.hurry();
         replicator.submit(&[root]);
         // A waiter returns immediately.
-        let told = replicator.wait(&root, &policy).unwrap();
-        assert_eq!(told, WriteResult::NoReplication);
+        let reached = replicator.wait(&root, &policy).unwrap();
+        assert_eq!(reached, WriteResult::NoReplication);
         eventually("the replicator is idle", || replicator.is_idle());
-        assert!(!places[0].contains(&root));
+        assert!(!backends[0].contains(&root));
 
         let pin = show(world, &root);
-        assert_eq!(copies(&pin), of(&[("local", Verified), ("a", Blocked)]));
+        assert_eq!(copies(&pin), statuses(&[("local", Verified), ("a", Blocked)]));
         assert!(pin.copies[1].reason.contains("cancelled by the user"), "{pin:?}");
         assert!(pin.queue.unwrap().cancelled);
     };
 
-    untouched(&world);
+    assert_still_cancelled(&world);
+
     world.crash();
     world.registry.remove(&id("a"));
-    world.add("a", places[0].clone());
+    world.add("a", backends[0].clone());
     world.start();
-    untouched(&world);
+    assert_still_cancelled(&world);
+
     world.replicator().retry(&[root]).unwrap();
     world.until_verified(&root, "a");
     assert!(!world.replicator().machine().cancel(&root).unwrap(), "there is nothing to cancel");
@@ -135,8 +144,8 @@ fn cancelled_work_stays_cancelled_until_retried() {
 
 #[test]
 fn rewrite_requeues_cancelled_work() {
-    let (mut world, places) = World::with(&["a"]);
-    places[0].fail(Operation::PutMany, ErrorKind::Other);
+    let (mut world, backends) = World::with(&["a"]);
+    backends[0].fail(Operation::PutMany, ErrorKind::Other);
     let policy = policy("min=1,target=2,max=2");
     let root = world.commit(&bytes(1, 300), &policy);
     eventually("an upload attempt fails", || world.row(&root).is_some_and(|row| row.attempts > 0));
@@ -144,58 +153,57 @@ fn rewrite_requeues_cancelled_work() {
 
     // An upload that is already running is not cancelled, and would succeed after the repair.
     eventually("no upload is running", || world.replicator().is_idle());
-    places[0].heal();
+    backends[0].heal();
+
     assert_eq!(world.commit(&bytes(1, 300), &policy), root);
     world.until_verified(&root, "a");
 }
 
 #[test]
 fn requested_verification_repairs_bad_copy() {
-    let (mut world, places) = World::with(&["a", "b"]);
+    let (mut world, backends) = World::with(&["a", "b"]);
     let root = world.commit(&bytes(1, 300), &policy(""));
     world.until_verified(&root, "a");
     world.until_verified(&root, "b");
     eventually("the replicator is idle", || world.replicator().is_idle());
-    let proven = |world: &World, name: &str| {
+
+    let checked_at = |world: &World, name: &str| {
         let record = world.record(&root);
         record.copies.iter().find(|copy| copy.backend == id(name)).unwrap().at
     };
-    let before = ["local", "a", "b"].map(|name| proven(&world, name));
-    assert!(places[0].corrupt(&root));
+    let before = ["local", "a", "b"].map(|name| checked_at(&world, name));
+    assert!(backends[0].corrupt(&root));
 
     let machine = world.replicator().machine();
     let record = world.record(&root);
-    let request_count = || {
+    let request_verification = || {
         machine.ask_for_proofs(&["local", "a", "b"].map(id), Job::Verify, (&root, &record), true)
     };
-    eventually("the request is accepted", request_count);
-    assert!(!request_count(), "a request is already pending");
+    eventually("the request is accepted", request_verification);
+    assert!(!request_verification(), "a request is already pending");
 
     eventually("all replicas are reverified", || {
-        let now = ["local", "a", "b"].map(|name| proven(&world, name));
-        now.iter().zip(&before).all(|(now, before)| now > before)
+        let after = ["local", "a", "b"].map(|name| checked_at(&world, name));
+        after.iter().zip(&before).all(|(after, before)| after > before)
     });
 
     world.until_verified(&root, "a");
-    let seen = machine.seen_of(&root);
-    let at = |name: &str| seen.iter().find(|(place, _)| *place == id(name)).unwrap().1.clone();
-    assert_eq!(at("a"), Outcome::Bad(CopyState::Corrupt));
-    assert_eq!(at("local"), Outcome::Verified(VerifyMethod::ReadBack));
+    let outcomes = machine.seen_of(&root);
+    let outcome_at =
+        |name: &str| outcomes.iter().find(|(location, _)| *location == id(name)).unwrap().1.clone();
+    assert_eq!(outcome_at("a"), Outcome::Bad(CopyState::Corrupt));
+    assert_eq!(outcome_at("local"), Outcome::Verified(VerifyMethod::ReadBack));
+
     machine.unwatch(&root);
     assert!(machine.seen_of(&root).is_empty());
 
-    let whole = world.store.get(&root).unwrap().unwrap();
-    assert_eq!(
-        world
-            .bridge
-            .block_on(crate::backends::Backend::get(places[0].as_ref(), &root, None))
-            .unwrap(),
-        whole
-    );
+    let intact = world.store.get(&root).unwrap().unwrap();
+    let read = crate::backends::Backend::get(backends[0].as_ref(), &root, None);
+    assert_eq!(world.bridge.block_on(read).unwrap(), intact);
 }
 
 /// Collects all pages, checking that each respects the limit.
-fn listed(world: &World, query: &PinQuery) -> Vec<Cid> {
+fn list_all_pins(world: &World, query: &PinQuery) -> Vec<Cid> {
     let mut query = query.clone();
     let mut found = Vec::new();
     loop {
@@ -212,22 +220,23 @@ fn listed(world: &World, query: &PinQuery) -> Vec<Cid> {
 
 #[test]
 fn pins_filter_by_pin_and_copy_state() {
-    let (mut world, places) = World::with(&["a", "b"]);
-    let all = policy("");
-    let whole: Vec<Cid> = (0..9).map(|n| world.commit(&bytes(n, 100), &all)).collect();
+    let (mut world, backends) = World::with(&["a", "b"]);
+    let default_policy = policy("");
+    let replicated: Vec<Cid> =
+        (0..9).map(|n| world.commit(&bytes(n, 100), &default_policy)).collect();
     world.until_drained();
     eventually("all replicas are verified", || world.namespace.stats().unverified == 0);
-    let here = world.commit(b"here only", &policy("min=1,target=1,max=1"));
+    let local_only = world.commit(b"here only", &policy("min=1,target=1,max=1"));
 
     // Only the local store accepts writes from here on.
-    places[1].set_read_only(true);
-    places[0].fail(Operation::PutMany, ErrorKind::Other);
-    let stuck = world.commit(&bytes(50, 500), &all);
+    backends[1].set_read_only(true);
+    backends[0].fail(Operation::PutMany, ErrorKind::Other);
+    let stuck = world.commit(&bytes(50, 500), &default_policy);
     eventually("an upload attempt fails", || world.row(&stuck).is_some_and(|row| row.attempts > 0));
-    let copy = CopyState::Corrupt;
+    let corrupt = CopyState::Corrupt;
     world
         .namespace
-        .update_contents(&whole[..2], &mut |_, record, _| record.copies[1].state = copy)
+        .update_contents(&replicated[..2], &mut |_, record, _| record.copies[1].state = corrupt)
         .unwrap();
 
     let sorted = |mut roots: Vec<Cid>| {
@@ -237,34 +246,36 @@ fn pins_filter_by_pin_and_copy_state() {
     let find = |state: Option<&str>, backend: Option<&str>| {
         let state = state.map(|text| text.parse().unwrap());
         let query = PinQuery { state, backend: backend.map(id), limit: 3, ..PinQuery::default() };
-        sorted(listed(&world, &query))
+        sorted(list_all_pins(&world, &query))
     };
 
-    let every = sorted([whole.clone(), vec![here, stuck]].concat());
-    assert_eq!(find(None, None), every);
+    let every_root = sorted([replicated.clone(), vec![local_only, stuck]].concat());
+    assert_eq!(find(None, None), every_root);
     assert_eq!(find(Some("below_min"), None), [stuck]);
     assert_eq!(find(Some("below_min"), Some("a")), []);
 
     // The replica is blocked only between attempts.
     eventually("the pin is blocked", || find(Some("blocked"), None) == [stuck]);
-    assert_eq!(find(Some("verified"), Some("local")), every);
-    assert_eq!(find(None, Some("b")), sorted(whole.clone()));
+    assert_eq!(find(Some("verified"), Some("local")), every_root);
+    assert_eq!(find(None, Some("b")), sorted(replicated.clone()));
     assert_eq!(find(Some("claimed"), None), []);
 
     let corrupt_at = |root: &Cid| {
-        world.record(root).copies.iter().find(|c| c.state == copy).map(|c| c.backend.clone())
+        let copies = world.record(root).copies;
+        copies.into_iter().find(|copy| copy.state == corrupt).map(|copy| copy.backend)
     };
-    for root in &whole[..2] {
-        if let Some(place) = corrupt_at(root) {
-            assert!(find(Some("corrupt"), Some(place.as_str())).contains(root));
+    for root in &replicated[..2] {
+        if let Some(location) = corrupt_at(root) {
+            assert!(find(Some("corrupt"), Some(location.as_str())).contains(root));
         }
     }
 
     let by_size = PinQuery { min_size: Some(101), limit: 2, ..PinQuery::default() };
-    assert_eq!(listed(&world, &by_size), [stuck]);
+    assert_eq!(list_all_pins(&world, &by_size), [stuck]);
 
     let by_size = PinQuery { max_size: Some(99), limit: 2, ..PinQuery::default() };
-    assert_eq!(listed(&world, &by_size), [here]);
+    assert_eq!(list_all_pins(&world, &by_size), [local_only]);
+
     let error = "tired".parse::<PinFilter>().unwrap_err();
     assert!(error.contains("below_min") && error.contains("blocked"), "{error}");
 }
@@ -280,7 +291,7 @@ fn pin_order_is_independent_of_index() {
     // Two states have more pins than the in-memory sort limit, and one has fewer.
     let now = 1_700_000_000;
     let records: Vec<(Cid, ContentRecord)> = (0i64..)
-        .zip(rows(12_000))
+        .zip(generated_pins(12_000))
         .map(|(n, row)| match row {
             Ok(Change::Content(root, Some(record))) => {
                 let created_s = now + n * 7919 % 500 - 250;
@@ -296,60 +307,64 @@ fn pin_order_is_independent_of_index() {
         })
         .collect();
 
-    let mut changes = records.iter().map(|(root, r)| Ok(Change::Content(*root, Some(r.clone()))));
+    let mut changes =
+        records.iter().map(|(root, record)| Ok(Change::Content(*root, Some(record.clone()))));
     world.namespace.load_rows(&mut changes).unwrap();
     world.start();
 
     let prefix = records[0].0.to_bytes()[..5].to_vec();
-    let all = || PinQuery { limit: 700, ..PinQuery::default() };
+    let unfiltered = || PinQuery { limit: 700, ..PinQuery::default() };
     let pin = |state| Some(PinFilter::Pin(state));
     let queries = [
-        all(),
-        PinQuery { state: pin(PinState::BelowMin), ..all() },
-        PinQuery { state: pin(PinState::BelowTarget), ..all() },
-        PinQuery { cids: Some((prefix.clone(), vec![0xff])), ..all() },
-        PinQuery { cids: Some((prefix.clone(), [prefix, vec![0xff]].concat())), ..all() },
-        PinQuery { min_size: Some(4200), max_size: Some(4300), ..all() },
-        PinQuery { since_s: Some(now - 10), until_s: Some(now + 10), ..all() },
-        PinQuery { min_size: Some(5000), since_s: Some(now), ..all() },
+        unfiltered(),
+        PinQuery { state: pin(PinState::BelowMin), ..unfiltered() },
+        PinQuery { state: pin(PinState::BelowTarget), ..unfiltered() },
+        PinQuery { cids: Some((prefix.clone(), vec![0xff])), ..unfiltered() },
+        PinQuery { cids: Some((prefix.clone(), [prefix, vec![0xff]].concat())), ..unfiltered() },
+        PinQuery { min_size: Some(4200), max_size: Some(4300), ..unfiltered() },
+        PinQuery { since_s: Some(now - 10), until_s: Some(now + 10), ..unfiltered() },
+        PinQuery { min_size: Some(5000), since_s: Some(now), ..unfiltered() },
     ];
 
-    for (query, sort) in queries.iter().flat_map(|q| [(q, PinSort::Size), (q, PinSort::Age)]) {
+    for (query, sort) in
+        queries.iter().flat_map(|query| [(query, PinSort::Size), (query, PinSort::Age)])
+    {
         let between = |n: i64, from: Option<i64>, to: Option<i64>| {
             from.is_none_or(|from| n >= from) && to.is_none_or(|to| n <= to)
         };
         let size = |size: Option<u64>| size.map(u64::cast_signed);
-        let wanted = records.iter().filter(|(root, record)| {
-            let state = query.state.is_none_or(|s| s == PinFilter::Pin(record.pin));
-            let cid = query.cids.as_ref().is_none_or(|(from, to)| {
+        let expected = records.iter().filter(|(root, record)| {
+            let state_matches =
+                query.state.is_none_or(|filter| filter == PinFilter::Pin(record.pin));
+            let cid_matches = query.cids.as_ref().is_none_or(|(from, to)| {
                 let bytes = root.to_bytes();
                 bytes >= *from && bytes < *to
             });
-            state
-                && cid
+            state_matches
+                && cid_matches
                 && between(record.size.cast_signed(), size(query.min_size), size(query.max_size))
                 && between(record.created_s, query.since_s, query.until_s)
         });
 
-        let mut wanted: Vec<&(Cid, ContentRecord)> = wanted.collect();
-        wanted.sort_by_key(|(root, record)| match sort {
+        let mut expected: Vec<&(Cid, ContentRecord)> = expected.collect();
+        expected.sort_by_key(|(root, record)| match sort {
             PinSort::Size => (-record.size.cast_signed(), root.to_bytes()),
             PinSort::Age => (record.created_s, root.to_bytes()),
         });
 
-        let wanted: Vec<Cid> = wanted.into_iter().map(|(root, _)| *root).collect();
+        let expected: Vec<Cid> = expected.into_iter().map(|(root, _)| *root).collect();
         let query = PinQuery { sort: Some(sort), ..query.clone() };
-        assert!(!wanted.is_empty() && listed(&world, &query) == wanted, "{query:?}");
+        assert!(!expected.is_empty() && list_all_pins(&world, &query) == expected, "{query:?}");
     }
 }
 
 #[test]
 fn the_queue_is_listed_riskiest_first_with_its_work() {
-    let (mut world, places) = World::with(&["a", "b"]);
-    places[1].fail(Operation::PutMany, ErrorKind::Other);
-    let one_more = world.commit(&bytes(1, 100), &policy("min=1,target=3,max=3"));
-    world.until_verified(&one_more, "a");
-    places[0].fail(Operation::PutMany, ErrorKind::Other);
+    let (mut world, backends) = World::with(&["a", "b"]);
+    backends[1].fail(Operation::PutMany, ErrorKind::Other);
+    let two_copies = world.commit(&bytes(1, 100), &policy("min=1,target=3,max=3"));
+    world.until_verified(&two_copies, "a");
+    backends[0].fail(Operation::PutMany, ErrorKind::Other);
 
     let risky = world.commit(&bytes(2, 100), &policy("min=3,target=3,max=3"));
     let fresh = world.commit(&bytes(3, 100), &policy("min=1,target=3,max=3"));
@@ -377,9 +392,9 @@ fn the_queue_is_listed_riskiest_first_with_its_work() {
     }
 
     // Fewest verified replicas first, then the oldest.
-    let mut alike = [risky, fresh];
-    alike.sort_by_key(|root| (world.row(root).unwrap().since.seconds, root.to_bytes()));
-    assert_eq!(order, [alike[0], alike[1], one_more]);
+    let mut equal_risk = [risky, fresh];
+    equal_risk.sort_by_key(|root| (world.row(root).unwrap().since.seconds, root.to_bytes()));
+    assert_eq!(order, [equal_risk[0], equal_risk[1], two_copies]);
 }
 
 #[test]
@@ -388,31 +403,33 @@ fn queue_items_report_eta_or_blocker() {
     let clock = Arc::new(ManualClock::at(Timestamp { seconds: 1_000_000, nanoseconds: 0 }));
     world.clock = Arc::clone(&clock) as Arc<dyn Clock>;
     world.options.machine.backoff = (Duration::from_mins(10), Duration::from_hours(1));
-    let [a, b] = ["a", "b"].map(|name| world.add_memory(name));
+    let a = world.add_memory("a");
+    let b = world.add_memory("b");
     world.start();
 
-    let item = |world: &World, root: &Cid| {
+    let estimate = |world: &World, root: &Cid| {
         let page = world.replicator().list_queue(9, None).unwrap();
         let item = page.items.into_iter().find(|item| item.pin.cid == *root).unwrap();
         let row = item.pin.queue.clone().unwrap();
         assert_eq!(item.eta_s, row.eta_s);
         (row.eta_s, row.waits, row.waits_for)
     };
-    let both = policy("min=1,target=3,max=3");
+
+    let all_locations = policy("min=1,target=3,max=3");
     // Let the queues measure their throughput first.
-    world.commit(&bytes(1, 100_000), &both);
+    world.commit(&bytes(1, 100_000), &all_locations);
     world.until_drained();
 
     // Between attempts, the estimate is the backoff plus the queue's backlog.
     a.fail(Operation::PutMany, ErrorKind::Invalid);
-    let failed = world.commit(&bytes(2, 300), &both);
+    let failed = world.commit(&bytes(2, 300), &all_locations);
     eventually("b has a replica and the upload to a fails", || {
         world.row(&failed).is_some_and(|row| row.attempts > 0)
             && world.state_at(&failed, "b").is_some()
             && world.replicator().is_idle()
     });
 
-    let (eta, waits, waits_for) = item(&world, &failed);
+    let (eta, waits, waits_for) = estimate(&world, &failed);
     assert!(eta.is_some_and(|eta| (300..=601).contains(&eta)), "{eta:?}");
     assert!(waits.contains("the copy at a failed once; retrying in"), "{waits}");
     assert_eq!(waits_for, []);
@@ -420,15 +437,14 @@ fn queue_items_report_eta_or_blocker() {
     // With a paused backend, no estimate is possible.
     world.registry.backend_table().write().set_paused(Some(&id("b")), true);
     world.replicator().pauses_changed();
-    let held = world.commit(&bytes(3, 300), &both);
+    let held = world.commit(&bytes(3, 300), &all_locations);
     eventually("the upload to a fails", || world.row(&held).is_some_and(|row| row.attempts > 0));
-    let (eta, waits, waits_for) = item(&world, &held);
+    let (eta, waits, waits_for) = estimate(&world, &held);
     assert_eq!((eta, waits_for), (None, vec![id("b")]));
     assert!(waits.contains("waits for backend b (paused"), "{waits}");
 
     assert!(world.replicator().machine().cancel(&held).unwrap());
-
-    let (eta, waits, _) = item(&world, &held);
+    let (eta, waits, _) = estimate(&world, &held);
     assert_eq!(eta, None);
     assert!(waits.contains("cancelled by the user"), "{waits}");
 
@@ -441,7 +457,9 @@ fn queue_items_report_eta_or_blocker() {
 }
 
 /// Generates `count` pins. In every 10,000, one lacks a replica and one has a corrupt replica.
-fn rows(count: u64) -> impl Iterator<Item = Result<Change, crate::metadata::MetadataError>> {
+fn generated_pins(
+    count: u64,
+) -> impl Iterator<Item = Result<Change, crate::metadata::MetadataError>> {
     let now = Timestamp { seconds: 1_700_000_000, nanoseconds: 0 };
     let copy = move |name: &str, state| CopyRecord {
         backend: id(name),
@@ -452,12 +470,14 @@ fn rows(count: u64) -> impl Iterator<Item = Result<Change, crate::metadata::Meta
 
     (0..count).map(move |n| {
         let mut copies = vec![copy("local", CopyState::Verified), copy("a", CopyState::Verified)];
-        let short = n % 10_000 == 1;
-        let bad = n % 10_000 == 2;
-        if !short {
-            copies.push(copy("b", if bad { CopyState::Corrupt } else { CopyState::Verified }));
+        let lacks_copy = n % 10_000 == 1;
+        let has_corrupt_copy = n % 10_000 == 2;
+        if !lacks_copy {
+            let state = if has_corrupt_copy { CopyState::Corrupt } else { CopyState::Verified };
+            copies.push(copy("b", state));
         }
 
+        let is_degraded = lacks_copy || has_corrupt_copy;
         let record = ContentRecord {
             size: 4096 + n % 1000,
             tsize: 4096 + n % 1000,
@@ -467,7 +487,7 @@ fn rows(count: u64) -> impl Iterator<Item = Result<Change, crate::metadata::Meta
             min: 2,
             target: 3,
             max: 5,
-            pin: if short || bad { PinState::BelowTarget } else { PinState::AtTarget },
+            pin: if is_degraded { PinState::BelowTarget } else { PinState::AtTarget },
             copies,
             holes: 0,
             policies: Vec::new(),
@@ -494,27 +514,27 @@ fn pin_page_examines_few_rows() {
     // Pause replication; the test needs only the rows.
     world.registry.backend_table().write().set_paused(None, true);
     let start = Instant::now();
-    world.namespace.load_rows(&mut rows(count)).unwrap();
+    world.namespace.load_rows(&mut generated_pins(count)).unwrap();
     println!("{count} pins: filled in {:.1} s", start.elapsed().as_secs_f64());
     world.start();
 
-    let time = |what: &str, run: &mut dyn FnMut() -> usize| {
+    let measure = |label: &str, run: &mut dyn FnMut() -> usize| {
         for round in ["first", "again"] {
             let start = Instant::now();
             let examined = run();
-            let took = start.elapsed().as_secs_f64() * 1000.0;
-            println!("{what:44} {round} {took:9.3} ms, {examined} rows looked at");
+            let elapsed_ms = start.elapsed().as_secs_f64() * 1000.0;
+            println!("{label:44} {round} {elapsed_ms:9.3} ms, {examined} rows looked at");
         }
     };
 
-    time("pin status (counters)", &mut || {
+    measure("pin status (counters)", &mut || {
         let stats = world.namespace.stats();
         assert_eq!((stats.pins, stats.corrupt), (count, count / 10_000));
         0
     });
 
-    let short = usize::try_from(count / 10_000).unwrap();
-    for (state, backend, few) in [
+    let corrupt_count = usize::try_from(count / 10_000).unwrap();
+    for (state, backend, max_examined) in [
         (None, None, 100),
         (Some("at_target"), None, 102),
         (Some("below_target"), None, 100),
@@ -530,23 +550,23 @@ fn pin_page_examines_few_rows() {
         let filter = state.map(|text| text.parse().unwrap());
         let query =
             PinQuery { state: filter, backend: backend.map(id), limit: 100, ..PinQuery::default() };
-        let what = format!("pin ls --state {state:?} --backend {backend:?}");
-        time(&what, &mut || {
+        let label = format!("pin ls --state {state:?} --backend {backend:?}");
+        measure(&label, &mut || {
             let page = world.replicator().list_pins(&query).unwrap();
-            assert!(page.examined <= few, "{what}: {} rows", page.examined);
+            assert!(page.examined <= max_examined, "{label}: {} rows", page.examined);
 
-            let bad = page
+            let corrupt_pins = page
                 .pins
                 .iter()
                 .filter(|pin| pin.copies.iter().any(|copy| copy.state == CopyStatus::Corrupt));
             if state == Some("corrupt") && backend != Some("a") {
-                assert_eq!(bad.count(), short.min(100));
+                assert_eq!(corrupt_pins.count(), corrupt_count.min(100));
             }
             page.examined
         });
     }
 
-    time("pin ls --min-size, which few have", &mut || {
+    measure("pin ls --min-size, which few have", &mut || {
         let query = PinQuery { min_size: Some(1 << 40), limit: 100, ..PinQuery::default() };
         let page = world.replicator().list_pins(&query).unwrap();
         assert!(page.pins.is_empty() && page.examined <= 8192 && page.next.is_some());
@@ -557,14 +577,14 @@ fn pin_page_examines_few_rows() {
         for state in [None, Some("at_target"), Some("corrupt")] {
             let state = state.map(|text| text.parse().unwrap());
             let query = PinQuery { state, sort: Some(sort), limit: 100, ..PinQuery::default() };
-            time(&format!("pin ls --sort {sort:?}, {state:?}"), &mut || {
+            measure(&format!("pin ls --sort {sort:?}, {state:?}"), &mut || {
                 let page = world.replicator().list_pins(&query).unwrap();
-                assert!(page.examined <= 300.max(short), "{} rows", page.examined);
+                assert!(page.examined <= 300.max(corrupt_count), "{} rows", page.examined);
                 page.examined
             });
         }
     }
-    time("queue ls", &mut || world.replicator().list_queue(100, None).unwrap().items.len());
+    measure("queue ls", &mut || world.replicator().list_queue(100, None).unwrap().items.len());
 }
 
 #[test]
@@ -573,10 +593,10 @@ fn copy_status_reflects_work_and_backend_state() {
     let grace = Duration::from_millis(1);
     let registry = Registry::new("device:here".into(), grace, Arc::new(SystemClock));
     world.registry = Arc::new(registry);
-    let place = world.add_memory("a");
+    let memory = world.add_memory("a");
     world.start();
 
-    let first = |world: &World, state: &str| {
+    let first_pin = |world: &World, state: &str| {
         let state = Some(state.parse().unwrap());
         let query = PinQuery { state, backend: Some(id("a")), limit: 1, ..PinQuery::default() };
         world.replicator().list_pins(&query).unwrap().pins.pop()
@@ -587,31 +607,33 @@ fn copy_status_reflects_work_and_backend_state() {
     };
 
     // Write more contents than the backend's workers can take at once.
-    place.set_delay(Some(Duration::from_millis(300)));
+    memory.set_delay(Some(Duration::from_millis(300)));
     let policy = policy("min=1,target=2,max=2");
     let roots: Vec<Cid> = (0..600).map(|n| world.commit(&bytes(n, 40), &policy)).collect();
-    eventually("a replica is uploading", || first(&world, "sending").is_some());
-    eventually("a replica is queued", || first(&world, "queued").is_some());
-    place.set_delay(None);
+    eventually("a replica is uploading", || first_pin(&world, "sending").is_some());
+    eventually("a replica is queued", || first_pin(&world, "queued").is_some());
+
+    memory.set_delay(None);
     world.until_drained();
     eventually("all replicas are verified", || world.namespace.stats().unverified == 0);
     for state in ["sending", "queued", "draining", "stale", "blocked", "wanted"] {
-        assert!(first(&world, state).is_none(), "{state}");
+        assert!(first_pin(&world, state).is_none(), "{state}");
     }
 
     world.registry.backend_table().write().set_draining(&id("a"), true);
     world.replicator().wake();
     eventually("the replica is draining", || {
-        let found = first(&world, "draining");
+        let found = first_pin(&world, "draining");
         found.is_some_and(|pin| reason(&pin).contains("add a backend or lower the target"))
     });
     world.registry.backend_table().write().set_draining(&id("a"), false);
 
     // The grace period expires as soon as the outage is detected.
-    place.fail_all(ErrorKind::Unavailable);
+    memory.fail_all(ErrorKind::Unavailable);
     world.commit(b"who notices", &policy);
     eventually("the replica is stale", || {
-        first(&world, "stale").is_some_and(|pin| reason(&pin).contains("unreachable for too long"))
+        first_pin(&world, "stale")
+            .is_some_and(|pin| reason(&pin).contains("unreachable for too long"))
     });
     assert_eq!(world.record(&roots[0]).copies.len(), 2);
 }

@@ -18,10 +18,10 @@ fn id(n: u64) -> BackendId {
     format!("backend-{:02}", n % BACKENDS).parse().unwrap()
 }
 
-/// Returns a content with a local replica and two remote ones. One in `short_in` lacks a remote
+/// Returns a content with a local replica and two remote ones. One in `one_in` lacks a remote
 /// replica.
-fn record(n: u64, short_in: u64) -> ContentRecord {
-    let short = n % short_in == 1;
+fn record(n: u64, one_in: u64) -> ContentRecord {
+    let lacks_copy = n % one_in == 1;
     let copy = |backend: BackendId| CopyRecord {
         backend,
         state: CopyState::Verified,
@@ -30,7 +30,7 @@ fn record(n: u64, short_in: u64) -> ContentRecord {
     };
 
     let mut copies = vec![copy(BackendId::local()), copy(id(n))];
-    if !short {
+    if !lacks_copy {
         copies.push(copy(id(n + 1 + n / BACKENDS % (BACKENDS - 1))));
     }
 
@@ -43,7 +43,7 @@ fn record(n: u64, short_in: u64) -> ContentRecord {
         min: 2,
         target: 3,
         max: 5,
-        pin: if short { PinState::BelowTarget } else { PinState::AtTarget },
+        pin: if lacks_copy { PinState::BelowTarget } else { PinState::AtTarget },
         copies,
         holes: 0,
         policies: Vec::new(),
@@ -52,12 +52,12 @@ fn record(n: u64, short_in: u64) -> ContentRecord {
     }
 }
 
-fn size_of(dir: &std::path::Path) -> u64 {
+fn directory_bytes(dir: &std::path::Path) -> u64 {
     let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap());
     entries
         .map(|entry| {
-            let data = entry.metadata().unwrap();
-            if data.is_dir() { size_of(&entry.path()) } else { data.len() }
+            let metadata = entry.metadata().unwrap();
+            if metadata.is_dir() { directory_bytes(&entry.path()) } else { metadata.len() }
         })
         .sum()
 }
@@ -115,52 +115,53 @@ fn full_survey_queues_under_replicated_pins() {
     let (namespace, machine) = machine_in(dir.path());
 
     // Measure planning alone. One content in ten needs another replica.
-    let mut took = Duration::ZERO;
-    let mut short = 0;
-    let places = machine.locations();
-    let moment = machine.moment(&places);
+    let mut elapsed = Duration::ZERO;
+    let mut under_replicated = 0;
+    let locations = machine.locations();
+    let moment = machine.moment(&locations);
     for start in (0..count).step_by(4096) {
         let records: Vec<_> = (start..count.min(start + 4096))
             .map(|n| (cid::of_raw(&n.to_le_bytes()), record(n, 10)))
             .collect();
-        let begun = Instant::now();
+        let started = Instant::now();
         for (root, record) in &records {
             match machine.plan(root, record, &moment).plan {
                 Plan::Act(jobs) => {
                     assert_eq!(jobs.len(), 1);
-                    short += 1;
+                    under_replicated += 1;
                 }
                 plan => assert_eq!(plan, Plan::Satisfied),
             }
         }
-        took += begun.elapsed();
+        elapsed += started.elapsed();
     }
 
-    assert_eq!(short, count.div_ceil(10));
-    let rate = |took: Duration| count as f64 / took.as_secs_f64();
-    println!("{count} pins, {BACKENDS} backends, one in ten short: {:.0} plans/s", rate(took));
+    assert_eq!(under_replicated, count.div_ceil(10));
+    let rate = |elapsed: Duration| count as f64 / elapsed.as_secs_f64();
+    println!("{count} pins, {BACKENDS} backends, one in ten short: {:.0} plans/s", rate(elapsed));
 
     // Measure a full sweep, which queues every under-replicated content.
     let change =
         |n| Ok(Change::Content(cid::of_raw(&u64::to_le_bytes(n)), Some(record(n, 10_000))));
     namespace.load_rows(&mut (0..count).map(change)).unwrap();
     namespace.engine().persist().unwrap();
-    let resident = crate::telemetry::resident_bytes().0;
+
+    let resident_before = crate::telemetry::resident_bytes().0;
     machine.request_sweep();
-    let begun = Instant::now();
+    let started = Instant::now();
     while !machine.is_swept() {
         machine.turn().unwrap();
     }
 
-    let took = begun.elapsed();
-    let grown = crate::telemetry::resident_bytes().0.saturating_sub(resident);
+    let elapsed = started.elapsed();
+    let resident_growth = crate::telemetry::resident_bytes().0.saturating_sub(resident_before);
     assert_eq!(namespace.stats().queued, (count + 9_998) / 10_000);
     println!(
         "a look at all rows, one in 10,000 short: {:.0} pins/s; {:.0} bytes a pin on the disk, \
          with its indexes; {:.1} bytes a pin more in memory ({:.0} MiB)",
-        rate(took),
-        size_of(dir.path()) as f64 / count as f64,
-        grown as f64 / count as f64,
-        grown as f64 / f64::from(1 << 20),
+        rate(elapsed),
+        directory_bytes(dir.path()) as f64 / count as f64,
+        resident_growth as f64 / count as f64,
+        resident_growth as f64 / f64::from(1 << 20),
     );
 }

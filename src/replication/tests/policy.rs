@@ -83,7 +83,8 @@ fn policies() -> impl Generator<Value = Policy> {
                 let always =
                     TierRule { tier: "disk".into(), copies: 1, after, until, by: TierClock::Age };
                 tiers.insert(0, always);
-                (min, max) = (1, max.max(10));
+                min = 1;
+                max = max.max(10);
             }
 
             Policy {
@@ -116,19 +117,19 @@ proptest! {
     fn override_changes_only_named_keys(policy in policies(), other in policies()) {
         let distinct = other.parts()[6].1.clone();
         let changed = policy.overridden_by(&format!("distinct={distinct},wait_on=fsync")).unwrap();
-        let wanted =
+        let expected =
             Policy { distinct: other.distinct, wait_on: WaitOn::Fsync, ..policy.clone() };
-        prop_assert_eq!(changed, wanted);
+        prop_assert_eq!(changed, expected);
         prop_assert_eq!(policy.overridden_by("").unwrap(), policy.clone());
 
         // Overriding every key replaces the whole policy.
-        let all: Vec<String> = other.parts().map(|(key, value)| format!("{key}={value}")).into();
-        prop_assert_eq!(policy.overridden_by(&all.join(",")).unwrap(), other);
+        let every_key: Vec<String> = other.parts().map(|(key, value)| format!("{key}={value}")).into();
+        prop_assert_eq!(policy.overridden_by(&every_key.join(",")).unwrap(), other);
     }
 
     #[test]
-    fn level_is_capped_by_target_and_locations(policy in policies(), places in 1usize..9) {
-        let selected = places.min(usize::from(policy.target));
+    fn level_is_capped_by_target_and_locations(policy in policies(), locations in 1usize..9) {
+        let selected = locations.min(usize::from(policy.target));
         let wait = policy.copies_to_wait_for(selected, true);
         let tier = policy.tiers.first().map_or(1, |tier| usize::from(tier.copies));
         prop_assert!(wait >= 1 && wait <= usize::from(policy.target).max(2).max(tier));
@@ -197,15 +198,16 @@ fn all_keys_parse_and_empty_lists_clear() {
     let policy: Policy = text.parse().unwrap();
     assert_eq!(policy.to_string(), text);
 
-    let ages: Vec<_> = policy.tiers.iter().map(|t| (t.after.as_secs(), t.until)).collect();
+    let ages: Vec<_> = policy.tiers.iter().map(|tier| (tier.after.as_secs(), tier.until)).collect();
     let days = |n: u64| Duration::from_secs(n * 86_400);
     assert_eq!(ages, [(0, Some(days(30))), (0, None), (90 * 86_400, None)]);
 
     let json = serde_json::to_value(&policy).unwrap();
     assert_eq!(json["tiers"][0]["until"], "30d");
 
-    let clear = "level=QUORUM,distinct=device,strategy=balanced,weights=,prefer=,exclude=,tiers=";
-    assert_eq!(policy.overridden_by(clear).unwrap(), Policy::default());
+    let clearing =
+        "level=QUORUM,distinct=device,strategy=balanced,weights=,prefer=,exclude=,tiers=";
+    assert_eq!(policy.overridden_by(clearing).unwrap(), Policy::default());
     assert_eq!(
         "tiers=a:2:after=0s:until=1d2h3m4s/b:2".parse::<Policy>().unwrap().parts()[11].1,
         "a:2:until=1d2h3m4s/b:2"

@@ -1,5 +1,6 @@
 //! Tests of reading blocks from backends, including hedged reads and read repair.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,8 +12,8 @@ use crate::replication::{Events, ReplicationError, Wanted};
 use crate::types::{Block, Cid, VolumeId, cid};
 
 /// Creates a volume whose content is on `a` and `b` but not on the local disk.
-fn elsewhere() -> (World, Vec<Arc<crate::backends::MemoryBackend>>, Cid, Vec<u8>) {
-    let (mut world, places) = World::with(&["a", "b"]);
+fn remote_only_content() -> (World, Vec<Arc<crate::backends::MemoryBackend>>, Cid, Vec<u8>) {
+    let (mut world, backends) = World::with(&["a", "b"]);
     let data = bytes(5, 32);
     let root = world.commit(&data, &policy(""));
     world.until_verified(&root, "a");
@@ -20,16 +21,17 @@ fn elsewhere() -> (World, Vec<Arc<crate::backends::MemoryBackend>>, Cid, Vec<u8>
     world.stop();
     world.lose_local_blocks();
     world.start();
-    (world, places, root, data)
+    (world, backends, root, data)
 }
 
 #[test]
 fn locally_missing_block_is_fetched_and_kept() {
-    let (world, places, root, data) = elsewhere();
+    let (world, backends, root, data) = remote_only_content();
     assert_eq!(world.replicator().fetch(&root).unwrap(), data);
-    let gets = places.iter().map(|place| place.calls(Operation::Get)).sum::<u64>();
+
+    let gets = backends.iter().map(|backend| backend.calls(Operation::Get)).sum::<u64>();
     assert_eq!(world.replicator().fetch(&root).unwrap(), data);
-    assert_eq!(places.iter().map(|place| place.calls(Operation::Get)).sum::<u64>(), gets);
+    assert_eq!(backends.iter().map(|backend| backend.calls(Operation::Get)).sum::<u64>(), gets);
     assert_eq!(world.store.get(&root).unwrap().unwrap(), data);
 }
 
@@ -41,8 +43,30 @@ fn corrupt_local_block_is_refetched_and_repaired() {
     world.until_verified(&root, "a");
     world.stop();
 
+    assert_eq!(corrupt_in_files(world.dir.path(), &data), 1);
+    world.crash();
+    let clock = Arc::clone(&world.clock);
+    world.options.events = Events::new(Arc::clone(&world.namespace), clock).unwrap();
+    world.start();
+
+    assert!(world.store.get(&root).is_err());
+    assert_eq!(world.replicator().fetch(&root).unwrap(), data);
+    assert_eq!(world.store.get(&root).unwrap().unwrap(), data);
+
+    // The event log records the repair exactly once.
+    let repair_events = || {
+        world.options.events.flush();
+        repairs(&world)
+    };
+    eventually("a repair event is emitted", || !repair_events().is_empty());
+    assert_eq!(world.replicator().fetch(&root).unwrap(), data);
+    assert_eq!(repair_events(), [("local".to_owned(), root.to_string())]);
+}
+
+/// Flips a bit of `data` in each file below `root` that contains it. Returns the number of files.
+fn corrupt_in_files(root: &Path, data: &[u8]) -> usize {
     let mut flipped = 0;
-    let mut folders = vec![world.dir.path().to_owned()];
+    let mut folders = vec![root.to_owned()];
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(folder).unwrap() {
             let path = entry.unwrap().path();
@@ -52,64 +76,47 @@ fn corrupt_local_block_is_refetched_and_repaired() {
             }
 
             let mut file = std::fs::read(&path).unwrap();
-            if let Some(at) = file.windows(data.len()).position(|window| window == data) {
-                file[at] ^= 1;
+            if let Some(offset) = file.windows(data.len()).position(|window| window == data) {
+                file[offset] ^= 1;
                 std::fs::write(&path, file).unwrap();
                 flipped += 1;
             }
         }
     }
-
-    assert_eq!(flipped, 1);
-    world.crash();
-    let clock = Arc::clone(&world.clock);
-    world.options.events = Events::new(Arc::clone(&world.namespace), clock).unwrap();
-    world.start();
-    assert!(world.store.get(&root).is_err());
-    assert_eq!(world.replicator().fetch(&root).unwrap(), data);
-    assert_eq!(world.store.get(&root).unwrap().unwrap(), data);
-
-    // The event log records the repair exactly once.
-    let told = || {
-        world.options.events.flush();
-        repairs(&world)
-    };
-    eventually("a repair event is emitted", || !told().is_empty());
-    assert_eq!(world.replicator().fetch(&root).unwrap(), data);
-    assert_eq!(told(), [("local".to_owned(), root.to_string())]);
+    flipped
 }
 
 /// Returns the location and CID of each block repair event.
 fn repairs(world: &World) -> Vec<(String, String)> {
-    let mut all = Vec::new();
+    let mut repaired = Vec::new();
     world
         .namespace
         .visit_events(0, &mut |_, event| {
             if event.kind == "block_repaired" {
-                all.push((event.backend, event.subject));
+                repaired.push((event.backend, event.subject));
             }
             std::ops::ControlFlow::Continue(())
         })
         .unwrap();
-    all
+    repaired
 }
 
 #[test]
 fn untracked_corrupt_block_stays_without_ownership() {
     let volume = VolumeId::random();
     for (taken_over, claimed) in [(false, false), (true, true), (false, true)] {
-        let (mut world, places, root, data) = elsewhere();
+        let (mut world, backends, root, data) = remote_only_content();
         let clock = Arc::clone(&world.clock);
         world.stop();
         world.options.events = Events::new(Arc::clone(&world.namespace), clock).unwrap();
         world.start();
 
-        let fence = Arc::new(Ownership::anonymous(volume));
+        let ownership = Arc::new(Ownership::anonymous(volume));
         let id = "a".parse().unwrap();
-        let backend = Arc::clone(&places[0]) as Arc<dyn Backend>;
+        let backend = Arc::clone(&backends[0]) as Arc<dyn Backend>;
         let source = Source { backend: &backend, bridge: &world.bridge };
         if claimed {
-            fence.acquire(&id, &source, &Claims::read(&source, &volume).unwrap()).unwrap();
+            ownership.acquire(&id, &source, &Claims::read(&source, &volume).unwrap()).unwrap();
         }
 
         if taken_over {
@@ -117,19 +124,19 @@ fn untracked_corrupt_block_stays_without_ownership() {
                 .acquire(&id, &source, &Claims::read(&source, &volume).unwrap())
                 .unwrap();
         }
-        world.registry.set_ownership(fence);
-        assert!(places[0].corrupt(&root));
+        world.registry.set_ownership(ownership);
+        assert!(backends[0].corrupt(&root));
 
         // Delay `b` so that `a` is read, either first or by a hedged request.
-        places[1].set_delay(Some(Duration::from_secs(3)));
+        backends[1].set_delay(Some(Duration::from_secs(3)));
         assert_eq!(world.replicator().fetch(&root).unwrap(), data);
 
-        let good = || {
-            let got = world.bridge.wait(Duration::from_secs(5), backend.get(&root, None));
-            got.unwrap().is_ok_and(|got| got == data)
+        let is_intact = || {
+            let read = world.bridge.wait(Duration::from_secs(5), backend.get(&root, None));
+            read.unwrap().is_ok_and(|bytes| bytes == data)
         };
         if claimed && !taken_over {
-            eventually("the block is repaired", good);
+            eventually("the block is repaired", is_intact);
             eventually("a repair event is emitted", || {
                 world.options.events.flush();
                 repairs(&world) == [("a".to_owned(), root.to_string())]
@@ -138,76 +145,83 @@ fn untracked_corrupt_block_stays_without_ownership() {
         }
 
         // Wait for the second read and the ownership check, which precede any deletion.
-        eventually("the block is read again", || places[0].calls(Operation::Get) >= 2);
+        eventually("the block is read again", || backends[0].calls(Operation::Get) >= 2);
         world.options.events.flush();
         world.options.events = Events::default();
         world.stop();
-        assert_eq!(places[0].calls(Operation::Delete), 0);
+        assert_eq!(backends[0].calls(Operation::Delete), 0);
 
-        let got = world.bridge.wait(Duration::from_secs(5), backend.get(&root, None));
-        assert!(got.unwrap().is_ok_and(|got| got != data), "the corrupt block should remain");
+        let read = world.bridge.wait(Duration::from_secs(5), backend.get(&root, None));
+        assert!(read.unwrap().is_ok_and(|bytes| bytes != data), "the corrupt block should remain");
         assert!(repairs(&world).is_empty());
     }
 }
 
 #[test]
 fn corrupt_blocks_are_replaced_and_never_served() {
-    let (world, places, root, data) = elsewhere();
-    let fence = Arc::new(Ownership::anonymous(VolumeId::random()));
+    let (world, backends, root, data) = remote_only_content();
+    let ownership = Arc::new(Ownership::anonymous(VolumeId::random()));
     let id = "a".parse().unwrap();
-    let backend = Arc::clone(&places[0]) as Arc<dyn Backend>;
-    fence
+    let backend = Arc::clone(&backends[0]) as Arc<dyn Backend>;
+    ownership
         .acquire(&id, &Source { backend: &backend, bridge: &world.bridge }, &Claims::default())
         .unwrap();
-    world.registry.set_ownership(fence);
-    assert!(places[0].corrupt(&root) && places[1].contains(&root));
+    world.registry.set_ownership(ownership);
+
+    assert!(backends[0].corrupt(&root) && backends[1].contains(&root));
     // Either backend may be read first. The repair must target only `a`.
     assert_eq!(world.replicator().fetch(&root).unwrap(), data);
 
     let block = Block::raw(data.into());
-    let good = || {
-        let got = world.bridge.wait(Duration::from_secs(5), async {
-            crate::backends::Backend::get(places[0].as_ref(), &root, None).await
+    let is_intact = || {
+        let read = world.bridge.wait(Duration::from_secs(5), async {
+            crate::backends::Backend::get(backends[0].as_ref(), &root, None).await
         });
         // The block is briefly absent while it is replaced.
-        got.unwrap().is_ok_and(|got| got == block.data)
+        read.unwrap().is_ok_and(|bytes| bytes == block.data)
     };
-    if !good() && places[0].calls(Operation::Delete) == 0 {
+
+    if !is_intact() && backends[0].calls(Operation::Delete) == 0 {
         // `b` responded first and `a` was not read, so the corruption is still undetected.
         return;
     }
-    eventually("the corrupt copy is replaced", good);
+    eventually("the corrupt copy is replaced", is_intact);
 }
 
 #[test]
 fn hedged_read_overtakes_slow_backend() {
-    let (mut world, places, root, data) = elsewhere();
+    let (mut world, backends, root, data) = remote_only_content();
     world.stop();
     world.disable_deadlines();
     world.start();
-    places[0].set_delay(Some(Duration::from_hours(1)));
+    backends[0].set_delay(Some(Duration::from_hours(1)));
+
     assert_eq!(world.complete(world.replicator().fetch_block(Wanted::new(root))).unwrap(), data);
 }
 
 #[test]
 fn readers_of_one_block_share_one_fetch() {
-    let (world, places, root, data) = elsewhere();
-    let before: u64 = places.iter().map(|place| place.calls(Operation::Get)).sum();
-    places.iter().for_each(|place| place.set_delay(Some(Duration::from_millis(200))));
+    let (world, backends, root, data) = remote_only_content();
+    let before: u64 = backends.iter().map(|backend| backend.calls(Operation::Get)).sum();
+    for backend in &backends {
+        backend.set_delay(Some(Duration::from_millis(200)));
+    }
+
     std::thread::scope(|scope| {
         for _ in 0..16 {
             scope.spawn(|| assert_eq!(world.replicator().fetch(&root).unwrap(), data));
         }
     });
 
-    let after: u64 = places.iter().map(|place| place.calls(Operation::Get)).sum();
+    let after: u64 = backends.iter().map(|backend| backend.calls(Operation::Get)).sum();
     assert_eq!(after - before, 1);
 }
 
 #[test]
 fn unreadable_block_error_lists_each_backend() {
-    let (world, places, _, _) = elsewhere();
-    places[1].fail(Operation::Get, ErrorKind::Denied);
+    let (world, backends, _, _) = remote_only_content();
+    backends[1].fail(Operation::Get, ErrorKind::Denied);
+
     let missing = cid::of_raw(b"nobody has this");
     let error = world.replicator().fetch(&missing).unwrap_err();
     assert!(matches!(error, ReplicationError::NoGoodCopy { .. }));
@@ -217,8 +231,9 @@ fn unreadable_block_error_lists_each_backend() {
 
 #[test]
 fn reads_continue_from_read_only_backend() {
-    let (world, places, root, data) = elsewhere();
-    places[0].fail_all(ErrorKind::Unavailable);
-    places[1].set_read_only(true);
+    let (world, backends, root, data) = remote_only_content();
+    backends[0].fail_all(ErrorKind::Unavailable);
+    backends[1].set_read_only(true);
+
     assert_eq!(world.replicator().fetch(&root).unwrap(), data);
 }

@@ -23,26 +23,29 @@ fn chosen(domains: &[&str], policy: &str, bytes: u64) -> Option<String> {
         );
     }
 
-    let mut all = backend_table.locations().all.clone();
-    for place in &mut all {
-        place.space = Some((2000, 1000));
+    let mut candidates = backend_table.locations().all.clone();
+    for candidate in &mut candidates {
+        candidate.space = Some((2000, 1000));
     }
 
-    let places = Locations::new(all);
+    let locations = Locations::new(candidates);
     let policy = policy.parse::<Policy>().unwrap();
-    let mut ids: Vec<&str> =
-        certain(&policy, bytes, &places)?.into_iter().map(|place| place.id.as_str()).collect();
+    let mut ids: Vec<&str> = certain(&policy, bytes, &locations)?
+        .into_iter()
+        .map(|candidate| candidate.id.as_str())
+        .collect();
     ids.sort_unstable();
     Some(ids.join(" "))
 }
 
 #[test]
 fn only_cid_independent_placements_are_certain() {
-    let some = |ids: &str| Some(ids.to_owned());
-    assert_eq!(chosen(&["a", "b"], "target=3", 10), some("p0 p1"));
-    assert_eq!(chosen(&["a", "here", "b"], "target=3", 10), some("p0 p2"));
-    assert_eq!(chosen(&["a", "b", "c"], "target=3,exclude=p1", 10), some("p0 p2"));
-    assert_eq!(chosen(&["a", "b"], "target=3", 1001), some(""), "no backend has enough space");
+    let certainly = |ids: &str| Some(ids.to_owned());
+
+    assert_eq!(chosen(&["a", "b"], "target=3", 10), certainly("p0 p1"));
+    assert_eq!(chosen(&["a", "here", "b"], "target=3", 10), certainly("p0 p2"));
+    assert_eq!(chosen(&["a", "b", "c"], "target=3,exclude=p1", 10), certainly("p0 p2"));
+    assert_eq!(chosen(&["a", "b"], "target=3", 1001), certainly(""), "no backend has enough space");
     assert_eq!(
         chosen(&["a", "b", "c"], "target=3", 10),
         None,

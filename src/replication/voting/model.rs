@@ -15,6 +15,7 @@ use crate::types::{BackendId, VolumeId, WriterId};
 const MACHINES: usize = 4;
 const STEPS: usize = 600;
 
+/// A deliberate violation of the rules, which the model must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Bug {
     AcknowledgesBeforeCommit,
@@ -22,6 +23,7 @@ enum Bug {
     WipedStoreVotes,
 }
 
+/// Writes, each identified by the step in which it was made.
 type Writes = BTreeSet<usize>;
 
 struct Store {
@@ -32,8 +34,11 @@ struct Store {
 }
 
 impl Store {
+    /// Returns whether the store accepted the term and the set.
     fn advance(&mut self, term: &Term, set: Option<&InSyncSet>) -> bool {
-        self.vote.advanced(term, set).map(|vote| self.vote = vote).is_some()
+        let Some(vote) = self.vote.advanced(term, set) else { return false };
+        self.vote = vote;
+        true
     }
 }
 
@@ -91,18 +96,25 @@ impl Model {
         }
     }
 
+    /// Draws the machines that respond. Each does with a probability of three in four.
     fn reachable(&mut self) -> Vec<usize> {
         (0..MACHINES).filter(|_| self.random.u8(..4) > 0).collect()
     }
 
+    /// Runs an election in a new term. Returns `None` if it fails or the candidate crashes.
     fn elect(&mut self) -> Option<Leader> {
         let epochs = self.reachable().into_iter().map(|machine| self.stores[machine].vote.epoch());
         let epoch = epochs.chain(self.etcd.leader.map(|term| term.epoch)).max().unwrap_or(0) + 1;
         let term = Term { volume: self.volume, epoch, session: WriterId::random() };
         self.etcd.leader = Some(term);
 
-        let mut fenced = self.reachable();
-        fenced.retain(|machine| self.stores[*machine].advance(&term, None));
+        let mut fenced = Vec::new();
+        for machine in self.reachable() {
+            if self.stores[machine].advance(&term, None) {
+                fenced.push(machine);
+            }
+        }
+
         let mut newest = self.etcd.set.clone();
         for set in fenced.iter().flat_map(|machine| &self.stores[*machine].vote.in_sync) {
             set.update(&mut newest);
@@ -112,12 +124,18 @@ impl Model {
         let identify = |machine: &usize| {
             let store = &self.stores[*machine];
             let namesake = newest.voters.iter().find(|(_, name)| **name == store.name);
-            let namesake = namesake.filter(|_| self.bug == Some(Bug::WipedStoreVotes));
-            (namesake.map_or(store.id, |(id, _)| *id), store.name.clone())
+            let id = match namesake {
+                Some((id, _)) if self.bug == Some(Bug::WipedStoreVotes) => *id,
+                _ => store.id,
+            };
+            (id, store.name.clone())
         };
 
-        let election = Election::new(&newest, &fenced.iter().map(identify).collect())
-            .filter(|election| election.obstacle().is_none())?;
+        let election = Election::new(&newest, &fenced.iter().map(identify).collect())?;
+        if election.obstacle().is_some() {
+            return None;
+        }
+
         let roster = Roster::new(term, Some(&newest));
         for machine in fenced {
             self.stores[machine].advance(&term, Some(&roster.set));
@@ -161,6 +179,7 @@ impl Model {
         }
     }
 
+    /// Sends the next request of the leader's proposal. A failed request abandons the proposal.
     fn continue_commit(&mut self, leader: &mut Leader) {
         let Roster { term, set, .. } = &leader.roster;
         let has_succeeded = match leader.requests.pop() {
@@ -181,6 +200,7 @@ impl Model {
         }
     }
 
+    /// Lets the leader take one random step, and records the writes that it may then acknowledge.
     fn act(&mut self, leader: &mut Leader, step: usize) {
         let store = &mut self.stores[self.random.usize(..MACHINES)];
         match self.random.u8(..12) {
@@ -210,16 +230,18 @@ impl Model {
         self.acknowledged.extend(leader.writes.iter().filter(is_acknowledged));
     }
 
+    fn wipe_random_store(&mut self) {
+        let store = &mut self.stores[self.random.usize(..MACHINES)];
+        store.id = Uuid::from_u128(self.random.u128(..));
+        store.vote = Vote::default();
+        store.writes.clear();
+    }
+
     /// Returns whether no acknowledged write was lost.
     fn run(&mut self) -> bool {
         for step in 0..STEPS {
             match self.random.u16(..400) {
-                0 => {
-                    let store = &mut self.stores[self.random.usize(..MACHINES)];
-                    store.id = Uuid::from_u128(self.random.u128(..));
-                    store.vote = Vote::default();
-                    store.writes.clear();
-                }
+                0 => self.wipe_random_store(),
                 1..=2 => self.snapshot = self.etcd.clone(),
                 3..=4 => self.etcd = self.snapshot.clone(),
                 5..=10 => {
@@ -228,6 +250,7 @@ impl Model {
                     self.leaders.extend(elected);
                 }
                 roll if !self.leaders.is_empty() => {
+                    // The previous leader still takes about one step in six.
                     let index = self.leaders.len().saturating_sub(if roll < 80 { 2 } else { 1 });
                     let mut leader = self.leaders.remove(index);
                     self.act(&mut leader, step);

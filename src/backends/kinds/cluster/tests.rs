@@ -11,9 +11,10 @@ use crate::backends::kinds::kubo::tests::{Canned, answer, chunked, ok, wait};
 use crate::backends::{BackendSpec, open};
 use crate::types::{Block, Cid};
 
-const END: &str = "0\r\nX-Stream-Error: \r\n\r\n";
+const CLEAN_TRAILER: &str = "0\r\nX-Stream-Error: \r\n\r\n";
 /// An error trailer as IPFS Cluster sends it: an empty value precedes the real one.
-const LATE: &str = "0\r\nX-Stream-Error: \r\nX-Stream-Error: no space left on device\r\n\r\n";
+const ERROR_TRAILER: &str =
+    "0\r\nX-Stream-Error: \r\nX-Stream-Error: no space left on device\r\n\r\n";
 
 fn block() -> Block {
     Block::raw("x".into())
@@ -24,7 +25,7 @@ fn holder() -> Cid {
 }
 
 /// Builds a `/pins` line with one peer per entry of `states`.
-fn pin(states: &[&str]) -> String {
+fn pin_status_line(states: &[&str]) -> String {
     let peers: Vec<String> = states
         .iter()
         .enumerate()
@@ -42,12 +43,12 @@ fn pin(states: &[&str]) -> String {
     )
 }
 
-fn added() -> Vec<u8> {
+fn add_response() -> Vec<u8> {
     ok(&format!(r#"[{{"name":"","cid":"{}","bytes":1}}]"#, holder()))
 }
 
 /// Returns the response of a healthy cluster or its Kubo node.
-fn well(path: &str) -> Vec<u8> {
+fn healthy_response(path: &str) -> Vec<u8> {
     match path {
         _ if path.contains("/api/v0/id") => ok(r#"{"ID":"k0"}"#),
         _ if path.contains("/api/v0/config") => ok(r#"{"Key":"k","Value":{"type":"pebbleds"}}"#),
@@ -62,28 +63,25 @@ fn well(path: &str) -> Vec<u8> {
     }
 }
 
-fn url(canned: &Canned) -> String {
-    format!("ipfs-cluster://127.0.0.1:{0}?kubo=ipfs://127.0.0.1:{0}", canned.port)
+fn url(server: &Canned) -> String {
+    format!("ipfs-cluster://127.0.0.1:{0}?kubo=ipfs://127.0.0.1:{0}", server.port)
 }
 
-fn opened(canned: &Canned) -> Arc<dyn Backend> {
-    open(&BackendSpec::parse(&url(canned), &[]).unwrap(), false).unwrap()
+fn open_backend(server: &Canned) -> Arc<dyn Backend> {
+    open(&BackendSpec::parse(&url(server), &[]).unwrap(), false).unwrap()
 }
 
 /// Returns the error of `call` against an otherwise healthy cluster that responds to `path` with
 /// `bytes`.
-fn fails<T>(
+fn error_of<T>(
     path: &'static str,
     bytes: Vec<u8>,
     call: impl AsyncFn(Arc<dyn Backend>) -> Result<T, BackendError>,
 ) -> BackendError {
-    let canned =
-        Canned::new(
-            move |requested| {
-                if requested.starts_with(path) { bytes.clone() } else { well(requested) }
-            },
-        );
-    wait(call(opened(&canned))).err().unwrap()
+    let server = Canned::new(move |requested| {
+        if requested.starts_with(path) { bytes.clone() } else { healthy_response(requested) }
+    });
+    wait(call(open_backend(&server))).err().unwrap()
 }
 
 #[test]
@@ -95,48 +93,62 @@ fn failed_or_truncated_response_is_an_error() {
         "{{\"cid\":\"{}\",\"name\":\"n\",\"metadata\":{{\"cairn-length\":\"7\"}}}}\n",
         holder()
     );
-    assert_eq!(fails("/allocations", chunked(&line, LATE), list).kind, ErrorKind::Full);
-    assert_eq!(fails("/allocations", chunked(&line, LATE), names).kind, ErrorKind::Full);
-    assert_eq!(fails("/allocations", chunked(&line, ""), list).kind, ErrorKind::Other);
-    assert_eq!(fails("/allocations", ok("<html>\n"), names).kind, ErrorKind::Other);
-    assert_eq!(fails("/pins", chunked(&pin(&["pinned"]), LATE), check_block).kind, ErrorKind::Full);
 
-    let silent = fails("/pins", answer("204 No Content", ""), check_block);
+    assert_eq!(error_of("/allocations", chunked(&line, ERROR_TRAILER), list).kind, ErrorKind::Full);
+    assert_eq!(
+        error_of("/allocations", chunked(&line, ERROR_TRAILER), names).kind,
+        ErrorKind::Full
+    );
+    assert_eq!(error_of("/allocations", chunked(&line, ""), list).kind, ErrorKind::Other);
+    assert_eq!(error_of("/allocations", ok("<html>\n"), names).kind, ErrorKind::Other);
+    assert_eq!(
+        error_of("/pins", chunked(&pin_status_line(&["pinned"]), ERROR_TRAILER), check_block).kind,
+        ErrorKind::Full
+    );
+
+    let silent = error_of("/pins", answer("204 No Content", ""), check_block);
     assert!(silent.message.contains("did not report"), "{silent}");
 
-    let whole = Canned::new(move |path| {
-        if path.starts_with("/allocations") { chunked(&line, END) } else { well(path) }
+    let complete = Canned::new(move |path| {
+        if path.starts_with("/allocations") {
+            chunked(&line, CLEAN_TRAILER)
+        } else {
+            healthy_response(path)
+        }
     });
-    let page = wait(opened(&whole).list(None, 100)).unwrap();
+    let page = wait(open_backend(&complete).list(None, 100)).unwrap();
     assert_eq!(page.blocks, [(block().cid, 7)]);
 }
 
 /// Starts a mock cluster that reports the next entry of `statuses` on each poll and then repeats
 /// the last.
-fn mock_server(statuses: Vec<Vec<&'static str>>, add: Vec<u8>) -> Canned {
-    let at = AtomicUsize::new(0);
+fn mock_server(statuses: Vec<Vec<&'static str>>, add_reply: Vec<u8>) -> Canned {
+    let polls = AtomicUsize::new(0);
     Canned::new(move |path| {
         if path.starts_with("/add") {
-            return add.clone();
+            return add_reply.clone();
         }
         if path.contains("/recover") {
             return ok("{}");
         }
         if path.starts_with("/pins") {
-            let index = at.fetch_add(1, Ordering::Relaxed).min(statuses.len() - 1);
-            return chunked(&pin(&statuses[index]), END);
+            let index = polls.fetch_add(1, Ordering::Relaxed).min(statuses.len() - 1);
+            return chunked(&pin_status_line(&statuses[index]), CLEAN_TRAILER);
         }
-        well(path)
+        healthy_response(path)
     })
 }
 
 #[test]
 fn put_requires_enough_peer_confirmations() {
-    let none = vec!["unpinned", "unpinned"];
-    let some = vec!["pinned", "pinning"];
-    let all = vec!["pinned", "pinned"];
-    let slow = mock_server(vec![none.clone(), some.clone(), some, all], added());
-    wait(opened(&slow).put(&block())).unwrap();
+    let unpinned = vec!["unpinned", "unpinned"];
+    let partly_pinned = vec!["pinned", "pinning"];
+    let fully_pinned = vec!["pinned", "pinned"];
+    let slow = mock_server(
+        vec![unpinned.clone(), partly_pinned.clone(), partly_pinned, fully_pinned],
+        add_response(),
+    );
+    wait(open_backend(&slow).put(&block())).unwrap();
     let heads = slow.requests.lock().clone();
     assert_eq!(heads.iter().filter(|head| head.starts_with("GET /pins")).count(), 4, "{heads:?}");
 
@@ -146,17 +158,23 @@ fn put_requires_enough_peer_confirmations() {
     }
 
     // No request may fetch from the network.
-    let kubo = heads.iter().filter(|head| head.contains("/api/v0/"));
-    assert!(kubo.clone().count() > 2 && kubo.clone().all(|head| head.contains("offline=true")));
+    let kubo_requests = heads.iter().filter(|head| head.contains("/api/v0/"));
+    assert!(
+        kubo_requests.clone().count() > 2
+            && kubo_requests.clone().all(|head| head.contains("offline=true"))
+    );
 
     // A failed pin is retried once.
     let failed = vec!["pinned", "pin_error"];
-    let healed = mock_server(vec![none.clone(), failed.clone(), vec!["pinned", "pinned"]], added());
-    wait(opened(&healed).put(&block())).unwrap();
-    assert!(healed.requests.lock().iter().any(|head| head.contains("/recover")));
+    let recovering = mock_server(
+        vec![unpinned.clone(), failed.clone(), vec!["pinned", "pinned"]],
+        add_response(),
+    );
+    wait(open_backend(&recovering).put(&block())).unwrap();
+    assert!(recovering.requests.lock().iter().any(|head| head.contains("/recover")));
 
-    let full = mock_server(vec![none.clone(), failed], added());
-    let error = wait(opened(&full).put(&block())).unwrap_err();
+    let full = mock_server(vec![unpinned.clone(), failed], add_response());
+    let error = wait(open_backend(&full).put(&block())).unwrap_err();
     assert_eq!(error.kind, ErrorKind::Full);
     assert!(error.message.contains("n1") && error.message.contains("ipfs gc"), "{error}");
 
@@ -167,95 +185,101 @@ fn put_requires_enough_peer_confirmations() {
             ok(r#"[{"cid":"bafkreihdwdcefgh4dqkjv67uzcmw7ojee6xedzdetojuzjevtenxquvyku"}]"#),
             ErrorKind::Other,
         ),
-        (chunked("[]", LATE), ErrorKind::Full),
+        (chunked("[]", ERROR_TRAILER), ErrorKind::Full),
         (
             answer("500 E", r#"{"code":500,"message":"not enough peers to allocate"}"#),
             ErrorKind::Unavailable,
         ),
     ] {
-        let canned = mock_server(vec![none.clone()], add);
-        assert_eq!(wait(opened(&canned).put(&block())).unwrap_err().kind, kind);
+        let server = mock_server(vec![unpinned.clone()], add);
+        assert_eq!(wait(open_backend(&server).put(&block())).unwrap_err().kind, kind);
     }
 
     let large = Block::raw(vec![1; 20_000].into());
-    let error = wait(opened(&mock_server(vec![none], added())).put(&large)).unwrap_err();
+    let error =
+        wait(open_backend(&mock_server(vec![unpinned], add_response())).put(&large)).unwrap_err();
     assert!(matches!(error.kind, ErrorKind::Full | ErrorKind::Other), "{error}");
 }
 
 #[test]
 fn presence_combines_peer_and_kubo_status() {
-    let statuses = |states: &[&'static str], stat: &'static str| {
-        let line = chunked(&pin(states), END);
-        let canned = Canned::new(move |path| match path {
+    let presence_with = |states: &[&'static str], stat: &'static str| {
+        let line = chunked(&pin_status_line(states), CLEAN_TRAILER);
+        let server = Canned::new(move |path| match path {
             _ if path.starts_with("/pins") => line.clone(),
             _ if path.contains("/block/stat") && !stat.is_empty() => ok(stat),
-            _ => well(path),
+            _ => healthy_response(path),
         });
-        wait(opened(&canned).presence(&[block().cid])).unwrap()[0]
+        wait(open_backend(&server).presence(&[block().cid])).unwrap()[0]
     };
 
-    let right = r#"{"Key":"x","Size":1}"#;
-    let wrong = r#"{"Key":"x","Size":2}"#;
-    assert_eq!(statuses(&["pinned", "pinning"], right), Presence::Present(1));
+    let right_size = r#"{"Key":"x","Size":1}"#;
+    let wrong_size = r#"{"Key":"x","Size":2}"#;
+    assert_eq!(presence_with(&["pinned", "pinning"], right_size), Presence::Present(1));
     // Only the first peer's Kubo node can be queried.
-    assert_eq!(statuses(&["pinned", "pinning"], wrong), Presence::Absent);
-    assert_eq!(statuses(&["pinned", "pinning"], ""), Presence::Absent);
-    assert_eq!(statuses(&["pinned", "pinned"], ""), Presence::Present(1));
-    assert_eq!(statuses(&["remote", "pinned"], ""), Presence::Present(1));
-    assert_eq!(statuses(&["pin_error", "pinning"], right), Presence::Absent);
-    assert_eq!(statuses(&["pin_error", "cluster_error"], right), Presence::Unknown);
-    assert_eq!(statuses(&["unpinned", "unpinned"], right), Presence::Absent);
+    assert_eq!(presence_with(&["pinned", "pinning"], wrong_size), Presence::Absent);
+    assert_eq!(presence_with(&["pinned", "pinning"], ""), Presence::Absent);
+    assert_eq!(presence_with(&["pinned", "pinned"], ""), Presence::Present(1));
+    assert_eq!(presence_with(&["remote", "pinned"], ""), Presence::Present(1));
+    assert_eq!(presence_with(&["pin_error", "pinning"], right_size), Presence::Absent);
+    assert_eq!(presence_with(&["pin_error", "cluster_error"], right_size), Presence::Unknown);
+    assert_eq!(presence_with(&["unpinned", "unpinned"], right_size), Presence::Absent);
 }
 
 #[test]
 fn open_rejects_offline_old_or_lossy_cluster() {
-    let refused = |canned: &Canned, more: &str| {
-        let spec = BackendSpec::parse(&format!("{}{more}", url(canned)), &[]).unwrap();
+    let open_error = |server: &Canned, settings: &str| {
+        let spec = BackendSpec::parse(&format!("{}{settings}", url(server)), &[]).unwrap();
         open(&spec, true).err().unwrap()
     };
 
     let old = Canned::new(|path| match path {
         _ if path.starts_with("/id") => ok(r#"{"version":"0.14.5"}"#),
-        _ => well(path),
+        _ => healthy_response(path),
     });
-    assert_eq!(refused(&old, "").kind, ErrorKind::Unsupported);
+    assert_eq!(open_error(&old, "").kind, ErrorKind::Unsupported);
 
     let gateway = Canned::new(|_| answer("404 Not Found", "404 page not found"));
-    assert!(refused(&gateway, "").message.contains("9094"));
+    assert!(open_error(&gateway, "").message.contains("9094"));
 
-    let loses = Canned::new(|path| match path {
+    let unsynced = Canned::new(|path| match path {
         _ if path.contains("/config") => ok(r#"{"Value":{"type":"flatfs","sync":false}}"#),
-        _ => well(path),
+        _ => healthy_response(path),
     });
-    assert!(refused(&loses, "").message.contains("flatfs"));
+    assert!(open_error(&unsynced, "").message.contains("flatfs"));
 
-    let taken = format!("{}&durable=1", url(&loses));
-    let taken = open(&BackendSpec::parse(&taken, &[]).unwrap(), true).unwrap();
-    assert!(taken.capabilities().durable);
+    let durable_url = format!("{}&durable=1", url(&unsynced));
+    let declared_durable = open(&BackendSpec::parse(&durable_url, &[]).unwrap(), true).unwrap();
+    assert!(declared_durable.capabilities().durable);
 
     // No Kubo node is readable.
-    let blind = Canned::new(|path| match path {
+    let without_kubo = Canned::new(|path| match path {
         _ if path.contains("/api/v0/") => answer("404 Not Found", "no"),
-        _ => well(path),
+        _ => healthy_response(path),
     });
-    assert!(refused(&blind, "").message.contains("kubo="));
+    assert!(open_error(&without_kubo, "").message.contains("kubo="));
 
     // Two peers, each block on only one of them, and only one readable Kubo node.
-    let well = Canned::new(well);
-    let brittle = refused(&well, "");
-    assert!(brittle.message.contains("replication_min=2"), "{brittle}");
-    assert!(!opened(&well).capabilities().durable);
+    let healthy = Canned::new(healthy_response);
+    let single_copy = open_error(&healthy, "");
+    assert!(single_copy.message.contains("replication_min=2"), "{single_copy}");
+    assert!(!open_backend(&healthy).capabilities().durable);
 
-    let kept = format!("{}&replication_min=2&replication_max=-1", url(&well));
-    let kept = open(&BackendSpec::parse(&kept, &[]).unwrap(), true).unwrap();
-    assert!(kept.capabilities().durable);
+    let replicated_url = format!("{}&replication_min=2&replication_max=-1", url(&healthy));
+    let replicated = open(&BackendSpec::parse(&replicated_url, &[]).unwrap(), true).unwrap();
+    assert!(replicated.capabilities().durable);
 
-    let narrow = refused(&well, "&replication_max=1");
-    assert!(narrow.message.contains("2 peers") && narrow.message.contains("fetch=1"), "{narrow}");
+    let too_few_replicas = open_error(&healthy, "&replication_max=1");
+    assert!(
+        too_few_replicas.message.contains("2 peers")
+            && too_few_replicas.message.contains("fetch=1"),
+        "{too_few_replicas}"
+    );
 
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let spec = BackendSpec::parse(&format!("ipfs-cluster://127.0.0.1:{free}"), &[]).unwrap();
-    let away = open(&spec, true).err().unwrap();
-    assert_eq!(away.kind, ErrorKind::Unavailable);
-    assert!(away.message.contains("ipfs-cluster-service"), "{away}");
+    let free_port =
+        std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let spec = BackendSpec::parse(&format!("ipfs-cluster://127.0.0.1:{free_port}"), &[]).unwrap();
+    let unreachable = open(&spec, true).err().unwrap();
+    assert_eq!(unreachable.kind, ErrorKind::Unavailable);
+    assert!(unreachable.message.contains("ipfs-cluster-service"), "{unreachable}");
 }

@@ -15,11 +15,11 @@ use crate::backends::layout::blocks::shard_of;
 use crate::backends::settings::PlaceOptions;
 use crate::types::{Block, cid};
 
-struct Scene {
+struct Fixture {
     dir: tempfile::TempDir,
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
         Self { dir: tempfile::tempdir().unwrap() }
     }
@@ -37,42 +37,43 @@ fn block(text: &str) -> Block {
     Block::raw(Bytes::copy_from_slice(text.as_bytes()))
 }
 
-fn file_of(root: &Path, block: &Block) -> PathBuf {
+fn block_path(root: &Path, block: &Block) -> PathBuf {
     let name = block.cid.to_string();
     root.join("blocks").join(shard_of(&name)).join(name)
 }
 
-fn kind<T>(result: Result<T, BackendError>) -> ErrorKind {
+fn error_kind<T>(result: Result<T, BackendError>) -> ErrorKind {
     result.err().unwrap().kind
 }
 
 #[tokio::test]
 async fn blocks_persist_across_reopen() {
-    let scene = Scene::new();
-    let backend = scene.open(true).unwrap();
+    let fixture = Fixture::new();
+    let backend = fixture.open(true).unwrap();
     let block = block("kept");
     backend.put(&block).await.unwrap();
     backend.put_name("volumes/v/1", &block.cid).await.unwrap();
     let id = backend.id();
     drop(backend);
 
-    let again = scene.open(false).unwrap();
-    assert_eq!(again.id(), id);
-    assert_eq!(again.get(&block.cid, None).await.unwrap(), block.data);
-    assert_eq!(again.names("").await.unwrap(), [("volumes/v/1".to_owned(), block.cid)]);
-    assert_eq!(again.blocks.counter.wait(), Some(4));
-    assert_eq!(again.usage().await.unwrap().used_bytes, Some(4));
-    assert_eq!(again.probe().await.ok(), Some(()));
-    assert_eq!(fs::read_dir(scene.root().join("tmp")).unwrap().count(), 0);
+    let reopened = fixture.open(false).unwrap();
+    assert_eq!(reopened.id(), id);
+    assert_eq!(reopened.get(&block.cid, None).await.unwrap(), block.data);
+    assert_eq!(reopened.names("").await.unwrap(), [("volumes/v/1".to_owned(), block.cid)]);
+    assert_eq!(reopened.blocks.counter.wait(), Some(4));
+    assert_eq!(reopened.usage().await.unwrap().used_bytes, Some(4));
+    assert_eq!(reopened.probe().await.ok(), Some(()));
+    assert_eq!(fs::read_dir(fixture.root().join("tmp")).unwrap().count(), 0);
 }
 
 #[tokio::test]
 async fn reads_format_1_directory() {
     // Work on a copy of the fixture, because opening it may create missing directories.
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/golden/dir-1");
-    let scene = Scene::new();
-    copy(&golden, &scene.root());
-    let backend = scene.open(false).unwrap();
+    let fixture = Fixture::new();
+    copy_tree(&golden, &fixture.root());
+
+    let backend = fixture.open(false).unwrap();
     assert_eq!(backend.id().to_string(), "0d5f9c1e-5a1b-4f6e-9a52-6f2f4b8f7c11");
 
     let page = backend.list(None, 10).await.unwrap();
@@ -86,13 +87,13 @@ async fn reads_format_1_directory() {
     assert_eq!(names, [("volumes/golden/1".to_owned(), cid::of_raw(b"cairn"))]);
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_tree(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
         let target = to.join(entry.file_name());
         if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &target);
+            copy_tree(&entry.path(), &target);
         } else {
             fs::copy(entry.path(), target).unwrap();
         }
@@ -101,13 +102,13 @@ fn copy(from: &Path, to: &Path) {
 
 #[tokio::test]
 async fn block_paths_match_documented_layout() {
-    let scene = Scene::new();
-    let backend = scene.open(true).unwrap();
+    let fixture = Fixture::new();
+    let backend = fixture.open(true).unwrap();
     backend.put(&Block::raw(Bytes::from_static(b"cairn"))).await.unwrap();
 
     let name = cid::of_raw(b"cairn").to_string();
     let shard = &name[name.len() - 3..name.len() - 1];
-    assert_eq!(fs::read(scene.root().join("blocks").join(shard).join(&name)).unwrap(), b"cairn");
+    assert_eq!(fs::read(fixture.root().join("blocks").join(shard).join(&name)).unwrap(), b"cairn");
 
     // Base58 is mixed-case, but shard names are lowercase.
     let zero = cid::v0(&cid::sha256(b"x")).to_string();
@@ -117,92 +118,98 @@ async fn block_paths_match_documented_layout() {
 
 #[tokio::test]
 async fn missing_directory_is_unavailable_and_not_created() {
-    let scene = Scene::new();
-    assert_eq!(kind(scene.open(false)), ErrorKind::Unavailable);
-    assert!(!scene.root().exists());
+    let fixture = Fixture::new();
+    assert_eq!(error_kind(fixture.open(false)), ErrorKind::Unavailable);
+    assert!(!fixture.root().exists());
+
     // Simulate the empty mountpoint of an unplugged disk.
-    fs::create_dir(scene.root()).unwrap();
-    assert_eq!(kind(scene.open(false)), ErrorKind::Unavailable);
-    assert_eq!(fs::read_dir(scene.root()).unwrap().count(), 0);
+    fs::create_dir(fixture.root()).unwrap();
+    assert_eq!(error_kind(fixture.open(false)), ErrorKind::Unavailable);
+    assert_eq!(fs::read_dir(fixture.root()).unwrap().count(), 0);
 }
 
 #[tokio::test]
 async fn non_empty_directory_is_rejected() {
-    let scene = Scene::new();
-    fs::create_dir(scene.root()).unwrap();
-    fs::write(scene.root().join("thesis.txt"), "mine").unwrap();
-    let error = scene.open(true).err().unwrap();
+    let fixture = Fixture::new();
+    fs::create_dir(fixture.root()).unwrap();
+    fs::write(fixture.root().join("thesis.txt"), "mine").unwrap();
+
+    let error = fixture.open(true).err().unwrap();
     assert_eq!(error.kind, ErrorKind::Invalid);
     assert!(error.message.contains("thesis.txt"), "{error}");
-    assert_eq!(fs::read_dir(scene.root()).unwrap().count(), 1);
+    assert_eq!(fs::read_dir(fixture.root()).unwrap().count(), 1);
 }
 
 #[tokio::test]
 async fn interrupted_creation_is_completed() {
-    let scene = Scene::new();
-    fs::create_dir_all(scene.root().join("blocks")).unwrap();
-    fs::create_dir_all(scene.root().join("lost+found")).unwrap();
-    let backend = scene.open(true).unwrap();
+    let fixture = Fixture::new();
+    fs::create_dir_all(fixture.root().join("blocks")).unwrap();
+    fs::create_dir_all(fixture.root().join("lost+found")).unwrap();
+    let backend = fixture.open(true).unwrap();
     backend.put(&block("x")).await.unwrap();
 }
 
 #[tokio::test]
 async fn missing_empty_folders_are_recreated() {
-    let scene = Scene::new();
-    drop(scene.open(true).unwrap());
+    let fixture = Fixture::new();
+    drop(fixture.open(true).unwrap());
     for folder in ["tmp", "names", "blocks"] {
-        fs::remove_dir(scene.root().join(folder)).unwrap();
+        fs::remove_dir(fixture.root().join(folder)).unwrap();
     }
-    scene.open(false).unwrap().put(&block("x")).await.unwrap();
+
+    fixture.open(false).unwrap().put(&block("x")).await.unwrap();
 }
 
 #[tokio::test]
 async fn newer_format_and_damaged_marker_are_rejected() {
-    let scene = Scene::new();
-    drop(scene.open(true).unwrap());
-    let marker = scene.root().join("cairn-backend.json");
+    let fixture = Fixture::new();
+    drop(fixture.open(true).unwrap());
+    let marker = fixture.root().join("cairn-backend.json");
+
     fs::write(&marker, r#"{"format":2,"shape":"unknown"}"#).unwrap();
-    assert_eq!(kind(scene.open(false)), ErrorKind::Unsupported);
+    assert_eq!(error_kind(fixture.open(false)), ErrorKind::Unsupported);
+
     fs::write(&marker, "{").unwrap();
-    assert_eq!(kind(scene.open(true)), ErrorKind::Invalid);
+    assert_eq!(error_kind(fixture.open(true)), ErrorKind::Invalid);
 }
 
 #[tokio::test]
 async fn replaced_directory_is_not_written_or_trusted() {
-    let scene = Scene::new();
-    let backend = scene.open(true).unwrap();
+    let fixture = Fixture::new();
+    let backend = fixture.open(true).unwrap();
     let kept = block("kept");
     backend.put(&kept).await.unwrap();
-    fs::rename(scene.root(), scene.dir.path().join("moved")).unwrap();
+    fs::rename(fixture.root(), fixture.dir.path().join("moved")).unwrap();
 
     let absent = block("absent").cid;
     for round in 0..2 {
         let unavailable = ErrorKind::Unavailable;
-        assert_eq!(kind(backend.put(&block("x")).await), unavailable, "round {round}");
-        assert_eq!(kind(backend.put(&kept).await), unavailable);
-        assert_eq!(kind(backend.presence(&[absent]).await), unavailable);
-        assert_eq!(kind(backend.get(&absent, None).await), unavailable);
-        assert_eq!(kind(backend.list(None, 10).await), unavailable);
-        assert_eq!(kind(backend.names("").await), unavailable);
-        assert_eq!(kind(backend.put_name("n", &absent).await), unavailable);
-        assert_eq!(kind(backend.delete(&kept.cid).await), unavailable);
-        assert_eq!(kind(backend.probe().await), unavailable);
-        assert_eq!(kind(backend.usage().await), unavailable);
+        assert_eq!(error_kind(backend.put(&block("x")).await), unavailable, "round {round}");
+        assert_eq!(error_kind(backend.put(&kept).await), unavailable);
+        assert_eq!(error_kind(backend.presence(&[absent]).await), unavailable);
+        assert_eq!(error_kind(backend.get(&absent, None).await), unavailable);
+        assert_eq!(error_kind(backend.list(None, 10).await), unavailable);
+        assert_eq!(error_kind(backend.names("").await), unavailable);
+        assert_eq!(error_kind(backend.put_name("n", &absent).await), unavailable);
+        assert_eq!(error_kind(backend.delete(&kept.cid).await), unavailable);
+        assert_eq!(error_kind(backend.probe().await), unavailable);
+        assert_eq!(error_kind(backend.usage().await), unavailable);
 
         // The second round runs with an empty directory at the original path.
-        fs::create_dir_all(scene.root()).unwrap();
+        fs::create_dir_all(fixture.root()).unwrap();
     }
-    assert_eq!(fs::read_dir(scene.root()).unwrap().count(), 0);
-    assert!(file_of(&scene.dir.path().join("moved"), &kept).exists());
+    assert_eq!(fs::read_dir(fixture.root()).unwrap().count(), 0);
+    assert!(block_path(&fixture.dir.path().join("moved"), &kept).exists());
 }
 
 #[tokio::test]
 async fn wrong_length_file_is_replaced_and_counted_once() {
-    let scene = Scene::new();
-    let backend = scene.open(true).unwrap();
+    let fixture = Fixture::new();
+    let backend = fixture.open(true).unwrap();
     let block = block("whole");
     backend.put(&block).await.unwrap();
-    fs::write(file_of(&scene.root(), &block), "wh").unwrap();
+
+    fs::write(block_path(&fixture.root(), &block), "wh").unwrap();
     assert_eq!(backend.presence(&[block.cid]).await.unwrap(), [Presence::Present(2)]);
 
     backend.put(&block).await.unwrap();
@@ -211,25 +218,27 @@ async fn wrong_length_file_is_replaced_and_counted_once() {
 
 #[tokio::test]
 async fn non_block_files_are_ignored() {
-    let scene = Scene::new();
-    let backend = scene.open(true).unwrap();
+    let fixture = Fixture::new();
+    let backend = fixture.open(true).unwrap();
     let good = block("good");
     let bad = block("bad");
     backend.put_many(&[good.clone(), bad.clone()]).await.unwrap();
 
-    let shard = file_of(&scene.root(), &good).parent().unwrap().to_owned();
+    let shard = block_path(&fixture.root(), &good).parent().unwrap().to_owned();
     fs::write(shard.join(".DS_Store"), "junk").unwrap();
     fs::write(shard.join("bafybeinvalid"), "junk").unwrap();
     fs::write(shard.join(cid::of_raw(b"elsewhere").to_string()), "elsewhere").unwrap();
-    fs::create_dir(scene.root().join("blocks/snapshots")).unwrap();
+    fs::create_dir(fixture.root().join("blocks/snapshots")).unwrap();
+
     let page = backend.list(None, 10).await.unwrap();
     assert_eq!(page.blocks.len(), 2);
     assert!(backend.ignored_files() >= 2);
 
-    let path = file_of(&scene.root(), &bad);
+    let path = block_path(&fixture.root(), &bad);
     let huge = fs::File::create(&path).unwrap();
     huge.set_len(1 << 40).unwrap();
-    assert_eq!(kind(backend.get(&bad.cid, None).await), ErrorKind::Corrupt);
+    assert_eq!(error_kind(backend.get(&bad.cid, None).await), ErrorKind::Corrupt);
+
     fs::remove_file(&path).unwrap();
     symlink("/etc/passwd", &path).unwrap();
     assert!(backend.get(&bad.cid, None).await.is_err());
@@ -238,43 +247,46 @@ async fn non_block_files_are_ignored() {
 
 #[tokio::test]
 async fn cleanup_removes_only_stale_temporary_files() {
-    let scene = Scene::new();
-    let backend = scene.open(true).unwrap();
-    fs::write(scene.root().join("tmp/stale"), "half").unwrap();
+    let fixture = Fixture::new();
+    let backend = fixture.open(true).unwrap();
+    fs::write(fixture.root().join("tmp/stale"), "half").unwrap();
     let running = backend.blocks.root_dir.write_temporary(b"in use").unwrap();
-    drop(scene.open(false).unwrap());
-    assert!(!scene.root().join("tmp/stale").exists());
-    assert_eq!(fs::read_dir(scene.root().join("tmp")).unwrap().count(), 1);
+
+    drop(fixture.open(false).unwrap());
+    assert!(!fixture.root().join("tmp/stale").exists());
+    assert_eq!(fs::read_dir(fixture.root().join("tmp")).unwrap().count(), 1);
+
     drop(running);
-    assert_eq!(fs::read_dir(scene.root().join("tmp")).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(fixture.root().join("tmp")).unwrap().count(), 0);
 }
 
 #[tokio::test]
 async fn concurrent_opens_do_not_interfere() {
-    let scene = Scene::new();
-    let one = scene.open(true).unwrap();
-    let two = scene.open(false).unwrap();
+    let fixture = Fixture::new();
+    let first = fixture.open(true).unwrap();
+    let second = fixture.open(false).unwrap();
+
     for i in 0..20 {
-        let same = block(&format!("block {i}"));
-        let (first, second) = tokio::join!(one.put(&same), two.put(&same));
-        first.unwrap();
-        second.unwrap();
-        assert_eq!(one.get(&same.cid, None).await.unwrap(), same.data);
+        let shared = block(&format!("block {i}"));
+        let (first_put, second_put) = tokio::join!(first.put(&shared), second.put(&shared));
+        first_put.unwrap();
+        second_put.unwrap();
+        assert_eq!(first.get(&shared.cid, None).await.unwrap(), shared.data);
     }
-    assert_eq!(two.list(None, 100).await.unwrap().blocks.len(), 20);
+    assert_eq!(second.list(None, 100).await.unwrap().blocks.len(), 20);
 }
 
 #[tokio::test]
 async fn capacity_holds_across_reopens_and_deletes() {
-    let scene = Scene::new();
+    let fixture = Fixture::new();
     let options = || PlaceOptions { capacity: Some(10), ..PlaceOptions::default() };
-    let backend = DirBackend::open(&scene.root(), options(), true).unwrap();
+    let backend = DirBackend::open(&fixture.root(), options(), true).unwrap();
     backend.put(&block("12345")).await.unwrap();
-    assert_eq!(kind(backend.put(&block("123456")).await), ErrorKind::Full);
+    assert_eq!(error_kind(backend.put(&block("123456")).await), ErrorKind::Full);
     drop(backend);
 
-    let backend = DirBackend::open(&scene.root(), options(), false).unwrap();
-    assert_eq!(kind(backend.put(&block("123456")).await), ErrorKind::Full);
+    let backend = DirBackend::open(&fixture.root(), options(), false).unwrap();
+    assert_eq!(error_kind(backend.put(&block("123456")).await), ErrorKind::Full);
     backend.put(&block("12345")).await.unwrap();
     let usage = backend.usage().await.unwrap();
     assert_eq!((usage.used_bytes, usage.capacity_bytes), (Some(5), Some(10)));
@@ -286,60 +298,63 @@ async fn capacity_holds_across_reopens_and_deletes() {
 
 #[tokio::test]
 async fn read_only_directory_rejects_writes() {
-    let scene = Scene::new();
+    let fixture = Fixture::new();
     let kept = block("kept");
-    scene.open(true).unwrap().put(&kept).await.unwrap();
-    fs::remove_dir(scene.root().join("tmp")).unwrap();
+    fixture.open(true).unwrap().put(&kept).await.unwrap();
+    fs::remove_dir(fixture.root().join("tmp")).unwrap();
+
     let options = PlaceOptions { read_only: true, ..PlaceOptions::default() };
-    let backend = DirBackend::open(&scene.root(), options.clone(), true).unwrap();
+    let backend = DirBackend::open(&fixture.root(), options.clone(), true).unwrap();
     assert!(backend.capabilities().read_only);
     assert_eq!(backend.get(&kept.cid, None).await.unwrap(), kept.data);
     assert_eq!(backend.presence(&[kept.cid]).await.unwrap(), [Presence::Present(4)]);
     backend.probe().await.unwrap();
 
     // The probe must read from the disk, because a listing could be served from the cache.
-    let marker = scene.root().join("cairn-backend.json");
-    fs::rename(&marker, scene.dir.path().join("aside")).unwrap();
-    assert_eq!(kind(backend.probe().await), ErrorKind::Unavailable);
-
-    fs::rename(scene.dir.path().join("aside"), &marker).unwrap();
+    let marker = fixture.root().join("cairn-backend.json");
+    fs::rename(&marker, fixture.dir.path().join("aside")).unwrap();
+    assert_eq!(error_kind(backend.probe().await), ErrorKind::Unavailable);
+    fs::rename(fixture.dir.path().join("aside"), &marker).unwrap();
     backend.probe().await.unwrap();
-    assert_eq!(kind(backend.put(&block("new")).await), ErrorKind::ReadOnly);
-    assert_eq!(kind(backend.delete(&kept.cid).await), ErrorKind::ReadOnly);
-    assert_eq!(kind(backend.put_name("n", &kept.cid).await), ErrorKind::ReadOnly);
-    assert_eq!(kind(backend.delete_name("n").await), ErrorKind::ReadOnly);
-    assert!(!scene.root().join("tmp").exists());
+
+    assert_eq!(error_kind(backend.put(&block("new")).await), ErrorKind::ReadOnly);
+    assert_eq!(error_kind(backend.delete(&kept.cid).await), ErrorKind::ReadOnly);
+    assert_eq!(error_kind(backend.put_name("n", &kept.cid).await), ErrorKind::ReadOnly);
+    assert_eq!(error_kind(backend.delete_name("n").await), ErrorKind::ReadOnly);
+    assert!(!fixture.root().join("tmp").exists());
 
     // Opening read-only does not create a missing backend.
-    let nowhere = scene.dir.path().join("nowhere");
-    assert_eq!(kind(DirBackend::open(&nowhere, options, true)), ErrorKind::Unavailable);
+    let nowhere = fixture.dir.path().join("nowhere");
+    assert_eq!(error_kind(DirBackend::open(&nowhere, options, true)), ErrorKind::Unavailable);
     assert!(!nowhere.exists());
 }
 
 #[tokio::test]
 async fn damaged_name_lists_as_empty_cid() {
-    let scene = Scene::new();
-    let backend = scene.open(true).unwrap();
+    let fixture = Fixture::new();
+    let backend = fixture.open(true).unwrap();
     backend.put_name("volumes/v/1", &block("1").cid).await.unwrap();
-    fs::write(scene.root().join("names/volumes/v/2"), "").unwrap();
+    fs::write(fixture.root().join("names/volumes/v/2"), "").unwrap();
+
     let values: Vec<_> = backend.names("").await.unwrap().into_iter().map(|(_, id)| id).collect();
     assert_eq!(values, [block("1").cid, crate::types::cid::of_nothing()]);
     assert_eq!(backend.names("other").await.unwrap(), []);
 
     // A name cannot be the parent directory of another name.
-    assert_eq!(kind(backend.put_name("volumes", &block("1").cid).await), ErrorKind::Invalid);
+    assert_eq!(error_kind(backend.put_name("volumes", &block("1").cid).await), ErrorKind::Invalid);
 }
 
 #[tokio::test]
 async fn same_disk_shares_failure_domain_by_default() {
-    let scene = Scene::new();
-    let one = scene.open(true).unwrap().capabilities().failure_domain;
-    let second = scene.dir.path().join("second");
-    let two = DirBackend::open(&second, PlaceOptions::default(), true).unwrap();
-    assert_eq!(one, two.capabilities().failure_domain);
-    assert!(one.starts_with("device:"), "{one}");
+    let fixture = Fixture::new();
+    let first_domain = fixture.open(true).unwrap().capabilities().failure_domain;
+    let second_root = fixture.dir.path().join("second");
+    let second = DirBackend::open(&second_root, PlaceOptions::default(), true).unwrap();
+    assert_eq!(first_domain, second.capabilities().failure_domain);
+    assert!(first_domain.starts_with("device:"), "{first_domain}");
+
     let options = PlaceOptions { domain: Some("attic".into()), ..PlaceOptions::default() };
-    let named = DirBackend::open(&second, options, false).unwrap();
+    let named = DirBackend::open(&second_root, options, false).unwrap();
     assert_eq!(named.capabilities().failure_domain, "domain:attic");
 }
 
@@ -369,9 +384,10 @@ fn inaccessible_directory_is_denied() {
 
     use rustix::thread::{CapabilitySet, CapabilitySets};
 
-    let scene = Scene::new();
-    drop(scene.open(true).unwrap());
-    fs::set_permissions(scene.root(), fs::Permissions::from_mode(0o000)).unwrap();
+    let fixture = Fixture::new();
+    drop(fixture.open(true).unwrap());
+    fs::set_permissions(fixture.root(), fs::Permissions::from_mode(0o000)).unwrap();
+
     std::thread::scope(|scope| {
         scope.spawn(|| {
             // Root bypasses permission checks, so drop this thread's capabilities.
@@ -384,8 +400,9 @@ fn inaccessible_directory_is_denied() {
                 },
             )
             .unwrap();
-            assert_eq!(kind(scene.open(false)), ErrorKind::Denied);
+            assert_eq!(error_kind(fixture.open(false)), ErrorKind::Denied);
         });
     });
-    fs::set_permissions(scene.root(), fs::Permissions::from_mode(0o700)).unwrap();
+
+    fs::set_permissions(fixture.root(), fs::Permissions::from_mode(0o700)).unwrap();
 }

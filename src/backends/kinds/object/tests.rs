@@ -8,7 +8,7 @@ fn spec(url: &str) -> BackendSpec {
 
 #[test]
 fn parses_s3_url() {
-    for (text, id, url, backend) in [
+    for (text, id, url, same_location) in [
         (
             "s3://backups/cairn?endpoint=http://127.0.0.1:9000&region=eu-1",
             "backups",
@@ -37,7 +37,10 @@ fn parses_s3_url() {
         let parsed = spec(text);
         assert_eq!((parsed.id.as_str(), parsed.url.as_str()), (id, url));
         assert_eq!(spec(&parsed.url).url, url, "the stored URL round-trips");
-        assert!(parsed.is_same_place(&spec(backend)) && parsed.path().is_none(), "{backend}");
+        assert!(
+            parsed.is_same_place(&spec(same_location)) && parsed.path().is_none(),
+            "{same_location}"
+        );
     }
 }
 
@@ -81,7 +84,7 @@ fn invalid_s3_url_gives_hint() {
 
 #[test]
 fn parses_azure_and_gcs_urls() {
-    for (text, id, backend) in [
+    for (text, id, same_location) in [
         ("azblob://box/a/b?account=mine&tier=cloud", "box", "azblob://box/a/b/?account=mine"),
         (
             "azblob://box?account=mine&endpoint=http://127.0.0.1:1/me&auth=file:/k&packs=0&id=x",
@@ -98,7 +101,10 @@ fn parses_azure_and_gcs_urls() {
         let parsed = spec(text);
         assert_eq!(parsed.id.as_str(), id, "{text}");
         assert_eq!(spec(&parsed.url).url, parsed.url, "the stored URL round-trips");
-        assert!(parsed.is_same_place(&spec(backend)) && parsed.path().is_none(), "{backend}");
+        assert!(
+            parsed.is_same_place(&spec(same_location)) && parsed.path().is_none(),
+            "{same_location}"
+        );
     }
 
     for (url, hint) in [
@@ -157,25 +163,26 @@ fn url_secret_is_rejected_and_redacted() {
 
 #[test]
 fn remote_store_is_not_local_host_or_site() {
-    let near = spec("s3://bucket?endpoint=http://localhost:9000").settings();
-    assert_eq!((near.host, near.site, near.provider), (None, None, None));
-    let far = spec("s3://bucket?endpoint=https://s3.example.org:8443&site=zurich").settings();
-    assert_eq!(far.host.as_deref(), Some("s3.example.org:8443"));
-    assert_eq!(far.site.as_deref(), Some("zurich"));
-    assert_eq!(far.provider.as_deref(), Some("s3.example.org:8443"));
+    let local = spec("s3://bucket?endpoint=http://localhost:9000").settings();
+    assert_eq!((local.host, local.site, local.provider), (None, None, None));
+
+    let remote = spec("s3://bucket?endpoint=https://s3.example.org:8443&site=zurich").settings();
+    assert_eq!(remote.host.as_deref(), Some("s3.example.org:8443"));
+    assert_eq!(remote.site.as_deref(), Some("zurich"));
+    assert_eq!(remote.provider.as_deref(), Some("s3.example.org:8443"));
 }
 
 #[test]
 fn recovered_backend_uses_local_credentials() {
-    let known =
+    let recorded =
         spec("s3://b00/p?endpoint=http://h&auth=file:/old&region=a&tier=cloud&domain=x&id=k");
-    let now = spec("s3://b00/p?endpoint=http://h&auth=file:/new&style=path&domain=y");
-    assert!(known.is_same_place(&now) && !known.is_same_place(&spec("s3://b00/p")));
+    let local = spec("s3://b00/p?endpoint=http://h&auth=file:/new&style=path&domain=y");
+    assert!(recorded.is_same_place(&local) && !recorded.is_same_place(&spec("s3://b00/p")));
 
-    let taken = known.with_auth_of(&now);
-    assert_eq!(taken.id.as_str(), "k");
+    let merged = recorded.with_auth_of(&local);
+    assert_eq!(merged.id.as_str(), "k");
     assert_eq!(
-        taken.url,
+        merged.url,
         "s3://b00/p?endpoint=http%3A%2F%2Fh&tier=cloud&domain=x&auth=file%3A%2Fnew&style=path"
     );
 
@@ -193,19 +200,20 @@ fn missing_or_exposed_keys_fail_before_any_request() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("keys");
     let url = format!("s3://bucket/p?endpoint=http://127.0.0.1:1&auth=file:{}", file.display());
-    let refused = || open(&spec(&url), true).err().unwrap();
-    assert_eq!(refused().kind, ErrorKind::Denied);
+    let open_error = || open(&spec(&url), true).err().unwrap();
+    assert_eq!(open_error().kind, ErrorKind::Denied);
+
     std::fs::write(&file, "AWS_ACCESS_KEY_ID=hidden\n").unwrap();
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o644)).unwrap();
-    assert!(refused().message.contains("chmod 600"), "{}", refused());
+    assert!(open_error().message.contains("chmod 600"), "{}", open_error());
 
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
-    let error = refused();
+    let error = open_error();
     assert!(error.message.ends_with("has no AWS_SECRET_ACCESS_KEY"), "{error}");
     assert!(!error.message.contains("hidden"), "{error}");
 
     std::fs::write(&file, "AWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY=hidden\n").unwrap();
-    let error = refused();
+    let error = open_error();
     assert_eq!(error.kind, ErrorKind::Unavailable, "{error}");
     assert!(error.message.contains("check that the store is running"), "{error}");
     assert!(!format!("{error:?}").contains("hidden"), "{error:?}");

@@ -8,7 +8,7 @@ fn spec(url: &str) -> BackendSpec {
 
 #[test]
 fn parses_sftp_url() {
-    for (text, id, backend) in [
+    for (text, id, same_location) in [
         ("sftp://me@nas/srv/cairn", "cairn", "sftp://nas:22/srv/cairn/?tier=x"),
         ("sftp://me@nas:2222/~/Copies?identity=/k&id=x", "x", "sftp://me@NAS:2222/~/Copies"),
         ("sftp://[::1]/a%20b?config=/c&known_hosts=/h", "a-20b", "sftp://localhost/a%20b"),
@@ -18,11 +18,15 @@ fn parses_sftp_url() {
             assert_eq!(parsed.id.as_str(), id, "{text}");
         }
         assert_eq!(spec(&parsed.url).url, parsed.url, "the stored URL round-trips");
-        assert!(parsed.is_same_place(&spec(backend)) && parsed.path().is_none(), "{backend}");
+        assert!(
+            parsed.is_same_place(&spec(same_location)) && parsed.path().is_none(),
+            "{same_location}"
+        );
     }
 
-    let homes = (spec("sftp://one@nas/~/x"), spec("sftp://two@nas/~/x"));
-    assert!(!homes.0.is_same_place(&homes.1));
+    let first_home = spec("sftp://one@nas/~/x");
+    let second_home = spec("sftp://two@nas/~/x");
+    assert!(!first_home.is_same_place(&second_home));
 
     // Key and configuration paths are local to a machine and must not be taken from a manifest.
     let recorded_spec = spec("sftp://h/x?identity=/evil&config=/evil&known_hosts=/evil&tier=t");
@@ -60,9 +64,9 @@ fn invalid_sftp_url_gives_hint() {
 #[test]
 fn refused_connection_gives_hint() {
     // Find a local port that has no listener.
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = free.local_addr().unwrap().port();
-    drop(free);
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = listener.local_addr().unwrap().port();
+    drop(listener);
 
     let Err(error) = open(&spec(&format!("sftp://127.0.0.1:{port}/x?config=/dev/null")), true)
     else {

@@ -20,7 +20,7 @@ use crate::content::car::{encode_header, put_section, put_v2_header};
 use crate::types::cid::sha256;
 use crate::types::{Block, Cid, cid};
 
-fn block(seed: u8, len: usize) -> Block {
+fn filled_block(seed: u8, len: usize) -> Block {
     Block::raw(vec![seed; len].into())
 }
 
@@ -39,15 +39,15 @@ fn open(folder: &Path, index: &Path) -> Arc<dyn Backend> {
 }
 
 /// Rescans the backend and returns every block.
-async fn listed(store: &dyn Backend) -> Vec<(Cid, u64)> {
-    let mut all = Vec::new();
-    let mut from = None::<String>;
+async fn list_all(backend: &dyn Backend) -> Vec<(Cid, u64)> {
+    let mut blocks = Vec::new();
+    let mut cursor = None::<String>;
     loop {
-        let page = store.list(from.as_deref(), 7).await.unwrap();
-        all.extend(page.blocks);
-        from = page.next;
-        if from.is_none() {
-            return all;
+        let page = backend.list(cursor.as_deref(), 7).await.unwrap();
+        blocks.extend(page.blocks);
+        cursor = page.next;
+        if cursor.is_none() {
+            return blocks;
         }
     }
 }
@@ -60,62 +60,64 @@ async fn reads_blocks_from_existing_files_and_archives() {
     fs::create_dir_all(folder.join("deep/er")).unwrap();
 
     // Mix large and small blocks to exercise both header-only reads and readahead.
-    let mut inside: Vec<Block> = (0..60).map(|seed| block(seed, 100 + usize::from(seed))).collect();
-    inside.extend((60..64).map(|seed| block(seed, 1 << 20)));
-    inside.extend((64..120).map(|seed| block(seed, 5000)));
-    let plain = archive(&inside);
-    fs::write(folder.join("one.car"), &plain).unwrap();
+    let mut v1_blocks: Vec<Block> =
+        (0..60).map(|seed| filled_block(seed, 100 + usize::from(seed))).collect();
+    v1_blocks.extend((60..64).map(|seed| filled_block(seed, 1 << 20)));
+    v1_blocks.extend((64..120).map(|seed| filled_block(seed, 5000)));
+    let car_v1 = archive(&v1_blocks);
+    fs::write(folder.join("one.car"), &car_v1).unwrap();
 
-    let second = [block(200, 77), block(201, 78)];
-    let mut newer = Vec::new();
-    let data = archive(&second);
-    put_v2_header(&mut newer, data.len() as u64).unwrap();
-    newer.extend_from_slice(&data);
-    newer.extend_from_slice(b"an index, which nobody reads");
-    fs::write(folder.join("deep/er/two.car"), &newer).unwrap();
+    let v2_blocks = [filled_block(200, 77), filled_block(201, 78)];
+    let mut car_v2 = Vec::new();
+    let data = archive(&v2_blocks);
+    put_v2_header(&mut car_v2, data.len() as u64).unwrap();
+    car_v2.extend_from_slice(&data);
+    car_v2.extend_from_slice(b"an index, which nobody reads");
+    fs::write(folder.join("deep/er/two.car"), &car_v2).unwrap();
     fs::write(folder.join("not.car"), "no archive").unwrap();
     fs::write(folder.join("README"), "others' words").unwrap();
 
     // Store one block under each naming scheme.
-    let mut named = Vec::new();
-    for form in 0..block_paths_of(&block(0, 1)).len() {
-        let one = block(210 + form as u8, 300 + form);
-        let path = folder.join(&block_paths_of(&one)[form]);
+    let mut loose_blocks = Vec::new();
+    for scheme in 0..block_paths_of(&filled_block(0, 1)).len() {
+        let block = filled_block(210 + scheme as u8, 300 + scheme);
+        let path = folder.join(&block_paths_of(&block)[scheme]);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(path, &one.data).unwrap();
-        named.push(one);
+        fs::write(path, &block.data).unwrap();
+        loose_blocks.push(block);
     }
 
-    let before = tree(&folder);
-    let store = open(&folder, &index);
-    let all: Vec<&Block> = inside.iter().chain(&second).chain(&named).collect();
-    assert_eq!(listed(&*store).await.len(), all.len());
+    let before = file_lengths(&folder);
+    let backend = open(&folder, &index);
+    let all_blocks: Vec<&Block> = v1_blocks.iter().chain(&v2_blocks).chain(&loose_blocks).collect();
+    assert_eq!(list_all(&*backend).await.len(), all_blocks.len());
 
-    let cids: Vec<Cid> = all.iter().map(|one| one.cid).collect();
-    let there: Vec<Presence> =
-        all.iter().map(|one| Presence::Present(one.data.len() as u64)).collect();
-    assert_eq!(store.presence(&cids).await.unwrap(), there);
+    let cids: Vec<Cid> = all_blocks.iter().map(|block| block.cid).collect();
+    let all_present: Vec<Presence> =
+        all_blocks.iter().map(|block| Presence::Present(block.data.len() as u64)).collect();
+    assert_eq!(backend.presence(&cids).await.unwrap(), all_present);
 
-    for one in &all {
-        assert_eq!(store.get(&one.cid, None).await.unwrap(), one.data);
-        assert_eq!(store.get(&one.cid, Some(3..9)).await.unwrap(), one.data[3..9]);
+    for block in &all_blocks {
+        assert_eq!(backend.get(&block.cid, None).await.unwrap(), block.data);
+        assert_eq!(backend.get(&block.cid, Some(3..9)).await.unwrap(), block.data[3..9]);
     }
 
     // A file named by multihash matches every CID with that hash.
-    let node = cid::v1(cid::DAG_PB, &sha256(&named[4].data));
-    let found = store.presence(&[node, cid::v1(cid::DAG_PB, &sha256(&named[0].data))]).await;
+    let node = cid::v1(cid::DAG_PB, &sha256(&loose_blocks[4].data));
+    let found =
+        backend.presence(&[node, cid::v1(cid::DAG_PB, &sha256(&loose_blocks[0].data))]).await;
     assert_eq!(found.unwrap(), [Presence::Present(304), Presence::Absent]);
 
-    for refused in [store.put(&second[0]).await, store.delete(&second[0].cid).await] {
+    for refused in [backend.put(&v2_blocks[0]).await, backend.delete(&v2_blocks[0].cid).await] {
         assert_eq!(refused.unwrap_err().kind, ErrorKind::ReadOnly);
     }
-    assert_eq!(tree(&folder), before);
-    // The index persists, so reopening needs no rescan.
-    drop(store);
+    assert_eq!(file_lengths(&folder), before);
 
-    let store = open(&folder, &index);
-    assert_eq!(store.presence(&cids[..3]).await.unwrap(), there[..3]);
-    assert_eq!(store.presence(&[block(9, 9).cid]).await.unwrap(), [Presence::Absent]);
+    // The index persists, so reopening needs no rescan.
+    drop(backend);
+    let backend = open(&folder, &index);
+    assert_eq!(backend.presence(&cids[..3]).await.unwrap(), all_present[..3]);
+    assert_eq!(backend.presence(&[filled_block(9, 9).cid]).await.unwrap(), [Presence::Absent]);
 }
 
 fn block_paths_of(block: &Block) -> Vec<std::path::PathBuf> {
@@ -123,11 +125,11 @@ fn block_paths_of(block: &Block) -> Vec<std::path::PathBuf> {
 }
 
 /// Returns every file with its length.
-fn tree(folder: &Path) -> Vec<(std::path::PathBuf, u64)> {
+fn file_lengths(folder: &Path) -> Vec<(std::path::PathBuf, u64)> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).unwrap().map(Result::unwrap) {
         if entry.path().is_dir() {
-            found.extend(tree(&entry.path()));
+            found.extend(file_lengths(&entry.path()));
         } else {
             found.push((entry.path(), entry.metadata().unwrap().len()));
         }
@@ -142,35 +144,35 @@ async fn rescan_finds_changes_and_distrusts_empty_backend() {
     let folder = dir.path().join("theirs");
     let index = dir.path().join("index");
     fs::create_dir(&folder).unwrap();
-    let blocks: Vec<Block> = (0..9).map(|seed| block(seed, 1000)).collect();
-    let cids: Vec<Cid> = blocks.iter().map(|one| one.cid).collect();
+    let blocks: Vec<Block> = (0..9).map(|seed| filled_block(seed, 1000)).collect();
+    let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
 
     // Truncate the archive in its last block.
-    let whole = archive(&blocks[..5]);
-    fs::write(folder.join("a.car"), &whole[..whole.len() - 1]).unwrap();
-    let store = open(&folder, &index);
-    assert_eq!(listed(&*store).await.len(), 4);
-    assert_eq!(store.presence(&cids[4..5]).await.unwrap(), [Presence::Absent]);
+    let complete = archive(&blocks[..5]);
+    fs::write(folder.join("a.car"), &complete[..complete.len() - 1]).unwrap();
+    let backend = open(&folder, &index);
+    assert_eq!(list_all(&*backend).await.len(), 4);
+    assert_eq!(backend.presence(&cids[4..5]).await.unwrap(), [Presence::Absent]);
 
     // After a rewrite, presence is unknown until the rescan.
     fs::write(folder.join("a.car"), archive(&blocks[3..9])).unwrap();
-    assert_eq!(store.presence(&cids[3..4]).await.unwrap(), [Presence::Unknown]);
+    assert_eq!(backend.presence(&cids[3..4]).await.unwrap(), [Presence::Unknown]);
 
     let deadline = Instant::now() + Duration::from_mins(1);
-    while store.presence(&cids[3..4]).await.unwrap() != [Presence::Present(1000)] {
+    while backend.presence(&cids[3..4]).await.unwrap() != [Presence::Present(1000)] {
         assert!(Instant::now() < deadline, "timed out waiting for the rescan");
         tokio::task::yield_now().await;
     }
-    assert_eq!(store.presence(&cids[..1]).await.unwrap(), [Presence::Absent]);
-    assert_eq!(store.get(&cids[0], None).await.unwrap_err().kind, ErrorKind::NotFound);
+    assert_eq!(backend.presence(&cids[..1]).await.unwrap(), [Presence::Absent]);
+    assert_eq!(backend.get(&cids[0], None).await.unwrap_err().kind, ErrorKind::NotFound);
 
     // An unplugged disk leaves an empty folder.
     fs::remove_file(folder.join("a.car")).unwrap();
     for error in [
-        store.presence(&cids[..1]).await.map(drop),
-        store.get(&cids[3], None).await.map(drop),
-        store.probe().await,
-        store.list(None, 1).await.map(drop),
+        backend.presence(&cids[..1]).await.map(drop),
+        backend.get(&cids[3], None).await.map(drop),
+        backend.probe().await,
+        backend.list(None, 1).await.map(drop),
     ] {
         assert_eq!(error.unwrap_err().kind, ErrorKind::Unavailable);
     }
@@ -204,11 +206,11 @@ impl Files for HeldListing {
         "held".to_owned()
     }
 
-    async fn list(&self, each: FileVisitor<'_>) -> Result<(), BackendError> {
+    async fn list(&self, visit: FileVisitor<'_>) -> Result<(), BackendError> {
         let files = self.files.borrow().clone();
         self.listings.send_modify(|count| *count += 1);
         self.release.acquire().await.unwrap().forget();
-        files.into_iter().try_for_each(|path| each(path, 10))
+        files.into_iter().try_for_each(|path| visit(path, 10))
     }
 
     async fn length(&self, _: &str) -> Result<Option<u64>, BackendError> {
@@ -227,8 +229,8 @@ impl Files for HeldListing {
 #[tokio::test]
 async fn listing_ignores_a_survey_that_started_earlier() {
     let path = |block: &Block| block_paths_of(block)[0].to_str().unwrap().to_owned();
-    let old = block(1, 10);
-    let new = block(2, 10);
+    let old = filled_block(1, 10);
+    let new = filled_block(2, 10);
     let files = Arc::new(HeldListing {
         files: watch::Sender::new(vec![path(&old)]),
         listings: watch::Sender::new(0),
@@ -240,14 +242,14 @@ async fn listing_ignores_a_survey_that_started_earlier() {
     files.listings.subscribe().wait_for(|count| *count == 1).await.unwrap();
     files.files.send_replace(vec![path(&new)]);
     files.release.add_permits(2);
-    assert_eq!(listed(&backend).await, [(new.cid, 10)]);
+    assert_eq!(list_all(&backend).await, [(new.cid, 10)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn first_read_waits_for_the_scan() {
     let folder = tempfile::tempdir().unwrap();
     let index = tempfile::tempdir().unwrap();
-    let blocks = [block(1, 100)];
+    let blocks = [filled_block(1, 100)];
     fs::write(folder.path().join("one.car"), archive(&blocks)).unwrap();
 
     let backend = open(folder.path(), index.path());

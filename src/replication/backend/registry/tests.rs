@@ -9,7 +9,7 @@ fn registry() -> Registry {
     Registry::new("here".into(), Duration::from_mins(15), Arc::new(SystemClock))
 }
 
-fn with_one() -> (Registry, BackendId, Arc<MemoryBackend>) {
+fn registry_with_one_backend() -> (Registry, BackendId, Arc<MemoryBackend>) {
     let registry = registry();
     let id: BackendId = "a".parse().unwrap();
     let memory = Arc::new(MemoryBackend::new("a"));
@@ -24,6 +24,7 @@ fn epoch_of(registry: &Registry) -> u64 {
     registry.backend_table().read().epoch()
 }
 
+/// Reports a failed call, and returns the backend's state afterwards.
 fn fail(registry: &Registry, id: &BackendId, kind: ErrorKind) -> BackendState {
     registry.failed(id, &BackendError::new(kind, "no"));
     registry.statuses()[0].state
@@ -31,7 +32,7 @@ fn fail(registry: &Registry, id: &BackendId, kind: ErrorKind) -> BackendState {
 
 #[test]
 fn breaker_opens_on_failures_and_closes_on_success() {
-    let (registry, id, _) = with_one();
+    let (registry, id, _) = registry_with_one_backend();
     for _ in 0..4 {
         assert_eq!(fail(&registry, &id, ErrorKind::Other), BackendState::Degraded);
     }
@@ -54,15 +55,15 @@ fn breaker_opens_on_failures_and_closes_on_success() {
 
 #[test]
 fn reconfigured_backend_is_usable_immediately() {
-    let (registry, id, memory) = with_one();
+    let (registry, id, memory) = registry_with_one_backend();
     fail(&registry, &id, ErrorKind::Timeout);
     assert_eq!(fail(&registry, &id, ErrorKind::Timeout), BackendState::Down);
     assert!(registry.get_with_cancel(&id).is_none());
 
     let spec = BackendSpec { id: id.clone(), url: "file:///a?tier=disk".into() };
     registry.change(spec.clone(), Ok(memory as Arc<dyn Backend>));
-    let (_, down) = registry.get_with_cancel(&id).unwrap();
-    assert!(!down.is_cancelled());
+    let (_, cancellation) = registry.get_with_cancel(&id).unwrap();
+    assert!(!cancellation.is_cancelled());
     assert_eq!(
         (registry.statuses()[0].settings.tier.as_deref(), registry.specs()),
         (Some("disk"), vec![spec])
@@ -71,10 +72,11 @@ fn reconfigured_backend_is_usable_immediately() {
 
 #[test]
 fn breaker_opens_early_on_timeouts_never_on_not_found() {
-    let (registry, id, _) = with_one();
+    let (registry, id, _) = registry_with_one_backend();
     assert_eq!(fail(&registry, &id, ErrorKind::Timeout), BackendState::Degraded);
     assert_eq!(fail(&registry, &id, ErrorKind::Timeout), BackendState::Down);
-    let (registry, id, _) = with_one();
+
+    let (registry, id, _) = registry_with_one_backend();
     for _ in 0..100 {
         assert_eq!(fail(&registry, &id, ErrorKind::NotFound), BackendState::Up);
     }
@@ -82,7 +84,7 @@ fn breaker_opens_early_on_timeouts_never_on_not_found() {
 
 #[test]
 fn read_only_backend_is_still_read() {
-    let (registry, id, memory) = with_one();
+    let (registry, id, memory) = registry_with_one_backend();
     memory.set_read_only(true);
     assert_eq!(fail(&registry, &id, ErrorKind::ReadOnly), BackendState::ReadOnly);
     assert!(registry.get(&id).is_some() && registry.places_now() == 1);
@@ -94,7 +96,7 @@ fn read_only_backend_is_still_read() {
 
 #[test]
 fn full_backend_recovers_when_space_is_freed() {
-    let (registry, id, _) = with_one();
+    let (registry, id, _) = registry_with_one_backend();
     assert_eq!(fail(&registry, &id, ErrorKind::Full), BackendState::Full);
 
     let space = |free| Usage {
@@ -111,7 +113,7 @@ fn full_backend_recovers_when_space_is_freed() {
 
 #[test]
 fn gradual_space_growth_retries_blocked_work() {
-    let (registry, id, _) = with_one();
+    let (registry, id, _) = registry_with_one_backend();
     let space = |free| Usage {
         used_bytes: None,
         capacity_bytes: Some(1 << 30),
@@ -139,10 +141,10 @@ fn unopened_backend_counts_as_expected_location() {
     registry.add(spec, BackendRecord::default(), Err(error));
 
     let locations = registry.locations();
-    let none = DomainSet::default();
+    let no_domains = DomainSet::default();
     let policy = Policy::default();
     assert_eq!(
-        (locations.reachable(&none, 0, &policy), locations.configured(&none, &policy)),
+        (locations.reachable(&no_domains, 0, &policy), locations.configured(&no_domains, &policy)),
         (1, 2)
     );
     assert_eq!(registry.statuses()[0].last_error, "not mounted");

@@ -15,10 +15,10 @@ fn states() -> impl Strategy<Value = BackendState> {
     ]
 }
 
-fn of_names(names: &[String], choice: &[usize], places: &Locations) -> Vec<usize> {
+fn name_positions(names: &[String], choice: &[usize], locations: &Locations) -> Vec<usize> {
     choice
         .iter()
-        .map(|n| names.iter().position(|name| *name == places.all[*n].id.as_str()).unwrap())
+        .map(|n| names.iter().position(|name| *name == locations.all[*n].id.as_str()).unwrap())
         .collect()
 }
 
@@ -30,40 +30,53 @@ proptest! {
         size in 0u64..500,
         seed in any::<u64>(),
     ) {
-        let mut all = vec![local()];
-        all[0].domains[0] = "d0".into();
-        all.extend(backends.iter().enumerate().map(|(n, (domain, state, free))| {
-            place(&format!("b{n}"), &format!("d{domain}"), *state, *free)
+        let mut candidates = vec![local()];
+        candidates[0].domains[0] = "d0".into();
+        candidates.extend(backends.iter().enumerate().map(|(n, (domain, state, free))| {
+            candidate(&format!("b{n}"), &format!("d{domain}"), *state, *free)
         }));
-        let names: Vec<String> = all.iter().map(|p| p.id.to_string()).collect();
-        let places = Locations::new(all.clone());
+        let names: Vec<String> =
+            candidates.iter().map(|candidate| candidate.id.to_string()).collect();
+        let locations = Locations::new(candidates.clone());
+
         let root = cid::of_raw(&seed.to_le_bytes());
         let policy = Policy::default();
         let mut covered = DomainSet::default();
-        covered.insert(places.domain(0, Domain::Device));
-        let wanted =
-            Wanted { root: &root, bytes: size, policy: &policy, copies: target, tier: None, successor: None, untimely: &[] };
-        let choice = choose(&wanted, &covered, &[], &places);
-        let mut seen = BTreeSet::from(["d0".to_owned()]);
-        let mut possible = seen.clone();
+        covered.insert(locations.domain(0, Domain::Device));
+        let wanted = Wanted {
+            root: &root,
+            bytes: size,
+            policy: &policy,
+            copies: target,
+            tier: None,
+            successor: None,
+            untimely: &[],
+        };
+        let choice = choose(&wanted, &covered, &[], &locations);
+
+        let mut used_domains = BTreeSet::from(["d0".to_owned()]);
+        let mut usable_domains = used_domains.clone();
         for number in &choice.selected {
-            let chosen = &places.all[*number];
+            let chosen = &locations.all[*number];
             prop_assert!(chosen.available && chosen.takes(size));
-            prop_assert!(seen.insert(chosen.domains[0].clone()), "two copies in one domain");
+            prop_assert!(used_domains.insert(chosen.domains[0].clone()), "two copies in one domain");
         }
-        let able = all.iter().skip(1).filter(|c| c.takes(size));
-        possible.extend(able.map(|c| c.domains[0].clone()));
-        prop_assert_eq!(seen.len(), target.min(possible.len()).max(1));
-        prop_assert_eq!(choice.selected.len() + choice.passed_over.len(), all.len() - 1);
-        let mut shuffled = all.clone();
+
+        let usable = candidates.iter().skip(1).filter(|candidate| candidate.takes(size));
+        usable_domains.extend(usable.map(|candidate| candidate.domains[0].clone()));
+        prop_assert_eq!(used_domains.len(), target.min(usable_domains.len()).max(1));
+        prop_assert_eq!(choice.selected.len() + choice.passed_over.len(), candidates.len() - 1);
+
+        // The order of the backends does not affect the choice.
+        let mut shuffled = candidates.clone();
         shuffled[1..].reverse();
         let shuffled = Locations::new(shuffled);
         let mut covered = DomainSet::default();
         covered.insert(shuffled.domain(0, Domain::Device));
-        let again = choose(&wanted, &covered, &[], &shuffled);
+        let shuffled_choice = choose(&wanted, &covered, &[], &shuffled);
         prop_assert_eq!(
-            of_names(&names, &choice.selected, &places),
-            of_names(&names, &again.selected, &shuffled)
+            name_positions(&names, &choice.selected, &locations),
+            name_positions(&names, &shuffled_choice.selected, &shuffled)
         );
     }
 
@@ -75,42 +88,48 @@ proptest! {
         backends in prop::collection::vec((0usize..6, states(), any::<[bool; 3]>()), 8),
         limits in prop::array::uniform3(1u8..5),
         excluded in prop::collection::btree_set(0usize..8, 0..2),
-        way in prop::option::of((0usize..8, 0usize..8)),
+        migration in prop::option::of((0usize..8, 0usize..8)),
     ) {
         let mut limits = limits;
         limits.sort_unstable();
         let mut policy = policy(limits[0], limits[1], limits[2]);
         policy.exclude = excluded.iter().map(|n| format!("b{n}").parse().unwrap()).collect();
-        let mut all = vec![local()];
-        all.extend(backends.iter().enumerate().map(|(n, (domain, state, flags))| {
-            let mut place = place(&format!("b{n}"), &format!("d{domain}"), *state, 900);
-            place.draining = flags[0] && flags[1];
-            place.given_up = *state == BackendState::Down && flags[2];
-            place.trusted_since =
-                if flags[1] { Timestamp { seconds: NOW.seconds - 50_000, ..NOW } } else { Timestamp::default() };
-            place
+
+        let mut candidates = vec![local()];
+        candidates.extend(backends.iter().enumerate().map(|(n, (domain, state, flags))| {
+            let mut remote = candidate(&format!("b{n}"), &format!("d{domain}"), *state, 900);
+            remote.draining = flags[0] && flags[1];
+            remote.given_up = *state == BackendState::Down && flags[2];
+            remote.trusted_since = if flags[1] {
+                Timestamp { seconds: NOW.seconds - 50_000, ..NOW }
+            } else {
+                Timestamp::default()
+            };
+            remote
         }));
-        let mut places = Locations::new(all);
-        if let Some((from, to)) = way {
+
+        let mut locations = Locations::new(candidates);
+        if let Some((from, to)) = migration {
             let id = |n: usize| format!("b{n}").parse().unwrap();
             let mut moves = Moves::default();
             moves.add(cid::of_raw(b"root"), &id(from), &id(to));
-            places.moves = moves.into();
+            locations.moves = moves.into();
         }
 
         let mut record = record(&[("local", Verified)]);
         for (n, state, age) in &copies {
             let id: BackendId = format!("b{n}").parse().unwrap();
-            if record.copies.iter().any(|c| c.backend == id) {
+            if record.copies.iter().any(|copy| copy.backend == id) {
                 continue;
             }
             let state = [Claimed, Verified, Corrupt, Lost, Released][usize::from(*state)];
             let at = Timestamp { seconds: NOW.seconds - i64::try_from(*age).unwrap(), ..NOW };
-            record.copies.push(CopyRecord { backend: id, state, at, method: VerifyMethod::ReadBack });
+            let method = VerifyMethod::ReadBack;
+            record.copies.push(CopyRecord { backend: id, state, at, method });
         }
 
         let root = cid::of_raw(b"root");
-        let moment = Moment { places: &places, now: NOW, proof_age: DAY };
+        let moment = Moment { places: &locations, now: NOW, proof_age: DAY };
         for round in 0.. {
             prop_assert!(round < 40, "planning does not terminate: {record:?}");
             let content = Content { root: &root, record: &record, policy: &policy };
@@ -124,12 +143,12 @@ proptest! {
                 Job::Audit => Outcome::Audited,
                 Job::Release => Outcome::Released(content.witnesses(&moment)),
             };
-            let before = places.copies(&record, &policy);
+            let before = locations.copies(&record, &policy);
             let witnesses = content.witnesses(&moment).len();
             prop_assert!(apply(&root, &mut record, &policy, (&id, &outcome), &moment), "{id} {job:?}");
 
             if job == Job::Release {
-                let after = places.copies(&record, &policy);
+                let after = locations.copies(&record, &policy);
                 prop_assert!(witnesses >= usize::from(policy.target).min(before));
                 prop_assert!(after >= usize::from(policy.target) || after >= before);
                 prop_assert!(!id.is_local());

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn tiers() -> Policy {
+fn tiered_policy() -> Policy {
     let rule = |tier: &str, copies, after: u64, until: Option<u64>| TierRule {
         tier: tier.into(),
         copies,
@@ -22,12 +22,12 @@ fn tiers() -> Policy {
     }
 }
 
-fn tiered() -> Vec<Candidate> {
-    let mut all = places(&["s", "d", "r"]);
+fn tiered_candidates() -> Vec<Candidate> {
+    let mut candidates = local_and(&["s", "d", "r"]);
     for (n, tier) in ["ssd", "disk", "archive"].into_iter().enumerate() {
-        all[n + 1].settings.tier = Some(tier.into());
+        candidates[n + 1].settings.tier = Some(tier.into());
     }
-    all
+    candidates
 }
 
 #[test]
@@ -36,54 +36,71 @@ fn tiers_follow_one_another_in_order_and_by_age() {
         created_s: NOW.seconds - days * 86_400,
         ..record(copies)
     };
-    let policy = tiers();
+    let policy = tiered_policy();
+
     let new = aged(0, &[("local", Verified)]);
-    assert_eq!(jobs(&planned(&new, &policy, tiered())), ["Send s"], "tier order applies");
+    assert_eq!(
+        jobs(&planned(&new, &policy, tiered_candidates())),
+        ["Send s"],
+        "tier order applies"
+    );
 
-    let then = aged(0, &[("local", Verified), ("s", Verified)]);
-    assert_eq!(jobs(&planned(&then, &policy, tiered())), ["Send d"]);
+    let on_ssd = aged(0, &[("local", Verified), ("s", Verified)]);
+    assert_eq!(jobs(&planned(&on_ssd, &policy, tiered_candidates())), ["Send d"]);
 
-    let both = &[("local", Verified), ("s", Verified), ("d", Verified)];
-    assert_eq!(planned(&aged(29, both), &policy, tiered()).plan, Plan::Satisfied);
-    assert_eq!(jobs(&planned(&aged(30, both), &policy, tiered())), ["Release s"]);
-    assert_eq!(jobs(&planned(&aged(90, both), &policy, tiered())), ["Send r"]);
+    let on_ssd_and_disk = &[("local", Verified), ("s", Verified), ("d", Verified)];
+    assert_eq!(
+        planned(&aged(29, on_ssd_and_disk), &policy, tiered_candidates()).plan,
+        Plan::Satisfied
+    );
+    assert_eq!(
+        jobs(&planned(&aged(30, on_ssd_and_disk), &policy, tiered_candidates())),
+        ["Release s"]
+    );
+    assert_eq!(
+        jobs(&planned(&aged(90, on_ssd_and_disk), &policy, tiered_candidates())),
+        ["Send r"]
+    );
 
     let old = aged(90, &[("local", Verified), ("s", Verified), ("d", Verified), ("r", Verified)]);
-    assert_eq!(jobs(&planned(&old, &policy, tiered())), ["Release s"]);
+    assert_eq!(jobs(&planned(&old, &policy, tiered_candidates())), ["Release s"]);
 }
 
 #[test]
 fn target_skips_tiers_outside_their_age_range() {
-    for (days, wanted) in [(0, ["Send s", "Send d"]), (40, ["Send d", ""])] {
+    for (days, expected) in [(0, ["Send s", "Send d"]), (40, ["Send d", ""])] {
         let new = ContentRecord {
             created_s: NOW.seconds - days * 86_400,
             ..record(&[("local", Verified)])
         };
 
-        let policy = Policy { target: 4, ..tiers() };
-        let places = Locations::new(tiered());
-        let moment = Moment { places: &places, now: NOW, proof_age: DAY };
+        let policy = Policy { target: 4, ..tiered_policy() };
+        let locations = Locations::new(tiered_candidates());
+        let moment = Moment { places: &locations, now: NOW, proof_age: DAY };
         let root = cid::of_raw(b"root");
-        let coming = forecast(&Content { root: &root, record: &new, policy: &policy }, &moment);
+        let prediction = forecast(&Content { root: &root, record: &new, policy: &policy }, &moment);
         let steps: Vec<String> =
-            coming.steps.iter().map(|step| format!("{:?} {}", step.job, step.place)).collect();
-        let wanted: Vec<&str> = wanted.into_iter().filter(|step| !step.is_empty()).collect();
-        assert_eq!(steps, wanted, "{days} days old");
+            prediction.steps.iter().map(|step| format!("{:?} {}", step.job, step.place)).collect();
+        let expected: Vec<&str> = expected.into_iter().filter(|step| !step.is_empty()).collect();
+        assert_eq!(steps, expected, "{days} days old");
 
-        let Plan::Stuck(reason) = coming.end.plan else { panic!("{:?}", coming.end) };
+        let Plan::Stuck(reason) = prediction.end.plan else { panic!("{:?}", prediction.end) };
         assert!(reason.contains("r: its tier does not hold files of this age"), "{reason}");
     }
 }
 
 #[test]
 fn offline_tier_is_reported_and_skipped() {
-    let mut all = tiered();
-    all[1].state = BackendState::Down;
-    (all[1].readable, all[1].available) = (false, false);
+    let mut candidates = tiered_candidates();
+    take_offline(&mut candidates[1]);
+
     let new = record(&[("local", Verified)]);
-    assert_eq!(jobs(&planned(&new, &tiers(), all.clone())), ["Send d"]);
-    let waits = record(&[("local", Verified), ("d", Verified)]);
-    let Plan::Stuck(reason) = planned(&waits, &tiers(), all).plan else { panic!() };
+    assert_eq!(jobs(&planned(&new, &tiered_policy(), candidates.clone())), ["Send d"]);
+
+    let on_disk = record(&[("local", Verified), ("d", Verified)]);
+    let Plan::Stuck(reason) = planned(&on_disk, &tiered_policy(), candidates).plan else {
+        panic!()
+    };
     assert!(reason.contains("tier ssd has 0 of 1 copies"), "{reason}");
 }
 
@@ -91,21 +108,21 @@ fn offline_tier_is_reported_and_skipped() {
 fn tier_copies_beyond_max_are_not_created() {
     let rules: Policy = "min=2,target=2,max=2,tiers=ssd:1/disk:1".parse().unwrap();
     let new = record(&[("local", Verified)]);
-    assert_eq!(jobs(&planned(&new, &rules, tiered())), ["Send s"]);
+    assert_eq!(jobs(&planned(&new, &rules, tiered_candidates())), ["Send s"]);
 
-    let full = record(&[("local", Verified), ("s", Verified)]);
-    let Plan::Stuck(reason) = planned(&full, &rules, tiered()).plan else { panic!() };
+    let at_max = record(&[("local", Verified), ("s", Verified)]);
+    let Plan::Stuck(reason) = planned(&at_max, &rules, tiered_candidates()).plan else { panic!() };
     assert!(reason.contains("tier disk has 0 of 1 copies: max=2 allows no more"), "{reason}");
 
     // A replica that no tier needs does not block a tier's replica.
-    let other = record(&[("local", Verified), ("r", Verified)]);
-    assert_eq!(jobs(&planned(&other, &rules, tiered())), ["Send s"]);
+    let on_archive = record(&[("local", Verified), ("r", Verified)]);
+    assert_eq!(jobs(&planned(&on_archive, &rules, tiered_candidates())), ["Send s"]);
 
     // That replica is then released, whatever its rank.
-    let three = record(&[("local", Verified), ("r", Verified), ("s", Verified)]);
+    let over_max = record(&[("local", Verified), ("r", Verified), ("s", Verified)]);
     for prefer in ["r", "s"] {
         let rules = Policy { prefer: [prefer.parse().unwrap()].into(), ..rules.clone() };
-        assert_eq!(jobs(&planned(&three, &rules, tiered())), ["Release r"]);
+        assert_eq!(jobs(&planned(&over_max, &rules, tiered_candidates())), ["Release r"]);
     }
 }
 
@@ -115,18 +132,20 @@ fn recently_read_content_stays_in_access_tier() {
         "min=1,target=1,max=2,tiers=near:1:until=30d:by=access/far:1:after=30d:by=access"
             .parse()
             .unwrap();
-    let tiered = || {
-        let mut all = places(&["a", "b"]);
-        all[1].settings.tier = Some("near".into());
-        all[2].settings.tier = Some("far".into());
-        all
+    let tiered_candidates = || {
+        let mut candidates = local_and(&["a", "b"]);
+        candidates[1].settings.tier = Some("near".into());
+        candidates[2].settings.tier = Some("far".into());
+        candidates
     };
 
     let mut content = record(&[("local", Verified), ("a", Verified)]);
     let days = |days: u64| i64::try_from(DAY.as_secs() * days).unwrap();
-    (content.created_s, content.accessed_s) = (NOW.seconds - days(90), NOW.seconds - days(90));
-    assert_eq!(jobs(&planned(&content, &rules, tiered())), ["Send b"], "never read");
+    content.created_s = NOW.seconds - days(90);
+    content.accessed_s = content.created_s;
+    assert_eq!(jobs(&planned(&content, &rules, tiered_candidates())), ["Send b"], "never read");
+
     content.accessed_s = NOW.seconds - days(2);
-    let verdict = planned(&content, &rules, tiered());
+    let verdict = planned(&content, &rules, tiered_candidates());
     assert!(!matches!(&verdict.plan, Plan::Act(jobs) if !jobs.is_empty()), "{verdict:?}");
 }

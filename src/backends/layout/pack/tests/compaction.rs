@@ -44,24 +44,30 @@ async fn check_repacking(form: PackFormat) {
         backend.put_many(part).await.unwrap();
     }
 
-    let dead: Vec<Cid> =
-        blocks.iter().enumerate().filter(|(n, _)| n % 3 > 0).map(|(_, b)| b.cid).collect();
+    // Two of every three blocks are deleted.
+    let dead: Vec<Cid> = blocks
+        .iter()
+        .enumerate()
+        .filter(|(n, _)| n % 3 > 0)
+        .map(|(_, dead_block)| dead_block.cid)
+        .collect();
     backend.delete_many(&dead).await.unwrap();
-    let packs = || fixture.objects.lock().all.keys().filter(|name| is_pack(name)).count();
-    let before = packs();
+
+    let pack_count = || fixture.objects.lock().by_name.keys().filter(|name| is_pack(name)).count();
+    let before = pack_count();
     while backend.compact().await.unwrap() {}
 
     let (_, other) = fixture.open();
     other.ready().await.unwrap();
     let retired = other.refresh_head().await.unwrap().head.retired.len();
     assert!(
-        retired >= 64 && packs() - before < retired / 10,
+        retired >= 64 && pack_count() - before < retired / 10,
         "{retired} of {before} packs retired"
     );
 
-    let wanted: Vec<bool> = (0..600).map(|n| n % 3 == 0).collect();
-    assert_eq!(presence_flags(&fixture, &blocks).await, wanted);
-    assert!(packs() > before, "retired packs stay for an hour");
+    let expected: Vec<bool> = (0..600).map(|n| n % 3 == 0).collect();
+    assert_eq!(presence_flags(&fixture, &blocks).await, expected);
+    assert!(pack_count() > before, "retired packs stay for an hour");
 }
 
 #[tokio::test]
@@ -78,17 +84,21 @@ async fn check_against_model(form: PackFormat) {
     let fixture = Fixture::of(form);
     let writers = [Arc::new(fixture.open().1), Arc::new(fixture.open().1)];
 
-    // Each writer has its own blocks, and both compact.
+    // Each writer has its own blocks, and both compact. The model maps the number of a block to
+    // whether it is stored.
     let mut model: HashMap<u64, bool> = HashMap::new();
     for _ in 0..40 {
         let mut calls = Vec::new();
         for (n, writer) in writers.iter().enumerate() {
-            let of: Vec<u64> = (0..8).map(|_| random.u64(0..60) * 2 + n as u64).collect();
-            let blocks: Vec<Block> = of.iter().map(|n| block(*n, 300)).collect();
+            let block_numbers: Vec<u64> =
+                (0..8).map(|_| random.u64(0..60) * 2 + n as u64).collect();
+            let blocks: Vec<Block> = block_numbers.iter().map(|n| block(*n, 300)).collect();
             let writer = Arc::clone(writer);
             let operation = random.u8(0..5);
-            if operation < 4 {
-                model.extend(of.iter().map(|n| (*n, operation < 2)));
+            let is_put = operation < 2;
+            let is_compaction = operation == 4;
+            if !is_compaction {
+                model.extend(block_numbers.iter().map(|n| (*n, is_put)));
             }
 
             calls.push(tokio::spawn(async move {
@@ -105,9 +115,10 @@ async fn check_against_model(form: PackFormat) {
             call.await.unwrap().unwrap();
         }
 
-        let all: Vec<Block> = (0..120).map(|n| block(n, 300)).collect();
-        let wanted: Vec<bool> = (0..120).map(|n| model.get(&n).copied().unwrap_or(false)).collect();
-        assert_eq!(presence_flags(&fixture, &all).await, wanted, "seed {seed}");
+        let every_block: Vec<Block> = (0..120).map(|n| block(n, 300)).collect();
+        let expected: Vec<bool> =
+            (0..120).map(|n| model.get(&n).copied().unwrap_or(false)).collect();
+        assert_eq!(presence_flags(&fixture, &every_block).await, expected, "seed {seed}");
     }
 }
 
@@ -157,23 +168,25 @@ async fn mixed_pack_formats_coexist_and_converge() {
     }
 
     // Delete most of each pack, so that all are compacted.
-    let gone = blocks.iter().enumerate().filter(|(n, _)| n % 3 > 0);
-    let gone: Vec<Cid> = gone.map(|(_, block)| block.cid).collect();
-    fixture.open().1.delete_many(&gone).await.unwrap();
-    let wanted: Vec<bool> = (0..300).map(|n| n % 3 == 0).collect();
-    assert_eq!(presence_flags(&fixture, &blocks).await, wanted);
+    let deleted = blocks.iter().enumerate().filter(|(n, _)| n % 3 > 0);
+    let deleted: Vec<Cid> = deleted.map(|(_, block)| block.cid).collect();
+    fixture.open().1.delete_many(&deleted).await.unwrap();
+    let expected: Vec<bool> = (0..300).map(|n| n % 3 == 0).collect();
+    assert_eq!(presence_flags(&fixture, &blocks).await, expected);
+
     fixture.form = PackFormat::Parquet;
     let (_, backend) = fixture.open();
     while backend.compact().await.unwrap() {}
-    assert_eq!(presence_flags(&fixture, &blocks).await, wanted);
+    assert_eq!(presence_flags(&fixture, &blocks).await, expected);
 
     let retired = backend.refresh_head().await.unwrap().head.retired.clone();
-    let left = |form: PackFormat| {
+    let live_packs = |form: PackFormat| {
         let objects = fixture.objects.lock();
-        let packs = objects.all.keys().filter(|name| is_pack(name) && PackFormat::of(name) == form);
+        let packs =
+            objects.by_name.keys().filter(|name| is_pack(name) && PackFormat::of(name) == form);
         packs.filter(|name| !retired.contains_key(*name)).count()
     };
-    assert!(left(PackFormat::Car) == 0 && left(PackFormat::Parquet) > 0);
+    assert!(live_packs(PackFormat::Car) == 0 && live_packs(PackFormat::Parquet) > 0);
 }
 
 #[tokio::test]
@@ -186,12 +199,12 @@ async fn well_compressed_full_packs_are_not_repacked() {
     backend.put_many(&blocks).await.unwrap();
 
     let names = || -> Vec<String> {
-        fixture.objects.lock().all.keys().filter(|name| is_pack(name)).cloned().collect()
+        fixture.objects.lock().by_name.keys().filter(|name| is_pack(name)).cloned().collect()
     };
     let before = names();
     assert!(before.len() >= 20, "{}", before.len());
 
-    let bytes: usize = fixture.objects.lock().all.values().map(Bytes::len).sum();
+    let bytes: usize = fixture.objects.lock().by_name.values().map(Bytes::len).sum();
     assert!(bytes < 400 * 800 / 2, "{bytes}");
 
     assert!(!backend.compact().await.unwrap());

@@ -7,7 +7,7 @@ use crate::backends::layout::second_copies::SecondCopies;
 use crate::types::Block;
 
 fn packs(fixture: &Fixture) -> Vec<String> {
-    fixture.objects.lock().all.keys().filter(|name| is_pack(name)).cloned().collect()
+    fixture.objects.lock().by_name.keys().filter(|name| is_pack(name)).cloned().collect()
 }
 
 #[tokio::test]
@@ -16,7 +16,7 @@ async fn bad_sector_costs_only_its_own_blocks() {
     let blocks: Vec<Block> = (0..150).map(|n| block(n, 100)).collect();
     fixture.open().1.put_many(&blocks).await.unwrap();
     let [pack] = &packs(&fixture)[..] else { panic!("not one pack") };
-    let len = fixture.objects.lock().all[pack].len() as u64;
+    let len = fixture.objects.lock().by_name[pack].len() as u64;
 
     for sector in (0..len).step_by(4096) {
         fixture.objects.lock().bad_sector = Some((pack.clone(), sector));
@@ -36,7 +36,7 @@ async fn bad_sector_costs_only_its_own_blocks() {
 
 #[tokio::test]
 async fn either_copy_repairs_the_other() {
-    for (form, is_deleted, harms_second) in FORMS.into_iter().flat_map(|form| {
+    for (form, is_deleted, damages_second) in FORMS.into_iter().flat_map(|form| {
         [(form, false, false), (form, false, true), (form, true, false), (form, true, true)]
     }) {
         let fixture = Fixture::of(form);
@@ -49,12 +49,13 @@ async fn either_copy_repairs_the_other() {
         assert!(!backend.wants_second_copy(&cid));
         assert!(!backend.read_copies(&cid).await.unwrap().needs_repair);
 
-        let all = backend.index.find_all(&cid).unwrap();
-        let at = all.iter().find(|at| is_second(&at.pack) == harms_second).unwrap();
+        let locations = backend.index.find_all(&cid).unwrap();
+        let location =
+            locations.iter().find(|location| is_second(&location.pack) == damages_second).unwrap();
         if is_deleted {
-            fixture.objects.lock().all.remove(&at.pack);
+            fixture.objects.lock().by_name.remove(&location.pack);
         } else {
-            fixture.objects.lock().bad_sector = Some((at.pack.clone(), at.offset));
+            fixture.objects.lock().bad_sector = Some((location.pack.clone(), location.offset));
         }
         let copies = backend.read_copies(&cid).await.unwrap();
         assert_eq!((copies.intact.as_ref(), copies.needs_repair), (Some(&blocks[0].data), true));
@@ -71,23 +72,25 @@ async fn compaction_keeps_the_two_copies_apart() {
     let fixture = Fixture::new();
     let (_, backend) = fixture.open();
     let blocks: Vec<Block> = (0..16).map(|n| block(n, 100)).collect();
-    for one in blocks.chunks(1) {
-        backend.put_many(one).await.unwrap();
-        backend.put_second_copies(one).await.unwrap();
+    for batch in blocks.chunks(1) {
+        backend.put_many(batch).await.unwrap();
+        backend.put_second_copies(batch).await.unwrap();
     }
     while backend.compact().await.unwrap() {}
 
-    let mut used = std::collections::BTreeSet::new();
+    let mut used_packs = std::collections::BTreeSet::new();
     for block in &blocks {
         assert!(!backend.read_copies(&block.cid).await.unwrap().needs_repair);
-        used.extend(backend.index.find_all(&block.cid).unwrap().into_iter().map(|at| at.pack));
+        used_packs.extend(
+            backend.index.find_all(&block.cid).unwrap().into_iter().map(|location| location.pack),
+        );
     }
-    assert_eq!(used.len(), 2, "{used:?}");
+    assert_eq!(used_packs.len(), 2, "{used_packs:?}");
 }
 
 #[tokio::test]
 async fn scrub_rewrites_a_pack_whose_label_or_index_is_damaged() {
-    for hits_label in [true, false] {
+    for damages_label in [true, false] {
         let fixture = Fixture::new();
         let (_, backend) = fixture.open();
         let blocks: Vec<Block> = (0..20).map(|n| block(n, 100)).collect();
@@ -95,17 +98,17 @@ async fn scrub_rewrites_a_pack_whose_label_or_index_is_damaged() {
         assert_eq!(backend.scrub_packs("").await.unwrap().repaired, 0);
 
         let pack = packs(&fixture).remove(0);
-        let mut bytes = fixture.objects.lock().all[&pack].to_vec();
-        let at = if hits_label { 300 } else { bytes.len() - 1 };
-        bytes[at] ^= 1;
-        fixture.objects.lock().all.insert(pack.clone(), bytes.into());
+        let mut bytes = fixture.objects.lock().by_name[&pack].to_vec();
+        let offset = if damages_label { 300 } else { bytes.len() - 1 };
+        bytes[offset] ^= 1;
+        fixture.objects.lock().by_name.insert(pack.clone(), bytes.into());
         assert_eq!(backend.scrub_packs("").await.unwrap().repaired, 1);
         assert_eq!(backend.scrub_packs("").await.unwrap().repaired, 0);
 
-        fixture.objects.lock().all.remove(&pack);
-        let (_, elsewhere) = fixture.open();
+        fixture.objects.lock().by_name.remove(&pack);
+        let (_, reopened) = fixture.open();
         for block in &blocks {
-            assert_eq!(elsewhere.get(&block.cid, None).await.unwrap(), block.data);
+            assert_eq!(reopened.get(&block.cid, None).await.unwrap(), block.data);
         }
     }
 }

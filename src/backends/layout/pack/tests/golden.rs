@@ -14,19 +14,19 @@ use crate::types::{Block, Timestamp, cid};
 
 /// Returns the contents of a golden file. With `CAIRN_WRITE_GOLDEN` set, a missing file is created;
 /// existing files are never replaced.
-fn kept(name: &str, made: &[u8]) -> Vec<u8> {
+fn read_golden(name: &str, encoded: &[u8]) -> Vec<u8> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/golden").join(name);
     if std::env::var_os("CAIRN_WRITE_GOLDEN").is_some() && !path.exists() {
-        std::fs::write(&path, made).unwrap();
+        std::fs::write(&path, encoded).unwrap();
     }
     std::fs::read(&path).unwrap()
 }
 
-/// Like [`kept`], but also asserts that the file equals `made`.
-fn golden(name: &str, made: &[u8]) -> Vec<u8> {
-    let found = kept(name, made);
-    assert!(found == made, "the encoding of {name} changed");
-    found
+/// Like [`read_golden`], but also asserts that the file equals `encoded`.
+fn assert_matches_golden(name: &str, encoded: &[u8]) -> Vec<u8> {
+    let stored = read_golden(name, encoded);
+    assert!(stored == encoded, "the encoding of {name} changed");
+    stored
 }
 
 /// Returns a raw block, a node with a `CIDv0` and a compressible block.
@@ -44,10 +44,11 @@ fn parquet_packs_match_golden_files() {
     let id: Uuid = "f0e1d2c3-b4a5-4968-8776-655443322110".parse().unwrap();
     let blocks = blocks();
     let form = PackFormat::Parquet;
-    let made = form.seal_as(backend, (id, 1_794_000_000), &Contents::of(&blocks)).unwrap();
+    let sealed = form.seal_as(backend, (id, 1_794_000_000), &Contents::of(&blocks)).unwrap();
+
     // The bytes are not compared, because they vary between zstd versions.
-    let pack = Bytes::from(kept("shared-pack-1.parquet", &made.bytes));
-    for bytes in [pack, made.bytes] {
+    let pack = Bytes::from(read_golden("shared-pack-1.parquet", &sealed.bytes));
+    for bytes in [pack, sealed.bytes] {
         let Read::Whole(label) = form.read_label(&bytes, bytes.len() as u64).unwrap() else {
             panic!("the label should fit in the first read");
         };
@@ -55,16 +56,16 @@ fn parquet_packs_match_golden_files() {
         assert_eq!(form.scan(backend, &bytes).rows, label.rows);
 
         for (row, block) in label.rows.iter().zip(&blocks) {
-            let whole = 0..block.data.len() as u64;
-            let range = form.range(row.offset, row.len, &whole);
+            let whole_block = 0..block.data.len() as u64;
+            let range = form.range(row.offset, row.len, &whole_block);
             let end = range.end.min(bytes.len() as u64);
             let read = bytes.slice(range.start as usize..end as usize);
             assert_eq!(row.cid, block.cid);
-            assert_eq!(form.data(read, &row.cid, row.len, &whole).unwrap(), block.data);
+            assert_eq!(form.data(read, &row.cid, row.len, &whole_block).unwrap(), block.data);
         }
 
-        let at = Timestamp { seconds: 1_794_000_000, nanoseconds: 0 };
-        assert!(is_pack(&pack_name(form, at, &bytes)));
+        let created = Timestamp { seconds: 1_794_000_000, nanoseconds: 0 };
+        assert!(is_pack(&pack_name(form, created, &bytes)));
     }
 }
 
@@ -75,7 +76,8 @@ fn packs_heads_and_dead_lists_match_golden_files() {
     let blocks = blocks();
     let sealed =
         PackFormat::Car.seal_as(backend, (id, 1_794_000_000), &Contents::of(&blocks)).unwrap();
-    let pack = golden("shared-pack-1.car", &sealed.bytes);
+    let pack = assert_matches_golden("shared-pack-1.car", &sealed.bytes);
+
     let len = pack.len() as u64;
     let Read::Whole(label) = PackFormat::Car.read_label(&pack, len).unwrap() else {
         panic!("the label should fit in the first read")
@@ -83,24 +85,25 @@ fn packs_heads_and_dead_lists_match_golden_files() {
     assert_eq!((label.backend, label.created), (backend, 1_794_000_000));
 
     for (row, block) in label.rows.iter().zip(&blocks) {
-        let at = row.offset as usize;
-        assert_eq!((row.cid, &pack[at..at + row.len as usize]), (block.cid, &block.data[..]));
+        let start = row.offset as usize;
+        let data = &pack[start..start + row.len as usize];
+        assert_eq!((row.cid, data), (block.cid, &block.data[..]));
     }
 
-    let at = Timestamp { seconds: 1_794_000_000, nanoseconds: 12_999_999 };
-    let name = pack_name(PackFormat::Car, at, &pack);
+    let created = Timestamp { seconds: 1_794_000_000, nanoseconds: 12_999_999 };
+    let name = pack_name(PackFormat::Car, created, &pack);
     assert!(name.starts_with("001794000000012-") && is_pack(&name), "{name}");
 
     let dead = Positions::from([(name.clone(), BTreeSet::from([0, 2])), ("z".into(), [9].into())]);
-    let text = golden("shared-dead-1.txt", encode_dead(&dead).as_bytes());
-    let mut read = Positions::new();
-    decode_dead(&dead_name(&encode_dead(&dead)), &text, 100, &mut read).unwrap();
-    assert_eq!(read, dead);
+    let text = assert_matches_golden("shared-dead-1.txt", encode_dead(&dead).as_bytes());
+    let mut decoded = Positions::new();
+    decode_dead(&dead_name(&encode_dead(&dead)), &text, 100, &mut decoded).unwrap();
+    assert_eq!(decoded, dead);
 
     let mut head = Head::new();
     head.generation = 12;
     head.dead = vec![dead_name(&encode_dead(&dead))];
     head.retired.insert(name, 1_794_000_100);
-    let text = golden("shared-head-1.json", &head.encode().unwrap());
+    let text = assert_matches_golden("shared-head-1.json", &head.encode().unwrap());
     assert_eq!(Head::decode(&text).unwrap(), head);
 }

@@ -18,7 +18,7 @@ use crate::backends::layout::pack::{HeadState, PackStore, Tag, is_pack};
 /// Objects by name.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Objects {
-    pub all: BTreeMap<String, Bytes>,
+    pub by_name: BTreeMap<String, Bytes>,
     pub head: Option<(Bytes, u64)>,
     /// The object and the offset of an unreadable byte.
     pub bad_sector: Option<(String, u64)>,
@@ -32,36 +32,36 @@ pub(super) struct MemoryStore {
     pub reads: AtomicU64,
     pub listed_packs: AtomicU64,
     /// End offset of each range read.
-    pub ends: Mutex<Vec<u64>>,
+    pub range_ends: Mutex<Vec<u64>>,
     pub fixture: Arc<MemoryBackend>,
     pub page: usize,
     /// Latency of each put.
     pub delay: Duration,
     /// Number of the first request to fail, and whether that request still takes effect.
-    pub cut: Mutex<Option<(u64, bool)>>,
+    pub fail_from: Mutex<Option<(u64, bool)>>,
     /// Listings omit every pack.
     pub is_listing_stale: AtomicBool,
 }
 
 impl MemoryStore {
     /// Returns whether the next request takes effect, and whether it reports success.
-    fn next(&self) -> (bool, bool) {
+    fn next_outcome(&self) -> (bool, bool) {
         let number = self.requests.fetch_add(1, Ordering::SeqCst) + 1;
-        match *self.cut.lock() {
-            Some((at, done)) if number == at => (done, false),
-            Some((at, _)) if number > at => (false, false),
+        match *self.fail_from.lock() {
+            Some((first_failure, takes_effect)) if number == first_failure => (takes_effect, false),
+            Some((first_failure, _)) if number > first_failure => (false, false),
             _ => (true, true),
         }
     }
 
-    fn ask<T>(&self, work: impl FnOnce(&mut Objects) -> T) -> Result<T, BackendError> {
-        let (done, answered) = self.next();
+    fn request<T>(&self, work: impl FnOnce(&mut Objects) -> T) -> Result<T, BackendError> {
+        let (takes_effect, succeeds) = self.next_outcome();
         let error = || BackendError::new(ErrorKind::Unavailable, "the power is gone");
-        if !done {
+        if !takes_effect {
             return Err(error());
         }
         let value = work(&mut self.objects.lock());
-        if answered { Ok(value) } else { Err(error()) }
+        if succeeds { Ok(value) } else { Err(error()) }
     }
 }
 
@@ -76,8 +76,8 @@ impl PackStore for MemoryStore {
         if !self.delay.is_zero() {
             tokio::time::sleep(self.delay).await;
         }
-        self.ask(|objects| {
-            objects.all.insert(name.to_owned(), bytes);
+        self.request(|objects| {
+            objects.by_name.insert(name.to_owned(), bytes);
         })
     }
 
@@ -87,16 +87,16 @@ impl PackStore for MemoryStore {
         range: Option<Range<u64>>,
     ) -> Result<Option<Bytes>, BackendError> {
         self.reads.fetch_add(1, Ordering::SeqCst);
-        self.ends.lock().extend(range.as_ref().map(|range| range.end));
-        if let Some((bad, at)) = &self.objects.lock().bad_sector
-            && bad == name
-            && range.as_ref().is_none_or(|range| range.contains(at))
+        self.range_ends.lock().extend(range.as_ref().map(|range| range.end));
+        if let Some((damaged_object, offset)) = &self.objects.lock().bad_sector
+            && damaged_object == name
+            && range.as_ref().is_none_or(|range| range.contains(offset))
         {
             return Err(BackendError::new(ErrorKind::Corrupt, "a sector is unreadable"));
         }
 
-        self.ask(|objects| {
-            objects.all.get(name).map(|bytes| {
+        self.request(|objects| {
+            objects.by_name.get(name).map(|bytes| {
                 let len = bytes.len() as u64;
                 let range = range.unwrap_or(0..len);
                 bytes.slice(range.start.min(len) as usize..range.end.min(len) as usize)
@@ -105,7 +105,7 @@ impl PackStore for MemoryStore {
     }
 
     async fn length(&self, name: &str) -> Result<Option<u64>, BackendError> {
-        self.ask(|objects| objects.all.get(name).map(|bytes| bytes.len() as u64))
+        self.request(|objects| objects.by_name.get(name).map(|bytes| bytes.len() as u64))
     }
 
     fn page(&self) -> usize {
@@ -113,29 +113,28 @@ impl PackStore for MemoryStore {
     }
 
     async fn list(&self, after: &str, limit: usize) -> Result<Vec<(String, u64)>, BackendError> {
-        let count = |page: &Vec<(String, u64)>| {
-            self.listed_packs.fetch_add(page.len() as u64, Ordering::SeqCst);
-        };
-        self.ask(|objects| {
+        let page: Vec<(String, u64)> = self.request(|objects| {
             if self.is_listing_stale.load(Ordering::SeqCst) {
                 return Vec::new();
             }
             let later =
-                objects.all.iter().filter(|(name, _)| name.as_str() > after && is_pack(name));
+                objects.by_name.iter().filter(|(name, _)| name.as_str() > after && is_pack(name));
             later.take(limit).map(|(name, bytes)| (name.clone(), bytes.len() as u64)).collect()
-        })
-        .inspect(count)
+        })?;
+
+        self.listed_packs.fetch_add(page.len() as u64, Ordering::SeqCst);
+        Ok(page)
     }
 
     async fn delete(&self, names: &[String]) -> Result<(), BackendError> {
         if names.is_empty() {
             return Ok(());
         }
-        self.ask(|objects| objects.all.retain(|name, _| !names.contains(name)))
+        self.request(|objects| objects.by_name.retain(|name, _| !names.contains(name)))
     }
 
     async fn head(&self, known: Option<&Tag>) -> Result<HeadState, BackendError> {
-        self.ask(|objects| match &objects.head {
+        self.request(|objects| match &objects.head {
             None => HeadState::None,
             Some((_, tag)) if known == Some(&Tag(tag.to_string())) => HeadState::Same,
             Some((bytes, tag)) => HeadState::Is(bytes.clone(), Tag(tag.to_string())),
@@ -143,9 +142,9 @@ impl PackStore for MemoryStore {
     }
 
     async fn swap(&self, before: Option<&Tag>, head: Bytes) -> Result<bool, BackendError> {
-        self.ask(|objects| {
-            let now = objects.head.as_ref().map(|(_, tag)| Tag(tag.to_string()));
-            if now.as_ref() != before {
+        self.request(|objects| {
+            let current = objects.head.as_ref().map(|(_, tag)| Tag(tag.to_string()));
+            if current.as_ref() != before {
                 return false;
             }
             let tag = objects.head.as_ref().map_or(1, |(_, tag)| tag + 1);

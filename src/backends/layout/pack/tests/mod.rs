@@ -12,7 +12,7 @@ mod whole_files;
 use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -70,43 +70,31 @@ impl Fixture {
     }
 
     fn open_with(&self, delay: Duration) -> (Arc<MemoryStore>, PackBackend) {
-        let objects = Arc::clone(&self.objects);
-        let fixture = Arc::clone(&self.inner);
-        let (requests, puts, reads, is_listing_stale) = Default::default();
-        let cut = Mutex::new(None);
-        let ends = Mutex::default();
         let pack_store = Arc::new(MemoryStore {
-            objects,
-            requests,
-            puts,
-            reads,
+            objects: Arc::clone(&self.objects),
+            requests: AtomicU64::new(0),
+            puts: AtomicU64::new(0),
+            reads: AtomicU64::new(0),
             listed_packs: AtomicU64::new(0),
             page: self.page,
-            ends,
-            fixture,
+            range_ends: Mutex::default(),
+            fixture: Arc::clone(&self.inner),
             delay,
-            cut,
-            is_listing_stale,
+            fail_from: Mutex::new(None),
+            is_listing_stale: AtomicBool::new(false),
         });
 
         let inner = Arc::clone(&self.inner) as Arc<dyn Backend>;
-        let dynamic = Arc::clone(&pack_store) as Arc<dyn PackStore>;
+        let store = Arc::clone(&pack_store) as Arc<dyn PackStore>;
         let limits = Limits { form: self.form, min_blocks: self.min_blocks, ..SMALL };
-        (
-            pack_store,
-            PackBackend::new(
-                "memory",
-                inner,
-                dynamic,
-                Uuid::nil(),
-                limits,
-                self.index_dir.as_deref(),
-            )
-            .unwrap(),
-        )
+        let index_dir = self.index_dir.as_deref();
+        let backend =
+            PackBackend::new("memory", inner, store, Uuid::nil(), limits, index_dir).unwrap();
+        (pack_store, backend)
     }
 }
 
+/// Returns a block of `len` random bytes, seeded with `n`.
 fn block(n: u64, len: usize) -> Block {
     let mut random = fastrand::Rng::with_seed(n);
     Block::raw(std::iter::repeat_with(|| random.u8(..)).take(len).collect())
@@ -117,8 +105,8 @@ async fn pack_backend_passes_conformance() {
     for form in FORMS {
         for min_blocks in [1, 8] {
             let fixture = || Fixture { min_blocks, ..Fixture::of(form) };
-            let made = || async { Arc::new(fixture().open().1) as Arc<dyn Backend> };
-            conformance::run(made).await.unwrap();
+            let empty_backend = || async { Arc::new(fixture().open().1) as Arc<dyn Backend> };
+            conformance::run(empty_backend).await.unwrap();
         }
     }
 }
@@ -151,7 +139,10 @@ async fn small_blocks_are_packed_only_above_threshold() {
     let large = mixed.iter().filter(|block| block.data.len() == 2000).count();
     assert_eq!((puts(), fixture.inner.len()), (1, 7 + large));
     assert!(
-        presence_flags(&fixture, &[few, mixed.clone()].concat()).await.iter().all(|there| *there)
+        presence_flags(&fixture, &[few, mixed.clone()].concat())
+            .await
+            .iter()
+            .all(|is_present| *is_present)
     );
 
     // An unpacked block is deleted directly, without writing a dead list.
@@ -168,15 +159,16 @@ async fn node_is_written_after_preceding_large_blocks() {
         let data = Bytes::from(vec![0x0a, 0x03, 0x08, 0x01, n]);
         Block { cid: cid::of_dag_pb(&data), data }
     };
-    let all = [block(1, 100), block(2, 2000), node(1), block(3, 2000), node(2)];
+    let blocks = [block(1, 100), block(2, 2000), node(1), block(3, 2000), node(2)];
 
     // The second large block is rejected, so the node after it must not be stored.
     fixture.inner.set_capacity(Some(3000));
-    assert!(backend.put_many(&all).await.is_err());
-    assert_eq!(presence_flags(&fixture, &all[3..]).await, [false; 2]);
+    assert!(backend.put_many(&blocks).await.is_err());
+    assert_eq!(presence_flags(&fixture, &blocks[3..]).await, [false; 2]);
+
     fixture.inner.set_capacity(None);
-    backend.put_many(&all).await.unwrap();
-    assert_eq!(presence_flags(&fixture, &all).await, [true; 5]);
+    backend.put_many(&blocks).await.unwrap();
+    assert_eq!(presence_flags(&fixture, &blocks).await, [true; 5]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -207,8 +199,8 @@ async fn concurrent_small_blocks_share_a_request() {
     let (_, other) = fixture.open();
     for n in [0, 999, 1100] {
         let len = if n < 1000 { 100 } else { 50 };
-        let one = block(n, len);
-        assert_eq!(other.get(&one.cid, None).await.unwrap(), one.data);
+        let written = block(n, len);
+        assert_eq!(other.get(&written.cid, None).await.unwrap(), written.data);
     }
 }
 
@@ -220,22 +212,24 @@ async fn deleted_blocks_stay_dead_until_put_again() {
     backend.put_many(&blocks).await.unwrap();
 
     // Create enough dead lists to force a merge.
-    for one in &blocks[..150] {
-        backend.delete(&one.cid).await.unwrap();
+    for written in &blocks[..150] {
+        backend.delete(&written.cid).await.unwrap();
     }
-
     backend.put(&blocks[7]).await.unwrap();
+
     let (_, other) = fixture.open();
-    for opened in [&backend, &other] {
-        for (n, one) in blocks.iter().enumerate() {
-            let there = opened.presence(&[one.cid]).await.unwrap()[0];
-            let wanted = if n >= 150 || n == 7 { Presence::Present(100) } else { Presence::Absent };
-            assert_eq!(there, wanted, "{n}");
+    for instance in [&backend, &other] {
+        for (n, written) in blocks.iter().enumerate() {
+            let presence = instance.presence(&[written.cid]).await.unwrap()[0];
+            let expected =
+                if n >= 150 || n == 7 { Presence::Present(100) } else { Presence::Absent };
+            assert_eq!(presence, expected, "{n}");
         }
     }
 
-    let lists = fixture.objects.lock().all.keys().filter(|name| name.starts_with("dead-")).count();
-    assert!(lists <= LISTS_MAX + 1, "{lists}");
+    let dead_lists =
+        fixture.objects.lock().by_name.keys().filter(|name| name.starts_with("dead-")).count();
+    assert!(dead_lists <= LISTS_MAX + 1, "{dead_lists}");
 }
 
 /// Returns whether each block is present according to a newly opened backend.
@@ -245,25 +239,25 @@ async fn presence_flags(fixture: &Fixture, blocks: &[Block]) -> Vec<bool> {
     let presence = backend.presence(&cids).await.unwrap();
 
     let mut listed = BTreeSet::new();
-    let mut from = None::<String>;
+    let mut cursor = None::<String>;
     loop {
-        let page = backend.list(from.as_deref(), 64).await.unwrap();
+        let page = backend.list(cursor.as_deref(), 64).await.unwrap();
         listed.extend(page.blocks.into_iter().map(|(id, _)| id));
-        from = page.next;
-        if from.is_none() {
+        cursor = page.next;
+        if cursor.is_none() {
             break;
         }
     }
 
-    let mut all = Vec::new();
+    let mut flags = Vec::new();
     for (block, found) in blocks.iter().zip(presence) {
-        let there = found == Presence::Present(block.data.len() as u64);
-        assert_eq!(there, listed.contains(&block.cid), "{}", block.cid);
+        let is_present = found == Presence::Present(block.data.len() as u64);
+        assert_eq!(is_present, listed.contains(&block.cid), "{}", block.cid);
         let read = backend.get(&block.cid, None).await;
-        assert_eq!(there, read.as_ref().is_ok_and(|data| *data == block.data), "{read:?}");
-        all.push(there);
+        assert_eq!(is_present, read.as_ref().is_ok_and(|data| *data == block.data), "{read:?}");
+        flags.push(is_present);
     }
-    all
+    flags
 }
 
 #[tokio::test]
@@ -275,7 +269,7 @@ async fn interruption_neither_loses_nor_resurrects_blocks() {
 
 async fn check_interruptions(form: PackFormat) {
     let blocks: Vec<Block> = (0..200).map(|n| block(n, 100)).collect();
-    let gone: Vec<Cid> = blocks[..120].iter().map(|block| block.cid).collect();
+    let deleted: Vec<Cid> = blocks[..120].iter().map(|block| block.cid).collect();
     for step in ["put", "delete", "compact"] {
         let prepared = Fixture::of(form);
         let (_, first) = prepared.open();
@@ -284,43 +278,46 @@ async fn check_interruptions(form: PackFormat) {
         }
 
         if step == "compact" {
-            first.delete_many(&gone).await.unwrap();
+            first.delete_many(&deleted).await.unwrap();
         }
         assert!(prepared.inner.is_empty(), "every block is in a pack");
 
-        for done in [false, true] {
-            for at in 1.. {
+        for takes_effect in [false, true] {
+            for failing_request in 1.. {
                 let fixture = Fixture::of(form);
                 fixture.objects.lock().clone_from(&prepared.objects.lock());
                 let (pack_store, backend) = fixture.open();
-                *pack_store.cut.lock() = Some((at, done));
-                let ended = match step {
+                *pack_store.fail_from.lock() = Some((failing_request, takes_effect));
+                let outcome = match step {
                     "put" => backend.put_many(&blocks[130..]).await,
-                    "delete" => backend.delete_many(&gone).await,
+                    "delete" => backend.delete_many(&deleted).await,
                     _ => backend.compact().await.map(drop),
                 };
 
                 // Most failures hit a read and leave the objects unchanged, so that state is
                 // checked only once.
-                if at > 1 && ended.is_err() && *fixture.objects.lock() == *prepared.objects.lock() {
+                let is_unchanged = *fixture.objects.lock() == *prepared.objects.lock();
+                if failing_request > 1 && outcome.is_err() && is_unchanged {
                     continue;
                 }
 
-                let there = presence_flags(&fixture, &blocks).await;
-                for (n, there) in there.into_iter().enumerate() {
-                    let sure = match (step, n) {
-                        ("put", 130..) => ended.is_ok().then_some(true),
-                        ("delete", 0..120) => ended.is_ok().then_some(false),
+                let flags = presence_flags(&fixture, &blocks).await;
+                for (n, is_present) in flags.into_iter().enumerate() {
+                    // `None` allows either state, because the operation failed.
+                    let expected = match (step, n) {
+                        ("put", 130..) => outcome.is_ok().then_some(true),
+                        ("delete", 0..120) => outcome.is_ok().then_some(false),
                         ("compact", 0..120) | (_, 130..) => Some(false),
                         _ => Some(true),
                     };
-                    let context = format!("{form:?} {step} {done} {at}: block {n}");
-                    assert!(sure.is_none_or(|sure| sure == there), "{context}");
+                    let context =
+                        format!("{form:?} {step} {takes_effect} {failing_request}: block {n}");
+                    assert!(expected.is_none_or(|expected| expected == is_present), "{context}");
                 }
 
                 // The operation is atomic.
-                if ended.is_ok() {
-                    assert!(at > 3, "{step}");
+                if outcome.is_ok() {
+                    assert!(failing_request > 3, "{step}");
                     break;
                 }
 
@@ -328,7 +325,7 @@ async fn check_interruptions(form: PackFormat) {
                 let (_, next) = fixture.open();
                 match step {
                     "put" => next.put_many(&blocks[130..]).await.unwrap(),
-                    "delete" => next.delete_many(&gone).await.unwrap(),
+                    "delete" => next.delete_many(&deleted).await.unwrap(),
                     _ => next.compact().await.map(drop).unwrap(),
                 }
             }
@@ -340,52 +337,53 @@ async fn check_interruptions(form: PackFormat) {
 async fn missing_or_damaged_pack_is_not_trusted() {
     let fixture = Fixture::new();
     let (_, backend) = fixture.open();
-    let one = block(1, 100);
-    let two = block(2, 100);
-    backend.put(&one).await.unwrap();
-    backend.put(&two).await.unwrap();
+    let first = block(1, 100);
+    let second = block(2, 100);
+    backend.put(&first).await.unwrap();
+    backend.put(&second).await.unwrap();
 
-    let names = [one.cid, two.cid].map(|id| backend.index.find(&id).unwrap().unwrap().pack);
-    fixture.objects.lock().all.remove(&names[0]);
-    let found = backend.presence(&[one.cid, two.cid]).await.unwrap();
+    let names = [first.cid, second.cid].map(|id| backend.index.find(&id).unwrap().unwrap().pack);
+    fixture.objects.lock().by_name.remove(&names[0]);
+    let found = backend.presence(&[first.cid, second.cid]).await.unwrap();
     assert_eq!(found, [Presence::Absent, Presence::Present(100)]);
-    assert_eq!(backend.get(&one.cid, None).await.unwrap_err().kind, ErrorKind::NotFound);
-    backend.put(&one).await.unwrap();
-    assert_eq!(backend.get(&one.cid, None).await.unwrap(), one.data);
+    assert_eq!(backend.get(&first.cid, None).await.unwrap_err().kind, ErrorKind::NotFound);
+
+    backend.put(&first).await.unwrap();
+    assert_eq!(backend.get(&first.cid, None).await.unwrap(), first.data);
 
     // Corrupt the start of the pack. A new instance still finds the intact blocks.
-    let rot = |at: usize| {
+    let flip_bit = |offset: usize| {
         let mut objects = fixture.objects.lock();
-        let rotten = objects.all.get_mut(&names[1]).unwrap();
-        *rotten = [&rotten[..at], &[rotten[at] ^ 1], &rotten[at + 1..]].concat().into();
+        let bytes = objects.by_name.get_mut(&names[1]).unwrap();
+        *bytes = [&bytes[..offset], &[bytes[offset] ^ 1], &bytes[offset + 1..]].concat().into();
     };
-    rot(0);
+    flip_bit(0);
     let (_, other) = fixture.open();
-    assert_eq!(other.presence(&[two.cid]).await.unwrap(), [Presence::Present(100)]);
-    assert_eq!(other.get(&two.cid, None).await.unwrap(), two.data);
+    assert_eq!(other.presence(&[second.cid]).await.unwrap(), [Presence::Present(100)]);
+    assert_eq!(other.get(&second.cid, None).await.unwrap(), second.data);
 
     // A corrupt block is returned unverified, and a later scan of the pack omits it.
-    let at = other.index.find(&two.cid).unwrap().unwrap();
-    rot(at.offset as usize + 5);
-    assert_ne!(other.get(&two.cid, None).await.unwrap(), two.data);
+    let location = other.index.find(&second.cid).unwrap().unwrap();
+    flip_bit(location.offset as usize + 5);
+    assert_ne!(other.get(&second.cid, None).await.unwrap(), second.data);
 
     let (_, other) = fixture.open();
-    assert_eq!(other.presence(&[two.cid]).await.unwrap(), [Presence::Absent]);
-    other.put(&two).await.unwrap();
-    assert_eq!(other.get(&two.cid, None).await.unwrap(), two.data);
+    assert_eq!(other.presence(&[second.cid]).await.unwrap(), [Presence::Absent]);
+    other.put(&second).await.unwrap();
+    assert_eq!(other.get(&second.cid, None).await.unwrap(), second.data);
 }
 
 #[tokio::test]
 async fn damaged_head_or_dead_list_only_revives_deleted_blocks() {
     let fixture = Fixture::new();
     let (_, backend) = fixture.open();
-    let one = block(1, 100);
-    let two = block(2, 100);
-    backend.put_many(&[one.clone(), two.clone()]).await.unwrap();
-    backend.delete(&one.cid).await.unwrap();
+    let deleted = block(1, 100);
+    let kept = block(2, 100);
+    backend.put_many(&[deleted.clone(), kept.clone()]).await.unwrap();
+    backend.delete(&deleted.cid).await.unwrap();
 
-    let head = fixture.objects.lock().head.clone();
-    let lists = fixture.objects.lock().all.clone();
+    let intact_head = fixture.objects.lock().head.clone();
+    let intact_objects = fixture.objects.lock().by_name.clone();
     let break_head = || {
         let mut objects = fixture.objects.lock();
         let (bytes, tag) = objects.head.clone().unwrap();
@@ -394,44 +392,46 @@ async fn damaged_head_or_dead_list_only_revives_deleted_blocks() {
 
     let break_list = || {
         let mut objects = fixture.objects.lock();
-        let list = objects.all.iter_mut().find(|(name, _)| name.starts_with("dead-")).unwrap();
+        let list = objects.by_name.iter_mut().find(|(name, _)| name.starts_with("dead-")).unwrap();
         *list.1 = Bytes::from_static(b"cairn dead 1\nend\n");
     };
-    for harm in [&break_head as &dyn Fn(), &break_list] {
-        harm();
+
+    for damage in [&break_head as &dyn Fn(), &break_list] {
+        damage();
         let (_, other) = fixture.open();
-        let found = other.presence(&[one.cid, two.cid]).await.unwrap();
+        let found = other.presence(&[deleted.cid, kept.cid]).await.unwrap();
         assert_eq!(found, [Presence::Present(100); 2]);
-        assert_eq!(other.get(&two.cid, None).await.unwrap(), two.data);
+        assert_eq!(other.get(&kept.cid, None).await.unwrap(), kept.data);
 
         other.maintain().await.unwrap();
         assert!(super::head::Head::is_intact(&fixture.objects.lock().head.as_ref().unwrap().0));
-        other.delete(&one.cid).await.unwrap();
-        let found = fixture.open().1.presence(&[one.cid, two.cid]).await.unwrap();
+        other.delete(&deleted.cid).await.unwrap();
+        let found = fixture.open().1.presence(&[deleted.cid, kept.cid]).await.unwrap();
         assert_eq!(found, [Presence::Absent, Presence::Present(100)]);
 
-        fixture.objects.lock().head.clone_from(&head);
-        fixture.objects.lock().all.clone_from(&lists);
+        fixture.objects.lock().head.clone_from(&intact_head);
+        fixture.objects.lock().by_name.clone_from(&intact_objects);
     }
 }
 
 #[tokio::test]
 async fn block_deleted_elsewhere_is_absent_until_put() {
     let fixture = Fixture::new();
-    let (_, one) = fixture.open();
-    let (pack_store, two) = fixture.open();
+    let (_, first) = fixture.open();
+    let (pack_store, second) = fixture.open();
     let blocks: Vec<Block> = (0..5).map(|n| block(n, 100)).collect();
-    one.put_many(&blocks).await.unwrap();
+    first.put_many(&blocks).await.unwrap();
     let cids: Vec<Cid> = blocks.iter().map(|block| block.cid).collect();
-    assert_eq!(two.presence(&cids).await.unwrap(), [Presence::Present(100); 5]);
+    assert_eq!(second.presence(&cids).await.unwrap(), [Presence::Present(100); 5]);
 
-    one.delete_many(&cids[..3]).await.unwrap();
-    let found = two.presence(&cids).await.unwrap();
+    first.delete_many(&cids[..3]).await.unwrap();
+    let found = second.presence(&cids).await.unwrap();
     assert_eq!(found[..3], [Presence::Absent; 3]);
     assert_eq!(found[3..], [Presence::Present(100); 2]);
-    two.put_many(&blocks).await.unwrap();
+
+    second.put_many(&blocks).await.unwrap();
     assert_eq!(pack_store.puts.load(Ordering::SeqCst), 1);
-    assert_eq!(one.presence(&cids).await.unwrap(), [Presence::Present(100); 5]);
+    assert_eq!(first.presence(&cids).await.unwrap(), [Presence::Present(100); 5]);
     assert_eq!(presence_flags(&fixture, &blocks).await, [true; 5]);
 }
 
@@ -445,13 +445,14 @@ async fn immediate_put_after_delete_survives() {
 async fn check_put_after_delete(form: PackFormat) {
     let fixture = Fixture::of(form);
     let (_, backend) = fixture.open();
-    let one = block(1, 100);
+    let written = block(1, 100);
     for _ in 0..50 {
-        backend.put(&one).await.unwrap();
-        assert_eq!(backend.get(&one.cid, None).await.unwrap(), one.data);
-        backend.delete(&one.cid).await.unwrap();
-        let gone = backend.get(&one.cid, None).await.unwrap_err();
-        assert_eq!(gone.kind, ErrorKind::NotFound);
+        backend.put(&written).await.unwrap();
+        assert_eq!(backend.get(&written.cid, None).await.unwrap(), written.data);
+
+        backend.delete(&written.cid).await.unwrap();
+        let error = backend.get(&written.cid, None).await.unwrap_err();
+        assert_eq!(error.kind, ErrorKind::NotFound);
     }
 }
 
@@ -461,14 +462,15 @@ async fn packs_count_toward_capacity() {
     fixture.inner.set_capacity(Some(10_000));
     let (_, backend) = fixture.open();
     let blocks: Vec<Block> = (0..20).map(|n| block(n, 1000)).collect();
-    let mut taken = 0;
+
+    let mut accepted = 0;
     let full = loop {
-        match backend.put(&blocks[taken]).await {
-            Ok(()) => taken += 1,
+        match backend.put(&blocks[accepted]).await {
+            Ok(()) => accepted += 1,
             Err(error) => break error,
         }
     };
-    assert_eq!((full.kind, taken), (ErrorKind::Full, 7), "{full}");
+    assert_eq!((full.kind, accepted), (ErrorKind::Full, 7), "{full}");
 
     let used = backend.usage().await.unwrap().used_bytes.unwrap();
     assert!((7000..10_000).contains(&used), "{used}");
@@ -498,52 +500,53 @@ async fn damaged_parquet_pack_serves_only_intact_blocks() {
     let blocks: Vec<Block> = (0..20).map(|n| block(n, 500)).collect();
     backend.put_many(&blocks).await.unwrap();
 
-    let at = backend.index.find(&blocks[7].cid).unwrap().unwrap();
-    let whole = fixture.objects.lock().all[&at.pack].clone();
-    let write = |bytes: Vec<u8>| fixture.objects.lock().all.insert(at.pack.clone(), bytes.into());
-    let rotten = |at: usize| {
-        let mut bytes = whole.to_vec();
-        bytes[at] ^= 0x40;
+    let location = backend.index.find(&blocks[7].cid).unwrap().unwrap();
+    let intact = fixture.objects.lock().by_name[&location.pack].clone();
+    let write =
+        |bytes: Vec<u8>| fixture.objects.lock().by_name.insert(location.pack.clone(), bytes.into());
+    let flipped_at = |offset: usize| {
+        let mut bytes = intact.to_vec();
+        bytes[offset] ^= 0x40;
         bytes
     };
 
-    let one = &blocks[7];
+    let damaged = &blocks[7];
     // Corrupting one block yields no wrong data and leaves the others intact.
-    for off in [0, 30, 200] {
-        write(rotten(at.offset as usize + off));
-        let read = backend.get(&one.cid, None).await;
-        assert!(
-            read.as_ref().map_or_else(
-                |error| error.kind == ErrorKind::Corrupt,
-                |data| cid::verify(&one.cid, data) != cid::Verdict::Match
-            ),
-            "{off}: {read:?}"
-        );
+    for distance in [0, 30, 200] {
+        write(flipped_at(location.offset as usize + distance));
+        let read = backend.get(&damaged.cid, None).await;
+        let is_detected = match &read {
+            Ok(data) => cid::verify(&damaged.cid, data) != cid::Verdict::Match,
+            Err(error) => error.kind == ErrorKind::Corrupt,
+        };
+        assert!(is_detected, "{distance}: {read:?}");
 
-        let part = backend.get(&one.cid, Some(10..20)).await;
-        assert_eq!(part.unwrap_err().kind, ErrorKind::Corrupt, "{off}");
+        let part = backend.get(&damaged.cid, Some(10..20)).await;
+        assert_eq!(part.unwrap_err().kind, ErrorKind::Corrupt, "{distance}");
         assert_eq!(backend.get(&blocks[8].cid, None).await.unwrap(), blocks[8].data);
     }
 
     // Deleting and uploading it again creates a new pack and leaves the damaged one unchanged.
-    backend.delete(&one.cid).await.unwrap();
-    backend.put(one).await.unwrap();
-    assert_eq!(backend.get(&one.cid, None).await.unwrap(), one.data);
+    backend.delete(&damaged.cid).await.unwrap();
+    backend.put(damaged).await.unwrap();
+    assert_eq!(backend.get(&damaged.cid, None).await.unwrap(), damaged.data);
 
     // With a corrupt or truncated tail, the surviving blocks are recovered from their pages.
-    let all: Vec<bool> = blocks.iter().map(|_| true).collect();
-    for bytes in [rotten(whole.len() - 1), rotten(whole.len() - 60), rotten(whole.len() - 6)] {
+    let all_present: Vec<bool> = vec![true; blocks.len()];
+    for bytes in
+        [flipped_at(intact.len() - 1), flipped_at(intact.len() - 60), flipped_at(intact.len() - 6)]
+    {
         write(bytes);
-        assert_eq!(presence_flags(&fixture, &blocks).await, all);
+        assert_eq!(presence_flags(&fixture, &blocks).await, all_present);
     }
 
     let last = backend.index.find(&blocks[15].cid).unwrap().unwrap();
-    write(whole[..last.offset as usize + 9].to_vec());
-    let wanted: Vec<bool> = (0..20).map(|n| n < 15).collect();
-    assert_eq!(presence_flags(&fixture, &blocks).await, wanted);
+    write(intact[..last.offset as usize + 9].to_vec());
+    let expected: Vec<bool> = (0..20).map(|n| n < 15).collect();
+    assert_eq!(presence_flags(&fixture, &blocks).await, expected);
 
     // Missing blocks are uploaded again.
     let (_, other) = fixture.open();
     other.put_many(&blocks).await.unwrap();
-    assert_eq!(presence_flags(&fixture, &blocks).await, all);
+    assert_eq!(presence_flags(&fixture, &blocks).await, all_present);
 }

@@ -57,13 +57,13 @@ async fn sequential_reads_coalesce_and_single_read_is_exact() {
     assert!((2..16).contains(&reads), "{reads}");
 
     // A repeated read bypasses the cache.
-    let at = backend.index.find(&blocks[3].cid).unwrap().unwrap();
-    let damaged = |n: usize| {
+    let location = backend.index.find(&blocks[3].cid).unwrap().unwrap();
+    let flip_bit = |offset: usize| {
         let mut objects = fixture.objects.lock();
-        let pack = objects.all.get_mut(&at.pack).unwrap();
-        *pack = [&pack[..n], &[pack[n] ^ 1], &pack[n + 1..]].concat().into();
+        let pack = objects.by_name.get_mut(&location.pack).unwrap();
+        *pack = [&pack[..offset], &[pack[offset] ^ 1], &pack[offset + 1..]].concat().into();
     };
-    damaged(at.offset as usize);
+    flip_bit(location.offset as usize);
     assert_ne!(backend.get(&blocks[3].cid, None).await.unwrap(), blocks[3].data);
 }
 
@@ -89,14 +89,14 @@ async fn sequential_parquet_reads_coalesce_within_bounds() {
     for n in [0, 29, 199] {
         let (pack_store, backend) = fixture.open();
         backend.ready().await.unwrap();
-        let one = &blocks[n];
-        pack_store.ends.lock().clear();
-        assert_eq!(backend.get(&one.cid, None).await.unwrap(), one.data);
+        let written = &blocks[n];
+        pack_store.range_ends.lock().clear();
+        assert_eq!(backend.get(&written.cid, None).await.unwrap(), written.data);
 
-        let at = backend.index.find(&one.cid).unwrap().unwrap();
-        let len = backend.index.length(&at.pack).unwrap();
-        let max = len.min(at.offset + one.data.len() as u64 + 256);
-        let ends = pack_store.ends.lock().clone();
-        assert!(ends.len() == 1 && ends[0] <= max, "{n}: {ends:?}, {max}");
+        let location = backend.index.find(&written.cid).unwrap().unwrap();
+        let len = backend.index.length(&location.pack).unwrap();
+        let max_end = len.min(location.offset + written.data.len() as u64 + 256);
+        let ends = pack_store.range_ends.lock().clone();
+        assert!(ends.len() == 1 && ends[0] <= max_end, "{n}: {ends:?}, {max_end}");
     }
 }

@@ -13,9 +13,9 @@ const PACKS: u64 = 50;
 async fn put_on_day(fixture: &Fixture, block: &Block, day: u64) {
     let other = Fixture::new();
     other.open().1.put(block).await.unwrap();
-    for (name, bytes) in other.objects.lock().all.iter().filter(|(name, _)| is_pack(name)) {
+    for (name, bytes) in other.objects.lock().by_name.iter().filter(|(name, _)| is_pack(name)) {
         let name = format!("{:015}{}", day * 86_400_000, &name[15..]);
-        fixture.objects.lock().all.insert(name, bytes.clone());
+        fixture.objects.lock().by_name.insert(name, bytes.clone());
     }
 }
 
@@ -69,7 +69,8 @@ async fn pack_that_was_lost_meanwhile_does_not_count() {
     for trusts_listing in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let fixture = with_saved_index(&dir).await;
-        fixture.objects.lock().all.pop_first().unwrap();
+        fixture.objects.lock().by_name.pop_first().unwrap();
+
         let (_, backend) = fixture.open();
         if trusts_listing {
             backend.trust_listing();

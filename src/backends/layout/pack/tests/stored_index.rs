@@ -28,7 +28,7 @@ async fn maintain(backend: &PackBackend) {
     panic!("maintenance does not end");
 }
 
-/// Writes two blocks to a pack.
+/// Writes `blocks` in packs of two.
 async fn put_pairs(backend: &PackBackend, blocks: &[Block]) {
     for pair in blocks.chunks(2) {
         backend.put_many(pair).await.unwrap();
@@ -51,22 +51,22 @@ impl Fixture {
     }
 
     fn names(&self, is_wanted: fn(&str) -> bool) -> Vec<String> {
-        self.objects.lock().all.keys().filter(|name| is_wanted(name)).cloned().collect()
+        self.objects.lock().by_name.keys().filter(|name| is_wanted(name)).cloned().collect()
     }
 }
 
 #[tokio::test]
 async fn new_machine_reads_only_the_labels_that_the_index_lacks() {
     for form in FORMS {
-        let all = blocks(0..620);
-        let fixture = Fixture::of(form).with_stored_index(&all[..600]).await;
+        let written = blocks(0..620);
+        let fixture = Fixture::of(form).with_stored_index(&written[..600]).await;
         assert_eq!(fixture.reads_to_open().await, 1);
 
         let (_, backend) = fixture.open();
-        put_pairs(&backend, &all[600..]).await;
+        put_pairs(&backend, &written[600..]).await;
         assert!(!backend.needs_maintenance());
         assert_eq!(fixture.reads_to_open().await, 11);
-        assert_eq!(presence_flags(&fixture, &all).await, [true; 620]);
+        assert_eq!(presence_flags(&fixture, &written).await, [true; 620]);
     }
 }
 
@@ -94,12 +94,13 @@ async fn damaged_or_missing_index_is_rebuilt_from_labels() {
     ];
 
     for damage in damages {
-        let all = blocks(0..520);
-        let fixture = Fixture::new().with_stored_index(&all).await;
+        let written = blocks(0..520);
+        let fixture = Fixture::new().with_stored_index(&written).await;
+
         let name = fixture.names(is_index).remove(0);
-        let bytes = fixture.objects.lock().all.remove(&name).unwrap();
-        fixture.objects.lock().all.extend(damage(&bytes).map(|bytes| (name, bytes)));
-        assert_eq!(presence_flags(&fixture, &all).await, [true; 520]);
+        let bytes = fixture.objects.lock().by_name.remove(&name).unwrap();
+        fixture.objects.lock().by_name.extend(damage(&bytes).map(|bytes| (name, bytes)));
+        assert_eq!(presence_flags(&fixture, &written).await, [true; 520]);
 
         let (_, backend) = fixture.open();
         backend.ready().await.unwrap();
@@ -110,35 +111,39 @@ async fn damaged_or_missing_index_is_rebuilt_from_labels() {
 
 #[tokio::test]
 async fn index_brings_back_no_lost_pack_and_no_deleted_block() {
-    let all = blocks(0..520);
-    let fixture = Fixture::new().with_stored_index(&all).await;
+    let written = blocks(0..520);
+    let fixture = Fixture::new().with_stored_index(&written).await;
     let packs = fixture.names(is_pack);
     {
         let mut objects = fixture.objects.lock();
-        objects.all.remove(&packs[0]);
-        objects.all.get_mut(&packs[1]).unwrap().truncate(10);
+        objects.by_name.remove(&packs[0]);
+        objects.by_name.get_mut(&packs[1]).unwrap().truncate(10);
     }
 
-    let flags = presence_flags(&fixture, &all).await;
-    assert_eq!(flags.iter().filter(|there| !**there).count(), 4);
-    fixture.open().1.delete_many(&cids(&all[..100])).await.unwrap();
-    assert_eq!(presence_flags(&fixture, &all[..100]).await, [false; 100]);
+    let flags = presence_flags(&fixture, &written).await;
+    assert_eq!(flags.iter().filter(|is_present| !**is_present).count(), 4);
+
+    fixture.open().1.delete_many(&cids(&written[..100])).await.unwrap();
+    assert_eq!(presence_flags(&fixture, &written[..100]).await, [false; 100]);
 }
 
 #[tokio::test]
 async fn interrupted_index_update_leaves_no_unrecorded_object() {
-    let all = blocks(0..520);
+    let written = blocks(0..520);
     let prepared = Fixture::new();
-    put_pairs(&prepared.open().1, &all).await;
+    put_pairs(&prepared.open().1, &written).await;
+
     for takes_effect in [false, true] {
         for step in 1.. {
             let fixture = Fixture::new();
             fixture.objects.lock().clone_from(&prepared.objects.lock());
             let (store, backend) = fixture.open();
             backend.ready().await.unwrap();
-            *store.cut.lock() = Some((store.requests.load(Ordering::SeqCst) + step, takes_effect));
+
+            *store.fail_from.lock() =
+                Some((store.requests.load(Ordering::SeqCst) + step, takes_effect));
             let outcome = backend.maintain().await;
-            assert_eq!(presence_flags(&fixture, &all).await, [true; 520]);
+            assert_eq!(presence_flags(&fixture, &written).await, [true; 520]);
 
             let head = fixture.open().1.refresh_head().await.unwrap().head.clone();
             for name in fixture.names(is_index) {
@@ -155,31 +160,34 @@ async fn interrupted_index_update_leaves_no_unrecorded_object() {
 
 #[tokio::test]
 async fn index_of_collected_packs_is_retired() {
-    let all = blocks(0..520);
-    let fixture = Fixture::new().with_stored_index(&all).await;
+    let written = blocks(0..520);
+    let fixture = Fixture::new().with_stored_index(&written).await;
     let (_, backend) = fixture.open();
-    backend.delete_many(&cids(&all[10..])).await.unwrap();
+
+    backend.delete_many(&cids(&written[10..])).await.unwrap();
     while backend.compact().await.unwrap() {}
     maintain(&backend).await;
 
     assert_eq!(backend.refresh_head().await.unwrap().head.index, []);
     let expected: Vec<bool> = (0..520).map(|n| n < 10).collect();
-    assert_eq!(presence_flags(&fixture, &all).await, expected);
+    assert_eq!(presence_flags(&fixture, &written).await, expected);
 }
 
 #[tokio::test]
 async fn neighbours_are_the_wanted_live_blocks_of_one_pack() {
     for form in FORMS {
-        let all = blocks(0..20);
+        let written = blocks(0..20);
         let (store, backend) = Fixture::of(form).open();
-        backend.put_many(&all[..10]).await.unwrap();
-        backend.put_many(&all[10..]).await.unwrap();
-        backend.delete(&all[3].cid).await.unwrap();
+        backend.put_many(&written[..10]).await.unwrap();
+        backend.put_many(&written[10..]).await.unwrap();
+        backend.delete(&written[3].cid).await.unwrap();
+
         let before = store.reads.load(Ordering::SeqCst);
-        let found = backend.get_neighbours(&all[0].cid, &|cid| *cid != all[5].cid).await.unwrap();
+        let found =
+            backend.get_neighbours(&written[0].cid, &|cid| *cid != written[5].cid).await.unwrap();
         assert_eq!(store.reads.load(Ordering::SeqCst) - before, 1);
 
-        let expected = [0, 1, 2, 4, 6, 7, 8, 9].map(|n| &all[n]);
+        let expected = [0, 1, 2, 4, 6, 7, 8, 9].map(|n| &written[n]);
         assert_eq!(found.len(), expected.len());
         assert!(expected.iter().all(|block| found.contains(block)));
     }

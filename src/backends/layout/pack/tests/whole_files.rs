@@ -16,7 +16,7 @@ impl Source for BlockSource {
 }
 
 /// Returns the leaves of a random file, and then its root.
-fn file(seed: u64, len: usize) -> Vec<Block> {
+fn file_blocks(seed: u64, len: usize) -> Vec<Block> {
     let mut bytes = vec![0; len];
     fastrand::Rng::with_seed(seed).fill(&mut bytes);
 
@@ -49,7 +49,7 @@ async fn root_lies_right_behind_the_leaves_of_its_file() {
     for (sizes, pack_count) in [(one_pack, 1), (several_packs, 6)] {
         let backend = Fixture::new().open().1.with_leaf_packs();
         let files: Vec<Vec<Block>> =
-            sizes.iter().zip(1..).map(|(len, seed)| file(seed, *len)).collect();
+            sizes.iter().zip(1..).map(|(len, seed)| file_blocks(seed, *len)).collect();
         upload(&backend, &files).await;
         assert_eq!(backend.index.pack_count(), pack_count);
 
@@ -64,8 +64,12 @@ async fn root_lies_right_behind_the_leaves_of_its_file() {
                 let found: Vec<_> =
                     backend.find_indexed(&cids).unwrap().into_iter().flatten().collect();
                 assert_eq!(found.len(), blocks.len());
-                for (at, position) in found.iter().zip(found[0].position..) {
-                    assert_eq!((&at.pack, at.position), (&found[0].pack, position), "{len} bytes");
+                for (location, position) in found.iter().zip(found[0].position..) {
+                    assert_eq!(
+                        (&location.pack, location.position),
+                        (&found[0].pack, position),
+                        "{len} bytes"
+                    );
                 }
             }
         }

@@ -5,40 +5,44 @@ use crate::backends::ErrorKind;
 
 #[test]
 fn monthly_usage_survives_restart_until_month_end() {
-    let at = |seconds| Timestamp { seconds, nanoseconds: 0 };
+    let timestamp = |seconds| Timestamp { seconds, nanoseconds: 0 };
     // 2026-11-16 and 2026-12-01.
-    let middle = at(1_794_787_200);
-    let next = at(1_796_083_200);
+    let mid_month = timestamp(1_794_787_200);
+    let next_month = timestamp(1_796_083_200);
     let a: BackendId = "a".parse().unwrap();
     let backend_table = || {
         let mut backend_table = BackendTable::new("here".into(), Duration::from_mins(15));
         let mut settings = PlaceSettings::default();
-        (settings.price.gb_out, settings.price.request) = (Micros(90_000), Micros(5));
-        backend_table.add(a.clone(), String::new(), settings, BackendRecord::default(), middle);
+        settings.price.gb_out = Micros(90_000);
+        settings.price.request = Micros(5);
+        backend_table.add(a.clone(), String::new(), settings, BackendRecord::default(), mid_month);
         backend_table.set_ceiling(Some(Micros(200_000)));
         backend_table
     };
 
     let mut first = backend_table();
-    first.spend(&[(a.clone(), (1000, 2_000_000_000))], middle);
+    first.spend(&[(a.clone(), (1000, 2_000_000_000))], mid_month);
     assert_eq!((first.costs().0, first.used_up()), (Micros(185_000), Micros(185_000)));
-    assert_eq!(first.forecast(middle), Micros(370_000));
+    assert_eq!(first.forecast(mid_month), Micros(370_000));
     assert!(!first.locations().thrifty);
 
     // A later session resumes the count and exceeds the ceiling.
     let mut second = backend_table();
-    second.resume_spent(&first.spent(), middle);
+    second.resume_spent(&first.spent(), mid_month);
     assert!(!second.locations().thrifty);
-    second.spend(&[(a.clone(), (3001, 0))], middle);
+    second.spend(&[(a.clone(), (3001, 0))], mid_month);
     assert_eq!(second.costs().0, Micros(200_005));
     assert!(second.locations().thrifty);
 
     // A new month starts at zero, both within a session and after a restart.
     let mut third = backend_table();
-    third.resume_spent(&second.spent(), next);
-    second.spend(&[], next);
+    third.resume_spent(&second.spent(), next_month);
+    second.spend(&[], next_month);
     for backend_table in [&second, &third] {
-        assert_eq!((backend_table.costs().0, backend_table.forecast(next)), (Micros(0), Micros(0)));
+        assert_eq!(
+            (backend_table.costs().0, backend_table.forecast(next_month)),
+            (Micros(0), Micros(0))
+        );
         assert!(!backend_table.locations().thrifty);
     }
 }
@@ -69,8 +73,8 @@ fn backend_offline_at_start_keeps_its_domain() {
     first.opened(&a, facts("disk"), now);
     first.opened(&b, facts("disk"), now);
 
-    let kept: BTreeMap<BackendId, BackendRecord> = first.take_unsaved().into_iter().collect();
-    let mut second = backend_table(kept);
+    let saved: BTreeMap<BackendId, BackendRecord> = first.take_unsaved().into_iter().collect();
+    let mut second = backend_table(saved);
     second.opened(&b, facts("disk"), now);
     assert_eq!(second.domain_of(&a), Some("disk"));
     assert!(
@@ -117,9 +121,9 @@ fn locations_track_the_backend_table() {
             3 => backend_table.set_facts(id, facts()),
             4 => drop(backend_table.reached(id, now)),
             5 => {
-                let took = Duration::from_millis(random.u64(..100));
+                let latency = Duration::from_millis(random.u64(..100));
                 if let Some(health) = backend_table.health_mut(id) {
-                    health.answered(1 << 20, took, now);
+                    health.answered(1 << 20, latency, now);
                 }
             }
             6 | 7 => {
@@ -144,9 +148,13 @@ fn locations_track_the_backend_table() {
             }
         }
 
-        let places = backend_table.locations();
-        let seen = backend_table.build_locations();
-        assert_eq!((&places.all, places.thrifty), (&seen.all, seen.thrifty), "step {step}");
+        let locations = backend_table.locations();
+        let rebuilt = backend_table.build_locations();
+        assert_eq!(
+            (&locations.all, locations.thrifty),
+            (&rebuilt.all, rebuilt.thrifty),
+            "step {step}"
+        );
     }
 }
 
@@ -159,23 +167,27 @@ fn used_space_is_last_report_plus_uploads() {
     let record = BackendRecord::default();
     backend_table.add(id.clone(), String::new(), settings, record, Timestamp::default());
     let held = |bytes| BTreeMap::from([(id.clone(), (1, bytes))]);
-    let state = |backend_table: &BackendTable| {
+    let used_and_stopped = |backend_table: &BackendTable| {
         let member = backend_table.get(&id).unwrap();
         (member.used(), member.stopped())
     };
 
     backend_table.set_held(&held(400));
-    assert_eq!(state(&backend_table), (400, false), "uploads count as used space");
+    assert_eq!(used_and_stopped(&backend_table), (400, false), "uploads count as used space");
 
     let usage = |used| Usage { used_bytes: Some(used), ..Usage::default() };
     backend_table.set_usage(&id, usage(700));
-    assert_eq!(state(&backend_table), (700, false));
+    assert_eq!(used_and_stopped(&backend_table), (700, false));
     backend_table.set_held(&held(700));
-    assert_eq!(state(&backend_table), (1000, true), "full before the backend reports it");
+    assert_eq!(
+        used_and_stopped(&backend_table),
+        (1000, true),
+        "full before the backend reports it"
+    );
 
     let epoch = backend_table.epoch();
     backend_table.set_usage(&id, usage(500));
-    assert_eq!(state(&backend_table), (500, false));
+    assert_eq!(used_and_stopped(&backend_table), (500, false));
     assert_eq!(backend_table.epoch(), epoch + 1, "freed space triggers replanning");
 
     backend_table.set_ceiling(Some(Micros(1399)));
@@ -185,17 +197,25 @@ fn used_space_is_last_report_plus_uploads() {
 
 #[test]
 fn clock_rollback_invalidates_earlier_verifications() {
-    let at = |seconds| Timestamp { seconds, nanoseconds: 0 };
+    let timestamp = |seconds| Timestamp { seconds, nanoseconds: 0 };
     let a: BackendId = "a".parse().unwrap();
     let mut backend_table = BackendTable::new("here".into(), Duration::from_mins(15));
-    backend_table.set_newest_proofs([(a.clone(), at(9000))].into());
+    backend_table.set_newest_proofs([(a.clone(), timestamp(9000))].into());
 
-    let record =
-        BackendRecord { away_since: Some(at(10)), given_up: true, ..BackendRecord::default() };
-    backend_table.add(a.clone(), String::new(), PlaceSettings::default(), record, at(5000));
+    let record = BackendRecord {
+        away_since: Some(timestamp(10)),
+        given_up: true,
+        ..BackendRecord::default()
+    };
+    backend_table.add(a.clone(), String::new(), PlaceSettings::default(), record, timestamp(5000));
+
     let facts =
         Facts { kind: "dir".into(), domain: "disk".into(), durable: true, read_only: false };
-    backend_table.opened(&a, facts, at(5000));
-    let places = backend_table.locations();
-    assert!(places.get(&a).is_some_and(|place| !place.given_up && place.trusted_since > at(9000)));
+    backend_table.opened(&a, facts, timestamp(5000));
+    let locations = backend_table.locations();
+    assert!(
+        locations
+            .get(&a)
+            .is_some_and(|location| !location.given_up && location.trusted_since > timestamp(9000))
+    );
 }

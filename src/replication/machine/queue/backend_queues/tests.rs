@@ -37,7 +37,8 @@ fn queue_orders_by_verified_copies_then_age() {
     // One content has lost replicas since it was enqueued.
     queues.reorder(&task(5, 0).root, Risk::new(0, false, 9));
     queues.reorder(&task(6, 0).root, Risk::new(0, false, 9));
-    let order: Vec<Cid> = take(&mut queues, &id, 0).iter().map(|t| t.root).collect();
+
+    let order: Vec<Cid> = take(&mut queues, &id, 0).iter().map(|task| task.root).collect();
     assert_eq!(order, [5, 4, 3, 1, 2].map(|n| task(n, 0).root));
     assert!(!queues.done(&id, &order) && queues.busy.is_empty());
 }
@@ -65,10 +66,12 @@ fn full_queue_defers_least_urgent_to_scan() {
 #[test]
 fn full_queue_blocks_no_other_and_requests_scan() {
     let mut queues = BackendQueues::default();
-    let [slow, fast] = ["slow", "fast"].map(|id| id.parse::<BackendId>().unwrap());
+    let slow: BackendId = "slow".parse().unwrap();
+    let fast: BackendId = "fast".parse().unwrap();
+
     for n in 0..MAX_QUEUE_LEN + 10 {
         queues.assign(risk(1), &[(slow.clone(), task(n, 1)), (fast.clone(), task(n, 1))]);
-        let done: Vec<Cid> = take(&mut queues, &fast, 0).iter().map(|t| t.root).collect();
+        let done: Vec<Cid> = take(&mut queues, &fast, 0).iter().map(|task| task.root).collect();
         assert_eq!(done.len(), 1);
         queues.finished(&done);
     }
@@ -76,7 +79,7 @@ fn full_queue_blocks_no_other_and_requests_scan() {
 
     let mut taken = 0;
     loop {
-        let done: Vec<Cid> = take(&mut queues, &slow, 1).iter().map(|t| t.root).collect();
+        let done: Vec<Cid> = take(&mut queues, &slow, 1).iter().map(|task| task.root).collect();
         if done.is_empty() {
             break;
         }
@@ -136,37 +139,37 @@ fn held_queue_accepts_no_tasks() {
 #[test]
 fn tasks_of_removed_backend_are_replanned() {
     let mut queues = BackendQueues::default();
-    let here = BackendId::local();
-    let gone = "gone".parse::<BackendId>().unwrap();
+    let local = BackendId::local();
+    let removed = "gone".parse::<BackendId>().unwrap();
     let settings = PlaceSettings { bandwidth: Some(1), ..PlaceSettings::default() };
-    queues.limit(&gone, &settings, NOW);
-    queues.assign(risk(1), &[(gone.clone(), task(1, 1)), (here.clone(), task(1, 1))]);
-    queues.assign(risk(1), &[(gone.clone(), task(2, 1))]);
+    queues.limit(&removed, &settings, NOW);
+    queues.assign(risk(1), &[(removed.clone(), task(1, 1)), (local.clone(), task(1, 1))]);
+    queues.assign(risk(1), &[(removed.clone(), task(2, 1))]);
 
-    let in_hand = take(&mut queues, &gone, 0);
-    queues.assign(risk(1), &[(gone.clone(), task(3, 1))]);
-    queues.forget_all_but(|id| *id == here);
+    let running = take(&mut queues, &removed, 0);
+    queues.assign(risk(1), &[(removed.clone(), task(3, 1))]);
+    queues.forget_all_but(|id| *id == local);
     // Contents that are running or in another queue are left to that worker or queue.
     assert_eq!(queues.take_incoming(9), [task(3, 1).root]);
 
-    let roots: Vec<Cid> = in_hand.iter().map(|task| task.root).collect();
-    queues.done(&gone, &roots);
-    let others = take(&mut queues, &here, 0);
-    assert_eq!(others, [task(1, 1)]);
-    queues.done(&here, &[others[0].root]);
+    let roots: Vec<Cid> = running.iter().map(|task| task.root).collect();
+    queues.done(&removed, &roots);
+    let local_tasks = take(&mut queues, &local, 0);
+    assert_eq!(local_tasks, [task(1, 1)]);
+    queues.done(&local, &[local_tasks[0].root]);
     queues.planned();
     assert!(queues.busy.is_empty());
 
     // A backend added again under the same name gets its limits again.
-    queues.limit(&gone, &settings, NOW);
-    queues.assign(risk(1), &[(gone.clone(), task(4, 5))]);
-    assert_eq!(take(&mut queues, &gone, 0).len(), 1);
+    queues.limit(&removed, &settings, NOW);
+    queues.assign(risk(1), &[(removed.clone(), task(4, 5))]);
+    assert_eq!(take(&mut queues, &removed, 0).len(), 1);
 
-    queues.assign(risk(1), &[(gone.clone(), task(5, 1))]);
-    assert!(matches!(queues.take(&gone, 0, NOW), Taken::Later(_)));
-    queues.limit(&gone, &settings, NOW);
+    queues.assign(risk(1), &[(removed.clone(), task(5, 1))]);
+    assert!(matches!(queues.take(&removed, 0, NOW), Taken::Later(_)));
+    queues.limit(&removed, &settings, NOW);
     assert!(
-        matches!(queues.take(&gone, 0, NOW), Taken::Later(_)),
+        matches!(queues.take(&removed, 0, NOW), Taken::Later(_)),
         "the spent rate budget is retained"
     );
 }
@@ -183,8 +186,8 @@ fn eta_is_backlog_over_throughput() {
 
     let etas = |queues: &BackendQueues| {
         let work = queues.work(&roots);
-        let of = |root: &Cid| work.get(root).and_then(|work| work.first()).cloned();
-        roots.iter().map(of).collect::<Vec<Option<Work>>>()
+        let work_for = |root: &Cid| work.get(root).and_then(|work| work.first()).cloned();
+        roots.iter().map(work_for).collect::<Vec<Option<Work>>>()
     };
     assert!(
         etas(&queues).iter().flatten().all(|work| work.eta.is_none()),
@@ -198,8 +201,8 @@ fn eta_is_backlog_over_throughput() {
     let found = etas(&queues);
     assert_eq!(found.iter().map(seconds).collect::<Vec<_>>(), [2, 4, 6].map(Some));
 
-    let in_hand = |work: &Option<Work>| work.as_ref().is_some_and(|work| work.in_hand);
-    assert_eq!(found.iter().map(in_hand).collect::<Vec<_>>(), [true, false, false]);
+    let is_running = |work: &Option<Work>| work.as_ref().is_some_and(|work| work.in_hand);
+    assert_eq!(found.iter().map(is_running).collect::<Vec<_>>(), [true, false, false]);
 
     // Two workers double the throughput.
     take(&mut queues, &id, 2);
@@ -247,7 +250,7 @@ fn queue_honors_rate_limit_and_pause() {
     let Taken::Later(until) = queues.take(&id, 0, NOW) else {
         panic!("the rate limit should apply")
     };
-    let wanted = plus(NOW, Duration::from_secs(3000 / 1000 + (3 << 20) / 1000));
-    assert!(since(wanted, until) < Duration::from_secs(2), "{until:?}");
+    let expected = plus(NOW, Duration::from_secs(3000 / 1000 + (3 << 20) / 1000));
+    assert!(since(expected, until) < Duration::from_secs(2), "{until:?}");
     assert_eq!(queues.take(&id, 0, until), Taken::Tasks(vec![task(3, 1)]));
 }
