@@ -21,6 +21,12 @@ impl InvalidSetting {
     pub fn among(keys: &[&str], reason: impl Into<String>) -> Self {
         Self { keys: keys.iter().map(ToString::to_string).collect(), reason: reason.into() }
     }
+
+    /// Removes the `key: ` with which many reasons start. It works on the text, because that is all
+    /// that the released [`ConfigError`] keeps.
+    pub fn without_key<'r>(reason: &'r str, key: &str) -> &'r str {
+        reason.trim_start_matches(&format!("{key}: "))
+    }
 }
 
 /// An error in loading, validating or saving the configuration.

@@ -227,18 +227,18 @@ fn parse_schedules(
 ) -> Result<Vec<ScheduleSpec>, ConfigError> {
     let schedules: Vec<ScheduleSpec> = parse_entries(table, "schedules", source, |_| Ok(()))?;
     for (index, spec) in schedules.iter().enumerate() {
-        let checked = if index >= MAX_SCHEDULES {
-            Err(format!("a volume can have at most {MAX_SCHEDULES} schedules"))
-        } else if schedules[..index].iter().any(|earlier| earlier.name == spec.name) {
-            Err(format!("name: two schedules are called `{}`", spec.name))
-        } else {
-            spec.check().map_err(String::from)
-        };
-        checked.map_err(|reason| {
-            let key = reason.split_once(": ").map_or("", |(key, _)| key);
+        let fail = |key: &str, reason: String| {
             source
                 .error(&["schedules", &index.to_string(), key], format!("[[schedules]]: {reason}"))
-        })?;
+        };
+
+        if index >= MAX_SCHEDULES {
+            return Err(fail("", format!("a volume can have at most {MAX_SCHEDULES} schedules")));
+        }
+        if schedules[..index].iter().any(|earlier| earlier.name == spec.name) {
+            return Err(fail("name", format!("name: two schedules are called `{}`", spec.name)));
+        }
+        spec.check().map_err(|error| fail(error.key, error.to_string()))?;
     }
 
     Ok(schedules)

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::error::ConfigError;
+use super::error::{ConfigError, InvalidSetting};
 use super::keys::{KEYS, Key, unknown_key, unknown_section};
 use super::load::Settings;
 use super::runtime_settings::RuntimeSettings;
@@ -125,7 +125,7 @@ impl Settings {
         match Config::parse(Path::new(""), "", &environment) {
             Err(ConfigError::Environment { reason, .. }) => {
                 // The caller knows the key.
-                Err(usage(reason.trim_start_matches(&format!("{name}: "))))
+                Err(usage(InvalidSetting::without_key(&reason, name)))
             }
             parsed => parsed.map(drop).map_err(usage),
         }

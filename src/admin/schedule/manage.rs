@@ -7,7 +7,7 @@ use crate::admin::backup::target::{Job, confine, credentials_of, find_schedule, 
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::archive::backup::patterns::Patterns;
 use crate::archive::backup::repository::Repository;
-use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
+use crate::archive::backup::schedule::{InvalidKey, ScheduleSpec, ScheduleTask};
 use crate::config::{Config, MAX_SCHEDULES, Settings};
 use crate::metadata::EventKind;
 use crate::protocol::operations::schedule::{
@@ -86,11 +86,13 @@ impl Operation for SetSchedule {
             restrict(&mut spec, &settings)?;
         }
 
-        spec.check().and_then(|()| spec.check_encryption()).map_err(usage)?;
+        spec.check()?;
+        spec.check_encryption()?;
         let exists = settings.schedules.iter().any(|known| known.name == spec.name);
         if exists && !self.replace {
-            return Err(usage(format!("name: schedule `{}` already exists", spec.name))
-                .with_hint("choose another name, or add --replace"));
+            let taken = InvalidKey::new("name", format!("schedule `{}` already exists", spec.name));
+            let hint = format!("choose another name{}", Self::OR_REPLACE);
+            return Err(Error::from(taken).with_hint(hint));
         }
 
         if !exists && settings.schedules.len() >= MAX_SCHEDULES {
@@ -110,7 +112,7 @@ impl Operation for SetSchedule {
             let found = resolve(volume, spec.source_path().as_bytes());
             let (ino, path) = found.map_err(|error| error.after("path"))?;
             if volume.namespace.inode(ino).map_err(failed)?.kind != FileKind::Directory {
-                return Err(usage(format!("path: {path} is not a directory")));
+                return Err(InvalidKey::new("path", format!("{path} is not a directory")).into());
             }
 
             if let Some(file) = &spec.exclude_file {
@@ -119,7 +121,7 @@ impl Operation for SetSchedule {
 
             // A disk that is missing now stays known.
             let log = BackupLog::of(&volume.dir);
-            let target = spec.location().map_err(usage)?;
+            let target = spec.location()?;
             if log.refuse_missing_disk(&target).is_ok() {
                 log.note_target(&target);
             }

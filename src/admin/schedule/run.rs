@@ -11,7 +11,7 @@ use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::schedule::{RunProgress, RunResult, ScheduleRun, ScheduleStatus};
 use crate::replication::AlarmKind;
-use crate::types::error::{ErrorCode, Result, usage};
+use crate::types::error::{ErrorCode, Result};
 use crate::types::input::time::{local_time, rfc3339};
 use crate::types::{Timestamp, printable};
 use crate::volume::Volume;
@@ -131,7 +131,7 @@ fn problem(
     record: &ScheduleRecord,
 ) -> Result<Option<Problem>> {
     let task = spec.task.as_str();
-    let timing = spec.timing().map_err(usage)?;
+    let timing = spec.timing()?;
     if let Some(run) = record.failure() {
         let is_damage = run.result == RunResult::Damaged;
         let kind = if is_damage { AlarmKind::Corrupt } else { AlarmKind::BelowMin };
@@ -201,7 +201,7 @@ pub(super) fn status(volume: &Volume, spec: &ScheduleSpec) -> Result<ScheduleSta
     let record = log.read(spec, now, Clone::clone);
     Ok(ScheduleStatus {
         schedule: spec.clone(),
-        next: rfc3339(record.next(spec.task, spec.timing().map_err(usage)?, now)),
+        next: rfc3339(record.next(spec.task, spec.timing()?, now)),
         problem: problem(volume, spec, &record)?.map(|problem| problem.text),
         running: log.active.lock().get(&spec.name).map(|run| run.progress.clone()),
         history: record.runs,

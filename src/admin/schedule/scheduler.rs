@@ -13,7 +13,7 @@ use crate::admin::backup::interruption::Interruption;
 use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use crate::config::{Config, Settings};
 use crate::runtime::{Next, Schedule, Worker};
-use crate::types::error::{Result, failed, usage};
+use crate::types::error::{Result, failed};
 use crate::volume::Volume;
 use crate::volume::schedule_log::{ALARM_PREFIX, NODE_SEPARATOR};
 use crate::volume::settings::shared::is_shared;
@@ -93,7 +93,7 @@ impl Scheduler {
             }
 
             let now = volume.clock.now();
-            let timing = spec.timing().map_err(usage)?;
+            let timing = spec.timing()?;
             let is_due = || {
                 let next = volume
                     .schedule_log

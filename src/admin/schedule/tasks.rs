@@ -17,7 +17,7 @@ use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use crate::archive::backup::{Compression, Location, check, restore};
 use crate::metadata::{EventKind, PointKind, RestorePoint};
 use crate::protocol::operations::backup::{BackupRecord, CreateBackup};
-use crate::types::error::{Error, ErrorCode, Result, busy, failed, not_found, usage};
+use crate::types::error::{Error, ErrorCode, Result, busy, failed, not_found};
 use crate::types::{counted, printable};
 use crate::volume::Volume;
 use crate::volume::lookup::vfs_failure;
@@ -73,8 +73,7 @@ fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
 
     let points = own_points();
     let times: Vec<_> = points.iter().map(|point| point.created).collect();
-    let reasons =
-        spec.retention().map_err(usage)?.reasons(&times, volume.clock.now(), &TimeZone::system());
+    let reasons = spec.retention()?.reasons(&times, volume.clock.now(), &TimeZone::system());
     let now_s = volume.namespace.points.list().clock.seconds();
     let is_held = |point: &RestorePoint| point.is_held(now_s);
     let unkept =
@@ -117,7 +116,7 @@ fn require_current_tree(volume: &Volume) -> Result<()> {
 }
 
 fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> {
-    let target = spec.location().map_err(usage)?;
+    let target = spec.location()?;
     let path = spec.source_path();
     job.refuse_own_directory(&target)?;
 
@@ -128,7 +127,7 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
         ));
     }
 
-    spec.check_encryption().map_err(usage)?;
+    spec.check_encryption()?;
     require_current_tree(job.volume)?;
     let from_file = spec.exclude_file.as_deref().map(|file| Patterns::read_file(file.as_ref()));
     let in_mount = job.mountpoint.map(|top| top.join(path.trim_start_matches('/')));
@@ -163,7 +162,7 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
 
 /// Applies a schedule's rules to its own backups. Returns whether any had expired.
 fn prune_own(job: &mut Job<'_>, spec: &ScheduleSpec, request: &CreateBackup) -> Result<bool> {
-    let rules = spec.retention().map_err(usage)?;
+    let rules = spec.retention()?;
     if rules == Retention::default() {
         return Ok(false);
     }
@@ -177,7 +176,7 @@ fn prune_own(job: &mut Job<'_>, spec: &ScheduleSpec, request: &CreateBackup) -> 
             && other.source_path() == path
             && other.location().is_ok_and(|location| may_be_same(&location, &request.target))
         {
-            others.push((other.name.as_str(), other.retention().map_err(usage)?));
+            others.push((other.name.as_str(), other.retention()?));
         }
     }
 
@@ -203,12 +202,12 @@ fn may_be_same(first: &Location, other: &Location) -> bool {
 }
 
 fn open(job: &Job<'_>, spec: &ScheduleSpec) -> Result<Repository> {
-    job.open(&spec.location().map_err(usage)?, &credentials_of(spec)?)
+    job.open(&spec.location()?, &credentials_of(spec)?)
 }
 
 fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> {
     let target = open(job, spec)?;
-    let fraction = spec.fraction().map_err(usage)?;
+    let fraction = spec.fraction()?;
     let verified =
         job.run("the verification", |progress| check::verify(&target, fraction, progress))?;
     done.bytes = verified.bytes_read;
@@ -238,7 +237,7 @@ fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> 
 
     let scratch = spec.scratch.as_ref().map_or_else(std::env::temp_dir, PathBuf::from);
     job.refuse_in_mount(&scratch)?;
-    let location = spec.location().map_err(usage)?;
+    let location = spec.location()?;
     let mut ids = Vec::new();
     for (position, manifest) in manifests.iter().enumerate() {
         let drilled =

@@ -14,7 +14,7 @@ use super::patterns::Patterns;
 use super::retention::{Retention, parse_within};
 use super::store::Location;
 use crate::metadata::AUTOMATIC;
-use crate::types::error::{Result, usage};
+use crate::types::error::{Error, Result, usage};
 use crate::types::input::duration::parse_duration;
 use crate::types::macros::named_enum;
 use crate::types::{Timestamp, printable};
@@ -142,6 +142,35 @@ fn parse_time_of_day(text: &str) -> Option<civil::Time> {
     civil::Time::new(hour.parse().ok()?, minute.parse().ok()?, 0, 0).ok()
 }
 
+/// An error about one key of a schedule. Its text is `key: cause`.
+#[derive(Debug, PartialEq, thiserror::Error)]
+#[error("{key}: {cause}")]
+pub(crate) struct InvalidKey {
+    pub key: &'static str,
+    cause: Error,
+}
+
+impl InvalidKey {
+    pub fn new(
+        key: &'static str,
+        cause: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+    ) -> Self {
+        Self { key, cause: usage(cause) }
+    }
+
+    /// Returns the key and the cause in the text of such an error. The dashboard gets only the
+    /// text, in the released `Job::problem`.
+    pub fn split(text: &str) -> Option<(&str, &str)> {
+        text.split_once(": ")
+    }
+}
+
+impl From<InvalidKey> for Error {
+    fn from(InvalidKey { key, cause }: InvalidKey) -> Self {
+        cause.after(key)
+    }
+}
+
 impl ScheduleSpec {
     /// Describes the task and its interval, as in `backup daily` or `verify every 7d`.
     pub fn summary(&self) -> String {
@@ -154,37 +183,38 @@ impl ScheduleSpec {
         }
     }
 
-    pub fn timing(&self) -> Result<Timing> {
+    pub fn timing(&self) -> Result<Timing, InvalidKey> {
         let every = match self.every.trim().to_ascii_lowercase().as_str() {
             "hour" | "hourly" => Duration::from_hours(1),
             "day" | "daily" => Duration::from_secs(DAY_S),
             "week" | "weekly" => Duration::from_secs(7 * DAY_S),
             "month" | "monthly" => Duration::from_secs(30 * DAY_S),
-            _ => parse_duration(&self.every).map_err(|cause| usage(format!("every: {cause}")))?,
+            _ => parse_duration(&self.every).map_err(|cause| InvalidKey::new("every", cause))?,
         };
         if !(1..=MAX_INTERVAL_S).contains(&every.as_secs()) {
-            return Err(usage("every: use an interval from 1 second to 10 years"));
+            return Err(InvalidKey::new("every", "use an interval from 1 second to 10 years"));
         }
 
         let Some(text) = &self.at else { return Ok(Timing { every, at: None }) };
         let at = parse_time_of_day(text).ok_or_else(|| {
-            usage(format!(
-                "at: `{}` is not a time of day; use 24 hours, as in 02:30",
-                printable(text)
-            ))
+            InvalidKey::new(
+                "at",
+                format!("`{}` is not a time of day; use 24 hours, as in 02:30", printable(text)),
+            )
         })?;
 
         if !every.as_secs().is_multiple_of(DAY_S) {
-            return Err(usage(
-                "at: a time of day needs an interval of whole days, such as 1d or 30d",
+            return Err(InvalidKey::new(
+                "at",
+                "a time of day needs an interval of whole days, such as 1d or 30d",
             ));
         }
         Ok(Timing { every, at: Some(at) })
     }
 
-    pub fn retention(&self) -> Result<Retention> {
-        let count = |key: &str, value: Option<u32>| match value {
-            Some(0) => Err(usage(format!("{key}: use at least 1, or leave it out"))),
+    pub fn retention(&self) -> Result<Retention, InvalidKey> {
+        let count = |key: &'static str, value: Option<u32>| match value {
+            Some(0) => Err(InvalidKey::new(key, "use at least 1, or leave it out")),
             value => Ok(value.unwrap_or(0)),
         };
         let within = self
@@ -200,23 +230,24 @@ impl ScheduleSpec {
             weekly: count("keep_weekly", self.keep_weekly)?,
             monthly: count("keep_monthly", self.keep_monthly)?,
             yearly: count("keep_yearly", self.keep_yearly)?,
-            within: within.map_err(|cause| usage(format!("keep_within: {cause}")))?,
+            within: within.map_err(|cause| InvalidKey::new("keep_within", cause))?,
         })
     }
 
     /// Returns the target. A relative path is refused, because a daemon has no working directory.
-    pub fn location(&self) -> Result<Location> {
+    pub fn location(&self) -> Result<Location, InvalidKey> {
         let task = self.task.as_str();
         let text = self.target.as_deref().map(str::trim).filter(|text| !text.is_empty());
-        let text = text.ok_or_else(|| usage(format!("target: a {task} schedule needs one")))?;
+        let text =
+            text.ok_or_else(|| InvalidKey::new("target", format!("a {task} schedule needs one")))?;
         if !text.starts_with('/') && !text.contains("://") {
-            return Err(usage("target: use an absolute path or a backend URL"));
+            return Err(InvalidKey::new("target", "use an absolute path or a backend URL"));
         }
-        Location::parse(text).map_err(|error| usage(format!("target: {error}")))
+        Location::parse(text).map_err(|error| InvalidKey::new("target", Error::from(error)))
     }
 
     /// Refuses a target whose URL asks for an encryption that would not be applied.
-    pub fn check_encryption(&self) -> Result<()> {
+    pub fn check_encryption(&self) -> Result<(), InvalidKey> {
         let has_keys = !self.encrypt_to.is_empty()
             || self.identity.is_some()
             || self.passphrase_file.is_some();
@@ -225,13 +256,13 @@ impl ScheduleSpec {
         }
         let Some(target) = &self.target else { return Ok(()) };
         Location::refuse_encrypt_setting(target.trim(), has_keys)
-            .map_err(|error| usage(format!("target: {error}")))
+            .map_err(|error| InvalidKey::new("target", Error::from(error)))
     }
 
     /// Returns the share of the data that a verification reads.
-    pub fn fraction(&self) -> Result<f64> {
+    pub fn fraction(&self) -> Result<f64, InvalidKey> {
         let fraction = self.sample.as_deref().map_or(Ok(1.0), parse_sample);
-        fraction.map_err(|cause| usage(format!("sample: {cause}")))
+        fraction.map_err(|cause| InvalidKey::new("sample", cause))
     }
 
     /// Returns the directory as manifests record it.
@@ -241,9 +272,8 @@ impl ScheduleSpec {
         format!("/{}", parts.join("/"))
     }
 
-    /// Checks everything that needs neither the volume nor the target. A message starts with the
-    /// key that it is about.
-    pub fn check(&self) -> Result<()> {
+    /// Checks everything that needs neither the volume nor the target.
+    pub fn check(&self) -> Result<(), InvalidKey> {
         use ScheduleTask::{Backup, Drill, Snapshot, Verify};
 
         let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
@@ -251,21 +281,23 @@ impl ScheduleSpec {
             || !self.name.chars().all(is_plain)
             || self.name.starts_with('-')
         {
-            return Err(usage(format!(
-                "name: use 1 to {MAX_NAME_BYTES} letters, digits, `-` and `_`"
-            )));
+            return Err(InvalidKey::new(
+                "name",
+                format!("use 1 to {MAX_NAME_BYTES} letters, digits, `-` and `_`"),
+            ));
         }
 
         if self.name == AUTOMATIC {
-            return Err(usage(format!(
-                "name: `{AUTOMATIC}` is reserved for automatic restore points"
-            )));
+            return Err(InvalidKey::new(
+                "name",
+                format!("`{AUTOMATIC}` is reserved for automatic restore points"),
+            ));
         }
 
         self.timing()?;
         self.fraction()?;
         Patterns::parse(self.exclude.iter().map(String::as_str))
-            .map_err(|error| usage(format!("exclude: {error}")))?;
+            .map_err(|error| InvalidKey::new("exclude", Error::from(error)))?;
 
         let has_rules = self.retention()? != Retention::default();
         let files = [
@@ -276,12 +308,12 @@ impl ScheduleSpec {
         ];
         for (key, path) in files {
             if path.as_ref().is_some_and(|path| !Path::new(path).is_absolute()) {
-                return Err(usage(format!("{key}: use the absolute path of a file or directory")));
+                return Err(InvalidKey::new(key, "use the absolute path of a file or directory"));
             }
         }
 
         let with_target = [Backup, Verify, Drill];
-        let uses: [(&str, bool, &[ScheduleTask]); 12] = [
+        let uses: [(&'static str, bool, &[ScheduleTask]); 12] = [
             ("exclude", !self.exclude.is_empty(), &[Backup]),
             ("exclude_file", self.exclude_file.is_some(), &[Backup]),
             ("exclude_caches", self.exclude_caches, &[Backup]),
@@ -296,10 +328,10 @@ impl ScheduleSpec {
             ("keep", has_rules, &[Snapshot, Backup]),
         ];
         if let Some((key, ..)) = uses.iter().find(|(_, set, by)| *set && !by.contains(&self.task)) {
-            return Err(usage(format!(
-                "{key}: a {} schedule has no such setting",
-                self.task.as_str()
-            )));
+            return Err(InvalidKey::new(
+                key,
+                format!("a {} schedule has no such setting", self.task.as_str()),
+            ));
         }
 
         if self.task != Snapshot {
@@ -308,20 +340,26 @@ impl ScheduleSpec {
         self.check_keys(has_rules)
     }
 
-    fn check_keys(&self, has_rules: bool) -> Result<()> {
+    fn check_keys(&self, has_rules: bool) -> Result<(), InvalidKey> {
         if self.encrypt_to.iter().any(|key| !key.trim().starts_with("age1")) {
             // The text is not repeated, because it may be a private key.
-            return Err(usage("encrypt_to: expected an age public key (age1…)"));
+            return Err(InvalidKey::new("encrypt_to", "expected an age public key (age1…)"));
         }
 
         let has_public_key = !self.encrypt_to.is_empty();
         if self.passphrase_file.is_some() && (has_public_key || self.identity.is_some()) {
-            return Err(usage("passphrase_file: give either a passphrase or age keys, not both"));
+            return Err(InvalidKey::new(
+                "passphrase_file",
+                "give either a passphrase or age keys, not both",
+            ));
         }
 
         let reads = has_rules || self.task != ScheduleTask::Backup;
         if reads && has_public_key && self.identity.is_none() {
-            return Err(usage("identity: pruning, verifying and drills need the private key"));
+            return Err(InvalidKey::new(
+                "identity",
+                "pruning, verifying and drills need the private key",
+            ));
         }
         Ok(())
     }
@@ -393,6 +431,7 @@ mod tests {
             ("task = 'drill'; every = '1d'; target = '/b'; keep_daily = 1", "keep"),
         ] {
             let error = spec(text).check().unwrap_err();
+            assert_eq!(error.key, key, "{text}: {error}");
             assert!(error.to_string().starts_with(&format!("{key}: ")), "{text}: {error}");
         }
     }

@@ -23,6 +23,12 @@ pub(crate) struct SetSchedule {
     pub replace: bool,
 }
 
+impl SetSchedule {
+    /// Ends the hint for a name that is in use. The dashboard has no such option, and removes it
+    /// from the released `Job::problem`.
+    pub const OR_REPLACE: &str = ", or add --replace";
+}
+
 request!(SetSchedule, "schedule_set", ScheduleStatus, read_only);
 
 /// Removes a schedule. Its snapshots and backups stay.

@@ -168,7 +168,7 @@ impl Protections {
             } else if settings.schedules.len() >= MAX_SCHEDULES {
                 Err("there are too many schedules".to_owned())
             } else {
-                spec.check().map_err(String::from)
+                spec.check().map_err(|error| error.to_string())
             };
             if let Err(reason) = checked {
                 added.omitted.push(format!("schedule {} ({reason})", spec.name));

@@ -15,7 +15,7 @@ use crate::api::dashboard::input::Input;
 use crate::api::dashboard::response::{FormResult, Page, rejected};
 use crate::api::dashboard::view::View;
 use crate::api::error::Problem;
-use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
+use crate::archive::backup::schedule::{InvalidKey, ScheduleSpec, ScheduleTask};
 use crate::protocol::operations::backup::TargetName;
 use crate::protocol::operations::schedule::{
     ListSchedules, RemoveSchedule, RunResult, RunSchedule, ScheduleRun, ScheduleStatus, Schedules,
@@ -309,9 +309,8 @@ async fn add(view: &View, mut fields: Fields) -> FormResult {
 
 /// Marks the field that `problem` starts with, as in `every: ...`, or else the target.
 fn reject_field(fields: &mut Fields, problem: &str) {
-    // The form has no such option.
-    let problem = problem.replace(", or add --replace", "");
-    match problem.split_once(": ") {
+    let problem = problem.replace(SetSchedule::OR_REPLACE, "");
+    match InvalidKey::split(&problem) {
         Some(("keep", cause)) => fields.reject("keep_last", cause),
         Some((key, cause)) if fields.raw(key).is_some() => fields.reject(key, cause),
         _ => fields.reject("target", &problem),
