@@ -47,6 +47,7 @@ impl World {
 /// Returns the disk usage in bytes and the number of files below `dir`.
 fn used(dir: &Path) -> (u64, u64) {
     use std::os::unix::fs::MetadataExt;
+
     let mut bytes = 0;
     let mut files = 0;
     for entry in walkdir(dir) {
@@ -356,6 +357,7 @@ fn unreferenced_content_is_copied_not_shared() {
         size: 100_000,
         mtime: Timestamp::default(),
     };
+
     assert_eq!(volume.namespace.commit_contents(&[commit]).unwrap(), [false]);
     volume.close().unwrap();
 }
@@ -368,6 +370,7 @@ fn long_running_work_blocks_gc() {
     let hold = volume.store.hold();
     volume.vfs.unlink(Ino::ROOT, &name("gone")).unwrap();
     assert_eq!(collector(&volume).collect().unwrap(), None);
+
     drop(hold);
     assert!(collector(&volume).collect().unwrap().unwrap().bytes_freed >= 3 << 20);
     volume.close().unwrap();
@@ -420,6 +423,7 @@ fn status_shows_damage_before_it_is_recorded() {
     // Nothing is verified again while the queue is paused.
     volume.registry.backend_table().write().set_paused(None, true);
     assert!(assessor.assess().backends[0].complete);
+
     volume.registry.distrust(&id).unwrap();
     assert!(!assessor.assess().backends[0].complete);
 }

@@ -20,6 +20,7 @@ url = \"file:///mnt/b?domain=b\"
 fn load_with(bytes: &[u8], variable: (&str, &str)) -> Result<Settings, String> {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(Config::path(dir.path()), bytes).unwrap();
+
     let environment = |name: &str| (name == variable.0).then(|| variable.1.to_owned());
     let loaded = Config::load_settings(dir.path(), &environment);
     loaded.map(|(settings, _)| settings).map_err(|error| error.to_string())
@@ -52,7 +53,9 @@ fn every_encoding_is_read_and_edited() {
     for bytes in variants {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(Config::path(dir.path()), &bytes).unwrap();
+
         set(dir.path(), &[("mount.threads", "9")]).unwrap();
+
         assert_eq!(Config::load(dir.path()).unwrap().0, expected);
         let text = std::fs::read_to_string(Config::path(dir.path())).unwrap();
         assert!(text.contains("# Zürich") && text.contains("\r\n") == bytes.contains(&b'\r'));
@@ -89,6 +92,7 @@ fn typed_values_equal_their_plain_form() {
         let variable = key.replace('.', "_").to_uppercase();
         let text = typed.trim_matches('"');
         let overridden = load_with(b"", (&format!("CAIRN_{variable}"), text)).unwrap();
+
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(Config::path(dir.path()), TEMPLATE).unwrap();
         set(dir.path(), &[(&key.to_uppercase(), text)]).unwrap();
@@ -110,7 +114,9 @@ fn typed_values_equal_their_plain_form() {
 fn set_writes_a_notation_that_every_version_reads() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(Config::path(dir.path()), "").unwrap();
+
     set(dir.path(), &[("replication.grace_s", "1h"), ("capacity.alarm_bytes", "1.5TiB")]).unwrap();
+
     let text = std::fs::read_to_string(Config::path(dir.path())).unwrap();
     assert!(text.contains("grace_s = 3600\n") && text.contains("= \"1536GiB\"\n"), "{text}");
 }

@@ -47,6 +47,7 @@ fn read_back(root: &Link, blocks: &Blocks) -> Vec<u8> {
 fn edit(profile: &Profile, old: &[u8], new: &[u8], blocks: &Blocks) -> Rebuilt {
     let chunk = profile.chunk_size as usize;
     let root = import(profile, old, blocks);
+
     let mut changed = Changed::default();
     let zeros = Zeros::new(profile);
     for (index, bytes) in new.chunks(chunk).enumerate() {
@@ -55,6 +56,7 @@ fn edit(profile: &Profile, old: &[u8], new: &[u8], blocks: &Blocks) -> Rebuilt {
             let (link, block) = leaf(profile, bytes);
             let block = block.unwrap_or_else(|| Bytes::copy_from_slice(bytes));
             blocks.borrow_mut().insert(link.cid, block);
+
             let index = index as u64;
             match changed.zeros.last_mut() {
                 _ if bytes.len() < chunk || bytes.iter().any(|byte| *byte != 0) => {
@@ -97,11 +99,13 @@ proptest! {
                 new[at] = byte;
             }
         }
+
         let blocks = Blocks::default();
         let rebuilt = edit(&profile, &old, &new, &blocks);
         let fresh = Blocks::default();
         prop_assert_eq!(rebuilt.root, import(&profile, &new, &fresh));
         prop_assert_eq!(read_back(&rebuilt.root, &blocks), new);
+
         let mut builder = FileBuilder::new(profile);
         for bytes in fresh_chunks(&profile, &rebuilt, &blocks) {
             builder.push(leaf(&profile, &bytes).0, &mut |_, _| Ok(())).unwrap();
@@ -123,6 +127,7 @@ proptest! {
         let blocks = Blocks::default();
         let root = import(&profile, &bytes, &blocks);
         let zeros = Zeros::new(&profile);
+
         // A short last leaf is recognized as zeros only if it is raw.
         let known = |leaf: &[u8]| raw || leaf.len() as u64 == chunk;
         let is_hole: Vec<bool> = bytes
@@ -134,6 +139,7 @@ proptest! {
             let end = (hole && from < root.size).then_some(root.size);
             found.map(|at| at as u64).or(end)
         };
+
         for hole in [true, false] {
             let found = seek(&root, offset, hole, &zeros, &mut loader(&blocks)).unwrap();
             prop_assert_eq!(found, naive(offset, hole), "hole {} from {}", hole, offset);
@@ -147,6 +153,7 @@ proptest! {
                 start..at
             })
             .collect();
+
         let counted = holes(&root, &ranges, &zeros, &mut loader(&blocks)).unwrap();
         let inside = |at: u64| ranges.iter().any(|range| range.contains(&at));
         let expected = (0..root.size).filter(|at| inside(*at) && is_hole[*at as usize]).count();
@@ -268,6 +275,7 @@ fn append_rehashes_only_ancestors_of_new_leaf() {
         leaves: BTreeMap::from([(index, leaf(&profile, bytes).0)]),
         ..Changed::default()
     };
+
     let tail = changed(2048, &[7u8; 4096]);
     let size = (2 << 30) + 4096;
     let rebuilt =
@@ -287,6 +295,7 @@ fn a_walk_visits_children_first_and_each_block_once() {
     let profile = tiny(true);
     let blocks = Blocks::default();
     let root = import(&profile, &[1; 64], &blocks);
+
     let mut order = Vec::new();
     walk_post_order(&root.cid, &mut |_| Ok(true), &mut loader(&blocks), &mut |id, block| {
         for child in parse_node(id, block)?.children() {
@@ -296,6 +305,7 @@ fn a_walk_visits_children_first_and_each_block_once() {
         Ok(())
     })
     .unwrap();
+
     assert_eq!(order.len(), blocks.borrow().len());
     assert_eq!(order.last(), Some(&root.cid));
 }

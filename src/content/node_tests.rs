@@ -170,6 +170,7 @@ fn unixfs_1_5_mode_and_mtime_are_compatible() {
             [encode(&[], &message(Some(text), vec![])), encode(&[raw], &message(None, vec![11]))];
         let found = forms.iter().find(|block| cid::of_dag_pb(block).to_string() == expected);
         let node = parse(found.expect("one of the forms has the published CID")).unwrap();
+
         let mtime = mtime.map(|(seconds, nanoseconds)| Timestamp { seconds, nanoseconds });
         assert_eq!(node.metadata(), UnixFsMetadata { mode, mtime });
     }
@@ -249,6 +250,7 @@ fn identity_children_are_read_but_not_visited() {
     let message = UnixFs { file_size: Some(6), block_sizes: vec![6], ..unixfs(TYPE_FILE) };
     let blocks = Blocks::default();
     let root = put(&blocks, encode(&links, &message));
+
     let mut visited = Vec::new();
     walk_post_order(&root, &mut |_| Ok(true), &mut loader(&blocks), &mut |id, _| {
         visited.push(*id);
@@ -290,10 +292,10 @@ fn small_dag_cannot_cause_unbounded_work() {
 
     let error = measure_file(&node.cid, &mut loader(&blocks), &mut |_| Ok(0)).unwrap_err();
     assert!(matches!(error, ContentError::Malformed { .. }), "100^40 blocks do not fit: {error}");
+
     for _ in 0..40 {
         node = fan(&blocks, &node, 1);
     }
-
     let error = measure_file(&node.cid, &mut loader(&blocks), &mut |_| Ok(0)).unwrap_err();
     assert!(matches!(error, ContentError::TooDeep(_)), "{error}");
 }
@@ -334,6 +336,7 @@ fn foreign_tree_has_no_profile_and_is_not_extended() {
         ..unixfs(TYPE_FILE)
     };
     let root = Link { cid: put(&blocks, encode(&links, &message)), size: 2 << 20, tsize: 0 };
+
     let raw_len = &mut |id: &Cid| Ok(if *id == long.cid { long.size } else { short.size });
     assert_eq!(measure_file(&root.cid, &mut loader(&blocks), raw_len).unwrap().profile, None);
 
@@ -377,6 +380,7 @@ let from = from.min(bytes.len());
             out.extend_from_slice(&data[first..last]);
             Ok(())
         }).unwrap();
+
         prop_assert_eq!(&out[..], &bytes[from..to.max(from)]);
     }
 

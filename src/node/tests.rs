@@ -126,6 +126,7 @@ async fn token_grants_only_its_role() {
     let stranger = open("stranger-0123456789").err().unwrap();
     assert_eq!(stranger.kind, ErrorKind::Denied, "{stranger}");
     assert!(!stranger.message.contains("stranger-"), "{stranger}");
+
     admin.delete_name("n/a").await.unwrap();
     admin.delete(&one.cid).await.unwrap();
     let health = served.ask("/health", "", None).await;
@@ -384,6 +385,7 @@ async fn journal_segments_are_created_once_and_trimmed_by_admins() {
         .map(|token| tokio::task::block_in_place(|| served.open(token)).unwrap());
     let [reader, writer, admin] = backends.each_ref().map(|one| one.journal().unwrap());
     assert!(admin.takes_records() && !writer.takes_records());
+
     assert!(writer.create_segment("a.1", "first".into()).await.unwrap());
     assert!(!admin.create_segment("a.1", "second".into()).await.unwrap());
     assert!(reader.create_segment("a.2", "third".into()).await.is_err());

@@ -81,13 +81,16 @@ impl BlockIndex for Engine {
     fn get(&self, cid: &Cid) -> Result<Option<Location>, StoreError> {
         self.memory.get(cid)
     }
+
     fn apply(&self, changes: &[IndexChange]) -> Result<(), StoreError> {
         changes.iter().for_each(|change| self.push(Row::Index(change.clone())));
         self.memory.apply(changes)
     }
+
     fn page(&self, after: Option<&Cid>, limit: usize) -> Result<Vec<(Cid, Location)>, StoreError> {
         self.memory.page(after, limit)
     }
+
     fn marks(&self) -> Result<Vec<IndexMark>, StoreError> {
         self.memory.marks()
     }
@@ -300,6 +303,7 @@ impl World {
 
         let problem = &mut |problem: VerifyProblem| panic!("{}", problem.error);
         self.store.verify(true, problem, &mut |_, _| {}).unwrap();
+
         let records = self.engine.records();
         let mut keep = Vec::new();
         for (ino, (sizes, pages)) in &records {

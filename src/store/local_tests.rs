@@ -23,6 +23,7 @@ fn synced_blocks_survive_and_unsynced_tails_vanish() {
     let index = Arc::new(MemoryIndex::default());
     let store = open(dir.path(), &index);
     let blocks: Vec<Block> = (0..40).map(block).collect();
+
     let ticket = store.append(&blocks[..30]).unwrap();
     store.sync(ticket).unwrap();
     store.append(&blocks[30..]).unwrap();
@@ -33,7 +34,6 @@ fn synced_blocks_survive_and_unsynced_tails_vanish() {
     for kept in &blocks[..30] {
         assert_eq!(store.get(&kept.cid).unwrap(), Some(kept.data.clone()));
     }
-
     for lost in &blocks[30..] {
         assert_eq!(store.get(&lost.cid).unwrap(), None);
     }
@@ -115,6 +115,7 @@ fn a_flipped_byte_is_noticed_at_first_use_and_repaired() {
         let mut bytes = std::fs::read(&path).unwrap();
         bytes[location.offset as usize + 5] ^= 1;
         std::fs::write(&path, &bytes).unwrap();
+
         let store = open(dir.path(), &index);
         assert!(matches!(store.get(&block.cid), Err(StoreError::Corrupt { .. })));
 
@@ -162,6 +163,7 @@ fn a_staging_file_becomes_a_segment_without_a_copy() {
             len: part.len() as u32,
         })
         .collect();
+
     store.seal(&mut [(&mut staging, leaves.clone())]).unwrap();
     assert_eq!(std::fs::read_dir(store.staging_dir()).unwrap().count(), 0);
     drop(store);
@@ -279,6 +281,7 @@ fn block_with_missing_file_is_not_deduplicated() {
 
     let pack = index.get(&block(1).cid).unwrap().unwrap().segment;
     std::fs::remove_file(dir.path().join("packs").join(format!("{pack}.car"))).unwrap();
+
     let store = open(dir.path(), &index);
     assert!(!store.contains(&block(1).cid).unwrap());
     assert!(matches!(store.get(&block(1).cid), Err(StoreError::SegmentMissing { .. })));
@@ -286,6 +289,7 @@ fn block_with_missing_file_is_not_deduplicated() {
     let mut missing = 0;
     store.verify(false, &mut |_| missing += 1, &mut |_, _| {}).unwrap();
     assert_eq!(missing, 1);
+
     store.sync(store.append(&[block(1)]).unwrap()).unwrap();
     assert_eq!(store.get(&block(1).cid).unwrap(), Some(block(1).data));
 }
@@ -296,6 +300,7 @@ fn unindexed_packs_are_kept() {
     let store = open(dir.path(), &Arc::default());
     store.sync(store.append(&[block(1), block(2)]).unwrap()).unwrap();
     drop(store);
+
     // Losing the index must not delete the blocks.
     drop(open(dir.path(), &Arc::default()));
     let packs: Vec<_> = std::fs::read_dir(dir.path().join("packs")).unwrap().collect();
@@ -307,7 +312,9 @@ fn usage_tracks_writes() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path(), &Arc::default());
     let before = store.usage().unwrap();
+
     store.append(&(0..100).map(block).collect::<Vec<_>>()).unwrap();
+
     let after = store.usage().unwrap();
     assert!(after.used_bytes >= before.used_bytes + 100 * 400);
     assert!(after.available_bytes > 0 && after.capacity_bytes >= after.available_bytes);
@@ -347,6 +354,7 @@ fn blocks_synced_after_a_failed_index_update_survive_a_restart() {
     let index = Arc::new(FillableIndex::default());
     let shared = Arc::clone(&index) as Arc<dyn BlockIndex>;
     let store = LocalStore::open(dir.path(), shared, StoreOptions::default()).unwrap();
+
     index.is_full.store(true, Ordering::Release);
     store.sync(store.append(&[block(1)]).unwrap()).unwrap_err();
     index.is_full.store(false, Ordering::Release);

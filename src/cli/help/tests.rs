@@ -12,6 +12,7 @@ use crate::cli::args::tree::{WITHOUT_VOLUME, command, parse};
 fn leaves() -> Vec<(Vec<String>, Command)> {
     let mut root = command();
     root.build();
+
     let mut leaves = Vec::new();
     let mut stack = vec![(Vec::new(), root)];
     while let Some((words, command)) = stack.pop() {
@@ -41,6 +42,7 @@ fn every_command_is_in_exactly_one_group() {
     let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
     let root = command();
     let mut declared: Vec<&str> = root.get_subcommands().map(Command::get_name).collect();
+
     grouped.sort_unstable();
     declared.sort_unstable();
     assert_eq!(grouped, declared);

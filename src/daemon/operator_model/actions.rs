@@ -148,6 +148,7 @@ impl Model {
         };
         let (_, action) = ACTIONS.iter().find(is_chosen).unwrap();
         let folder = self.random.usize(..self.folders.len());
+
         let start = Instant::now();
         let done = action(self, folder);
         let step = self.trace.len();
@@ -186,6 +187,7 @@ impl Model {
         };
         let status = status_json(volume);
         let tree = site::tree(volume);
+
         let mut sources = Vec::new();
         for backend in (0..BACKENDS).filter(|backend| !self.site.revoked.contains(backend)) {
             let rows = status["safety"]["backends"].as_array().unwrap();
@@ -228,6 +230,7 @@ impl Model {
         let dir = self.recover_from(source).map_err(|error| failed(error.into()))?;
         let mode = VolumeMode { read_only: true, ..VolumeMode::default() };
         let volume = Volume::open(&dir, &mode).map_err(failed)?;
+
         let read = |file: &u64| (*file, site::reads_back(&volume, *file));
         let lost = expected.iter().map(read).find(|(_, read)| !matches!(read, Ok(true)));
         volume.close().map_err(failed)?;
@@ -349,6 +352,7 @@ impl Model {
             let backend = draining.or(random.choice(&statuses)).unwrap();
             let stop = backend.draining;
             let request = DrainBackend { id: backend.id.to_string(), stop, wait: false };
+
             drain::set_draining(volume, &request, 0, &mut |_| {}).unwrap();
             volume.replicator.rescan_all();
             settle(volume);
@@ -485,6 +489,7 @@ impl Model {
         let Some(conflict) = volume.checkpointer.conflicts().into_iter().next() else {
             return self.write(folder);
         };
+
         let id = Some(conflict.id);
         let compare = CompareConflict { id: id.clone(), path: b"/".to_vec(), limit: 1000 };
         let comparison = match conflict::compare(volume, &compare) {
@@ -499,6 +504,7 @@ impl Model {
             self.change_backends();
             (Difference::OnlyMine, conflict::keep_theirs(&self.folders[folder].dir, id.as_ref()))
         };
+
         let was_refused = result.as_ref().is_err_and(|error| error.code == ErrorCode::Busy);
         for lost in comparison.differences.iter().filter(|one| one.difference == loser) {
             if !was_refused {

@@ -324,7 +324,9 @@ fn deltas_merge_to_latest_row_versions() {
     let dir = golden(4);
     let deltas = DELTAS.map(|sequence| dir.join(format!("delta-{sequence:012}.parquet")));
     let base = dir.join(format!("base-{BASE:012}"));
+
     let rows: Vec<Change> = load_checkpoint(&base, &deltas).unwrap().map(Result::unwrap).collect();
+
     let inodes: Vec<u64> = rows
         .iter()
         .filter_map(|row| if let Change::Inode(ino, Some(_)) = row { Some(ino.0) } else { None })
@@ -393,6 +395,7 @@ fn merged_delta_has_each_latest_row_once_and_all_events_in_order() {
 
     let mut writer = create(4);
     merged.write_with(&mut writer, |push| next_rows().into_iter().try_for_each(push)).unwrap();
+
     let mut read = read_delta(&writer.finish().unwrap().path).unwrap();
     // Events have no key, so the stable sort puts them first in file order.
     read.sort_by_cached_key(super::apply::key_of);
@@ -403,6 +406,7 @@ fn merged_delta_has_each_latest_row_once_and_all_events_in_order() {
 fn encoding_is_deterministic() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let [first, second] = dirs.each_ref().map(|dir| write(dir.path()));
+
     assert_eq!(first, second, "the CIDs are deterministic");
     for name in local_files(&first) {
         let [one, two] = dirs.each_ref().map(|dir| fs::read(dir.path().join(&name)).unwrap());

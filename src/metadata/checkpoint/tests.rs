@@ -126,6 +126,7 @@ proptest! {
             writer.push(change).unwrap();
         }
         writer.finish().unwrap();
+
         let mut paths = Vec::new();
         for (index, delta) in deltas.iter().enumerate() {
             let path = dir.path().join(format!("delta-{index}.parquet"));
@@ -137,6 +138,7 @@ proptest! {
             writer.finish().unwrap();
             paths.push(path);
         }
+
         let mut read = Rows::new();
         for change in load_checkpoint(dir.path(), &paths).unwrap() {
             apply(&mut read, &change.unwrap());
@@ -150,6 +152,7 @@ fn corruption_error_names_the_file() {
     let dir = tempfile::tempdir().unwrap();
     BaseWriter::create(dir.path(), 1).unwrap().finish().unwrap();
     std::fs::write(dir.path().join("inodes.parquet"), b"PAR1 nothing").unwrap();
+
     let error = load_checkpoint(dir.path(), &[]).err().unwrap().to_string();
     assert!(error.contains("inodes.parquet is damaged"), "{error}");
 }

@@ -66,10 +66,12 @@ fn sealing_moves_events_from_rows_to_file() {
     let query = EventQuery { limit: 1000, ..EventQuery::default() };
     let before = log.query(&query).unwrap();
     assert_eq!((before.events.len(), before.more, before.next), (100, false, 100));
+
     assert!(log.seal().unwrap());
     assert!(namespace.event_numbers().is_empty());
     assert_eq!(log.query(&query).unwrap(), before);
     assert!(!log.seal().unwrap(), "nothing remains to seal");
+
     append(&namespace, 100..103);
     assert_eq!(numbers(&log.query(&query).unwrap()), (1..=103).collect::<Vec<u64>>());
 }
@@ -91,7 +93,9 @@ fn crash_while_sealing_duplicates_nothing() {
     fs::write(dir.path().join("events-x.parquet.tmp"), b"half").unwrap();
     let namespace = tree(&engine);
     let log = EventLog::open(dir.path(), Arc::clone(&namespace)).unwrap();
+
     assert!(namespace.event_numbers().is_empty());
+
     append(&namespace, 50..51);
     let all = log.query(&EventQuery { limit: 99, ..EventQuery::default() }).unwrap();
     assert_eq!(numbers(&all), (1..=51).collect::<Vec<u64>>());
@@ -108,6 +112,7 @@ fn events_are_sealed_by_count_or_age() {
     let dir = tempfile::tempdir().unwrap();
     let (namespace, log) = log_in(dir.path());
     assert!(!log.seal_if_due(at(0)).unwrap());
+
     append(&namespace, 0..10);
     assert!(!log.seal_if_due(at(86_400)).unwrap());
     assert!(log.seal_if_due(at(86_401)).unwrap());
@@ -159,6 +164,7 @@ fn corrupt_event_file_is_skipped_and_reported() {
 
     let path = dir.path().join(log.files()[1].name());
     check_event_file(&path).unwrap();
+
     let bytes = fs::read(&path).unwrap();
     fs::write(&path, &bytes[..bytes.len() / 2]).unwrap();
     assert!(check_event_file(&path).unwrap_err().to_string().contains("is damaged"));
@@ -178,6 +184,7 @@ fn unknown_kind_and_severity_are_shown() {
     let (namespace, log) = log_in(dir.path());
     let unknown_kind = EventRecord { kind: "copy_teleported".into(), ..event(1) };
     namespace.append_event(&unknown_kind).unwrap();
+
     let query =
         EventQuery { kinds: vec!["copy_teleported".into()], limit: 9, ..Default::default() };
     let before = log.query(&query).unwrap();

@@ -37,6 +37,7 @@ fn put(engine: &dyn Engine, pairs: &[(&[u8], &[u8])]) {
 fn uncommitted_writes_are_isolated() {
     engines(|engine| {
         put(engine, &[(b"a", b"1"), (b"c", b"3")]);
+
         let mut tx = engine.begin().unwrap();
         tx.put(b"b", b"2");
         tx.delete(b"c");
@@ -47,6 +48,7 @@ fn uncommitted_writes_are_isolated() {
         assert_eq!(seen, [(b"a".to_vec(), b"1".to_vec()), (b"b".to_vec(), b"2".to_vec())]);
         assert_eq!(engine.get(b"b").unwrap(), None);
         assert_eq!(engine.get(b"c").unwrap().unwrap(), b"3");
+
         assert_eq!(tx.commit().unwrap(), Commit::Done);
         assert_eq!(engine.get(b"b").unwrap().unwrap(), b"2");
         assert_eq!(engine.get(b"c").unwrap(), None);
@@ -98,6 +100,7 @@ fn snapshot_ignores_later_commits() {
         put(engine, &[(b"a", b"1"), (b"b", b"1")]);
         let before = engine.snapshot().unwrap();
         put(engine, &[(b"a", b"2"), (b"c", b"2")]);
+
         assert_eq!(before.get(b"a").unwrap().unwrap(), b"1");
         assert_eq!(before.get(b"c").unwrap(), None);
         assert_eq!(rows(before.as_ref(), b"a", b"z").len(), 2);
@@ -147,6 +150,7 @@ fn read_conflict_aborts_transaction() {
             tx.get(read).unwrap();
             tx.put(b"w", read);
             put(engine, &[(changed, b"2")]);
+
             let expected = if conflict { Commit::Conflict } else { Commit::Done };
             assert_eq!(tx.commit().unwrap(), expected, "{read:?} {changed:?}");
             if conflict {

@@ -25,6 +25,7 @@ fn run(tree: &Namespace, ops: &[Op]) {
     }
     compare(tree, &model, true);
     assert_sound(tree);
+
     replica.take(tree, true);
     let mut whole = Rows::default();
     whole.take(tree, false);
@@ -135,6 +136,7 @@ fn change_beneath_a_base(tree: &Namespace, ops: &[Op]) {
         Ok(())
     });
     let base = base.unwrap();
+
     let mut add = |change| {
         whole.apply(change);
         Ok(())

@@ -156,6 +156,7 @@ fn format_9_upgrade_adds_missing_data() {
     sample(&tree);
     let wanted = keys_of(&tree, keys::SORTED);
     let stats = tree.stats();
+
     let mut tx = tree.engine().begin().unwrap();
     wanted.iter().for_each(|key| tx.delete(key));
     tx.put(keys::FORMAT, &encode(&9u32));
@@ -339,6 +340,7 @@ fn copy_counts_match_full_scan() {
             let state = states[random.usize(..states.len())];
             CopyRecord { at: at(now), ..copy(&format!("b{}", random.u8(0..3)), state) }
         };
+
         for step in 0..300u32 {
             now += random.i64(0..3);
             match random.u8(0..10) {
@@ -469,6 +471,7 @@ fn fsck_repairs_pin_indexes() {
         let tree = tree_over(Arc::new(MemoryEngine::default()));
         sample(&tree);
         damage(&tree);
+
         assert!(tree.check(true, &mut |_| ()).unwrap() > 0);
         assert_sound(&tree);
     }
@@ -481,6 +484,7 @@ fn loaded_contents_are_evaluated_once_and_stay_clean() {
     let dir = tempfile::tempdir().unwrap();
     let tree = tree_over(embedded(dir.path()));
     let marks = tree.mark_count().unwrap();
+
     let root = |number: u64| cid::of_raw(&number.to_be_bytes());
     let loaded = ContentRecord { refs: 1, ..record(PinState::BelowTarget, Vec::new()) };
     let mut rows = (0..COUNT).map(|n| Ok(Change::Content(root(n), Some(loaded.clone()))));

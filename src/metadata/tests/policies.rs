@@ -11,6 +11,7 @@ fn setting_policy_schedules_walk_atomically() {
     on_both(|tree| {
         let dir = tree.create(Ino::ROOT, &name("d"), &node(FileKind::Directory)).unwrap().ino;
         assert_eq!(tree.walks_due().unwrap(), []);
+
         tree.set_policy(dir, "archive,min=3").unwrap();
         let due = tree.walks_due().unwrap();
         assert_eq!(due.iter().map(|(ino, _)| *ino).collect::<Vec<_>>(), [dir]);
@@ -91,6 +92,7 @@ fn changed_settings_trigger_checkpoint() {
         let token = tree.snapshot_rows(false, &mut |_| Ok(())).unwrap();
         tree.clear_marks(&token).unwrap();
         assert!(!tree.has_marks().unwrap());
+
         tree.note_policies(1).unwrap();
         assert!(tree.has_marks().unwrap());
     });

@@ -63,6 +63,7 @@ fn failed_quota_count_is_rolled_back_or_retried() {
 
             let refused = tree.create(inner, &name("more"), &node(FileKind::File)).unwrap_err();
             assert!(matches!(refused, MetadataError::QuotaExceeded(full) if full == top));
+
             tree.stage_growth(file, 0, true).unwrap();
             assert_eq!(used(&tree, top), (0, 4));
             assert_sound(&tree);
@@ -89,6 +90,7 @@ fn missing_parent_reports_corruption_without_hanging() {
         let (top, inner, file) = small_tree(tree);
         tree.set_quota(top, inodes(9), at(1), &mut || Ok(())).unwrap();
         delete_row(tree, &keys::inode(inner));
+
         for forced in [false, true] {
             let failed = tree.stage_growth(file, 5, forced).unwrap_err();
             assert!(matches!(failed, MetadataError::Damaged { .. }), "{failed}");
@@ -148,6 +150,7 @@ fn waiting_for_engine_holds_no_lock() {
         })
         .unwrap();
         assert!(rows > 0);
+
         engine.behind(false);
     });
 

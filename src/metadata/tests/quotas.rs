@@ -163,6 +163,7 @@ fn usage_survives_reopen_and_reaping_frees_it() {
         "the orphan counts toward the quota"
     );
     assert_sound(&tree);
+
     tree.reap(file).unwrap();
     assert_eq!((used(&tree, Ino::ROOT).1, used(&tree, top).1), (1, 0));
     assert_sound(&tree);
@@ -206,6 +207,7 @@ fn quota_is_hidden_and_removed_with_directory() {
         let file = make(tree, Ino::ROOT, "file", FileKind::File);
         let refused = tree.set_quota(file, limits(5, 0), at(2), &mut || Ok(())).unwrap_err();
         assert!(matches!(refused, MetadataError::NotADirectory(_)), "{refused}");
+
         tree.rmdir(Ino::ROOT, &name("top"), at(2)).unwrap();
         tree.reap(top).unwrap();
         assert!(tree.quotas_below(Ino::ROOT).unwrap().is_empty());
@@ -240,6 +242,7 @@ fn recreated_quota_counts_interim_writes() {
         set(tree, top, limits(0, 0));
         let file = make(tree, top, "file", FileKind::File);
         tree.unlink(top, &name("file"), at(2)).unwrap();
+
         tree.remove_quota(top, at(3)).unwrap();
         tree.stage_growth(file, 5, false).unwrap();
         set(tree, top, limits(0, 0));

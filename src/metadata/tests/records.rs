@@ -255,6 +255,7 @@ fn corrupt_version_1_row_is_an_error() {
     for cut in 1..good.len() {
         assert!(decode::<ContentRecord>(b"C", &good[..cut]).is_err(), "cut at {cut}");
     }
+
     let mut long = good;
     long.push(0);
     assert!(decode::<ContentRecord>(b"C", &long).is_err());

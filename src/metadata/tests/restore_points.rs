@@ -234,6 +234,7 @@ fn pinned_version_keeps_its_place_in_the_replication_queue() {
         let queued = tree.queue_row(&root).unwrap();
         point(tree, Some("s"));
         write(tree, ino, 2);
+
         assert!(queued.is_some());
         assert_eq!((tree.queue_row(&root).unwrap(), tree.stats().pins), (queued, 2));
         assert_sound(tree);

@@ -87,9 +87,9 @@ fn content_commit_enqueues_replication_atomically() {
         let stats = tree.stats();
         assert_eq!((stats.pins, stats.queued, stats.bytes), (1, 1, 20));
         assert_eq!(stats.backends[&BackendId::local()], (1, 10));
+
         tree.commit_contents(&[commit(a, 1, 2), commit(b, 1, 2)]).unwrap();
         assert_eq!(tree.content(&root).unwrap().unwrap().refs, 0, "the row stays until GC");
-
         let queued = tree.queue_page(None, 9).unwrap();
         assert_eq!(queued.iter().map(|(root, _)| *root).collect::<Vec<_>>(), [cid::of_raw(&[2])]);
         assert_eq!((tree.stats().pins, tree.stats().queued), (1, 1));
@@ -103,6 +103,7 @@ fn rewriting_content_restores_lost_local_copy() {
         let a = file(tree, "a");
         let b = file(tree, "b");
         tree.commit_contents(&[commit(a, 0, 1)]).unwrap();
+
         let root = cid::of_raw(&[1]);
         let lose = &mut |_: &_, record: &mut ContentRecord, _: &mut Option<_>| {
             record.copies = vec![copy("local", CopyState::Lost), copy("far", CopyState::Claimed)];
@@ -143,6 +144,7 @@ fn content_update_cannot_change_refcount() {
     on_both(|tree| {
         let a = file(tree, "a");
         tree.commit_contents(&[commit(a, 0, 1)]).unwrap();
+
         let tamper = &mut |_: &_, record: &mut ContentRecord, _: &mut Option<_>| record.refs = 7;
         tree.update_contents(&[cid::of_raw(&[1])], tamper).unwrap();
         assert_sound(tree);
@@ -167,6 +169,7 @@ fn staged_pages_are_updated_and_cleared_on_commit() {
 
         tree.put_staged(a, &staged(&[(2, 4)])).unwrap();
         assert_eq!(tree.staged().unwrap()[0], (a, staged(&[(2, 4)])));
+
         tree.commit_contents(&[commit(a, 0, 1)]).unwrap();
         tree.delete_staged(b).unwrap();
         assert!(tree.staged().unwrap().is_empty());
@@ -183,8 +186,10 @@ fn row_changed_during_checkpoint_is_in_next_one() {
         let a = file(tree, "a");
         let (rows, _, token) = delta(tree);
         assert_eq!(rows.len(), 3, "root, name, inode: {rows:?}");
+
         tree.set_xattr(a, b"user.x", b"1", (false, false), at(7)).unwrap();
         tree.clear_marks(&token).unwrap();
+
         let (rows, ..) = delta(tree);
         assert_eq!(rows.len(), 2, "{rows:?}");
         assert!(rows.contains(&Change::Xattr(a, b"user.x".to_vec(), Some(b"1".to_vec()))));
@@ -199,6 +204,7 @@ fn failed_checkpoint_carries_rows_over_once() {
             let _failed = delta(tree);
             tree.set_xattr(a, b"user.x", b"1", (false, false), at(7)).unwrap();
         }
+
         let (rows, ..) = delta(tree);
         assert_eq!(rows.len(), 4, "root, name, inode, xattr: {rows:?}");
     });
@@ -248,6 +254,7 @@ fn events_are_taken_once_and_numbers_not_reused() {
         let tree = tree_over(embedded(dir.path()));
         tree.append_event(&event(session)).unwrap();
         let (_, events, token) = delta(&tree);
+
         tree.append_event(&event(100 + session)).unwrap();
         tree.clear_marks(&token).unwrap();
         let (_, later, token) = delta(&tree);
@@ -265,8 +272,10 @@ fn untaken_events_are_bounded_keeping_newest() {
     let batch: Vec<EventRecord> = (0..7000).map(event).collect();
     let dropped: u64 = (0..10).map(|_| tree.append_events(&batch).unwrap()).sum();
     assert_eq!(dropped, 70_000 - 65_536);
+
     let (_, events, token) = delta(&tree);
     assert_eq!((events.len(), events.last()), (65_536, Some(&70_000)));
+
     tree.clear_marks(&token).unwrap();
     assert!(delta(&tree).1.is_empty());
 }

@@ -354,6 +354,7 @@ fn commits_stay_atomic_during_flush_and_compaction() {
         thread::yield_now();
         assert_eq!(reader.get(&key(ROWS - 1)).unwrap(), last, "the snapshot changed between reads");
     };
+
     thread::scope(|scope| {
         scope.spawn(|| {
             while !ended.load(Ordering::Relaxed) {

@@ -94,6 +94,7 @@ fn snapshot_holds_contents_until_removed() {
         assert!(matches!(tree.remove_snapshot(&name("s"), at(8)), Err(MetadataError::NotFound)));
         assert!(matches!(tree.inode(*top), Err(MetadataError::NotFound)));
         assert_sound(tree);
+
         // A snapshot's inode numbers are never reused.
         tree.create_snapshot(&name("s"), (directory, "/d"), at(9), &mut { GO_ON }).unwrap();
         assert!(tree.snapshots().unwrap()[0].1 > *top);
@@ -194,6 +195,7 @@ fn reads_golden_snapshot_note() {
     assert_eq!((note.path.as_str(), note.files, note.bytes), ("/thesis", 3, 12));
     assert_eq!(note.created, at(1_700_000_000));
     assert_eq!(serde_json::to_string(&note).unwrap(), stored);
+
     let newer = stored.replace("\"format\":1", "\"format\":2,\"unknown\":3");
     let error = super::super::SnapshotNote::decode(newer.as_bytes()).unwrap_err();
     assert!(matches!(error, MetadataError::TooNew { found: 2, supported: 1 }), "{error}");

@@ -76,6 +76,7 @@ fn sample(tree: &Namespace) {
 fn queries_return_namespace_rows() {
     on_both(|tree| {
         sample(tree);
+
         let root = cid::of_raw(b"plain").to_string();
         let found = rows(tree, "SELECT path, size, modified, cid FROM files ORDER BY path");
         let day = "1970-01-02 00:00:00";

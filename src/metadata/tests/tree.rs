@@ -31,8 +31,10 @@ fn setgid_directory_propagates_group_and_bit() {
     on_both(|tree| {
         let shared = NewNode { mode: 0o2775, gid: 77, ..node(DIRECTORY) };
         let shared = tree.create(Ino::ROOT, &name("shared"), &shared).unwrap().ino;
+
         let file = tree.create(shared, &name("f"), &node(FILE)).unwrap().inode;
         let folder = tree.create(shared, &name("d"), &node(DIRECTORY)).unwrap().inode;
+
         assert_eq!((file.gid, file.mode), (77, 0o755));
         assert_eq!((folder.gid, folder.mode), (77, 0o2755));
     });
@@ -47,6 +49,7 @@ fn times_and_counts_of_a_directory_follow_its_entries() {
         let row = tree.inode(dir).unwrap();
         assert_eq!((row.nlink, row.entries, row.size), (3, 1, 3));
         assert_eq!((row.atime, row.mtime, row.ctime), (at(1), at(50), at(50)));
+
         tree.rmdir(dir, &name("sub"), at(60)).unwrap();
         let row = tree.inode(dir).unwrap();
         assert_eq!((row.nlink, row.entries, row.size, row.mtime), (2, 0, 0, at(60)));
@@ -59,6 +62,7 @@ fn cookies_are_unique_and_stable_across_rename() {
         make(tree, Ino::ROOT, "a", FILE);
         make(tree, Ino::ROOT, "b", FILE);
         assert_eq!(tree.lookup(Ino::ROOT, &name("a")).unwrap().cookie, 16);
+
         tree.unlink(Ino::ROOT, &name("b"), at(2)).unwrap();
         make(tree, Ino::ROOT, "c", FILE);
         assert_eq!(tree.lookup(Ino::ROOT, &name("c")).unwrap().cookie, 18);
@@ -170,8 +174,10 @@ fn xattr_flags_are_kept() {
         let file = make(tree, Ino::ROOT, "f", FILE);
         let replaced = tree.set_xattr(file, b"user.a", b"1", (false, true), at(2));
         assert!(matches!(replaced, Err(MetadataError::NoAttribute)));
+
         tree.set_xattr(file, b"user.a", b"", (true, false), at(2)).unwrap();
         assert_eq!(tree.get_xattr(file, b"user.a").unwrap(), b"");
+
         let created = tree.set_xattr(file, b"user.a", b"1", (true, false), at(2));
         assert!(matches!(created, Err(MetadataError::Exists)));
     });
@@ -192,6 +198,7 @@ fn file_sizes_are_counted_and_unset_attributes_kept() {
             SetAttributes { mode: Some(0o10_4711), mtime: Some(at(-5)), ..Default::default() };
         let row = tree.set_attributes(file, &set).unwrap();
         assert_eq!((row.mode, row.mtime, row.uid, row.atime), (0o4711, at(-5), 1, at(1)));
+
         tree.unlink(Ino::ROOT, &name("f"), at(2)).unwrap();
         assert_eq!(tree.stats().bytes, 123, "an open file's bytes count until it is reaped");
         tree.reap(file).unwrap();
@@ -229,6 +236,7 @@ fn run_concurrently(tree: &Namespace) {
             });
         }
     });
+
     assert_eq!(tree.inode(Ino::ROOT).unwrap().entries, 100);
     assert_eq!((tree.stats().files, tree.orphans().unwrap().len()), (200, 100));
     assert_sound(tree);
@@ -250,6 +258,7 @@ fn concurrent_renames_never_form_cycle() {
             let a = name(&a);
             let b = name(&b);
             let inner = name("in");
+
             let moved = thread::scope(|scope| {
                 let first = scope.spawn(|| {
                     tree.rename((Ino::ROOT, &a), (b_ino, &inner), RenameMode::Replace, at(2))
@@ -270,6 +279,7 @@ fn a_volume_of_a_newer_format_is_refused() {
     let mut tx = engine.begin().unwrap();
     tx.put(b"Fformat", &super::super::records::encode(&14u32));
     tx.commit().unwrap();
+
     let error = Namespace::open(engine, at(0)).err().unwrap();
     assert!(matches!(error, MetadataError::TooNew { found: 14, supported: 13 }), "{error}");
 }

@@ -97,11 +97,12 @@ fn block_deduplicated_during_mark_is_kept() {
     let index = Arc::new(MemoryIndex::default());
     let store = open(dir.path(), &index);
     let file = seal(&store, 1, 4);
+
     let collection = store.begin_collection().unwrap();
     assert!(store.contains(&file[1]).unwrap());
-
     let ticket = store.append(&[block(1002, LEAF as usize)]).unwrap();
     store.sync(ticket).unwrap();
+
     let report = collection.run(&|_| false, &|| Ok(HashSet::new()), &mut || Ok(())).unwrap();
     assert_eq!(report.blocks_removed, 2);
     assert!(store.get(&file[1]).unwrap().is_some() && store.get(&file[2]).unwrap().is_some());
@@ -121,6 +122,7 @@ fn hold_prevents_collection() {
     assert!(report.more && report.blocks_removed == 0 && report.segments_removed == 0);
     assert!(store.begin_collection().is_none());
     assert!(store.contains(&file[0]).unwrap());
+
     drop(hold);
     assert_eq!(collect(&store, &|_| false).blocks_removed, 2);
 }
@@ -132,13 +134,14 @@ fn live_blocks_move_out_of_a_pack_that_is_mostly_dead() {
     let options = StoreOptions { pack_bytes: 4 << 20, ..StoreOptions::default() };
     let store = LocalStore::open(dir.path(), Arc::clone(&index) as Arc<dyn BlockIndex>, options);
     let store = store.unwrap();
+
     // Two packs of 1 KiB blocks; none spans a page.
     for n in 0..9000 {
         store.append(&[block(n, 1024)]).unwrap();
     }
-
     let ticket = store.append(&[block(9000, 1024)]).unwrap();
     store.sync(ticket).unwrap();
+
     let live: Vec<Cid> = (0..9000).step_by(10).map(|n| block(n, 1024).cid).collect();
     let used = || store.usage().unwrap().used_bytes;
     let on_disk = || -> u64 {
@@ -158,6 +161,7 @@ fn live_blocks_move_out_of_a_pack_that_is_mostly_dead() {
     for n in (0..9000).step_by(10) {
         assert_eq!(store.get(&block(n, 1024).cid).unwrap(), Some(block(n, 1024).data));
     }
+
     drop(store);
     let store = open(dir.path(), &index);
     store.verify(true, &mut |p| panic!("{}", p.error), &mut |_, _| {}).unwrap();
@@ -176,12 +180,13 @@ fn mostly_dead_open_pack_is_rotated() {
     for n in 0..3000 {
         store.append(&[block(n, 1024)]).unwrap();
     }
-
     let ticket = store.append(&[block(3000, 1024)]).unwrap();
     store.sync(ticket).unwrap();
+
     let live = block(17, 1024);
     let is_live = |cid: &Cid| *cid == live.cid;
     let runs = (0..3).map(|_| collect(&store, &is_live)).collect::<Vec<_>>();
+
     assert_eq!(runs.iter().map(|run| run.more).collect::<Vec<_>>(), [true, true, false]);
     assert_eq!((runs[1].blocks_removed, runs[2].segments_removed), (3000, 1), "{runs:?}");
     assert_eq!(store.get(&live.cid).unwrap(), Some(live.data));
@@ -242,6 +247,7 @@ fn gc_persists_index_first_and_stops_on_error() {
     let store = open(dir.path(), &index);
     let file = seal(&store, 1, 2);
     let path = store.segment_path(store.locate(&file[0]).unwrap().unwrap().segment);
+
     let collection = store.begin_collection().unwrap();
     let result = collection
         .run(&|_| false, &|| Ok(HashSet::new()), &mut || Err(StoreError::Index("no".into())));
@@ -316,6 +322,7 @@ fn reads_during_gc_never_see_partial_blocks() {
         }
         done.store(true, Ordering::Relaxed);
     });
+
     assert_eq!(removed, [5; 8]);
     assert_eq!(index.page(None, 10).unwrap().len(), 0);
 }

@@ -47,6 +47,7 @@ fn check_holes(staging: &Staging, model: &[u8], base: &Slice) {
         assert!(hole > data && hole <= len);
         at = hole;
     }
+
     assert!(model[hole as usize..].iter().all(|byte| *byte == 0));
     assert_eq!(staging.seek(len, true, base).unwrap(), None);
 }
@@ -67,6 +68,7 @@ proptest! {
         std::fs::create_dir(&store).unwrap();
         let dir = store.as_path();
         let mut staging = Staging::over(dir, Ino(7), base.len() as u64, options);
+
         for op in ops {
             let before: Vec<u64> = (0..6).map(|leaf| staging.generation(leaf)).collect();
             let was = model.clone();
@@ -102,10 +104,12 @@ proptest! {
                     staging = Staging::adopt(dir, Ino(7), sizes, &pages, options).unwrap();
                 }
             }
+
             prop_assert_eq!(staging.len(), model.len() as u64);
             let mut read = vec![9; model.len() + 10];
             let n = staging.read_at(0, &mut read, &reader).unwrap();
             prop_assert_eq!(&read[..n], &model[..]);
+
             // An unchanged generation implies unchanged data, and a leaf reader sees the current
             // data.
             for (leaf, generation) in before.iter().enumerate() {
@@ -118,9 +122,11 @@ proptest! {
                     prop_assert_eq!(Some(&bytes[..]), model.chunks(16_384).nth(leaf));
                 }
             }
+
             check_holes(&staging, &model, &reader);
             prop_assert!(staging.data_bytes(0).unwrap() <= staging.len());
         }
+
         // Every leaf that differs from the base is dirty, and completes to the model's bytes.
         let dirty = staging.leaves_to_commit(false).unwrap();
         for (index, bytes) in model.chunks(16_384).enumerate() {
@@ -152,8 +158,8 @@ fn record_finds_data_after_sealing() {
     staging.sync().unwrap();
     let sizes = (40_000, 40_000, 40_000);
     let pages = staging.pages();
-    staging.complete_leaf(1, &base).unwrap();
 
+    staging.complete_leaf(1, &base).unwrap();
     let mut leaf = Vec::new();
     staging.read_leaf(1, &mut leaf).unwrap();
     let cid = crate::types::cid::of_raw(&leaf);
@@ -167,6 +173,7 @@ fn record_finds_data_after_sealing() {
     let mut expected = vec![1; 40_000];
     expected[20_000..25_000].fill(2);
     assert_eq!(read, expected);
+
     // A later write must not modify the segment.
     again.write_at(20_000, &[3; 5000], &base).unwrap();
     assert_eq!(store.get(&cid).unwrap().unwrap(), leaf);
@@ -195,6 +202,7 @@ fn offsets_past_max_file_size_are_rejected() {
     let options = StagingOptions { memory_limit: 100, leaf_size: 8192 };
     let base = Slice(Vec::new());
     let mut staging = Staging::empty(dir.path(), Ino(7), options);
+
     for end in [Staging::MAX_LEN, u64::MAX - 1] {
         assert!(matches!(staging.write_at(end, b"ab", &base), Err(StoreError::TooLarge)));
         assert!(matches!(staging.set_len(end + 1, &base), Err(StoreError::TooLarge)));

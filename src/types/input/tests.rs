@@ -176,8 +176,8 @@ fn text_is_decoded_as_saved() {
 fn words_and_amounts_are_read_as_typed() {
     assert_eq!(["TRUE", " yes", "Off"].map(parse_bool), [Ok(true), Ok(true), Ok(false)]);
     assert!(parse_bool("maybe").is_err());
-    assert_eq!(parse_amount("12.50"), Ok(12_500_000));
 
+    assert_eq!(parse_amount("12.50"), Ok(12_500_000));
     for text in ["12,50", "$12", "0.1234567"] {
         assert!(parse_amount(text).is_err(), "{text}");
     }

@@ -170,6 +170,7 @@ fn read_trusts_the_checksum_and_scrub_hashes() {
     let mut problems = Vec::new();
     store.verify(true, &mut |problem| problems.push(problem.cid), &mut |_, _| {}).unwrap();
     assert_eq!(problems, [forged.cid]);
+
     // The checksum is not trusted again once the hash has contradicted it.
     assert!(matches!(store.get(&forged.cid), Err(StoreError::Corrupt { .. })));
 }

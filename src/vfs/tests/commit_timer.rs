@@ -92,6 +92,7 @@ fn a_rename_and_a_new_mtime_survive_a_power_cut() {
         let (ino, id) = create(vfs, created.unwrap().ino, "file");
         vfs.write(id, 0, &vec![1; 20_000]).unwrap();
         tick_when_due(vfs);
+
         let mtime = Timestamp { seconds: 1234, nanoseconds: 5 };
         vfs.set_attributes(ino, &SetAttr { mtime: Some(Some(mtime)), ..SetAttr::default() })
             .unwrap();
@@ -136,6 +137,7 @@ fn replicating_an_open_file_hashes_only_what_changed() {
     let (_, id) = create(vfs, Ino::ROOT, "log");
     let mut random = fastrand::Rng::with_seed(1);
     let bytes: Vec<u8> = std::iter::repeat_with(|| random.u8(..)).take(1 << 20).collect();
+
     let hashed_by_timed_commit = || {
         let late = Instant::now() + INTERVALS.replication * 3;
         assert_eq!(vfs.write.interval.uncommitted_at(late, Some(&INTERVALS)).overdue, 1);

@@ -80,6 +80,7 @@ fn unreported_failure_goes_to_next_open() {
     world.disk().unwrap().fill(false);
     assert!(vfs.fsync(second).is_err());
     assert!(vfs.write(third, 0, b"S").is_err());
+
     vfs.write(third, 0, b"S").unwrap();
     vfs.fsync(second).unwrap();
     let fourth = open(&world, ino);
@@ -103,6 +104,7 @@ fn failed_sync_is_sticky_for_all_handles() {
         let second = open(&world, ino);
         vfs.write(first, 0, &[1; 5000]).unwrap();
         vfs.fsync(first).unwrap();
+
         vfs.write(first, 0, &vec![2; 60_000]).unwrap();
         world.disk().unwrap().fail_syncs(true);
         assert!(vfs.fsync(first).is_err());
@@ -112,6 +114,7 @@ fn failed_sync_is_sticky_for_all_handles() {
         for handle in [first, second, first, second, open(&world, ino)] {
             assert!(vfs.fsync(handle).is_err(), "{level}, then {then}");
         }
+
         drop(vfs);
         world.cut_power(&mut fastrand::Rng::with_seed(7));
         let found = contents(&world, ino);
@@ -132,6 +135,7 @@ fn mmap_writeback_is_kept_and_defers_error() {
     let appends = OpenOptions { append: true, ..WRITE };
     let first = open(&world, ino);
     let mapped = vfs.open_file(ino, appends).unwrap();
+
     vfs.write(first, 0, b"small").unwrap();
     world.disk().unwrap().fill(true);
     assert!(vfs.fsync(first).is_err());

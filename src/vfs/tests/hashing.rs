@@ -136,6 +136,7 @@ fn repeated_local_sync_skips_hashing() {
     let (large, id) = make(&world, "large");
     resize(&world, large, 1024 * MIB);
     vfs.link_of(large).unwrap();
+
     let mut random = fastrand::Rng::with_seed(2);
     let before = vfs.hashed_bytes();
     for _ in 0..30 {
@@ -143,6 +144,7 @@ fn repeated_local_sync_skips_hashing() {
         vfs.fsync(id).unwrap();
     }
     assert_eq!(vfs.hashed_bytes(), before);
+
     // All synced changes are hashed by one final commit.
     vfs.link_of(large).unwrap();
     assert!(vfs.hashed_bytes() - before <= 30 * MIB + NODES);

@@ -19,6 +19,7 @@ fn reference_survives_unlink_not_removal_or_unmount() {
     vfs.directories.remove_unannounced(Ino::ROOT, &name).unwrap();
     assert_eq!(world.namespace().orphans().unwrap(), [unlinked]);
     assert_eq!(vfs.attributes(unlinked).unwrap().nlink, 0);
+
     vfs.orphans.forget_all();
     assert_eq!(world.namespace().orphans().unwrap(), []);
 }

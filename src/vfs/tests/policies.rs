@@ -87,6 +87,7 @@ fn walk_during_rule_change_uses_stored_rules() {
     vfs.namespace().set_policy(dir, "target=3").unwrap();
     vfs.converge(files[0], &mut |_| {}).unwrap();
     assert_eq!(requested_policy(vfs, files[0]), (3, vec!["target=3".to_owned()]), "a single file");
+
     vfs.converge(dir, &mut |_| {}).unwrap();
     assert_eq!(
         requested_policy(vfs, files[1]),

@@ -101,6 +101,7 @@ fn quota_charge_moves_with_dirty_file() {
     let rename = |from: Ino, to: Ino, text: &str| {
         vfs.rename((from, &name(text)), (to, &name(text)), RenameMode::Replace)
     };
+
     rename(large, small, "file").unwrap();
     assert_eq!((used(vfs, small), used(vfs, large)), (9_000, 0));
     assert_eq!(errno(vfs.write(id, 9_000, &[1; 1_001])), Errno::DQUOT);

@@ -193,6 +193,7 @@ fn cold_read_does_not_wait_for_the_local_write() {
     let cold = Cold::new(Profile::UNIXFS_V1_2025, 32, Duration::ZERO);
     let id = cold.open();
     let leaf = cid::of_raw(&cold.data);
+
     std::thread::scope(|scope| {
         let _stalled = cold.world.disk().unwrap().stall_writes();
         let reader = scope.spawn(|| cold.read(id, 0, cold.data.len()));
@@ -207,6 +208,7 @@ fn random_reads_fetch_only_needed_blocks() {
     let cold = Cold::new(WIDE, 96, Duration::ZERO);
     let id = cold.open();
     let leaves: Vec<usize> = (0..24).map(|n| n * 37 % 96).collect();
+
     for leaf in &leaves {
         cold.read(id, leaf * LEAF + 100, 1000);
     }
@@ -261,6 +263,7 @@ fn failed_prefetch_fails_only_dependent_read() {
 
     let (read, _) = cold.try_read(id, 9 * LEAF, LEAF);
     assert!(read.unwrap_err().to_string().contains("b: "));
+
     cold.backend.fail_times(Operation::Get, ErrorKind::Other, 2);
     cold.read(id, 10 * LEAF, LEAF);
 }

@@ -153,6 +153,7 @@ fn retained_leaves_are_uploaded_from_memory_within_the_budget() {
     fixture.backend.around().open.send_replace(true);
     fixture.wait_for_uploads(2 * ONE);
     assert!(fixture.inner_backend.contains(&cid_of(20)));
+
     fixture.close(file);
     fixture.assert_nothing_is_wrong_there();
     wait_until(|| retained() == 0);
@@ -173,6 +174,7 @@ fn changed_leaf_is_not_uploaded_under_old_cid() {
     fixture.backend.around().open.send_replace(true);
     fixture.wait_for_uploads(ONE);
     assert!(!fixture.inner_backend.contains(&cid_of(20)));
+
     fixture.close(file);
     assert!((21..ONE).all(|n| fixture.inner_backend.contains(&cid_of(n))));
     fixture.assert_nothing_is_wrong_there();

@@ -219,7 +219,6 @@ fn replicated_fsync_waits_for_names_and_contents() {
     let root = world.vfs().shared.nodes.get(ino).unwrap().row().content.unwrap();
     assert!(!below.contains(&root));
     backend.around().0.store(false, Ordering::SeqCst);
-
     let start = Instant::now();
     let pace = Shutdown::default();
     while let Err(error) = world.vfs().fsync(id) {
@@ -248,6 +247,7 @@ fn released_node_is_evicted_by_next_sweep() {
     vfs.fsync(id).unwrap();
     vfs.release(id).unwrap();
     vfs.commit_all().unwrap();
+
     vfs.shared.nodes.sweep();
     assert_eq!(vfs.shared.nodes.count(), 1, "the node is in use");
     drop(node);

@@ -152,6 +152,7 @@ fn only_what_an_unplugged_disk_explains_waits_for_it() {
 
     facts.lost_files = 1;
     assert!(!awaits_disks(&facts, ConditionKind::UnreadableFiles));
+
     facts.awaits_a_disk = false;
     assert!(!awaits_disks(&facts, ConditionKind::CheckpointNotReplicated));
 }

@@ -136,6 +136,7 @@ fn aborted_compaction_resumes_at_next_open() {
     set(&engine, b'k', 0..MANY + 2, Some(&[1]));
     set(&engine, b'k', 2..MANY + 2, None);
     set(&engine, b'k', 1..2, Some(&[2]));
+
     engine.expired.abort_compactions();
     engine.tree.rows.major_compact().unwrap_err();
     drop(engine);
@@ -153,6 +154,7 @@ fn compaction_drops_only_expired_rows() {
         set(&engine, b'k', number..6, Some(&[number as u8]));
         engine.tree.flush_all().unwrap();
     }
+
     assert!(engine.expire(&keys::number(b'k', 1), &keys::number(b'k', 4)));
     engine.tree.rows.major_compact().unwrap();
     assert_eq!(firsts(engine.snapshot().unwrap().as_ref(), b'k'), [0, 4, 5]);

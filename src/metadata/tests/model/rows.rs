@@ -47,7 +47,6 @@ impl Rows {
             .dentries
             .iter()
             .map(|((dir, name), row)| Change::Dentry(*dir, name.clone(), Some(*row)));
-
         let xattrs = self
             .xattrs
             .iter()
@@ -55,6 +54,7 @@ impl Rows {
         let contents = self.contents.iter().map(|(root, row)| {
             Change::Content(Cid::try_from(root.as_slice()).unwrap(), Some(row.clone()))
         });
+
         inodes.chain(dentries).chain(xattrs).chain(contents).collect()
     }
 }

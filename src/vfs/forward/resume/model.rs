@@ -185,6 +185,7 @@ impl Model {
         if number.attempt == Attempt::First {
             self.take_over(Some(node));
         }
+
         let client = ClientId(node as u64);
         let mtime = Timestamp::default();
         let is_replay = matches!(number.attempt, Attempt::Replay { .. });

@@ -72,6 +72,7 @@ fn malformed_frame_ends_only_its_own_session() {
         let _runtime = volume.vfs().bridge().enter();
         let _answers =
             serve(Arc::clone(&bad), stream::poll_fn(move |context| frames.poll_recv(context)));
+
         // The heartbeats keep the connection from timing out.
         wait_until(|| sender.send(Ok(Bytes::from_static(&[0; 4]))).is_err());
         wait_until(|| {
@@ -98,6 +99,7 @@ fn open_files_are_limited_for_each_node() {
     assert_eq!((0..MAX_HANDLES).find_map(|id| fault_of(&greedy, open(id))), None);
     assert_eq!(fault_of(&greedy, open(MAX_HANDLES)), Some(Errno::NFILE.into()));
     assert_eq!(fault_of(&other, open(0)), None);
+
     assert_eq!(fault_of(&greedy, Call::Release(HandleId(0))), None);
     assert_eq!(fault_of(&greedy, open(MAX_HANDLES)), None);
 }

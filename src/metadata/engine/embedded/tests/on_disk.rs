@@ -54,10 +54,12 @@ fn cut(path: &Path, by: u64) {
 fn wal_matches_golden_format() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
+
     set(&engine, b'k', 0..3, Some(b"one"));
     engine.persist().unwrap();
     set(&engine, b'k', 1..2, None);
     drop(engine);
+
     assert_eq!(fs::read(&logs(dir.path())[0]).unwrap(), GOLDEN);
     assert_eq!(firsts(&open(dir.path()).unwrap().view(), b'k'), b"oo");
 }
@@ -66,12 +68,14 @@ fn wal_matches_golden_format() {
 fn wal_is_preallocated_and_trimmed_on_close() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path()).unwrap();
+
     let lengths = [(); 20].map(|()| {
         set(&engine, b'k', 0..1, Some(&[1; 4096]));
         engine.persist().unwrap();
         logged_bytes(dir.path())
     });
     assert_eq!(lengths, [lengths[0]; 20]);
+
     drop(engine);
     assert!(logged_bytes(dir.path()) < 21 * 4096);
 }
@@ -82,6 +86,7 @@ fn wal_files_after_torn_file_are_discarded() {
         let [live, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         cut(&three_files(live.path(), crashed.path(), 2)[torn], 1);
         assert_eq!(last_commit(crashed.path()), last);
+
         // This commit ends at the same position as the lost one, where the next file began.
         commit(&open(crashed.path()).unwrap(), 99);
         assert_eq!(last_commit(crashed.path()), 99);
@@ -97,6 +102,7 @@ fn truncated_or_missing_synced_wal_is_corruption() {
         let [live, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
         corrupt(&three_files(live.path(), crashed.path(), 13)[corrupted_file]);
         let before = logged_bytes(crashed.path());
+
         assert!(matches!(open(crashed.path()), Err(MetadataError::Unopenable(_))));
         assert_eq!(logged_bytes(crashed.path()), before, "the log is unchanged");
     }
@@ -136,6 +142,7 @@ fn failed_flush_blocks_commits_and_keeps_wal() {
     for refused in [engine.tree.flush_all(), engine.persist(), put(&engine, b"x").map(drop)] {
         assert!(refused.unwrap_err().to_string().contains("cannot write a table"));
     }
+
     drop(engine);
     fs::rename(&moved, &tables).unwrap();
     assert_eq!(last_commit(dir.path()), 1);
@@ -157,6 +164,7 @@ fn failed_wal_append_is_invisible_and_hides_nothing() {
     let first = fs::read(&logs(live.path())[0]).unwrap();
     file.write_all_at(&first[..first.len() / 2], end).unwrap();
     engine.tree.log.swap(file);
+
     assert_eq!(put(&engine, b"y").unwrap(), Commit::Done);
     engine.persist().unwrap();
     copy_folder(live.path(), crashed.path());
@@ -184,6 +192,7 @@ fn failed_wal_sync_is_sticky_and_keeps_synced_data() {
     {
         assert!(refused.unwrap_err().to_string().contains("a sync failed"));
     }
+
     drop(engine);
     assert_eq!(last_commit(dir.path()), 1);
 }
@@ -206,8 +215,10 @@ fn legacy_journal_migrates_once_despite_torn_tail() {
     copy_folder(live.path(), crashed.path());
     let journal = fs::File::options().write(true).open(crashed.path().join("0.jnl")).unwrap();
     journal.write_all_at(&[0; 4096], 100 << 12).unwrap();
+
     assert_eq!(last_commit(crashed.path()), 2);
     assert_eq!(journal.metadata().unwrap().len(), 0);
+
     commit(&open(crashed.path()).unwrap(), 4);
     assert_eq!(last_commit(crashed.path()), 4);
 }
