@@ -17,11 +17,11 @@ use crate::vfs::OpenOptions;
 use crate::volume::workers::local_gc::Collector;
 use crate::volume::{CreateOptions, Volume, VolumeMode};
 
-struct World {
+struct Fixture {
     dir: tempfile::TempDir,
 }
 
-impl World {
+impl Fixture {
     fn new(backends: &[&str], policy: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let url = |name: &&str| format!("file://{}/{name}?domain={name}", dir.path().display());
@@ -44,25 +44,30 @@ impl World {
     }
 }
 
-/// Returns the disk usage in bytes and the number of files below `dir`.
-fn used(dir: &Path) -> (u64, u64) {
+#[derive(Debug)]
+struct DiskUsage {
+    bytes: u64,
+    files: u64,
+}
+
+fn disk_usage(dir: &Path) -> DiskUsage {
     use std::os::unix::fs::MetadataExt;
 
     let mut bytes = 0;
     let mut files = 0;
-    for entry in walkdir(dir) {
+    for entry in files_below(dir) {
         bytes += entry.blocks() * 512;
         files += 1;
     }
-    (bytes, files)
+    DiskUsage { bytes, files }
 }
 
-fn walkdir(dir: &Path) -> Vec<std::fs::Metadata> {
+fn files_below(dir: &Path) -> Vec<std::fs::Metadata> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).unwrap() {
         let entry = entry.unwrap();
         if entry.file_type().unwrap().is_dir() {
-            found.extend(walkdir(&entry.path()));
+            found.extend(files_below(&entry.path()));
         } else {
             found.push(entry.metadata().unwrap());
         }
@@ -75,12 +80,13 @@ fn name(text: &str) -> Name {
     Name::new(text).unwrap()
 }
 
-fn random(seed: u64, len: usize) -> Vec<u8> {
+fn random_bytes(seed: u64, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     fastrand::Rng::with_seed(seed).fill(&mut bytes);
     bytes
 }
 
+/// Returns the inode of `file` in the root directory, creating the file if it is missing.
 fn ino_of(volume: &Volume, file: &str) -> Ino {
     if let Ok((ino, _)) = volume.vfs.lookup(Ino::ROOT, &name(file)) {
         return ino;
@@ -112,11 +118,11 @@ fn read(volume: &Volume, file: &str) -> Vec<u8> {
     let (ino, row) = volume.vfs.lookup(Ino::ROOT, &name(file)).unwrap();
     let handle = volume.vfs.open_file(ino, OpenOptions::default()).unwrap();
     let mut data = vec![0; row.size as usize];
-    let mut at = 0;
-    while at < data.len() {
-        let count = volume.vfs.read(handle, at as u64, &mut data[at..]).unwrap();
-        assert!(count > 0, "{file} ends at {at}");
-        at += count;
+    let mut offset = 0;
+    while offset < data.len() {
+        let count = volume.vfs.read(handle, offset as u64, &mut data[offset..]).unwrap();
+        assert!(count > 0, "{file} ends at {offset}");
+        offset += count;
     }
 
     volume.vfs.release(handle).unwrap();
@@ -138,28 +144,29 @@ fn collector(volume: &Volume) -> Collector {
     Collector::new(volume, volume.shutdown.clone())
 }
 
-fn is_clean(volume: &Volume) -> FsckReport {
+fn assert_fsck_clean(volume: &Volume) -> FsckReport {
     fsck(volume, &Fsck { repair: false, deep: true }, &mut |_| {}).unwrap()
 }
 
 #[test]
 fn local_gc_frees_dead_files_and_spares_backends() {
-    let world = World::new(&["b"], "min=1,target=2,max=3");
-    let volume = world.open();
-    write(&volume, "large", 0, &random(1, 8 << 20), true);
-    write(&volume, "changed", 0, &random(2, 8 << 20), true);
-    write(&volume, "kept", 0, &random(3, 3 << 20), true);
+    let fixture = Fixture::new(&["b"], "min=1,target=2,max=3");
+    let volume = fixture.open();
+    write(&volume, "large", 0, &random_bytes(1, 8 << 20), true);
+    write(&volume, "changed", 0, &random_bytes(2, 8 << 20), true);
+    write(&volume, "kept", 0, &random_bytes(3, 3 << 20), true);
     for n in 0..400 {
-        write(&volume, &format!("small-{n}"), 0, &random(100 + n, 60_000), true);
+        write(&volume, &format!("small-{n}"), 0, &random_bytes(100 + n, 60_000), true);
     }
     assert!(volume.drain(None, &mut |_| {}).unwrap());
 
-    let store = world.path("volume/store");
-    let stored = || ["b/blocks", "b/packs"].map(|folder| used(&world.path(folder)));
-    let before = used(&store).0;
-    let on_backend = stored();
+    let store = fixture.path("volume/store");
+    let backend_usage = || ["b/blocks", "b/packs"].map(|folder| disk_usage(&fixture.path(folder)));
+    let before = disk_usage(&store).bytes;
+    let backend_usage_before = backend_usage();
+
     volume.vfs.unlink(Ino::ROOT, &name("large")).unwrap();
-    write(&volume, "changed", 1 << 20, &random(4, 2 << 20), false);
+    write(&volume, "changed", 1 << 20, &random_bytes(4, 2 << 20), false);
     for n in (0..400).filter(|n| n % 8 != 0) {
         volume.vfs.unlink(Ino::ROOT, &name(&format!("small-{n}"))).unwrap();
     }
@@ -167,30 +174,32 @@ fn local_gc_frees_dead_files_and_spares_backends() {
 
     // The verification of an edit reads the previous root, and would download it again.
     wait_for_verification(&volume, "changed");
-    let waiting = is_clean(&volume).reclaimable_bytes.unwrap();
-    assert!(waiting > 16 << 20, "{waiting}");
+    let reclaimable = assert_fsck_clean(&volume).reclaimable_bytes.unwrap();
+    assert!(reclaimable > 16 << 20, "{reclaimable}");
+
     while collector(&volume).collect().unwrap().unwrap().more {}
-    let after = used(&store).0;
+    let after = disk_usage(&store).bytes;
     // 8 MiB of `large`, 2 of `changed` (offset by its new data) and 20 of the small files, less the
     // 8 reserved for the open pack.
     assert!(after + (21 << 20) <= before, "{before} to {after}");
-    assert_eq!(is_clean(&volume).reclaimable_bytes, Some(0));
+    assert_eq!(assert_fsck_clean(&volume).reclaimable_bytes, Some(0));
 
     // The backend has lost no blocks.
-    for (now, before) in stored().iter().zip(on_backend) {
-        assert!(now.0 >= before.0 && now.1 >= before.1, "{now:?}");
+    for (after, before) in backend_usage().iter().zip(backend_usage_before) {
+        assert!(after.bytes >= before.bytes && after.files >= before.files, "{after:?}");
     }
 
-    let mut changed = random(2, 8 << 20);
-    changed[1 << 20..3 << 20].copy_from_slice(&random(4, 2 << 20));
+    // With the backend gone, the remaining files can come only from the local store.
+    let mut changed = random_bytes(2, 8 << 20);
+    changed[1 << 20..3 << 20].copy_from_slice(&random_bytes(4, 2 << 20));
     volume.close().unwrap();
-    std::fs::rename(world.path("b"), world.path("away")).unwrap();
-    let volume = world.open();
-    assert!(read(&volume, "changed") == changed);
-    assert!(read(&volume, "kept") == random(3, 3 << 20));
+    std::fs::rename(fixture.path("b"), fixture.path("away")).unwrap();
+    let volume = fixture.open();
 
+    assert!(read(&volume, "changed") == changed);
+    assert!(read(&volume, "kept") == random_bytes(3, 3 << 20));
     for n in (0..400).filter(|n| n % 8 == 0) {
-        assert!(read(&volume, &format!("small-{n}")) == random(100 + n, 60_000));
+        assert!(read(&volume, &format!("small-{n}")) == random_bytes(100 + n, 60_000));
     }
     volume.close().unwrap();
 }
@@ -201,13 +210,13 @@ fn gc_keeps_live_data_under_concurrent_changes() {
     eprintln!("seed {seed}");
 
     // Without backends, no other replica can mask a loss.
-    let world = World::new(&[], "min=1,target=1,max=1");
+    let fixture = Fixture::new(&[], "min=1,target=1,max=1");
     let mut expected: BTreeMap<String, Vec<u8>> = BTreeMap::new();
     for session in 0..2 {
-        let volume = world.open();
+        let volume = fixture.open();
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
-            let collecting = scope.spawn(|| {
+            let gc_thread = scope.spawn(|| {
                 let collector = collector(&volume);
                 let mut removed = 0;
                 while !done.load(Ordering::Relaxed) {
@@ -221,33 +230,34 @@ fn gc_keeps_live_data_under_concurrent_changes() {
             let workers: Vec<_> = (0..3)
                 .map(|worker| {
                     let prefix = format!("w{worker}-");
-                    let mine: BTreeMap<String, Vec<u8>> = expected
+                    let own_files: BTreeMap<String, Vec<u8>> = expected
                         .iter()
                         .filter(|(file, _)| file.starts_with(&prefix))
                         .map(|(file, data)| (file.clone(), data.clone()))
                         .collect();
                     let volume = &volume;
                     let seed = seed ^ (session * 100 + worker);
-                    scope.spawn(move || churn(volume, &prefix, mine, seed))
+                    scope.spawn(move || churn(volume, &prefix, own_files, seed))
                 })
                 .collect();
 
-            let ended: Vec<_> =
+            let results: Vec<_> =
                 workers.into_iter().map(std::thread::ScopedJoinHandle::join).collect();
             done.store(true, Ordering::Relaxed);
-            expected = ended.into_iter().flat_map(Result::unwrap).collect();
-            assert!(collecting.join().unwrap() > 0, "nothing was ever collected");
+            expected = results.into_iter().flat_map(Result::unwrap).collect();
+            assert!(gc_thread.join().unwrap() > 0, "nothing was ever collected");
         });
 
-        is_clean(&volume);
+        assert_fsck_clean(&volume);
         volume.close().unwrap();
-        let volume = world.open();
+
+        let volume = fixture.open();
         for (file, data) in &expected {
             assert!(read(&volume, file) == *data, "{file} of session {session}, seed {seed}");
         }
 
         collector(&volume).collect().unwrap().unwrap();
-        is_clean(&volume);
+        assert_fsck_clean(&volume);
         volume.close().unwrap();
     }
 }
@@ -264,7 +274,7 @@ fn churn(
         let file = format!("{prefix}{}", rng.u8(0..8));
         // Use few distinct values, so that deleted data is written again.
         let size = *rng.choice(&[3000, 70_000, 200_000, 2_500_000]).unwrap();
-        let data = random(rng.u64(0..6), size);
+        let data = random_bytes(rng.u64(0..6), size);
         match rng.u8(0..10) {
             0..4 => {
                 write(volume, &file, 0, &data, true);
@@ -272,9 +282,9 @@ fn churn(
             }
             4..6 => {
                 if let Some(old) = files.get_mut(&file).filter(|old| old.len() > 10) {
-                    let at = rng.usize(0..old.len() - 5);
-                    write(volume, &file, at as u64, b"12345", false);
-                    old[at..at + 5].copy_from_slice(b"12345");
+                    let offset = rng.usize(0..old.len() - 5);
+                    write(volume, &file, offset as u64, b"12345", false);
+                    old[offset..offset + 5].copy_from_slice(b"12345");
                 }
             }
             6 | 7 => {
@@ -285,27 +295,30 @@ fn churn(
             8 => {
                 // Make a copy that shares its blocks with a file that is then removed.
                 let Some(old) = files.get(&file).cloned() else { continue };
-                let to = format!("{prefix}copy-{}", rng.u8(0..4));
-                write(volume, &to, 0, b"", true);
+                let copy_name = format!("{prefix}copy-{}", rng.u8(0..4));
+                write(volume, &copy_name, 0, b"", true);
                 let open = |file: &str, write| {
                     let options = OpenOptions { write, ..OpenOptions::default() };
                     volume.vfs.open_file(ino_of(volume, file), options).unwrap()
                 };
-                let from = open(&file, false);
-                let into = open(&to, true);
+                let source = open(&file, false);
+                let destination = open(&copy_name, true);
                 volume.vfs.unlink(Ino::ROOT, &name(&file)).unwrap();
 
-                let mut at = 0;
-                while at < old.len() as u64 {
-                    at += volume.vfs.copy_range((from, at), (into, at), old.len() as u64).unwrap();
+                let mut offset = 0;
+                while offset < old.len() as u64 {
+                    offset += volume
+                        .vfs
+                        .copy_range((source, offset), (destination, offset), old.len() as u64)
+                        .unwrap();
                 }
 
-                for handle in [from, into] {
+                for handle in [source, destination] {
                     volume.vfs.flush(handle).unwrap();
                     volume.vfs.release(handle).unwrap();
                 }
                 files.remove(&file);
-                files.insert(to, old);
+                files.insert(copy_name, old);
             }
             _ => {
                 volume.vfs.link_of(Ino::ROOT).unwrap();
@@ -318,16 +331,17 @@ fn churn(
 
 #[test]
 fn unreadable_node_aborts_gc() {
-    let world = World::new(&[], "min=1,target=1,max=1");
-    let volume = world.open();
-    write(&volume, "damaged", 0, &random(1, 3 << 20), true);
-    write(&volume, "gone", 0, &random(2, 3 << 20), true);
+    let fixture = Fixture::new(&[], "min=1,target=1,max=1");
+    let volume = fixture.open();
+    write(&volume, "damaged", 0, &random_bytes(1, 3 << 20), true);
+    write(&volume, "gone", 0, &random_bytes(2, 3 << 20), true);
     let (_, row) = volume.vfs.lookup(Ino::ROOT, &name("damaged")).unwrap();
     volume.store.apply(&[IndexChange::Remove(row.content.unwrap())]).unwrap();
     volume.vfs.unlink(Ino::ROOT, &name("gone")).unwrap();
-    let before = used(&world.path("volume/store")).0;
+    let before = disk_usage(&fixture.path("volume/store")).bytes;
+
     assert!(collector(&volume).collect().is_err());
-    assert_eq!(used(&world.path("volume/store")).0, before);
+    assert_eq!(disk_usage(&fixture.path("volume/store")).bytes, before);
 
     let rows = volume.namespace.contents_page(None, 10).unwrap();
     assert_eq!(rows.len(), 2, "rows go only with a complete mark");
@@ -336,9 +350,9 @@ fn unreadable_node_aborts_gc() {
 
 #[test]
 fn unreferenced_content_is_copied_not_shared() {
-    let world = World::new(&[], "min=1,target=1,max=1");
-    let volume = world.open();
-    write(&volume, "a", 0, &random(1, 100_000), true);
+    let fixture = Fixture::new(&[], "min=1,target=1,max=1");
+    let volume = fixture.open();
+    write(&volume, "a", 0, &random_bytes(1, 100_000), true);
     write(&volume, "b", 0, b"", true);
     let a = ino_of(&volume, "a");
     let b = ino_of(&volume, "b");
@@ -364,9 +378,10 @@ fn unreferenced_content_is_copied_not_shared() {
 
 #[test]
 fn long_running_work_blocks_gc() {
-    let world = World::new(&[], "min=1,target=1,max=1");
-    let volume = world.open();
-    write(&volume, "gone", 0, &random(2, 3 << 20), true);
+    let fixture = Fixture::new(&[], "min=1,target=1,max=1");
+    let volume = fixture.open();
+    write(&volume, "gone", 0, &random_bytes(2, 3 << 20), true);
+
     let hold = volume.store.hold();
     volume.vfs.unlink(Ino::ROOT, &name("gone")).unwrap();
     assert_eq!(collector(&volume).collect().unwrap(), None);
@@ -378,43 +393,44 @@ fn long_running_work_blocks_gc() {
 
 #[test]
 fn fsck_restores_damaged_event_file_from_backend() {
-    let world = World::new(&["a"], "min=1,target=2");
-    let volume = world.open();
+    let fixture = Fixture::new(&["a"], "min=1,target=2");
+    let volume = fixture.open();
     let check = |repair| fsck(&volume, &Fsck { repair, deep: false }, &mut |_| {});
     volume.events.emit(EventKind::PolicySet, "volume", "target=2");
     volume.events.flush();
     assert!(volume.log.seal().unwrap());
-
     check(false).unwrap();
+
     let path = volume.log.dir().join(volume.log.files()[0].name());
-    let whole = std::fs::read(&path).unwrap();
-    let harm = || std::fs::write(&path, &whole[..whole.len() / 2]).unwrap();
-    harm();
+    let intact = std::fs::read(&path).unwrap();
+    let truncate_file = || std::fs::write(&path, &intact[..intact.len() / 2]).unwrap();
+    truncate_file();
 
     // No backend has the file yet, so the damage is reported and the remainder is kept.
     let failure = check(true).unwrap_err();
     for words in ["events: ", "cannot repair", "no reachable backend"] {
         assert!(failure.to_string().contains(words), "{failure:?}");
     }
-    assert_eq!(std::fs::read(&path).unwrap().len(), whole.len() / 2);
+    assert_eq!(std::fs::read(&path).unwrap().len(), intact.len() / 2);
 
-    std::fs::write(&path, &whole).unwrap();
+    std::fs::write(&path, &intact).unwrap();
     let registry = Arc::clone(&volume.registry);
     let stop = volume.shutdown.clone();
     let files = EventFiles::new(registry, volume.bridge.clone(), stop, volume.identity.id);
     files.synchronize(&volume.log);
-    harm();
+
+    truncate_file();
     assert!(check(false).unwrap_err().to_string().contains("--repair"));
     assert_eq!(check(true).unwrap().repaired, 1);
-    assert_eq!(std::fs::read(&path).unwrap(), whole);
+    assert_eq!(std::fs::read(&path).unwrap(), intact);
     check(false).unwrap();
 }
 
 #[test]
 fn status_shows_damage_before_it_is_recorded() {
-    let world = World::new(&["b"], "min=2,target=2");
-    let volume = world.open();
-    write(&volume, "file", 0, &random(1, 4096), true);
+    let fixture = Fixture::new(&["b"], "min=2,target=2");
+    let volume = fixture.open();
+    write(&volume, "file", 0, &random_bytes(1, 4096), true);
     assert!(volume.drain(None, &mut |_| {}).unwrap());
 
     let assessor = crate::volume::safety::Assessor::new(&volume);

@@ -12,7 +12,7 @@ use crate::types::Cid;
 
 type Blocks = RefCell<HashMap<Cid, Bytes>>;
 
-fn tiny(raw: bool) -> Profile {
+fn tiny_profile(raw: bool) -> Profile {
     let base = if raw { Profile::UNIXFS_V1_2025 } else { Profile::UNIXFS_V0_2015 };
     Profile { chunk_size: 4, max_links: 3, ..base }
 }
@@ -58,10 +58,13 @@ fn edit(profile: &Profile, old: &[u8], new: &[u8], blocks: &Blocks) -> Rebuilt {
             blocks.borrow_mut().insert(link.cid, block);
 
             let index = index as u64;
+            let is_hole = bytes.len() == chunk && bytes.iter().all(|byte| *byte == 0);
+            if !is_hole {
+                changed.leaves.insert(index, link);
+                continue;
+            }
+
             match changed.zeros.last_mut() {
-                _ if bytes.len() < chunk || bytes.iter().any(|byte| *byte != 0) => {
-                    changed.leaves.insert(index, link);
-                }
                 Some(run) if run.end == index => run.end += 1,
                 _ => changed.zeros.push(index..index + 1),
             }
@@ -84,30 +87,31 @@ proptest! {
     fn rebuilt_tree_matches_imported_tree(
         raw: bool,
         old in proptest::collection::vec(0u8..3, 0..200),
-        cut in 0usize..200,
+        kept_len in 0usize..200,
         gap in prop_oneof![Just(0usize), 0usize..200],
         tail in proptest::collection::vec(0u8..3, 0..120),
         edits in proptest::collection::vec((0usize..300, 0u8..9), 0..4),
     ) {
-        let profile = tiny(raw);
+        let profile = tiny_profile(raw);
         let mut new = old.clone();
-        new.truncate(cut);
+        new.truncate(kept_len);
         new.resize(new.len() + gap, 0);
         new.extend_from_slice(&tail);
-        for (at, byte) in edits {
-            if at < new.len() {
-                new[at] = byte;
+        for (offset, byte) in edits {
+            if offset < new.len() {
+                new[offset] = byte;
             }
         }
 
         let blocks = Blocks::default();
         let rebuilt = edit(&profile, &old, &new, &blocks);
-        let fresh = Blocks::default();
-        prop_assert_eq!(rebuilt.root, import(&profile, &new, &fresh));
+
+        let imported_blocks = Blocks::default();
+        prop_assert_eq!(rebuilt.root, import(&profile, &new, &imported_blocks));
         prop_assert_eq!(read_back(&rebuilt.root, &blocks), new);
 
         let mut builder = FileBuilder::new(profile);
-        for bytes in fresh_chunks(&profile, &rebuilt, &blocks) {
+        for bytes in chunks_of(&profile, &rebuilt, &blocks) {
             builder.push(leaf(&profile, &bytes).0, &mut |_, _| Ok(())).unwrap();
         }
         let (_, counted) = builder.finish_counted(&mut |_, _| Ok(())).unwrap();
@@ -121,7 +125,7 @@ proptest! {
         offset in 0u64..200,
         ranges in proptest::collection::vec((0u64..40, 1u64..60), 0..3),
     ) {
-        let profile = tiny(raw);
+        let profile = tiny_profile(raw);
         let chunk = u64::from(profile.chunk_size);
         let bytes: Vec<u8> = parts.iter().flat_map(|(n, byte)| vec![*byte; *n]).collect();
         let blocks = Blocks::default();
@@ -129,34 +133,37 @@ proptest! {
         let zeros = Zeros::new(&profile);
 
         // A short last leaf is recognized as zeros only if it is raw.
-        let known = |leaf: &[u8]| raw || leaf.len() as u64 == chunk;
+        let is_recognized = |leaf: &[u8]| raw || leaf.len() as u64 == chunk;
         let is_hole: Vec<bool> = bytes
             .chunks(chunk as usize)
-            .flat_map(|leaf| vec![known(leaf) && leaf.iter().all(|b| *b == 0); leaf.len()])
+            .flat_map(|leaf| vec![is_recognized(leaf) && leaf.iter().all(|b| *b == 0); leaf.len()])
             .collect();
-        let naive = |from: u64, hole: bool| {
-            let found = (from as usize..bytes.len()).find(|at| is_hole[*at] == hole);
+        let expected_seek = |from: u64, hole: bool| {
+            let found = (from as usize..bytes.len()).find(|position| is_hole[*position] == hole);
             let end = (hole && from < root.size).then_some(root.size);
-            found.map(|at| at as u64).or(end)
+            found.map(|position| position as u64).or(end)
         };
 
         for hole in [true, false] {
             let found = seek(&root, offset, hole, &zeros, &mut loader(&blocks)).unwrap();
-            prop_assert_eq!(found, naive(offset, hole), "hole {} from {}", hole, offset);
+            prop_assert_eq!(found, expected_seek(offset, hole), "hole {} from {}", hole, offset);
         }
-        let mut at = 0;
+
+        let mut position = 0;
         let ranges: Vec<_> = ranges
             .iter()
             .map(|(gap, len)| {
-                let start = at + gap;
-                at = start + len;
-                start..at
+                let start = position + gap;
+                position = start + len;
+                start..position
             })
             .collect();
 
         let counted = holes(&root, &ranges, &zeros, &mut loader(&blocks)).unwrap();
-        let inside = |at: u64| ranges.iter().any(|range| range.contains(&at));
-        let expected = (0..root.size).filter(|at| inside(*at) && is_hole[*at as usize]).count();
+        let is_in_ranges = |position: u64| ranges.iter().any(|range| range.contains(&position));
+        let expected = (0..root.size)
+            .filter(|position| is_in_ranges(*position) && is_hole[*position as usize])
+            .count();
         prop_assert_eq!(counted, expected as u64);
     }
 }
@@ -168,13 +175,13 @@ fn huge_zero_tree_is_built_read_and_counted() {
     let blocks = Blocks::default();
     let zeros = Zeros::new(&profile);
     let leaves = 1u64 << 24;
-    let one = leaf(&profile, &vec![7u8; 1 << 20]).0;
+    let data_leaf = leaf(&profile, &vec![7u8; 1 << 20]).0;
     let changed = Changed {
-        leaves: BTreeMap::from([(leaves / 2, one)]),
+        leaves: BTreeMap::from([(leaves / 2, data_leaf)]),
         zeros: vec![0..leaves / 2, leaves / 2 + 1..leaves],
     };
 
-    let sent = std::cell::Cell::new(0);
+    let blocks_written = std::cell::Cell::new(0);
     let rebuilt = rebuild(
         &profile,
         None,
@@ -182,13 +189,13 @@ fn huge_zero_tree_is_built_read_and_counted() {
         (&changed, &zeros),
         &mut loader(&blocks),
         &mut |id, data| {
-            sent.set(sent.get() + 1);
+            blocks_written.set(blocks_written.get() + 1);
             blocks.borrow_mut().insert(id, data);
             Ok(())
         },
     )
     .unwrap();
-    assert!(sent.get() < 8 && rebuilt.nodes_hashed == 3, "{rebuilt:?}");
+    assert!(blocks_written.get() < 8 && rebuilt.nodes_hashed == 3, "{rebuilt:?}");
     assert_eq!(rebuilt.blocks, leaves + (leaves >> 10) + (leaves >> 20) + 1);
 
     let loads = std::cell::Cell::new(0);
@@ -197,10 +204,13 @@ fn huge_zero_tree_is_built_read_and_counted() {
         blocks.borrow().get(id).cloned().ok_or(ContentError::Missing(*id))
     };
     let root = rebuilt.root;
-    let data = (leaves / 2) << 20;
-    assert_eq!(seek(&root, 0, false, &zeros, &mut load).unwrap(), Some(data));
-    assert_eq!(seek(&root, data, true, &zeros, &mut load).unwrap(), Some(data + (1 << 20)));
-    assert_eq!(seek(&root, data + (1 << 20), false, &zeros, &mut load).unwrap(), None);
+    let data_offset = (leaves / 2) << 20;
+    assert_eq!(seek(&root, 0, false, &zeros, &mut load).unwrap(), Some(data_offset));
+    assert_eq!(
+        seek(&root, data_offset, true, &zeros, &mut load).unwrap(),
+        Some(data_offset + (1 << 20))
+    );
+    assert_eq!(seek(&root, data_offset + (1 << 20), false, &zeros, &mut load).unwrap(), None);
 
     let counted = holes(&root, from_ref(&(0..1 << 44)), &zeros, &mut load).unwrap();
     assert_eq!(counted, (1 << 44) - (1 << 20));
@@ -249,7 +259,7 @@ fn holes_of_a_repeated_subtree_are_counted_once() {
     assert_eq!(holes(&root, from_ref(&(0..root.size)), &zeros, load).unwrap(), 1_000_000_000 << 20);
 }
 
-fn fresh_chunks(profile: &Profile, rebuilt: &Rebuilt, blocks: &Blocks) -> Vec<Vec<u8>> {
+fn chunks_of(profile: &Profile, rebuilt: &Rebuilt, blocks: &Blocks) -> Vec<Vec<u8>> {
     let bytes = read_back(&rebuilt.root, blocks);
     bytes.chunks(profile.chunk_size as usize).map(<[u8]>::to_vec).collect()
 }
@@ -264,13 +274,13 @@ fn append_rehashes_only_ancestors_of_new_leaf() {
         Ok(())
     };
 
-    let zeros = leaf(&profile, &vec![0u8; 1 << 20]).0;
+    let zero_leaf = leaf(&profile, &vec![0u8; 1 << 20]).0;
     for _ in 0..2048 {
-        builder.push(zeros, sink).unwrap();
+        builder.push(zero_leaf, sink).unwrap();
     }
-
     let root = builder.finish(sink).unwrap();
-    let known = Zeros::new(&profile);
+
+    let zeros = Zeros::new(&profile);
     let changed = |index, bytes: &[u8]| Changed {
         leaves: BTreeMap::from([(index, leaf(&profile, bytes).0)]),
         ..Changed::default()
@@ -278,21 +288,21 @@ fn append_rehashes_only_ancestors_of_new_leaf() {
 
     let tail = changed(2048, &[7u8; 4096]);
     let size = (2 << 30) + 4096;
-    let rebuilt =
-        rebuild(&profile, Some(&root), size, (&tail, &known), &mut loader(&blocks), sink).unwrap();
+    let appended =
+        rebuild(&profile, Some(&root), size, (&tail, &zeros), &mut loader(&blocks), sink).unwrap();
     // Only the new third node of level 1 and the root are hashed; the two full nodes are reused.
-    assert_eq!((rebuilt.nodes_hashed, rebuilt.nodes_loaded), (2, 1));
+    assert_eq!((appended.nodes_hashed, appended.nodes_loaded), (2, 1));
 
     let middle = changed(5, &vec![7u8; 1 << 20]);
-    let old = Some(&rebuilt.root);
-    let changes = (&middle, &known);
-    let again = rebuild(&profile, old, size, changes, &mut loader(&blocks), sink).unwrap();
-    assert_eq!((again.nodes_hashed, again.nodes_loaded), (2, 2));
+    let old = Some(&appended.root);
+    let changes = (&middle, &zeros);
+    let overwritten = rebuild(&profile, old, size, changes, &mut loader(&blocks), sink).unwrap();
+    assert_eq!((overwritten.nodes_hashed, overwritten.nodes_loaded), (2, 2));
 }
 
 #[test]
 fn a_walk_visits_children_first_and_each_block_once() {
-    let profile = tiny(true);
+    let profile = tiny_profile(true);
     let blocks = Blocks::default();
     let root = import(&profile, &[1; 64], &blocks);
 

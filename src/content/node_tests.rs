@@ -16,7 +16,7 @@ fn loader(blocks: &Blocks) -> impl FnMut(&Cid) -> Result<Bytes, ContentError> + 
     |id| blocks.borrow().get(id).cloned().ok_or(ContentError::Missing(*id))
 }
 
-fn keep(blocks: &Blocks) -> impl FnMut(Cid, Bytes) -> Result<(), ContentError> + '_ {
+fn storer(blocks: &Blocks) -> impl FnMut(Cid, Bytes) -> Result<(), ContentError> + '_ {
     |id, data| {
         blocks.borrow_mut().insert(id, data);
         Ok(())
@@ -33,7 +33,7 @@ fn parse(data: &[u8]) -> Result<Node, ContentError> {
     parse_node(&cid::of_dag_pb(data), &Bytes::copy_from_slice(data))
 }
 
-fn refused(data: &[u8], word: &str) {
+fn assert_rejected(data: &[u8], word: &str) {
     let error = parse(data).expect_err(word).to_string();
     assert!(error.contains(word), "{error} should contain {word}");
 }
@@ -59,53 +59,60 @@ fn shard(names: &[&str], bitmap: &[u8], fanout: u64) -> Vec<u8> {
 
 #[test]
 fn non_canonical_dag_pb_is_rejected() {
-    refused(&[], "without data");
-    refused(&[0x0a, 0x05, 1], "exceeds the remaining");
-    refused(&[0x0a, 0x82, 0x00, 8, 1], "over-long");
-    refused(&[0x0a], "truncated");
-    refused(&[0x0a, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f], "over 64 bits");
-    refused(&[0x0a, 2, 8, 1, 0x0a, 2, 8, 1], "two data");
-    refused(&[0x1a, 0], "unknown field 3");
-    refused(&[0x0b], "wire type");
-    refused(&[0x12, 0, 0x0a, 2, 8, 1], "without a CID");
-    refused(&[0x12, 4, 0x12, 0, 0x0a, 0, 0x0a, 2, 8, 1], "field 1 after field 2");
-    refused(&[0x12, 3, 0x0a, 1, 7, 0x0a, 2, 8, 1], "link CID");
+    assert_rejected(&[], "without data");
+    assert_rejected(&[0x0a, 0x05, 1], "exceeds the remaining");
+    assert_rejected(&[0x0a, 0x82, 0x00, 8, 1], "over-long");
+    assert_rejected(&[0x0a], "truncated");
+    assert_rejected(
+        &[0x0a, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f],
+        "over 64 bits",
+    );
+    assert_rejected(&[0x0a, 2, 8, 1, 0x0a, 2, 8, 1], "two data");
+    assert_rejected(&[0x1a, 0], "unknown field 3");
+    assert_rejected(&[0x0b], "wire type");
+    assert_rejected(&[0x12, 0, 0x0a, 2, 8, 1], "without a CID");
+    assert_rejected(&[0x12, 4, 0x12, 0, 0x0a, 0, 0x0a, 2, 8, 1], "field 1 after field 2");
+    assert_rejected(&[0x12, 3, 0x0a, 1, 7, 0x0a, 2, 8, 1], "link CID");
 
     let mut trailing = vec![0x12, 0x27, 0x0a, 0x25];
     trailing.extend_from_slice(&cid::of_raw(b"x").to_bytes());
     trailing.extend_from_slice(&[9, 0x0a, 2, 8, 1]);
-    refused(&trailing, "trailing bytes");
+    assert_rejected(&trailing, "trailing bytes");
 }
 
 #[test]
 fn links_may_follow_the_data_but_not_surround_it() {
-    let whole = encode(&[link(b"a", 1)], &unixfs(TYPE_DIRECTORY));
-    let (field, data) = whole.split_at(whole.len() - 4);
-    let swapped = [data, field].concat();
+    let node = encode(&[link(b"a", 1)], &unixfs(TYPE_DIRECTORY));
+    let (link_field, data) = node.split_at(node.len() - 4);
+
+    let swapped = [data, link_field].concat();
     assert_eq!(parse(&swapped).unwrap().children(), [cid::of_raw(b"a")]);
-    refused(&[field, data, field].concat(), "around the data");
+    assert_rejected(&[link_field, data, link_field].concat(), "around the data");
 }
 
 #[test]
 fn invalid_unixfs_is_rejected() {
     let wrap = |message: &[u8]| [&[0x0a, message.len() as u8], message].concat();
-    refused(&wrap(&[]), "without a type");
-    refused(&wrap(&[8, 9]), "type 9");
-    refused(&wrap(&[8, 3]), "type 3");
-    refused(&wrap(&[8, 1, 8, 1]), "twice");
-    refused(&wrap(&[8, 1, 0x4a, 0]), "unknown field 9");
-    refused(&wrap(&[8, 2, 0x38, 0xff, 0xff, 0xff, 0xff, 0x1f]), "over 32 bits");
-    refused(&wrap(&[8, 2, 0x42, 0]), "without seconds");
-    refused(&wrap(&[8, 2, 0x42, 7, 8, 1, 0x15, 0, 0, 0, 0]), "0 nanoseconds");
-    refused(&wrap(&[8, 2, 0x42, 7, 8, 1, 0x15, 0, 0xca, 0x9a, 0x3b]), "1000000000 nanoseconds");
+    assert_rejected(&wrap(&[]), "without a type");
+    assert_rejected(&wrap(&[8, 9]), "type 9");
+    assert_rejected(&wrap(&[8, 3]), "type 3");
+    assert_rejected(&wrap(&[8, 1, 8, 1]), "twice");
+    assert_rejected(&wrap(&[8, 1, 0x4a, 0]), "unknown field 9");
+    assert_rejected(&wrap(&[8, 2, 0x38, 0xff, 0xff, 0xff, 0xff, 0x1f]), "over 32 bits");
+    assert_rejected(&wrap(&[8, 2, 0x42, 0]), "without seconds");
+    assert_rejected(&wrap(&[8, 2, 0x42, 7, 8, 1, 0x15, 0, 0, 0, 0]), "0 nanoseconds");
+    assert_rejected(
+        &wrap(&[8, 2, 0x42, 7, 8, 1, 0x15, 0, 0xca, 0x9a, 0x3b]),
+        "1000000000 nanoseconds",
+    );
 
     let file = UnixFs { block_sizes: vec![1, 2], ..unixfs(TYPE_FILE) };
-    refused(&encode(&[link(b"", 1)], &file), "1 links, 2 block sizes");
+    assert_rejected(&encode(&[link(b"", 1)], &file), "1 links, 2 block sizes");
     let file = UnixFs { block_sizes: vec![u64::MAX, 2], ..unixfs(TYPE_FILE) };
-    refused(&encode(&[link(b"", 1), link(b"", 1)], &file), "over 64 bits");
+    assert_rejected(&encode(&[link(b"", 1), link(b"", 1)], &file), "over 64 bits");
     let file = UnixFs { file_size: Some(5), block_sizes: vec![4], ..unixfs(TYPE_FILE) };
-    refused(&encode(&[link(b"", 1)], &file), "file size is 5");
-    refused(&encode(&[link(b"", 1)], &unixfs(TYPE_SYMLINK)), "symlink with links");
+    assert_rejected(&encode(&[link(b"", 1)], &file), "file size is 5");
+    assert_rejected(&encode(&[link(b"", 1)], &unixfs(TYPE_SYMLINK)), "symlink with links");
     assert!(parse(&encode(&[link(b"\xff", 1)], &unixfs(TYPE_DIRECTORY))).is_ok());
 
     let cbor = cid::v1(cid::DAG_CBOR, &cid::sha256(b"\xa0"));
@@ -125,25 +132,25 @@ fn invalid_shards_are_rejected() {
         "three-digit prefixes are accepted"
     );
 
-    refused(&shard(&["03name"], &[0b1000], 2048), "fanout of 2048");
-    refused(&shard(&["03name"], &[0b1000], 100), "fanout of 100");
-    refused(&shard(&["03name"], &[0b1000], 0), "fanout of 0");
-    refused(&shard(&["03name"], &[0b1001], 256), "2 bits");
-    refused(&shard(&["03name"], &[0b1], 256), "not in the bitmap");
-    refused(&shard(&["FFname"], &[0b1], 256), "not in the bitmap");
-    refused(&shard(&["3"], &[0b1], 256), "without a bucket");
-    refused(&shard(&["0gname"], &[0b1], 256), "without a bucket");
-    refused(&shard(&["0aname"], &[4, 0], 256), "without a bucket");
-    refused(&shard(&["04b", "03a"], &[0b1_1000], 256), "out of order");
-    refused(&shard(&["03a", "03b"], &[0b1_1000], 256), "out of order");
-    refused(&shard(&["03a"], &[0b1000; 33], 256), "bitmap of 33");
+    assert_rejected(&shard(&["03name"], &[0b1000], 2048), "fanout of 2048");
+    assert_rejected(&shard(&["03name"], &[0b1000], 100), "fanout of 100");
+    assert_rejected(&shard(&["03name"], &[0b1000], 0), "fanout of 0");
+    assert_rejected(&shard(&["03name"], &[0b1001], 256), "2 bits");
+    assert_rejected(&shard(&["03name"], &[0b1], 256), "not in the bitmap");
+    assert_rejected(&shard(&["FFname"], &[0b1], 256), "not in the bitmap");
+    assert_rejected(&shard(&["3"], &[0b1], 256), "without a bucket");
+    assert_rejected(&shard(&["0gname"], &[0b1], 256), "without a bucket");
+    assert_rejected(&shard(&["0aname"], &[4, 0], 256), "without a bucket");
+    assert_rejected(&shard(&["04b", "03a"], &[0b1_1000], 256), "out of order");
+    assert_rejected(&shard(&["03a", "03b"], &[0b1_1000], 256), "out of order");
+    assert_rejected(&shard(&["03a"], &[0b1000; 33], 256), "bitmap of 33");
     let message = UnixFs { fanout: Some(256), hash_type: Some(0x12), ..unixfs(TYPE_HAMT) };
-    refused(&encode(&[], &message), "murmur3");
+    assert_rejected(&encode(&[], &message), "murmur3");
 }
 
 #[test]
 fn unixfs_1_5_mode_and_mtime_are_compatible() {
-    let agreed = [
+    let published = [
         (Some(0o755), None, "bafybeibafgs3hlupvxflkxt53usw3eanu7odf2t63evgg65oycg33lo3gu"),
         (
             None,
@@ -153,7 +160,7 @@ fn unixfs_1_5_mode_and_mtime_are_compatible() {
         (None, Some((-1, 0)), "bafybeia5nonn3m476to2u3uctvzkluebcypvrkxcpganodamujkfxs6yiu"),
     ];
 
-    for (mode, mtime, expected) in agreed {
+    for (mode, mtime, expected) in published {
         // Implementations agree on the encoding of a single leaf wrapped in a node.
         let text = Bytes::from_static(b"hello world");
         let message = |data, sizes: Vec<u64>| UnixFs {
@@ -176,7 +183,7 @@ fn unixfs_1_5_mode_and_mtime_are_compatible() {
     }
 }
 
-fn numbered(count: usize) -> Vec<DirectoryEntry> {
+fn numbered_entries(count: usize) -> Vec<DirectoryEntry> {
     let link = leaf(&Profile::UNIXFS_V1_2025, b"x").0;
     (0..count).map(|i| DirectoryEntry { name: format!("name {i} \n"), link }).collect()
 }
@@ -185,7 +192,7 @@ fn numbered(count: usize) -> Vec<DirectoryEntry> {
 fn a_sharded_directory_reads_back_whole() {
     for profile in [Profile::UNIXFS_V1_2025, Profile::UNIXFS_V0_2015] {
         let blocks = Blocks::default();
-        let root = build_directory(&profile, numbered(9000), &mut keep(&blocks)).unwrap();
+        let root = build_directory(&profile, numbered_entries(9000), &mut storer(&blocks)).unwrap();
         assert!(matches!(
             parse_node(&root.cid, &blocks.borrow()[&root.cid]).unwrap(),
             Node::Shard { .. }
@@ -199,14 +206,14 @@ fn a_sharded_directory_reads_back_whole() {
         .unwrap();
 
         let expected: BTreeMap<_, _> =
-            numbered(9000).into_iter().map(|entry| (entry.name, entry.link.cid)).collect();
+            numbered_entries(9000).into_iter().map(|entry| (entry.name, entry.link.cid)).collect();
         assert_eq!(found, expected);
     }
 }
 
 #[test]
 fn duplicate_directory_entry_is_rejected() {
-    let twice = [numbered(2), numbered(1)].concat();
+    let twice = [numbered_entries(2), numbered_entries(1)].concat();
     let error = build_directory(&Profile::UNIXFS_V1_2025, twice, &mut |_, _| Ok(())).unwrap_err();
     assert!(matches!(error, ContentError::DuplicateName(name) if name == "name 0 \n"));
 }
@@ -216,16 +223,22 @@ fn visitor_can_prune_a_walk() {
     let profile = Profile { chunk_size: 4, max_links: 3, ..Profile::UNIXFS_V1_2025 };
     let blocks = Blocks::default();
     let bytes: Vec<u8> = (0..60).collect();
-    let root = import_file(&profile, &mut &bytes[..], &mut keep(&blocks)).unwrap();
-    let top = parse_node(&root.cid, &blocks.borrow()[&root.cid]).unwrap().children();
+    let root = import_file(&profile, &mut &bytes[..], &mut storer(&blocks)).unwrap();
+    let children = parse_node(&root.cid, &blocks.borrow()[&root.cid]).unwrap().children();
 
     let mut visited = Vec::new();
-    walk_post_order(&root.cid, &mut |id| Ok(*id != top[0]), &mut loader(&blocks), &mut |id, _| {
-        visited.push(*id);
-        Ok(())
-    })
+    walk_post_order(
+        &root.cid,
+        &mut |id| Ok(*id != children[0]),
+        &mut loader(&blocks),
+        &mut |id, _| {
+            visited.push(*id);
+            Ok(())
+        },
+    )
     .unwrap();
-    assert!(!visited.contains(&top[0]));
+
+    assert!(!visited.contains(&children[0]));
     assert!(visited.len() < blocks.borrow().len() - 9, "the pruned subtree is skipped");
     assert_eq!(visited.last(), Some(&root.cid));
 }
@@ -234,12 +247,13 @@ fn visitor_can_prune_a_walk() {
 fn a_missing_block_stops_a_walk_with_its_cid() {
     let profile = Profile { chunk_size: 4, max_links: 3, ..Profile::UNIXFS_V1_2025 };
     let blocks = Blocks::default();
-    let root = import_file(&profile, &mut &[5u8; 30][..], &mut keep(&blocks)).unwrap();
+    let root = import_file(&profile, &mut &[5u8; 30][..], &mut storer(&blocks)).unwrap();
     let lost = leaf(&profile, &[5; 4]).0.cid;
     blocks.borrow_mut().remove(&lost);
-    let error =
+
+    let result =
         walk_post_order(&root.cid, &mut |_| Ok(true), &mut loader(&blocks), &mut |_, _| Ok(()));
-    assert!(matches!(error, Err(ContentError::Missing(id)) if id == lost));
+    assert!(matches!(result, Err(ContentError::Missing(id)) if id == lost));
 }
 
 #[test]
@@ -264,7 +278,7 @@ fn identity_children_are_read_but_not_visited() {
 }
 
 /// Builds a node that links to `child` `width` times.
-fn fan(blocks: &Blocks, child: &Link, width: usize) -> Link {
+fn fan_out(blocks: &Blocks, child: &Link, width: usize) -> Link {
     let links = vec![PbLink { cid: child.cid, name: Vec::new(), tsize: child.tsize }; width];
     let message = UnixFs {
         file_size: Some(child.size * width as u64),
@@ -279,7 +293,7 @@ fn small_dag_cannot_cause_unbounded_work() {
     let blocks = Blocks::default();
     let mut node = leaf(&Profile::UNIXFS_V1_2025, b"").0;
     for _ in 0..40 {
-        node = fan(&blocks, &node, 100);
+        node = fan_out(&blocks, &node, 100);
     }
 
     let mut spans = 0;
@@ -294,7 +308,7 @@ fn small_dag_cannot_cause_unbounded_work() {
     assert!(matches!(error, ContentError::Malformed { .. }), "100^40 blocks do not fit: {error}");
 
     for _ in 0..40 {
-        node = fan(&blocks, &node, 1);
+        node = fan_out(&blocks, &node, 1);
     }
     let error = measure_file(&node.cid, &mut loader(&blocks), &mut |_| Ok(0)).unwrap_err();
     assert!(matches!(error, ContentError::TooDeep(_)), "{error}");
@@ -306,16 +320,18 @@ fn measure_reports_blocks_sizes_and_profile() {
         let chunk = profile.chunk_size as usize;
         for len in [0, 1, chunk - 1, chunk, chunk + 1, 3 * chunk, 180 * 1024 * 256] {
             let blocks = Blocks::default();
-            let root = import_file(&profile, &mut &vec![3u8; len][..], &mut keep(&blocks)).unwrap();
+            let root =
+                import_file(&profile, &mut &vec![3u8; len][..], &mut storer(&blocks)).unwrap();
+
             let raw_len = &mut |id: &Cid| Ok(blocks.borrow()[id].len() as u64);
-            let found = measure_file(&root.cid, &mut loader(&blocks), raw_len).unwrap();
-            assert_eq!(found.link, root);
-            assert_eq!(found.profile.map(|p| p.name), Some(profile.name), "{len} bytes");
+            let measured = measure_file(&root.cid, &mut loader(&blocks), raw_len).unwrap();
+            assert_eq!(measured.link, root);
+            assert_eq!(measured.profile.map(|p| p.name), Some(profile.name), "{len} bytes");
 
             let leaves = len.div_ceil(chunk).max(1) as u64;
             let inner = leaves.div_ceil(profile.max_links as u64);
             let expected = leaves + if leaves == 1 { 0 } else { inner + u64::from(inner > 1) };
-            assert_eq!(found.blocks, expected, "{len} bytes");
+            assert_eq!(measured.blocks, expected, "{len} bytes");
         }
     }
 }
@@ -345,9 +361,9 @@ fn foreign_tree_has_no_profile_and_is_not_extended() {
         ..Changed::default()
     };
     let changes = (&changed, &Zeros::new(&profile));
-    let error =
+    let result =
         rebuild(&profile, Some(&root), 2 << 20, changes, &mut loader(&blocks), &mut |_, _| Ok(()));
-    assert!(matches!(error, Err(ContentError::Malformed { .. })));
+    assert!(matches!(result, Err(ContentError::Malformed { .. })));
 
     // An incorrect leaf length is detected.
     let error = measure_file(&root.cid, &mut loader(&blocks), &mut |_| Ok(7)).unwrap_err();
@@ -365,9 +381,11 @@ proptest! {
         let base = if raw { Profile::UNIXFS_V1_2025 } else { Profile::UNIXFS_V0_2015 };
         let profile = Profile { chunk_size: 4, max_links: 3, ..base };
         let blocks = Blocks::default();
-        let root = import_file(&profile, &mut &bytes[..], &mut keep(&blocks)).unwrap();
+        let root = import_file(&profile, &mut &bytes[..], &mut storer(&blocks)).unwrap();
+
         let to = (from + len).min(bytes.len());
-let from = from.min(bytes.len());
+        let from = from.min(bytes.len());
+
         let mut out = Vec::new();
         leaves(&root, from as u64..to.max(from) as u64, &mut loader(&blocks), &mut |span| {
             let block = blocks.borrow()[&span.cid].clone();
@@ -391,12 +409,13 @@ let from = from.min(bytes.len());
     }
 
     #[test]
-    fn a_changed_byte_of_a_node_never_panics(at in 0usize..400, byte: u8) {
+    fn a_changed_byte_of_a_node_never_panics(offset in 0usize..400, byte: u8) {
         let names: Vec<String> = (0..9).map(|i| format!("{i:02X}n")).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
         let mut block = shard(&names, &[1, 0xff], 256);
-        let at = at % block.len();
-        block[at] = byte;
+
+        let offset = offset % block.len();
+        block[offset] = byte;
         drop(parse(&block));
     }
 }

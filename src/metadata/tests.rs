@@ -53,7 +53,7 @@ pub(super) fn tree_over(engine: Arc<dyn Engine>) -> Namespace {
 }
 
 /// Runs a test on a tree over each engine.
-pub(super) fn on_both(test: impl Fn(&Namespace)) {
+pub(super) fn on_both_engines(test: impl Fn(&Namespace)) {
     test(&tree_over(Arc::new(MemoryEngine::default())));
     let dir = tempfile::tempdir().unwrap();
     test(&tree_over(embedded(dir.path())));

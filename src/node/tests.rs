@@ -19,19 +19,19 @@ use crate::backends::{
 };
 use crate::types::{Block, Cid, cid};
 
-const READ: &str = "read-0123456789abcdef";
-const WRITE: &str = "write-0123456789abcdef";
-const ADMIN: &str = "admin-0123456789abcdef";
+const READ_TOKEN: &str = "read-0123456789abcdef";
+const WRITE_TOKEN: &str = "write-0123456789abcdef";
+const ADMIN_TOKEN: &str = "admin-0123456789abcdef";
 
 /// A running node over a temporary directory. Dropping it stops the server.
-struct Served {
+struct TestNode {
     dir: tempfile::TempDir,
     port: u16,
     handle: axum_server::Handle<std::net::SocketAddr>,
     serving: JoinHandle<()>,
 }
 
-impl Drop for Served {
+impl Drop for TestNode {
     fn drop(&mut self) {
         // Also closes open connections.
         self.handle.shutdown();
@@ -41,13 +41,13 @@ impl Drop for Served {
 
 fn node_over(url: &str) -> Router {
     let backend = open_in(&BackendSpec::parse(url, &[]).unwrap(), true, None).unwrap();
-    let tokens = format!("read {READ}\nwrite {WRITE}\nadmin {ADMIN}\n");
+    let tokens = format!("read {READ_TOKEN}\nwrite {WRITE_TOKEN}\nadmin {ADMIN_TOKEN}\n");
     let node = Node::new(backend).unwrap();
     Authenticator::for_store(node.store, Some(Tokens::parse(&tokens).unwrap()), false)
         .protect(router(node))
 }
 
-impl Served {
+impl TestNode {
     fn start(kind: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let node = node_over(&format!("{kind}://{}/store", dir.path().display()));
@@ -70,7 +70,7 @@ impl Served {
         open(&BackendSpec::parse(&url, &[]).unwrap(), false)
     }
 
-    async fn ask(&self, path: &str, token: &str, range: Option<&str>) -> reqwest::Response {
+    async fn http_get(&self, path: &str, token: &str, range: Option<&str>) -> reqwest::Response {
         let url = format!("http://127.0.0.1:{}{path}", self.port);
         let mut request = reqwest::Client::new().get(url).bearer_auth(token);
         if let Some(range) = range {
@@ -87,11 +87,11 @@ fn block(text: &str) -> Block {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn node_passes_backend_conformance() {
     for kind in ["file", "car", "parquet"] {
-        let kept = parking_lot::Mutex::new(Vec::new());
+        let running_nodes = parking_lot::Mutex::new(Vec::new());
         conformance::run(|| {
-            let served = Served::start(kind);
-            let backend = tokio::task::block_in_place(|| served.open(ADMIN)).unwrap();
-            kept.lock().push(served);
+            let test_node = TestNode::start(kind);
+            let backend = tokio::task::block_in_place(|| test_node.open(ADMIN_TOKEN)).unwrap();
+            running_nodes.lock().push(test_node);
             std::future::ready(backend)
         })
         .await
@@ -101,23 +101,24 @@ async fn node_passes_backend_conformance() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn token_grants_only_its_role() {
-    let served = Served::start("file");
-    let one = block("one");
-    let two = block("two");
-    let open = |token: &str| tokio::task::block_in_place(|| served.open(token));
-    let reader = open(READ).unwrap();
-    let writer = open(WRITE).unwrap();
-    let admin = open(ADMIN).unwrap();
-    writer.put(&one).await.unwrap();
-    writer.put_name("n/a", &one.cid).await.unwrap();
-    assert_eq!(reader.get(&one.cid, None).await.unwrap(), one.data);
+    let test_node = TestNode::start("file");
+    let stored = block("one");
+    let rejected = block("two");
+    let open = |token: &str| tokio::task::block_in_place(|| test_node.open(token));
+    let reader = open(READ_TOKEN).unwrap();
+    let writer = open(WRITE_TOKEN).unwrap();
+    let admin = open(ADMIN_TOKEN).unwrap();
+
+    writer.put(&stored).await.unwrap();
+    writer.put_name("n/a", &stored.cid).await.unwrap();
+    assert_eq!(reader.get(&stored.cid, None).await.unwrap(), stored.data);
     assert!(reader.capabilities().read_only && !writer.capabilities().read_only);
     assert!(!writer.capabilities().delete && admin.capabilities().delete);
 
     for refused in [
-        reader.put(&two).await,
-        reader.put_name("n/b", &two.cid).await,
-        writer.delete(&one.cid).await,
+        reader.put(&rejected).await,
+        reader.put_name("n/b", &rejected.cid).await,
+        writer.delete(&stored.cid).await,
         writer.delete_name("n/a").await,
     ] {
         assert_eq!(refused.unwrap_err().kind, ErrorKind::Denied);
@@ -128,31 +129,33 @@ async fn token_grants_only_its_role() {
     assert!(!stranger.message.contains("stranger-"), "{stranger}");
 
     admin.delete_name("n/a").await.unwrap();
-    admin.delete(&one.cid).await.unwrap();
-    let health = served.ask("/health", "", None).await;
+    admin.delete(&stored.cid).await.unwrap();
+
+    let health = test_node.http_get("/health", "", None).await;
     assert_eq!(health.status(), 200);
 
-    let nothing = served.ask("/v1/other", ADMIN, None).await;
-    assert_eq!(nothing.status(), 404);
+    let unknown_route = test_node.http_get("/v1/other", ADMIN_TOKEN, None).await;
+    assert_eq!(unknown_route.status(), 404);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn node_rejects_cid_mismatch_and_wrong_store() {
-    let served = Served::start("file");
-    let admin = tokio::task::block_in_place(|| served.open(ADMIN)).unwrap();
+    let test_node = TestNode::start("file");
+    let admin = tokio::task::block_in_place(|| test_node.open(ADMIN_TOKEN)).unwrap();
+
     let wrong = Block { cid: block("one").cid, data: block("two").data };
     let refused = admin.put_many(&[block("three"), wrong.clone()]).await.unwrap_err();
     assert_eq!(refused.kind, ErrorKind::Corrupt, "{refused}");
 
-    let there = admin.presence(&[block("three").cid, wrong.cid]).await.unwrap();
-    assert_eq!(there, [crate::backends::Presence::Absent; 2]);
+    let presence = admin.presence(&[block("three").cid, wrong.cid]).await.unwrap();
+    assert_eq!(presence, [crate::backends::Presence::Absent; 2]);
 
     // Serve a different store at the same address.
-    let port = served.port;
-    let place = served.dir.path().join("store/cairn-backend.json");
-    let text = std::fs::read_to_string(&place).unwrap();
+    let port = test_node.port;
+    let marker_path = test_node.dir.path().join("store/cairn-backend.json");
+    let text = std::fs::read_to_string(&marker_path).unwrap();
     assert!(text.contains(&admin.id().unwrap().to_string()), "{text}");
-    drop(served);
+    drop(test_node);
 
     let dir = tempfile::tempdir().unwrap();
     let other = node_over(&format!("file://{}/store", dir.path().display()));
@@ -178,44 +181,52 @@ async fn node_rejects_cid_mismatch_and_wrong_store() {
     serving.abort();
 }
 
+/// Encodes two dag-pb links.
+fn encode_links(names: [&str; 2], cids: [Cid; 2], sizes: [u64; 2]) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    for ((name, cid), size) in names.into_iter().zip(cids).zip(sizes) {
+        let bytes = cid.to_bytes();
+        let mut link = vec![0x0a, bytes.len() as u8];
+        link.extend(bytes);
+        link.extend([0x12, name.len() as u8]);
+        link.extend(name.bytes());
+        link.extend([0x18, size as u8]);
+
+        encoded.extend([0x12, link.len() as u8]);
+        encoded.extend(link);
+    }
+
+    encoded
+}
+
+/// Builds a dag-pb node from its encoded links and its data field.
+fn dag_pb_node(links: Vec<u8>, data: &[u8]) -> Block {
+    let mut bytes = links;
+    bytes.extend([0x0a, data.len() as u8]);
+    bytes.extend(data);
+
+    let data = Bytes::from(bytes);
+    Block { cid: cid::v1(cid::DAG_PB, &cid::sha256(&data)), data }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn gateway_follows_the_trustless_specification() {
-    let served = Served::start("car");
-    let admin = tokio::task::block_in_place(|| served.open(ADMIN)).unwrap();
+    let test_node = TestNode::start("car");
+    let admin = tokio::task::block_in_place(|| test_node.open(ADMIN_TOKEN)).unwrap();
 
     // Build a directory that contains a file with two leaves.
     let leaves = [block("hello "), block("world")];
-    let links = |names: [&str; 2], cids: [Cid; 2], sizes: [u64; 2]| -> Vec<u8> {
-        let mut out = Vec::new();
-        for ((name, cid), size) in names.into_iter().zip(cids).zip(sizes) {
-            let bytes = cid.to_bytes();
-            let mut link = vec![0x0a, bytes.len() as u8];
-            link.extend(bytes);
-            link.extend([0x12, name.len() as u8]);
-            link.extend(name.bytes());
-            link.extend([0x18, size as u8]);
-            out.extend([0x12, link.len() as u8]);
-            out.extend(link);
-        }
-
-        out
-    };
-
-    let node = |mut links: Vec<u8>, data: &[u8]| {
-        links.extend([0x0a, data.len() as u8]);
-        links.extend(data);
-        let data = Bytes::from(links);
-        Block { cid: cid::v1(cid::DAG_PB, &cid::sha256(&data)), data }
-    };
-
-    let of_leaves = links(["", ""], [leaves[0].cid, leaves[1].cid], [6, 5]);
-    let file = node(of_leaves, &[0x08, 0x02, 0x18, 11, 0x20, 6, 0x20, 5]);
+    let leaf_links = encode_links(["", ""], [leaves[0].cid, leaves[1].cid], [6, 5]);
+    let file = dag_pb_node(leaf_links, &[0x08, 0x02, 0x18, 11, 0x20, 6, 0x20, 5]);
     let other = block("other");
-    let folder = node(links(["a", "b"], [file.cid, other.cid], [60, 5]), &[0x08, 0x01]);
-    let all = [leaves[0].clone(), leaves[1].clone(), file.clone(), other.clone(), folder.clone()];
-    admin.put_many(&all).await.unwrap();
+    let folder =
+        dag_pb_node(encode_links(["a", "b"], [file.cid, other.cid], [60, 5]), &[0x08, 0x01]);
+    let all_blocks =
+        [leaves[0].clone(), leaves[1].clone(), file.clone(), other.clone(), folder.clone()];
+    admin.put_many(&all_blocks).await.unwrap();
 
-    let raw = served.ask(&format!("/ipfs/{}?format=raw", leaves[0].cid), READ, None).await;
+    let raw =
+        test_node.http_get(&format!("/ipfs/{}?format=raw", leaves[0].cid), READ_TOKEN, None).await;
     assert_eq!(raw.status(), 200);
     assert_eq!(raw.headers()["content-type"], wire::RAW);
     assert_eq!(raw.headers()["etag"], format!("\"{}.raw\"", leaves[0].cid));
@@ -223,16 +234,17 @@ async fn gateway_follows_the_trustless_specification() {
     assert_eq!(raw.bytes().await.unwrap(), leaves[0].data);
 
     let path = format!("/ipfs/{}?format=raw", other.cid);
-    let part = served.ask(&path, READ, Some("bytes=1-2")).await;
+    let partial = test_node.http_get(&path, READ_TOKEN, Some("bytes=1-2")).await;
     assert_eq!(
-        (part.status().as_u16(), part.headers()["content-range"].clone()),
+        (partial.status().as_u16(), partial.headers()["content-range"].clone()),
         (206, HeaderValue::from_static("bytes 1-2/5"))
     );
-    assert_eq!(part.bytes().await.unwrap(), "th");
-    assert_eq!(served.ask(&path, READ, Some("bytes=9-")).await.status(), 416);
+    assert_eq!(partial.bytes().await.unwrap(), "th");
+    assert_eq!(test_node.http_get(&path, READ_TOKEN, Some("bytes=9-")).await.status(), 416);
 
     // Lookup by path, then invalid requests.
-    let by_path = served.ask(&format!("/ipfs/{}/b?format=raw", folder.cid), READ, None).await;
+    let by_path =
+        test_node.http_get(&format!("/ipfs/{}/b?format=raw", folder.cid), READ_TOKEN, None).await;
     assert_eq!(by_path.bytes().await.unwrap(), other.data);
 
     for (path, status) in [
@@ -245,11 +257,11 @@ async fn gateway_follows_the_trustless_specification() {
         (format!("/ipfs/{}/a?format=car&entity-bytes=11:*", folder.cid), 400),
         (format!("/ipfs/{}/a?format=car&entity-bytes=0:-12", folder.cid), 400),
     ] {
-        assert_eq!(served.ask(&path, READ, None).await.status(), status, "{path}");
+        assert_eq!(test_node.http_get(&path, READ_TOKEN, None).await.status(), status, "{path}");
     }
 
     let cids = |blocks: &[&Block]| blocks.iter().map(|block| block.cid).collect::<Vec<_>>();
-    for (path, wanted) in [
+    for (path, expected) in [
         ("", vec![&folder, &file, &leaves[0], &leaves[1], &other]),
         ("&dag-scope=entity", vec![&folder]),
         ("&dag-scope=block", vec![&folder]),
@@ -270,11 +282,13 @@ async fn gateway_follows_the_trustless_specification() {
         ("/b&entity-bytes=1:2", vec![&folder, &other]),
         ("&entity-bytes=1:2", vec![&folder]),
     ] {
-        let (path, more) =
-            path.split_once('&').map_or((path, String::new()), |(p, m)| (p, format!("&{m}")));
-        let end_of_path = wanted[usize::from(!path.is_empty())].cid;
-        let path = format!("/ipfs/{}{path}?format=car{more}", folder.cid);
-        let car = served.ask(&path, READ, None).await;
+        let (path, parameters) = match path.split_once('&') {
+            Some((path, parameters)) => (path, format!("&{parameters}")),
+            None => (path, String::new()),
+        };
+        let end_of_path = expected[usize::from(!path.is_empty())].cid;
+        let path = format!("/ipfs/{}{path}?format=car{parameters}", folder.cid);
+        let car = test_node.http_get(&path, READ_TOKEN, None).await;
         assert!(car.headers()["content-type"].to_str().unwrap().starts_with(wire::CAR));
 
         let bytes = car.bytes().await.unwrap();
@@ -285,22 +299,23 @@ async fn gateway_follows_the_trustless_specification() {
         while let Some(section) = reader.next_section().unwrap() {
             found.push(section.cid);
         }
-        assert_eq!(found, cids(&wanted), "{path}");
+        assert_eq!(found, cids(&expected), "{path}");
     }
 
     // A missing block aborts the connection, so a truncated CAR cannot pass as complete.
     admin.delete(&leaves[1].cid).await.unwrap();
-    let cut = served.ask(&format!("/ipfs/{}?format=car", folder.cid), READ, None).await;
-    assert_eq!(cut.status(), 200);
-    assert!(cut.bytes().await.is_err());
+    let truncated =
+        test_node.http_get(&format!("/ipfs/{}?format=car", folder.cid), READ_TOKEN, None).await;
+    assert_eq!(truncated.status(), 200);
+    assert!(truncated.bytes().await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn sharded_lookup_reads_only_shards_on_its_path() {
     use crate::content::{DirectoryEntry, Link, Profile, build_directory};
 
-    let served = Served::start("file");
-    let admin = tokio::task::block_in_place(|| served.open(ADMIN)).unwrap();
+    let test_node = TestNode::start("file");
+    let admin = tokio::task::block_in_place(|| test_node.open(ADMIN_TOKEN)).unwrap();
     let leaf = block("leaf");
     let entry = |n: u32| DirectoryEntry {
         name: format!("a rather long name, so that there are shards: {n:08}"),
@@ -320,7 +335,7 @@ async fn sharded_lookup_reads_only_shards_on_its_path() {
 
     let path = format!("/ipfs/{root}/{}?format=car", entry(1234).name.replace(' ', "%20"));
     let sections = async |path: &str| {
-        let car = served.ask(path, READ, None).await;
+        let car = test_node.http_get(path, READ_TOKEN, None).await;
         assert_eq!(car.status(), 200, "{path}");
         let bytes = car.bytes().await.unwrap();
         let mut reader = crate::content::car::CarReader::new(&bytes[..]).unwrap();
@@ -330,16 +345,20 @@ async fn sharded_lookup_reads_only_shards_on_its_path() {
         }
         found
     };
-    let way = sections(&path).await;
-    assert_eq!((way[0], *way.last().unwrap()), (root, leaf.cid));
+
+    let blocks_on_path = sections(&path).await;
+    assert_eq!((blocks_on_path[0], *blocks_on_path.last().unwrap()), (root, leaf.cid));
 
     // The lookup must not need any other shard.
     let others: Vec<Cid> =
-        shards.iter().map(|shard| shard.cid).filter(|id| !way.contains(id)).collect();
+        shards.iter().map(|shard| shard.cid).filter(|id| !blocks_on_path.contains(id)).collect();
     assert!(others.len() > 90, "{}", others.len());
     admin.delete_many(&others).await.unwrap();
-    assert_eq!(sections(&path).await, way);
-    assert_eq!(served.ask(&format!("/ipfs/{root}/x?format=raw"), READ, None).await.status(), 404);
+    assert_eq!(sections(&path).await, blocks_on_path);
+    assert_eq!(
+        test_node.http_get(&format!("/ipfs/{root}/x?format=raw"), READ_TOKEN, None).await.status(),
+        404
+    );
 
     // A block that is linked twice is repeated only with `car-dups=y`.
     let twice = ["one", "two"].map(|name| DirectoryEntry { name: name.into(), ..entry(0) });
@@ -380,10 +399,10 @@ fn node_refuses_store_without_id_and_insecure_listener() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn journal_segments_are_created_once_and_trimmed_by_admins() {
-    let served = Served::start("file");
-    let backends = [READ, WRITE, ADMIN]
-        .map(|token| tokio::task::block_in_place(|| served.open(token)).unwrap());
-    let [reader, writer, admin] = backends.each_ref().map(|one| one.journal().unwrap());
+    let test_node = TestNode::start("file");
+    let backends = [READ_TOKEN, WRITE_TOKEN, ADMIN_TOKEN]
+        .map(|token| tokio::task::block_in_place(|| test_node.open(token)).unwrap());
+    let [reader, writer, admin] = backends.each_ref().map(|backend| backend.journal().unwrap());
     assert!(admin.takes_records() && !writer.takes_records());
 
     assert!(writer.create_segment("a.1", "first".into()).await.unwrap());
@@ -391,7 +410,10 @@ async fn journal_segments_are_created_once_and_trimmed_by_admins() {
     assert!(reader.create_segment("a.2", "third".into()).await.is_err());
     assert_eq!(reader.list_segments().await.unwrap(), [("a.1".to_owned(), 5)]);
     assert_eq!(reader.read_segment("a.1", 5).await.unwrap().unwrap(), "first");
-    assert_eq!(served.ask("/v1/journal/..%2Fmarker?length=9", ADMIN, None).await.status(), 400);
+    assert_eq!(
+        test_node.http_get("/v1/journal/..%2Fmarker?length=9", ADMIN_TOKEN, None).await.status(),
+        400
+    );
     assert!(admin.delete_segments(&["../marker".to_owned()]).await.is_err());
 
     let names = ["a.1".to_owned()];

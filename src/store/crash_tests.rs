@@ -68,8 +68,12 @@ impl Engine {
         let mut records = HashMap::new();
         for row in self.log.lock().iter() {
             match row {
-                Row::Staged(ino, Some(record)) => drop(records.insert(*ino, record.clone())),
-                Row::Staged(ino, None) => drop(records.remove(ino)),
+                Row::Staged(ino, Some(record)) => {
+                    records.insert(*ino, record.clone());
+                }
+                Row::Staged(ino, None) => {
+                    records.remove(ino);
+                }
                 Row::Index(_) => {}
             }
         }
@@ -106,7 +110,7 @@ enum Op {
     Commit,
     Discard,
     /// Truncates a staged file to zero and rewrites it, leaving its record in place.
-    Anew(u64),
+    Rewrite(u64),
     Persist,
     /// Collects the blocks whose number modulo 4 is this value; 3 collects everything.
     Collect(u32),
@@ -123,7 +127,7 @@ fn op() -> impl Strategy<Value = Op> {
         3 => (0u64..4, 1u64..40_000, any::<bool>()).prop_map(|(i, n, s)| Op::Stage(i, n, s)),
         3 => Just(Op::Commit),
         1 => Just(Op::Discard),
-        2 => (0u64..4).prop_map(Op::Anew),
+        2 => (0u64..4).prop_map(Op::Rewrite),
         2 => Just(Op::Persist),
         1 => (0u32..4).prop_map(Op::Collect),
         1 => (0u32..30).prop_map(Op::Repair),
@@ -156,7 +160,7 @@ impl BaseReader for NoBase {
 /// A pool size large enough that no file is ever evicted.
 const ALL_OPEN: usize = 1000;
 
-struct World {
+struct Fixture {
     disk: SimDisk,
     /// `disk` behind a pool of at most `open_files` descriptors.
     pooled: Arc<dyn Disk>,
@@ -164,19 +168,19 @@ struct World {
     engine: Arc<Engine>,
     store: LocalStore,
     ticket: PackTicket,
-    waiting: Vec<Cid>,
+    unsynced: Vec<Cid>,
     staged: HashMap<u64, Staging>,
 }
 
-impl World {
+impl Fixture {
     fn open(disk: SimDisk, engine: Arc<Engine>, open_files: usize) -> Result<Self, StoreError> {
         let pooled: Arc<dyn Disk> = Arc::new(PooledDisk::new(Arc::new(disk.clone()), open_files));
         let store =
             LocalStore::open_on(pooled.clone(), Path::new(ROOT), engine.clone(), &options())?;
         let ticket = PackTicket::default();
-        let waiting = Vec::new();
+        let unsynced = Vec::new();
         let staged = HashMap::new();
-        Ok(Self { disk, pooled, open_files, engine, store, ticket, waiting, staged })
+        Ok(Self { disk, pooled, open_files, engine, store, ticket, unsynced, staged })
     }
 
     fn run(&mut self, op: &Op) -> Result<(), StoreError> {
@@ -186,12 +190,12 @@ impl World {
                 self.ticket = self.ticket.max(self.store.append(&blocks)?);
                 for block in blocks {
                     assert_eq!(self.store.get(&block.cid)?, Some(block.data));
-                    self.waiting.push(block.cid);
+                    self.unsynced.push(block.cid);
                 }
             }
             Op::Sync => {
                 self.store.sync(self.ticket)?;
-                for cid in self.waiting.drain(..) {
+                for cid in self.unsynced.drain(..) {
                     assert!(self.engine.get(&cid)?.is_some(), "a synced block is not indexed");
                 }
             }
@@ -222,10 +226,10 @@ impl World {
                         let cid = Block::raw(Bytes::copy_from_slice(part)).cid;
                         SealedLeaf { cid, offset: i as u64 * LEAF, len: part.len() as u32 }
                     });
-                    batch.push((leaves.collect::<Vec<_>>(), staging));
+                    let leaves: Vec<SealedLeaf> = leaves.collect();
+                    batch.push((staging, leaves));
                 }
 
-                let mut batch: Vec<_> = batch.into_iter().map(|(l, s)| (s, l)).collect();
                 self.store.seal(&mut batch)?;
                 for (_, leaves) in &batch {
                     for leaf in leaves {
@@ -237,18 +241,10 @@ impl World {
                     }
                 }
 
-                for (ino, staging) in self.staged.drain() {
-                    self.engine.push(Row::Staged(Ino(ino), None));
-                    staging.discard()?;
-                }
+                self.discard_staged()?;
             }
-            Op::Discard => {
-                for (ino, staging) in self.staged.drain() {
-                    self.engine.push(Row::Staged(Ino(ino), None));
-                    staging.discard()?;
-                }
-            }
-            Op::Anew(ino) => {
+            Op::Discard => self.discard_staged()?,
+            Op::Rewrite(ino) => {
                 if !self.staged.contains_key(ino) {
                     self.run(&Op::Stage(*ino, 10_000, true))?;
                 }
@@ -259,18 +255,19 @@ impl World {
                 }
             }
             Op::Persist => self.engine.persist(&self.disk)?,
-            Op::Collect(rest) => {
-                let dead = (0..42).filter(|n| n % 4 == *rest).map(|n| block(n).cid);
+            Op::Collect(remainder) => {
+                let dead = (0..42).filter(|n| n % 4 == *remainder).map(|n| block(n).cid);
                 let dead: Vec<Cid> = dead.collect();
-                let is_dead = |cid: &Cid| *rest == 3 || dead.contains(cid);
+                let is_dead = |cid: &Cid| *remainder == 3 || dead.contains(cid);
+
                 let collection = self.store.begin_collection().unwrap();
                 let mut persist = || self.engine.persist(&self.disk);
-                let named = || {
+                let referenced_staging = || {
                     let records = self.engine.records();
                     Ok(records.values().filter_map(|(_, pages)| Staging::id_in(pages)).collect())
                 };
-                collection.run(&|cid| !is_dead(cid), &named, &mut persist)?;
-                self.waiting.retain(|cid| !is_dead(cid));
+                collection.run(&|cid| !is_dead(cid), &referenced_staging, &mut persist)?;
+                self.unsynced.retain(|cid| !is_dead(cid));
             }
             Op::Repair(n) => self.store.repair(&block(*n))?,
             Op::Keep(n) => {
@@ -279,16 +276,22 @@ impl World {
             }
             Op::Restart => {
                 // Clean shutdown: staged files are discarded together with their records.
-                for (ino, staging) in self.staged.drain() {
-                    self.engine.push(Row::Staged(Ino(ino), None));
-                    staging.discard()?;
-                }
+                self.discard_staged()?;
                 self.engine.persist(&self.disk)?;
                 *self = Self::open(self.disk.clone(), self.engine.clone(), self.open_files)?;
                 self.check();
             }
         }
 
+        Ok(())
+    }
+
+    /// Discards every staged file together with its record.
+    fn discard_staged(&mut self) -> Result<(), StoreError> {
+        for (ino, staging) in self.staged.drain() {
+            self.engine.push(Row::Staged(Ino(ino), None));
+            staging.discard()?;
+        }
         Ok(())
     }
 
@@ -322,7 +325,7 @@ impl World {
 }
 
 /// Runs `ops`, cutting the power at sync number `cut`. Returns the number of syncs.
-fn live(ops: &[Op], cut: Option<u64>, seed: u64) -> u64 {
+fn run_with_power_cut(ops: &[Op], cut: Option<u64>, seed: u64) -> u64 {
     let mut rng = fastrand::Rng::with_seed(seed);
     let disk = SimDisk::default();
     let open_files = if rng.bool() { ALL_OPEN } else { rng.usize(1..4) };
@@ -331,11 +334,11 @@ fn live(ops: &[Op], cut: Option<u64>, seed: u64) -> u64 {
     }
 
     let engine = Arc::new(Engine::default());
-    let mut latest = engine.clone();
-    let result = World::open(disk.clone(), engine, open_files).and_then(|mut world| {
+    let mut latest_engine = engine.clone();
+    let result = Fixture::open(disk.clone(), engine, open_files).and_then(|mut fixture| {
         ops.iter().try_for_each(|op| {
-            let result = world.run(op);
-            latest = world.engine.clone();
+            let result = fixture.run(op);
+            latest_engine = fixture.engine.clone();
             result
         })
     });
@@ -346,28 +349,28 @@ fn live(ops: &[Op], cut: Option<u64>, seed: u64) -> u64 {
     }
 
     // A second cut during the recovery from the first.
-    for again in [true, false] {
+    for cuts_again in [true, false] {
         disk.crash(&mut rng);
-        let engine = Arc::new(latest.after_crash(&mut rng));
-        latest = engine.clone();
-        if again {
+        let engine = Arc::new(latest_engine.after_crash(&mut rng));
+        latest_engine = engine.clone();
+        if cuts_again {
             disk.cut_at(disk.syncs() + 2);
         }
 
-        let Ok(mut world) = World::open(disk.clone(), engine, open_files) else {
+        let Ok(mut fixture) = Fixture::open(disk.clone(), engine, open_files) else {
             assert!(disk.is_off());
             continue;
         };
-        world.check();
+        fixture.check();
 
         // The recovered store accepts writes, and they survive the next crash.
-        let on =
+        let more_ops =
             [Op::Append(0, 30), Op::Sync, Op::Stage(9, 20_000, false), Op::Commit, Op::Persist];
-        let result = on.iter().try_for_each(|op| world.run(op));
+        let result = more_ops.iter().try_for_each(|op| fixture.run(op));
         assert!(result.is_ok() || disk.is_off());
 
         if result.is_ok() {
-            world.check();
+            fixture.check();
         }
     }
 
@@ -381,9 +384,9 @@ proptest! {
         ops in proptest::collection::vec(op(), 1..14),
         seed in any::<u64>(),
     ) {
-        let syncs = live(&ops, None, seed);
+        let syncs = run_with_power_cut(&ops, None, seed);
         for cut in 1..=syncs {
-            live(&ops, Some(cut), seed ^ cut);
+            run_with_power_cut(&ops, Some(cut), seed ^ cut);
         }
     }
 }
@@ -391,82 +394,88 @@ proptest! {
 #[test]
 fn failed_sync_poisons_store_until_reopen() {
     let disk = SimDisk::default();
-    let mut world = World::open(disk.clone(), Arc::new(Engine::default()), ALL_OPEN).unwrap();
-    world.run(&Op::Append(0, 3)).unwrap();
-    world.run(&Op::Sync).unwrap();
-    world.run(&Op::Append(5, 3)).unwrap();
-    disk.fail_syncs(true);
-    assert!(matches!(world.run(&Op::Sync), Err(StoreError::Io { .. })));
-    disk.fail_syncs(false);
-    assert!(matches!(world.run(&Op::Sync), Err(StoreError::Poisoned)));
-    assert!(matches!(world.run(&Op::Append(9, 1)), Err(StoreError::Poisoned)));
+    let mut fixture = Fixture::open(disk.clone(), Arc::new(Engine::default()), ALL_OPEN).unwrap();
+    fixture.run(&Op::Append(0, 3)).unwrap();
+    fixture.run(&Op::Sync).unwrap();
+    fixture.run(&Op::Append(5, 3)).unwrap();
 
-    world.run(&Op::Stage(1, 10_000, false)).unwrap();
-    assert!(matches!(world.run(&Op::Commit), Err(StoreError::Poisoned)));
+    disk.fail_syncs(true);
+    assert!(matches!(fixture.run(&Op::Sync), Err(StoreError::Io { .. })));
+
+    disk.fail_syncs(false);
+    assert!(matches!(fixture.run(&Op::Sync), Err(StoreError::Poisoned)));
+    assert!(matches!(fixture.run(&Op::Append(9, 1)), Err(StoreError::Poisoned)));
+
+    fixture.run(&Op::Stage(1, 10_000, false)).unwrap();
+    assert!(matches!(fixture.run(&Op::Commit), Err(StoreError::Poisoned)));
+
     // Blocks that were already durable are still readable.
-    assert_eq!(world.store.get(&block(1).cid).unwrap(), Some(block(1).data));
+    assert_eq!(fixture.store.get(&block(1).cid).unwrap(), Some(block(1).data));
+
     disk.crash(&mut fastrand::Rng::with_seed(1));
-    let world = World::open(disk, world.engine.clone(), ALL_OPEN).unwrap();
-    assert_eq!(world.store.get(&block(1).cid).unwrap(), Some(block(1).data));
-    assert!(!world.store.contains(&block(6).cid).unwrap());
+    let fixture = Fixture::open(disk, fixture.engine.clone(), ALL_OPEN).unwrap();
+    assert_eq!(fixture.store.get(&block(1).cid).unwrap(), Some(block(1).data));
+    assert!(!fixture.store.contains(&block(6).cid).unwrap());
 }
 
 #[test]
 fn failed_sync_on_eviction_reaches_all_users() {
     let disk = SimDisk::default();
-    let mut world = World::open(disk.clone(), Arc::new(Engine::default()), 1).unwrap();
-    world.run(&Op::Append(0, 3)).unwrap();
+    let mut fixture = Fixture::open(disk.clone(), Arc::new(Engine::default()), 1).unwrap();
+    fixture.run(&Op::Append(0, 3)).unwrap();
     disk.fail_syncs(true);
 
     // The pool closes the pack to open the first file, then that file to open the second.
-    world.run(&Op::Stage(1, 10_000, false)).unwrap();
-    world.run(&Op::Stage(2, 10_000, false)).unwrap();
+    fixture.run(&Op::Stage(1, 10_000, false)).unwrap();
+    fixture.run(&Op::Stage(2, 10_000, false)).unwrap();
     disk.fail_syncs(false);
-    let lost = world.staged.get_mut(&1).unwrap();
+
+    let poisoned = fixture.staged.get_mut(&1).unwrap();
     assert!(
-        matches!(lost.check_poison(), Err(StoreError::Poisoned)),
+        matches!(poisoned.check_poison(), Err(StoreError::Poisoned)),
         "the store is poisoned before hashing"
     );
-    assert!(matches!(lost.sync(), Err(StoreError::Poisoned)));
+    assert!(matches!(poisoned.sync(), Err(StoreError::Poisoned)));
 
     let leaf = |n: u64| {
         let bytes = Bytes::copy_from_slice(&file_bytes(n, 10_000)[..LEAF as usize]);
         vec![SealedLeaf { cid: Block::raw(bytes).cid, offset: 0, len: LEAF as u32 }]
     };
-    assert!(matches!(world.store.seal(&mut [(lost, leaf(1))]), Err(StoreError::Poisoned)));
+    assert!(matches!(fixture.store.seal(&mut [(poisoned, leaf(1))]), Err(StoreError::Poisoned)));
 
     // Other files are unaffected.
-    let good = world.staged.get_mut(&2).unwrap();
-    good.check_poison().unwrap();
-    world.store.seal(&mut [(good, leaf(2))]).unwrap();
+    let healthy = fixture.staged.get_mut(&2).unwrap();
+    healthy.check_poison().unwrap();
+    fixture.store.seal(&mut [(healthy, leaf(2))]).unwrap();
 
     // The pack's sync failed, so none of its blocks are acknowledged and the store is poisoned.
-    assert!(matches!(world.run(&Op::Sync), Err(StoreError::Io { .. })));
-    assert!(matches!(world.run(&Op::Append(9, 1)), Err(StoreError::Poisoned)));
-    assert!(world.engine.get(&block(1).cid).unwrap().is_none());
+    assert!(matches!(fixture.run(&Op::Sync), Err(StoreError::Io { .. })));
+    assert!(matches!(fixture.run(&Op::Append(9, 1)), Err(StoreError::Poisoned)));
+    assert!(fixture.engine.get(&block(1).cid).unwrap().is_none());
 }
 
 #[test]
 fn staging_survives_index_failure_and_seals_later() {
     let disk = SimDisk::default();
-    let mut world = World::open(disk.clone(), Arc::new(Engine::default()), ALL_OPEN).unwrap();
-    world.run(&Op::Stage(1, 20_000, true)).unwrap();
+    let mut fixture = Fixture::open(disk.clone(), Arc::new(Engine::default()), ALL_OPEN).unwrap();
+    fixture.run(&Op::Stage(1, 20_000, true)).unwrap();
 
     let before = disk.names();
-    let staging = world.staged.get_mut(&1).unwrap();
-    let good = SealedLeaf {
+    let staging = fixture.staged.get_mut(&1).unwrap();
+    let valid = SealedLeaf {
         cid: Block::raw(Bytes::from(file_bytes(1, 20_000)[..8192].to_vec())).cid,
         offset: 0,
         len: 8192,
     };
-    let outside = SealedLeaf { offset: 16_384, ..good.clone() };
-    assert!(world.store.seal(&mut [(&mut *staging, vec![outside])]).is_err());
+    let outside = SealedLeaf { offset: 16_384, ..valid.clone() };
+    assert!(fixture.store.seal(&mut [(&mut *staging, vec![outside])]).is_err());
     assert_eq!(disk.names(), before);
-    world.store.seal(&mut [(&mut *staging, vec![good.clone()])]).unwrap();
-    assert!(disk.exists(&world.store.segment_path(staging.id)));
+
+    fixture.store.seal(&mut [(&mut *staging, vec![valid.clone()])]).unwrap();
+    assert!(disk.exists(&fixture.store.segment_path(staging.id)));
 
     // A write after sealing modifies a copy and leaves the sealed leaf intact.
-    let sealed = world.store.locate(&good.cid).unwrap().unwrap().segment;
+    let sealed = fixture.store.locate(&valid.cid).unwrap().unwrap().segment;
     staging.write_at(0, &[9; 100], &NoBase).unwrap();
     assert_ne!(staging.id, sealed);
 
@@ -474,6 +483,6 @@ fn staging_survives_index_failure_and_seals_later() {
     staging.read_at(0, &mut bytes, &NoBase).unwrap();
     assert_eq!(bytes[..100], [9; 100]);
     assert_eq!(bytes[100..], file_bytes(1, 20_000)[100..]);
-    assert!(world.store.get(&good.cid).unwrap().is_some());
-    world.check();
+    assert!(fixture.store.get(&valid.cid).unwrap().is_some());
+    fixture.check();
 }

@@ -56,19 +56,20 @@ fn rewriting_content_repairs_corrupt_block() {
     store.sync(ticket).unwrap();
     drop(store);
 
-    let [bad, good] = [1, 2].map(|n| index.get(&block(n).cid).unwrap().unwrap());
-    let path = dir.path().join("packs").join(format!("{}.car", bad.segment));
+    let corrupted = index.get(&block(1).cid).unwrap().unwrap();
+    let intact = index.get(&block(2).cid).unwrap().unwrap();
+    let path = dir.path().join("packs").join(format!("{}.car", corrupted.segment));
     let mut bytes = std::fs::read(&path).unwrap();
-    bytes[bad.offset as usize + 5] ^= 1;
+    bytes[corrupted.offset as usize + 5] ^= 1;
     std::fs::write(&path, bytes).unwrap();
 
     let store = open(dir.path(), &index);
     let ticket = store.append(&[block(1), block(2), block(3)]).unwrap();
     store.sync(ticket).unwrap();
-    assert_ne!(index.get(&block(1).cid).unwrap().unwrap(), bad);
+    assert_ne!(index.get(&block(1).cid).unwrap().unwrap(), corrupted);
     assert_eq!(
         index.get(&block(2).cid).unwrap().unwrap(),
-        good,
+        intact,
         "an intact block is not rewritten"
     );
     drop(store);
@@ -139,8 +140,8 @@ fn a_flipped_byte_is_noticed_at_first_use_and_repaired() {
 
 #[test]
 fn a_staging_file_becomes_a_segment_without_a_copy() {
-    struct Nothing;
-    impl BaseReader for Nothing {
+    struct NoBase;
+    impl BaseReader for NoBase {
         fn read_at(&self, _: u64, _: &mut [u8]) -> Result<(), StoreError> {
             Err(StoreError::Poisoned)
         }
@@ -152,7 +153,7 @@ fn a_staging_file_becomes_a_segment_without_a_copy() {
     let options = StagingOptions { memory_limit: 0, leaf_size: 8192 };
     let mut staging = Staging::empty(&store.staging_dir(), Ino(3), options);
     let bytes: Vec<u8> = (0..20_000u32).map(|i| (i % 251) as u8).collect();
-    staging.write_at(0, &bytes, &Nothing).unwrap();
+    staging.write_at(0, &bytes, &NoBase).unwrap();
 
     let leaves: Vec<SealedLeaf> = bytes
         .chunks(8192)
@@ -228,8 +229,8 @@ fn threads_share_group_commits() {
     }
 
     assert_eq!(disk.syncs() - before, u64::from(ROUNDS), "one sync serves all threads");
-    let all: Vec<(Cid, Location)> = index.page(None, 1000).unwrap();
-    assert_eq!(all.len(), 1 + (THREADS * ROUNDS) as usize);
+    let indexed: Vec<(Cid, Location)> = index.page(None, 1000).unwrap();
+    assert_eq!(indexed.len(), 1 + (THREADS * ROUNDS) as usize);
 }
 
 #[tokio::test]

@@ -17,8 +17,9 @@ fn leaves() -> Vec<(Vec<String>, Command)> {
     let mut stack = vec![(Vec::new(), root)];
     while let Some((words, command)) = stack.pop() {
         for inner in command.get_subcommands().filter(|inner| inner.get_name() != "help") {
-            stack
-                .push(([words.clone(), vec![inner.get_name().to_owned()]].concat(), inner.clone()));
+            let mut inner_words = words.clone();
+            inner_words.push(inner.get_name().to_owned());
+            stack.push((inner_words, inner.clone()));
         }
         if !command.has_subcommands() {
             leaves.push((words, command));

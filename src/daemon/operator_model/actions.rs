@@ -56,14 +56,14 @@ struct Folder {
     dir: PathBuf,
     volume: Option<Volume>,
     /// Whether the backends are unchanged since this folder last probed them.
-    informed: bool,
+    has_probed: bool,
     /// Another folder has claimed every backend since this one was mounted.
     replaced: bool,
 }
 
 impl Folder {
     fn new(dir: PathBuf) -> Self {
-        Self { dir, volume: None, informed: false, replaced: false }
+        Self { dir, volume: None, has_probed: false, replaced: false }
     }
 
     fn kill(&mut self) {
@@ -84,7 +84,7 @@ pub struct Model {
     /// The last backup of each backend, and its step.
     backend_backups: BTreeMap<usize, (PathBuf, usize)>,
     written: u64,
-    drills: u64,
+    recoveries_checked: u64,
     trace: Vec<String>,
     /// An invariant violation detected during an action.
     violation: Option<String>,
@@ -116,7 +116,7 @@ impl Model {
             folder_backups: Vec::new(),
             backend_backups: BTreeMap::new(),
             written: 0,
-            drills: 0,
+            recoveries_checked: 0,
             trace: Vec::new(),
             violation: None,
         };
@@ -136,25 +136,23 @@ impl Model {
     }
 
     /// Returns the number of recoveries checked.
-    pub fn drills(&self) -> u64 {
-        self.drills
+    pub fn recoveries_checked(&self) -> u64 {
+        self.recoveries_checked
     }
 
     /// Performs one random action. The error describes the invariant that it violated.
     pub fn step(&mut self) -> Result<(), String> {
-        let mut point = self.random.u32(..ACTIONS.iter().map(|(weight, _)| weight).sum::<u32>());
-        let is_chosen = |(weight, _): &&(u32, Action)| {
-            point.checked_sub(*weight).map(|rest| point = rest).is_none()
-        };
-        let (_, action) = ACTIONS.iter().find(is_chosen).unwrap();
+        let action = self.choose_action();
         let folder = self.random.usize(..self.folders.len());
 
         let start = Instant::now();
-        let done = action(self, folder);
+        let outcome = action(self, folder);
         let step = self.trace.len();
-        let took = start.elapsed();
-        self.trace.push(format!("{step:2}. folder {folder}: {done} ({took:.0?})"));
-        self.violation.take().map_or(Ok(()), Err)?;
+        let elapsed = start.elapsed();
+        self.trace.push(format!("{step:2}. folder {folder}: {outcome} ({elapsed:.0?})"));
+        if let Some(violation) = self.violation.take() {
+            return Err(violation);
+        }
 
         for folder in 0..self.folders.len() {
             // Probe only sometimes, so that the next action may run on a mount with stale
@@ -170,6 +168,19 @@ impl Model {
         (0..self.folders.len()).try_for_each(|folder| self.check_status(folder))
     }
 
+    /// Draws an action with a probability proportional to its weight.
+    fn choose_action(&mut self) -> Action {
+        let total_weight: u32 = ACTIONS.iter().map(|(weight, _)| weight).sum();
+        let mut point = self.random.u32(..total_weight);
+        for (weight, action) in ACTIONS {
+            if point < weight {
+                return action;
+            }
+            point -= weight;
+        }
+        unreachable!("the point is below the total weight")
+    }
+
     /// Runs the work that a mount's timers would do within one probe interval.
     fn probe(&mut self, folder: usize) {
         let Some(volume) = &self.folders[folder].volume else { return };
@@ -178,11 +189,11 @@ impl Model {
         volume.checkpointer.reconcile_all(Duration::from_secs(10));
         volume.replicator.rescan_all();
         settle(volume);
-        self.folders[folder].informed = true;
+        self.folders[folder].has_probed = true;
     }
 
     fn check_status(&mut self, folder: usize) -> Result<(), String> {
-        let Folder { volume: Some(volume), informed: true, .. } = &self.folders[folder] else {
+        let Folder { volume: Some(volume), has_probed: true, .. } = &self.folders[folder] else {
             return Ok(());
         };
         let status = status_json(volume);
@@ -193,7 +204,7 @@ impl Model {
             let rows = status["safety"]["backends"].as_array().unwrap();
             let id = format!("b{backend}");
             if rows.iter().any(|row| row["id"] == id && row["checkpoint"] == true) {
-                self.ledger.witness(&tree, backend, self.trace.len());
+                self.ledger.record_checkpoint(&tree, backend, self.trace.len());
             }
             sources.push(backend);
         }
@@ -214,18 +225,20 @@ impl Model {
             expected.extend(self.ledger.protected());
         }
 
-        let violation = |what: String| format!("the status of folder {folder} is ok, but {what}");
+        let violation =
+            |problem: String| format!("the status of folder {folder} is ok, but {problem}");
         let source = self
             .random
             .choice(sources)
             .ok_or_else(|| violation("no backend is reachable".into()))?;
-        self.drill(source, &expected).map_err(violation)?;
+        self.check_recovery(source, &expected).map_err(violation)?;
         self.ledger.confirm(&expected);
         Ok(())
     }
 
-    fn drill(&mut self, source: usize, expected: &BTreeSet<u64>) -> Result<(), String> {
-        self.drills += 1;
+    /// Recovers a new folder from the backend `source`, and reads the `expected` files from it.
+    fn check_recovery(&mut self, source: usize, expected: &BTreeSet<u64>) -> Result<(), String> {
+        self.recoveries_checked += 1;
         let failed = |failure: Failure| format!("a recovery from b{source} fails: {failure}");
         let dir = self.recover_from(source).map_err(|error| failed(error.into()))?;
         let mode = VolumeMode { read_only: true, ..VolumeMode::default() };
@@ -235,9 +248,13 @@ impl Model {
         let lost = expected.iter().map(read).find(|(_, read)| !matches!(read, Ok(true)));
         volume.close().map_err(failed)?;
         std::fs::remove_dir_all(dir).unwrap_or_else(|error| eprintln!("a drill's folder: {error}"));
-        lost.map_or(Ok(()), |(file, read)| {
-            Err(format!("a recovery from b{source} lacks file {file}: {read:?}"))
-        })
+
+        match lost {
+            Some((file, read)) => {
+                Err(format!("a recovery from b{source} lacks file {file}: {read:?}"))
+            }
+            None => Ok(()),
+        }
     }
 
     fn recover_from(&mut self, backend: usize) -> Result<PathBuf> {
@@ -247,8 +264,8 @@ impl Model {
         Ok(Volume::recover(&dir, &options).map(|_| dir)?)
     }
 
-    fn change_backends(&mut self) {
-        self.folders.iter_mut().for_each(|folder| folder.informed = false);
+    fn note_backend_change(&mut self) {
+        self.folders.iter_mut().for_each(|folder| folder.has_probed = false);
     }
 
     fn start(&mut self, folder: usize, intent: Intent) -> String {
@@ -259,7 +276,7 @@ impl Model {
         let options = StartOptions::new(intent);
         match Volume::start(&self.folders[folder].dir, &VolumeMode::default(), &options) {
             Ok(volume) => {
-                self.change_backends();
+                self.note_backend_change();
                 for other in &mut self.folders {
                     other.replaced |= self.site.revoked.is_empty();
                 }
@@ -299,7 +316,7 @@ impl Model {
     fn write(&mut self, folder: usize) -> String {
         self.written += 1;
         let file = self.written;
-        let done = self.with_volume(folder, |volume, ledger, random| {
+        let outcome = self.with_volume(folder, |volume, ledger, random| {
             let result = site::write(volume, file);
             if result.is_ok() {
                 ledger.acknowledge(file);
@@ -313,13 +330,13 @@ impl Model {
         if self.folders[folder].replaced && self.ledger.is_acknowledged(file) {
             self.violation = Some(format!("a replaced owner acknowledged file {file}"));
         }
-        done
+        outcome
     }
 
     fn remove(&mut self, folder: usize) -> String {
         self.with_volume(folder, |volume, ledger, random| {
             let Some(file) = random.choice(site::tree(volume)) else { return "is empty".into() };
-            ledger.give_up(file);
+            ledger.discard(file);
             format!("remove {file}: {:?}", site::remove(volume, file))
         })
     }
@@ -348,7 +365,7 @@ impl Model {
     fn drain(&mut self, folder: usize) -> String {
         self.with_volume(folder, |volume, _, random| {
             let statuses = volume.registry.statuses();
-            let draining = statuses.iter().find(|one| one.draining);
+            let draining = statuses.iter().find(|status| status.draining);
             let backend = draining.or(random.choice(&statuses)).unwrap();
             let stop = backend.draining;
             let request = DrainBackend { id: backend.id.to_string(), stop, wait: false };
@@ -426,29 +443,34 @@ impl Model {
         // The backup contains an old ownership record.
         self.folders.iter_mut().for_each(|folder| folder.replaced = false);
         self.ledger.roll_back(&self.site, backend, step, &uploaded);
-        self.change_backends();
+        self.note_backend_change();
         format!("rolled b{backend} back to step {step}")
     }
 
     fn toggle_access(&mut self, _: usize) -> String {
-        let returning =
-            self.random.choice(&self.site.revoked).copied().filter(|_| self.random.u8(..3) > 0);
-        let backend = returning.unwrap_or_else(|| self.random.usize(..BACKENDS));
+        let backend = match self.random.choice(&self.site.revoked).copied() {
+            Some(revoked) if self.random.u8(..3) > 0 => revoked,
+            _ => self.random.usize(..BACKENDS),
+        };
+
         self.site.toggle_access(backend);
-        self.change_backends();
+        self.note_backend_change();
         format!("revoked backends: {:?}", self.site.revoked)
     }
 
     /// Simulates a network partition: two folders write in turn, each to different backends.
     fn partition(&mut self, folder: usize) -> String {
-        let alone = self.random.usize(..BACKENDS);
-        self.set_reachable(|backend| backend == alone);
+        let isolated = self.random.usize(..BACKENDS);
+        self.set_reachable(|backend| backend == isolated);
         let first = [Self::take_over, Self::write, Self::unmount].map(|step| step(self, folder));
-        self.set_reachable(|backend| backend != alone);
+
+        self.set_reachable(|backend| backend != isolated);
         let restored = self.restore_folder(folder);
-        let other = self.folders.iter().position(|one| one.volume.is_some()).unwrap_or(folder);
+        let other =
+            self.folders.iter().position(|candidate| candidate.volume.is_some()).unwrap_or(folder);
         let second = [self.write(other), self.write(other)];
-        format!("with b{alone}: {first:?}; without it: {restored}; folder {other}: {second:?}")
+
+        format!("with b{isolated}: {first:?}; without it: {restored}; folder {other}: {second:?}")
     }
 
     fn reconnect(&mut self, folder: usize) -> String {
@@ -463,7 +485,7 @@ impl Model {
                 self.site.toggle_access(backend);
             }
         }
-        self.change_backends();
+        self.note_backend_change();
     }
 
     /// Adds a second URL for a backend, by command or, if unmounted, in the settings file.
@@ -501,14 +523,14 @@ impl Model {
             (Difference::OnlyTheirs, conflict::keep_mine(volume, id.as_ref()))
         } else {
             self.unmount(folder);
-            self.change_backends();
+            self.note_backend_change();
             (Difference::OnlyMine, conflict::keep_theirs(&self.folders[folder].dir, id.as_ref()))
         };
 
         let was_refused = result.as_ref().is_err_and(|error| error.code == ErrorCode::Busy);
-        for lost in comparison.differences.iter().filter(|one| one.difference == loser) {
+        for lost in comparison.differences.iter().filter(|entry| entry.difference == loser) {
             if !was_refused {
-                self.ledger.give_up(lost.path.trim_start_matches('/').parse().unwrap());
+                self.ledger.discard(lost.path.trim_start_matches('/').parse().unwrap());
             }
         }
         format!("resolved, dropping {loser:?}: {:?}", result.map_err(|error| error.to_string()))

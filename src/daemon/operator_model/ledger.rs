@@ -7,9 +7,9 @@ use super::site::{Form, Site};
 #[derive(Default)]
 struct Entry {
     /// The step at which each backend was first seen with a checkpoint that names the file.
-    witnesses: BTreeMap<usize, usize>,
+    checkpointed_at: BTreeMap<usize, usize>,
     /// The operator deleted the file, or discarded a history that has it.
-    given_up: bool,
+    discarded: bool,
     /// The operator's rollback of a backend destroyed its last copy or checkpoint there.
     rolled_back: bool,
 }
@@ -29,14 +29,14 @@ impl Ledger {
         self.files.contains_key(&file)
     }
 
-    pub fn give_up(&mut self, file: u64) {
-        self.files.entry(file).and_modify(|entry| entry.given_up = true);
+    pub fn discard(&mut self, file: u64) {
+        self.files.entry(file).and_modify(|entry| entry.discarded = true);
     }
 
     /// Records that `backend` has a checkpoint of `tree`.
-    pub fn witness(&mut self, tree: &BTreeSet<u64>, backend: usize, step: usize) {
+    pub fn record_checkpoint(&mut self, tree: &BTreeSet<u64>, backend: usize, step: usize) {
         for (_, entry) in self.files.iter_mut().filter(|(file, _)| tree.contains(file)) {
-            entry.witnesses.entry(backend).or_insert(step);
+            entry.checkpointed_at.entry(backend).or_insert(step);
         }
     }
 
@@ -62,19 +62,19 @@ impl Ledger {
         uploaded: &BTreeSet<u64>,
     ) {
         for (file, entry) in &mut self.files {
-            entry.witnesses.retain(|witness, since| *witness != backend || *since < step);
+            entry.checkpointed_at.retain(|holder, since| *holder != backend || *since < step);
             let has_copy = if uploaded.contains(file) {
                 site.has(*file, Form::Block)
             } else {
                 site.has_bytes_of(*file)
             };
-            entry.rolled_back |= entry.witnesses.is_empty() || !has_copy;
+            entry.rolled_back |= entry.checkpointed_at.is_empty() || !has_copy;
         }
     }
 
     /// Returns the files that the backends must have.
     pub fn protected(&self) -> impl Iterator<Item = u64> + '_ {
-        let is_protected = |entry: &Entry| !entry.given_up && !entry.rolled_back;
+        let is_protected = |entry: &Entry| !entry.discarded && !entry.rolled_back;
         self.files.iter().filter(move |(_, entry)| is_protected(entry)).map(|(file, _)| *file)
     }
 }

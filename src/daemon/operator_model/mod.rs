@@ -18,7 +18,7 @@ use self::actions::Model;
 
 const STEPS: usize = 30;
 
-fn variable(name: &str, default: u64) -> u64 {
+fn env_or(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().unwrap())
 }
 
@@ -33,34 +33,34 @@ fn acknowledged_files_survive_operator_actions_on_encrypted_backends() {
 }
 
 fn run_seeds(seeds: u64, is_encrypted: bool) {
-    let first = variable("CAIRN_SEED", 1);
-    let count = variable("CAIRN_SEEDS", seeds);
-    let next = AtomicU64::new(first);
-    let drills = AtomicU64::new(0);
+    let first = env_or("CAIRN_SEED", 1);
+    let count = env_or("CAIRN_SEEDS", seeds);
+    let next_seed = AtomicU64::new(first);
+    let recoveries_checked = AtomicU64::new(0);
 
     // A seed mostly waits for its volumes' threads.
-    let workers = variable("CAIRN_WORKERS", 2);
+    let workers = env_or("CAIRN_WORKERS", 2);
     std::thread::scope(|scope| {
         for _ in 0..workers {
             scope.spawn(|| {
                 loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
+                    let seed = next_seed.fetch_add(1, Ordering::Relaxed);
                     if seed >= first + count {
                         return;
                     }
 
                     let mut model = Model::new(seed, is_encrypted);
                     if let Err(violation) = (0..STEPS).try_for_each(|_| model.step()) {
-                        next.store(first + count, Ordering::Relaxed);
+                        next_seed.store(first + count, Ordering::Relaxed);
                         panic!("seed {seed}: {violation}\n{}", model.trace());
                     }
-                    drills.fetch_add(model.drills(), Ordering::Relaxed);
+                    recoveries_checked.fetch_add(model.recoveries_checked(), Ordering::Relaxed);
                 }
             });
         }
     });
 
-    let drills = drills.into_inner();
-    eprintln!("{count} seeds of {STEPS} steps, {drills} recoveries checked");
-    assert!(drills >= count, "the status was almost never ok");
+    let recoveries_checked = recoveries_checked.into_inner();
+    eprintln!("{count} seeds of {STEPS} steps, {recoveries_checked} recoveries checked");
+    assert!(recoveries_checked >= count, "the status was almost never ok");
 }

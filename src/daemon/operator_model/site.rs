@@ -116,19 +116,19 @@ impl Site {
         let wanted = content(file);
         if let Some(keyring) = &self.keyring {
             return (0..BACKENDS)
-                .any(|one| has_encrypted(&self.location(one), keyring, &wanted, form));
+                .any(|backend| has_encrypted(&self.location(backend), keyring, &wanted, form));
         }
 
         let is_block = |path: &PathBuf| {
-            fs::metadata(path).is_ok_and(|found| found.len() == FILE_BYTES as u64)
-                && fs::read(path).is_ok_and(|found| found == wanted)
+            fs::metadata(path).is_ok_and(|metadata| metadata.len() == FILE_BYTES as u64)
+                && fs::read(path).is_ok_and(|bytes| bytes == wanted)
         };
 
         let has_patch = |path: &PathBuf| {
-            fs::read(path).is_ok_and(|found| found.windows(FILE_BYTES).any(|part| part == wanted))
+            fs::read(path).is_ok_and(|bytes| bytes.windows(FILE_BYTES).any(|part| part == wanted))
         };
         let files = |folder| {
-            (0..BACKENDS).flat_map(move |one| files_below(&self.location(one).join(folder)))
+            (0..BACKENDS).flat_map(move |backend| files_below(&self.location(backend).join(folder)))
         };
         match form {
             Form::Block => files("blocks").any(|path| is_block(&path)),

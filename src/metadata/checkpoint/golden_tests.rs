@@ -22,7 +22,7 @@ fn golden(version: u64) -> PathBuf {
 
 /// Resets the columns that `version` lacks. Version 2 added `holes`, 3 the content times, 4 the
 /// events' `severity`, `backend` and `count`, and 5 `former`.
-fn of_version(version: u64, mut rows: Vec<Change>) -> Vec<Change> {
+fn as_of_version(version: u64, mut rows: Vec<Change>) -> Vec<Change> {
     for row in &mut rows {
         match row {
             Change::Inode(_, Some(inode)) => {
@@ -38,7 +38,8 @@ fn of_version(version: u64, mut rows: Vec<Change>) -> Vec<Change> {
                     record.holes = 0;
                 }
                 if version < 3 {
-                    (record.created_s, record.accessed_s) = (0, 0);
+                    record.created_s = 0;
+                    record.accessed_s = 0;
                 }
             }
             Change::Event(_, event) if version < 4 => {
@@ -53,7 +54,7 @@ fn of_version(version: u64, mut rows: Vec<Change>) -> Vec<Change> {
     rows
 }
 
-fn at(seconds: i64, nanoseconds: u32) -> Timestamp {
+fn timestamp(seconds: i64, nanoseconds: u32) -> Timestamp {
     Timestamp { seconds, nanoseconds }
 }
 
@@ -68,10 +69,10 @@ fn inode(ino: u64, kind: FileKind) -> Change {
         rdev: if kind == FileKind::BlockDevice { 0x0803 } else { 0 },
         nlink: if ino == 10 { 2 } else { 1 },
         size: if content.is_some() { 5 << 40 } else { 0 },
-        atime: at(1_700_000_000, 1),
-        mtime: at(-1, 999_999_999),
-        ctime: at(i64::MAX, 0),
-        btime: at(i64::MIN, 2),
+        atime: timestamp(1_700_000_000, 1),
+        mtime: timestamp(-1, 999_999_999),
+        ctime: timestamp(i64::MAX, 0),
+        btime: timestamp(i64::MIN, 2),
         content,
         profile: if ino == 10 { "unixfs-v0-2015".into() } else { String::new() },
         target: if kind == FileKind::Symlink { b"../\xff target".to_vec() } else { Vec::new() },
@@ -97,7 +98,7 @@ fn xattr(name: &[u8], value: Option<&[u8]>) -> Change {
 }
 
 fn copy(backend: &str, state: CopyState, method: VerifyMethod) -> CopyRecord {
-    CopyRecord { backend: backend.parse().unwrap(), state, at: at(1_700_000_001, 7), method }
+    CopyRecord { backend: backend.parse().unwrap(), state, at: timestamp(1_700_000_001, 7), method }
 }
 
 fn content(seed: u64, pin: PinState, copies: Vec<CopyRecord>) -> Change {
@@ -122,7 +123,7 @@ fn content(seed: u64, pin: PinState, copies: Vec<CopyRecord>) -> Change {
 
 fn event(number: u64) -> Change {
     let event = EventRecord {
-        at: at(11, 12),
+        at: timestamp(11, 12),
         kind: "copy_corrupt".into(),
         subject: "bafy".into(),
         detail: "leaf 3".into(),
@@ -246,7 +247,7 @@ fn write(dir: &Path) -> Manifest {
         backends: [("disk".to_owned(), "file:///mnt/disk".to_owned())].into(),
         writer: serde_json::from_str("\"0a1b2c3d-4e5f-4a6b-9c7d-8e9fa0b1c2d3\"").unwrap(),
         versions: [("0a1b2c3d-4e5f-4a6b-9c7d-8e9fa0b1c2d3".to_owned(), 44)].into(),
-        created: at(1_700_000_002, 5),
+        created: timestamp(1_700_000_002, 5),
         files: 2,
         bytes: 5 << 40,
     };
@@ -262,22 +263,22 @@ fn local_files(manifest: &Manifest) -> Vec<String> {
 
 #[test]
 fn reads_golden_format_1_checkpoint() {
-    reads_as_it_was_written(1);
+    assert_golden_reads_back(1);
 }
 
 #[test]
 fn reads_golden_checkpoint_with_holes() {
-    reads_as_it_was_written(2);
+    assert_golden_reads_back(2);
 }
 
 #[test]
 fn reads_golden_checkpoint_with_content_times() {
-    reads_as_it_was_written(3);
+    assert_golden_reads_back(3);
 }
 
 #[test]
 fn reads_golden_checkpoint_with_event_severities() {
-    reads_as_it_was_written(4);
+    assert_golden_reads_back(4);
 }
 
 #[test]
@@ -288,10 +289,10 @@ fn reads_golden_checkpoint_with_former_contents() {
         fs::create_dir_all(&dir).unwrap();
         write(&dir);
     }
-    reads_as_it_was_written(5);
+    assert_golden_reads_back(5);
 }
 
-fn reads_as_it_was_written(version: u64) {
+fn assert_golden_reads_back(version: u64) {
     let dir = golden(version);
     let manifest =
         Manifest::decode(&fs::read(dir.join("manifest-000000000044.json")).unwrap()).unwrap();
@@ -311,11 +312,11 @@ fn reads_as_it_was_written(version: u64) {
     for table in [Table::Inodes, Table::Dentries, Table::Xattrs, Table::Contents, Table::Events] {
         rows.extend(read_table(&base, table).unwrap().map(Result::unwrap));
     }
-    assert_eq!(rows, of_version(version, base_rows()));
+    assert_eq!(rows, as_of_version(version, base_rows()));
 
     for (sequence, rows) in DELTAS.into_iter().zip(delta_rows()) {
         let path = dir.join(format!("delta-{sequence:012}.parquet"));
-        assert_eq!(read_delta(&path).unwrap(), of_version(version, rows), "delta {sequence}");
+        assert_eq!(read_delta(&path).unwrap(), as_of_version(version, rows), "delta {sequence}");
     }
 }
 
@@ -377,7 +378,9 @@ fn merged_delta_has_each_latest_row_once_and_all_events_in_order() {
                 _ => content(n, PinState::AtTarget, copies[..rng.usize(..4)].to_vec()),
             };
             match super::apply::key_of(&row) {
-                Some(key) => drop(latest.insert(key, row.clone())),
+                Some(key) => {
+                    latest.insert(key, row.clone());
+                }
                 None => events.push(row.clone()),
             }
             rows.push(row);
@@ -409,8 +412,9 @@ fn encoding_is_deterministic() {
 
     assert_eq!(first, second, "the CIDs are deterministic");
     for name in local_files(&first) {
-        let [one, two] = dirs.each_ref().map(|dir| fs::read(dir.path().join(&name)).unwrap());
-        assert!(one == two, "{name} differs");
+        let [first_bytes, second_bytes] =
+            dirs.each_ref().map(|dir| fs::read(dir.path().join(&name)).unwrap());
+        assert!(first_bytes == second_bytes, "{name} differs");
     }
 }
 
@@ -456,8 +460,9 @@ fn newer_manifest_is_not_reported_as_corrupt() {
         "{error}"
     );
 
-    let cut = Manifest::decode(&text.as_bytes()[..text.len() - 2]).unwrap_err().to_string();
-    assert!(cut.contains("cannot decode the manifest"), "{cut}");
+    let truncated_error =
+        Manifest::decode(&text.as_bytes()[..text.len() - 2]).unwrap_err().to_string();
+    assert!(truncated_error.contains("cannot decode the manifest"), "{truncated_error}");
 }
 
 #[test]

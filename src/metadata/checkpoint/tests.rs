@@ -97,14 +97,14 @@ fn change() -> impl Strategy<Value = Change> {
 type Rows = std::collections::BTreeMap<String, Change>;
 
 fn apply(rows: &mut Rows, change: &Change) {
-    let (key, gone) = match change {
+    let (key, is_deleted) = match change {
         Change::Inode(ino, row) => (format!("i{ino}"), row.is_none()),
         Change::Dentry(parent, name, row) => (format!("d{parent}{name:?}"), row.is_none()),
         Change::Xattr(ino, name, row) => (format!("x{ino}{name:?}"), row.is_none()),
         Change::Content(root, row) => (format!("c{root}"), row.is_none()),
         Change::Event(..) => return,
     };
-    if gone {
+    if is_deleted {
         rows.remove(&key);
     } else {
         rows.insert(key, change.clone());

@@ -18,7 +18,7 @@ fn tree(engine: &Arc<MemoryEngine>) -> Arc<Namespace> {
     Arc::new(Namespace::open(Arc::clone(engine) as _, at(0)).unwrap())
 }
 
-fn log_in(dir: &Path) -> (Arc<Namespace>, EventLog) {
+fn open_log(dir: &Path) -> (Arc<Namespace>, EventLog) {
     let namespace = tree(&Arc::default());
     let log = EventLog::open(dir, Arc::clone(&namespace)).unwrap();
     (namespace, log)
@@ -60,7 +60,7 @@ fn kind_and_severity_names_are_stable_and_unique() {
 #[test]
 fn sealing_moves_events_from_rows_to_file() {
     let dir = tempfile::tempdir().unwrap();
-    let (namespace, log) = log_in(dir.path());
+    let (namespace, log) = open_log(dir.path());
     append(&namespace, 0..100);
 
     let query = EventQuery { limit: 1000, ..EventQuery::default() };
@@ -97,8 +97,8 @@ fn crash_while_sealing_duplicates_nothing() {
     assert!(namespace.event_numbers().is_empty());
 
     append(&namespace, 50..51);
-    let all = log.query(&EventQuery { limit: 99, ..EventQuery::default() }).unwrap();
-    assert_eq!(numbers(&all), (1..=51).collect::<Vec<u64>>());
+    let page = log.query(&EventQuery { limit: 99, ..EventQuery::default() }).unwrap();
+    assert_eq!(numbers(&page), (1..=51).collect::<Vec<u64>>());
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "the unfinished file is gone");
 
     // A tree that lost all its rows continues numbering after the sealed files.
@@ -110,7 +110,7 @@ fn crash_while_sealing_duplicates_nothing() {
 #[test]
 fn events_are_sealed_by_count_or_age() {
     let dir = tempfile::tempdir().unwrap();
-    let (namespace, log) = log_in(dir.path());
+    let (namespace, log) = open_log(dir.path());
     assert!(!log.seal_if_due(at(0)).unwrap());
 
     append(&namespace, 0..10);
@@ -130,7 +130,7 @@ fn events_are_sealed_by_count_or_age() {
 #[test]
 fn retention_by_age_and_size_keeps_newest_file() {
     let dir = tempfile::tempdir().unwrap();
-    let (namespace, log) = log_in(dir.path());
+    let (namespace, log) = open_log(dir.path());
     for file in 0..10 {
         append(&namespace, file * 100..file * 100 + 100);
         log.seal().unwrap();
@@ -138,15 +138,16 @@ fn retention_by_age_and_size_keeps_newest_file() {
 
     let day = 86_400;
     let keep = |days, bytes| Retention { days, bytes };
-    let first = |log: &EventLog| log.files()[0].first;
+    let first_number = |log: &EventLog| log.files()[0].first;
+
     assert_eq!(log.retain(keep(1, u64::MAX), at(day)).unwrap(), 0);
     assert_eq!(log.retain(keep(1, u64::MAX), at(day + 300)).unwrap(), 3);
-    assert_eq!(first(&log), 301);
+    assert_eq!(first_number(&log), 301);
 
-    let all: u64 = log.files().iter().map(|file| file.bytes).sum();
-    assert_eq!(log.retain(keep(1, all - 1), at(0)).unwrap(), 1);
+    let total_bytes: u64 = log.files().iter().map(|file| file.bytes).sum();
+    assert_eq!(log.retain(keep(1, total_bytes - 1), at(0)).unwrap(), 1);
     assert_eq!(log.retain(keep(0, 0), at(i64::MAX / 2_000_000_000)).unwrap(), 5);
-    assert_eq!(first(&log), 901);
+    assert_eq!(first_number(&log), 901);
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 
     let page = log.query(&EventQuery { limit: 5, after: Some(0), ..EventQuery::default() });
@@ -156,7 +157,7 @@ fn retention_by_age_and_size_keeps_newest_file() {
 #[test]
 fn corrupt_event_file_is_skipped_and_reported() {
     let dir = tempfile::tempdir().unwrap();
-    let (namespace, log) = log_in(dir.path());
+    let (namespace, log) = open_log(dir.path());
     for file in 0..3 {
         append(&namespace, file * 10..file * 10 + 10);
         log.seal().unwrap();
@@ -169,19 +170,20 @@ fn corrupt_event_file_is_skipped_and_reported() {
     fs::write(&path, &bytes[..bytes.len() / 2]).unwrap();
     assert!(check_event_file(&path).unwrap_err().to_string().contains("is damaged"));
 
-    let all = log.query(&EventQuery { limit: 99, ..EventQuery::default() }).unwrap();
-    assert_eq!(numbers(&all), (1..=10).chain(21..=30).collect::<Vec<u64>>());
-    fs::write(dir.path().join(format!("events-{:020}-{:020}.parquet", 7, 9)), &bytes).unwrap();
-    let other = dir.path().join(format!("events-{:020}-{:020}.parquet", 7, 9));
+    let page = log.query(&EventQuery { limit: 99, ..EventQuery::default() }).unwrap();
+    assert_eq!(numbers(&page), (1..=10).chain(21..=30).collect::<Vec<u64>>());
+
+    let misnamed = dir.path().join(format!("events-{:020}-{:020}.parquet", 7, 9));
+    fs::write(&misnamed, &bytes).unwrap();
     assert!(
-        check_event_file(&other).unwrap_err().to_string().contains("do not match its file name")
+        check_event_file(&misnamed).unwrap_err().to_string().contains("do not match its file name")
     );
 }
 
 #[test]
 fn unknown_kind_and_severity_are_shown() {
     let dir = tempfile::tempdir().unwrap();
-    let (namespace, log) = log_in(dir.path());
+    let (namespace, log) = open_log(dir.path());
     let unknown_kind = EventRecord { kind: "copy_teleported".into(), ..event(1) };
     namespace.append_event(&unknown_kind).unwrap();
 
@@ -193,20 +195,23 @@ fn unknown_kind_and_severity_are_shown() {
 }
 
 /// Reference implementation of a query: filters all events, then applies the limit.
-fn naive_query(all: &[NumberedEvent], query: &EventQuery) -> Vec<u64> {
-    let wanted: Vec<u64> = all
+fn naive_query(events: &[NumberedEvent], query: &EventQuery) -> Vec<u64> {
+    let matching: Vec<u64> = events
         .iter()
-        .filter(|e| query.after.is_none_or(|after| e.number > after) && query.wants(&e.event))
-        .map(|e| e.number)
+        .filter(|numbered| {
+            query.after.is_none_or(|after| numbered.number > after) && query.wants(&numbered.event)
+        })
+        .map(|numbered| numbered.number)
         .collect();
-    let cut = query.limit.min(wanted.len());
+
+    let count = query.limit.min(matching.len());
     match query.after {
-        Some(_) => wanted[..cut].to_vec(),
-        None => wanted[wanted.len() - cut..].to_vec(),
+        Some(_) => matching[..count].to_vec(),
+        None => matching[matching.len() - count..].to_vec(),
     }
 }
 
-fn some_query() -> impl Strategy<Value = EventQuery> {
+fn any_query() -> impl Strategy<Value = EventQuery> {
     let kind = prop::sample::select(EventKind::ALL).prop_map(|kind| kind.as_str().to_owned());
     let severity = prop::sample::select(Severity::ALL.to_vec());
     let parts = (
@@ -238,37 +243,40 @@ proptest! {
     #[test]
     fn paging_matches_full_scan(
         seals in prop::collection::vec(1..60u64, 1..6),
-        queries in prop::collection::vec(some_query(), 8),
+        queries in prop::collection::vec(any_query(), 8),
     ) {
         let dir = tempfile::tempdir().unwrap();
-        let (namespace, log) = log_in(dir.path());
-        let mut next = 0;
+        let (namespace, log) = open_log(dir.path());
+        let mut appended = 0;
         for (index, count) in seals.iter().enumerate() {
-            append(&namespace, next..next + count);
-            next += count;
+            append(&namespace, appended..appended + count);
+            appended += count;
             if index + 1 < seals.len() {
                 log.seal().unwrap();
             }
         }
-        let all: Vec<NumberedEvent> =
-            (0..next).map(|n| NumberedEvent { number: n + 1, event: event(n) }).collect();
+
+        let events: Vec<NumberedEvent> =
+            (0..appended).map(|n| NumberedEvent { number: n + 1, event: event(n) }).collect();
         for query in &queries {
             let page = log.query(query).unwrap();
-            prop_assert_eq!(numbers(&page), naive_query(&all, query), "{:?}", query);
+            prop_assert_eq!(numbers(&page), naive_query(&events, query), "{:?}", query);
+
             // Following the cursor from page to page skips no event.
             let mut query = EventQuery { after: Some(query.after.unwrap_or(0)), ..query.clone() };
-            let wanted = naive_query(&all, &EventQuery { limit: usize::MAX, ..query.clone() });
-            let mut seen = Vec::new();
+            let expected = naive_query(&events, &EventQuery { limit: usize::MAX, ..query.clone() });
+            let mut paged = Vec::new();
             loop {
                 let page = log.query(&query).unwrap();
-                seen.extend(numbers(&page));
+                paged.extend(numbers(&page));
                 query.after = Some(page.next);
                 if !page.more {
                     break;
                 }
             }
-            prop_assert_eq!(seen, wanted);
-            prop_assert!(query.after >= Some(next), "the cursor is at the end");
+
+            prop_assert_eq!(paged, expected);
+            prop_assert!(query.after >= Some(appended), "the cursor is at the end");
         }
     }
 }
@@ -276,7 +284,7 @@ proptest! {
 #[test]
 fn first_page_reads_one_file() {
     let dir = tempfile::tempdir().unwrap();
-    let (namespace, log) = log_in(dir.path());
+    let (namespace, log) = open_log(dir.path());
     let count: u64 = crate::runtime::test_size(16, 128);
     let newest = count * 8192;
     for file in 0..count {

@@ -5,7 +5,7 @@ use super::super::{
     ContentCommit, ContentRecord, DentryRecord, InodeRecord, Namespace, PinState, QueueRecord,
     Stats, keys,
 };
-use super::{assert_sound, at, name, node, on_both};
+use super::{assert_sound, at, name, node, on_both_engines};
 use crate::types::{Cid, FileKind, Ino, cid};
 
 /// A directory with a hard-linked file, a plain file with content, and an xattr.
@@ -17,13 +17,13 @@ struct Sample {
 }
 
 fn sample(tree: &Namespace) -> Sample {
-    let make =
+    let create =
         |parent, text: &str, kind| tree.create(parent, &name(text), &node(kind)).unwrap().ino;
-    let directory = make(Ino::ROOT, "d", FileKind::Directory);
-    let linked = make(directory, "one", FileKind::File);
+    let directory = create(Ino::ROOT, "d", FileKind::Directory);
+    let linked = create(directory, "one", FileKind::File);
     tree.link(linked, Ino::ROOT, &name("two"), at(2)).unwrap();
 
-    let plain = make(directory, "plain", FileKind::File);
+    let plain = create(directory, "plain", FileKind::File);
     tree.set_xattr(plain, b"user.x", b"v", (false, false), at(2)).unwrap();
     let root = cid::of_raw(b"plain");
     let record = ContentRecord {
@@ -57,7 +57,7 @@ fn sample(tree: &Namespace) -> Sample {
     Sample { directory, linked, plain, root }
 }
 
-fn set(tree: &Namespace, key: &[u8], value: Option<&[u8]>) {
+fn set_row(tree: &Namespace, key: &[u8], value: Option<&[u8]>) {
     let mut tx = tree.engine().begin().unwrap();
     match value {
         Some(value) => tx.put(key, value),
@@ -66,65 +66,75 @@ fn set(tree: &Namespace, key: &[u8], value: Option<&[u8]>) {
     tx.commit().unwrap();
 }
 
-fn change<T>(tree: &Namespace, key: &[u8], change: impl Fn(&mut T))
+fn edit_row<T>(tree: &Namespace, key: &[u8], edit: impl Fn(&mut T))
 where
     T: Stored,
 {
     let mut row: T = decode(key, &tree.engine().get(key).unwrap().unwrap()).unwrap();
-    change(&mut row);
-    set(tree, key, Some(&encode(&row)));
+    edit(&mut row);
+    set_row(tree, key, Some(&encode(&row)));
 }
 
 /// Applies `damage`, expects a problem that mentions `text`, repairs it and expects a clean check.
-fn repaired(text: &str, damage: impl Fn(&Namespace, &Sample)) {
-    on_both(|tree| {
+fn assert_repaired(text: &str, damage: impl Fn(&Namespace, &Sample)) {
+    on_both_engines(|tree| {
         let sample = sample(tree);
         assert_sound(tree);
         damage(tree, &sample);
-        let mut said = Vec::new();
-        let found = tree.check(true, &mut |problem| said.push(problem.to_string())).unwrap();
-        assert!(said.iter().any(|line| line.contains(text)), "{text}: {said:#?}");
-        assert_eq!(found, said.len() as u64, "some problems were not repaired: {said:#?}");
+
+        let mut problems = Vec::new();
+        let repaired = tree.check(true, &mut |problem| problems.push(problem.to_string())).unwrap();
+        assert!(problems.iter().any(|line| line.contains(text)), "{text}: {problems:#?}");
+        assert_eq!(
+            repaired,
+            problems.len() as u64,
+            "some problems were not repaired: {problems:#?}"
+        );
         assert_sound(tree);
     });
 }
 
-fn dentry_of(parent: Ino, text: &str) -> Vec<u8> {
+fn dentry_key(parent: Ino, text: &str) -> Vec<u8> {
     keys::under(keys::DENTRY, parent, text.as_bytes())
 }
 
 #[test]
 fn dangling_entry_is_removed() {
-    repaired("does not exist", |tree, sample| set(tree, &keys::inode(sample.linked), None));
+    assert_repaired("does not exist", |tree, sample| {
+        set_row(tree, &keys::inode(sample.linked), None);
+    });
 }
 
 #[test]
 fn wrong_counts_are_repaired() {
-    repaired("links", |tree, sample| {
-        change(tree, &keys::inode(sample.linked), |row: &mut InodeRecord| row.nlink = 9);
+    assert_repaired("links", |tree, sample| {
+        edit_row(tree, &keys::inode(sample.linked), |row: &mut InodeRecord| row.nlink = 9);
     });
-    repaired("entries", |tree, sample| {
-        change(tree, &keys::inode(sample.directory), |row: &mut InodeRecord| row.entries = 9);
+    assert_repaired("entries", |tree, sample| {
+        edit_row(tree, &keys::inode(sample.directory), |row: &mut InodeRecord| row.entries = 9);
     });
-    repaired("is used by 1 files", |tree, sample| {
+    assert_repaired("is used by 1 files", |tree, sample| {
         let key = keys::of_cid(keys::CONTENT, &sample.root);
-        change(tree, &key, |row: &mut ContentRecord| row.refs = 9);
+        edit_row(tree, &key, |row: &mut ContentRecord| row.refs = 9);
     });
 }
 
 #[test]
 fn unreferenced_inode_is_relinked_with_content() {
-    repaired("has no directory entry", |tree, sample| {
-        set(tree, &dentry_of(sample.directory, "plain"), None);
+    assert_repaired("has no directory entry", |tree, sample| {
+        set_row(tree, &dentry_key(sample.directory, "plain"), None);
     });
-    on_both(|tree| {
+
+    on_both_engines(|tree| {
         let sample = sample(tree);
-        set(tree, &dentry_of(sample.directory, "plain"), None);
-        set(tree, &dentry_of(Ino::ROOT, "d"), None);
+        set_row(tree, &dentry_key(sample.directory, "plain"), None);
+        set_row(tree, &dentry_key(Ino::ROOT, "d"), None);
+
         tree.check(true, &mut |_| {}).unwrap();
-        let lost = tree.lookup(Ino::ROOT, &name("lost+found")).unwrap().ino;
+
+        let lost_and_found = tree.lookup(Ino::ROOT, &name("lost+found")).unwrap().ino;
         for ino in [sample.plain, sample.directory] {
-            assert_eq!(tree.lookup(lost, &name(&format!("#{ino}"))).unwrap().ino, ino);
+            assert_eq!(tree.lookup(lost_and_found, &name(&format!("#{ino}"))).unwrap().ino, ino);
         }
         assert_eq!(tree.inode(sample.plain).unwrap().content, Some(sample.root));
         assert_eq!(tree.content(&sample.root).unwrap().unwrap().refs, 1);
@@ -135,31 +145,35 @@ fn unreferenced_inode_is_relinked_with_content() {
 #[test]
 fn directory_order_index_is_rebuilt() {
     let order = |parent, cookie: u64| keys::under(keys::ORDER, parent, &cookie.to_be_bytes());
-    repaired("missing", |tree, sample| set(tree, &order(sample.directory, 16), None));
-    repaired("wrong", |tree, sample| set(tree, &order(sample.directory, 16), Some(b"\x01junk")));
-    repaired("stale", |tree, sample| {
-        let row = tree.engine().get(&order(sample.directory, 16)).unwrap().unwrap();
-        set(tree, &order(sample.directory, 99), Some(&row));
+    assert_repaired("missing", |tree, sample| set_row(tree, &order(sample.directory, 16), None));
+    assert_repaired("wrong", |tree, sample| {
+        set_row(tree, &order(sample.directory, 16), Some(b"\x01junk"));
     });
-    repaired("next readdir cookie", |tree, sample| {
-        change(tree, &keys::inode(sample.directory), |row: &mut InodeRecord| row.next_cookie = 16);
+    assert_repaired("stale", |tree, sample| {
+        let row = tree.engine().get(&order(sample.directory, 16)).unwrap().unwrap();
+        set_row(tree, &order(sample.directory, 99), Some(&row));
+    });
+    assert_repaired("next readdir cookie", |tree, sample| {
+        edit_row(tree, &keys::inode(sample.directory), |row: &mut InodeRecord| {
+            row.next_cookie = 16;
+        });
     });
 }
 
 #[test]
 fn wrong_file_types_and_parents_are_repaired() {
-    repaired("wrong file type", |tree, sample| {
-        let key = dentry_of(sample.directory, "plain");
-        change(tree, &key, |row: &mut DentryRecord| row.kind = FileKind::Fifo);
+    assert_repaired("wrong file type", |tree, sample| {
+        let key = dentry_key(sample.directory, "plain");
+        edit_row(tree, &key, |row: &mut DentryRecord| row.kind = FileKind::Fifo);
     });
-    repaired("its record says", |tree, sample| {
-        change(tree, &keys::inode(sample.plain), |row: &mut InodeRecord| row.parent = Ino::ROOT);
+    assert_repaired("its record says", |tree, sample| {
+        edit_row(tree, &keys::inode(sample.plain), |row: &mut InodeRecord| row.parent = Ino::ROOT);
     });
-    repaired("index row R", |tree, sample| {
-        set(tree, &keys::under(keys::PARENT, sample.linked, &Ino::ROOT.0.to_be_bytes()), None);
+    assert_repaired("index row R", |tree, sample| {
+        set_row(tree, &keys::under(keys::PARENT, sample.linked, &Ino::ROOT.0.to_be_bytes()), None);
     });
-    repaired("index row R", |tree, sample| {
-        set(
+    assert_repaired("index row R", |tree, sample| {
+        set_row(
             tree,
             &keys::under(keys::PARENT, sample.plain, &7u64.to_be_bytes()),
             Some(&encode(&1u32)),
@@ -169,32 +183,35 @@ fn wrong_file_types_and_parents_are_repaired() {
 
 #[test]
 fn stale_rows_are_removed() {
-    repaired("index row O", |tree, sample| {
-        set(tree, &keys::number(keys::ORPHAN, sample.plain.0), Some(&[1]));
+    assert_repaired("index row O", |tree, sample| {
+        set_row(tree, &keys::number(keys::ORPHAN, sample.plain.0), Some(&[1]));
     });
     for table in [keys::ORPHAN, keys::STAGED, keys::XATTR] {
-        repaired("stale", move |tree, _| {
-            set(tree, &keys::under(table, Ino(12_345), b""), Some(&[1]));
+        assert_repaired("stale", move |tree, _| {
+            set_row(tree, &keys::under(table, Ino(12_345), b""), Some(&[1]));
         });
     }
 
-    repaired("stale", |tree, _| {
+    assert_repaired("stale", |tree, _| {
         let row = QueueRecord::new(at(1));
-        set(tree, &keys::of_cid(keys::QUEUE, &cid::of_raw(b"none")), Some(&encode(&row)));
+        set_row(tree, &keys::of_cid(keys::QUEUE, &cid::of_raw(b"none")), Some(&encode(&row)));
     });
-    repaired("extended attributes", |tree, sample| {
-        set(tree, &keys::under(keys::XATTR, sample.plain, b"user.x"), None);
+    assert_repaired("extended attributes", |tree, sample| {
+        set_row(tree, &keys::under(keys::XATTR, sample.plain, b"user.x"), None);
     });
 }
 
 #[test]
 fn counters_and_next_inode_are_recomputed() {
-    repaired("counters", |tree, sample| {
+    assert_repaired("counters", |tree, sample| {
         // Bypass the namespace, so that its counters become wrong.
-        change(tree, &keys::inode(sample.plain), |row: &mut InodeRecord| row.size = 1000);
+        edit_row(tree, &keys::inode(sample.plain), |row: &mut InodeRecord| row.size = 1000);
     });
-    repaired("next inode number", |tree, _| set(tree, keys::NEXT_INO, Some(&encode(&2u64))));
-    on_both(|tree| {
+    assert_repaired("next inode number", |tree, _| {
+        set_row(tree, keys::NEXT_INO, Some(&encode(&2u64)));
+    });
+
+    on_both_engines(|tree| {
         sample(tree);
         tree.recount().unwrap();
         let stored = tree.engine().get(keys::STATS).unwrap().unwrap();
@@ -204,29 +221,30 @@ fn counters_and_next_inode_are_recomputed() {
 
 #[test]
 fn unrepairable_problems_are_only_reported() {
-    on_both(|tree| {
+    on_both_engines(|tree| {
         let sample = sample(tree);
         let content = keys::of_cid(keys::CONTENT, &sample.root);
-        set(tree, &content, Some(b"\x01\xff"));
+        set_row(tree, &content, Some(b"\x01\xff"));
         let queue = keys::of_cid(keys::QUEUE, &sample.root);
-        set(tree, &queue, None);
+        set_row(tree, &queue, None);
 
-        let mut said = Vec::new();
-        tree.check(true, &mut |problem| said.push(problem)).unwrap();
-        assert!(said.iter().any(|problem| !problem.is_repairable()), "{said:?}");
+        let mut problems = Vec::new();
+        tree.check(true, &mut |problem| problems.push(problem)).unwrap();
+        assert!(problems.iter().any(|problem| !problem.is_repairable()), "{problems:?}");
         assert_eq!(tree.engine().get(&content).unwrap().unwrap(), b"\x01\xff");
         assert_eq!(tree.inode(sample.plain).unwrap().content, Some(sample.root));
     });
 
-    on_both(|tree| {
+    on_both_engines(|tree| {
         let sample = sample(tree);
         let inner = tree.create(sample.directory, &name("in"), &node(FileKind::Directory)).unwrap();
-        change(tree, &keys::inode(sample.directory), |row: &mut InodeRecord| {
+        edit_row(tree, &keys::inode(sample.directory), |row: &mut InodeRecord| {
             row.parent = inner.ino;
         });
-        let mut said = String::new();
-        tree.check(false, &mut |problem| said += &problem.to_string()).unwrap();
-        assert!(said.contains("own ancestor"), "{said}");
+
+        let mut problems = String::new();
+        tree.check(false, &mut |problem| problems += &problem.to_string()).unwrap();
+        assert!(problems.contains("own ancestor"), "{problems}");
         assert!(tree.path_of(inner.ino).is_err() || tree.path_of(inner.ino).unwrap().is_none());
     });
 }

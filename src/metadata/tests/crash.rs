@@ -10,7 +10,7 @@ use super::{assert_sound, at, copy_folder, embedded, name, node, tree_over};
 use crate::types::{FileKind, Ino};
 
 /// Returns the path of the only log file.
-fn log(dir: &Path) -> PathBuf {
+fn log_path(dir: &Path) -> PathBuf {
     let files = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let mut found: Vec<_> = files.filter(|path| path.extension() == Some("log".as_ref())).collect();
     assert_eq!(found.len(), 1, "expected a single log file: {found:?}");
@@ -18,32 +18,32 @@ fn log(dir: &Path) -> PathBuf {
 }
 
 /// Returns the length of the log without trailing zeros.
-fn written(log: &Path) -> u64 {
-    let bytes = fs::read(log).unwrap();
+fn written_len(log_path: &Path) -> u64 {
+    let bytes = fs::read(log_path).unwrap();
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1)
 }
 
 /// Returns the number of surviving transactions, and asserts that they form a complete prefix.
-fn prefix(dir: &Path) -> usize {
+fn surviving_commits(dir: &Path) -> usize {
     let engine = EmbeddedEngine::open(dir, 1 << 20).unwrap();
-    let mut seen = Vec::new();
+    let mut rows = Vec::new();
     let snapshot = engine.snapshot().unwrap();
     snapshot
         .scan(b"k", b"l", &mut |key, value| {
-            seen.push((u32::from_be_bytes(key[1..5].try_into().unwrap()), value.to_vec()));
+            rows.push((u32::from_be_bytes(key[1..5].try_into().unwrap()), value.to_vec()));
             ControlFlow::Continue(())
         })
         .unwrap();
 
-    for (index, (number, value)) in seen.iter().enumerate() {
+    for (index, (number, value)) in rows.iter().enumerate() {
         assert_eq!(*number as usize, index, "a commit is missing before a later one");
         let twin = snapshot.get(&[b"B".as_slice(), &number.to_be_bytes()].concat()).unwrap();
         assert_eq!(twin.as_ref(), Some(value), "a transaction is partly visible");
     }
-    seen.len()
+    rows.len()
 }
 
-fn write(engine: &EmbeddedEngine, number: u32) {
+fn commit_numbered(engine: &EmbeddedEngine, number: u32) {
     let value = vec![number as u8 | 1; 20 + (number as usize * 37) % 300];
     let mut tx = engine.begin().unwrap();
     tx.put(&[b"k".as_slice(), &number.to_be_bytes()].concat(), &value);
@@ -60,26 +60,26 @@ fn truncated_wal_keeps_persisted_prefix() {
     // Log length and transaction count at each persist.
     let mut persisted = vec![(0, 0)];
     for number in 0..60u32 {
-        write(&engine, number);
+        commit_numbered(&engine, number);
         if number % 7 == 3 {
             engine.persist().unwrap();
-            persisted.push((written(&log(&live)), number as usize + 1));
+            persisted.push((written_len(&log_path(&live)), number as usize + 1));
         }
     }
 
-    let still = dir.path().join("still");
-    copy_folder(&live, &still);
-    let length = written(&log(&still));
-    let first = persisted[1].0;
+    let frozen = dir.path().join("still");
+    copy_folder(&live, &frozen);
+    let length = written_len(&log_path(&frozen));
+    let first_persist_len = persisted[1].0;
     let seed = crate::runtime::test_seed();
     println!("seed {seed}");
 
     let mut random = fastrand::Rng::with_seed(seed);
     for round in 0..crate::runtime::test_size(12, 40) {
         let crashed = dir.path().join(format!("crash{round}"));
-        copy_folder(&still, &crashed);
-        let cut = random.u64(first..=length);
-        let file = fs::OpenOptions::new().write(true).open(log(&crashed)).unwrap();
+        copy_folder(&frozen, &crashed);
+        let cut = random.u64(first_persist_len..=length);
+        let file = fs::OpenOptions::new().write(true).open(log_path(&crashed)).unwrap();
         file.set_len(cut).unwrap();
         if round % 2 == 0 {
             // The file length became durable before the data, so zeros follow.
@@ -87,15 +87,18 @@ fn truncated_wal_keeps_persisted_prefix() {
         }
         drop(file);
 
-        let kept = prefix(&crashed);
-        let due = persisted.iter().rfind(|(at, _)| *at <= cut).unwrap().1;
-        assert!(kept >= due, "cut at {cut} of {length}: {kept} of {due} persisted");
+        let kept = surviving_commits(&crashed);
+        let durable_commits = persisted.iter().rfind(|(len, _)| *len <= cut).unwrap().1;
+        assert!(
+            kept >= durable_commits,
+            "cut at {cut} of {length}: {kept} of {durable_commits} persisted"
+        );
 
         // Commits made after the crash survive too.
         let engine = EmbeddedEngine::open(&crashed, 1 << 20).unwrap();
-        write(&engine, kept as u32);
+        commit_numbered(&engine, kept as u32);
         drop(engine);
-        assert_eq!(prefix(&crashed), kept + 1);
+        assert_eq!(surviving_commits(&crashed), kept + 1);
         fs::remove_dir_all(&crashed).unwrap();
     }
 }
@@ -106,29 +109,29 @@ fn killed_namespace_keeps_every_commit() {
     let live = dir.path().join("live");
     let tree = tree_over(embedded(&live));
     for n in 0..200u32 {
-        let text = name(&format!("f{n}"));
-        let ino = tree.create(Ino::ROOT, &text, &node(FileKind::File)).unwrap().ino;
+        let file_name = name(&format!("f{n}"));
+        let ino = tree.create(Ino::ROOT, &file_name, &node(FileKind::File)).unwrap().ino;
         if n % 3 == 0 {
             tree.link(ino, Ino::ROOT, &name(&format!("l{n}")), at(2)).unwrap();
         }
 
         if n % 5 == 0 {
-            tree.unlink(Ino::ROOT, &text, at(3)).unwrap();
+            tree.unlink(Ino::ROOT, &file_name, at(3)).unwrap();
         }
 
         if n % 40 == 7 {
             // Simulate a process crash, without a close or a persist.
             let killed = dir.path().join(format!("killed{n}"));
             copy_folder(&live, &killed);
-            let found = tree_over(embedded(&killed));
-            assert_eq!(found.stats(), tree.stats());
+            let reopened = tree_over(embedded(&killed));
+            assert_eq!(reopened.stats(), tree.stats());
 
-            let entries = found.inode(Ino::ROOT).unwrap().entries;
+            let entries = reopened.inode(Ino::ROOT).unwrap().entries;
             assert_eq!(entries, tree.inode(Ino::ROOT).unwrap().entries);
-            assert_sound(&found);
+            assert_sound(&reopened);
 
-            let made = found.create(Ino::ROOT, &name("new"), &node(FileKind::File)).unwrap();
-            assert!(made.ino > ino, "an inode number was reused");
+            let created = reopened.create(Ino::ROOT, &name("new"), &node(FileKind::File)).unwrap();
+            assert!(created.ino > ino, "an inode number was reused");
         }
     }
 }
@@ -139,27 +142,29 @@ fn truncated_wal_leaves_consistent_namespace() {
     let live = dir.path().join("live");
     let tree = tree_over(embedded(&live));
     tree.engine().persist().unwrap();
-    let first = written(&log(&live));
+    let initial_len = written_len(&log_path(&live));
+
     for n in 0..60u32 {
         let kind = if n % 4 == 0 { FileKind::Directory } else { FileKind::File };
-        let made = tree.create(Ino::ROOT, &name(&format!("f{n}")), &node(kind)).unwrap();
+        let created = tree.create(Ino::ROOT, &name(&format!("f{n}")), &node(kind)).unwrap();
         if n % 4 == 1 {
-            tree.link(made.ino, Ino::ROOT, &name(&format!("l{n}")), at(2)).unwrap();
+            tree.link(created.ino, Ino::ROOT, &name(&format!("l{n}")), at(2)).unwrap();
         }
         if n % 8 == 4 {
             tree.rmdir(Ino::ROOT, &name(&format!("f{n}")), at(2)).unwrap();
         }
     }
 
-    let length = written(&log(&live));
+    let length = written_len(&log_path(&live));
     for round in 0..16 {
-        let cut = first + (length - first) * round / 16 + round;
+        let cut = initial_len + (length - initial_len) * round / 16 + round;
         let crashed = dir.path().join(format!("crash{round}"));
         copy_folder(&live, &crashed);
-        fs::OpenOptions::new().write(true).open(log(&crashed)).unwrap().set_len(cut).unwrap();
-        let found = tree_over(embedded(&crashed));
-        assert_sound(&found);
-        assert!(found.mark_count().unwrap() > 0, "changed rows are marked dirty");
+        fs::OpenOptions::new().write(true).open(log_path(&crashed)).unwrap().set_len(cut).unwrap();
+
+        let reopened = tree_over(embedded(&crashed));
+        assert_sound(&reopened);
+        assert!(reopened.mark_count().unwrap() > 0, "changed rows are marked dirty");
     }
 }
 
@@ -169,28 +174,29 @@ fn torn_last_commit_is_dropped() {
     let live = dir.path().join("live");
     let engine = EmbeddedEngine::open(&live, 1 << 20).unwrap();
     for number in 0..10 {
-        write(&engine, number);
+        commit_numbered(&engine, number);
     }
     engine.persist().unwrap();
-    let first = written(&log(&live));
+    let persisted_len = written_len(&log_path(&live));
 
     // One large commit spans many pages, some of which never reach the disk.
     let mut tx = engine.begin().unwrap();
     for number in 0..200u32 {
         tx.put(&[b"z".as_slice(), &number.to_be_bytes()].concat(), &[7; 300]);
     }
-
     tx.commit().unwrap();
-    let length = written(&log(&live));
-    for (round, hole) in (first..length - 4096).step_by(4096).enumerate() {
+
+    let length = written_len(&log_path(&live));
+    for (round, hole) in (persisted_len..length - 4096).step_by(4096).enumerate() {
         let torn = dir.path().join(format!("torn{round}"));
         copy_folder(&live, &torn);
-        let path = log(&torn);
+        let path = log_path(&torn);
         let mut bytes = fs::read(&path).unwrap();
         let page = hole.next_multiple_of(4096) as usize;
         bytes[page..page + 4096].fill(0);
         fs::write(&path, &bytes).unwrap();
-        assert_eq!(prefix(&torn), 10, "a hole at {page}");
+
+        assert_eq!(surviving_commits(&torn), 10, "a hole at {page}");
         fs::remove_dir_all(&torn).unwrap();
     }
 }
@@ -202,10 +208,10 @@ fn live_with_persists(live: &Path, random: &mut fastrand::Rng) -> Vec<(u64, usiz
     let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
     let mut persisted = Vec::new();
     for number in 0..80u32 {
-        write(&engine, number);
+        commit_numbered(&engine, number);
         if random.u8(0..6) == 0 || number == 5 {
             engine.persist().unwrap();
-            persisted.push((written(&log(dir.path())), number as usize + 1));
+            persisted.push((written_len(&log_path(dir.path())), number as usize + 1));
         }
     }
 
@@ -223,18 +229,22 @@ fn corruption_is_distinguished_from_torn_tail() {
     let persisted = live_with_persists(&live, &mut random);
 
     // A later commit records that this persist completed.
-    let known = persisted[persisted.len() - 2].0;
-    let before = fs::read(log(&live)).unwrap();
+    let synced_len = persisted[persisted.len() - 2].0;
+    let intact = fs::read(log_path(&live)).unwrap();
     for round in 0..24 {
         let damaged = dir.path().join(format!("damaged{round}"));
         copy_folder(&live, &damaged);
-        let path = log(&damaged);
-        let mut bytes = before.clone();
-        let at = random.usize(0..known as usize);
-        bytes[at] ^= 1 << random.u8(0..8);
+        let path = log_path(&damaged);
+        let mut bytes = intact.clone();
+        let offset = random.usize(0..synced_len as usize);
+        bytes[offset] ^= 1 << random.u8(0..8);
         fs::write(&path, &bytes).unwrap();
-        let text = EmbeddedEngine::open(&damaged, 1 << 20).err().unwrap().to_string();
-        assert!(text.contains("is damaged at byte"), "a flip at {at} of {known}: {text}");
+
+        let error = EmbeddedEngine::open(&damaged, 1 << 20).err().unwrap().to_string();
+        assert!(
+            error.contains("is damaged at byte"),
+            "a flip at {offset} of {synced_len}: {error}"
+        );
         assert_eq!(fs::read(&path).unwrap(), bytes, "the damaged file is unchanged");
         fs::remove_dir_all(&damaged).unwrap();
     }
@@ -244,16 +254,17 @@ fn corruption_is_distinguished_from_torn_tail() {
 fn corrupt_last_commit_is_detected_after_clean_close() {
     let dir = tempfile::tempdir().unwrap();
     let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
-    write(&engine, 0);
-    let path = log(dir.path());
-    let last = written(&path) as usize - 1;
+    commit_numbered(&engine, 0);
+    let path = log_path(dir.path());
+    let last = written_len(&path) as usize - 1;
     drop(engine);
 
     let mut bytes = fs::read(&path).unwrap();
     bytes[last] ^= 1;
     fs::write(&path, bytes).unwrap();
-    let text = EmbeddedEngine::open(dir.path(), 1 << 20).err().unwrap().to_string();
-    assert!(text.contains("is damaged at byte 0"), "{text}");
+
+    let error = EmbeddedEngine::open(dir.path(), 1 << 20).err().unwrap().to_string();
+    assert!(error.contains("is damaged at byte 0"), "{error}");
 }
 
 #[test]
@@ -264,8 +275,9 @@ fn partial_unsynced_writes_keep_persisted_data() {
     let dir = tempfile::tempdir().unwrap();
     let live = dir.path().join("live");
     let persisted = live_with_persists(&live, &mut random);
-    let whole = fs::read(log(&live)).unwrap();
-    let end = written(&log(&live)) as usize;
+    let intact = fs::read(log_path(&live)).unwrap();
+    let end = written_len(&log_path(&live)) as usize;
+
     for round in 0..24 {
         let crashed = dir.path().join(format!("crashed{round}"));
         copy_folder(&live, &crashed);
@@ -273,33 +285,36 @@ fn partial_unsynced_writes_keep_persisted_data() {
         // Power fails between this persist and the end of the next. Later sectors may be present in
         // any order, or torn.
         let index = random.usize(0..persisted.len());
-        let (durable, due) = persisted[index];
+        let (durable_len, durable_commits) = persisted[index];
         let stop = persisted.get(index + 1).map_or(end, |(next, _)| *next as usize);
-        let stop = random.usize(durable as usize..=stop);
-        let mut bytes = whole.clone();
+        let stop = random.usize(durable_len as usize..=stop);
+        let mut bytes = intact.clone();
         bytes[stop..].fill(0);
 
         let sector = if random.bool() { 512 } else { 4096 };
-        let mut at = durable as usize;
-        while at < stop {
-            let next = ((at / sector + 1) * sector).min(stop);
+        let mut offset = durable_len as usize;
+        while offset < stop {
+            let next = ((offset / sector + 1) * sector).min(stop);
             match random.u8(0..4) {
-                0 => bytes[at..next].fill(0),
-                1 => bytes[random.usize(at..next)..next].fill(0),
+                0 => bytes[offset..next].fill(0),
+                1 => bytes[random.usize(offset..next)..next].fill(0),
                 _ => {}
             }
-            at = next;
+            offset = next;
         }
 
-        fs::write(log(&crashed), &bytes).unwrap();
-        let kept = prefix(&crashed);
-        assert!(kept >= due, "only {kept} of {due} persisted commits survived");
+        fs::write(log_path(&crashed), &bytes).unwrap();
+        let kept = surviving_commits(&crashed);
+        assert!(
+            kept >= durable_commits,
+            "only {kept} of {durable_commits} persisted commits survived"
+        );
 
         let engine = EmbeddedEngine::open(&crashed, 1 << 20).unwrap();
-        write(&engine, kept as u32);
+        commit_numbered(&engine, kept as u32);
         engine.persist().unwrap();
         drop(engine);
-        assert_eq!(prefix(&crashed), kept + 1);
+        assert_eq!(surviving_commits(&crashed), kept + 1);
         fs::remove_dir_all(&crashed).unwrap();
     }
 }

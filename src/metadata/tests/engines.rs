@@ -10,7 +10,7 @@ use proptest::prelude::*;
 
 use super::super::{Commit, EmbeddedEngine, Engine, MemoryEngine, MetadataError, Reader, transact};
 
-fn engines(test: impl Fn(&dyn Engine)) {
+fn on_each_engine(test: impl Fn(&dyn Engine)) {
     test(&MemoryEngine::default());
     let dir = tempfile::tempdir().unwrap();
     test(&EmbeddedEngine::open(dir.path(), 1 << 20).unwrap());
@@ -35,7 +35,7 @@ fn put(engine: &dyn Engine, pairs: &[(&[u8], &[u8])]) {
 
 #[test]
 fn uncommitted_writes_are_isolated() {
-    engines(|engine| {
+    on_each_engine(|engine| {
         put(engine, &[(b"a", b"1"), (b"c", b"3")]);
 
         let mut tx = engine.begin().unwrap();
@@ -44,8 +44,8 @@ fn uncommitted_writes_are_isolated() {
         assert_eq!(tx.get(b"b").unwrap().unwrap(), b"2");
         assert_eq!(tx.get(b"c").unwrap(), None);
 
-        let seen = rows(tx.as_ref(), b"a", b"z");
-        assert_eq!(seen, [(b"a".to_vec(), b"1".to_vec()), (b"b".to_vec(), b"2".to_vec())]);
+        let visible = rows(tx.as_ref(), b"a", b"z");
+        assert_eq!(visible, [(b"a".to_vec(), b"1".to_vec()), (b"b".to_vec(), b"2".to_vec())]);
         assert_eq!(engine.get(b"b").unwrap(), None);
         assert_eq!(engine.get(b"c").unwrap().unwrap(), b"3");
 
@@ -57,12 +57,12 @@ fn uncommitted_writes_are_isolated() {
 
 #[test]
 fn bulk_commit_is_atomic_and_last_write_wins() {
-    engines(|engine| {
+    on_each_engine(|engine| {
         let mut random = fastrand::Rng::with_seed(27);
         let mut model = BTreeMap::new();
         for count in [0, 1, 20_000, 300, 5000] {
-            let now = || rows(engine.snapshot().unwrap().as_ref(), b"a", b"z");
-            let before = now();
+            let committed_rows = || rows(engine.snapshot().unwrap().as_ref(), b"a", b"z");
+            let before = committed_rows();
             let mut tx = engine.begin_bulk().unwrap();
             for _ in 0..count {
                 let mut key = vec![random.u8(b'a'..b'd')];
@@ -77,16 +77,16 @@ fn bulk_commit_is_atomic_and_last_write_wins() {
                 }
             }
 
-            assert!(now() == before, "{count} rows");
+            assert!(committed_rows() == before, "{count} rows");
             assert_eq!(tx.commit().unwrap(), Commit::Done);
-            assert!(now() == Vec::from_iter(model.clone()), "{count} rows");
+            assert!(committed_rows() == Vec::from_iter(model.clone()), "{count} rows");
         }
     });
 }
 
 #[test]
 fn a_dropped_transaction_leaves_nothing() {
-    engines(|engine| {
+    on_each_engine(|engine| {
         let mut tx = engine.begin().unwrap();
         tx.put(b"a", b"1");
         drop(tx);
@@ -96,7 +96,7 @@ fn a_dropped_transaction_leaves_nothing() {
 
 #[test]
 fn snapshot_ignores_later_commits() {
-    engines(|engine| {
+    on_each_engine(|engine| {
         put(engine, &[(b"a", b"1"), (b"b", b"1")]);
         let before = engine.snapshot().unwrap();
         put(engine, &[(b"a", b"2"), (b"c", b"2")]);
@@ -110,7 +110,7 @@ fn snapshot_ignores_later_commits() {
 
 #[test]
 fn scan_is_ordered_half_open_and_stoppable() {
-    engines(|engine| {
+    on_each_engine(|engine| {
         put(engine, &[(b"a", b""), (b"a\x00", b""), (b"a\xff", b""), (b"b", b""), (b"B", b"")]);
         let keys = |start: &[u8], end: &[u8]| -> Vec<Vec<u8>> {
             let snapshot = engine.snapshot().unwrap();
@@ -133,7 +133,7 @@ fn scan_is_ordered_half_open_and_stoppable() {
 
 #[test]
 fn empty_value_is_stored() {
-    engines(|engine| {
+    on_each_engine(|engine| {
         put(engine, &[(b"a", b"")]);
         assert_eq!(engine.get(b"a").unwrap(), Some(Vec::new()));
     });
@@ -141,7 +141,7 @@ fn empty_value_is_stored() {
 
 #[test]
 fn read_conflict_aborts_transaction() {
-    engines(|engine| {
+    on_each_engine(|engine| {
         put(engine, &[(b"a", b"1")]);
         for (read, changed, conflict) in
             [(b"a", b"a", true), (b"n", b"n", true), (b"a", b"x", false)]
@@ -162,7 +162,7 @@ fn read_conflict_aborts_transaction() {
 
 #[test]
 fn phantom_in_read_range_conflicts() {
-    engines(|engine| {
+    on_each_engine(|engine| {
         put(engine, &[(b"d1", b""), (b"d5", b""), (b"e", b"")]);
         let attempt = |change: &dyn Fn()| {
             let mut tx = engine.begin().unwrap();
@@ -185,7 +185,7 @@ fn phantom_in_read_range_conflicts() {
 
 #[test]
 fn blind_writes_of_one_key_do_not_conflict() {
-    engines(|engine| {
+    on_each_engine(|engine| {
         let mut tx = engine.begin().unwrap();
         tx.put(b"a", b"1");
         put(engine, &[(b"a", b"2")]);
@@ -196,7 +196,7 @@ fn blind_writes_of_one_key_do_not_conflict() {
 
 #[test]
 fn block_index_keys_coexist_with_other_keys() {
-    engines(|engine| {
+    on_each_engine(|engine| {
         put(engine, &[(b"B1", b"x"), (b"C1", b"y"), (b"P1", b"z"), (b"Q1", b"q")]);
         let snapshot = engine.snapshot().unwrap();
         assert_eq!(rows(snapshot.as_ref(), b"B", b"C"), [(b"B1".to_vec(), b"x".to_vec())]);
@@ -208,13 +208,13 @@ fn block_index_keys_coexist_with_other_keys() {
 #[test]
 fn concurrent_increments_are_not_lost() {
     const THREADS: u64 = 4;
-    const EACH: u64 = 100;
+    const INCREMENTS_PER_THREAD: u64 = 100;
 
-    engines(|engine| {
+    on_each_engine(|engine| {
         thread::scope(|scope| {
             for _ in 0..THREADS {
                 scope.spawn(|| {
-                    for _ in 0..EACH {
+                    for _ in 0..INCREMENTS_PER_THREAD {
                         let increment = |tx: &mut dyn super::super::Transaction| {
                             let old = tx
                                 .get(b"n")?
@@ -233,48 +233,48 @@ fn concurrent_increments_are_not_lost() {
         });
 
         let total = engine.get(b"n").unwrap().unwrap();
-        assert_eq!(u64::from_be_bytes(total.try_into().unwrap()), THREADS * EACH);
+        assert_eq!(u64::from_be_bytes(total.try_into().unwrap()), THREADS * INCREMENTS_PER_THREAD);
     });
 }
 
 #[test]
 fn write_skew_over_ranges_is_impossible() {
     // Each thread inserts only if the range is empty, so only one may succeed.
-    engines(|engine| {
+    on_each_engine(|engine| {
         for round in 0..20u8 {
             let barrier = Barrier::new(3);
-            let won = AtomicU64::new(0);
+            let winners = AtomicU64::new(0);
             thread::scope(|scope| {
-                for me in 0..3u8 {
+                for thread_id in 0..3u8 {
                     let barrier = &barrier;
-                    let won = &won;
+                    let winners = &winners;
                     scope.spawn(move || {
                         let mut tx = engine.begin().unwrap();
-                        let empty =
+                        let is_empty =
                             rows(tx.as_ref(), &[b'k', round], &[b'k', round + 1]).is_empty();
                         barrier.wait();
-                        if empty {
-                            tx.put(&[b'k', round, me], b"");
+                        if is_empty {
+                            tx.put(&[b'k', round, thread_id], b"");
                             if tx.commit().unwrap() == Commit::Done {
-                                won.fetch_add(1, Ordering::Relaxed);
+                                winners.fetch_add(1, Ordering::Relaxed);
                             }
                         }
                     });
                 }
             });
-            assert_eq!(won.load(Ordering::Relaxed), 1, "round {round}");
+            assert_eq!(winners.load(Ordering::Relaxed), 1, "round {round}");
         }
     });
 }
 
 #[test]
 fn concurrent_persists_all_return() {
-    engines(|engine| {
+    on_each_engine(|engine| {
         thread::scope(|scope| {
-            for me in 0..6u8 {
+            for thread_id in 0..6u8 {
                 scope.spawn(move || {
                     for n in 0..10u8 {
-                        put(engine, &[(&[b'k', me, n], b"v")]);
+                        put(engine, &[(&[b'k', thread_id, n], b"v")]);
                         engine.persist().unwrap();
                     }
                 });
@@ -298,7 +298,7 @@ fn embedded_engine_survives_reopen() {
 enum Step {
     Put(u8, u8),
     Delete(u8),
-    Getter(u8),
+    Get(u8),
     Scan(u8, u8),
 }
 
@@ -306,7 +306,7 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         (0u8..16, any::<u8>()).prop_map(|(k, v)| Step::Put(k, v)),
         (0u8..16).prop_map(Step::Delete),
-        (0u8..16).prop_map(Step::Getter),
+        (0u8..16).prop_map(Step::Get),
         (0u8..16, 0u8..16).prop_map(|(a, b)| Step::Scan(a, b)),
     ]
 }
@@ -327,7 +327,7 @@ fn agrees_with_a_map(engine: &dyn Engine, transactions: &[(Vec<Step>, bool)]) {
                     tx.delete(&[b'k', key]);
                     view.remove(&vec![b'k', key]);
                 }
-                Step::Getter(key) => {
+                Step::Get(key) => {
                     assert_eq!(tx.get(&[b'k', key]).unwrap().as_ref(), view.get(&vec![b'k', key]));
                 }
                 Step::Scan(start, end) => {
@@ -347,8 +347,8 @@ fn agrees_with_a_map(engine: &dyn Engine, transactions: &[(Vec<Step>, bool)]) {
         }
     }
 
-    let all: Vec<_> = model.into_iter().collect();
-    assert_eq!(rows(engine.snapshot().unwrap().as_ref(), b"k", b"l"), all);
+    let final_rows: Vec<_> = model.into_iter().collect();
+    assert_eq!(rows(engine.snapshot().unwrap().as_ref(), b"k", b"l"), final_rows);
 }
 
 proptest! {
@@ -357,13 +357,13 @@ proptest! {
     fn engines_agree_with_a_map(
         transactions in prop::collection::vec((prop::collection::vec(step(), 0..8), prop::bool::weighted(0.8)), 0..24)
     ) {
-        engines(|engine| agrees_with_a_map(engine, &transactions));
+        on_each_engine(|engine| agrees_with_a_map(engine, &transactions));
     }
 }
 
 #[test]
 fn an_engine_is_shared_between_threads() {
-    fn shared<T: Send + Sync + ?Sized>(_: &Arc<T>) {}
+    fn assert_shareable<T: Send + Sync + ?Sized>(_: &Arc<T>) {}
     let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
-    shared(&engine);
+    assert_shareable(&engine);
 }

@@ -21,13 +21,15 @@ struct Plan {
     fails: Option<Fails>,
     /// Whether the failure persists until healed, instead of occurring once.
     permanent: bool,
+    /// Whether `admit` blocks.
     behind: bool,
+    /// The number of callers inside `admit`.
     waiting: u32,
 }
 
 #[derive(Default)]
 pub(crate) struct FailingEngine {
-    below: MemoryEngine,
+    inner: MemoryEngine,
     plan: Mutex<Plan>,
     changed: Condvar,
 }
@@ -35,7 +37,8 @@ pub(crate) struct FailingEngine {
 impl FailingEngine {
     pub fn fail(&self, fails: Fails, permanent: bool) {
         let mut plan = self.plan.lock();
-        (plan.fails, plan.permanent) = (Some(fails), permanent);
+        plan.fails = Some(fails);
+        plan.permanent = permanent;
     }
 
     pub fn heal(&self) {
@@ -53,9 +56,9 @@ impl FailingEngine {
         self.changed.wait_while(&mut plan, |plan| plan.waiting < count);
     }
 
-    fn check(&self, now: &Fails) -> Result<(), MetadataError> {
+    fn check(&self, operation: &Fails) -> Result<(), MetadataError> {
         let mut plan = self.plan.lock();
-        if plan.fails.as_ref() != Some(now) {
+        if plan.fails.as_ref() != Some(operation) {
             return Ok(());
         }
         if !plan.permanent {
@@ -65,8 +68,8 @@ impl FailingEngine {
     }
 
     fn check_commit(&self) -> Result<(), MetadataError> {
-        if let Some(Fails::Commit(left @ 1..)) = &mut self.plan.lock().fails {
-            *left -= 1;
+        if let Some(Fails::Commit(remaining @ 1..)) = &mut self.plan.lock().fails {
+            *remaining -= 1;
             return Ok(());
         }
         self.check(&Fails::Commit(0))
@@ -75,20 +78,20 @@ impl FailingEngine {
 
 impl Engine for FailingEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
-        self.below.get(key)
+        self.inner.get(key)
     }
 
     fn snapshot(&self) -> Result<Box<dyn Reader + '_>, MetadataError> {
         self.check(&Fails::Snapshot)?;
-        Ok(Box::new(FailingReader { engine: self, below: self.below.snapshot()? }))
+        Ok(Box::new(FailingReader { engine: self, inner: self.inner.snapshot()? }))
     }
 
     fn begin(&self) -> Result<Box<dyn Transaction + '_>, MetadataError> {
-        Ok(Box::new(FailingTransaction { engine: self, below: self.below.begin()? }))
+        Ok(Box::new(FailingTransaction { engine: self, inner: self.inner.begin()? }))
     }
 
     fn persist(&self) -> Result<(), MetadataError> {
-        self.below.persist()
+        self.inner.persist()
     }
 
     fn admit(&self) -> Result<(), MetadataError> {
@@ -103,13 +106,13 @@ impl Engine for FailingEngine {
 
 struct FailingReader<'e> {
     engine: &'e FailingEngine,
-    below: Box<dyn Reader + 'e>,
+    inner: Box<dyn Reader + 'e>,
 }
 
 impl Reader for FailingReader<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
         self.engine.check(&Fails::Read(key.to_vec()))?;
-        self.below.get(key)
+        self.inner.get(key)
     }
 
     fn scan(
@@ -118,18 +121,18 @@ impl Reader for FailingReader<'_> {
         end: &[u8],
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) -> Result<(), MetadataError> {
-        self.below.scan(start, end, visit)
+        self.inner.scan(start, end, visit)
     }
 }
 
 struct FailingTransaction<'e> {
     engine: &'e FailingEngine,
-    below: Box<dyn Transaction + 'e>,
+    inner: Box<dyn Transaction + 'e>,
 }
 
 impl Reader for FailingTransaction<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
-        self.below.get(key)
+        self.inner.get(key)
     }
 
     fn scan(
@@ -138,21 +141,21 @@ impl Reader for FailingTransaction<'_> {
         end: &[u8],
         visit: &mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>,
     ) -> Result<(), MetadataError> {
-        self.below.scan(start, end, visit)
+        self.inner.scan(start, end, visit)
     }
 }
 
 impl Transaction for FailingTransaction<'_> {
     fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.below.put(key, value);
+        self.inner.put(key, value);
     }
 
     fn delete(&mut self, key: &[u8]) {
-        self.below.delete(key);
+        self.inner.delete(key);
     }
 
     fn commit(self: Box<Self>) -> Result<Commit, MetadataError> {
         self.engine.check_commit()?;
-        self.below.commit()
+        self.inner.commit()
     }
 }

@@ -17,49 +17,49 @@ use super::{assert_sound, embedded, tree_over};
 use crate::metadata::{MemoryEngine, MetadataError, Namespace};
 use crate::types::{FileKind, Ino, Name, cid};
 
-fn run(tree: &Namespace, ops: &[Op]) {
+fn check_against_model(tree: &Namespace, ops: &[Op]) {
     let mut model = Model::new();
     let mut replica = Rows::default();
     for (step, op) in ops.iter().enumerate() {
         apply(tree, &mut model, &mut replica, op, i64::try_from(step).unwrap() + 10);
     }
-    compare(tree, &model, true);
+    assert_matches_model(tree, &model, true);
     assert_sound(tree);
 
     replica.take(tree, true);
-    let mut whole = Rows::default();
-    whole.take(tree, false);
-    assert_eq!(replica, whole, "the merged deltas differ from the full checkpoint");
+    let mut full = Rows::default();
+    full.take(tree, false);
+    assert_eq!(replica, full, "the merged deltas differ from the full checkpoint");
     assert_eq!(tree.mark_count().unwrap(), 0);
     assert!(!tree.has_marks().unwrap());
 
     let recovered = tree_over(Arc::new(MemoryEngine::default()));
-    recovered.load_rows(&mut whole.changes().into_iter().map(Ok)).unwrap();
-    compare(&recovered, &model, false);
+    recovered.load_rows(&mut full.changes().into_iter().map(Ok)).unwrap();
+    assert_matches_model(&recovered, &model, false);
     assert_sound(&recovered);
 
     let mut reloaded = Rows::default();
     reloaded.take(&recovered, false);
-    assert_eq!(reloaded, whole);
+    assert_eq!(reloaded, full);
 
-    let mut lost = tree.stats();
-    let mut found = recovered.stats();
-    lost.queued = 0;
-    found.queued = 0;
+    let mut original_stats = tree.stats();
+    let mut recovered_stats = recovered.stats();
+    original_stats.queued = 0;
+    recovered_stats.queued = 0;
 
     // `newest` still includes the check times of deleted replicas.
-    let known = std::mem::take(&mut lost.newest);
-    for (id, at) in std::mem::take(&mut found.newest) {
-        assert!(known.get(&id).is_some_and(|newest| *newest >= at), "{id}");
+    let original_newest = std::mem::take(&mut original_stats.newest);
+    for (id, at) in std::mem::take(&mut recovered_stats.newest) {
+        assert!(original_newest.get(&id).is_some_and(|newest| *newest >= at), "{id}");
     }
-    assert_eq!(lost, found);
+    assert_eq!(original_stats, recovered_stats);
 }
 
-fn compare(tree: &Namespace, model: &Model, live: bool) {
+fn assert_matches_model(tree: &Namespace, model: &Model, is_live: bool) {
     for (ino, limits) in model.quotas.iter().filter(|(ino, _)| !model.is_gone(**ino)) {
         let stored = tree.quotas_at(*ino).unwrap();
         let stored = stored.iter().find(|quota| quota.ino == *ino).unwrap();
-        let (bytes, inodes) = model.usage(tree, *ino, live);
+        let (bytes, inodes) = model.usage(tree, *ino, is_live);
         let found = (stored.limits, stored.bytes.cast_signed(), stored.inodes.cast_signed());
         assert_eq!(found, (*limits, bytes.max(0), inodes), "quota of {ino}");
     }
@@ -118,10 +118,10 @@ fn compare(tree: &Namespace, model: &Model, live: bool) {
 }
 
 /// Checks that a base read during concurrent changes, plus those changes, equals the final tree.
-fn change_beneath_a_base(tree: &Namespace, ops: &[Op]) {
+fn check_changes_during_base(tree: &Namespace, ops: &[Op]) {
     let mut model = Model::new();
     let mut replica = Rows::default();
-    let mut whole = Rows::default();
+    let mut full = Rows::default();
     let mut steps = ops.iter().filter(|op| !matches!(op, Op::Delta)).zip(10..);
     let mut apply_next = |count| {
         for (op, step) in steps.by_ref().take(count) {
@@ -131,28 +131,29 @@ fn change_beneath_a_base(tree: &Namespace, ops: &[Op]) {
     apply_next(ops.len() / 3);
 
     let base = tree.snapshot_rows(false, &mut |change| {
-        whole.apply(change);
+        full.apply(change);
         apply_next(1);
         Ok(())
     });
     let base = base.unwrap();
 
     let mut add = |change| {
-        whole.apply(change);
+        full.apply(change);
         Ok(())
     };
     let end = tree.rows_since(&base, &mut add).unwrap();
     tree.clear_marks(&end).unwrap();
     assert!(!tree.has_marks().unwrap());
 
-    let mut now = Rows::default();
-    now.take(tree, false);
-    assert_eq!(whole, now);
+    let mut current = Rows::default();
+    current.take(tree, false);
+    assert_eq!(full, current);
+
     apply_next(usize::MAX);
-    whole.take(tree, true);
-    now = Rows::default();
-    now.take(tree, false);
-    assert_eq!(whole, now, "a later delta misses some changes");
+    full.take(tree, true);
+    current = Rows::default();
+    current.take(tree, false);
+    assert_eq!(full, current, "a later delta misses some changes");
 }
 
 /// Lists a directory page by page.
@@ -178,12 +179,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, max_shrink_iters: 4096, ..ProptestConfig::default() })]
     #[test]
     fn memory_engine_matches_model(ops in prop::collection::vec(op(), 0..120)) {
-        run(&tree_over(Arc::new(MemoryEngine::default())), &ops);
+        check_against_model(&tree_over(Arc::new(MemoryEngine::default())), &ops);
     }
 
     #[test]
     fn changes_during_base_are_captured_in_memory(ops in prop::collection::vec(op(), 0..120)) {
-        change_beneath_a_base(&tree_over(Arc::new(MemoryEngine::default())), &ops);
+        check_changes_during_base(&tree_over(Arc::new(MemoryEngine::default())), &ops);
     }
 }
 
@@ -192,12 +193,12 @@ proptest! {
     #[test]
     fn embedded_engine_matches_model(ops in prop::collection::vec(op(), 0..120)) {
         let dir = tempfile::tempdir().unwrap();
-        run(&tree_over(embedded(dir.path())), &ops);
+        check_against_model(&tree_over(embedded(dir.path())), &ops);
     }
 
     #[test]
     fn changes_during_base_are_captured_on_disk(ops in prop::collection::vec(op(), 0..120)) {
         let dir = tempfile::tempdir().unwrap();
-        change_beneath_a_base(&tree_over(embedded(dir.path())), &ops);
+        check_changes_during_base(&tree_over(embedded(dir.path())), &ops);
     }
 }

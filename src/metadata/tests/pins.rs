@@ -10,7 +10,7 @@ use super::super::{
     BackendRecord, Change, Commit, ContentCommit, ContentRecord, CopyRecord, CopyState, Engine,
     MemoryEngine, MetadataError, Namespace, PinOrder, PinState, QueueRecord, VerifyMethod, keys,
 };
-use super::{assert_sound, at, embedded, name, node, on_both, tree_over};
+use super::{assert_sound, at, embedded, name, node, on_both_engines, tree_over};
 use crate::types::{BackendId, Cid, FileKind, Ino, cid};
 
 fn copy(backend: &str, state: CopyState) -> CopyRecord {
@@ -37,7 +37,7 @@ fn record(pin: PinState, copies: Vec<CopyRecord>) -> ContentRecord {
 }
 
 /// Creates a file with content.
-fn add(tree: &Namespace, text: &str, record: ContentRecord, enqueue: bool) -> (Ino, Cid) {
+fn add_file(tree: &Namespace, text: &str, record: ContentRecord, enqueue: bool) -> (Ino, Cid) {
     let ino = tree.create(Ino::ROOT, &name(text), &node(FileKind::File)).unwrap().ino;
     let root = cid::of_raw(text.as_bytes());
     let commit = ContentCommit {
@@ -59,15 +59,15 @@ fn sample(tree: &Namespace) {
     use CopyState::{Claimed, Corrupt, Lost, Verified};
 
     let local = || copy("local", Verified);
-    add(tree, "new", record(PinState::BelowMin, vec![local()]), true);
-    add(tree, "alone", record(PinState::BelowMin, vec![local()]), false);
+    add_file(tree, "new", record(PinState::BelowMin, vec![local()]), true);
+    add_file(tree, "alone", record(PinState::BelowMin, vec![local()]), false);
     let two = vec![local(), copy("b", Claimed)];
-    add(tree, "short", record(PinState::BelowTarget, two), true);
+    add_file(tree, "short", record(PinState::BelowTarget, two), true);
     let bad = vec![local(), copy("b", Corrupt), copy("c", Lost), copy("d", Verified)];
-    add(tree, "damaged", record(PinState::AtTarget, bad), false);
+    add_file(tree, "damaged", record(PinState::AtTarget, bad), false);
 
     let many = vec![local(), copy("b", Verified), copy("c", Verified), copy("d", Verified)];
-    let (_, root) = add(tree, "many", record(PinState::OverMax, many.clone()), false);
+    let (_, root) = add_file(tree, "many", record(PinState::OverMax, many.clone()), false);
     tree.update_contents(&[root], &mut |_, _, row| {
         *row = Some(QueueRecord {
             attempts: 3,
@@ -78,27 +78,27 @@ fn sample(tree: &Namespace) {
     })
     .unwrap();
 
-    add(tree, "good", record(PinState::AtTarget, many), false);
-    add(tree, "gone", record(PinState::BelowMin, vec![copy("b", Lost)]), true);
+    add_file(tree, "good", record(PinState::AtTarget, many), false);
+    add_file(tree, "gone", record(PinState::BelowMin, vec![copy("b", Lost)]), true);
     tree.unlink(Ino::ROOT, &name("gone"), at(31)).unwrap();
 }
 
 /// Loads a format 4 tree from a golden file of length-prefixed keys and values.
-fn of_format_4() -> Arc<dyn Engine> {
+fn format_4_engine() -> Arc<dyn Engine> {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/golden/tree-4");
     let bytes = std::fs::read(path).unwrap();
     let mut rest = bytes.as_slice();
-    let mut part = || {
-        let (length, more) = rest.split_first_chunk::<4>()?;
-        let (part, more) = more.split_at(u32::from_be_bytes(*length) as usize);
-        rest = more;
-        Some(part)
+    let mut next_field = || {
+        let (length, tail) = rest.split_first_chunk::<4>()?;
+        let (field, tail) = tail.split_at(u32::from_be_bytes(*length) as usize);
+        rest = tail;
+        Some(field)
     };
 
     let engine = MemoryEngine::default();
     let mut tx = engine.begin().unwrap();
-    while let Some(key) = part() {
-        tx.put(key, part().unwrap());
+    while let Some(key) = next_field() {
+        tx.put(key, next_field().unwrap());
     }
     assert_eq!(tx.commit().unwrap(), Commit::Done);
     Arc::new(engine)
@@ -134,7 +134,7 @@ fn format_4_upgrade_builds_indexes() {
         })
         .unwrap();
 
-    let tree = tree_over(of_format_4());
+    let tree = tree_over(format_4_engine());
     assert_sound(&tree);
     assert_eq!(tree.stats(), fresh.stats());
     assert_eq!((tree.stats().corrupt, tree.stats().lost), (1, 2));
@@ -154,29 +154,29 @@ fn format_4_upgrade_builds_indexes() {
 fn format_9_upgrade_adds_missing_data() {
     let tree = tree_over(Arc::new(MemoryEngine::default()));
     sample(&tree);
-    let wanted = keys_of(&tree, keys::SORTED);
+    let sorted_keys = keys_of(&tree, keys::SORTED);
     let stats = tree.stats();
 
     let mut tx = tree.engine().begin().unwrap();
-    wanted.iter().for_each(|key| tx.delete(key));
+    sorted_keys.iter().for_each(|key| tx.delete(key));
     tx.put(keys::FORMAT, &encode(&9u32));
     assert_eq!(tx.commit().unwrap(), Commit::Done);
 
     let tree = tree_over(Arc::clone(tree.engine()));
-    assert_eq!((keys_of(&tree, keys::SORTED), tree.stats()), (wanted, stats));
+    assert_eq!((keys_of(&tree, keys::SORTED), tree.stats()), (sorted_keys, stats));
     assert_sound(&tree);
 }
 
 #[test]
 fn interrupted_upgrade_restarts() {
-    let engine = of_format_4();
-    let wanted = keys_of(&tree_over(of_format_4()), keys::AT_RISK);
+    let engine = format_4_engine();
+    let expected = keys_of(&tree_over(format_4_engine()), keys::AT_RISK);
     {
         // Add stale index rows, as left by an interrupted build after which an older version
         // changed the records.
         let tree = tree_over(Arc::new(MemoryEngine::default()));
         for n in 0..1500u32 {
-            add(&tree, &n.to_string(), record(PinState::BelowMin, Vec::new()), false);
+            add_file(&tree, &n.to_string(), record(PinState::BelowMin, Vec::new()), false);
         }
         let mut tx = engine.begin().unwrap();
         keys_of(&tree, keys::AT_RISK).iter().for_each(|key| tx.put(key, &[]));
@@ -184,23 +184,23 @@ fn interrupted_upgrade_restarts() {
     }
 
     let tree = tree_over(Arc::clone(&engine));
-    assert_eq!(keys_of(&tree, keys::AT_RISK), wanted);
+    assert_eq!(keys_of(&tree, keys::AT_RISK), expected);
     assert_sound(&tree);
 }
 
 /// Collects all pages of a listing, and asserts each page's bounds.
-fn listed(
+fn list_pins(
     tree: &Namespace,
     order: &PinOrder,
     limit: usize,
-    most: usize,
+    scan_limit: usize,
     wanted: &mut dyn FnMut(&Cid, &ContentRecord) -> bool,
 ) -> Vec<Cid> {
     let mut after = None;
     let mut found = Vec::new();
     loop {
-        let page = tree.pins_page(order, after.as_deref(), (limit, most), wanted).unwrap();
-        assert!(page.pins.len() <= limit && page.examined <= most, "{page:?}");
+        let page = tree.pins_page(order, after.as_deref(), (limit, scan_limit), wanted).unwrap();
+        assert!(page.pins.len() <= limit && page.examined <= scan_limit, "{page:?}");
         found.extend(page.pins.iter().map(|pin| pin.root));
         let Some(next) = page.next else { return found };
         assert!(
@@ -213,81 +213,91 @@ fn listed(
 
 #[test]
 fn listing_is_independent_of_page_size() {
-    on_both(|tree| {
+    on_both_engines(|tree| {
         sample(tree);
         let root = |text: &str| cid::of_raw(text.as_bytes());
-        let of = |order: &PinOrder| {
-            let whole = listed(tree, order, 100, 100, &mut |_, _| true);
-            for (limit, most) in [(1, 1), (1, 100), (2, 3), (100, 1)] {
-                assert_eq!(listed(tree, order, limit, most, &mut |_, _| true), whole, "{order:?}");
+        let list = |order: &PinOrder| {
+            let single_page = list_pins(tree, order, 100, 100, &mut |_, _| true);
+            for (limit, scan_limit) in [(1, 1), (1, 100), (2, 3), (100, 1)] {
+                assert_eq!(
+                    list_pins(tree, order, limit, scan_limit, &mut |_, _| true),
+                    single_page,
+                    "{order:?}"
+                );
             }
-            whole
+            single_page
         };
-        let all = of(&PinOrder::all());
-        assert_eq!(all.len() as u64, tree.stats().pins);
 
-        let below_min = of(&PinOrder::InState(PinState::BelowMin));
+        let all_pins = list(&PinOrder::all());
+        assert_eq!(all_pins.len() as u64, tree.stats().pins);
+
+        let below_min = list(&PinOrder::InState(PinState::BelowMin));
         // At equal risk the older pin sorts first. Without a queue row, its age is that of its
         // content.
         assert_eq!(below_min, [root("gone"), root("new"), root("alone")]);
-        assert_eq!(of(&PinOrder::InState(PinState::BelowTarget)), [root("short")]);
-        assert_eq!(of(&PinOrder::InState(PinState::AtTarget)), []);
-        let waiting = of(&PinOrder::Waiting);
+        assert_eq!(list(&PinOrder::InState(PinState::BelowTarget)), [root("short")]);
+        assert_eq!(list(&PinOrder::InState(PinState::AtTarget)), []);
+
+        let waiting = list(&PinOrder::Waiting);
 
         // Ordered by verified replicas, then by age. Fully replicated pins sort last.
-        let mut alike = [root("new"), root("short")];
-        alike.sort_by_key(Cid::to_bytes);
-        assert_eq!(waiting, [root("gone"), alike[0], alike[1], root("many")]);
+        let mut tied = [root("new"), root("short")];
+        tied.sort_by_key(Cid::to_bytes);
+        assert_eq!(waiting, [root("gone"), tied[0], tied[1], root("many")]);
 
         let mut after = None;
-        let mut worked_on = Vec::new();
+        let mut visited_keys = Vec::new();
         while let Some((key, _)) = tree.waiting_page(after.as_deref()).unwrap().first().cloned() {
             assert!(PinOrder::Waiting.has(&key));
-            worked_on.push(key.clone());
+            visited_keys.push(key.clone());
             after = Some(key);
         }
-        assert_eq!(worked_on.len(), waiting.len());
+        assert_eq!(visited_keys.len(), waiting.len());
 
         let page = tree.waiting_page(None).unwrap();
         assert_eq!(page.iter().map(|(_, root)| *root).collect::<Vec<_>>(), waiting);
-        assert_eq!(of(&PinOrder::ByRisk), [waiting, vec![root("alone")]].concat());
+        assert_eq!(list(&PinOrder::ByRisk), [waiting, vec![root("alone")]].concat());
 
         let damaged = |state, id: Option<&str>| {
-            of(&PinOrder::Damaged(state, id.map(|id| id.parse().unwrap())))
+            list(&PinOrder::Damaged(state, id.map(|id| id.parse().unwrap())))
         };
         assert_eq!(damaged(CopyState::Corrupt, None), [root("damaged")]);
         assert_eq!(damaged(CopyState::Corrupt, Some("b")), [root("damaged")]);
         assert_eq!(damaged(CopyState::Corrupt, Some("c")), []);
         assert_eq!(damaged(CopyState::Lost, None), [root("gone"), root("damaged")]);
 
-        // Includes good and bad replicas, but not released ones.
-        let mut at_d = [root("damaged"), root("many"), root("good")];
-        at_d.sort_by_key(Cid::to_bytes);
-
         // All pins have the same size and age.
-        let mut alike = all.clone();
-        alike.sort_by_key(Cid::to_bytes);
-        let by = |sizes, times| (of(&PinOrder::BySize(sizes)), of(&PinOrder::ByAge(times)));
-        assert_eq!(by(0..=u64::MAX, i64::MIN..=i64::MAX), (alike.clone(), alike.clone()));
-        assert_eq!(by(5..=5, 40..=40), (alike.clone(), alike));
-        assert_eq!(by(6..=9, 41..=99), (vec![], vec![]));
-        assert_eq!(by(0..=4, -40..=39), (vec![], vec![]));
+        let mut tied = all_pins.clone();
+        tied.sort_by_key(Cid::to_bytes);
+        let by_size_and_age =
+            |sizes, times| (list(&PinOrder::BySize(sizes)), list(&PinOrder::ByAge(times)));
+        assert_eq!(
+            by_size_and_age(0..=u64::MAX, i64::MIN..=i64::MAX),
+            (tied.clone(), tied.clone())
+        );
+        assert_eq!(by_size_and_age(5..=5, 40..=40), (tied.clone(), tied));
+        assert_eq!(by_size_and_age(6..=9, 41..=99), (vec![], vec![]));
+        assert_eq!(by_size_and_age(0..=4, -40..=39), (vec![], vec![]));
 
-        let held = || of(&PinOrder::At("d".parse().unwrap()));
-        assert_eq!(held(), at_d);
-        tree.update_contents(&at_d[..1], &mut |_, record, _| {
+        // Includes good and bad replicas, but not released ones.
+        let mut pins_on_d = [root("damaged"), root("many"), root("good")];
+        pins_on_d.sort_by_key(Cid::to_bytes);
+        let held = || list(&PinOrder::At("d".parse().unwrap()));
+        assert_eq!(held(), pins_on_d);
+
+        tree.update_contents(&pins_on_d[..1], &mut |_, record, _| {
             let copies = record.copies.iter_mut().filter(|copy| copy.backend.as_str() == "d");
             copies.for_each(|copy| copy.state = CopyState::Released);
         })
         .unwrap();
-        assert_eq!(held(), at_d[1..]);
+        assert_eq!(held(), pins_on_d[1..]);
         assert_sound(tree);
     });
 }
 
 #[test]
 fn queue_is_ordered_by_verified_copies_then_age() {
-    on_both(|tree| {
+    on_both_engines(|tree| {
         use CopyState::{Claimed, Verified};
 
         let mut roots = Vec::new();
@@ -299,10 +309,11 @@ fn queue_is_ordered_by_verified_copies_then_age() {
                 target: 4,
                 ..record(PinState::BelowTarget, copies)
             };
-            roots.push(add(tree, &n.to_string(), record, true).1);
+            roots.push(add_file(tree, &n.to_string(), record, true).1);
         }
 
-        let waiting = |tree: &Namespace| listed(tree, &PinOrder::Waiting, 9, 9, &mut |_, _| true);
+        let waiting =
+            |tree: &Namespace| list_pins(tree, &PinOrder::Waiting, 9, 9, &mut |_, _| true);
         // `since` is the commit time, not the file's mtime.
         assert_eq!(tree.queue_row(&roots[0]).unwrap().unwrap().since.seconds, 99);
         assert_eq!(waiting(tree), [roots[3], roots[2], roots[1], roots[0]]);
@@ -321,13 +332,13 @@ fn queue_is_ordered_by_verified_copies_then_age() {
 
 #[test]
 fn copy_counts_match_full_scan() {
-    on_both(|tree| {
+    on_both_engines(|tree| {
         let seed = crate::runtime::test_seed();
         println!("seed {seed}");
         let mut random = fastrand::Rng::with_seed(seed);
         let mut files = Vec::new();
         let mut now = 10;
-        let mut trusted = [at(0), at(0), at(0)];
+        let mut trust_times = [at(0), at(0), at(0)];
         let states = [
             CopyState::Claimed,
             CopyState::Verified,
@@ -336,7 +347,7 @@ fn copy_counts_match_full_scan() {
             CopyState::Released,
         ];
 
-        let one = |random: &mut fastrand::Rng, now: i64| {
+        let random_copy = |random: &mut fastrand::Rng, now: i64| {
             let state = states[random.usize(..states.len())];
             CopyRecord { at: at(now), ..copy(&format!("b{}", random.u8(0..3)), state) }
         };
@@ -345,13 +356,20 @@ fn copy_counts_match_full_scan() {
             now += random.i64(0..3);
             match random.u8(0..10) {
                 0..=3 => {
-                    let copies = vec![one(&mut random, now), copy("local", CopyState::Verified)];
+                    let copies =
+                        vec![random_copy(&mut random, now), copy("local", CopyState::Verified)];
                     files.push(
-                        add(tree, &step.to_string(), record(PinState::BelowTarget, copies), true).1,
+                        add_file(
+                            tree,
+                            &step.to_string(),
+                            record(PinState::BelowTarget, copies),
+                            true,
+                        )
+                        .1,
                     );
                 }
                 4..=7 if !files.is_empty() => {
-                    let new = one(&mut random, now);
+                    let new = random_copy(&mut random, now);
                     let root = files[random.usize(..files.len())];
                     tree.update_contents(&[root], &mut |_, record, _| {
                         record.copies.retain(|copy| copy.backend != new.backend);
@@ -360,16 +378,19 @@ fn copy_counts_match_full_scan() {
                     .unwrap();
                 }
                 8 if step > 20 => {
-                    let gone = random.u32(0..step);
-                    let gone = tree.unlink(Ino::ROOT, &name(&gone.to_string()), at(now));
+                    let number = random.u32(0..step);
+                    let unlinked = tree.unlink(Ino::ROOT, &name(&number.to_string()), at(now));
                     // The name may not exist.
-                    assert!(matches!(gone, Ok(_) | Err(MetadataError::NotFound)), "{gone:?}");
+                    assert!(
+                        matches!(unlinked, Ok(_) | Err(MetadataError::NotFound)),
+                        "{unlinked:?}"
+                    );
                 }
                 _ => {
                     // The backend returns after a long outage.
                     now += 1;
                     let n = random.usize(0..3);
-                    trusted[n] = at(now);
+                    trust_times[n] = at(now);
                     let record = BackendRecord { trusted_since: at(now), ..Default::default() };
                     tree.set_backend_record(&format!("b{n}").parse().unwrap(), Some(&record))
                         .unwrap();
@@ -377,36 +398,41 @@ fn copy_counts_match_full_scan() {
             }
         }
 
-        let mut found: BTreeMap<BackendId, (u64, u64)> = BTreeMap::new();
+        let mut counted: BTreeMap<BackendId, (u64, u64)> = BTreeMap::new();
         tree.each_content(&mut |_, record| {
             for copy in record.good_copies().filter(|_| record.refs > 0) {
                 let n: usize = copy.backend.as_str()[1..].parse().unwrap_or(usize::MAX);
-                if copy.at >= trusted.get(n).copied().unwrap_or_default() {
-                    let (verified, claimed) = found.entry(copy.backend.clone()).or_default();
-                    *if copy.state == CopyState::Verified { verified } else { claimed } += 1;
+                if copy.at >= trust_times.get(n).copied().unwrap_or_default() {
+                    let (verified, claimed) = counted.entry(copy.backend.clone()).or_default();
+                    if copy.state == CopyState::Verified {
+                        *verified += 1;
+                    } else {
+                        *claimed += 1;
+                    }
                 }
             }
             ControlFlow::Continue(())
         })
         .unwrap();
-        assert_eq!(tree.stats().trusted, found, "seed {seed}");
+
+        assert_eq!(tree.stats().trusted, counted, "seed {seed}");
         assert_sound(tree);
 
-        let again = Namespace::open(Arc::clone(tree.engine()), at(now)).unwrap();
-        assert_eq!(again.stats(), tree.stats());
+        let reopened = Namespace::open(Arc::clone(tree.engine()), at(now)).unwrap();
+        assert_eq!(reopened.stats(), tree.stats());
     });
 }
 
 #[test]
 fn page_respects_scan_limit() {
-    on_both(|tree| {
+    on_both_engines(|tree| {
         let good = || record(PinState::AtTarget, vec![copy("local", CopyState::Verified)]);
         for n in 0..300u32 {
-            add(tree, &n.to_string(), good(), false);
+            add_file(tree, &n.to_string(), good(), false);
         }
 
         let copies = vec![copy("b", CopyState::Verified)];
-        let (_, rare) = add(tree, "rare", record(PinState::BelowMin, copies), false);
+        let (_, rare) = add_file(tree, "rare", record(PinState::BelowMin, copies), false);
 
         // An indexed query finds one pin among 301 by examining one row. Other filters examine up
         // to the page limit.
@@ -424,7 +450,7 @@ fn page_respects_scan_limit() {
         assert!(found.next.is_some());
 
         let mut wanted = |root: &Cid, _: &ContentRecord| *root == rare;
-        assert_eq!(listed(tree, &PinOrder::all(), 100, 50, &mut wanted), [rare]);
+        assert_eq!(list_pins(tree, &PinOrder::all(), 100, 50, &mut wanted), [rare]);
 
         // A CID range examines only the rows in that range.
         let bytes = rare.to_bytes();
@@ -489,17 +515,19 @@ fn loaded_contents_are_evaluated_once_and_stay_clean() {
     let loaded = ContentRecord { refs: 1, ..record(PinState::BelowTarget, Vec::new()) };
     let mut rows = (0..COUNT).map(|n| Ok(Change::Content(root(n), Some(loaded.clone()))));
     tree.load_rows(&mut rows).unwrap();
-    let early: Vec<Cid> = (0..500).map(root).collect();
-    tree.update_contents(&early, &mut |_, _, row| *row = Some(QueueRecord::new(at(1)))).unwrap();
 
-    let mut judged = 0;
-    let mut waited = 0;
+    let already_queued: Vec<Cid> = (0..500).map(root).collect();
+    tree.update_contents(&already_queued, &mut |_, _, row| *row = Some(QueueRecord::new(at(1))))
+        .unwrap();
+
+    let mut evaluated = 0;
+    let mut found_queued = 0;
     let count = tree.update_loaded_contents(&mut |_, record, row| {
-        judged += 1;
-        waited += usize::from(row.replace(QueueRecord::new(at(2))).is_some());
+        evaluated += 1;
+        found_queued += usize::from(row.replace(QueueRecord::new(at(2))).is_some());
         record.pin = PinState::BelowMin;
     });
-    assert_eq!((count.unwrap(), judged, waited), (COUNT, COUNT, early.len()));
+    assert_eq!((count.unwrap(), evaluated, found_queued), (COUNT, COUNT, already_queued.len()));
     drop(tree);
 
     let tree = tree_over(embedded(dir.path()));

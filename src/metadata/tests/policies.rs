@@ -2,13 +2,13 @@
 
 use std::ops::ControlFlow;
 
-use super::{at, embedded, name, node, on_both, tree_over};
+use super::{at, embedded, name, node, on_both_engines, tree_over};
 use crate::metadata::{RenameMode, merge_policies};
 use crate::types::{FileKind, Ino};
 
 #[test]
 fn setting_policy_schedules_walk_atomically() {
-    on_both(|tree| {
+    on_both_engines(|tree| {
         let dir = tree.create(Ino::ROOT, &name("d"), &node(FileKind::Directory)).unwrap().ino;
         assert_eq!(tree.walks_due().unwrap(), []);
 
@@ -19,18 +19,19 @@ fn setting_policy_schedules_walk_atomically() {
         // A request made during a walk keeps it pending.
         tree.request_walk(dir).unwrap();
         tree.walk_done(dir, due[0].1).unwrap();
-        let again = tree.walks_due().unwrap();
-        assert!(again.len() == 1 && again[0].1 != due[0].1, "{again:?}");
-        tree.walk_done(dir, again[0].1).unwrap();
+        let still_due = tree.walks_due().unwrap();
+        assert!(still_due.len() == 1 && still_due[0].1 != due[0].1, "{still_due:?}");
+
+        tree.walk_done(dir, still_due[0].1).unwrap();
         assert_eq!(tree.walks_due().unwrap(), []);
 
-        let mut seen = Vec::new();
+        let mut policies = Vec::new();
         tree.each_policy(&mut |ino, text| {
-            seen.push((ino, text.to_owned()));
+            policies.push((ino, text.to_owned()));
             ControlFlow::Continue(())
         })
         .unwrap();
-        assert_eq!(seen, [(dir, "archive,min=3".to_owned())]);
+        assert_eq!(policies, [(dir, "archive,min=3".to_owned())]);
     });
 }
 
@@ -40,27 +41,27 @@ fn only_cross_policy_rename_leaves_walk_after_crash() {
     let moved = {
         let engine = embedded(dir.path());
         let tree = tree_over(std::sync::Arc::clone(&engine));
-        let make = |text: &str| {
+        let create_directory = |text: &str| {
             tree.create(Ino::ROOT, &name(text), &node(FileKind::Directory)).unwrap().ino
         };
-        let to = make("to");
-        let one = make("one");
-        let other = make("other");
+        let destination = create_directory("to");
+        let with_walk = create_directory("one");
+        let without_walk = create_directory("other");
 
-        let into = |text: &str, walk| {
-            let from = name(text);
-            let to = (to, name(text));
+        let move_into_destination = |text: &str, walk| {
+            let entry = name(text);
             let mode = RenameMode::Replace;
-            tree.rename_and_walk((Ino::ROOT, &from), (to.0, &to.1), mode, at(5), walk).unwrap();
+            tree.rename_and_walk((Ino::ROOT, &entry), (destination, &entry), mode, at(5), walk)
+                .unwrap();
         };
-        into("one", true);
-        into("other", false);
-        assert_ne!(one, other);
+        move_into_destination("one", true);
+        move_into_destination("other", false);
+        assert_ne!(with_walk, without_walk);
 
         tree.keep_policy(7, "archive").unwrap();
         tree.note_policies(99).unwrap();
         engine.persist().unwrap();
-        one
+        with_walk
     };
 
     let tree = tree_over(embedded(dir.path()));
@@ -72,7 +73,7 @@ fn only_cross_policy_rename_leaves_walk_after_crash() {
 
 #[test]
 fn volume_policy_is_numbered_only_alongside_others() {
-    for (a, b, wanted) in [
+    for (a, b, expected) in [
         (&[][..], &[][..], &[][..]),
         (&[], &[5], &[0, 5]),
         (&[5], &[], &[0, 5]),
@@ -82,13 +83,13 @@ fn volume_policy_is_numbered_only_alongside_others() {
     ] {
         let mut merged = a.to_vec();
         merge_policies(&mut merged, b);
-        assert_eq!(merged, wanted, "{a:?} and {b:?}");
+        assert_eq!(merged, expected, "{a:?} and {b:?}");
     }
 }
 
 #[test]
 fn changed_settings_trigger_checkpoint() {
-    on_both(|tree| {
+    on_both_engines(|tree| {
         let token = tree.snapshot_rows(false, &mut |_| Ok(())).unwrap();
         tree.clear_marks(&token).unwrap();
         assert!(!tree.has_marks().unwrap());

@@ -19,18 +19,18 @@ fn golden(version: u8, file: &str) -> PathBuf {
 
 /// Asserts that `record` encodes to the golden file and decodes from it. With `CAIRN_WRITE_GOLDEN`
 /// set, a missing file is created; existing files are never replaced.
-fn pinned<T: Stored + PartialEq + Debug>(file: &str, record: &T) {
+fn assert_pinned<T: Stored + PartialEq + Debug>(file: &str, record: &T) {
     let path = golden(T::VERSION, file);
     if std::env::var_os("CAIRN_WRITE_GOLDEN").is_some() && !path.exists() {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(&path, encode(record)).unwrap();
     }
-    reads(T::VERSION, file, record);
+    assert_decodes(T::VERSION, file, record);
     let stored = std::fs::read(&path).unwrap();
     assert_eq!(encode(record), stored, "{file} has a different encoding");
 }
 
-fn reads<T: Stored + PartialEq + Debug>(version: u8, file: &str, record: &T) {
+fn assert_decodes<T: Stored + PartialEq + Debug>(version: u8, file: &str, record: &T) {
     let stored = std::fs::read(golden(version, file)).unwrap();
     assert_eq!(&decode::<T>(b"golden", &stored).unwrap(), record, "{file} of version {version}");
 }
@@ -97,7 +97,8 @@ fn content() -> ContentRecord {
 #[test]
 fn record_encodings_are_stable() {
     let inode = inode();
-    pinned("inode-file", &inode);
+    assert_pinned("inode-file", &inode);
+
     let directory = InodeRecord {
         kind: FileKind::Directory,
         content: None,
@@ -105,7 +106,7 @@ fn record_encodings_are_stable() {
         next_cookie: 316,
         ..inode.clone()
     };
-    pinned("inode-directory", &directory);
+    assert_pinned("inode-directory", &directory);
 
     let link = InodeRecord {
         kind: FileKind::Symlink,
@@ -113,13 +114,15 @@ fn record_encodings_are_stable() {
         target: b"../\xff target".to_vec(),
         ..inode.clone()
     };
-    pinned("inode-symlink", &link);
+    assert_pinned("inode-symlink", &link);
 
     let device = InodeRecord { kind: FileKind::BlockDevice, rdev: 0x0803, content: None, ..inode };
-    pinned("inode-device", &device);
-    pinned("dentry", &DentryRecord { ino: Ino(1 << 40), kind: FileKind::Fifo, cookie: 16 });
-    pinned("order", &OrderRecord { name: name("n\n"), ino: Ino(9), kind: FileKind::Socket });
-    pinned("content", &content());
+    assert_pinned("inode-device", &device);
+
+    assert_pinned("dentry", &DentryRecord { ino: Ino(1 << 40), kind: FileKind::Fifo, cookie: 16 });
+    assert_pinned("order", &OrderRecord { name: name("n\n"), ino: Ino(9), kind: FileKind::Socket });
+    assert_pinned("content", &content());
+
     let queue = QueueRecord {
         since: at(5),
         attempts: 3,
@@ -134,13 +137,12 @@ fn record_encodings_are_stable() {
             error: "no route to host".into(),
         }],
     };
-
-    pinned("policy", &PolicyRecord { expression: "@target=4;archive,min=3".into() });
-    pinned("queue", &queue);
+    assert_pinned("policy", &PolicyRecord { expression: "@target=4;archive,min=3".into() });
+    assert_pinned("queue", &queue);
     let older =
         QueueRecord { verified: QueueRecord::NOT_COUNTED, tries: Vec::new(), ..queue.clone() };
-    reads(2, "queue", &older);
-    reads(1, "queue", &QueueRecord { cancelled: false, ..older });
+    assert_decodes(2, "queue", &older);
+    assert_decodes(1, "queue", &QueueRecord { cancelled: false, ..older });
 
     let staged = StagedRecord {
         size: 3 << 20,
@@ -149,7 +151,7 @@ fn record_encodings_are_stable() {
         mtime: at(9),
         pages: Vec::new(),
     };
-    pinned("staged", &staged);
+    assert_pinned("staged", &staged);
 
     let event = EventRecord {
         at: at(11),
@@ -160,9 +162,10 @@ fn record_encodings_are_stable() {
         backend: "b-2.eu".into(),
         count: 300,
     };
+    assert_pinned("event", &event);
 
-    pinned("event", &event);
-    pinned("alarms", &NoteRecord { json: b"[]".to_vec() });
+    assert_pinned("alarms", &NoteRecord { json: b"[]".to_vec() });
+
     let stats = Stats {
         files: 1,
         directories: 2,
@@ -178,13 +181,13 @@ fn record_encodings_are_stable() {
         trusted: [("local".parse().unwrap(), (16, 300))].into(),
         newest: [("local".parse().unwrap(), at(17))].into(),
     };
-
-    pinned("stats", &stats);
+    assert_pinned("stats", &stats);
     let older = Stats { trusted: [].into(), newest: [].into(), ..stats };
-    reads(2, "stats", &older);
-    reads(1, "stats", &Stats { corrupt: 0, lost: 0, ..older });
-    pinned("number", &u64::MAX);
-    pinned("usage", &UsageRecord { bytes: 5 << 40, inodes: 1_000_000, counted: true });
+    assert_decodes(2, "stats", &older);
+    assert_decodes(1, "stats", &Stats { corrupt: 0, lost: 0, ..older });
+
+    assert_pinned("number", &u64::MAX);
+    assert_pinned("usage", &UsageRecord { bytes: 5 << 40, inodes: 1_000_000, counted: true });
 
     let moves = MoveRecord {
         kind: MoveKind::Migrate,
@@ -195,8 +198,8 @@ fn record_encodings_are_stable() {
         contents: 3,
         bytes: 1 << 40,
     };
+    assert_pinned("move", &moves);
 
-    pinned("move", &moves);
     let backend = BackendRecord {
         away_since: Some(at(1_700_000_000)),
         given_up: true,
@@ -206,12 +209,12 @@ fn record_encodings_are_stable() {
         paused: true,
         domain: "device:8:1".into(),
     };
+    assert_pinned("backend", &backend);
+    let older_backend = BackendRecord { domain: String::new(), ..backend };
+    assert_decodes(2, "backend", &older_backend);
+    assert_decodes(1, "backend", &BackendRecord { paused: false, ..older_backend });
 
-    pinned("backend", &backend);
-    let before = BackendRecord { domain: String::new(), ..backend };
-    reads(2, "backend", &before);
-    reads(1, "backend", &BackendRecord { paused: false, ..before });
-    pinned("orphan", &OrphanRecord { quotas: vec![Ino(1 << 40), Ino(1)] });
+    assert_pinned("orphan", &OrphanRecord { quotas: vec![Ino(1 << 40), Ino(1)] });
 }
 
 /// Returns the content record as versions 1 and 2 stored it.
@@ -224,18 +227,18 @@ fn content_before(holes: u64) -> ContentRecord {
 
 #[test]
 fn reads_version_2_content_record() {
-    reads(2, "content", &content_before(7 << 20));
+    assert_decodes(2, "content", &content_before(7 << 20));
 }
 
 #[test]
 fn old_record_versions_default_new_fields() {
     let inode = InodeRecord { former: None, ..inode() };
-    reads(2, "inode-file", &inode);
+    assert_decodes(2, "inode-file", &inode);
     let inode = InodeRecord { holes: 0, ..inode };
-    reads(1, "inode-file", &inode);
+    assert_decodes(1, "inode-file", &inode);
     let device = InodeRecord { kind: FileKind::BlockDevice, rdev: 0x0803, content: None, ..inode };
-    reads(1, "inode-device", &device);
-    reads(1, "content", &content_before(0));
+    assert_decodes(1, "inode-device", &device);
+    assert_decodes(1, "content", &content_before(0));
 
     let event = EventRecord {
         at: at(11),
@@ -246,7 +249,7 @@ fn old_record_versions_default_new_fields() {
         backend: String::new(),
         count: 1,
     };
-    reads(1, "event", &event);
+    assert_decodes(1, "event", &event);
 }
 
 #[test]

@@ -8,7 +8,7 @@ use super::super::{
     Compared, Comparison, MemoryEngine, Namespace, RenameMode, Restoration, SetAttributes, TreeView,
 };
 use super::rows::commit;
-use super::{assert_sound, at, name, node, on_both, tree_over};
+use super::{assert_sound, at, name, node, on_both_engines, tree_over};
 use crate::metadata::{MetadataError, keys};
 use crate::runtime::test_seed;
 use crate::types::{Cid, FileKind, Ino, cid};
@@ -18,7 +18,7 @@ type Listing = BTreeMap<String, (u32, Option<Cid>, Vec<(Vec<u8>, Vec<u8>)>)>;
 
 fn listing(view: &TreeView<'_>, top: Ino) -> Listing {
     let mut walk = Comparison::new(view, Some(top), view, None).unwrap();
-    let mut all = Listing::new();
+    let mut entries = Listing::new();
     while let Some(step) = walk.step().unwrap() {
         let Compared::Entry(pair) = step else { continue };
         let names: Vec<_> =
@@ -27,21 +27,21 @@ fn listing(view: &TreeView<'_>, top: Ino) -> Listing {
         if node.is_directory() {
             walk.enter(pair);
         }
-        all.insert(names.join("/"), (node.inode.mode, node.inode.content, node.xattrs));
+        entries.insert(names.join("/"), (node.inode.mode, node.inode.content, node.xattrs));
     }
 
-    all
+    entries
 }
 
-fn current(tree: &Namespace) -> Listing {
+fn current_listing(tree: &Namespace) -> Listing {
     listing(&tree.views.now().unwrap(), Ino::ROOT)
 }
 
-fn earlier(tree: &Namespace, number: u64) -> Listing {
+fn listing_at(tree: &Namespace, number: u64) -> Listing {
     listing(&tree.views.at(number).unwrap(), Ino::ROOT)
 }
 
-fn point(tree: &Namespace, schedule: Option<&str>) -> u64 {
+fn create_point(tree: &Namespace, schedule: Option<&str>) -> u64 {
     let kind = schedule
         .map_or(crate::metadata::PointKind::Periodic, crate::metadata::PointKind::Scheduled);
     let point = tree.points.begin(kind, at(5), || ()).unwrap();
@@ -52,7 +52,7 @@ fn sweep(tree: &Namespace) {
     tree.versions.sweep_versions(at(6), &|| false).unwrap();
 }
 
-fn file(tree: &Namespace, parent: Ino, text: &str, content: u8) -> Ino {
+fn create_file(tree: &Namespace, parent: Ino, text: &str, content: u8) -> Ino {
     let ino = tree.create(parent, &name(text), &node(FileKind::File)).unwrap().ino;
     write(tree, ino, content);
     ino
@@ -68,7 +68,7 @@ fn remove(tree: &Namespace, parent: Ino, text: &str) -> Result<(), MetadataError
     tree.reap(removed.or_else(|_| tree.rmdir(parent, &name(text), at(3)))?.ino)
 }
 
-fn versions(tree: &Namespace) -> usize {
+fn version_count(tree: &Namespace) -> usize {
     let start = b"X\0\0\0\0\0\0\0\0v";
     let mut count = 0;
     let mut visit = |_: &[u8], _: &[u8]| {
@@ -93,39 +93,45 @@ fn recovered(tree: &Namespace) -> Namespace {
 }
 
 /// Makes one random change. Many are refused, as for a name that exists.
-fn change(tree: &Namespace, rng: &mut fastrand::Rng) {
-    let mut place = || {
+fn random_change(tree: &Namespace, rng: &mut fastrand::Rng) {
+    let mut random_entry = || {
         let mut parent = Ino::ROOT;
         let mut text = rng.choice(["a", "ab", "b", "c"]).unwrap();
         while let Ok(entry) = tree.lookup(parent, &name(text))
             && entry.kind == FileKind::Directory
             && rng.u8(..4) > 0
         {
-            (parent, text) = (entry.ino, rng.choice(["a", "ab", "b", "c"]).unwrap());
+            parent = entry.ino;
+            text = rng.choice(["a", "ab", "b", "c"]).unwrap();
         }
         (parent, text)
     };
 
-    let (parent, text) = place();
-    let (other, other_text) = place();
+    let (parent, text) = random_entry();
+    let (other_parent, other_text) = random_entry();
     let entry = name(text);
     let other_name = name(other_text);
     let Ok(found) = tree.lookup(parent, &entry) else {
-        match rng.u8(..3) {
-            0 => drop(tree.create(parent, &entry, &node(FileKind::Directory)).unwrap()),
-            _ => _ = file(tree, parent, text, rng.u8(..40)),
+        if rng.u8(..3) == 0 {
+            tree.create(parent, &entry, &node(FileKind::Directory)).unwrap();
+        } else {
+            create_file(tree, parent, text, rng.u8(..40));
         }
         return;
     };
 
-    let done = match rng.u8(..8) {
+    let result = match rng.u8(..8) {
         0 | 1 => remove(tree, parent, text),
         2 => {
-            let renamed =
-                tree.rename((parent, &entry), (other, &other_name), RenameMode::Replace, at(3));
+            let renamed = tree.rename(
+                (parent, &entry),
+                (other_parent, &other_name),
+                RenameMode::Replace,
+                at(3),
+            );
             renamed.and_then(|replaced| replaced.map_or(Ok(()), |old| tree.reap(old.ino)))
         }
-        3 => tree.link(found.ino, other, &other_name, at(3)).map(drop),
+        3 => tree.link(found.ino, other_parent, &other_name, at(3)).map(drop),
         4 => tree.set_xattr(found.ino, b"user.x", &[rng.u8(..3)], (false, false), at(3)),
         5 => tree.remove_xattr(found.ino, b"user.x", at(3)),
         6 if found.kind == FileKind::File => return write(tree, found.ino, rng.u8(..40)),
@@ -135,22 +141,23 @@ fn change(tree: &Namespace, rng: &mut fastrand::Rng) {
         }
     };
     assert!(
-        !matches!(done, Err(MetadataError::Damaged { .. } | MetadataError::Storage(_))),
-        "{done:?}"
+        !matches!(result, Err(MetadataError::Damaged { .. } | MetadataError::Storage(_))),
+        "{result:?}"
     );
 }
 
 /// Asserts that exactly the contents of the files and of the pinned points are referenced.
 fn assert_references(tree: &Namespace, expected: &BTreeMap<u64, Listing>) {
     let points = tree.db.restore_points();
-    let now = current(tree);
+    let live = current_listing(tree);
     let pinned =
         points.all.iter().filter(|point| point.is_pinned()).map(|point| &expected[&point.number]);
-    let wanted: BTreeSet<Cid> =
-        pinned.chain([&now]).flat_map(Listing::values).filter_map(|row| row.1).collect();
+    let expected_roots: BTreeSet<Cid> =
+        pinned.chain([&live]).flat_map(Listing::values).filter_map(|row| row.1).collect();
+
     let contents = tree.contents_page(None, 100).unwrap().into_iter();
     let referenced = contents.filter(|(_, record)| record.refs > 0).map(|(root, _)| root);
-    assert_eq!(referenced.collect::<BTreeSet<_>>(), wanted);
+    assert_eq!(referenced.collect::<BTreeSet<_>>(), expected_roots);
 }
 
 #[test]
@@ -163,9 +170,9 @@ fn every_point_keeps_its_tree_through_random_changes() {
         let mut expected = BTreeMap::new();
         let mut tree = tree_over(Arc::new(MemoryEngine::default()));
         for _ in 0..60 {
-            (0..rng.u8(..12)).for_each(|_| change(&tree, &mut rng));
+            (0..rng.u8(..12)).for_each(|_| random_change(&tree, &mut rng));
             let is_unchanged = tree.points.unchanged_state().unwrap().is_some();
-            assert!(!is_unchanged || expected.values().last() == Some(&current(&tree)));
+            assert!(!is_unchanged || expected.values().last() == Some(&current_listing(&tree)));
 
             match (rng.u8(..10), rng.choice(expected.keys().copied().collect::<Vec<u64>>())) {
                 (0..=2, Some(number)) => {
@@ -177,7 +184,10 @@ fn every_point_keeps_its_tree_through_random_changes() {
                 (4, _) => tree = recovered(&tree),
                 (5, _) => tree = tree_over(Arc::clone(tree.engine())),
                 (kind, _) => {
-                    expected.insert(point(&tree, (kind == 6).then_some("s")), current(&tree));
+                    expected.insert(
+                        create_point(&tree, (kind == 6).then_some("s")),
+                        current_listing(&tree),
+                    );
                 }
             }
 
@@ -187,7 +197,7 @@ fn every_point_keeps_its_tree_through_random_changes() {
             }
 
             for (number, listing) in &expected {
-                assert_eq!(earlier(&tree, *number), *listing, "point {number}");
+                assert_eq!(listing_at(&tree, *number), *listing, "point {number}");
             }
             assert_sound(&tree);
         }
@@ -198,28 +208,29 @@ fn every_point_keeps_its_tree_through_random_changes() {
         }
 
         sweep(&tree);
-        assert_eq!(versions(&tree), 0);
+        assert_eq!(version_count(&tree), 0);
         assert_references(&tree, &BTreeMap::new());
     }
 }
 
 #[test]
 fn points_cost_only_what_changed() {
-    on_both(|tree| {
-        let files: Vec<Ino> = (0..50).map(|n| file(tree, Ino::ROOT, &n.to_string(), 1)).collect();
+    on_both_engines(|tree| {
+        let files: Vec<Ino> =
+            (0..50).map(|n| create_file(tree, Ino::ROOT, &n.to_string(), 1)).collect();
         for ino in &files[..20] {
-            point(tree, Some("s"));
+            create_point(tree, Some("s"));
             (0..3).for_each(|n| write(tree, *ino, 2 + n));
         }
-        assert_eq!(versions(tree), 20, "one per changed file and point");
+        assert_eq!(version_count(tree), 20, "one per changed file and point");
 
         let directory =
             tree.create(Ino::ROOT, &name("new"), &node(FileKind::Directory)).unwrap().ino;
         for n in 0..50 {
-            file(tree, directory, &n.to_string(), 1);
+            create_file(tree, directory, &n.to_string(), 1);
         }
         assert_eq!(
-            versions(tree),
+            version_count(tree),
             22,
             "new files need none, only their old ancestor and its entry"
         );
@@ -228,11 +239,12 @@ fn points_cost_only_what_changed() {
 
 #[test]
 fn pinned_version_keeps_its_place_in_the_replication_queue() {
-    on_both(|tree| {
+    on_both_engines(|tree| {
         let root = cid::of_raw(&[1]);
-        let ino = file(tree, Ino::ROOT, "f", 1);
+        let ino = create_file(tree, Ino::ROOT, "f", 1);
         let queued = tree.queue_row(&root).unwrap();
-        point(tree, Some("s"));
+
+        create_point(tree, Some("s"));
         write(tree, ino, 2);
 
         assert!(queued.is_some());
@@ -243,10 +255,10 @@ fn pinned_version_keeps_its_place_in_the_replication_queue() {
 
 #[test]
 fn large_directory_is_restored_in_order_without_lost_files() {
-    on_both(|tree| {
+    on_both_engines(|tree| {
         let directory = tree.create(Ino::ROOT, &name("d"), &node(FileKind::Directory)).unwrap().ino;
         for n in 0..1500 {
-            file(tree, directory, &n.to_string(), u8::from(n == 3));
+            create_file(tree, directory, &n.to_string(), u8::from(n == 3));
         }
 
         let names = |ino| -> Vec<_> {
@@ -258,31 +270,31 @@ fn large_directory_is_restored_in_order_without_lost_files() {
                 .collect()
         };
 
-        let number = point(tree, None);
-        let before = current(tree);
+        let number = create_point(tree, None);
+        let before = current_listing(tree);
         let mut order = names(directory);
         for n in (0..1500).filter(|n| n % 5 != 0) {
             remove(tree, directory, &n.to_string()).unwrap();
-            file(tree, directory, &format!("{n}.locked"), 2);
+            create_file(tree, directory, &format!("{n}.locked"), 2);
         }
-        assert_eq!(earlier(tree, number), before);
+        assert_eq!(listing_at(tree, number), before);
 
         tree.remove_unreferenced(&[cid::of_raw(&[1])], (9, 0)).unwrap();
         let view = tree.views.at(number).unwrap();
         let mut restoration = Restoration::limited_to(Arc::new(std::collections::BTreeSet::new()));
-        let back = name("back");
+        let destination = name("back");
         let copied = tree.snapshots.copy_from(
             &view,
             directory,
             Ino::ROOT,
-            &back,
+            &destination,
             &mut restoration,
             at(9),
             &mut |_| Ok(()),
         );
 
-        let lost = view.path_of(restoration.first_lost[0]).unwrap().unwrap();
-        assert_eq!((restoration.lost_files, lost), (1, vec![name("d"), order.remove(3)]));
+        let lost_path = view.path_of(restoration.first_lost[0]).unwrap().unwrap();
+        assert_eq!((restoration.lost_files, lost_path), (1, vec![name("d"), order.remove(3)]));
         assert_eq!(names(copied.unwrap().0), order);
         assert_sound(tree);
     });
@@ -290,21 +302,22 @@ fn large_directory_is_restored_in_order_without_lost_files() {
 
 #[test]
 fn points_are_consistent_and_stable_during_concurrent_changes() {
-    on_both(|tree| {
+    on_both_engines(|tree| {
         let directory = tree.create(Ino::ROOT, &name("d"), &node(FileKind::Directory)).unwrap().ino;
         for n in 0..3 {
-            file(tree, directory, &format!("{n}-0"), n);
+            create_file(tree, directory, &format!("{n}-0"), n);
         }
 
         let is_done = AtomicBool::new(false);
-        let seen: Vec<(u64, Listing)> = std::thread::scope(|scope| {
+        let listings: Vec<(u64, Listing)> = std::thread::scope(|scope| {
             for n in 0..3 {
                 let is_done = &is_done;
                 scope.spawn(move || {
                     for step in (0..crate::runtime::test_size(1500, 5000))
                         .take_while(|_| !is_done.load(Ordering::Relaxed))
                     {
-                        let [from, to] = [step, step + 1].map(|step| name(&format!("{n}-{step}")));
+                        let from = name(&format!("{n}-{step}"));
+                        let to = name(&format!("{n}-{}", step + 1));
                         tree.rename(
                             (directory, &from),
                             (directory, &to),
@@ -316,26 +329,27 @@ fn points_are_consistent_and_stable_during_concurrent_changes() {
                 });
             }
 
-            let numbers = (0..crate::runtime::test_size(30, 100)).map(|_| point(tree, None));
-            let seen = numbers.map(|number| (number, earlier(tree, number))).collect();
+            let numbers = (0..crate::runtime::test_size(30, 100)).map(|_| create_point(tree, None));
+            let listings = numbers.map(|number| (number, listing_at(tree, number))).collect();
             is_done.store(true, Ordering::Relaxed);
-            seen
+            listings
         });
 
-        for (number, listing) in seen {
+        for (number, listing) in listings {
             assert_eq!(listing.len(), 5, "each file has exactly one name: {listing:?}");
-            assert_eq!(earlier(tree, number), listing);
+            assert_eq!(listing_at(tree, number), listing);
         }
     });
 }
 
 #[test]
 fn first_point_raises_the_format_and_is_no_file_change() {
-    on_both(|tree| {
+    on_both_engines(|tree| {
         let format = |tree: &Namespace| tree.engine().get(keys::FORMAT).unwrap().unwrap()[1];
         tree.clear_marks(&tree.snapshot_rows(true, &mut |_| Ok(())).unwrap()).unwrap();
         assert_eq!(format(tree), 12);
-        point(tree, None);
+
+        create_point(tree, None);
         assert_eq!((format(tree), format(&recovered(tree))), (13, 13));
         assert!(tree.has_marks().unwrap() && !tree.marks.has_file_changes(None).unwrap());
     });

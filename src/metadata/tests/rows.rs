@@ -8,10 +8,10 @@ use super::super::{
     Change, ContentCommit, ContentRecord, CopyRecord, CopyState, EventKind, EventRecord,
     MemoryEngine, MetadataError, Namespace, PinState, StagedRecord, VerifyMethod,
 };
-use super::{assert_sound, at, embedded, name, node, on_both, tree_over};
+use super::{assert_sound, at, embedded, name, node, on_both_engines, tree_over};
 use crate::types::{BackendId, FileKind, Ino, cid};
 
-fn file(tree: &Namespace, text: &str) -> Ino {
+fn create_file(tree: &Namespace, text: &str) -> Ino {
     tree.create(Ino::ROOT, &name(text), &node(FileKind::File)).unwrap().ino
 }
 
@@ -75,9 +75,9 @@ fn delta(tree: &Namespace) -> (Vec<Change>, Vec<u64>, super::super::MarkToken) {
 
 #[test]
 fn content_commit_enqueues_replication_atomically() {
-    on_both(|tree| {
-        let a = file(tree, "a");
-        let b = file(tree, "b");
+    on_both_engines(|tree| {
+        let a = create_file(tree, "a");
+        let b = create_file(tree, "b");
         assert_eq!(tree.commit_contents(&[commit(a, 0, 1), commit(b, 0, 1)]).unwrap(), [true; 2]);
 
         let root = cid::of_raw(&[1]);
@@ -99,40 +99,43 @@ fn content_commit_enqueues_replication_atomically() {
 
 #[test]
 fn rewriting_content_restores_lost_local_copy() {
-    on_both(|tree| {
-        let a = file(tree, "a");
-        let b = file(tree, "b");
+    on_both_engines(|tree| {
+        let a = create_file(tree, "a");
+        let b = create_file(tree, "b");
         tree.commit_contents(&[commit(a, 0, 1)]).unwrap();
 
         let root = cid::of_raw(&[1]);
-        let lose = &mut |_: &_, record: &mut ContentRecord, _: &mut Option<_>| {
+        let lose_local_copy = &mut |_: &_, record: &mut ContentRecord, _: &mut Option<_>| {
             record.copies = vec![copy("local", CopyState::Lost), copy("far", CopyState::Claimed)];
         };
-        tree.update_contents(&[root], lose).unwrap();
+        tree.update_contents(&[root], lose_local_copy).unwrap();
+
         tree.commit_contents(&[commit(b, 0, 1)]).unwrap();
 
         let copies = tree.content(&root).unwrap().unwrap().copies;
-        let wanted = [copy("local", CopyState::Verified), copy("far", CopyState::Claimed)];
-        assert_eq!(copies, wanted);
+        let expected = [copy("local", CopyState::Verified), copy("far", CopyState::Claimed)];
+        assert_eq!(copies, expected);
         assert_sound(tree);
     });
 }
 
 #[test]
 fn raised_policy_applies_to_unchanged_content() {
-    on_both(|tree| {
-        let a = file(tree, "a");
+    on_both_engines(|tree| {
+        let a = create_file(tree, "a");
         tree.commit_contents(&[commit(a, 0, 1)]).unwrap();
         let root = cid::of_raw(&[1]);
-        let settle = &mut |_: &_, record: &mut ContentRecord, row: &mut Option<_>| {
+        let mark_replicated = &mut |_: &_, record: &mut ContentRecord, row: &mut Option<_>| {
             record.pin = PinState::AtTarget;
             *row = None;
         };
-        tree.update_contents(&[root], settle).unwrap();
+        tree.update_contents(&[root], mark_replicated).unwrap();
 
-        let mut again = commit(a, 1, 1);
-        (again.record.target, again.record.max) = (4, 6);
-        tree.commit_contents(&[again]).unwrap();
+        let mut raised = commit(a, 1, 1);
+        raised.record.target = 4;
+        raised.record.max = 6;
+        tree.commit_contents(&[raised]).unwrap();
+
         let record = tree.content(&root).unwrap().unwrap();
         assert_eq!((record.refs, record.target, record.pin), (1, 4, PinState::BelowTarget));
         assert_eq!(tree.stats().queued, 1);
@@ -141,8 +144,8 @@ fn raised_policy_applies_to_unchanged_content() {
 
 #[test]
 fn content_update_cannot_change_refcount() {
-    on_both(|tree| {
-        let a = file(tree, "a");
+    on_both_engines(|tree| {
+        let a = create_file(tree, "a");
         tree.commit_contents(&[commit(a, 0, 1)]).unwrap();
 
         let tamper = &mut |_: &_, record: &mut ContentRecord, _: &mut Option<_>| record.refs = 7;
@@ -158,14 +161,14 @@ fn staged(pages: &[(u64, u8)]) -> StagedRecord {
 
 #[test]
 fn staged_pages_are_updated_and_cleared_on_commit() {
-    on_both(|tree| {
-        let a = file(tree, "a");
-        let b = file(tree, "b");
+    on_both_engines(|tree| {
+        let a = create_file(tree, "a");
+        let b = create_file(tree, "b");
         tree.put_staged(b, &staged(&[(7, 7)])).unwrap();
         tree.put_staged(a, &staged(&[(0, 1), (300, 2)])).unwrap();
         tree.put_staged_pages(a, &staged(&[(300, 3), (2, 4)])).unwrap();
-        let wanted = (a, staged(&[(0, 1), (2, 4), (300, 3)]));
-        assert_eq!(tree.staged().unwrap(), [wanted, (b, staged(&[(7, 7)]))]);
+        let expected = (a, staged(&[(0, 1), (2, 4), (300, 3)]));
+        assert_eq!(tree.staged().unwrap(), [expected, (b, staged(&[(7, 7)]))]);
 
         tree.put_staged(a, &staged(&[(2, 4)])).unwrap();
         assert_eq!(tree.staged().unwrap()[0], (a, staged(&[(2, 4)])));
@@ -174,16 +177,16 @@ fn staged_pages_are_updated_and_cleared_on_commit() {
         tree.delete_staged(b).unwrap();
         assert!(tree.staged().unwrap().is_empty());
 
-        let gone = tree.put_staged(Ino(99), &staged(&[]));
-        assert!(matches!(gone, Err(MetadataError::NotFound)));
+        let missing_inode = tree.put_staged(Ino(99), &staged(&[]));
+        assert!(matches!(missing_inode, Err(MetadataError::NotFound)));
         assert_sound(tree);
     });
 }
 
 #[test]
 fn row_changed_during_checkpoint_is_in_next_one() {
-    on_both(|tree| {
-        let a = file(tree, "a");
+    on_both_engines(|tree| {
+        let a = create_file(tree, "a");
         let (rows, _, token) = delta(tree);
         assert_eq!(rows.len(), 3, "root, name, inode: {rows:?}");
 
@@ -198,8 +201,9 @@ fn row_changed_during_checkpoint_is_in_next_one() {
 
 #[test]
 fn failed_checkpoint_carries_rows_over_once() {
-    on_both(|tree| {
-        let a = file(tree, "a");
+    on_both_engines(|tree| {
+        let a = create_file(tree, "a");
+
         for _ in 0..3 {
             let _failed = delta(tree);
             tree.set_xattr(a, b"user.x", b"1", (false, false), at(7)).unwrap();
@@ -212,8 +216,8 @@ fn failed_checkpoint_carries_rows_over_once() {
 
 #[test]
 fn a_visitor_that_fails_is_not_called_again() {
-    on_both(|tree| {
-        file(tree, "a");
+    on_both_engines(|tree| {
+        create_file(tree, "a");
         for only_marked in [true, false] {
             let mut calls = 0;
             let failed = tree.snapshot_rows(only_marked, &mut |_| {
@@ -230,11 +234,11 @@ fn a_visitor_that_fails_is_not_called_again() {
 fn dirty_marks_survive_restart_and_clock_change() {
     let dir = tempfile::tempdir().unwrap();
     let tree = tree_over(embedded(dir.path()));
-    file(&tree, "a");
+    create_file(&tree, "a");
     drop(tree);
 
     let early = Namespace::open(embedded(dir.path()), at(-1_000_000)).unwrap();
-    file(&early, "b");
+    create_file(&early, "b");
     let (rows, _, token) = delta(&early);
     assert_eq!(rows.len(), 5);
     early.clear_marks(&token).unwrap();
@@ -242,14 +246,14 @@ fn dirty_marks_survive_restart_and_clock_change() {
 
     let late = tree_over(embedded(dir.path()));
     assert!(!late.has_marks().unwrap());
-    file(&late, "c");
+    create_file(&late, "c");
     assert_eq!(late.mark_count().unwrap(), 3);
 }
 
 #[test]
 fn events_are_taken_once_and_numbers_not_reused() {
     let dir = tempfile::tempdir().unwrap();
-    let mut seen = Vec::new();
+    let mut numbers = Vec::new();
     for session in 0..3 {
         let tree = tree_over(embedded(dir.path()));
         tree.append_event(&event(session)).unwrap();
@@ -259,11 +263,12 @@ fn events_are_taken_once_and_numbers_not_reused() {
         tree.clear_marks(&token).unwrap();
         let (_, later, token) = delta(&tree);
         assert_eq!((events.len(), later.len()), (1, 1));
-        seen.extend(events.into_iter().chain(later));
+
+        numbers.extend(events.into_iter().chain(later));
         tree.clear_marks(&token).unwrap();
         assert!(!tree.has_marks().unwrap());
     }
-    assert!(seen.is_sorted_by(|a, b| a < b), "{seen:?}");
+    assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
 }
 
 #[test]
@@ -282,13 +287,13 @@ fn untaken_events_are_bounded_keeping_newest() {
 
 #[test]
 fn writes_cannot_starve_mark_clearing() {
-    on_both(|tree| {
+    on_both_engines(|tree| {
         let stop = AtomicBool::new(false);
         thread::scope(|scope| {
             scope.spawn(|| {
                 let mut n = 0;
                 while !stop.load(Ordering::Relaxed) {
-                    file(tree, &format!("busy{n}"));
+                    create_file(tree, &format!("busy{n}"));
                     n += 1;
                 }
             });

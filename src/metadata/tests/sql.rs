@@ -9,28 +9,28 @@ use super::super::checkpoint::{Answer, IsOver, QUESTION_BYTES, SqlError, answer}
 use super::super::{
     ContentCommit, ContentRecord, CopyRecord, CopyState, Namespace, PinState, VerifyMethod,
 };
-use super::{at, name, node, on_both, tree_over};
+use super::{at, name, node, on_both_engines, tree_over};
 use crate::types::{FileKind, Ino, Name, cid};
 
-fn within(time: Duration) -> IsOver {
+fn deadline_after(time: Duration) -> IsOver {
     let until = Instant::now() + time;
     Arc::new(move || Instant::now() >= until)
 }
 
-fn ask(tree: &Namespace, sql: &str) -> Result<Answer, SqlError> {
-    answer(tree, sql, 100, &within(Duration::from_mins(1)))
+fn query(tree: &Namespace, sql: &str) -> Result<Answer, SqlError> {
+    answer(tree, sql, 100, &deadline_after(Duration::from_mins(1)))
 }
 
 fn rows(tree: &Namespace, sql: &str) -> Value {
-    ask(tree, sql).unwrap_or_else(|error| panic!("{sql}: {error}")).rows.into()
+    query(tree, sql).unwrap_or_else(|error| panic!("{sql}: {error}")).rows.into()
 }
 
 /// Creates `d/e/file` and `d/copy`, which share content with two replicas, and an empty `d/\xff`.
 fn sample(tree: &Namespace) {
-    let make = |parent, name: Name, kind| tree.create(parent, &name, &node(kind)).unwrap().ino;
-    let d = make(Ino::ROOT, name("d"), FileKind::Directory);
-    let e = make(d, name("e"), FileKind::Directory);
-    make(d, Name::new(b"\xff").unwrap(), FileKind::File);
+    let create = |parent, name: Name, kind| tree.create(parent, &name, &node(kind)).unwrap().ino;
+    let d = create(Ino::ROOT, name("d"), FileKind::Directory);
+    let e = create(d, name("e"), FileKind::Directory);
+    create(d, Name::new(b"\xff").unwrap(), FileKind::File);
     let copy = |backend: &str| CopyRecord {
         backend: backend.parse().unwrap(),
         state: CopyState::Verified,
@@ -39,7 +39,7 @@ fn sample(tree: &Namespace) {
     };
 
     for (parent, text) in [(e, "file"), (d, "copy")] {
-        let ino = make(parent, name(text), FileKind::File);
+        let ino = create(parent, name(text), FileKind::File);
         tree.set_xattr(ino, b"user.x", b"v\0", (false, false), at(2)).unwrap();
         let record = ContentRecord {
             size: 5,
@@ -74,15 +74,15 @@ fn sample(tree: &Namespace) {
 
 #[test]
 fn queries_return_namespace_rows() {
-    on_both(|tree| {
+    on_both_engines(|tree| {
         sample(tree);
 
         let root = cid::of_raw(b"plain").to_string();
-        let found = rows(tree, "SELECT path, size, modified, cid FROM files ORDER BY path");
+        let files = rows(tree, "SELECT path, size, modified, cid FROM files ORDER BY path");
         let day = "1970-01-02 00:00:00";
-        assert_eq!(found[0], json!(["d/\\xff", 0, "1970-01-01 00:00:01", null]));
-        assert_eq!(found[1], json!(["d/copy", 5, day, root]));
-        assert_eq!(found[2], json!(["d/e/file", 5, day, root]));
+        assert_eq!(files[0], json!(["d/\\xff", 0, "1970-01-01 00:00:01", null]));
+        assert_eq!(files[1], json!(["d/copy", 5, day, root]));
+        assert_eq!(files[2], json!(["d/e/file", 5, day, root]));
         assert_eq!(rows(tree, "SELECT count(*) FROM paths"), json!([[5]]));
         assert_eq!(rows(tree, "SELECT count(*), refs FROM contents"), json!([[1, 2]]));
         assert_eq!(rows(tree, "SELECT count(*) FROM copies"), json!([[2]]));
@@ -96,9 +96,13 @@ fn queries_return_namespace_rows() {
         );
         assert_eq!(rows(tree, "SELECT 1.5, NULL, x'ff'"), json!([[1.5, null, "\\xff"]]));
 
-        let some = answer(tree, "SELECT ino FROM inodes", 2, &within(Duration::from_mins(1)));
-        let some = some.unwrap();
-        assert_eq!((some.rows.len(), some.more, some.columns), (2, true, vec!["ino".to_owned()]));
+        let limited =
+            answer(tree, "SELECT ino FROM inodes", 2, &deadline_after(Duration::from_mins(1)));
+        let limited = limited.unwrap();
+        assert_eq!(
+            (limited.rows.len(), limited.more, limited.columns),
+            (2, true, vec!["ino".to_owned()])
+        );
     });
 }
 
@@ -107,7 +111,7 @@ fn invalid_and_writing_queries_are_rejected() {
     let tree = tree_over(std::sync::Arc::new(super::super::MemoryEngine::default()));
     sample(&tree);
     let before = rows(&tree, "SELECT * FROM inodes");
-    for (sql, said) in [
+    for (sql, expected) in [
         ("DELETE FROM inodes", "not authorized"),
         ("UPDATE inodes SET size = 0", "not authorized"),
         ("DROP TABLE inodes", "not authorized"),
@@ -124,14 +128,14 @@ fn invalid_and_writing_queries_are_rejected() {
         ("SELECT * FROM events", "no such table"),
         ("SELECT randomblob(1000000000)", "too big"),
     ] {
-        match ask(&tree, sql) {
-            Err(SqlError::Question(text)) => assert!(text.contains(said), "{sql}: {text}"),
+        match query(&tree, sql) {
+            Err(SqlError::Question(text)) => assert!(text.contains(expected), "{sql}: {text}"),
             other => panic!("{sql}: {other:?}"),
         }
     }
 
     assert!(matches!(
-        ask(&tree, &" ".repeat(QUESTION_BYTES as usize + 1)),
+        query(&tree, &" ".repeat(QUESTION_BYTES as usize + 1)),
         Err(SqlError::Question(_))
     ));
     assert_eq!(rows(&tree, "SELECT * FROM inodes"), before);
@@ -142,6 +146,6 @@ fn endless_query_times_out() {
     let tree = tree_over(std::sync::Arc::new(super::super::MemoryEngine::default()));
     let endless =
         "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT max(i) FROM n";
-    let ended = answer(&tree, endless, 1, &within(Duration::from_millis(50)));
-    assert!(matches!(ended, Err(SqlError::TooLong)), "{ended:?}");
+    let result = answer(&tree, endless, 1, &deadline_after(Duration::from_millis(50)));
+    assert!(matches!(result, Err(SqlError::TooLong)), "{result:?}");
 }

@@ -6,19 +6,19 @@ use std::thread;
 use super::super::{
     EmbeddedEngine, MemoryEngine, MetadataError, Namespace, NewNode, RenameMode, SetAttributes,
 };
-use super::{assert_sound, at, embedded, name, node, on_both, tree_over};
+use super::{assert_sound, at, embedded, name, node, on_both_engines, tree_over};
 use crate::types::{FileKind, Ino};
 
 const FILE: FileKind = FileKind::File;
 const DIRECTORY: FileKind = FileKind::Directory;
 
-fn make(tree: &Namespace, parent: Ino, text: &str, kind: FileKind) -> Ino {
+fn create(tree: &Namespace, parent: Ino, text: &str, kind: FileKind) -> Ino {
     tree.create(parent, &name(text), &node(kind)).unwrap().ino
 }
 
 #[test]
 fn new_namespace_has_only_root() {
-    on_both(|tree| {
+    on_both_engines(|tree| {
         let root = tree.inode(Ino::ROOT).unwrap();
         assert_eq!((root.kind, root.nlink, root.entries), (DIRECTORY, 2, 0));
         assert_eq!((tree.stats().files, tree.stats().directories), (0, 1));
@@ -28,7 +28,7 @@ fn new_namespace_has_only_root() {
 
 #[test]
 fn setgid_directory_propagates_group_and_bit() {
-    on_both(|tree| {
+    on_both_engines(|tree| {
         let shared = NewNode { mode: 0o2775, gid: 77, ..node(DIRECTORY) };
         let shared = tree.create(Ino::ROOT, &name("shared"), &shared).unwrap().ino;
 
@@ -42,8 +42,9 @@ fn setgid_directory_propagates_group_and_bit() {
 
 #[test]
 fn times_and_counts_of_a_directory_follow_its_entries() {
-    on_both(|tree| {
-        let dir = make(tree, Ino::ROOT, "d", DIRECTORY);
+    on_both_engines(|tree| {
+        let dir = create(tree, Ino::ROOT, "d", DIRECTORY);
+
         let new = NewNode { now: at(50), ..node(DIRECTORY) };
         tree.create(dir, &name("sub"), &new).unwrap();
         let row = tree.inode(dir).unwrap();
@@ -58,13 +59,13 @@ fn times_and_counts_of_a_directory_follow_its_entries() {
 
 #[test]
 fn cookies_are_unique_and_stable_across_rename() {
-    on_both(|tree| {
-        make(tree, Ino::ROOT, "a", FILE);
-        make(tree, Ino::ROOT, "b", FILE);
+    on_both_engines(|tree| {
+        create(tree, Ino::ROOT, "a", FILE);
+        create(tree, Ino::ROOT, "b", FILE);
         assert_eq!(tree.lookup(Ino::ROOT, &name("a")).unwrap().cookie, 16);
 
         tree.unlink(Ino::ROOT, &name("b"), at(2)).unwrap();
-        make(tree, Ino::ROOT, "c", FILE);
+        create(tree, Ino::ROOT, "c", FILE);
         assert_eq!(tree.lookup(Ino::ROOT, &name("c")).unwrap().cookie, 18);
 
         let old = name("a");
@@ -73,21 +74,21 @@ fn cookies_are_unique_and_stable_across_rename() {
         assert_eq!(tree.lookup(Ino::ROOT, &new).unwrap().cookie, 16);
 
         // Renaming over an existing name keeps that name's cookie.
-        let over = name("c");
-        tree.rename((Ino::ROOT, &new), (Ino::ROOT, &over), RenameMode::Replace, at(4)).unwrap();
-        assert_eq!(tree.lookup(Ino::ROOT, &over).unwrap().cookie, 18);
+        let existing = name("c");
+        tree.rename((Ino::ROOT, &new), (Ino::ROOT, &existing), RenameMode::Replace, at(4)).unwrap();
+        assert_eq!(tree.lookup(Ino::ROOT, &existing).unwrap().cookie, 18);
 
         // An exchange keeps both cookies.
-        let dir = make(tree, Ino::ROOT, "d", DIRECTORY);
-        make(tree, dir, "other", FILE);
+        let dir = create(tree, Ino::ROOT, "d", DIRECTORY);
+        create(tree, dir, "other", FILE);
         let other = name("other");
-        tree.rename((Ino::ROOT, &over), (dir, &other), RenameMode::Exchange, at(5)).unwrap();
-        assert_eq!(tree.lookup(Ino::ROOT, &over).unwrap().cookie, 18);
+        tree.rename((Ino::ROOT, &existing), (dir, &other), RenameMode::Exchange, at(5)).unwrap();
+        assert_eq!(tree.lookup(Ino::ROOT, &existing).unwrap().cookie, 18);
         assert_eq!(tree.lookup(dir, &other).unwrap().cookie, 16);
 
         // Moving into another directory appends the entry.
         let moved = name("moved");
-        tree.rename((Ino::ROOT, &over), (dir, &moved), RenameMode::Replace, at(6)).unwrap();
+        tree.rename((Ino::ROOT, &existing), (dir, &moved), RenameMode::Replace, at(6)).unwrap();
         assert_eq!(tree.lookup(dir, &moved).unwrap().cookie, 17);
         tree.check(true, &mut |problem| panic!("{problem:?}")).unwrap();
     });
@@ -95,10 +96,10 @@ fn cookies_are_unique_and_stable_across_rename() {
 
 #[test]
 fn listing_returns_stable_entries_once() {
-    on_both(|tree| {
+    on_both_engines(|tree| {
         for n in 0..20 {
-            make(tree, Ino::ROOT, &format!("stays{n}"), FILE);
-            make(tree, Ino::ROOT, &format!("goes{n}"), FILE);
+            create(tree, Ino::ROOT, &format!("stays{n}"), FILE);
+            create(tree, Ino::ROOT, &format!("goes{n}"), FILE);
         }
 
         let mut after = 0;
@@ -118,7 +119,7 @@ fn listing_returns_stable_entries_once() {
             }
 
             tree.unlink(Ino::ROOT, &name(&format!("goes{page}")), at(2)).unwrap();
-            make(tree, Ino::ROOT, &format!("comes{page}"), FILE);
+            create(tree, Ino::ROOT, &format!("comes{page}"), FILE);
             page += 1;
         }
 
@@ -129,23 +130,24 @@ fn listing_returns_stable_entries_once() {
 
 #[test]
 fn names_are_bytes() {
-    on_both(|tree| {
+    on_both_engines(|tree| {
         for bytes in [&b"\xff\xfe"[..], b"new\nline", b" ", &[b'x'; 255]] {
             let odd = crate::types::Name::new(bytes).unwrap();
-            let made = tree.create(Ino::ROOT, &odd, &node(FILE)).unwrap();
-            assert_eq!(tree.lookup(Ino::ROOT, &odd).unwrap().ino, made.ino);
+            let created = tree.create(Ino::ROOT, &odd, &node(FILE)).unwrap();
+            assert_eq!(tree.lookup(Ino::ROOT, &odd).unwrap().ino, created.ino);
+
             let mut path = b"/".to_vec();
             path.extend_from_slice(bytes);
-            assert_eq!(tree.path_of(made.ino).unwrap().unwrap(), path);
+            assert_eq!(tree.path_of(created.ino).unwrap().unwrap(), path);
         }
     });
 }
 
 #[test]
 fn links_and_subdirectories_are_limited_to_65000() {
-    on_both(|tree| {
-        let file = make(tree, Ino::ROOT, "f", FILE);
-        let full = make(tree, Ino::ROOT, "full", DIRECTORY);
+    on_both_engines(|tree| {
+        let file = create(tree, Ino::ROOT, "f", FILE);
+        let full = create(tree, Ino::ROOT, "full", DIRECTORY);
         for ino in [file, full] {
             let fill = &mut |row: &mut super::super::InodeRecord| {
                 row.nlink = 65_000;
@@ -157,21 +159,23 @@ fn links_and_subdirectories_are_limited_to_65000() {
         let linked = tree.link(file, Ino::ROOT, &name("g"), at(2));
         assert!(matches!(linked, Err(MetadataError::TooManyLinks(ino)) if ino == file));
 
-        let made = tree.create(full, &name("sub"), &node(DIRECTORY));
-        assert!(matches!(made, Err(MetadataError::TooManyLinks(ino)) if ino == full));
-        make(tree, Ino::ROOT, "moved", DIRECTORY);
+        let created = tree.create(full, &name("sub"), &node(DIRECTORY));
+        assert!(matches!(created, Err(MetadataError::TooManyLinks(ino)) if ino == full));
+
+        create(tree, Ino::ROOT, "moved", DIRECTORY);
         let old = name("moved");
         let new = name("sub");
         let moved = tree.rename((Ino::ROOT, &old), (full, &new), RenameMode::Replace, at(2));
         assert!(matches!(moved, Err(MetadataError::TooManyLinks(ino)) if ino == full));
-        make(tree, full, "file", FILE);
+
+        create(tree, full, "file", FILE);
     });
 }
 
 #[test]
 fn xattr_flags_are_kept() {
-    on_both(|tree| {
-        let file = make(tree, Ino::ROOT, "f", FILE);
+    on_both_engines(|tree| {
+        let file = create(tree, Ino::ROOT, "f", FILE);
         let replaced = tree.set_xattr(file, b"user.a", b"1", (false, true), at(2));
         assert!(matches!(replaced, Err(MetadataError::NoAttribute)));
 
@@ -185,8 +189,8 @@ fn xattr_flags_are_kept() {
 
 #[test]
 fn file_sizes_are_counted_and_unset_attributes_kept() {
-    on_both(|tree| {
-        let file = make(tree, Ino::ROOT, "f", FILE);
+    on_both_engines(|tree| {
+        let file = create(tree, Ino::ROOT, "f", FILE);
         let grow = &mut |row: &mut super::super::InodeRecord| {
             row.size = 123;
             Ok(())
@@ -194,9 +198,9 @@ fn file_sizes_are_counted_and_unset_attributes_kept() {
         tree.update_inode(file, grow).unwrap();
         assert_eq!(tree.stats().bytes, 123);
 
-        let set =
+        let attributes =
             SetAttributes { mode: Some(0o10_4711), mtime: Some(at(-5)), ..Default::default() };
-        let row = tree.set_attributes(file, &set).unwrap();
+        let row = tree.set_attributes(file, &attributes).unwrap();
         assert_eq!((row.mode, row.mtime, row.uid, row.atime), (0o4711, at(-5), 1, at(1)));
 
         tree.unlink(Ino::ROOT, &name("f"), at(2)).unwrap();
@@ -213,7 +217,7 @@ fn inode_numbers_are_not_reused_after_reopen() {
     for session in 0..3 {
         let tree = tree_over(embedded(dir.path()));
         let text = format!("f{session}");
-        let ino = make(&tree, Ino::ROOT, &text, FILE);
+        let ino = create(&tree, Ino::ROOT, &text, FILE);
         assert!(ino > last, "{ino} after {last}");
         tree.unlink(Ino::ROOT, &name(&text), at(2)).unwrap();
         tree.reap(ino).unwrap();
@@ -224,11 +228,11 @@ fn inode_numbers_are_not_reused_after_reopen() {
 /// Modifies one directory from several threads, all of which must succeed.
 fn run_concurrently(tree: &Namespace) {
     thread::scope(|scope| {
-        for me in 0..4 {
+        for thread_id in 0..4 {
             scope.spawn(move || {
                 for n in 0..50 {
-                    let text = format!("{me}-{n}");
-                    make(tree, Ino::ROOT, &text, FILE);
+                    let text = format!("{thread_id}-{n}");
+                    create(tree, Ino::ROOT, &text, FILE);
                     if n % 2 == 0 {
                         tree.unlink(Ino::ROOT, &name(&text), at(3)).unwrap();
                     }
@@ -244,17 +248,17 @@ fn run_concurrently(tree: &Namespace) {
 
 #[test]
 fn concurrent_directory_updates_keep_counters_exact() {
-    on_both(run_concurrently);
+    on_both_engines(run_concurrently);
 }
 
 #[test]
 fn concurrent_renames_never_form_cycle() {
-    on_both(|tree| {
+    on_both_engines(|tree| {
         for round in 0..20 {
             let a = format!("a{round}");
             let b = format!("b{round}");
-            let a_ino = make(tree, Ino::ROOT, &a, DIRECTORY);
-            let b_ino = make(tree, Ino::ROOT, &b, DIRECTORY);
+            let a_ino = create(tree, Ino::ROOT, &a, DIRECTORY);
+            let b_ino = create(tree, Ino::ROOT, &b, DIRECTORY);
             let a = name(&a);
             let b = name(&b);
             let inner = name("in");

@@ -62,7 +62,7 @@ fn gc_keeps_recent_blocks_and_removes_garbage() {
         assert_eq!(collect(&store, &|_| false), CollectReport::default());
     }
 
-    let later = store.begin_commit();
+    let later_commit = store.begin_commit();
     assert_eq!(collect(&store, &|_| false), CollectReport::default());
     assert!(file.iter().all(|cid| store.contains(cid).unwrap()));
     drop(commit);
@@ -74,7 +74,7 @@ fn gc_keeps_recent_blocks_and_removes_garbage() {
 
     // The later commit looked the blocks up, so it protects them too.
     assert_eq!(collect(&store, &|_| false), CollectReport::default());
-    drop(later);
+    drop(later_commit);
 
     let report = collect(&store, &|cid| live.contains(cid));
     assert_eq!((report.blocks_removed, report.segments_removed), (8, 0));
@@ -148,15 +148,20 @@ fn live_blocks_move_out_of_a_pack_that_is_mostly_dead() {
         let packs = std::fs::read_dir(dir.path().join("packs")).unwrap();
         packs.map(|pack| pack.unwrap().metadata().unwrap().blocks() * 512).sum()
     };
-    let before = on_disk();
-    let counted = used();
+    let on_disk_before = on_disk();
+    let used_before = used();
+
     let report = collect(&store, &|cid| live.contains(cid));
     assert!(report.bytes_moved > 400 * 1024, "{report:?}");
 
     let report = collect(&store, &|cid| live.contains(cid));
     assert_eq!(report.segments_removed, 2, "{report:?}");
-    assert!(on_disk() + (7 << 20) < before, "{before} bytes before GC, {} after", on_disk());
-    assert!(used() + (7 << 20) < counted);
+    assert!(
+        on_disk() + (7 << 20) < on_disk_before,
+        "{on_disk_before} bytes before GC, {} after",
+        on_disk()
+    );
+    assert!(used() + (7 << 20) < used_before);
 
     for n in (0..9000).step_by(10) {
         assert_eq!(store.get(&block(n, 1024).cid).unwrap(), Some(block(n, 1024).data));
@@ -203,16 +208,16 @@ fn resealed_bytes_are_reclaimed() {
 
     // Seal a new file with all but one leaf in common. The index then points to the new copies.
     let options = StagingOptions { memory_limit: 0, leaf_size: LEAF };
-    let mut again = Staging::empty(&store.staging_dir(), Ino(2), options);
+    let mut staging = Staging::empty(&store.staging_dir(), Ino(2), options);
     let mut leaves = Vec::new();
     for i in 0..64 {
         let leaf = block(if i == 7 { 5555 } else { 1000 + i }, LEAF as usize);
-        again.write_at(u64::from(i) * LEAF, &leaf.data, &NoBase).unwrap();
+        staging.write_at(u64::from(i) * LEAF, &leaf.data, &NoBase).unwrap();
         leaves.push(SealedLeaf { cid: leaf.cid, offset: u64::from(i) * LEAF, len: LEAF as u32 });
     }
+    store.seal(&mut [(&mut staging, leaves)]).unwrap();
+    drop(staging);
 
-    store.seal(&mut [(&mut again, leaves)]).unwrap();
-    drop(again);
     let report = collect(&store, &|_| true);
     assert!(report.bytes_freed >= 62 * LEAF, "{report:?}");
     assert!(std::fs::metadata(&path).unwrap().blocks() <= before / 30);
@@ -227,9 +232,10 @@ fn staging_file_survives_failed_commit() {
     let store = open(dir.path(), &index);
     let options = StagingOptions { memory_limit: 0, leaf_size: LEAF };
     let mut staging = Staging::empty(&store.staging_dir(), Ino(1), options);
-    let data = block(1, LEAF as usize);
-    staging.write_at(0, &data.data, &NoBase).unwrap();
-    let leaf = SealedLeaf { cid: data.cid, offset: 0, len: LEAF as u32 };
+    let leaf_block = block(1, LEAF as usize);
+    staging.write_at(0, &leaf_block.data, &NoBase).unwrap();
+    let leaf = SealedLeaf { cid: leaf_block.cid, offset: 0, len: LEAF as u32 };
+
     store.seal(&mut [(&mut staging, vec![leaf.clone()])]).unwrap();
     assert_eq!(collect(&store, &|_| false), CollectReport::default());
 
@@ -237,7 +243,7 @@ fn staging_file_survives_failed_commit() {
     store.seal(&mut [(&mut staging, vec![leaf])]).unwrap();
     drop(staging);
     collect(&store, &|_| true);
-    assert_eq!(store.get(&data.cid).unwrap(), Some(data.data));
+    assert_eq!(store.get(&leaf_block.cid).unwrap(), Some(leaf_block.data));
 }
 
 #[test]
@@ -279,8 +285,10 @@ fn dead_full_packs_are_removed_but_not_open_pack() {
 
     let store = open(dir.path(), &index);
     store.verify(true, &mut |p| panic!("{}", p.error), &mut |_, _| {}).unwrap();
-    let left = index.page(None, 1000).unwrap();
-    assert!(left.iter().all(|(cid, _)| store.get(cid).unwrap().is_some()) && !left.is_empty());
+    let remaining = index.page(None, 1000).unwrap();
+    assert!(
+        remaining.iter().all(|(cid, _)| store.get(cid).unwrap().is_some()) && !remaining.is_empty()
+    );
 }
 
 #[test]
@@ -316,8 +324,10 @@ fn reads_during_gc_never_see_partial_blocks() {
 
         for step in 0..8 {
             let dead: Vec<Cid> = files.iter().map(|file| file[step]).collect();
-            let gone: Vec<Cid> = files.iter().flat_map(|file| file[..step].to_vec()).collect();
-            let report = collect(&store, &|cid| !dead.contains(cid) && !gone.contains(cid));
+            let already_removed: Vec<Cid> =
+                files.iter().flat_map(|file| file[..step].to_vec()).collect();
+            let report =
+                collect(&store, &|cid| !dead.contains(cid) && !already_removed.contains(cid));
             removed.push(report.blocks_removed);
         }
         done.store(true, Ordering::Relaxed);
@@ -329,8 +339,11 @@ fn reads_during_gc_never_see_partial_blocks() {
 
 /// Requests passthrough for a file of `count` leaves, with `cids` at `indexes` and holes elsewhere.
 fn lend(store: &LocalStore, cids: &[Cid], indexes: &[u64], count: u64) -> Option<std::fs::File> {
-    let leaf =
-        |(cid, at): (&Cid, &u64)| SealedLeaf { cid: *cid, offset: at * LEAF, len: LEAF as u32 };
+    let leaf = |(cid, index): (&Cid, &u64)| SealedLeaf {
+        cid: *cid,
+        offset: index * LEAF,
+        len: LEAF as u32,
+    };
     let leaves: Vec<_> = cids.iter().zip(indexes).map(leaf).collect();
     store.lend(&leaves, count * LEAF, std::fs::File::try_clone).unwrap()
 }
@@ -341,7 +354,8 @@ fn passthrough_requires_an_exact_segment_match() {
     let store = open(dir.path(), &Arc::default());
     let a = seal(&store, 1, 3);
     let b = seal(&store, 2, 3);
-    for (what, cids, indexes, count) in [
+
+    for (case, cids, indexes, count) in [
         ("cut", &a[..2], &[0, 1][..], 2),
         ("longer", &a, &[0, 1, 2], 4),
         ("a hole at the end", &a[..2], &[0, 1], 3),
@@ -349,7 +363,7 @@ fn passthrough_requires_an_exact_segment_match() {
         ("another order", &[a[0], a[2], a[1]], &[0, 1, 2], 3),
         ("changed", &[a[0], b[1], a[2]], &[0, 1, 2], 3),
     ] {
-        assert!(lend(&store, cids, indexes, count).is_none(), "{what}");
+        assert!(lend(&store, cids, indexes, count).is_none(), "{case}");
     }
     assert!(lend(&store, &a, &[0, 1, 2], 3).is_some());
 }
@@ -364,16 +378,18 @@ fn passthrough_segment_is_not_punched_until_reboot() {
     drop(store);
 
     let store = open(dir.path(), &index);
-    let dead_leaf = || {
-        (0..3).for_each(|_| _ = collect(&store, &|cid| *cid == cids[0]));
+    let collect_and_read_dead_leaf = || {
+        for _ in 0..3 {
+            collect(&store, &|cid| *cid == cids[0]);
+        }
         assert_eq!(store.locate(&cids[1]).unwrap(), None);
         let mut word = [0; 4];
         file.read_exact_at(&mut word, LEAF).unwrap();
         u32::from_le_bytes(word)
     };
-    assert_eq!(dead_leaf(), 1001);
+    assert_eq!(collect_and_read_dead_leaf(), 1001);
 
     rustix::fs::fsetxattr(&file, PASSTHROUGH_XATTR, b"earlier", rustix::fs::XattrFlags::REPLACE)
         .unwrap();
-    assert_eq!(dead_leaf(), 0);
+    assert_eq!(collect_and_read_dead_leaf(), 0);
 }

@@ -26,7 +26,8 @@ enum Op {
 
 fn op() -> impl Strategy<Value = Op> {
     prop_oneof![
-        4 => (0u64..70_000, 1usize..9_000, 1u8..255).prop_map(|(at, len, b)| Op::Write(at, len, b)),
+        4 => (0u64..70_000, 1usize..9_000, 1u8..255)
+            .prop_map(|(offset, len, byte)| Op::Write(offset, len, byte)),
         2 => (0u64..70_000).prop_map(Op::Truncate),
         1 => (0u64..70_000, 1u64..20_000, any::<bool>()).prop_map(|(a, l, k)| Op::Zero(a, l, k)),
         1 => (0u64..70_000, 1u64..20_000, any::<bool>()).prop_map(|(a, l, k)| Op::Allocate(a, l, k)),
@@ -38,14 +39,14 @@ fn op() -> impl Strategy<Value = Op> {
 /// Checks that holes and data alternate up to the end, and that holes read as zeros.
 fn check_holes(staging: &Staging, model: &[u8], base: &Slice) {
     let len = model.len() as u64;
-    let mut at = 0;
+    let mut offset = 0;
     let mut hole = 0;
-    while let Some(data) = staging.seek(at, false, base).unwrap() {
-        assert!(data >= at && data < len);
+    while let Some(data) = staging.seek(offset, false, base).unwrap() {
+        assert!(data >= offset && data < len);
         assert!(model[hole as usize..data as usize].iter().all(|byte| *byte == 0));
         hole = staging.seek(data, true, base).unwrap().unwrap();
         assert!(hole > data && hole <= len);
-        at = hole;
+        offset = hole;
     }
 
     assert!(model[hole as usize..].iter().all(|byte| *byte == 0));
@@ -64,36 +65,46 @@ proptest! {
         let options = StagingOptions { memory_limit, leaf_size: 16_384 };
         let mut model = base.clone();
         let reader = Slice(base.clone());
-        let store = dir.path().join("staging");
-        std::fs::create_dir(&store).unwrap();
-        let dir = store.as_path();
+        let staging_dir = dir.path().join("staging");
+        std::fs::create_dir(&staging_dir).unwrap();
+        let dir = staging_dir.as_path();
         let mut staging = Staging::over(dir, Ino(7), base.len() as u64, options);
 
         for op in ops {
-            let before: Vec<u64> = (0..6).map(|leaf| staging.generation(leaf)).collect();
-            let was = model.clone();
-            let adopted = matches!(op, Op::Adopt);
+            let generations: Vec<u64> = (0..6).map(|leaf| staging.generation(leaf)).collect();
+            let model_before = model.clone();
+            let is_adopted = matches!(op, Op::Adopt);
+
             match op {
-                Op::Write(at, len, byte) => {
-                    let end = at as usize + len;
-                    if model.len() < end { model.resize(end, 0); }
-                    model[at as usize..end].fill(byte);
-                    staging.write_at(at, &vec![byte; len], &reader).unwrap();
+                Op::Write(offset, len, byte) => {
+                    let end = offset as usize + len;
+                    if model.len() < end {
+                        model.resize(end, 0);
+                    }
+                    model[offset as usize..end].fill(byte);
+                    staging.write_at(offset, &vec![byte; len], &reader).unwrap();
                 }
                 Op::Truncate(len) => {
                     model.resize(len as usize, 0);
                     staging.set_len(len, &reader).unwrap();
                 }
-                Op::Zero(at, len, keep) => {
-                    let end = (at + len) as usize;
-                    if !keep && model.len() < end { model.resize(end, 0); }
+                Op::Zero(offset, len, keep_size) => {
+                    let end = (offset + len) as usize;
+                    if !keep_size && model.len() < end {
+                        model.resize(end, 0);
+                    }
                     let stop = end.min(model.len());
-                    if (at as usize) < stop { model[at as usize..stop].fill(0); }
-                    staging.zero_range(at..at + len, keep, &reader).unwrap();
+                    if (offset as usize) < stop {
+                        model[offset as usize..stop].fill(0);
+                    }
+                    staging.zero_range(offset..offset + len, keep_size, &reader).unwrap();
                 }
-                Op::Allocate(at, len, keep) => {
-                    if !keep && model.len() < (at + len) as usize { model.resize((at + len) as usize, 0); }
-                    staging.allocate(at..at + len, keep, &reader).unwrap();
+                Op::Allocate(offset, len, keep_size) => {
+                    let end = (offset + len) as usize;
+                    if !keep_size && model.len() < end {
+                        model.resize(end, 0);
+                    }
+                    staging.allocate(offset..offset + len, keep_size, &reader).unwrap();
                 }
                 Op::Spill => staging.spill().unwrap(),
                 Op::Adopt => {
@@ -112,9 +123,9 @@ proptest! {
 
             // An unchanged generation implies unchanged data, and a leaf reader sees the current
             // data.
-            for (leaf, generation) in before.iter().enumerate() {
-                if *generation == staging.generation(leaf as u64) && !adopted {
-                    let old = was.chunks(16_384).nth(leaf);
+            for (leaf, generation) in generations.iter().enumerate() {
+                if *generation == staging.generation(leaf as u64) && !is_adopted {
+                    let old = model_before.chunks(16_384).nth(leaf);
                     prop_assert_eq!(old, model.chunks(16_384).nth(leaf));
                 }
                 if let Some(reader) = staging.leaf_reader(leaf as u64) {
@@ -167,15 +178,15 @@ fn record_finds_data_after_sealing() {
     store.seal(&mut [(&mut staging, sealed)]).unwrap();
     staging.discard_unless_sealed().unwrap();
 
-    let mut again = Staging::adopt(&store.staging_dir(), Ino(7), sizes, &pages, options).unwrap();
+    let mut adopted = Staging::adopt(&store.staging_dir(), Ino(7), sizes, &pages, options).unwrap();
     let mut read = vec![0; 40_000];
-    again.read_at(0, &mut read, &base).unwrap();
+    adopted.read_at(0, &mut read, &base).unwrap();
     let mut expected = vec![1; 40_000];
     expected[20_000..25_000].fill(2);
     assert_eq!(read, expected);
 
     // A later write must not modify the segment.
-    again.write_at(20_000, &[3; 5000], &base).unwrap();
+    adopted.write_at(20_000, &[3; 5000], &base).unwrap();
     assert_eq!(store.get(&cid).unwrap().unwrap(), leaf);
 }
 
@@ -190,8 +201,9 @@ fn truncated_leaf_stays_dirty_after_crash() {
 
     staging.sync().unwrap();
     let sizes = (staging.len(), staging.base_size(), staging.original_size());
-    let again = Staging::adopt(dir.path(), Ino(7), sizes, &staging.pages(), options).unwrap();
-    assert_eq!(again.dirty_runs(), staging.dirty_runs());
+    let adopted = Staging::adopt(dir.path(), Ino(7), sizes, &staging.pages(), options).unwrap();
+    assert_eq!(adopted.dirty_runs(), staging.dirty_runs());
+
     staging.set_len(8192, &base).unwrap();
     assert!(staging.dirty_runs().is_empty());
 }

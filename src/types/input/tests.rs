@@ -113,7 +113,7 @@ fn durations_are_read_as_typed() {
 
 #[test]
 fn times_are_read_as_typed() {
-    let midnight = 5 * 3600 + 33 * 60 + 24;
+    let since_midnight = 5 * 3600 + 33 * 60 + 24;
     for (text, age) in [
         ("2026-12-26T05:33:24Z", 0),
         ("2026-12-26t05:33:24z", 0),
@@ -123,10 +123,10 @@ fn times_are_read_as_typed() {
         ("2026-12-26T06:33:24.000+01:00", 0),
         ("2026-12-26 00:33:24 -0500", 0),
         ("2026-12-26 05:33", 24),
-        ("2026-12-26", midnight),
-        ("2026/12/26", midnight),
-        ("Today", midnight),
-        ("yesterday", midnight + 86_400),
+        ("2026-12-26", since_midnight),
+        ("2026/12/26", since_midnight),
+        ("Today", since_midnight),
+        ("yesterday", since_midnight + 86_400),
         ("2H", 7200),
         ("2 min ago", 120),
     ] {

@@ -2,7 +2,7 @@
 
 use super::support::volume::{Storage, TestVolume, wait_until};
 use crate::store::StoreError;
-use crate::types::{FileKind, Ino, Name};
+use crate::types::{Ino, Name};
 use crate::vfs::{HandleId, OpenOptions, SetAttr};
 
 const WRITE: OpenOptions =
@@ -10,125 +10,132 @@ const WRITE: OpenOptions =
 const SIZE: usize = 100_000;
 
 /// Returns a volume in which each test file gets its own staging file, and a sync only records it.
-fn world(storage: Storage) -> TestVolume {
+fn new_volume(storage: Storage) -> TestVolume {
     TestVolume::new(storage, "level=LOCAL_DURABILITY,wait_on=fsync", 1024, 64 << 20)
 }
 
-fn make(world: &TestVolume, name: &str) -> (Ino, HandleId) {
-    let name = Name::new(name).unwrap();
-    let ino =
-        world.vfs().make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino;
-    (ino, world.vfs().open_file(ino, WRITE).unwrap())
+fn create_and_open(volume: &TestVolume, name: &str) -> (Ino, HandleId) {
+    let ino = volume.create_file(name);
+    (ino, volume.vfs().open_file(ino, WRITE).unwrap())
 }
 
-fn write_synced(world: &TestVolume, id: HandleId, byte: u8) {
-    world.vfs().write(id, 0, &vec![byte; SIZE]).unwrap();
-    world.vfs().fsync(id).unwrap();
+fn write_synced(volume: &TestVolume, handle: HandleId, byte: u8) {
+    volume.vfs().write(handle, 0, &vec![byte; SIZE]).unwrap();
+    volume.vfs().fsync(handle).unwrap();
 }
 
-fn cut(world: &TestVolume, ino: Ino) {
-    let set = SetAttr { size: Some(0), ..SetAttr::default() };
-    world.vfs().set_attributes(ino, &set).unwrap();
+fn truncate_to_zero(volume: &TestVolume, ino: Ino) {
+    let change = SetAttr { size: Some(0), ..SetAttr::default() };
+    volume.vfs().set_attributes(ino, &change).unwrap();
 }
 
 #[test]
 fn repeated_sync_and_truncate_uses_bounded_space() {
-    let world = world(Storage::Embedded);
-    let (ino, id) = make(&world, "file");
+    let volume = new_volume(Storage::Embedded);
+    let (ino, handle) = create_and_open(&volume, "file");
     for byte in 0..20 {
-        write_synced(&world, id, byte);
-        cut(&world, ino);
-        let files = world.store_files().len();
+        write_synced(&volume, handle, byte);
+        truncate_to_zero(&volume, ino);
+        let files = volume.store_files().len();
         assert!(files <= 3, "{files} files after {byte} rounds");
     }
 
-    world.vfs().release(id).unwrap();
-    world.vfs().commit_all().unwrap();
-    assert_eq!(world.store_files(), Vec::<u64>::new());
+    volume.vfs().release(handle).unwrap();
+    volume.vfs().commit_all().unwrap();
+    assert_eq!(volume.store_files(), Vec::<u64>::new());
 }
 
 #[test]
 fn sync_does_not_wait_for_other_file_deletion() {
-    let world = world(Storage::Simulated);
-    let vfs = world.vfs();
-    let disk = world.disk().unwrap();
-    let (_, id) = make(&world, "large");
-    vfs.write(id, 0, &vec![1; 2 << 20]).unwrap();
-    vfs.fsync(id).unwrap();
+    let volume = new_volume(Storage::Simulated);
+    let vfs = volume.vfs();
+    let disk = volume.disk().unwrap();
+    let (_, handle) = create_and_open(&volume, "large");
+    vfs.write(handle, 0, &vec![1; 2 << 20]).unwrap();
+    vfs.fsync(handle).unwrap();
     vfs.unlink(Ino::ROOT, &Name::new("large").unwrap()).unwrap();
-    vfs.release(id).unwrap();
-    write_synced(&world, make(&world, "other").1, 2);
+    vfs.release(handle).unwrap();
+
+    write_synced(&volume, create_and_open(&volume, "other").1, 2);
+
     wait_until(|| !disk.freed_by().is_empty());
     assert_ne!(disk.freed_by(), [std::thread::current().id()]);
 }
 
 #[test]
 fn recorded_staging_file_survives_other_syncs() {
-    let mut world = world(Storage::Simulated);
-    let (ino, id) = make(&world, "file");
-    write_synced(&world, id, 7);
-    cut(&world, ino);
-    let (_, other) = make(&world, "other");
+    let mut volume = new_volume(Storage::Simulated);
+    let (ino, handle) = create_and_open(&volume, "file");
+    write_synced(&volume, handle, 7);
+    truncate_to_zero(&volume, ino);
+
+    let (_, other) = create_and_open(&volume, "other");
     for byte in 0..3 {
-        write_synced(&world, other, byte);
+        write_synced(&volume, other, byte);
     }
 
-    world.vfs().write(id, 0, &vec![8; SIZE]).unwrap();
-    world.kill();
-    let id = world.vfs().open_file(ino, WRITE).unwrap();
+    volume.vfs().write(handle, 0, &vec![8; SIZE]).unwrap();
+    volume.kill();
+
+    let handle = volume.vfs().open_file(ino, WRITE).unwrap();
     let mut found = vec![0; SIZE];
-    assert_eq!(world.vfs().read(id, 0, &mut found).unwrap(), SIZE);
+    assert_eq!(volume.vfs().read(handle, 0, &mut found).unwrap(), SIZE);
     assert!(found.iter().all(|byte| *byte == 7), "{:?}", &found[..8]);
 }
 
 #[test]
 fn recorded_staging_file_survives_gc() {
-    let mut world = world(Storage::Simulated);
-    let (ino, id) = make(&world, "file");
-    write_synced(&world, id, 7);
-    cut(&world, ino);
+    let mut volume = new_volume(Storage::Simulated);
+    let (ino, handle) = create_and_open(&volume, "file");
+    write_synced(&volume, handle, 7);
+    truncate_to_zero(&volume, ino);
 
-    let vfs = world.vfs();
-    let namespace = world.namespace();
-    let named = || crate::replication::staged_files(namespace);
+    let vfs = volume.vfs();
+    let namespace = volume.namespace();
+    let referenced_staging = || crate::replication::staged_files(namespace);
     let mut persist = || namespace.engine().persist().map_err(|e| StoreError::Index(e.to_string()));
     let collection = vfs.shared.store.begin_collection().unwrap();
-    collection.run(&|_| true, &named, &mut persist).unwrap();
-    world.kill();
-    let id = world.vfs().open_file(ino, WRITE).unwrap();
+    collection.run(&|_| true, &referenced_staging, &mut persist).unwrap();
+    volume.kill();
+
+    let handle = volume.vfs().open_file(ino, WRITE).unwrap();
     let mut found = vec![0; SIZE];
-    assert_eq!(world.vfs().read(id, 0, &mut found).unwrap(), SIZE);
+    assert_eq!(volume.vfs().read(handle, 0, &mut found).unwrap(), SIZE);
     assert!(found.iter().all(|byte| *byte == 7), "{:?}", &found[..8]);
 }
 
 #[test]
 fn syncing_unlinked_file_leaves_nothing() {
-    let world = world(Storage::Embedded);
-    let (_, id) = make(&world, "file");
-    world.vfs().unlink(Ino::ROOT, &Name::new("file").unwrap()).unwrap();
-    write_synced(&world, id, 1);
-    world.vfs().release(id).unwrap();
-    assert_eq!(world.store_files(), Vec::<u64>::new());
+    let volume = new_volume(Storage::Embedded);
+    let (_, handle) = create_and_open(&volume, "file");
+    volume.vfs().unlink(Ino::ROOT, &Name::new("file").unwrap()).unwrap();
+
+    write_synced(&volume, handle, 1);
+    volume.vfs().release(handle).unwrap();
+
+    assert_eq!(volume.store_files(), Vec::<u64>::new());
 }
 
 #[test]
 fn missing_staging_file_affects_only_its_file() {
-    let mut world = world(Storage::Embedded);
-    let (ino, id) = make(&world, "file");
-    write_synced(&world, id, 7);
-    let staging = world.path("store/staging");
-    let moved = world.path("away");
+    let mut volume = new_volume(Storage::Embedded);
+    let (ino, handle) = create_and_open(&volume, "file");
+    write_synced(&volume, handle, 7);
+
+    let staging = volume.path("store/staging");
+    let moved = volume.path("away");
     std::fs::rename(&staging, &moved).unwrap();
     std::fs::create_dir(&staging).unwrap();
-    let (other, id) = make(&world, "other");
-    write_synced(&world, id, 8);
+
+    let (other, handle) = create_and_open(&volume, "other");
+    write_synced(&volume, handle, 8);
 
     let mut found = vec![0; SIZE];
-    world.kill();
-    assert_eq!(world.vfs().attributes(ino).unwrap().size, 0);
+    volume.kill();
+    assert_eq!(volume.vfs().attributes(ino).unwrap().size, 0);
 
-    let id = world.vfs().open_file(other, WRITE).unwrap();
-    assert_eq!(world.vfs().read(id, 0, &mut found).unwrap(), SIZE);
+    let handle = volume.vfs().open_file(other, WRITE).unwrap();
+    assert_eq!(volume.vfs().read(handle, 0, &mut found).unwrap(), SIZE);
 
     // Once the staging file is restored, the next mount adopts it.
     for file in std::fs::read_dir(&moved).unwrap() {
@@ -136,8 +143,8 @@ fn missing_staging_file_affects_only_its_file() {
         std::fs::rename(file.path(), staging.join(file.file_name())).unwrap();
     }
 
-    world.kill();
-    let id = world.vfs().open_file(ino, WRITE).unwrap();
-    assert_eq!(world.vfs().read(id, 0, &mut found).unwrap(), SIZE);
+    volume.kill();
+    let handle = volume.vfs().open_file(ino, WRITE).unwrap();
+    assert_eq!(volume.vfs().read(handle, 0, &mut found).unwrap(), SIZE);
     assert!(found.iter().all(|byte| *byte == 7), "{:?}", &found[..8]);
 }

@@ -6,140 +6,140 @@ use std::time::Duration;
 use super::support::volume::{Storage, TestVolume, directory};
 use crate::metadata::{InodeRecord, MetadataError};
 use crate::runtime::Clock;
-use crate::types::{FileKind, Ino, Name, Timestamp};
+use crate::types::{Ino, Name, Timestamp};
 use crate::vfs::{OpenOptions, SetAttr};
 
-fn world() -> TestVolume {
-    let mut world = TestVolume::new(Storage::Embedded, "level=LOCAL_DURABILITY", 1 << 20, 8 << 20);
-    world.move_access_times();
-    world
+fn new_volume() -> TestVolume {
+    let mut volume = TestVolume::new(Storage::Embedded, "level=LOCAL_DURABILITY", 1 << 20, 8 << 20);
+    volume.enable_access_times();
+    volume
 }
 
-fn make(world: &TestVolume, name: &str) -> Ino {
-    let name = Name::new(name).unwrap();
-    world.vfs().make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino
-}
-
-fn read(world: &TestVolume, ino: Ino, no_access_time: bool) {
+fn read(volume: &TestVolume, ino: Ino, no_access_time: bool) {
     let options = OpenOptions { no_access_time, ..OpenOptions::default() };
-    let id = world.vfs().open_file(ino, options).unwrap();
-    world.vfs().read(id, 0, &mut [0; 16]).unwrap();
-    world.vfs().release(id).unwrap();
+    let handle = volume.vfs().open_file(ino, options).unwrap();
+    volume.vfs().read(handle, 0, &mut [0; 16]).unwrap();
+    volume.vfs().release(handle).unwrap();
 }
 
-fn shown(world: &TestVolume, ino: Ino) -> Timestamp {
-    world.vfs().attributes(ino).unwrap().atime
+fn reported_atime(volume: &TestVolume, ino: Ino) -> Timestamp {
+    volume.vfs().attributes(ino).unwrap().atime
 }
 
-fn stored(world: &TestVolume, ino: Ino) -> InodeRecord {
-    world.namespace().inode(ino).unwrap()
+fn stored_inode(volume: &TestVolume, ino: Ino) -> InodeRecord {
+    volume.namespace().inode(ino).unwrap()
 }
 
-fn pass(world: &TestVolume, seconds: u64) -> Timestamp {
-    world.clock.advance(Duration::from_secs(seconds));
-    world.clock.now()
+fn advance_clock(volume: &TestVolume, seconds: u64) -> Timestamp {
+    volume.clock.advance(Duration::from_secs(seconds));
+    volume.clock.now()
 }
 
 /// Compares with a tolerance, because the test clock advances on every read.
 #[track_caller]
-fn assert_at(time: Timestamp, at: Timestamp) {
-    assert!(time >= at && time.seconds - at.seconds < 2, "{time:?}, not {at:?}");
+fn assert_close_to(time: Timestamp, expected: Timestamp) {
+    assert!(time >= expected && time.seconds - expected.seconds < 2, "{time:?}, not {expected:?}");
 }
 
 #[test]
 fn reads_follow_relatime_rules() {
-    let world = world();
-    let ino = make(&world, "file");
-    let made = shown(&world, ino);
-    let first = pass(&world, 10);
-    read(&world, ino, true);
-    assert_eq!(shown(&world, ino), made, "O_NOATIME");
-    read(&world, ino, false);
-    assert_at(shown(&world, ino), first);
+    let volume = new_volume();
+    let ino = volume.create_file("file");
+    let created_at = reported_atime(&volume, ino);
 
-    let first = shown(&world, ino);
-    pass(&world, 24 * 60 * 60 - 1);
-    read(&world, ino, false);
-    assert_eq!(shown(&world, ino), first, "atime is less than a day old");
+    let first_read = advance_clock(&volume, 10);
+    read(&volume, ino, true);
+    assert_eq!(reported_atime(&volume, ino), created_at, "O_NOATIME");
 
-    let later = pass(&world, 1);
-    read(&world, ino, false);
-    assert_at(shown(&world, ino), later);
-    let later = shown(&world, ino);
+    read(&volume, ino, false);
+    assert_close_to(reported_atime(&volume, ino), first_read);
+
+    let first_read = reported_atime(&volume, ino);
+    advance_clock(&volume, 24 * 60 * 60 - 1);
+    read(&volume, ino, false);
+    assert_eq!(reported_atime(&volume, ino), first_read, "atime is less than a day old");
+
+    let next_day = advance_clock(&volume, 1);
+    read(&volume, ino, false);
+    assert_close_to(reported_atime(&volume, ino), next_day);
+    let next_day = reported_atime(&volume, ino);
 
     // A later attribute change still reports the time of the read.
-    pass(&world, 5);
+    advance_clock(&volume, 5);
     let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
-    assert_eq!(world.vfs().set_attributes(ino, &set).unwrap().atime, later);
+    assert_eq!(volume.vfs().set_attributes(ino, &set).unwrap().atime, next_day);
 
-    let again = pass(&world, 5);
-    read(&world, ino, false);
-    assert_at(shown(&world, ino), again);
+    let after_change = advance_clock(&volume, 5);
+    read(&volume, ino, false);
+    assert_close_to(reported_atime(&volume, ino), after_change);
 
     // An explicitly set time wins, even if it equals the stored one.
-    let was = stored(&world, ino).atime;
-    let set = SetAttr { atime: Some(Some(was)), ..SetAttr::default() };
-    assert_eq!(world.vfs().set_attributes(ino, &set).unwrap().atime, was);
-    assert_eq!(shown(&world, ino), was);
+    let stored_time = stored_inode(&volume, ino).atime;
+    let set = SetAttr { atime: Some(Some(stored_time)), ..SetAttr::default() };
+    assert_eq!(volume.vfs().set_attributes(ino, &set).unwrap().atime, stored_time);
+    assert_eq!(reported_atime(&volume, ino), stored_time);
 }
 
 #[test]
 fn atimes_are_deferred_and_survive_clean_shutdown() {
-    let mut world = world();
-    let one = make(&world, "one");
-    let two = make(&world, "two");
-    let token = world.namespace().mark_count().unwrap();
-    let at = pass(&world, 1);
-    read(&world, one, false);
-    let was = stored(&world, one).atime;
-    assert!(was < at, "a read commits no transaction");
+    let mut volume = new_volume();
+    let one = volume.create_file("one");
+    let two = volume.create_file("two");
+    let marks_before = volume.namespace().mark_count().unwrap();
+    let read_at = advance_clock(&volume, 1);
+    read(&volume, one, false);
+    let stored_time = stored_inode(&volume, one).atime;
+    assert!(stored_time < read_at, "a read commits no transaction");
 
-    world.vfs().base.read_times.write_access_times(1).unwrap();
-    assert_at(shown(&world, one), at);
-    assert_eq!(stored(&world, one).atime, shown(&world, one));
-    assert_eq!(world.namespace().mark_count().unwrap(), token, "no row is marked dirty");
+    volume.vfs().base.read_times.write_access_times(1).unwrap();
+    assert_close_to(reported_atime(&volume, one), read_at);
+    assert_eq!(stored_inode(&volume, one).atime, reported_atime(&volume, one));
+    assert_eq!(volume.namespace().mark_count().unwrap(), marks_before, "no row is marked dirty");
 
     // An open file's in-memory record picks up the pending time when it is written.
-    let id = world.vfs().open_file(two, OpenOptions { write: true, ..OpenOptions::default() });
-    let id = id.unwrap();
-    world.vfs().write(id, 0, b"bytes").unwrap();
-    let at = pass(&world, 1);
-    read(&world, two, false);
-    world.vfs().base.read_times.write_access_times(1).unwrap();
-    assert_at(shown(&world, two), at);
+    let handle = volume.vfs().open_file(two, OpenOptions { write: true, ..OpenOptions::default() });
+    let handle = handle.unwrap();
+    volume.vfs().write(handle, 0, b"bytes").unwrap();
+    let read_at = advance_clock(&volume, 1);
+    read(&volume, two, false);
+    volume.vfs().base.read_times.write_access_times(1).unwrap();
+    assert_close_to(reported_atime(&volume, two), read_at);
 
-    world.vfs().flush(id).unwrap();
-    world.vfs().release(id).unwrap();
-    assert_at(shown(&world, two), at);
-    assert_eq!(stored(&world, two).atime, shown(&world, two));
-    pass(&world, 100);
-    let after = make(&world, "three");
-    let at = pass(&world, 1);
-    read(&world, after, false);
-    world.reopen();
-    assert_at(stored(&world, after).atime, at);
+    volume.vfs().flush(handle).unwrap();
+    volume.vfs().release(handle).unwrap();
+    assert_close_to(reported_atime(&volume, two), read_at);
+    assert_eq!(stored_inode(&volume, two).atime, reported_atime(&volume, two));
+
+    advance_clock(&volume, 100);
+    let three = volume.create_file("three");
+    let read_at = advance_clock(&volume, 1);
+    read(&volume, three, false);
+    volume.reopen();
+    assert_close_to(stored_inode(&volume, three).atime, read_at);
 }
 
 #[test]
 fn pending_atimes_are_bounded_and_skip_deleted_files() {
-    let world = world();
+    let volume = new_volume();
     // Exceeding the limit would take too long, so test with a few batches.
-    let inos: Vec<Ino> = (0..1500).map(|n| make(&world, &format!("f{n}"))).collect();
-    let at = pass(&world, 1);
+    let inos: Vec<Ino> = (0..1500).map(|n| volume.create_file(&format!("f{n}"))).collect();
+    let read_at = advance_clock(&volume, 1);
     for ino in &inos {
-        read(&world, *ino, false);
+        read(&volume, *ino, false);
     }
 
-    world.vfs().unlink(Ino::ROOT, &Name::new("f7").unwrap()).unwrap();
-    world.vfs().base.read_times.write_access_times(2).unwrap();
-    let stored_now = || inos.iter().filter(|ino| row_time(&world, **ino) >= Some(at)).count();
-    assert!((1023..=1024).contains(&stored_now()), "{} atimes are stored", stored_now());
-    world.vfs().base.read_times.write_access_times(usize::MAX).unwrap();
-    assert_eq!(stored_now(), 1499);
+    volume.vfs().unlink(Ino::ROOT, &Name::new("f7").unwrap()).unwrap();
+    volume.vfs().base.read_times.write_access_times(2).unwrap();
+    let stored_count =
+        || inos.iter().filter(|ino| stored_atime(&volume, **ino) >= Some(read_at)).count();
+    assert!((1023..=1024).contains(&stored_count()), "{} atimes are stored", stored_count());
+
+    volume.vfs().base.read_times.write_access_times(usize::MAX).unwrap();
+    assert_eq!(stored_count(), 1499);
 }
 
-fn row_time(world: &TestVolume, ino: Ino) -> Option<Timestamp> {
-    match world.namespace().inode(ino) {
+fn stored_atime(volume: &TestVolume, ino: Ino) -> Option<Timestamp> {
+    match volume.namespace().inode(ino) {
         Ok(row) => Some(row.atime),
         Err(MetadataError::NotFound) => None,
         Err(error) => panic!("{error}"),
@@ -149,11 +149,11 @@ fn row_time(world: &TestVolume, ino: Ino) -> Option<Timestamp> {
 /// An inode can have 65,000 links and a directory as many subdirectories, as on ext4.
 #[test]
 fn link_limit_is_65000() {
-    let world = world();
-    let vfs = world.vfs();
+    let volume = new_volume();
+    let vfs = volume.vfs();
     let name = |text: &str| Name::new(text).unwrap();
-    let file = make(&world, "file");
-    let directory = directory(world.clock.now());
+    let file = volume.create_file("file");
+    let directory = directory(volume.clock.now());
     let dir = vfs.create(Ino::ROOT, &name("dir"), &directory).unwrap().ino;
 
     // Set the count directly instead of making 64,998 calls.
@@ -162,7 +162,7 @@ fn link_limit_is_65000() {
             inode.nlink = links;
             Ok(())
         };
-        world.namespace().update_inode(ino, set).unwrap();
+        volume.namespace().update_inode(ino, set).unwrap();
         vfs.base.inodes.reload(&[ino]).unwrap();
     }
     assert_eq!(vfs.link(file, Ino::ROOT, &name("last")).unwrap().nlink, 65_000);
@@ -183,13 +183,13 @@ fn link_limit_is_65000() {
 fn reported_times_never_go_backwards() {
     const ROUNDS: i64 = 20_000;
 
-    let world = world();
-    let ino = make(&world, "file");
+    let volume = new_volume();
+    let ino = volume.create_file("file");
     let last_reported = AtomicI64::new(0);
     let observe = || {
         let before = last_reported.load(Ordering::SeqCst);
-        let seen = world.vfs().attributes(ino).unwrap().mtime.seconds;
-        assert!(seen >= before || before == 0, "{seen} after {before}");
+        let reported = volume.vfs().attributes(ino).unwrap().mtime.seconds;
+        assert!(reported >= before || before == 0, "{reported} after {before}");
         before < ROUNDS
     };
 
@@ -198,18 +198,18 @@ fn reported_times_never_go_backwards() {
             for n in 1..=ROUNDS {
                 let mtime = Some(Some(Timestamp { seconds: n, nanoseconds: 0 }));
                 let set = SetAttr { mtime, ..SetAttr::default() };
-                world.vfs().set_attributes(ino, &set).unwrap();
+                volume.vfs().set_attributes(ino, &set).unwrap();
                 last_reported.store(n, Ordering::SeqCst);
             }
         });
 
         let observe = &observe;
-        let world = &world;
+        let volume = &volume;
         for opens in [false, false, true] {
             scope.spawn(move || {
                 while observe() {
                     if opens {
-                        read(world, ino, true);
+                        read(volume, ino, true);
                     }
                 }
             });

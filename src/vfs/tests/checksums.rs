@@ -6,27 +6,27 @@ use super::support::volume::TestVolume;
 use crate::content::Profile;
 use crate::metadata::{keys, transact};
 use crate::store::{LocalStore, StoreError};
-use crate::types::{Block, Cid, FileKind, Ino, Name, cid};
+use crate::types::{Block, Cid, cid};
 use crate::vfs::OpenOptions;
 
 const MIB: usize = 1 << 20;
 
-fn volume() -> TestVolume {
+fn new_volume() -> TestVolume {
     TestVolume::with_profile(Profile::UNIXFS_V1_2025, "level=QUORUM")
 }
 
 /// Returns a leaf that write-behind hashed, one that the commit hashed, and one in a pack.
-fn large_blocks(world: &TestVolume) -> [Cid; 3] {
-    let vfs = world.vfs();
+fn large_blocks(volume: &TestVolume) -> [Cid; 3] {
+    let vfs = volume.vfs();
     let mut bytes = vec![0; MIB + MIB / 2];
     fastrand::Rng::with_seed(1).fill(&mut bytes);
 
-    let name = Name::new("file").unwrap();
-    let ino = vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino;
-    let id = vfs.open_file(ino, OpenOptions { write: true, ..OpenOptions::default() }).unwrap();
-    vfs.write(id, 0, &bytes).unwrap();
+    let ino = volume.create_file("file");
+    let handle = vfs.open_file(ino, OpenOptions { write: true, ..OpenOptions::default() }).unwrap();
+    vfs.write(handle, 0, &bytes).unwrap();
     vfs.link_of(ino).unwrap();
-    vfs.release(id).unwrap();
+    vfs.release(handle).unwrap();
+
     let packed = Block::raw(vec![7; MIB].into());
     vfs.shared.store.sync(vfs.shared.store.append(std::slice::from_ref(&packed)).unwrap()).unwrap();
     [cid::of_raw(&bytes[..MIB]), cid::of_raw(&bytes[MIB..]), packed.cid]
@@ -40,9 +40,9 @@ fn damage(store: &LocalStore, id: &Cid) {
 
 #[test]
 fn block_that_rots_after_its_commit_is_not_served_or_uploaded() {
-    let world = volume();
-    let store = &world.vfs().shared.store;
-    for id in large_blocks(&world) {
+    let volume = new_volume();
+    let store = &volume.vfs().shared.store;
+    for id in large_blocks(&volume) {
         // An upload has read it intact.
         store.get(&id).unwrap().unwrap();
         damage(store, &id);
@@ -53,9 +53,9 @@ fn block_that_rots_after_its_commit_is_not_served_or_uploaded() {
 
 #[test]
 fn whole_read_checks_a_block_that_was_read_before() {
-    let world = volume();
-    let store = &world.vfs().shared.store;
-    for id in large_blocks(&world) {
+    let volume = new_volume();
+    let store = &volume.vfs().shared.store;
+    for id in large_blocks(&volume) {
         assert!(store.read(&id, 0, &mut [0; 10]).unwrap());
         damage(store, &id);
         assert!(matches!(store.get(&id), Err(StoreError::Corrupt { .. })));
@@ -64,10 +64,10 @@ fn whole_read_checks_a_block_that_was_read_before() {
 
 #[test]
 fn small_read_checks_only_its_own_ranges() {
-    let mut world = volume();
-    let ids = large_blocks(&world);
-    world.reopen();
-    let store = &world.vfs().shared.store;
+    let mut volume = new_volume();
+    let ids = large_blocks(&volume);
+    volume.reopen();
+    let store = &volume.vfs().shared.store;
     for id in ids {
         let intact = store.reread(&id).unwrap().unwrap();
         damage(store, &id);
@@ -90,9 +90,9 @@ fn small_read_checks_only_its_own_ranges() {
 
 #[test]
 fn small_read_checks_a_range_that_was_read_before() {
-    let world = volume();
-    let store = &world.vfs().shared.store;
-    for id in large_blocks(&world) {
+    let volume = new_volume();
+    let store = &volume.vfs().shared.store;
+    for id in large_blocks(&volume) {
         assert!(store.read(&id, 4096, &mut [0; 4096]).unwrap());
         damage(store, &id);
         assert!(matches!(store.read(&id, 4096, &mut [0; 4096]), Err(StoreError::Corrupt { .. })));
@@ -100,8 +100,8 @@ fn small_read_checks_a_range_that_was_read_before() {
 }
 
 /// Replaces what follows the location in a block's row.
-fn edit_checksums(world: &TestVolume, id: &Cid, edit: impl Fn(&mut Vec<u8>)) {
-    let engine = world.vfs().shared.namespace.engine();
+fn edit_checksums(volume: &TestVolume, id: &Cid, edit: impl Fn(&mut Vec<u8>)) {
+    let engine = volume.vfs().shared.namespace.engine();
     let key = keys::of_cid(keys::BLOCK, id);
     let mut row = engine.get(&key).unwrap().unwrap();
     let mut checksums = row.split_off(20);
@@ -116,11 +116,11 @@ fn edit_checksums(world: &TestVolume, id: &Cid, edit: impl Fn(&mut Vec<u8>)) {
 
 #[test]
 fn block_without_range_checksums_is_checked_whole() {
-    let world = volume();
-    let store = &world.vfs().shared.store;
-    for id in large_blocks(&world) {
+    let volume = new_volume();
+    let store = &volume.vfs().shared.store;
+    for id in large_blocks(&volume) {
         // The row of an earlier release.
-        edit_checksums(&world, &id, |checksums| checksums.truncate(8));
+        edit_checksums(&volume, &id, |checksums| checksums.truncate(8));
         damage(store, &id);
         let read = store.read(&id, 70_000, &mut [0; 10]);
         assert!(matches!(read, Err(StoreError::Corrupt { .. })));
@@ -129,11 +129,11 @@ fn block_without_range_checksums_is_checked_whole() {
 
 #[test]
 fn damaged_range_checksum_costs_no_data() {
-    let world = volume();
-    let store = &world.vfs().shared.store;
-    for id in large_blocks(&world) {
+    let volume = new_volume();
+    let store = &volume.vfs().shared.store;
+    for id in large_blocks(&volume) {
         let intact = store.reread(&id).unwrap().unwrap();
-        edit_checksums(&world, &id, |checksums| checksums[8] ^= 1);
+        edit_checksums(&volume, &id, |checksums| checksums[8] ^= 1);
         for part in [0..65_536, 100..200, 65_536..131_072] {
             let mut read = vec![0; part.len()];
             assert!(store.read(&id, part.start as u64, &mut read).unwrap());
@@ -144,10 +144,10 @@ fn damaged_range_checksum_costs_no_data() {
 
 #[test]
 fn checksums_survive_a_remount() {
-    let mut world = volume();
-    let ids = large_blocks(&world);
-    world.reopen();
-    let store = &world.vfs().shared.store;
+    let mut volume = new_volume();
+    let ids = large_blocks(&volume);
+    volume.reopen();
+    let store = &volume.vfs().shared.store;
     for id in ids {
         let data = store.get(&id).unwrap().unwrap();
         assert_eq!(store.checksum_of(&id).unwrap(), Some(crate::types::Checksum::of(&data)));
@@ -156,14 +156,15 @@ fn checksums_survive_a_remount() {
 
 #[test]
 fn read_trusts_the_checksum_and_scrub_hashes() {
-    let mut world = volume();
+    let mut volume = new_volume();
     // Only a caller that breaks the contract of `append` can tell the two checks apart.
     let forged = Block { cid: cid::of_raw(b"other"), data: vec![7; MIB].into() };
-    let store = &world.vfs().shared.store;
+    let store = &volume.vfs().shared.store;
     store.sync(store.append(std::slice::from_ref(&forged)).unwrap()).unwrap();
-    world.vfs().write.flusher.persist().unwrap();
-    world.reopen();
-    let store = &world.vfs().shared.store;
+    volume.vfs().write.flusher.persist().unwrap();
+    volume.reopen();
+
+    let store = &volume.vfs().shared.store;
     assert_eq!(store.get(&forged.cid).unwrap(), Some(forged.data));
     assert!(matches!(store.reread(&forged.cid), Err(StoreError::Corrupt { .. })));
 

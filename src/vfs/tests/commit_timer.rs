@@ -15,7 +15,7 @@ fn name(text: &str) -> Name {
     Name::new(text).unwrap()
 }
 
-fn local_world() -> TestVolume {
+fn local_volume() -> TestVolume {
     TestVolume::new(Storage::Simulated, "level=LOCAL_DURABILITY", 1024, 1 << 20)
 }
 
@@ -25,10 +25,10 @@ fn create(vfs: &Vfs, parent: Ino, text: &str) -> (Ino, HandleId) {
 }
 
 fn read(vfs: &Vfs, ino: Ino) -> Vec<u8> {
-    let id = vfs.open_file(ino, OpenOptions::default()).unwrap();
+    let handle = vfs.open_file(ino, OpenOptions::default()).unwrap();
     let mut bytes = vec![0; vfs.attributes(ino).unwrap().size as usize];
-    assert_eq!(vfs.read(id, 0, &mut bytes).unwrap(), bytes.len());
-    vfs.release(id).unwrap();
+    assert_eq!(vfs.read(handle, 0, &mut bytes).unwrap(), bytes.len());
+    vfs.release(handle).unwrap();
     bytes
 }
 
@@ -44,26 +44,26 @@ fn tick_when_due(vfs: &Vfs) {
 #[test]
 fn open_files_survive_a_power_cut_without_being_hashed() {
     for seed in 0..60 {
-        let mut world = local_world();
+        let mut volume = local_volume();
         let mut random = fastrand::Rng::with_seed(seed);
-        let (ino, mut id) = create(world.vfs(), Ino::ROOT, "file");
+        let (ino, mut handle) = create(volume.vfs(), Ino::ROOT, "file");
         let mut model = Vec::new();
         for _ in 0..3 {
-            let vfs = world.vfs();
+            let vfs = volume.vfs();
             // Commit what the last power cut left, so that the next changes have a base.
             vfs.commit_all().unwrap();
             let hashed = vfs.hashed_bytes();
             for _ in 0..random.usize(1..12) {
-                let at = if random.bool() { model.len() } else { random.usize(..=model.len()) };
+                let offset = if random.bool() { model.len() } else { random.usize(..=model.len()) };
                 if random.u8(..6) == 0 {
-                    let size = Some(at as u64);
+                    let size = Some(offset as u64);
                     vfs.set_attributes(ino, &SetAttr { size, ..SetAttr::default() }).unwrap();
-                    model.truncate(at);
+                    model.truncate(offset);
                 } else {
                     let data = vec![random.u8(1..); random.usize(1..900)];
-                    vfs.write(id, at as u64, &data).unwrap();
-                    model.resize(model.len().max(at + data.len()), 0);
-                    model[at..][..data.len()].copy_from_slice(&data);
+                    vfs.write(handle, offset as u64, &data).unwrap();
+                    model.resize(model.len().max(offset + data.len()), 0);
+                    model[offset..][..data.len()].copy_from_slice(&data);
                 }
 
                 if random.bool() {
@@ -73,11 +73,12 @@ fn open_files_survive_a_power_cut_without_being_hashed() {
 
             tick_when_due(vfs);
             assert_eq!(vfs.hashed_bytes(), hashed, "seed {seed}");
-            world.cut_power(&mut random);
-            assert!(read(world.vfs(), ino) == model, "seed {seed}");
+
+            volume.cut_power(&mut random);
+            assert!(read(volume.vfs(), ino) == model, "seed {seed}");
 
             let write = OpenOptions { write: true, ..OpenOptions::default() };
-            id = world.vfs().open_file(ino, write).unwrap();
+            handle = volume.vfs().open_file(ino, write).unwrap();
         }
     }
 }
@@ -85,12 +86,12 @@ fn open_files_survive_a_power_cut_without_being_hashed() {
 #[test]
 fn a_rename_and_a_new_mtime_survive_a_power_cut() {
     for seed in 0..20 {
-        let mut world = local_world();
-        let vfs = world.vfs();
+        let mut volume = local_volume();
+        let vfs = volume.vfs();
         let created =
             vfs.make(Ino::ROOT, &name("part"), FileKind::Directory, (0o755, 0), (0, 0), b"");
-        let (ino, id) = create(vfs, created.unwrap().ino, "file");
-        vfs.write(id, 0, &vec![1; 20_000]).unwrap();
+        let (ino, handle) = create(vfs, created.unwrap().ino, "file");
+        vfs.write(handle, 0, &vec![1; 20_000]).unwrap();
         tick_when_due(vfs);
 
         let mtime = Timestamp { seconds: 1234, nanoseconds: 5 };
@@ -101,40 +102,44 @@ fn a_rename_and_a_new_mtime_survive_a_power_cut() {
         let to = name("done");
         vfs.rename((Ino::ROOT, &from), (Ino::ROOT, &to), RenameMode::Replace).unwrap();
         tick_when_due(vfs);
-        world.cut_power(&mut fastrand::Rng::with_seed(seed));
-        assert_eq!(world.vfs().resolve(&[to, name("file")]).unwrap(), ino);
-        assert_eq!(world.vfs().attributes(ino).unwrap().mtime, mtime);
+
+        volume.cut_power(&mut fastrand::Rng::with_seed(seed));
+        assert_eq!(volume.vfs().resolve(&[to, name("file")]).unwrap(), ino);
+        assert_eq!(volume.vfs().attributes(ino).unwrap().mtime, mtime);
     }
 }
 
 #[test]
 fn young_and_unchanged_files_are_not_flushed() {
-    let world = local_world();
-    let vfs = world.vfs();
-    let (_, id) = create(vfs, Ino::ROOT, "file");
-    vfs.write(id, 0, &vec![1; 20_000]).unwrap();
+    let volume = local_volume();
+    let vfs = volume.vfs();
+    let (_, handle) = create(vfs, Ino::ROOT, "file");
+    vfs.write(handle, 0, &vec![1; 20_000]).unwrap();
+
     tick_after(vfs, Duration::ZERO);
-    assert!(world.namespace().staged().unwrap().is_empty());
+    assert!(volume.namespace().staged().unwrap().is_empty());
+
     tick_when_due(vfs);
-    assert_eq!(world.namespace().staged().unwrap().len(), 1);
+    assert_eq!(volume.namespace().staged().unwrap().len(), 1);
     assert!(!vfs.write.interval.uncommitted().acknowledged);
-    let syncs = world.disk().unwrap().syncs();
+    let syncs = volume.disk().unwrap().syncs();
 
     // Without a backend, the replication interval commits nothing either.
     tick_after(vfs, INTERVALS.replication * 3);
-    assert_eq!(world.disk().unwrap().syncs(), syncs + 1, "only the simulated log is flushed");
+    assert_eq!(volume.disk().unwrap().syncs(), syncs + 1, "only the simulated log is flushed");
     assert_eq!(vfs.write.interval.uncommitted().bytes, 20_000);
-    vfs.fsync(id).unwrap();
+
+    vfs.fsync(handle).unwrap();
     assert!(vfs.write.interval.uncommitted().acknowledged);
 }
 
 #[test]
 fn replicating_an_open_file_hashes_only_what_changed() {
     let backend = std::sync::Arc::new(MemoryBackend::new("b"));
-    let world =
+    let volume =
         TestVolume::with_backend(backend, "min=1,target=2,level=LOCAL_DURABILITY,wait_on=fsync");
-    let vfs = world.vfs();
-    let (_, id) = create(vfs, Ino::ROOT, "log");
+    let vfs = volume.vfs();
+    let (_, handle) = create(vfs, Ino::ROOT, "log");
     let mut random = fastrand::Rng::with_seed(1);
     let bytes: Vec<u8> = std::iter::repeat_with(|| random.u8(..)).take(1 << 20).collect();
 
@@ -152,8 +157,9 @@ fn replicating_an_open_file_hashes_only_what_changed() {
         vfs.hashed_bytes() - before
     };
 
-    vfs.write(id, 0, &bytes).unwrap();
+    vfs.write(handle, 0, &bytes).unwrap();
     hashed_by_timed_commit();
-    vfs.write(id, 1 << 20, b"one more line").unwrap();
+
+    vfs.write(handle, 1 << 20, b"one more line").unwrap();
     assert!(hashed_by_timed_commit() < (1 << 20) / 50);
 }

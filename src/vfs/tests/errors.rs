@@ -1,52 +1,49 @@
 //! Tests how deferred write failures are reported, and the state that they leave.
 
+use std::time::Duration;
+
 use super::support::volume::{Storage, TestVolume};
 use crate::metadata::{keys, transact};
 use crate::runtime::Shutdown;
-use crate::types::{FileKind, Ino, Name};
+use crate::types::Ino;
 use crate::vfs::{HandleId, OpenOptions};
-use std::time::Duration;
 
 const WRITE: OpenOptions =
     OpenOptions { write: true, truncate: false, append: false, no_access_time: false };
 
 /// Returns a volume in which files above 1 KiB get their own staging file.
-fn world(policy: &str) -> TestVolume {
+fn new_volume(policy: &str) -> TestVolume {
     TestVolume::new(Storage::Simulated, policy, 1024, 64 << 20)
 }
 
-fn make(world: &TestVolume) -> Ino {
-    let name = Name::new("file").unwrap();
-    world.vfs().make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino
+fn open(volume: &TestVolume, ino: Ino) -> HandleId {
+    volume.vfs().open_file(ino, WRITE).unwrap()
 }
 
-fn open(world: &TestVolume, ino: Ino) -> HandleId {
-    world.vfs().open_file(ino, WRITE).unwrap()
-}
-
-fn contents(world: &TestVolume, ino: Ino) -> Vec<u8> {
-    let id = open(world, ino);
+fn contents(volume: &TestVolume, ino: Ino) -> Vec<u8> {
+    let handle = open(volume, ino);
     let mut data = vec![9; 70_000];
-    let count = world.vfs().read(id, 0, &mut data).unwrap();
-    world.vfs().release(id).unwrap();
+    let count = volume.vfs().read(handle, 0, &mut data).unwrap();
+    volume.vfs().release(handle).unwrap();
     data.truncate(count);
     data
 }
 
 #[test]
 fn each_open_handle_reports_failure_once() {
-    let world = world("level=QUORUM");
-    let vfs = world.vfs();
-    let ino = make(&world);
-    let first = open(&world, ino);
-    let second = open(&world, ino);
+    let volume = new_volume("level=QUORUM");
+    let vfs = volume.vfs();
+    let ino = volume.create_file("file");
+    let first = open(&volume, ino);
+    let second = open(&volume, ino);
     vfs.write(first, 0, b"small").unwrap();
-    world.disk().unwrap().fill(true);
+
+    volume.disk().unwrap().fill(true);
     assert!(vfs.fsync(first).is_err());
-    world.disk().unwrap().fill(false);
+    volume.disk().unwrap().fill(false);
 
     // A handle opened after the failure was reported does not see it.
-    let third = open(&world, ino);
+    let third = open(&volume, ino);
     vfs.fsync(third).unwrap();
     let reported = vfs.fsync(second).unwrap_err();
     assert!(reported.to_string().contains("an earlier write failed"), "{reported}");
@@ -54,17 +51,17 @@ fn each_open_handle_reports_failure_once() {
     for handle in [first, second, third] {
         vfs.fsync(handle).unwrap();
     }
-    assert_eq!(contents(&world, ino), b"small");
+    assert_eq!(contents(&volume, ino), b"small");
 }
 
 #[test]
 fn unreported_failure_goes_to_next_open() {
-    let world = world("level=QUORUM,wait_on=fsync");
-    let vfs = world.vfs();
-    let ino = make(&world);
-    let first = open(&world, ino);
+    let volume = new_volume("level=QUORUM,wait_on=fsync");
+    let vfs = volume.vfs();
+    let ino = volume.create_file("file");
+    let first = open(&volume, ino);
     vfs.write(first, 0, b"small").unwrap();
-    world.disk().unwrap().fill(true);
+    volume.disk().unwrap().fill(true);
 
     // The flush does not wait for the commit.
     vfs.flush(first).unwrap();
@@ -75,147 +72,150 @@ fn unreported_failure_goes_to_next_open() {
         assert!(!pause.wait(Duration::from_millis(1)));
     }
 
-    let second = open(&world, ino);
-    let third = open(&world, ino);
-    world.disk().unwrap().fill(false);
+    let second = open(&volume, ino);
+    let third = open(&volume, ino);
+    volume.disk().unwrap().fill(false);
     assert!(vfs.fsync(second).is_err());
     assert!(vfs.write(third, 0, b"S").is_err());
 
     vfs.write(third, 0, b"S").unwrap();
     vfs.fsync(second).unwrap();
-    let fourth = open(&world, ino);
+    let fourth = open(&volume, ino);
     vfs.fsync(fourth).unwrap();
-    assert_eq!(contents(&world, ino), b"Small");
+    assert_eq!(contents(&volume, ino), b"Small");
 }
 
 #[test]
 fn failed_sync_is_sticky_for_all_handles() {
-    for (level, then) in [
+    for (level, later_level) in [
         ("LOCAL_DURABILITY", "LOCAL_DURABILITY"),
         ("QUORUM", "QUORUM"),
         // A failed sync must not be masked by syncing through another path.
         ("QUORUM", "LOCAL_DURABILITY"),
         ("LOCAL_DURABILITY", "QUORUM"),
     ] {
-        let mut world = world(&format!("level={level}"));
-        let vfs = world.vfs().clone();
-        let ino = make(&world);
-        let first = open(&world, ino);
-        let second = open(&world, ino);
+        let mut volume = new_volume(&format!("level={level}"));
+        let vfs = volume.vfs().clone();
+        let ino = volume.create_file("file");
+        let first = open(&volume, ino);
+        let second = open(&volume, ino);
         vfs.write(first, 0, &[1; 5000]).unwrap();
         vfs.fsync(first).unwrap();
 
         vfs.write(first, 0, &vec![2; 60_000]).unwrap();
-        world.disk().unwrap().fail_syncs(true);
+        volume.disk().unwrap().fail_syncs(true);
         assert!(vfs.fsync(first).is_err());
 
-        world.disk().unwrap().fail_syncs(false);
-        vfs.set_policy(format!("level={then}").parse().unwrap());
-        for handle in [first, second, first, second, open(&world, ino)] {
-            assert!(vfs.fsync(handle).is_err(), "{level}, then {then}");
+        volume.disk().unwrap().fail_syncs(false);
+        vfs.set_policy(format!("level={later_level}").parse().unwrap());
+        for handle in [first, second, first, second, open(&volume, ino)] {
+            assert!(vfs.fsync(handle).is_err(), "{level}, then {later_level}");
         }
 
         drop(vfs);
-        world.cut_power(&mut fastrand::Rng::with_seed(7));
-        let found = contents(&world, ino);
+        volume.cut_power(&mut fastrand::Rng::with_seed(7));
+        let found = contents(&volume, ino);
         assert!(found.len() == 5000 || found.len() == 60_000, "{}", found.len());
 
-        let third = open(&world, ino);
-        world.vfs().write(third, 0, &vec![3; 60_000]).unwrap();
-        world.vfs().fsync(third).unwrap();
-        assert_eq!(contents(&world, ino), vec![3; 60_000]);
+        let third = open(&volume, ino);
+        volume.vfs().write(third, 0, &vec![3; 60_000]).unwrap();
+        volume.vfs().fsync(third).unwrap();
+        assert_eq!(contents(&volume, ino), vec![3; 60_000]);
     }
 }
 
 #[test]
 fn mmap_writeback_is_kept_and_defers_error() {
-    let world = world("level=QUORUM");
-    let vfs = world.vfs();
-    let ino = make(&world);
+    let volume = new_volume("level=QUORUM");
+    let vfs = volume.vfs();
+    let ino = volume.create_file("file");
     let appends = OpenOptions { append: true, ..WRITE };
-    let first = open(&world, ino);
+    let first = open(&volume, ino);
     let mapped = vfs.open_file(ino, appends).unwrap();
 
     vfs.write(first, 0, b"small").unwrap();
-    world.disk().unwrap().fill(true);
+    volume.disk().unwrap().fill(true);
     assert!(vfs.fsync(first).is_err());
 
-    world.disk().unwrap().fill(false);
+    volume.disk().unwrap().fill(false);
     vfs.write_mapped(mapped, 0, b"S").unwrap();
     assert!(vfs.fsync(mapped).is_err());
     vfs.fsync(mapped).unwrap();
-    assert_eq!(contents(&world, ino), b"Small");
+    assert_eq!(contents(&volume, ino), b"Small");
 }
 
 #[test]
 fn failed_commit_is_retried() {
-    let world = world("level=QUORUM,wait_on=fsync");
-    let vfs = world.vfs();
-    let ino = make(&world);
-    let id = open(&world, ino);
-    vfs.write(id, 0, b"small").unwrap();
-    world.disk().unwrap().fill(true);
-    vfs.flush(id).unwrap();
-    vfs.release(id).unwrap();
+    let volume = new_volume("level=QUORUM,wait_on=fsync");
+    let vfs = volume.vfs();
+    let ino = volume.create_file("file");
+    let handle = open(&volume, ino);
+    vfs.write(handle, 0, b"small").unwrap();
+    volume.disk().unwrap().fill(true);
+    vfs.flush(handle).unwrap();
+    vfs.release(handle).unwrap();
 
     let state = b"user.cairn.state";
     let pause = Shutdown::default();
     while vfs.get_xattr(ino, state).unwrap() != b"error" {
         assert!(!pause.wait(Duration::from_millis(1)));
     }
-    world.disk().unwrap().fill(false);
+    volume.disk().unwrap().fill(false);
 
     // The retry needs no open, sync or close.
-    while world.namespace().inode(ino).unwrap().content.is_none() {
+    while volume.namespace().inode(ino).unwrap().content.is_none() {
         assert!(!pause.wait(Duration::from_millis(1)));
     }
 }
 
 #[test]
 fn shutdown_keeps_uncommitted_data_for_next_mount() {
-    let mut world = world("level=QUORUM,wait_on=fsync");
-    let ino = make(&world);
-    let id = open(&world, ino);
+    let mut volume = new_volume("level=QUORUM,wait_on=fsync");
+    let ino = volume.create_file("file");
+    let handle = open(&volume, ino);
     let bytes = vec![7; 50_000];
-    world.vfs().write(id, 0, &bytes).unwrap();
-    world.disk().unwrap().fill(true);
-    assert!(world.vfs().close().is_err());
+    volume.vfs().write(handle, 0, &bytes).unwrap();
 
-    world.disk().unwrap().fill(false);
-    world.kill();
-    assert_eq!(contents(&world, ino), bytes);
-    world.reopen();
-    assert_eq!(contents(&world, ino), bytes);
+    volume.disk().unwrap().fill(true);
+    assert!(volume.vfs().close().is_err());
+
+    volume.disk().unwrap().fill(false);
+    volume.kill();
+    assert_eq!(contents(&volume, ino), bytes);
+
+    volume.reopen();
+    assert_eq!(contents(&volume, ino), bytes);
 }
 
 #[test]
 fn failed_change_keeps_reported_size() {
-    let world = world("level=QUORUM,wait_on=fsync");
-    let vfs = world.vfs();
-    let ino = make(&world);
-    let id = open(&world, ino);
-    vfs.write(id, 0, &vec![7; 5_001]).unwrap();
-    vfs.fsync(id).unwrap();
-    vfs.write(id, 0, b"changed").unwrap();
+    let volume = new_volume("level=QUORUM,wait_on=fsync");
+    let vfs = volume.vfs();
+    let ino = volume.create_file("file");
+    let handle = open(&volume, ino);
+    vfs.write(handle, 0, &vec![7; 5_001]).unwrap();
+    vfs.fsync(handle).unwrap();
+    vfs.write(handle, 0, b"changed").unwrap();
 
     // Zeroing from the middle of a page has to write the page's base data.
-    world.disk().unwrap().fill(true);
-    let zero = rustix::fs::FallocateFlags::ZERO_RANGE.bits().cast_signed();
-    let failed = vfs.fallocate(id, 4_500..30_001, zero);
+    volume.disk().unwrap().fill(true);
+    let zero_range = rustix::fs::FallocateFlags::ZERO_RANGE.bits().cast_signed();
+    let zeroed = vfs.fallocate(handle, 4_500..30_001, zero_range);
     let size = vfs.attributes(ino).unwrap().size;
-    world.disk().unwrap().fill(false);
-    vfs.fsync(id).unwrap_or(());
-    vfs.fsync(id).unwrap();
-    eprintln!("{failed:?}, {size}");
-    assert_eq!(size, if failed.is_ok() { 30_001 } else { 5_001 });
+    volume.disk().unwrap().fill(false);
+    vfs.fsync(handle).unwrap_or(());
+    vfs.fsync(handle).unwrap();
+
+    eprintln!("{zeroed:?}, {size}");
+    assert_eq!(size, if zeroed.is_ok() { 30_001 } else { 5_001 });
     assert_eq!(vfs.attributes(ino).unwrap().size, size);
-    assert_eq!(contents(&world, ino).len() as u64, size);
+    assert_eq!(contents(&volume, ino).len() as u64, size);
 }
 
 /// Replaces an inode's raw record, and returns the old one.
-fn replace_row(world: &TestVolume, ino: Ino, row: &[u8]) -> Vec<u8> {
+fn replace_row(volume: &TestVolume, ino: Ino, row: &[u8]) -> Vec<u8> {
     let key = keys::number(keys::INODE, ino.0);
-    let engine = world.namespace().engine();
+    let engine = volume.namespace().engine();
     transact(engine.as_ref(), |tx| {
         let old = tx.get(&key)?.unwrap();
         tx.put(&key, row);
@@ -226,41 +226,40 @@ fn replace_row(world: &TestVolume, ino: Ino, row: &[u8]) -> Vec<u8> {
 
 #[test]
 fn one_damaged_row_fails_no_other_file() {
-    let world = world("level=QUORUM,wait_on=fsync");
-    let vfs = world.vfs();
+    let volume = new_volume("level=QUORUM,wait_on=fsync");
+    let vfs = volume.vfs();
     let mut files = Vec::new();
     for n in 0..20 {
-        let name = Name::new(format!("file{n}")).unwrap();
-        let ino = vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino;
-        let id = open(&world, ino);
-        vfs.write(id, 0, format!("bytes of {n}").as_bytes()).unwrap();
+        let ino = volume.create_file(&format!("file{n}"));
+        let handle = open(&volume, ino);
+        vfs.write(handle, 0, format!("bytes of {n}").as_bytes()).unwrap();
         files.push(ino);
     }
 
-    let row = replace_row(&world, files[3], b"\x02");
+    let row = replace_row(&volume, files[3], b"\x02");
     assert!(vfs.commit_all().is_err());
     for ino in files.iter().filter(|ino| **ino != files[3]) {
-        assert!(world.namespace().inode(*ino).unwrap().content.is_some(), "{ino}");
+        assert!(volume.namespace().inode(*ino).unwrap().content.is_some(), "{ino}");
     }
 
-    replace_row(&world, files[3], &row);
+    replace_row(&volume, files[3], &row);
     vfs.commit_all().unwrap();
-    assert!(world.namespace().inode(files[3]).unwrap().content.is_some());
+    assert!(volume.namespace().inode(files[3]).unwrap().content.is_some());
 }
 
 #[test]
 fn synced_data_survives_remounts_with_corrupt_inode() {
-    let mut world = world("level=LOCAL_DURABILITY,wait_on=fsync");
-    let ino = make(&world);
-    let id = open(&world, ino);
+    let mut volume = new_volume("level=LOCAL_DURABILITY,wait_on=fsync");
+    let ino = volume.create_file("file");
+    let handle = open(&volume, ino);
     let bytes = vec![7; 50_000];
-    world.vfs().write(id, 0, &bytes).unwrap();
-    world.vfs().fsync(id).unwrap();
+    volume.vfs().write(handle, 0, &bytes).unwrap();
+    volume.vfs().fsync(handle).unwrap();
 
-    let row = replace_row(&world, ino, b"\x02");
-    world.kill();
-    world.kill();
-    replace_row(&world, ino, &row);
-    world.kill();
-    assert_eq!(contents(&world, ino), bytes);
+    let row = replace_row(&volume, ino, b"\x02");
+    volume.kill();
+    volume.kill();
+    replace_row(&volume, ino, &row);
+    volume.kill();
+    assert_eq!(contents(&volume, ino), bytes);
 }

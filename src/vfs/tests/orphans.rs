@@ -5,21 +5,22 @@ use crate::types::{FileKind, Ino, Name};
 
 #[test]
 fn reference_survives_unlink_not_removal_or_unmount() {
-    let world = TestVolume::new(Storage::Simulated, "level=LOCAL_DURABILITY", 1024, 1 << 20);
-    let vfs = world.vfs();
+    let volume = TestVolume::new(Storage::Simulated, "level=LOCAL_DURABILITY", 1024, 1 << 20);
+    let vfs = volume.vfs();
     let name = Name::new("file").unwrap();
-    let referenced = || {
+    let create_referenced = || {
         vfs.make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap();
         vfs.orphans.lookup_referenced(Ino::ROOT, &name).unwrap().0
     };
 
-    let unlinked = referenced();
+    let unlinked = create_referenced();
     vfs.unlink(Ino::ROOT, &name).unwrap();
-    referenced();
+    create_referenced();
     vfs.directories.remove_unannounced(Ino::ROOT, &name).unwrap();
-    assert_eq!(world.namespace().orphans().unwrap(), [unlinked]);
+
+    assert_eq!(volume.namespace().orphans().unwrap(), [unlinked]);
     assert_eq!(vfs.attributes(unlinked).unwrap().nlink, 0);
 
     vfs.orphans.forget_all();
-    assert_eq!(world.namespace().orphans().unwrap(), []);
+    assert_eq!(volume.namespace().orphans().unwrap(), []);
 }

@@ -17,14 +17,14 @@ fn name(text: &str) -> Name {
     Name::new(text.as_bytes()).unwrap()
 }
 
-fn make(vfs: &Vfs, parent: Ino, text: &str, kind: FileKind) -> Ino {
+fn create(vfs: &Vfs, parent: Ino, text: &str, kind: FileKind) -> Ino {
     vfs.make(parent, &name(text), kind, (0o755, 0), (0, 0), b"").unwrap().ino
 }
 
 fn write(vfs: &Vfs, ino: Ino, data: &[u8]) {
-    let id = vfs.open_file(ino, OpenOptions { write: true, ..OpenOptions::default() }).unwrap();
-    vfs.write(id, 0, data).unwrap();
-    vfs.release(id).unwrap();
+    let handle = vfs.open_file(ino, OpenOptions { write: true, ..OpenOptions::default() }).unwrap();
+    vfs.write(handle, 0, data).unwrap();
+    vfs.release(handle).unwrap();
 }
 
 /// Returns the replica target of a file's pin, and the rules behind its policy numbers.
@@ -38,7 +38,7 @@ fn requested_policy(vfs: &Vfs, ino: Ino) -> (u8, Vec<String>) {
 }
 
 #[track_caller]
-fn until_walked(vfs: &Vfs) {
+fn wait_for_walks(vfs: &Vfs) {
     let start = Instant::now();
     let pace = Shutdown::default();
     while !vfs.namespace().walks_due().unwrap().is_empty() {
@@ -49,11 +49,11 @@ fn until_walked(vfs: &Vfs) {
 
 #[test]
 fn interrupted_walk_resumes_at_next_mount() {
-    let mut world = TestVolume::new(Storage::Simulated, POLICY, 1024, 64 << 20);
-    let vfs = world.vfs();
-    let dir = make(vfs, Ino::ROOT, "dir", FileKind::Directory);
-    let deep = make(vfs, dir, "deep", FileKind::Directory);
-    let files = [make(vfs, dir, "a", FileKind::File), make(vfs, deep, "b", FileKind::File)];
+    let mut volume = TestVolume::new(Storage::Simulated, POLICY, 1024, 64 << 20);
+    let vfs = volume.vfs();
+    let dir = create(vfs, Ino::ROOT, "dir", FileKind::Directory);
+    let deep = create(vfs, dir, "deep", FileKind::Directory);
+    let files = [create(vfs, dir, "a", FileKind::File), create(vfs, deep, "b", FileKind::File)];
     for (n, file) in files.iter().enumerate() {
         write(vfs, *file, &[u8::try_from(n).unwrap(); 100]);
     }
@@ -63,9 +63,10 @@ fn interrupted_walk_resumes_at_next_mount() {
     // Simulate a crash right after the transaction.
     vfs.namespace().set_policy(dir, "target=3").unwrap();
     vfs.namespace().engine().persist().unwrap();
-    world.kill();
-    let vfs = world.vfs();
-    until_walked(vfs);
+    volume.kill();
+
+    let vfs = volume.vfs();
+    wait_for_walks(vfs);
     for file in files {
         assert_eq!(requested_policy(vfs, file), (3, vec!["target=3".to_owned()]));
     }
@@ -73,10 +74,10 @@ fn interrupted_walk_resumes_at_next_mount() {
 
 #[test]
 fn walk_during_rule_change_uses_stored_rules() {
-    let world = TestVolume::new(Storage::Simulated, POLICY, 1024, 64 << 20);
-    let vfs = world.vfs();
-    let dir = make(vfs, Ino::ROOT, "dir", FileKind::Directory);
-    let files = [make(vfs, dir, "a", FileKind::File), make(vfs, dir, "b", FileKind::File)];
+    let volume = TestVolume::new(Storage::Simulated, POLICY, 1024, 64 << 20);
+    let vfs = volume.vfs();
+    let dir = create(vfs, Ino::ROOT, "dir", FileKind::Directory);
+    let files = [create(vfs, dir, "a", FileKind::File), create(vfs, dir, "b", FileKind::File)];
     for (n, file) in files.iter().enumerate() {
         write(vfs, *file, &[u8::try_from(n).unwrap(); 100]);
     }
@@ -98,25 +99,25 @@ fn walk_during_rule_change_uses_stored_rules() {
 
 #[test]
 fn concurrent_commits_get_latest_policy() {
-    let world = TestVolume::new(Storage::Simulated, POLICY, 1024, 64 << 20);
-    let vfs = world.vfs();
-    let dir = make(vfs, Ino::ROOT, "dir", FileKind::Directory);
-    let over = AtomicBool::new(false);
+    let volume = TestVolume::new(Storage::Simulated, POLICY, 1024, 64 << 20);
+    let vfs = volume.vfs();
+    let dir = create(vfs, Ino::ROOT, "dir", FileKind::Directory);
+    let is_done = AtomicBool::new(false);
     let files: Vec<Ino> = std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let mut files = Vec::new();
             for n in 0..60 {
-                let file = make(vfs, dir, &format!("f{n}"), FileKind::File);
+                let file = create(vfs, dir, &format!("f{n}"), FileKind::File);
                 write(vfs, file, format!("{n} of {dir}").as_bytes());
                 vfs.commit_all().unwrap();
                 files.push(file);
             }
-            over.store(true, Ordering::Release);
+            is_done.store(true, Ordering::Release);
             files
         });
 
         let mut n = 0;
-        while !over.load(Ordering::Acquire) {
+        while !is_done.load(Ordering::Acquire) {
             n += 1;
             vfs.set_policy_at(dir, &format!("target={}", n % 4 + 1)).unwrap();
             let moved = format!("f{}", n % 60);
@@ -133,39 +134,41 @@ fn concurrent_commits_get_latest_policy() {
     });
 
     vfs.commit_all().unwrap();
-    until_walked(vfs);
+    wait_for_walks(vfs);
     for file in files {
         let inside = vfs.namespace().inode(file).unwrap().parent == dir;
-        let wanted =
+        let expected =
             if inside { (5, vec![expression("", &["target=5".into()])]) } else { (1, vec![]) };
-        assert_eq!(requested_policy(vfs, file), wanted, "{file}");
+        assert_eq!(requested_policy(vfs, file), expected, "{file}");
     }
 }
 
 #[test]
 fn only_root_walk_lowers_shared_content_policy() {
-    let world = TestVolume::new(Storage::Simulated, POLICY, 1024, 64 << 20);
-    let vfs = world.vfs();
-    let a = make(vfs, Ino::ROOT, "a", FileKind::Directory);
-    let b = make(vfs, Ino::ROOT, "b", FileKind::Directory);
+    let volume = TestVolume::new(Storage::Simulated, POLICY, 1024, 64 << 20);
+    let vfs = volume.vfs();
+    let a = create(vfs, Ino::ROOT, "a", FileKind::Directory);
+    let b = create(vfs, Ino::ROOT, "b", FileKind::Directory);
     vfs.set_policy_at(a, "target=4").unwrap();
     vfs.set_policy_at(b, "min=2,target=2").unwrap();
-    let one = make(vfs, a, "f", FileKind::File);
-    let two = make(vfs, b, "f", FileKind::File);
-    for file in [one, two] {
+    let file_in_a = create(vfs, a, "f", FileKind::File);
+    let file_in_b = create(vfs, b, "f", FileKind::File);
+    for file in [file_in_a, file_in_b] {
         write(vfs, file, b"the same in both");
     }
 
     vfs.commit_all().unwrap();
     let both = vec!["target=4".to_owned(), "min=2,target=2".to_owned()];
-    assert_eq!(requested_policy(vfs, one), (4, both.clone()));
+    assert_eq!(requested_policy(vfs, file_in_a), (4, both.clone()));
+
     vfs.set_policy_now(a, "", &mut |_| {}).unwrap();
-    assert_eq!(requested_policy(vfs, one).0, 4, "content shared with b keeps its target");
+    assert_eq!(requested_policy(vfs, file_in_a).0, 4, "content shared with b keeps its target");
+
     vfs.converge(Ino::ROOT, &mut |_| {}).unwrap();
-    assert_eq!(requested_policy(vfs, one), (2, vec![String::new(), both[1].clone()]));
+    assert_eq!(requested_policy(vfs, file_in_a), (2, vec![String::new(), both[1].clone()]));
 
     // A pin used by a single file gets its exact policy immediately.
     vfs.unlink(a, &name("f")).unwrap();
     vfs.set_policy_now(b, "target=3", &mut |_| {}).unwrap();
-    assert_eq!(requested_policy(vfs, two), (3, vec!["target=3".to_owned()]));
+    assert_eq!(requested_policy(vfs, file_in_b), (3, vec!["target=3".to_owned()]));
 }

@@ -14,11 +14,11 @@ fn name(text: &str) -> Name {
     Name::new(text.as_bytes()).unwrap()
 }
 
-fn bytes(limit: u64) -> QuotaLimits {
+fn byte_limit(limit: u64) -> QuotaLimits {
     QuotaLimits { bytes: Some(limit), inodes: None }
 }
 
-fn make(vfs: &Vfs, parent: Ino, text: &str, kind: FileKind) -> Ino {
+fn create(vfs: &Vfs, parent: Ino, text: &str, kind: FileKind) -> Ino {
     vfs.make(parent, &name(text), kind, (0o755, 0), (0, 0), b"").unwrap().ino
 }
 
@@ -33,42 +33,48 @@ fn errno<T>(result: Result<T, VfsError>) -> Errno {
     }
 }
 
-fn used(vfs: &Vfs, ino: Ino) -> u64 {
+fn used_bytes(vfs: &Vfs, ino: Ino) -> u64 {
     let quotas = vfs.namespace().quotas_at(ino).unwrap();
     quotas.iter().find(|quota| quota.ino == ino).unwrap().bytes
 }
 
 #[test]
 fn uncommitted_writes_count_against_quota() {
-    let world = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
-    let vfs = world.vfs();
-    let top = make(vfs, Ino::ROOT, "top", FileKind::Directory);
-    vfs.set_quota(top, bytes(100_000)).unwrap();
-    let file = make(vfs, top, "file", FileKind::File);
-    let id = open(vfs, file, false);
-    vfs.write(id, 0, &vec![1; 60_000]).unwrap();
-    assert_eq!(used(vfs, top), 60_000, "staged bytes count");
-    assert_eq!(errno(vfs.write(id, 60_000, &vec![1; 40_001])), Errno::DQUOT);
-    assert_eq!(errno(vfs.write(id, 1 << 30, &[1])), Errno::DQUOT, "holes count toward the quota");
-    assert_eq!(errno(vfs.fallocate(id, 0..100_001, 0)), Errno::DQUOT);
+    let volume = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
+    let vfs = volume.vfs();
+    let top = create(vfs, Ino::ROOT, "top", FileKind::Directory);
+    vfs.set_quota(top, byte_limit(100_000)).unwrap();
+    let file = create(vfs, top, "file", FileKind::File);
+    let handle = open(vfs, file, false);
 
-    vfs.fallocate(id, 0..100_001, FALLOC_KEEP).unwrap();
-    vfs.write(id, 0, &vec![2; 60_000]).unwrap();
-    assert_eq!(used(vfs, top), 60_000, "overwrites are allowed");
+    vfs.write(handle, 0, &vec![1; 60_000]).unwrap();
+    assert_eq!(used_bytes(vfs, top), 60_000, "staged bytes count");
+    assert_eq!(errno(vfs.write(handle, 60_000, &vec![1; 40_001])), Errno::DQUOT);
+    assert_eq!(
+        errno(vfs.write(handle, 1 << 30, &[1])),
+        Errno::DQUOT,
+        "holes count toward the quota"
+    );
+    assert_eq!(errno(vfs.fallocate(handle, 0..100_001, 0)), Errno::DQUOT);
+
+    vfs.fallocate(handle, 0..100_001, FALLOC_KEEP).unwrap();
+    vfs.write(handle, 0, &vec![2; 60_000]).unwrap();
+    assert_eq!(used_bytes(vfs, top), 60_000, "overwrites are allowed");
+
     vfs.commit_all().unwrap();
-    assert_eq!(used(vfs, top), 60_000, "committed bytes count");
-    vfs.write(id, 60_000, &vec![1; 40_000]).unwrap();
-    vfs.release(id).unwrap();
+    assert_eq!(used_bytes(vfs, top), 60_000, "committed bytes count");
+    vfs.write(handle, 60_000, &vec![1; 40_000]).unwrap();
+    vfs.release(handle).unwrap();
 
     // A file can be rewritten at the limit.
-    let id = open(vfs, file, true);
-    assert_eq!(used(vfs, top), 0);
-    vfs.write(id, 0, &vec![3; 100_000]).unwrap();
-    assert_eq!(errno(vfs.write(id, 100_000, &[1])), Errno::DQUOT);
-    vfs.release(id).unwrap();
+    let handle = open(vfs, file, true);
+    assert_eq!(used_bytes(vfs, top), 0);
+    vfs.write(handle, 0, &vec![3; 100_000]).unwrap();
+    assert_eq!(errno(vfs.write(handle, 100_000, &[1])), Errno::DQUOT);
+    vfs.release(handle).unwrap();
 
     // A copy that shares content uses no disk space, but its length counts against the quota.
-    let second = make(vfs, top, "second", FileKind::File);
+    let second = create(vfs, top, "second", FileKind::File);
     let from = open(vfs, file, false);
     vfs.commit_all().unwrap();
     let to = open(vfs, second, false);
@@ -77,98 +83,104 @@ fn uncommitted_writes_count_against_quota() {
 
     // An unlinked file counts until it is closed.
     vfs.unlink(top, &name("file")).unwrap();
-    assert_eq!(used(vfs, top), 0);
+    assert_eq!(used_bytes(vfs, top), 0);
     vfs.write(to, 0, &vec![1; 100_000]).unwrap();
     vfs.unlink(top, &name("second")).unwrap();
-    assert_eq!(used(vfs, top), 100_000);
+    assert_eq!(used_bytes(vfs, top), 100_000);
     vfs.release(to).unwrap();
-    assert_eq!(used(vfs, top), 0);
-    assert_eq!(world.namespace().check(false, &mut |p| panic!("{p}")).unwrap(), 0);
+    assert_eq!(used_bytes(vfs, top), 0);
+    assert_eq!(volume.namespace().check(false, &mut |p| panic!("{p}")).unwrap(), 0);
 }
 
 #[test]
 fn quota_charge_moves_with_dirty_file() {
-    let world = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
-    let vfs = world.vfs();
-    let small = make(vfs, Ino::ROOT, "small", FileKind::Directory);
-    let large = make(vfs, Ino::ROOT, "large", FileKind::Directory);
-    vfs.set_quota(small, bytes(10_000)).unwrap();
-    vfs.set_quota(large, bytes(50_000)).unwrap();
+    let volume = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
+    let vfs = volume.vfs();
+    let small = create(vfs, Ino::ROOT, "small", FileKind::Directory);
+    let large = create(vfs, Ino::ROOT, "large", FileKind::Directory);
+    vfs.set_quota(small, byte_limit(10_000)).unwrap();
+    vfs.set_quota(large, byte_limit(50_000)).unwrap();
 
-    let file = make(vfs, large, "file", FileKind::File);
-    let id = open(vfs, file, false);
-    vfs.write(id, 0, &[1; 9_000]).unwrap();
+    let file = create(vfs, large, "file", FileKind::File);
+    let handle = open(vfs, file, false);
+    vfs.write(handle, 0, &[1; 9_000]).unwrap();
     let rename = |from: Ino, to: Ino, text: &str| {
         vfs.rename((from, &name(text)), (to, &name(text)), RenameMode::Replace)
     };
 
     rename(large, small, "file").unwrap();
-    assert_eq!((used(vfs, small), used(vfs, large)), (9_000, 0));
-    assert_eq!(errno(vfs.write(id, 9_000, &[1; 1_001])), Errno::DQUOT);
+    assert_eq!((used_bytes(vfs, small), used_bytes(vfs, large)), (9_000, 0));
+    assert_eq!(errno(vfs.write(handle, 9_000, &[1; 1_001])), Errno::DQUOT);
 
     vfs.commit_all().unwrap();
     rename(small, large, "file").unwrap();
-    vfs.write(id, 9_000, &[1; 3_000]).unwrap();
+    vfs.write(handle, 9_000, &[1; 3_000]).unwrap();
     assert_eq!(errno(rename(large, small, "file")), Errno::DQUOT);
-    assert_eq!((used(vfs, small), used(vfs, large)), (0, 12_000));
+    assert_eq!((used_bytes(vfs, small), used_bytes(vfs, large)), (0, 12_000));
     assert_eq!(errno(vfs.link(file, small, &name("link"))), Errno::XDEV);
 
-    make(vfs, large, "dir", FileKind::Directory);
+    create(vfs, large, "dir", FileKind::Directory);
     assert_eq!(errno(rename(large, small, "dir")), Errno::XDEV);
-    vfs.release(id).unwrap();
+    vfs.release(handle).unwrap();
     vfs.commit_all().unwrap();
-    assert_eq!((used(vfs, small), used(vfs, large)), (0, 12_000));
-    assert_eq!(world.namespace().check(false, &mut |p| panic!("{p}")).unwrap(), 0);
+    assert_eq!((used_bytes(vfs, small), used_bytes(vfs, large)), (0, 12_000));
+    assert_eq!(volume.namespace().check(false, &mut |p| panic!("{p}")).unwrap(), 0);
 }
 
 #[test]
 fn new_quota_counts_dirty_data_across_restart() {
-    let mut world = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
-    let vfs = world.vfs().clone();
-    let top = make(&vfs, Ino::ROOT, "top", FileKind::Directory);
-    let file = make(&vfs, top, "file", FileKind::File);
-    let id = open(&vfs, file, false);
-    vfs.write(id, 0, &vec![1; 40_000]).unwrap();
+    let mut volume = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
+    let vfs = volume.vfs().clone();
+    let top = create(&vfs, Ino::ROOT, "top", FileKind::Directory);
+    let file = create(&vfs, top, "file", FileKind::File);
+    let handle = open(&vfs, file, false);
+    vfs.write(handle, 0, &vec![1; 40_000]).unwrap();
 
     // Usage is twice the new limit; only growth is rejected.
-    let set = vfs.set_quota(top, bytes(20_000)).unwrap();
-    assert_eq!(set.bytes, 40_000);
-    assert_eq!(errno(vfs.write(id, 40_000, &[1])), Errno::DQUOT);
+    let quota = vfs.set_quota(top, byte_limit(20_000)).unwrap();
+    assert_eq!(quota.bytes, 40_000);
+    assert_eq!(errno(vfs.write(handle, 40_000, &[1])), Errno::DQUOT);
 
-    vfs.write(id, 0, &vec![2; 40_000]).unwrap();
-    vfs.fsync(id).unwrap();
-    vfs.write(id, 0, &[3; 100]).unwrap();
+    vfs.write(handle, 0, &vec![2; 40_000]).unwrap();
+    vfs.fsync(handle).unwrap();
+    vfs.write(handle, 0, &[3; 100]).unwrap();
     drop(vfs);
-    world.kill();
-    let vfs = world.vfs();
-    assert_eq!(used(vfs, top), 40_000, "synced bytes count after a restart");
+    volume.kill();
+
+    let vfs = volume.vfs();
+    assert_eq!(used_bytes(vfs, top), 40_000, "synced bytes count after a restart");
 
     vfs.commit_all().unwrap();
-    assert_eq!(used(vfs, top), 40_000);
-    vfs.set_quota(Ino::ROOT, bytes(41_000)).unwrap();
-    let other = make(vfs, Ino::ROOT, "other", FileKind::File);
-    let id = open(vfs, other, false);
-    assert_eq!(errno(vfs.write(id, 0, &[1; 1_001])), Errno::NOSPC, "the volume quota gives ENOSPC");
+    assert_eq!(used_bytes(vfs, top), 40_000);
+
+    vfs.set_quota(Ino::ROOT, byte_limit(41_000)).unwrap();
+    let other = create(vfs, Ino::ROOT, "other", FileKind::File);
+    let handle = open(vfs, other, false);
+    assert_eq!(
+        errno(vfs.write(handle, 0, &[1; 1_001])),
+        Errno::NOSPC,
+        "the volume quota gives ENOSPC"
+    );
 
     let stat = vfs.stat_fs(Ino::ROOT).unwrap();
     assert_eq!((stat.capacity, stat.free, stat.available), (41_000, 1_000, 1_000));
 
     let stat = vfs.stat_fs(file).unwrap();
     assert_eq!((stat.capacity, stat.free, stat.available), (20_000, 0, 0));
-    vfs.write(id, 0, &[1; 1_000]).unwrap();
-    vfs.release(id).unwrap();
-    assert_eq!(world.namespace().check(false, &mut |p| panic!("{p}")).unwrap(), 0);
+    vfs.write(handle, 0, &[1; 1_000]).unwrap();
+    vfs.release(handle).unwrap();
+    assert_eq!(volume.namespace().check(false, &mut |p| panic!("{p}")).unwrap(), 0);
 }
 
 #[test]
 fn lookups_hold_no_inodes_in_memory() {
-    let world = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
-    let vfs = world.vfs();
+    let volume = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
+    let vfs = volume.vfs();
     for n in 0..2_000 {
-        make(vfs, Ino::ROOT, &format!("f{n}"), FileKind::File);
+        create(vfs, Ino::ROOT, &format!("f{n}"), FileKind::File);
     }
 
-    let open = open(vfs, vfs.lookup(Ino::ROOT, &name("f7")).unwrap().0, false);
+    let handle = open(vfs, vfs.lookup(Ino::ROOT, &name("f7")).unwrap().0, false);
     assert_eq!(vfs.nodes_held(), 1);
 
     for n in 0..2_000 {
@@ -178,48 +190,50 @@ fn lookups_hold_no_inodes_in_memory() {
         vfs.set_attributes(ino, &SetAttr { mode: Some(0o600), ..SetAttr::default() }).unwrap();
     }
     assert_eq!(vfs.nodes_held(), 1, "only open files are held");
-    vfs.release(open).unwrap();
+
+    vfs.release(handle).unwrap();
     assert_eq!(vfs.nodes_held(), 0);
 }
 
 #[test]
 fn concurrent_writers_fill_quota_exactly() {
-    let world = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
-    let vfs = world.vfs();
-    let top = make(vfs, Ino::ROOT, "top", FileKind::Directory);
-    vfs.set_quota(top, bytes(300_000)).unwrap();
+    let volume = TestVolume::new(Storage::Embedded, POLICY, 8 << 10, 64 << 10);
+    let vfs = volume.vfs();
+    let top = create(vfs, Ino::ROOT, "top", FileKind::Directory);
+    vfs.set_quota(top, byte_limit(300_000)).unwrap();
+
     let written: u64 = std::thread::scope(|scope| {
         let writers: Vec<_> = (0..6)
             .map(|n| {
                 scope.spawn(move || {
-                    let file = make(vfs, top, &format!("f{n}"), FileKind::File);
-                    let id = open(vfs, file, false);
-                    let mut at = 0;
+                    let file = create(vfs, top, &format!("f{n}"), FileKind::File);
+                    let handle = open(vfs, file, false);
+                    let mut offset = 0;
                     loop {
-                        match vfs.write(id, at, &[n; 1_000]) {
-                            Ok(size) => at = size,
+                        match vfs.write(handle, offset, &[n; 1_000]) {
+                            Ok(size) => offset = size,
                             Err(error) => {
                                 assert_eq!(errno::<()>(Err(error)), Errno::DQUOT);
                                 break;
                             }
                         }
-                        assert!(used(vfs, top) <= 300_000);
+                        assert!(used_bytes(vfs, top) <= 300_000);
 
-                        if at % 7_000 == 0 {
-                            vfs.fsync(id).unwrap();
+                        if offset % 7_000 == 0 {
+                            vfs.fsync(handle).unwrap();
                         }
                     }
 
-                    vfs.release(id).unwrap();
-                    at
+                    vfs.release(handle).unwrap();
+                    offset
                 })
             })
             .collect();
         writers.into_iter().map(|writer| writer.join().unwrap()).sum()
     });
-    assert_eq!((written, used(vfs, top)), (300_000, 300_000));
+    assert_eq!((written, used_bytes(vfs, top)), (300_000, 300_000));
 
     vfs.commit_all().unwrap();
-    assert_eq!(used(vfs, top), 300_000);
-    assert_eq!(world.namespace().check(false, &mut |p| panic!("{p}")).unwrap(), 0);
+    assert_eq!(used_bytes(vfs, top), 300_000);
+    assert_eq!(volume.namespace().check(false, &mut |p| panic!("{p}")).unwrap(), 0);
 }

@@ -13,7 +13,7 @@ use super::support::volume::SMALL;
 impl Model {
     /// Returns the link that `ipfs add` would compute, or `None` for special files.
     pub fn link_of(&self, ino: Ino) -> Option<Link> {
-        let node = self.of(ino);
+        let node = self.node(ino);
         match node.kind {
             FileKind::File => {
                 Some(import_file(&SMALL, &mut &node.data[..], &mut |_, _| Ok(())).unwrap())
@@ -82,7 +82,7 @@ fn listing(vfs: &Arc<Vfs>) -> Listing {
 }
 
 /// Describes the differences between two trees for a failure message.
-fn difference(found: &Listing, wanted: &Listing) -> String {
+fn difference(found: &Listing, expected: &Listing) -> String {
     let text = |listing: &Listing, path: &Vec<u8>| match listing.get(path) {
         Some(Entry { ino, kind, mode, owner, nlink, xattrs, .. }) => {
             let lens: Vec<usize> = xattrs.values().map(Vec::len).collect();
@@ -92,11 +92,11 @@ fn difference(found: &Listing, wanted: &Listing) -> String {
     };
 
     let mut lines = Vec::new();
-    for path in found.keys().chain(wanted.keys()) {
-        if found.get(path) != wanted.get(path) {
+    for path in found.keys().chain(expected.keys()) {
+        if found.get(path) != expected.get(path) {
             let found = text(found, path);
-            let wanted = text(wanted, path);
-            lines.push(format!("\n  {}: {found}, not {wanted}", path.escape_ascii()));
+            let expected = text(expected, path);
+            lines.push(format!("\n  {}: {found}, not {expected}", path.escape_ascii()));
         }
     }
     lines.dedup();
@@ -111,8 +111,8 @@ impl History {
         }
         let longest = self.states.iter().map(|state| state.len()).max().unwrap_or(0);
         found.len() <= longest
-            && found.iter().enumerate().all(|(at, byte)| {
-                self.states.iter().any(|state| state.get(at).copied().unwrap_or(0) == *byte)
+            && found.iter().enumerate().all(|(offset, byte)| {
+                self.states.iter().any(|state| state.get(offset).copied().unwrap_or(0) == *byte)
             })
     }
 }
@@ -120,48 +120,50 @@ impl History {
 impl Run {
     /// Asserts that the volume matches the model.
     pub fn check(&mut self) {
-        if let Some(disk) = self.world.disk() {
+        if let Some(disk) = self.volume.disk() {
             disk.disarm();
         }
 
-        if self.world.is_off() {
+        if self.volume.is_off() {
             return;
         }
 
         self.note("check");
-        let vfs = Arc::clone(self.world.vfs());
+        let vfs = Arc::clone(self.volume.vfs());
+
         let found = listing(&vfs);
-        let wanted = self.model.listing();
-        assert!(found == wanted, "the tree differs:{}", difference(&found, &wanted));
+        let expected = self.model.listing();
+        assert!(found == expected, "the tree differs:{}", difference(&found, &expected));
 
         for ino in self.model.inos(FileKind::File) {
-            let node = self.model.of(ino);
+            let node = self.model.node(ino);
             let row = vfs.attributes(ino).unwrap();
             assert_eq!(row.size, node.data.len() as u64, "size of {ino}");
-            assert!(node.mtime.is_none_or(|at| at == row.mtime), "mtime of {ino}");
+            assert!(node.mtime.is_none_or(|mtime| mtime == row.mtime), "mtime of {ino}");
             assert!(contents(&vfs, ino) == **node.data, "bytes of {ino}");
         }
     }
 
     /// Crashes and reopens the volume, then checks that everything durable survived.
     pub fn crash(&mut self) {
-        if self.power {
+        if self.cuts_power {
             self.note("power cut");
             let mut random = self.random.clone();
-            self.world.cut_power(&mut random);
+            self.volume.cut_power(&mut random);
             self.random = random;
         } else {
             self.note("kill");
-            self.world.kill();
+            self.volume.kill();
         }
 
-        self.forget();
-        let vfs = Arc::clone(self.world.vfs());
+        self.drop_open_state();
+
+        let vfs = Arc::clone(self.volume.vfs());
         let found = listing(&vfs);
 
         // Writes handed to the operating system survive a kill.
         let possible =
-            if self.power { &self.states[..] } else { &self.states[self.states.len() - 1..] };
+            if self.cuts_power { &self.states[..] } else { &self.states[self.states.len() - 1..] };
         let state = possible.iter().rev().find(|state| state.listing() == found);
         let Some(state) = state else {
             let last = possible.last().map(|state| difference(&found, &state.listing()));
@@ -186,21 +188,21 @@ impl Run {
                 history.in_place
             );
 
-            let node = self.model.node(ino);
+            let node = self.model.node_mut(ino);
             node.data = Arc::new(data);
             node.mtime = None;
-            let states = vec![Arc::clone(&self.model.of(ino).data)];
+            let states = vec![Arc::clone(&self.model.node(ino).data)];
             self.histories.insert(ino, History { states, in_place: true });
         }
 
         self.states = vec![self.model.clone()];
         self.check_deep();
-        self.arm();
+        self.maybe_schedule_power_cut();
     }
 
     /// Checks that the metadata is consistent and that the content matches its CIDs.
     fn check_deep(&mut self) {
-        let namespace = Arc::clone(self.world.namespace());
+        let namespace = Arc::clone(self.volume.namespace());
         assert_eq!(namespace.orphans().unwrap(), [], "orphans remain");
 
         let mut problems = Vec::new();
@@ -208,7 +210,7 @@ impl Run {
         assert!(problems.is_empty(), "{problems:?}");
 
         if self.random.u8(0..3) == 0 {
-            let link = self.world.vfs().link_of(Ino::ROOT).unwrap();
+            let link = self.volume.vfs().link_of(Ino::ROOT).unwrap();
             assert_eq!(Some(link), self.model.link_of(Ino::ROOT), "CID of the root");
         }
         self.check();

@@ -12,7 +12,7 @@ use crate::backends::{BackendError, ErrorKind, MemoryBackend};
 use crate::metadata::RenameMode;
 use crate::replication::ReplicationError;
 use crate::runtime::{Shutdown, Step};
-use crate::types::{FileKind, Ino, Name, cid};
+use crate::types::{Ino, Name, cid};
 use crate::vfs::read::fetched_blocks::FetchedBlocks;
 use crate::vfs::{HandleId, OpenOptions, SetAttr, VfsError};
 
@@ -21,113 +21,117 @@ const WRITE: OpenOptions =
 
 type Steps<'s> = &'s mut dyn FnMut() -> Result<Step<(), VfsError>, VfsError>;
 
-fn world() -> TestVolume {
+fn new_volume() -> TestVolume {
     TestVolume::new(Storage::Simulated, "min=1,target=1,level=SINGLE", 1024, 64 << 20)
 }
 
-fn make(world: &TestVolume) -> (Ino, HandleId) {
-    let name = Name::new("file").unwrap();
-    let ino =
-        world.vfs().make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino;
-    (ino, world.vfs().open_file(ino, WRITE).unwrap())
+fn create_and_open(volume: &TestVolume) -> (Ino, HandleId) {
+    let ino = volume.create_file("file");
+    (ino, volume.vfs().open_file(ino, WRITE).unwrap())
 }
 
 /// Returns whether a flush of the handle would wait.
-fn starts_waiting(world: &TestVolume, id: HandleId) -> bool {
-    match world.vfs().flush_steps(id)().unwrap() {
+fn starts_waiting(volume: &TestVolume, handle: HandleId) -> bool {
+    match volume.vfs().flush_steps(handle)().unwrap() {
         Step::Done(()) => false,
         Step::Wait(_) => true,
     }
 }
 
-fn finish(world: &TestVolume, steps: Steps<'_>) {
+fn finish(volume: &TestVolume, steps: Steps<'_>) {
     while let Step::Wait(wait) = steps().unwrap() {
-        world.vfs().bridge().block_on(wait).unwrap();
+        volume.vfs().bridge().block_on(wait).unwrap();
     }
 }
 
 #[test]
 fn writes_during_close_belong_to_next_close() {
-    let world = world();
-    let (_, id) = make(&world);
-    world.vfs().write(id, 0, b"one").unwrap();
-    let mut first = world.vfs().flush_steps(id);
+    let volume = new_volume();
+    let (_, handle) = create_and_open(&volume);
+    volume.vfs().write(handle, 0, b"one").unwrap();
+
+    let mut first = volume.vfs().flush_steps(handle);
     let Step::Wait(wait) = first().unwrap() else { panic!("the close should have to wait") };
 
     // A write by another process that shares the descriptor.
-    world.vfs().write(id, 3, b"two").unwrap();
-    world.vfs().bridge().block_on(wait).unwrap();
-    finish(&world, &mut first);
-    assert!(starts_waiting(&world, id), "the second close waits for its own writes");
+    volume.vfs().write(handle, 3, b"two").unwrap();
+    volume.vfs().bridge().block_on(wait).unwrap();
+    finish(&volume, &mut first);
+    assert!(starts_waiting(&volume, handle), "the second close waits for its own writes");
 }
 
 #[test]
 fn concurrent_closes_of_one_descriptor_both_wait() {
-    let world = world();
-    let (_, id) = make(&world);
-    world.vfs().write(id, 0, b"bytes").unwrap();
+    let volume = new_volume();
+    let (_, handle) = create_and_open(&volume);
+    volume.vfs().write(handle, 0, b"bytes").unwrap();
 
     // The close by a child between `fork` and `exec`.
-    let mut first = world.vfs().flush_steps(id);
+    let mut first = volume.vfs().flush_steps(handle);
     let Step::Wait(wait) = first().unwrap() else { panic!("the close should have to wait") };
-    assert!(world.vfs().flush_waits(id));
-    assert!(starts_waiting(&world, id), "close must wait for durability");
-    world.vfs().bridge().block_on(wait).unwrap();
-    finish(&world, &mut first);
-    assert!(!starts_waiting(&world, id));
+    assert!(volume.vfs().flush_waits(handle));
+    assert!(starts_waiting(&volume, handle), "close must wait for durability");
+
+    volume.vfs().bridge().block_on(wait).unwrap();
+    finish(&volume, &mut first);
+    assert!(!starts_waiting(&volume, handle));
 }
 
 #[test]
 fn background_commit_waits_for_pause() {
-    let world = TestVolume::new(Storage::Simulated, "level=SINGLE,wait_on=fsync", 1024, 64 << 20);
-    let (ino, id) = make(&world);
-    world.vfs().write(id, 0, b"bytes").unwrap();
+    let volume = TestVolume::new(Storage::Simulated, "level=SINGLE,wait_on=fsync", 1024, 64 << 20);
+    let (ino, handle) = create_and_open(&volume);
+    volume.vfs().write(handle, 0, b"bytes").unwrap();
+
     let start = Instant::now();
-    world.vfs().release(id).unwrap();
-    wait_until(|| world.namespace().inode(ino).unwrap().content.is_some());
+    volume.vfs().release(handle).unwrap();
+    wait_until(|| volume.namespace().inode(ino).unwrap().content.is_some());
     // A lower bound, so a slow machine cannot fail it.
     assert!(start.elapsed() >= Duration::from_millis(50), "{:?}", start.elapsed());
 }
 
 #[test]
 fn a_close_after_ftruncate_waits_as_after_a_write() {
-    let world = world();
-    let (ino, id) = make(&world);
-    world.vfs().write(id, 0, b"bytes").unwrap();
-    finish(&world, &mut world.vfs().flush_steps(id));
-    assert!(!starts_waiting(&world, id));
-    let set = SetAttr { size: Some(2), handle: Some(id), ..SetAttr::default() };
-    world.vfs().set_attributes(ino, &set).unwrap();
-    assert!(starts_waiting(&world, id));
+    let volume = new_volume();
+    let (ino, handle) = create_and_open(&volume);
+    volume.vfs().write(handle, 0, b"bytes").unwrap();
+    finish(&volume, &mut volume.vfs().flush_steps(handle));
+    assert!(!starts_waiting(&volume, handle));
+
+    let set = SetAttr { size: Some(2), handle: Some(handle), ..SetAttr::default() };
+    volume.vfs().set_attributes(ino, &set).unwrap();
+    assert!(starts_waiting(&volume, handle));
 }
 
 #[test]
 fn close_after_retried_fsync_does_not_report_signal() {
-    let world = world();
-    let (_, id) = make(&world);
-    world.vfs().write(id, 0, b"bytes").unwrap();
-    world.vfs().interrupted(id);
-    assert_eq!(world.vfs().flush(id).unwrap_err().errno().0, libc_eintr());
+    let volume = new_volume();
+    let (_, handle) = create_and_open(&volume);
+    volume.vfs().write(handle, 0, b"bytes").unwrap();
+
+    volume.vfs().interrupted(handle);
+    assert_eq!(volume.vfs().flush(handle).unwrap_err().errno().0, eintr());
     assert_eq!(
-        world.vfs().flush(id).unwrap_err().errno().0,
-        libc_eintr(),
+        volume.vfs().flush(handle).unwrap_err().errno().0,
+        eintr(),
         "close keeps reporting EINTR"
     );
 
-    world.vfs().fsync(id).unwrap();
-    world.vfs().flush(id).unwrap();
+    volume.vfs().fsync(handle).unwrap();
+    volume.vfs().flush(handle).unwrap();
 }
 
-fn libc_eintr() -> i32 {
+fn eintr() -> i32 {
     rustix::io::Errno::INTR.raw_os_error()
 }
 
 #[test]
 fn stat_does_not_block_during_commit() {
-    let world = world();
-    let vfs = world.vfs();
-    let (ino, id) = make(&world);
-    vfs.write(id, 0, b"bytes").unwrap();
+    let volume = new_volume();
+    let vfs = volume.vfs();
+    let (ino, handle) = create_and_open(&volume);
+    vfs.write(handle, 0, b"bytes").unwrap();
+
     let node = vfs.shared.nodes.get(ino).unwrap();
     let state = node.state.write();
     vfs.base.locks.mark_busy(&node, &state);
@@ -139,7 +143,7 @@ fn stat_does_not_block_during_commit() {
 
     let fetched = FetchedBlocks::default();
     let mut read = [0; 9];
-    let wait = |work: &mut dyn FnMut() -> Result<usize, VfsError>| {
+    let expect_wait = |work: &mut dyn FnMut() -> Result<usize, VfsError>| {
         let Step::Wait(wait) = vfs.near(&fetched, work).unwrap() else {
             panic!("the read should have to wait")
         };
@@ -147,38 +151,39 @@ fn stat_does_not_block_during_commit() {
     };
 
     let waits = [
-        wait(&mut || vfs.read(id, 0, &mut [0; 9])),
-        wait(&mut || vfs.write(id, 0, b"B").map(|size| size as usize)),
-        wait(&mut || vfs.fallocate(id, 0..9, 0).map(|()| 0)),
-        wait(&mut || vfs.seek(id, 0, true).map(|at| at as usize)),
-        wait(&mut || {
+        expect_wait(&mut || vfs.read(handle, 0, &mut [0; 9])),
+        expect_wait(&mut || vfs.write(handle, 0, b"B").map(|size| size as usize)),
+        expect_wait(&mut || vfs.fallocate(handle, 0..9, 0).map(|()| 0)),
+        expect_wait(&mut || vfs.seek(handle, 0, true).map(|offset| offset as usize)),
+        expect_wait(&mut || {
             let set = SetAttr { size: Some(1), ..SetAttr::default() };
             vfs.set_attributes(ino, &set).map(|row| row.size as usize)
         }),
-        wait(&mut || {
+        expect_wait(&mut || {
             let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
             vfs.set_attributes(ino, &set).map(|row| row.size as usize)
         }),
-        wait(&mut || vfs.unlink(Ino::ROOT, &name).map(|()| 0)),
-        wait(&mut || vfs.link(ino, Ino::ROOT, &other).map(|_| 0)),
-        wait(&mut || {
+        expect_wait(&mut || vfs.unlink(Ino::ROOT, &name).map(|()| 0)),
+        expect_wait(&mut || vfs.link(ino, Ino::ROOT, &other).map(|_| 0)),
+        expect_wait(&mut || {
             let from = (Ino::ROOT, &name);
             let to = (Ino::ROOT, &other);
             vfs.rename(from, to, RenameMode::Replace).map(|()| 0)
         }),
-        wait(&mut || vfs.set_xattr(ino, b"user.a", b"b", (false, false)).map(|()| 0)),
+        expect_wait(&mut || vfs.set_xattr(ino, b"user.a", b"b", (false, false)).map(|()| 0)),
     ];
 
     // An open and a close do not block meanwhile.
-    let again = vfs.open_file(ino, OpenOptions::default()).unwrap();
-    vfs.release(again).unwrap();
+    let second_handle = vfs.open_file(ino, OpenOptions::default()).unwrap();
+    vfs.release(second_handle).unwrap();
+
     vfs.base.locks.clear_busy(&node);
     drop(state);
     vfs.base.locks.wake_readers();
     for wait in waits {
         vfs.bridge().block_on(wait).unwrap();
     }
-    assert_eq!(vfs.read(id, 0, &mut read).unwrap(), 5);
+    assert_eq!(vfs.read(handle, 0, &mut read).unwrap(), 5);
     assert_eq!(&read[..5], b"bytes");
 }
 
@@ -202,50 +207,51 @@ impl Around for SmallOnly {
 
 #[test]
 fn replicated_fsync_waits_for_names_and_contents() {
-    let below = Arc::new(MemoryBackend::new("b"));
-    below.set_durable(true);
-    let backend = Arc::new(Wrapped::new(below.clone(), SmallOnly(AtomicBool::new(true))));
+    let inner_backend = Arc::new(MemoryBackend::new("b"));
+    inner_backend.set_durable(true);
+    let backend = Arc::new(Wrapped::new(inner_backend.clone(), SmallOnly(AtomicBool::new(true))));
     let policy = "min=2,target=2,level=ALL,wait_on=fsync,on_degraded=fail";
-    let world = TestVolume::with_backend(backend.clone(), policy);
-    let (ino, id) = make(&world);
+    let volume = TestVolume::with_backend(backend.clone(), policy);
+    let (ino, handle) = create_and_open(&volume);
 
     // Distinct leaves, uploaded in one call.
     let mut bytes = vec![0; 100_000];
     fastrand::Rng::with_seed(7).fill(&mut bytes);
-    world.vfs().write(id, 0, &bytes).unwrap();
-    let refused = world.vfs().fsync(id).unwrap_err();
+    volume.vfs().write(handle, 0, &bytes).unwrap();
+    let refused = volume.vfs().fsync(handle).unwrap_err();
     assert!(matches!(refused, VfsError::Replication(ReplicationError::BelowLevel { .. })));
 
-    let root = world.vfs().shared.nodes.get(ino).unwrap().row().content.unwrap();
-    assert!(!below.contains(&root));
+    let root = volume.vfs().shared.nodes.get(ino).unwrap().row().content.unwrap();
+    assert!(!inner_backend.contains(&root));
+
     backend.around().0.store(false, Ordering::SeqCst);
     let start = Instant::now();
     let pace = Shutdown::default();
-    while let Err(error) = world.vfs().fsync(id) {
+    while let Err(error) = volume.vfs().fsync(handle) {
         assert!(start.elapsed() < super::support::volume::TIMEOUT, "{error}");
         // The retry backoff of the failed upload runs on the test clock.
-        world.clock.advance(Duration::from_secs(1));
+        volume.clock.advance(Duration::from_secs(1));
         assert!(!pace.wait(Duration::from_millis(1)));
     }
-    assert!(below.contains(&root));
+    assert!(inner_backend.contains(&root));
 
     // The truncation is acknowledged too, so recovery must not roll back to the old content.
-    let set = SetAttr { size: Some(0), handle: Some(id), ..SetAttr::default() };
-    world.vfs().set_attributes(ino, &set).unwrap();
-    world.vfs().fsync(id).unwrap();
-    let row = world.namespace().inode(ino).unwrap();
+    let set = SetAttr { size: Some(0), handle: Some(handle), ..SetAttr::default() };
+    volume.vfs().set_attributes(ino, &set).unwrap();
+    volume.vfs().fsync(handle).unwrap();
+    let row = volume.namespace().inode(ino).unwrap();
     assert_eq!((row.content, row.former), (None, Some(cid::of_nothing())));
 }
 
 #[test]
 fn released_node_is_evicted_by_next_sweep() {
-    let world = world();
-    let vfs = world.vfs();
-    let (ino, id) = make(&world);
-    vfs.write(id, 0, b"bytes").unwrap();
+    let volume = new_volume();
+    let vfs = volume.vfs();
+    let (ino, handle) = create_and_open(&volume);
+    vfs.write(handle, 0, b"bytes").unwrap();
     let node = vfs.shared.nodes.get(ino).unwrap();
-    vfs.fsync(id).unwrap();
-    vfs.release(id).unwrap();
+    vfs.fsync(handle).unwrap();
+    vfs.release(handle).unwrap();
     vfs.commit_all().unwrap();
 
     vfs.shared.nodes.sweep();

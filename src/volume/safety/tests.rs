@@ -139,8 +139,8 @@ fn backend_is_complete_or_whole_only_if_a_recovery_would_work() {
         assert_eq!((found.complete, found.files, whole), (false, files, waiting), "row {row}");
     }
 
-    let sound = facts_with(|_| {});
-    assert!(coverage(&sound, &sound.backends[0]).complete);
+    let healthy = facts_with(|_| {});
+    assert!(coverage(&healthy, &healthy.backends[0]).complete);
 }
 
 #[test]

@@ -22,26 +22,28 @@ fn put(engine: &EmbeddedEngine, key: &[u8]) -> Result<Commit, MetadataError> {
 #[test]
 fn full_disk_allows_deletes_and_recovers() {
     let dir = tempfile::tempdir().unwrap();
-    let free = Arc::new(AtomicU64::new(u64::MAX));
-    let probe = Arc::clone(&free);
+    let free_bytes = Arc::new(AtomicU64::new(u64::MAX));
+    let probe = Arc::clone(&free_bytes);
     let space = FreeSpace::new(move || Ok(probe.load(Ordering::Relaxed)));
     let engine = EmbeddedEngine::open_with(dir.path(), 1 << 20, MEMTABLE_BYTES, space).unwrap();
     assert_eq!(put(&engine, b"a").unwrap(), Commit::Done);
-    free.store(RESERVE_BYTES - 1, Ordering::Relaxed);
-    let full = (0..=COMMITS_PER_PROBE).find_map(|_| put(&engine, b"b").err());
-    assert!(matches!(full, Some(MetadataError::NoSpace)), "{full:?}");
+
+    free_bytes.store(RESERVE_BYTES - 1, Ordering::Relaxed);
+    let refusal = (0..=COMMITS_PER_PROBE).find_map(|_| put(&engine, b"b").err());
+    assert!(matches!(refusal, Some(MetadataError::NoSpace)), "{refusal:?}");
     assert!(matches!(put(&engine, b"c"), Err(MetadataError::NoSpace)));
 
     let mut tx = engine.begin().unwrap();
     tx.delete(b"a");
     assert_eq!(tx.commit().unwrap(), Commit::Done);
-    free.store(DELETE_RESERVE_BYTES - 1, Ordering::Relaxed);
 
+    free_bytes.store(DELETE_RESERVE_BYTES - 1, Ordering::Relaxed);
     let mut tx = engine.begin().unwrap();
     tx.delete(b"b");
     assert!(matches!(tx.commit(), Err(MetadataError::NoSpace)));
     assert_eq!(engine.get(b"c").unwrap(), None, "a refused commit is not visible");
-    free.store(u64::MAX, Ordering::Relaxed);
+
+    free_bytes.store(u64::MAX, Ordering::Relaxed);
     assert_eq!(put(&engine, b"c").unwrap(), Commit::Done);
     engine.persist().unwrap();
 }
@@ -59,11 +61,11 @@ fn logged_bytes(dir: &Path) -> u64 {
 }
 
 /// Row count at which `set` uses a bulk transaction.
-const MANY: u64 = 32_768;
+const BULK_ROWS: u64 = 32_768;
 
 /// Writes or deletes numbered keys of a table in one commit.
 fn set(engine: &EmbeddedEngine, table: u8, numbers: std::ops::Range<u64>, value: Option<&[u8]>) {
-    let is_bulk = numbers.end - numbers.start >= MANY;
+    let is_bulk = numbers.end - numbers.start >= BULK_ROWS;
     let mut tx = if is_bulk { engine.begin_bulk() } else { engine.begin() }.unwrap();
     for key in numbers.map(|number| keys::number(table, number)) {
         match value {
@@ -75,7 +77,7 @@ fn set(engine: &EmbeddedEngine, table: u8, numbers: std::ops::Range<u64>, value:
 }
 
 /// Returns the first byte of each value in a table.
-fn firsts(reader: &dyn Reader, table: u8) -> Vec<u8> {
+fn first_bytes(reader: &dyn Reader, table: u8) -> Vec<u8> {
     let mut found = Vec::new();
     let mut visit = |_: &[u8], value: &[u8]| {
         found.push(value[0]);
@@ -88,16 +90,16 @@ fn firsts(reader: &dyn Reader, table: u8) -> Vec<u8> {
 #[test]
 fn close_flushes_long_log_and_later_commits_win() {
     let dir = tempfile::tempdir().unwrap();
-    let mut before = Vec::new();
+    let mut expected = Vec::new();
     for (session, len) in [(1, 2000), (2, 1), (3, 2000), (4, 2000), (5, 1), (6, 1)] {
         let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
         for table in [b'k', keys::BLOCK] {
-            assert_eq!(firsts(engine.snapshot().unwrap().as_ref(), table), before);
+            assert_eq!(first_bytes(engine.snapshot().unwrap().as_ref(), table), expected);
             set(&engine, table, 0..1000, Some(&vec![session; len]));
             set(&engine, table, 0..session.into(), None);
         }
 
-        before = vec![session; 1000 - usize::from(session)];
+        expected = vec![session; 1000 - usize::from(session)];
         drop(engine);
         let bytes = logged_bytes(dir.path());
         assert_eq!(bytes == 0, len > 1, "session {session} left {bytes} bytes");
@@ -107,34 +109,36 @@ fn close_flushes_long_log_and_later_commits_win() {
 #[test]
 fn bulk_commit_keeps_commit_order() {
     let dir = tempfile::tempdir().unwrap();
-    let many = MANY;
+
     let open = || EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
-    let now = |engine: &EmbeddedEngine| firsts(engine.snapshot().unwrap().as_ref(), b'k');
+    let current_values =
+        |engine: &EmbeddedEngine| first_bytes(engine.snapshot().unwrap().as_ref(), b'k');
     let engine = open();
     set(&engine, b'k', 0..4, Some(&[1]));
 
-    let mut earlier = engine.begin().unwrap();
-    set(&engine, b'k', 1..many + 1, Some(&[2]));
-    assert_eq!(firsts(earlier.as_ref(), b'k'), [1; 4]);
-    earlier.put(b"x", b"");
-    assert_eq!(earlier.commit().unwrap(), Commit::Conflict);
+    let mut earlier_tx = engine.begin().unwrap();
+    set(&engine, b'k', 1..BULK_ROWS + 1, Some(&[2]));
+    assert_eq!(first_bytes(earlier_tx.as_ref(), b'k'), [1; 4]);
+    earlier_tx.put(b"x", b"");
+    assert_eq!(earlier_tx.commit().unwrap(), Commit::Conflict);
+
     set(&engine, b'k', 2..3, Some(&[3]));
-    set(&engine, b'k', 3..many + 3, None);
-    assert_eq!(now(&engine), [1, 2, 3]);
-    assert!(logged_bytes(dir.path()) < many, "the rows bypassed the log");
+    set(&engine, b'k', 3..BULK_ROWS + 3, None);
+    assert_eq!(current_values(&engine), [1, 2, 3]);
+    assert!(logged_bytes(dir.path()) < BULK_ROWS, "the rows bypassed the log");
     drop(engine);
 
     let engine = open();
     set(&engine, b'k', 9..10, Some(&[4]));
-    assert_eq!(now(&engine), [1, 2, 3, 4]);
+    assert_eq!(current_values(&engine), [1, 2, 3, 4]);
 }
 
 #[test]
 fn aborted_compaction_resumes_at_next_open() {
     let dir = tempfile::tempdir().unwrap();
     let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
-    set(&engine, b'k', 0..MANY + 2, Some(&[1]));
-    set(&engine, b'k', 2..MANY + 2, None);
+    set(&engine, b'k', 0..BULK_ROWS + 2, Some(&[1]));
+    set(&engine, b'k', 2..BULK_ROWS + 2, None);
     set(&engine, b'k', 1..2, Some(&[2]));
 
     engine.expired.abort_compactions();
@@ -143,7 +147,7 @@ fn aborted_compaction_resumes_at_next_open() {
 
     let engine = EmbeddedEngine::open(dir.path(), 1 << 20).unwrap();
     engine.tree.rows.major_compact().unwrap();
-    assert_eq!(firsts(engine.snapshot().unwrap().as_ref(), b'k'), [1, 2]);
+    assert_eq!(first_bytes(engine.snapshot().unwrap().as_ref(), b'k'), [1, 2]);
 }
 
 #[test]
@@ -157,7 +161,8 @@ fn compaction_drops_only_expired_rows() {
 
     assert!(engine.expire(&keys::number(b'k', 1), &keys::number(b'k', 4)));
     engine.tree.rows.major_compact().unwrap();
-    assert_eq!(firsts(engine.snapshot().unwrap().as_ref(), b'k'), [0, 4, 5]);
+
+    assert_eq!(first_bytes(engine.snapshot().unwrap().as_ref(), b'k'), [0, 4, 5]);
 }
 
 #[test]
@@ -174,11 +179,12 @@ fn memtables_stay_bounded_under_load() {
 
     let dir = tempfile::tempdir().unwrap();
     let engine = EmbeddedEngine::open_sized(dir.path(), 1 << 20, MEMTABLE).unwrap();
-    let most = AtomicU64::new(0);
+    let peak_bytes = AtomicU64::new(0);
+
     std::thread::scope(|scope| {
         for writer in 0..4u16 {
             let engine = &engine;
-            let most = &most;
+            let peak_bytes = &peak_bytes;
             scope.spawn(move || {
                 for n in 0..12_000u16 {
                     engine.admit().unwrap();
@@ -189,14 +195,14 @@ fn memtables_stay_bounded_under_load() {
                         tx.put(&key, &[prefix; 600]);
                     }
                     assert_eq!(tx.commit().unwrap(), Commit::Done);
-                    most.fetch_max(engine.write_buffer_bytes(), Ordering::Relaxed);
+                    peak_bytes.fetch_max(engine.write_buffer_bytes(), Ordering::Relaxed);
                 }
             });
         }
     });
 
-    let most = most.into_inner();
-    assert!(most > MEMTABLE && most <= 5 * MEMTABLE, "{most} bytes of 57 MiB");
+    let peak_bytes = peak_bytes.into_inner();
+    assert!(peak_bytes > MEMTABLE && peak_bytes <= 5 * MEMTABLE, "{peak_bytes} bytes of 57 MiB");
 }
 
 /// A flushed memtable stays in memory as long as a snapshot can read it.
@@ -212,21 +218,22 @@ fn base_checkpoint_does_not_pin_new_memtables() {
         tree.create(Ino::ROOT, &name, &tests::node(FileKind::File)).unwrap();
     }
 
-    let mut written = 0u32;
-    let mut most = 0;
+    let mut rows_written = 0u32;
+    let mut peak_bytes = 0;
     let mut write = |_| {
         for _ in 0..400 {
             engine.admit()?;
             let mut tx = engine.begin()?;
-            tx.put(&[&[keys::BLOCK][..], &written.to_be_bytes()].concat(), &[1; ROW]);
+            tx.put(&[&[keys::BLOCK][..], &rows_written.to_be_bytes()].concat(), &[1; ROW]);
             tx.commit()?;
-            written += 1;
+            rows_written += 1;
         }
-        most = most.max(engine.write_buffer_bytes());
+        peak_bytes = peak_bytes.max(engine.write_buffer_bytes());
         Ok(())
     };
 
     tree.snapshot_rows(false, &mut write).unwrap();
-    let all = u64::from(written) * ROW as u64;
-    assert!(most < all / 2, "{most} of {all} bytes are pinned");
+
+    let total_bytes = u64::from(rows_written) * ROW as u64;
+    assert!(peak_bytes < total_bytes / 2, "{peak_bytes} of {total_bytes} bytes are pinned");
 }

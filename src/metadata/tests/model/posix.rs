@@ -72,21 +72,22 @@ impl Model {
     }
 
     pub fn links(&self, ino: Ino) -> u32 {
-        match self.is_directory(ino) {
-            true if self.is_gone(ino) => 0,
-            true => {
-                let entries = &self.nodes[&ino].entries;
-                2 + entries.values().filter(|child| self.is_directory(**child)).count() as u32
-            }
-            false => self.linking_directories(ino).len() as u32,
+        if !self.is_directory(ino) {
+            return self.linking_directories(ino).len() as u32;
         }
+        if self.is_gone(ino) {
+            return 0;
+        }
+
+        let entries = &self.nodes[&ino].entries;
+        2 + entries.values().filter(|child| self.is_directory(**child)).count() as u32
     }
 
     pub fn find(&self, parent: Ino, name: &Name) -> Option<Ino> {
         self.nodes.get(&parent)?.entries.get(name).copied()
     }
 
-    pub fn folder(&self, ino: Ino) -> ModelResult<()> {
+    pub fn check_directory(&self, ino: Ino) -> ModelResult<()> {
         match self.nodes.get(&ino) {
             None => Err(MetadataError::NotFound),
             Some(node) if node.kind != FileKind::Directory => {
@@ -96,14 +97,14 @@ impl Model {
         }
     }
 
-    pub fn open_folder(&self, ino: Ino) -> ModelResult<()> {
-        self.folder(ino)?;
+    pub fn check_linked_directory(&self, ino: Ino) -> ModelResult<()> {
+        self.check_directory(ino)?;
         if self.is_gone(ino) { Err(MetadataError::NotFound) } else { Ok(()) }
     }
 
-    fn is_below(&self, mut current: Ino, above: Ino) -> bool {
+    fn is_below(&self, mut current: Ino, ancestor: Ino) -> bool {
         loop {
-            if current == above {
+            if current == ancestor {
                 return true;
             }
             match self.linking_directories(current).first() {
@@ -113,14 +114,15 @@ impl Model {
         }
     }
 
-    pub fn may_rename(
+    /// Returns whether the rename moves anything. It does not if both names link to one inode.
+    pub fn check_rename(
         &self,
         from: (Ino, &Name),
         to: (Ino, &Name),
         mode: RenameMode,
     ) -> ModelResult<bool> {
         let source = self.find(from.0, from.1).ok_or(MetadataError::NotFound)?;
-        self.open_folder(to.0)?;
+        self.check_linked_directory(to.0)?;
         let target = self.find(to.0, to.1);
         match (target, mode) {
             (Some(_), RenameMode::NoReplace) => return Err(MetadataError::Exists),
@@ -136,7 +138,7 @@ impl Model {
         }
 
         let replaces = matches!(mode, RenameMode::Replace | RenameMode::Whiteout { .. });
-        if let Some(existing) = target.filter(|_| replaces) {
+        if replaces && let Some(existing) = target {
             match (self.is_directory(source), self.is_directory(existing)) {
                 (true, false) => return Err(MetadataError::NotADirectory(existing)),
                 (false, true) => return Err(MetadataError::IsADirectory(existing)),
@@ -151,47 +153,58 @@ impl Model {
     }
 
     /// Returns the quotas at and above a directory.
-    pub fn chain(&self, directory: Ino) -> Vec<Ino> {
+    pub fn quota_chain(&self, directory: Ino) -> Vec<Ino> {
         let mut current = directory;
-        let mut chain = Vec::new();
+        let mut quota_chain = Vec::new();
         loop {
             if self.quotas.contains_key(&current) {
-                chain.push(current);
+                quota_chain.push(current);
             }
             match self.linking_directories(current).first() {
                 Some(parent) if current != Ino::ROOT => current = *parent,
-                _ => return chain,
+                _ => return quota_chain,
             }
         }
     }
 
     /// Returns the quotas that an inode is charged to. The tree chooses which link determines them.
-    pub fn counted_by(&self, tree: &Namespace, ino: Ino) -> Vec<Ino> {
-        match self.is_gone(ino) {
-            true => self.nodes[&ino].charged.clone(),
-            false if ino == Ino::ROOT => Vec::new(),
-            false => self.chain(tree.inode(ino).unwrap().parent),
+    pub fn charged_quotas(&self, tree: &Namespace, ino: Ino) -> Vec<Ino> {
+        if self.is_gone(ino) {
+            self.nodes[&ino].charged.clone()
+        } else if ino == Ino::ROOT {
+            Vec::new()
+        } else {
+            self.quota_chain(tree.inode(ino).unwrap().parent)
         }
     }
 
     /// Returns the bytes and inodes charged to a quota.
-    pub fn usage(&self, tree: &Namespace, quota: Ino, live: bool) -> (i64, i64) {
-        let counted = |(ino, node): (&Ino, &Node)| {
+    pub fn usage(&self, tree: &Namespace, quota: Ino, is_live: bool) -> (i64, i64) {
+        let mut bytes = 0;
+        let mut inodes = 0;
+        for (ino, node) in &self.nodes {
             // A recovered tree has neither orphan charges nor staged growth.
-            let counts =
-                (live || !self.is_gone(*ino)) && self.counted_by(tree, *ino).contains(&quota);
-            let staged = if live { node.staged } else { 0 };
-            counts.then(|| (node.size.cast_signed() + staged, 1))
-        };
-        let add = |sum: (i64, i64), amount: (i64, i64)| (sum.0 + amount.0, sum.1 + amount.1);
-        self.nodes.iter().filter_map(counted).fold((0, 0), add)
+            let is_charged = (is_live || !self.is_gone(*ino))
+                && self.charged_quotas(tree, *ino).contains(&quota);
+            if is_charged {
+                let staged = if is_live { node.staged } else { 0 };
+                bytes += node.size.cast_signed() + staged;
+                inodes += 1;
+            }
+        }
+
+        (bytes, inodes)
     }
 
     /// Checks the amounts added to each quota against its limits.
-    pub fn allows(&self, tree: &Namespace, added: &[(Vec<Ino>, i64, i64)]) -> ModelResult<()> {
+    pub fn check_limits(
+        &self,
+        tree: &Namespace,
+        added: &[(Vec<Ino>, i64, i64)],
+    ) -> ModelResult<()> {
         let mut sums: BTreeMap<Ino, (i64, i64)> = BTreeMap::new();
-        for (chain, bytes, inodes) in added {
-            for quota in chain {
+        for (quota_chain, bytes, inodes) in added {
+            for quota in quota_chain {
                 let sum = sums.entry(*quota).or_default();
                 *sum = (sum.0 + bytes, sum.1 + inodes);
             }
@@ -199,11 +212,13 @@ impl Model {
 
         for (quota, (bytes, inodes)) in sums {
             let Some(limits) = self.quotas.get(&quota) else { continue };
-            let used = self.usage(tree, quota, true);
-            let over = |limit: Option<u64>, used: i64, more: i64| {
-                more > 0 && limit.is_some_and(|limit| used + more > limit.cast_signed())
+            let (used_bytes, used_inodes) = self.usage(tree, quota, true);
+            let exceeds = |limit: Option<u64>, used: i64, growth: i64| {
+                growth > 0 && limit.is_some_and(|limit| used + growth > limit.cast_signed())
             };
-            if over(limits.bytes, used.0, bytes) || over(limits.inodes, used.1, inodes) {
+            if exceeds(limits.bytes, used_bytes, bytes)
+                || exceeds(limits.inodes, used_inodes, inodes)
+            {
                 return Err(MetadataError::QuotaExceeded(quota));
             }
         }
@@ -211,18 +226,19 @@ impl Model {
         Ok(())
     }
 
-    /// Checks whether quotas allow `moves`. `left` is a directory in which an inode is also
-    /// created.
-    pub fn may_cross(
+    /// Checks whether quotas allow `moves`, each an inode with its old and new directory.
+    /// `whiteout_dir` is the directory in which the rename also creates a whiteout.
+    pub fn check_quota_moves(
         &self,
         tree: &Namespace,
         moves: &[(Ino, Ino, Ino)],
-        left: Option<Ino>,
+        whiteout_dir: Option<Ino>,
     ) -> ModelResult<()> {
-        let mut added: Vec<_> = left.map(|dir| (self.chain(dir), 0, 1)).into_iter().collect();
+        let mut added: Vec<_> =
+            whiteout_dir.map(|dir| (self.quota_chain(dir), 0, 1)).into_iter().collect();
         for (ino, from, to) in moves {
-            let old = self.chain(*from);
-            let new = self.chain(*to);
+            let old = self.quota_chain(*from);
+            let new = self.quota_chain(*to);
             if old == new {
                 continue;
             }
@@ -234,7 +250,7 @@ impl Model {
             added.extend([(old, -bytes, -1), (new, bytes, 1)]);
         }
 
-        self.allows(tree, &added)
+        self.check_limits(tree, &added)
     }
 
     pub fn entries(&mut self, ino: Ino) -> &mut BTreeMap<Name, Ino> {

@@ -32,6 +32,7 @@ impl Rows {
         }
     }
 
+    /// Applies a checkpoint of `tree`: a delta if `only_marked`, or else a base.
     pub fn take(&mut self, tree: &Namespace, only_marked: bool) {
         let mut visit = |change| {
             self.apply(change);

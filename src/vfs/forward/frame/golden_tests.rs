@@ -29,7 +29,7 @@ const CALL_ID: u64 = 300;
 const INO: Ino = Ino(2);
 const OTHER_INO: Ino = Ino(3);
 const HANDLE: HandleId = HandleId(4);
-const AT: Position = Position { ino: INO, handle: HANDLE, offset: 1 << 40 };
+const POSITION: Position = Position { ino: INO, handle: HANDLE, offset: 1 << 40 };
 const FLAGS: InodeFlags = InodeFlags { immutable: true, append_only: false };
 
 /// Encoded frames in hexadecimal, by name.
@@ -141,8 +141,8 @@ fn add_queries(frames: &mut Frames) {
     frames.query("statfs", Query::StatFs(INO));
     frames.query("getxattr", Query::GetXattr { ino: INO, name: "name".into(), caller: caller() });
     frames.query("listxattr", Query::ListXattrs(INO));
-    frames.query("read", Query::Read { at: AT, len: 4096, accepts_cid: true });
-    frames.query("seek", Query::Seek { from: AT, to_hole: true });
+    frames.query("read", Query::Read { at: POSITION, len: 4096, accepts_cid: true });
+    frames.query("seek", Query::Seek { from: POSITION, to_hole: true });
     frames.query("test lock", Query::TestLock(lock(LockMode::Shared)));
 }
 
@@ -191,11 +191,11 @@ fn add_file_calls(frames: &mut Frames) {
     frames.call("create", Call::Open { id: HANDLE, target, options });
 
     let mode = WriteMode { is_mapped: true, revokes_privileges: false, appends: Some(true) };
-    frames.call("write", Call::Write { at: AT, data: Data::copy_of(b"data"), mode });
+    frames.call("write", Call::Write { at: POSITION, data: Data::copy_of(b"data"), mode });
 
-    let to = Position { ino: OTHER_INO, ..AT };
-    frames.call("copy", Call::Copy { from: AT, to, len: 5, caller: caller() });
-    frames.call("allocate", Call::Allocate { at: AT, len: 5, mode: 3, caller: caller() });
+    let to = Position { ino: OTHER_INO, ..POSITION };
+    frames.call("copy", Call::Copy { from: POSITION, to, len: 5, caller: caller() });
+    frames.call("allocate", Call::Allocate { at: POSITION, len: 5, mode: 3, caller: caller() });
     frames.call("release", Call::Release(HANDLE));
     frames.call("flush", Call::Flush(HANDLE));
     frames.call("fsync", Call::Fsync(HANDLE));
@@ -245,7 +245,7 @@ fn add_resumption(frames: &mut Frames) {
     {
         let number = CallNumber { slot: 5, serial: 6, attempt };
         let mode = WriteMode { is_mapped: true, revokes_privileges: false, appends: Some(true) };
-        let call = Box::new(Call::Write { at: AT, data: Data::copy_of(b"data"), mode });
+        let call = Box::new(Call::Write { at: POSITION, data: Data::copy_of(b"data"), mode });
         frames.add(&format!("numbered {name}"), ToLeader::Numbered(CALL_ID, number, call));
     }
 

@@ -45,22 +45,29 @@ struct Rows {
     marks: [WriteMark; 2],
     receipts: [u64; 2],
     counter: u64,
-    /// The version of the file when the rows were like this.
+    /// The index of the file's version at the time of these rows.
     version: usize,
 }
 
 struct Node {
     log: Arc<WriteLog>,
     serial: u64,
-    /// An increment of the counter that has no answer.
+    /// An increment of the counter that has had no response.
     increment: Option<u64>,
     has_lock: bool,
 }
 
 impl Node {
-    fn waits(&self) -> bool {
+    fn awaits_response(&self) -> bool {
         self.increment.is_some() || self.log.unanswered().is_some()
     }
+}
+
+/// A change of the file, with the node that sent it and its serial number there.
+struct AppliedChange {
+    node: usize,
+    serial: u64,
+    call: Call,
 }
 
 struct Model {
@@ -75,8 +82,8 @@ struct Model {
     records: Vec<Rows>,
     tenure: Option<Tenure>,
     locks: LockTable,
-    /// The changes in the order in which programs may have seen them, each with its node and number.
-    history: Vec<(usize, u64, Call)>,
+    /// The changes in the order in which programs may have seen them.
+    history: Vec<AppliedChange>,
     increments: u64,
 }
 
@@ -87,8 +94,8 @@ fn appends(call: &Call) -> bool {
 fn apply(file: &mut Vec<u8>, call: &Call, offset: Option<u64>) {
     match call {
         Call::Write { at, data, .. } => {
-            let own = if appends(call) { file.len() as u64 } else { at.offset };
-            let start = offset.unwrap_or(own) as usize;
+            let default_offset = if appends(call) { file.len() as u64 } else { at.offset };
+            let start = offset.unwrap_or(default_offset) as usize;
             let end = start + data.0.len();
             file.resize(file.len().max(end), 0);
             file[start..end].copy_from_slice(&data.0);
@@ -124,7 +131,7 @@ impl Model {
         }
     }
 
-    fn is(&self, mutant: Mutant) -> bool {
+    fn is_mutant(&self, mutant: Mutant) -> bool {
         self.mutant == Some(mutant)
     }
 
@@ -145,7 +152,9 @@ impl Model {
 
     fn sync(&mut self) {
         self.synced_version = self.versions.len() - 1;
-        self.tenure.iter_mut().for_each(|tenure| tenure.is_synced = true);
+        if let Some(tenure) = &mut self.tenure {
+            tenure.is_synced = true;
+        }
         self.publish();
     }
 
@@ -164,14 +173,14 @@ impl Model {
         self.sync();
         self.tenure = None;
 
-        if !self.is(Mutant::NoMarks) {
+        if !self.is_mutant(Mutant::NoMarks) {
             let mark = &mut self.rows.marks[tenure.client.0 as usize];
             *mark = WriteMark {
                 durable_through: mark.durable_through.max(tenure.serial),
                 intent: None,
             };
         }
-        if self.is(Mutant::UnpublishedMarks) { self.record() } else { self.publish() }
+        if self.is_mutant(Mutant::UnpublishedMarks) { self.record() } else { self.publish() }
     }
 
     /// The leader's side of a logged change. It is cut off before the change unless it `finishes`.
@@ -208,12 +217,12 @@ impl Model {
             (Verdict::NotApplied, _) => return Ok(Answer::NotApplied),
             (Verdict::Gap, _) => return Err("a replay has failed".to_owned()),
         };
-        let size_before = offset.filter(|_| !is_replay).unwrap_or(size);
+        let size_before = if is_replay { size } else { offset.unwrap_or(size) };
 
         let is_unsynced = self.tenure.is_some_and(|tenure| !tenure.is_synced);
         let serial = self.tenure.map_or(0, |tenure| tenure.serial);
         self.tenure = Some(Tenure { client, serial, is_synced: false });
-        if !is_replay && needs_intent(appends, is_unsynced) && !self.is(Mutant::NoIntents) {
+        if !is_replay && needs_intent(appends, is_unsynced) && !self.is_mutant(Mutant::NoIntents) {
             self.rows.marks[node].intent =
                 Some(Intent { serial: number.serial, size: size_before });
             self.record();
@@ -222,8 +231,16 @@ impl Model {
         if finishes {
             self.change_file(call, offset);
             self.tenure = Some(Tenure { client, serial: number.serial, is_synced: false });
-            if !self.history.iter().any(|change| (change.0, change.1) == (node, number.serial)) {
-                self.history.push((node, number.serial, call.clone()));
+            if !self
+                .history
+                .iter()
+                .any(|change| (change.node, change.serial) == (node, number.serial))
+            {
+                self.history.push(AppliedChange {
+                    node,
+                    serial: number.serial,
+                    call: call.clone(),
+                });
             }
         }
         Ok(Answer::Written { size_before, appends, mtime })
@@ -269,7 +286,7 @@ impl Model {
 
     /// A change that is not idempotent, and shares a transaction with its receipt.
     fn increment(&mut self, node: usize, serial: u64) {
-        if self.rows.receipts[node] != serial || self.is(Mutant::NoReceipts) {
+        if self.rows.receipts[node] != serial || self.is_mutant(Mutant::NoReceipts) {
             self.rows.counter += 1;
             self.rows.receipts[node] = serial;
             self.record();
@@ -297,7 +314,7 @@ impl Model {
             match self.serve(node, &call, number, true)? {
                 Answer::NotApplied => {
                     // The program sends it again, so the file must not have it.
-                    self.history.retain(|change| (change.0, change.1) != (node, serial));
+                    self.history.retain(|change| (change.node, change.serial) != (node, serial));
                     log.resolve(serial, &call, Err(Fault::NotRun));
                 }
                 answer => log.resolve(serial, &call, Ok(answer)),
@@ -334,7 +351,8 @@ impl Model {
             self.resume(node)?;
             roster.end_reclaim(client, client.0);
 
-            if (roster.is_complete() || self.is(Mutant::NoGracePeriod)) && self.random.bool() {
+            if (roster.is_complete() || self.is_mutant(Mutant::NoGracePeriod)) && self.random.bool()
+            {
                 self.try_lock(node)?;
             }
         }
@@ -354,8 +372,8 @@ impl Model {
         }
 
         let mut expected = Vec::new();
-        for (_, _, call) in &self.history {
-            apply(&mut expected, call, None);
+        for change in &self.history {
+            apply(&mut expected, &change.call, None);
         }
 
         if *self.file() != expected {
@@ -382,9 +400,9 @@ impl Model {
                 self.take_over(None);
                 self.change_file(&call, None);
                 self.sync();
-                self.history.push((NODES.len(), 0, call));
+                self.history.push(AppliedChange { node: NODES.len(), serial: 0, call });
             }
-            _ if self.nodes[node].waits() => {}
+            _ if self.nodes[node].awaits_response() => {}
             5 => {
                 self.increments += 1;
                 self.nodes[node].increment = Some(self.increments);

@@ -15,7 +15,7 @@ use super::lock_table::{Lock, LockMode};
 use super::resume::term::Leadership;
 use super::serve::serve;
 use super::session::{Applicant, Session};
-use crate::types::{FileKind, Ino, Name};
+use crate::types::Ino;
 use crate::vfs::active::ActiveVfs;
 use crate::vfs::handle::{HandleId, OpenOptions};
 use crate::vfs::tests::support::volume::{Storage, TestVolume, wait_until};
@@ -55,22 +55,25 @@ fn lock(ino: u64, ticket: Option<u64>) -> Call {
 
 #[test]
 fn malformed_frame_ends_only_its_own_session() {
-    let waiting = encode(ToLeader::Call(1, Box::new(lock(2, Some(1))))).unwrap().head;
+    let blocked_lock_call = encode(ToLeader::Call(1, Box::new(lock(2, Some(1))))).unwrap().head;
     // Too long; an unknown kind of message; a number that is in use.
-    for frame in
-        [Bytes::from_static(&[255; 4]), Bytes::from_static(&[1, 0, 0, 0, 9]), waiting.clone()]
-    {
+    for frame in [
+        Bytes::from_static(&[255; 4]),
+        Bytes::from_static(&[1, 0, 0, 0, 9]),
+        blocked_lock_call.clone(),
+    ] {
         let (volume, host) = leader();
-        let [good, bad] = ["good", "bad"].map(|node| admit(&host, node));
+        let good = admit(&host, "good");
+        let bad = admit(&host, "bad");
         assert_eq!(fault_of(&good, lock(2, None)), None);
         assert_eq!(fault_of(&bad, lock(3, None)), None);
         assert_eq!(fault_of(&good, lock(3, None)), Some(Errno::AGAIN.into()));
 
         let (sender, mut frames) = tokio::sync::mpsc::unbounded_channel();
-        sender.send(Ok(waiting.clone())).unwrap();
+        sender.send(Ok(blocked_lock_call.clone())).unwrap();
         sender.send(Ok(frame)).unwrap();
         let _runtime = volume.vfs().bridge().enter();
-        let _answers =
+        let _responses =
             serve(Arc::clone(&bad), stream::poll_fn(move |context| frames.poll_recv(context)));
 
         // The heartbeats keep the connection from timing out.
@@ -86,16 +89,15 @@ fn malformed_frame_ends_only_its_own_session() {
 #[test]
 fn open_files_are_limited_for_each_node() {
     let (volume, host) = leader();
-    let name = Name::new("file").unwrap();
-    let ino =
-        volume.vfs().make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino;
+    let ino = volume.create_file("file");
     let open = |id: usize| Call::Open {
         id: HandleId(id as u64),
         target: OpenTarget::Existing(ino),
         options: OpenOptions::default(),
     };
 
-    let [greedy, other] = ["greedy", "other"].map(|node| admit(&host, node));
+    let greedy = admit(&host, "greedy");
+    let other = admit(&host, "other");
     assert_eq!((0..MAX_HANDLES).find_map(|id| fault_of(&greedy, open(id))), None);
     assert_eq!(fault_of(&greedy, open(MAX_HANDLES)), Some(Errno::NFILE.into()));
     assert_eq!(fault_of(&other, open(0)), None);

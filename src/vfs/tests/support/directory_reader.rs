@@ -10,7 +10,7 @@ pub struct Walk {
     pub directory: Ino,
     pub cookie: u64,
     /// Entries that have existed unchanged since the listing began.
-    still: BTreeMap<Name, Ino>,
+    unchanged: BTreeMap<Name, Ino>,
     /// Names that were added, removed or replaced during the listing.
     touched: BTreeSet<Name>,
     listed: Vec<(Name, Ino)>,
@@ -18,30 +18,30 @@ pub struct Walk {
 
 impl Walk {
     pub fn begin(directory: Ino, model: &Model) -> Self {
-        let still = model.of(directory).entries.clone();
-        Self { directory, cookie: 0, still, touched: BTreeSet::new(), listed: Vec::new() }
+        let unchanged = model.node(directory).entries.clone();
+        Self { directory, cookie: 0, unchanged, touched: BTreeSet::new(), listed: Vec::new() }
     }
 
     /// Records changes to the directory. It is called after each operation, so a name cannot be
     /// replaced and restored unnoticed.
-    pub fn see(&mut self, model: &Model) {
+    pub fn observe(&mut self, model: &Model) {
         let Some(node) = model.nodes.get(&self.directory) else { return };
-        let gone: Vec<Name> = self
-            .still
+        let removed: Vec<Name> = self
+            .unchanged
             .iter()
             .filter(|(name, ino)| node.entries.get(*name) != Some(ino))
             .map(|(name, _)| name.clone())
             .collect();
-        for name in gone {
-            self.still.remove(&name);
+        for name in removed {
+            self.unchanged.remove(&name);
             self.touched.insert(name);
         }
 
-        let new = node.entries.keys().filter(|name| !self.still.contains_key(*name));
+        let new = node.entries.keys().filter(|name| !self.unchanged.contains_key(*name));
         self.touched.extend(new.cloned());
     }
 
-    pub fn take(&mut self, page: Vec<DirEntry>) {
+    pub fn record_page(&mut self, page: Vec<DirEntry>) {
         for entry in page {
             assert!(entry.cookie > self.cookie, "cookies must increase");
             self.cookie = entry.cookie;
@@ -53,13 +53,13 @@ impl Walk {
         }
     }
 
-    pub fn end(self) {
-        for (name, ino) in &self.still {
+    pub fn assert_complete(self) {
+        for (name, ino) in &self.unchanged {
             let times = self.listed.iter().filter(|(listed, _)| listed == name).count();
             assert_eq!(times, 1, "{name:?} ({ino}) in {}", self.directory);
         }
         for (name, ino) in &self.listed {
-            let known = self.still.get(name) == Some(ino) || self.touched.contains(name);
+            let known = self.unchanged.get(name) == Some(ino) || self.touched.contains(name);
             assert!(known, "{name:?} ({ino}) was never in {}", self.directory);
         }
     }

@@ -23,7 +23,7 @@ pub struct LogEngine {
     disk: SimDisk,
 }
 
-fn off() -> MetadataError {
+fn power_off_error() -> MetadataError {
     MetadataError::Storage("the power is off".into())
 }
 
@@ -35,12 +35,12 @@ impl LogEngine {
     /// Returns the engine as recovered after a power cut.
     pub fn after_cut(&self, random: &mut fastrand::Rng) -> Self {
         let log = self.log.lock();
-        let least = log.persisted;
-        let most = log.commits.len();
+        let persisted_commits = log.persisted;
+        let all_commits = log.commits.len();
         let kept = match random.u8(0..4) {
-            0 => least,
-            1 => most,
-            _ => random.usize(least..=most),
+            0 => persisted_commits,
+            1 => all_commits,
+            _ => random.usize(persisted_commits..=all_commits),
         };
         self.replay(&log.commits[..kept])
     }
@@ -48,14 +48,14 @@ impl LogEngine {
     /// Returns the engine as recovered after the process is killed.
     pub fn after_kill(&self) -> Self {
         let log = self.log.lock();
-        let next = self.replay(&log.commits);
-        next.log.lock().persisted = log.persisted;
-        next
+        let recovered = self.replay(&log.commits);
+        recovered.log.lock().persisted = log.persisted;
+        recovered
     }
 
     fn replay(&self, commits: &[Writes]) -> Self {
-        let next = Self::new(self.disk.clone());
-        let mut tx = next.inner.begin().unwrap();
+        let recovered = Self::new(self.disk.clone());
+        let mut tx = recovered.inner.begin().unwrap();
         for (key, value) in commits.iter().flatten() {
             match value {
                 Some(value) => tx.put(key, value),
@@ -63,8 +63,8 @@ impl LogEngine {
             }
         }
         assert_eq!(tx.commit().unwrap(), Commit::Done);
-        *next.log.lock() = Log { commits: commits.to_vec(), persisted: commits.len() };
-        next
+        *recovered.log.lock() = Log { commits: commits.to_vec(), persisted: commits.len() };
+        recovered
     }
 }
 
@@ -78,26 +78,30 @@ impl Engine for LogEngine {
     }
 
     fn begin(&self) -> Result<Box<dyn Transaction + '_>, MetadataError> {
-        Ok(Box::new(Logged { engine: self, inner: self.inner.begin()?, writes: Vec::new() }))
+        Ok(Box::new(LoggedTransaction {
+            engine: self,
+            inner: self.inner.begin()?,
+            writes: Vec::new(),
+        }))
     }
 
     fn persist(&self) -> Result<(), MetadataError> {
         let commits = self.log.lock().commits.len();
         // A sync point at which the power may be cut.
-        self.disk.sync(Path::new("/volume/meta")).map_err(|_| off())?;
+        self.disk.sync(Path::new("/volume/meta")).map_err(|_| power_off_error())?;
         let mut log = self.log.lock();
         log.persisted = log.persisted.max(commits);
         Ok(())
     }
 }
 
-struct Logged<'e> {
+struct LoggedTransaction<'e> {
     engine: &'e LogEngine,
     inner: Box<dyn Transaction + 'e>,
     writes: Writes,
 }
 
-impl Reader for Logged<'_> {
+impl Reader for LoggedTransaction<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, MetadataError> {
         self.inner.get(key)
     }
@@ -112,7 +116,7 @@ impl Reader for Logged<'_> {
     }
 }
 
-impl Transaction for Logged<'_> {
+impl Transaction for LoggedTransaction<'_> {
     fn put(&mut self, key: &[u8], value: &[u8]) {
         self.writes.push((key.to_vec(), Some(value.to_vec())));
         self.inner.put(key, value);
@@ -127,13 +131,13 @@ impl Transaction for Logged<'_> {
         // Hold the lock, so that the log order matches the order in which commits become visible.
         let mut log = self.engine.log.lock();
         if self.engine.disk.is_off() {
-            return Err(off());
+            return Err(power_off_error());
         }
 
-        let done = self.inner.commit()?;
-        if done == Commit::Done && !self.writes.is_empty() {
+        let outcome = self.inner.commit()?;
+        if outcome == Commit::Done && !self.writes.is_empty() {
             log.commits.push(self.writes);
         }
-        Ok(done)
+        Ok(outcome)
     }
 }

@@ -60,7 +60,7 @@ pub fn new_node(kind: FileKind, parent: Ino) -> Node {
     }
 }
 
-fn directory(kind: FileKind) -> bool {
+fn is_directory_kind(kind: FileKind) -> bool {
     kind == FileKind::Directory
 }
 
@@ -72,11 +72,11 @@ impl Model {
         Self { nodes: BTreeMap::from([(Ino::ROOT, root)]) }
     }
 
-    pub fn of(&self, ino: Ino) -> &Node {
+    pub fn node(&self, ino: Ino) -> &Node {
         &self.nodes[&ino]
     }
 
-    pub fn node(&mut self, ino: Ino) -> &mut Node {
+    pub fn node_mut(&mut self, ino: Ino) -> &mut Node {
         self.nodes.get_mut(&ino).unwrap()
     }
 
@@ -86,67 +86,67 @@ impl Model {
     }
 
     pub fn lookup(&self, parent: Ino, name: &Name) -> Result<Ino, Errno> {
-        self.of(parent).entries.get(name).copied().ok_or(Errno::NOENT)
+        self.node(parent).entries.get(name).copied().ok_or(Errno::NOENT)
     }
 
     /// Checks that `name` is unused in `parent`.
-    pub fn free(&self, parent: Ino, name: &Name) -> Result<(), Errno> {
-        if self.of(parent).entries.contains_key(name) { Err(Errno::EXIST) } else { Ok(()) }
+    pub fn check_unused(&self, parent: Ino, name: &Name) -> Result<(), Errno> {
+        if self.node(parent).entries.contains_key(name) { Err(Errno::EXIST) } else { Ok(()) }
     }
 
     pub fn add(&mut self, parent: Ino, name: &Name, ino: Ino, node: Node) {
-        self.node(parent).nlink += u32::from(directory(node.kind));
+        self.node_mut(parent).nlink += u32::from(is_directory_kind(node.kind));
         self.nodes.insert(ino, node);
-        self.node(parent).entries.insert(name.clone(), ino);
+        self.node_mut(parent).entries.insert(name.clone(), ino);
     }
 
     pub fn link(&mut self, ino: Ino, parent: Ino, name: &Name) -> Result<(), Errno> {
-        if directory(self.of(ino).kind) {
+        if is_directory_kind(self.node(ino).kind) {
             return Err(Errno::PERM);
         }
-        self.free(parent, name)?;
-        self.node(ino).nlink += 1;
-        self.node(parent).entries.insert(name.clone(), ino);
+        self.check_unused(parent, name)?;
+        self.node_mut(ino).nlink += 1;
+        self.node_mut(parent).entries.insert(name.clone(), ino);
         Ok(())
     }
 
     /// Updates the link count after one name of `ino` is removed.
     fn drop_name(&mut self, ino: Ino) {
-        let node = self.node(ino);
-        node.nlink = if directory(node.kind) { 0 } else { node.nlink - 1 };
+        let node = self.node_mut(ino);
+        node.nlink = if is_directory_kind(node.kind) { 0 } else { node.nlink - 1 };
     }
 
     pub fn unlink(&mut self, parent: Ino, name: &Name) -> Result<(), Errno> {
         let ino = self.lookup(parent, name)?;
-        if directory(self.of(ino).kind) {
+        if is_directory_kind(self.node(ino).kind) {
             return Err(Errno::ISDIR);
         }
-        self.node(parent).entries.remove(name);
+        self.node_mut(parent).entries.remove(name);
         self.drop_name(ino);
         Ok(())
     }
 
     pub fn rmdir(&mut self, parent: Ino, name: &Name) -> Result<(), Errno> {
         let ino = self.lookup(parent, name)?;
-        if !directory(self.of(ino).kind) {
+        if !is_directory_kind(self.node(ino).kind) {
             return Err(Errno::NOTDIR);
         }
-        if !self.of(ino).entries.is_empty() {
+        if !self.node(ino).entries.is_empty() {
             return Err(Errno::NOTEMPTY);
         }
 
-        self.node(parent).entries.remove(name);
-        self.node(parent).nlink -= 1;
+        self.node_mut(parent).entries.remove(name);
+        self.node_mut(parent).nlink -= 1;
         self.drop_name(ino);
         Ok(())
     }
 
     /// Returns whether `below` is `above` or one of its descendants.
-    fn is_within(&self, mut below: Ino, above: Ino) -> bool {
-        while below != above && below != Ino::ROOT {
-            below = self.of(below).parent;
+    fn is_within(&self, mut ino: Ino, ancestor: Ino) -> bool {
+        while ino != ancestor && ino != Ino::ROOT {
+            ino = self.node(ino).parent;
         }
-        below == above
+        ino == ancestor
     }
 
     pub fn rename(
@@ -164,28 +164,30 @@ impl Model {
             _ => {}
         }
 
-        let is_directory = |ino: Ino| directory(self.of(ino).kind);
+        let is_directory = |ino: Ino| is_directory_kind(self.node(ino).kind);
         let exchanged = target.filter(|_| mode == RenameMode::Exchange);
-        let inside = is_directory(source) && self.is_within(to.0, source);
-        let outside = exchanged.is_some_and(|t| is_directory(t) && self.is_within(from.0, t));
-        if inside || outside {
+        let source_loops = is_directory(source) && self.is_within(to.0, source);
+        let target_loops = exchanged.is_some_and(|t| is_directory(t) && self.is_within(from.0, t));
+        if source_loops || target_loops {
             return Err(Errno::INVAL);
         }
 
-        if let (Some(target), RenameMode::Replace) = (target, mode) {
+        if mode == RenameMode::Replace
+            && let Some(target) = target
+        {
             match (is_directory(source), is_directory(target)) {
                 (true, false) => return Err(Errno::NOTDIR),
                 (false, true) => return Err(Errno::ISDIR),
-                (true, true) if !self.of(target).entries.is_empty() => {
+                (true, true) if !self.node(target).entries.is_empty() => {
                     return Err(Errno::NOTEMPTY);
                 }
                 _ => {}
             }
         }
 
-        self.take(from);
+        self.remove_entry(from);
         if let Some(target) = target {
-            self.take(to);
+            self.remove_entry(to);
             if mode == RenameMode::Exchange {
                 self.insert_entry(from, target);
             } else {
@@ -197,23 +199,23 @@ impl Model {
         Ok(())
     }
 
-    fn take(&mut self, (parent, name): (Ino, &Name)) {
-        let ino = self.node(parent).entries.remove(name).unwrap();
-        self.node(parent).nlink -= u32::from(directory(self.of(ino).kind));
+    fn remove_entry(&mut self, (parent, name): (Ino, &Name)) {
+        let ino = self.node_mut(parent).entries.remove(name).unwrap();
+        self.node_mut(parent).nlink -= u32::from(is_directory_kind(self.node(ino).kind));
     }
 
     fn insert_entry(&mut self, (parent, name): (Ino, &Name), ino: Ino) {
-        let kind = self.of(ino).kind;
-        self.node(parent).entries.insert(name.clone(), ino);
-        self.node(parent).nlink += u32::from(directory(kind));
-        if directory(kind) {
-            self.node(ino).parent = parent;
+        let kind = self.node(ino).kind;
+        self.node_mut(parent).entries.insert(name.clone(), ino);
+        self.node_mut(parent).nlink += u32::from(is_directory_kind(kind));
+        if is_directory_kind(kind) {
+            self.node_mut(ino).parent = parent;
         }
     }
 
     /// Changes a file's bytes.
     pub fn change(&mut self, ino: Ino, change: impl FnOnce(&mut Vec<u8>)) {
-        let node = self.node(ino);
+        let node = self.node_mut(ino);
         change(Arc::make_mut(&mut node.data));
         node.mtime = None;
     }
@@ -244,7 +246,7 @@ impl Model {
         let mut listing = Listing::new();
         let mut stack = vec![(Vec::new(), Ino::ROOT)];
         while let Some((path, ino)) = stack.pop() {
-            let node = self.of(ino);
+            let node = self.node(ino);
             for (name, child) in &node.entries {
                 let path = [path.as_slice(), b"/", name.as_bytes()].concat();
                 stack.push((path, *child));

@@ -18,7 +18,7 @@ use crate::replication::{
 use crate::runtime::{Bridge, Clock, Shutdown};
 use crate::store::sim::SimDisk;
 use crate::store::{LocalStore, StoreOptions};
-use crate::types::{AccessTimes, FileKind, Timestamp, VolumeId, WriterId};
+use crate::types::{AccessTimes, FileKind, Ino, Name, Timestamp, VolumeId, WriterId};
 use crate::vfs::{EngineIndex, Vfs, VfsOptions, VfsParts};
 
 /// Polls until background work makes `is_done` true. Panics on timeout.
@@ -119,7 +119,7 @@ impl TestVolume {
         };
 
         let policy: Policy = policy.parse().unwrap();
-        let mut world = Self {
+        let mut volume = Self {
             dir: tempfile::tempdir().unwrap(),
             bridge: Bridge::start(1).unwrap(),
             clock: Arc::default(),
@@ -143,17 +143,17 @@ impl TestVolume {
             backend: None,
             open: None,
         };
-        world.open();
-        world
+        volume.open();
+        volume
     }
 
     /// Returns a volume with another profile, for tests with production sizes.
     pub fn with_profile(profile: Profile, policy: &str) -> Self {
-        let mut world = Self::new(Storage::Embedded, policy, 128 << 10, 64 << 20);
-        world.close();
-        world.options.profile = profile;
-        world.open();
-        world
+        let mut volume = Self::new(Storage::Embedded, policy, 128 << 10, 64 << 20);
+        volume.close();
+        volume.options.profile = profile;
+        volume.open();
+        volume
     }
 
     pub fn with_backend(backend: Arc<dyn Backend>, policy: &str) -> Self {
@@ -165,16 +165,16 @@ impl TestVolume {
         policy: &str,
         profile: Profile,
     ) -> Self {
-        let mut world = Self::new(Storage::Simulated, policy, 1024, 64 << 20);
-        world.close();
-        world.backend = Some(backend);
-        world.options.profile = profile;
-        world.open();
-        world
+        let mut volume = Self::new(Storage::Simulated, policy, 1024, 64 << 20);
+        volume.close();
+        volume.backend = Some(backend);
+        volume.options.profile = profile;
+        volume.open();
+        volume
     }
 
     /// Reopens the volume with access-time updates enabled.
-    pub fn move_access_times(&mut self) {
+    pub fn enable_access_times(&mut self) {
         self.close();
         self.options.access_times = AccessTimes::All;
         self.open();
@@ -186,6 +186,12 @@ impl TestVolume {
 
     pub fn namespace(&self) -> &Arc<Namespace> {
         &self.open.as_ref().unwrap().namespace
+    }
+
+    /// Creates an empty file in the root directory.
+    pub fn create_file(&self, name: &str) -> Ino {
+        let name = Name::new(name).unwrap();
+        self.vfs().make(Ino::ROOT, &name, FileKind::File, (0o644, 0), (0, 0), b"").unwrap().ino
     }
 
     pub fn disk(&self) -> Option<&SimDisk> {
@@ -326,16 +332,17 @@ impl TestVolume {
     }
 
     /// Drops all in-memory state, and waits for the threads to exit.
-    fn leave(&mut self) {
+    fn drop_open_state(&mut self) {
         let Some(Open { vfs, engine, namespace, shutdown }) = self.open.take() else { return };
         vfs.shared.commit_queue.abandon();
         shutdown.trigger();
         drop((vfs, namespace));
 
-        let own = matches!(&self.disk, Disk::Simulated(..));
+        // The simulated disk keeps a reference to its engine.
+        let own_references = usize::from(matches!(&self.disk, Disk::Simulated(..)));
         let start = Instant::now();
         let pace = Shutdown::default();
-        while engine.strong_count() > usize::from(own) {
+        while engine.strong_count() > own_references {
             assert!(start.elapsed() < TIMEOUT, "a thread did not exit");
             assert!(!pace.wait(Duration::from_millis(1)));
         }
@@ -345,7 +352,7 @@ impl TestVolume {
     pub fn close(&mut self) {
         self.vfs().close().unwrap();
         self.namespace().engine().persist().unwrap();
-        self.leave();
+        self.drop_open_state();
     }
 
     pub fn reopen(&mut self) {
@@ -355,7 +362,7 @@ impl TestVolume {
 
     /// Simulates a kill and reopens. Writes handed to the operating system survive.
     pub fn kill(&mut self) {
-        self.leave();
+        self.drop_open_state();
         if let Disk::Simulated(_, engine) = &mut self.disk {
             *engine = Arc::new(engine.after_kill());
         }
@@ -365,7 +372,7 @@ impl TestVolume {
     /// Simulates a power cut and reopens.
     pub fn cut_power(&mut self, random: &mut fastrand::Rng) {
         self.disk().unwrap().cut();
-        self.leave();
+        self.drop_open_state();
         let Disk::Simulated(disk, engine) = &mut self.disk else { unreachable!() };
         disk.crash(random);
         *engine = Arc::new(engine.after_cut(random));
@@ -376,7 +383,7 @@ impl TestVolume {
 impl Drop for TestVolume {
     fn drop(&mut self) {
         if !std::thread::panicking() {
-            self.leave();
+            self.drop_open_state();
         }
     }
 }

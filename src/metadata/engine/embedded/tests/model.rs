@@ -26,14 +26,14 @@ fn assert_same(reader: &dyn Reader, model: &Model, random: &mut fastrand::Rng) {
     let [start, end] = if random.bool() { ends } else { [vec![table], vec![table + 1]] };
     assert_eq!(reader.get(&start).unwrap().as_ref(), model.get(&start));
 
-    let most = random.choice([1, 5, usize::MAX]).unwrap();
+    let limit = random.choice([1, 5, usize::MAX]).unwrap();
     let mut found = Vec::new();
     let mut visit = |key: &[u8], value: &[u8]| {
         found.push((key.to_vec(), value.to_vec()));
-        if found.len() == most { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        if found.len() == limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     };
     reader.scan(&start, &end, &mut visit).unwrap();
-    let expected = model.range(start..end).take(most);
+    let expected = model.range(start..end).take(limit);
     assert!(found.iter().map(|(key, value)| (key, value)).eq(expected));
 }
 
@@ -46,7 +46,7 @@ fn snapshots_are_stable_across_flushes_and_reopens() {
     let mut model = Model::new();
     for session in 0..crate::runtime::test_size(3, 6) {
         let engine = EmbeddedEngine::open_sized(dir.path(), 1 << 20, 1 << 20).unwrap();
-        let mut moments = Vec::new();
+        let mut snapshots = Vec::new();
         for step in 0..random.u32(100..700) {
             let mut tx = engine.begin().unwrap();
             for _ in 0..random.u32(1..30) {
@@ -69,14 +69,14 @@ fn snapshots_are_stable_across_flushes_and_reopens() {
             assert_eq!(engine.get(&key).unwrap().as_ref(), model.get(&key));
 
             match random.u8(0..200) {
-                0..8 if moments.len() < 4 => moments.push((engine.view(), model.clone())),
-                8..12 => moments.clear(),
+                0..8 if snapshots.len() < 4 => snapshots.push((engine.view(), model.clone())),
+                8..12 => snapshots.clear(),
                 12..14 => engine.tree.flush_all().unwrap(),
                 _ => {}
             }
 
-            for (view, then) in &moments {
-                assert_same(view, then, random);
+            for (view, model_at_snapshot) in &snapshots {
+                assert_same(view, model_at_snapshot, random);
             }
         }
     }

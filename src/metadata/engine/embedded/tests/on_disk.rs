@@ -24,13 +24,14 @@ fn commit(engine: &EmbeddedEngine, number: u8) {
 /// Returns the number of the last commit in `dir`, and asserts that it is complete.
 fn last_commit(dir: &Path) -> u8 {
     let engine = open(dir).unwrap();
-    let found = [b'k', keys::BLOCK].map(|table| firsts(&engine.view(), table)).concat();
+    let found = [b'k', keys::BLOCK].map(|table| first_bytes(&engine.view(), table)).concat();
     assert_eq!(found, [found[0]; 200], "the rows mix two commits");
     found[0]
 }
 
-/// Writes commits 1 to 14 into three log files without flushing any table.
-fn three_files(dir: &Path, crashed: &Path, persisted: u8) -> Vec<PathBuf> {
+/// Writes commits 1 to 14 into three log files without flushing any table, syncs after the
+/// commit `persisted`, and copies the folder to `crashed`. Returns the log files of the copy.
+fn crash_with_three_logs(dir: &Path, crashed: &Path, persisted: u8) -> Vec<PathBuf> {
     let engine = open(dir).unwrap();
     engine.tree.stop();
     for number in 1..=14 {
@@ -45,7 +46,7 @@ fn three_files(dir: &Path, crashed: &Path, persisted: u8) -> Vec<PathBuf> {
     logs(crashed)
 }
 
-fn cut(path: &Path, by: u64) {
+fn shorten(path: &Path, by: u64) {
     let file = fs::File::options().write(true).open(path).unwrap();
     file.set_len(file.metadata().unwrap().len() - by).unwrap();
 }
@@ -61,7 +62,7 @@ fn wal_matches_golden_format() {
     drop(engine);
 
     assert_eq!(fs::read(&logs(dir.path())[0]).unwrap(), GOLDEN);
-    assert_eq!(firsts(&open(dir.path()).unwrap().view(), b'k'), b"oo");
+    assert_eq!(first_bytes(&open(dir.path()).unwrap().view(), b'k'), b"oo");
 }
 
 #[test]
@@ -83,8 +84,9 @@ fn wal_is_preallocated_and_trimmed_on_close() {
 #[test]
 fn wal_files_after_torn_file_are_discarded() {
     for (torn, last) in [(0, 5), (1, 11), (2, 13)] {
-        let [live, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        cut(&three_files(live.path(), crashed.path(), 2)[torn], 1);
+        let live = tempfile::tempdir().unwrap();
+        let crashed = tempfile::tempdir().unwrap();
+        shorten(&crash_with_three_logs(live.path(), crashed.path(), 2)[torn], 1);
         assert_eq!(last_commit(crashed.path()), last);
 
         // This commit ends at the same position as the lost one, where the next file began.
@@ -95,12 +97,14 @@ fn wal_files_after_torn_file_are_discarded() {
 
 #[test]
 fn truncated_or_missing_synced_wal_is_corruption() {
-    let corruptions: [fn(&Path); 2] = [|path| cut(path, 1), |path| fs::remove_file(path).unwrap()];
+    let corruptions: [fn(&Path); 2] =
+        [|path| shorten(path, 1), |path| fs::remove_file(path).unwrap()];
     for (corrupted_file, corrupt) in
         [0, 1].into_iter().flat_map(|file| corruptions.map(|corrupt| (file, corrupt)))
     {
-        let [live, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        corrupt(&three_files(live.path(), crashed.path(), 13)[corrupted_file]);
+        let live = tempfile::tempdir().unwrap();
+        let crashed = tempfile::tempdir().unwrap();
+        corrupt(&crash_with_three_logs(live.path(), crashed.path(), 13)[corrupted_file]);
         let before = logged_bytes(crashed.path());
 
         assert!(matches!(open(crashed.path()), Err(MetadataError::Unopenable(_))));
@@ -110,8 +114,10 @@ fn truncated_or_missing_synced_wal_is_corruption() {
 
 #[test]
 fn crash_during_flush_loses_nothing() {
-    let [live, before, after] = [(); 3].map(|()| tempfile::tempdir().unwrap());
-    three_files(live.path(), before.path(), 14);
+    let live = tempfile::tempdir().unwrap();
+    let before = tempfile::tempdir().unwrap();
+    let after = tempfile::tempdir().unwrap();
+    crash_with_three_logs(live.path(), before.path(), 14);
     copy_folder(before.path(), after.path());
     open(after.path()).unwrap().tree.flush_all().unwrap();
     assert_eq!(logged_bytes(after.path()), 0);
@@ -150,19 +156,21 @@ fn failed_flush_blocks_commits_and_keeps_wal() {
 
 #[test]
 fn failed_wal_append_is_invisible_and_hides_nothing() {
-    let [live, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let live = tempfile::tempdir().unwrap();
+    let crashed = tempfile::tempdir().unwrap();
     let engine = open(live.path()).unwrap();
     commit(&engine, 1);
-    let full = fs::File::options().write(true).open("/dev/full").unwrap();
-    let file = engine.tree.log.swap(Arc::new(full));
+
+    let full_disk = fs::File::options().write(true).open("/dev/full").unwrap();
+    let file = engine.tree.log.swap(Arc::new(full_disk));
     assert!(matches!(put(&engine, b"x"), Err(MetadataError::NoSpace)));
     assert_eq!(engine.get(b"x").unwrap(), None);
 
     // A filling disk accepts only the start of a record. Simulate one that is longer than the next
     // record.
     let end = engine.tree.log.newest().end;
-    let first = fs::read(&logs(live.path())[0]).unwrap();
-    file.write_all_at(&first[..first.len() / 2], end).unwrap();
+    let log_bytes = fs::read(&logs(live.path())[0]).unwrap();
+    file.write_all_at(&log_bytes[..log_bytes.len() / 2], end).unwrap();
     engine.tree.log.swap(file);
 
     assert_eq!(put(&engine, b"y").unwrap(), Commit::Done);
@@ -199,7 +207,8 @@ fn failed_wal_sync_is_sticky_and_keeps_synced_data() {
 
 #[test]
 fn legacy_journal_migrates_once_despite_torn_tail() {
-    let [live, crashed] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let live = tempfile::tempdir().unwrap();
+    let crashed = tempfile::tempdir().unwrap();
     let database = Database::builder(live.path()).open().unwrap();
     let [rows, blocks] =
         ["rows", "blocks"].map(|name| database.keyspace(name, Default::default).unwrap());
