@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::maintenance::{FetchAll, Fetched, WriteCheckpoint};
+use crate::protocol::progress_label::waiting_label;
 use crate::replication::{
     BackendState, CheckpointStatus, LossList, ReplicationError, list_not_downloaded,
 };
@@ -133,7 +134,7 @@ impl Operation for WriteCheckpoint {
         } else {
             let interval = volume.config.checkpoint.delta_interval_s.max(1);
             progress(ProgressReport {
-                what: "waiting: the next scheduled checkpoint; --now writes one immediately".into(),
+                what: waiting_label("the next scheduled checkpoint; --now writes one immediately"),
                 done: 0,
                 total: None,
             });

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use crate::fuse;
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::daemon::{Remount, Unmount, Unmounted};
+use crate::protocol::progress_label::{pace_suffix, waiting_label};
 use crate::replication::{BackendState, cause_and_hint};
 use crate::runtime::{UseKind, uses_below};
 use crate::types::error::{Error, ErrorCode, Result, failed, usage};
-use crate::types::input::duration::format_duration;
-use crate::types::{AccessTimes, ByteSize, Cid, FileKind, Ino, Suggestion, counted, printable};
+use crate::types::{AccessTimes, Cid, FileKind, Ino, Suggestion, counted, printable};
 use crate::volume::Volume;
 use crate::volume::mountpoint::present_path;
 
@@ -209,16 +209,14 @@ pub(super) fn umount(
         last = Some((replication.pending, since));
 
         if waiting.is_none() && replication.pending > 0 && since.elapsed() >= STALL_REPORT_DELAY {
-            waiting = Some(format!(
-                "waiting: {} not replicated yet: {}; --force leaves the work to the next mount",
+            waiting = Some(waiting_label(&format!(
+                "{} not replicated yet: {}; --force leaves the work to the next mount",
                 counted(replication.pending, "file is", "files are"),
                 reasons(&unavailable_backends(volume), &queue_errors(volume).unwrap_or_default()),
-            ));
+            )));
         }
 
-        let pace = volume.replicator.pace().map_or_else(String::new, |(rate, left)| {
-            format!(", {}/s, {} left", ByteSize(rate), format_duration(left))
-        });
+        let pace = pace_suffix(volume.replicator.pace());
         let what = waiting.clone().unwrap_or_else(|| format!("files replicated{pace}"));
         let done = start.saturating_sub(replication.pending);
         progress(ProgressReport { what, done, total: Some(start.max(replication.pending)) });

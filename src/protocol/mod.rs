@@ -8,6 +8,7 @@ pub(crate) mod auth;
 pub(crate) mod block_pipe;
 pub(crate) mod handler;
 pub(crate) mod operations;
+pub(crate) mod progress_label;
 pub(crate) mod released;
 pub(crate) mod request;
 pub(crate) mod socket;

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::admin::pin::batch::pace_suffix;
 use crate::admin::ticking::with_ticks;
 use crate::metadata::EventKind;
 use crate::protocol::handler::{Progress, ProgressReport};
@@ -13,6 +12,7 @@ use crate::protocol::operations::backend::migration::{
     DrainBackend, DrainPreview, DrainReport, PreviewDrain,
 };
 use crate::protocol::operations::pins::BackendTotals;
+use crate::protocol::progress_label::{pace_suffix, waiting_label};
 use crate::replication::machine::{Content, Job, Locations, Plan, forecast};
 use crate::replication::{Evacuation, VersionTally};
 use crate::types::error::{Error, ErrorCode, Result, busy, failed};
@@ -171,7 +171,7 @@ pub(super) fn describe_versions(tally: VersionTally) -> Option<String> {
 fn move_versions(volume: &Volume, id: &BackendId, progress: Progress<'_>) -> Result<()> {
     let work = || Evacuation::new(&volume.replicator).run(id, None);
     let left = with_ticks(work, || {
-        let what = format!("waiting: the data of restore points is being moved off {id}");
+        let what = waiting_label(&format!("the data of restore points is being moved off {id}"));
         progress(ProgressReport { what, done: 0, total: None });
     })?;
 

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::operation::{Context, Operation};
-use crate::admin::pin::batch::pace_suffix;
 use crate::backends::BackendSpec;
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::backend::membership::{EjectBackend, EjectedBackend};
+use crate::protocol::progress_label::{pace_suffix, waiting_label};
 use crate::replication::{CatchUp, Ejection};
 use crate::types::error::{Error, ErrorCode, Result, busy, failed, usage};
 use crate::types::{BackendId, Suggestion, counted, printable};
@@ -150,7 +150,8 @@ impl Ejector<'_> {
         }
 
         while volume.registry.backend_table().read().returned().contains(id) {
-            let what = format!("waiting: backend \"{id}\" is being checked after its absence");
+            let what =
+                waiting_label(&format!("backend \"{id}\" is being checked after its absence"));
             progress(ProgressReport { what, done: 0, total: None });
             self.require_reachable()?;
             self.pause()?;

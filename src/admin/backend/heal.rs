@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::files::tree::each_file;
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::admin::pin::batch::{pace_suffix, some_of};
+use crate::admin::pin::batch::some_of;
 use crate::metadata::{ContentRecord, EventKind, PinState};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::backend::heal::{BlockedPins, Heal, HealReport, Trim};
 use crate::protocol::operations::backend::membership::{
     ReadOnlyState, RecoverBackend, RecoveredBackend, SetReadOnly,
 };
+use crate::protocol::progress_label::pace_suffix;
 use crate::replication::BackendState;
 use crate::replication::machine::SurveyCounts;
 use crate::types::error::{Error, ErrorCode, Result, busy, failed};

@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use super::membership;
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::admin::pin::batch::pace_suffix;
 use crate::metadata::{EventKind, MoveKind, MoveRecord};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::backend::migration::{
     Migrate, MigrationReport, Rebalance, RebalanceReport, ReplaceBackend, plain_reason,
 };
 use crate::protocol::operations::status::report::Move;
+use crate::protocol::progress_label::pace_suffix;
 use crate::replication::Evacuation;
 use crate::replication::machine::MoveReport;
 use crate::runtime::failpoint;

@@ -6,8 +6,8 @@ use super::select::each_pin;
 use crate::admin::backup::interruption::Interruption;
 use crate::protocol::handler::ProgressReport;
 use crate::protocol::operations::pins::What;
+use crate::protocol::progress_label::pace_suffix;
 use crate::types::error::{Result, busy, failed};
-use crate::types::input::duration::format_duration;
 use crate::types::{ByteSize, grouped};
 use crate::volume::Volume;
 
@@ -122,13 +122,6 @@ impl Meter {
             total: Some(self.total_pins.max(self.pins)),
         }
     }
-}
-
-/// Formats a rate in bytes per second and the remaining time as the end of a progress message.
-pub(crate) fn pace_suffix(pace: Option<(u64, Duration)>) -> String {
-    pace.map_or_else(String::new, |(rate, left)| {
-        format!(", {}/s, {} left", ByteSize(rate), format_duration(left))
-    })
 }
 
 /// Returns whether an operation waits for its work. Without a daemon it always does, because nothing

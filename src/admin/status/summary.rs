@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use crate::backends::Removable;
 use crate::metadata::{MetadataError, Stats};
-use crate::protocol::operations::status::report::VolumeState;
+use crate::protocol::operations::status::report::{ADD_BACKEND, VolumeState};
 use crate::protocol::operations::status::safety::{Condition, ConditionKind, Safety};
 use crate::replication::machine::{BackendAccess, DomainSet, Locations};
 use crate::replication::{BackendState, BackendStatus, Policy, cause_and_hint};
@@ -91,7 +91,8 @@ impl<'a> Diagnosis<'a> {
     }
 
     fn add_backend(&self) -> String {
-        format!("Add a backend on another disk or machine with {}", self.command("backend add URL"))
+        let add = Suggestion::cairn(ADD_BACKEND).words("URL").on(&self.volume.dir);
+        format!("Add a backend on another disk or machine with {add}")
     }
 
     fn wait(&self) -> String {

@@ -14,7 +14,7 @@ use crate::cli::args::target::MountOrVolume;
 use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::config::Settings;
-use crate::protocol::operations::status::cluster::{ClusterRole, GetCluster};
+use crate::protocol::operations::status::cluster::{ClusterRole, ClusterStatus, GetCluster};
 use crate::protocol::operations::status::report::{GetStatus, VolumeState};
 use crate::protocol::operations::status::volume::VolumeStatus;
 use crate::replication::newest_local_head;
@@ -156,9 +156,9 @@ fn cluster(target: &Target, is_mounted: bool, output: &Output) -> Vec<Finding> {
     // The other checks report a daemon that does not respond.
     let Ok(Some(cluster)) = target.call(&GetCluster {}, output) else { return Vec::new() };
 
-    // The daemon sends each warning as one text, with its remedy after the last semicolon.
     let finding = |warning: &String| {
-        let (detail, fix) = warning.rsplit_once("; ").unwrap_or((warning, "see the cluster guide"));
+        let (detail, fix) =
+            ClusterStatus::split_warning(warning).unwrap_or((warning, "see the cluster guide"));
         Check("cluster").warning(detail, fix)
     };
     cluster.warnings.iter().map(finding).collect()

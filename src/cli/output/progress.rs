@@ -11,6 +11,7 @@ use indicatif::{ProgressBar, ProgressStyle, WeakProgressBar};
 use parking_lot::Mutex;
 
 use crate::protocol::handler::ProgressReport;
+use crate::protocol::progress_label::{action_on_bytes, is_waiting, split_pace};
 use crate::runtime::{Shutdown, Worker};
 use crate::types::input::duration::format_duration;
 use crate::types::{ByteSize, grouped};
@@ -120,7 +121,7 @@ impl Progress {
 
     /// Updates the display, and prints a `waiting:` message once.
     pub fn show(&mut self, report: &ProgressReport) {
-        if report.what.starts_with("waiting: ") {
+        if is_waiting(&report.what) {
             if report.what != self.waits_for {
                 self.waits_for.clone_from(&report.what);
                 self.suspend(|| (self.print)(&report.what));
@@ -176,19 +177,11 @@ impl Drop for Progress {
     }
 }
 
-/// Splits off the rate and time left that an operation measured itself and appended to its label.
-fn split_pace(label: &str) -> (&str, Option<&str>) {
-    match label.find("/s, ").and_then(|rate| label[..rate].rfind(", ")) {
-        Some(start) => (&label[..start], Some(&label[start..])),
-        None => (label, None),
-    }
-}
-
 /// Formats a report, given that `advanced` items were completed in the last `elapsed`. A label that
 /// starts with `bytes` counts bytes.
 fn describe(report: &ProgressReport, advanced: u64, elapsed: Duration) -> String {
     let (label, pace) = split_pace(&report.what);
-    let action = label.strip_prefix("bytes ");
+    let action = action_on_bytes(label);
     let amount = |n| if action.is_some() { ByteSize(n).to_string() } else { grouped(n) };
     let label = action.unwrap_or(label);
     let done = report.done;

@@ -13,7 +13,7 @@ use crate::cli::output::{Output, line, or_dash};
 use crate::cli::table::Table;
 use crate::cli::volume::conflict;
 use crate::protocol::operations::backup::BackupRecord;
-use crate::protocol::operations::status::report::{Alarm, VolumeState};
+use crate::protocol::operations::status::report::{Alarm, VolumeState, suggests_new_backend};
 use crate::protocol::operations::status::safety::{BackendCoverage, Safety, lag_text};
 use crate::protocol::operations::status::volume::{Location, VolumeStatus};
 use crate::replication::BackendState;
@@ -149,7 +149,7 @@ impl Report<'_> {
             )
         });
 
-        let is_advised = status.next_step.as_ref().is_some_and(|step| step.contains("backend add"));
+        let is_advised = status.next_step.as_deref().is_some_and(suggests_new_backend);
         let domains = (status.places < status.wanted_places && !is_advised).then(|| {
             format!(
                 "the volume's policy needs {} failure domains and it has {}; add a backend on \

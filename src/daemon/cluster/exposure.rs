@@ -16,6 +16,7 @@ use super::directory::Directory;
 use super::url::ClusterUrl;
 use crate::backends::http_client;
 use crate::config::Settings;
+use crate::protocol::operations::status::cluster::ClusterStatus;
 use crate::runtime::{Clock, SystemClock};
 use crate::types::error::{Result, failed};
 use crate::types::input::time::rfc3339;
@@ -140,10 +141,12 @@ impl Exposure {
             } else {
                 "read and change every file"
             };
-            warnings.push(format!(
+            let problem = format!(
                 "the cluster's etcd is open ({opening}), so any machine or account that reaches it \
-                 can {rights}; secure it with `cairn cluster certs HOST...`"
-            ));
+                 can {rights}"
+            );
+            let remedy = "secure it with `cairn cluster certs HOST...`";
+            warnings.push(ClusterStatus::warning(&problem, remedy));
         }
 
         let now = SystemClock.now();
@@ -152,12 +155,14 @@ impl Exposure {
             let Some(end) = expiry_of(path) else { continue };
             if end.seconds - now.seconds < EXPIRY_NOTICE_S {
                 let verb = if end < now { "expired" } else { "expires" };
-                warnings.push(format!(
-                    "the certificate {} {verb} at {}, and the cluster needs it to write; run \
-                     `cairn cluster certs --renew`, and install the new files on each machine",
+                let problem = format!(
+                    "the certificate {} {verb} at {}, and the cluster needs it to write",
                     printable(&path.to_string_lossy()),
                     rfc3339(end)
-                ));
+                );
+                let remedy =
+                    "run `cairn cluster certs --renew`, and install the new files on each machine";
+                warnings.push(ClusterStatus::warning(&problem, remedy));
             }
         }
 

@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use super::wire::{Envelope, Response, VERSION, short_path};
 use crate::protocol::handler::ProgressReport;
+use crate::protocol::progress_label::waiting_label;
 use crate::protocol::released::command::Command;
 use crate::protocol::request::{Message, encode};
 use crate::types::error::{Error, Failure, Result, failed};
@@ -151,7 +152,7 @@ impl<'c> Connection<'c> {
                      `kill -9`, and mount again",
                 ));
             } else if !hung_for.is_zero() {
-                let what = format!("waiting: {} does not respond", self.daemon());
+                let what = waiting_label(&format!("{} does not respond", self.daemon()));
                 progress(ProgressReport { what, done: 0, total: None });
             }
         }

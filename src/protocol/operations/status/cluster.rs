@@ -173,6 +173,19 @@ pub(crate) struct ClusterStatus {
 }
 
 impl ClusterStatus {
+    const BEFORE_REMEDY: &str = "; ";
+
+    /// Returns an entry of `warnings`, which is released as a list of texts. `remedy` must have no
+    /// semicolon.
+    pub(crate) fn warning(problem: &str, remedy: &str) -> String {
+        format!("{problem}{}{remedy}", Self::BEFORE_REMEDY)
+    }
+
+    /// Returns the problem and the remedy of a [`Self::warning`].
+    pub(crate) fn split_warning(warning: &str) -> Option<(&str, &str)> {
+        warning.rsplit_once(Self::BEFORE_REMEDY)
+    }
+
     /// Returns the names of the nodes that could replace the leader.
     pub fn successors(&self) -> Vec<&str> {
         let others = self.nodes.iter().filter(|node| Some(&node.id) != self.leader.as_ref());

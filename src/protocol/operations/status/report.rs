@@ -10,6 +10,15 @@ use super::volume::{Location, VolumeStatus};
 use crate::protocol::request::request;
 use crate::replication::BackendState;
 
+/// The command that a status suggests if the volume needs another backend.
+pub(crate) const ADD_BACKEND: &str = "backend add";
+
+/// Returns whether the `next_step` of a status suggests [`ADD_BACKEND`]. That released field is a
+/// text.
+pub(crate) fn suggests_new_backend(next_step: &str) -> bool {
+    next_step.contains(ADD_BACKEND)
+}
+
 /// Returns the volume's status.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
