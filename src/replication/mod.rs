@@ -44,7 +44,7 @@ pub use self::adopt::{Adopted, BlockSource, block_of_folder};
 pub(crate) use self::alerts::alarms::WHOLE_POINT_ALARM;
 pub use self::alerts::alarms::{Alarm, AlarmKind, Fire, Notice, RateLimit};
 pub use self::alerts::events::Events;
-pub(crate) use self::alerts::events::MASS_CHANGE;
+pub(crate) use self::alerts::events::{MASS_CHANGE, without_alarm_kind};
 pub(crate) use self::alerts::outage::{OutageContext, cause_and_hint, rough};
 pub(crate) use self::backend::catch_up::CatchUp;
 pub(crate) use self::backend::ejection::Ejection;

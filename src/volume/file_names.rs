@@ -9,12 +9,21 @@ use crate::types::{Cid, printable};
 /// Number of example paths in an alarm that concerns many files.
 const EXAMPLES: usize = 3;
 
+/// Starts the list of those paths, at the end of the alarm's detail.
+const AT_RISK: &str = "(most at risk";
+
 /// Makes text safe for a terminal without escaping the printable paths in it a second time.
 pub(crate) fn printable_once(text: &str) -> String {
     text.split('\\').map(printable).collect::<Vec<_>>().join("\\")
 }
 
-/// Returns the CIDs that `text` mentions.
+/// Returns the example paths, in their parentheses, that [`name_in_alarms`] has added to an alarm's
+/// detail. The released `Alarm` has no field for them.
+pub(crate) fn paths_at_risk(detail: &str) -> Option<&str> {
+    detail.find(AT_RISK).map(|start| &detail[start..])
+}
+
+/// Returns the CIDs that `text` mentions. Stored events and alarms name contents only in their text.
 pub(crate) fn cids_in(text: &str) -> impl Iterator<Item = Cid> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric());
     words.filter(|word| word.len() >= 46).filter_map(|word| word.parse().ok())
@@ -86,7 +95,7 @@ pub(crate) fn name_in_alarms(finder: &PathFinder, alarms: &mut [Alarm]) -> Vec<V
             let detail = &alarm.detail;
             let files = named.join(", ");
             alarm.detail = if is_about_many(alarm) {
-                format!("{detail} (most at risk: {files})")
+                format!("{detail} {AT_RISK}: {files})")
             } else {
                 format!("{files}: {detail}")
             };

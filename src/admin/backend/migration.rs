@@ -12,12 +12,12 @@ use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::metadata::{EventKind, MoveKind, MoveRecord};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::backend::migration::{
-    Migrate, MigrationReport, Rebalance, RebalanceReport, ReplaceBackend, plain_reason,
+    Migrate, MigrationReport, Rebalance, RebalanceReport, ReplaceBackend,
 };
 use crate::protocol::operations::status::report::Move;
 use crate::protocol::progress_label::pace_suffix;
 use crate::replication::Evacuation;
-use crate::replication::machine::MoveReport;
+use crate::replication::machine::{MoveReport, plain_reason};
 use crate::runtime::failpoint;
 use crate::types::error::{Error, ErrorCode, Result, busy, failed, not_found, usage};
 use crate::types::{BackendId, ByteSize, counted};

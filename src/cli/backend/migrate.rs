@@ -8,9 +8,8 @@ use crate::cli::client::Target;
 use crate::cli::output::Output;
 use crate::cli::pins::select::resolve_scope;
 use crate::cli::pins::text::copies;
-use crate::protocol::operations::backend::migration::{
-    self, MigrationReport, RebalanceReport, plain_reason,
-};
+use crate::protocol::operations::backend::migration::{self, MigrationReport, RebalanceReport};
+use crate::replication::machine::plain_reason;
 use crate::types::error::Result;
 use crate::types::{ByteSize, counted};
 

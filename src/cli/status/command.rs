@@ -21,7 +21,7 @@ use crate::types::error::{Error, ErrorCode, Result};
 use crate::types::input::duration::format_duration;
 use crate::types::input::time::local_time;
 use crate::types::{ByteSize, Suggestion, counted, grouped, name_volume, printable};
-use crate::volume::file_names::printable_once;
+use crate::volume::file_names::{paths_at_risk, printable_once};
 use crate::volume::safety::alarm_title;
 
 /// Width of the column of labels, including the gap after it.
@@ -171,12 +171,13 @@ impl Report<'_> {
         }
 
         let heading = format!("{} (since {since})", alarm_title(kind, subject));
+        // The released `Alarm` and the summary are texts, so only their words show a repetition.
         let first_clause = detail.split([';', '(']).next().unwrap_or_default().trim();
         if !self.status.summary.contains(first_clause) {
             return format!("{heading}: {detail}");
         }
 
-        let files = detail.find("(most at risk").map_or("", |start| &detail[start..]);
+        let files = paths_at_risk(detail).unwrap_or_default();
         format!("{heading} {files}").trim_end().to_owned()
     }
 

@@ -26,6 +26,14 @@ use crate::types::{BackendId, Cid, Timestamp};
 
 /// The kind of the event, and the start of the subject of the notice, for a mass change.
 pub(crate) const MASS_CHANGE: &str = "mass_change";
+
+/// Follows the alarm's kind in the detail of the event that records an alarm.
+const AFTER_ALARM_KIND: &str = ": ";
+
+/// Returns an alarm's own detail from that of its event. A stored event has no field for the kind.
+pub(crate) fn without_alarm_kind(event_detail: &str) -> &str {
+    event_detail.split_once(AFTER_ALARM_KIND).map_or(event_detail, |(_, detail)| detail)
+}
 /// Maximum individual events in the buffer.
 const MAX_PENDING_EVENTS: usize = 4096;
 /// Maximum replica events per second, kind and backend that are recorded individually. More are
@@ -202,7 +210,8 @@ impl Inner {
         };
 
         let now = self.clock.now();
-        let mut event = EventRecord::new(now, event, subject).detail(format!("{label}: {detail}"));
+        let text = format!("{label}{AFTER_ALARM_KIND}{detail}");
+        let mut event = EventRecord::new(now, event, subject).detail(text);
         if matches!(kind, AlarmKind::BackendDown | AlarmKind::Capacity) {
             event.backend.clone_from(subject);
         }

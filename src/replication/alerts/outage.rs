@@ -113,10 +113,19 @@ pub(crate) fn rough(duration: Duration) -> String {
     format_duration(Duration::from_secs(seconds))
 }
 
-/// Returns the root cause in a backend's error message, which has the form
-/// `context: cause: root cause; hint`.
+/// Splits a backend's error message, which has the form `context: cause: root cause; hint`, into its
+/// chain of causes and its hint. The released `BackendError::message` and `BackendStatus::last_error`
+/// have both in one text.
+fn split_hint(message: &str) -> (&str, Option<&str>) {
+    match message.split_once("; ") {
+        Some((chain, hint)) => (chain, Some(hint)),
+        None => (message, None),
+    }
+}
+
+/// Returns the root cause in a backend's error message.
 fn short_cause(message: &str) -> String {
-    let chain = message.split_once("; ").map_or(message, |(chain, _)| chain);
+    let (chain, _) = split_hint(message);
     let chain = chain.split_once(" (os error ").map_or(chain, |(chain, _)| chain);
     let mut causes = chain.rsplit(": ");
     let cause = match (causes.next().unwrap_or_default(), causes.next()) {
@@ -132,8 +141,9 @@ fn short_cause(message: &str) -> String {
 
 /// Like [`short_cause`], followed by the message's hint if it has one.
 pub(crate) fn cause_and_hint(message: &str) -> String {
-    match message.split_once("; ") {
-        Some((_, hint)) => format!("{}; {hint}", short_cause(message)),
+    let (_, hint) = split_hint(message);
+    match hint {
+        Some(hint) => format!("{}; {hint}", short_cause(message)),
         None => short_cause(message),
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::migration_job::{FillLevel, MigrationJob, MoveReport};
 use super::planning::locations::{DomainSet, Locations, Standing};
 use super::planning::migration_set::{Moves, WINDOW};
-use super::planning::migration_stage::Stage;
+use super::planning::migration_stage::{Stage, TOO_FEW_VERIFIED};
 use super::planning::planner::{Content, Moment};
 use super::state::Machine;
 use super::time::since;
@@ -424,7 +424,7 @@ impl Machine {
             (report.contents, report.bytes) = self.count_dependent_on(&from, &locations)?;
             report.finished = report.contents == 0;
             if !report.finished {
-                report.waits.insert("others do not have enough proven copies yet", report.contents);
+                report.waits.insert(TOO_FEW_VERIFIED, report.contents);
             }
         }
 

@@ -10,7 +10,7 @@ use crate::metadata::{ContentRecord, CopyRecord, CopyState, PinState, QueueRecor
 use crate::replication::backend::status::BackendState;
 use crate::replication::error::ReplicationError;
 use crate::replication::machine::{
-    Candidate, Content, Forecast, Job, LevelProgress, Locations, forecast,
+    Candidate, Content, Forecast, Job, LevelProgress, Locations, copy_count, forecast,
 };
 use crate::replication::policy::{Level, Policy};
 use crate::replication::replicator::Replicator;
@@ -247,11 +247,11 @@ fn written(policy: &Policy, locations: &Locations, now: Timestamp) -> ContentRec
 
 /// Describes the replicas that a content lacks, and why. The text is empty if it lacks none.
 pub(crate) fn missing(have: usize, target: usize, row: Option<&QueueRecord>) -> String {
-    let lacks = format!("{} of {target} copies", have.min(target));
+    let lacks = copy_count(have.min(target), target);
     match row {
         None if have >= target => String::new(),
         None => format!("{lacks}; every eligible location has one: add a backend"),
-        // The reason stored for a stuck content already starts with the count.
+        // The queue stores only the text of a reason. The planner's already starts with the count.
         Some(row) if row.last_error.starts_with(&lacks) => row.last_error.clone(),
         Some(row) if !row.last_error.is_empty() => format!("{lacks}: {}", row.last_error),
         Some(_) => format!("{lacks}; the next is queued"),

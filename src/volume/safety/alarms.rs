@@ -113,7 +113,7 @@ pub(crate) fn alarm_title(kind: &str, subject: &str) -> String {
 /// Returns the recommended action for an alarm.
 pub(crate) fn advice(alarm: &Alarm) -> String {
     if alarm.kind == AlarmKind::BackendDown {
-        return alarm.kind.advice().replace(" ID", &format!(" {}", alarm.subject));
+        return with_backend_id(alarm.kind.advice(), &alarm.subject);
     }
 
     if let Some(name) = alarm.subject.strip_prefix(ALARM_PREFIX) {
@@ -148,7 +148,7 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
     }
 
     if let Some((id, topic)) = notice_of(alarm) {
-        return topic.advice().replace(" ID", &format!(" {id}"));
+        return with_backend_id(topic.advice(), id.as_str());
     }
     if alarm.kind == AlarmKind::Capacity {
         return capacity_advice(&alarm.subject);
@@ -158,6 +158,11 @@ pub(crate) fn advice(alarm: &Alarm) -> String {
         .iter()
         .find(|known| known.kind == alarm.kind && known.condition.as_str() == alarm.subject);
     known.map_or(alarm.kind.advice(), |known| known.advice).to_owned()
+}
+
+/// Fills in the placeholder `ID` in the commands of a general advice.
+fn with_backend_id(advice: &str, id: &str) -> String {
+    advice.replace(" ID", &format!(" {id}"))
 }
 
 fn capacity_advice(subject: &str) -> String {

@@ -77,6 +77,8 @@ fn is_restorable(key: &str) -> bool {
         && !matches!(key, "volume.policy" | "store.role" | "store.cache_bytes")
 }
 
+/// Returns the entry of `omitted` for a cache. That list is stored as texts, so
+/// [`SavedSettings::local_store`] finds the entry by this wording.
 fn describe_cache(size: ByteSize) -> String {
     format!("the local store's role (it was a cache of {size})")
 }

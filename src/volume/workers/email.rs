@@ -104,17 +104,19 @@ fn subject(alert: &Payload, host: &str) -> String {
         (_, AlarmState::Raised) => "ALARM",
     };
 
-    // An alarm is stored with a single text, so its first clause serves as the headline.
-    let detail = printable_once(&alert.detail);
-    let clause = detail.split_once("; ").map_or(detail.as_str(), |(clause, _)| clause);
-    let headline: String = clause.chars().take(MAX_HEADLINE_CHARS).collect();
-
     // These details give only a figure, and not what it measures.
     let about = match alert.alarm {
         AlarmKind::Capacity | AlarmKind::Cost => format!("{}: ", printable_once(&alert.subject)),
         _ => String::new(),
     };
-    format!("[cairn] {label} on {host}: {about}{headline}")
+    format!("[cairn] {label} on {host}: {about}{}", headline(&alert.detail))
+}
+
+/// Returns the first clause of an alarm's detail, which is the only text of the released `Alarm`.
+fn headline(detail: &str) -> String {
+    let detail = printable_once(detail);
+    let clause = detail.split_once("; ").map_or(detail.as_str(), |(clause, _)| clause);
+    clause.chars().take(MAX_HEADLINE_CHARS).collect()
 }
 
 fn body(alert: &Payload, host: &str) -> String {

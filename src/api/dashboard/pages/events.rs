@@ -19,6 +19,7 @@ use crate::metadata::{EventKind, EventQuery, Severity};
 use crate::protocol::operations::pins::{ListPins, What};
 use crate::protocol::operations::status::events::{Event, ListEvents};
 use crate::protocol::operations::status::report::ListBackends;
+use crate::replication::without_alarm_kind;
 use crate::types::input::number::parse_count;
 use crate::types::input::time::parse_time;
 use crate::types::{Cid, Timestamp, grouped};
@@ -227,13 +228,12 @@ struct Description {
 }
 
 /// Puts the file or the number of pins that an event concerns in its subject. The log records a CID
-/// as the subject, and the detail begins with that file's path or with a list of pins.
+/// as the subject, and the detail begins with that file's path or with a list of pins. Only the text
+/// tells which, because a stored event has no field for either.
 fn describe(event: &Event) -> Description {
     // An alarm's detail begins with its type, which the rest says in words.
-    let text = match event.detail.split_once(": ") {
-        Some((_, text)) if event.kind.starts_with("alarm_") => text,
-        _ => event.detail.as_str(),
-    };
+    let is_alarm = event.kind.starts_with("alarm_");
+    let text = if is_alarm { without_alarm_kind(&event.detail) } else { event.detail.as_str() };
     let (start, rest) = text.split_once(": ").unwrap_or((text, ""));
     let is_pin = Cid::try_from(event.subject.as_str()).is_ok();
     let batch = match start.split_once(' ') {

@@ -166,26 +166,6 @@ impl From<Move> for MigrationReport {
     }
 }
 
-/// Words a reason of a move's `stays` or `waits` for people. The reasons themselves are released
-/// JSON keys.
-pub(crate) fn plain_reason(reason: &str) -> String {
-    let plain = match reason {
-        "its place is not the volume's any more" => "the backend was removed from the volume",
-        "the local store has its own copy" => "the copy in the local store is never moved",
-        "its policy wants no copy there" => "the policy allows no copy on the destination",
-        "without both it would have fewer copies than its target" => {
-            "without the source's copy, a file would have fewer copies than its target"
-        }
-        "its tier would have too few copies" => "the source's tier would have too few copies",
-        "others do not have enough proven copies yet" => {
-            "the other backends do not have enough verified copies yet"
-        }
-        "the place it goes to is down" => "the destination is unreachable",
-        other => return other.replace("the place it goes to", "the destination"),
-    };
-    plain.to_owned()
-}
-
 /// A rebalance job.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub(crate) struct RebalanceReport {

@@ -26,16 +26,41 @@ pub enum Stage {
     Leave,
 }
 
+const BACKEND_REMOVED: &str = "its place is not the volume's any more";
+const LOCAL_COPY: &str = "the local store has its own copy";
+const EXCLUDED_BY_POLICY: &str = "its policy wants no copy there";
+const BELOW_TARGET: &str = "without both it would have fewer copies than its target";
+const TIER_TOO_SMALL: &str = "its tier would have too few copies";
+pub(in crate::replication::machine) const TOO_FEW_VERIFIED: &str =
+    "others do not have enough proven copies yet";
+const DESTINATION_DOWN: &str = "the place it goes to is down";
+
+/// Words the reason of a [`Stage`] for people. It takes the reason as text, because a client gets
+/// it as a released JSON key.
+pub(crate) fn plain_reason(reason: &str) -> String {
+    let plain = match reason {
+        BACKEND_REMOVED => "the backend was removed from the volume",
+        LOCAL_COPY => "the copy in the local store is never moved",
+        EXCLUDED_BY_POLICY => "the policy allows no copy on the destination",
+        BELOW_TARGET => "without the source's copy, a file would have fewer copies than its target",
+        TIER_TOO_SMALL => "the source's tier would have too few copies",
+        TOO_FEW_VERIFIED => "the other backends do not have enough verified copies yet",
+        DESTINATION_DOWN => "the destination is unreachable",
+        other => return other.replace("the place it goes to", "the destination"),
+    };
+    plain.to_owned()
+}
+
 impl Content<'_> {
     /// Returns the stage of this content's migration from `from` to `to`.
     #[must_use]
     pub fn stage(&self, from: &BackendId, to: &BackendId, moment: &Moment<'_>) -> Stage {
         let locations = moment.places;
         let (Some(from), Some(to)) = (locations.number(from), locations.number(to)) else {
-            return Stage::Stays("its place is not the volume's any more");
+            return Stage::Stays(BACKEND_REMOVED);
         };
         if locations.all[from].id.is_local() || locations.all[to].id.is_local() || from == to {
-            return Stage::Stays("the local store has its own copy");
+            return Stage::Stays(LOCAL_COPY);
         }
 
         let standing = |number: usize| {
@@ -56,7 +81,7 @@ impl Content<'_> {
         let weightless = self.policy.strategy == Strategy::Custom
             && self.policy.weights.get(&destination.id).is_some_and(|weight| *weight == 0);
         if weightless || !destination.durable || self.is_unwanted(destination, moment) {
-            return Stage::Stays("its policy wants no copy there");
+            return Stage::Stays(EXCLUDED_BY_POLICY);
         }
 
         // The good replicas that remain, plus the new one.
@@ -79,7 +104,7 @@ impl Content<'_> {
         }
 
         match destination.state {
-            BackendState::Down => Stage::Waits("the place it goes to is down"),
+            BackendState::Down => Stage::Waits(DESTINATION_DOWN),
             BackendState::ReadOnly => Stage::Waits("the place it goes to is read-only"),
             BackendState::Full => Stage::Waits("the place it goes to is full"),
             _ if destination.paused => Stage::Waits("the place it goes to is paused"),
@@ -110,7 +135,7 @@ impl Content<'_> {
             domains.len()
         };
         if count_domains(&mut remaining.iter().copied()) < usize::from(policy.target) {
-            return Err("without both it would have fewer copies than its target");
+            return Err(BELOW_TARGET);
         }
 
         let active = |rule: &&TierRule| {
@@ -122,7 +147,7 @@ impl Content<'_> {
                 .copied()
                 .filter(|number| of_tier(&locations.all[*number], &rule.tier));
             if count_domains(&mut in_tier) < usize::from(rule.copies) {
-                return Err("its tier would have too few copies");
+                return Err(TIER_TOO_SMALL);
             }
         }
         Ok(())

@@ -541,7 +541,7 @@ impl<'w> PlanBuilder<'w> {
             return Some(format!("{id} has complete=1 and cannot take a copy now"));
         }
 
-        let mut reason = format!("{have} of {target} copies");
+        let mut reason = copy_count(have, target);
         // Writing to a String cannot fail.
         if let Some(tier) = &self.short_tier {
             write!(reason, "; {tier}").unwrap_or_default();
@@ -551,4 +551,9 @@ impl<'w> PlanBuilder<'w> {
         }
         Some(reason)
     }
+}
+
+/// Returns the start of the reason why a content lacks replicas.
+pub(crate) fn copy_count(have: usize, target: usize) -> String {
+    format!("{have} of {target} copies")
 }
