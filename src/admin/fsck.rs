@@ -31,8 +31,8 @@ struct Report {
     found: u64,
     repaired: u64,
     listed: Vec<String>,
-    /// The lines for the error message, by the first word of the problem.
-    kinds: BTreeMap<String, Sample>,
+    /// The lines for the error message, by the kind of problem.
+    kinds: BTreeMap<&'static str, Sample>,
 }
 
 /// The first lines of one kind, and the number of further problems.
@@ -43,19 +43,19 @@ struct Sample {
 }
 
 impl Report {
-    fn add(&mut self, problem: String) {
+    /// Counts a problem. `kind` is the word with which its text starts.
+    fn add(&mut self, kind: &'static str, problem: String) {
         self.found += 1;
-        self.record(problem, 1);
+        self.record(kind, problem, 1);
     }
 
     /// Adds detail about a problem that is already counted.
-    fn note(&mut self, text: String) {
-        self.record(text, 0);
+    fn note(&mut self, kind: &'static str, text: String) {
+        self.record(kind, text, 0);
     }
 
-    fn record(&mut self, text: String, problems: u64) {
-        let kind = text.split([' ', ':']).next().unwrap_or_default();
-        let sample = self.kinds.entry(kind.to_owned()).or_default();
+    fn record(&mut self, kind: &'static str, text: String, problems: u64) {
+        let sample = self.kinds.entry(kind).or_default();
         if sample.lines.len() < SHOWN_PER_KIND {
             sample.lines.push(text.clone());
         } else {
@@ -113,8 +113,9 @@ pub(super) fn fsck(volume: &Volume, request: &Fsck, progress: Progress<'_>) -> R
     volume.vfs.commit_all().map_err(failed)?;
     read_all_rows(volume).map_err(failed)?;
 
-    let problems =
-        volume.namespace.check(repair, &mut |problem| report.add(format!("metadata: {problem}")));
+    let problems = volume
+        .namespace
+        .check(repair, &mut |problem| report.add("metadata", format!("metadata: {problem}")));
     let problems = problems.map_err(failed)?;
     if repair {
         report.repaired += problems;
@@ -183,7 +184,7 @@ fn check_blocks(
         .verify(
             deep,
             &mut |problem| {
-                report.add(format!("store: {}", problem.error));
+                report.add("store", format!("store: {}", problem.error));
                 damaged_blocks.push(problem.cid);
             },
             &mut |blocks, bytes| {
@@ -201,7 +202,7 @@ fn check_blocks(
             volume.store.apply(&[IndexChange::Remove(id)]).map_err(failed)?;
             match volume.replicator.fetch(&id) {
                 Ok(_) => report.repaired += 1,
-                Err(error) => report.note(format!("repair: {error}")),
+                Err(error) => report.note("repair", format!("repair: {error}")),
             }
         }
     }
@@ -236,7 +237,7 @@ fn check_contents(
             damaged.push((root, problem));
         } else {
             report.found += 1;
-            report.kinds.entry("file".into()).or_default().more += 1;
+            report.kinds.entry("file").or_default().more += 1;
         }
     };
 
@@ -268,10 +269,11 @@ fn check_contents(
     // Damaged metadata can make the lookup fail; the CIDs still identify the files.
     let paths = volume.paths.paths(damaged.iter().map(|(root, _)| *root)).unwrap_or_default();
     for (root, problem) in damaged {
-        report.add(match paths.get(&root) {
+        let text = match paths.get(&root) {
             Some(path) => format!("file {path} ({root}): {problem}"),
             None => format!("file {root}: {problem}"),
-        });
+        };
+        report.add("file", text);
     }
     Ok(())
 }
@@ -286,7 +288,7 @@ fn check_events(volume: &Volume, repair: bool, report: &mut Report) {
             Err(MetadataError::Io(e)) if e.kind() == std::io::ErrorKind::NotFound => continue,
             Err(error) => error,
         };
-        report.add(format!("events: {error}"));
+        report.add("events", format!("events: {error}"));
         if !repair {
             continue;
         }
@@ -298,7 +300,9 @@ fn check_events(volume: &Volume, repair: bool, report: &mut Report) {
                 tracing::info!(file = file.name(), backend = %from, "restored an event file from a backend");
                 report.repaired += 1;
             }
-            Err(error) => report.note(format!("events: cannot repair {}: {error}", file.name())),
+            Err(error) => {
+                report.note("events", format!("events: cannot repair {}: {error}", file.name()));
+            }
         }
     }
 }
@@ -337,14 +341,17 @@ fn check_checkpoints(volume: &Volume, repair: bool, report: &mut Report) -> Resu
 
     let Some(newest) = manifests.last() else { return Ok(()) };
     if let Err(reason) = verify_checkpoint(&dir, newest) {
-        report.add(format!("checkpoint {}: {reason}", newest.display()));
+        report.add("checkpoint", format!("checkpoint {}: {reason}", newest.display()));
         if repair {
             volume.checkpointer.checkpoint(true).map_err(failed)?;
             report.repaired += 1;
         }
     } else if let Some(path) = volume.checkpointer.mended() {
         // The checkpoint uploader found and repaired the damage first.
-        report.add(format!("checkpoint: {} was damaged; a new one was written", path.display()));
+        report.add(
+            "checkpoint",
+            format!("checkpoint: {} was damaged; a new one was written", path.display()),
+        );
         report.repaired += 1;
     }
 

@@ -4,6 +4,9 @@ use super::open::parse;
 use super::registry::setting::Setting;
 use super::spec::BackendSpec;
 
+/// The word by which [`is_plaintext_warning`] recognises that warning.
+const PLAINTEXT: &str = "plaintext";
+
 /// Returns whether anyone may be able to fetch what the backend stores, encrypted or not.
 pub(crate) fn is_public(url: &str) -> bool {
     parse(url).is_ok_and(|parsed| parsed.config.exposure().is_some())
@@ -37,9 +40,15 @@ pub(crate) fn plaintext_warning(spec: &BackendSpec, others: &[BackendSpec]) -> O
         None => "this kind of backend cannot be encrypted",
     };
     Some(format!(
-        "the volume has encrypted backends, but \"{}\" gets files and names in plaintext; {remedy}",
+        "the volume has encrypted backends, but \"{}\" gets files and names in {PLAINTEXT}; {remedy}",
         spec.id
     ))
+}
+
+/// Returns whether `note` is a [`plaintext_warning`]. The response of `cairn backend add` is released
+/// with its notes as a list of texts.
+pub(crate) fn is_plaintext_warning(note: &str) -> bool {
+    note.contains(PLAINTEXT)
 }
 
 #[cfg(test)]

@@ -49,7 +49,9 @@ pub use self::backend::{Backend, Capabilities, Layout, ListPage, Presence, Usage
 pub use self::encryption::keyring::fuzz::fuzz_keyring;
 pub(crate) use self::error::Condition;
 pub use self::error::{BackendError, ErrorKind};
-pub(crate) use self::exposure::{is_public, plaintext_warning, public_warning};
+pub(crate) use self::exposure::{
+    is_plaintext_warning, is_public, plaintext_warning, public_warning,
+};
 pub(crate) use self::http::client as http_client;
 pub(crate) use self::http::rejections::forget_rejected_passwords;
 pub(crate) use self::http::trust::Trust;

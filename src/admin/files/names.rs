@@ -27,9 +27,14 @@ use crate::volume::Volume;
 use crate::volume::lookup::vfs_failure;
 use crate::volume::mountpoint::present_path;
 
-/// The advice that follows "already exists" when an upload is refused.
-pub(crate) const HOW_TO_REPLACE: &str =
-    "send its ETag as If-Match to replace it, or use `replace=true`";
+/// The advice that follows "already exists" when an upload is refused. The dashboard's `upload.js`
+/// recognises the refusal by those two words, because its released problem code is only `busy`.
+const HOW_TO_REPLACE: &str = "send its ETag as If-Match to replace it, or use `replace=true`";
+
+/// Puts `advice` in the place of [`HOW_TO_REPLACE`], in the text of a released `Problem`.
+pub(crate) fn with_replace_advice(detail: &str, advice: &str) -> String {
+    detail.replace(HOW_TO_REPLACE, advice)
+}
 
 /// Changes directory entries for HTTP requests, through the mount if there is one.
 pub(crate) struct NameEditor {

@@ -10,7 +10,7 @@ use url::Url;
 use super::migrate::{MoveOptions, print_move_report, print_rebalance_report};
 use super::table::{detail_lines, print_table};
 use super::text;
-use crate::backends::{BackendSpec, Removable};
+use crate::backends::{BackendSpec, Removable, is_plaintext_warning};
 use crate::cli::args::target::MountOrVolume;
 use crate::cli::car::export::{describe_backend_export, warn_of_import_limit};
 use crate::cli::client::Target;
@@ -480,7 +480,7 @@ fn print_added(added: &AddedBackend, output: &Output) {
 
     for note in &added.notes {
         // At a terminal, the user has just confirmed that warning.
-        let is_confirmed = is_interactive() && note.contains("plaintext");
+        let is_confirmed = is_interactive() && is_plaintext_warning(note);
         if !is_confirmed {
             output.note(note);
         }

@@ -253,7 +253,8 @@ pub(crate) async fn add(view: View, mut fields: Fields) -> FormResult {
         return Ok(View::redirect("/backends", &[job]));
     }
 
-    // A failure that names the directory is shown at its field.
+    // A failure that names the directory is shown at its field. The released `Job::problem` has
+    // only its text.
     let address = fields.value("place");
     if let Some(problem) = &job.problem
         && address.starts_with('/')

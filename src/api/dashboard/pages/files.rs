@@ -7,7 +7,7 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::past::entries::{deleted_section, time_picker};
-use crate::admin::files::names::HOW_TO_REPLACE;
+use crate::admin::files::names::with_replace_advice;
 use crate::api::auth::Role;
 use crate::api::dashboard::components::{ago, bytes, cell, counted, number, pager, sentence};
 use crate::api::dashboard::copies::Outages;
@@ -221,9 +221,8 @@ pub(crate) async fn upload(
     match form(&view.provider, to, &view.caller.access(), &expected, &headers, body).await {
         Ok(_) => Ok(View::redirect(&listing_url(&path), &[])),
         Err(problem) if matches!(problem.code, ProblemCode::Busy | ProblemCode::Usage) => {
-            let text = problem
-                .detail
-                .replace(HOW_TO_REPLACE, "use \"Upload and replace\" to overwrite it");
+            let advice = "use \"Upload and replace\" to overwrite it";
+            let text = with_replace_advice(&problem.detail, advice);
             let notice = html! {
                 p.notice.bad role="alert" { (sentence(&format!("upload failed: {text}"))) }
             };

@@ -54,6 +54,7 @@ pub(crate) async fn overview(view: View) -> Page {
         volume_style(status.state)
     };
 
+    // The summary is released as one text, whose first sentence is the verdict.
     let end = status.summary.find(". ").map_or(status.summary.len(), |stop| stop + 1);
     let (verdict, causes) = status.summary.split_at(end);
     let body = html! {

@@ -166,7 +166,7 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
                 return Ok(View::redirect("/snapshots", &[job]));
             };
 
-            // An error about the folder starts with its path.
+            // The released `Job::problem` is a text. An error about the folder starts with its path.
             let is_about_folder = fields
                 .non_empty("folder")
                 .is_some_and(|folder| problem.starts_with(folder.trim_matches('/')));
@@ -187,6 +187,8 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
             let Some(problem) = job.problem else {
                 return Ok(View::redirect("/snapshots", &[job]));
             };
+
+            // Likewise, an error about the source names the snapshot.
             let is_about_source = problem.contains(&format!("`{name}`"));
             fields.reject(
                 if is_about_source { "source" } else { "to" },
