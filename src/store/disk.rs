@@ -75,6 +75,14 @@ pub(crate) trait DiskFile: Send + Sync + Debug {
     fn punch(&self, offset: u64, len: u64) -> io::Result<()>;
     /// Returns the offset of the next data (or hole) at or after `offset`, if any.
     fn seek(&self, offset: u64, hole: bool) -> io::Result<Option<u64>>;
+    /// Returns the offset of the first data at or after `offset`, if any.
+    fn next_data(&self, offset: u64) -> io::Result<Option<u64>> {
+        self.seek(offset, false)
+    }
+    /// Returns the offset of the first hole at or after `offset`, if any.
+    fn next_hole(&self, offset: u64) -> io::Result<Option<u64>> {
+        self.seek(offset, true)
+    }
     fn sync_data(&self) -> io::Result<()>;
     /// Starts writing the dirty pages. Makes nothing durable, and leaves errors to the next sync.
     fn start_writeback(&self) {}
@@ -184,7 +192,7 @@ impl DiskFile for RealFile {
         // st_blocks is in units of 512 bytes, regardless of the block size (stat(2)).
         let blocks = meta.blocks() * 512;
         // Some filesystems store tiny files inline in the inode and report no blocks.
-        let has_data = blocks > 0 || (meta.len() > 0 && self.seek(0, false)?.is_some());
+        let has_data = blocks > 0 || (meta.len() > 0 && self.next_data(0)?.is_some());
         let allocated = blocks.max(if has_data { PAGE } else { 0 });
         Ok(FileStat { len: meta.len(), allocated, links: meta.nlink() })
     }

@@ -19,7 +19,7 @@ use super::index::{BlockIndex, IndexChange, Location};
 use super::layout::Layout;
 use super::options::StoreOptions;
 use super::segments::open_files::OpenSegments;
-use super::segments::pack::PackWriter;
+use super::segments::pack::{IfPending, PackWriter};
 use super::staging::overlay::{Staging, StagingOptions};
 use super::staging::retired::RetiredFiles;
 use super::used_bytes::UsedBytes;
@@ -341,11 +341,11 @@ impl LocalStore {
 
         let mut ticket = PackTicket(0);
         if !corrupt.is_empty() {
-            ticket = self.put(&recent, &corrupt, true)?;
+            ticket = self.put(&recent, &corrupt, IfPending::Rewrite)?;
         }
 
         if !fresh.is_empty() {
-            ticket = self.put(&recent, &fresh, false)?.max(ticket);
+            ticket = self.put(&recent, &fresh, IfPending::Skip)?.max(ticket);
         }
         Ok(ticket)
     }
@@ -407,7 +407,7 @@ impl LocalStore {
     pub(super) fn put_replacement(&self, block: &Block) -> Result<PackTicket> {
         let recent = self.gate.read();
         self.cache.forget(&block.cid, self.find(&block.cid)?.as_ref());
-        self.put(&recent, &[block], true)
+        self.put(&recent, &[block], IfPending::Rewrite)
     }
 
     /// Starts staging a file on this store's disk, over a base of `base_size` bytes.
@@ -468,13 +468,13 @@ impl LocalStore {
         &self,
         recent: &RecentBlocks,
         blocks: &[&Block],
-        rewrite: bool,
+        if_pending: IfPending,
     ) -> Result<PackTicket> {
         for block in blocks {
             recent.touch(&block.cid);
         }
 
-        let (locations, ticket) = self.packs.append(blocks, rewrite)?;
+        let (locations, ticket) = self.packs.append(blocks, if_pending)?;
         debug_assert_eq!(locations.len(), blocks.len(), "an appended block has no location");
         for (block, location) in blocks.iter().zip(&locations) {
             self.cache.set_verified(location, Trust::Stored);

@@ -27,6 +27,7 @@ mod segments;
 #[cfg(test)]
 pub(crate) mod sim;
 mod staging;
+mod usage;
 mod used_bytes;
 mod verify;
 

@@ -17,7 +17,7 @@ const WINDOW: usize = 512;
 const MAX_ATTEMPTS: u32 = 3;
 
 /// The work that a content still needs at the backend.
-enum Need {
+enum RemainingWork {
     Nothing,
     Planned,
     ReadBack,
@@ -100,8 +100,8 @@ impl<'c> CatchUp<'c> {
         let shared = &self.replicator.shared;
         let record = shared.namespace.content(root)?.filter(|record| record.refs > 0);
         let Some(record) = record else { return Ok(None) };
-        let need = self.need(root, &record, locations);
-        if matches!(need, Need::Nothing) {
+        let remaining_work = self.remaining_work(root, &record, locations);
+        if matches!(remaining_work, RemainingWork::Nothing) {
             return Ok(None);
         }
 
@@ -109,7 +109,7 @@ impl<'c> CatchUp<'c> {
         let attempts =
             row.as_ref().and_then(|row| row.tried(self.id)).map_or(0, |tried| tried.attempts);
         let earlier_attempts = earlier_attempts.unwrap_or(attempts);
-        if matches!(need, Need::Blocked)
+        if matches!(remaining_work, RemainingWork::Blocked)
             || attempts.saturating_sub(earlier_attempts) >= MAX_ATTEMPTS
         {
             self.failed += 1;
@@ -119,7 +119,7 @@ impl<'c> CatchUp<'c> {
             return Ok(None);
         }
 
-        if matches!(need, Need::ReadBack) {
+        if matches!(remaining_work, RemainingWork::ReadBack) {
             let ids = std::slice::from_ref(self.id);
             // If the content is busy or the queue is full, the next step tries again.
             let _is_queued =
@@ -128,28 +128,33 @@ impl<'c> CatchUp<'c> {
         Ok(Some(earlier_attempts))
     }
 
-    fn need(&self, root: &Cid, record: &ContentRecord, locations: &Locations) -> Need {
+    fn remaining_work(
+        &self,
+        root: &Cid,
+        record: &ContentRecord,
+        locations: &Locations,
+    ) -> RemainingWork {
         let machine = self.replicator.machine();
-        let Some(number) = locations.number(self.id) else { return Need::Blocked };
+        let Some(number) = locations.number(self.id) else { return RemainingWork::Blocked };
         let backend = &locations.all[number];
         let plan = machine.plan(root, record, &machine.moment(locations)).plan;
         let is_for_backend = |(id, job): &(BackendId, Job)| id == self.id && *job != Job::Release;
         if matches!(&plan, Plan::Act(jobs) if jobs.iter().any(is_for_backend)) {
-            return Need::Planned;
+            return RemainingWork::Planned;
         }
         if let Some(copy) = record.good_copies().find(|copy| copy.backend == *self.id) {
             let is_read = backend.settings.scrub != Scrub::Audit && !backend.paused;
             let is_due = is_read && copy.state == CopyState::Claimed;
-            return if is_due { Need::ReadBack } else { Need::Nothing };
+            return if is_due { RemainingWork::ReadBack } else { RemainingWork::Nothing };
         }
 
         let is_wanted = (locations.complete.contains(&number) || matches!(plan, Plan::Stuck(_)))
             && !backend.draining
             && !machine.policy_of(record).exclude.contains(self.id);
         if is_wanted && !backend.takes(record.stored_bytes()) {
-            Need::Blocked
+            RemainingWork::Blocked
         } else {
-            Need::Nothing
+            RemainingWork::Nothing
         }
     }
 }

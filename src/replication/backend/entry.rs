@@ -79,7 +79,7 @@ impl Entry {
 
     /// Records why the backend could not be opened. The handle of an absent disk is dropped, because
     /// it would keep that disk's filesystem in use.
-    pub fn note_cause(
+    pub fn note_open_failure(
         &mut self,
         error: &BackendError,
         backend_table: &mut BackendTable,
@@ -95,7 +95,7 @@ impl Entry {
     }
 
     /// Returns the spec to open the backend with, made read-only if writes are forbidden.
-    pub fn spec_now(&self) -> BackendSpec {
+    pub fn effective_spec(&self) -> BackendSpec {
         let closed = self.closed.load(Ordering::Acquire) || self.gate.refusal().is_some();
         if closed { self.spec.read_only() } else { self.spec.clone() }
     }
@@ -132,7 +132,7 @@ impl Entry {
             }
             Err(error) => {
                 locked.failed(&self.spec.id, &unreachable(&error), now);
-                self.note_cause(&error, locked, now);
+                self.note_open_failure(&error, locked, now);
             }
         }
     }

@@ -49,7 +49,7 @@ fn schedule(shared: &Arc<Shared>, shutdown: &Shutdown) {
             }
         }
 
-        for (spec, backend) in shared.registry.to_probe(is_regular) {
+        for (spec, backend) in shared.registry.backends_to_probe(is_regular) {
             let light = prefers_light && allows_light_probe(shared, &spec.id);
             if (is_regular || !light) && in_flight.lock().insert(spec.id.clone()) {
                 let shared = Arc::clone(shared);
@@ -120,7 +120,7 @@ async fn probe(
     let start = Instant::now();
     match backend.probe().await {
         Ok(()) => {
-            shared.registry.probed(&spec.id, start.elapsed());
+            shared.registry.note_probe(&spec.id, start.elapsed());
             match backend.usage().await {
                 Ok(usage) => shared.registry.set_usage(&spec.id, usage),
                 Err(error) => {

@@ -368,7 +368,7 @@ impl Registry {
     }
 
     /// Records the size and latency of a successful, verified read.
-    pub(crate) fn answered(&self, id: &BackendId, bytes: u64, latency: Duration) {
+    pub(crate) fn note_read(&self, id: &BackendId, bytes: u64, latency: Duration) {
         self.activity.note();
         let now = self.clock.now();
         if let Some(health) = self.backend_table.write().health_mut(id) {
@@ -385,14 +385,14 @@ impl Registry {
     }
 
     /// Records the latency of a successful probe.
-    pub(crate) fn probed(&self, id: &BackendId, latency: Duration) {
+    pub(crate) fn note_probe(&self, id: &BackendId, latency: Duration) {
         if let Some(health) = self.backend_table.write().health_mut(id) {
             health.probed(latency);
         }
     }
 
     /// Records a read that was still pending after `waited`, when another backend had served it.
-    pub(crate) fn late(&self, id: &BackendId, bytes: u64, waited: Duration) {
+    pub(crate) fn note_slow_read(&self, id: &BackendId, bytes: u64, waited: Duration) {
         let now = self.clock.now();
         if let Some(health) = self.backend_table.write().health_mut(id) {
             health.speed.late(bytes, waited, now);
@@ -400,7 +400,7 @@ impl Registry {
     }
 
     /// Records that a backend returned corrupt data or lacked an expected block.
-    pub(crate) fn misled(&self, id: &BackendId, fault: ReadFault) {
+    pub(crate) fn note_read_fault(&self, id: &BackendId, fault: ReadFault) {
         self.activity.note();
         let now = self.clock.now();
         if let Some(health) = self.backend_table.write().health_mut(id) {
@@ -531,7 +531,7 @@ impl Registry {
     }
 
     /// Like [`Self::places_now`], without the backends whose writes wait for a blockchain.
-    pub(crate) fn prompt_places_now(&self) -> usize {
+    pub(crate) fn prompt_domain_count(&self) -> usize {
         let entries = self.entries.read();
         let slow = entries.iter().filter(|(_, entry)| entry.confirms_slowly);
         let policy =
@@ -541,7 +541,10 @@ impl Registry {
     }
 
     /// Returns the backends to open or probe: every one if `all`, or else those that are not up.
-    pub(crate) fn to_probe(&self, all: bool) -> Vec<(BackendSpec, Option<Arc<dyn Backend>>)> {
+    pub(crate) fn backends_to_probe(
+        &self,
+        all: bool,
+    ) -> Vec<(BackendSpec, Option<Arc<dyn Backend>>)> {
         let entries = self.entries.read();
         let backend_table = self.backend_table.read();
         let due = entries.iter().filter(|(id, _)| {
@@ -549,7 +552,7 @@ impl Registry {
                 .get(id)
                 .is_some_and(|member| member.health.state != BackendState::Up)
         });
-        due.map(|(_, entry)| (entry.spec_now(), entry.backend.clone())).collect()
+        due.map(|(_, entry)| (entry.effective_spec(), entry.backend.clone())).collect()
     }
 
     /// Records a successful probe or write. Returns true if this put the backend back in service.
@@ -614,7 +617,7 @@ impl Registry {
     /// Returns the spec to open a backend with, made read-only if writes are forbidden.
     pub(crate) fn spec_of(&self, id: &BackendId) -> Option<BackendSpec> {
         let entries = self.entries.read();
-        entries.get(id).map(Entry::spec_now)
+        entries.get(id).map(Entry::effective_spec)
     }
 
     /// Reports a failed call to the circuit breaker. Errors that say nothing about the backend's
@@ -726,7 +729,7 @@ impl Registry {
 
             backend_table.failed(id, error, now);
             if is_absent {
-                entry.note_cause(error, &mut backend_table, now);
+                entry.note_open_failure(error, &mut backend_table, now);
             }
 
             if unread {

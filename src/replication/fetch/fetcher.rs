@@ -102,6 +102,15 @@ pub(crate) struct Fetcher {
     full_content_permits: Arc<Semaphore>,
 }
 
+/// How soon a download is needed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Priority {
+    /// A reader waits for the block, so the download starts at once.
+    Demand,
+    /// The download waits until the link has spare capacity.
+    Background,
+}
+
 /// The block's data, or a description of each backend's failure.
 type FetchResult = Result<Bytes, String>;
 
@@ -185,24 +194,25 @@ impl Fetcher {
     }
 
     /// Like [`Fetcher::wanted`], but waits for the link like a prefetch.
-    fn in_background(self: &Arc<Self>, wanted: &Wanted) -> Result<Bytes> {
+    fn read_in_background(self: &Arc<Self>, wanted: &Wanted) -> Result<Bytes> {
         if let Some(data) = self.here(&wanted.cid)? {
             return Ok(data);
         }
 
         // Only a demand fetch waits for a file that the leader is still uploading.
-        let is_urgent = wanted.whereabouts.is_uploading();
-        self.calls.bridge.block_on(self.download(wanted.clone(), is_urgent))
+        let priority =
+            if wanted.whereabouts.is_uploading() { Priority::Demand } else { Priority::Background };
+        self.calls.bridge.block_on(self.download(wanted.clone(), priority))
     }
 
-    /// Like [`Fetcher::in_background`], for a local replica. Fails unless the block is stored, and downloads
+    /// Like [`Fetcher::read_in_background`], for a local replica. Fails unless the block is stored, and downloads
     /// nothing onto a full disk.
     pub fn refill(self: &Arc<Self>, wanted: &Wanted) -> Result<Bytes> {
         if self.store.budget().is_some() || self.is_here(&wanted.cid)? {
-            return self.in_background(wanted);
+            return self.read_in_background(wanted);
         }
         self.store.admit(wanted.bytes, 0)?;
-        let data = self.in_background(wanted)?;
+        let data = self.read_in_background(wanted)?;
         if self.is_here(&wanted.cid)? { Ok(data) } else { Err(StoreError::NoSpace.into()) }
     }
 
@@ -225,19 +235,20 @@ impl Fetcher {
 
     /// Starts a demand fetch of a block that a reader will wait for.
     pub fn begin(self: &Arc<Self>, wanted: Wanted) {
-        self.run_flight(wanted, Vec::new(), true);
+        self.join_or_start_flight(wanted, Vec::new(), Priority::Demand);
     }
 
     /// Downloads a block from the backends. The download continues if the future is dropped, and
     /// always ends because backend calls have timeouts.
     pub async fn fetch_block(self: Arc<Self>, wanted: Wanted) -> Result<Bytes> {
-        self.download(wanted, true).await
+        self.download(wanted, Priority::Demand).await
     }
 
     /// Like [`Fetcher::fetch_block`], but also ends when [`Fetcher::downloaded`] has the block.
     pub async fn await_readable(self: Arc<Self>, wanted: Wanted) -> Result<()> {
         let id = wanted.cid;
-        let Flight { finished, mut early, .. } = self.run_flight(wanted, Vec::new(), true);
+        let Flight { finished, mut early, .. } =
+            self.join_or_start_flight(wanted, Vec::new(), Priority::Demand);
         let is_early = async { early.wait_for(Option::is_some).await.is_ok() };
         tokio::select! {
             biased;
@@ -264,9 +275,9 @@ impl Fetcher {
         !futures_util::future::join_all(checks).await.contains(&false)
     }
 
-    async fn download(self: &Arc<Self>, wanted: Wanted, urgent: bool) -> Result<Bytes> {
+    async fn download(self: &Arc<Self>, wanted: Wanted, priority: Priority) -> Result<Bytes> {
         let id = wanted.cid;
-        let finished = self.run_flight(wanted, Vec::new(), urgent).finished;
+        let finished = self.join_or_start_flight(wanted, Vec::new(), priority).finished;
         self.await_result(id, finished).await
     }
 
@@ -309,22 +320,23 @@ impl Fetcher {
             return false;
         }
 
-        self.run_flight(wanted.clone(), permits, false);
+        self.join_or_start_flight(wanted.clone(), permits, Priority::Background);
         telemetry::metrics().replication_blocks_ahead.inc();
         true
     }
 
     /// Joins the block's download, or starts one.
-    fn run_flight(
+    fn join_or_start_flight(
         self: &Arc<Self>,
         wanted: Wanted,
         permits: Vec<OwnedSemaphorePermit>,
-        urgent: bool,
+        priority: Priority,
     ) -> Flight {
+        let is_urgent = priority == Priority::Demand;
         let mut flights = self.flights.lock();
         match flights.entry(wanted.cid) {
             Entry::Occupied(flight) => {
-                if urgent {
+                if is_urgent {
                     flight.get().urgent.send_replace(true);
                 }
                 flight.get().clone()
@@ -332,7 +344,7 @@ impl Fetcher {
             Entry::Vacant(vacant) => {
                 let (sender, finished) = watch::channel(None);
                 let (early_sender, early) = watch::channel(None);
-                let urgent = Arc::new(watch::Sender::new(urgent));
+                let urgent = Arc::new(watch::Sender::new(is_urgent));
                 let urgency = urgent.subscribe();
                 let guard = FlightGuard {
                     fetcher: Arc::clone(self),

@@ -180,7 +180,11 @@ impl<'r> HedgedRead<'r> {
                 }
                 for slower in &self.pending {
                     let waited = slower.since.elapsed();
-                    self.fetcher.registry.late(&slower.source.id, self.wanted.bytes, waited);
+                    self.fetcher.registry.note_slow_read(
+                        &slower.source.id,
+                        self.wanted.bytes,
+                        waited,
+                    );
                 }
                 return ReadOutcome {
                     result: Ok(data),
@@ -239,7 +243,7 @@ impl<'r> HedgedRead<'r> {
         let suspect = self.wanted.whereabouts.root_at(&source.id);
         let (reason, is_corrupt) = match result {
             Ok(data) if self.fetcher.is_intact(id, &data).await => {
-                registry.answered(&source.id, data.len() as u64, latency);
+                registry.note_read(&source.id, data.len() as u64, latency);
                 telemetry::metrics().backend_read(source.id.as_str(), data.len() as u64);
                 return Some(data);
             }
@@ -247,7 +251,7 @@ impl<'r> HedgedRead<'r> {
             Err(error) => {
                 registry.failed(&source.id, &error);
                 if error.kind == ErrorKind::NotFound && source.should_have {
-                    registry.misled(&source.id, ReadFault::Missing);
+                    registry.note_read_fault(&source.id, ReadFault::Missing);
                     if suspect.is_some() {
                         self.note_damage(source.clone(), suspect);
                     }
@@ -261,7 +265,7 @@ impl<'r> HedgedRead<'r> {
         if is_corrupt {
             telemetry::metrics().replication_copies_corrupt.inc();
             tracing::error!(backend = %source.id, cid = %id, "a replica returned a corrupt block");
-            registry.misled(&source.id, ReadFault::WrongBytes);
+            registry.note_read_fault(&source.id, ReadFault::WrongBytes);
             self.note_damage(source, suspect);
         }
         None

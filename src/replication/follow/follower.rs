@@ -15,7 +15,7 @@ use super::mirror;
 use super::patched::{PatchedFiles, patched_files};
 use super::peers::Watermark;
 use super::poll::BackendCursor;
-use super::spool::RecordSpool;
+use super::spool::{Durability, RecordSpool};
 use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::metadata::checkpoint::{
     Manifest, RowSet, TreeUpdate, continued_checkpoint, decode_rows, read_delta,
@@ -244,7 +244,7 @@ impl Follower {
         if count >= MAX_RECEIVED_RECORDS || bytes >= MAX_RECEIVED_BYTES {
             return Err(refuse("this node is too far behind the leader's checkpoints").into());
         }
-        Ok(received.insert(&record, true)?)
+        Ok(received.insert(&record, Durability::Synced)?)
     }
 
     /// Reads the backends and applies what is new. Returns whether the tree then has everything that
@@ -306,7 +306,7 @@ impl Follower {
         let sources = self.read_backends(tail, poll)?;
         if poll.is_final {
             for record in self.received.lock().all() {
-                self.spool.lock().insert(&record.read()?, false)?;
+                self.spool.lock().insert(&record.read()?, Durability::Unsynced)?;
             }
         }
 

@@ -184,6 +184,7 @@ pub(super) fn patched_files(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replication::follow::spool::Durability;
     use crate::replication::journal::record::{Edit, Header, Patch, Record};
     use crate::types::{Timestamp, WriterId};
 
@@ -224,7 +225,7 @@ mod tests {
                     patches: vec![Patch { chain: 7, index, edit }],
                 };
                 let record = Record::decode(&header.encode(b"", &data).unwrap()).unwrap().unwrap();
-                spool.insert(&record, false).unwrap();
+                spool.insert(&record, Durability::Unsynced).unwrap();
             }
 
             let size = model.len() as u64;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::{try_join, try_join_all};
 use parking_lot::Mutex;
 
-use super::spool::RecordSpool;
+use super::spool::{Durability, RecordSpool};
 use crate::backends::{BackendError, ErrorKind, JournalMode};
 use crate::replication::checkpoint::transfer::Source;
 use crate::replication::error::ReplicationError;
@@ -131,7 +131,7 @@ impl BackendCursor {
                 {
                     if record.header.sequence > progress.last_record {
                         self.owner_is_stale = true;
-                        spool.lock().insert(record, false)?;
+                        spool.lock().insert(record, Durability::Unsynced)?;
                         progress.last_record = record.header.sequence;
                     }
                 }

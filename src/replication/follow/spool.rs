@@ -11,6 +11,13 @@ use crate::replication::error::ReplicationError;
 use crate::replication::journal::record::{Edit, Header, Record};
 use crate::types::WriterId;
 
+/// Whether a spooled record must survive a power failure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Durability {
+    Synced,
+    Unsynced,
+}
+
 /// A record on the local disk. Its file is deleted only when nothing else refers to it.
 #[derive(Debug)]
 pub(super) struct Spooled {
@@ -77,7 +84,7 @@ impl RecordSpool {
     }
 
     /// Adds a record unless it is present. With `sync`, it survives a power failure.
-    pub fn insert(&mut self, record: &Record, sync: bool) -> std::io::Result<()> {
+    pub fn insert(&mut self, record: &Record, durability: Durability) -> std::io::Result<()> {
         let stream = record.header.stream;
         let sequence = record.header.sequence;
         if self.records.contains_key(&(stream, sequence)) {
@@ -87,7 +94,7 @@ impl RecordSpool {
         let path = self.dir.join(format!("{stream}.{sequence:012}"));
         let mut file = File::create(&path)?;
         file.write_all(&record.encoded)?;
-        if sync {
+        if durability == Durability::Synced {
             file.sync_all()?;
             File::open(&self.dir)?.sync_all()?;
         }

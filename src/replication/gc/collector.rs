@@ -290,7 +290,7 @@ impl BackendCollector {
             tracing::warn!(backend = %id, %error, "cannot read the list of condemned blocks; restarting their grace period");
             Vec::new()
         });
-        condemned::by_block(blocks)
+        condemned::times_by_key(blocks)
     }
 }
 

@@ -134,7 +134,7 @@ pub fn store(dir: &Path, id: &BackendId, blocks: &[Condemned], now_s: i64) -> st
 }
 
 /// Indexes the condemnation times by block key.
-pub(super) fn by_block(blocks: Vec<Condemned>) -> HashMap<[u8; 32], i64> {
+pub(super) fn times_by_key(blocks: Vec<Condemned>) -> HashMap<[u8; 32], i64> {
     blocks.into_iter().map(|block| (key(&block.cid), block.since_s)).collect()
 }
 

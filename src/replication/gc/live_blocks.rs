@@ -71,7 +71,7 @@ impl Pass<'_> {
             }
             self.check_running()
         })?;
-        if let Some(reason) = lost_files::objection(namespace, &lost)? {
+        if let Some(reason) = lost_files::refusal_reason(namespace, &lost)? {
             return Err(self.refusal(reason));
         }
 

@@ -12,7 +12,7 @@ use crate::types::{Cid, Ino, printable_path};
 const PATHS_MAX: usize = 5;
 
 /// Returns why the contents `lost` stop a pass, or `None` if no file or snapshot has one.
-pub(super) fn objection(
+pub(super) fn refusal_reason(
     namespace: &Namespace,
     lost: &HashSet<Cid>,
 ) -> Result<Option<String>, MetadataError> {

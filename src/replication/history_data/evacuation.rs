@@ -1,6 +1,6 @@
 //! Finds the versions in restore points that depend on some locations, and copies them elsewhere.
 
-use super::rounds::{Round, copy_in_rounds, one_backend_for};
+use super::rounds::{Round, copy_in_rounds, sole_destination};
 use super::upload::upload;
 use crate::metadata::{ContentRecord, MetadataError, Need};
 use crate::replication::error::{ReplicationError, Result};
@@ -89,7 +89,7 @@ impl<'e> Evacuation<'e> {
                 return;
             }
 
-            let backend = one_backend_for(self.shared, &locations, root, record, successor);
+            let backend = sole_destination(self.shared, &locations, root, record, successor);
             let local = if record.is_here() { None } else { locations.local_replica() };
             if let Some(number) = backend.or(local) {
                 round.add(&locations.all[number].id, root);

@@ -50,7 +50,7 @@ pub(super) fn copy_in_rounds(
 }
 
 /// Returns the number of the backend that would get the only copy of a content.
-pub(super) fn one_backend_for(
+pub(super) fn sole_destination(
     shared: &Shared,
     locations: &Locations,
     root: &Cid,

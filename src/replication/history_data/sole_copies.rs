@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::rounds::{Round, copy_in_rounds, one_backend_for};
+use super::rounds::{Round, copy_in_rounds, sole_destination};
 use super::upload::upload;
 use crate::metadata::{ContentRecord, MetadataError, Need};
 use crate::replication::error::ReplicationError;
@@ -107,7 +107,7 @@ fn destination(
     if !is_writer {
         return None;
     }
-    one_backend_for(shared, locations, root, record, None)
+    sole_destination(shared, locations, root, record, None)
 }
 
 fn plan(shared: &Shared) -> Result<Round, MetadataError> {

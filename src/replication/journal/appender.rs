@@ -142,7 +142,7 @@ impl Appender {
         checkpointer.streams().writing(batch, segment);
 
         let start = self.shared.clock.instant();
-        if !create(&calls, store, &id.name(), &data)? {
+        if !create_segment_once(&calls, store, &id.name(), &data)? {
             return fail_as_taken(id);
         }
 
@@ -165,7 +165,7 @@ impl Appender {
 }
 
 /// Creates a segment. It may exist already because the response to an earlier attempt was lost.
-fn create(
+fn create_segment_once(
     calls: &BackendCalls,
     store: &dyn JournalStore,
     name: &str,

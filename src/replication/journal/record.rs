@@ -10,8 +10,10 @@ use crate::metadata::MetadataError;
 use crate::types::{Timestamp, WriterId, cid};
 
 const FORMAT: u32 = 1;
+/// The length of the SHA-256 checksum that follows the magic.
+const CHECKSUM_LEN: usize = 32;
 /// The checksum covers everything from this offset.
-const CHECKED_FROM: usize = MAGIC.len() + 32;
+const CHECKED_FROM: usize = MAGIC.len() + CHECKSUM_LEN;
 /// The magic, the checksum, the format, and the lengths of the header, the rows and the data.
 pub(super) const PREFIX_LEN: usize = CHECKED_FROM + 16;
 
@@ -56,7 +58,7 @@ pub(crate) struct Header {
 
 /// Joins a record's header, rows and data behind their prefix.
 pub(super) fn with_checksum(parts: [&[u8]; 3]) -> std::io::Result<Bytes> {
-    let mut prefix = [&MAGIC[..], &[0; 32], &FORMAT.to_le_bytes()].concat();
+    let mut prefix = [&MAGIC[..], &[0; CHECKSUM_LEN], &FORMAT.to_le_bytes()].concat();
     for part in parts {
         prefix.extend(u32::try_from(part.len()).map_err(std::io::Error::other)?.to_le_bytes());
     }

@@ -59,7 +59,7 @@ pub(super) struct Batch {
 }
 
 /// A backend's current run, with the records that wait to be written.
-struct Active {
+struct ActiveRun {
     backend: Weak<dyn Backend>,
     down: Cancel,
     run: Run,
@@ -70,7 +70,7 @@ struct Active {
     last_write: Option<Instant>,
 }
 
-impl Active {
+impl ActiveRun {
     /// Begins a run with the record that follows `after`.
     fn new(target: &Target, after: u64) -> Self {
         let run = Run { after, stored: 0, anchor: 0 };
@@ -103,12 +103,12 @@ impl Active {
 }
 
 /// A segment whose write has begun, and the last record that was sent to it.
-struct Written {
+struct WrittenSegment {
     segment: Segment,
     last_record: u64,
 }
 
-impl Written {
+impl WrittenSegment {
     fn weight(&self) -> u64 {
         self.segment.len.max(MIN_SEGMENT_WEIGHT)
     }
@@ -117,10 +117,10 @@ impl Written {
 /// This session's stream on one backend.
 #[derive(Default)]
 struct Stream {
-    active: Option<Active>,
+    active: Option<ActiveRun>,
     failed_at: Option<Instant>,
     has_appender: bool,
-    written: Vec<Written>,
+    written: Vec<WrittenSegment>,
     /// The total weight of `written`.
     bytes: u64,
     /// The segments of other sessions.
@@ -221,7 +221,7 @@ impl Streams {
     }
 
     /// Ends the stream's run if `ends` returns true for it. Returns whether it did.
-    fn end_if(&self, stream: &mut Stream, ends: impl FnOnce(&mut Active) -> bool) -> bool {
+    fn end_if(&self, stream: &mut Stream, ends: impl FnOnce(&mut ActiveRun) -> bool) -> bool {
         let ended = stream.active.take_if(ends).is_some();
         if ended {
             self.interrupted.store(true, Ordering::Release);
@@ -275,7 +275,7 @@ impl Streams {
                 || active.queued_bytes() > MAX_QUEUED_BYTES
         });
 
-        let active = stream.active.get_or_insert_with(|| Active::new(target, header.previous));
+        let active = stream.active.get_or_insert_with(|| ActiveRun::new(target, header.previous));
         active.queued.stored = header.sequence;
         active.queued.anchor = header.anchor;
         active.queue.push(record.clone());
@@ -342,7 +342,7 @@ impl Streams {
     pub(super) fn writing(&self, batch: &Batch, segment: Segment) {
         let mut streams = self.by_backend.lock();
         let stream = streams.entry(batch.target.id.clone()).or_default();
-        let written = Written { segment, last_record: batch.run.stored };
+        let written = WrittenSegment { segment, last_record: batch.run.stored };
         let is_append = stream.written.pop_if(|last| last.segment.id == segment.id).is_some();
         if !is_append {
             stream.bytes += written.weight();
@@ -391,7 +391,7 @@ impl Streams {
         stream.foreign =
             others.iter().filter(|segment| !segment.is_fence()).map(|segment| segment.id).collect();
 
-        let is_lost = stream.written.iter().any(|Written { segment, last_record }| {
+        let is_lost = stream.written.iter().any(|WrittenSegment { segment, last_record }| {
             run.is_some_and(|run| (run.after + 1..=run.stored).contains(last_record))
                 && !found.contains(&(segment.id.number, segment.len))
         });
@@ -418,7 +418,7 @@ impl Streams {
             if let Some(stream) = self.by_backend.lock().get_mut(id) {
                 stream.foreign.retain(|segment| !batch.contains(segment));
                 stream.written.retain(|written| !batch.contains(&written.segment.id));
-                stream.bytes = stream.written.iter().map(Written::weight).sum();
+                stream.bytes = stream.written.iter().map(WrittenSegment::weight).sum();
             }
         }
 
@@ -431,9 +431,9 @@ mod tests {
     use super::*;
     use crate::runtime::PausedClock;
 
-    fn paced_run(last_write: Instant) -> Active {
+    fn paced_run(last_write: Instant) -> ActiveRun {
         let run = Run { after: 0, stored: 1, anchor: 1 };
-        Active {
+        ActiveRun {
             backend: Weak::<crate::backends::MemoryBackend>::new(),
             down: Cancel::default(),
             run,

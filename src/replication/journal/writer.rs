@@ -83,7 +83,7 @@ struct Pending {
 
 /// The last capture that succeeded.
 #[derive(Default)]
-struct Built {
+struct LastCapture {
     capture: u64,
     ticket: Ticket,
 }
@@ -96,7 +96,7 @@ pub(crate) struct Journal {
     shared: Arc<Shared>,
     checkpointer: Arc<Checkpointer>,
     pending: OrderedMutex<Pending>,
-    built: OrderedMutex<Built>,
+    built: OrderedMutex<LastCapture>,
     /// The highest record and anchor of any acknowledgement.
     acknowledged: AtomicU64,
     acknowledged_anchor: AtomicU64,
@@ -115,7 +115,7 @@ impl Journal {
             shared: Arc::clone(&replicator.shared),
             checkpointer: Arc::clone(checkpointer),
             pending: OrderedMutex::new(&PENDING, Pending::default()),
-            built: OrderedMutex::new(&BUILT, Built::default()),
+            built: OrderedMutex::new(&BUILT, LastCapture::default()),
             acknowledged: AtomicU64::new(0),
             acknowledged_anchor: AtomicU64::new(0),
             stop: Cancel::default(),
@@ -322,7 +322,7 @@ impl Journal {
 
         let locations = shared.registry.locations();
         let progress = LevelProgress::of_write(&record, policy, &locations);
-        let awaited = shared.registry.voting.awaited();
+        let awaited = shared.registry.voting.awaited_backends();
         if awaited.is_empty() {
             return Ok(Some(progress));
         }
@@ -415,7 +415,7 @@ impl Journal {
 
     /// Captures the changes since the last record, makes them durable locally, and queues their record
     /// for `targets`. The caller holds the `built` lock.
-    fn build(&self, targets: &[Target]) -> Result<Built> {
+    fn build(&self, targets: &[Target]) -> Result<LastCapture> {
         debug_assert!(self.built.is_locked(), "a record is built outside the group commit");
 
         let namespace = &self.shared.namespace;
@@ -430,7 +430,7 @@ impl Journal {
         let data = std::mem::take(&mut pending.data);
         let ticket =
             Ticket { record: capture.sequence, anchor: capture.anchor, patches_after: None };
-        let built = Built { capture: pending.captures, ticket };
+        let built = LastCapture { capture: pending.captures, ticket };
         drop(pending);
         failpoint::reach("journal.record.captured");
 
@@ -504,7 +504,7 @@ impl Journal {
                     stored.push(target);
                 } else if run.is_some_and(|run| ticket.is_within(&run)) {
                     expected.push(target);
-                } else if voting.awaited().contains(&target.id) {
+                } else if voting.awaited_backends().contains(&target.id) {
                     return Ok(Receipt::Refused);
                 }
             }

@@ -62,12 +62,21 @@ pub(crate) enum ClaimState<'c> {
 }
 
 #[derive(Clone)]
-struct Held {
+struct HeldClaim {
     epoch: u64,
     /// The value of the claim, which no other session's claim has.
     record: Cid,
     settings: serde_json::Value,
     is_released: bool,
+}
+
+/// What the owner record tells other sessions about a claim.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ClaimStatus {
+    /// The owner is using the backend.
+    Active,
+    /// The owner has finished with the backend, so the next one need not wait for a ping.
+    Released,
 }
 
 /// The claims of one writer session.
@@ -81,7 +90,7 @@ pub(crate) struct Ownership {
     /// The epoch of an elected leader, which it uses for every claim.
     elected: Option<u64>,
     beacon: Mutex<Option<Beacon>>,
-    held: Mutex<HashMap<BackendId, Held>>,
+    held: Mutex<HashMap<BackendId, HeldClaim>>,
     /// Orders the writes of each backend's record, so that older settings never replace newer ones.
     publishing: Mutex<HashMap<BackendId, Arc<Mutex<()>>>>,
     /// Sessions that were found dead or were taken over. They are not pinged again.
@@ -238,7 +247,12 @@ impl Ownership {
             return Err(ReplicationError::Fenced { location, epoch: claim.epoch });
         }
 
-        self.publish(id, source, renewed.or(self.elected).unwrap_or_else(next), false)?;
+        self.publish(
+            id,
+            source,
+            renewed.or(self.elected).unwrap_or_else(next),
+            ClaimStatus::Active,
+        )?;
         for claim in &listed.all {
             self.supersede(claim);
         }
@@ -271,7 +285,7 @@ impl Ownership {
         if claims.pings.is_empty() && held.settings == self.settings() {
             return Ok(());
         }
-        self.publish(id, source, held.epoch, false)?;
+        self.publish(id, source, held.epoch, ClaimStatus::Active)?;
         for ping in &claims.pings {
             source.discard_name(ping)?;
         }
@@ -294,7 +308,7 @@ impl Ownership {
         }
 
         let Some(epoch) = self.held.lock().get(id).map(|held| held.epoch) else { return Ok(()) };
-        self.publish(id, source, epoch, true)
+        self.publish(id, source, epoch, ClaimStatus::Released)
     }
 
     /// Withdraws the release of a claim that is still held, as on an ejected disk that has returned.
@@ -302,7 +316,7 @@ impl Ownership {
         let released =
             self.held.lock().get(id).filter(|held| held.is_released).map(|held| held.epoch);
         let Some(epoch) = released else { return Ok(()) };
-        self.publish(id, source, epoch, false)
+        self.publish(id, source, epoch, ClaimStatus::Active)
     }
 
     fn settings(&self) -> serde_json::Value {
@@ -315,8 +329,9 @@ impl Ownership {
         id: &BackendId,
         source: &Source<'_>,
         epoch: u64,
-        released: bool,
+        status: ClaimStatus,
     ) -> Result<()> {
+        let released = status == ClaimStatus::Released;
         let lock = Arc::clone(self.publishing.lock().entry(id.clone()).or_default());
         let _publishing = lock.lock();
         let settings = self.settings();
@@ -344,9 +359,10 @@ impl Ownership {
 
         let name = claim_name(&self.volume, epoch, &self.session);
         source.call(source.backend.put_name(&name, &value))?;
-        self.held
-            .lock()
-            .insert(id.clone(), Held { epoch, record: value, settings, is_released: released });
+        self.held.lock().insert(
+            id.clone(),
+            HeldClaim { epoch, record: value, settings, is_released: released },
+        );
         Ok(())
     }
 

@@ -312,6 +312,16 @@ pub(crate) fn newest_local_head(checkpoints: &Path) -> Result<Option<Head>> {
     Ok(Some(Head::decode(manifest.encode()?.into())?))
 }
 
+/// Returns the backends that a manifest lists, without credentials. Skips any whose id is invalid.
+fn backend_specs(manifest: &Manifest) -> Vec<BackendSpec> {
+    manifest
+        .backends
+        .iter()
+        .filter_map(|(id, url)| Some(BackendSpec { id: id.parse().ok()?, url: url.clone() }))
+        .map(|spec| spec.without_auth())
+        .collect()
+}
+
 /// Loads a head, whose files are in `checkpoints`, into an empty tree. `own` means that this volume
 /// directory wrote the head, so its records of local replicas are kept.
 pub(crate) fn load_head(
@@ -361,12 +371,7 @@ pub(crate) fn load_head(
         .policy
         .parse()
         .map_err(|error| ReplicationError::Io(std::io::Error::other(error)))?;
-    let backends = manifest
-        .backends
-        .iter()
-        .filter_map(|(id, url)| Some(BackendSpec { id: id.parse().ok()?, url: url.clone() }))
-        .map(|spec| spec.without_auth())
-        .collect();
+    let backends = backend_specs(&manifest);
 
     let definitions = manifest.policies.clone();
     let recovered = Recovered {

@@ -26,7 +26,8 @@ pub(crate) struct PendingRollback {
 
 impl PendingRollback {
     pub(super) fn begin(namespace: &Namespace) -> Result<(), MetadataError> {
-        let roots: Vec<_> = unplaced_contents(namespace)?.iter().map(Cid::to_string).collect();
+        let roots: Vec<_> =
+            contents_without_replica(namespace)?.iter().map(Cid::to_string).collect();
         for (page, roots) in roots.chunks(PAGE).enumerate() {
             namespace.notes.write(&Note::UnrecordedContents(page), &roots)?;
         }
@@ -65,7 +66,7 @@ impl PendingRollback {
         now: Timestamp,
     ) -> Result<Option<HashSet<Cid>>, ReplicationError> {
         let found = find_unrecorded_copies(namespace, survey, now)?;
-        let unplaced = unplaced_contents(namespace)?;
+        let unplaced = contents_without_replica(namespace)?;
         if !found.is_conclusive {
             return Ok(None);
         }
@@ -74,7 +75,9 @@ impl PendingRollback {
 }
 
 /// Returns the referenced contents that have no good replica, and no record of one on a backend.
-pub(super) fn unplaced_contents(namespace: &Namespace) -> Result<HashSet<Cid>, MetadataError> {
+pub(super) fn contents_without_replica(
+    namespace: &Namespace,
+) -> Result<HashSet<Cid>, MetadataError> {
     let mut roots = HashSet::new();
     namespace.each_content(&mut |root, record| {
         let is_placed =

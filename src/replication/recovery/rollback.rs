@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use std::ops::ControlFlow;
 
 use super::loss_list::{Loss, LossList, path_of_entry};
-use super::pending::unplaced_contents;
+use super::pending::contents_without_replica;
 use super::survey::Survey;
 use crate::content::is_self_contained;
 use crate::metadata::{
@@ -253,7 +253,7 @@ pub(crate) fn remove_unsent(
     now: Timestamp,
 ) -> Result<NamedFiles> {
     let mut removed = NamedFiles::default();
-    for file in names_of_contents(namespace, &unplaced_contents(namespace)?)? {
+    for file in names_of_contents(namespace, &contents_without_replica(namespace)?)? {
         if file.kind != FileKind::File || is_cached(&file.root)? {
             continue;
         }

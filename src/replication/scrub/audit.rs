@@ -54,7 +54,7 @@ pub(crate) fn audit_sample(
     leaves: usize,
     random: &mut fastrand::Rng,
 ) -> Result<(Found, u64), ReplicationError> {
-    // Reading settles any other response.
+    // A file of one block needs no read if no sample is wanted and the block is reported present.
     if leaves == 0
         && root.codec() == cid::RAW
         && matches!(calls.wait(backend.presence(&[*root]))?[..], [Presence::Present(_)])

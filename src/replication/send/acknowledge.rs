@@ -52,8 +52,10 @@ pub(crate) async fn wait(
 ) -> Result<WriteResult, ReplicationError> {
     let mut voters = VoterWait::new(&shared.registry, &policy);
     voters.refuse_exclusion()?;
-    let deadline =
-        LevelDeadline::new(patience.under(&shared.registry.voting), shared.options.level_deadline);
+    let deadline = LevelDeadline::new(
+        patience.adjusted_for(&shared.registry.voting),
+        shared.options.level_deadline,
+    );
     let space_deadline = LevelDeadline::new(Patience::WhileUploading, SPACE_PATIENCE);
     let mut lateness = Lateness { deadline, space_deadline, earlier_tries: None };
 

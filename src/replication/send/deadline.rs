@@ -15,7 +15,7 @@ pub(crate) enum Patience {
 
 impl Patience {
     /// A write that the in-sync set must have cannot be left to the queue, so it waits for its uploads.
-    pub(in crate::replication) fn under(self, voting: &Voting) -> Self {
+    pub(in crate::replication) fn adjusted_for(self, voting: &Voting) -> Self {
         if voting.is_enforced() { Self::WhileUploading } else { self }
     }
 }

@@ -27,7 +27,7 @@ pub(super) fn writable_voter(backend: &dyn Backend) -> Option<&dyn Voter> {
 }
 
 /// Awaits a request, and fails with `Timeout` after [`DEADLINE`].
-pub(super) async fn in_time(request: Request<'_>) -> Result<Vote, BackendError> {
+pub(super) async fn with_deadline(request: Request<'_>) -> Result<Vote, BackendError> {
     let timed_out =
         || BackendError::new(ErrorKind::Timeout, format!("no response within {DEADLINE:?}"));
     tokio::time::timeout(DEADLINE, request).await.map_err(|_| timed_out())?
@@ -50,7 +50,7 @@ impl Ballot {
     ) -> Self {
         let call = |surveyed: &'s Surveyed| {
             let sent = request(surveyed.backend.as_ref())?;
-            Some(async move { (surveyed, in_time(sent).await) })
+            Some(async move { (surveyed, with_deadline(sent).await) })
         };
 
         let responses = survey.bridge.block_on(join_all(survey.backends.iter().filter_map(call)));
@@ -101,7 +101,7 @@ impl Ballot {
     pub fn begin(self, survey: &Survey, voting: &Voting, term: Term) -> Self {
         let is_forced = self.election().is_some_and(|election| election.obstacle().is_some());
         let inherited = if is_forced { Some(InSyncSet::default()) } else { self.newest };
-        let set = voting.lead(term, inherited.as_ref());
+        let set = voting.begin_leading(term, inherited.as_ref());
         Self::collect(survey, voting, |backend| {
             let voter = writable_voter(backend)?;
             inherited.is_some().then(|| voter.advance(Some(&set)))

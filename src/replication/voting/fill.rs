@@ -40,7 +40,7 @@ impl Fill {
         if self.has_stale_records {
             shared.namespace.forget_backend(&self.id)?;
         } else {
-            self.check_records()?;
+            self.forget_absent_replicas()?;
         }
 
         self.checkpointer.serve_backends();
@@ -49,7 +49,10 @@ impl Fill {
         self.await_contents()?;
 
         // From here on, every new write waits for the store. The second pass covers the earlier ones.
-        shared.registry.voting.change(|roster| roster.joining.insert(self.store, self.id.clone()));
+        shared
+            .registry
+            .voting
+            .update_roster(|roster| roster.joining.insert(self.store, self.id.clone()));
         self.await_chains()?;
         self.await_contents()?;
         self.await_checkpoint()
@@ -71,7 +74,7 @@ impl Fill {
 
     /// Deletes the records of the replicas that the store lacks. It may have been wiped while no set
     /// had its id, or restored from an image, which keeps its id.
-    fn check_records(&self) -> Result<()> {
+    fn forget_absent_replicas(&self) -> Result<()> {
         let shared = &self.replicator.shared;
         let (backend, down) =
             shared.registry.get_with_cancel(&self.id).ok_or(ReplicationError::WentDown)?;

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::ballot::{in_time, voter_of};
+use super::ballot::{voter_of, with_deadline};
 use super::liveness::silence;
 use crate::backends::ErrorKind;
 use crate::replication::error::ReplicationError;
@@ -77,7 +77,7 @@ impl Heartbeat {
         let sent = self.clock.instant();
         voting.liveness.sent(&self.id, sent);
 
-        let vote = match replicator.shared.calls.until(down).wait(in_time(request)) {
+        let vote = match replicator.shared.calls.until(down).wait(with_deadline(request)) {
             Ok(vote) => vote,
             Err(ReplicationError::Backend(error)) => {
                 if error.kind != ErrorKind::Timeout {

@@ -8,11 +8,11 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use uuid::Uuid;
 
-use super::ballot::{in_time, writable_voter};
+use super::ballot::{with_deadline, writable_voter};
 use super::fill::Fill;
 use super::heartbeat::Heartbeat;
 use super::liveness::silence;
-use super::rules::{MIN_VOTERS, Observed, Roster};
+use super::rules::{MIN_VOTERS, Roster, StoreObservations};
 use crate::backends::BackendSpec;
 use crate::backends::journal::vote::{InSyncSet, Stores};
 use crate::replication::backend::registry::Registry;
@@ -136,7 +136,7 @@ impl Keeper {
         wanted.retain(|store, _| observed.usable.contains(store));
         observed.filled = self.run_fills(&wanted, &roster)?;
 
-        let proposal = voting.change(|roster| {
+        let proposal = voting.update_roster(|roster| {
             roster.joining.retain(|store, _| self.fills.contains_key(store));
             roster.propose(&observed)
         });
@@ -211,7 +211,7 @@ impl Keeper {
     }
 
     /// Finds the usable stores, and notes whether enough members accept writes.
-    fn observe(&self, stores: &Stores, roster: &Roster) -> Observed {
+    fn observe(&self, stores: &Stores, roster: &Roster) -> StoreObservations {
         let voting = &self.registry.voting;
         let locations = self.registry.locations();
         let markers = self.registry.markers();
@@ -241,7 +241,10 @@ impl Keeper {
         };
         let usable =
             stores.iter().filter(accepts).filter(|store| is_prompt(store) || is_loading(store));
-        Observed { usable: usable.map(|(store, _)| *store).collect(), ..Observed::default() }
+        StoreObservations {
+            usable: usable.map(|(store, _)| *store).collect(),
+            ..StoreObservations::default()
+        }
     }
 
     /// Keeps a fill running for each of `wanted`. Returns those that have succeeded.
@@ -302,12 +305,12 @@ impl Keeper {
         let store = async |(store, id): (&Uuid, &BackendId)| {
             let backend = registry.get(id).filter(|backend| backend.id() == Some(*store));
             let voter = backend.as_deref().and_then(writable_voter).ok_or_else(silence)?;
-            in_time(voter.advance(Some(set))).await
+            with_deadline(voter.advance(Some(set))).await
         };
 
         self.replicator.shared.calls.wait(try_join_all(members().map(store)))?;
         registry.voting.learn(Some(set));
-        registry.voting.change(Roster::commit);
+        registry.voting.update_roster(Roster::commit);
 
         for (_, id) in before.in_sync.iter().filter(|(store, _)| !set.members.contains(store)) {
             // This ends the calls to it, and the waits of a level that counts on it.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use fastrand::Rng;
 use uuid::Uuid;
 
-use super::rules::{Election, Observed, Roster};
+use super::rules::{Election, Roster, StoreObservations};
 use crate::backends::journal::vote::{InSyncSet, Stores, Term, Vote};
 use crate::types::{BackendId, VolumeId, WriterId};
 
@@ -169,7 +169,7 @@ impl Model {
         let leaving =
             voters.filter(|_| roster.set.voters.len() > 2 && self.random.u8(..12) == 0).collect();
         if let Some(set) =
-            roster.propose(&Observed { usable, filled: leader.filled.clone(), leaving })
+            roster.propose(&StoreObservations { usable, filled: leader.filled.clone(), leaving })
         {
             leader.filled.retain(|store, _| !set.members.contains(store));
             leader.requests = set.members.into_iter().map(Some).chain([None]).collect();

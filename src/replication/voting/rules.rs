@@ -57,7 +57,7 @@ impl Election {
 
 /// The leader's observations of the stores.
 #[derive(Debug, Default)]
-pub(super) struct Observed {
+pub(super) struct StoreObservations {
     /// Those that respond and accept writes.
     pub usable: BTreeSet<Uuid>,
     /// The joining stores that have received all earlier writes.
@@ -126,7 +126,7 @@ impl Roster {
     }
 
     /// Returns the largest set for `voters`, unless it would be no majority.
-    fn set_for(&self, voters: Stores, observed: &Observed) -> Option<InSyncSet> {
+    fn largest_set_for(&self, voters: Stores, observed: &StoreObservations) -> Option<InSyncSet> {
         let is_member = |store: &Uuid| {
             observed.usable.contains(store)
                 && (self.in_sync.contains_key(store) || observed.filled.contains_key(store))
@@ -137,11 +137,11 @@ impl Roster {
     }
 
     /// Adds or removes one voter, so that the old and the new majorities intersect.
-    fn with_other_voters(&self, observed: &Observed) -> Option<InSyncSet> {
+    fn next_voter_change(&self, observed: &StoreObservations) -> Option<InSyncSet> {
         let voters = &self.set.voters;
         if voters.is_empty() {
             return self
-                .set_for(observed.filled.clone(), observed)
+                .largest_set_for(observed.filled.clone(), observed)
                 .filter(|set| set.members.len() >= MIN_VOTERS);
         }
 
@@ -151,7 +151,7 @@ impl Roster {
             rest.remove(store);
             // A wiped store stays a voter until its replacement is filled.
             if (observed.leaving.contains(store) || new.clone().any(|(_, other)| other == id))
-                && let Some(set) = self.set_for(rest, observed)
+                && let Some(set) = self.largest_set_for(rest, observed)
             {
                 return Some(set);
             }
@@ -160,14 +160,14 @@ impl Roster {
         let (store, id) = new.find(|(_, id)| voters.values().all(|taken| taken != *id))?;
         let mut more = voters.clone();
         more.insert(*store, id.clone());
-        self.set_for(more, observed)
+        self.largest_set_for(more, observed)
     }
 
     /// Returns the set to write to etcd and then to all of its members, if any.
-    pub fn propose(&mut self, observed: &Observed) -> Option<InSyncSet> {
+    pub fn propose(&mut self, observed: &StoreObservations) -> Option<InSyncSet> {
         // The voters change only after the previous change has been committed.
-        let changed = if self.is_committed { self.with_other_voters(observed) } else { None };
-        let next = changed.or_else(|| self.set_for(self.set.voters.clone(), observed))?;
+        let changed = if self.is_committed { self.next_voter_change(observed) } else { None };
+        let next = changed.or_else(|| self.largest_set_for(self.set.voters.clone(), observed))?;
         if next == self.set && self.is_committed {
             return None;
         }

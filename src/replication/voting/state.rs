@@ -18,7 +18,7 @@ pub(crate) struct Voting {
     clock: Arc<dyn Clock>,
     pub liveness: Arc<Liveness>,
     /// The newest set that etcd or a store has reported.
-    known: Mutex<Option<InSyncSet>>,
+    newest_set: Mutex<Option<InSyncSet>>,
     /// Present in a leader's session.
     roster: watch::Sender<Option<Arc<Roster>>>,
     /// When each store last held up a write that a majority had.
@@ -34,7 +34,7 @@ impl Voting {
         Self {
             liveness: Arc::new(Liveness::new(Arc::clone(&clock))),
             clock,
-            known: Mutex::default(),
+            newest_set: Mutex::default(),
             roster: watch::Sender::default(),
             stragglers: Mutex::default(),
             filling: Mutex::default(),
@@ -50,25 +50,25 @@ impl Voting {
     /// Remembers a reported set, if it is newer than the known one.
     pub fn learn(&self, set: Option<&InSyncSet>) {
         if let Some(set) = set {
-            set.update(&mut self.known.lock());
+            set.update(&mut self.newest_set.lock());
         }
     }
 
     pub fn known(&self) -> Option<InSyncSet> {
-        self.known.lock().clone()
+        self.newest_set.lock().clone()
     }
 
     pub fn has_voters(&self) -> bool {
-        self.known.lock().as_ref().is_some_and(|set| !set.voters.is_empty())
+        self.newest_set.lock().as_ref().is_some_and(|set| !set.voters.is_empty())
     }
 
     /// Returns whether the in-sync set has all that the session of `writer` has acknowledged.
     pub fn covers(&self, writer: WriterId) -> bool {
-        self.known.lock().as_ref().is_some_and(|set| set.streams.contains(&writer.stream()))
+        self.newest_set.lock().as_ref().is_some_and(|set| set.streams.contains(&writer.stream()))
     }
 
     /// Makes this a leader's session. Returns the set with which it begins.
-    pub(super) fn lead(&self, term: Term, inherited: Option<&InSyncSet>) -> InSyncSet {
+    pub(super) fn begin_leading(&self, term: Term, inherited: Option<&InSyncSet>) -> InSyncSet {
         let roster = Roster::new(term, inherited);
         let set = roster.set.clone();
         if inherited.is_some() {
@@ -83,7 +83,7 @@ impl Voting {
     }
 
     /// Changes the roster, and wakes the waiters if they may now proceed.
-    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Roster) -> T) -> Option<T> {
+    pub(super) fn update_roster<T>(&self, change: impl FnOnce(&mut Roster) -> T) -> Option<T> {
         let mut result = None;
         self.roster.send_if_modified(|roster| {
             let Some(roster) = roster else { return false };
@@ -107,7 +107,7 @@ impl Voting {
     }
 
     /// Returns the backends that they wait for.
-    pub fn awaited(&self) -> Vec<BackendId> {
+    pub fn awaited_backends(&self) -> Vec<BackendId> {
         self.roster().iter().flat_map(|roster| roster.awaited()).map(|(_, id)| id.clone()).collect()
     }
 

@@ -20,6 +20,7 @@ use super::upcoming::UpcomingLeaves;
 use crate::store::error::{Result, StoreError};
 use crate::store::index::Location;
 use crate::store::local::{LocalStore, PackTicket};
+use crate::store::segments::pack::IfPending;
 use crate::store::used_bytes::Reservation;
 use crate::telemetry;
 use crate::types::{Block, Cid, cid};
@@ -82,7 +83,7 @@ impl LocalStore {
 
         let ticket = {
             let recent = self.gate.read();
-            self.put(&recent, &[block], false)?
+            self.put(&recent, &[block], IfPending::Skip)?
         };
         drop(reservation);
         self.note_download(&block.cid)?;
@@ -96,7 +97,7 @@ impl LocalStore {
 
     fn reserve(&self, len: u64, limit: u64) -> Result<Option<Reservation<'_>>> {
         // The first call counts the segments.
-        self.used()?;
+        self.used_bytes()?;
         Ok(self.used.reserve(len, limit))
     }
 
@@ -116,7 +117,7 @@ impl LocalStore {
     /// Returns whether `bytes` more bytes would be admitted now. Never waits for eviction.
     pub fn has_room(&self, bytes: u64) -> bool {
         let is_within_budget = self.budget.as_ref().is_none_or(|budget| {
-            self.used().is_ok_and(|used| used.saturating_add(bytes) <= budget.bytes())
+            self.used_bytes().is_ok_and(|used| used.saturating_add(bytes) <= budget.bytes())
         });
         is_within_budget && self.admit(bytes, 0).is_ok()
     }

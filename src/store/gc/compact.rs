@@ -13,6 +13,7 @@ use crate::store::index::Location;
 use crate::store::layout;
 use crate::store::layout::SegmentKind;
 use crate::store::local::LocalStore;
+use crate::store::segments::pack::IfPending;
 use crate::types::{Block, Cid, SegmentId};
 
 /// Maximum index entries compacted per GC pass, to bound memory and time.
@@ -82,7 +83,7 @@ fn choose(
     let mut candidates = Vec::new();
     for id in files.difference(busy) {
         let Some(usage) = segment_usage.get(id) else { continue };
-        let allocated = store.allocated(*id)?;
+        let allocated = store.allocated_bytes(*id)?;
         let garbage = allocated.saturating_sub(usage.bytes);
         let is_worthwhile = match layout::kind(*id) {
             SegmentKind::Flat => garbage >= MIN_GARBAGE_BYTES && !store.is_passed_through(*id),
@@ -172,7 +173,7 @@ fn relocate(
             let ticket = {
                 let recent = store.gate.read();
                 let blocks: Vec<&Block> = batch.iter().collect();
-                store.put(&recent, &blocks, true)?
+                store.put(&recent, &blocks, IfPending::Rewrite)?
             };
             store.sync(ticket)?;
             failpoint::reach("store.compact.moved");

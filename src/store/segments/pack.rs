@@ -100,6 +100,15 @@ impl State {
     }
 }
 
+/// What an append does with a block that is pending: appended earlier, but not yet indexed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum IfPending {
+    /// The pending copy is used, and nothing is written.
+    Skip,
+    /// The block is written again, as a repair or a compaction requires.
+    Rewrite,
+}
+
 /// Appends to the open pack, and starts a new one when it is full.
 pub(crate) struct PackWriter {
     disk: Arc<dyn Disk>,
@@ -176,7 +185,7 @@ impl PackWriter {
 
     /// Appends blocks without consulting the index. Blocks that are already pending are skipped
     /// unless `rewrite` is set. Returns their locations and the ticket to sync.
-    pub fn append(&self, blocks: &[&Block], rewrite: bool) -> Result<(Vec<Location>, u64)> {
+    pub fn append(&self, blocks: &[&Block], if_pending: IfPending) -> Result<(Vec<Location>, u64)> {
         if blocks.iter().any(|block| block.data.len() > Block::MAX_LEN) {
             return Err(StoreError::TooLarge);
         }
@@ -199,7 +208,7 @@ impl PackWriter {
         let mut locations = Vec::with_capacity(blocks.len());
         let mut rest = blocks;
         while !rest.is_empty() {
-            let count = self.append_run(&mut state, rest, rewrite, &mut locations)?;
+            let count = self.append_run(&mut state, rest, if_pending, &mut locations)?;
             debug_assert!(count > 0, "an append made no progress");
             rest = &rest[count..];
         }
@@ -216,7 +225,7 @@ impl PackWriter {
         &self,
         state: &mut State,
         blocks: &[&Block],
-        rewrite: bool,
+        if_pending: IfPending,
         locations: &mut Vec<Location>,
     ) -> Result<usize> {
         let mut pack = match state.open.take() {
@@ -251,7 +260,7 @@ impl PackWriter {
 
             let known = fresh.get(&block.cid).copied().or_else(|| self.pending(&block.cid));
             let location = match known {
-                Some(location) if !rewrite => location,
+                Some(location) if if_pending == IfPending::Skip => location,
                 _ => {
                     begin_section(&mut buf, &block.cid.to_bytes(), block.data.len());
                     let data_start = buf.len() as u64;

@@ -13,6 +13,7 @@ use crate::store::cache::read_cache::Trust;
 use crate::store::error::{Result, StoreError};
 use crate::store::index::{IndexChange, Location};
 use crate::store::local::LocalStore;
+use crate::store::segments::pack::IfPending;
 use crate::store::staging::overlay::{Body, SealedLeaf, Staging};
 use crate::telemetry;
 use crate::types::{Block, Cid, RangeChecksums, SegmentId};
@@ -86,7 +87,7 @@ impl LocalStore {
                 let blocks = memory_blocks(staging, leaves)?;
                 let blocks: Vec<&Block> = blocks.iter().collect();
                 let recent = self.gate.read();
-                ticket = ticket.max(Some(self.put(&recent, &blocks, false)?));
+                ticket = ticket.max(Some(self.put(&recent, &blocks, IfPending::Skip)?));
             } else if !self.has_all(leaves)? {
                 flat.push(FlatFile { staging, leaves });
             }

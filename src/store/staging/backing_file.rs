@@ -464,8 +464,8 @@ fn copy_sparse(from: &dyn DiskFile, to: &dyn DiskFile) -> std::io::Result<()> {
     to.set_len(len)?;
     let mut buf = vec![0; 1 << 20];
     let mut position = 0;
-    while let Some(start) = from.seek(position, false)? {
-        let end = from.seek(start, true)?.unwrap_or(len);
+    while let Some(start) = from.next_data(position)? {
+        let end = from.next_hole(start)?.unwrap_or(len);
         position = start;
         while position < end {
             let wanted = (end - position).min(buf.len() as u64) as usize;

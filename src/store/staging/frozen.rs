@@ -174,9 +174,9 @@ impl FrozenFile {
         let mut position = range.start;
         let end = range.end.min(self.len);
         while position < end
-            && let Some(start) = self.live.seek(position, false)?.filter(|start| *start < end)
+            && let Some(start) = self.live.next_data(position)?.filter(|start| *start < end)
         {
-            position = self.live.seek(start, true)?.unwrap_or(end).clamp(start + 1, end);
+            position = self.live.next_hole(start)?.unwrap_or(end).clamp(start + 1, end);
             self.save(saved, start..position)?;
         }
         Ok(())
@@ -232,11 +232,11 @@ impl DiskFile for FrozenFile {
         if hole {
             return Ok((offset < self.len).then_some(self.len));
         }
-        let live = self.with_live(|live| live.seek(offset, false))?;
+        let live = self.with_live(|live| live.next_data(offset))?;
         let saved = self.saved.lock();
         saved.check()?;
         let earlier = match &saved.file {
-            Some(file) => file.seek(offset, false)?,
+            Some(file) => file.next_data(offset)?,
             None => None,
         };
         Ok(live.into_iter().chain(earlier).min().filter(|position| *position < self.len))

@@ -37,7 +37,7 @@ fn breaker_opens_on_failures_and_closes_on_success() {
         assert_eq!(fail(&registry, &id, ErrorKind::Other), BackendState::Degraded);
     }
 
-    registry.answered(&id, 1, Duration::from_millis(1));
+    registry.note_read(&id, 1, Duration::from_millis(1));
     assert_eq!(registry.statuses()[0].state, BackendState::Up);
 
     for _ in 0..4 {

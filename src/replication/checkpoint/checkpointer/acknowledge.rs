@@ -76,7 +76,7 @@ impl Checkpointer {
         async move {
             let mut voters = VoterWait::new(&this.registry, &policy);
             let mut deadline = LevelDeadline::new(
-                patience.under(&this.registry.voting),
+                patience.adjusted_for(&this.registry.voting),
                 this.options.level_deadline,
             );
 
@@ -136,7 +136,7 @@ impl Checkpointer {
 
     /// Like [`Checkpointer::quorum`], if `workers` other nodes also count as locations.
     pub(crate) fn quorum_with(&self, policy: &Policy, workers: usize) -> usize {
-        let locations = self.registry.prompt_places_now() + workers;
+        let locations = self.registry.prompt_domain_count() + workers;
         let with_workers = match policy.level {
             Level::Quorum => majority(locations),
             Level::All => locations,
@@ -189,7 +189,7 @@ impl Checkpointer {
             }
             Level::Quorum => {
                 let for_data = policy.copies_to_wait_for(locations, local_counts).min(locations);
-                majority(self.registry.prompt_places_now().max(for_data))
+                majority(self.registry.prompt_domain_count().max(for_data))
             }
             Level::All => locations,
         }

@@ -11,12 +11,12 @@ const MAX_UNFINISHED_UPLOADS: u32 = 3;
 
 /// One uninterrupted period in which a backend is open and reachable.
 #[derive(Clone)]
-pub(super) struct Opening {
+pub(super) struct ReachablePeriod {
     pub(super) backend: Weak<dyn Backend>,
     pub(super) down: Cancel,
 }
 
-impl Opening {
+impl ReachablePeriod {
     pub fn new(backend: &Arc<dyn Backend>, down: Cancel) -> Self {
         Self { backend: Arc::downgrade(backend), down }
     }
@@ -40,7 +40,7 @@ pub(super) struct Peer {
     /// Counts requests to reconcile.
     pub requested: u64,
     /// The period in which the backend was last reconciled, and the request that this served.
-    pub reconciled: Option<(Opening, u64)>,
+    pub reconciled: Option<(ReachablePeriod, u64)>,
     /// The last attempt to reconcile or publish failed.
     pub failed: bool,
     /// The backend's head is newer than this read-only session's.

@@ -133,7 +133,7 @@ impl Checkpointer {
 
     /// Marks the unreachable backends as unchecked. Another copy of the volume has used `used`, so
     /// they may hold an unknown history.
-    pub(super) fn await_other_backends(&self, used: &BackendId) -> Result<()> {
+    pub(super) fn mark_others_unchecked(&self, used: &BackendId) -> Result<()> {
         for id in self.backend_ids().iter().filter(|id| *id != used) {
             if self.registry.get(id).is_none() {
                 let note = BackendNote { unchecked: true, ..self.peer(id).note };

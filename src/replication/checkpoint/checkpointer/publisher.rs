@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::peer_state::{Opening, Peer, ReserveUse};
+use super::peer_state::{Peer, ReachablePeriod, ReserveUse};
 use super::{Checkpointer, inherited_copies};
 use crate::backends::wrap::{Reserve, Wrapped};
 use crate::backends::{Backend, BackendSpec, Topic, kind_named};
@@ -80,7 +80,7 @@ impl<'c> Publisher<'c> {
 
             let last_event = *checkpointer.events.borrow();
             let result = if let Some((backend, down)) = registry.get_with_cancel(id) {
-                self.step(&backend, Opening::new(&backend, down))
+                self.step(&backend, ReachablePeriod::new(&backend, down))
             } else {
                 checkpointer.remote_checks.check_soon(id);
                 Ok(false)
@@ -114,7 +114,7 @@ impl<'c> Publisher<'c> {
     }
 
     /// Does the next piece of work; returns false if there was none.
-    fn step(&mut self, backend: &Arc<dyn Backend>, opening: Opening) -> Result<bool> {
+    fn step(&mut self, backend: &Arc<dyn Backend>, period: ReachablePeriod) -> Result<bool> {
         let checkpointer = self.checkpointer;
         self.uses_reserve = checkpointer.is_using_reserve(self.id);
         let mut backend = Arc::clone(backend);
@@ -125,7 +125,7 @@ impl<'c> Publisher<'c> {
         let source = Source { backend: &backend, bridge: &checkpointer.bridge };
         let writable = checkpointer.registry.access() == BackendAccess::Write
             && !backend.capabilities().read_only;
-        let result = self.work(&source, opening, writable);
+        let result = self.work(&source, period, writable);
         if let Err(ReplicationError::Fenced { .. }) = &result {
             checkpointer.fence(checkpointer.session.ownership.describe_loss(self.id, &source));
         }
@@ -164,7 +164,12 @@ impl<'c> Publisher<'c> {
 
     /// Does the first of these that is due: reconcile, check the claim, copy a conflict, publish the
     /// newest checkpoint, or check that the backend still has it. Returns false if none was.
-    fn work(&mut self, source: &Source<'_>, opening: Opening, writable: bool) -> Result<bool> {
+    fn work(
+        &mut self,
+        source: &Source<'_>,
+        period: ReachablePeriod,
+        writable: bool,
+    ) -> Result<bool> {
         let checkpointer = self.checkpointer;
         let id = self.id;
         let session = &checkpointer.session;
@@ -186,7 +191,7 @@ impl<'c> Publisher<'c> {
             self.reconciled_at = Some(Instant::now());
             self.polled_at = Instant::now();
             checkpointer.update_peer(id, |peer| {
-                peer.reconciled = Some((opening, requested));
+                peer.reconciled = Some((period, requested));
                 peer.failed = false;
             });
             return Ok(true);
@@ -364,7 +369,7 @@ impl<'c> Publisher<'c> {
         };
 
         if diverged {
-            checkpointer.await_other_backends(id)?;
+            checkpointer.mark_others_unchecked(id)?;
         }
 
         if let Some(reason) = reason
@@ -404,7 +409,7 @@ impl<'c> Publisher<'c> {
         if is_suspect {
             // Recorded first: the new claim erases the evidence.
             self.distrust("it was restored, replaced, or used by another copy of the volume")?;
-            checkpointer.await_other_backends(self.id)?;
+            checkpointer.mark_others_unchecked(self.id)?;
         }
 
         ownership.acquire(self.id, source, claims)?;
@@ -599,21 +604,8 @@ impl<'c> Publisher<'c> {
         let _upload = tracker.as_ref().map(|tracker| tracker.upload());
         let _uploading = checkpointer.update_peer(id, Peer::begin_upload);
 
-        // A new session publishes the whole checkpoint, most of which is there. A full upload also
-        // replaces damaged blocks, which a repair needs and a local disk does cheaply.
-        let is_repair = self.published_at.is_some() && held_sequence == 0;
-        let send = if is_repair || backend.kind() == "dir" { upload } else { upload_missing };
-
-        // The newest deltas go first, because they are merged and removed during a long upload.
-        let files = manifest.deltas.iter().rev().chain(&manifest.base.files);
-        for file in files.filter(|file| file.sequence > held_sequence) {
-            let path = checkpointer.options.dir.join(Manifest::local_name(file));
-            match send(source.bridge, backend, &path) {
-                Ok(id) if id.to_string() == file.cid => {}
-                Err(error) if !is_missing(&error) => return Err(error),
-                _ if is_replaced(checkpointer, file) => return Ok(()),
-                _ => return checkpointer.replace_damaged(path, &manifest),
-            }
+        if !self.upload_files(source, &manifest, held_sequence)? {
+            return Ok(());
         }
         failpoint::reach("checkpoint.upload.files");
 
@@ -655,6 +647,39 @@ impl<'c> Publisher<'c> {
             checkpointer.registry.maintenance_failures.note(id, Topic::Trimming, &trimmed);
         }
         unless_deletion_is_refused(trimmed)
+    }
+
+    /// Uploads the files of `manifest` that are newer than checkpoint `held_sequence`. Returns false
+    /// if one is missing or damaged locally, in which case a newer checkpoint replaces this one.
+    fn upload_files(
+        &self,
+        source: &Source<'_>,
+        manifest: &Manifest,
+        held_sequence: u64,
+    ) -> Result<bool> {
+        let checkpointer = self.checkpointer;
+        let backend = source.backend;
+
+        // A new session publishes the whole checkpoint, most of which is there. A full upload also
+        // replaces damaged blocks, which a repair needs and a local disk does cheaply.
+        let is_repair = self.published_at.is_some() && held_sequence == 0;
+        let send = if is_repair || backend.kind() == "dir" { upload } else { upload_missing };
+
+        // The newest deltas go first, because they are merged and removed during a long upload.
+        let files = manifest.deltas.iter().rev().chain(&manifest.base.files);
+        for file in files.filter(|file| file.sequence > held_sequence) {
+            let path = checkpointer.options.dir.join(Manifest::local_name(file));
+            match send(source.bridge, backend, &path) {
+                Ok(id) if id.to_string() == file.cid => {}
+                Err(error) if !is_missing(&error) => return Err(error),
+                _ if is_replaced(checkpointer, file) => return Ok(false),
+                _ => {
+                    checkpointer.replace_damaged(path, manifest)?;
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
     }
 
     fn is_listed(&self, name: &str, manifest: &Cid) -> bool {

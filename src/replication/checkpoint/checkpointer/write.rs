@@ -42,6 +42,16 @@ fn store_manifest(dir: &Path, sequence: u64, bytes: &[u8]) -> std::io::Result<()
     Ok(())
 }
 
+/// Adds a checkpoint, whose writing began at `start`, to the metrics.
+fn record_metrics(manifest: &Manifest, manifest_bytes: u64, start: Instant) {
+    let metrics = telemetry::metrics();
+    metrics.checkpoint_deltas_written.inc();
+    let new_files = manifest.files().filter(|file| file.sequence == manifest.sequence);
+    let new_bytes: u64 = new_files.map(|file| file.bytes).sum();
+    metrics.checkpoint_bytes_written.inc_by(new_bytes + manifest_bytes);
+    metrics.checkpoint_seconds.observe(start.elapsed().as_secs_f64());
+}
+
 impl Checkpointer {
     /// Returns whether rows have changed, or journal records were written, since the last checkpoint.
     pub(super) fn has_changes(&self) -> Result<bool> {
@@ -223,33 +233,42 @@ impl Checkpointer {
         let bytes = manifest.encode()?;
         store_manifest(dir, sequence, &bytes)?;
 
-        if self.history().has_marked_changes(&self.namespace, Some(&token))? {
-            // Stored before the marks are cleared: one of the two always shows the change.
-            let change = Some(Version::of(&manifest));
-            self.namespace.notes.write(&Note::LastChange, &change)?;
-            self.state.lock().history.last_change = change;
-        }
-        self.namespace.clear_marks(&token)?;
+        self.clear_change_marks(&manifest, &token)?;
         failpoint::reach("checkpoint.marks.cleared");
 
-        let metrics = telemetry::metrics();
-        metrics.checkpoint_deltas_written.inc();
-        let new_files = manifest.files().filter(|file| file.sequence == sequence);
-        let new_bytes: u64 = new_files.map(|file| file.bytes).sum();
-        metrics.checkpoint_bytes_written.inc_by(new_bytes + bytes.len() as u64);
-        metrics.checkpoint_seconds.observe(start.elapsed().as_secs_f64());
+        record_metrics(&manifest, bytes.len() as u64, start);
 
         if base {
-            if self.state.lock().inherited {
-                fs::remove_file(dir.join(INHERITED))?;
-            }
-            remove_before(dir, previous.map_or(0, |manifest| manifest.base.sequence));
-            failpoint::reach("checkpoint.old.removed");
+            self.remove_replaced_by_base(previous)?;
         } else if previous.is_some_and(|old| manifest.deltas.len() <= old.deltas.len()) {
             remove_merged(dir, &manifest);
         }
 
         self.state.lock().cover = Some((sequence, token.journal));
         Ok(Some((manifest, cid::of_raw(&bytes))))
+    }
+
+    /// Clears the marks of the changed rows that `manifest` has captured. If files are among the
+    /// changes, first records the manifest as the last one that changed files.
+    fn clear_change_marks(&self, manifest: &Manifest, token: &MarkToken) -> Result<()> {
+        if self.history().has_marked_changes(&self.namespace, Some(token))? {
+            // Stored before the marks are cleared: one of the two always shows the change.
+            let change = Some(Version::of(manifest));
+            self.namespace.notes.write(&Note::LastChange, &change)?;
+            self.state.lock().history.last_change = change;
+        }
+        self.namespace.clear_marks(token)?;
+        Ok(())
+    }
+
+    /// Removes the local files that a new base has made obsolete. The base of `previous` stays.
+    fn remove_replaced_by_base(&self, previous: Option<&Manifest>) -> Result<()> {
+        let dir = &self.options.dir;
+        if self.state.lock().inherited {
+            fs::remove_file(dir.join(INHERITED))?;
+        }
+        remove_before(dir, previous.map_or(0, |manifest| manifest.base.sequence));
+        failpoint::reach("checkpoint.old.removed");
+        Ok(())
     }
 }

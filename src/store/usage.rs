@@ -1,0 +1,85 @@
+//! Measures the disk space that the local store uses.
+//!
+//! Counting it means visiting every segment file. The store therefore counts once, and from then on
+//! keeps a running total (see `used_bytes`).
+
+use super::disk::OpenMode;
+use super::error::{Result, StoreError};
+use super::layout;
+use super::local::{LocalStore, RESERVE_BYTES, StoreUsage};
+use crate::types::SegmentId;
+
+impl LocalStore {
+    /// Returns used and available space. The first call stats every segment file; later calls only
+    /// query the underlying filesystem.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn usage(&self) -> Result<StoreUsage> {
+        let root = self.layout.root();
+        let space = self.disk.space(root).map_err(|error| StoreError::io(root, error))?;
+        Ok(StoreUsage {
+            used_bytes: self.used_bytes()?,
+            capacity_bytes: space.capacity,
+            available_bytes: space.available.saturating_sub(RESERVE_BYTES),
+        })
+    }
+
+    /// Returns the total size of all segments.
+    pub(super) fn used_bytes(&self) -> Result<u64> {
+        match self.used.total() {
+            Some(total) => Ok(total),
+            None => self.count_used(),
+        }
+    }
+
+    /// Recomputes disk usage from the segment files, because the running total is approximate.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn recount(&self) -> Result<()> {
+        self.count_used().map(drop)
+    }
+
+    fn count_used(&self) -> Result<u64> {
+        self.used.recount(|| {
+            let mut used = 0;
+            self.for_each_segment(&mut |id| {
+                used += self.allocated_bytes(id)?;
+                Ok(())
+            })?;
+            Ok(used)
+        })
+    }
+
+    pub(super) fn allocated_bytes(&self, id: SegmentId) -> Result<u64> {
+        let path = self.layout.file(id);
+        match self.disk.open(&path, OpenMode::Read).and_then(|file| file.stat()) {
+            Ok(stat) => Ok(stat.allocated),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(0),
+            Err(error) => Err(StoreError::io(&path, error)),
+        }
+    }
+
+    /// Visits every segment file, packs first.
+    pub(super) fn for_each_segment(
+        &self,
+        visit: &mut dyn FnMut(SegmentId) -> Result<()>,
+    ) -> Result<()> {
+        let list =
+            |dir: &std::path::Path| self.disk.list(dir).map_err(|error| StoreError::io(dir, error));
+        let folders = list(&self.layout.segments())?;
+        let flat = folders.iter().map(|shard| (self.layout.segments().join(shard), "seg"));
+        for (folder, extension) in std::iter::once((self.layout.packs(), "car")).chain(flat) {
+            for name in list(&folder)? {
+                if let Some(id) = layout::parse_segment_name(&name, extension)
+                    && self.layout.file(id) == folder.join(&name)
+                {
+                    visit(id)?;
+                }
+            }
+        }
+
+        Ok(())
+    }
+}
