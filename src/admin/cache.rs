@@ -26,6 +26,7 @@ const DOWNLOAD_BATCH: Amount = Amount { files: 64, bytes: 16 << 20 };
 /// The files of one eviction, which scans the whole tree.
 const EVICTION_BATCH: Amount = Amount { files: 16_384, bytes: u64::MAX };
 
+/// A number of files and their total size.
 #[derive(Debug, Clone, Copy, Default)]
 struct Amount {
     files: u64,
@@ -110,12 +111,12 @@ fn path_of(volume: &Volume, ino: Ino) -> Result<String> {
     Ok(printable_path(&volume.namespace.path_of(ino).map_err(failed)?.unwrap_or_default()))
 }
 
-/// The kept paths, by their relation to one inode.
+/// The paths that the cache keeps for offline use, grouped by their relation to one inode.
 #[derive(Default)]
 struct KeptAround {
-    /// A kept folder that contains it.
+    /// A kept directory that contains the inode.
     above: Option<Ino>,
-    /// The kept paths that are neither it nor below it.
+    /// The kept paths other than the inode and its descendants.
     others: KeptPaths,
     is_kept_below: bool,
 }
@@ -181,7 +182,7 @@ fn download(
 
     let downloaded = with_ticks(work, || {
         progress(read_bytes().saturating_sub(before));
-        if let Err(error) = interruption.stop("the download") {
+        if let Err(error) = interruption.check("the download") {
             verdict = Err(error);
             cancel.cancel();
         }
@@ -218,7 +219,7 @@ impl Operation for WarmCache {
         let mut finished_bytes = 0;
         let Amount { files, bytes } =
             in_batches(volume, ino, DOWNLOAD_BATCH, &mut |roots, done| {
-                interruption.stop("the download")?;
+                interruption.check("the download")?;
                 let downloaded = download(volume, roots, &interruption, &mut |bytes| {
                     let bytes = done.bytes.min(finished_bytes + bytes);
                     report(progress, "bytes downloaded", Amount { bytes, ..done }, total);
@@ -253,7 +254,7 @@ impl Operation for DropFromCache {
         let interruption = Interruption::of_client(volume, client);
         let mut dropped = DroppedPath { path, evicted_bytes: 0, remaining_files: 0 };
         in_batches(volume, ino, EVICTION_BATCH, &mut |roots, done| {
-            interruption.stop("the eviction")?;
+            interruption.check("the eviction")?;
             let distinct: HashSet<Cid> = roots.iter().copied().collect();
             dropped.evicted_bytes += volume.evictor.evict(&distinct).map_err(failed)?;
             for root in roots {

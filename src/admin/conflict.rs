@@ -1,4 +1,7 @@
 //! `cairn conflict`: compares, opens and resolves the other side of a conflict.
+//!
+//! A conflict arises when two machines have changed the volume independently. This volume's tree is
+//! "mine", and the diverged state is "theirs". Resolving the conflict keeps one of them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -90,6 +93,7 @@ impl Operation for AdoptConflict {
     }
 }
 
+/// Finds a conflict. Fails if this session may not write, and so cannot resolve it.
 fn find_resolvable(volume: &Volume, id: Option<&String>) -> Result<Conflict> {
     let conflict = find(&volume.checkpointer.diverged_heads(), id)?;
     match volume.registry.write_refusal() {
@@ -145,6 +149,7 @@ fn remove_checkout(volume: &Path, id: &str) -> Result<()> {
     if dir.exists() { fs::remove_dir_all(&dir).map_err(failed) } else { Ok(()) }
 }
 
+/// Builds a scratch volume folder that holds the other side of a conflict, and returns its path.
 fn checkout(volume: &Volume, conflict: &Conflict) -> Result<PathBuf> {
     remove_checkout(&volume.dir, &conflict.id)?;
     let dir = volume.dir.join(BROWSE).join(&conflict.id);

@@ -1,4 +1,7 @@
 //! `cairn gc`: on-demand garbage collection.
+//!
+//! The command removes expired restore points, and then runs one pass in each location: the local
+//! store and the backends. Without `--run`, it only reports what could be deleted.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -41,16 +44,7 @@ pub(crate) fn gc(
         return Err(usage(text));
     }
 
-    let ids = match &request.id {
-        Some(id) if id == "local" => vec![BackendId::local()],
-        Some(id) => vec![known_backend(volume, id)?],
-        None => {
-            let backends = volume.registry.specs().into_iter().map(|spec| spec.id);
-            // An unplugged disk is collected when it returns.
-            let present = backends.filter(|id| !volume.registry.is_unplugged(id));
-            std::iter::once(BackendId::local()).chain(present).collect()
-        }
-    };
+    let ids = selected_locations(volume, request.id.as_deref())?;
     let _other_keys = match (request.auth.as_deref(), ids.first()) {
         (Some(source), Some(id)) => Some(OtherKeys::install(volume, id, source)?),
         _ => None,
@@ -90,34 +84,7 @@ pub(crate) fn gc(
         ids.iter().try_for_each(|id| retention.abandon_earlier_versions(id)).map_err(failed)?;
     }
 
-    let mut locations = Vec::new();
-    let progress = RefCell::new(progress);
-    for (done, id) in ids.iter().enumerate() {
-        let report = |report: ProgressReport| (progress.borrow_mut())(report);
-        let done = done as u64;
-        let total = Some(ids.len() as u64);
-        report(ProgressReport { what: "locations scanned".into(), done, total });
-        let pass = if id.is_local() {
-            collect_local(volume, run)
-        } else {
-            let pass =
-                collect_backend(volume, id, request, &|counts| report(progress_of(id, counts)));
-            if run {
-                RecoveryCheck::new(volume).run(id);
-            }
-            pass
-        };
-
-        match pass {
-            Ok(pass) => locations.push(pass),
-            Err(error) if ids.len() == 1 => return Err(error),
-            Err(error) => {
-                locations
-                    .push(GcPass::Failed { backend: id.to_string(), error: error.to_string() });
-            }
-        }
-    }
-
+    let locations = collect_locations(volume, &ids, request, progress)?;
     Ok(GcReport {
         dry_run: !run,
         grace_s: grace_s(volume, request),
@@ -128,6 +95,60 @@ pub(crate) fn gc(
     })
 }
 
+/// Returns the location that the user has named, or else the local store and all backends.
+fn selected_locations(volume: &Volume, id: Option<&str>) -> Result<Vec<BackendId>> {
+    Ok(match id {
+        Some("local") => vec![BackendId::local()],
+        Some(id) => vec![known_backend(volume, id)?],
+        None => {
+            let backends = volume.registry.specs().into_iter().map(|spec| spec.id);
+            // An unplugged disk is collected when it returns.
+            let present = backends.filter(|id| !volume.registry.is_unplugged(id));
+            std::iter::once(BackendId::local()).chain(present).collect()
+        }
+    })
+}
+
+/// Runs one pass in each location. Among several locations, a failed pass is reported as such and
+/// does not stop the others.
+fn collect_locations(
+    volume: &Volume,
+    ids: &[BackendId],
+    request: &CollectGarbage,
+    progress: Progress<'_>,
+) -> Result<Vec<GcPass>> {
+    let mut passes = Vec::new();
+    let progress = RefCell::new(progress);
+    for (done, id) in ids.iter().enumerate() {
+        let report = |report: ProgressReport| (progress.borrow_mut())(report);
+        let done = done as u64;
+        let total = Some(ids.len() as u64);
+        report(ProgressReport { what: "locations scanned".into(), done, total });
+        let pass = if id.is_local() {
+            collect_local(volume, request.run)
+        } else {
+            let pass =
+                collect_backend(volume, id, request, &|counts| report(progress_of(id, counts)));
+            if request.run {
+                RecoveryCheck::new(volume).run(id);
+            }
+            pass
+        };
+
+        match pass {
+            Ok(pass) => passes.push(pass),
+            Err(error) if ids.len() == 1 => return Err(error),
+            Err(error) => {
+                passes.push(GcPass::Failed { backend: id.to_string(), error: error.to_string() });
+            }
+        }
+    }
+
+    Ok(passes)
+}
+
+/// Returns, for each backend that lacks some files, the bytes of earlier versions that it keeps
+/// because they belong to the last state of the volume that it has completely.
 fn kept_for_whole_states(volume: &Volume, ids: &[BackendId]) -> Result<BTreeMap<String, u64>> {
     let mut kept = BTreeMap::new();
     for id in ids.iter().filter(|id| volume.namespace.whole.lacking_count(id) > 0) {
@@ -139,13 +160,15 @@ fn kept_for_whole_states(volume: &Volume, ids: &[BackendId]) -> Result<BTreeMap<
     Ok(kept)
 }
 
+/// Returns the names of the restore points that are currently held.
 fn names_of_holds(volume: &Volume) -> Vec<String> {
     let points = volume.namespace.points.list();
     let now_s = points.clock.seconds();
     points.all.iter().filter(|point| point.is_kept(now_s)).map(RestorePoint::name).collect()
 }
 
-/// Lets the passes delete what only the last whole states of these backends need.
+/// Gives up the last state of the volume that each of these backends has completely, so that the
+/// data which only that state needs can be deleted.
 fn abandon_whole_points(volume: &Volume, ids: &[BackendId]) -> Result<()> {
     for id in ids {
         if id.is_local() {
@@ -208,6 +231,7 @@ fn collect_between_points(volume: &Volume, collector: &Collector) -> Result<Coll
     })
 }
 
+/// Measures the garbage in the local store. With `run`, also deletes it and trims the cache.
 fn collect_local(volume: &Volume, run: bool) -> Result<GcPass> {
     let collector = Collector::new(volume, volume.shutdown.clone());
     let (blocks, bytes) = collector.survey()?;

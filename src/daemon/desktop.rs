@@ -16,7 +16,8 @@ use crate::volume::safety::{MASS_CHANGE_TITLE, alarm_title};
 
 const FILE: &str = "notified.json";
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The pause after a failure doubles up to this. A server has a bus, but nothing that shows messages.
+/// The pause after a failed notification doubles up to this. Failures can be permanent: a server
+/// may have a session bus, but nothing that shows messages.
 const LONGEST_PAUSE: Duration = Duration::from_mins(10);
 
 /// The description of each condition, by a key that stays the same while it lasts.
@@ -38,6 +39,7 @@ fn conditions_of(volume: &Volume) -> Conditions {
     conditions
 }
 
+/// Remembers which conditions have been shown for one mount.
 struct Notifier {
     mountpoint: PathBuf,
     file: PathBuf,
@@ -52,6 +54,7 @@ impl Notifier {
         Self { mountpoint: mountpoint.to_owned(), file, shown: stored.unwrap_or_default() }
     }
 
+    /// Shows one notification for the conditions that are new, and saves the present ones.
     fn update(&mut self, present: Conditions) -> io::Result<()> {
         if present == self.shown {
             return Ok(());

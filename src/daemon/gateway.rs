@@ -144,7 +144,8 @@ impl FileTree {
         BackendError::new(ErrorKind::Denied, message)
     }
 
-    fn may(
+    /// Fails unless the gateway's identity has `permissions` on an inode.
+    fn require_permission(
         &self,
         volume: &Volume,
         ino: Ino,
@@ -164,7 +165,7 @@ impl FileTree {
     ) -> Result<(Found, Option<Bytes>), VfsError> {
         let refused = |_| VfsError::from(Errno::AGAIN);
         let (ino, record) = self.walk(volume, path).map_err(refused)?;
-        self.may(volume, ino, &record, Principal::READ).map_err(refused)?;
+        self.require_permission(volume, ino, &record, Principal::READ).map_err(refused)?;
         let found = found(ino, &record).ok_or(Errno::AGAIN)?;
         if found.is_directory || found.size > max_bytes as u64 {
             return Ok((found, None));
@@ -204,7 +205,7 @@ impl FileTree {
                 continue;
             }
 
-            self.may(volume, ino, &record, Principal::SEARCH)?;
+            self.require_permission(volume, ino, &record, Principal::SEARCH)?;
             if part.starts_with(HIDDEN.as_bytes()) {
                 return Err(not_found());
             }
@@ -236,7 +237,7 @@ impl Tree for FileTree {
     fn find(&self, path: &[u8]) -> Result<Found, BackendError> {
         let volume = upgrade(&self.volume)?;
         let (ino, record) = self.walk(&volume, path)?;
-        self.may(&volume, ino, &record, Principal::READ)?;
+        self.require_permission(&volume, ino, &record, Principal::READ)?;
         found(ino, &record).ok_or_else(|| {
             BackendError::new(ErrorKind::NotFound, "the path is neither a file nor a directory")
         })
@@ -245,7 +246,7 @@ impl Tree for FileTree {
     fn list(&self, path: &[u8], cookie: u64, limit: usize) -> Result<Vec<Listed>, BackendError> {
         let volume = upgrade(&self.volume)?;
         let (ino, record) = self.walk(&volume, path)?;
-        self.may(&volume, ino, &record, Principal::READ | Principal::SEARCH)?;
+        self.require_permission(&volume, ino, &record, Principal::READ | Principal::SEARCH)?;
         let entries = volume.vfs.read_directory(ino, cookie, limit).map_err(backend_error)?;
         let listed = entries.into_iter().map(|entry| {
             let is_link = entry.name == b"." || entry.name == b"..";

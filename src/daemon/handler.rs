@@ -93,13 +93,15 @@ impl DaemonState {
         Ok(response)
     }
 
-    /// Loads a change that this node has forwarded, so that its client can read it here.
+    /// Catches up with a change that this node has forwarded, so that its client can read it here.
     fn show_own_change(&self) {
         if let Err(error) = self.await_latest() {
             tracing::warn!(%error, "a forwarded change is not visible on this node yet");
         }
     }
 
+    /// Waits until this mount has the writer's latest state. Fails with `Busy` after
+    /// [`CATCH_UP_TIMEOUT`].
     pub(super) fn await_latest(&self) -> Result<()> {
         let start = Instant::now();
         loop {

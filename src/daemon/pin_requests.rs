@@ -200,7 +200,8 @@ impl PinRequestQueue {
         }
     }
 
-    fn with<T>(&self, work: impl FnOnce(&[StoredRequest]) -> T) -> Result<T> {
+    /// Calls `work` with the stored requests, which are loaded on first use.
+    fn with_requests<T>(&self, work: impl FnOnce(&[StoredRequest]) -> T) -> Result<T> {
         let mut requests = self.stored.lock();
         if requests.is_none() {
             *requests = Some(read(&self.path)?);
@@ -227,7 +228,8 @@ impl PinRequestQueue {
         changed
     }
 
-    fn set(&self, id: &str, change: impl FnOnce(&mut StoredRequest)) -> Result<()> {
+    /// Changes the request `id`, and saves the queue.
+    fn change_one(&self, id: &str, change: impl FnOnce(&mut StoredRequest)) -> Result<()> {
         self.change(|requests| {
             let request = requests.iter_mut().find(|request| request.id == id);
             change(request.ok_or_else(|| not_found(id))?);
@@ -385,7 +387,7 @@ impl PinRequestQueue {
         volume: &Volume,
         ListPinRequests { filter }: &ListPinRequests,
     ) -> Result<PinRequests> {
-        let mut found = self.with(|requests| {
+        let mut found = self.with_requests(|requests| {
             let found = requests.iter().filter(|request| request.matches(filter)).cloned();
             found.collect::<Vec<StoredRequest>>()
         })?;
@@ -398,8 +400,8 @@ impl PinRequestQueue {
     }
 
     pub fn get(&self, volume: &Volume, GetPinRequest { id }: &GetPinRequest) -> Result<PinRequest> {
-        let found =
-            self.with(|requests| requests.iter().find(|stored| stored.id == *id).cloned())?;
+        let found = self
+            .with_requests(|requests| requests.iter().find(|stored| stored.id == *id).cloned())?;
         let found = found.ok_or_else(|| not_found(id))?;
         Ok(Self::to_response(volume, &found, &self.delegates(volume)))
     }
@@ -412,7 +414,7 @@ impl PinRequestQueue {
         AddPinRequest { pin, replaces }: AddPinRequest,
     ) -> Result<PinRequest> {
         if let Some(id) = &replaces
-            && !self.with(|requests| requests.iter().any(|stored| stored.id == *id))?
+            && !self.with_requests(|requests| requests.iter().any(|stored| stored.id == *id))?
         {
             return Err(not_found(id));
         }
@@ -454,17 +456,18 @@ impl PinRequestQueue {
     /// Marks the oldest queued request as in progress and returns it.
     fn next(&self) -> Result<Option<StoredRequest>> {
         let is_queued = |request: &&StoredRequest| request.state == RequestState::Queued;
-        let next = self.with(|requests| {
+        let next = self.with_requests(|requests| {
             requests.iter().filter(is_queued).min_by_key(|request| request.created).cloned()
         })?;
         if let Some(next) = &next {
-            self.set(&next.id, |request| request.state = RequestState::Pinning)?;
+            self.change_one(&next.id, |request| request.state = RequestState::Pinning)?;
         }
         Ok(next)
     }
 
     fn contains(&self, id: &str) -> bool {
-        self.with(|requests| requests.iter().any(|request| request.id == id)).unwrap_or(false)
+        self.with_requests(|requests| requests.iter().any(|request| request.id == id))
+            .unwrap_or(false)
     }
 }
 
@@ -572,7 +575,7 @@ fn fetch_and_import(daemon_state: &DaemonState, request: &StoredRequest) -> Resu
     archive.rewind().map_err(failed)?;
     let volume = daemon_state.volume()?;
     let path = free_path(&volume, request)?;
-    daemon_state.requests.set(&request.id, |stored| stored.path = Some(path.clone()))?;
+    daemon_state.requests.change_one(&request.id, |stored| stored.path = Some(path.clone()))?;
     import(&volume, path.as_bytes(), archive, Unpacking::FilesIfPossible, &mut |_| {})?;
 
     let cid = cid_at(&volume, &path)?;
@@ -590,6 +593,7 @@ fn fetch_and_import(daemon_state: &DaemonState, request: &StoredRequest) -> Resu
     Ok(Some(path))
 }
 
+/// Fetches and imports one request, and records whether it is pinned or has failed.
 fn process(daemon_state: &DaemonState, request: &StoredRequest) -> Result<()> {
     let requests = &daemon_state.requests;
     let imported = fetch_and_import(daemon_state, request);
@@ -606,7 +610,7 @@ fn process(daemon_state: &DaemonState, request: &StoredRequest) -> Result<()> {
         return Ok(());
     }
 
-    requests.set(&request.id, |stored| match imported {
+    requests.change_one(&request.id, |stored| match imported {
         Ok(path) => {
             stored.state = RequestState::Pinned;
             stored.path = path;

@@ -1,4 +1,8 @@
 //! Decides which machine runs a request that reaches a follower or a cluster's node.
+//!
+//! Only one mount of a volume writes: in a cluster, the leader. The others have a read-only copy of
+//! the tree, so they run some requests themselves and forward the rest. This file classifies
+//! requests by their operation names; `handler` does the routing.
 
 use crate::admin::dispatch::writes;
 use crate::admin::schedule::manage::is_bound_to_machine;
@@ -7,48 +11,75 @@ use crate::protocol::request::{Message, Request};
 use crate::types::error::Result;
 use crate::volume::Volume;
 
+/// The machine on which a request runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Placement {
-    /// It reads the tree, or concerns this machine.
+    /// The request runs on the mount that received it, because it only reads the tree or concerns
+    /// this machine.
     Here,
-    /// It changes the volume.
+    /// The request changes the volume, so a node forwards it to the leader. A follower outside a
+    /// cluster refuses it.
     Leader,
-    /// It changes nothing, but only the writer has the state that it reads.
+    /// The request changes nothing, but reads state that only the writer has. A node forwards it to
+    /// the leader. A follower outside a cluster runs it itself.
     LeaderIfAny,
-    /// It needs the writer, and uses files of the client's machine, so it cannot be forwarded.
+    /// The request needs both the writer and files of the client's machine. It cannot be forwarded,
+    /// so every mount but the writer refuses it.
     OnlyOnLeader,
 }
 
+/// Requests that need the writer, and also files or descriptors of the client's machine.
+const NEED_CLIENT_FILES: &[&str] =
+    &["import", "backup_import", "backup_graft", "conflict.checkout", "schedule_run"];
+
+/// Requests that change the volume, but that the daemon runs itself. [`writes`] knows only the
+/// operations of the `admin` layer.
+const DAEMON_WRITES: &[&str] =
+    &["edit_files", "requests.add", "requests.add_all", "requests.remove"];
+
+/// Requests that read state which only the writer has. Several of them, such as `gc`, change the
+/// volume unless they are dry runs, and then count as writes.
+const READ_WRITER_STATE: &[&str] = &[
+    "requests.list",
+    "requests.get",
+    "queue.list",
+    "conflict.compare",
+    "conflict.list",
+    "trash_list",
+    "key_states",
+    "gc",
+    "fsck",
+    "migrate",
+    "backend_rebalance",
+    "backend_drain_preview",
+    "backend_import",
+    "pin.unpin",
+    "policy_set",
+];
+
+/// Returns where a request must run. The rules go from the most specific to the most general, and
+/// the first that matches applies.
 pub(super) fn placement(message: &Message) -> Placement {
-    match message.name() {
-        "import" | "backup_import" | "backup_graft" | "conflict.checkout" | "schedule_run" => {
-            Placement::OnlyOnLeader
-        }
-        "edit_files" | "requests.add" | "requests.add_all" | "requests.remove" => Placement::Leader,
-        // A backup folder belongs to one machine.
-        name if name.starts_with("backup_") => Placement::Here,
-        _ if writes(message) => Placement::Leader,
-        "requests.list"
-        | "requests.get"
-        | "queue.list"
-        | "conflict.compare"
-        | "conflict.list"
-        | "trash_list"
-        | "key_states"
-        | "gc"
-        | "fsck"
-        | "migrate"
-        | "backend_rebalance"
-        | "backend_drain_preview"
-        | "backend_import"
-        | "pin.unpin"
-        | "policy_set" => Placement::LeaderIfAny,
-        _ => Placement::Here,
+    let name = message.name();
+    if NEED_CLIENT_FILES.contains(&name) {
+        return Placement::OnlyOnLeader;
     }
+
+    // A backup folder belongs to one machine. The backup requests that restore into the volume
+    // were handled above.
+    if name.starts_with("backup_") {
+        return Placement::Here;
+    }
+
+    if DAEMON_WRITES.contains(&name) || writes(message) {
+        return Placement::Leader;
+    }
+
+    if READ_WRITER_STATE.contains(&name) { Placement::LeaderIfAny } else { Placement::Here }
 }
 
-/// Returns whether a request runs a schedule whose target is a directory of one machine. Whatever
-/// [`placement`] says, it stays here.
+/// Returns whether a request runs a schedule whose target is a directory of one machine. Such a
+/// request is never forwarded, whatever [`placement`] returns.
 pub(super) fn runs_local_schedule(volume: &Volume, message: &Message) -> Result<bool> {
     if message.name() != RunSchedule::NAME {
         return Ok(false);
@@ -66,7 +97,7 @@ pub(super) fn exports_files(message: &Message) -> bool {
 
 /// Returns whether a request changes files or snapshots, which a failover must then keep.
 pub(super) fn changes_tree(message: &Message) -> bool {
-    let groups = [
+    let prefixes = [
         "snapshot.",
         "quota_",
         "trash_restore",
@@ -75,16 +106,16 @@ pub(super) fn changes_tree(message: &Message) -> bool {
         "import",
         "backup_import",
     ];
-    groups.iter().any(|group| message.name().starts_with(group))
+    prefixes.iter().any(|prefix| message.name().starts_with(prefix))
 }
 
-/// Returns whether a request may leave names whose data is only on this machine.
+/// Returns whether a request may create files whose data is not on any backend yet.
 pub(super) fn adds_contents(message: &Message) -> bool {
     matches!(message.name(), "import" | "backup_import" | "snapshot.create")
 }
 
-/// Returns whether a request describes files, which a mount with `writes=forward` shows as the
-/// leader has them.
+/// Returns whether a request describes files. A mount with `writes=forward` shows the leader's
+/// tree, so it forwards these requests to get matching results.
 pub(super) fn describes_file(message: &Message) -> bool {
     matches!(
         message.name(),

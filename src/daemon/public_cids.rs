@@ -50,6 +50,7 @@ enum Wanted {
     Directory(Option<Name>),
 }
 
+/// The gateway's policy for CIDs, with the caches of its searches.
 pub(super) struct PublicCids {
     volume: VolumeRef,
     /// The tree as seen by an unprivileged user.

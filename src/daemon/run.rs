@@ -55,21 +55,22 @@ pub struct MountRequest {
     pub http: Option<SocketAddr>,
 }
 
-/// The part that other machines have in a mount.
+/// How a mount shares its volume with other machines.
 #[derive(Debug, Clone, Default)]
 pub(crate) enum Sharing {
     #[default]
     None,
-    /// Another machine writes. The backends are read at this interval, if it is not the default.
+    /// Another machine writes, and this mount follows it. The value overrides the interval at which
+    /// the backends are read.
     Follow(Option<Duration>),
     Cluster(Box<ClusterOptions>),
 }
 
-/// The program that a daemon is a part of.
+/// Whether the daemon runs in the `cairn` program, or in another program that uses the library.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Host {
     Program,
-    /// Another program, which decides what its users and its service manager hear.
+    /// The embedding program decides itself what to report to its users and its service manager.
     Library,
 }
 
@@ -324,6 +325,22 @@ fn close_mountpoint(volume: &Volume, mountpoint: &Path, stop_signal: &StopSignal
     AdoptedFolder::of_volume(&volume.dir).is_some_and(|folder| folder.is_at(mountpoint))
 }
 
+/// Makes SIGTERM and SIGINT start the daemon's shutdown and unmount the volume.
+fn unmount_on_signals(volume: &Volume, mountpoint: PathBuf, stop_signal: StopSignal) {
+    let dir = volume.dir.clone();
+    on_signals(volume, move || {
+        stop_signal.begin();
+        let mountpoint = present_path(&dir, &mountpoint);
+        // Detach a busy mount. Its open files remain until their processes close them.
+        let unmounted =
+            fuse::unmount(&mountpoint, false).or_else(|_| fuse::unmount(&mountpoint, true));
+        if let Err(error) = unmounted {
+            tracing::error!(%error, "cannot unmount");
+        }
+    });
+}
+
+/// Opens and mounts the volume, reports that it is ready, and closes it after the unmount.
 fn serve_mount(
     request: &MountRequest,
     start: &StartOptions,
@@ -352,19 +369,7 @@ fn serve_mount(
     let volume = daemon.state.volume()?;
     tracing::info!(volume = %volume.identity.id, mountpoint = %daemon.address, "mounted");
 
-    let stop_signal = daemon.stop_signal.clone();
-    let mountpoint = request.mountpoint.clone();
-    let dir = volume.dir.clone();
-    on_signals(&volume, move || {
-        stop_signal.begin();
-        let mountpoint = present_path(&dir, &mountpoint);
-        // Detach a busy mount. Its open files remain until their processes close them.
-        let unmounted =
-            fuse::unmount(&mountpoint, false).or_else(|_| fuse::unmount(&mountpoint, true));
-        if let Err(error) = unmounted {
-            tracing::error!(%error, "cannot unmount");
-        }
-    });
+    unmount_on_signals(&volume, request.mountpoint.clone(), daemon.stop_signal.clone());
     drop(volume);
 
     let started = daemon.start(sharing).and_then(|()| {

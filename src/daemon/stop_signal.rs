@@ -19,17 +19,21 @@ pub(super) struct StopSignal {
 }
 
 impl StopSignal {
+    /// Starts the shutdown. Later calls do not restart its timer.
     pub fn begin(&self) {
         self.since.lock().get_or_insert_with(Instant::now);
         self.triggered.trigger();
     }
 
+    /// Returns how much of [`BUSY_MOUNT_TIMEOUT`] remains. That is all of it before the shutdown
+    /// begins.
     pub(super) fn time_left(&self) -> Duration {
         self.since
             .lock()
             .map_or(BUSY_MOUNT_TIMEOUT, |since| BUSY_MOUNT_TIMEOUT.saturating_sub(since.elapsed()))
     }
 
+    /// Blocks until the shutdown begins.
     pub(super) fn wait(&self) {
         while !self.triggered.wait(Duration::from_mins(1)) {}
     }

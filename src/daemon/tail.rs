@@ -8,14 +8,15 @@ use crate::runtime::Worker;
 
 /// Minimum time between the starts of two updates, which bounds the requests to a backend.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
-/// The same for a node whose mount shows the leader's tree instead of its own.
+/// Minimum time between two updates of a node whose mount shows the leader's tree instead of its
+/// own.
 const FORWARDING_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval of a cluster's node while no leader tells it of changes.
 const LEADERLESS_INTERVAL: Duration = Duration::from_millis(500);
 /// The default interval outside a cluster, and what it grows to while the follower is idle.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(2);
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
-/// The interval is this many times shorter than the idle time so far.
+/// An idle follower's interval is the time for which it has been idle, divided by this number.
 const IDLE_DIVISOR: u32 = 4;
 /// How soon an idle follower notices that it is used.
 const USE_CHECK: Duration = Duration::from_millis(500);
@@ -56,7 +57,7 @@ impl Idleness {
 /// The time from the start of one update to the next.
 enum Pause {
     Fixed(Duration),
-    /// It grows while the follower is idle.
+    /// The time starts at this value, and grows while the follower is idle.
     AtLeast(Duration),
 }
 

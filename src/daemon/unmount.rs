@@ -11,7 +11,7 @@ use crate::protocol::operations::daemon::{Remount, Unmount, Unmounted};
 use crate::protocol::progress_label::{pace_suffix, waiting_label};
 use crate::replication::{BackendState, cause_and_hint};
 use crate::runtime::{UseKind, uses_below};
-use crate::types::error::{Error, ErrorCode, Result, failed, usage};
+use crate::types::error::{Error, ErrorCode, Failure, Result, failed, usage};
 use crate::types::{AccessTimes, Cid, FileKind, Ino, Suggestion, counted, printable};
 use crate::volume::Volume;
 use crate::volume::mountpoint::present_path;
@@ -74,6 +74,7 @@ fn queue_errors(volume: &Volume) -> Result<Vec<String>> {
     Ok(errors)
 }
 
+/// Explains why pins are waiting: by the unavailable backends, or else by the queue's errors.
 fn reasons(backends: &[String], errors: &[String]) -> String {
     if backends.is_empty() && !errors.is_empty() {
         errors.join("; ")
@@ -183,22 +184,18 @@ fn busy(volume: &Volume, mountpoint: &Path, error: &fuse::MountError) -> Error {
         .with_hint(format!("close those files and leave those directories, then run {umount}"))
 }
 
-/// Drains the replication queue, then unmounts the volume if it is mounted. Without `force`, fails
-/// if replication cannot complete.
-pub(super) fn umount(
+/// Drains the replication queue, which had `start` pins, and returns the result of
+/// [`Volume::drain`]. While the queue does not shrink, the progress report names the cause.
+fn drain_with_progress(
     volume: &Volume,
-    mountpoint: Option<&Path>,
-    &Unmount { force, timeout_s }: &Unmount,
+    start: u64,
+    deadline: Option<Duration>,
     progress: &mut dyn FnMut(ProgressReport),
-) -> Result<Unmounted> {
-    let start = volume.replicator.progress().pending;
-    let deadline = if force { Some(Duration::ZERO) } else { timeout_s.map(Duration::from_secs) };
-
+) -> Result<bool, Failure> {
     // The stall timer starts at the first report, after open files have been committed.
     let mut last = None;
     let mut waiting = None;
-    let started = Instant::now();
-    let drained = volume.drain(deadline, &mut |replication| {
+    volume.drain(deadline, &mut |replication| {
         let since = match last {
             Some((pending, since)) if pending == replication.pending => since,
             _ => {
@@ -220,7 +217,22 @@ pub(super) fn umount(
         let what = waiting.clone().unwrap_or_else(|| format!("files replicated{pace}"));
         let done = start.saturating_sub(replication.pending);
         progress(ProgressReport { what, done, total: Some(start.max(replication.pending)) });
-    });
+    })
+}
+
+/// Drains the replication queue, then unmounts the volume if it is mounted. Without `force`, fails
+/// if replication cannot complete.
+pub(super) fn umount(
+    volume: &Volume,
+    mountpoint: Option<&Path>,
+    &Unmount { force, timeout_s }: &Unmount,
+    progress: &mut dyn FnMut(ProgressReport),
+) -> Result<Unmounted> {
+    let start = volume.replicator.progress().pending;
+    let deadline = if force { Some(Duration::ZERO) } else { timeout_s.map(Duration::from_secs) };
+
+    let started = Instant::now();
+    let drained = drain_with_progress(volume, start, deadline, progress);
 
     let is_late = deadline.is_some_and(|limit| started.elapsed() >= limit);
     let pending = if volume.follower.is_some() { Pending::default() } else { Pending::of(volume)? };

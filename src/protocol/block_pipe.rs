@@ -9,7 +9,9 @@ use bytes::Bytes;
 
 use crate::types::{Block, Cid, cid};
 
+/// The kind byte of a response that contains the block.
 const BLOCK: u8 = 0;
+/// The kind byte of a response that contains the reason why the block is unavailable.
 const DAMAGE: u8 = 1;
 
 /// A block, or why it is damaged or missing.

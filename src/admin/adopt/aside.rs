@@ -1,4 +1,8 @@
-//! Sets an original aside, where no program looks for it, and compares it with its copy there.
+//! Moves an original file out of its place before `cairn adopt` deletes it.
+//!
+//! Once a file is *set aside* under a private name, no program can open it by its usual path. It
+//! can then be compared with its copy in the volume without a race, and be either removed or put
+//! back.
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -18,7 +22,8 @@ use crate::runtime::{Directory, UseKind, has_writer, rename_new, uses_below};
 use crate::types::{FileKind, Ino};
 use crate::vfs::Vfs;
 
-/// Is held while originals lack their names, so that a signal can end the process at another time.
+/// Held while originals are set aside. The signal handler takes it before it ends the process, so
+/// that a signal never leaves files under their private names.
 pub(crate) static SET_ASIDE: Mutex<()> = Mutex::new(());
 
 /// The path of an original that is set aside. It is valid while this value exists.
@@ -27,7 +32,8 @@ pub(super) struct AsidePath {
     pub path: PathBuf,
 }
 
-/// Where originals are set aside: the work directory, or else their own directories.
+/// Sets originals aside, finds them again and removes them. They go to the work directory or, if
+/// that is on another filesystem, to a hidden name in their own directory.
 pub(super) struct Aside<'a> {
     folder: &'a Folder,
     work: Directory,
@@ -70,6 +76,7 @@ impl<'a> Aside<'a> {
         }))
     }
 
+    /// Deletes an original that is set aside. Fails with `NotFound` if it is not.
     pub fn remove(&self, link: &Link) -> io::Result<()> {
         fs::remove_file(&self.find(link)?.ok_or(ErrorKind::NotFound)?.path)
     }

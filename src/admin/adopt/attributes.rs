@@ -1,4 +1,7 @@
-//! Everything about an inode but its bytes and names, read from and applied to either side.
+//! Reads, compares and applies the attributes of an inode: everything but its data and its names.
+//!
+//! One type serves both sides of a move, the plain folder and the volume, so that an original can
+//! be compared with its copy.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
@@ -32,6 +35,7 @@ const KINDS: [(FileType, FileKind); 7] = [
     (FileType::BlockDevice, FileKind::BlockDevice),
 ];
 
+/// The attributes of a plain file or of an inode of the volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Attributes {
     pub kind: FileKind,
@@ -106,6 +110,7 @@ pub(super) fn make_writable(directory: &Path) -> io::Result<()> {
 }
 
 impl Attributes {
+    /// Reads the attributes of an entry of the plain folder.
     pub fn of_plain(path: &Path) -> io::Result<Self> {
         let metadata = fs::symlink_metadata(path)?;
         let file_type = FileType::from_raw_mode(metadata.mode());
@@ -143,6 +148,7 @@ impl Attributes {
         })
     }
 
+    /// Reads the attributes of an inode of the volume.
     pub fn of_inode(vfs: &Arc<Vfs>, ino: Ino) -> Result<Self, VfsError> {
         let record = vfs.attributes(ino)?;
         let mut xattrs = BTreeMap::new();
@@ -166,7 +172,7 @@ impl Attributes {
         })
     }
 
-    /// Compares everything that neither reading an entry nor moving it aside changes.
+    /// Compares the attributes, except those that change when an entry is read or renamed.
     pub fn matches(&self, other: Self) -> bool {
         *self == Self { atime: self.atime, flags: self.flags, ..other }
     }
@@ -198,7 +204,8 @@ impl Attributes {
         set_inode_flags(vfs, ino, self.flags)
     }
 
-    /// Returns everything but the flags, which would prevent a rename.
+    /// Returns the attributes in the form that is applied to a plain file. The immutable and
+    /// append-only flags are left out, because they would prevent a rename.
     pub fn saved(&self) -> SavedAttributes {
         let Self { uid, gid, mode, atime, mtime, .. } = *self;
         SavedAttributes {

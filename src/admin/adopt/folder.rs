@@ -1,5 +1,7 @@
-//! Access to the plain folder. Other programs may change it at any time, so no symbolic link is
-//! followed below its top.
+//! Access to the plain folder: the ordinary directory that is adopted into a volume, or that
+//! receives the volume's files when it leaves.
+//!
+//! Other programs may change the folder at any time, so no symbolic link below its top is followed.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -15,7 +17,8 @@ use crate::types::{Name, Suggestion};
 
 /// The free space that a move needs beside its largest file, for metadata and the store's reserves.
 pub(crate) const RESERVE_BYTES: u64 = 96 << 20;
-/// Holds files while they are checked. It is not hidden, because it explains an incomplete folder.
+/// The directory at the top of the folder that holds files while they are checked. It is visible on
+/// purpose, so that a user who finds the folder incomplete sees why.
 pub(crate) const WORK_DIRECTORY: &str = "CAIRN-MOVE-IN-PROGRESS";
 const NOTICE: &str = "README.txt";
 
@@ -35,7 +38,7 @@ pub(super) fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Returns `name` for 0, and otherwise the name for that further version of it.
+/// Returns the name for the `number`th conflicting version of `name`. Number 0 is `name` itself.
 pub(super) fn conflict_name(name: &OsStr, number: u32) -> OsString {
     let suffix = if number == 0 { String::new() } else { format!(".cairn-conflict-{number}") };
     let kept = name.len().min(Name::MAX_LEN - suffix.len());
@@ -51,8 +54,8 @@ pub(super) fn open_for_reading(path: &Path) -> io::Result<File> {
     }
 }
 
-/// Moves `from` into `directory`, to the first free conflict name of `name` that has at least this
-/// number.
+/// Moves `from` into `directory` without replacing anything, and returns its new name. The conflict
+/// names of `name` are tried in order, starting at `number`.
 pub(super) fn receive(
     directory: &Directory,
     from: &Path,
@@ -68,6 +71,7 @@ pub(super) fn receive(
     }
 }
 
+/// An open plain folder.
 pub(super) struct Folder {
     pub path: PathBuf,
     top: Directory,
@@ -81,6 +85,7 @@ impl Folder {
         Ok(Self { path: path.to_owned(), file: File::open(top.itself())?, top })
     }
 
+    /// Opens the directory at a path relative to the top of the folder.
     pub fn directory(&self, relative: &Path) -> io::Result<Directory> {
         self.top.below(relative)
     }

@@ -1,7 +1,8 @@
-//! The list of the entries that still have to move, in a database.
+//! The ledger: an `SQLite` database of the entries that still have to move, and of how far each has
+//! come.
 //!
-//! It keeps memory independent of the number of files. Changes become durable at
-//! [`Ledger::commit`], and are otherwise rolled back.
+//! An interrupted move resumes from the ledger, and memory use does not grow with the number of
+//! files. Changes become durable at [`Ledger::commit`], and are otherwise rolled back.
 
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -38,17 +39,21 @@ const BATCH_BYTES: u64 = 512 << 20;
 /// Each file is charged this much more than its data, for its metadata and its last block.
 const FILE_OVERHEAD: u64 = 4096;
 
+/// How far the move of an item has come. The numbers are stored in the ledger.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
+    /// The item is listed, and its copy has not been started.
     Found = 0,
-    /// The name of its copy is chosen, and the copy may be incomplete.
+    /// The name of the item's copy is chosen, and the copy may be incomplete.
     Copying = 1,
-    /// The source has not been touched, so its changes and its deletion apply to the copy.
+    /// The copy is complete. The source has not been touched, so if another program changes or
+    /// deletes the source, the copy is out of date.
     Copied = 2,
     /// The source may have been removed, so a file that has its name may be a new one.
     Removing = 3,
 }
 
+/// A directory that is being moved, as the ledger records it.
 pub(super) struct DirectoryRow {
     pub id: i64,
     pub path: PathBuf,
@@ -56,7 +61,7 @@ pub(super) struct DirectoryRow {
     pub parent: Option<Ino>,
     /// The volume had this directory before, and keeps its own attributes.
     pub is_merged: bool,
-    /// Those of the plain directory before anything was removed from it.
+    /// The encoded attributes of the plain directory, from before anything was removed from it.
     attributes: Option<Vec<u8>>,
 }
 
@@ -86,12 +91,12 @@ impl Link {
         self.directory.join(&self.name)
     }
 
-    /// Returns its name in the work directory.
+    /// Returns the name that the file has while it is in the work directory.
     pub fn work_name(&self) -> String {
         self.id.to_string()
     }
 
-    /// Returns its name in its own directory, while it is set aside there.
+    /// Returns the name that the file has while it is set aside in its own directory.
     pub fn hidden_name(&self) -> String {
         format!(".cairn-moving-{}", self.id)
     }
@@ -146,6 +151,7 @@ fn unusable(error: rusqlite::Error) -> Error {
     failed(format!("cannot use the list of the files to move: {error}"))
 }
 
+/// An open ledger.
 pub(super) struct Ledger(Connection);
 
 impl Ledger {
@@ -334,6 +340,7 @@ impl Ledger {
         Ok(items)
     }
 
+    /// Calls `visit` with all items in `state`, one batch at a time.
     pub fn each_batch(
         &self,
         state: State,
@@ -358,6 +365,7 @@ impl Ledger {
         Ok(())
     }
 
+    /// Removes an item from the ledger.
     pub fn forget(&self, item: &Item) -> Result<()> {
         for link in &item.links {
             self.execute("DELETE FROM links WHERE id = ?", [link.id])?;

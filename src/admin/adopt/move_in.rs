@@ -32,7 +32,8 @@ use crate::volume::mountpoint::transition::Transition;
 
 /// The passes after which a folder that other programs keep changing is reported as busy.
 const MAX_PASSES: u32 = 8;
-/// How often, and how far apart, the folder is examined before a writer counts as lasting.
+/// How many times, and at which interval, the folder is examined before a file that stays open for
+/// writing stops the adoption.
 const WRITER_CHECKS: u32 = 5;
 const WRITER_PAUSE: Duration = Duration::from_secs(1);
 /// The states of items that have both an original and a copy.
@@ -84,6 +85,7 @@ pub(super) fn abandon(volume: &Volume, folder: &Folder) -> Result<()> {
     end(volume, folder, ledger)
 }
 
+/// Removes the work directory, the volume's record of the unfinished adoption, and the ledger.
 fn end(volume: &Volume, folder: &Folder, ledger: Ledger) -> Result<()> {
     let removed = folder.remove_work_directory().and_then(|()| folder.sync());
     removed.map_err(cannot("remove", &folder.path.join(WORK_DIRECTORY)))?;
@@ -98,13 +100,15 @@ fn end(volume: &Volume, folder: &Folder, ledger: Ledger) -> Result<()> {
 #[derive(Default, Clone, Copy)]
 struct Stages {
     copied: u64,
-    /// Counted when the uploads last ended, together with the registry's `sent_before`.
+    /// The bytes that were uploaded when the last wait for the backends ended.
     uploaded: u64,
+    /// The registry's count of uploaded bytes at that time.
     sent_before: u64,
     verified: u64,
     removed: u64,
 }
 
+/// One run of `cairn adopt`.
 struct Adoption<'a> {
     volume: &'a Volume,
     ledger: &'a Ledger,
@@ -145,7 +149,7 @@ impl<'a> Adoption<'a> {
         for _ in 0..MAX_PASSES {
             self.meter.total = self.stages.copied + self.ledger.bytes(State::Found)?;
             self.copy_all()?;
-            self.protect()?;
+            self.await_protection()?;
 
             // A program that keeps writing must stop the run while the folder is still complete.
             self.originals.discard_outdated()?;
@@ -192,6 +196,7 @@ impl<'a> Adoption<'a> {
         self.ledger.commit()
     }
 
+    /// Reports the progress, as a weighted sum of the stages.
     fn report(&mut self) {
         let Stages { copied, uploaded, sent_before, verified, removed } = self.stages;
         let local_copies = u64::from(!self.volume.registry.is_local_cache());
@@ -234,6 +239,7 @@ impl<'a> Adoption<'a> {
         Ok(survey)
     }
 
+    /// Creates the volume's counterpart of a directory, or merges it with an existing one.
     fn make_directory(&mut self, row: &DirectoryRow, is_merging: bool) -> Result<()> {
         let vfs = &self.volume.vfs;
         let shown = self.originals.folder.path.join(&row.path);
@@ -277,7 +283,8 @@ impl<'a> Adoption<'a> {
         self.ledger.set_directory_copy(row.id, ino, is_merged)
     }
 
-    /// Returns `name`, or else its first conflict name that is usable.
+    /// Returns `name` if `is_usable` accepts it, and otherwise the first conflict name that it
+    /// accepts.
     fn choose_name(
         &mut self,
         parent: Ino,
@@ -312,7 +319,7 @@ impl<'a> Adoption<'a> {
             let cost: u64 = items.iter().map(Item::cost).sum();
 
             if cost > space {
-                self.protect()?;
+                self.await_protection()?;
                 self.remove_originals()?;
                 space = spare()?;
             }
@@ -359,7 +366,7 @@ impl<'a> Adoption<'a> {
         ledger.commit()
     }
 
-    /// Returns false if the original is gone.
+    /// Copies an item into the volume. Returns false if the original is gone.
     fn copy(&mut self, item: &Item) -> io::Result<bool> {
         let vfs = &self.volume.vfs;
         let Link { directory, name, parent, copy_name, .. } = item.first();
@@ -397,7 +404,7 @@ impl<'a> Adoption<'a> {
     }
 
     /// Waits until a backend has every copy whose original still exists.
-    fn protect(&mut self) -> Result<()> {
+    fn await_protection(&mut self) -> Result<()> {
         let volume = self.volume;
         let ledger = self.ledger;
         // One backend suffices, so uploads that remain are no error.
@@ -426,7 +433,8 @@ impl<'a> Adoption<'a> {
         Ok(())
     }
 
-    /// Must follow [`Self::protect`], with no copying in between.
+    /// Removes the originals that have been copied. Must follow [`Self::await_protection`], with no
+    /// copying in between.
     fn remove_originals(&mut self) -> Result<()> {
         let ledger = self.ledger;
         for state in DUPLICATED {

@@ -38,8 +38,8 @@ use crate::volume::mountpoint::transition::Transition;
 const PAGE_ENTRIES: usize = 1024;
 /// The least space that a directory takes, and the unit in which a file takes it.
 const BLOCK_BYTES: u64 = 4096;
-/// On a nearly full disk, a batch still takes this part of the free space. Each costs two syncs of the
-/// whole filesystem.
+/// On a nearly full disk, a batch may still use the free space divided by this number. Smaller
+/// batches would be slow, because each costs two syncs of the whole filesystem.
 const LEAST_BATCH_SHARE: u64 = 8;
 /// Contents whose blocks are dropped together, because each collection reads the whole block index.
 const DROPPED_AT_ONCE: usize = 65_536;
@@ -235,6 +235,7 @@ pub(crate) fn leave(volume: &Volume, folder: &Path, progress: Progress<'_>) -> R
     Ok(moved)
 }
 
+/// One run of `cairn leave`, which writes the files in the ledger to the plain folder.
 struct Departure<'d> {
     volume: &'d Volume,
     ledger: &'d Ledger,
@@ -337,7 +338,8 @@ impl<'d> Departure<'d> {
         Ok(())
     }
 
-    /// Renames the entry that has the name `path`, which the volume needs.
+    /// Gives the existing entry at `path` a conflict name, because an entry of the volume needs its
+    /// name.
     fn displace(&mut self, directory: &Directory, path: &Path) -> io::Result<()> {
         let name = path.file_name().unwrap_or_default();
         let renamed = receive(directory, &directory.entry(name), name, 1)?;
@@ -444,7 +446,8 @@ impl<'d> Departure<'d> {
         self.ledger.commit()
     }
 
-    /// Frees a link's name. An entry with the same content is from an earlier run, and is removed.
+    /// Makes a link's name available in the folder. An existing entry with the same content is left
+    /// from an earlier run, and is removed.
     fn vacate(&mut self, link: &Link, ino: Ino, expected: &Attributes) -> io::Result<Directory> {
         let directory = self.staging.parent_of(&link.path())?;
         let path = directory.entry(&link.name);

@@ -43,6 +43,8 @@ struct SetAside<'i> {
     copy: Option<Ino>,
 }
 
+/// The files of the folder that is being adopted, with the volume and the ledger that have their
+/// copies.
 pub(super) struct Originals<'o> {
     pub volume: &'o Volume,
     pub folder: &'o Folder,
@@ -50,7 +52,7 @@ pub(super) struct Originals<'o> {
 }
 
 impl Originals<'_> {
-    /// Adds the action and the link's path to an error.
+    /// Adds the failed action and the link's path to the error in `result`.
     pub fn at<T>(&self, action: &str, link: &Link, result: io::Result<T>) -> Result<T> {
         result.map_err(|error| cannot(action, &self.folder.path.join(link.path()))(error))
     }
@@ -192,7 +194,7 @@ impl Originals<'_> {
         Ok(names)
     }
 
-    /// Gives the names of an item that are set aside back to their directories.
+    /// Moves the names of an item that are set aside back to their original paths.
     fn put_back(&self, item: &Item, aside: &Aside<'_>) -> Result<()> {
         let mut returned = None;
         for link in &item.links {
@@ -212,7 +214,7 @@ impl Originals<'_> {
         self.at("restore the flags of", item.first(), restored).map(drop)
     }
 
-    /// Returns every original that is set aside, after an interruption or an error.
+    /// Moves every original that is set aside back to its path, after an interruption or an error.
     pub fn put_all_back(&self) -> Result<()> {
         let work = self.folder.existing_work_directory();
         let Some(work) = work.map_err(cannot("read", &self.folder.path))? else { return Ok(()) };

@@ -15,6 +15,7 @@ use crate::runtime::Directory;
 use crate::types::{FileKind, Ino};
 use crate::vfs::Vfs;
 
+/// The source and the destination of the files that `cairn leave` writes.
 #[derive(Clone, Copy)]
 pub(super) struct PlainFiles<'p> {
     pub vfs: &'p Arc<Vfs>,
@@ -52,7 +53,7 @@ impl PlainFiles<'_> {
         VolumeFile::open(self.vfs, ino)?.equals(&plain)
     }
 
-    /// Reads a synced item back from the disk.
+    /// Reads a synced item back from the disk, and fails unless it equals the volume's file.
     pub fn verify(&self, item: &Item) -> io::Result<()> {
         let ino = item.inode()?;
         let attributes = Attributes::of_inode(self.vfs, ino).map_err(io::Error::other)?;

@@ -1,4 +1,7 @@
-//! Waits until a backend could give files back: it has their verified bytes and their names.
+//! Waits until files are *protected*: a backend could restore them if the volume's disk were lost.
+//!
+//! That takes a verified copy of their data, and a checkpoint with their names. A move frees the
+//! space of a file only after both.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -14,7 +17,7 @@ use crate::volume::Volume;
 use crate::volume::safety::{Assessor, same_disk_backends};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How often one content is read back without becoming verified.
+/// Maximum number of verifications that are requested for one content.
 const MAX_VERIFICATIONS: u32 = 3;
 
 /// Returns whether a backend is reachable, and would survive the loss of the volume's disk.
@@ -38,6 +41,7 @@ fn unprotected(volume: &Volume, missing: &str) -> Error {
     }
 }
 
+/// A content that has no verified copy on a backend yet.
 struct Pending {
     root: Cid,
     /// When no backend confirmed the content. Earlier verifications do not count.

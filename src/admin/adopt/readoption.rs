@@ -86,7 +86,8 @@ fn is_superseded(volume: &Volume, folder: &Path) -> Result<bool> {
     Ok(last_change_ns(volume)? <= left_at_ns)
 }
 
-/// An entry of the volume, unless both sides have a directory of its name.
+/// An entry of the volume that the folder either lacks or conflicts with. A directory that both
+/// sides have is not a difference.
 struct Difference<'d> {
     parent: Ino,
     name: &'d Name,
@@ -136,6 +137,7 @@ fn each_difference(
 /// How the adoption of a folder will treat the files that the volume has.
 #[derive(Default)]
 pub(crate) struct Overlap {
+    /// The folder replaces the volume's files. Otherwise the two are merged.
     pub folder_wins: bool,
     /// Names that only the volume has.
     pub missing: Findings,

@@ -11,7 +11,7 @@ use crate::types::{grouped, printable};
 
 const MAX_LISTED: usize = 10;
 
-/// A count of findings, with the first ones.
+/// Counts messages about individual files, and keeps the first few to show them.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Findings {
     pub count: u64,
@@ -46,10 +46,10 @@ impl Display for Findings {
     }
 }
 
-/// The exceptions of a move that has finished.
+/// What the user should know about a finished move.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Moved {
-    /// Entries that have another name now, because both sides had theirs.
+    /// Entries that got a conflict name, because their name existed on both sides.
     pub renamed: Findings,
     /// Attributes that the destination refused.
     pub warnings: Findings,
@@ -74,7 +74,7 @@ impl Meter<'_> {
     }
 }
 
-/// Returns a function that says which action failed on which path.
+/// Returns a function for `map_err` that adds the failed action and its path to an error.
 pub(super) fn cannot<E: Display>(action: &str, path: &Path) -> impl FnOnce(E) -> Error {
     move |error| failed(printable(&format!("cannot {action} {}: {error}", path.display())))
 }

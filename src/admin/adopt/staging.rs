@@ -17,6 +17,7 @@ use crate::runtime::Directory;
 /// The directory of the growing tree, in the work directory.
 const NAME: &str = "files";
 
+/// The tree of written files inside the work directory.
 pub(super) struct Staging<'s> {
     folder: &'s Folder,
     top: Directory,
@@ -24,7 +25,8 @@ pub(super) struct Staging<'s> {
 }
 
 impl<'s> Staging<'s> {
-    /// Also closes the folder to listings, until it gets its own mode.
+    /// Opens the staged tree. The folder cannot be listed from then on, until it gets its final
+    /// mode.
     pub fn open(folder: &'s Folder, work: &Directory) -> io::Result<Self> {
         let top = folder.directory(Path::new(""))?;
         if let Err(error) = fs::set_permissions(top.itself(), Permissions::from_mode(0o300)) {

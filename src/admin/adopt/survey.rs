@@ -20,9 +20,10 @@ use crate::types::error::{Result, busy, failed};
 
 const STICKY: u32 = 0o1000;
 
+/// The size of a plain folder, and the problems that its adoption would meet.
 #[derive(Debug, Default)]
 pub(crate) struct Survey {
-    /// The names of everything but directories.
+    /// Number of entries other than directories.
     pub files: u64,
     /// The space that the files take in a volume.
     pub bytes: u64,
@@ -47,7 +48,7 @@ impl Survey {
         Self::into_ledger(&folder, &Ledger::temporary()?, progress)
     }
 
-    /// Adds the entries that the ledger lacks.
+    /// Examines the folder, and adds the entries that the ledger lacks to it.
     pub(super) fn into_ledger(
         folder: &Folder,
         ledger: &Ledger,
@@ -72,6 +73,7 @@ impl Survey {
         Ok(walk.survey)
     }
 
+    /// Fails if the folder has entries that cannot be moved.
     pub fn refuse_obstacles(&self) -> Result<()> {
         if self.obstacles.is_empty() {
             return Ok(());
@@ -80,6 +82,7 @@ impl Survey {
             .with_hint("correct that, or take them out of the folder"))
     }
 
+    /// Fails if other programs are writing to files in the folder.
     pub fn refuse_writers(&self) -> Result<()> {
         if self.writers.is_empty() {
             return Ok(());

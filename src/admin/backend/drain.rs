@@ -1,4 +1,7 @@
 //! `cairn backend drain`: moves all replicas off a backend.
+//!
+//! Draining only marks the backend. The replicator then copies its replicas elsewhere and releases
+//! them, and the command can wait for that or predict its result.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -210,7 +213,7 @@ fn wait_until_empty(
             progressed_at = Instant::now();
         }
 
-        Interruption::of_client(volume, client).stop("the wait")?;
+        Interruption::of_client(volume, client).check("the wait")?;
         if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(POLL_INTERVAL) {
             let reason = stall_reason(volume, id)?;
             let text = format!(

@@ -1,4 +1,7 @@
-//! `cairn backend eject`: brings a disk up to date, and closes every file on it.
+//! `cairn backend eject`: prepares a directory backend's disk for being unplugged.
+//!
+//! The command copies the files and the metadata that the disk lacks, and then closes every file
+//! that the daemon has open on it.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -19,7 +22,8 @@ use crate::volume::safety::Assessor;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A wait fails after this long without progress.
 const STALL_TIMEOUT: Duration = Duration::from_mins(1);
-/// Each further pass copies what was written during the one before.
+/// Maximum number of copying passes. Each further pass copies what was written during the one
+/// before.
 const MAX_PASSES: usize = 3;
 
 impl Operation for EjectBackend {
@@ -61,8 +65,8 @@ impl Operation for EjectBackend {
     }
 }
 
-/// Finds a backend by its id, or else by the name or path of its disk. Of disks that take turns at
-/// that path, the one that is plugged in is meant.
+/// Finds a backend by its id, or else by the name or path of its disk. If several disks are used in
+/// rotation at that path, returns the one that is plugged in.
 fn find_disk(volume: &Volume, name: &str) -> Result<BackendSpec> {
     let specs = volume.registry.specs();
     if let Some(spec) = specs.iter().find(|spec| spec.id.as_str() == name) {
@@ -99,6 +103,7 @@ fn find_disk(volume: &Volume, name: &str) -> Result<BackendSpec> {
     }
 }
 
+/// The ejection of one backend.
 struct Ejector<'e> {
     volume: &'e Volume,
     id: &'e BackendId,
@@ -106,6 +111,7 @@ struct Ejector<'e> {
 }
 
 impl Ejector<'_> {
+    /// Returns the error for a disk that cannot be brought up to date.
     fn incomplete(&self, cause: &str) -> Error {
         let id = self.id;
         let force = Suggestion::cairn("backend eject").arg(id).words("--force");
@@ -134,11 +140,12 @@ impl Ejector<'_> {
         Err(self.incomplete(&cause))
     }
 
+    /// Sleeps for one polling interval. Fails if the command is interrupted.
     fn pause(&self) -> Result<()> {
         if self.volume.shutdown.wait(POLL_INTERVAL) {
             return Err(failed("the volume is being closed"));
         }
-        self.interruption.stop("the ejection")
+        self.interruption.check("the ejection")
     }
 
     /// Stores everything on the disk that was written before the call.
@@ -233,6 +240,8 @@ impl Ejector<'_> {
         Ok(())
     }
 
+    /// Takes the backend out of service, and waits until this process has no open file below
+    /// `path`.
     fn close(&self, path: &Path, releases_ownership: bool) -> Result<()> {
         let Self { volume, id, .. } = *self;
         let marker = volume.registry.markers().get(id).copied();
@@ -258,8 +267,8 @@ impl Ejector<'_> {
     }
 }
 
-/// Returns whether this process has a descriptor below `dir`. Cancelled calls and the recovery check
-/// hold theirs apart from the registry's handle.
+/// Returns whether this process has a descriptor below `dir`. Closing the registry's handle is not
+/// enough, because cancelled calls and the recovery check have descriptors of their own.
 fn has_open_files(dir: &Path) -> std::io::Result<bool> {
     for entry in std::fs::read_dir("/proc/self/fd")? {
         // The descriptor may have been closed since the listing.

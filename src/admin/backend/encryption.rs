@@ -1,4 +1,7 @@
-//! Starts the conversion of a backend, changes the keyring, and stores it on the encrypted backends.
+//! The daemon's part of `cairn key`, and of encrypting an existing backend.
+//!
+//! These operations change the volume's keyring, store it on the encrypted backends, and start the
+//! *conversion* of a backend, which encrypts the data that it already holds.
 
 use std::path::Path;
 use std::sync::Weak;
@@ -75,7 +78,8 @@ pub(super) fn check_replacement(volume: &Volume, old: &BackendId, url: &str) -> 
     )))
 }
 
-/// Returns the state of the encrypted ones among `specs`, as the volume folder `dir` last saw it.
+/// Returns the last known state of each encrypted backend among `specs`, as recorded in the volume
+/// folder `dir`.
 pub(crate) fn remembered_states(dir: &Path, specs: &[BackendSpec]) -> Vec<EncryptedBackend> {
     let state = |spec: &BackendSpec| {
         let (encryption, has_keys) = StateFile::new(KeyStore::of_volume(dir), &spec.url).progress();
@@ -129,7 +133,7 @@ impl Operation for SyncKeys {
                     break;
                 }
                 let is_interrupted =
-                    Interruption::of_client(volume, client).stop("the wait").is_err();
+                    Interruption::of_client(volume, client).check("the wait").is_err();
                 if is_interrupted || volume.shutdown.wait(Duration::from_secs(round)) {
                     break;
                 }

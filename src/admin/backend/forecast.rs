@@ -17,6 +17,7 @@ const EXAMPLE_BYTES: u64 = 100 << 30;
 const IDLE_REQUESTS_PER_MONTH: u64 = 30 * 1900;
 const REQUESTS_PER_SEPARATE_CHANGE: u64 = 7;
 
+/// Returns the notes that are shown when a backend is added: its costs, its latency, and warnings.
 pub(super) fn notes(volume: &Volume, spec: &BackendSpec) -> Vec<String> {
     let scrub_days = volume.runtime_settings.read().replication.scrub_days;
     let cost = cost(spec, volume.namespace.stats().bytes, scrub_days);
@@ -75,6 +76,8 @@ fn cost(spec: &BackendSpec, volume_bytes: u64, scrub_days: u64) -> Option<String
     ))
 }
 
+/// Measures the backend's round trip. Returns advice if it is slow, and the policy makes `close`
+/// wait for it.
 fn latency(volume: &Volume, spec: &BackendSpec) -> Option<String> {
     let policy = volume.replicator.policies().base();
     if policy.wait_on == WaitOn::Fsync

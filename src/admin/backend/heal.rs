@@ -1,5 +1,9 @@
 //! `cairn heal`, `cairn backend recover`, `cairn backend read-only`, and the release of surplus
 //! replicas.
+//!
+//! The replicator does this work by itself in the background. A heal has it reconsider the pins of
+//! a [`Scope`] at once, and can wait for the result. A trim does the same for the pins that have
+//! too many replicas.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -8,7 +12,7 @@ use std::time::{Duration, Instant};
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::files::tree::each_file;
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::admin::pin::batch::some_of;
+use crate::admin::pin::batch::abbreviated_list;
 use crate::metadata::{ContentRecord, EventKind, PinState};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::backend::heal::{BlockedPins, Heal, HealReport, Trim};
@@ -50,6 +54,7 @@ const VERIFY_STALL_TIMEOUT: Duration = Duration::from_mins(10);
 /// The set of pins that an operation covers.
 enum Scope {
     All,
+    /// The pins that have a replica on this backend.
     At(BackendId),
     /// The files below a path; with a backend, only those that have a copy there.
     Below(Ino, String, Option<BackendId>),
@@ -176,6 +181,7 @@ impl Operation for Trim {
     }
 }
 
+/// Starts the healing of the pins in `scope`. With `wait`, also waits for it until interrupted.
 fn heal_scope(
     volume: &Volume,
     scope: &Scope,
@@ -228,7 +234,7 @@ fn response(
     if below_min > 0 {
         let reasons = blocked.iter().map(|pins| {
             let names = if pins.paths.is_empty() { &pins.first } else { &pins.paths };
-            format!("{}: {}", some_of(names, pins.contents), pins.reason)
+            format!("{}: {}", abbreviated_list(names, pins.contents), pins.reason)
         });
         let reasons: Vec<String> = reasons.collect();
         let reason =
@@ -280,7 +286,7 @@ fn wait_until_healed(
             return Ok(latest);
         }
 
-        interruption.stop("the wait")?;
+        interruption.check("the wait")?;
         let state = (latest.clone(), volume.replicator.progress().bytes_sent);
         if state != last {
             last = state;
@@ -323,7 +329,7 @@ impl Operation for RecoverBackend {
         let mut progressed_at = Instant::now();
         let interruption = Interruption::of_client(volume, client);
         while self.wait && verification.waiting > 0 {
-            interruption.stop("the wait")?;
+            interruption.check("the wait")?;
             progress(ProgressReport {
                 what: format!("copies at {id} verified"),
                 done: total.saturating_sub(verification.waiting),

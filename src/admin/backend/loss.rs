@@ -1,4 +1,7 @@
 //! `cairn simulate-loss`: reports the effect of losing one or more backends.
+//!
+//! The simulation changes nothing. It counts the files that would be lost or would fall below their
+//! policy, and estimates the time and the price of restoring their copies.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -160,6 +163,8 @@ fn format_cost(micros: u64) -> String {
     Micros(micros).to_string()
 }
 
+/// Builds the report for the loss of the locations `gone`. `searched_all` is false if the search
+/// for `paths` stopped at its limit.
 fn response(
     volume: &Volume,
     gone: &[BackendId],

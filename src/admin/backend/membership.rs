@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::shares::{self, Shares};
+use super::shares::{self, PartialBackends};
 use crate::admin::files::names::NameEditor;
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::admin::pin::batch::some_of;
+use crate::admin::pin::batch::abbreviated_list;
 use crate::archive::CarFolder;
 use crate::backends::peer::members::node_of;
 use crate::backends::{Backend, BackendError, BackendSpec, object_lock, public_warning, wrap};
@@ -62,7 +62,7 @@ impl Operation for AddBackend {
 /// Adds the backend at `url`. Fails if the volume already has it.
 pub(crate) fn add(volume: &Volume, url: &str, mountpoint: Option<&Path>) -> Result<AddedBackend> {
     let disk = super::rotation::prepare(volume, url, None)?;
-    let earlier = Shares::of(volume);
+    let earlier = PartialBackends::current(volume);
     match try_add(volume, disk.as_ref().map_or(url, |disk| &disk.url), None, mountpoint)? {
         Addition::Done(mut added) => {
             let warning = shares::warning_since(volume, &earlier);
@@ -94,7 +94,7 @@ fn shared_path_note(earlier: &BackendSpec) -> String {
 /// Adds the backends of a mount command that the volume does not have yet.
 pub(crate) fn add_to_unmounted(dir: &Path, urls: &[&String], start: &StartOptions) -> Result<()> {
     let volume = Volume::start(dir, &VolumeMode::default(), start)?;
-    let earlier = Shares::of(&volume);
+    let earlier = PartialBackends::current(&volume);
     let added = urls.iter().try_for_each(|url| {
         if let Addition::Known(id) = try_add(&volume, url, None, None)? {
             (start.notify)(&format!(
@@ -134,29 +134,31 @@ fn with_completeness(
     spec.with(&complete_setting()).map_err(usage)
 }
 
-/// Sets `complete=1` on the backends that the one `added` has turned into shares, if the volume is an
-/// adopted folder or is growing into a cluster.
+/// Sets `complete=1` on the backends that have become partial (see [`shares`]) through the addition
+/// of `added`. This applies only if the volume is an adopted folder or is growing into a cluster.
 fn keep_complete(
     volume: &Volume,
     added: &BackendSpec,
-    earlier: &Shares,
+    earlier: &PartialBackends,
     mountpoint: Option<&Path>,
 ) -> Result<()> {
     if node_of(&added.url).is_none() && !volume.namespace.facts.is_adopted().map_err(failed)? {
         return Ok(());
     }
 
-    let shares = Shares::of(volume);
+    let partial = PartialBackends::current(volume);
     for spec in volume.registry.specs() {
-        let is_new_share = shares.since(earlier).any(|id| *id == spec.id);
-        if is_new_share && spec.id != added.id && spec.options().complete.is_none() {
+        let is_newly_partial = partial.added_since(earlier).any(|id| *id == spec.id);
+        if is_newly_partial && spec.id != added.id && spec.options().complete.is_none() {
             change_settings(volume, spec.id, complete_setting(), mountpoint)?;
         }
     }
     Ok(())
 }
 
-/// `replaced` is the backend whose place the new one takes.
+/// Opens the backend at `url` and adds it, unless it turns out to be one of the volume's backends.
+/// An unreachable backend that is found at this URL is moved there. `replaced` is the backend whose
+/// place the new one takes.
 fn try_add(
     volume: &Volume,
     url: &str,
@@ -211,26 +213,8 @@ fn try_add(
     }
 
     let spec = with_completeness(volume, spec?.pinned_if_removable(opened.id()), replaced)?;
-    let earlier = Shares::of(volume);
-    {
-        let _membership_lock = volume.registry.arrange();
-        let mut specs = volume.registry.specs();
-        if specs.iter().any(|known| known.id == spec.id) {
-            return Err(busy(format!(
-                "backend `{}` was just added by another request; choose another id=",
-                spec.id
-            )));
-        }
-        specs.push(spec.clone());
-
-        // An earlier backend with this id may have left rows, through an interrupted removal or a
-        // job that finished late.
-        clear_backend_records(&volume.namespace, &spec.id)?;
-        Config::set_backends(&volume.dir, &specs).map_err(failed)?;
-        let opened = wrap_backend(volume, opened, &spec);
-        volume.registry.add(spec.clone(), BackendRecord::default(), Ok(opened));
-    }
-
+    let earlier = PartialBackends::current(volume);
+    register_backend(volume, &spec, opened)?;
     if replaced.is_none() {
         keep_complete(volume, &spec, &earlier, mountpoint)?;
     }
@@ -258,6 +242,27 @@ fn try_add(
         same_place_as: twin,
         moved: false,
     }))
+}
+
+/// Enters an opened backend in `cairn.toml` and in the registry, under the membership lock.
+fn register_backend(volume: &Volume, spec: &BackendSpec, opened: Arc<dyn Backend>) -> Result<()> {
+    let _membership_lock = volume.registry.arrange();
+    let mut specs = volume.registry.specs();
+    if specs.iter().any(|known| known.id == spec.id) {
+        return Err(busy(format!(
+            "backend `{}` was just added by another request; choose another id=",
+            spec.id
+        )));
+    }
+    specs.push(spec.clone());
+
+    // An earlier backend with this id may have left rows, through an interrupted removal or a job
+    // that finished late.
+    clear_backend_records(&volume.namespace, &spec.id)?;
+    Config::set_backends(&volume.dir, &specs).map_err(failed)?;
+    let opened = wrap_backend(volume, opened, spec);
+    volume.registry.add(spec.clone(), BackendRecord::default(), Ok(opened));
+    Ok(())
 }
 
 /// Moves an unreachable backend to the new address at which its marker was found.
@@ -300,6 +305,7 @@ fn relocate(
     })
 }
 
+/// Wraps a newly opened backend in the layers that its URL and the volume's call deadline require.
 pub(super) fn wrap_backend(
     volume: &Volume,
     opened: Arc<dyn Backend>,
@@ -309,7 +315,7 @@ pub(super) fn wrap_backend(
     wrap::for_spec(opened, deadline, spec)
 }
 
-fn unchanged(error: BackendError) -> Error {
+fn settings_unchanged(error: BackendError) -> Error {
     failed(format!("{error}\nNothing was changed; the backend keeps its current settings"))
         .caused_by(error)
 }
@@ -317,14 +323,14 @@ fn unchanged(error: BackendError) -> Error {
 impl Operation for SetBackend {
     fn run(self, Context { volume, mountpoint, .. }: Context<'_>) -> Result<ChangedBackend> {
         let id = known_backend(volume, &self.id)?;
-        let earlier = Shares::of(volume);
+        let earlier = PartialBackends::current(volume);
         let changed = change_settings(volume, id, self.values, mountpoint)?;
         Ok(ChangedBackend { warning: shares::warning_since(volume, &earlier), ..changed })
     }
 }
 
-/// If the backend cannot be opened with the new settings, nothing changes, unless it was already
-/// unreachable.
+/// Changes settings in a backend's URL, and reopens it. If the backend cannot be opened with the
+/// new settings, nothing changes, unless it was already unreachable.
 fn change_settings(
     volume: &Volume,
     id: BackendId,
@@ -359,7 +365,7 @@ fn change_settings(
     let requested = if read_only { changed.read_only() } else { changed.clone() };
     let changes_lock = values.keys().any(|key| key.starts_with("lock"));
     if changes_lock && let Some(lock) = object_lock(&requested).map_err(failed)? {
-        volume.bridge.block_on(lock.test()).map_err(unchanged)?;
+        volume.bridge.block_on(lock.test()).map_err(settings_unchanged)?;
     }
 
     let mut unencrypted = None;
@@ -372,7 +378,7 @@ fn change_settings(
     }
 
     let opened = match connect::open_backend(&requested, &volume.dir, mountpoint, false)? {
-        Err(error) if volume.registry.get(&id).is_some() => return Err(unchanged(error)),
+        Err(error) if volume.registry.get(&id).is_some() => return Err(settings_unchanged(error)),
         opened => opened.map(|opened| wrap_backend(volume, opened, &changed)),
     };
 
@@ -504,7 +510,7 @@ impl Operation for RemoveBackend {
             let shown: Vec<String> = paths.iter().map(|path| printable(path)).collect();
             let named = match shown.as_slice() {
                 [] => String::new(),
-                shown => format!(" ({})", some_of(shown, last_copies)),
+                shown => format!(" ({})", abbreviated_list(shown, last_copies)),
             };
             return Err(busy(format!(
                 "backend `{id}` holds the last verified copy of {}{named}; move its copies first \

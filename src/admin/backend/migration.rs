@@ -198,6 +198,8 @@ fn is_same_job(a: &MoveRecord, b: &MoveRecord) -> bool {
     (a.kind, &a.from, &a.to, a.below) == (b.kind, &b.from, &b.to, b.below)
 }
 
+/// Previews, stops or starts a job, as `options` say. If the same job is already running, it is
+/// continued instead of being started again.
 fn execute(
     volume: &Volume,
     job: MoveRecord,
@@ -291,7 +293,7 @@ fn wait_until_moved(
         }
 
         known = (record, report);
-        Interruption::of_client(volume, client).stop("the wait")?;
+        Interruption::of_client(volume, client).check("the wait")?;
         if progressed_at.elapsed() >= STALL_TIMEOUT || volume.shutdown.wait(STEP_INTERVAL) {
             let (record, report) = &known;
             let text = format!(

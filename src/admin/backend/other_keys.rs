@@ -1,6 +1,7 @@
-//! Uses a backend with other keys for one command. Its usual keys then need no right to delete.
+//! Opens a backend with different access keys for the duration of one command (`cairn gc --auth`).
 //!
-//! Only the open handle changes. The source of those keys reaches no file, event or other node.
+//! The keys in everyday use then need no permission to delete. Only the open handle is replaced:
+//! the source of the other keys is never written to a file or an event, or sent to another node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,13 +36,14 @@ fn open(volume: &Volume, spec: &BackendSpec) -> Result<Arc<dyn Backend>, Backend
     Ok(wrap_backend(volume, opened?, spec))
 }
 
-/// While this exists, the backend is used with the other keys.
+/// A guard that makes a backend use the other keys. Dropping it restores the usual ones.
 pub(crate) struct OtherKeys<'v> {
     volume: &'v Volume,
     id: &'v BackendId,
 }
 
 impl<'v> OtherKeys<'v> {
+    /// Reopens the backend `id` with the keys from `source`.
     pub fn install(volume: &'v Volume, id: &'v BackendId, source: &str) -> Result<Self> {
         let spec = volume.registry.spec_of(id);
         let spec = spec.ok_or_else(|| not_found(format!("`{id}` is not a backend")))?;

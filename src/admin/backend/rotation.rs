@@ -1,7 +1,8 @@
-//! Prepares a new disk that is mounted at the path of one of the volume's backends.
+//! Supports disks that are used in rotation, and are mounted at the same path one after another.
 //!
-//! Each disk is a backend of its own. The earlier ones are pinned to their markers before the new
-//! one gets its marker, so that none of them ever opens it.
+//! Each disk is a backend of its own, and is recognized by the marker file on it. Before a new disk
+//! gets its marker, the earlier backends at that path are tied to their own markers, so that none
+//! of them ever opens the new disk.
 
 use std::path::Path;
 
@@ -14,6 +15,7 @@ use crate::types::error::{Result, failed, usage};
 use crate::types::{BackendId, printable};
 use crate::volume::Volume;
 
+/// A disk that has been initialized, and can now be added as a backend.
 pub(super) struct NewDisk {
     /// The URL to add, which inherits the settings that the user has not given.
     pub url: String,

@@ -36,17 +36,19 @@ pub(crate) enum Unpacking {
     Files,
     /// Like `Files`, but a tree that no filesystem accepts becomes a CAR file too.
     FilesIfPossible,
+    /// Every DAG becomes a CAR file.
     Car,
 }
 
-/// Who has chosen the archive.
+/// Who has supplied the archive: the volume's owner, or a remote client, which is trusted less.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Sender {
     Owner,
     Remote,
 }
 
-/// Removes what would give a local user the rights of another, or access to a device.
+/// Removes the attributes of an imported inode that would give a local user the rights of another,
+/// or access to a device.
 fn disarm(node: &mut ImportNode) {
     match node.kind {
         FileKind::File => {
@@ -109,10 +111,11 @@ pub(crate) fn import(
     job.unpack(path, spool, unpacking, progress)
 }
 
-/// The import is cancelled once the path `client` disappears.
+/// Creates the scratch directory and the memory allowance of an import. The import is cancelled
+/// once the path `client` disappears.
 fn prepare(volume: &Volume, client: Option<PathBuf>) -> Result<(Spool, Allowance)> {
     let interruption = Interruption::new(volume, client);
-    let allowance = Allowance::new(volume.memory.budget, move || interruption.check());
+    let allowance = Allowance::new(volume.memory.budget, move || interruption.check_import());
     Ok((Spool::new(&volume.dir).map_err(failed)?, allowance))
 }
 
@@ -195,6 +198,7 @@ struct Job<'j> {
 }
 
 impl Job<'_> {
+    /// Validates the archive's tree, and then creates it atomically at `path`.
     fn unpack(
         &self,
         path: &[u8],
@@ -243,7 +247,7 @@ impl Meter<'_, '_> {
         self.files += 1;
     }
 
-    /// Only large files are worth a report of their own.
+    /// Counts stored bytes. Progress within a file is reported only if the file is large.
     fn count_bytes(&mut self, len: usize, is_large_file: bool) {
         let total = self.archive.report().bytes;
         // A block that several files share may be loaded for each.

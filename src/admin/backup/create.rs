@@ -37,6 +37,7 @@ pub(super) fn known_location(volume: &Volume, id: &str) -> Result<BackendId> {
     Ok(if id == "local" { BackendId::local() } else { known_backend(volume, id)? })
 }
 
+/// Backs up the requested directory of the volume to its target.
 pub(crate) fn create_backup(job: &mut Job<'_>, request: &CreateBackup) -> Result<Created> {
     let volume = job.volume;
     let (top, path) = resolve(volume, &request.path)?;

@@ -1,4 +1,9 @@
-//! Makes the grafts of a restore into the mount: files with their original DAGs, and origins.
+//! The daemon's part of restoring a backup into a mount.
+//!
+//! Writing a file through the mount would chunk it anew, which can change its CID. So the client
+//! asks for a *graft* instead: the daemon creates the file from its original blocks, which the
+//! client supplies through a pair of pipes. A graft can also restore an inode's *origin*, the
+//! record of the DAG that it was imported from.
 
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
@@ -29,6 +34,7 @@ fn refused(error: impl std::fmt::Display) -> GraftFailure {
     GraftFailure::Refused(error.to_string())
 }
 
+/// Applies the grafts of one request.
 struct Grafter<'g> {
     volume: &'g Volume,
     making: &'g Making,
@@ -132,7 +138,7 @@ impl Operation for MakeGrafts {
         // A wait for a client that is stopped must not delay an unmount.
         let reading = Interruption::new(volume, Some(response_path));
         let allowance =
-            Allowance::new(0, move || reading.stop("the restore").map_err(std::io::Error::other));
+            Allowance::new(0, move || reading.check("the restore").map_err(std::io::Error::other));
 
         let interruption = Interruption::of_client(volume, client);
         let making = volume.vfs.begin_making(Ino::ROOT, &Name::new(HIDDEN).map_err(failed)?);

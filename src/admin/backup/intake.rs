@@ -1,9 +1,10 @@
-//! The one way in for content that arrives as blocks: from an archive, or from a backup.
+//! Stores content that arrives as ready-made blocks, from an archive or a backup, and attaches it
+//! to inodes.
 //!
-//! It follows the write path. Blocks are stored in batches, and a file gets its content once they are
+//! As on the write path, blocks are stored in batches, and a file gets its content once they are
 //! durable, which queues its uploads. If a cache runs short of disk, the intake waits for eviction.
-//! Only content that a file refers to is uploaded and evicted, so a file that is still arriving first
-//! gets its beginning as content.
+//! Only content that a file refers to can be uploaded and evicted. So a large file that is still
+//! arriving temporarily gets the part that has arrived as its content.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -36,10 +37,10 @@ const SPACE_POLL: Duration = Duration::from_millis(25);
 /// The profile name of a DAG that no profile produces.
 const FOREIGN: &str = "foreign";
 
-/// Returns a verified block.
+/// A function that loads a block and verifies it against its CID.
 pub(super) type Source<'s> = &'s mut dyn FnMut(&Cid) -> Result<Bytes, ContentError>;
 
-/// What a content is to an inode.
+/// The purpose for which an inode receives a content.
 pub(super) enum Role {
     /// The data of a file, which then gets these attributes.
     Data(SetAttributes),
@@ -47,6 +48,7 @@ pub(super) enum Role {
     DirectoryNodes(Origin),
 }
 
+/// A content whose blocks are stored but not yet durable, and the inode that will receive it.
 struct Pending {
     ino: Ino,
     content: GraftContent,
@@ -57,6 +59,8 @@ fn cannot_store(error: impl Into<VfsError>) -> Error {
     vfs_failure(error.into(), "cannot store the files")
 }
 
+/// The state of one import's writes to the local store. Contents reach their inodes only at
+/// [`Intake::flush`].
 pub(super) struct Intake<'i> {
     volume: &'i Volume,
     making: &'i Making,
@@ -146,9 +150,9 @@ impl<'i> Intake<'i> {
         Ok(is_referenced.then(|| content.clone()))
     }
 
-    /// Stores one block of a content, which must be attached before anything else is.
+    /// Stores one block of a content. That content must be the next one passed to [`Self::attach`].
     pub fn add(&mut self, block: Block) -> Result<()> {
-        self.protect();
+        self.hold_off_collection();
         self.batch_bytes += (size_of::<Block>() + block.data.len()) as u64;
         self.batch.push(block);
         if self.batch_bytes >= BATCH_BYTES { self.append() } else { Ok(()) }
@@ -184,7 +188,8 @@ impl<'i> Intake<'i> {
         Ok(())
     }
 
-    fn protect(&mut self) {
+    /// Keeps garbage collection away from the new blocks, which no inode refers to yet.
+    fn hold_off_collection(&mut self) {
         self.guard.get_or_insert_with(|| self.volume.store.begin_commit());
     }
 
@@ -216,7 +221,7 @@ impl<'i> Intake<'i> {
 
         let volume = self.volume;
         while volume.vfs.awaits_eviction(2 * BATCH_BYTES).map_err(cannot_store)? {
-            self.interruption.stop("the wait for space in the cache")?;
+            self.interruption.check("the wait for space in the cache")?;
             // A volume that is not mounted has no eviction thread.
             let start = Instant::now();
             if let Err(error) = volume.evictor.pass() {
@@ -251,7 +256,7 @@ impl<'i> Intake<'i> {
     /// Returns the length of a leaf that this intake has stored, if the store still has it.
     fn repeated_leaf(&mut self, id: &Cid) -> Result<Option<u64>> {
         let Some(&len) = self.recent_leaves.get(id) else { return Ok(None) };
-        self.protect();
+        self.hold_off_collection();
         Ok(self.volume.store.contains(id).map_err(cannot_store)?.then_some(len))
     }
 
@@ -316,9 +321,12 @@ impl FileVisitor for Copier<'_, '_> {
     }
 }
 
-/// Waits until the new files at `path` have the copies that their level requires, with their names.
-/// Returns why they lack them, if their policy lets that pass. It also does so if the source had
-/// `damaged` paths: the command fails for those, and must still name them.
+/// Waits until the new files at `path`, and their names, have the copies that their durability
+/// level requires.
+///
+/// If the copies cannot be made, returns the reason instead of failing in two cases: when the
+/// policy allows that, and when the source had `damaged` paths, which the command must still get to
+/// report.
 pub(super) fn await_copies(
     volume: &Volume,
     path: &[u8],

@@ -1,4 +1,7 @@
-//! Detects that the client of a long operation has exited or that the volume is closing.
+//! Detects that a long operation should end early: its client has exited, or the volume is closing.
+//!
+//! Cancellation is cooperative. An operation calls [`Interruption::check`] between its steps, and
+//! returns the error. Otherwise an abandoned command would keep running, and delay an unmount.
 
 use std::io;
 use std::path::PathBuf;
@@ -9,35 +12,41 @@ use parking_lot::Mutex;
 use crate::types::error::{Result, failed};
 use crate::volume::Volume;
 
-/// Minimum interval between probes.
-const INTERVAL: Duration = Duration::from_millis(100);
+/// Minimum interval between two probes of the client and the lock file.
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Watches the client of one operation, and the volume's lock file.
 pub(crate) struct Interruption {
     /// The volume's lock file, in which the daemon announces its shutdown before it waits for
     /// running commands.
     lock: PathBuf,
     /// A path that exists as long as the client does.
     client: Option<PathBuf>,
+    /// Until this time, [`Interruption::cause`] reports no interruption without probing.
     next_probe: Mutex<Instant>,
 }
 
 impl Interruption {
+    /// Watches the volume and, if given, a symbolic link in `/proc` that disappears with the
+    /// client.
     pub fn new(volume: &Volume, client: Option<PathBuf>) -> Self {
         Self { lock: volume.dir.join("lock"), client, next_probe: Mutex::new(Instant::now()) }
     }
 
-    /// Watches the process `client`, unless that is 0.
+    /// Watches the volume and the process with the pid `client`. A pid of 0 means that there is no
+    /// process to watch.
     pub fn of_client(volume: &Volume, client: i32) -> Self {
         Self::new(volume, (client > 0).then(|| format!("/proc/{client}/cwd").into()))
     }
 
-    /// Fails once `work` should stop.
-    pub fn stop(&self, work: &str) -> Result<()> {
+    /// Fails if the operation is interrupted. `work` names it in the message, as in "the export".
+    pub fn check(&self, work: &str) -> Result<()> {
         let Some(cause) = self.cause().map_err(failed)? else { return Ok(()) };
         Err(failed(format!("{work} was interrupted because {cause}; run it again")))
     }
 
-    /// Returns why the work should stop, if so. Cheap enough to call for every block and entry.
+    /// Returns the reason for the interruption, or `None` if the operation may continue. The probes
+    /// are rate-limited, so this is cheap enough to call for every block and entry.
     pub fn cause(&self) -> io::Result<Option<&'static str>> {
         let mut next_probe = self.next_probe.lock();
         let now = Instant::now();
@@ -47,16 +56,19 @@ impl Interruption {
         if self.client.as_ref().is_some_and(|path| path.read_link().is_err()) {
             return Ok(Some("its client exited"));
         }
-        if std::fs::read_to_string(&self.lock)?.split_whitespace().nth(1) == Some("ending") {
+
+        // The daemon announces its shutdown in the second word of the lock file.
+        let lock_text = std::fs::read_to_string(&self.lock)?;
+        if lock_text.split_whitespace().nth(1) == Some("ending") {
             return Ok(Some("the volume is being unmounted"));
         }
 
-        *next_probe = now + INTERVAL;
+        *next_probe = now + PROBE_INTERVAL;
         Ok(None)
     }
 
-    /// Fails once an import should stop.
-    pub fn check(&self) -> io::Result<()> {
+    /// Like [`Interruption::check`], but returns an I/O error that says that nothing was imported.
+    pub fn check_import(&self) -> io::Result<()> {
         let Some(cause) = self.cause()? else { return Ok(()) };
         tracing::info!(cause, "an import was interrupted");
         Err(io::Error::other(format!(

@@ -1,7 +1,9 @@
-//! Keeps the objects of backup targets with `lock=` locked.
+//! Renews the S3 Object Lock of backup targets with `lock=`, which keeps their objects from being
+//! deleted.
 //!
-//! Backups share parts, so the newest one needs objects whose first lock ended long ago. Each backup
-//! renews its target, and a mounted volume renews those that it has used in between.
+//! Backups share objects, so the newest backup needs objects whose first lock period ended long
+//! ago. Each backup therefore renews the locks of its whole target. Between backups, a mounted
+//! volume renews the targets that it has used.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -84,7 +86,8 @@ pub(crate) fn renew(target: &Location) -> Result<Renewed> {
     with_lock(&url, async |lock| lock.renew().await)
 }
 
-/// Makes a target forget its lock. Returns whether it had one.
+/// Deletes a target's record of its last renewal, so that a URL without `lock=` no longer locks it.
+/// Returns whether the target was locked.
 pub(crate) fn stop(target: &Location) -> Result<bool> {
     let Some(url) = locked_url(target)? else { return Ok(false) };
     with_lock(&url, async |lock| lock.forget().await).map(|()| true)
@@ -150,6 +153,7 @@ impl LockedTargets {
         self.0.remove(&name).map(|()| true).map_err(failed)
     }
 
+    /// Returns when the locks of each target expire.
     pub fn expiries(&self) -> Vec<LockExpiry> {
         let records = self.0.records::<Record>(RECORD_PREFIX).into_iter();
         records

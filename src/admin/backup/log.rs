@@ -18,11 +18,12 @@ use crate::types::{cid, hex, printable};
 const BACKUP: &str = "backup.json";
 const DRILL: &str = "drill.json";
 
+/// The folder of a volume's backup log, which has one small file for each record.
 pub(crate) struct BackupLog {
     folder: PathBuf,
 }
 
-fn name_of(target: &Path) -> String {
+fn target_record_name(target: &Path) -> String {
     format!("target-{}", hex(&cid::sha256(target.as_os_str().as_bytes())[..16]))
 }
 
@@ -31,7 +32,7 @@ impl BackupLog {
         Self { folder: volume.join("backup-log") }
     }
 
-    /// A failure is only logged, because the work that is recorded has succeeded.
+    /// Writes a record. A failure is only logged, because the work that is recorded has succeeded.
     fn save(&self, name: &str, data: std::io::Result<Vec<u8>>) {
         let saved = data.and_then(|data| {
             // Files of another user, such as root, would lock the volume's owner out.
@@ -47,6 +48,7 @@ impl BackupLog {
         }
     }
 
+    /// Reads the record `name`. Returns `None` if it is missing or cannot be decoded.
     fn record<T: DeserializeOwned>(&self, name: &str) -> Option<T> {
         serde_json::from_slice(&std::fs::read(self.folder.join(name)).ok()?).ok()
     }
@@ -70,6 +72,7 @@ impl BackupLog {
         self.folder.join(name).exists()
     }
 
+    /// Stores `record` as JSON under `name`.
     pub(super) fn note(&self, name: &str, record: &impl Serialize) {
         self.save(name, serde_json::to_vec(record).map_err(Into::into));
     }
@@ -98,9 +101,9 @@ impl BackupLog {
     pub fn note_target(&self, target: &Location) {
         let Location::Directory(path) = target else { return };
         let point = mount_point_of(path).map(|point| point.into_os_string().into_vec());
-        let known = std::fs::read(self.folder.join(name_of(path))).ok();
+        let known = std::fs::read(self.folder.join(target_record_name(path))).ok();
         if known.as_ref() != point.as_ref().ok() {
-            self.save(&name_of(path), point);
+            self.save(&target_record_name(path), point);
         }
     }
 
@@ -108,7 +111,8 @@ impl BackupLog {
     /// otherwise go to the disk below the empty mountpoint.
     pub fn refuse_missing_disk(&self, target: &Location) -> Result<()> {
         let Location::Directory(path) = target else { return Ok(()) };
-        let recorded = if_exists(std::fs::read(self.folder.join(name_of(path)))).map_err(failed)?;
+        let recorded =
+            if_exists(std::fs::read(self.folder.join(target_record_name(path)))).map_err(failed)?;
         let Some(known) = recorded else { return Ok(()) };
         let known = PathBuf::from(std::ffi::OsString::from_vec(known));
         let is_unmounted = mount_point_of(path)

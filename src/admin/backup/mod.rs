@@ -1,4 +1,7 @@
-//! Backup and restore through CAR archives.
+//! The operations that copy data out of a volume and back in: backups, and CAR archives.
+//!
+//! The formats are implemented in the `archive` layer. These modules connect them to an open
+//! volume.
 
 pub(crate) mod car_import;
 pub(crate) mod create;

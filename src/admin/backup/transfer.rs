@@ -48,8 +48,8 @@ pub(in crate::admin) fn client_output(pid: i32, fd: i32) -> Result<File> {
     opened.map_err(|e| failed(format!("cannot open the client's file: {e}")).caused_by(e))
 }
 
-/// Takes a cut of an inode, and returns it with the inode's CID. The cut keeps all its blocks
-/// readable.
+/// Takes a cut (a consistent view of a tree at one moment) of an inode, and returns it with the
+/// inode's CID. All blocks of the cut stay readable while it exists.
 fn cut_of<'v>(volume: &'v Volume, ino: Ino, label: &str) -> Result<(Cut<'v>, WideCid)> {
     let cut = volume.vfs.cut(ino).map_err(|e| vfs_failure(e, label))?;
     let root = volume.vfs.cid_at(&cut, ino).map_err(|e| vfs_failure(e, label))?;
@@ -197,7 +197,7 @@ impl Operation for ExportPieces {
         let dir = client_path(client, self.fd);
         let interruption = Interruption::new(volume, Some(client_path(client, self.fd)));
         let mut load = |id: &Cid| {
-            interruption.check()?;
+            interruption.check_import()?;
             blocks::fetch(volume, id).map_err(|e| archive::io_error(&e))
         };
         let mut prefetch = |id: &Cid, len| blocks::prefetch(volume, id, len);

@@ -16,6 +16,7 @@ use crate::volume::Volume;
 /// The source has no eviction thread, so its cache is trimmed after this much data.
 const EVICTION_BYTES: u64 = 256 << 20;
 
+/// A copy in progress from the volume `source` into `volume`.
 pub(crate) struct TreeCopy<'c> {
     volume: &'c Volume,
     source: &'c Volume,
@@ -39,7 +40,7 @@ fn attributes_of(node: &TreeNode) -> SetAttributes {
 }
 
 impl<'c> TreeCopy<'c> {
-    /// `view` is the tree of `source`.
+    /// Prepares a copy from `view`, which must be a tree of `source`.
     pub fn new(
         volume: &'c Volume,
         source: &'c Volume,
@@ -58,7 +59,7 @@ impl<'c> TreeCopy<'c> {
         let mut directories = Vec::new();
 
         while let Some(step) = walk.step().map_err(failed)? {
-            self.interruption.stop("the copy")?;
+            self.interruption.check("the copy")?;
             match step {
                 Compared::Entry(pair) => {
                     let Some(node) = &pair.old else { continue };

@@ -1,4 +1,5 @@
-//! Finds the files that keep a tree from being exported.
+//! Finds the files of a tree whose blocks cannot be read, so that an export can name them or leave
+//! them out.
 
 use std::collections::HashSet;
 
@@ -102,7 +103,7 @@ pub(super) fn read_all(
             progress(ProgressReport { what: "bytes checked".into(), done, total: None });
             Ok(Some(block))
         });
-        interruption.stop("the export")?;
+        interruption.check("the export")?;
 
         let error = match read {
             Ok(()) => return Ok(()),

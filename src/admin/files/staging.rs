@@ -21,7 +21,11 @@ impl StagingName {
     }
 
     /// Calls `work` with the hidden name, and removes what it leaves there if it fails.
-    pub fn with<T>(&mut self, volume: &Volume, work: impl FnOnce(&Name) -> Result<T>) -> Result<T> {
+    pub fn with_hidden_name<T>(
+        &mut self,
+        volume: &Volume,
+        work: impl FnOnce(&Name) -> Result<T>,
+    ) -> Result<T> {
         let (name, spool) = if let Some(hidden) = self.hidden.take() {
             hidden
         } else {
@@ -52,14 +56,15 @@ impl StagingName {
         entry: &EntryPath,
         build: impl FnOnce(&Name) -> Result<T>,
     ) -> Result<T> {
-        self.with(volume, |hidden| {
+        self.with_hidden_name(volume, |hidden| {
             let built = build(hidden)?;
             editor.publish(volume, hidden, entry)?;
             Ok(built)
         })
     }
 
-    /// Drops the crash record, once no power failure can bring the hidden name back.
+    /// Removes the record that cleans up after a crash. It first makes the renames durable, so that
+    /// no power failure can bring the hidden name back.
     pub fn close(self, volume: &Volume) -> Result<()> {
         match self.hidden {
             Some(_spool) => volume.namespace.engine().persist().map_err(failed),

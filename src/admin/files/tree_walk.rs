@@ -8,6 +8,7 @@ use crate::types::{FileKind, Ino, Name};
 /// Number of entries read per batch.
 const ENTRIES: usize = 64;
 
+/// The walk's position in one directory on the current path.
 struct Level {
     directory: Ino,
     path: Vec<u8>,

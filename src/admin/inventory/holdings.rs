@@ -23,7 +23,8 @@ type Key = [u8; 36];
 /// A content, and the position of its holding.
 type Entry = (Key, u16);
 
-/// Where a content is stored. Most contents have the same.
+/// The copies of a content, and how many it should have. Most contents have equal holdings, so the
+/// index stores each distinct one once.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub(super) struct Holding {
     pub target_copies: u8,
@@ -87,6 +88,7 @@ impl Index {
     }
 }
 
+/// Looks up holdings: one by one at first, and in an index once enough lookups have been made.
 pub(super) struct Holdings<'h> {
     /// The view that has the present copies.
     catalog: &'h TreeView<'h>,
@@ -98,13 +100,14 @@ pub(super) struct Holdings<'h> {
 }
 
 impl<'h> Holdings<'h> {
-    /// `contents` is about the number of records in `catalog`.
+    /// Creates the lookup. `contents` is about the number of records in `catalog`, and `memory`
+    /// limits the size of the index.
     pub fn new(catalog: &'h TreeView<'h>, states: CopyStates, contents: u64, memory: u64) -> Self {
         let capacity = contents.min(memory / size_of::<Entry>() as u64) as usize;
         Self { catalog, states, capacity, lookups: 0, index: None }
     }
 
-    /// Returns `None` if the volume no longer stores this content.
+    /// Returns the holding of the content `root`, or `None` if the volume no longer stores it.
     pub fn of(&mut self, root: &Cid) -> Result<Option<Rc<Holding>>> {
         // The index is read once the lookups have cost as much, so a small directory never pays for it.
         if self.index.is_none() && self.lookups * RECORDS_PER_LOOKUP > self.capacity as u64 {

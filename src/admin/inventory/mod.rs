@@ -21,7 +21,7 @@ use crate::volume::lookup::{resolve, split_path, vfs_failure};
 
 pub(crate) const OPERATIONS: &[Registered] = &[register::<WriteInventory>()];
 
-/// `docs/guide/inventory.md` describes them.
+/// The columns of an inventory, which `docs/guide/inventory.md` describes.
 const COLUMNS: [(&str, ColumnType); 18] = [
     ("path", ColumnType::Text),
     ("kind", ColumnType::Text),
@@ -77,6 +77,7 @@ impl Frame {
     }
 }
 
+/// Walks a tree, and writes a row for each path to the output table.
 struct Lister<'l> {
     volume: &'l Volume,
     tree: &'l TreeView<'l>,
@@ -114,7 +115,7 @@ impl Lister<'_> {
             stack.extend(self.visit(ino, &mut path)?);
 
             if self.rows.is_multiple_of(PROGRESS_EVERY) {
-                interruption.stop("the inventory")?;
+                interruption.check("the inventory")?;
                 progress(ProgressReport {
                     what: "paths listed".into(),
                     done: self.rows,

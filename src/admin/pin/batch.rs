@@ -27,6 +27,7 @@ pub(crate) struct Failures {
     causes: Vec<Cause>,
 }
 
+/// The failures that have the same message, with the first few of their subjects.
 struct Cause {
     text: String,
     count: u64,
@@ -51,7 +52,7 @@ impl Failures {
 
     pub fn text(&self) -> String {
         let describe = |cause: &Cause| {
-            let subjects = some_of(&cause.subjects, cause.count);
+            let subjects = abbreviated_list(&cause.subjects, cause.count);
             if cause.text.is_empty() { subjects } else { format!("{subjects} ({})", cause.text) }
         };
         let mut parts: Vec<String> = self.causes.iter().map(describe).collect();
@@ -67,7 +68,7 @@ impl Failures {
 }
 
 /// Lists the first few of `total` names: `/a, /b and 7 more`.
-pub(crate) fn some_of(names: &[String], total: u64) -> String {
+pub(crate) fn abbreviated_list(names: &[String], total: u64) -> String {
     match total.saturating_sub(names.len() as u64) {
         0 => names.join(", "),
         more => format!("{} and {} more", names.join(", "), grouped(more)),
@@ -85,7 +86,8 @@ pub(super) struct Meter {
 }
 
 impl Meter {
-    /// Sizes the selection. This also validates every selector before any work starts.
+    /// Starts measuring by counting the selected pins and their bytes. This also validates every
+    /// selector before any work starts.
     pub fn start(volume: &Volume, of: &[What], what: String) -> Result<Self> {
         let mut total_pins = 0;
         let mut total_bytes = 0u64;

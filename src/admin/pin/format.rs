@@ -9,8 +9,9 @@ use crate::volume::Volume;
 /// Maximum number of paths listed for one pin.
 const MAX_PATHS: u64 = 5;
 
-/// Fills in the paths of each pin that was not requested by path. A pin that was gets no further
-/// ones, because a user-bound token must not learn the names of other users' files.
+/// Fills in the paths of the pins that were not requested by path. A pin that was requested by path
+/// gets no further paths, because a user-bound token must not learn the names of other users'
+/// files.
 pub(super) fn fill_paths<'p>(
     volume: &Volume,
     pins: impl Iterator<Item = &'p mut ListedPin>,

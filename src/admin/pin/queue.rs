@@ -36,13 +36,13 @@ impl Operation for ListQueue {
 
 impl Operation for PauseQueue {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<QueuePauses> {
-        pause(volume, self.backend.as_deref(), true)
+        set_queue_state(volume, self.backend.as_deref(), QueueState::Paused)
     }
 }
 
 impl Operation for ResumeQueue {
     fn run(self, Context { volume, .. }: Context<'_>) -> Result<QueuePauses> {
-        pause(volume, self.backend.as_deref(), false)
+        set_queue_state(volume, self.backend.as_deref(), QueueState::Running)
     }
 }
 
@@ -98,7 +98,19 @@ fn queue_item(item: &ShownItem) -> QueueItem {
     QueueItem { details: pin_details(&item.pin), work: work.collect(), eta_s: item.eta_s }
 }
 
-fn pause(volume: &Volume, backend: Option<&str>, pause: bool) -> Result<QueuePauses> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum QueueState {
+    Paused,
+    Running,
+}
+
+/// Pauses or resumes the work of one backend, or of the whole queue. The state survives a restart.
+fn set_queue_state(
+    volume: &Volume,
+    backend: Option<&str>,
+    state: QueueState,
+) -> Result<QueuePauses> {
+    let pause = state == QueueState::Paused;
     let id = backend.map(|id| known_backend(volume, id)).transpose()?;
     let record = {
         let mut backend_table = volume.registry.backend_table().write();

@@ -63,18 +63,7 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
         )));
     }
 
-    // The policies in a snapshot cannot change, so its files keep their replicas.
-    for (root, inos) in &mut files_by_root {
-        if inos.iter().all(|ino| ino.is_frozen()) {
-            let hint = format!(
-                "remove them with `cairn snapshot rm`; `cairn pin status {root}` names them"
-            );
-            return Err(
-                usage(format!("cannot unpin {root}: only snapshots have it")).with_hint(hint)
-            );
-        }
-        inos.retain(|ino| !ino.is_frozen());
-    }
+    exclude_snapshot_files(&mut files_by_root)?;
 
     let mut found = Vec::new();
     for root in &roots {
@@ -124,6 +113,23 @@ fn unpin(volume: &Volume, request: &Unpin, progress: Progress<'_>) -> Result<Pin
         files_kept: effect.files_kept,
         released: effect.into_released(),
     })
+}
+
+/// Leaves out the files of snapshots, whose policies cannot change, so that they keep their
+/// replicas. Fails for a CID that only snapshots have.
+fn exclude_snapshot_files(files_by_root: &mut BTreeMap<Cid, Vec<Ino>>) -> Result<()> {
+    for (root, inos) in files_by_root {
+        if inos.iter().all(|ino| ino.is_frozen()) {
+            let hint = format!(
+                "remove them with `cairn snapshot rm`; `cairn pin status {root}` names them"
+            );
+            return Err(
+                usage(format!("cannot unpin {root}: only snapshots have it")).with_hint(hint)
+            );
+        }
+        inos.retain(|ino| !ino.is_frozen());
+    }
+    Ok(())
 }
 
 /// Returns the files that reference each of `roots`, at most `limit` in total.

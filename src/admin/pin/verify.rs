@@ -7,13 +7,13 @@ use std::time::Duration;
 use super::batch::{Failures, MAX_IN_FLIGHT, Meter, must_wait, sleep_unless_closing};
 use super::select::each_pin;
 use crate::admin::operation::{Context, Operation, Registered, register};
-use crate::metadata::CopyState;
+use crate::metadata::{ContentRecord, CopyState};
 use crate::protocol::handler::{Progress, ProgressReport};
 use crate::protocol::operations::pins::{PinsVerified, VerifyPins, What};
 use crate::replication::machine::{Job, Outcome, since};
 use crate::replication::{ReplicationError, Replicator};
 use crate::types::error::{Error, ErrorCode, Result, damaged, failed, usage};
-use crate::types::{BackendId, Cid, counted, grouped};
+use crate::types::{BackendId, Cid, Timestamp, counted, grouped};
 use crate::volume::Volume;
 use crate::volume::lookup::known_backend;
 use crate::volume::workers::recovery_check::RecoveryCheck;
@@ -39,6 +39,7 @@ impl Drop for PendingVerification {
     }
 }
 
+/// The results of a request so far. All but `contents` count replicas.
 #[derive(Default)]
 struct VerificationTally {
     verified: u64,
@@ -79,6 +80,54 @@ impl VerificationTally {
     }
 }
 
+/// Selects the replicas that a request verifies.
+struct ReplicaFilter<'f> {
+    /// The only location to read, if the request names one.
+    backend: Option<&'f BackendId>,
+    /// A replica that was verified more recently than this is skipped.
+    min_age: Option<Duration>,
+    now: Timestamp,
+}
+
+impl ReplicaFilter<'_> {
+    /// Returns the locations whose replicas of a pin are selected and can be read now. Counts the
+    /// recently verified and the unreadable replicas in `tally`.
+    fn replicas_to_read(
+        &self,
+        volume: &Volume,
+        label: &str,
+        record: &ContentRecord,
+        tally: &mut VerificationTally,
+    ) -> Vec<BackendId> {
+        let locations = volume.registry.backend_table().read().locations();
+        let mut readable = Vec::new();
+        for copy in &record.copies {
+            let Some(location) = locations.get(&copy.backend) else { continue };
+            let is_selected = self.backend.is_none_or(|id| *id == copy.backend);
+            if !is_selected || copy.state == CopyState::Released {
+                continue;
+            }
+
+            let is_recent = self.min_age.is_some_and(|age| since(copy.at, self.now) < age);
+            if is_recent && copy.state == CopyState::Verified {
+                tally.recent += 1;
+                continue;
+            }
+
+            let subject = format!("{label} at {}", copy.backend);
+            if location.paused {
+                tally.unread.add(&subject, "paused; run `cairn queue resume`");
+            } else if location.readable {
+                readable.push(copy.backend.clone());
+            } else {
+                tally.unread.add(&subject, "the backend is unreachable");
+            }
+        }
+
+        readable
+    }
+}
+
 impl Operation for VerifyPins {
     fn run(self, Context { volume, client, progress, .. }: Context<'_>) -> Result<PinsVerified> {
         let verified = verify(volume, &self, client, progress);
@@ -90,6 +139,8 @@ impl Operation for VerifyPins {
     }
 }
 
+/// Requests the verification of the selected replicas and, if the request waits, collects the
+/// results. At most [`MAX_IN_FLIGHT`] pins are awaited at a time.
 fn verify(
     volume: &Volume,
     request: &VerifyPins,
@@ -110,7 +161,7 @@ fn verify(
     let mut window = VecDeque::<PendingVerification>::new();
     let mut tally = VerificationTally::default();
     let machine = volume.replicator.machine();
-    let now = volume.clock.now();
+    let filter = ReplicaFilter { backend: only.as_ref(), min_age: older, now: volume.clock.now() };
     let mut meter = Meter::start(volume, of, "files verified".into())?;
     let files = each_pin(volume, of, &mut |label, root, record| {
         tally.contents += 1;
@@ -121,31 +172,7 @@ fn verify(
             )));
         }
 
-        let locations = volume.registry.backend_table().read().locations();
-        let mut readable = Vec::new();
-        for copy in &record.copies {
-            let Some(location) = locations.get(&copy.backend) else { continue };
-            let is_selected = only.as_ref().is_none_or(|id| *id == copy.backend);
-            if !is_selected || copy.state == CopyState::Released {
-                continue;
-            }
-
-            let recent = older.is_some_and(|time| since(copy.at, now) < time);
-            if recent && copy.state == CopyState::Verified {
-                tally.recent += 1;
-                continue;
-            }
-
-            let subject = format!("{label} at {}", copy.backend);
-            if location.paused {
-                tally.unread.add(&subject, "paused; run `cairn queue resume`");
-            } else if location.readable {
-                readable.push(copy.backend.clone());
-            } else {
-                tally.unread.add(&subject, "the backend is unreachable");
-            }
-        }
-
+        let readable = filter.replicas_to_read(volume, label, &record, &mut tally);
         if readable.is_empty() {
             meter.skip(record.size);
             return Ok(());

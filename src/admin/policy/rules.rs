@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use super::preview::preview;
-use crate::admin::backend::shares::{self, Shares};
+use crate::admin::backend::shares::{self, PartialBackends};
 use crate::admin::operation::{Context, Operation, Registered, register};
 use crate::config::Config;
 use crate::metadata::EventKind;
@@ -162,7 +162,7 @@ pub(crate) fn set_volume(
 ) -> Result<VolumePolicyChange> {
     let (policy, definitions) = changed_policy(volume, text)?;
     let mounted = policy.overridden_by(&volume.policy_override).map_err(usage)?;
-    let earlier = Shares::of(volume);
+    let earlier = PartialBackends::current(volume);
     Config::set_policy(&volume.dir, &policy).map_err(failed)?;
     apply_policies(volume, &policy, &definitions).map_err(usage)?;
     volume.policy.write().clone_from(&policy);
@@ -191,8 +191,10 @@ pub(crate) fn set_path(
     let text = text.trim();
     let policy = volume.vfs.check_rule(ino, text).map_err(|e| rule_failure(e, &path))?;
     refuse_excluded_voter(volume, &policy)?;
-    let earlier =
-        Shares::under(volume, &volume.vfs.policy_of(ino).map_err(|e| vfs_failure(e, &path))?);
+    let earlier = PartialBackends::under_policy(
+        volume,
+        &volume.vfs.policy_of(ino).map_err(|e| vfs_failure(e, &path))?,
+    );
     let contents = volume.vfs.set_policy_now(ino, text, &mut progress_reporter(progress));
     let contents = contents.map_err(|e| rule_failure(e, &path))?;
     record_event(volume, EventKind::PolicySet, &path, text);
@@ -204,7 +206,7 @@ pub(crate) fn set_path(
         set: text.to_owned(),
         contents,
         unknown_backends,
-        warning: Shares::under(volume, &policy).warning_since(&earlier, &policy),
+        warning: PartialBackends::under_policy(volume, &policy).warning_since(&earlier, &policy),
     })
 }
 

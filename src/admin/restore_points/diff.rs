@@ -59,7 +59,7 @@ impl Operation for CompareTrees {
             let Compared::Entry(pair) = step else { continue };
             done += 1;
             if done.is_multiple_of(PROGRESS_EVERY) {
-                interruption.stop("the comparison")?;
+                interruption.check("the comparison")?;
                 progress(ProgressReport { what: "paths compared".into(), done, total: None });
             }
 

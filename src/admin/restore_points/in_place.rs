@@ -243,7 +243,7 @@ impl InPlace<'_, '_> {
                 return Ok(());
             }
             (Some(old), Some(new)) => {
-                directory.staging.with(volume, |staged| {
+                directory.staging.with_hidden_name(volume, |staged| {
                     self.copy(old, &entry, staged)?;
                     if old.is_directory() || new.is_directory() {
                         self.editor.remove_all(volume, &entry, new.inode.kind)?;

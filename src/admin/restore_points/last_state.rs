@@ -1,4 +1,8 @@
 //! Chooses the state that a restore without `--at` returns to.
+//!
+//! That is usually the newest state that has the path. But a restore point can be taken in the
+//! middle of an `rm -r`, and then has only a part of the tree. Such states are skipped in favour of
+//! the one before the deletion began.
 
 use super::select::State;
 use super::versions::{history, never_existed};
@@ -14,7 +18,7 @@ const PAUSE_S: i64 = 60;
 
 /// How a tree has changed from one state to the next.
 enum Change {
-    /// It has the same names and contents.
+    /// Both states have the same names and contents.
     Nothing,
     /// The later state was taken while the tree was being deleted.
     PartialDeletion,

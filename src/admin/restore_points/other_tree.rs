@@ -15,7 +15,8 @@ use crate::types::error::{Result, failed};
 use crate::volume::Volume;
 use crate::volume::workers::restore_points::mass_change::excuse_losses;
 
-/// Returns once the backends have the changes. A restore point keeps the tree from before them.
+/// Replaces the volume's tree with that of `source`, and waits until the backends have the changes.
+/// A restore point keeps the previous tree.
 pub(crate) fn replace_tree(context: Context<'_>, source: &Volume) -> Result<()> {
     let Context { volume, mountpoint, client, progress, .. } = context;
     let _intended = volume.vfs.bursts().intend_losses();
@@ -32,7 +33,7 @@ pub(crate) fn replace_tree(context: Context<'_>, source: &Volume) -> Result<()> 
         deletes: true,
         restoration: &mut Restoration::default(),
         report: &mut report,
-        progress: &mut |_| interruption.stop("the copy"),
+        progress: &mut |_| interruption.check("the copy"),
     };
     let replaced = in_place.run(Ino::ROOT, Ino::ROOT, &[]);
     excuse_losses(&volume.namespace).map_err(failed)?;

@@ -243,14 +243,14 @@ impl Operation for RestorePath {
         let inode = view.inode(top).map_err(failed)?;
         require_readable(volume, Arc::clone(&sources), top, &inode, &names)?;
         let interruption = Interruption::of_client(volume, client);
-        let is_cancelled = || interruption.stop("the restore").is_err();
+        let is_cancelled = || interruption.check("the restore").is_err();
         let rebuilt =
             volume.vfs.rebuild_deltas_for_restore(&view, top, sources.as_ref(), &is_cancelled);
         rebuilt.map_err(|error| vfs_failure(error, &path_of(&names)))?;
 
         let mut report_files = |done: u64| {
             progress(ProgressReport { what: "files restored".into(), done, total: None });
-            interruption.stop("the restore")
+            interruption.check("the restore")
         };
 
         let mut report = RestoredPath { from: state.moment(), ..RestoredPath::default() };

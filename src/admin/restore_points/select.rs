@@ -14,6 +14,7 @@ use crate::volume::Volume;
 /// The name of the current tree.
 const NOW: &str = "now";
 
+/// Where the tree of a [`State`] is stored.
 enum Source {
     Current,
     Point(RestorePoint),

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::tasks::{Done, perform};
+use super::tasks::{TaskOutcome, perform};
 use crate::admin::backup::interruption::Interruption;
 use crate::admin::backup::target::Job;
 use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
@@ -59,10 +59,10 @@ impl Permit {
         let log = &self.volume.schedule_log;
         let started = volume.clock.now();
         let stopwatch = Instant::now();
-        let mut done = log.read(spec, started, |record| Done {
+        let mut done = log.read(spec, started, |record| TaskOutcome {
             backup: record.backup.clone(),
             has_target: record.succeeded.is_some(),
-            ..Done::default()
+            ..TaskOutcome::default()
         });
 
         let mut publish = |report: ProgressReport| {
@@ -125,6 +125,7 @@ struct Problem {
     is_delay: bool,
 }
 
+/// Returns the reason for a schedule's alarm, if its last run failed or its next one is overdue.
 fn problem(
     volume: &Volume,
     spec: &ScheduleSpec,

@@ -21,12 +21,21 @@ use crate::volume::settings::shared::is_shared;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
+/// The state of the scheduler's thread.
 pub(crate) struct Scheduler {
     mountpoint: Option<PathBuf>,
     is_writer: bool,
     specs: Vec<ScheduleSpec>,
-    /// The inode number and change time of the `cairn.toml` that was read last.
-    stamp: Option<(u64, i64, i64)>,
+    /// Identifies the version of `cairn.toml` that was read last.
+    stamp: Option<FileStamp>,
+}
+
+/// The attributes of a file that change whenever it is edited or replaced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct FileStamp {
+    ino: u64,
+    ctime_s: i64,
+    ctime_ns: i64,
 }
 
 impl Scheduler {
@@ -54,7 +63,11 @@ impl Scheduler {
     /// Reads the schedules if the file has changed. While it is invalid, the last ones stay.
     fn reload(&mut self, volume: &Volume) {
         let file = std::fs::metadata(Config::path(&volume.dir));
-        let stamp = file.ok().map(|file| (file.ino(), file.ctime(), file.ctime_nsec()));
+        let stamp = file.ok().map(|file| FileStamp {
+            ino: file.ino(),
+            ctime_s: file.ctime(),
+            ctime_ns: file.ctime_nsec(),
+        });
         let has_changed = stamp != self.stamp;
         self.stamp = stamp;
         if !has_changed || stamp.is_none() {

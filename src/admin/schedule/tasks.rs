@@ -25,7 +25,7 @@ use crate::volume::workers::restore_points::RestorePointKeeper;
 
 /// The results of a task so far, which are recorded even if a later step fails.
 #[derive(Default)]
-pub(super) struct Done {
+pub(super) struct TaskOutcome {
     pub is_skipped: bool,
     pub bytes: u64,
     pub written_bytes: u64,
@@ -36,16 +36,21 @@ pub(super) struct Done {
     pub has_target: bool,
 }
 
-pub(super) fn perform(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> {
+/// Runs the task of a schedule, and records its results in `outcome` as it goes.
+pub(super) fn perform(
+    job: &mut Job<'_>,
+    spec: &ScheduleSpec,
+    outcome: &mut TaskOutcome,
+) -> Result<()> {
     match spec.task {
-        ScheduleTask::Snapshot => snapshot(job.volume, spec, done),
-        ScheduleTask::Backup => backup(job, spec, done),
-        ScheduleTask::Verify => verify(job, spec, done),
-        ScheduleTask::Drill => drill(job, spec, done),
+        ScheduleTask::Snapshot => snapshot(job.volume, spec, outcome),
+        ScheduleTask::Backup => backup(job, spec, outcome),
+        ScheduleTask::Verify => verify(job, spec, outcome),
+        ScheduleTask::Drill => drill(job, spec, outcome),
     }
 }
 
-fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<()> {
+fn snapshot(volume: &Volume, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> Result<()> {
     let own_points = || -> Vec<RestorePoint> {
         let points = volume.namespace.points.list();
         let is_own = |point: &&RestorePoint| point.schedule.as_ref() == Some(&spec.name);
@@ -57,7 +62,7 @@ fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
 
     let state = volume.vfs.unchanged_point_state().map_err(failed)?;
     let unchanged = own_points().pop().filter(|last| Some(last.state) == state);
-    done.is_skipped = unchanged.is_some();
+    outcome.is_skipped = unchanged.is_some();
     let point = match unchanged {
         Some(point) => point,
         None => volume
@@ -65,10 +70,10 @@ fn snapshot(volume: &Volume, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
             .create_restore_point(PointKind::Scheduled(&spec.name))
             .map_err(|error| vfs_failure(error, "snapshot"))?,
     };
-    done.bytes = point.bytes;
-    done.detail = point.name();
-    if !done.is_skipped {
-        volume.events.emit(EventKind::SnapshotCreated, &done.detail, "/");
+    outcome.bytes = point.bytes;
+    outcome.detail = point.name();
+    if !outcome.is_skipped {
+        volume.events.emit(EventKind::SnapshotCreated, &outcome.detail, "/");
     }
 
     let points = own_points();
@@ -102,7 +107,8 @@ fn refuse(
     Err(Error::new(code, format!("{count} {predicate}, such as {} ({reason})", first.path)))
 }
 
-/// Keeps a machine that does not write from passing off an old state as the present one.
+/// Fails if this machine follows the writer and its tree is out of date. A backup would otherwise
+/// record an old state as the present one.
 fn require_current_tree(volume: &Volume) -> Result<()> {
     if volume.follower.is_some()
         && let Err(error) = volume.catch_up()
@@ -115,13 +121,13 @@ fn require_current_tree(volume: &Volume) -> Result<()> {
     }
 }
 
-fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> {
+fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> Result<()> {
     let target = spec.location()?;
     let path = spec.source_path();
     job.refuse_own_directory(&target)?;
 
     // An empty mountpoint must not silently become a new target on the wrong disk.
-    if done.has_target && !Repository::exists(&target)? {
+    if outcome.has_target && !Repository::exists(&target)? {
         return Err(not_found(format!("{target} no longer holds backups")).with_hint(
             "mount its disk; to start a new target there, run `cairn backup create` once",
         ));
@@ -138,7 +144,7 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
         exclude: [from_file, spec.exclude.clone()].concat(),
         exclude_caches: spec.exclude_caches,
         compression: spec.compress.unwrap_or(Compression::Zstd),
-        unless_same_as: done.backup.clone(),
+        unless_same_as: outcome.backup.clone(),
         ..Options::default()
     };
 
@@ -150,14 +156,14 @@ fn backup(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
         if is_pruned { create_backup(job, &request) } else { Err(error) }
     })?;
 
-    done.bytes = created.bytes;
-    done.written_bytes = created.written_bytes;
-    done.is_skipped = created.unchanged;
-    done.detail.clone_from(&created.id);
+    outcome.bytes = created.bytes;
+    outcome.written_bytes = created.written_bytes;
+    outcome.is_skipped = created.unchanged;
+    outcome.detail.clone_from(&created.id);
     refuse(&created.unreadable, ErrorCode::Damaged, ["file", "files"], "could not be read")?;
-    done.backup = Some((created.id, created.fingerprint));
+    outcome.backup = Some((created.id, created.fingerprint));
     let pruned = prune_own(job, spec, &request).map(drop);
-    pruned.map_err(|error| error.after(&format!("{} exists, but pruning failed", done.detail)))
+    pruned.map_err(|error| error.after(&format!("{} exists, but pruning failed", outcome.detail)))
 }
 
 /// Applies a schedule's rules to its own backups. Returns whether any had expired.
@@ -205,13 +211,13 @@ fn open(job: &Job<'_>, spec: &ScheduleSpec) -> Result<Repository> {
     job.open(&spec.location()?, &credentials_of(spec)?)
 }
 
-fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> {
+fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> Result<()> {
     let target = open(job, spec)?;
     let fraction = spec.fraction()?;
     let verified =
         job.run("the verification", |progress| check::verify(&target, fraction, progress))?;
-    done.bytes = verified.bytes_read;
-    done.detail =
+    outcome.bytes = verified.bytes_read;
+    outcome.detail =
         format!("{} of {}", verified.parts_read, counted(verified.parts, "part", "parts"));
 
     for backup in &verified.backups {
@@ -223,7 +229,7 @@ fn verify(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()>
     refuse(&verified.damaged_parts, ErrorCode::Damaged, ["part is", "parts are"], "damaged")
 }
 
-fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> {
+fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, outcome: &mut TaskOutcome) -> Result<()> {
     let target = open(job, spec)?;
     let volume = job.volume.identity.id.to_string();
     let path = spec.source_path();
@@ -249,8 +255,8 @@ fn drill(job: &mut Job<'_>, spec: &ScheduleSpec, done: &mut Done) -> Result<()> 
         ));
 
         ids.push(printable(&manifest.id));
-        done.bytes += drilled.bytes;
-        done.detail = ids.join(", ");
+        outcome.bytes += drilled.bytes;
+        outcome.detail = ids.join(", ");
         refuse(&drilled.damaged, ErrorCode::Damaged, ["path is", "paths are"], "damaged")?;
         refuse(&drilled.failed, ErrorCode::Failed, ["path", "paths"], "could not be restored")?;
     }

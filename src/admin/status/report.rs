@@ -150,6 +150,7 @@ fn complete_safety(volume: &Volume, safety: &mut Safety) {
     }
 }
 
+/// Gathers all sections of the status from the volume's counters and the backends' known states.
 fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     // A backend that has just come back is usually checked within this time.
     volume.checkpointer.await_reconciled(Duration::from_millis(200));
@@ -227,12 +228,7 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
     let next_step = next_step.or_else(|| alarms.first().map(|alarm| as_sentence(&advice(alarm))));
     file_names::name_in_alarms(&volume.paths, &mut alarms);
     let checkpoint = volume.checkpointer.status();
-    let mut domains: Vec<_> = statuses.iter().map(|status| Some(status.domain.clone())).collect();
-    if !volume.registry.is_local_cache() {
-        domains.push(volume.registry.domain_of(&BackendId::local()));
-    }
-    domains.sort();
-    domains.dedup();
+    let domain_count = count_failure_domains(volume, &statuses);
 
     volume.registry.settle_spending();
     let ((costs, ceiling), used_up) = {
@@ -256,7 +252,7 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
         bytes: stats.bytes,
         policy: policy.to_string(),
         undefined_policies: volume.vfs.undefined_policies(),
-        places: domains.len() as u64,
+        places: domain_count,
         wanted_places: policy.target.into(),
         pins: PinCounts {
             total: stats.pins,
@@ -293,6 +289,17 @@ fn collect(volume: &Volume, mountpoint: Option<&Path>) -> VolumeStatus {
         },
         memory: memory::report(volume),
     }
+}
+
+/// Counts the distinct failure domains of the backends, and of the local store unless it is a cache.
+fn count_failure_domains(volume: &Volume, statuses: &[BackendStatus]) -> u64 {
+    let mut domains: Vec<_> = statuses.iter().map(|status| Some(status.domain.clone())).collect();
+    if !volume.registry.is_local_cache() {
+        domains.push(volume.registry.domain_of(&BackendId::local()));
+    }
+    domains.sort();
+    domains.dedup();
+    domains.len() as u64
 }
 
 /// Capitalizes a clause and ends it with a period.

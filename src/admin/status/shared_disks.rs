@@ -27,6 +27,8 @@ struct Storage<'p> {
     opaque: Option<String>,
 }
 
+/// Counts the files whose copies are on fewer independent disks than their failure domains suggest,
+/// up to `target`. Returns `None` if there are none.
 pub(super) fn find(volume: &Volume, locations: &Locations, target: usize) -> Option<SharedDisks> {
     let storages = storages(volume, locations);
     let (backend, cause) = describe(&storages)?;
@@ -78,6 +80,8 @@ fn storages<'p>(volume: &Volume, locations: &'p Locations) -> BTreeMap<&'p Backe
     storages
 }
 
+/// Finds a backend that is in memory, or shares a disk with another failure domain. Returns it with
+/// a sentence that says so.
 fn describe(storages: &BTreeMap<&BackendId, Storage<'_>>) -> Option<(BackendId, String)> {
     storages.iter().filter(|(id, _)| !id.is_local()).find_map(|(id, storage)| {
         if storage.disks.is_empty() {

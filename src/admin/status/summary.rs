@@ -46,7 +46,7 @@ impl Finding {
         Self { problem: problem.into(), remedy: remedy.into(), awaits_disk: false }
     }
 
-    /// Puts `effect` before the problem, which is its cause.
+    /// Puts the sentence `effect` in front of the problem, which then explains it.
     fn causing(self, effect: &str) -> Self {
         Self { problem: format!("{effect} {}", self.problem), ..self }
     }
@@ -90,16 +90,16 @@ impl<'a> Diagnosis<'a> {
         Suggestion::cairn(words).on(&self.volume.dir)
     }
 
-    fn add_backend(&self) -> String {
+    fn add_backend_advice(&self) -> String {
         let add = Suggestion::cairn(ADD_BACKEND).words("URL").on(&self.volume.dir);
         format!("Add a backend on another disk or machine with {add}")
     }
 
-    fn wait(&self) -> String {
+    fn wait_advice(&self) -> String {
         format!("Run {} to wait for replication.", self.command("sync"))
     }
 
-    fn remount(&self) -> String {
+    fn remount_advice(&self) -> String {
         let mountpoint = self.mountpoint.unwrap_or(Path::new("MOUNTPOINT"));
         let mount = Suggestion::cairn("mount").path(mountpoint).on(&self.volume.dir);
         if self.volume.is_served() {
@@ -198,8 +198,9 @@ impl<'a> Diagnosis<'a> {
             })
     }
 
-    /// Counts the files of `pins`. Files with equal content share a pin, so the number of pins is
-    /// sometimes only a lower bound. If all pins are meant, so are the empty files.
+    /// Returns the start of a sentence about the files of `pins` pins. Files with equal content
+    /// share a pin, so the number is sometimes only a lower bound. If all pins are meant, the empty
+    /// files are included.
     fn files_have(&self, pins: u64) -> String {
         let files = self.volume.namespace.holdings.coverage().files(|_| true);
         let count = |number| counted(number, "file has", "files have");
@@ -217,7 +218,7 @@ impl<'a> Diagnosis<'a> {
         let obstacle = self
             .outage()
             .or_else(|| self.too_few_domains(policy, needed))
-            .or_else(|| self.pause())
+            .or_else(|| self.paused_queue())
             .or_else(|| self.backend_problem())
             .or_else(|| self.unplugged())
             .or_else(|| self.failures())
@@ -231,7 +232,7 @@ impl<'a> Diagnosis<'a> {
                 let remedy = format!("Mount the volume, or run {}.", self.command("heal --wait"));
                 Finding::new("Copies are queued, but the volume is not mounted.", remedy)
             } else if self.stats.pins_by_state[..2] == [0, 0] {
-                Finding::new("A backend is still storing the latest metadata.", self.wait())
+                Finding::new("A backend is still storing the latest metadata.", self.wait_advice())
             } else {
                 let remedy = format!(
                     "Find the files with {}, then run {} for the reason.",
@@ -243,6 +244,8 @@ impl<'a> Diagnosis<'a> {
         })
     }
 
+    /// Returns the problem and the remedy for a condition of the safety assessment. If a more
+    /// specific cause is known, such as an outage, its remedy is used.
     fn explain(&self, condition: &Condition) -> Finding {
         let own = |remedy: String| Finding::new(&*condition.detail, remedy);
         let cause =
@@ -251,9 +254,10 @@ impl<'a> Diagnosis<'a> {
             ConditionKind::MetadataDamaged => {
                 own(format!("Unmount the volume, and run {}.", self.command("fsck --repair")))
             }
-            ConditionKind::Fenced => {
-                own(format!("{} to load the newer changes or see the conflict.", self.remount()))
-            }
+            ConditionKind::Fenced => own(format!(
+                "{} to load the newer changes or see the conflict.",
+                self.remount_advice()
+            )),
             ConditionKind::Conflict => own(format!(
                 "Compare the two sides with {}, then run {}. SIDE is mine or, once unmounted, theirs.",
                 self.command("conflict show"),
@@ -274,7 +278,7 @@ impl<'a> Diagnosis<'a> {
                 "Check the backends with {}, and the status of the writer.",
                 self.command("doctor")
             )),
-            ConditionKind::Behind => own(format!("{}.", self.remount())),
+            ConditionKind::Behind => own(format!("{}.", self.remount_advice())),
             ConditionKind::BackendUnchecked => {
                 own(format!("Run {} again in a few seconds.", self.command("status")))
             }
@@ -287,7 +291,7 @@ impl<'a> Diagnosis<'a> {
                 own("Keep the volume mounted for writing until the check has finished.".to_owned())
             }
             ConditionKind::LocalOnlyFiles if self.has_no_other_disk() => {
-                let remedy = format!("{}.", self.add_backend());
+                let remedy = format!("{}.", self.add_backend_advice());
                 let finding = self.same_disk().map(|cause| Finding::new(cause, &remedy));
                 cause(finding).unwrap_or_else(|| own(remedy))
             }
@@ -300,11 +304,11 @@ impl<'a> Diagnosis<'a> {
             | ConditionKind::OpenFilesOverdue => {
                 let obstacle = self
                     .outage()
-                    .or_else(|| self.pause())
+                    .or_else(|| self.paused_queue())
                     .or_else(|| self.backend_problem())
                     .or_else(|| self.unplugged())
                     .or_else(|| self.read_only());
-                cause(obstacle).unwrap_or_else(|| own(self.wait()))
+                cause(obstacle).unwrap_or_else(|| own(self.wait_advice()))
             }
         }
     }
@@ -332,13 +336,15 @@ impl<'a> Diagnosis<'a> {
         Some(Finding::new(hidden.problem(), hidden.remedy(&self.volume.dir)))
     }
 
-    /// An unplugged removable disk is no problem in itself, but can be the cause of one.
+    /// Describes a removable disk that is unplugged. That is no problem in itself, but can be the
+    /// cause of one.
     fn unplugged(&self) -> Option<Finding> {
         let disks = unplugged::disks(&self.volume.registry, &self.volume.namespace);
         let disk = disks.into_iter().next()?;
         Some(Finding { awaits_disk: true, ..Finding::new(disk.detail, disk.remedy) })
     }
 
+    /// Describes an unreachable backend, unless it is only a removable disk that is unplugged.
     fn outage(&self) -> Option<Finding> {
         let is_down = |backend: &&BackendStatus| {
             backend.state == BackendState::Down && !self.volume.registry.is_unplugged(&backend.id)
@@ -357,26 +363,28 @@ impl<'a> Diagnosis<'a> {
         }
 
         let action = if Removable::of(&backend.url).is_some() { "Plug in" } else { "Reconnect" };
-        Some(Finding::new(problem, self.recover(backend, action)))
+        Some(Finding::new(problem, self.recovery_advice(backend, action)))
     }
 
+    /// Describes the first backend that is full or returns errors.
     fn backend_problem(&self) -> Option<Finding> {
         self.backends.iter().find_map(|backend| {
             let id = &backend.id;
             match backend.state {
                 BackendState::Degraded => Some(Finding::new(
                     format!("Backend \"{id}\" is returning errors."),
-                    self.recover(backend, "Repair"),
+                    self.recovery_advice(backend, "Repair"),
                 )),
-                BackendState::Full => {
-                    Some(Finding::new(format!("Backend \"{id}\" is full."), self.make_space(id)))
-                }
+                BackendState::Full => Some(Finding::new(
+                    format!("Backend \"{id}\" is full."),
+                    self.free_space_advice(id),
+                )),
                 BackendState::Up | BackendState::ReadOnly | BackendState::Down => None,
             }
         })
     }
 
-    fn make_space(&self, id: &BackendId) -> String {
+    fn free_space_advice(&self, id: &BackendId) -> String {
         let replace =
             Suggestion::cairn("backend replace").arg(id).words("URL").on(&self.volume.dir);
         format!(
@@ -402,7 +410,7 @@ impl<'a> Diagnosis<'a> {
                 {
                     let size = ByteSize(record.stored_bytes());
                     let problem = format!("Backend \"{id}\" has no space for a file of {size}.");
-                    return Ok(Some(Finding::new(problem, self.make_space(id))));
+                    return Ok(Some(Finding::new(problem, self.free_space_advice(id))));
                 }
             }
         }
@@ -410,6 +418,7 @@ impl<'a> Diagnosis<'a> {
         Ok(None)
     }
 
+    /// Reports that the volume is open read-only, and so uploads nothing.
     fn read_only(&self) -> Option<Finding> {
         let Volume { registry, follower, .. } = self.volume;
         let is_standalone = follower.is_none() && registry.peers().is_none();
@@ -425,7 +434,8 @@ impl<'a> Diagnosis<'a> {
         ))
     }
 
-    fn pause(&self) -> Option<Finding> {
+    /// Reports a pause of the queue or of a backend, if any files are queued.
+    fn paused_queue(&self) -> Option<Finding> {
         if self.stats.queued == 0 {
             return None;
         }
@@ -444,6 +454,7 @@ impl<'a> Diagnosis<'a> {
         ))
     }
 
+    /// Reports that `policy` has fewer than `needed` failure domains to place copies in.
     fn too_few_domains(&self, policy: &Policy, needed: usize) -> Option<Finding> {
         let available = self.locations.configured(&DomainSet::default(), policy);
         if available >= needed {
@@ -458,7 +469,7 @@ impl<'a> Diagnosis<'a> {
                 let allow = Suggestion::cairn("backend read-only").arg(id).words("--off");
                 format!("Allow writes with {}, or add a backend.", allow.on(&self.volume.dir))
             } else {
-                self.recover(backend, "Allow writes to")
+                self.recovery_advice(backend, "Allow writes to")
             };
             return Some(Finding::new(format!("Backend \"{id}\" is read-only."), remedy));
         }
@@ -471,7 +482,7 @@ impl<'a> Diagnosis<'a> {
             problem = format!("{problem} {same_disk}");
         }
 
-        let add = self.add_backend();
+        let add = self.add_backend_advice();
         let copies = u8::try_from(available).unwrap_or(u8::MAX);
         let accept = self.set_copies(policy.min.min(copies), copies);
         let remedy = match copies {
@@ -486,6 +497,7 @@ impl<'a> Diagnosis<'a> {
         Some(Finding::new(problem, remedy))
     }
 
+    /// Returns whether every durable backend is on the same disk as the volume.
     fn has_no_other_disk(&self) -> bool {
         let backends =
             self.locations.all.iter().filter(|backend| !backend.id.is_local() && backend.durable);
@@ -497,6 +509,7 @@ impl<'a> Diagnosis<'a> {
         Some(format!("Backend \"{id}\" is on the same disk as the volume."))
     }
 
+    /// Reports the files whose replication has failed or is blocked.
     fn failures(&self) -> Option<Finding> {
         if self.stats.failed == 0 {
             return None;
@@ -550,7 +563,7 @@ impl<'a> Diagnosis<'a> {
     }
 
     /// Returns the remedy for a failing backend, which starts with `action`.
-    fn recover(&self, backend: &BackendStatus, action: &str) -> String {
+    fn recovery_advice(&self, backend: &BackendStatus, action: &str) -> String {
         let id = &backend.id;
         let table = self.volume.registry.backend_table();
         let lacks_key = table.read().get(id).is_some_and(|member| member.health.lacks_key());

@@ -1,4 +1,5 @@
-//! `cairn trash ls`.
+//! `cairn trash ls`: lists the contents that no file refers to any more, but that can still be
+//! restored.
 
 use super::deleted::{DeletedFile, DeletedFiles, find_deleted};
 use crate::admin::operation::{Context, Operation, Registered, register};
@@ -13,7 +14,7 @@ pub(crate) const OPERATIONS: &[Registered] = &[register::<ListTrash>()];
 /// Maximum number of metadata rows scanned for one page of the trash.
 const MAX_SCANNED_ROWS: usize = 10_000;
 
-/// A run of the trash in CID order, with the last known files.
+/// Consecutive contents of the trash in CID order, with the files that last had them.
 pub(super) struct Batch {
     pub contents: Vec<(Cid, ContentRecord)>,
     pub deleted: DeletedFiles,

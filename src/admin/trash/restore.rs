@@ -1,4 +1,7 @@
 //! `cairn trash restore`, by CID or by last known path.
+//!
+//! The trash holds only contents. The names and attributes of their files are reconstructed from
+//! the restore points and the local checkpoints, as far as those still have them.
 
 use std::collections::BTreeMap;
 
@@ -436,7 +439,7 @@ impl Operation for RestoreTrashPath {
         let interruption = Interruption::of_client(volume, client);
         let total = Some(files.len() as u64);
         for (done, (below, old)) in (0..).zip(files) {
-            interruption.stop("the restore")?;
+            interruption.check("the restore")?;
             progress(ProgressReport { what: "files restored".into(), done, total });
             restore.restore(&below, &old)?;
         }

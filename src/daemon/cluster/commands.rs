@@ -1,4 +1,7 @@
-//! `cairn cluster status`, `promote` and `leave`, on the node that is asked.
+//! `cairn cluster status`, `promote` and `leave`.
+//!
+//! Any node can run these commands. It reads the cluster's state from etcd, and sends requests to
+//! the nodes that are concerned.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,7 +20,7 @@ use crate::types::error::{Result, busy, not_found, usage};
 use crate::types::printable;
 
 const STATE_TIMEOUT: Duration = Duration::from_secs(3);
-/// A candidate surveys its backends before it responds.
+/// Timeout for asking a node whether it could lead. It checks its backends before it responds.
 pub(super) const CANDIDATE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Covers a handover, and the wait for the successor.
 const LEAVE_TIMEOUT: Duration = Duration::from_mins(3);
@@ -36,6 +39,7 @@ impl Node {
         ClusterNode { address: Some(peer.member.address.to_string()), ..node }
     }
 
+    /// Returns the state of the cluster and of each of its nodes.
     pub(crate) fn status(&self) -> ClusterStatus {
         let view = self.view();
         let mut roles = view.nodes.clone();
@@ -71,8 +75,8 @@ impl Node {
         }
     }
 
-    /// Like [`Node::status`], and has the possible successors survey their backends. An idle node
-    /// notices an outage only at its next probe.
+    /// Like [`Node::status`], but the possible successors first check their backends. An idle node
+    /// would otherwise notice an outage only at its next probe.
     pub(crate) fn checked_status(&self) -> ClusterStatus {
         let mut status = self.status();
         let check = async |node: &mut ClusterNode| {
@@ -90,7 +94,7 @@ impl Node {
         status
     }
 
-    /// Notes whether a leader has lost all of its possible successors.
+    /// If this node leads, records whether no other node could replace it.
     pub(super) fn check_successors(&self) {
         let view = self.view();
         let is_other =
@@ -118,6 +122,7 @@ impl Node {
         )))
     }
 
+    /// Makes the requested node the leader, and waits until it accepts writes.
     pub(crate) fn promote(&self, request: PromoteNode) -> Result<Promoted> {
         let (view, id) = self.resolve(request.node)?;
         let down = || busy(format!("node \"{id}\" is down; mount it first"));
@@ -164,6 +169,7 @@ impl Node {
         }
     }
 
+    /// Removes a node, and its store if it has one, from the cluster.
     pub(crate) fn remove(&self, request: LeaveCluster) -> Result<Left> {
         let (_, id) = self.resolve(request.node)?;
         let had_store = stores::remove(self, &id)?;

@@ -56,6 +56,7 @@ impl VolumeRecord {
         Ok(Self { id: volume.identity.id, list })
     }
 
+    /// Returns whether this record has the volume's current backends and their markers.
     pub fn describes(&self, volume: &Volume) -> bool {
         let mut markers = volume.registry.markers().into_iter();
         self.list.backends == public_urls(&volume.registry.specs())
@@ -63,26 +64,28 @@ impl VolumeRecord {
     }
 }
 
-/// A running node.
+/// The record of a running node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Member {
-    /// Identifies its volume folder, to tell a restart from a second node of the same name.
+    /// The identity of the node's volume folder, which distinguishes a restart from a second node
+    /// of the same name.
     pub folder: WriterId,
     pub role: ClusterRole,
     pub address: SocketAddr,
-    /// The self-signed certificate of its peer server, in PEM form.
+    /// The self-signed certificate of the node's peer server, in PEM form.
     pub certificate: String,
-    /// SHA-256 of the token that it sends to its peers.
+    /// SHA-256 of the token that the node sends to its peers.
     pub token_digest: String,
-    /// The conflict that it has uploaded last. A change makes the leader look for it.
+    /// The conflict that the node has uploaded last. A change makes the leader look for it.
     pub conflict: Option<String>,
-    /// Its peer server also serves a store.
+    /// Whether the node's peer server also serves a store.
     #[serde(default)]
     pub has_store: bool,
-    /// It is mounted with `writes=forward`, so its own programs would honour the others' locks.
+    /// Whether the node is mounted with `writes=forward`, so that its programs honour the locks of
+    /// the other nodes.
     #[serde(default)]
     pub forwards: bool,
-    /// Its sessions can be resumed, both as a mount and as the leader.
+    /// Whether the node can resume forwarding sessions, both as a mount and as the leader.
     #[serde(default)]
     pub resumes: bool,
 }
@@ -97,6 +100,7 @@ impl Member {
     }
 }
 
+/// The elected node. Each election has a higher `epoch` than the one before.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Leader {
     pub node: String,
@@ -107,7 +111,7 @@ pub(super) struct Leader {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Successor {
     pub node: String,
-    /// It may lead even if some backends are unreachable.
+    /// Whether the node may lead even if some backends are unreachable.
     pub force: bool,
 }
 
@@ -161,6 +165,7 @@ impl View {
         }
     }
 
+    /// Returns whether the token with this digest is admitted to the nodes' stores as a guest.
     pub fn has_guest(&self, digest: &str) -> bool {
         self.versions.contains_key(&format!("guests/{digest}"))
     }
@@ -196,10 +201,12 @@ impl Directory {
         format!("{}{name}", self.folder)
     }
 
+    /// Returns the transaction condition that the key `name` is still as it is in `view`.
     fn unchanged(&self, view: &View, name: &str) -> (String, i64) {
         (self.key(name), view.versions.get(name).map_or(0, |version| version.revision))
     }
 
+    /// Reads all keys of the cluster at one revision.
     pub async fn read(&self) -> Result<View, EtcdError> {
         let (revision, entries) = self.etcd.list(&self.folder).await?;
         let mut view = View { revision, ..View::default() };
@@ -221,7 +228,8 @@ impl Directory {
         Ok(self.etcd.transact(&[self.unchanged(view, "volume")], &[put]).await?.is_some())
     }
 
-    /// Stores the in-sync set. The leader's key ends with its lease, so only the leader can.
+    /// Stores the in-sync set, unless the `leader` key has changed since `view`. That key expires
+    /// with the leader's lease, so a former leader cannot overwrite the set.
     pub async fn set_in_sync(&self, view: &View, set: &InSyncSet) -> Result<bool, EtcdError> {
         let put = Change::Put(self.key("in-sync"), json!(set), 0);
         Ok(self.etcd.transact(&[self.unchanged(view, "leader")], &[put]).await?.is_some())
@@ -248,6 +256,8 @@ impl Directory {
             .map(drop)
     }
 
+    /// Writes the record of the running node `id`, which expires with `lease`, and its permanent
+    /// role.
     pub async fn set_member(
         &self,
         view: &View,

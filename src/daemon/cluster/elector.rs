@@ -1,7 +1,11 @@
 //! Takes part in elections, and changes the volume's session to match their results.
 //!
-//! A follower that wins becomes the leader. A leader whose term ends becomes a standby. A standby may
-//! win again while the backends have nothing newer, and otherwise becomes a follower.
+//! A node is in one of three states. The *leader* writes. A *follower* applies the leader's
+//! changes. A *standby* is a former leader whose term has ended: it keeps its own tree, but accepts
+//! no writes.
+//!
+//! A follower that wins an election becomes the leader. A standby may win again while the backends
+//! have nothing newer than its tree, and otherwise becomes a follower.
 
 mod duties;
 
@@ -39,10 +43,10 @@ use crate::volume::safety::Assessor;
 use crate::volume::startup::NodeOptions;
 use crate::volume::{Volume, record_event};
 
-const CHECK: PeerRequest = PeerRequest::CheckCandidate { force: false };
+const CHECK_CANDIDATE: PeerRequest = PeerRequest::CheckCandidate { force: false };
 const NO_LEASE: &str = "it holds no lease in etcd";
 const TICK: Duration = Duration::from_millis(50);
-/// The head start of a master in an election.
+/// How long a worker waits before it campaigns, so that a master is elected if there is one.
 const WORKER_DELAY: Duration = Duration::from_millis(1500);
 /// How long a node that has won and could not lead leaves the elections to the others.
 const ABSTENTION: Duration = Duration::from_secs(5);
@@ -59,34 +63,46 @@ const MINORITY_PATIENCE: Duration = Duration::from_secs(8);
 
 /// The state of the elector between its steps. Its lock is held during every change of session.
 #[derive(Default)]
-struct Progress {
-    /// The epoch of the last leader, and since when there has been none.
-    vacant: Option<(u64, Instant)>,
-    checked: Option<Instant>,
+struct ElectorState {
+    /// Set while no other node leads.
+    vacancy: Option<Vacancy>,
+    /// When [`ElectorState::is_check_due`] last returned true.
+    last_check: Option<Instant>,
     /// When this node last won an election and could not lead.
-    failed: Option<Instant>,
+    failed_takeover_at: Option<Instant>,
     /// When this node last stopped accepting writes.
-    frozen: Option<Instant>,
+    frozen_at: Option<Instant>,
     /// Since when this leader cannot write, or when it last found no successor.
-    blocked: Option<Instant>,
+    blocked_since: Option<Instant>,
     /// Since when this leader reaches no majority of the voters.
-    in_minority: Option<Instant>,
+    in_minority_since: Option<Instant>,
     /// The conflicts that members have announced during this term.
     conflicts: BTreeSet<String>,
-    /// The mount is ending, so the session stays as it is.
+    /// Set when the mount is ending. The session is not changed after that.
     is_stopped: bool,
 }
 
-impl Progress {
+/// A period in which the cluster has no leader, as this node has observed it.
+#[derive(Clone, Copy)]
+struct Vacancy {
+    /// The epoch of the last leader.
+    epoch: u64,
+    since: Instant,
+}
+
+impl ElectorState {
+    /// Returns true at most once per [`CHECK_INTERVAL`].
     fn is_check_due(&mut self) -> bool {
-        let is_due = self.checked.is_none_or(|since| since.elapsed() >= CHECK_INTERVAL);
+        let is_due = self.last_check.is_none_or(|since| since.elapsed() >= CHECK_INTERVAL);
         if is_due {
-            self.checked = Some(Instant::now());
+            self.last_check = Some(Instant::now());
         }
         is_due
     }
 }
 
+/// The state machine that moves one node between following, leading and standing by. It runs on its
+/// own thread, and also serves the other nodes' requests for a handover.
 pub(crate) struct Elector {
     pub(super) node: Arc<Node>,
     pub(super) state: Arc<DaemonState>,
@@ -94,7 +110,7 @@ pub(crate) struct Elector {
     duties: Arc<Duties>,
     sessions: Sessions,
     pub(super) mount: Weak<MountLink>,
-    progress: Mutex<Progress>,
+    progress: Mutex<ElectorState>,
     /// Why the last step failed.
     problem: Mutex<Option<String>>,
 }
@@ -154,6 +170,7 @@ impl Elector {
         self.settings.fetch(&self.node, &self.state)
     }
 
+    /// On the leader, discards a former leader's unacknowledged changes once they have expired.
     pub(super) fn expire_leftovers(&self) -> Result<()> {
         let volume = self.state.volume()?;
         let Some(expired) = leftovers::expired(&volume) else { return Ok(()) };
@@ -163,7 +180,9 @@ impl Elector {
         Ok(())
     }
 
-    fn step(&self, progress: &mut Progress) -> Result<()> {
+    /// Compares the node's session with the cluster's state, and takes the next action: it leads,
+    /// starts to follow, campaigns, or waits.
+    fn step(&self, progress: &mut ElectorState) -> Result<()> {
         let node = &self.node;
         let volume = self.state.volume()?;
         if node.leading_epoch().is_some() {
@@ -171,7 +190,7 @@ impl Elector {
         }
 
         if node.term.lock().take().is_some() {
-            progress.frozen = Some(Instant::now());
+            progress.frozen_at = Some(Instant::now());
             volume.quiesce();
         }
 
@@ -186,14 +205,15 @@ impl Elector {
         volume.registry.voting.learn(view.in_sync.as_ref());
 
         let is_vacant = view.leader.is_none() || view.is_led_by(&node.id);
-        progress.vacant = match progress.vacant {
+        progress.vacancy = match progress.vacancy {
             _ if !is_vacant => None,
-            Some((epoch, since)) if epoch == view.epoch => Some((epoch, since)),
-            _ => Some((view.epoch, Instant::now())),
+            Some(vacancy) if vacancy.epoch == view.epoch => Some(vacancy),
+            _ => Some(Vacancy { epoch: view.epoch, since: Instant::now() }),
         };
 
-        let should_campaign =
-            progress.vacant.is_some_and(|(_, since)| self.should_campaign(&view, &volume, since));
+        let should_campaign = progress
+            .vacancy
+            .is_some_and(|vacancy| self.should_campaign(&view, &volume, vacancy.since));
         if volume.follower.is_none()
             && (should_campaign || progress.is_check_due())
             && let Standing::Superseded { conflict } = volume.compare_standby()?
@@ -204,7 +224,8 @@ impl Elector {
         if !should_campaign {
             return Ok(());
         }
-        let has_just_failed = progress.failed.is_some_and(|since| since.elapsed() < ABSTENTION);
+        let has_just_failed =
+            progress.failed_takeover_at.is_some_and(|since| since.elapsed() < ABSTENTION);
         if has_just_failed && view.successor.is_none() {
             // Repeating the last error keeps it in the status while this node abstains.
             return match self.problem() {
@@ -247,11 +268,14 @@ impl Elector {
         is_preferred || since.elapsed() >= WORKER_DELAY
     }
 
+    /// Replaces the session `old` with a new one, which writes if `options` has an epoch.
     fn switch(&self, old: &Volume, options: NodeOptions) -> Result<Arc<Volume>> {
         self.sessions.switch(old, options, Workers::new(&self.node))
     }
 
-    fn campaign(&self, progress: &mut Progress, view: &View, volume: &Volume) -> Result<()> {
+    /// Tries to win the election in etcd and, if that succeeds, takes over the backends as the
+    /// writer.
+    fn campaign(&self, progress: &mut ElectorState, view: &View, volume: &Volume) -> Result<()> {
         let node = &self.node;
         let force = view.successor.as_ref().is_some_and(|successor| successor.force);
         let highest = volume.check_backends(force).map_err(cannot_lead)?;
@@ -275,7 +299,7 @@ impl Elector {
         tracing::info!(epoch, "elected; taking over the backends");
         let switched = self
             .switch(volume, NodeOptions { epoch: Some(epoch), force, ..NodeOptions::default() });
-        progress.failed = switched.is_err().then(Instant::now);
+        progress.failed_takeover_at = switched.is_err().then(Instant::now);
         let was_following = volume.follower.is_some();
         let volume = switched.map_err(cannot_lead)?;
         if !node.options.forwards {
@@ -284,7 +308,7 @@ impl Elector {
 
         let checkpointer = Arc::downgrade(&volume.checkpointer);
         *node.term.lock() = Some(Term { epoch, lease, revision, checkpointer });
-        progress.in_minority = None;
+        progress.in_minority_since = None;
         progress.conflicts =
             view.members.values().filter_map(|member| member.conflict.clone()).collect();
         tracing::info!(epoch, "this node is the leader");
@@ -312,7 +336,14 @@ impl Elector {
         })
     }
 
-    fn follow(&self, progress: &Progress, volume: &Volume, conflict: Option<String>) -> Result<()> {
+    /// Turns a standby into a follower. `conflict` names its unreplicated changes, if it has
+    /// uploaded any.
+    fn follow(
+        &self,
+        progress: &ElectorState,
+        volume: &Volume,
+        conflict: Option<String>,
+    ) -> Result<()> {
         if let Some(id) = &conflict {
             tracing::warn!(
                 conflict = id,
@@ -322,7 +353,7 @@ impl Elector {
         }
 
         // The kernel may still have the names that it was given while this node led.
-        let frozen = progress.frozen.map_or(SHARED_TTL, |since| since.elapsed());
+        let frozen = progress.frozen_at.map_or(SHARED_TTL, |since| since.elapsed());
         self.node.pause(SHARED_TTL.saturating_sub(frozen))?;
         volume.quiesce();
         Follower::begin(&volume.namespace, None).map_err(failed)?;
@@ -332,7 +363,7 @@ impl Elector {
     }
 
     /// Performs the leader's periodic duties.
-    fn lead(&self, progress: &mut Progress, volume: &Volume) -> Result<()> {
+    fn lead(&self, progress: &mut ElectorState, volume: &Volume) -> Result<()> {
         if !progress.is_check_due() {
             return Ok(());
         }
@@ -353,22 +384,22 @@ impl Elector {
 
         let minority = volume.possible_election(None).and_then(|election| election.obstacle());
         if let Some(cause) = minority {
-            let since = progress.in_minority.get_or_insert_with(Instant::now);
+            let since = progress.in_minority_since.get_or_insert_with(Instant::now);
             if since.elapsed() >= MINORITY_PATIENCE {
-                progress.in_minority = None;
+                progress.in_minority_since = None;
                 volume.checkpointer.fence(cause);
                 return self.resign(None);
             }
             return Ok(());
         }
-        progress.in_minority = None;
+        progress.in_minority_since = None;
 
         // With a lease but without its backends, a leader blocks all writes.
         let is_stalled = volume.vfs.journal().lag() > node.options.url.lease
             || volume.registry.reachable().is_empty();
         if is_stalled
             && volume.check_backends(true).is_err()
-            && let Some(peer) = self.find_candidate(&CHECK)
+            && let Some(peer) = self.find_candidate(&CHECK_CANDIDATE)
         {
             tracing::warn!(successor = peer.id, "cut off from the backends; stepping down");
             return self.step_down(
@@ -382,23 +413,23 @@ impl Elector {
     }
 
     /// Hands over if this leader's disk or credentials have stopped its writes.
-    fn yield_if_blocked(&self, progress: &mut Progress, volume: &Volume) -> Result<()> {
+    fn yield_if_blocked(&self, progress: &mut ElectorState, volume: &Volume) -> Result<()> {
         let Some(cause) = write_obstacle(volume) else {
-            progress.blocked = None;
+            progress.blocked_since = None;
             return Ok(());
         };
-        if progress.blocked.get_or_insert_with(Instant::now).elapsed() < BLOCKED_PATIENCE {
+        if progress.blocked_since.get_or_insert_with(Instant::now).elapsed() < BLOCKED_PATIENCE {
             return Ok(());
         }
 
-        progress.blocked = None;
+        progress.blocked_since = None;
         let is_refused = volume.is_refused_by_backends();
         // A disk that is full of pending uploads empties by itself, and only it has that data.
         if !is_refused && volume.local_only_files() > 0 {
             return Ok(());
         }
 
-        let check = if is_refused { &PeerRequest::CheckWrites } else { &CHECK };
+        let check = if is_refused { &PeerRequest::CheckWrites } else { &CHECK_CANDIDATE };
         let Some(peer) = self.find_candidate(check) else {
             return Ok(());
         };
@@ -417,14 +448,16 @@ impl Elector {
         peers.into_iter().zip(results).find_map(|(peer, result)| result.is_ok().then_some(peer))
     }
 
+    /// Stops writing at once, without uploading pending changes, and resigns in favour of
+    /// `successor`.
     fn step_down(
         &self,
-        progress: &mut Progress,
+        progress: &mut ElectorState,
         volume: &Volume,
         successor: &Successor,
     ) -> Result<()> {
         volume.vfs.set_frozen(true);
-        progress.frozen = Some(Instant::now());
+        progress.frozen_at = Some(Instant::now());
         self.node.term.lock().take();
         volume.registry.fence(format!("node \"{}\" takes over as the leader", successor.node));
         let resigned = self.resign(Some(successor));
@@ -466,7 +499,7 @@ impl Elector {
     pub(super) fn leave(&self) -> Result<()> {
         let node = &self.node;
         if node.leading_epoch().is_some() {
-            let peer = self.find_candidate(&CHECK).ok_or_else(|| {
+            let peer = self.find_candidate(&CHECK_CANDIDATE).ok_or_else(|| {
                 busy("no other node can take over from the leader")
                     .with_hint("mount a worker first, or stop this node with `cairn umount`")
             })?;
@@ -484,11 +517,14 @@ impl Elector {
         node.bridge.block_on(node.release_lease())
     }
 
+    /// Returns whether this node leads and its filesystem is not frozen.
     pub(super) fn accepts_changes(&self) -> bool {
         self.node.leading_epoch().is_some()
             && self.state.volume().is_ok_and(|volume| !volume.vfs.is_frozen())
     }
 
+    /// Fails with the reason why this node could not lead now. `force` relaxes the checks of its
+    /// disk and of the backends.
     pub(super) fn check_candidate(&self, force: bool) -> Result<()> {
         let volume = self.state.volume()?;
         let has_lease = self.node.valid_lease().is_some();
@@ -506,6 +542,7 @@ impl Elector {
         volume.check_backends(force).map(drop)
     }
 
+    /// Returns this node's entry in `cairn cluster status`.
     pub(super) fn describe(&self) -> Result<ClusterNode> {
         let node = &self.node;
         let volume = self.state.volume()?;
@@ -571,6 +608,7 @@ fn cannot_lead(error: Error) -> Error {
     error.after("cannot lead").followed_by(remark)
 }
 
+/// Returns the backends that etcd lists, unless its record is of another volume.
 fn registered_backends<'v>(view: &'v View, volume: &Volume) -> Option<&'v BackendList> {
     view.volume.as_ref().filter(|record| record.id == volume.identity.id).map(|record| &record.list)
 }
@@ -583,7 +621,8 @@ fn write_obstacle(volume: &Volume) -> Option<String> {
     volume.disk_obstacle()
 }
 
-/// A failure must not keep a leader with a full disk from stepping down.
+/// Updates the marker that says whether all acknowledged changes are replicated. A failure is only
+/// logged, because it must not keep a leader with a full disk from stepping down.
 fn update_marker(volume: &Volume, is_fresh: bool) {
     if let Err(error) = leftovers::update_marker(volume, is_fresh) {
         tracing::warn!(%error, "cannot note whether all acknowledged changes are replicated");

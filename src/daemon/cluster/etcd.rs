@@ -10,6 +10,7 @@ use super::etcd_members::{EtcdError, Members, Reply};
 use super::url::ClusterUrl;
 use crate::types::error::Result;
 
+/// A key with its value.
 pub(super) struct Entry {
     pub key: String,
     pub value: Vec<u8>,
@@ -49,6 +50,7 @@ impl Change {
     }
 }
 
+/// A client of one etcd cluster.
 pub(super) struct Etcd {
     members: Members,
 }
@@ -166,6 +168,7 @@ impl Etcd {
         Ok(is_done.then(|| integer(&value["header"]["revision"])))
     }
 
+    /// Creates a lease that lasts for `time`, and returns its id.
     pub async fn grant(&self, time: Duration) -> Result<i64, EtcdError> {
         Ok(integer(&self.call("lease/grant", json!({ "TTL": time.as_secs() })).await?["ID"]))
     }

@@ -41,6 +41,7 @@ pub(super) struct Reply {
     pub is_repeated: bool,
 }
 
+/// The state of this client's authentication with etcd.
 #[derive(Clone, Default)]
 enum Login {
     #[default]
@@ -50,6 +51,7 @@ enum Login {
     Token(HeaderValue),
 }
 
+/// The HTTP client, with what is needed to notice that its certificates have changed.
 struct Connection {
     client: Client,
     /// The modification times of the certificate files that it was built from.
@@ -87,7 +89,7 @@ fn read_credentials(url: &ClusterUrl) -> Result<Option<(String, Secret)>> {
     Ok(Some((user.to_owned(), Secret::new(password.to_owned()))))
 }
 
-/// Returns whether an address means another machine to each client.
+/// Returns whether an address is a loopback or wildcard one, and so useless to other machines.
 fn is_local(url: &Url) -> bool {
     match url.host() {
         Some(Host::Ipv4(ip)) => ip.is_loopback() || ip.is_unspecified(),
@@ -96,6 +98,7 @@ fn is_local(url: &Url) -> bool {
     }
 }
 
+/// Returns the id of the etcd cluster that has sent a reply.
 fn cluster_of(reply: &Value) -> Option<&str> {
     reply.get("result").unwrap_or(reply)["header"]["cluster_id"].as_str()
 }
@@ -156,7 +159,8 @@ impl Members {
         })
     }
 
-    /// Replaces the further addresses. Those without the URL's encryption are ignored.
+    /// Replaces the addresses that were learned from the members. Those that lack the encryption of
+    /// the cluster's URL are ignored.
     pub fn set_advertised(&self, urls: impl Iterator<Item = Url>) {
         let given = &self.url.endpoints;
         let is_usable = |url: &Url| {

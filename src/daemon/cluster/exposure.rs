@@ -28,13 +28,16 @@ const PROBE_INTERVAL: Duration = Duration::from_mins(15);
 /// The time before a certificate's end from which the status warns.
 const EXPIRY_NOTICE_S: i64 = 60 * 86_400;
 
+/// The result of the last probe.
 #[derive(Clone)]
 struct Finding {
     at: Instant,
     /// Why etcd is open, if it is.
-    opening: Option<String>,
+    open_reason: Option<String>,
 }
 
+/// Tracks whether etcd is *open*, which means that it accepts clients without credentials or
+/// encryption.
 pub(super) struct Exposure {
     url: ClusterUrl,
     volume_dir: PathBuf,
@@ -43,7 +46,7 @@ pub(super) struct Exposure {
 }
 
 /// Returns why a cluster with this URL is open, whatever etcd's settings are.
-fn opening_in(url: &ClusterUrl) -> Option<String> {
+fn open_reason_in(url: &ClusterUrl) -> Option<String> {
     if url.endpoints.iter().any(|endpoint| endpoint.scheme() == "http") {
         return Some("it is used without TLS".to_owned());
     }
@@ -65,46 +68,51 @@ async fn is_accepted(request: reqwest::RequestBuilder) -> bool {
 
 impl Exposure {
     pub fn new(url: &ClusterUrl, volume_dir: &Path) -> Self {
-        let opening = opening_in(url);
-        let finding = opening.is_some().then(|| Finding { at: Instant::now(), opening });
+        let open_reason = open_reason_in(url);
+        let finding = open_reason.is_some().then(|| Finding { at: Instant::now(), open_reason });
         Self { url: url.clone(), volume_dir: volume_dir.to_owned(), finding: Mutex::new(finding) }
     }
 
+    /// Returns whether there is a result yet.
     pub fn is_known(&self) -> bool {
         self.finding.lock().is_some()
     }
 
-    fn opening(&self) -> Option<String> {
-        self.finding.lock().as_ref()?.opening.clone()
+    fn open_reason(&self) -> Option<String> {
+        self.finding.lock().as_ref()?.open_reason.clone()
     }
 
+    /// Returns whether the owner has set `access.trust_network`.
     fn is_network_trusted(&self) -> bool {
         Settings::load(&self.volume_dir).is_ok_and(|settings| settings.access.trust_network)
     }
 
     /// Returns whether strangers may be among the members.
     pub fn admits_strangers(&self) -> bool {
-        self.opening().is_some() && !self.is_network_trusted()
+        self.open_reason().is_some() && !self.is_network_trusted()
     }
 
     /// Returns whether the other members may send hooks, tokens and sources of credentials.
     pub fn trusts_members(&self) -> bool {
         let is_closed =
-            self.finding.lock().as_ref().is_some_and(|finding| finding.opening.is_none());
+            self.finding.lock().as_ref().is_some_and(|finding| finding.open_reason.is_none());
         is_closed || self.is_network_trusted()
     }
 
     /// Probes etcd, unless that was done recently or cannot change the result.
     pub async fn refresh(&self, directory: &Directory) -> Result<()> {
         let is_recent = |finding: &Finding| finding.at.elapsed() < PROBE_INTERVAL;
-        if opening_in(&self.url).is_some() || self.finding.lock().as_ref().is_some_and(is_recent) {
+        if open_reason_in(&self.url).is_some()
+            || self.finding.lock().as_ref().is_some_and(is_recent)
+        {
             return Ok(());
         }
-        let opening = self.probe(directory).await?;
-        *self.finding.lock() = Some(Finding { at: Instant::now(), opening });
+        let open_reason = self.probe(directory).await?;
+        *self.finding.lock() = Some(Finding { at: Instant::now(), open_reason });
         Ok(())
     }
 
+    /// Tries each port of etcd without credentials. Returns why etcd is open, if it is.
     async fn probe(&self, directory: &Directory) -> Result<Option<String>> {
         let ports = directory.etcd.ports().await.map_err(failed)?;
         let mut urls = ports.clients.iter().chain(&ports.peers);
@@ -132,17 +140,17 @@ impl Exposure {
         Ok(open.map(|url| format!("its port {} accepts anyone", printable(url.authority()))))
     }
 
-    /// Returns what `cairn mount`, `cairn doctor` and the status say.
+    /// Returns the warnings that `cairn mount`, `cairn doctor` and the status show.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
-        if let Some(opening) = self.opening() {
+        if let Some(open_reason) = self.open_reason() {
             let rights = if self.is_network_trusted() {
                 "read and change every file and, with access.trust_network, run programs here"
             } else {
                 "read and change every file"
             };
             let problem = format!(
-                "the cluster's etcd is open ({opening}), so any machine or account that reaches it \
+                "the cluster's etcd is open ({open_reason}), so any machine or account that reaches it \
                  can {rights}"
             );
             let remedy = "secure it with `cairn cluster certs HOST...`";

@@ -1,4 +1,8 @@
-//! Sends changes to the leader, and asks it for news.
+//! The requests that a node sends to its leader: forwarded operations and uploads, and the long
+//! poll by which a follower learns of new changes.
+//!
+//! A change is sent again only if it certainly was not executed. Otherwise the client is told that
+//! the outcome is unknown.
 
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
@@ -33,6 +37,7 @@ const MAX_QUIET: Duration = Duration::from_mins(1);
 const QUEUED_CHUNKS: usize = 4;
 const CHUNK_TIMEOUT: Duration = Duration::from_mins(2);
 
+/// Returns the error for a forwarded change that may or may not have been made.
 fn unknown_outcome(cause: impl std::fmt::Display) -> Error {
     busy(cause.to_string())
         .with_hint("the change may or may not have been made; check before you retry")
@@ -82,10 +87,12 @@ impl Node {
         }
     }
 
+    /// Runs an operation on the leader, and returns its response.
     pub(crate) fn forward(&self, message: &Message) -> Result<Value> {
         Ok(self.send_to_leader(&PeerRequest::Call(message.to_wire()))?.1)
     }
 
+    /// Has the leader give every changed file a CID, and tell the followers.
     pub(crate) fn request_publication(&self) -> Result<()> {
         self.send_to_leader(&PeerRequest::Publish).map(drop)
     }
@@ -194,6 +201,7 @@ impl Body for ChunkBody {
     }
 }
 
+/// An upload whose data is streamed to the leader.
 struct ForwardedUpload {
     node: Arc<Node>,
     chunks: mpsc::Sender<Option<Bytes>>,

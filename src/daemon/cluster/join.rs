@@ -1,4 +1,7 @@
 //! Prepares a volume folder before its node joins a cluster.
+//!
+//! The first node *founds* the cluster: it creates or opens the volume, and registers it in etcd. A
+//! later node reads that record, and builds its own folder from one of the volume's backends.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,4 +1,8 @@
 //! The tasks that keep a node's lease, its member record and its view of the cluster current.
+//!
+//! A node counts as running for as long as it renews its lease in etcd. Its member record, and its
+//! leader key if it has one, expire with the lease. The node itself treats the lease as expired
+//! slightly earlier than etcd does.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -54,6 +58,7 @@ pub(super) fn check_volume(
 }
 
 impl Node {
+    /// Returns the lease `id`, whose validity counts from the time at which it was `requested`.
     fn lease_from(&self, id: i64, requested: Instant) -> Lease {
         Lease { id, valid_until: requested + self.options.url.lease.saturating_sub(MARGIN) }
     }
@@ -98,6 +103,8 @@ impl Node {
         Ok(Member { conflict: self.conflict.lock().clone(), ..own.member.clone() })
     }
 
+    /// Renews the lease, or registers again if there is none. Also updates the member record if it
+    /// has changed.
     async fn renew(&self) -> Result<()> {
         let lease = self.lease.lock().map(|lease| lease.id);
         let requested = Instant::now();
@@ -119,6 +126,7 @@ impl Node {
         Ok(())
     }
 
+    /// Records the result of a renewal, and logs when renewals start or stop failing.
     pub(super) fn note_lease_result(&self, result: &Result<()>) {
         let error = result.as_ref().err().map(ToString::to_string);
         match (std::mem::replace(&mut *self.lease_error.lock(), error.clone()), error) {

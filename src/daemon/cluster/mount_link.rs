@@ -1,4 +1,8 @@
-//! Keeps a mount with `writes=forward` linked to the leader, and admits the others' mounts there.
+//! Connects a mount with `writes=forward` to the cluster's leader.
+//!
+//! Such a mount sends its filesystem calls to the leader over a *link*, so that programs on every
+//! node can write. This file replaces the link when the leader changes. On the leader, it also
+//! admits the links of the other nodes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,7 +22,7 @@ const FAILOVER_WAIT: Duration = Duration::from_secs(25);
 /// The leader waits two leases for a mount to reconnect, but no longer than this.
 const MAX_RECONNECT_WAIT: Duration = Duration::from_secs(10);
 
-/// The circumstances that a link depends on.
+/// The leader, its epoch and this node's lease. A link is replaced when any of them changes.
 #[derive(Clone, PartialEq, Eq)]
 struct Target {
     leader: String,
@@ -26,6 +30,7 @@ struct Target {
     lease: i64,
 }
 
+/// Maintains the link of one mount, and hosts the other nodes' links while this node leads.
 pub(crate) struct MountLink {
     node: Arc<Node>,
     bridge: Bridge,
@@ -36,6 +41,7 @@ pub(crate) struct MountLink {
     stop: Shutdown,
 }
 
+/// Returns a read-only link to this node's own tree, for a mount that reaches no leader.
 fn own_tree(host: &Host, node: &Node) -> Result<Link> {
     host.admit_reader(&node.id).map(Link::Local).ok_or_else(|| busy("the leader is handing over"))
 }
@@ -100,8 +106,9 @@ impl MountLink {
         self.host.lead(leadership).map_err(failed)
     }
 
-    /// Begins a session for the member `id`, which lasts for this term and that member's lease. It
-    /// `resumes` if it speaks the present version of the protocol.
+    /// Begins a session for the member `id`, which lasts for this term and that member's lease.
+    /// `resumes` says that the member speaks the present version of the protocol, and can resume
+    /// sessions.
     pub(super) fn admit(&self, id: &str, resumes: bool) -> Result<Arc<Session>> {
         let view = self.node.view();
         let Some(member) =
@@ -146,6 +153,7 @@ impl MountLink {
         self.bridge.block_on(peer.connect_mount(&self.node.access.authorization)).map(Link::Remote)
     }
 
+    /// Replaces the link whenever it has ended or its target has changed, until the mount stops.
     fn run(&self) {
         let mut linked = None;
         let mut last_linked = Instant::now();

@@ -40,6 +40,7 @@ pub(crate) struct ClusterOptions {
     pub forwards: bool,
 }
 
+/// This node's lease in etcd.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Lease {
     pub id: i64,
@@ -64,6 +65,9 @@ impl From<EtcdError> for Error {
     }
 }
 
+/// This process as a member of a cluster: its lease, its term if it leads, its last view of the
+/// cluster, and its connections to the other nodes. Other files of this module add methods for
+/// their tasks.
 pub(crate) struct Node {
     pub(super) options: ClusterOptions,
     pub(super) id: String,
@@ -118,6 +122,7 @@ impl Node {
         })
     }
 
+    /// Records this node's own peer server, so that it can be addressed like any other node.
     pub(super) fn set_own(&self, member: &Member) -> Result<()> {
         let peer = Peer::new(&self.id, member, &self.access.authorization).map_err(failed)?;
         self.access.add_route(&self.id, member);
@@ -204,7 +209,8 @@ impl Node {
         self.options.forwards && self.leader_problem().is_none()
     }
 
-    pub(super) fn member_with(&self, token: &str) -> Option<String> {
+    /// Returns the name of the running node that `token` belongs to.
+    pub(super) fn member_with_token(&self, token: &str) -> Option<String> {
         let digest = token_digest(token);
         self.view()
             .members
@@ -225,7 +231,8 @@ impl Node {
         self.lease.lock().filter(|lease| Instant::now() < lease.valid_until).map(|lease| lease.id)
     }
 
-    /// Fences the leader's session if its term has ended. Returns the epoch while it has not.
+    /// Returns the epoch of this node's term, or `None` if it does not lead. If the term has just
+    /// ended, this also fences the session, so that it stops writing.
     pub(crate) fn leading_epoch(&self) -> Option<u64> {
         let term = self.term.lock().clone()?;
         let checkpointer = term.checkpointer.upgrade()?;
@@ -247,6 +254,7 @@ impl Node {
         }
     }
 
+    /// Returns why this node knows of no leader, as a message for the status.
     pub(super) fn leader_problem(&self) -> Option<String> {
         if self.has_left() {
             return None;
@@ -270,6 +278,7 @@ impl Node {
         self.has_left.load(Ordering::Acquire)
     }
 
+    /// Records that this node has left the cluster, so that the next mount does not rejoin it.
     pub(super) fn set_left(&self) {
         self.has_left.store(true, Ordering::Release);
         if let Err(error) = RememberedCluster::forget(&self.dir) {

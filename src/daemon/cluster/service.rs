@@ -33,6 +33,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 const PEER_INTERVAL: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The daemon's handle on its cluster membership. The daemon calls [`Self::join`],
+/// [`Self::start_elections`], [`Self::stop_elections`] and [`Self::end`], in that order.
 pub(crate) struct ClusterService {
     elector: Arc<Elector>,
     /// `None` without `writes=forward`, and once the mount has ended.
@@ -214,6 +216,7 @@ impl ClusterService {
         self.elector.node.warnings()
     }
 
+    /// Returns the filesystem that forwards calls to the leader, if the mount has `writes=forward`.
     pub fn forwarding(&self) -> Option<Arc<ForwardingVfs>> {
         self.mount.lock().as_ref().map(|mount| Arc::clone(&mount.fs))
     }

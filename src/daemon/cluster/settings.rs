@@ -35,17 +35,19 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longer than any valid name of a schedule.
 const MAX_NAME_BYTES: usize = 256;
 
-/// One node's state.
+/// The shared settings and the schedule history that one node offers to the others.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Offer {
     digest: String,
     registers: Registers,
     runs: BTreeMap<String, ScheduleRecord>,
-    /// Of the schedules that only this node can run. Earlier releases send none.
+    /// The deadlines of the schedules that only the offering node can run. Earlier releases send
+    /// none.
     #[serde(default)]
     deadlines: Vec<Deadline>,
 }
 
+/// This node's side of the exchange.
 #[derive(Default)]
 pub(super) struct SettingsExchange {
     /// The digest of each running node's last offer.
@@ -105,7 +107,7 @@ impl SettingsExchange {
         volume: &Volume,
         known: Option<&str>,
     ) -> Result<Option<Offer>> {
-        if !takes_part(node) {
+        if !shares_settings(node) {
             return Ok(None);
         }
         let registers = self.update(node, volume, &[])?;
@@ -118,7 +120,7 @@ impl SettingsExchange {
 
     /// Merges the state of every node that responds.
     pub fn fetch(&self, node: &Node, state: &DaemonState) -> Result<()> {
-        if !takes_part(node) {
+        if !shares_settings(node) {
             state.volume()?.schedule_log.update_remote(BTreeMap::clear);
             return Ok(());
         }
@@ -193,13 +195,14 @@ fn forget_departed_nodes(node: &Node, volume: &Volume) {
     }
 }
 
-pub(super) fn takes_part(node: &Node) -> bool {
+/// Returns whether a node takes part in the exchange. Leechers and nodes that have left do not.
+pub(super) fn shares_settings(node: &Node) -> bool {
     node.options.role != ClusterRole::Leecher && !node.has_left()
 }
 
 /// Has the other running nodes fetch this node's changes.
 pub(crate) fn announce(node: &Node) {
-    let peers = if takes_part(node) { node.candidates() } else { Vec::new() };
+    let peers = if shares_settings(node) { node.candidates() } else { Vec::new() };
     let request = PeerRequest::FetchSettings;
     let calls = peers.iter().map(|peer| peer.call::<()>(&request, ANNOUNCE_TIMEOUT));
     for error in node.bridge.block_on(join_all(calls)).into_iter().filter_map(Result::err) {

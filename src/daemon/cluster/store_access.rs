@@ -1,4 +1,8 @@
 //! The credentials and routes with which the nodes reach each other's stores.
+//!
+//! A *store* is a directory that one node serves to the others as a backend. Members authenticate
+//! with their own tokens. A process that is not a member yet, or only reads, registers its token in
+//! etcd for a short time as a *guest*.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -45,6 +49,7 @@ impl Drop for Reader {
     }
 }
 
+/// This process's token, and the digests of the tokens that its store accepts.
 pub(super) struct StoreAccess {
     pub authorization: HeaderValue,
     pub token_digest: String,
@@ -72,7 +77,8 @@ impl StoreAccess {
         );
     }
 
-    /// Learns of the nodes other than `own`, whose record may still be that of an earlier mount.
+    /// Updates the tokens and routes of the other nodes from `view`. The record of the node `own`
+    /// is skipped, because it may still be that of an earlier mount.
     pub fn update(&self, view: &View, own: &str) {
         let mut digests = self.digests.lock();
         digests.retain(|id, _| view.nodes.contains_key(id));
@@ -82,6 +88,7 @@ impl StoreAccess {
         }
     }
 
+    /// Returns whether `token` belongs to this process, to another node or to a guest.
     pub fn admits(&self, token: &str, view: &View) -> bool {
         let digest = token_digest(token);
         view.has_guest(&digest)
@@ -102,7 +109,7 @@ struct Guest {
     bridge: Bridge,
 }
 
-/// Admits a token for a while. Returns the lease of that.
+/// Registers this process's token as a guest. Returns the lease with which that expires.
 async fn admit(directory: &Directory, access: &StoreAccess) -> Result<i64, EtcdError> {
     let lease = directory.etcd.grant(GUEST_LEASE).await?;
     directory.add_guest(&access.token_digest, lease).await?;
@@ -116,6 +123,7 @@ async fn renew(directory: &Directory, access: &StoreAccess, lease: i64) -> Resul
 }
 
 impl Guest {
+    /// Registers as a guest, and starts the task that renews the registration.
     fn enter(url: &ClusterUrl) -> Result<Self> {
         let access = Arc::new(StoreAccess::new()?);
         let directory = Arc::new(Directory::new(url).map_err(usage)?);

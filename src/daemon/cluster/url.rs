@@ -22,9 +22,10 @@ const MAX_NAME_BYTES: usize = 64;
 const FORM: &str = "expected etcd://HOST:2379,HOST2:2379/NAME, or etcd+https:// for TLS";
 const CREDENTIALS: &str = "USER:PASSWORD";
 
+/// A parsed cluster URL: how to reach etcd, the cluster's name, and this node's options.
 #[derive(Debug, Clone)]
 pub(crate) struct ClusterUrl {
-    /// As the user wrote it.
+    /// The URL as the user wrote it.
     pub text: String,
     /// The base URL of each etcd member.
     pub endpoints: Vec<Url>,

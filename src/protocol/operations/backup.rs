@@ -58,7 +58,7 @@ pub(crate) enum TargetName {
     Schedule(String),
     /// A directory in `backup.folders`. A relative path starts at the first of them.
     Path(String),
-    /// One of the above, with a key that takes the place of those of its schedules.
+    /// Another target name, with a key to use in place of the keys of the target's schedules.
     WithKey(Box<TargetName>, TypedKey),
 }
 
@@ -237,8 +237,9 @@ pub(crate) struct ImportBackup {
 
 request!(ImportBackup, "backup_import", ImportedBackup);
 
-/// Makes the grafts of a restore into the mount. The client has the backup, and supplies its blocks
-/// through two pipes (see [`crate::protocol::block_pipe`]).
+/// Creates files of a restore into the mount from their original blocks, so that they keep their
+/// CIDs. The client has the backup, and supplies its blocks through two pipes (see
+/// [`crate::protocol::block_pipe`]).
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct MakeGrafts {

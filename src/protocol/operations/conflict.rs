@@ -51,7 +51,7 @@ pub(crate) struct AdoptConflict {
 
 request!(AdoptConflict, "conflict.adopt", Resolution);
 
-/// How a path differs between the two sides.
+/// How a path differs between the two sides of a conflict. "Mine" is this volume's tree.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Difference {
@@ -61,6 +61,7 @@ pub(crate) enum Difference {
     Attributes,
 }
 
+/// A path that differs between the two sides.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct DifferingPath {
     pub difference: Difference,
@@ -106,6 +107,7 @@ pub(crate) struct ListConflicts {}
 
 request!(ListConflicts, "conflict.list", Conflicts, read_only);
 
+/// The response to [`ListConflicts`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Conflicts {
     pub conflicts: Vec<ConflictSummary>,

@@ -99,7 +99,8 @@ pub(crate) struct PastEntry {
     pub size: u64,
     /// Modification time (RFC 3339).
     pub modified: String,
-    /// `None` if it is the same now. The entries of a directory are not compared.
+    /// What restoring the entry would do, or `None` if it is unchanged. The entries of a directory
+    /// are not compared.
     pub effect: Option<Effect>,
 }
 

@@ -1,8 +1,8 @@
-//! The periodic tasks with which a node protects the volume whether it leads or not.
+//! The periodic tasks that every node runs, whether or not it leads.
 //!
-//! It tells the leader of damage, obtains the credentials that it would need as the leader, and finds
-//! out whether etcd could record an election. A node of an earlier release rejects the requests, and
-//! they are repeated until it has been upgraded.
+//! A node reports damage to the leader, obtains the credentials that it would need as the leader,
+//! and checks that etcd could record an election. A node of an earlier release rejects these
+//! requests, so they are repeated until it has been upgraded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::backends::BackendSpec;
 use crate::daemon::cluster::node::Node;
 use crate::daemon::cluster::peer::messages::PeerRequest;
-use crate::daemon::cluster::settings::takes_part;
+use crate::daemon::cluster::settings::shares_settings;
 use crate::daemon::state::DaemonState;
 use crate::metadata::EventKind;
 use crate::replication::cause_and_hint;
@@ -28,9 +28,11 @@ use crate::volume::{Volume, record_event};
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The interval at which etcd's alarms are read, and credentials that have failed are tried again.
 const SLOW_INTERVAL: Duration = Duration::from_secs(5);
-/// The response is small, but may wait behind uploads on a slow line.
+/// Timeout for asking a node for its open backends. The response is small, but may wait behind
+/// uploads on a slow line.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
-/// The leader replaces single blocks before it responds. A report that times out is repeated.
+/// Timeout for a damage report. The leader repairs single blocks before it responds. A report that
+/// times out is repeated.
 const REPAIR_TIMEOUT: Duration = Duration::from_mins(1);
 const ETCD_IS_FULL: &str = "etcd is out of space (alarm NOSPACE), so it can record no election; \
     compact and defragment it, then run `etcdctl alarm disarm`";
@@ -45,6 +47,7 @@ struct Attempt {
     refusal: Option<String>,
 }
 
+/// The latest results of the periodic tasks.
 #[derive(Default)]
 pub(super) struct Duties {
     attempts: Mutex<BTreeMap<BackendId, Attempt>>,
@@ -116,7 +119,7 @@ impl Duties {
         });
         drop(attempts);
         // Whether an offer is held is decided once, so etcd must have been examined.
-        if closed.is_empty() || !takes_part(node) || !node.exposure.is_known() {
+        if closed.is_empty() || !shares_settings(node) || !node.exposure.is_known() {
             return Ok(());
         }
 

@@ -32,12 +32,13 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Maximum number of journal records in flight to one peer.
 const MAX_RECORDS: usize = 32;
 
+/// A request that got no reply from its peer.
 #[derive(Debug, thiserror::Error)]
 #[error("node \"{node}\" did not respond: {cause}")]
 pub(crate) struct PeerError {
     node: String,
     cause: String,
-    /// The peer cannot have executed the request.
+    /// Whether the request certainly did not reach the peer, so that it is safe to send it again.
     pub is_unsent: bool,
 }
 
@@ -47,11 +48,13 @@ impl From<PeerError> for Error {
     }
 }
 
+/// An HTTPS client for one running node.
 pub(crate) struct Peer {
     pub id: String,
     pub member: Member,
     client: Client,
-    /// It did not store the last record, so acknowledgements do not wait for it.
+    /// Set if the peer did not store the last journal record. Acknowledgements then do not wait for
+    /// it.
     pub is_failing: AtomicBool,
     pub record_permits: Arc<Semaphore>,
 }
@@ -130,6 +133,7 @@ impl Peer {
         self.accept(self.request(request, Some(timeout)).await?)
     }
 
+    /// Decodes a successful reply, and turns any other into an error.
     pub fn accept<T: DeserializeOwned>(&self, reply: Reply) -> Result<T> {
         match reply {
             Reply::Ok(value) => decode(value),

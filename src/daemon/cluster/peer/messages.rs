@@ -31,7 +31,7 @@ pub(crate) struct UploadTarget {
     pub is_archive: bool,
 }
 
-/// How far a leader has come.
+/// The progress of a leader, which followers compare to find out whether there are new changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Position {
     pub epoch: u64,
@@ -39,7 +39,7 @@ pub(crate) struct Position {
     pub published: u64,
 }
 
-/// The receiver never passes a request on, so none can loop.
+/// A request from one node to another. The receiver never passes it on, so requests cannot loop.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum PeerRequest {
@@ -81,6 +81,7 @@ pub(crate) enum PeerRequest {
     HandOver(Successor),
 }
 
+/// The reply to a [`PeerRequest`], a journal record or an upload.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Reply {

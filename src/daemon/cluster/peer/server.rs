@@ -53,6 +53,7 @@ struct Server {
     forwarded: Arc<Semaphore>,
 }
 
+/// Returns the routes of the peer server, and those of this node's store if it has one.
 pub(crate) fn router(elector: Arc<Elector>, store: Option<Router>) -> Router {
     let server = Server { elector, forwarded: Arc::new(Semaphore::new(MAX_FORWARDED)) };
     let store =
@@ -72,6 +73,7 @@ pub(crate) fn router(elector: Arc<Elector>, store: Option<Router>) -> Router {
     }
 }
 
+/// Admits members and guests to the store's routes.
 async fn admit_to_store(State(server): State<Server>, request: Request, next: Next) -> Response {
     let node = &server.elector.node;
     if bearer_token(request.headers()).is_some_and(|token| node.access.admits(token, &node.view()))
@@ -85,6 +87,7 @@ async fn admit_to_store(State(server): State<Server>, request: Request, next: Ne
     (StatusCode::UNAUTHORIZED, Json(body)).into_response()
 }
 
+/// Admits only members to the peer routes.
 async fn authenticate(State(server): State<Server>, request: Request, next: Next) -> Response {
     if bearer_token(request.headers()).is_some_and(|token| server.elector.node.is_member(token)) {
         return next.run(request).await;
@@ -242,6 +245,7 @@ async fn request(State(server): State<Server>, body: Bytes) -> Json<Reply> {
     Json(result.into())
 }
 
+/// Stores a journal record that the leader has sent to this follower.
 async fn record(State(server): State<Server>, record: Bytes) -> Json<Reply> {
     let store = move |elector: &Elector| {
         let follower = elector.state.volume()?.follower.clone();
@@ -258,6 +262,7 @@ async fn upload(State(server): State<Server>, headers: HeaderMap, body: Body) ->
     Json(server.receive_upload(&headers, body).await.into())
 }
 
+/// Serves the filesystem calls of another node's mount with `writes=forward`.
 async fn mount(
     State(server): State<Server>,
     Path(version): Path<u32>,
@@ -272,7 +277,7 @@ async fn mount(
             .mount
             .upgrade()
             .ok_or_else(|| usage("the leader has no mount with writes=forward"))?;
-        let member = bearer_token(&headers).and_then(|token| elector.node.member_with(token));
+        let member = bearer_token(&headers).and_then(|token| elector.node.member_with_token(token));
         mount.admit(&member.unwrap_or_default(), version == PROTOCOL_VERSION)
     };
 
@@ -282,6 +287,7 @@ async fn mount(
     }
 }
 
+/// Returns a block, if this node has it locally.
 async fn block(State(server): State<Server>, Path(id): Path<String>) -> Response {
     let read = move |elector: &Elector| {
         elector.state.volume()?.replicator.here(&id.parse().map_err(usage)?).map_err(failed)

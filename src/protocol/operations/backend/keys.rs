@@ -15,6 +15,7 @@ pub(crate) struct EditKeys {
 
 request!(EditKeys, "key_edit", EditedKeys);
 
+/// The response to [`EditKeys`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct EditedKeys {
     /// The nodes of the cluster that have not received the change yet.
@@ -40,12 +41,13 @@ pub(crate) struct SyncKeys {
 
 request!(SyncKeys, "key_sync", Vec<EncryptedBackend>);
 
+/// The state of one encrypted backend.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct EncryptedBackend {
     pub id: String,
     pub encryption: EncryptionState,
-    /// Whether it holds the current slots.
+    /// Whether the backend holds the current key slots.
     pub has_keys: bool,
-    /// Why it could not be updated.
+    /// Why the backend could not be updated.
     pub error: Option<String>,
 }
