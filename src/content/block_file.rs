@@ -12,9 +12,10 @@ use super::link::{Link, Sink};
 use super::profile::Profile;
 use crate::types::{Cid, WideCid, cid};
 
-/// The most that an identity CID inside a [`Link`] holds.
+/// The most bytes that an identity CID inside a [`Link`] can hold.
 const INLINE_LEAF_BYTES: usize = 64;
 
+/// Builds a block file from blocks that are pushed in order.
 pub(crate) struct BlockFile {
     builder: FileBuilder,
     is_car: bool,

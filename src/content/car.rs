@@ -1,5 +1,8 @@
 //! The `CARv1` and `CARv2` formats (<https://ipld.io/specs/transport/car>).
 //!
+//! A CAR is an archive of blocks: a header that names the roots, followed by one *section* per
+//! block with its length, CID and data. A `CARv2` wraps that in a second header and adds an index.
+//!
 //! The specification of the v2 index differs from what go-car writes. `index` follows go-car,
 //! because existing files come from it.
 
@@ -42,12 +45,14 @@ struct HeaderMap {
     version: u64,
 }
 
+/// Deserializes the roots of a header, and fails if there are more than [`MAX_ROOTS`].
 fn limited_roots<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Vec<WideCid>>, D::Error> {
     deserializer.deserialize_option(Roots)
 }
 
+/// The serde visitor of [`limited_roots`].
 struct Roots;
 
 impl<'de> Visitor<'de> for Roots {

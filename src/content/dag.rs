@@ -1,4 +1,8 @@
 //! Builds the balanced DAG of a file from its bytes.
+//!
+//! The file is cut into leaves of the profile's chunk size. Interior nodes link to up to
+//! `max_links` children each, level by level, until one root remains. All leaves are at the same
+//! depth.
 
 use std::io::{ErrorKind, Read};
 
@@ -120,6 +124,7 @@ impl FileBuilder {
         Ok(())
     }
 
+    /// Encodes the pending links of `level` as a node, and adds that to the level above.
     fn flush(&mut self, level: usize, sink: &mut Sink<'_>) -> Result<(), ContentError> {
         let children = std::mem::take(&mut self.levels[level]);
         let node = inner(&self.profile, &children, sink)?;
@@ -184,6 +189,7 @@ pub fn import_file(
     }
 }
 
+/// Reads until `buf` is full or the input ends, and returns the number of bytes read.
 fn fill(reader: &mut dyn Read, buf: &mut [u8]) -> std::io::Result<usize> {
     let mut filled = 0;
     while filled < buf.len() {

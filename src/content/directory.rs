@@ -1,4 +1,7 @@
 //! Builds and reads `UnixFS` directories and symbolic links.
+//!
+//! A small directory is one node that links to its entries. Above the profile's threshold, it is
+//! split into a tree of shards (see `hamt`).
 
 use std::collections::HashSet;
 
@@ -26,7 +29,7 @@ pub fn build_directory(
     if let Some(pair) = entries.windows(2).find(|pair| pair[0].name == pair[1].name) {
         return Err(ContentError::DuplicateName(pair[0].name.clone()));
     }
-    if estimate(profile, &entries) > profile.hamt_threshold {
+    if estimate_size(profile, &entries) > profile.hamt_threshold {
         return hamt::build(profile, entries, sink);
     }
 
@@ -42,7 +45,8 @@ pub fn build_directory(
     hamt::emit(profile, &links, &unixfs, sink)
 }
 
-fn estimate(profile: &Profile, entries: &[DirectoryEntry]) -> u64 {
+/// Returns the size in bytes by which the profile decides whether to shard a directory.
+fn estimate_size(profile: &Profile, entries: &[DirectoryEntry]) -> u64 {
     let lens = entries.iter().map(|entry| {
         (entry.link.cid.encoded_len() as u64, entry.name.len() as u64, entry.link.tsize)
     });

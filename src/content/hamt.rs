@@ -1,4 +1,8 @@
 //! HAMT-sharded directories (ipfs/specs `src/unixfs.md`, "`HAMTDirectory`").
+//!
+//! A directory that is too large for one block becomes a hash array mapped trie (HAMT). Each node,
+//! or *shard*, uses the next bits of a name's hash to select a *bucket*. A bucket holds one entry,
+//! or a child shard if several names fall into it.
 
 use std::io::Cursor;
 
@@ -42,10 +46,12 @@ pub(super) fn build(
         hashed.push((hash(&entry.name)?, entry));
     }
     hashed.sort_by(|a, b| a.0.cmp(&b.0).then_with(|| a.1.name.cmp(&b.1.name)));
-    shard(profile, &hashed, 0, sink)
+    build_shard(profile, &hashed, 0, sink)
 }
 
-fn shard(
+/// Builds the shard at `level` and all shards below it. `entries` are sorted by the hash of their
+/// names, which accompanies each.
+fn build_shard(
     profile: &Profile,
     entries: &[([u8; 8], DirectoryEntry)],
     level: usize,
@@ -75,7 +81,7 @@ fn shard(
                 tsize: only.link.tsize,
             }
         } else {
-            let below = shard(profile, group, level + 1, sink)?;
+            let below = build_shard(profile, group, level + 1, sink)?;
             let name = format!("{bucket:02X}").into_bytes();
             PbLink { cid: below.cid, name, tsize: below.tsize }
         });

@@ -1,4 +1,7 @@
 //! Finds the holes of a sparse file in its DAG, for `st_blocks`, `SEEK_HOLE` and `SEEK_DATA`.
+//!
+//! A DAG does not mark holes. A leaf that consists only of zeros counts as one, and is recognized
+//! by its CID.
 
 use std::collections::HashMap;
 use std::ops::{ControlFlow, Range};
@@ -27,11 +30,11 @@ pub fn holes(
     zeros: &Zeros,
     load: &mut Load<'_>,
 ) -> Result<u64, ContentError> {
-    Holes { ranges, zeros, load, loaded: 0, memoized: HashMap::new() }.below(root, 0, 0)
+    HoleCounter { ranges, zeros, load, loaded: 0, memoized: HashMap::new() }.count_below(root, 0, 0)
 }
 
 /// The state of one call to [`holes`].
-struct Holes<'a, 'l> {
+struct HoleCounter<'a, 'l> {
     ranges: &'a [Range<u64>],
     pub(super) zeros: &'a Zeros,
     load: &'a mut Load<'l>,
@@ -40,8 +43,10 @@ struct Holes<'a, 'l> {
     pub(super) memoized: HashMap<(Cid, u64), u64>,
 }
 
-impl Holes<'_, '_> {
-    pub(super) fn below(
+impl HoleCounter<'_, '_> {
+    /// Returns the bytes of holes below `link` that lie within the ranges. `offset` is the link's
+    /// position in the file.
+    pub(super) fn count_below(
         &mut self,
         link: &Link,
         offset: u64,
@@ -78,7 +83,7 @@ impl Holes<'_, '_> {
             let (inline, children) = file_node(link, self.load)?;
             let mut child_offset = offset.saturating_add(inline);
             for child in &children {
-                total += self.below(child, child_offset, depth + 1)?;
+                total += self.count_below(child, child_offset, depth + 1)?;
                 child_offset = child_offset.saturating_add(child.size);
             }
         }

@@ -167,10 +167,11 @@ fn json_children(data: &[u8]) -> Result<Vec<Child>> {
 /// Where a path inside a dag-cbor or dag-json block ends.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum PathEnd {
-    /// At a link, after this many names.
+    /// The path reaches a link to this CID, after this many of its names.
     Link(Cid, usize),
-    /// At a value that is not a link.
+    /// The path ends at a value that is not a link.
     Value,
+    /// The block has no such path.
     Missing,
 }
 

@@ -1,4 +1,8 @@
 //! Validates and measures a file DAG built by another tool.
+//!
+//! The sizes that an imported DAG declares cannot be trusted, so each is compared with the actual
+//! size. The same pass finds out whether one of Cairn's profiles would have built this shape. If
+//! so, a later change can reuse the unchanged subtrees.
 
 use std::collections::HashMap;
 
@@ -12,6 +16,8 @@ use crate::types::{Cid, cid};
 
 /// Depth limit, above that of any real builder's output.
 const MAX_DEPTH: u32 = 64;
+/// The profiles that a file's shape is compared with, in the order of [`Part::fits`].
+const PROFILES: [Profile; 2] = [Profile::UNIXFS_V1_2025, Profile::UNIXFS_V0_2015];
 
 /// The result of [`measure_file`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,7 +95,7 @@ pub(crate) fn visit_file(
 ) -> Result<Measured, ContentError> {
     let mut work =
         Measure { visitor, measured: HashMap::new(), prefix: Vec::new(), open_nodes_with_data: 0 };
-    let part = work.part(root, 0)?;
+    let part = work.measure_part(root, 0)?;
     let profiles = [Profile::UNIXFS_V1_2025, Profile::UNIXFS_V0_2015];
     let profile = profiles.into_iter().zip(part.fits).find_map(|(profile, fit)| {
         let Fit { depth, leaves, .. } = fit?;
@@ -104,31 +110,35 @@ pub(crate) fn visit_file(
     Ok(Measured { link, blocks: part.blocks, profile })
 }
 
-/// A sub-DAG that is balanced under a profile.
+/// The shape of a sub-DAG that a profile could have built.
 #[derive(Debug, Clone, Copy)]
 struct Fit {
     /// Levels above the leaves.
     depth: u32,
     leaves: u64,
-    /// All leaves are full, and adding another would need a new level.
+    /// Whether all leaves are full, and adding another would need a new level.
     full: bool,
 }
 
+/// The measurements of one sub-DAG.
 #[derive(Debug, Clone, Copy)]
 struct Part {
     size: u64,
     tsize: u64,
     blocks: u64,
-    /// The fit under the v1 and the v0 profile, in that order.
+    /// The sub-DAG's shape under each of [`PROFILES`], or `None` where the profile would not build
+    /// it.
     fits: [Option<Fit>; 2],
 }
 
+/// The state of one traversal.
 struct Measure<'m> {
     visitor: &'m mut dyn FileVisitor,
     measured: HashMap<Cid, Part>,
     /// The completed children of the nodes that are being visited.
     prefix: Vec<Subtree>,
-    /// No subtree holds the data that such a node has besides its links, so `prefix` has a gap.
+    /// The number of nodes being visited that have inline data besides their links. No subtree
+    /// holds that data, so `prefix` has a gap unless this is 0.
     open_nodes_with_data: usize,
 }
 
@@ -136,6 +146,7 @@ fn malformed(id: &Cid, reason: impl Into<String>) -> ContentError {
     ContentError::Malformed { cid: *id, codec: "unixfs", reason: reason.into() }
 }
 
+/// Returns the shape of a leaf of `len` bytes, or `None` if `profile` would not build it.
 fn leaf_fit(profile: &Profile, id: &Cid, len: u64) -> Option<Fit> {
     let chunk = u64::from(profile.chunk_size);
     let is_of_profile =
@@ -147,6 +158,7 @@ fn matches_profile(profile: &Profile, id: &Cid) -> bool {
     id.version() as u64 == u64::from(profile.cid_version) && id.hash().code() == cid::SHA2_256
 }
 
+/// Returns the shape of a node with these children, or `None` if `profile` would not build it.
 fn inner_fit(profile: &Profile, id: &Cid, children: &[Option<Fit>]) -> Option<Fit> {
     let (last, before) = children.split_last()?;
     let last = (*last)?;
@@ -165,16 +177,21 @@ fn inner_fit(profile: &Profile, id: &Cid, children: &[Option<Fit>]) -> Option<Fi
 }
 
 impl Measure<'_> {
-    fn part(&mut self, id: &Cid, depth: u32) -> Result<Part, ContentError> {
-        let profiles = [Profile::UNIXFS_V1_2025, Profile::UNIXFS_V0_2015];
+    /// Measures a raw leaf. `inline` is its block if the CID contains that.
+    fn measure_raw_leaf(&mut self, id: &Cid, inline: Option<&Bytes>) -> Result<Part, ContentError> {
+        let len = match inline {
+            Some(bytes) => bytes.len() as u64,
+            None => self.visitor.raw_len(id)?,
+        };
+        let fits = PROFILES.map(|profile| leaf_fit(&profile, id, len));
+        Ok(Part { size: len, tsize: len, blocks: 1, fits })
+    }
+
+    /// Validates and measures the sub-DAG at `id`, which is `depth` levels below the root.
+    fn measure_part(&mut self, id: &Cid, depth: u32) -> Result<Part, ContentError> {
         let inline = inline_block(id);
         if id.codec() == cid::RAW {
-            let len = match &inline {
-                Some(bytes) => bytes.len() as u64,
-                None => self.visitor.raw_len(id)?,
-            };
-            let fits = profiles.map(|profile| leaf_fit(&profile, id, len));
-            return Ok(Part { size: len, tsize: len, blocks: 1, fits });
+            return self.measure_raw_leaf(id, inline.as_ref());
         }
 
         if let Some(part) = self.measured.get(id) {
@@ -195,7 +212,7 @@ impl Measure<'_> {
 
         let mut tsize = block.len() as u64;
         let mut blocks = 1u64;
-        let mut below: [Vec<Option<Fit>>; 2] = [Vec::new(), Vec::new()];
+        let mut child_fits: [Vec<Option<Fit>>; 2] = [Vec::new(), Vec::new()];
         let prefix_len = self.prefix.len();
         self.open_nodes_with_data += usize::from(!data.is_empty());
 
@@ -204,7 +221,7 @@ impl Measure<'_> {
                 self.visitor.reach(&self.prefix)?;
             }
 
-            let child = self.part(&link.cid, depth + 1)?;
+            let child = self.measure_part(&link.cid, depth + 1)?;
             if child.size != link.size {
                 let reason = format!(
                     "the link to {} declares {} bytes of content, but the actual size is {}",
@@ -216,7 +233,7 @@ impl Measure<'_> {
             let overflow = || malformed(id, "sizes over 64 bits");
             tsize = tsize.checked_add(child.tsize).ok_or_else(overflow)?;
             blocks = blocks.checked_add(child.blocks).ok_or_else(overflow)?;
-            for (list, fit) in below.iter_mut().zip(child.fits) {
+            for (list, fit) in child_fits.iter_mut().zip(child.fits) {
                 list.push(fit);
             }
 
@@ -238,9 +255,9 @@ impl Measure<'_> {
         let is_plain = metadata.mode.is_none() && metadata.mtime.is_none();
         let mut fits = [None, None];
         if is_plain && links.is_empty() {
-            fits = profiles.map(|profile| leaf_fit(&profile, id, size));
+            fits = PROFILES.map(|profile| leaf_fit(&profile, id, size));
         } else if is_plain && data.is_empty() {
-            for ((fit, profile), children) in fits.iter_mut().zip(&profiles).zip(&below) {
+            for ((fit, profile), children) in fits.iter_mut().zip(&PROFILES).zip(&child_fits) {
                 *fit = inner_fit(profile, id, children);
             }
         }

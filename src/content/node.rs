@@ -1,4 +1,7 @@
 //! Decodes and validates one `UnixFS` node.
+//!
+//! Blocks may come from other tools or from a damaged backend. [`parse_node`] therefore checks the
+//! rules of the specification, and returns a [`Node`] that the rest of Cairn can rely on.
 
 use bytes::Bytes;
 
@@ -138,23 +141,23 @@ pub fn parse_node(id: &Cid, data: &Bytes) -> Result<Node, ContentError> {
     };
 
     match unixfs.kind {
-        dag_pb::TYPE_RAW | dag_pb::TYPE_FILE => file(node, unixfs, metadata),
+        dag_pb::TYPE_RAW | dag_pb::TYPE_FILE => parse_file(node, unixfs, metadata),
         dag_pb::TYPE_DIRECTORY => {
             let entries =
-                node.links.into_iter().map(|link| entry(link, 0)).collect::<Result<_, _>>();
+                node.links.into_iter().map(|link| parse_entry(link, 0)).collect::<Result<_, _>>();
             entries.map(|entries| Node::Directory { entries, metadata })
         }
         dag_pb::TYPE_SYMLINK if node.links.is_empty() => {
             Ok(Node::Symlink { target: unixfs.data.unwrap_or_default(), metadata })
         }
         dag_pb::TYPE_SYMLINK => Err(damaged("a symlink with links")),
-        dag_pb::TYPE_HAMT => shard(node, &unixfs, metadata),
+        dag_pb::TYPE_HAMT => parse_shard(node, &unixfs, metadata),
         kind => Err(damaged(format!("type {kind} is not a file, directory, symlink or shard"))),
     }
     .map_err(|reason| malformed("unixfs", reason.into()))
 }
 
-fn file(node: PbNode, unixfs: UnixFs, metadata: UnixFsMetadata) -> Result<Node> {
+fn parse_file(node: PbNode, unixfs: UnixFs, metadata: UnixFsMetadata) -> Result<Node> {
     if node.links.len() != unixfs.block_sizes.len() {
         return Err(damaged(format!(
             "{} links, {} block sizes",
@@ -179,7 +182,8 @@ fn file(node: PbNode, unixfs: UnixFs, metadata: UnixFsMetadata) -> Result<Node> 
     }
 }
 
-fn entry(link: dag_pb::PbLink, prefix: usize) -> Result<DirectoryEntry> {
+/// Converts a link into a directory entry, dropping the first `prefix` bytes of its name.
+fn parse_entry(link: dag_pb::PbLink, prefix: usize) -> Result<DirectoryEntry> {
     // Kubo stores the bytes of a file name as they are.
     let name = String::from_utf8(link.name).unwrap_or_else(|name| escape_name(name.as_bytes()));
     let name =
@@ -187,7 +191,7 @@ fn entry(link: dag_pb::PbLink, prefix: usize) -> Result<DirectoryEntry> {
     Ok(DirectoryEntry { name, link: Link { cid: link.cid, size: 0, tsize: link.tsize } })
 }
 
-fn shard(node: PbNode, unixfs: &UnixFs, metadata: UnixFsMetadata) -> Result<Node> {
+fn parse_shard(node: PbNode, unixfs: &UnixFs, metadata: UnixFsMetadata) -> Result<Node> {
     let fanout = unixfs.fanout.ok_or_else(|| damaged("a shard without a fanout"))?;
     if !fanout.is_power_of_two() || !(8..=MAX_FANOUT).contains(&fanout) {
         return Err(damaged(format!("a fanout of {fanout}")));
@@ -213,8 +217,8 @@ fn shard(node: PbNode, unixfs: &UnixFs, metadata: UnixFsMetadata) -> Result<Node
     let order = node.links.iter().map(|link| link.cid).collect();
     let mut last = None;
     for link in node.links {
-        let slot =
-            bucket(&link.name, prefix).ok_or_else(|| damaged("a shard link without a bucket"))?;
+        let slot = parse_bucket(&link.name, prefix)
+            .ok_or_else(|| damaged("a shard link without a bucket"))?;
         if last.is_some_and(|last| slot <= last) {
             return Err(damaged(format!("bucket {slot:X} out of order")));
         }
@@ -230,7 +234,7 @@ fn shard(node: PbNode, unixfs: &UnixFs, metadata: UnixFsMetadata) -> Result<Node
             shards.push(Link { cid: link.cid, size: 0, tsize: link.tsize });
             buckets.push(slot);
         } else {
-            entries.push(entry(link, prefix)?);
+            entries.push(parse_entry(link, prefix)?);
         }
     }
 
@@ -238,7 +242,7 @@ fn shard(node: PbNode, unixfs: &UnixFs, metadata: UnixFsMetadata) -> Result<Node
 }
 
 /// Parses the bucket from the upper-case hexadecimal prefix of a shard link's name.
-fn bucket(name: &[u8], digits: usize) -> Option<usize> {
+fn parse_bucket(name: &[u8], digits: usize) -> Option<usize> {
     let digits = std::str::from_utf8(name.get(..digits)?).ok()?;
     if !digits.bytes().all(|b| matches!(b, b'0'..=b'9' | b'A'..=b'F')) {
         return None;

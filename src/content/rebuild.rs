@@ -1,4 +1,7 @@
 //! Rebuilds a file's DAG after a change, reusing every subtree that the change did not touch.
+//!
+//! The shape of a balanced tree follows from its number of leaves. Each node of the new tree thus
+//! has a known position in the old one, and only the nodes above changed leaves are hashed again.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -76,7 +79,7 @@ pub fn rebuild(
         return Ok(Rebuilt { root, nodes_hashed: 0, nodes_loaded: 0, blocks: 1 });
     }
 
-    let old = old.filter(|link| link.size > 0).map(|link| OldNode {
+    let old = old.filter(|link| link.size > 0).map(|link| OldTree {
         root: *link,
         shape: Shape::of(profile, link.size),
         path: BTreeMap::new(),
@@ -144,17 +147,18 @@ impl Shape {
 }
 
 /// The previous tree, with one cached node per level.
-struct OldNode {
+struct OldTree {
     root: Link,
     shape: Shape,
     path: BTreeMap<u32, (u64, Vec<Link>)>,
     loaded: u64,
 }
 
+/// The state of one call to [`rebuild`].
 struct Rebuild<'r, 'l, 's> {
     pub(super) profile: &'r Profile,
     shape: Shape,
-    old: Option<OldNode>,
+    old: Option<OldTree>,
     changed: &'r Changed,
     pub(super) zeros: &'r Zeros,
     /// Number of all-zero levels whose nodes were already passed to the sink.
@@ -217,7 +221,7 @@ impl Rebuild<'_, '_, '_> {
 /// Returns the link to node `index` of `level` in the previous tree, loading its ancestors as
 /// needed.
 fn old_link(
-    old: &mut OldNode,
+    old: &mut OldTree,
     level: u32,
     index: u64,
     load: &mut Load<'_>,

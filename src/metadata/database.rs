@@ -47,7 +47,7 @@ pub(crate) struct CommitState {
     marked: Vec<(u64, u64)>,
     /// Bytes of content that lost its last reference since the volume was opened.
     released: u64,
-    /// A commit has queued a content that no file has written.
+    /// Whether a commit has queued an unreferenced content since [`Database::take_requeued`].
     has_requeued: bool,
 }
 
@@ -127,18 +127,22 @@ pub(crate) struct Database {
 /// A transaction, with its pending changes to counters, quotas and dirty marks.
 pub(crate) struct Tx<'t> {
     pub(super) db: &'t Database,
+    /// The engine's transaction. Rows that are written directly to it are not marked dirty.
     pub(super) inner: &'t mut dyn Transaction,
     pub(super) delta: StatsDelta,
     pub(super) charges: Charges,
+    /// The keys of the rows that the commit marks dirty.
     pub(super) marked: Vec<Vec<u8>>,
     pub(super) journal: JournalEffects,
-    /// The changes correct damage, so restore points get no version of the damaged rows.
+    /// Whether the changes correct damage. If so, restore points get no version of the damaged
+    /// rows.
     pub(super) is_repair: bool,
     /// Cached `trusted_since` of the backends that hold replicas of the changed content records.
     pub(super) trusted_since: TrustedSince,
 }
 
 impl Tx<'_> {
+    /// Reads and decodes a row, or returns `None` if it does not exist.
     pub(super) fn get<T: Stored>(&self, key: &[u8]) -> Result<Option<T>> {
         self.inner.get(key)?.map(|value| decode(key, &value)).transpose()
     }
@@ -155,10 +159,12 @@ impl Tx<'_> {
         self.marked.push(key);
     }
 
+    /// Reads an inode's record. Fails with `NotFound` if it does not exist.
     pub(super) fn inode(&self, ino: Ino) -> Result<InodeRecord> {
         self.get(&keys::inode(ino))?.ok_or(MetadataError::NotFound)
     }
 
+    /// Like [`Self::inode`], but fails with `NotADirectory` for any other kind of inode.
     pub(super) fn directory(&self, ino: Ino) -> Result<InodeRecord> {
         let inode = self.inode(ino)?;
         match inode.kind {
@@ -213,6 +219,7 @@ impl Database {
         }))
     }
 
+    /// Sets the voting stores of the volume's cluster, which [`Self::is_settled`] consults.
     pub fn set_voters(&self, voters: Vec<BackendId>) {
         *self.voters.write() = voters;
     }
@@ -246,6 +253,7 @@ impl Database {
         self.commits.fetch_add(1, Ordering::Release);
     }
 
+    /// Makes all earlier commits durable.
     pub fn persist(&self) -> Result<()> {
         self.engine.persist()
     }
@@ -279,6 +287,7 @@ impl Database {
         self.commit_state.lock().released
     }
 
+    /// Returns whether a commit has queued an unreferenced content since the last call.
     pub(super) fn take_requeued(&self) -> bool {
         std::mem::take(&mut self.commit_state.lock().has_requeued)
     }
@@ -492,6 +501,7 @@ impl Database {
         self.quotas.generation() > 0
     }
 
+    /// Returns the restore points as of the latest commit.
     pub fn restore_points(&self) -> Arc<Points> {
         Arc::clone(&self.points.read())
     }
@@ -533,6 +543,7 @@ pub(crate) struct SideEffects {
     journal: JournalEffects,
 }
 
+/// Reads and decodes the latest committed value of `key`.
 pub(super) fn read_row<T: Stored>(engine: &dyn Engine, key: &[u8]) -> Result<Option<T>> {
     engine.get(key)?.map(|value| decode(key, &value)).transpose()
 }

@@ -18,6 +18,6 @@
 /// being rewritten.
 pub(super) const FORMAT: u32 = 12;
 
-/// The format from the first restore point on. An older version would change rows without keeping
-/// their previous values.
+/// The format that a volume gets with its first restore point. It locks out older versions of
+/// Cairn, which would change rows without keeping their previous values.
 pub(super) const FORMAT_WITH_RESTORE_POINTS: u32 = 13;

@@ -17,7 +17,7 @@
 //! | `T` ino:8 leaf:8 | their valid 4 KiB pages in one leaf (32 bytes, a bitmap), or a run of whole leaves |
 //! | `C` cid | content record |
 //! | `Q` cid | replication queue entry |
-//! | `K` waits:1 state:1 copies:1 since:8 cid | pin that is not at its target, or is queued |
+//! | `K` section:1 … cid | pin that is not at its target, or is queued (`catalog::pins`) |
 //! | `L` state:1 id 0 cid | corrupt or lost replica of a pin |
 //! | `A` id 0 cid | pin with an unreleased replica, good or bad, on a backend |
 //! | `S` 0 size:8 cid, `S` 1 created:8 cid | pins by size (largest first) and by age |
@@ -52,6 +52,14 @@
 
 use crate::types::{Cid, Ino};
 
+/// The length of the byte that selects the table, with which every key starts.
+pub(crate) const TABLE_LEN: usize = 1;
+/// The length of a big-endian `u64` in a key.
+pub(crate) const NUMBER_LEN: usize = size_of::<u64>();
+/// The length of a table byte and the number that follows it.
+const NUMBERED_PREFIX_LEN: usize = TABLE_LEN + NUMBER_LEN;
+
+// The first byte of each table's keys. The module documentation gives their layouts.
 pub(crate) const INODE: u8 = b'I';
 pub(crate) const DENTRY: u8 = b'D';
 pub(crate) const ORDER: u8 = b'E';
@@ -77,6 +85,7 @@ pub(crate) const BLOCK: u8 = b'B';
 /// Pack marks of the block index.
 pub(crate) const PACK: u8 = b'P';
 
+// The complete keys of single rows, which the module documentation describes too.
 pub(crate) const FORMAT: &[u8] = b"Fformat";
 pub(crate) const NEXT_INO: &[u8] = b"Fnext";
 pub(crate) const STATS: &[u8] = b"Fstats";
@@ -95,12 +104,13 @@ pub(crate) const COVERED: &[u8] = b"Fcovered";
 
 /// Builds a key from a table byte and a number.
 pub(crate) fn number(table: u8, value: u64) -> Vec<u8> {
-    let mut key = Vec::with_capacity(9);
+    let mut key = Vec::with_capacity(NUMBERED_PREFIX_LEN);
     key.push(table);
     key.extend_from_slice(&value.to_be_bytes());
     key
 }
 
+/// Returns the key of an inode's record.
 pub(crate) fn inode(ino: Ino) -> Vec<u8> {
     number(INODE, ino.0)
 }
@@ -110,6 +120,7 @@ pub(crate) fn under(table: u8, ino: Ino, rest: &[u8]) -> Vec<u8> {
     [&[table][..], &ino.0.to_be_bytes(), rest].concat()
 }
 
+/// Builds a key from a table byte and the binary form of a CID.
 pub(crate) fn of_cid(table: u8, cid: &Cid) -> Vec<u8> {
     let mut key = Vec::with_capacity(40);
     key.push(table);
@@ -131,20 +142,26 @@ pub(crate) fn end_of(prefix: &[u8]) -> Vec<u8> {
 
 /// Returns the number that follows the table byte.
 pub(crate) fn number_in(key: &[u8]) -> Option<u64> {
-    key.get(1..9)?.try_into().ok().map(u64::from_be_bytes)
+    key.get(TABLE_LEN..NUMBERED_PREFIX_LEN)?.try_into().ok().map(u64::from_be_bytes)
 }
 
 /// Returns the second number after the table byte.
 pub(crate) fn second_number_in(key: &[u8]) -> Option<u64> {
-    key.get(9..17)?.try_into().ok().map(u64::from_be_bytes)
+    key.get(NUMBERED_PREFIX_LEN..)?.first_chunk().copied().map(u64::from_be_bytes)
 }
 
 /// Returns the non-empty suffix after the table byte and the first number.
 pub(crate) fn rest_of(key: &[u8]) -> Option<&[u8]> {
-    key.get(9..).filter(|rest| !rest.is_empty())
+    key.get(NUMBERED_PREFIX_LEN..).filter(|rest| !rest.is_empty())
+}
+
+/// Returns what follows the table byte, such as the CID in a key from [`of_cid`]. The key must not
+/// be empty, which holds for every key that a scan of a table finds.
+pub(crate) fn without_table(key: &[u8]) -> &[u8] {
+    &key[TABLE_LEN..]
 }
 
 /// Returns whether the row at `key` is included in checkpoints.
-pub(crate) fn is_recorded(key: &[u8]) -> bool {
+pub(crate) fn is_checkpointed(key: &[u8]) -> bool {
     matches!(key.first(), Some(&(INODE | DENTRY | XATTR | CONTENT)))
 }

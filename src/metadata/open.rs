@@ -1,5 +1,8 @@
 //! Opens the metadata of a volume: loads the counters, creates the root directory in an empty
 //! engine, and upgrades older formats.
+//!
+//! [`Namespace`] is the entry point of the metadata layer. It owns one component for each group of
+//! rows, and all of them share one `Database`.
 
 use std::sync::Arc;
 
@@ -107,6 +110,23 @@ impl Namespace {
         })?;
         let events = EventRows::open(&db, format)?;
         let events_sealed = events.event_numbers().start;
+        let namespace = Self::assemble(db, events)?;
+
+        if format == 0 {
+            namespace.initialise(now)?;
+        } else if format < FORMAT {
+            namespace.upgrade(format, events_sealed)?;
+        }
+
+        namespace.points.load()?;
+        namespace.chains.open_journal()?;
+        namespace.quota.open_quotas()?;
+        namespace.holdings.open_coverage()?;
+        Ok(namespace)
+    }
+
+    /// Creates the components, each after those that it depends on.
+    fn assemble(db: Arc<Database>, events: Arc<EventRows>) -> Result<Self, MetadataError> {
         let views = Views::new(&db);
         let tree = Tree::new(&db, &views);
 
@@ -125,7 +145,7 @@ impl Namespace {
         let loader = Loader::new(&db, &chains, &quota, &points);
         let repairer = Repairer::new(&db, &tree, &entries, &quota);
         let snapshots = SnapshotTrees::new(&db, &views, &tree, &deltas);
-        let namespace = Self {
+        Ok(Self {
             policies: PolicyRows::new(&db),
             marks: DirtyMarks::open(&db, &events)?,
             pins: PinIndexes::new(&db),
@@ -160,19 +180,7 @@ impl Namespace {
             points,
             snapshots,
             db,
-        };
-
-        if format == 0 {
-            namespace.initialise(now)?;
-        } else if format < FORMAT {
-            namespace.upgrade(format, events_sealed)?;
-        }
-
-        namespace.points.load()?;
-        namespace.chains.open_journal()?;
-        namespace.quota.open_quotas()?;
-        namespace.holdings.open_coverage()?;
-        Ok(namespace)
+        })
     }
 
     /// Builds the indexes and counters that a volume of the older `format` lacks.
@@ -198,6 +206,7 @@ impl Namespace {
         })
     }
 
+    /// Writes the format version and the root directory into an empty engine.
     fn initialise(&self, now: Timestamp) -> Result<(), MetadataError> {
         self.db.run(|tx| {
             tx.inner.put(keys::FORMAT, &encode(&FORMAT));

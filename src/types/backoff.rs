@@ -14,6 +14,7 @@ impl Backoff {
         Self { delay: first, max }
     }
 
+    /// Returns the current delay without advancing it.
     pub fn delay(self) -> Duration {
         self.delay
     }

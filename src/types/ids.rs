@@ -1,4 +1,4 @@
-//! Identifier types.
+//! The identifiers of volumes, checkpoint writers, backends and the local store's segments.
 
 use std::fmt;
 use std::str::FromStr;

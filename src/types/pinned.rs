@@ -10,10 +10,12 @@ use parking_lot::RwLock;
 
 const PREFIX: &str = "/proc/self/fd/";
 
+/// A directory that this process keeps open.
 struct Pin {
     descriptor: OwnedFd,
     /// The device and inode numbers of the directory.
     identity: (u64, u64),
+    /// The path by which the user knows the directory.
     name: PathBuf,
 }
 

@@ -85,7 +85,7 @@ pub struct IndexRow<'r> {
     pub offset: u64,
 }
 
-fn array<const N: usize>(input: &mut dyn Read) -> Result<[u8; N], String> {
+fn read_array<const N: usize>(input: &mut dyn Read) -> Result<[u8; N], String> {
     let mut bytes = [0; N];
     input.read_exact(&mut bytes).map_err(|e| match e.kind() {
         std::io::ErrorKind::UnexpectedEof => "it is truncated".to_owned(),
@@ -95,7 +95,7 @@ fn array<const N: usize>(input: &mut dyn Read) -> Result<[u8; N], String> {
 }
 
 fn varint(input: &mut dyn Read) -> Result<u64> {
-    read_varint(63, || array(input).map(|[byte]| byte), String::from).map_err(usage)
+    read_varint(63, || read_array(input).map(|[byte]| byte), String::from).map_err(usage)
 }
 
 /// Reads an index, calling `visit` for each row. Only zeros may follow the index.
@@ -109,17 +109,17 @@ pub fn read_index(
     let codec = varint(input)?;
     let hash_count = match codec {
         INDEX_SORTED => 1,
-        MULTIHASH_INDEX_SORTED => u32::from_le_bytes(array(input)?),
+        MULTIHASH_INDEX_SORTED => u32::from_le_bytes(read_array(input)?),
         _ => return Err(format!("unknown index codec 0x{codec:x}")),
     };
 
     for _ in 0..hash_count {
         let code = match codec {
             INDEX_SORTED => None,
-            _ => Some(u64::from_le_bytes(array(input)?)),
+            _ => Some(u64::from_le_bytes(read_array(input)?)),
         };
-        for _ in 0..u32::from_le_bytes(array(input)?) {
-            bucket(input, code, visit)?;
+        for _ in 0..u32::from_le_bytes(read_array(input)?) {
+            read_bucket(input, code, visit)?;
         }
     }
 
@@ -142,13 +142,13 @@ pub(super) fn skip_zeros(input: &mut dyn Read) -> std::io::Result<bool> {
     }
 }
 
-fn bucket(
+fn read_bucket(
     input: &mut dyn Read,
     code: Option<u64>,
     visit: &mut dyn FnMut(&IndexRow<'_>) -> Result<(), String>,
 ) -> Result<(), String> {
-    let width = u32::from_le_bytes(array(input)?);
-    let bytes = u64::from_le_bytes(array(input)?);
+    let width = u32::from_le_bytes(read_array(input)?);
+    let bytes = u64::from_le_bytes(read_array(input)?);
     if !(9..=MAX_WIDTH).contains(&width) || !bytes.is_multiple_of(u64::from(width)) {
         return Err(format!("a bucket of {bytes} bytes in rows of {width}"));
     }

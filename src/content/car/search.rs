@@ -1,4 +1,8 @@
 //! Finds the intact sections in damaged bytes, by trying every offset.
+//!
+//! A normal reader cannot continue after a damaged length, because it no longer knows where the
+//! next section starts. This search accepts any position whose bytes parse as a section and match
+//! their CID.
 
 use std::io::Read;
 
@@ -17,9 +21,9 @@ const BASE_WASTE: u64 = 64 * MAX_SECTION as u64;
 /// A section whose block matches its CID.
 pub(crate) struct FoundSection {
     pub block: Block,
-    /// Its distance from the start of the input.
+    /// The section's offset from the start of the input.
     pub offset: u64,
-    /// The length of its prefix and CID.
+    /// The length of the section's length prefix and CID.
     pub head_len: usize,
 }
 

@@ -12,6 +12,7 @@ use crate::types::{Cid, cid};
 const UNSEALED_COMMITMENT: u64 = 0xf101;
 const SHA2_256_TRUNC254_PADDED: u64 = 0x1012;
 const FR32_SHA2_256_TRUNC254_PADDED_BINARY_TREE: u64 = 0x1011;
+/// The bytes of data in a *quad*, the unit that is padded into four leaves.
 const QUAD_BYTES: usize = 127;
 
 type TreeNode = [u8; 32];
@@ -38,6 +39,7 @@ fn parent(left: &TreeNode, right: &TreeNode) -> TreeNode {
     node
 }
 
+/// The commitment to some data, as a piece CID of each version.
 pub(crate) struct Commitment {
     pub v1: Cid,
     pub v2: Cid,
@@ -46,9 +48,10 @@ pub(crate) struct Commitment {
     pub piece_size: u64,
 }
 
-/// Hashes the bytes that are written to it.
+/// Computes the [`Commitment`] of the bytes that are written to it.
 #[derive(Default)]
 pub(crate) struct CommP {
+    /// The bytes of the current quad, which is not full yet.
     partial: Vec<u8>,
     len: u64,
     /// The roots of the complete subtrees with their heights, tallest first.

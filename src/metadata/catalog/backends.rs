@@ -1,4 +1,8 @@
-//! The stored state of each backend, and the pause flag of the replication queue.
+//! Stores the runtime state of the backends, which must survive a restart.
+//!
+//! Each backend has a [`BackendRecord`], and each migration job a [`MoveRecord`]. Two flags of the
+//! whole volume are kept here too: whether the replication queue is paused, and whether the local
+//! store is a cache.
 
 use std::sync::Arc;
 
@@ -13,7 +17,7 @@ use crate::metadata::records::{BackendRecord, ContentRecord, MoveRecord, damaged
 use crate::types::macros::component;
 use crate::types::{BackendId, Timestamp};
 
-fn key(id: &BackendId) -> Vec<u8> {
+fn backend_key(id: &BackendId) -> Vec<u8> {
     [&[keys::BACKEND], id.as_str().as_bytes()].concat()
 }
 
@@ -21,7 +25,7 @@ fn key(id: &BackendId) -> Vec<u8> {
 pub(crate) fn trusted_since(reader: &dyn Reader) -> Result<TrustedSince> {
     let mut since = TrustedSince::new();
     reader.each(&[keys::BACKEND], |key, value| {
-        let id = std::str::from_utf8(&key[1..]).ok().and_then(|id| id.parse().ok());
+        let id = std::str::from_utf8(keys::without_table(key)).ok().and_then(|id| id.parse().ok());
         if let (Some(id), Ok(record)) = (id, decode::<BackendRecord>(key, value)) {
             since.insert(id, record.trusted_since);
         }
@@ -39,7 +43,7 @@ pub(crate) fn count_content(
     let records = before.into_iter().chain(after);
     for copy in records.flat_map(ContentRecord::good_copies) {
         if !tx.trusted_since.contains_key(&copy.backend) {
-            let record: Option<BackendRecord> = tx.get(&key(&copy.backend))?;
+            let record: Option<BackendRecord> = tx.get(&backend_key(&copy.backend))?;
             let since = record.map_or_else(Timestamp::default, |record| record.trusted_since);
             tx.trusted_since.insert(copy.backend.clone(), since);
         }
@@ -56,10 +60,12 @@ component! {
 }
 
 impl BackendRows {
+    /// Returns the record of every backend that has one.
     pub fn backend_records(&self) -> Result<Vec<(BackendId, BackendRecord)>> {
         let rows = self.db.snapshot()?.below(&[keys::BACKEND])?;
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
-            let id = std::str::from_utf8(&key[1..]).ok().and_then(|id| id.parse().ok());
+            let id =
+                std::str::from_utf8(keys::without_table(key)).ok().and_then(|id| id.parse().ok());
             let id = id.ok_or_else(|| damaged(key, "the key has no backend ID"))?;
             Ok((id, decode(key, value)?))
         };
@@ -87,6 +93,7 @@ impl BackendRows {
         Ok(self.db.engine().get(keys::CACHE)?.is_some())
     }
 
+    /// Records whether the local store is a cache.
     pub fn note_cache(&self, cache: bool) -> Result<()> {
         self.db.run(|tx| {
             if cache {
@@ -103,7 +110,7 @@ impl BackendRows {
     /// check of every replica on the backend.
     pub fn set_backend_record(&self, id: &BackendId, record: Option<&BackendRecord>) -> Result<()> {
         self.db.run(|tx| {
-            let before: Option<BackendRecord> = tx.get(&key(id))?;
+            let before: Option<BackendRecord> = tx.get(&backend_key(id))?;
             let since = |record: Option<&BackendRecord>| record.map(|record| record.trusted_since);
             if since(before.as_ref()).unwrap_or_default() != since(record).unwrap_or_default() {
                 tx.delta.distrusted.push(id.clone());
@@ -111,11 +118,11 @@ impl BackendRows {
             }
 
             if let Some(record) = record {
-                tx.inner.put(&key(id), &encode(record));
+                tx.inner.put(&backend_key(id), &encode(record));
             } else {
                 tx.delta.forgotten.push(id.clone());
                 tx.delta.touched = true;
-                tx.inner.delete(&key(id));
+                tx.inner.delete(&backend_key(id));
                 tx.inner.delete(&Note::Backend(id).key());
             }
 
@@ -123,16 +130,18 @@ impl BackendRows {
         })
     }
 
+    /// Returns all migration jobs, ordered by number.
     pub fn move_records(&self) -> Result<Vec<(u32, MoveRecord)>, MetadataError> {
         let rows = self.db.snapshot()?.below(&[keys::MOVE])?;
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
-            let number = key.get(1..).and_then(|bytes| bytes.try_into().ok());
+            let number = key.get(keys::TABLE_LEN..).and_then(|bytes| bytes.try_into().ok());
             let number = number.ok_or_else(|| damaged(key, "invalid number"))?;
             Ok((u32::from_be_bytes(number), decode(key, value)?))
         };
         rows.iter().map(row).collect()
     }
 
+    /// Stores a migration job, or deletes it if `record` is `None`.
     pub fn set_move(&self, number: u32, record: Option<&MoveRecord>) -> Result<(), MetadataError> {
         self.db.run(|tx| {
             match record {

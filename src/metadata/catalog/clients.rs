@@ -1,8 +1,11 @@
-//! The rows from which a cluster's next leader resumes the calls of the other nodes' mounts, which
-//! are its *clients*. See `src/docs/design/clusters.md`.
+//! The rows that let a cluster's next leader resume the calls that were sent to the previous one.
 //!
-//! These rows are extended attributes of inode 0, so journal records and checkpoints include them. A
-//! record is a snapshot of all rows: if it has one, it has every row that was written earlier.
+//! A *client* is a mount on another node, which forwards its calls to the leader and gives each a
+//! serial number. After a failover it repeats the calls that may be lost, and these rows tell the
+//! new leader which of them have already taken effect. See `src/docs/design/clusters.md`.
+//!
+//! The rows are extended attributes of inode 0, so journal records and checkpoints include them. A
+//! journal record that has one of these rows also covers every row that was written earlier.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -17,48 +20,55 @@ use crate::metadata::records::{DentryRecord, Stored, decode};
 use crate::types::macros::component;
 use crate::types::{Ino, Name};
 
-/// The common prefix of these rows.
+/// The common prefix of these rows. A key continues with one of the four kinds below, and then with
+/// big-endian `u64` numbers.
 const PREFIX: &[u8] = b"X\0\0\0\0\0\0\0\0c";
-/// Followed by a client.
+/// The kind of a [`ClientRecord`] row, which is keyed by the client.
 const CLIENT: u8 = b'n';
-/// Followed by a client and a slot.
+/// The kind of a [`Receipt`] row, which is keyed by the client and a slot. Each call in flight
+/// occupies a numbered *slot*, and a client reuses its slots.
 const RECEIPT: u8 = b'r';
-/// Followed by a client and an inode number.
+/// The kind of a [`WriteMark`] row, which is keyed by the client and an inode number.
 const MARK: u8 = b'm';
-/// Followed by an inode number.
+/// The kind of a [`Kept`] row, which is keyed by an inode number.
 const KEPT: u8 = b'k';
 
 /// Identifies a mount until a leader expires it, which drops its locks and unsynced writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ClientId(pub u64);
 
+/// The registration of a client with the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClientRecord {
+    /// The cluster node on which the client runs.
     pub node: String,
-    /// The last epoch in which it has connected.
+    /// The last epoch in which the client connected.
     pub epoch: u64,
 }
 
-/// Says that the call with this serial number has taken effect.
+/// The proof that a call has taken effect, from which a leader answers a repetition of the call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Receipt {
+    /// The serial number of the call.
     pub serial: u64,
-    /// The inode that it has named, or the number of bytes that it has copied.
+    /// The inode to which the call gave a name, or the number of bytes that it copied.
     pub result: u64,
 }
 
-/// Says that a change to a file's data was about to begin.
+/// A record, written in advance, that a call is about to change a file's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Intent {
+    /// The serial number of the call.
     pub serial: u64,
-    /// The size of the file before it.
+    /// The size of the file before the change.
     pub size: u64,
 }
 
-/// Where a client's changes to one file stand.
+/// The progress of one client's changes to one file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct WriteMark {
-    /// Its changes up to this serial number are durable, and others may have changed the file since.
+    /// The client's changes up to this serial number are durable. Other clients may have changed
+    /// the file since.
     pub durable_through: u64,
     pub intent: Option<Intent>,
 }
@@ -72,6 +82,7 @@ impl Stored for Receipt {}
 impl Stored for WriteMark {}
 impl Stored for Kept {}
 
+/// Builds the key of a row from its kind and the numbers that identify it.
 fn key_of(kind: u8, numbers: &[u64]) -> Vec<u8> {
     let mut key = [PREFIX, &[kind]].concat();
     key.extend(numbers.iter().flat_map(|number| number.to_be_bytes()));
@@ -102,7 +113,8 @@ thread_local! {
 }
 
 impl PendingReceipt {
-    /// Confirms a change to the entry `name` of the directory `ino`, or without a name to that inode.
+    /// Creates the receipt for a change to the entry `name` of the directory `ino`. Without a name,
+    /// it is for a change to the inode `ino` itself.
     pub fn new(client: ClientId, slot: u16, serial: u64, ino: Ino, name: Option<&Name>) -> Self {
         let changed_row = match name {
             Some(name) => keys::under(keys::DENTRY, ino, name.as_bytes()),
@@ -126,7 +138,7 @@ impl PendingReceipt {
     }
 }
 
-/// Adds this thread's pending receipt to a transaction, if that makes its change.
+/// Adds this thread's pending receipt to `tx`, if `tx` changes the row that the receipt is for.
 pub(in crate::metadata) fn add_pending_receipt(tx: &mut Tx<'_>) -> Result<()> {
     PENDING_RECEIPT.with_borrow(|pending| {
         let Some(pending) = pending else { return Ok(()) };
@@ -181,6 +193,7 @@ impl ClientRows {
         self.put(&key_of(RECEIPT, &[client.0, slot.into()]), &receipt)
     }
 
+    /// Returns a client's mark on a file, or the default mark if none is stored.
     pub fn mark(&self, client: ClientId, ino: Ino) -> Result<WriteMark> {
         Ok(self.db.row(&key_of(MARK, &[client.0, ino.0]))?.unwrap_or_default())
     }
@@ -193,6 +206,7 @@ impl ClientRows {
         self.remove_if_present(key_of(MARK, &[client.0, ino.0]))
     }
 
+    /// Returns the files on which a client has a [`WriteMark`].
     pub fn marked_files(&self, client: ClientId) -> Result<Vec<Ino>> {
         let rows = self.keys_below(&key_of(MARK, &[client.0]))?;
         Ok(rows.iter().filter_map(|key| number_in(key, 1)).map(Ino).collect())
@@ -202,6 +216,7 @@ impl ClientRows {
         Ok(self.db.engine().get(&key_of(KEPT, &[ino.0]))?.is_some())
     }
 
+    /// Makes an inode outlive a change of leader, even if it has no name or stored data.
     pub fn keep(&self, ino: Ino) -> Result<()> {
         self.put(&key_of(KEPT, &[ino.0]), &Kept)
     }

@@ -1,4 +1,8 @@
-//! Content records: reference counts, replicas and replication queue entries.
+//! Reads and updates the content records, which describe the data of files.
+//!
+//! A *content* is one version of a file's bytes, named by its root CID. Its record counts the
+//! references to it and lists its replicas, and it has a queue row while replication has work to
+//! do. [`Catalog`] runs the transactions, and `references` has the steps within them.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -96,14 +100,17 @@ impl Catalog {
         Ok(())
     }
 
+    /// Returns the content record of `root`, if any.
     pub fn content(&self, root: &Cid) -> Result<Option<ContentRecord>> {
         self.db.row(&keys::of_cid(keys::CONTENT, root))
     }
 
+    /// Returns the replication queue row of `root`, if any.
     pub fn queue_row(&self, root: &Cid) -> Result<Option<QueueRecord>> {
         self.db.row(&keys::of_cid(keys::QUEUE, root))
     }
 
+    /// Returns up to `limit` content records after `after`, in CID byte order.
     pub fn contents_page(
         &self,
         after: Option<&Cid>,
@@ -112,6 +119,7 @@ impl Catalog {
         cid_page(self.db.snapshot()?.as_ref(), keys::CONTENT, after, limit)
     }
 
+    /// Returns up to `limit` queue rows after `after`, in CID byte order.
     pub fn queue_page(&self, after: Option<&Cid>, limit: usize) -> Result<Vec<(Cid, QueueRecord)>> {
         cid_page(self.db.snapshot()?.as_ref(), keys::QUEUE, after, limit)
     }
@@ -137,6 +145,7 @@ impl Catalog {
         Ok(())
     }
 
+    /// Applies `change` to every content record, page by page, and returns the number of records.
     pub fn update_all_contents(&self, change: &mut ContentChange<'_>) -> Result<u64> {
         let mut after = None;
         let mut count = 0;
@@ -150,12 +159,14 @@ impl Catalog {
         }
     }
 
+    /// Visits every content record in one snapshot, until `visit` breaks.
     pub fn each_content(
         &self,
         visit: &mut dyn FnMut(&Cid, &ContentRecord) -> ControlFlow<()>,
     ) -> Result<()> {
         self.db.snapshot()?.try_scan(&[keys::CONTENT], &[keys::CONTENT + 1], |key, value| {
-            let cid = Cid::try_from(&key[1..]).map_err(|e| damaged(key, e.to_string()))?;
+            let cid =
+                Cid::try_from(keys::without_table(key)).map_err(|e| damaged(key, e.to_string()))?;
             Ok(visit(&cid, &decode(key, value)?))
         })
     }
@@ -215,13 +226,15 @@ impl Catalog {
         })
     }
 
+    /// Removes a backend's replicas from every content record, and returns the number of records.
     pub fn forget_backend(&self, backend: &BackendId) -> Result<u64> {
         self.update_all_contents(&mut |_, record, _| {
             record.copies.retain(|copy| copy.backend != *backend);
         })
     }
 
-    /// Like `RestorePoints::is_stored`, without the versions that must be rebuilt first.
+    /// Like `DeltaRows::is_stored`, but does not count a version that must first be rebuilt from
+    /// deltas.
     pub fn is_stored_in_blocks(&self, root: &Cid) -> Result<bool> {
         let Some(record) = self.content(root)? else { return Ok(false) };
         if record.good_copies().next().is_some() || root.hash().code() == cid::IDENTITY {
@@ -245,7 +258,7 @@ fn cid_page<T: Stored>(
         if rows.len() == limit {
             return ControlFlow::Break(());
         }
-        let cid = Cid::try_from(&key[1..]).map_err(|e| damaged(key, e.to_string()));
+        let cid = Cid::try_from(keys::without_table(key)).map_err(|e| damaged(key, e.to_string()));
         rows.push(cid.and_then(|cid| Ok((cid, decode(key, value)?))));
         ControlFlow::Continue(())
     })?;

@@ -25,11 +25,12 @@ pub(crate) struct Holder {
 pub(crate) struct Holders {
     /// Sorted by id.
     pub copies: Vec<Holder>,
-    /// There is no good copy, and at least one is known to be corrupt or lost.
+    /// Whether the content has no good copy, and at least one that is known to be corrupt or lost.
     pub all_bad: bool,
 }
 
 impl Holders {
+    /// Returns the holders of a content. `since` decides which of their copies are trusted.
     pub(crate) fn of(record: &ContentRecord, since: &TrustedSince) -> Self {
         let holder = |copy: &CopyRecord| Holder {
             id: copy.backend.clone(),
@@ -56,7 +57,8 @@ pub(super) struct Tally {
     pub(super) hole_bytes: i64,
 }
 
-/// Non-empty files, including those in snapshots, by their holders.
+/// The coverage table: the number of non-empty files, including those in snapshots, for each set of
+/// locations that holds their content.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Coverage(pub(super) BTreeMap<Holders, Tally>);
 

@@ -1,4 +1,7 @@
 //! Loads, saves and queries the coverage table of a volume.
+//!
+//! The table (see `coverage`) is maintained in memory. It is saved as a note at a clean shutdown,
+//! so that the next open need not scan every content record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +20,8 @@ use crate::metadata::records::{ContentRecord, decode, encode};
 use crate::types::BackendId;
 use crate::types::macros::component;
 
-/// A saved table is valid only for the metadata state that has this fingerprint.
+/// The stored form of the coverage table. It is valid only while the metadata has the same
+/// `fingerprint`.
 #[derive(Serialize, Deserialize)]
 struct SavedCoverage {
     fingerprint: u64,

@@ -1,9 +1,12 @@
-//! The earlier contents of a file that some backends have as their last version of it.
+//! Tracks the earlier contents of a file that lagging backends still have as their newest version.
 //!
-//! [`InodeRecord::former`] moves on as soon as any backend has a newer content. If another backend
-//! has only the content that it displaces, that one is listed in a row of its own. The row goes
-//! once the present content is wherever its policy puts it. Like restore points, these rows are
-//! extended attributes of inode 0, so checkpoints include them.
+//! If a recovery cannot find a file's present content, it uses a *fallback*: an earlier content
+//! that did reach a backend. The newest fallback is [`InodeRecord::former`], which is replaced as
+//! soon as any backend has a newer content. Another backend may have only the content that was
+//! replaced, so that content is then listed in a separate row. The row is deleted once the present
+//! content is stored wherever its policy requires.
+//!
+//! These rows are extended attributes of inode 0, so checkpoints include them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,12 +23,13 @@ use crate::metadata::restore_points::records::{VERSIONS, Version};
 use crate::types::macros::component;
 use crate::types::{BackendId, Cid, Ino};
 
-/// Followed by the file's inode number.
+/// The key prefix of a [`FallbackRow`]. The file's inode number follows it.
 const FALLBACKS: &[u8] = b"X\0\0\0\0\0\0\0\0f";
 /// Rows examined per transaction.
 const PAGE: usize = 512;
 
-/// Newest first. Each is on a backend that has none of the newer ones.
+/// The older fallbacks of one file, newest first. Each is on a backend that has none of the newer
+/// ones.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct FallbackRow(Vec<Cid>);
 
@@ -42,14 +46,18 @@ pub(in crate::metadata) fn fallbacks_in(rows: &dyn Reader, ino: Ino) -> Result<V
     Ok(row.unwrap_or_default().0)
 }
 
+/// Returns the backends that have a good copy of `root`. The local store does not count.
 fn backends_with(tx: &Tx<'_>, root: &Cid) -> Result<BTreeSet<BackendId>> {
     let record: Option<ContentRecord> = tx.get(&keys::of_cid(keys::CONTENT, root))?;
     let copies = record.iter().flat_map(ContentRecord::good_copies);
     Ok(copies.map(|copy| copy.backend.clone()).filter(|id| !id.is_local()).collect())
 }
 
-/// Must be called when `former` becomes the fallback of the file `ino`. `earlier` is the number and
-/// the last record of the file whose history it continues: its own, or one that it replaces.
+/// Lists the previous fallbacks of the file `ino` that some backend still depends on. It must be
+/// called when `former` becomes the file's newest fallback.
+///
+/// `earlier_ino` and `earlier` are the number and the last record of the file whose history `ino`
+/// continues. That is the file itself, or one that it replaces by rename.
 pub(in crate::metadata) fn keep_displaced(
     tx: &mut Tx<'_>,
     ino: Ino,

@@ -28,19 +28,23 @@ pub(crate) enum Note<'a> {
     Coverage,
     /// The last journal record that this folder wrote.
     LastRecord,
-    /// A record or checkpoint that contains every file change. The next change removes the note.
+    /// The journal record or checkpoint that contains every file change so far. The next change
+    /// removes this note.
     Covered,
-    /// Exists while the tree follows another machine's: the last journal record that it contains.
+    /// The last journal record that the tree contains. This note exists only while the tree follows
+    /// another machine's.
     Following,
     /// The manifest that a following tree was last updated to.
     FollowedManifest,
-    /// A following tree has changed hard links, so the rows of their parents are out of date.
+    /// Exists if a following tree has changed hard links, so that the rows that list their parents
+    /// are out of date.
     StaleLinks,
     /// Exists until every backend has been asked for the contents of a recovered tree.
     PendingRollback,
-    /// One page of the contents for which that tree recorded no replica.
+    /// One page of the contents for which a recovered tree recorded no replica.
     UnrecordedContents(usize),
-    /// Exists until all blocks of a recovered tree have been looked for: the last content checked.
+    /// The last content whose blocks were checked after a recovery. This note exists until all
+    /// contents have been checked.
     BlockCheck,
     /// The result of the last check that a recovery could start from a backend.
     RecoveryCheck(&'a BackendId),
@@ -127,6 +131,7 @@ impl Notes {
         Ok(self.db.row::<NoteRecord>(key)?.map(|note| note.json))
     }
 
+    /// Stores the active alarms for the volume's next writer session.
     pub fn store_alarms(&self, json: &[u8]) -> Result<()> {
         self.store_note(keys::ALARMS, json)
     }
@@ -135,6 +140,7 @@ impl Notes {
         self.stored_note(keys::ALARMS)
     }
 
+    /// Stores the current month's totals of backend reads and requests.
     pub fn store_spending(&self, json: &[u8]) -> Result<()> {
         self.store_note(keys::SPENT, json)
     }

@@ -1,4 +1,21 @@
 //! Secondary indexes of pins: by risk, damage, backend, size and age.
+//!
+//! A *pin* is a content record that has at least one reference. The indexes let the replication
+//! queue and the listings find pins in a useful order without scanning every record. They are
+//! updated in the same transaction as the record.
+//!
+//! An index row has an empty value, and its key ends with the pin's root CID. In the layouts below,
+//! a number after a colon is a length in bytes, and a backend id ends with a zero byte.
+//!
+//! | Key | Pins |
+//! |---|---|
+//! | `AT_RISK` `QUEUED` risk:9 cid | queued for replication |
+//! | `AT_RISK` `QUEUED_BY_STATE` state:1 risk:9 cid | the same pins, grouped by [`PinState`] |
+//! | `AT_RISK` `NOT_QUEUED` state:1 risk:9 cid | neither queued nor at their target |
+//! | `DAMAGED` state:1 backend 0 cid | with a corrupt or lost replica ([`CopyState`]) there |
+//! | `HELD` backend 0 cid | with an unreleased replica there |
+//! | `SORTED` `BY_SIZE` rank:8 cid | all, largest first |
+//! | `SORTED` `BY_AGE` rank:8 cid | all, oldest first |
 
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
@@ -8,7 +25,7 @@ use super::stats::StatsDelta;
 use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::error::{MetadataError, Result};
-use crate::metadata::keys;
+use crate::metadata::keys::{self, NUMBER_LEN, TABLE_LEN};
 use crate::metadata::records::{ContentRecord, CopyState, PinState, QueueRecord, damaged, decode};
 use crate::types::macros::component;
 use crate::types::{BackendId, Cid, cid};
@@ -16,15 +33,22 @@ use crate::types::{BackendId, Cid, cid};
 /// Maximum number of index rows built or cleared per transaction.
 const PAGE: usize = 512;
 
-/// Second key byte of the risk index: queued pins by risk, queued pins by state, and pins that are
-/// not queued.
+// The sections of the table `keys::AT_RISK`, which the second byte of a key selects.
 const QUEUED: u8 = 0;
 const QUEUED_BY_STATE: u8 = 1;
 const NOT_QUEUED: u8 = 2;
 
-/// Second key byte of table `S`.
+// The sections of the table `keys::SORTED`.
 const BY_SIZE: u8 = 0;
 const BY_AGE: u8 = 1;
+
+// The lengths of the parts of a key, in bytes.
+const SECTION_LEN: usize = 1;
+const STATE_LEN: usize = 1;
+/// A [`Risk`] is encoded as its rank byte followed by its time.
+const RISK_LEN: usize = 1 + NUMBER_LEN;
+/// Everything before the CID in a key of the size or age index.
+const SORTED_PREFIX_LEN: usize = TABLE_LEN + SECTION_LEN + NUMBER_LEN;
 
 /// Replication priority of a pin; the smallest value is the most urgent. The queue is both
 /// processed and listed in this order.
@@ -60,9 +84,11 @@ impl Risk {
     }
 
     /// Returns an order-preserving encoding.
-    fn bytes(self) -> [u8; 9] {
-        let mut bytes = [self.rank; 9];
-        bytes[1..].copy_from_slice(&time_rank(self.since_s).to_be_bytes());
+    fn encode(self) -> [u8; RISK_LEN] {
+        let mut bytes = [0; RISK_LEN];
+        let [rank, time @ ..] = &mut bytes;
+        *rank = self.rank;
+        *time = time_rank(self.since_s).to_be_bytes();
         bytes
     }
 }
@@ -125,23 +151,23 @@ impl PinOrder {
 
     /// Returns the key ranges to scan, in order.
     fn ranges(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let below = |prefix: &[u8]| (prefix.to_vec(), keys::end_of(prefix));
+        let prefix_range = |prefix: &[u8]| (prefix.to_vec(), keys::end_of(prefix));
         match self {
             Self::ByCid(from, to) => {
                 let key = |bytes: &[u8]| [&[keys::CONTENT], bytes].concat();
                 vec![(key(from), key(to))]
             }
-            Self::Waiting => vec![below(&[keys::AT_RISK, QUEUED])],
+            Self::Waiting => vec![prefix_range(&[keys::AT_RISK, QUEUED])],
             Self::ByRisk => {
-                [QUEUED, NOT_QUEUED].map(|section| below(&[keys::AT_RISK, section])).into()
+                [QUEUED, NOT_QUEUED].map(|section| prefix_range(&[keys::AT_RISK, section])).into()
             }
             Self::InState(state) => {
-                let in_section = |section| below(&[keys::AT_RISK, section, *state as u8]);
+                let in_section = |section| prefix_range(&[keys::AT_RISK, section, *state as u8]);
                 vec![in_section(QUEUED_BY_STATE), in_section(NOT_QUEUED)]
             }
-            Self::Damaged(state, None) => vec![below(&[keys::DAMAGED, *state as u8])],
-            Self::Damaged(state, Some(id)) => vec![below(&damage_prefix(*state, id))],
-            Self::At(id) => vec![below(&held_prefix(id))],
+            Self::Damaged(state, None) => vec![prefix_range(&[keys::DAMAGED, *state as u8])],
+            Self::Damaged(state, Some(id)) => vec![prefix_range(&damage_prefix(*state, id))],
+            Self::At(id) => vec![prefix_range(&held_prefix(id))],
             Self::BySize(sizes) => {
                 vec![sorted_range(BY_SIZE, u64::MAX - sizes.end(), u64::MAX - sizes.start())]
             }
@@ -173,25 +199,27 @@ impl PinOrder {
     /// Parses the CID at the end of an index key.
     pub(crate) fn root_in(&self, key: &[u8]) -> Option<Cid> {
         let bytes = match self {
-            Self::ByCid(..) => key.get(1..)?,
-            Self::Waiting | Self::ByRisk | Self::InState(_) if key.get(1) == Some(&QUEUED) => {
-                key.get(11..)?
+            Self::ByCid(..) => key.get(TABLE_LEN..)?,
+            Self::Waiting | Self::ByRisk | Self::InState(_) => {
+                let section = *key.get(TABLE_LEN)?;
+                let state_len = if section == QUEUED { 0 } else { STATE_LEN };
+                key.get(TABLE_LEN + SECTION_LEN + state_len + RISK_LEN..)?
             }
-            Self::Waiting | Self::ByRisk | Self::InState(_) => key.get(12..)?,
-            Self::Damaged(..) => {
-                let end = key.get(2..)?.iter().position(|byte| *byte == 0)?;
-                key.get(end + 3..)?
-            }
-            Self::At(_) => {
-                let end = key.get(1..)?.iter().position(|byte| *byte == 0)?;
-                key.get(end + 2..)?
-            }
-            Self::BySize(_) | Self::ByAge(_) => key.get(10..)?,
+            Self::Damaged(..) => skip_backend_id(key.get(TABLE_LEN + STATE_LEN..)?)?,
+            Self::At(_) => skip_backend_id(key.get(TABLE_LEN..)?)?,
+            Self::BySize(_) | Self::ByAge(_) => key.get(SORTED_PREFIX_LEN..)?,
         };
         Cid::try_from(bytes).ok()
     }
 }
 
+/// Returns what follows the zero-terminated backend id at the start of `bytes`.
+fn skip_backend_id(bytes: &[u8]) -> Option<&[u8]> {
+    let terminator = bytes.iter().position(|byte| *byte == 0)?;
+    bytes.get(terminator + 1..)
+}
+
+/// Returns the key prefix of the pins whose replica on the backend `id` is in `state`.
 fn damage_prefix(state: CopyState, id: &BackendId) -> Vec<u8> {
     let mut key = vec![keys::DAMAGED, state as u8];
     key.extend_from_slice(id.as_str().as_bytes());
@@ -199,29 +227,33 @@ fn damage_prefix(state: CopyState, id: &BackendId) -> Vec<u8> {
     key
 }
 
+/// Returns the key prefix of the pins that have an unreleased replica on the backend `id`.
 fn held_prefix(id: &BackendId) -> Vec<u8> {
     [&[keys::HELD], id.as_str().as_bytes(), &[0]].concat()
 }
 
-fn sorted_prefix(index: u8, rank: u64) -> [u8; 10] {
-    let mut key = [keys::SORTED; 10];
-    key[1] = index;
-    key[2..].copy_from_slice(&rank.to_be_bytes());
+/// Returns the key prefix of the pins with this `rank` in the size or age index.
+fn sorted_prefix(section: u8, rank: u64) -> [u8; SORTED_PREFIX_LEN] {
+    let mut key = [0; SORTED_PREFIX_LEN];
+    let [table_byte, section_byte, rank_bytes @ ..] = &mut key;
+    *table_byte = keys::SORTED;
+    *section_byte = section;
+    *rank_bytes = rank.to_be_bytes();
     key
 }
 
 /// Returns the key range for ranks `first..=last`, which is empty if `last < first`.
-fn sorted_range(index: u8, first: u64, last: u64) -> (Vec<u8>, Vec<u8>) {
-    (sorted_prefix(index, first).into(), keys::end_of(&sorted_prefix(index, last)))
+fn sorted_range(section: u8, first: u64, last: u64) -> (Vec<u8>, Vec<u8>) {
+    (sorted_prefix(section, first).into(), keys::end_of(&sorted_prefix(section, last)))
 }
 
 /// A pin's key in one index, without the trailing CID.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum IndexEntry<'r> {
     Damaged(CopyState, &'r BackendId),
-    AtRisk(u8, Option<PinState>, Risk),
+    AtRisk { section: u8, state: Option<PinState>, risk: Risk },
     Held(&'r BackendId),
-    Sorted(u8, u64),
+    Sorted { section: u8, rank: u64 },
 }
 
 impl<'r> IndexEntry<'r> {
@@ -234,7 +266,7 @@ impl<'r> IndexEntry<'r> {
 
         let mut entries = Vec::with_capacity(4 + record.copies.len());
         entries.extend([Self::by_size(record), Self::by_age(record)]);
-        let at_risk = |section, state| Self::AtRisk(section, state, Risk::of(record, row));
+        let at_risk = |section, state| Self::AtRisk { section, state, risk: Risk::of(record, row) };
         if row.is_some() {
             entries.extend([at_risk(QUEUED, None), at_risk(QUEUED_BY_STATE, Some(record.pin))]);
         } else if record.pin != PinState::AtTarget {
@@ -254,23 +286,23 @@ impl<'r> IndexEntry<'r> {
     }
 
     fn by_size(record: &ContentRecord) -> Self {
-        Self::Sorted(BY_SIZE, u64::MAX - record.size)
+        Self::Sorted { section: BY_SIZE, rank: u64::MAX - record.size }
     }
 
     fn by_age(record: &ContentRecord) -> Self {
-        Self::Sorted(BY_AGE, time_rank(record.created_s))
+        Self::Sorted { section: BY_AGE, rank: time_rank(record.created_s) }
     }
 
     /// Returns the full key, given the bytes of the pin's CID.
     fn key(self, root: &[u8]) -> Vec<u8> {
         match self {
             Self::Damaged(state, id) => [&damage_prefix(state, id), root].concat(),
-            Self::AtRisk(section, state, risk) => {
+            Self::AtRisk { section, state, risk } => {
                 let state = state.map(|state| state as u8);
-                [&[keys::AT_RISK, section], state.as_slice(), &risk.bytes(), root].concat()
+                [&[keys::AT_RISK, section], state.as_slice(), &risk.encode(), root].concat()
             }
             Self::Held(id) => [&held_prefix(id), root].concat(),
-            Self::Sorted(index, rank) => [&sorted_prefix(index, rank), root].concat(),
+            Self::Sorted { section, rank } => [&sorted_prefix(section, rank), root].concat(),
         }
     }
 }
@@ -285,7 +317,8 @@ pub(crate) fn all_keys(
     IndexEntry::all(record, row).into_iter().map(|entry| entry.key(&root)).collect()
 }
 
-/// A content record and its queue row.
+/// The two rows from which a pin's index entries are derived: its content record and its queue row.
+/// Each is `None` if it does not exist.
 pub(crate) type Indexed<'i> = (Option<&'i ContentRecord>, Option<&'i QueueRecord>);
 
 fn entries_of((record, row): Indexed<'_>) -> Vec<IndexEntry<'_>> {
@@ -414,7 +447,7 @@ impl PinIndexes {
                 for key in &page {
                     // A damaged row must not prevent startup: `fsck` reports it.
                     let Ok(Some(record)) = tx.get::<ContentRecord>(key) else { continue };
-                    let Ok(root) = Cid::try_from(&key[1..]) else { continue };
+                    let Ok(root) = Cid::try_from(keys::without_table(key)) else { continue };
                     let row = tx.get(&keys::of_cid(keys::QUEUE, &root)).ok().flatten();
                     index_pin(tx, &root, (None, None), (Some(&record), row.as_ref()));
                     records.push(record);
@@ -429,6 +462,7 @@ impl PinIndexes {
         }
     }
 
+    /// Deletes every row of an index, one page per transaction.
     fn clear_table(&self, table: u8) -> Result<()> {
         let mut start = vec![table];
         loop {

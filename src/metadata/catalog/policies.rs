@@ -1,4 +1,9 @@
-//! Replication policies, and the pending tree walks that apply them.
+//! Stores replication policies, and the pending tree walks that apply them.
+//!
+//! A user sets a policy on an inode, and it applies to everything below. Content records refer to
+//! policies by number, and a table maps each number to its expression. After a change, a *walk*
+//! must visit the affected files to update their records. The request for it is stored in the same
+//! transaction as the change, so that a crash cannot lose it.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -11,7 +16,7 @@ use crate::metadata::records::{InodeRecord, PolicyRecord, damaged, decode, encod
 use crate::types::Ino;
 use crate::types::macros::component;
 
-fn key(number: u32) -> Vec<u8> {
+fn policy_key(number: u32) -> Vec<u8> {
     [&[keys::POLICY], number.to_be_bytes().as_slice()].concat()
 }
 
@@ -35,19 +40,21 @@ impl PolicyRows {
         self.db.snapshot()?.below(&[table])
     }
 
+    /// Returns every policy number with its expression.
     pub fn policy_expressions(&self) -> Result<Vec<(u32, String)>> {
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
-            let number = key.get(1..).and_then(|bytes| bytes.try_into().ok());
+            let number = key.get(keys::TABLE_LEN..).and_then(|bytes| bytes.try_into().ok());
             let number = number.ok_or_else(|| damaged(key, "invalid number"))?;
             Ok((u32::from_be_bytes(number), decode::<PolicyRecord>(key, value)?.expression))
         };
         self.rows_of(keys::POLICY)?.iter().map(row).collect()
     }
 
+    /// Assigns `expression` to a policy number.
     pub fn keep_policy(&self, number: u32, expression: &str) -> Result<()> {
         let row = PolicyRecord { expression: expression.to_owned() };
         self.db.run(|tx| {
-            tx.inner.put(&key(number), &encode(&row));
+            tx.inner.put(&policy_key(number), &encode(&row));
             Ok(())
         })
     }
@@ -72,6 +79,7 @@ impl PolicyRows {
         })
     }
 
+    /// Returns the inode at which each pending walk starts, and the token for [`Self::walk_done`].
     pub fn walks_due(&self) -> Result<Vec<(Ino, u64)>> {
         let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
             let ino = keys::number_in(key).ok_or_else(|| damaged(key, "invalid inode number"))?;
@@ -80,6 +88,7 @@ impl PolicyRows {
         self.rows_of(keys::WALK)?.iter().map(row).collect()
     }
 
+    /// Marks a walk as finished. It stays pending if it was requested again since `token` was read.
     pub fn walk_done(&self, ino: Ino, token: u64) -> Result<()> {
         let key = keys::number(keys::WALK, ino.0);
         self.db.run(|tx| {
@@ -90,6 +99,7 @@ impl PolicyRows {
         })
     }
 
+    /// Returns the mark that was last passed to [`Self::note_policies`].
     pub fn noted_policies(&self) -> Result<Option<u64>> {
         self.db.row(keys::POLICIES)
     }
@@ -104,6 +114,7 @@ impl PolicyRows {
         })
     }
 
+    /// Visits the inodes that have their own policy. It scans the whole inode table.
     pub fn each_policy(&self, visit: &mut dyn FnMut(Ino, &str) -> ControlFlow<()>) -> Result<()> {
         self.each_inode(&mut |ino, inode| {
             if inode.policy.is_empty() {

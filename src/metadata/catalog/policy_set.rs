@@ -1,4 +1,7 @@
 //! Merges the policy sets of files that share one content.
+//!
+//! Identical files have one content record, even if their directories have different policies. The
+//! record therefore lists the numbers of all policies that apply to it.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,7 @@
 //! Changes content records within a transaction: their references, replicas and queue rows.
+//!
+//! The pin indexes and the volume's counters are updated in the same transaction. A content whose
+//! last reference is dropped keeps its record until garbage collection removes it.
 
 use super::backends::count_content;
 use super::fallbacks::keep_displaced;
@@ -62,6 +65,7 @@ impl ContentCommit {
 /// Callback that edits a content record and sets, keeps or clears its queue row.
 pub type ContentChange<'a> = dyn FnMut(&Cid, &mut ContentRecord, &mut Option<QueueRecord>) + 'a;
 
+/// Stores the content record `after` in place of `before`, and counts the change.
 pub(super) fn put_content(
     tx: &mut Tx<'_>,
     root: &Cid,
@@ -73,6 +77,7 @@ pub(super) fn put_content(
     Ok(())
 }
 
+/// Replaces the queue row `before` with `after`, where `None` means no row.
 fn set_queue(
     tx: &mut Tx<'_>,
     root: &Cid,
@@ -294,6 +299,8 @@ pub(crate) fn update_content(
     Ok(())
 }
 
+/// Gives a file its new content. Returns false if the commit is stale, as described at
+/// `Catalog::commit_contents`.
 pub(super) fn commit_content(tx: &mut Tx<'_>, commit: &ContentCommit) -> Result<bool> {
     let before: InodeRecord = match tx.inode(commit.ino) {
         Ok(inode) if inode.version == commit.version => inode,

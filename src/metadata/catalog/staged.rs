@@ -1,4 +1,8 @@
-//! Records of files whose data is staged but not yet sealed and committed.
+//! Records the *staged* data of files: bytes that were written but are not yet sealed into blocks.
+//!
+//! The bytes are normally in a staging file. These rows say which of them are durable, so that
+//! synced writes survive a crash. Each file has one [`StagedRecord`], followed by rows that
+//! describe the valid pages of its leaves.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -84,6 +88,7 @@ impl StagedRows {
         })
     }
 
+    /// Deletes a staged record after its bytes were sealed or discarded.
     pub fn delete_staged(&self, ino: Ino) -> Result<()> {
         self.db.run(|tx| remove_staged(tx, ino))
     }
@@ -98,6 +103,7 @@ impl StagedRows {
         Ok(Some(snapshot.get(&leaf_key(ino, leaf))?.unwrap_or_default()))
     }
 
+    /// Returns the value that each staged record stores for `leaf`, paired with `leaf`.
     pub fn staged_at(&self, leaf: u64) -> Result<Vec<(u64, Vec<u8>)>> {
         let mut found = Vec::new();
         self.db.snapshot()?.each(&[keys::STAGED], |key, value| {
@@ -108,6 +114,7 @@ impl StagedRows {
         Ok(found)
     }
 
+    /// Returns all staged records with their bitmaps.
     pub fn staged(&self) -> Result<Vec<(Ino, StagedRecord)>> {
         let mut records: Vec<(Ino, StagedRecord)> = Vec::new();
         self.db.snapshot()?.try_each::<MetadataError>(&[keys::STAGED], |key, value| {

@@ -1,4 +1,7 @@
 //! Volume-wide counters, and the change that one transaction makes to them.
+//!
+//! A transaction collects its changes in a [`StatsDelta`]. The commit adds that to [`Stats`] and
+//! stores the result with the changed rows, so reading the counters needs no scan.
 
 use std::collections::BTreeMap;
 
@@ -68,10 +71,13 @@ pub(crate) struct StatsDelta {
     pub forgotten: Vec<BackendId>,
     newest: BTreeMap<BackendId, Timestamp>,
     pub coverage: Coverage,
+    /// Whether the counters must be stored even if `files`, `directories` and `bytes` are
+    /// unchanged.
     pub touched: bool,
     /// Bytes of content that lost its last reference.
     pub released: u64,
-    /// An unreferenced content was queued, because a copy, a hold or a delta now refers to it.
+    /// Whether an unreferenced content was queued, because a snapshot or restore, a hold or a delta
+    /// now refers to it.
     pub has_requeued: bool,
 }
 
@@ -185,6 +191,7 @@ impl Stats {
         }
     }
 
+    /// Returns the counters after a transaction that made the change `delta`.
     pub(crate) fn plus(&self, delta: &StatsDelta) -> Self {
         let mut sum = self.clone();
         let add = |value: &mut u64, change: i64| *value = value.saturating_add_signed(change);

@@ -10,23 +10,23 @@ use crate::metadata::error::Result;
 use crate::types::macros::component;
 use crate::types::{BackendId, Timestamp};
 
-/// Exists if the volume has taken over a folder.
+/// The key of a row that exists if the volume has adopted an existing folder.
 const ADOPTED: &[u8] = b"X\0\0\0\0\0\0\0\0a";
-/// The fields of a [`Departure`].
+/// The keys of the three fields of a [`Departure`], in the order of their declaration.
 const DEPARTURE: [&[u8]; 3] =
     [b"X\0\0\0\0\0\0\0\0bf", b"X\0\0\0\0\0\0\0\0bc", b"X\0\0\0\0\0\0\0\0bw"];
-/// Followed by the id of a backend that is being drained.
+/// The key prefix of the rows that mark a backend as being drained. The backend's id follows it.
 const DRAINING: &[u8] = b"X\0\0\0\0\0\0\0\0l";
-/// A Unix time after which no write was acknowledged without its replicas.
+/// The key of a Unix time after which no write was acknowledged without its replicas.
 const UNREPLICATED_UNTIL: &[u8] = b"X\0\0\0\0\0\0\0\0u";
-/// That time is set this far ahead, so that most such writes need not change it.
+/// How many seconds ahead [`UNREPLICATED_UNTIL`] is set, so that most writes need not change it.
 const LEAD_S: u64 = 10;
 
 fn draining_key(id: &BackendId) -> Vec<u8> {
     [DRAINING, id.as_str().as_bytes()].concat()
 }
 
-/// The record of the last `cairn leave`, until the volume has a folder again.
+/// The record of the last `cairn leave`, which is kept until the volume has a folder again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Departure {
     /// A hash that identifies the folder's directory.
@@ -69,6 +69,7 @@ impl VolumeFacts {
         })
     }
 
+    /// Stores the record of a `cairn leave`, or deletes it if `record` is `None`.
     pub fn note_departure(&self, record: Option<Departure>) -> Result<()> {
         if self.departure()? == record {
             return Ok(());
@@ -90,8 +91,8 @@ impl VolumeFacts {
         Ok(self.db.row::<u64>(&draining_key(id))?.is_some())
     }
 
-    /// A recovery that returned a drained backend to service would split the files between it and
-    /// its successor.
+    /// Records whether a backend is being drained. A recovery must know this: if it returned a
+    /// drained backend to service, the files would be split between that backend and its successor.
     pub fn note_draining(&self, id: &BackendId, is_draining: bool) -> Result<()> {
         if self.is_draining(id)? == is_draining {
             return Ok(());
@@ -114,7 +115,8 @@ impl VolumeFacts {
         Ok(until_s.is_some_and(|until_s| since_s <= until_s.cast_signed()))
     }
 
-    /// Must be called before such an acknowledgement, so that every later change follows the row.
+    /// Records that a write is about to be acknowledged without its replicas. Call this before the
+    /// acknowledgement, so that every later change is committed after this row.
     pub fn note_unreplicated_acknowledgement(&self, now: Timestamp) -> Result<()> {
         if self.has_unreplicated_acknowledgement(now.seconds)? {
             return Ok(());

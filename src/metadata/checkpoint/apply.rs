@@ -1,4 +1,5 @@
-//! Applies another machine's rows to a tree that is being read, for a follower.
+//! Applies the writer's rows to the tree of a *follower*: a read-only mount on another machine that
+//! keeps up with the writer's checkpoints and journal records.
 //!
 //! An update is one transaction, so readers and a crash see all of it or none. It maintains the rows
 //! that reads need. The rest (quota usage, the parents of hard links) is rebuilt only when the tree
@@ -47,7 +48,8 @@ const TABLES: [(u8, Table); 4] = [
 /// The latest change to each of a set of rows.
 #[derive(Default)]
 pub(crate) struct RowSet {
-    /// The flag says that the row is in no checkpoint yet, so it must be marked dirty.
+    /// The changes by key. The flag is true if the row is in no checkpoint yet, so that it must be
+    /// marked dirty.
     rows: BTreeMap<Vec<u8>, (Change, bool)>,
 }
 
@@ -85,12 +87,13 @@ pub(crate) struct PreparedUpdate<'n> {
     updater: &'n TreeUpdater,
     transaction: OpenTransaction<'n>,
     effects: SideEffects,
+    /// Whether a row was written that may belong to a restore point.
     changes_points: bool,
 }
 
 impl PreparedUpdate<'_> {
-    /// # Errors
-    /// `Contended` if one of its rows has changed since it was prepared.
+    /// Makes the update visible. Fails with `Contended` if one of its rows has changed since it was
+    /// prepared.
     pub fn commit(self) -> Result<()> {
         let Self { updater, transaction, effects, changes_points } = self;
         updater.db.commit(&mut updater.db.lock(), transaction, &effects)?.require()?;
@@ -98,6 +101,7 @@ impl PreparedUpdate<'_> {
     }
 }
 
+/// Returns the engine key of the row that `change` affects, or `None` for an event.
 pub(super) fn key_of(change: &Change) -> Option<Vec<u8>> {
     Some(match change {
         Change::Inode(ino, _) => keys::inode(*ino),
@@ -144,7 +148,9 @@ struct RowWriter<'w, 't> {
     /// Directory positions that were written. A rename may reuse the position that it frees.
     positions: HashSet<(Ino, u64)>,
     highest_ino: u64,
+    /// Whether the replication queue has any rows. If not, none needs to be looked up.
     has_queue: bool,
+    /// Whether an inode with several hard links was written.
     changes_links: bool,
     changes_points: bool,
 }
@@ -152,10 +158,12 @@ struct RowWriter<'w, 't> {
 impl RowWriter<'_, '_> {
     fn write(&mut self, key: &[u8], change: &Change) -> Result<()> {
         match change {
-            Change::Inode(ino, new) => self.inode(key, *ino, new.as_ref()),
-            Change::Dentry(parent, name, new) => self.dentry(key, *parent, name, new.as_ref()),
-            Change::Xattr(ino, _, new) => self.xattr(key, *ino, new.as_deref()),
-            Change::Content(root, new) => self.content(key, root, new.as_ref()),
+            Change::Inode(ino, new) => self.write_inode(key, *ino, new.as_ref()),
+            Change::Dentry(parent, name, new) => {
+                self.write_dentry(key, *parent, name, new.as_ref())
+            }
+            Change::Xattr(ino, _, new) => self.write_xattr(key, *ino, new.as_deref()),
+            Change::Content(root, new) => self.write_content(key, root, new.as_ref()),
             Change::Event(..) => Ok(()),
         }
     }
@@ -167,7 +175,7 @@ impl RowWriter<'_, '_> {
         }
     }
 
-    fn inode(&mut self, key: &[u8], ino: Ino, new: Option<&InodeRecord>) -> Result<()> {
+    fn write_inode(&mut self, key: &[u8], ino: Ino, new: Option<&InodeRecord>) -> Result<()> {
         let old: Option<InodeRecord> = self.tx.get(key)?;
         if !ino.is_frozen() {
             self.tx.delta.inode(old.as_ref(), new);
@@ -186,7 +194,7 @@ impl RowWriter<'_, '_> {
         Ok(())
     }
 
-    fn dentry(
+    fn write_dentry(
         &mut self,
         key: &[u8],
         parent: Ino,
@@ -209,7 +217,7 @@ impl RowWriter<'_, '_> {
         Ok(())
     }
 
-    fn xattr(&mut self, key: &[u8], ino: Ino, new: Option<&[u8]>) -> Result<()> {
+    fn write_xattr(&mut self, key: &[u8], ino: Ino, new: Option<&[u8]>) -> Result<()> {
         if let Some(file) = Chain::ino_of(key) {
             let chain = new.map(|value| Chain::decode(key, value)).transpose()?;
             self.tx.journal.chains.push((file, chain));
@@ -224,7 +232,7 @@ impl RowWriter<'_, '_> {
         Ok(())
     }
 
-    fn content(&mut self, key: &[u8], root: &Cid, new: Option<&ContentRecord>) -> Result<()> {
+    fn write_content(&mut self, key: &[u8], root: &Cid, new: Option<&ContentRecord>) -> Result<()> {
         let old: Option<ContentRecord> = self.tx.get(key)?;
         let new = new.map(|new| localized(new, old.as_ref()));
         let queue_key = keys::of_cid(keys::QUEUE, root);
@@ -242,7 +250,7 @@ impl RowWriter<'_, '_> {
     }
 
     /// Returns whether the stored row already equals the writer's.
-    fn has(&self, key: &[u8], value: &[u8], theirs: &Change) -> Result<bool> {
+    fn is_up_to_date(&self, key: &[u8], value: &[u8], theirs: &Change) -> Result<bool> {
         Ok(match (change_of(key, Some(value))?, theirs) {
             (Some(Change::Content(_, Some(ours))), Change::Content(_, Some(theirs))) => {
                 !self.has_queue && localized(theirs, Some(&ours)) == ours
@@ -270,7 +278,7 @@ impl RowWriter<'_, '_> {
                     let value = ours.filter(|(own, _)| *own == key).map(|(_, value)| value);
                     is_matched |= value.is_some();
                     let is_same = match value {
-                        Some(value) => self.has(&key, value, &change)?,
+                        Some(value) => self.is_up_to_date(&key, value, &change)?,
                         None => false,
                     };
                     if !is_same && !newer.rows.contains_key(&key) {

@@ -58,7 +58,8 @@ pub(in crate::metadata) fn change_of(key: &[u8], value: Option<&[u8]>) -> Result
         }
         Some(&keys::XATTR) => Change::Xattr(ino()?, rest()?.to_vec(), value.map(<[u8]>::to_vec)),
         Some(&keys::CONTENT) => {
-            let cid = Cid::try_from(&key[1..]).map_err(|e| damaged(key, e.to_string()))?;
+            let cid =
+                Cid::try_from(keys::without_table(key)).map_err(|e| damaged(key, e.to_string()))?;
             Change::Content(cid, row(key, value)?)
         }
         _ => return Ok(None),
@@ -224,7 +225,8 @@ impl DirtyMarks {
         self.take_rows(since, true, visit)
     }
 
-    /// Returns a token since which the rows that were marked before `base` count as changed too.
+    /// Returns a token for [`Self::rows_since`] that also selects the rows that were already dirty
+    /// when `base` was taken.
     pub fn with_earlier_marks(&self, base: &MarkToken) -> MarkToken {
         MarkToken { epoch: self.checkpointed.lock().epoch, ..*base }
     }
@@ -317,6 +319,7 @@ impl DirtyMarks {
         }
     }
 
+    /// Returns the sequence of the newest checkpoint that was started, or 0 if none was.
     pub fn noted_checkpoint(&self) -> Result<u64> {
         Ok(self.db.row(keys::CHECKPOINT)?.unwrap_or(0))
     }
@@ -358,11 +361,13 @@ impl DirtyMarks {
         }
     }
 
+    /// Returns whether anything has changed since the marks were cleared.
     pub fn has_marks(&self) -> Result<bool> {
         let checkpointed = *self.checkpointed.lock();
         self.has_changed_since(&checkpointed)
     }
 
+    /// Returns whether [`Self::rows_since`] has anything to visit.
     pub fn has_changed_since(&self, token: &MarkToken) -> Result<bool> {
         let has_new_events = self.events.event_numbers().end > token.events;
         Ok(has_new_events || next_epoch(self.db.snapshot()?.as_ref(), token.epoch)?.is_some())
@@ -391,6 +396,7 @@ impl DirtyMarks {
         Ok(false)
     }
 
+    /// Counts the marks that are pending for the next delta, by scanning them.
     pub fn mark_count(&self) -> Result<u64> {
         let checkpointed = self.checkpointed.lock().epoch;
         let mut count = 0;

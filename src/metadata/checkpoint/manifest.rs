@@ -1,4 +1,7 @@
 //! The manifest, which names the files of one checkpoint and their CIDs.
+//!
+//! The manifest is published last, and a recovery starts from it. It lists a base and the deltas
+//! that follow it, and carries the volume's policies and backends.
 
 use std::collections::BTreeMap;
 

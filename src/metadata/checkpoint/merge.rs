@@ -1,4 +1,7 @@
-//! Carries the rows of earlier deltas into the one that replaces them.
+//! Merges several deltas of a checkpoint into one.
+//!
+//! Each checkpoint adds a delta. To keep their list short without writing a new base, the
+//! checkpointer copies the rows of recent small deltas into the next one, which replaces them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

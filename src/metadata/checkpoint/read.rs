@@ -1,4 +1,7 @@
 //! Reads the Parquet files of a base and its deltas.
+//!
+//! Each file can be read alone. [`load_checkpoint`] combines them into the state that a manifest
+//! describes, in which a row of a later delta replaces or deletes the earlier row with its key.
 
 use std::collections::HashMap;
 use std::fs::File;

@@ -1,4 +1,7 @@
 //! Loads the rows of a checkpoint into the engine.
+//!
+//! A recovery starts with an empty engine. A checkpoint has only the primary rows, so the derived
+//! ones, such as the order of directories and the counters, are rebuilt here.
 
 use std::sync::Arc;
 
@@ -89,7 +92,7 @@ impl Loader {
         let mut count = 0;
         self.db.run_bulk(|tx| {
             for row in &mut *rows {
-                load(tx, &row?)?;
+                load_row(tx, &row?)?;
                 tx.marked.clear();
                 count += 1;
             }
@@ -107,7 +110,8 @@ impl Loader {
         self.db.run_locked(&mut commit_state, self.db.begin_bulk()?, |tx| {
             let has_queued = tx.first_key_with_prefix(&[keys::QUEUE])?.is_some();
             scan_in_batches(self.db.engine().as_ref(), &[keys::CONTENT], &mut |key, value| {
-                let root = Cid::try_from(&key[1..]).map_err(|e| damaged(key, e.to_string()))?;
+                let root = Cid::try_from(keys::without_table(key))
+                    .map_err(|e| damaged(key, e.to_string()))?;
                 let row =
                     if has_queued { tx.get(&keys::of_cid(keys::QUEUE, &root))? } else { None };
                 update_content(tx, &root, &decode(key, value)?, row.as_ref(), change)?;
@@ -151,7 +155,8 @@ impl Loader {
     }
 }
 
-fn load(tx: &mut Tx<'_>, change: &Change) -> Result<()> {
+/// Writes one row of a checkpoint, and the rows that are derived from it.
+fn load_row(tx: &mut Tx<'_>, change: &Change) -> Result<()> {
     match change {
         Change::Inode(ino, Some(inode)) => {
             // Replace the root of the empty tree.

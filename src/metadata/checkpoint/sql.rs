@@ -55,7 +55,7 @@ struct Derived {
     indexed: &'static [&'static str],
 }
 
-/// An inode without a path is not linked in any directory.
+/// The derived tables. An inode that is missing from `paths` is not linked in any directory.
 const DERIVED: [Derived; 2] = [
     Derived {
         name: "paths",
@@ -80,10 +80,10 @@ const DERIVED: [Derived; 2] = [
     },
 ];
 
-/// The columns by which the tables are joined, and `state`. With an index of that, a search for the
-/// few bad copies need not look up the copies of every file.
+/// The columns that get an index: those by which the tables are joined, and `state`. With an index
+/// on `state`, a search for the few bad copies need not look up the copies of every file.
 const KEYS: [&str; 5] = ["ino", "parent", "cid", "content", "state"];
-/// Those of them that the derived tables are built with.
+/// The indexed columns that are needed to build the derived tables.
 const DERIVED_KEYS: [(Table, &str); 2] = [(Table::Dentries, "parent"), (Table::Inodes, "ino")];
 /// The position of `state` in a row of `copies`.
 const STATE_COLUMN: usize = 2;
@@ -178,7 +178,7 @@ impl ToSql for Cell<'_> {
 }
 
 /// Creates a temporary database with empty tables, and with the limits for one query.
-fn database(is_over: &IsOver) -> Result<Connection, SqlError> {
+fn create_database(is_over: &IsOver) -> Result<Connection, SqlError> {
     // An empty path opens a temporary file that is deleted when the connection or process ends.
     let mut database = Connection::open("").map_err(SqlError::Database)?;
     let limits = [
@@ -376,7 +376,7 @@ fn prepare_joins(database: &Connection, wanted: &Columns, query: &str) -> Result
     Ok(database.execute_batch("PRAGMA analysis_limit = 1000; ANALYZE")?)
 }
 
-fn value(cell: ValueRef<'_>) -> Value {
+fn json_value(cell: ValueRef<'_>) -> Value {
     match cell {
         ValueRef::Null => Value::Null,
         ValueRef::Integer(n) => n.into(),
@@ -412,7 +412,7 @@ impl<'q> LoadedQuery<'q> {
         state_of: StateOf<'_>,
         is_over: &IsOver,
     ) -> Result<Self, SqlError> {
-        let mut database = database(is_over)?;
+        let mut database = create_database(is_over)?;
         let wanted = columns_of(&mut database, query)?;
         fill(&database, namespace, &wanted, state_of, is_over)?;
         prepare_joins(&database, &wanted, query)?;
@@ -436,7 +436,7 @@ impl<'q> LoadedQuery<'q> {
 
             let mut cells = Vec::with_capacity(answer.columns.len());
             for index in 0..answer.columns.len() {
-                let cell = value(row.get_ref(index)?);
+                let cell = json_value(row.get_ref(index)?);
                 bytes += 8 + cell.as_str().map_or(0, str::len);
                 cells.push(cell);
             }
@@ -458,7 +458,7 @@ mod tests {
 
     /// Returns the steps of the virtual machine that a query takes on a volume of `files` files.
     fn steps(query: &str, files: u32) -> i32 {
-        let mut database = database(&(Arc::new(|| false) as IsOver)).unwrap();
+        let mut database = create_database(&(Arc::new(|| false) as IsOver)).unwrap();
         let wanted = columns_of(&mut database, query).unwrap();
         let numbers = format!(
             "WITH RECURSIVE n(i) AS (VALUES (2) UNION ALL SELECT i + 1 FROM n WHERE i <= {files})"

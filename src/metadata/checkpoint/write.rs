@@ -1,4 +1,7 @@
 //! Writes bases and deltas as Parquet files.
+//!
+//! [`BaseWriter`] and [`DeltaWriter`] take rows one at a time and encode them in batches, so their
+//! memory does not grow with the volume. A file gets its final name only once it is durable.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -67,6 +70,7 @@ pub(super) fn fields(table: Table) -> Fields {
     table.columns().iter().map(|(name, kind)| Field::new(*name, data_type(*kind), true)).collect()
 }
 
+/// The Arrow builder for one column.
 enum ColumnBuilder {
     U64(UInt64Builder),
     U32(UInt32Builder),

@@ -1,4 +1,8 @@
 //! The default engine: a log-structured merge tree with its own write-ahead log.
+//!
+//! This file opens and closes the engine and implements its transactions. `lsm_tree` combines the
+//! log (`wal`), the memtables (`versioned_rows`) and the tables of the fjall crate. `conflicts`
+//! decides whether a transaction may commit.
 
 mod bulk;
 mod conflicts;

@@ -1,4 +1,7 @@
 //! An engine that keeps all rows in memory.
+//!
+//! It gives the same isolation as the embedded engine, but nothing is durable. Tests use it for
+//! speed, and to simulate a crash by reopening an earlier state.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};

@@ -1,4 +1,4 @@
-//! The common forms of a range scan.
+//! Convenience methods for range scans: by prefix, in pages, and with a visitor that can fail.
 
 use std::ops::ControlFlow;
 
@@ -14,6 +14,7 @@ pub(crate) fn continue_if(condition: bool) -> ControlFlow<()> {
     if condition { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
 }
 
+/// Extends every [`Reader`] with the common forms of a scan.
 pub(crate) trait Scan: Reader {
     /// Like [`Reader::scan`], and stops at the first error of `visit`.
     fn try_scan<E: From<MetadataError>>(
@@ -73,6 +74,7 @@ pub(crate) trait Scan: Reader {
         Ok(keys)
     }
 
+    /// Returns the first row in `start..end`.
     fn first(&self, start: &[u8], end: &[u8]) -> Result<Option<Row>> {
         Ok(self.page(start, end, 1)?.pop())
     }

@@ -1,4 +1,7 @@
-//! Events that are still rows in the engine and not yet sealed into a file.
+//! Stores recent events as rows in the engine, until they are sealed into a file.
+//!
+//! Each event gets the next number of a rising sequence. Checkpoints include these rows, so a
+//! recovery restores the events that no file has yet.
 
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
@@ -125,10 +128,12 @@ impl EventRows {
         numbers.sealed..numbers.next
     }
 
+    /// Returns the number of unsealed events.
     pub fn event_rows(&self) -> u64 {
         self.numbers.lock().rows
     }
 
+    /// Visits the unsealed events from number `from` on, in one snapshot.
     pub fn visit_events(
         &self,
         from: u64,

@@ -20,7 +20,7 @@ use crate::types::Timestamp;
 
 /// File name in the volume folder.
 const FILE: &str = "history.parquet";
-/// These cover one day, two weeks and two years.
+/// The levels of detail, which cover one day, two weeks and two years.
 const RESOLUTIONS: [Resolution; 3] = [
     Resolution { step: 60, max_points: 1440 },
     Resolution { step: 900, max_points: 1344 },

@@ -1,4 +1,7 @@
 //! Numbers journal records, and reads the rows that changed since the previous one.
+//!
+//! Changed rows reach the backends in a journal record sooner than in the next checkpoint. This
+//! module supplies the rows, and the replication layer builds and uploads the record.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +16,13 @@ use crate::metadata::records::encode;
 use crate::types::WriterId;
 use crate::types::macros::component;
 
-/// With more bytes of rows than this, a checkpoint takes their place.
+/// The size limit of a record's rows. Beyond it, the record omits them and a checkpoint carries
+/// them instead.
 const MAX_ROW_BYTES: usize = 2 << 20;
 
-/// The state of the tree at one record.
+/// The metadata for one journal record.
 pub(crate) struct Capture {
+    /// The number of the record.
     pub sequence: u64,
     /// The record before this one, or 0. Equals `sequence` if no new record is needed.
     pub previous: u64,

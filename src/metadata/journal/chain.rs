@@ -1,4 +1,5 @@
-//! The row that ties a file to its patches in the journal.
+//! The row that ties a file to its *patches*: the acknowledged writes that are stored in journal
+//! records and not yet in replicated blocks. A recovery replays them onto the file's base content.
 //!
 //! Like restore points, these rows are extended attributes of inode 0, so checkpoints include them.
 
@@ -8,25 +9,30 @@ use crate::metadata::error::MetadataError;
 use crate::metadata::records::{InodeRecord, damaged};
 use crate::types::{Cid, Ino, Timestamp, WriterId};
 
-/// Followed by the file's inode number.
+/// The key prefix of a [`Chain`]. The file's inode number follows it.
 pub(crate) const CHAINS: &[u8] = b"X\0\0\0\0\0\0\0\0j";
 
 /// A sequence of patches that turns `base` into a file's last acknowledged content. The row is
 /// removed once a newer content of the file is replicated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Chain {
-    /// A random number that the patches carry.
+    /// A random number that each patch carries, to identify its chain.
     pub id: u64,
+    /// The journal stream whose records hold the patches.
     pub stream: WriterId,
-    /// All patches are in records after this one.
+    /// The sequence of a journal record that precedes all patches of the chain.
     pub after: u64,
+    /// The number of patches.
     pub patches: u64,
+    /// The content to which the first patch applies, or `None` for an empty file.
     #[serde(with = "cid_text")]
     pub base: Option<Cid>,
     /// The inode's version while `base` is its content. `None` if the chain is that of a file that
     /// this one replaced by rename.
     pub version: Option<u64>,
+    /// The file's size after the last patch.
     pub size: u64,
+    /// The file's modification time after the last patch.
     pub mtime: Timestamp,
 }
 
@@ -35,6 +41,7 @@ impl Chain {
         [CHAINS, &ino.0.to_be_bytes()].concat()
     }
 
+    /// Returns the file that `key` belongs to, or `None` if it is not the key of a chain.
     pub(in crate::metadata) fn ino_of(key: &[u8]) -> Option<Ino> {
         Some(Ino(u64::from_be_bytes(key.strip_prefix(CHAINS)?.try_into().ok()?)))
     }

@@ -1,4 +1,7 @@
 //! Reads and writes the rows of patch chains within a transaction.
+//!
+//! A [`Chain`] tells a recovery which journal patches to replay onto a file. These functions also
+//! record each change in the transaction, so that the commit updates the copy in memory.
 
 use super::chain::Chain;
 use crate::metadata::catalog::references::settled_content;
@@ -8,6 +11,7 @@ use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, damaged};
 use crate::types::{FileKind, Ino, cid};
 
+/// Returns the chain of a file, if it has one.
 pub(crate) fn chain_of(tx: &Tx<'_>, ino: Ino) -> Result<Option<Chain>> {
     // Most files have no chain, and need no lookup in the engine.
     if !tx.db.journal().chains().contains_key(&ino) {
@@ -17,6 +21,7 @@ pub(crate) fn chain_of(tx: &Tx<'_>, ino: Ino) -> Result<Option<Chain>> {
     tx.inner.get(&key)?.map(|value| Chain::decode(&key, &value)).transpose()
 }
 
+/// Stores the chain of a file, or deletes it if `chain` is `None`.
 pub(super) fn set_chain(tx: &mut Tx<'_>, ino: Ino, chain: Option<Chain>) -> Result<()> {
     let key = Chain::key(ino);
     match chain.as_ref().map(serde_json::to_vec) {
@@ -41,8 +46,9 @@ pub(crate) fn inherit_chain(tx: &mut Tx<'_>, ino: Ino, replaced: Ino) -> Result<
     Ok(())
 }
 
-/// Keeps recovery from falling back on content that is older than a chain that is ending. A
-/// newer content does that by itself once it is replicated, but an empty file does not.
+/// Prepares for the end of `chain`, so that a recovery cannot fall back on a content that is older
+/// than its patches. A newer content replaces the fallback by itself once it is replicated. A file
+/// that was committed as empty has no content, so its fallback is set to the empty content here.
 pub(super) fn supersede_chain(tx: &mut Tx<'_>, ino: Ino, chain: &Chain) -> Result<()> {
     let Some(inode) = tx.get::<InodeRecord>(&keys::inode(ino))? else { return Ok(()) };
     if inode.content.is_none() && chain.is_sealed(&inode) {

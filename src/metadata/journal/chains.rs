@@ -1,4 +1,7 @@
 //! Starts, lists and releases the patch chains of files.
+//!
+//! A [`Chain`] describes the acknowledged writes to a file that are in journal records and not yet
+//! in replicated blocks. The rows are mirrored in memory, so most lookups need no engine read.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,8 +60,8 @@ impl Chains {
         self.db.journal().chains().len()
     }
 
-    /// Returns the record after which a copy of the tree needs this session's patches, if it is as
-    /// of the record or checkpoint `copied`.
+    /// Returns the journal record after which this session's patches are needed by a copy of the
+    /// tree as of the record or checkpoint `copied`. Returns `None` if that copy needs none.
     pub fn oldest_in(&self, copied: u64) -> Option<u64> {
         self.db.journal().oldest_chain_in(copied)
     }
@@ -80,7 +83,8 @@ impl Chains {
         Ok(found)
     }
 
-    /// Returns the staged records that a crash left, whose chains end in the same state.
+    /// Returns the files whose staged record, left by a crash, has the size and modification time
+    /// at which the file's chain ends.
     pub fn staged_chains(&self) -> Result<Vec<(Ino, Chain, StagedRecord)>> {
         let mut found = Vec::new();
         if self.count() == 0 {

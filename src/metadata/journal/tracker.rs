@@ -10,7 +10,8 @@ use super::chain::Chain;
 use crate::metadata::keys;
 use crate::types::{Ino, WriterId};
 
-/// With more changed rows than this, a checkpoint takes the place of a record's rows.
+/// The most changed rows that are tracked. Beyond that, the next record omits its rows and a
+/// checkpoint carries them instead.
 const MAX_KEYS: usize = 8192;
 const MAX_CHANGE_TIMES: usize = 1024;
 const MAX_ENDED_CHAINS: usize = 256;
@@ -20,9 +21,9 @@ const MAX_ENDED_CHAINS: usize = 256;
 pub(crate) struct JournalCover {
     /// The last record whose rows the checkpoint contains, or 0.
     pub position: u64,
-    /// This session's records up to this one are not needed for their patches either.
+    /// The last record of this session whose patches are no longer needed either.
     pub obsolete: u64,
-    /// Some file needs patches of an earlier session.
+    /// Whether some file needs patches from an earlier session.
     pub has_inherited: bool,
 }
 
@@ -36,9 +37,12 @@ struct EndedChains {
     after: u64,
 }
 
-/// Lock order: after the commit lock.
+/// Tracks what has changed since the last journal record, and numbers the records and checkpoints.
+///
+/// Its lock is taken after the commit lock.
 #[derive(Default)]
 pub(crate) struct Tracker {
+    /// The journal stream of this session, once it has started.
     stream: Option<WriterId>,
     /// The last record of this session, or 0.
     position: u64,
@@ -57,7 +61,7 @@ pub(crate) struct Tracker {
     is_covered: bool,
     /// A copy of the chain rows.
     chains: BTreeMap<Ino, Chain>,
-    /// Oldest first.
+    /// The chains that have ended in this session, oldest first.
     ended_chains: VecDeque<EndedChains>,
 }
 
@@ -70,11 +74,13 @@ pub(super) struct NextRecord {
 }
 
 impl Tracker {
+    /// Sets the state that was read from the engine's rows.
     pub(super) fn load(&mut self, chains: BTreeMap<Ino, Chain>, is_covered: bool) {
         self.chains = chains;
         self.is_covered = is_covered;
     }
 
+    /// Begins a session whose records and checkpoints are numbered above `floor`.
     pub(super) fn start(&mut self, stream: WriterId, floor: u64) {
         self.stream = Some(stream);
         self.position = 0;
@@ -104,6 +110,7 @@ impl Tracker {
         self.is_covered = true;
     }
 
+    /// Returns the sequence for a new checkpoint: at least `lowest`, and above the last record.
     pub(super) fn reserve_checkpoint(&mut self, lowest: u64) -> u64 {
         self.checkpoint = lowest.max(self.position + 1);
         self.checkpoint
@@ -213,7 +220,8 @@ impl Tracker {
         own.map(|chain| chain.after).min()
     }
 
-    /// Notes that the current checkpoint is reading the tree.
+    /// Notes that the current checkpoint is reading the tree, and returns how much of the journal
+    /// that checkpoint makes obsolete.
     pub fn snapshot(&mut self) -> JournalCover {
         self.last_snapshot = self.last_snapshot.max(self.checkpoint);
         JournalCover {
@@ -227,7 +235,7 @@ impl Tracker {
 /// The journal state that a metadata transaction changes.
 #[derive(Default)]
 pub(crate) struct JournalEffects {
-    /// The chains that it writes or removes.
+    /// The chains that the transaction writes, or removes (`None`).
     pub chains: Vec<(Ino, Option<Chain>)>,
     /// Inodes whose rows change although their files do not, as when a chain is sealed.
     pub unchanged: BTreeSet<u64>,

@@ -7,7 +7,7 @@ use crate::metadata::keys;
 use crate::metadata::records::InodeRecord;
 use crate::types::{Acl, FileKind, Ino, acl};
 
-fn stored(tx: &Tx<'_>, ino: Ino, name: &[u8]) -> Result<Option<Acl>> {
+fn read_acl(tx: &Tx<'_>, ino: Ino, name: &[u8]) -> Result<Option<Acl>> {
     let key = keys::under(keys::XATTR, ino, name);
     let value = tx.inner.get(&key)?;
     // A value that does not parse was not written by `set_acl`, and grants nothing.
@@ -30,7 +30,7 @@ pub(super) fn inherit(
     inode: &mut InodeRecord,
     umask: u32,
 ) -> Result<()> {
-    let default = if directory.has_xattrs { stored(tx, parent, acl::DEFAULT)? } else { None };
+    let default = if directory.has_xattrs { read_acl(tx, parent, acl::DEFAULT)? } else { None };
     let Some(default) = default else {
         inode.mode &= !(umask & 0o777);
         return Ok(());
@@ -51,7 +51,7 @@ pub(super) fn inherit(
 
 /// Updates the access ACL after a chmod.
 pub(super) fn follow_mode(tx: &mut Tx<'_>, ino: Ino, mode: u32) -> Result<()> {
-    if let Some(mut access) = stored(tx, ino, acl::ACCESS)? {
+    if let Some(mut access) = read_acl(tx, ino, acl::ACCESS)? {
         access.set_mode(mode);
         put(tx, ino, acl::ACCESS, &access);
     }

@@ -1,4 +1,7 @@
 //! Compares two trees by path.
+//!
+//! Each tree is a [`TreeView`], such as the live tree or a restore point. A [`Comparison`] walks
+//! both in name order, and yields the old and the new inode at each path.
 
 use std::cmp::Ordering;
 
@@ -8,7 +11,7 @@ use crate::metadata::error::Result;
 use crate::metadata::records::InodeRecord;
 use crate::types::{FileKind, Ino, Name};
 
-/// An inode of one side.
+/// An inode of one of the two trees, with its extended attributes.
 #[derive(Debug, Clone)]
 pub(crate) struct TreeNode {
     pub ino: Ino,
@@ -59,7 +62,7 @@ impl TreeNode {
     }
 }
 
-/// The two sides of one path. At least one exists.
+/// The inodes that one path has in the old and in the new tree. At least one exists.
 #[derive(Debug, Clone)]
 pub(crate) struct Pair {
     pub old: Option<TreeNode>,
@@ -104,6 +107,7 @@ impl Entries {
     }
 }
 
+/// A directory that the walk has entered, with its remaining entries in each tree.
 struct OpenDirectory {
     pair: Pair,
     old: Entries,
@@ -147,6 +151,7 @@ impl<'v> Comparison<'v> {
         self.open.push(OpenDirectory { pair, old, new });
     }
 
+    /// Returns the next step of the walk, or `None` at its end.
     pub fn step(&mut self) -> Result<Option<Compared>> {
         if let Some(first) = self.first.take() {
             return Ok(Some(Compared::Entry(first)));

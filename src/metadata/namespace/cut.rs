@@ -1,4 +1,8 @@
-//! Shows the files that had uncommitted data at a cut in its view.
+//! Adds the uncommitted data of open files to a view of the tree.
+//!
+//! A *cut* fixes the moment of a snapshot or a backup. Files that had uncommitted writes at that
+//! moment are hashed afterwards, and their new contents are laid over the view without being
+//! committed to the live tree.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -10,7 +14,8 @@ use crate::metadata::error::Result;
 use crate::metadata::keys;
 use crate::metadata::records::encode;
 
-/// Replaces single rows of a snapshot. A view scans neither inodes nor content records.
+/// An engine snapshot in which single rows are replaced. Only lookups see the replacements, and
+/// scans return the original rows.
 struct Overlay<'n> {
     rows: Box<dyn Reader + 'n>,
     replaced: HashMap<Vec<u8>, Vec<u8>>,

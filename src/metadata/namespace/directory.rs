@@ -1,4 +1,8 @@
 //! Reads inodes, lists directories and resolves inodes to paths.
+//!
+//! A directory is listed in the order of its entries' *cookies*: numbers that rise with each new
+//! entry and stay fixed while the entry exists. A listing can therefore resume after any entry,
+//! even if the directory has changed.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -79,6 +83,7 @@ impl Tree {
         page(self.db.snapshot()?.as_ref(), ino, after, limit)
     }
 
+    /// Returns each directory that links to the inode, without duplicates.
     pub fn parents(&self, ino: Ino) -> Result<Vec<Ino>> {
         let inode = self.inode(ino)?;
         if inode.kind == FileKind::Directory || inode.nlink <= 1 || ino.is_in_restore_points() {
@@ -218,6 +223,7 @@ impl Tree {
         }
     }
 
+    /// Returns the entry `name` of the directory `parent`, or fails with `NotFound`.
     pub fn lookup(&self, parent: Ino, name: &Name) -> Result<DentryRecord> {
         let key = dentry_key(parent, name);
         match self.views.tree_row(&key)? {
@@ -256,12 +262,14 @@ impl Tree {
         }
     }
 
+    /// Returns the record of an inode, which may be an orphan.
     pub fn inode(&self, ino: Ino) -> Result<InodeRecord> {
         let key = keys::inode(ino);
         let value = self.views.tree_row(&key)?.ok_or(MetadataError::NotFound)?;
         decode(&key, &value)
     }
 
+    /// Returns the inodes without any link, which are still open or were left by a crash.
     pub fn orphans(&self) -> Result<Vec<Ino>> {
         let mut orphans = Vec::new();
         self.db.snapshot()?.each(&[keys::ORPHAN], |key, _| {
@@ -275,6 +283,7 @@ impl Tree {
         Origin::decode(&key, if inode.has_xattrs { self.views.tree_row(&key)? } else { None })
     }
 
+    /// Returns whether a snapshot was ever created.
     pub fn has_snapshots(&self) -> Result<bool> {
         Ok(self.db.engine().get(&keys::inode(Ino::SNAPSHOTS))?.is_some())
     }
@@ -287,12 +296,14 @@ impl Tree {
         self.views.tree_row(&key)?.ok_or(MetadataError::NoAttribute)
     }
 
+    /// Returns the names of an inode's extended attributes, excluding Cairn's internal ones.
     pub fn list_xattrs(&self, ino: Ino) -> Result<Vec<Vec<u8>>> {
         let prefix = keys::number(keys::XATTR, ino.0);
         let mut names = Vec::new();
         self.views.snapshot_with(ino)?.each(&prefix, |key, _| {
-            if !is_internal(&key[9..]) {
-                names.push(key[9..].to_vec());
+            let name = &key[prefix.len()..];
+            if !is_internal(name) {
+                names.push(name.to_vec());
             }
         })?;
         Ok(names)

@@ -1,4 +1,8 @@
 //! Creates, links and removes directory entries.
+//!
+//! Each entry is stored twice: by name for lookups, and by its *cookie*, its position in the
+//! directory, for listings. An inode that loses its last link becomes an *orphan*, which keeps its
+//! rows until it is *reaped* once nobody has it open.
 
 use std::sync::Arc;
 
@@ -62,6 +66,7 @@ pub struct Removed {
 
 pub(super) const SETGID: u32 = 0o2000;
 
+/// Builds the record of an inode with the attributes of `node`.
 pub(crate) fn new_inode(node: &NewNode) -> InodeRecord {
     let is_directory = node.kind == FileKind::Directory;
     InodeRecord {
@@ -159,6 +164,7 @@ pub(super) fn add_entry_at(
     tx.inner.put(&order_key(parent, cookie), &encode(&order));
 }
 
+/// Removes an entry from a directory and updates `directory`. The caller must store that record.
 pub(super) fn remove_entry(
     tx: &mut Tx<'_>,
     parent: Ino,
@@ -239,6 +245,7 @@ component! {
 }
 
 impl Entries {
+    /// Creates an inode, and links it into `parent` as `name`.
     pub fn create(&self, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {
         self.create_as(self.db.next_ino()?, parent, name, node)
     }
@@ -275,6 +282,7 @@ impl Entries {
         })
     }
 
+    /// Creates a hard link to an inode, and returns the inode's updated record.
     pub fn link(&self, ino: Ino, parent: Ino, name: &Name, now: Timestamp) -> Result<InodeRecord> {
         self.db.run(|tx| {
             let mut inode = tx.inode(ino)?;
@@ -359,6 +367,7 @@ impl Entries {
         })
     }
 
+    /// Removes an empty directory.
     pub fn rmdir(&self, parent: Ino, name: &Name, now: Timestamp) -> Result<Removed> {
         self.db.run(|tx| {
             let mut directory = tx.directory(parent)?;
@@ -431,7 +440,7 @@ impl Entries {
     }
 }
 
-/// Returns a directory in which `name` can be created.
+/// Returns the record of the directory `parent`, after checking that `name` can be created in it.
 pub(super) fn directory_without(tx: &Tx<'_>, parent: Ino, name: &Name) -> Result<InodeRecord> {
     let directory = tx.directory(parent)?;
     if directory.nlink == 0 {

@@ -41,10 +41,10 @@ pub(crate) struct InodeFlags {
 }
 
 impl InodeFlags {
-    /// The attribute, whose value has chattr's letters. No release lets a program or an imported
-    /// archive set a name with this prefix.
+    /// The extended attribute that stores the flags, as chattr's letters. No release lets a program
+    /// or an imported archive set a name with this prefix.
     pub const ATTRIBUTE: &str = "user.cairn.flags";
-    /// The reason of every refusal.
+    /// The message of the error with which the flags refuse a change.
     pub const REASON: &str = "it or its directory is immutable or append-only (see `lsattr`)";
 
     pub fn is_attribute(name: &[u8]) -> bool {
@@ -96,7 +96,7 @@ impl InodeFlags {
         Self { append_only: false, ..self }.permit_change()
     }
 
-    /// Checks any other change.
+    /// Checks a change that is not an addition, which either flag forbids.
     pub fn permit_change(self) -> Result<()> {
         if self.is_empty() || is_replaying() {
             return Ok(());

@@ -1,4 +1,7 @@
 //! Updates inode attributes, and removes orphaned inodes.
+//!
+//! An *orphan* is an inode without any link. It stays while the file is open, and is then *reaped*:
+//! its rows are deleted, and its reference to its content is released.
 
 use std::sync::Arc;
 
@@ -39,6 +42,7 @@ component! {
 }
 
 impl InodeEditor {
+    /// Applies `attributes` to an inode, and returns the updated record.
     pub fn set_attributes(&self, ino: Ino, attributes: &SetAttributes) -> Result<InodeRecord> {
         self.update_inode(ino, &mut |inode| {
             inode.mode = attributes.mode.map_or(inode.mode, |mode| mode & 0o7777);
@@ -52,6 +56,7 @@ impl InodeEditor {
         })
     }
 
+    /// Applies `change` to an inode's record. `change` may run again after a conflict.
     pub fn update_inode(
         &self,
         ino: Ino,

@@ -1,7 +1,8 @@
-//! The CID that an inode was imported with. See `src/docs/design/ipfs.md`.
+//! Records the *origin* of an imported inode: the CID that it had in its archive. See
+//! `src/docs/design/ipfs.md`.
 //!
-//! No operation clears an origin. It names the state that it was recorded for, and applies
-//! whenever the inode is in that state.
+//! Changes to the inode do not clear its origin. Instead, the origin includes a description of the
+//! inode's state at the import, and it applies only while the inode is in that state.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,11 +13,13 @@ use crate::metadata::keys;
 use crate::metadata::records::{InodeRecord, damaged};
 use crate::types::{Cid, Ino, WideCid, cid};
 
+/// The internal extended attribute that stores an [`Origin`] as JSON.
 pub(super) const ATTRIBUTE: &[u8] = b"system.cairn.origin";
 
 /// The profile name of the content that holds an imported directory's own blocks.
 pub(crate) const DIRECTORY_PROFILE: &str = "directory";
 
+/// The CID with which an inode was imported, and the state to which that CID applies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Origin {
     /// The CID as the archive spelled it.

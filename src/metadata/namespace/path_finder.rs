@@ -30,6 +30,8 @@ const RETRY_MISS: Duration = Duration::from_mins(1);
 /// A parent directory and an entry name.
 type Entry = (Ino, Name);
 
+/// The cached result of a lookup: the entry of a file with the content, or the time at which none
+/// was found.
 #[derive(Clone)]
 enum Cached {
     Found(Entry),

@@ -20,6 +20,7 @@ pub(crate) enum Principal {
     Owner,
     /// An unidentified user, who may be in any group and in any ACL entry.
     Anyone,
+    /// A user whose identity and groups are known.
     User(Arc<User>),
 }
 

@@ -1,4 +1,8 @@
 //! Renames and exchanges directory entries.
+//!
+//! A rename is one transaction with the semantics of renameat2(2). It checks the flags, the kinds
+//! of both inodes and that no directory becomes its own ancestor. It also moves the quota charges,
+//! and lets a file inherit the recovery fallback of the file that it replaces.
 
 use std::sync::Arc;
 
@@ -55,6 +59,8 @@ component! {
 }
 
 impl Renamer {
+    /// Moves the entry `from` to `to`, each given as a directory and a name. Returns the inode that
+    /// was replaced, if any.
     pub fn rename(
         &self,
         from: (Ino, &Name),
@@ -132,10 +138,10 @@ struct Rename<'n> {
     mode: RenameMode,
     now: Timestamp,
     source: DentryRecord,
-    /// The entry that has the new name so far.
+    /// The existing entry under the new name, if there is one.
     target: Option<DentryRecord>,
     old_directory: InodeRecord,
-    /// `None` if the entry stays in its directory.
+    /// The record of the destination directory, or `None` if the entry stays in its directory.
     other_directory: Option<InodeRecord>,
 }
 

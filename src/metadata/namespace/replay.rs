@@ -1,5 +1,6 @@
-//! Exempts a thread from flags and quotas while it repeats what a cluster's last leader has
-//! permitted.
+//! Exempts a thread from inode flags and quotas while it replays changes after a cluster's
+//! failover. The previous leader has already permitted those changes, so they must not be refused
+//! now.
 //!
 //! Each file's changes are replayed separately from those of other files. A replay can therefore
 //! pass through a size that fitted the quota only at the time, or meet a flag or a limit that was
@@ -11,7 +12,8 @@ thread_local! {
     static IS_REPLAYING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `work`, in which no flag and no quota refuses this thread's changes. They are still counted.
+/// Runs `work`, in which no flag and no quota refuses this thread's changes. The changes still
+/// count towards quota usage.
 pub(crate) fn replaying<T>(work: impl FnOnce() -> T) -> T {
     struct Reset(bool);
     impl Drop for Reset {

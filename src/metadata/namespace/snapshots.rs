@@ -79,7 +79,7 @@ impl SnapshotNote {
 }
 
 /// Returns the name that a snapshot has while it is being created or removed.
-fn hidden(name: &Name) -> Result<Name> {
+fn hidden_name(name: &Name) -> Result<Name> {
     let bytes = [&b"."[..], name.as_bytes()].concat();
     Name::new(bytes).map_err(|_| MetadataError::Invalid("the snapshot name is too long"))
 }
@@ -125,6 +125,7 @@ impl SnapshotTrees {
         self.changing.lock()
     }
 
+    /// Returns the name, root inode and note of every snapshot, oldest first.
     pub fn snapshots(&self) -> Result<Vec<(Name, Ino, SnapshotNote)>> {
         let mut found = Vec::new();
         for (name, dentry) in
@@ -180,7 +181,7 @@ impl SnapshotTrees {
             return Err(MetadataError::NotADirectory(top));
         }
 
-        let hidden = hidden(name)?;
+        let hidden = hidden_name(name)?;
         let number = self.reserve_snapshot(now)?;
         let numbers = InodeNumbering::Snapshot(number);
         let copier = TreeCopier::new(self.copy_rows(), view, numbers, now, progress);
@@ -220,13 +221,14 @@ impl SnapshotTrees {
         })
     }
 
+    /// Removes a snapshot. Content that nothing else refers to can then be garbage-collected.
     pub fn remove_snapshot(&self, name: &Name, now: Timestamp) -> Result<()> {
         let _changing = self.lock();
         self.clear_unfinished()?;
         if name.as_bytes().starts_with(b".") || !self.tree.has_snapshots()? {
             return Err(MetadataError::NotFound);
         }
-        let hidden = hidden(name)?;
+        let hidden = hidden_name(name)?;
         self.db.run(|tx| rename(tx, name, &hidden, now))?;
         self.clear_unfinished()
     }
@@ -360,7 +362,7 @@ impl SnapshotTrees {
                         release_content(tx, &root, now.seconds)?;
                     }
 
-                    if keys::is_recorded(key) {
+                    if keys::is_checkpointed(key) {
                         tx.remove(key.clone());
                     } else {
                         tx.inner.delete(key);

@@ -51,8 +51,9 @@ pub(crate) struct Restoration {
     pub top_rule: Option<String>,
     /// The number of files that were left out.
     pub lost_files: u64,
-    /// Those of them that an unreachable backend has, and such backends.
+    /// The number of omitted files whose content is on an unreachable backend.
     pub unreachable_files: u64,
+    /// The unreachable backends that have the content of omitted files.
     pub unreachable_backends: BTreeSet<BackendId>,
     /// The first of the files that were left out.
     pub first_lost: Vec<Ino>,
@@ -106,6 +107,7 @@ pub(crate) struct EntrySlot {
     pub cookie: u64,
 }
 
+/// A directory entry and its inode, waiting to be written with the next page of the copy.
 struct Entry {
     slot: EntrySlot,
     ino: Ino,
@@ -122,6 +124,7 @@ pub(super) struct CopyRows<'c> {
     pub deltas: &'c DeltaRows,
 }
 
+/// One copy of a subtree in progress, for a snapshot or a restore.
 pub(crate) struct TreeCopier<'c, 'p> {
     rows: CopyRows<'c>,
     from: &'c TreeView<'c>,

@@ -90,6 +90,7 @@ impl<'n> TreeView<'n> {
         decode(key, &self.rows.get(key)?.ok_or_else(|| damaged(key, "the row is missing"))?)
     }
 
+    /// Returns an inode's record, or fails with `NotFound`.
     pub fn inode(&self, ino: Ino) -> Result<InodeRecord> {
         self.row(&keys::inode(ino))
     }
@@ -138,7 +139,7 @@ impl<'n> TreeView<'n> {
 
     /// Returns the names and values of the extended attributes that users can see.
     pub fn xattrs(&self, ino: Ino) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
-        xattrs::all_of(self.rows.as_ref(), ino)
+        xattrs::visible_xattrs(self.rows.as_ref(), ino)
     }
 
     /// Returns a directory's own quota, as the text of its `QuotaLimits`.
@@ -153,6 +154,7 @@ impl<'n> TreeView<'n> {
         Ok(page.into_iter().map(|(name, dentry)| (name, dentry.ino)).collect())
     }
 
+    /// Like [`TreeView::entries_after`], but returns each entry's whole record.
     pub fn dentries_after(
         &self,
         directory: Ino,

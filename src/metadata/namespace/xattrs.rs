@@ -1,9 +1,16 @@
-//! Sets and removes extended attributes.
+//! Sets, removes and lists extended attributes.
+//!
+//! Each attribute is one row. Its key is the table byte `keys::XATTR`, the inode number and the
+//! attribute's name, and its value is stored unchanged. Every change also maintains
+//! [`InodeRecord::has_xattrs`], so that an inode without attributes needs no lookup.
+//!
+//! ACLs are attributes too. So are some of Cairn's own records, which applications cannot see.
 
 use std::sync::Arc;
 
+use super::entries::SETGID;
 use super::origin::Origin;
-use crate::metadata::database::Database;
+use crate::metadata::database::{Database, Tx};
 use crate::metadata::engine::scan::Scan;
 use crate::metadata::engine::traits::Reader;
 use crate::metadata::error::{MetadataError, Result};
@@ -18,19 +25,23 @@ pub(super) fn is_internal(name: &[u8]) -> bool {
     name.starts_with(b"system.cairn.")
 }
 
-/// Returns all of an inode's attributes that are visible to applications.
-pub(super) fn all_of(reader: &dyn Reader, ino: Ino) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+/// Returns the name and value of each attribute of an inode that applications can see.
+pub(super) fn visible_xattrs(reader: &dyn Reader, ino: Ino) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
     let prefix = keys::number(keys::XATTR, ino.0);
     let mut attributes = Vec::new();
     reader.each(&prefix, |key, value| {
-        if !is_internal(&key[9..]) {
-            attributes.push((key[9..].to_vec(), value.to_vec()));
+        let name = &key[prefix.len()..];
+        if !is_internal(name) {
+            attributes.push((name.to_vec(), value.to_vec()));
         }
     })?;
     Ok(attributes)
 }
 
-const SETGID: u32 = 0o2000;
+/// Returns whether an inode has any attribute, including internal ones.
+fn has_any_xattr(tx: &Tx<'_>, ino: Ino) -> Result<bool> {
+    Ok(tx.first_key_with_prefix(&keys::number(keys::XATTR, ino.0))?.is_some())
+}
 
 component! {
     /// Changes extended attributes, including ACLs.
@@ -40,8 +51,8 @@ component! {
 }
 
 impl XattrEditor {
-    /// Sets an extended attribute. `create` and `replace` correspond to `XATTR_CREATE` and
-    /// `XATTR_REPLACE`.
+    /// Sets an extended attribute. With `create` (`XATTR_CREATE`), it fails if the attribute
+    /// exists. With `replace` (`XATTR_REPLACE`), it fails if the attribute does not exist.
     pub fn set_xattr(
         &self,
         ino: Ino,
@@ -72,6 +83,7 @@ impl XattrEditor {
         })
     }
 
+    /// Removes an extended attribute. Fails with `NoAttribute` if it does not exist or is internal.
     pub fn remove_xattr(&self, ino: Ino, name: &[u8], now: Timestamp) -> Result<()> {
         if is_internal(name) {
             return Err(MetadataError::NoAttribute);
@@ -85,8 +97,7 @@ impl XattrEditor {
             }
 
             tx.remove(key);
-            inode.has_xattrs =
-                tx.first_key_with_prefix(&keys::number(keys::XATTR, ino.0))?.is_some();
+            inode.has_xattrs = has_any_xattr(tx, ino)?;
             inode.ctime = now;
             tx.put_inode(ino, &inode);
             Ok(())
@@ -125,14 +136,14 @@ impl XattrEditor {
                 super::acl::put(tx, ino, name, list);
             }
 
-            inode.has_xattrs =
-                tx.first_key_with_prefix(&keys::number(keys::XATTR, ino.0))?.is_some();
+            inode.has_xattrs = has_any_xattr(tx, ino)?;
             inode.ctime = now;
             tx.put_inode(ino, &inode);
             Ok(())
         })
     }
 
+    /// Records the CID that an inode was imported with. The inode's ctime does not change.
     pub fn set_origin(&self, ino: Ino, origin: &Origin) -> Result<()> {
         let key = keys::under(keys::XATTR, ino, super::origin::ATTRIBUTE);
         let value = serde_json::to_vec(origin).map_err(|e| damaged(&key, e.to_string()))?;

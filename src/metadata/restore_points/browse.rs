@@ -54,8 +54,8 @@ fn name_in(folder: Ino, point: &RestorePoint) -> String {
     }
 }
 
-/// Returns the points that `folder` lists. Of those that share a name, it has the first. One that is
-/// incomplete can still be entered by its name.
+/// Returns the points that `folder` lists. If several have the same name, only the first is listed.
+/// An incomplete point is not listed, but can still be entered by its name.
 fn points_in(folder: Ino, points: &Points) -> impl Iterator<Item = &RestorePoint> {
     let mut seconds = HashSet::new();
     points
@@ -110,7 +110,7 @@ impl Reader for BrowsingReader<'_> {
         point.get(&live)?.map(|value| translated(&live, &value, slot, folder)).transpose()
     }
 
-    /// A range of browsed rows must end with the last one of an inode.
+    /// Scans a range of rows. A range of browsed rows must extend to the last row of its inode.
     fn scan(
         &self,
         start: &[u8],
@@ -176,8 +176,9 @@ impl Views {
         }
     }
 
-    /// Only the user of the daemon may enter, because a point has the permissions of its time, and
-    /// nobody chose to keep it.
+    /// Returns the inode record of a directory that lists restore points. Only the daemon's user
+    /// may enter it, because a point keeps the permissions of its time, which may since have been
+    /// tightened.
     fn folder_of_points(&self, ino: Ino) -> Result<InodeRecord> {
         let newest = self.db.restore_points().all.last().map(|point| point.created);
         let changed_at = match newest {

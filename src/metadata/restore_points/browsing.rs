@@ -1,4 +1,8 @@
 //! The inode slots and listing cursors of the restore points that are being browsed.
+//!
+//! A restore point has no stored inode numbers of its own. When it is first visited, it is assigned
+//! a *slot*: a range of inode numbers in which its inodes appear. A *cursor* remembers the name at
+//! a position in a directory, so that a listing can continue from there.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -20,6 +24,7 @@ pub(super) struct ShownPoint {
     pub number: u64,
 }
 
+/// The slots and cursors that are in use. They exist only in memory.
 #[derive(Default)]
 pub(crate) struct Browsing {
     /// The point in each slot that is in use.

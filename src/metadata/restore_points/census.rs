@@ -1,4 +1,6 @@
-//! Counts, for every restore point at once, the files that have some property.
+//! Counts the lost or unreadable files of all restore points in one pass.
+//!
+//! The points share most of their rows, so this is much cheaper than walking the tree of each one.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;

@@ -3,8 +3,10 @@
 
 use std::time::Instant;
 
+/// Counts the seconds for which the volume has been open, over all sessions.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct MountedClock {
+    /// The reading of the clock at the instant `since`.
     base_s: u64,
     since: Instant,
 }
@@ -20,6 +22,7 @@ impl MountedClock {
         Self { base_s, since: Instant::now() }
     }
 
+    /// Returns the current reading of the clock.
     pub fn seconds(self) -> u64 {
         self.base_s.saturating_add(self.since.elapsed().as_secs())
     }

@@ -25,14 +25,16 @@ use crate::metadata::records::{Stored, damaged, decode};
 use crate::types::macros::component;
 use crate::types::{BackendId, Cid, Ino, Timestamp, cid};
 
-/// Followed by the root that the delta rebuilds.
+/// The key prefix of a [`VersionDelta`]. The root that the delta rebuilds follows it.
 const DELTAS: &[u8] = b"X\0\0\0\0\0\0\0\0d";
 /// The most deltas on one base. Rebuilding a version reads the index of each.
 pub(crate) const MAX_DELTA_CHAIN: usize = 256;
 
+/// The row of one delta, which says how to rebuild a version of a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VersionDelta {
     pub ino: Ino,
+    /// The committed content on which the chain of deltas builds, if there is any.
     pub base: Option<Cid>,
     pub base_size: u64,
     /// The root that the previous delta of the chain rebuilds.
@@ -40,6 +42,7 @@ pub(crate) struct VersionDelta {
     /// The content that holds the delta.
     pub data: Cid,
     pub data_size: u64,
+    /// Whether this row holds a reference to `base`.
     pub has_base_reference: bool,
 }
 
@@ -87,6 +90,8 @@ fn remove_delta(tx: &mut Tx<'_>, root: &Cid, delta: &VersionDelta, now: Timestam
     Ok(())
 }
 
+/// Releases the row's reference to its base if it holds one, and otherwise takes one if the base is
+/// still stored.
 fn toggle_base_reference(
     tx: &mut Tx<'_>,
     root: &Cid,
@@ -118,10 +123,12 @@ component! {
 }
 
 impl DeltaRows {
+    /// Returns the delta that rebuilds `root`, if there is one.
     pub fn version_delta(&self, root: &Cid) -> Result<Option<VersionDelta>> {
         self.db.row(&key_of(root))
     }
 
+    /// Returns all deltas, by the root that each rebuilds.
     pub fn version_deltas(&self) -> Result<HashMap<Cid, VersionDelta>> {
         load_deltas(self.db.snapshot()?.as_ref())
     }

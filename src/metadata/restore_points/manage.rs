@@ -53,6 +53,7 @@ component! {
 }
 
 impl RestorePoints {
+    /// Returns all restore points as of the latest commit.
     pub fn list(&self) -> Arc<Points> {
         self.db.restore_points()
     }
@@ -78,8 +79,9 @@ impl RestorePoints {
         Ok(self.db.row::<u64>(keys::UNCHANGED_SINCE)? == Some(number))
     }
 
-    /// Removes those of the points that are not held, and returns their count. Their versions stay
-    /// until [`Self::sweep_versions`]. One that a backend needs only leaves the list.
+    /// Removes the given points, except those that are held, and returns the number removed. Their
+    /// versions stay until [`Versions::sweep_versions`]. A point that a backend still needs becomes
+    /// unlisted instead of being deleted.
     pub fn remove(&self, numbers: &[u64]) -> Result<u64> {
         if numbers.is_empty() {
             return Ok(0);
@@ -168,8 +170,8 @@ impl RestorePoints {
         })
     }
 
-    /// Stores the clock by which points age, if one can expire. A crash sets it back to the last
-    /// call, so that points stay longer.
+    /// Stores the clock by which points age, if any point can expire. After a crash the clock
+    /// resumes from the last stored value, so points are kept longer and never shorter.
     pub fn save_mounted_time(&self) -> Result<()> {
         let points = self.db.restore_points();
         if points.all.iter().all(|point| point.is_pinned() && point.kept_until_s == 0) {

@@ -21,23 +21,29 @@ use crate::types::{BackendId, Cid, Ino};
 /// A reason to keep a content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Need<'n> {
-    /// A listed restore point has it.
+    /// The content is in a restore point that users can see.
     Listed,
-    /// A held point has it. Such a point is also listed.
+    /// The content is in a restore point that is protected from expiry. Such a point is also
+    /// listed.
     Held,
-    /// The whole point of this backend has it.
+    /// The content is in this backend's *whole point*: the last restore point of which the backend
+    /// has all data.
     Whole(&'n BackendId),
-    /// The goal of this backend has it.
+    /// The content is in this backend's *goal*: the restore point that the backend is catching up
+    /// to.
     Goal(&'n BackendId),
-    /// A recovery falls back on it if it does not find the file's present content.
+    /// A recovery falls back on the content if it cannot find `successor`, the file's present
+    /// content.
     Fallback { successor: &'n Cid },
-    /// The journal has patches for it.
+    /// The journal has patches that must be applied to the content.
     ChainBase,
 }
 
 /// Receives a content with its reasons. It may be called several times for one content.
 pub(crate) type VisitNeed<'v, E> = &'v mut dyn FnMut(&Cid, &[Need<'_>]) -> Result<(), E>;
 
+/// Returns the reasons to keep a version that the points `seeing` contain, at the mounted time
+/// `now_s`.
 fn needs_of<'p>(seeing: &[&'p RestorePoint], now_s: u64) -> Vec<Need<'p>> {
     let mut needs = Vec::new();
     if seeing.iter().any(|point| !point.is_unlisted) {
@@ -98,6 +104,7 @@ impl NeededContents {
         })
     }
 
+    /// Visits the fallbacks of every file that has content. It scans all inodes.
     fn each_fallback<E: From<MetadataError>>(&self, visit: VisitNeed<'_, E>) -> Result<(), E> {
         let rows = self.db.snapshot()?;
         rows.try_scan(&[keys::INODE], &[keys::INODE + 1], |key, value| {

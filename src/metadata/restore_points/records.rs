@@ -15,11 +15,12 @@ use crate::types::{BackendId, Cid, Ino, Timestamp};
 
 /// The owner of the rows in the table of extended attributes.
 pub(crate) const OWNER: Ino = Ino(0);
-/// The number of the newest point ever created.
+/// The key of the number of the newest point ever created.
 pub(crate) const LAST_NUMBER: &[u8] = b"X\0\0\0\0\0\0\0\0n";
-/// Followed by a point's number.
+/// The key prefix of a [`RestorePoint`]. The point's number follows it.
 const POINTS: &[u8] = b"X\0\0\0\0\0\0\0\0p";
-/// Followed by a row's key, a zero byte and a point's number.
+/// The key prefix of a [`Version`]. It is followed by the key of the changed row, a zero byte and a
+/// point's number.
 pub(crate) const VERSIONS: &[u8] = b"X\0\0\0\0\0\0\0\0v";
 
 /// The name of automatic points, in place of a schedule's.
@@ -32,8 +33,9 @@ pub(crate) enum PointKind<'s> {
     Periodic,
     /// The tree is at rest, or many changes are about to follow.
     BeforeBurst,
+    /// The schedule with this name is due.
     Scheduled(&'s str),
-    /// The point is only to become the whole point of some backends.
+    /// Some backends need a new whole point (see `whole`). Users do not see this point.
     Unlisted,
 }
 
@@ -43,7 +45,7 @@ impl<'s> PointKind<'s> {
     }
 }
 
-/// The creation of the next point.
+/// The moment at which a point stopped being the newest, because the next one was created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PointEnd {
     /// Seconds for which the point was the newest.
@@ -51,7 +53,7 @@ pub(crate) struct PointEnd {
     pub mounted_s: u64,
 }
 
-/// Says that a backend had all data of a point.
+/// A record that a backend had all data of a restore point.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WholeMark {
     pub backend: BackendId,
@@ -74,36 +76,42 @@ pub(crate) struct RestorePoint {
     pub state: u64,
     /// The schedule that created it, or `None` for an automatic point.
     pub schedule: Option<String>,
-    /// The user protects it from expiry and removal.
+    /// Whether the user protects the point from expiry and removal.
     pub held: bool,
     pub files: u64,
     pub directories: u64,
     pub bytes: u64,
+    /// Whether the point was created as [`PointKind::BeforeBurst`].
     #[serde(default)]
     pub is_before_burst: bool,
-    /// The [`MountedClock`] at its creation.
+    /// The reading of the [`MountedClock`] when the point was created.
     #[serde(default)]
     pub mounted_s: u64,
+    /// When the next point was created, or `None` if there is none yet.
     #[serde(default)]
     pub end: Option<PointEnd>,
-    /// It precedes a mass change, and does not expire before the [`MountedClock`] shows this.
+    /// The reading of the [`MountedClock`] before which the point does not expire. It is set if the
+    /// point precedes a mass change, in which many files were overwritten or deleted.
     #[serde(default)]
     pub kept_until_s: u64,
-    /// The number of its files that the mass change had overwritten or deleted when it was noticed.
+    /// The number of the point's files that a mass change had overwritten or deleted when it was
+    /// noticed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_files: Option<u64>,
-    /// A mass change that followed it has been reported, or was intended.
+    /// Whether a mass change after the point has already been reported, or was intended.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_judged: bool,
-    /// The local store had no space for the only copy of one of its files.
+    /// Whether the local store had no space to keep the only copy of one of the point's files.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_incomplete: bool,
-    /// Users do not see it, and it keeps data only for the backends in `whole_on` and `goal_of`.
+    /// Whether the point is hidden from users. It then keeps data only for the backends in
+    /// `whole_on` and `goal_of`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_unlisted: bool,
+    /// The backends that had all data of the point.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub whole_on: Vec<WholeMark>,
-    /// The backends that are receiving its data, so that it becomes their whole point.
+    /// The backends that are receiving the point's data, so that it becomes their whole point.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub goal_of: Vec<BackendId>,
 }
@@ -140,7 +148,7 @@ impl RestorePoint {
         self.whole_on.iter().find(|mark| mark.backend == *backend)
     }
 
-    /// Returns whether it is the whole point or the goal of any backend.
+    /// Returns whether the point is the whole point or the goal of any backend.
     pub fn serves_backend(&self) -> bool {
         !self.whole_on.is_empty() || !self.goal_of.is_empty()
     }
@@ -220,6 +228,7 @@ impl Points {
         marked
     }
 
+    /// Returns the point that a backend is catching up to, if any.
     pub fn goal_of(&self, backend: &BackendId) -> Option<&RestorePoint> {
         self.finished().find(|point| point.goal_of.contains(backend))
     }
@@ -284,7 +293,7 @@ impl<'k> VersionKey<'k> {
 pub(crate) struct Version<'v> {
     /// The earlier value of the row, or `None` if it did not exist.
     pub row: Option<&'v [u8]>,
-    /// The row is an inode, and the version holds a reference to its content.
+    /// Whether the row is an inode to whose content this version holds a reference.
     pub has_reference: bool,
 }
 

@@ -1,23 +1,30 @@
-//! Describes where the data of an earlier state can be read from at present.
+//! Describes where the data of a restore point or snapshot can be read from at present.
+//!
+//! The metadata knows which locations hold a content, but not which of them are reachable. A higher
+//! layer supplies that through [`Sources`], so that a restore can tell readable files from
+//! unreachable and lost ones.
 
 use crate::metadata::error::Result;
 use crate::types::{BackendId, Cid};
 
-/// The reachability of the locations, which the layers above supply.
+/// Tells the metadata layer which locations can be read from.
 pub(crate) trait Sources: Send + Sync {
     fn is_reachable(&self, backend: &BackendId) -> bool;
 
-    /// Returns whether a content can be read without a recorded replica. A cache keeps no such
-    /// records. Nor has an unsent edit of a file whose other blocks are only on the backends.
+    /// Returns whether a content can be read although no replica of it is recorded. That happens
+    /// when the local store is a cache, and for an edit that is not uploaded yet of a file whose
+    /// other blocks are only on the backends.
     fn has_unrecorded(&self, root: &Cid) -> Result<bool>;
 }
 
 /// Whether a content can be read, from the best case to the worst.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Availability {
+    /// The content can be read now.
     Readable,
-    /// It needs one of these backends.
+    /// The content can be read once one of these backends is reachable again.
     Unreachable(Vec<BackendId>),
+    /// No location is known to have the content.
     Lost,
 }
 

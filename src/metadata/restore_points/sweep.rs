@@ -21,7 +21,8 @@ use crate::types::{Cid, Ino, Name, Timestamp};
 /// Versions examined per transaction.
 const PAGE: usize = 512;
 
-/// Follows a scan of versions, to know the number of each one's predecessor.
+/// Remembers the last key of a scan of versions. The points that see a version depend on the number
+/// of the row's previous version.
 #[derive(Default)]
 pub(super) struct Predecessor {
     row: Vec<u8>,
@@ -38,7 +39,8 @@ impl Predecessor {
     }
 }
 
-/// The points that see a version.
+/// Which kind of restore point sees a version. This decides whether the version is deleted, kept,
+/// or kept with a reference to its content.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SeenBy {
     None,
@@ -89,10 +91,12 @@ component! {
 }
 
 impl Versions {
+    /// Makes the next [`Self::sweep_versions`] examine the versions.
     pub(super) fn request_sweep(&self) {
         self.is_sweep_due.store(true, Ordering::Release);
     }
 
+    /// Returns a guard that keeps other sweeps of versions and deltas from running.
     pub(super) fn exclude_sweeps(&self) -> MutexGuard<'_, ()> {
         self.sweeping.lock()
     }

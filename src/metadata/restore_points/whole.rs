@@ -1,5 +1,8 @@
-//! The rows behind each backend's whole point: its marks, its goal, and the contents that it lacks.
+//! Stores the whole point and the goal of each backend.
 //!
+//! A backend receives metadata at once and data later, so the newest state on it may have gaps. Its
+//! *whole point* is the last restore point of which it has all data, and is recorded as a
+//! [`WholeMark`] on that point. Its *goal* is the point that it is catching up to.
 //! `replication::history_data::whole` decides when they change.
 
 use std::sync::Arc;
@@ -32,8 +35,9 @@ component! {
 }
 
 impl WholeRows {
-    /// Applies `change` to every point, in one transaction. It gets the newest checkpoint that has
-    /// been started. Fails with `NotFound` if the point `required` has been removed.
+    /// Applies `change` to every point, in one transaction. Its second argument is the sequence of
+    /// the newest checkpoint that was started. Fails with `NotFound` if the point `required` has
+    /// been removed.
     fn edit(&self, required: Option<u64>, change: impl Fn(&mut RestorePoint, u64)) -> Result<()> {
         self.db.edit_points(|tx, points, _| {
             if required.is_some_and(|number| points.finished().all(|point| point.number != number))
@@ -136,7 +140,8 @@ impl WholeRows {
         let since = trusted_since(rows.as_ref())?;
         let mut lacking = Vec::new();
         rows.try_scan::<MetadataError>(&[keys::QUEUE], &[keys::QUEUE + 1], |key, _| {
-            let root = Cid::try_from(&key[1..]).map_err(|error| damaged(key, error.to_string()))?;
+            let root = Cid::try_from(keys::without_table(key))
+                .map_err(|error| damaged(key, error.to_string()))?;
             let key = keys::of_cid(keys::CONTENT, &root);
             if let Some(value) = rows.get(&key)? {
                 let record: ContentRecord = decode(&key, &value)?;

@@ -1,4 +1,7 @@
-//! Writes a table as CSV (RFC 4180), in which no text becomes a spreadsheet's formula.
+//! Writes a table as CSV (RFC 4180).
+//!
+//! File names come from users, and a spreadsheet would run one that starts with `=` as a formula.
+//! Such text is therefore prefixed with an apostrophe.
 
 use std::io::{self, BufWriter, Write};
 
@@ -8,7 +11,8 @@ use super::{ColumnType, Field, TableWriter, value_text};
 
 /// What a spreadsheet takes for the start of a formula, also in its full-width forms.
 const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
-/// Marks a cell as text. Text that starts with it gets another one, so a program can remove one.
+/// The prefix that marks a cell as text. Text that already starts with it gets a second one, so a
+/// program restores any text by removing one.
 const GUARD: char = '\'';
 
 pub(super) struct CsvWriter<W: Write>(BufWriter<W>);
@@ -21,7 +25,7 @@ impl<W: Write> CsvWriter<W> {
         Ok(writer)
     }
 
-    /// Text is always quoted, which tells an empty one from null.
+    /// Writes text in quotes, which distinguish an empty string from null.
     fn write_text(&mut self, text: &str) -> io::Result<()> {
         let is_blank = |c: char| c.is_whitespace() || c.is_control();
         let needs_guard = text.trim_start_matches(is_blank).starts_with(FORMULA_STARTS)

@@ -16,6 +16,7 @@ use crate::types::Timestamp;
 /// The seconds of the years 1 to 9999. Python, and so pandas and Polars, can hold no other date.
 const REPRESENTABLE_SECONDS: std::ops::RangeInclusive<i64> = -62_135_596_800..=253_402_300_799;
 
+/// The file format of an exported table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum TableFormat {
@@ -23,6 +24,7 @@ pub(crate) enum TableFormat {
     Csv,
 }
 
+/// The type of the values in a column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ColumnType {
     Integer,
@@ -75,6 +77,7 @@ pub(crate) fn value_text(bytes: &[u8]) -> Cow<'_, str> {
 
 /// A table that is being written. Its memory does not grow with the number of rows.
 pub(crate) trait TableWriter {
+    /// Appends a row, which has one field for each column.
     fn push(&mut self, row: &[Field<'_>]) -> io::Result<()>;
 
     /// Writes the rest of the table. The caller syncs the file.
@@ -82,6 +85,7 @@ pub(crate) trait TableWriter {
 }
 
 impl TableFormat {
+    /// Starts a table in this format in `out`. `columns` gives the name and type of each column.
     pub fn writer(
         self,
         out: File,

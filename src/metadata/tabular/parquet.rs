@@ -1,4 +1,7 @@
 //! Writes a table as Parquet.
+//!
+//! Rows are collected in Arrow arrays, one per column. Each full batch goes to another thread for
+//! encoding, so memory does not grow with the table.
 
 use std::fs::File;
 use std::io;
@@ -24,6 +27,7 @@ const BATCH_BYTES: usize = 1 << 20;
 /// Memory limit of the open row group.
 const GROUP_BYTES: usize = 16 << 20;
 
+/// The values of one column in the current batch.
 enum Column {
     Integer(Int64Builder),
     Real(Float64Builder),
@@ -60,7 +64,7 @@ impl Column {
         }
     }
 
-    /// Returns `None` if the field has another type.
+    /// Appends a value. Returns `None` if its type does not match the column.
     fn push(&mut self, field: &Field<'_>) -> Option<()> {
         match (self, field) {
             (Self::Integer(column), Field::Integer(value)) => column.append_value(*value),
@@ -136,7 +140,8 @@ impl Encoder {
         Err(io::ErrorKind::BrokenPipe.into())
     }
 
-    /// Waits for the batches so far. The file has no footer yet, so no reader accepts it.
+    /// Stops the thread once it has encoded all batches, and returns its writer. The file has no
+    /// footer yet, so no reader accepts it.
     fn stop(&mut self) -> io::Result<ArrowWriter<File>> {
         let (sender, thread) = self.running.take().ok_or(io::ErrorKind::BrokenPipe)?;
         drop(sender);
@@ -154,6 +159,7 @@ impl Drop for Encoder {
     }
 }
 
+/// A [`TableWriter`] that produces a Parquet file.
 pub(super) struct ParquetWriter {
     encoder: Encoder,
     schema: SchemaRef,

@@ -33,6 +33,7 @@ fn split(text: &str) -> Option<(WideCid, String)> {
     subdomain().or_else(|| first_segment(after_prefix.unwrap_or(text)))
 }
 
+/// Removes the whitespace, quotes and angle brackets that often surround pasted text.
 fn trimmed(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_whitespace() || "\u{feff}\"'<>`".contains(c))
 }

@@ -38,6 +38,7 @@ impl Timetable {
         self.at(day * MINUTES_PER_DAY + hour * 60 + u32::from(now.minute().unsigned_abs()))
     }
 
+    /// Returns the limits at `minute` minutes after Monday's midnight.
     fn at(&self, minute: u32) -> Bandwidth {
         debug_assert!(
             self.changes.is_sorted_by_key(|(start, _)| *start),
@@ -56,7 +57,15 @@ impl Timetable {
     }
 }
 
-fn rate(text: &str, needs_unit: bool) -> Result<Option<u64>> {
+/// Whether a rate may be a bare number, which then counts bytes per second.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RateUnit {
+    Required,
+    Optional,
+}
+
+/// Parses the limit of one direction, in bytes per second. Returns `None` for `off`.
+fn parse_limit(text: &str, unit: RateUnit) -> Result<Option<u64>> {
     let text = text.trim();
     if text.eq_ignore_ascii_case("off") {
         return Ok(None);
@@ -66,7 +75,7 @@ fn rate(text: &str, needs_unit: bool) -> Result<Option<u64>> {
     }
 
     // rclone reads a bare number as KiB per second, and Cairn as bytes.
-    if needs_unit && !text.contains(char::is_alphabetic) {
+    if unit == RateUnit::Required && !text.contains(char::is_alphabetic) {
         return Err(usage(format!(
             "`{text}` needs a unit; write a rate, UP:DOWN or a timetable {EXAMPLE}"
         )));
@@ -78,13 +87,17 @@ fn rate(text: &str, needs_unit: bool) -> Result<Option<u64>> {
     }
 }
 
-fn bandwidth(text: &str) -> Result<Bandwidth> {
+/// Parses `UP:DOWN`, or a single rate that limits only uploads.
+fn parse_bandwidth(text: &str) -> Result<Bandwidth> {
     let (upload, download) = text.split_once(':').unwrap_or((text, "off"));
-    Ok(Bandwidth { upload: rate(upload, true)?, download: rate(download, true)? })
+    Ok(Bandwidth {
+        upload: parse_limit(upload, RateUnit::Required)?,
+        download: parse_limit(download, RateUnit::Required)?,
+    })
 }
 
 /// Parses `HH:MM` or `DAY-HH:MM` into the day, if any, and the minute of the day.
-fn start(text: &str) -> Option<(Option<u32>, u32)> {
+fn parse_start(text: &str) -> Option<(Option<u32>, u32)> {
     let (day, time) = match text.split_once('-') {
         Some((name, time)) => {
             let name = name.to_ascii_lowercase();
@@ -106,11 +119,14 @@ impl FromStr for Timetable {
     fn from_str(text: &str) -> Result<Self, String> {
         let constant = |limits| Self { changes: vec![(0, limits)] };
         let Some((before_colon, _)) = text.split_once(':') else {
-            return Ok(constant(Bandwidth { upload: rate(text, false)?, download: None }));
+            return Ok(constant(Bandwidth {
+                upload: parse_limit(text, RateUnit::Optional)?,
+                download: None,
+            }));
         };
         let hour = before_colon.rsplit('-').next().unwrap_or_default().trim();
         if !text.contains(',') || !hour.bytes().all(|byte| byte.is_ascii_digit()) {
-            return Ok(bandwidth(text).map(constant)?);
+            return Ok(parse_bandwidth(text).map(constant)?);
         }
 
         let mut changes = Vec::new();
@@ -118,11 +134,11 @@ impl FromStr for Timetable {
         for entry in text.split_whitespace() {
             let invalid = || format!("`{entry}` is not TIME,RATE; write a timetable {EXAMPLE}");
             let (time, limits) = entry.split_once(',').ok_or_else(invalid)?;
-            let (day, minute) = start(time).ok_or_else(invalid)?;
+            let (day, minute) = parse_start(time).ok_or_else(invalid)?;
             if !starts.insert((day, minute)) {
                 return Err(format!("the timetable has two entries for {time}"));
             }
-            let limits = bandwidth(limits)?;
+            let limits = parse_bandwidth(limits)?;
             let days = day.map_or(0..=6, |day| day..=day);
             let names_day = day.is_some();
             changes.extend(days.map(|day| (day * MINUTES_PER_DAY + minute, names_day, limits)));

@@ -1,4 +1,7 @@
 //! SHA-256 (FIPS 180-4) over vectors of 1, 4, 8 and 16 lanes, and the choice among the kernels.
+//!
+//! A *kernel* is an implementation of the compression function for one instruction set. It hashes
+//! one message in each *lane* of its vectors, so several messages take about the time of one.
 
 #[cfg(target_arch = "x86_64")]
 mod sha_pairs;
@@ -84,6 +87,7 @@ impl Kernel {
         None
     }
 
+    /// Returns the number of messages that the kernel hashes at once.
     pub fn lanes(self) -> usize {
         match self.0 {
             Instructions::Scalar => scalar::LANES,

@@ -14,9 +14,10 @@ use ring::digest::{Context, SHA256};
 use self::kernels::Kernel;
 use super::error::{Result, usage};
 
-/// Selects a kernel, and disables the processor's SHA instructions. It exists for benchmarks.
+/// The environment variable that selects a kernel, and disables the processor's SHA instructions.
+/// It exists for benchmarks.
 const VARIABLE: &str = "CAIRN_SHA256";
-/// Shorter messages do not repay the wait for a batch.
+/// The shortest message that is worth waiting for a batch.
 const MIN_BATCHED_BYTES: usize = 64 << 10;
 /// The least work for which each kind of kernel gains more than its idle lanes cost, in percent of
 /// the longest message of the batch.
@@ -57,7 +58,8 @@ static STRATEGY: LazyLock<Result<Strategy, String>> = LazyLock::new(|| {
 });
 
 impl Strategy {
-    /// An invalid variable is an error only for the `cairn` program, which checks it at its start.
+    /// Returns the strategy of this process. An invalid [`VARIABLE`] is an error only for the
+    /// `cairn` program, which checks it at its start.
     fn current() -> Self {
         STRATEGY.as_ref().map_or_else(|_| Self::detect(), |strategy| *strategy)
     }
@@ -132,8 +134,8 @@ pub(crate) fn check_environment() -> Result<()> {
     STRATEGY.clone().map(drop).map_err(usage)
 }
 
-/// Uses `ring`, which TLS already requires. It is 1.9 times as fast as the `sha2` crate on
-/// processors without SHA instructions.
+/// Returns the digest of one message. It normally uses `ring`, which TLS already requires, and
+/// which is 1.9 times as fast as the `sha2` crate on processors without SHA instructions.
 pub(super) fn digest(message: &[u8]) -> [u8; 32] {
     Strategy::current().digest(message)
 }

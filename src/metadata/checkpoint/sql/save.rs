@@ -15,7 +15,8 @@ use super::{LoadedQuery, SqlError};
 use crate::metadata::error::MetadataError;
 use crate::metadata::tabular::{ColumnType, Field, TableFormat, value_text};
 
-/// A query can produce rows without end, and the spool is on the volume's disk.
+/// The size limit of the spool. A query can produce rows without end, and the spool is on the
+/// volume's disk.
 const MAX_SPOOLED_BYTES: u64 = 4 << 30;
 
 /// A value in the spool.
@@ -39,7 +40,8 @@ impl<'v> Spooled<'v> {
         }
     }
 
-    /// Returns the type of a column that has this value, besides others of the type `so_far`.
+    /// Returns the type that a column needs for this value and for its earlier values, whose type
+    /// is `so_far`.
     fn widen(&self, so_far: Option<ColumnType>) -> Option<ColumnType> {
         use ColumnType::{Bytes, Integer, Real, Text};
         Some(match (self, so_far) {
@@ -135,6 +137,7 @@ impl LoadedQuery<'_> {
     }
 }
 
+/// Reads `count` rows back from the spool, and writes them to `out` in `format`.
 fn copy_rows(
     mut spool: File,
     count: u64,

@@ -13,6 +13,8 @@ use crate::metadata::engine::row_buffer::Row;
 use crate::metadata::engine::traits::{Commit, Reader, Transaction};
 use crate::metadata::error::Result;
 
+/// A transaction that collects its writes in an external sort. It reads from its starting snapshot,
+/// and does not see its own writes.
 pub(super) struct BulkTransaction<'e> {
     engine: &'e EmbeddedEngine,
     view: View<'e>,

@@ -59,6 +59,7 @@ struct WriteSet {
     bytes: usize,
 }
 
+/// The recent commits and the running transactions, which the detector's lock protects.
 #[derive(Default)]
 struct State {
     /// Number of commits so far. Failed writes count too, because they may be partially applied.

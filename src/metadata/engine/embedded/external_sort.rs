@@ -1,4 +1,7 @@
 //! External merge sort for any number of rows in bounded memory.
+//!
+//! Bulk transactions use it, because tables must be written in key order. Rows are buffered, sorted
+//! into *runs* that are appended to a temporary file, and merged at the end.
 
 use std::cmp::Reverse;
 use std::collections::binary_heap::PeekMut;
@@ -25,6 +28,7 @@ struct Chunk {
     hash: u64,
 }
 
+/// Accepts rows in any order, and returns them in key order.
 pub(super) struct ExternalSorter {
     file: File,
     written: u64,

@@ -1,4 +1,7 @@
 //! Refuses commits when the disk is nearly full.
+//!
+//! The last part of the disk is a reserve. Deletions and garbage collection may use most of it, so
+//! that a user can still free space.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,7 +29,8 @@ pub(super) struct FreeSpace {
     pub(super) commits: AtomicU64,
     pub(super) free: AtomicU64,
     startup_commits: u64,
-    /// Each clone stands for a garbage collection, whose commits may add rows from the reserve.
+    /// Each running garbage collection holds a clone of this. While one exists, commits may add
+    /// rows from the reserve.
     pub(super) reclaimers: Arc<()>,
 }
 

@@ -58,7 +58,7 @@ const FOLD_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Fails with `Unopenable` if synced bytes are corrupt or the journal is missing, or with
 /// `Storage`.
 pub(super) fn trim(dir: &Path) -> Result<(), MetadataError> {
-    let Some(path) = newest(dir).map_err(io_error)? else {
+    let Some(path) = newest_journal(dir).map_err(io_error)? else {
         // Without a journal fjall would restart its sequence numbers at 0, and snapshots would see
         // no tables.
         if dir.join("version").exists() {
@@ -105,13 +105,13 @@ pub(super) fn fold(
         std::thread::sleep(FOLD_POLL_INTERVAL);
     }
 
-    match newest(dir)? {
+    match newest_journal(dir)? {
         Some(path) if path.metadata()?.len() > 0 => Ok(File::create(path)?.sync_all()?),
         _ => Ok(()),
     }
 }
 
-fn newest(dir: &Path) -> io::Result<Option<PathBuf>> {
+fn newest_journal(dir: &Path) -> io::Result<Option<PathBuf>> {
     let Some(entries) = if_exists(std::fs::read_dir(dir))? else { return Ok(None) };
     let mut newest: Option<(u64, PathBuf)> = None;
     for entry in entries {
@@ -137,7 +137,7 @@ fn scan_complete_batches(file: &File) -> io::Result<(u64, Option<u64>)> {
     let mut input = Input { from: BufReader::with_capacity(1 << 18, file), offset: 0, length };
     let mut intact_end = 0;
     let mut mark = None;
-    while let Some(found) = batch(&mut input)? {
+    while let Some(found) = read_batch(&mut input)? {
         intact_end = input.offset;
         mark = found.mark.or(mark);
     }
@@ -155,7 +155,7 @@ fn is_damage(file: &mut File, tail: Range<u64>, before: Option<u64>) -> io::Resu
     let mut first = None;
     while let Some(rest) = bytes.get(offset..).filter(|rest| !rest.is_empty()) {
         let mut input = Input { from: rest, offset: 0, length: rest.len() as u64 };
-        let found = if rest[0] == START { batch(&mut input)? } else { None };
+        let found = if rest[0] == START { read_batch(&mut input)? } else { None };
         let Some(found) = found else {
             offset += 1;
             continue;
@@ -243,7 +243,7 @@ struct Batch {
 }
 
 /// Reads one batch, or returns `None` if it is incomplete or corrupt.
-fn batch<R: Read>(input: &mut Input<R>) -> io::Result<Option<Batch>> {
+fn read_batch<R: Read>(input: &mut Input<R>) -> io::Result<Option<Batch>> {
     let Some([START, count @ .., _, _, _, _, _, _, _, _]) = input.take::<13>()? else {
         return Ok(None);
     };

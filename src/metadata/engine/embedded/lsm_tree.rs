@@ -60,6 +60,7 @@ struct Memtable {
     total_bytes: Arc<AtomicU64>,
 }
 
+/// The state that the committing threads share with the flusher.
 #[derive(Default)]
 struct Sealed {
     /// Log end position of each memtable that awaits a flush, oldest first.

@@ -18,22 +18,27 @@ use crate::metadata::records::decode;
 /// How much of the changes after a checkpoint [`redo_log`] has restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Redone {
-    /// The log does not reach back to the checkpoint.
+    /// No change was restored, because no unbroken run of commits spans the checkpoint.
     Nothing,
-    /// Those before a damaged commit.
+    /// The changes before a damaged commit were restored, and later ones are lost.
     UpToDamage,
+    /// Every change in the log was restored.
     All,
 }
 
 /// The position of an unbroken run of commits relative to a checkpoint.
 #[derive(Default)]
 struct Run {
+    /// The number of gaps in the log before this run.
     number: usize,
+    /// Whether the run notes the start of the checkpoint or of an earlier one.
     begins_before: bool,
+    /// Whether the run notes the start of the checkpoint or of a later one.
     has_noted_checkpoint: bool,
 }
 
-/// Returns the number of the last run that spans the snapshot of `checkpoint`, and of the last of all.
+/// Returns the number of the last run that spans the snapshot of `checkpoint`, if there is one, and
+/// the number of the log's last run.
 fn spanning_run(dir: &Path, checkpoint: u64) -> Result<(Option<usize>, usize)> {
     let mut run = Run::default();
     let mut spanning = None;
@@ -56,9 +61,10 @@ fn spanning_run(dir: &Path, checkpoint: u64) -> Result<(Option<usize>, usize)> {
     Ok((spanning, run.number))
 }
 
-/// The block index is rebuilt from the store. The rows of staged bytes make sense only together with
-/// older ones, which no checkpoint has.
-fn is_redone(key: &[u8]) -> bool {
+/// Returns whether a logged change to `key` is repeated. The log position belongs to the damaged
+/// engine, and the block index is rebuilt from the store. The rows of staged bytes make sense only
+/// together with older ones, which no checkpoint has.
+fn should_redo(key: &[u8]) -> bool {
     key != LOG_KEY && key.first() != Some(&keys::STAGED) && !is_block_index_key(key)
 }
 
@@ -73,7 +79,7 @@ pub(crate) fn redo_log(dir: &Path, checkpoint: u64, engine: &dyn Engine) -> Resu
 
         engine.admit()?;
         let mut transaction = engine.begin()?;
-        for (key, value) in rows_in(rows).filter(|(key, _)| is_redone(key)) {
+        for (key, value) in rows_in(rows).filter(|(key, _)| should_redo(key)) {
             match value {
                 Some(value) => transaction.put(key, value),
                 None => transaction.delete(key),

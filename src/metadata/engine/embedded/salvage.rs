@@ -1,4 +1,7 @@
-//! Finds damage in the tables, and copies what it has not reached.
+//! Checks the engine's tables for damage, and copies the intact rows into a new engine.
+//!
+//! The block index can be rebuilt from the store. If only it is damaged, a repair can therefore
+//! keep all other rows instead of going back to a checkpoint.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -13,22 +16,30 @@ use crate::metadata::error::{MetadataError, Result};
 /// The size of one transaction of a copy.
 const BATCH_BYTES: usize = 4 << 20;
 
+/// The two groups of rows that are checked separately, because the block index can be rebuilt.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Part {
+    BlockIndex,
+    OtherRows,
+}
+
 impl EmbeddedEngine {
     /// Returns whether a read has met damage in the closed engine in `dir`.
     pub(crate) fn has_met_damage(dir: &Path) -> bool {
         dir.join(super::damage_note::FILE).exists()
     }
 
-    /// Visits the rows of the block index, or all others.
-    fn scan_part(&self, is_block_index: bool, visit: &mut Visit<'_>) -> Result<()> {
+    /// Visits every row of `part`.
+    fn scan_part(&self, part: Part, visit: &mut Visit<'_>) -> Result<()> {
+        let is_block_index = part == Part::BlockIndex;
         let view = self.view();
         // Every key starts with a letter.
         let mut kinds = (0..u8::MAX).filter(|kind| is_block_index_key(&[*kind]) == is_block_index);
         kinds.try_for_each(|kind| view.scan(&[kind], &[kind + 1], visit))
     }
 
-    fn is_part_intact(&self, is_block_index: bool) -> Result<bool> {
-        match self.scan_part(is_block_index, &mut |_, _| ControlFlow::Continue(())) {
+    fn is_part_intact(&self, part: Part) -> Result<bool> {
+        match self.scan_part(part, &mut |_, _| ControlFlow::Continue(())) {
             Err(_) if self.damage().is_some() => Ok(false),
             Err(error) => Err(error),
             Ok(()) => Ok(true),
@@ -37,15 +48,15 @@ impl EmbeddedEngine {
 
     /// Reads everything but the block index, and returns whether that succeeds.
     pub(crate) fn are_rows_intact(&self) -> Result<bool> {
-        self.is_part_intact(false)
+        self.is_part_intact(Part::OtherRows)
     }
 
     /// Reads the block index, and returns whether that succeeds.
     pub(crate) fn is_block_index_intact(&self) -> Result<bool> {
-        self.is_part_intact(true)
+        self.is_part_intact(Part::BlockIndex)
     }
 
-    /// Ends the report of earlier damage, after everything was found intact.
+    /// Deletes the note about earlier damage. Call this once everything has been found intact.
     pub(crate) fn forget_damage(&self) -> Result<()> {
         self.tree.damage.clear().map_err(io_error)
     }
@@ -55,7 +66,7 @@ impl EmbeddedEngine {
         let mut batch = Vec::new();
         let mut bytes = 0;
         let mut outcome = Ok(());
-        self.scan_part(false, &mut |key, value| {
+        self.scan_part(Part::OtherRows, &mut |key, value| {
             // The new engine has a log of its own.
             if key != LOG_KEY && outcome.is_ok() {
                 bytes += key.len() + value.len();

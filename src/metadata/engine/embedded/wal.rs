@@ -28,6 +28,8 @@ use crate::runtime::{failpoint, replace_file};
 const VERSION: u8 = 1;
 /// Record header: version, length of the rows and durable position.
 const HEADER_BYTES: usize = 13;
+/// The position in the header of the length of the rows.
+const LENGTH_FIELD: Range<usize> = 1..5;
 /// Zeros preallocated ahead of small syncs. Those syncs then change neither the block map nor the
 /// file length, which halves their latency. See `src/docs/design/metadata.md`.
 static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
@@ -44,6 +46,7 @@ pub(super) struct Wal {
     synced: Condvar,
 }
 
+/// The positions and open files of the log, which its lock protects.
 struct State {
     /// The newest file, and the position of its first byte.
     file: Arc<File>,
@@ -62,6 +65,7 @@ struct State {
     record: RowBuffer,
 }
 
+/// An intact record that was parsed from a log file.
 struct Record<'b> {
     rows: &'b [u8],
     len: usize,
@@ -272,7 +276,7 @@ impl Wal {
         record.0.extend(state.durable.to_le_bytes());
         rows.for_each(|row| record.push(row));
         let len = (record.0.len() - HEADER_BYTES) as u32;
-        record.0[1..5].copy_from_slice(&len.to_le_bytes());
+        record.0[LENGTH_FIELD].copy_from_slice(&len.to_le_bytes());
         record.0.extend(checksum(&record.0, state.end));
 
         // A partial write is not a valid record. It is either overwritten or treated as a torn

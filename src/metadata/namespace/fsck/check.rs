@@ -1,4 +1,8 @@
 //! Checks that directory entries, inodes, content records, indexes and counters are consistent.
+//!
+//! The check reads one snapshot, and derives link counts, reference counts and indexes from the
+//! primary rows. It reports each difference from the stored values as a [`Problem`], and collects
+//! the corrections in [`Fixes`] for `repair` to apply.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -229,7 +233,7 @@ impl Checker<'_> {
         value: &[u8],
         refs: &mut HashMap<Cid, References>,
     ) -> Result<()> {
-        let Ok(root) = Cid::try_from(&key[1..]) else {
+        let Ok(root) = Cid::try_from(keys::without_table(key)) else {
             self.report_problem(Problem::Damaged(key.escape_ascii().to_string()));
             return Ok(());
         };

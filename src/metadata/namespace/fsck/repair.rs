@@ -1,4 +1,7 @@
 //! Applies the repairs that a check collected.
+//!
+//! The check only reads, and notes its corrections in [`Fixes`]. [`Repairer`] then writes them in
+//! small transactions, and links the inodes that have no name into `/lost+found`.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -52,12 +55,14 @@ impl Fixes {
         self.add(key, None);
     }
 
+    /// Schedules a nameless inode to be linked into `/lost+found`.
     pub fn rescue(&mut self, ino: Ino) {
         if self.rescues.len() < MAX_FIXES {
             self.rescues.push(ino);
         }
     }
 
+    /// Schedules the link counts of `ino` to be deleted for `recorded_parents`, and then rebuilt.
     pub fn relink(&mut self, ino: Ino, recorded_parents: &HashMap<u64, u64>) {
         for parent in recorded_parents.keys() {
             self.remove(&keys::under(keys::PARENT, ino, &parent.to_be_bytes()));
@@ -93,7 +98,7 @@ impl Repairer {
                         Some(value) => tx.inner.put(key, value),
                         None => tx.inner.delete(key),
                     }
-                    if keys::is_recorded(key) {
+                    if keys::is_checkpointed(key) {
                         tx.marked.push(key.clone());
                     }
                 }
@@ -194,6 +199,7 @@ impl Repairer {
         })
     }
 
+    /// Recomputes the volume-wide counters from the rows, and stores them.
     pub fn recount(&self) -> Result<()> {
         // Hold the commit lock, so that nothing changes between counting and storing.
         let mut commit_state = self.db.lock();

@@ -1,4 +1,7 @@
 //! Charges the changes of a transaction to the quotas that they affect.
+//!
+//! Each function adds to the transaction's `Charges`, which the commit checks against the limits.
+//! An inode's *chain* is the list of the quotas at and above its directory.
 
 use std::sync::Arc;
 

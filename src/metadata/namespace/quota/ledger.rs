@@ -1,4 +1,8 @@
 //! The in-memory quota table, and the check of a transaction's charges against the limits.
+//!
+//! [`Quotas`] holds the limits and usage of every quota. A transaction collects its [`Charges`],
+//! and its commit applies them in two steps: [`Quotas::prepare`] checks them and writes the usage
+//! rows, and [`PendingCharges::done`] updates the table once the commit has succeeded.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -32,6 +36,7 @@ pub(crate) struct Amount {
 }
 
 impl Amount {
+    /// Returns what an inode is charged: one inode, and its size if it is a regular file.
     pub fn of(inode: &InodeRecord) -> Self {
         let is_file = inode.kind == FileKind::File;
         Self { bytes: if is_file { inode.size.cast_signed() } else { 0 }, inodes: 1 }
@@ -43,16 +48,19 @@ impl Amount {
     }
 }
 
+/// The limits and the current usage of one directory's quota.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Quota {
     pub limits: QuotaLimits,
     pub used: Amount,
     /// Uncommitted growth of files, in bytes. Negative if they shrank.
     pub staged: i64,
+    /// Whether the initial count of the usage has finished. The quota is not enforced before that.
     pub counted: bool,
 }
 
 impl Quota {
+    /// Encodes the usage as a stored [`UsageRecord`].
     pub fn row(&self) -> Vec<u8> {
         let unsigned = |n: i64| n.max(0).cast_unsigned();
         let bytes = unsigned(self.used.bytes);
@@ -89,6 +97,7 @@ pub(super) struct StagedGrowth {
     pub(super) chain: QuotaChain,
 }
 
+/// The quotas by directory, and the uncommitted growth by file.
 #[derive(Default)]
 pub(crate) struct QuotaTable {
     pub quotas: HashMap<Ino, Quota>,

@@ -1,4 +1,7 @@
 //! Sets and removes quotas, and counts their usage.
+//!
+//! A new quota starts with a count of everything below its directory. The count reads a snapshot
+//! while the volume stays in use, and changes made meanwhile are charged as usual.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
@@ -262,6 +265,7 @@ impl QuotaManager {
         Ok(())
     }
 
+    /// Removes a directory's quota. Fails with `NoAttribute` if it has none.
     pub fn remove_quota(&self, ino: Ino, now: Timestamp) -> Result<()> {
         let _changing = self.db.quotas().changing.lock();
         self.db.engine().admit()?;
@@ -342,7 +346,7 @@ impl QuotaManager {
     }
 }
 
-/// The expected and the stored usage row (`U`) of each quota.
+/// The expected and the stored usage of each quota, in that order.
 pub(crate) type UsageComparison = BTreeMap<Ino, (Option<UsageRecord>, Option<UsageRecord>)>;
 
 /// Counts usage and reads the stored rows from one snapshot, for `check`.

@@ -1,7 +1,7 @@
 //! Quotas: limits on the bytes and inodes below a directory.
 //!
 //! A quota's limits are stored in an extended attribute of its directory, so checkpoints include
-//! them. Its usage is stored in row `U` and written with every change. Bytes are the sizes of
+//! them. Its usage is stored in a separate row, written with every change. Bytes are the sizes of
 //! regular files; the directory itself is not counted.
 //!
 //! An inode is charged to the quotas at and above its recorded parent, called its *chain*. An

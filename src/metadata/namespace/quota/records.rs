@@ -63,7 +63,7 @@ pub struct QuotaUsage {
     pub inodes: u64,
 }
 
-/// The stored usage of a quota (row `U`).
+/// The stored usage of a quota, in the table `keys::USAGE`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UsageRecord {
     pub bytes: u64,
@@ -72,7 +72,7 @@ pub(crate) struct UsageRecord {
     pub counted: bool,
 }
 
-/// The quotas that an orphan is charged to (row `O`).
+/// The quotas that an unlinked inode is still charged to, in the table `keys::ORPHAN`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OrphanRecord {
     pub quotas: Vec<Ino>,
@@ -82,7 +82,8 @@ impl Stored for UsageRecord {}
 
 impl Stored for OrphanRecord {}
 
-/// Encodes row `O`. An orphan that is not charged to any quota is stored as the single byte 1.
+/// Encodes an [`OrphanRecord`]. An orphan that is not charged to any quota is stored as the single
+/// byte 1.
 pub(crate) fn orphan_row(quotas: &[Ino]) -> Vec<u8> {
     match quotas {
         [] => vec![1],
@@ -90,6 +91,7 @@ pub(crate) fn orphan_row(quotas: &[Ino]) -> Vec<u8> {
     }
 }
 
+/// Decodes the output of [`orphan_row`].
 pub(super) fn orphan_quotas(key: &[u8], row: &[u8]) -> Result<Vec<Ino>, MetadataError> {
     match row {
         [1] => Ok(Vec::new()),

@@ -1,4 +1,7 @@
 //! Reports quota usage, and reserves quota for writes that are not committed yet.
+//!
+//! A write must fail at once if it exceeds a quota, but its file is committed only later. Its
+//! growth is therefore *staged*: counted in memory until the commit turns it into stored usage.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -77,6 +80,7 @@ impl QuotaMeter {
         Ok(())
     }
 
+    /// Returns the quotas that apply to an inode, nearest first.
     pub fn quotas_at(&self, ino: Ino) -> Result<Vec<QuotaUsage>> {
         if !self.db.has_quotas() {
             return Ok(Vec::new());
@@ -117,6 +121,7 @@ impl QuotaMeter {
         count_quotas(self.db.snapshot()?.as_ref())
     }
 
+    /// Returns all quotas at and below a directory.
     pub fn quotas_below(&self, ino: Ino) -> Result<Vec<QuotaUsage>> {
         let mut quotas: Vec<QuotaUsage> = self
             .db

@@ -1,4 +1,5 @@
-//! Reads what is intact in a log, without the tables and without changing it.
+//! Reads the intact commits of a damaged write-ahead log, for a repair. It needs none of the
+//! engine's tables, and changes no file.
 
 use std::path::Path;
 
@@ -7,7 +8,8 @@ use crate::metadata::engine::embedded::errors::io_error;
 use crate::metadata::error::Result;
 use crate::runtime::if_exists;
 
-/// Passes on the rows of each intact commit, with the number of gaps that precede it.
+/// Visits each intact commit of the log in `dir`. `visit` receives the number of gaps in the log
+/// before the commit, and the commit's encoded rows.
 pub(in crate::metadata::engine::embedded) fn each_commit(
     dir: &Path,
     visit: &mut dyn FnMut(usize, &[u8]) -> Result<()>,
