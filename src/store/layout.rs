@@ -1,4 +1,7 @@
 //! Directory layout and file names of the store.
+//!
+//! Packs are in `packs/`, flat segments in subdirectories of `segments/` (the *shards*), and the
+//! files that are being written in `staging/`. A segment's file is named after its id.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,7 @@
 //! [`LocalStore`]: opening the store, and reading and appending blocks.
+//!
+//! This type is the entry point to the store. Its other methods are in the modules for their jobs,
+//! such as sealing, garbage collection and cache admission.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -55,8 +58,9 @@ pub struct VerifyProblem {
 /// How a block that is read from the disk is verified.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Check {
-    /// By its checksum, or if it has none, by its hash on first use.
+    /// Verifies the block by its checksum or, if it has none, by its hash on first use.
     Fast,
+    /// Always verifies the block by its hash.
     Hash,
 }
 
@@ -72,10 +76,14 @@ pub struct LocalStore {
     pub(super) files: OpenSegments,
     pub(super) packs: PackWriter,
     pub(super) cache: ReadCache,
+    /// Set after a failed sync. The store then refuses writes until it is reopened.
     pub(super) poisoned: Arc<AtomicBool>,
+    /// The *gate*, which keeps garbage collection from freeing a location that is in use. It also
+    /// holds the blocks that the running pass must keep.
     pub(super) gate: RwLock<RecentBlocks>,
     /// Serializes GC passes.
     pub(super) collecting: Mutex<()>,
+    /// The number of live holds, which suspend garbage collection.
     pub(super) holds: Arc<AtomicUsize>,
     pub(super) retained: Arc<RetainCounts>,
     /// Running commits, counted by the [`RecentBlocks`] generation in which they started.
@@ -86,8 +94,9 @@ pub struct LocalStore {
     pub(super) durable_shard: Mutex<Option<PathBuf>>,
     pub(super) retired: Arc<RetiredFiles>,
     pub(super) used: UsedBytes,
+    /// The size limit, if the store is a cache.
     pub(super) budget: Option<Budget>,
-    /// Present in a cache.
+    /// The blocks that came from a backend, if the store is a cache.
     pub(super) downloads: Option<Downloads>,
     /// Bytes that may be written before free space is queried again.
     space_credit: AtomicU64,
@@ -462,8 +471,8 @@ impl LocalStore {
         self.files.forget(segment);
     }
 
-    /// Appends blocks to the open pack, and protects them from the running GC pass. Unless `rewrite` is
-    /// set, a block that is already pending is not written twice. `recent` shows that the gate is held.
+    /// Appends blocks to the open pack, and protects them from the running GC pass. The caller
+    /// passes `recent` from the gate, which proves that it holds that lock.
     pub(super) fn put(
         &self,
         recent: &RecentBlocks,
@@ -492,7 +501,8 @@ impl LocalStore {
         self.is_indexed(recent, cid)
     }
 
-    /// Ignores pending blocks, because the caller still has to wait for their sync.
+    /// Returns whether a block is durably stored, and if so protects it from the running GC pass.
+    /// Pending blocks do not count, because the caller would still have to wait for their sync.
     fn is_indexed(&self, recent: &RecentBlocks, cid: &Cid) -> Result<bool> {
         if identity(cid).is_some() {
             return Ok(true);

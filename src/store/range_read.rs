@@ -1,4 +1,7 @@
-//! Reads a part of a large block, and verifies only the ranges that it lies in.
+//! Reads a part of a large block without reading all of it.
+//!
+//! A CID can only verify a whole block. The index therefore keeps a checksum for each range of a
+//! large block, and a partial read verifies just the ranges that it touches.
 
 use std::ops::Range;
 
@@ -9,8 +12,8 @@ use crate::runtime::buffers;
 use crate::types::{Checksum, Cid, RangeChecksums};
 
 impl LocalStore {
-    /// Fills `buf` from `offset` in a block. Returns false to leave that to the check of the whole
-    /// block: if it has no range checksums, or if they do not match.
+    /// Fills `buf` from `offset` in a block. Returns false if the block has no range checksums or
+    /// they do not match, in which case the caller must check the whole block.
     ///
     /// No range is trusted because of an earlier read. An edit would carry later damage into a new
     /// leaf, whose hash would then confirm it.

@@ -15,6 +15,7 @@ use crate::runtime::DiskSpace;
 /// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
 
+/// A change to a file's data that has not been synced yet.
 #[derive(Debug, Clone)]
 enum Change {
     Write(u64, Vec<u8>),
@@ -22,6 +23,7 @@ enum Change {
     Punch(u64, u64),
 }
 
+/// A change to a directory that has not been synced yet.
 #[derive(Debug, Clone)]
 enum NameChange {
     Create(PathBuf, u64),
@@ -29,6 +31,8 @@ enum NameChange {
     Remove(PathBuf),
 }
 
+/// A simulated file: the bytes that a read sees, those that survive a crash, and the changes
+/// between them.
 #[derive(Debug, Default)]
 struct Inode {
     bytes: Vec<u8>,

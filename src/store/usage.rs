@@ -25,7 +25,7 @@ impl LocalStore {
         })
     }
 
-    /// Returns the total size of all segments.
+    /// Returns the total size of all segments, and counts it if this is the first call.
     pub(super) fn used_bytes(&self) -> Result<u64> {
         match self.used.total() {
             Some(total) => Ok(total),
@@ -41,6 +41,7 @@ impl LocalStore {
         self.count_used().map(drop)
     }
 
+    /// Adds up the segment files, and replaces the running total with the result.
     fn count_used(&self) -> Result<u64> {
         self.used.recount(|| {
             let mut used = 0;
@@ -52,6 +53,7 @@ impl LocalStore {
         })
     }
 
+    /// Returns the disk space that a segment file occupies, or 0 if it does not exist.
     pub(super) fn allocated_bytes(&self, id: SegmentId) -> Result<u64> {
         let path = self.layout.file(id);
         match self.disk.open(&path, OpenMode::Read).and_then(|file| file.stat()) {

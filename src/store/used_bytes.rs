@@ -1,4 +1,8 @@
 //! The running total of the space that the segment files take.
+//!
+//! Writes add to the total and garbage collection subtracts from it, so the files need to be
+//! counted only rarely. A cache reserves space here before it stores a block, so that concurrent
+//! downloads cannot exceed its limit together.
 
 use parking_lot::Mutex;
 
@@ -6,14 +10,16 @@ use super::error::Result;
 
 #[derive(Default)]
 struct State {
-    /// `None` until the first count.
+    /// The bytes in use, or `None` until the first count.
     total: Option<u64>,
-    /// The sum of all additions. It wraps around.
+    /// The wrapping sum of all additions, from which a count learns what was written meanwhile.
     added: u64,
+    /// The sum of the live [`Reservation`]s.
     reserved: u64,
 }
 
-/// The total may be too high after a count that ran beside writes, but not too low.
+/// The running total of used space. It may be too high after a count that ran concurrently with
+/// writes, but never too low.
 #[derive(Default)]
 pub(super) struct UsedBytes(Mutex<State>);
 
@@ -32,6 +38,7 @@ impl Drop for Reservation<'_> {
 }
 
 impl UsedBytes {
+    /// Returns the bytes in use, or `None` if they have not been counted yet.
     pub fn total(&self) -> Option<u64> {
         self.0.lock().total
     }
@@ -47,7 +54,7 @@ impl UsedBytes {
         Ok(total)
     }
 
-    /// Returns the new total.
+    /// Adds written bytes. Returns the new total, if it is known.
     pub fn add(&self, bytes: u64) -> Option<u64> {
         let mut state = self.0.lock();
         state.added = state.added.wrapping_add(bytes);

@@ -1,4 +1,7 @@
-//! Integrity checks and usage accounting, for `fsck` and `status`.
+//! Checks the blocks in the local store against what is on the disk.
+//!
+//! An ordinary read trusts caches, checksums and earlier verifications. The functions here do not,
+//! so they also find damage that has occurred since a block was last read.
 
 use bytes::Bytes;
 
@@ -10,8 +13,11 @@ use crate::types::Cid;
 const PAGE_ROWS: usize = 1024;
 
 impl LocalStore {
-    /// Rehashes every block, or only checks presence and length if `deep` is false. Calls `report`
-    /// for each problem, and `progress` periodically with the blocks and bytes checked.
+    /// Checks every indexed block. With `deep`, each is read and hashed. Otherwise, its segment
+    /// file only has to exist and be long enough.
+    ///
+    /// `report` receives each block that fails. After each batch of blocks, `progress(blocks,
+    /// bytes)` receives the number of blocks checked so far and their total size.
     ///
     /// # Errors
     /// `Index`. Errors in individual blocks are passed to `report` instead.

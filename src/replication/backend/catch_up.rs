@@ -19,24 +19,30 @@ const MAX_ATTEMPTS: u32 = 3;
 /// The work that a content still needs at the backend.
 enum RemainingWork {
     Nothing,
+    /// The planner has an upload, a repair or a verification to do.
     Planned,
+    /// The backend has a copy that has not been read back yet.
     ReadBack,
     /// The backend should have a copy, and cannot take one.
     Blocked,
 }
 
-/// One pass over the contents.
+/// One pass over all contents, which waits for each to be complete on one backend. Call
+/// [`CatchUp::step`] until the pass is finished.
 pub(crate) struct CatchUp<'c> {
     replicator: &'c Replicator,
     id: &'c BackendId,
+    /// The last content that has been listed.
     after: Option<Cid>,
+    /// Whether all contents have been listed.
     is_listed: bool,
     /// The contents that are waited for, with their failed attempts before the wait.
     window: HashMap<Cid, Option<u32>>,
     /// Number of contents that need no more waiting.
     pub done: u64,
-    /// How many of those the backend lacks, and the last error.
+    /// The number of those that the pass has given up on.
     pub failed: u64,
+    /// The last error among the failed contents.
     pub error: Option<String>,
 }
 
@@ -65,6 +71,8 @@ impl<'c> CatchUp<'c> {
         if self.is_listed { !self.window.is_empty() } else { self.window.len() >= WINDOW }
     }
 
+    /// Lists more contents if the window has space, and checks each one in it. Does not wait for
+    /// uploads.
     pub fn step(&mut self) -> Result<(), ReplicationError> {
         let shared = &self.replicator.shared;
         if !self.is_listed && self.window.len() < WINDOW {

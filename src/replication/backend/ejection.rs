@@ -8,11 +8,13 @@ use uuid::Uuid;
 
 use crate::backends::{BackendError, Condition, marker_at};
 
+/// A removable disk that the user has ejected, and that may still be plugged in.
 pub(crate) struct Ejection {
     path: PathBuf,
+    /// The id in the backend's marker, which tells this disk from another at the same path.
     marker: Option<Uuid>,
-    /// Gets an event at an unmount, which it does not prevent. Polling alone would miss a disk that
-    /// is back before the next probe.
+    /// An inotify descriptor that gets an event when the disk is unmounted, without preventing
+    /// that. Polling alone would miss a disk that is back before the next probe.
     watch: Option<OwnedFd>,
 }
 
@@ -29,6 +31,7 @@ impl Ejection {
         Self { path, marker, watch: watch.ok() }
     }
 
+    /// Returns the error of calls to an ejected backend.
     pub fn error() -> BackendError {
         Condition::Unplugged.error("its disk was ejected")
     }

@@ -24,6 +24,8 @@ use crate::types::Timestamp;
 /// The reads in flight from one backend should end within this time.
 const DOWNLOAD_TIME: Duration = Duration::from_secs(5);
 
+/// The registry's state of one backend. Its limits and counters outlive the handle, which is
+/// replaced whenever the backend is reopened.
 pub(super) struct Entry {
     pub spec: BackendSpec,
     /// The open backend, wrapped in the meter, read-only switch, write gate and GC tracker.
@@ -51,7 +53,7 @@ pub(super) struct Entry {
     pub confirms_slowly: bool,
     /// Cancelling this fails every further call through the current handle.
     pub revoked: Cancel,
-    /// Present while the disk must not be opened.
+    /// Present while the backend's disk is ejected, and must not be opened.
     pub ejection: Option<Arc<Ejection>>,
 }
 
@@ -162,7 +164,8 @@ impl Entry {
         self.renew_paced(backend_table);
     }
 
-    /// Senders cache which subtrees a backend has per handle, so a new handle clears that cache.
+    /// Replaces the rate-limited handle. Senders cache which subtrees a backend has per handle, so
+    /// this also clears that cache.
     pub fn renew_paced(&mut self, backend_table: &Arc<RwLock<BackendTable>>) {
         self.paced = self.backend.as_ref().map(|backend| {
             let limit = Arc::clone(&self.upload_limit);

@@ -17,6 +17,7 @@ struct Streak {
     last_cause: String,
 }
 
+/// The consecutive failures of each kind of maintenance on each backend.
 #[derive(Default)]
 pub(crate) struct MaintenanceFailures(Mutex<BTreeMap<(BackendId, Topic), Streak>>);
 

@@ -102,6 +102,8 @@ fn wait_for_next_round(shared: &Shared, shutdown: &Shutdown) -> bool {
     }
 }
 
+/// Probes one backend and records the result, or reopens it if it has no handle. A `light` probe
+/// avoids writing to the backend: where possible, it only queries the usage.
 async fn probe(
     shared: &Shared,
     spec: &BackendSpec,

@@ -136,8 +136,8 @@ impl Registry {
         self.peers.get()
     }
 
-    /// Returns the circumstances of a wait for an acknowledgement. A cluster's leader never
-    /// acknowledges a change that only its own disk has.
+    /// Returns the facts from which an acknowledgement decides whether to keep waiting. A cluster's
+    /// leader never acknowledges a change that only its own disk has.
     pub(crate) fn waiter(&self, policy: &Policy, is_on_backend: bool, is_late: bool) -> Waiter {
         let would_be_stranded = !is_on_backend && self.peers().is_some();
         Waiter { on_degraded: policy.on_degraded, is_late, would_be_stranded }
@@ -714,6 +714,8 @@ impl Registry {
         self.report_change(id, error, error.kind != ErrorKind::Throttled);
     }
 
+    /// Records a failed call, and cancels the backend's other calls if it is now down. `unread`
+    /// says that the call was to verify a replica.
     fn report_change(&self, id: &BackendId, error: &BackendError, unread: bool) {
         let mut entries = self.entries.write();
         let Some(entry) = entries.get_mut(id) else { return };

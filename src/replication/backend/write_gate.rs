@@ -31,6 +31,7 @@ impl GateState {
     }
 }
 
+/// Middleware that fails a backend's writes while its [`GateState`] refuses them.
 pub(crate) struct WriteGate {
     pub state: Arc<GateState>,
     /// Cancelled when the disk is ejected. Reads fail too, so that long jobs drop their handle.

@@ -104,7 +104,8 @@ pub struct Evictor {
     suspended: Mutex<bool>,
 }
 
-/// Ordered by last use, so that the heap drops the most recent entry first.
+/// A pin and the time of its last use. Entries are ordered by that time, so that the heap drops the
+/// most recent one first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct LruEntry {
     last_used_us: u64,
@@ -167,8 +168,9 @@ struct LocalBlocks {
 }
 
 impl LocalBlocks {
-    /// Leaves out these leaves. The nodes stay too while there are or may be leaves, which could not be
-    /// found without them.
+    /// Removes the `spared` leaves from the blocks to evict. If any leaf stays, or more may arrive
+    /// because the file `is_being_read`, the nodes stay too: the leaves could not be found without
+    /// them.
     fn spare(&mut self, spared: &HashSet<Cid>, is_being_read: bool) {
         let count = self.leaves.len();
         self.leaves.retain(|(_, id)| !spared.contains(id));
@@ -331,6 +333,7 @@ impl Evictor {
         Ok(!self.local_blocks(root)?.leaves.is_empty())
     }
 
+    /// Returns whether every block of a content is cached.
     pub(crate) fn has_all_data(&self, root: &Cid) -> Result<bool> {
         Ok(self.missing_blocks(root)?.is_empty())
     }
@@ -518,7 +521,8 @@ impl Evictor {
         Ok(Survey { state, evictable, unverified: unverified.sorted(), downloaded })
     }
 
-    /// An index that cannot be read fails the pass elsewhere.
+    /// Returns whether the local copy of a block came from a backend. Returns false if the index
+    /// cannot be read, which fails the pass elsewhere.
     fn is_download(&self, block: &Cid) -> bool {
         let location = self.store.locate(block).unwrap_or_default();
         location.is_some_and(|location| self.store.is_download(block, &location))

@@ -1,4 +1,6 @@
-//! The files and folders that a cache keeps for offline use. They belong to this machine.
+//! The files and folders that a cache keeps for offline use, and therefore never evicts.
+//!
+//! The list belongs to this machine, and not to the volume.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -7,16 +9,18 @@ use crate::metadata::{MetadataError, Namespace, Note};
 use crate::store::MarkSet;
 use crate::types::Ino;
 
-/// A false positive keeps a file that could be evicted, so the filter is generous.
+/// The filter of kept contents is sized for this many times the number of pins, because a false
+/// positive keeps a file that could be evicted.
 const FILTER_FACTOR: u64 = 4;
 const FILTER_BYTES: u64 = 16 << 20;
 
-/// They are identified by inode, so a folder stays kept when it is renamed.
+/// The kept files and folders. They are identified by inode, so they stay kept when they are
+/// renamed.
 #[derive(Debug, Default)]
 pub(crate) struct KeptPaths(pub BTreeSet<Ino>);
 
 impl KeptPaths {
-    /// Loads those that still exist.
+    /// Loads the list, without the files and folders that no longer exist.
     pub fn load(namespace: &Namespace) -> Result<Self, MetadataError> {
         let mut kept = BTreeSet::new();
         for ino in namespace.notes.read::<Vec<Ino>>(&Note::KeptPaths)?.unwrap_or_default() {
@@ -27,12 +31,14 @@ impl KeptPaths {
         Ok(Self(kept))
     }
 
+    /// Saves the list durably.
     pub fn store(&self, namespace: &Namespace) -> Result<(), MetadataError> {
         namespace.notes.write(&Note::KeptPaths, &self.0)?;
         namespace.engine().persist()
     }
 
-    /// Returns the contents that are at or below them now, or `None` if nothing is kept.
+    /// Returns a filter of the contents of all kept files, including those in kept folders, or
+    /// `None` if nothing is kept.
     pub(super) fn roots(&self, namespace: &Namespace) -> Result<Option<MarkSet>, MetadataError> {
         if self.0.is_empty() {
             return Ok(None);

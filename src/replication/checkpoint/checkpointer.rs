@@ -109,18 +109,20 @@ pub struct CheckpointStatus {
     pub refused: Vec<String>,
 }
 
+/// The mutable state of a [`Checkpointer`], which its writers and publishers share.
 #[derive(Default)]
 struct State {
     manifest: Option<Arc<Manifest>>,
     manifest_cid: Option<Cid>,
     base_written: Option<Instant>,
-    /// The base predates a completed recovery, so it still lists replicas on the lost disk.
+    /// Whether the base predates a completed recovery, and so still lists replicas on the lost
+    /// disk.
     inherited: bool,
     /// The newest sequence that each backend holds completely.
     complete: BTreeMap<BackendId, u64>,
     peers: BTreeMap<BackendId, Peer>,
     history: LocalHistory,
-    /// A backend needs this checkpoint to restore everything that was acknowledged.
+    /// The checkpoint that a backend needs to restore everything that was acknowledged.
     required: u64,
     /// The newest checkpoint that a caller has waited for.
     awaited: u64,

@@ -9,13 +9,15 @@ use crate::replication::error::ReplicationError;
 
 /// The number of earlier deltas from which they are merged into the next one.
 const MIN_DELTAS: usize = 7;
-/// The keys of the earlier deltas are held in memory.
+/// The limit on the rows of the merged deltas, whose keys are held in memory.
 const MAX_ROWS: u64 = 65_536;
 
 /// The deltas of a manifest, as the next checkpoint takes them over.
 #[derive(Default)]
 pub(super) struct EarlierDeltas {
+    /// The deltas that the next manifest lists unchanged.
     pub kept: Vec<FileEntry>,
+    /// The deltas whose rows go into the next delta.
     pub merged: MergedDeltas,
 }
 

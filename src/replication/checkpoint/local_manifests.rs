@@ -1,4 +1,7 @@
 //! Reads and prunes the manifests in the volume's `checkpoints` directory.
+//!
+//! Each file or folder there is named `base-`, `delta-` or `manifest-`, followed by the sequence
+//! number of the checkpoint that wrote it.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

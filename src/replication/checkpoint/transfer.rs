@@ -19,7 +19,7 @@ use crate::types::{Block, Cid, cid};
 const BATCH_BYTES: usize = 4 << 20;
 /// How long the upload of one batch may make no progress.
 const PUT_DEADLINE: Duration = Duration::from_mins(10);
-/// The same for any other backend call.
+/// How long any other backend call may make no progress.
 const CALL_DEADLINE: Duration = Duration::from_mins(2);
 
 /// Uploads a file and returns its root CID. Leaves are durable before their parents are uploaded.
@@ -180,13 +180,14 @@ pub(crate) fn unless_deletion_is_refused(result: Result<()>) -> Result<()> {
 /// Number of mismatching reads after which a block counts as corrupt.
 const READ_ATTEMPTS: usize = 3;
 
-/// A backend to read from.
+/// A backend, with the bridge through which a thread makes blocking calls to it.
 pub(crate) struct Source<'s> {
     pub backend: &'s Arc<dyn Backend>,
     pub bridge: &'s Bridge,
 }
 
 impl Source<'_> {
+    /// Blocks on a backend call, and fails if it makes no progress for [`CALL_DEADLINE`].
     pub fn call<T>(&self, future: impl Future<Output = Result<T, BackendError>>) -> Result<T> {
         match self.bridge.wait_unless_stalled(CALL_DEADLINE, future) {
             Ok(result) => Ok(result?),

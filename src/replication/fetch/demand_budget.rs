@@ -8,6 +8,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::types::{BackendId, Block};
 
+/// Limits the bytes of the blocks that are being downloaded on demand.
+///
 /// A block counts from its request until it is stored, so downloads cannot outrun verification and
 /// the local disk. Each backend has its own budget, so that one that hangs blocks no other.
 pub(crate) struct DemandBudget {

@@ -50,7 +50,8 @@ const LEAF_BYTES: u64 = 1 << 20;
 const NODE_BYTES: u64 = 48 << 10;
 /// Bytes of memory represented by one prefetch permit.
 const PERMIT_BYTES: u64 = 4 << 10;
-/// A smaller block is stored too quickly for a reader to gain from having it earlier.
+/// The size from which readers get a block before it is stored. A smaller block is stored too
+/// quickly for that to help.
 const MIN_EARLY_BYTES: usize = 256 << 10;
 
 /// How long a follower's read waits for the writer's upload, and the bounds of the pause between tries.
@@ -114,6 +115,7 @@ enum Priority {
 /// The block's data, or a description of each backend's failure.
 type FetchResult = Result<Bytes, String>;
 
+/// A handle to a download in progress, shared by all requests for its block.
 #[derive(Clone)]
 struct Flight {
     finished: watch::Receiver<Option<FetchResult>>,

@@ -36,6 +36,7 @@ pub(crate) struct ReadOutcome {
     pub memory: Option<OwnedSemaphorePermit>,
 }
 
+/// The result of one request to one backend.
 struct Response {
     source: ReadSource,
     result: Result<Bytes, BackendError>,
@@ -49,6 +50,7 @@ struct PendingRead {
     since: Instant,
 }
 
+/// One read of a block, which may have requests to several backends in flight.
 pub(crate) struct HedgedRead<'r> {
     fetcher: &'r Fetcher,
     wanted: &'r Wanted,
@@ -271,9 +273,9 @@ impl<'r> HedgedRead<'r> {
         None
     }
 
-    /// A recorded replica, which has a `root`, is verified in full, marked and repaired through the
-    /// queue. A block without a replica record is repaired immediately. In a cluster, the leader does
-    /// either.
+    /// Arranges the repair of a damaged block on `source`. If the block belongs to the recorded
+    /// replica `root`, that replica is verified in full and repaired through the queue. Otherwise
+    /// the block is repaired immediately. In a cluster, the leader does either.
     fn note_damage(&mut self, source: ReadSource, root: Option<Cid>) {
         let suspects = &self.fetcher.suspects;
         if self.fetcher.registry.is_passive() {

@@ -32,8 +32,8 @@ struct State {
 }
 
 impl LocalWriter {
-    /// Nothing is prefetched while the store is full, so the blocks that do not fit may use the
-    /// `prefetch_bytes` of memory.
+    /// Creates a writer that keeps up to `prefetch_bytes` of blocks in memory when the store has no
+    /// space for them. That memory is free, because nothing is prefetched while the store is full.
     pub fn new(store: Arc<LocalStore>, bridge: Bridge, prefetch_bytes: u64) -> Arc<Self> {
         let unstored = UnstoredBlocks::new(prefetch_bytes);
         Arc::new(Self { store, bridge, state: Mutex::default(), unstored })

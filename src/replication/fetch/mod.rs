@@ -1,4 +1,8 @@
 //! Downloads blocks that the local store lacks, with failover, hedged reads and prefetch.
+//!
+//! The `fetcher` is the entry point. It reads each block through a `hedged_read`, has the
+//! `verifier` check it against its CID, and stores it with the `local_writer`. `contents` downloads
+//! whole files.
 
 pub(super) mod contents;
 mod demand_budget;

@@ -1,5 +1,7 @@
-//! Downloads packed blocks by pack. A refill requests files in an order that is unrelated to their
-//! packs, so readahead would download the same ranges many times.
+//! Downloads a block together with the other missing blocks of its pack.
+//!
+//! When the local store is refilled, files are requested in an order that is unrelated to their
+//! packs. Fetching them one by one, with readahead, would download the same ranges many times.
 
 use crate::replication::error::ReplicationError;
 use crate::replication::policy::Strategy;
@@ -8,6 +10,7 @@ use crate::runtime::progress;
 use crate::telemetry;
 use crate::types::Cid;
 
+/// The assumed size of one such download, for ranking the backends and checking free space.
 const TYPICAL_BYTES: u64 = 4 << 20;
 
 /// Stores `root` and the missing blocks beside it locally, if the best backend has it in a pack.

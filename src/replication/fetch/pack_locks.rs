@@ -1,12 +1,16 @@
 //! Lets one thread at a time download from a pack.
+//!
+//! Such a download also stores the neighbouring blocks, so a thread that has waited for the lock
+//! often finds that its block has arrived.
 
 use std::hash::{BuildHasher, Hash, RandomState};
 
 use parking_lot::{Mutex, MutexGuard};
 
-/// Bounds the downloads in flight, of about 4 MiB each.
+/// The number of locks, which also bounds the downloads in flight, of about 4 MiB each.
 const LOCKS: usize = 8;
 
+/// A fixed set of locks, to which packs are assigned by their hash.
 #[derive(Default)]
 pub(crate) struct PackLocks {
     hasher: RandomState,

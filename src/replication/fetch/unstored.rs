@@ -9,11 +9,12 @@ use parking_lot::Mutex;
 
 use crate::types::{Block, Cid};
 
-/// Each read searches the blocks linearly.
+/// The limit on the number of blocks. It is low, because each read searches them linearly.
 const MAX_BLOCKS: usize = 64;
 
+/// A small in-memory queue of verified blocks, from which the oldest are dropped.
 pub(super) struct UnstoredBlocks {
-    /// Oldest first.
+    /// The blocks, oldest first.
     blocks: Mutex<VecDeque<Block>>,
     max_bytes: usize,
 }

@@ -21,7 +21,7 @@ struct Request {
 
 #[derive(Default)]
 struct State {
-    /// Bounded by the downloads in flight.
+    /// The blocks that wait to be hashed. The downloads in flight bound their number.
     queue: VecDeque<Request>,
     /// The downloads that were in flight when the last block arrived, that one included.
     in_flight: usize,
@@ -30,6 +30,7 @@ struct State {
     is_gathering: bool,
 }
 
+/// Gathers the blocks of concurrent downloads into batches, and hashes those on a few threads.
 pub(crate) struct Verifier {
     bridge: Bridge,
     state: Mutex<State>,
@@ -79,7 +80,8 @@ impl Verifier {
         }
     }
 
-    /// Returns `None` if the calling thread is no longer needed.
+    /// Takes the next batch from the queue. Returns `None` if the calling thread is no longer
+    /// needed.
     fn next_batch(&self, batch_len: usize) -> Option<Vec<Request>> {
         let mut state = self.state.lock();
         if state.queue.is_empty() || state.is_gathering {

@@ -48,14 +48,15 @@ pub(crate) trait TreeReader {
     fn publish(&self, commit: &mut dyn FnMut() -> Result<PatchedFiles>) -> Result<()>;
 }
 
-/// How much of what the polled backends hold is applied.
+/// Selects which of the changes on the polled backends an update applies.
 #[derive(Clone, Copy)]
 pub(crate) enum Scope<'s> {
-    /// Whatever is newer than the tree.
+    /// Applies everything that is newer than the tree.
     Newer,
-    /// The changes that the leader's whole in-sync set has.
+    /// Applies only the changes that the leader's whole in-sync set has.
     UpTo(&'s Watermark),
-    /// All of it, even in place of a newer tree. The backends are fenced members of that set.
+    /// Applies the backends' state even in place of a newer tree. The backends are fenced members
+    /// of the in-sync set.
     InSync,
 }
 
@@ -65,14 +66,14 @@ impl Scope<'_> {
     }
 }
 
-/// The backends to poll.
+/// The parameters of one update: the backends to read, and how to apply what they have.
 pub(crate) struct Poll<'p> {
     pub backends: &'p [(BackendId, Arc<dyn Backend>)],
     pub scope: Scope<'p>,
     pub bridge: &'p Bridge,
     pub reader: Option<&'p dyn TreeReader>,
-    /// The previous writer is fenced. Everything that it left is applied, and every backend must
-    /// respond.
+    /// Whether the previous writer is fenced. Everything that it left is then applied, and every
+    /// backend must respond.
     pub is_final: bool,
     /// Receives the failures of single backends.
     pub failed: &'p dyn Fn(&BackendId, &ReplicationError),
@@ -86,7 +87,7 @@ pub(crate) struct FollowProgress {
     pub record: u64,
     /// When the tree was last known to have every acknowledged change.
     pub current_at: Option<Instant>,
-    /// Why it is not known to have them now.
+    /// The reason why the tree is not known to be current now.
     pub problem: Option<String>,
 }
 
@@ -105,6 +106,7 @@ struct Owners {
     replaced_at: Option<Instant>,
 }
 
+/// The state that a follower carries from one update to the next. It is locked during an update.
 #[derive(Default)]
 pub(super) struct Tail {
     cursors: BTreeMap<BackendId, Mutex<BackendCursor>>,
@@ -117,6 +119,8 @@ pub(super) struct Tail {
     pub is_finished: bool,
 }
 
+/// Keeps a read-only tree up to date with the checkpoints and journal records of another machine.
+///
 /// Lock order: `tail`, then one of the others.
 pub(crate) struct Follower {
     pub(super) namespace: Arc<Namespace>,
@@ -297,7 +301,7 @@ impl Follower {
         }
     }
 
-    /// Returns what keeps the tree from being current, if anything.
+    /// Performs one update. Returns the reason why the tree is still not current, if there is one.
     fn update_locked(&self, tail: &mut Tail, poll: &Poll<'_>) -> Result<Option<&'static str>> {
         if tail.is_finished {
             return Ok(Some("this node is becoming the writer"));

@@ -69,12 +69,13 @@ pub(super) fn remove_manifests(dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Downloads a base that the tree does not need, but a takeover would.
+/// The background download of a base that the follower's tree does not need, but a takeover would.
 #[derive(Default)]
 pub(super) struct Prefetch(Option<JoinHandle<()>>);
 
 impl Prefetch {
-    /// Does nothing while an earlier base is being downloaded.
+    /// Starts downloading the base of `manifest` into `dir`. Does nothing while an earlier base is
+    /// being downloaded.
     pub fn start(
         &mut self,
         dir: &Path,
@@ -104,7 +105,7 @@ impl Prefetch {
         Ok(())
     }
 
-    /// Must precede another download of the base.
+    /// Waits for the running download. Call this before downloading the base in another way.
     pub fn finish(&mut self) {
         if self.0.take().is_some_and(|thread| thread.join().is_err()) {
             tracing::error!("the download of a base has panicked");

@@ -12,6 +12,7 @@ use crate::metadata::{Chain, InodeRecord, MetadataError, Namespace};
 use crate::store::StagedLeaves;
 use crate::types::{Cid, Ino};
 
+/// The files that must be read from their patches, by inode.
 pub(crate) type PatchedFiles = HashMap<Ino, Arc<PatchedFile>>;
 
 /// A range of the file that a record holds.
@@ -22,17 +23,19 @@ struct Extent {
     offset: u64,
 }
 
+/// The data of one file: the base content of its chain, overlaid with ranges of spooled records.
 #[derive(Debug)]
 pub(crate) struct PatchedFile {
     pub chain: Chain,
-    /// The inode's row already describes this data.
+    /// Whether the writer has committed the file since, so that the inode's row already describes
+    /// this data.
     pub is_sealed: bool,
     pub base_size: u64,
     /// Bytes at the start of the base that no patch has truncated.
     pub kept: u64,
     /// Since when some patches have been missing. The file cannot be read until they arrive.
     pub missing_since: Option<Instant>,
-    /// By start; they do not overlap.
+    /// The patched ranges, keyed by their start. They do not overlap.
     extents: BTreeMap<u64, Extent>,
 }
 
@@ -79,6 +82,7 @@ impl PatchedFile {
         }
     }
 
+    /// Returns the root of the content that the patches apply to, if there is one.
     pub fn base(&self) -> Option<Cid> {
         self.chain.base
     }

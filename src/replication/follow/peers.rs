@@ -1,4 +1,7 @@
 //! The other nodes of a cluster, as replication uses them.
+//!
+//! The daemon implements [`Peers`]. The trait lets replication reach the other nodes and etcd
+//! without depending on the cluster's code.
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -8,23 +11,29 @@ use tokio::sync::watch;
 use crate::backends::journal::vote::InSyncSet;
 use crate::types::{BackendId, Cid, WriterId};
 
-/// The workers that a journal record was sent to.
+/// Counts the copies of a journal record on the workers, which are the nodes other than the leader.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct WorkerCopies {
-    /// Those that have it or are still expected to store it.
+    /// The workers that have the record or are still expected to store it.
     pub reachable: usize,
+    /// The workers that have stored the record.
     pub stored: usize,
 }
 
 /// The part of a leader's history that its whole in-sync set has, and that no failover takes back.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Watermark {
+    /// The leader's journal stream.
     pub stream: WriterId,
+    /// The newest checkpoint that all members have.
     pub checkpoint: u64,
+    /// The newest journal record that all members have, or that has been acknowledged.
     pub record: u64,
+    /// The members of the in-sync set.
     pub stores: Vec<BackendId>,
 }
 
+/// The services of a cluster that replication needs.
 #[async_trait]
 pub(crate) trait Peers: Send + Sync {
     /// Returns a block from the local store of any peer. The caller verifies it.
@@ -51,6 +60,7 @@ pub(crate) trait Peers: Send + Sync {
     /// Queries the leader for how much a follower may show. `None` sets no limit. Blocks.
     fn watermark(&self) -> std::io::Result<Option<Watermark>>;
 
+    /// Returns how many workers have the journal record `sequence`, or are expected to.
     fn copies_of(&self, sequence: u64) -> WorkerCopies;
 
     /// Returns a receiver that fires when [`Peers::copies_of`] may have changed.

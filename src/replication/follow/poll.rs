@@ -1,4 +1,7 @@
-//! Reads what is new on one backend. While nothing is, a poll is two concurrent listings.
+//! Reads the new manifests and journal records of one backend for a follower.
+//!
+//! A [`BackendCursor`] remembers what has been read. While nothing is new, a poll costs only two
+//! concurrent listings.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -37,7 +40,7 @@ pub(super) struct BackendCursor {
     pub tombstone: Option<Tombstone>,
     /// The session that owned the backend after the last changes were read.
     pub owner: Option<String>,
-    /// Changes were read, and `owner` is older than that.
+    /// Whether changes have been read since `owner` was last determined.
     owner_is_stale: bool,
 }
 

@@ -23,8 +23,8 @@ use crate::replication::recovery::survey::Survey;
 use crate::runtime::{Clock, SystemClock, failpoint, replace_file};
 use crate::types::BackendId;
 
-/// The gap in the inode numbers is a multiple of this that depends on the epoch. Two successors of one
-/// writer therefore use different numbers.
+/// A new writer skips some inode numbers: a multiple of this that depends on its epoch. Two
+/// successors of one writer therefore use different numbers.
 const INO_GAP: u64 = 1 << 20;
 const INO_GAP_STEPS: u64 = 64;
 const PAGE: usize = 1000;

@@ -1,4 +1,7 @@
-//! A folder of journal records, one per file, with an index of their patches.
+//! A follower's local copy of journal records, one per file, with an index of their patches.
+//!
+//! A record stays here while its rows may still be needed, or a file is still read from its
+//! patches.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, File};
@@ -32,6 +35,7 @@ impl Spooled {
         Ok(Record::decode(&fs::read(&self.path)?.into())?.ok_or_else(damaged)?)
     }
 
+    /// Fills `buf` from `offset` in the record's file.
     pub fn read_at(&self, offset: u64, buf: &mut [u8]) -> std::io::Result<()> {
         File::open(&self.path)?.read_exact_at(buf, offset)
     }
@@ -50,6 +54,7 @@ impl SpooledPatch {
     }
 }
 
+/// A folder of records, indexed by stream and sequence, and by the chains that they patch.
 pub(super) struct RecordSpool {
     dir: PathBuf,
     records: BTreeMap<(WriterId, u64), Arc<Spooled>>,
@@ -83,7 +88,7 @@ impl RecordSpool {
         (self.records.len(), self.bytes)
     }
 
-    /// Adds a record unless it is present. With `sync`, it survives a power failure.
+    /// Adds a record unless it is present.
     pub fn insert(&mut self, record: &Record, durability: Durability) -> std::io::Result<()> {
         let stream = record.header.stream;
         let sequence = record.header.sequence;

@@ -84,11 +84,11 @@ pub enum CollectMode {
     Delete(Duration),
 }
 
-/// Whether a pass obeys a backend's `collect=0`.
+/// Whether a pass obeys the setting `collect=0`, which turns off garbage collection on a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CollectSetting {
     Obey,
-    /// The owner has supplied keys for this pass, where the usual ones cannot delete.
+    /// The pass runs anyway, because the user has supplied credentials that can delete.
     Ignore,
 }
 
@@ -125,8 +125,9 @@ pub(super) struct Marked {
 /// The unreferenced blocks in a backend's listing.
 #[derive(Default)]
 struct Garbage {
-    /// Those whose grace period has expired.
+    /// The blocks whose grace period has expired.
     due: Vec<Condemned>,
+    /// The blocks that are still within their grace period.
     in_grace: Vec<Condemned>,
 }
 
@@ -299,6 +300,7 @@ impl Pass<'_> {
         Source { backend: &self.backend, bridge: &self.shared.calls.bridge }
     }
 
+    /// Returns the error with which the pass is refused for `reason`.
     pub(super) fn refusal(&self, reason: impl Into<String>) -> ReplicationError {
         ReplicationError::NotCollected { id: self.id.clone(), reason: reason.into() }
     }

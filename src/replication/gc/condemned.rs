@@ -39,6 +39,7 @@ pub struct Condemned {
     pub since_s: i64,
 }
 
+/// The first line of the file.
 #[derive(Debug, Serialize, Deserialize)]
 struct Header {
     format: u32,

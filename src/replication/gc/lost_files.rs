@@ -1,7 +1,8 @@
-//! Finds the files whose blocks a pass cannot list, because a node has no copy left.
+//! Decides whether a file with a lost DAG node stops a garbage collection pass.
 //!
-//! The other blocks of such a file are all that remains of it. So it stops the pass until the user
-//! restores or deletes it. Restore points alone do not.
+//! Without the node, a pass cannot tell which blocks belong to the file, and would delete all that
+//! remains of it. Such a file therefore stops the pass until the user restores or deletes it. A
+//! version that only restore points have does not.
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
@@ -9,9 +10,11 @@ use std::ops::ControlFlow;
 use crate::metadata::{MetadataError, Namespace};
 use crate::types::{Cid, Ino, printable_path};
 
+/// Maximum number of files that the message names.
 const PATHS_MAX: usize = 5;
 
-/// Returns why the contents `lost` stop a pass, or `None` if no file or snapshot has one.
+/// Returns the message with which a pass is refused, or `None` if no file or snapshot has one of
+/// the `lost` contents.
 pub(super) fn refusal_reason(
     namespace: &Namespace,
     lost: &HashSet<Cid>,

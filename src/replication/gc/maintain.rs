@@ -1,4 +1,7 @@
-//! The maintenance of a backend's packs between GC passes.
+//! Maintains a backend's packs between garbage collection passes.
+//!
+//! A pack is an object that holds many blocks. Maintenance updates the stored index of the packs,
+//! deletes those that have been replaced, and checks the structure of a few others at each step.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,15 +17,15 @@ use crate::replication::error::{ReplicationError, Result};
 use crate::replication::machine::apart;
 use crate::types::{BackendId, Timestamp};
 
-/// The first round begins at once for a volume of this age. Its packs may be an earlier release's, which
-/// lack copies of their headers.
+/// The age of a volume from which its first scrub round begins at once. The packs of such a volume
+/// may come from an earlier release, which stored no copies of their headers.
 const ESTABLISHED: Duration = Duration::from_hours(1);
 
 /// One pass over the packs of a backend. It is stored, so that short mounts complete it too.
 #[derive(Serialize, Deserialize)]
 struct ScrubRound {
     started: Timestamp,
-    /// The name after which to continue, unless the round is complete.
+    /// The name of the pack after which to continue, or `None` if the round is complete.
     next: Option<String>,
 }
 

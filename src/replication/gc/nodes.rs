@@ -1,4 +1,7 @@
-//! Reads the nodes that a GC pass needs. Those that the local store lacks are read many at a time.
+//! Reads the DAG nodes that a garbage collection pass follows to find the blocks of each file.
+//!
+//! The mark reads nodes one after another. The roots that the local store lacks are therefore
+//! downloaded beforehand, many at a time.
 
 use parking_lot::Mutex;
 
@@ -67,7 +70,8 @@ pub(super) fn fetch_missing_roots(shared: &Shared) -> Result<(), ReplicationErro
     }
 }
 
-/// Returns false once a node cannot be fetched or kept. The mark then tries itself.
+/// Downloads `roots` concurrently. Stops and returns false once one cannot be fetched or stored,
+/// which leaves the rest to the mark.
 fn fetch(shared: &Shared, roots: Vec<Cid>) -> bool {
     let threads = roots.len().min(CONCURRENCY);
     // A failure sets this to `None`, which stops all threads.

@@ -1,7 +1,7 @@
-//! Deletes the names of manifests that have piled up while the backend's keys could not delete.
+//! Deletes the manifest names that have piled up while a backend's credentials could not delete.
 //!
-//! A listing shows only the newest of so many. A pass would not mark the manifests of the others, so
-//! those names must go first.
+//! If there are very many, a listing shows only the newest. A pass would then not mark the
+//! manifests of the others and would leave their names dangling, so those names are deleted first.
 
 use futures_util::future::try_join_all;
 
@@ -9,11 +9,14 @@ use super::collector::Pass;
 use crate::replication::error::Result;
 use crate::replication::history::{manifest_prefix, older_names};
 
-/// More than a publisher keeps, so that a pass usually finds nothing to do.
+/// Number of manifests whose names stay. It is more than a publisher keeps, so that a pass usually
+/// finds nothing to do.
 const KEPT_MANIFESTS: usize = 32;
 const CONCURRENT_DELETIONS: usize = 16;
 
 impl Pass<'_> {
+    /// Deletes the names of all but the newest [`KEPT_MANIFESTS`] manifests. Refuses the pass if
+    /// the backend keeps listing them.
     pub(super) fn delete_old_names(&self) -> Result<()> {
         let source = self.source();
         let mut previous = Vec::new();

@@ -26,8 +26,10 @@ const GROUP: usize = BATCH_OF_PACKS;
 /// ordinary garbage.
 pub(super) type Owners = HashMap<Cid, Vec<Cid>>;
 
+/// The deleting phase of one pass.
 pub(super) struct Sweep<'s> {
     pub pass: &'s Pass<'s>,
+    /// The live blocks. Blocks that turn out to be needed are added during the sweep.
     pub mark: &'s mut Mark,
     /// Blocks to keep when deleting released replicas.
     pub spared: &'s Mark,

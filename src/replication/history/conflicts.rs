@@ -18,7 +18,7 @@ use crate::runtime::replace_file;
 use crate::types::VolumeId;
 
 const MANIFEST: &str = "manifest.json";
-/// Ends the name of a leftover on the backends, and marks its folder.
+/// The suffix of a leftover's name on the backends, which also marks its folder.
 const LEFTOVER: &str = "leftover";
 /// Length of a conflict id, which is a suffix of the manifest's CID.
 const ID_LEN: usize = 8;
@@ -30,8 +30,8 @@ pub(crate) struct Conflict {
     pub head: Head,
     /// The directory that holds the checkpoint files.
     pub dir: PathBuf,
-    /// It holds only changes that a cluster's former leader never acknowledged. It raises no alarm,
-    /// does not stop garbage collection, and expires.
+    /// Whether the head holds only changes that a cluster's former leader never acknowledged. Such
+    /// a *leftover* raises no alarm, does not stop garbage collection, and expires.
     pub is_leftover: bool,
 }
 
@@ -50,6 +50,7 @@ impl Conflict {
         })
     }
 
+    /// Returns whether `head` is this conflict's head or one of its ancestors.
     pub fn contains(&self, head: &Manifest) -> bool {
         Version::of(head).is_in(&self.head.manifest.versions)
     }
@@ -192,6 +193,7 @@ impl Conflicts {
     }
 }
 
+/// Returns the id of the conflict whose other side is `head`.
 pub(crate) fn id_of(head: &Head) -> String {
     let text = head.cid.to_string();
     text[text.len().saturating_sub(ID_LEN)..].to_owned()

@@ -1,4 +1,8 @@
 //! Reads the manifests that a backend's names point to.
+//!
+//! A *head* is a manifest from which a history can be continued: the newest one on a backend, or a
+//! diverged one that was preserved as a conflict. The journal records after it can be applied to
+//! it.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -33,6 +37,7 @@ pub(crate) struct Head {
     pub cid: Cid,
     pub bytes: Bytes,
     pub manifest: Arc<Manifest>,
+    /// The journal that was applied by [`Head::with_journal`], if any.
     pub journal: Option<AppliedJournal>,
 }
 
@@ -44,7 +49,7 @@ pub(crate) struct AppliedJournal {
     delta: Option<Bytes>,
     /// Why the replay stopped before the end of the stream.
     pub damage: Option<String>,
-    /// Present if damage makes later records unusable: what those change.
+    /// The files that later records change, if damage has made those records unusable.
     pub lost: Option<Changed>,
 }
 
@@ -88,6 +93,7 @@ impl Head {
         self.journal.as_ref().is_some_and(|journal| !journal.copy.is_partial())
     }
 
+    /// Downloads and decodes the manifest with the CID `id`.
     pub fn read(source: &Source<'_>, id: &Cid) -> Result<Self> {
         if *id == cid::of_nothing() {
             return Err(BackendError::new(ErrorKind::Corrupt, "the name is damaged").into());
@@ -188,6 +194,7 @@ pub(crate) struct Heads {
 }
 
 impl Heads {
+    /// Lists a volume's names on a backend, and downloads the heads that they point to.
     pub fn read(source: &Source<'_>, volume: &VolumeId) -> Result<Self> {
         let (manifests, conflicts) =
             source.names_of_both(&manifest_prefix(volume), &conflict_prefix(volume))?;

@@ -8,12 +8,13 @@ use std::collections::BTreeMap;
 
 use crate::types::{Cid, VolumeId, cid, hex};
 
-/// Local checkpoint files have 12 digits for the sequence.
+/// The bound on a valid sequence, because local checkpoint files have 12 digits for it.
 const SEQUENCE_LIMIT: u64 = 1_000_000_000_000;
 const DIGITS: usize = 20;
 const SECOND: &str = "-second-";
 const CHECK_BYTES: usize = 4;
 
+/// Returns the prefix that all manifest names of a volume share.
 pub(crate) fn manifest_prefix(volume: &VolumeId) -> String {
     format!("volumes/{volume}/manifest-")
 }
@@ -22,6 +23,7 @@ pub(crate) fn manifest_name(volume: &VolumeId, sequence: u64) -> String {
     format!("{}{sequence:0DIGITS$}", manifest_prefix(volume))
 }
 
+/// Returns the second name of a manifest, which ends with a checksum of its CID.
 pub(crate) fn second_name(volume: &VolumeId, sequence: u64, manifest: &Cid) -> String {
     let check = hex(&cid::sha256(&manifest.to_bytes())[..CHECK_BYTES]);
     format!("{}{SECOND}{check}", manifest_name(volume, sequence))

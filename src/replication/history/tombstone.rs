@@ -28,6 +28,8 @@ pub(crate) struct BackendList {
     pub markers: BTreeMap<BackendId, Uuid>,
 }
 
+/// Tells a machine that still uses a removed backend about the removal, and where the volume's
+/// other backends are.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Tombstone {
@@ -38,6 +40,7 @@ pub(crate) struct Tombstone {
 }
 
 impl Tombstone {
+    /// The message for a volume whose reachable backends all have a tombstone.
     pub const ONLY_REMOVED: &str = "every reachable backend has been removed from the volume";
 
     /// Reads the tombstone in a listing of manifest names, unless it is cancelled.
@@ -64,6 +67,7 @@ impl Tombstone {
         Ok(Some(stored))
     }
 
+    /// Stores the tombstone on the backend that is being removed.
     pub async fn write(&self, backend: &dyn Backend, volume: &VolumeId) -> Result<()> {
         let block = Block::raw(serde_json::to_vec(self).map_err(std::io::Error::other)?.into());
         // The name alone is enough on a full backend.

@@ -1,9 +1,13 @@
-//! Notices a backend whose backlog is too long for a goal, and does not shrink.
+//! Notices a backend whose replication backlog does not shrink.
+//!
+//! A backend that lacks too many contents is given no restore point to complete (see `whole`). That
+//! is normal after a burst of writes, but needs an alarm if it lasts.
 
-/// A burst of new files lengthens the backlog for some time, which is no cause for an alarm.
+/// The length of one period of observation, in seconds. It is long enough to work off a burst of
+/// new files.
 const PATIENCE_S: u64 = 24 * 3600;
 
-/// The start of a period of observation. Times are those of the points' clock.
+/// The length of the backlog at the start of a period, by the clock of the restore points.
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     at_s: u64,
@@ -17,7 +21,8 @@ pub(super) struct BacklogTrend {
 }
 
 impl BacklogTrend {
-    /// Returns whether the backlog has shrunk, each time that a period ends.
+    /// Notes that the backend lacks this many `contents`. At the end of each period, returns
+    /// whether the backlog has shrunk, and otherwise `None`.
     pub fn observe(&mut self, now_s: u64, contents: u64) -> Option<bool> {
         let sample = Sample { at_s: now_s, contents };
         let start = *self.start.get_or_insert(sample);

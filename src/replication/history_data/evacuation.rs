@@ -1,4 +1,7 @@
 //! Finds the versions in restore points that depend on some locations, and copies them elsewhere.
+//!
+//! The replication queue moves only the present contents of files. Before a backend is removed, the
+//! earlier versions that only it holds must be moved too, or they would be lost with it.
 
 use super::rounds::{Round, copy_in_rounds, sole_destination};
 use super::upload::upload;

@@ -1,7 +1,9 @@
-//! Gives the unreferenced versions in held points the backend copies that their policy requires.
+//! Replicates the earlier versions of files in held restore points, as their policies require.
 //!
-//! The hold after a mass change takes no references: those would download everything that was deleted,
-//! and count it in the status. The user's hold takes none to a version that only a cache has.
+//! The replication queue covers only referenced contents, and a hold does not always take
+//! references. The automatic hold after a mass change takes none, because that would download
+//! everything that was deleted and count it in the status. A user's hold takes none to a version
+//! that only a cache has.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,7 +31,7 @@ struct PassInputs {
     backends: Vec<BackendId>,
 }
 
-/// Runs the passes in the background, one at a time.
+/// Uploads the versions in held points, in background passes that run one at a time.
 pub(crate) struct HeldCopies {
     shared: Arc<Shared>,
     last_inputs: PassInputs,

@@ -1,4 +1,8 @@
-//! Decides where a content on the list of needed ones must be kept.
+//! Decides which locations must keep a content that no file refers to any more.
+//!
+//! Such a content may still be needed: by a restore point, as the fallback of a file whose new
+//! content is not uploaded yet, or as the base of patches in the journal. Each reason is a
+//! [`Need`], and each binds different locations.
 
 use std::sync::Arc;
 
@@ -93,6 +97,8 @@ impl<'r> Retention<'r> {
         self.forget_replicas(id, &batch)
     }
 
+    /// Like [`Self::is_kept_on`], but ignores fallbacks, and versions in listed points that another
+    /// readable backend has too.
     fn is_indispensable_on(
         &self,
         id: &BackendId,
@@ -155,7 +161,7 @@ impl<'r> Retention<'r> {
         !self.locations.has_trusted_copy(record, id)
     }
 
-    /// Returns whether a backend lacks a content that is still on its way.
+    /// Returns whether a backend lacks a content that is still being replicated.
     fn awaits(&self, id: &BackendId, root: &Cid) -> Result<bool, MetadataError> {
         let has_copy = self.namespace.content(root)?.is_some_and(|record| has_copy_at(&record, id));
         Ok(!has_copy && self.is_waiting(root)?)

@@ -1,4 +1,7 @@
-//! Copies any number of versions in bounded memory, one round at a time.
+//! Copies any number of earlier file versions to backends in bounded memory.
+//!
+//! The work is split into rounds. Each round scans the versions until it has planned enough copies,
+//! and then makes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,7 +52,8 @@ pub(super) fn copy_in_rounds(
     }
 }
 
-/// Returns the number of the backend that would get the only copy of a content.
+/// Chooses the backend for a content that is to get a single copy, and returns its index in
+/// `locations`.
 pub(super) fn sole_destination(
     shared: &Shared,
     locations: &Locations,

@@ -21,7 +21,7 @@ use crate::types::Cid;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Runs the uploads in the background, one pass at a time.
+/// Uploads the versions that only the local store has, in background passes that run one at a time.
 pub(crate) struct SoleCopies {
     shared: Arc<Shared>,
     pass: Mutex<Option<JoinHandle<()>>>,

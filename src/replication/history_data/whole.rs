@@ -57,7 +57,7 @@ struct GoalProgress {
     next_scan_s: u64,
     /// A goal, and the referenced contents that the backend lacked after its moment.
     awaited: Option<(u64, Vec<Cid>)>,
-    /// Returns whether it has stored anything.
+    /// The running upload of superseded contents. Its result is whether it has stored any.
     upload: Option<JoinHandle<bool>>,
     has_upload_failed: bool,
     backlog: BacklogTrend,
@@ -66,10 +66,10 @@ struct GoalProgress {
 /// The contents of a point that have been superseded, and that a backend lacks.
 #[derive(Default)]
 struct Missing {
-    /// The first of them.
+    /// The first of these contents.
     roots: HashSet<Cid>,
     bytes: u64,
-    /// One of them is stored nowhere, so the point can never be whole.
+    /// Whether one of the contents is stored nowhere, so that the point can never be whole.
     is_lost: bool,
 }
 
@@ -283,13 +283,15 @@ impl WholePoints {
         Ok(missing)
     }
 
-    /// A cache has no replica records. If its index cannot be read, the upload reports that.
+    /// Returns whether any location has a content. A cache has no replica records, so the local
+    /// store is queried too. If its index cannot be read, the upload reports that.
     fn is_stored(&self, root: &Cid, record: &ContentRecord) -> bool {
         record.good_copies().next().is_some() || self.store.contains(root).unwrap_or(true)
     }
 
-    /// Marks a point. The backend's recorded mark stays, and so does one that may be on its way, or
-    /// on a busy volume each would be replaced before it was recorded.
+    /// Marks point `number` as whole on a backend. The mark that a checkpoint has recorded there
+    /// stays, and so does one that may be on its way. Otherwise, on a busy volume, each mark would
+    /// be replaced before it was recorded.
     fn mark(&self, location: &Candidate, number: u64) -> Result<()> {
         let namespace = self.namespace();
         let points = namespace.points.list();
@@ -307,6 +309,7 @@ impl WholePoints {
         Ok(())
     }
 
+    /// Returns how many bytes the local store may keep only for the sake of a goal.
     fn goal_budget(&self) -> Result<u64> {
         Ok(match self.store.lasting_bytes()? {
             Some(cache_bytes) => cache_bytes / CACHE_DIVISOR,

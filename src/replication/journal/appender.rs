@@ -31,10 +31,12 @@ struct OpenSegment {
     segment: Segment,
     /// The number of bytes that records occupy. The rest is preallocated.
     used: u64,
-    /// The store was seen to refuse an existing name. Some accept the condition and ignore it.
+    /// Whether the store was seen to refuse an existing name. Some stores accept the condition on a
+    /// write and ignore it.
     is_exclusive: bool,
 }
 
+/// Takes the queued records of backend `id`, and writes them to its journal segments.
 pub(super) struct Appender {
     pub shared: Arc<Shared>,
     pub checkpointer: Arc<Checkpointer>,
@@ -43,6 +45,8 @@ pub(super) struct Appender {
 }
 
 impl Appender {
+    /// Writes batches until the stream ends. A failed write ends the backend's run of records, and
+    /// is not retried.
     pub fn run(self) {
         let streams = self.checkpointer.streams();
         let mut open = None::<OpenSegment>;
@@ -164,7 +168,8 @@ impl Appender {
     }
 }
 
-/// Creates a segment. It may exist already because the response to an earlier attempt was lost.
+/// Creates a segment, and returns whether it now holds `data`. It may exist already because the
+/// response to an earlier attempt was lost.
 fn create_segment_once(
     calls: &BackendCalls,
     store: &dyn JournalStore,

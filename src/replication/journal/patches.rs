@@ -23,6 +23,7 @@ pub(crate) struct SavedEdit {
     offset: u64,
 }
 
+/// An index of the patch file, which lists the edits of each chain by the chain's id.
 pub(crate) struct SavedPatches {
     path: PathBuf,
     chains: HashMap<u64, Vec<SavedEdit>>,
@@ -79,6 +80,7 @@ impl SavedPatches {
         self.chains.get(&chain).map_or(&[], Vec::as_slice)
     }
 
+    /// Returns whether every patch of `chain` was saved.
     pub fn has_all_of(&self, chain: &Chain) -> bool {
         self.of(chain.id).len() as u64 >= chain.patches.max(1)
     }
@@ -126,7 +128,7 @@ impl SavedPatches {
         Ok(incomplete.len())
     }
 
-    /// Deletes the file.
+    /// Deletes the patch file.
     pub fn remove(self) -> Result<()> {
         Ok(if_exists(std::fs::remove_file(&self.path)).map(drop)?)
     }

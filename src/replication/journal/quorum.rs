@@ -1,4 +1,4 @@
-//! Decides whether a set of backends satisfies an acknowledgement.
+//! Describes the copies of a journal record that an acknowledgement requires.
 
 use crate::replication::machine::{Candidate, LevelProgress, Locations};
 use crate::replication::policy::{Policy, Strategy};
@@ -7,7 +7,7 @@ use crate::replication::policy::{Policy, Strategy};
 #[derive(Debug, Clone)]
 pub(crate) struct Quorum {
     pub policy: Policy,
-    /// As for `fsync`, the metadata quorum is needed in addition to the level's copies.
+    /// Whether the metadata quorum is required in addition to the level's copies, as for `fsync`.
     pub with_metadata: bool,
 }
 

@@ -38,18 +38,18 @@ pub(crate) struct JournalCopy {
     torn_after: BTreeMap<WriterId, BTreeSet<u64>>,
     /// The records that were seen after damage in a segment, with what they change.
     after_damage: BTreeMap<(WriterId, u64), Changed>,
-    /// Some backend's journal could not be read.
+    /// Whether the journal of some backend could not be read.
     is_partial: bool,
 }
 
-/// The records after a checkpoint.
+/// The result of applying the journal records that follow a checkpoint.
 #[derive(Default)]
 pub(crate) struct Tail {
     /// The checkpoint with the records applied, and its additional delta.
     pub applied: Option<(Manifest, Bytes)>,
     /// Why the replay stopped before the end of the stream.
     pub damage: Option<String>,
-    /// Present if damage makes later records unusable: what those change.
+    /// The files that later records change, if damage has made those records unusable.
     pub lost: Option<Changed>,
 }
 
@@ -255,18 +255,18 @@ fn keys_after(stream: WriterId, position: u64) -> RangeInclusive<(WriterId, u64)
     (stream, position.saturating_add(1))..=(stream, u64::MAX)
 }
 
-/// The files that some records change, for a report.
+/// The files that a set of unusable records changes, so that a recovery can report them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Changed {
     inodes: BTreeSet<Ino>,
-    /// A patch names only its chain.
+    /// The ids of the patched chains. A patch names only its chain, not its file.
     chains: BTreeSet<u64>,
-    /// The entries that they add, with their directories.
+    /// The directory entries that the records add: the parent, name and kind of each inode.
     names: BTreeMap<Ino, (Ino, Name, FileKind)>,
 }
 
 impl Changed {
-    /// Rows that do not decode name no file.
+    /// Collects the files that one record changes. Rows that cannot be decoded are ignored.
     fn by(record: &Record) -> Self {
         let ino = |row| match row {
             Change::Inode(ino, _) | Change::Xattr(ino, ..) => Some(ino),
@@ -293,8 +293,8 @@ impl Changed {
         self.names.extend(other.names.clone());
     }
 
-    /// Returns the paths of the files that they create. A path starts with `.../` if the name of a
-    /// directory is lost too.
+    /// Returns the paths of the files that the records create. A path starts with `.../` if the
+    /// name of a directory is lost too.
     pub fn created_paths(&self, namespace: &Namespace) -> Result<Vec<Vec<u8>>> {
         let mut paths = Vec::new();
         for (ino, (parent, name, kind)) in &self.names {
@@ -323,6 +323,7 @@ impl Changed {
         Ok(paths)
     }
 
+    /// Returns the changed inodes, including the files of the patched chains.
     pub fn inodes(mut self, namespace: &Namespace) -> BTreeSet<Ino> {
         let chains = namespace.chains.all().into_iter();
         let patched = chains.filter(|(_, chain)| self.chains.contains(&chain.id));

@@ -1,4 +1,8 @@
 //! The encoding of a journal record; see `src/docs/reference/journal-format.md`.
+//!
+//! A record consists of a fixed prefix and three parts: a JSON [`Header`], the changed metadata
+//! rows, and the file data of its patches. The prefix has the magic, a SHA-256 checksum of all that
+//! follows it, and four little-endian `u32`s: the format and the lengths of the three parts.
 
 use std::ops::Range;
 
@@ -14,7 +18,8 @@ const FORMAT: u32 = 1;
 const CHECKSUM_LEN: usize = 32;
 /// The checksum covers everything from this offset.
 const CHECKED_FROM: usize = MAGIC.len() + CHECKSUM_LEN;
-/// The magic, the checksum, the format, and the lengths of the header, the rows and the data.
+/// The length of the prefix: the magic, the checksum, the format, and the lengths of the three
+/// parts.
 pub(super) const PREFIX_LEN: usize = CHECKED_FROM + 16;
 
 /// A change to a file: truncate it to `keep`, extend it to `size`, then write the `ranges`.
@@ -41,8 +46,10 @@ pub(crate) struct Patch {
     pub edit: Edit,
 }
 
+/// The first part of a record, which places it in its stream and describes its file data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Header {
+    /// The stream of the session that wrote the record.
     pub stream: WriterId,
     pub sequence: u64,
     /// The sequence of the stream's previous record, or 0.
@@ -88,11 +95,15 @@ impl Header {
     }
 }
 
+/// A decoded record whose checksum has been verified.
 #[derive(Debug, Clone)]
 pub(crate) struct Record {
     pub header: Header,
+    /// The encoded metadata rows that changed since the previous record.
     pub rows: Bytes,
+    /// The bytes of the ranges of all patches, in order.
     pub data: Bytes,
+    /// The whole record, as it is stored.
     pub encoded: Bytes,
 }
 
@@ -103,6 +114,8 @@ pub(super) struct Prefix {
 }
 
 impl Prefix {
+    /// Parses the prefix at the start of `bytes`. Returns `None` if it is too short or lacks the
+    /// magic.
     pub fn parse(bytes: &[u8]) -> Option<Self> {
         if !bytes.starts_with(MAGIC) {
             return None;
@@ -158,6 +171,7 @@ pub(crate) struct Decoded {
 }
 
 impl Decoded {
+    /// Decodes the records of an unencrypted segment.
     pub fn of(mut segment: Bytes) -> Result<Self, MetadataError> {
         let mut records = Vec::new();
         while let Some(record) = Record::decode(&segment)? {

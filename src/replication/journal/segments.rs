@@ -24,6 +24,8 @@ const FENCE_ROUNDS: u64 = 16;
 /// Reads after which damage is attributed to the segment and not to the network.
 const READ_ATTEMPTS: usize = 3;
 
+/// Identifies a segment: one object or file on a backend that holds consecutive records of a
+/// stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SegmentId {
     pub volume: VolumeId,
@@ -36,6 +38,7 @@ impl SegmentId {
         format!("{}.{}.{:012}", self.volume, self.stream, self.number)
     }
 
+    /// Returns the id of the segment `count` numbers later in the same stream.
     pub fn plus(self, count: u64) -> Self {
         Self { number: self.number.saturating_add(count), ..self }
     }
@@ -52,6 +55,7 @@ impl SegmentId {
     }
 }
 
+/// A segment or a fence, as a listing shows it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Segment {
     pub id: SegmentId,
@@ -104,7 +108,7 @@ pub(crate) fn list(source: &Source<'_>, volume: VolumeId) -> Result<Vec<Segment>
     Ok(parse_listing(source.call(store.list_segments())?, volume))
 }
 
-/// The part of [`list`] that needs no backend.
+/// Turns the names and lengths of a listing into the segments of `volume`, as [`list`] does.
 pub(crate) fn parse_listing(names: Vec<(String, u64)>, volume: VolumeId) -> Vec<Segment> {
     let parse = |(name, len): (String, u64)| Some(Segment { id: SegmentId::parse(&name)?, len });
     let parsed = names.into_iter().filter_map(parse);

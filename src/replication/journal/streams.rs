@@ -36,17 +36,21 @@ const DELETE_BATCH: usize = 256;
 pub(super) struct Target {
     pub id: BackendId,
     pub backend: Arc<dyn Backend>,
+    /// Cancelled when the backend goes down.
     pub down: Cancel,
-    /// The time between two writes that no caller needs.
+    /// The least time between two writes that no caller waits for. A backend for which this is not
+    /// zero is called *paced*.
     pub pace: Duration,
 }
 
-/// The records after `after` that a backend has received without a gap.
+/// An unbroken sequence of records that one backend has received.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Run {
+    /// The run begins with the record that follows this one.
     pub after: u64,
-    /// The last record that is durable there, and its anchor.
+    /// The last record that is durable on the backend.
     pub stored: u64,
+    /// The oldest checkpoint to which that record can be applied.
     pub anchor: u64,
 }
 
@@ -144,14 +148,14 @@ impl Stream {
     }
 }
 
-/// The segments that a backend does not need any more.
+/// Selects the segments that a backend does not need any more.
 #[derive(Clone, Copy)]
 pub(crate) struct Trim {
-    /// This session's records up to this one.
+    /// This session's records are obsolete up to and including this one.
     pub through: u64,
-    /// The segments of other sessions.
+    /// Whether the segments of other sessions are obsolete.
     pub foreign: bool,
-    /// The session is ending. Until then its last segment stays, for a new owner to fence.
+    /// Whether the session is ending. Until then its last segment stays, for a new owner to fence.
     pub is_final: bool,
 }
 
@@ -163,7 +167,7 @@ pub(crate) struct Streams {
     queued: Condvar,
     /// Wakes the callers that wait for a record to be stored.
     progress: watch::Sender<()>,
-    /// A run has ended, so chains may have fewer copies than were acknowledged.
+    /// Set when a run has ended, because chains may then have fewer copies than were acknowledged.
     interrupted: AtomicBool,
     /// The newest record that a caller needs on the paced backends.
     needed: AtomicU64,
@@ -183,6 +187,7 @@ impl Streams {
         }
     }
 
+    /// Returns a receiver that fires when a backend has made progress.
     pub(super) fn subscribe(&self) -> watch::Receiver<()> {
         self.progress.subscribe()
     }
@@ -193,6 +198,7 @@ impl Streams {
         failed_at.is_some_and(|failed_at| self.clock.instant() < failed_at + RETRY_DELAY)
     }
 
+    /// Returns the backend's current run, if it has one.
     pub(super) fn run_at(&self, target: &Target) -> Option<Run> {
         let streams = self.by_backend.lock();
         let active = streams.get(&target.id)?.active.as_ref()?;

@@ -1,4 +1,7 @@
 //! Learns from the journal's own writes which network links are too slow for uploading data twice.
+//!
+//! File data in the journal is uploaded again later as blocks. That saves requests, and so pays off
+//! on a fast link. On a slow link the second transfer costs more than it saves.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -38,6 +41,7 @@ impl Link {
     }
 }
 
+/// The measured speed of the journal writes to each backend.
 #[derive(Default)]
 pub(super) struct WriteTimes(Mutex<HashMap<BackendId, Link>>);
 

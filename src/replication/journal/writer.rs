@@ -41,9 +41,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A point in the stream that a caller waits for.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Ticket {
+    /// The record that contains the caller's changes.
     record: u64,
+    /// The oldest checkpoint to which that record can be applied.
     anchor: u64,
-    /// The patches after this record are needed too, so a checkpoint is no substitute.
+    /// If set, the caller also needs the patches after this record, so a checkpoint is no
+    /// substitute.
     patches_after: Option<u64>,
 }
 
@@ -65,6 +68,7 @@ impl Ticket {
 /// How the wait for a ticket ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Receipt {
+    /// The quorum has stored the ticket.
     Stored,
     /// The deadline passed, and the policy accepts degraded writes.
     Late,
@@ -81,7 +85,7 @@ struct Pending {
     captures: u64,
 }
 
-/// The last capture that succeeded.
+/// The last successful capture of changes, whose ticket is shared by all callers that it covers.
 #[derive(Default)]
 struct LastCapture {
     capture: u64,
@@ -91,7 +95,9 @@ struct LastCapture {
 static BUILT: Rank = Rank::first("the journal's last record");
 static PENDING: Rank = BUILT.then("the journal's pending patches");
 
-/// A volume's replicated journal.
+/// The writing side of a volume's replicated journal. A caller adds file data with
+/// [`Journal::add_patch`], gets a [`Ticket`] from [`Journal::flush`], and passes that to
+/// [`Journal::wait`].
 pub(crate) struct Journal {
     shared: Arc<Shared>,
     checkpointer: Arc<Checkpointer>,
@@ -143,7 +149,7 @@ impl Journal {
         usable.filter_map(|location| self.target_at(location)).collect()
     }
 
-    /// Returns `None` if the backend is down, or takes no records.
+    /// Returns a location as a target for records, or `None` if it is down or takes no records.
     fn target_at(&self, location: &Candidate) -> Option<Target> {
         let registry = &self.shared.registry;
         let (backend, down) = registry.get_with_cancel(&location.id)?;
@@ -169,8 +175,9 @@ impl Journal {
         targets
     }
 
-    /// Returns what a record must meet, if it is at `stored` and may still get to `expected`: the
-    /// level of file data, and for an `fsync` the metadata quorum.
+    /// Returns the requirements on a record: the level of file data, and for an `fsync` the
+    /// metadata quorum. The record is durable on the backends in `stored`, and on its way to those
+    /// in `expected`.
     fn requirements(
         &self,
         stored: &[Target],
@@ -194,7 +201,8 @@ impl Journal {
         requirements
     }
 
-    /// Returns the nodes that get copies of the records. Voters make those unnecessary.
+    /// Returns the cluster's other nodes, if they get copies of the records. With voting stores,
+    /// they do not.
     fn workers(&self) -> Option<&Arc<dyn Peers>> {
         let peers = self.shared.registry.peers()?;
         if self.shared.registry.voting.has_voters() { None } else { Some(peers) }
@@ -260,7 +268,8 @@ impl Journal {
         (held > run.after && held >= run.anchor).then_some(run.stored)
     }
 
-    /// Returns what the whole in-sync set has, or `None` if there are no voters.
+    /// Returns the position in this session's history that the whole in-sync set has, or `None` if
+    /// there are no voters.
     pub fn watermark(&self) -> Option<Watermark> {
         let stores: Vec<_> = self.shared.registry.voting.in_sync().into_values().collect();
         let targets = self.targets();
@@ -277,7 +286,9 @@ impl Journal {
         })
     }
 
-    /// Returns whether the level needs a backend, and those with a journal can reach the quorum.
+    /// Returns whether the journal should be used for `quorum`: its level needs a backend, and the
+    /// backends with a journal are enough to meet it. A leader of voting stores uses the journal
+    /// for every level above local durability.
     pub fn serves(&self, quorum: &Quorum) -> bool {
         if self.shared.registry.voting.is_enforced() {
             return quorum.policy.level != Level::LocalDurability;

@@ -54,6 +54,7 @@ pub(crate) struct Description {
 /// Whether a session owns a backend.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ClaimState<'c> {
+    /// This session has the highest claim.
     Held,
     /// Not claimed yet, or the claim has vanished without a higher one taking its place.
     Missing,
@@ -61,6 +62,7 @@ pub(crate) enum ClaimState<'c> {
     Lost(&'c Claim),
 }
 
+/// This session's claim on one backend, as it was last written.
 #[derive(Clone)]
 struct HeldClaim {
     epoch: u64,
@@ -158,6 +160,7 @@ impl Ownership {
         self.superseded.lock().insert(claim.session.clone());
     }
 
+    /// Returns whether this session owns backend `id`, according to its listed `claims`.
     pub fn state<'c>(&self, id: &BackendId, claims: &'c Claims) -> ClaimState<'c> {
         let Some(epoch) = self.held.lock().get(id).map(|held| held.epoch) else {
             return ClaimState::Missing;
@@ -323,7 +326,7 @@ impl Ownership {
         self.description.as_ref().map(|description| (description.settings)()).unwrap_or_default()
     }
 
-    /// Writes this session's record, and then its claim at `epoch`.
+    /// Writes this session's owner record, and then its claim at `epoch`.
     fn publish(
         &self,
         id: &BackendId,

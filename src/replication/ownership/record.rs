@@ -1,4 +1,7 @@
 //! The owner record that a claim points to, and the local liveness check of its session.
+//!
+//! The record tells a would-be owner who has the volume and how long to wait for a response to a
+//! ping. If both run on one host, a socket shows at once whether the owner is alive.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};

@@ -43,7 +43,7 @@ pub(crate) struct Unreadable {
 pub(crate) struct CheckedCopies {
     /// The pins that have no recorded replica, and that none of these backends has.
     pub unsent: HashSet<Cid>,
-    /// Every query was answered.
+    /// Whether every backend has answered every query.
     pub is_conclusive: bool,
 }
 
@@ -67,6 +67,8 @@ pub(crate) fn find_unrecorded_copies(
     check_pins(namespace, survey, now, &|record| !record.is_elsewhere())
 }
 
+/// Queries the surveyed backends for the pins that `is_wanted` selects, and corrects their replica
+/// records.
 fn check_pins(
     namespace: &Namespace,
     survey: &Survey,

@@ -31,15 +31,18 @@ pub(crate) struct BlockCheck<'c> {
     pub now: Timestamp,
 }
 
+/// Returns whether a content is referenced, may have several blocks, and has no local replica.
 fn needs_check((root, record): &(Cid, ContentRecord)) -> bool {
     root.codec() != cid::RAW && record.refs > 0 && !record.is_here()
 }
 
 impl BlockCheck<'_> {
+    /// Records that the tree needs a check, starting from its first content.
     pub fn begin(namespace: &Namespace) -> Result<(), MetadataError> {
         namespace.notes.write(&Note::BlockCheck, &"")
     }
 
+    /// Returns whether a check has begun and is not complete.
     pub fn is_pending(namespace: &Namespace) -> Result<bool, MetadataError> {
         Ok(namespace.notes.read::<String>(&Note::BlockCheck)?.is_some())
     }
@@ -67,7 +70,8 @@ impl BlockCheck<'_> {
         }
     }
 
-    /// Continues for about `time`, and at least one step. Returns the contents that lost a copy.
+    /// Continues the check for about `time`, and at least one step. Returns the contents that were
+    /// found to have lost a copy.
     pub fn run_for(&self, time: Duration) -> Result<Vec<Cid>, ReplicationError> {
         let start = Instant::now();
         let mut after = Self::position(self.namespace)?;

@@ -121,7 +121,9 @@ pub(crate) fn choose_volume(source: &RecoverSource, bridge: &Bridge) -> Result<V
 /// The origin of a loaded tree's patches, which determines whether missing ones may still be found.
 #[derive(Debug, Clone, Copy)]
 enum PatchSource {
+    /// The journal of some surveyed backend was not read.
     SomeJournals,
+    /// The journals of all surveyed backends were read. Other backends may have more patches.
     EverySurveyedJournal,
     /// No further journal will be read.
     Final,
@@ -132,13 +134,13 @@ pub(crate) struct Loaded {
     pub recovered: Recovered,
     checkpoints: PathBuf,
     patch_source: PatchSource,
-    /// Damage has cost records, which may have had acknowledged patches.
+    /// Whether damage has destroyed journal records, which may have held acknowledged patches.
     has_damaged_journal: bool,
-    /// Present if damage in the journal has lost changes: the inodes that they are known to concern.
+    /// The inodes that are known to have lost changes, if damage in the journal has lost any.
     pub lost_changes: Option<BTreeSet<Ino>>,
     /// The paths of the files that those changes are known to have created.
     pub lost_creations: Vec<Vec<u8>>,
-    /// A checkpoint that is newer than the loaded state is damaged on every backend.
+    /// Whether a checkpoint that is newer than the loaded state is damaged on every backend.
     pub has_lost_checkpoint: bool,
 }
 
@@ -148,14 +150,15 @@ impl Loaded {
         Self { patch_source: PatchSource::Final, ..self }
     }
 
-    /// Checks the replica records against the backends. A file whose content never reached a
-    /// backend is rolled back to its previous content. Unless every backend has answered, that is
-    /// left pending. Also returns whether that may have undone an acknowledged change.
+    /// Checks the replica records against the backends, and rolls back each file whose content
+    /// never reached one. Unless every backend has answered, the rollback is left pending.
+    ///
+    /// Returns the result of the recovery, and whether an acknowledged change may have been undone.
     pub fn check(self, namespace: &Namespace, survey: &Survey) -> Result<(Recovered, bool)> {
         self.check_into(namespace, survey, &mut LossList::default())
     }
 
-    /// Like [`Self::check`], and adds each of those files to `losses`.
+    /// Like [`Self::check`], and also adds each affected file to `losses`.
     pub fn check_into(
         mut self,
         namespace: &Namespace,

@@ -1,4 +1,7 @@
-//! The complete list of the files that a recovery could not return. Its report shows only the first.
+//! Writes the complete list of the files that a recovery could not restore.
+//!
+//! The report of a recovery names only the first few. This list is a file in the volume directory,
+//! with one line for each.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -10,12 +13,15 @@ use crate::types::{Ino, Name, printable_path};
 /// The way in which a recovery has lost a file or its changes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Loss {
+    /// The file has an earlier content than its last one.
     RolledBack,
+    /// The file was removed, because none of its contents reached a backend.
     Removed,
+    /// No reachable backend has the file's content.
     Unreadable,
-    /// Damage in the journal has cost a change to it.
+    /// Damage in the journal has destroyed a change to the file.
     Outdated,
-    /// `recover --full` has found no intact copy of it.
+    /// `recover --full` has found no intact copy of the file.
     NotDownloaded,
 }
 
@@ -32,7 +38,8 @@ impl Loss {
     }
 }
 
-/// Appends a line for each loss. The file is created with the first. The default list records nothing.
+/// Appends a line to the list for each loss. The file is created with the first line. The default
+/// value has no file, and records nothing.
 #[derive(Default)]
 pub(crate) struct LossList {
     path: Option<PathBuf>,
@@ -49,6 +56,7 @@ impl LossList {
         Self { path: Some(Self::path_in(dir)), file: None }
     }
 
+    /// Records the loss of the entry `name` in the directory `parent`.
     pub fn add(
         &mut self,
         loss: Loss,

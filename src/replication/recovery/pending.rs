@@ -13,18 +13,20 @@ use crate::metadata::{MetadataError, Namespace, Note};
 use crate::replication::error::ReplicationError;
 use crate::types::{Cid, Timestamp};
 
-/// Number of contents in one note.
+/// Number of contents that are stored in one metadata note.
 const PAGE: usize = 10_000;
 
-/// A rollback that waits for backends.
+/// A deferred rollback. It is stored in the metadata, so that it survives a restart.
 #[derive(Debug)]
 pub(crate) struct PendingRollback {
+    /// The number of notes over which `unrecorded` is stored.
     pages: usize,
     /// The contents for which the loaded tree recorded no replica.
     unrecorded: BTreeSet<String>,
 }
 
 impl PendingRollback {
+    /// Records that a rollback is pending, with the contents that have no recorded replica now.
     pub(super) fn begin(namespace: &Namespace) -> Result<(), MetadataError> {
         let roots: Vec<_> =
             contents_without_replica(namespace)?.iter().map(Cid::to_string).collect();
@@ -38,6 +40,7 @@ impl PendingRollback {
         Ok(namespace.notes.read::<usize>(&Note::PendingRollback)?.is_some())
     }
 
+    /// Returns the pending rollback, if there is one.
     pub fn load(namespace: &Namespace) -> Result<Option<Self>, MetadataError> {
         let Some(pages) = namespace.notes.read(&Note::PendingRollback)? else { return Ok(None) };
         let mut unrecorded = BTreeSet::new();
@@ -48,6 +51,7 @@ impl PendingRollback {
         Ok(Some(Self { pages, unrecorded }))
     }
 
+    /// Removes the record of the pending rollback.
     pub fn end(self, namespace: &Namespace) -> Result<(), MetadataError> {
         let pages = (0..self.pages).map(Note::UnrecordedContents);
         namespace.notes.remove(&pages.chain([Note::PendingRollback]).collect::<Vec<_>>())

@@ -50,10 +50,12 @@ impl Unsent {
     }
 }
 
-/// Gives each file whose sealed content is on no surveyed backend the base of its chain, so that
-/// the patches are replayed. Returns the files that will still lack their latest changes.
+/// Restores files from the journal if their last committed content is on no surveyed backend. Each
+/// such file gets the base content of its chain, so that the chain's patches are replayed. Returns
+/// the files that will still lack their latest changes.
 ///
-/// Unless the journal `is_whole`, a chain that lacks patches is left as it is. Its file awaits them.
+/// `is_whole` says that the journal of every backend was read. Otherwise a chain that lacks patches
+/// is left as it is, because they may still be found.
 pub(crate) fn rewind_to_chains(
     namespace: &Namespace,
     patches: &SavedPatches,
@@ -97,8 +99,8 @@ pub(crate) fn rewind_to_chains(
     Ok(incomplete)
 }
 
-/// Gives a file the base of its `sealed` chain, and returns the chain that is then to be replayed.
-/// Changes nothing if no backend has the base.
+/// Undoes the commit that ended the chain `sealed`, by giving the file the chain's base content.
+/// Returns the chain that is then to be replayed. Changes nothing if no backend has the base.
 pub(crate) fn unseal(
     catalog: &Catalog,
     chains: &Chains,
@@ -121,7 +123,8 @@ pub(crate) fn unseal(
 #[derive(Debug, Default)]
 pub(crate) struct RolledBack {
     pub unsent: Unsent,
-    /// One of these changes may have been acknowledged, so the tree may mix moments.
+    /// Whether an undone change may have been acknowledged. The tree may then combine files from
+    /// different points in time.
     pub has_undone_acknowledged: bool,
 }
 

@@ -22,15 +22,15 @@ use crate::types::{BackendId, Cid, VolumeId};
 
 const JOURNAL_ATTEMPTS: usize = 4;
 
-/// The scope of a node's survey. An election waits for every backend, so it pays for each round trip
-/// to the slowest.
+/// How much a cluster node's survey reads from each backend. An election waits for every backend,
+/// so each round trip to the slowest one delays it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Reading {
-    /// The claims and the tombstone, but no head. It takes one round trip.
+    /// Reads the claims and the tombstone, but no head, in one round trip.
     Claims,
-    /// Everything, in an order that is right while an owner writes.
+    /// Reads everything, in an order that gives a consistent result while an owner writes.
     Everything,
-    /// Everything at once, from a backend that is fenced and no longer changes.
+    /// Reads everything concurrently, from a backend that is fenced and no longer changes.
     Fenced,
 }
 
@@ -61,6 +61,7 @@ pub(crate) struct Surveyed {
 }
 
 impl Surveyed {
+    /// Reads the claims, the heads and the end of the journal from one backend.
     pub fn read(
         id: BackendId,
         backend: Arc<dyn Backend>,

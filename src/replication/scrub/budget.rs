@@ -1,4 +1,8 @@
 //! Decides how much of a replica the scrub reads from a backend with an egress budget.
+//!
+//! Downloads from such a backend cost money. The scrub reads a random selection of replicas in
+//! full, as far as the month's budget allows, and for the others mostly checks that their blocks
+//! exist.
 
 use super::audit::SAMPLE_LEAVES;
 use crate::backends::Scrub;
@@ -6,22 +10,27 @@ use crate::replication::error::ReplicationError;
 use crate::replication::shared::Shared;
 use crate::types::{BackendId, Cid};
 
+/// How thoroughly a replica is verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Depth {
+    /// Read and hash every block.
     Full,
     /// Check that every block exists, and read this many leaves.
     Sample(usize),
 }
 
+/// A backend's egress budget for the scrub, in bytes.
 struct Budget {
     monthly: u64,
-    /// All downloads of this month, and the bytes of all replicas on the backend.
+    /// The bytes of all downloads in this month.
     spent: u64,
+    /// The bytes of all replicas on the backend.
     stored: u64,
 }
 
 impl Budget {
-    /// Selects replicas at random, so that each has the same chance in every scrub period.
+    /// Chooses the depth for a replica of `bytes`. Replicas are selected at random, so that each
+    /// has the same chance in every scrub period.
     fn depth(&self, bytes: u64, random: &mut fastrand::Rng) -> Depth {
         let remaining = self.monthly.saturating_sub(self.spent);
         let is_selected = random.u64(..self.stored.max(1)) < self.monthly;
@@ -35,6 +44,7 @@ impl Budget {
     }
 }
 
+/// Returns how thoroughly to verify the replica of `root` on backend `id`.
 pub(super) fn depth(
     shared: &Shared,
     id: &BackendId,

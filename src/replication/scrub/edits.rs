@@ -26,11 +26,12 @@ pub(crate) fn verified_blocks(shared: &Shared, root: &Cid, copy: &CopyRecord) ->
     })
 }
 
-/// Returns whether the edit that made `root` must be read back whole, although `old` is verified.
+/// Returns whether the edited content `root` must be read back whole, although the replica `old` of
+/// its predecessor is verified.
 ///
-/// Each edit renews the time of verification. So that a busy file is still read whole about once per
-/// scrub period, that is left to a chance that grows with the time in between. The digest stands in for
-/// a random number, so that the upload and the verification agree.
+/// Each edit renews the time of verification, so a busy file would never be scrubbed. Each edit
+/// therefore has a chance of a full read, which grows with the time since `old` was verified. The
+/// digest stands in for a random number, so that the upload and the verification agree.
 pub(in crate::replication) fn is_scrub_due(shared: &Shared, root: &Cid, old: &CopyRecord) -> bool {
     let digest = root.hash().digest().first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes));
     let chance = f64::from(digest) / f64::from(u32::MAX);

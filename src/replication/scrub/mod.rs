@@ -1,4 +1,8 @@
 //! Verifies replicas in the background, by reading them back in full or by auditing a sample.
+//!
+//! The `verifier` thread does this work. `read_back` hashes every block of a replica, `audit`
+//! checks its structure and a sample, and `budget` chooses between the two. `suspects` holds the
+//! replicas in which a read has found damage.
 
 pub(super) mod audit;
 mod budget;

@@ -14,7 +14,8 @@ use crate::replication::error::{ReplicationError, Result};
 use crate::replication::shared::Shared;
 use crate::types::{Block, Cid, cid, sha256};
 
-/// Fewer leaves do not repay the wait for those of other workers.
+/// The least number of leaves for which it pays to wait for those of other workers, and hash them
+/// together.
 const MIN_SHARED_BATCH: usize = 3;
 
 /// The result of verifying a replica.

@@ -94,6 +94,7 @@ impl Sample {
     }
 }
 
+/// The check of one backend that has returned.
 struct ReturnCheck<'c> {
     shared: &'c Shared,
     id: &'c BackendId,
@@ -108,6 +109,7 @@ fn filter_key(block: &Cid, len: u64) -> Cid {
 }
 
 impl ReturnCheck<'_> {
+    /// Runs the check. Returns the reason to distrust the backend's replicas, if there is one.
     fn find_problem(&mut self) -> Result<Option<&'static str>> {
         if !self.backend.capabilities().list {
             return Ok(Some("it was unreachable for a long time, and cannot be listed"));
@@ -197,13 +199,16 @@ impl ReturnCheck<'_> {
         Ok(ControlFlow::Continue(()))
     }
 
+    /// Audits a replica that the listing suggests is incomplete, and returns whether it really is
+    /// damaged.
     fn is_damaged(&self, root: &Cid) -> Result<bool> {
         let (found, _) =
             audit_sample(&self.backend, &self.calls, root, 1, &mut fastrand::Rng::new())?;
         Ok(matches!(found, Found::Missing | Found::Wrong) && self.is_recorded(root)?)
     }
 
-    /// The blocks of a file that was deleted meanwhile may have been collected.
+    /// Returns whether the backend should still have the replica. The blocks of a file that was
+    /// deleted meanwhile may have been collected.
     fn is_recorded(&self, root: &Cid) -> Result<bool> {
         Ok(current_copy(self.shared, self.id, root)?.is_some())
     }

@@ -24,12 +24,13 @@ pub(crate) struct Damage {
     pub backend: BackendId,
     /// The root of the replica or, if the reader knew of none, the corrupt block.
     pub cid: String,
+    /// Whether `cid` is the root of a replica.
     pub is_replica: bool,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The leader has not confirmed these yet.
+    /// The findings that the leader has not confirmed yet.
     unreported: BTreeSet<Damage>,
     suspects: BTreeSet<Suspect>,
     /// Round-robin cursor, so that suspects that cannot be handled yet do not block others.

@@ -23,7 +23,7 @@ const PROMPT_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a wait outlasts its uploads while the voters lack the space.
 const SPACE_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Lets a content pass the backlog until it is dropped.
+/// A guard that moves a content ahead of the backlog for as long as a caller waits for it.
 struct BlockedCaller<'s> {
     shared: &'s Shared,
     root: Cid,
@@ -42,7 +42,8 @@ impl Drop for BlockedCaller<'_> {
     }
 }
 
-/// See [`crate::replication::Replicator::level`].
+/// Waits until the content `root` meets the level of `policy`, as `measure` counts its replicas.
+/// This implements [`crate::replication::Replicator::level`].
 pub(crate) async fn wait(
     shared: Arc<Shared>,
     root: Cid,
@@ -175,6 +176,7 @@ impl Lateness {
     }
 }
 
+/// Returns the error for a `level` that was not reached.
 fn failure(shared: &Shared, level: Requirement, locations: &Locations) -> ReplicationError {
     if shared.is_stopped() {
         return ReplicationError::ShuttingDown;

@@ -1,25 +1,32 @@
 //! The deadline of a wait for uploads.
+//!
+//! A blocked system call must end after a fixed time. Other callers may wait for as long as their
+//! data is still being uploaded, however large it is.
 
 use std::time::{Duration, Instant};
 
 use crate::replication::voting::state::Voting;
 
-/// From when a deadline counts.
+/// The moment from which a deadline counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Patience {
-    /// From the start of the wait, for callers that are blocked on it, such as `fsync`.
+    /// The deadline counts from the start of the wait. This is for blocked callers, such as
+    /// `fsync`.
     FromStart,
-    /// From when an upload was last under way. An upload has its own timeout on silence.
+    /// The deadline counts from when an upload was last under way. An upload that stalls has its
+    /// own timeout.
     WhileUploading,
 }
 
 impl Patience {
-    /// A write that the in-sync set must have cannot be left to the queue, so it waits for its uploads.
+    /// Returns `WhileUploading` if the in-sync set must have the write, because such a write cannot
+    /// be left to the queue. Otherwise returns `self`.
     pub(in crate::replication) fn adjusted_for(self, voting: &Voting) -> Self {
         if voting.is_enforced() { Self::WhileUploading } else { self }
     }
 }
 
+/// Limits how long a write waits for the replicas that its consistency level requires.
 pub(crate) struct LevelDeadline {
     patience: Patience,
     timeout: Duration,
@@ -31,7 +38,8 @@ impl LevelDeadline {
         Self { patience, timeout, start: Instant::now() }
     }
 
-    /// Must be called at short intervals.
+    /// Returns whether the wait must end. Call this at short intervals, because it only notices the
+    /// uploads that are running at a call.
     pub fn has_expired(&mut self, is_uploading: impl FnOnce() -> bool) -> bool {
         if self.patience == Patience::WhileUploading && is_uploading() {
             self.start = Instant::now();

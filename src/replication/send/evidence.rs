@@ -23,6 +23,7 @@ const MAX_EDITS: usize = 4096;
 /// Number of earlier contents that are searched for a verified one.
 const MAX_ANCESTORS: usize = 64;
 
+/// The hashed keys of the recently uploaded blocks, in two generations.
 #[derive(Default)]
 struct Uploads {
     began: Option<Instant>,
@@ -83,6 +84,8 @@ impl Evidence {
         self.uploads(age).current.insert(key);
     }
 
+    /// Notes that an upload has skipped a present block. It is added to `skipped` unless this
+    /// session has uploaded it recently.
     pub fn note_skip(&self, id: &BackendId, block: &Cid, age: Duration, skipped: &mut Skipped) {
         let key = self.key(id, block);
         let uploads = self.uploads(age);
@@ -91,10 +94,12 @@ impl Evidence {
         }
     }
 
+    /// Adds a node to `skipped` whose whole subtree the upload has skipped.
     pub fn note_skipped_subtree(&self, id: &BackendId, node: &Cid, skipped: &mut Skipped) {
         skipped.add(self.key(id, node));
     }
 
+    /// Notes that a file's content `old` was replaced by `new`.
     pub fn note_edit(&self, old: Cid, new: Cid) {
         let mut edits = self.edits.lock();
         if edits.len() >= MAX_EDITS {

@@ -38,7 +38,8 @@ use crate::types::{BackendId, Cid};
 
 /// How long a worker waits for a task before checking whether it should exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The same while the volume is idle. The scheduler wakes a worker that has a task.
+/// Replaces [`POLL_INTERVAL`] while the volume is idle. The scheduler wakes a worker that has a
+/// task.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_mins(1);
 
 /// For each backend, which worker slots have a running thread.

@@ -5,9 +5,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// Number of equal loans into which the lendable half of the budget is split.
 const MAX_LOANS: usize = 2;
 
-/// Half of the budget is divided equally among all workers, for small files. The other half is lent
-/// to uploads of large files, which need several puts in flight to saturate a disk or link. It is
-/// lent in two parts, or as a whole if there is only one backend.
+/// The memory that all upload workers together may use for buffers.
+///
+/// Half of it is divided equally among the workers, for small files. The other half is lent to
+/// uploads of large files, which need several puts in flight to saturate a disk or link. It is lent
+/// in two parts, or as a whole if there is only one backend.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
     bytes: usize,

@@ -1,4 +1,8 @@
 //! Uploads file data to the backends, and lets writers wait for the resulting replicas.
+//!
+//! The `scheduler` turns the contents that lack replicas into tasks in per-backend queues. The
+//! workers of the `executor` run those tasks, and upload each DAG through a `sender`. `acknowledge`
+//! is where a writer waits for the result.
 
 pub(super) mod acknowledge;
 pub(super) mod complete_nodes;

@@ -45,7 +45,8 @@ impl Default for BackendPermits {
     }
 }
 
-/// See [`crate::replication::Replicator::send_early`].
+/// Starts uploading a run of leaves of a file that is still being written. This implements
+/// [`crate::replication::Replicator::send_early`].
 pub(crate) fn send(shared: &Shared, policy: &Policy, file_bytes: u64, run: &Arc<Leaves>) -> bool {
     let locations = shared.registry.locations();
     let Some(chosen) = certain(policy, file_bytes.saturating_mul(HEADROOM), &locations) else {

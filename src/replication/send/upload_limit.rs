@@ -11,10 +11,13 @@ use crate::types::input::timetable::Timetable;
 /// How often a waiting upload checks for a change of the limit.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Delays the uploads to one backend, so that they stay within the rate that its timetable sets.
 #[derive(Default)]
 pub(crate) struct UploadLimit {
     timetable: RwLock<Timetable>,
+    /// Paces ordinary uploads. Urgent ones are charged to it too.
     bulk: VariableRate,
+    /// Paces urgent uploads.
     urgent: VariableRate,
     /// The bytes of the bulk puts that have succeeded.
     pub uploaded: AtomicU64,
@@ -39,7 +42,8 @@ impl UploadLimit {
         self.wait(&self.bulk, bytes).await;
     }
 
-    /// Like [`Self::admit`]. Such uploads wait only for each other, and the others wait longer.
+    /// Like [`Self::admit`], but waits only for other urgent uploads. Ordinary uploads wait
+    /// correspondingly longer.
     pub async fn admit_urgent(&self, bytes: u64) {
         self.wait(&self.urgent, bytes).await;
         if let Some(rate) = self.bulk.at(self.current_limit()) {

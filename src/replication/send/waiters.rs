@@ -44,12 +44,14 @@ impl Waiters {
         Self((0..SHARDS).map(|_| Shard::default()).collect())
     }
 
+    /// Returns the shard that announces the changes to the pin `root`.
     pub fn of(&self, root: &Cid) -> &Shard {
         let byte = root.hash().digest().last().copied().unwrap_or(0);
         // The modulo keeps the index in bounds.
         &self.0[usize::from(byte) % SHARDS]
     }
 
+    /// Wakes the callers that wait for any of `roots`.
     pub fn notify(&self, roots: &[Cid]) {
         for root in roots {
             self.of(root).notify();

@@ -1,8 +1,12 @@
-//! Waits for the contents that no `close` or `fsync` has waited for, such as imported ones.
+//! Waits for the replication of contents that no `close` or `fsync` has waited for.
+//!
+//! An import, for example, only queues its contents. Until the in-sync set has them, a failover
+//! would lose them.
 
 use crate::replication::error::Result;
 use crate::replication::replicator::Replicator;
 
+/// Number of queue rows that are read at a time.
 const PAGE: usize = 1024;
 
 /// Returns once a failover would keep the contents that were queued before the call, unless their

@@ -1,4 +1,8 @@
-//! A candidate's requests to the storage nodes: it reads their votes, fences them, and notes its term.
+//! The requests that a candidate for leadership sends to the storage nodes.
+//!
+//! Each store keeps a *vote*: the latest leader's term that it has seen, and the newest in-sync
+//! set. A candidate reads the votes to learn whether a majority is reachable, fences the stores
+//! against earlier leaders, and then begins its own term on them.
 
 use std::time::Duration;
 
@@ -10,11 +14,12 @@ use crate::backends::journal::vote::{InSyncSet, Stores, Term, Vote, Voter};
 use crate::backends::{Backend, BackendError, ErrorKind};
 use crate::replication::recovery::survey::{Survey, Surveyed};
 
-/// These requests and their responses are a few kilobytes, and wait for no upload.
+/// The timeout of a request. It is short, because votes are a few kilobytes and wait for no upload.
 const DEADLINE: Duration = Duration::from_secs(10);
 
 type Request<'r> = BoxFuture<'r, Result<Vote, BackendError>>;
 
+/// Returns a backend's voting interface, or `None` if it cannot vote.
 pub(super) fn voter_of(backend: &dyn Backend) -> Option<&dyn Voter> {
     backend.journal()?.voter()
 }
@@ -33,11 +38,14 @@ pub(super) async fn with_deadline(request: Request<'_>) -> Result<Vote, BackendE
     tokio::time::timeout(DEADLINE, request).await.map_err(|_| timed_out())?
 }
 
-/// The responses of the surveyed storage nodes.
+/// The combined result of one request to all surveyed storage nodes.
 #[derive(Default)]
 pub(crate) struct Ballot {
+    /// The stores that have responded.
     responding: Stores,
+    /// The newest in-sync set that is known after their responses.
     newest: Option<InSyncSet>,
+    /// The highest epoch in any vote or in that set.
     pub highest_epoch: u64,
 }
 
@@ -78,6 +86,7 @@ impl Ballot {
         ballot
     }
 
+    /// Reads the votes of the surveyed stores without changing them.
     pub fn read(survey: &Survey, voting: &Voting) -> Self {
         Self::collect(survey, voting, |backend| Some(voter_of(backend)?.read_vote(survey.volume)))
     }
@@ -91,7 +100,8 @@ impl Ballot {
         })
     }
 
-    /// Returns `None` if the volume has no voters.
+    /// Returns the voters that a new leader could take over with, or `None` if the volume has no
+    /// voters.
     pub fn election(&self) -> Option<Election> {
         Election::new(self.newest.as_ref()?, &self.responding)
     }

@@ -19,22 +19,28 @@ use crate::replication::replicator::Replicator;
 use crate::runtime::Shutdown;
 use crate::types::{BackendId, Cid};
 
+/// Number of content records that are read at a time.
 const PAGE: usize = 1024;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// The job that brings one store up to date. The keeper runs it on a thread of its own.
 pub(super) struct Fill {
     pub replicator: Arc<Replicator>,
     pub checkpointer: Arc<Checkpointer>,
+    /// The store's own id, which changes when it is wiped.
     pub store: Uuid,
+    /// The backend under which the volume knows the store.
     pub id: BackendId,
+    /// Whether the store already votes, and has only dropped out of the in-sync set.
     pub is_voter: bool,
-    /// The backend's replica records are those of a store that was wiped.
+    /// Whether the backend's replica records describe an earlier store that was wiped.
     pub has_stale_records: bool,
     /// Triggered when the store stops responding or accepting writes, or the session ends.
     pub cancel: Shutdown,
 }
 
 impl Fill {
+    /// Blocks until the store has every earlier write, and new writes wait for it.
     pub fn run(&self) -> Result<()> {
         let shared = &self.replicator.shared;
         if self.has_stale_records {
@@ -58,6 +64,7 @@ impl Fill {
         self.await_checkpoint()
     }
 
+    /// Polls `is_done` until it returns true. Fails with `WentDown` if the fill is cancelled first.
     fn wait_until(&self, mut is_done: impl FnMut() -> Result<bool>) -> Result<()> {
         while !self.cancel.is_triggered() {
             if is_done()? {
@@ -104,6 +111,7 @@ impl Fill {
         Ok(())
     }
 
+    /// Writes a checkpoint, and waits until the store has it.
     fn await_checkpoint(&self) -> Result<()> {
         let checkpointer = &self.checkpointer;
         let sequence = checkpointer.write_local()?;
@@ -146,6 +154,7 @@ impl Fill {
         Ok(!is_excluded)
     }
 
+    /// Queues the contents that the store lacks, one page at a time, and waits for their copies.
     fn await_contents(&self) -> Result<()> {
         let shared = &self.replicator.shared;
         let mut after = None;

@@ -1,4 +1,7 @@
 //! The thread that reads one storage node's vote at short intervals, and reopens it after an outage.
+//!
+//! The responses show which stores are alive, spread the newest in-sync set, and tell a leader that
+//! it has been replaced.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -18,6 +21,7 @@ const SLOW_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the free space of a store that is not in sync is read. It may have been full.
 const SPACE_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The state of the heartbeat thread for the storage node `id`.
 pub(super) struct Heartbeat {
     pub replicator: Weak<Replicator>,
     pub clock: Arc<dyn Clock>,
@@ -55,6 +59,7 @@ impl Heartbeat {
         }
     }
 
+    /// Queries the store's free space in the background.
     fn refresh_space(&self, replicator: &Replicator) {
         let registry = Arc::clone(replicator.registry());
         let id = self.id.clone();

@@ -1,4 +1,7 @@
 //! The thread that watches a cluster's storage nodes and, on the leader, maintains the in-sync set.
+//!
+//! At each tick, the leader finds out which stores are usable, runs a fill for each usable store
+//! that is not in sync, and commits the set that the rules then propose.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,11 +32,11 @@ const SLOW_TICK: Duration = Duration::from_millis(250);
 /// How long a store stays out after it has held up a write, or its fill has failed.
 const COOLDOWN: Duration = Duration::from_secs(10);
 
-/// A fill, which ends when this is dropped.
+/// The thread that brings one store up to date. Dropping this cancels it.
 struct RunningFill {
     id: BackendId,
     cancel: Shutdown,
-    /// `None` once it has succeeded.
+    /// The thread, or `None` once it has been joined.
     thread: Option<JoinHandle<Result<()>>>,
 }
 
@@ -54,6 +57,7 @@ impl Drop for RunningFill {
     }
 }
 
+/// Owns the heartbeat and fill threads of a session, and changes the in-sync set.
 pub(crate) struct Keeper {
     replicator: Arc<Replicator>,
     checkpointer: Arc<Checkpointer>,

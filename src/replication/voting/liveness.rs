@@ -1,4 +1,7 @@
 //! Determines from the heartbeats which stores have fallen silent.
+//!
+//! A *silent* store has left a heartbeat unanswered for too long. Noticing that takes seconds, so
+//! callers can turn to another store long before their own request would time out.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +18,7 @@ use crate::types::BackendId;
 /// A store is silent once another has answered a heartbeat that was sent this much later. A pause
 /// of this process or a queue on its own link therefore singles out no store.
 const OVERTAKEN: Duration = Duration::from_secs(1);
-/// It is also silent after this long.
+/// A store is also silent once a heartbeat has been unanswered for this long.
 const UNANSWERED: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -59,6 +62,7 @@ impl Liveness {
         self.heartbeats.lock().pending.remove(id);
     }
 
+    /// Returns whether the store has left a heartbeat unanswered for too long.
     pub fn is_silent(&self, id: &BackendId) -> bool {
         let heartbeats = self.heartbeats.lock();
         let Some(&Some(sent_at)) = heartbeats.pending.get(id) else { return false };
@@ -66,7 +70,8 @@ impl Liveness {
         is_overtaken || self.clock.instant() >= sent_at + UNANSWERED
     }
 
-    /// Makes each backend's calls fail while it is silent and another of them is not.
+    /// Wraps each of `backends`, so that its calls fail while it is silent and another of them is
+    /// not.
     pub fn impatient(self: &Arc<Self>, backends: &mut [(BackendId, Arc<dyn Backend>)]) {
         let group: Vec<_> = backends.iter().map(|(id, _)| id.clone()).collect();
         for (id, backend) in backends {
@@ -77,10 +82,11 @@ impl Liveness {
     }
 }
 
+/// Middleware that abandons a call to a silent store if another store can serve instead.
 struct Impatient {
     liveness: Arc<Liveness>,
     id: BackendId,
-    /// The backends that can serve in its stead, and itself.
+    /// This backend, and those that can serve in its place.
     group: Vec<BackendId>,
 }
 

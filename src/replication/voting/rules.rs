@@ -1,4 +1,7 @@
-//! The rules of the in-sync set. Performs no I/O.
+//! The rules that decide who may lead and how the in-sync set changes.
+//!
+//! An [`Election`] tells a candidate whether enough voters are reachable. A [`Roster`] turns the
+//! leader's observations into the next set. Neither performs I/O, so a model can test them.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +12,11 @@ use crate::types::BackendId;
 
 /// Voting begins with this many stores, because fewer could not outlive one of them.
 pub(crate) const MIN_VOTERS: usize = 3;
-/// The unadopted records of an even earlier leader count as a conflict.
+/// The number of recent leaders whose journal streams a set lists. The unadopted records of an
+/// earlier leader count as a conflict.
 const MAX_STREAMS: usize = 128;
 
-/// The stores on which a candidate can take over.
+/// The voters that a candidate has reached, which decide whether it can take over.
 #[derive(Debug, Clone)]
 pub(crate) struct Election {
     /// The newest set that etcd or any of the stores knows.
@@ -22,7 +26,8 @@ pub(crate) struct Election {
 }
 
 impl Election {
-    /// Returns `None` if the volume has no voters.
+    /// Selects the voters of `set` among the `responding` stores. Returns `None` if the volume has
+    /// no voters.
     pub fn new(set: &InSyncSet, responding: &Stores) -> Option<Self> {
         let mut present = responding.clone();
         present.retain(|store, _| set.voters.contains_key(store));
@@ -35,6 +40,7 @@ impl Election {
         members.map(|(_, id)| id.clone()).collect()
     }
 
+    /// Returns the voters that have not responded.
     pub fn absent(&self) -> Vec<BackendId> {
         let absent = self.set.voters.iter().filter(|(store, _)| !self.present.contains_key(store));
         absent.map(|(_, id)| id.clone()).collect()
@@ -58,7 +64,7 @@ impl Election {
 /// The leader's observations of the stores.
 #[derive(Debug, Default)]
 pub(super) struct StoreObservations {
-    /// Those that respond and accept writes.
+    /// The stores that respond and accept writes.
     pub usable: BTreeSet<Uuid>,
     /// The joining stores that have received all earlier writes.
     pub filled: Stores,
@@ -66,7 +72,7 @@ pub(super) struct StoreObservations {
     pub leaving: BTreeSet<Uuid>,
 }
 
-/// A leader's state of the in-sync set.
+/// The leader's working copy of the in-sync set, including a change that is under way.
 #[derive(Debug, Clone)]
 pub(super) struct Roster {
     pub term: Term,
@@ -77,9 +83,10 @@ pub(super) struct Roster {
     pub in_sync: Stores,
     /// Stores that get every new write while they receive the earlier ones.
     pub joining: Stores,
-    /// etcd and all of its members have `set`.
+    /// Whether `set` has been written to etcd and to all of its members.
     pub is_committed: bool,
-    /// A set of this term has been committed, or the volume never had one.
+    /// Whether a set of this term has been committed, or the volume never had one. Until then, no
+    /// write is acknowledged.
     pub is_established: bool,
 }
 
@@ -105,6 +112,7 @@ impl Roster {
         roster
     }
 
+    /// Adds this leader's journal stream to the set, or clears the streams if there are no voters.
     fn note_stream(&mut self) {
         let streams = &mut self.set.streams;
         let own = self.term.session.stream();
@@ -121,6 +129,7 @@ impl Roster {
         self.in_sync.iter().chain(&self.joining)
     }
 
+    /// Returns whether a write may be acknowledged. `holds` returns whether a store has the write.
     pub fn may_acknowledge(&self, holds: impl Fn(&Uuid, &BackendId) -> bool) -> bool {
         self.is_established && self.awaited().all(|(store, id)| holds(store, id))
     }

@@ -1,4 +1,9 @@
-//! A session's state of the voters.
+//! What one session knows about the voting stores of its cluster.
+//!
+//! The *voters* are the stores that take part in a failover, and the *in-sync set* names those of
+//! them that have every acknowledged write. Every node remembers the newest set that it has heard
+//! of. The leader also keeps a [`Roster`], which decides the stores that an acknowledgement waits
+//! for.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,18 +19,23 @@ use crate::backends::journal::vote::{InSyncSet, Stores, Term};
 use crate::runtime::Clock;
 use crate::types::{BackendId, WriterId};
 
+/// The voting state that the threads of one session share. The keeper and the heartbeats update it,
+/// and acknowledgements and status reports read it.
 pub(crate) struct Voting {
     clock: Arc<dyn Clock>,
+    /// Tracks which stores have stopped answering heartbeats.
     pub liveness: Arc<Liveness>,
-    /// The newest set that etcd or a store has reported.
+    /// The newest in-sync set that etcd or a store has reported.
     newest_set: Mutex<Option<InSyncSet>>,
-    /// Present in a leader's session.
+    /// The leader's working copy of the in-sync set, or `None` if this session does not lead.
     roster: watch::Sender<Option<Arc<Roster>>>,
-    /// When each store last held up a write that a majority had.
+    /// When each store last held up a write that a majority had, or failed to catch up. The keeper
+    /// leaves such a store out of the in-sync set for a while.
     pub(super) stragglers: Mutex<BTreeMap<Uuid, Instant>>,
-    /// The stores that the leader is filling, with the last failure.
+    /// The stores that the leader is bringing up to date, each with the error of its last failed
+    /// attempt.
     pub(super) filling: Mutex<BTreeMap<BackendId, Option<String>>>,
-    /// Why the leader can acknowledge nothing.
+    /// The reason why the leader cannot acknowledge writes, while too few members are usable.
     pub(super) obstacle: Mutex<Option<String>>,
 }
 
@@ -47,27 +57,31 @@ impl Voting {
         self.clock.instant()
     }
 
-    /// Remembers a reported set, if it is newer than the known one.
+    /// Remembers an in-sync set that etcd or a store has reported, unless a newer one is known.
     pub fn learn(&self, set: Option<&InSyncSet>) {
         if let Some(set) = set {
             set.update(&mut self.newest_set.lock());
         }
     }
 
+    /// Returns the newest in-sync set that this session has heard of.
     pub fn known(&self) -> Option<InSyncSet> {
         self.newest_set.lock().clone()
     }
 
+    /// Returns whether the volume has voting stores, according to the newest known set.
     pub fn has_voters(&self) -> bool {
         self.newest_set.lock().as_ref().is_some_and(|set| !set.voters.is_empty())
     }
 
-    /// Returns whether the in-sync set has all that the session of `writer` has acknowledged.
+    /// Returns whether the members of the in-sync set have every write that the session `writer`
+    /// has acknowledged.
     pub fn covers(&self, writer: WriterId) -> bool {
         self.newest_set.lock().as_ref().is_some_and(|set| set.streams.contains(&writer.stream()))
     }
 
-    /// Makes this a leader's session. Returns the set with which it begins.
+    /// Makes this session the leader of `term`, continuing from the `inherited` set of its
+    /// predecessor. Returns the in-sync set with which the term begins.
     pub(super) fn begin_leading(&self, term: Term, inherited: Option<&InSyncSet>) -> InSyncSet {
         let roster = Roster::new(term, inherited);
         let set = roster.set.clone();
@@ -78,11 +92,13 @@ impl Voting {
         set
     }
 
+    /// Returns a snapshot of the roster, or `None` if this session does not lead.
     pub(super) fn roster(&self) -> Option<Arc<Roster>> {
         self.roster.borrow().clone()
     }
 
-    /// Changes the roster, and wakes the waiters if they may now proceed.
+    /// Applies `change` to the roster, and wakes the waiting acknowledgements if they may now
+    /// proceed. Returns `None`, without calling `change`, if this session does not lead.
     pub(super) fn update_roster<T>(&self, change: impl FnOnce(&mut Roster) -> T) -> Option<T> {
         let mut result = None;
         self.roster.send_if_modified(|roster| {
@@ -106,7 +122,8 @@ impl Voting {
         self.roster().is_some_and(|roster| !roster.may_acknowledge(|_, _| false))
     }
 
-    /// Returns the backends that they wait for.
+    /// Returns the backends that must have a write before this leader acknowledges it: the stores
+    /// that are in sync, and those that are joining them.
     pub fn awaited_backends(&self) -> Vec<BackendId> {
         self.roster().iter().flat_map(|roster| roster.awaited()).map(|(_, id)| id.clone()).collect()
     }
@@ -116,15 +133,19 @@ impl Voting {
         self.roster().map(|roster| roster.in_sync.clone()).unwrap_or_default()
     }
 
+    /// Returns the stores that the leader is bringing up to date, each with the error of its last
+    /// failed attempt.
     pub fn filling(&self) -> BTreeMap<BackendId, Option<String>> {
         self.filling.lock().clone()
     }
 
+    /// Returns the reason why the leader cannot acknowledge writes, if there is one.
     pub fn obstacle(&self) -> Option<String> {
         self.obstacle.lock().clone()
     }
 
-    /// Returns whether the other members would be no majority of the other voters.
+    /// Returns whether the in-sync set depends on backend `id`: without it, the remaining members
+    /// would not be a majority of the remaining voters. Always false unless this session leads.
     pub fn needs(&self, id: &BackendId) -> bool {
         self.roster().is_some_and(|roster| {
             let mut set = roster.set.clone();

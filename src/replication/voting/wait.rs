@@ -1,4 +1,7 @@
-//! The part of an acknowledgement that waits for the in-sync set, whatever `on_degraded` says.
+//! The part of an acknowledgement that waits for the in-sync set.
+//!
+//! A failover may load from any member of the set, so a write must be on all of them before it is
+//! acknowledged. Unlike the policy's level, this requirement is not relaxed by `on_degraded`.
 
 use std::time::{Duration, Instant};
 
@@ -16,6 +19,7 @@ const STRAGGLER_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a write waits while too few stores are in sync.
 const OBSTACLE_PATIENCE: Duration = Duration::from_secs(15);
 
+/// Returns whether `record` lists a replica on backend `id` that currently counts as good.
 pub(crate) fn has_good_copy(record: &ContentRecord, id: &BackendId, locations: &Locations) -> bool {
     let mut copies = record.copies.iter().filter(|copy| copy.backend == *id);
     copies.any(|copy| matches!(locations.standing(copy), Some((_, Standing::Good))))
@@ -32,9 +36,9 @@ pub(crate) struct VoterWait<'w> {
     registry: &'w Registry,
     policy: &'w Policy,
     started: Instant,
-    /// Since when a majority has the write.
+    /// When a majority of the voters was first seen to have the write.
     on_majority: Option<Instant>,
-    /// Since when too few stores are in sync.
+    /// When too few stores began to be in sync, if that is still so.
     blocked: Option<Instant>,
 }
 
@@ -43,7 +47,8 @@ impl<'w> VoterWait<'w> {
         Self { registry, policy, started: registry.voting.now(), on_majority: None, blocked: None }
     }
 
-    /// Fails if the policy keeps file data off a member.
+    /// Fails if the policy excludes a member of the in-sync set, which could then never get the
+    /// write.
     pub fn refuse_exclusion(&self) -> Result<()> {
         if self.policy.level == Level::LocalDurability {
             return Ok(());

@@ -25,6 +25,7 @@ pub(super) fn free_share(capacity: u64) -> u64 {
     (capacity / 20).min(2 << 30)
 }
 
+/// The signals between the evictor and the threads that wait for space.
 #[derive(Default)]
 struct Eviction {
     /// The last pass found nothing to evict.
@@ -45,7 +46,8 @@ struct ReadTimes {
     older: HashMap<[u8; 16], u64>,
 }
 
-/// The disk budget. Its locks are taken last.
+/// The size limit of a cache, and the state with which the evictor enforces it. Its locks are taken
+/// after all others.
 pub(crate) struct Budget {
     configured: u64,
     /// The configured size, or less if the disk had no space for it at the last pass.
@@ -85,6 +87,8 @@ impl Budget {
         self.bytes.load(Ordering::Relaxed)
     }
 
+    /// Lowers the effective size if the disk lacks the space for the configured one, or raises it
+    /// again.
     pub fn fit_to_disk(&self, usage: &StoreUsage) {
         let usable = usage.used_bytes.saturating_add(usage.available_bytes);
         let usable = usable.saturating_sub(free_share(usage.capacity_bytes));

@@ -45,6 +45,7 @@ fn read_entries(path: &Path) -> HashSet<Entry> {
     bytes.as_chunks().0.iter().copied().take(GENERATION_ENTRIES).collect()
 }
 
+/// The entries in two generations. When the newer one is full, it replaces the older one.
 struct Generations {
     newer: HashSet<Entry>,
     older: HashSet<Entry>,
@@ -52,6 +53,7 @@ struct Generations {
     log: Option<File>,
 }
 
+/// The set of recently downloaded blocks, which is kept in memory and in two files.
 pub(crate) struct Downloads {
     directory: PathBuf,
     generations: Mutex<Generations>,
@@ -65,13 +67,15 @@ impl Downloads {
         Self { directory: directory.to_owned(), generations }
     }
 
+    /// Returns whether the copy of `block` in `pack` is known to have come from a backend.
     pub fn contains(&self, block: &Cid, pack: SegmentId) -> bool {
         let entry = &entry(block, pack);
         let generations = self.generations.lock();
         generations.newer.contains(entry) || generations.older.contains(entry)
     }
 
-    /// After a failure, the entry is forgotten at the next mount.
+    /// Records that the copy of `block` in `pack` came from a backend. If the file cannot be
+    /// written, the entry lasts only until the next mount.
     pub fn add(&self, block: &Cid, pack: SegmentId) -> io::Result<()> {
         let entry = entry(block, pack);
         let path = self.directory.join(NEWER_FILE);

@@ -36,18 +36,22 @@ type Slot = Arc<Mutex<Option<Bytes>>>;
 /// How far a verified location is trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Trust {
-    /// It had the right bytes, so it need not be stored again. A reader still checks it.
+    /// The location had the right bytes, so the block need not be stored again. A reader still
+    /// checks it.
     Stored,
-    /// A reader has checked it, so parts of it may be read without the rest.
+    /// A reader has checked the block, so parts of it may be read without the rest.
     Read,
 }
 
+/// Saves repeated reads of small blocks, and repeated hashing of all blocks.
 pub(crate) struct ReadCache {
-    /// Keyed by location instead of CID, because a block that moved must be verified again.
+    /// The verified blocks. They are keyed by segment and offset instead of CID, because a block
+    /// that has moved must be verified again.
     verified: Cache<(SegmentId, u64), Trust>,
     /// The locations that failed their hash. Their checksums are no longer trusted.
     corrupt: Cache<(SegmentId, u64), ()>,
     blocks: Cache<Cid, Bytes, ByteWeighter>,
+    /// The large blocks that were read most recently; see [`ReadCache::streamed`].
     streamed: Mutex<VecDeque<(Cid, Slot)>>,
 }
 
@@ -75,7 +79,7 @@ impl ReadCache {
         self.verified.get(&(location.segment, location.offset)) == Some(Trust::Read)
     }
 
-    /// Never lowers the trust.
+    /// Records that the block at `location` was verified. Never lowers an existing trust.
     pub fn set_verified(&self, location: &Location, trust: Trust) {
         let key = (location.segment, location.offset);
         if self.verified.get(&key) < Some(trust) {

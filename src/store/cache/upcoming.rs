@@ -16,7 +16,8 @@ use crate::types::Cid;
 pub(crate) struct UpcomingLeaves(Mutex<VecDeque<(Range<u64>, Cid)>>);
 
 impl UpcomingLeaves {
-    /// Adds a leaf. One that does not lie behind the others begins a new sequence.
+    /// Adds a leaf that the reader will need. A leaf that does not follow the others in the file
+    /// begins a new sequence.
     pub fn push(&self, range: Range<u64>, leaf: Cid) {
         let mut leaves = self.0.lock();
         if leaves.back().is_some_and(|(last, _)| range.start < last.start) {

@@ -21,10 +21,12 @@ impl RecentBlocks {
         Self { current: MarkSet::new(u64::MAX, RECENT_BYTES), previous: None, generation: 0 }
     }
 
+    /// Records that a block was written or looked up.
     pub fn touch(&self, cid: &Cid) {
         self.current.insert(cid);
     }
 
+    /// Returns whether a block may have been used recently. False positives are possible.
     pub fn contains(&self, cid: &Cid) -> bool {
         self.current.contains(cid) || self.previous.as_ref().is_some_and(|set| set.contains(cid))
     }

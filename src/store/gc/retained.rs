@@ -1,4 +1,7 @@
-//! Blocks that no content refers to, and that every collection keeps while their user needs them.
+//! Protects individual blocks from garbage collection although no content refers to them.
+//!
+//! A caller gets a [`RetainedBlocks`] guard, and every collection keeps its blocks until it is
+//! dropped.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -9,7 +12,7 @@ use parking_lot::Mutex;
 use crate::store::local::LocalStore;
 use crate::types::Cid;
 
-/// The number of guards for each block. Its lock is taken last.
+/// The number of [`RetainedBlocks`] guards for each block. Its lock is taken after all others.
 #[derive(Default)]
 pub(crate) struct RetainCounts(Mutex<HashMap<Cid, u32>>);
 
@@ -41,7 +44,8 @@ impl Drop for RetainedBlocks {
 }
 
 impl LocalStore {
-    /// Keeps those of `blocks` that are found or stored after this call.
+    /// Protects `blocks` until the guard is dropped. A block is safe only if it is found or stored
+    /// after this call, because a running pass may already have dropped it.
     pub(crate) fn retain(&self, blocks: Vec<Cid>) -> RetainedBlocks {
         let mut counts = self.retained.0.lock();
         for block in &blocks {

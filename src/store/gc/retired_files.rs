@@ -1,4 +1,8 @@
 //! Removes retired staging files once no durable record names them.
+//!
+//! A *retired* staging file has been discarded, but a crash could still restore the metadata record
+//! that refers to it. The thread that persists the metadata uses these methods to remove such files
+//! afterwards.
 
 use std::sync::Arc;
 

@@ -62,13 +62,14 @@ fn begin_section(out: &mut Vec<u8>, cid: &[u8], len: usize) {
     out.extend(cid);
 }
 
+/// A pack that is still being appended to, or that is full and not yet synced.
 struct OpenPack {
     id: SegmentId,
     path: PathBuf,
     file: Arc<dyn DiskFile>,
     len: u64,
     reserved: u64,
-    /// The directory entry is durable.
+    /// Whether the directory entry is durable.
     named: bool,
 }
 
@@ -155,6 +156,7 @@ impl PackWriter {
         }
     }
 
+    /// Returns the location of a block that has been appended but not yet indexed.
     pub fn pending(&self, cid: &Cid) -> Option<Location> {
         self.pending.lock().get(cid).copied()
     }
@@ -183,8 +185,7 @@ impl PackWriter {
         release_reservation(&pack);
     }
 
-    /// Appends blocks without consulting the index. Blocks that are already pending are skipped
-    /// unless `rewrite` is set. Returns their locations and the ticket to sync.
+    /// Appends blocks without consulting the index. Returns their locations and the ticket to sync.
     pub fn append(&self, blocks: &[&Block], if_pending: IfPending) -> Result<(Vec<Location>, u64)> {
         if blocks.iter().any(|block| block.data.len() > Block::MAX_LEN) {
             return Err(StoreError::TooLarge);

@@ -1,4 +1,7 @@
 //! Sealing, which turns staging files into flat segments without copying them.
+//!
+//! A staging file already holds its leaves at their offsets. Once they are hashed, it only has to
+//! be synced, renamed into the segment directory and entered in the index.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};

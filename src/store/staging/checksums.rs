@@ -12,6 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::store::disk::DiskFile;
 
+/// The number of bytes that one checksum covers.
 const CHUNK: u64 = 64 << 10;
 const CHUNKS_PER_PAGE: u64 = 16;
 /// A sync reads back at most this many changed chunks. A larger change is left to the commit.
@@ -39,18 +40,20 @@ impl Checksum {
     }
 }
 
+/// The checksums of one staging file, by chunk number, and the chunks that have changed since.
 #[derive(Debug, Default)]
 pub(crate) struct Checksums {
     chunks: BTreeMap<u64, Checksum>,
     changed: BTreeSet<u64>,
-    /// Counts from 1, once the file has been recorded.
+    /// The version of the checksums. It counts from 1, once the file has been recorded.
     generation: u64,
-    /// Bytes that the record's checksums cover have been overwritten.
+    /// Whether bytes that the record's checksums cover have been overwritten.
     is_overwritten: bool,
 }
 
 impl Checksums {
-    /// Must be called before `range` of the file changes.
+    /// Notes that `range` of the file is about to change. It must be called before the change is
+    /// made.
     pub(super) fn before_change(&mut self, file: &dyn DiskFile, range: &Range<u64>) {
         let chunks = range.start / CHUNK..range.end.div_ceil(CHUNK);
         let stale: Vec<u64> = (self.chunks.range(chunks.clone()))

@@ -301,17 +301,19 @@ impl FrozenReaders {
         }
     }
 
-    /// Must be called before `range` is written.
+    /// Saves the old data of `range` for each reader. It must be called before the range is
+    /// written.
     pub fn before_write(&self, range: &Range<u64>) {
         self.each(|reader, saved| reader.save(saved, range.clone()));
     }
 
-    /// Must be called before `range` is punched out or truncated away.
+    /// Saves the old data of `range` for each reader. It must be called before the range is punched
+    /// out or truncated away.
     pub fn before_discard(&self, range: &Range<u64>) {
         self.each(|reader, saved| reader.save_data(saved, range.clone()));
     }
 
-    /// Must be called before the file is removed.
+    /// Keeps the file readable for each reader. It must be called before the file is removed.
     pub fn before_removal(&self) {
         self.each(|reader, saved| {
             saved.permits.push(PinPermit::acquire()?);

@@ -1,5 +1,9 @@
 //! Staging: the changed bytes of files that are being written. A small file stays in memory. A
 //! larger one becomes a sparse file that overlays its last committed content.
+//!
+//! That content is the *base*. An `fsync` stores a *record* in the metadata, which names the
+//! staging file and says which of its pages replace the base. A commit hashes the changed leaves,
+//! and *seals* the file as a segment.
 
 mod backing_file;
 pub(super) mod base;

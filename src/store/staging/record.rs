@@ -28,6 +28,7 @@ pub enum StagedPages {
     Changed(Vec<(u64, Vec<u8>)>),
 }
 
+/// A staging's view of its metadata record, from which the next update is computed.
 #[derive(Default)]
 pub(crate) struct Record {
     /// A copy of the record's pages, with inlined file data left empty. Reading them from the
@@ -51,6 +52,7 @@ struct Tail {
 }
 
 impl Record {
+    /// Returns the size up to which a file is inlined in its record.
     pub fn row_limit(&self) -> usize {
         if self.allows_large_row && self.pages.is_empty() { LARGE_ROW_BYTES } else { ROW_BYTES }
     }

@@ -14,7 +14,8 @@ use crate::runtime::Shutdown;
 use crate::types::{BackendId, Cid};
 
 const PAGE: usize = 1000;
-/// The checkpoint and a record may have their times from the clocks of different leaders.
+/// The allowance for clock skew, in seconds. A checkpoint and a replica record may have been timed
+/// by different leaders.
 const CLOCK_MARGIN_S: i64 = 600;
 
 /// Returns whether a backend whose newest checkpoint is in `heads` lacks a replica that is recorded.

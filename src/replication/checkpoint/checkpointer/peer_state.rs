@@ -1,4 +1,7 @@
-//! The checkpointer's per-backend state.
+//! What the checkpointer knows about each backend.
+//!
+//! A backend's publisher thread updates this state. Callers that wait for a checkpoint read it, and
+//! leave their requests for the publisher in it.
 
 use std::sync::{Arc, Weak};
 
@@ -6,7 +9,7 @@ use crate::backends::Backend;
 use crate::replication::history::BackendNote;
 use crate::runtime::Cancel;
 
-/// Uploads in a row, each after the backend has returned, that still count as progress.
+/// The number of consecutive unfinished uploads that still count as progress.
 const MAX_UNFINISHED_UPLOADS: u32 = 3;
 
 /// One uninterrupted period in which a backend is open and reachable.
@@ -27,27 +30,29 @@ impl ReachablePeriod {
 pub(super) enum ReserveUse {
     #[default]
     Forbidden,
-    /// Garbage collection waits for the checkpoint.
+    /// The reserve may be used, because garbage collection waits for the checkpoint.
     Allowed,
-    /// It did not fit even so, and an alarm says that.
+    /// The checkpoint did not fit even with the reserve, and an alarm reports that.
     Insufficient,
 }
 
+/// The checkpointer's state of one backend. To *reconcile* a backend is to check its identity and
+/// its newest checkpoint, which must happen before anything is published to it.
 #[derive(Clone, Default)]
 pub(super) struct Peer {
-    /// A copy of the stored note.
+    /// A copy of what the metadata stores about the backend's last known state.
     pub note: BackendNote,
     /// Counts requests to reconcile.
     pub requested: u64,
     /// The period in which the backend was last reconciled, and the request that this served.
     pub reconciled: Option<(ReachablePeriod, u64)>,
-    /// The last attempt to reconcile or publish failed.
+    /// Whether the last attempt to reconcile or publish failed.
     pub failed: bool,
-    /// The backend's head is newer than this read-only session's.
+    /// Whether the backend's head is newer than that of this read-only session.
     pub ahead: bool,
     /// Requests a claim check unless one ran recently. The publisher clears this.
     pub claim_wanted: bool,
-    /// Has a reference while the publisher uploads the files of a checkpoint.
+    /// Refers to the token of [`Peer::begin_upload`], which lives as long as the upload does.
     pub upload: Weak<()>,
     /// The uploads that have begun since the last successful one.
     pub unfinished_uploads: u32,
@@ -55,15 +60,16 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// Retries after a failure do not count, because they may never end. A backend that refuses only
-    /// writes returns after each of them, so its return counts only a few times.
+    /// Returns whether an upload is running that is worth waiting for. A retry after a failure is
+    /// not, because retries may never end. A backend that refuses only writes seems to recover
+    /// after each failure, so only its first few uploads count.
     pub fn is_uploading(&self) -> bool {
         self.upload.strong_count() > 0
             && !self.failed
             && self.unfinished_uploads <= MAX_UNFINISHED_UPLOADS
     }
 
-    /// Returns the token of a new upload, which lasts until that is dropped.
+    /// Notes the start of an upload, which counts as running until the returned token is dropped.
     pub fn begin_upload(&mut self) -> Arc<()> {
         let token = Arc::new(());
         self.upload = Arc::downgrade(&token);

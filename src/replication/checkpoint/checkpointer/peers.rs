@@ -24,7 +24,7 @@ const RELEASE_DEADLINE: Duration = Duration::from_secs(3);
 pub(crate) struct MetadataState {
     /// Backends whose newest checkpoint contains every acknowledged change.
     pub holders: Vec<BackendId>,
-    /// Syncs were acknowledged from the local disk, and no checkpoint has them yet.
+    /// Whether syncs were acknowledged from the local disk that no checkpoint has yet.
     pub local_syncs: bool,
     /// Reachable backends that have not been reconciled since they were opened or came back.
     pub unchecked: Vec<BackendId>,
@@ -33,6 +33,7 @@ pub(crate) struct MetadataState {
 }
 
 impl Checkpointer {
+    /// Returns a copy of a backend's state.
     pub(super) fn peer(&self, id: &BackendId) -> Peer {
         self.state.lock().peers.get(id).cloned().unwrap_or_default()
     }

@@ -50,7 +50,7 @@ pub(super) struct Publisher<'c> {
     reconciled_at: Option<Instant>,
     polled_at: Instant,
     published_at: Option<Instant>,
-    /// The present step may use the space that the backend has reserved.
+    /// Whether the present step may use the space that the backend has reserved.
     uses_reserve: bool,
 }
 
@@ -416,8 +416,8 @@ impl<'c> Publisher<'c> {
         Ok(is_suspect)
     }
 
-    /// For a backend that a leader sees for the first time. One with the newest checkpoint is no
-    /// older than the records.
+    /// Returns whether a backend that this leader sees for the first time lacks replicas that an
+    /// earlier leader recorded. A backend with the newest checkpoint is no older than the records.
     fn has_lost_copies(&self, source: &Source<'_>, heads: &Heads) -> Result<bool> {
         let Checkpointer { namespace, shutdown, .. } = self.checkpointer;
         let newest = self.checkpointer.newest().map_or(0, |(manifest, _)| manifest.sequence);

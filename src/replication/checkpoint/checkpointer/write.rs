@@ -20,7 +20,8 @@ use crate::runtime::failpoint;
 use crate::telemetry;
 use crate::types::{Cid, cid};
 
-/// Keeps a manifest within one block, whatever the settings are.
+/// The limit on the deltas of a manifest, which keeps it within one block whatever the settings
+/// are.
 const MAX_DELTAS: usize = 4096;
 
 fn sync_dir(dir: &Path) -> std::io::Result<()> {
@@ -64,6 +65,7 @@ impl Checkpointer {
         specs.map(|spec| (spec.id.to_string(), spec.without_auth().url)).collect()
     }
 
+    /// Returns whether the next checkpoint must be a base instead of a delta.
     pub(super) fn needs_base(&self, state: &State) -> bool {
         let Some(manifest) = &state.manifest else { return true };
         if manifest.base.files.is_empty() {
