@@ -199,6 +199,7 @@ fn navigation(title: &str, caller: Option<&Caller>) -> Markup {
     let siblings: Vec<_> = siblings
         .filter(|(path, name)| is_allowed(path) && (*name != CLUSTER || title == CLUSTER))
         .collect();
+
     html! {
         nav aria-label="Sections" {
             @for (name, pages) in TABS.iter().filter(|tab| is_allowed(tab.1[0].0)) {
