@@ -44,6 +44,7 @@ fn canonical(request: &Request) -> Option<String> {
     Some(if query.is_empty() { route } else { format!("{route}?{query}") })
 }
 
+/// Replaces the address of a request to an alias with that of the route it stands for.
 pub(super) async fn rewrite(mut request: Request) -> Result<Request, Problem> {
     if let Some(address) = canonical(&request) {
         let uri = Builder::from(request.uri().clone()).path_and_query(address).build();

@@ -14,7 +14,7 @@ use serde_json::{Map, Value};
 
 use super::auth::{Caller, Role};
 use super::error::{Problem, ProblemCode};
-use super::jobs::{Changed, IdempotencyKey};
+use super::jobs::{ChangeOutcome, IdempotencyKey};
 use super::provider::Provider;
 use crate::protocol::request::{IntoMessage, decode};
 
@@ -101,8 +101,8 @@ impl ChangeRequest {
         let fingerprint = self.fingerprint.as_deref();
         let key = self.key.as_deref().map(|key| IdempotencyKey { key, fingerprint });
         match provider.change(&self.caller, description, request, key).await? {
-            Changed::Done(value) => Ok(Json(respond(decode(value)?)?).into_response()),
-            Changed::Runs(job) => {
+            ChangeOutcome::Done(value) => Ok(Json(respond(decode(value)?)?).into_response()),
+            ChangeOutcome::Running(job) => {
                 let location = format!("/api/jobs/{}", job.id);
                 Ok((StatusCode::ACCEPTED, [(LOCATION, location)], Json(job)).into_response())
             }

@@ -106,11 +106,11 @@ pub(super) struct Jobs {
 
 /// The outcome of submitting a change.
 #[derive(Debug)]
-pub(super) enum Changed {
+pub(super) enum ChangeOutcome {
     /// The change finished with this result.
     Done(Value),
     /// The change is still running as this job.
-    Runs(Box<Job>),
+    Running(Box<Job>),
 }
 
 fn now() -> String {
@@ -291,16 +291,16 @@ impl Jobs {
         description: &str,
         message: Message,
         key: Option<IdempotencyKey<'_>>,
-    ) -> Result<Changed, Problem> {
+    ) -> Result<ChangeOutcome, Problem> {
         let (id, mut ended) = self.begin(handler, caller, description, message, key)?;
         let waited = tokio::time::timeout(SYNC_WAIT, ended.wait_for(Option::is_some)).await;
         match waited.map(|ended| ended.map(|ended| ended.clone())) {
-            Ok(Ok(Some(result))) => Ok(Changed::Done(result?)),
+            Ok(Ok(Some(result))) => Ok(ChangeOutcome::Done(result?)),
             Ok(_) => {
                 let text = "the job was aborted; see daemon.log for the cause";
                 Err(Problem::new(ProblemCode::Failed, text))
             }
-            Err(_) => Ok(Changed::Runs(Box::new(self.get(&id)?))),
+            Err(_) => Ok(ChangeOutcome::Running(Box::new(self.get(&id)?))),
         }
     }
 }
@@ -356,8 +356,8 @@ mod tests {
             )
             .await
         {
-            Ok(Changed::Done(value)) => Ok(value.as_u64().unwrap()),
-            Ok(Changed::Runs(job)) => panic!("{job:?}"),
+            Ok(ChangeOutcome::Done(value)) => Ok(value.as_u64().unwrap()),
+            Ok(ChangeOutcome::Running(job)) => panic!("{job:?}"),
             Err(problem) => Err(problem.code),
         };
         assert_eq!(ask("ann", Command::Stats, Some("k")).await, Ok(0));

@@ -16,7 +16,7 @@ use super::auth::user_tokens::check_change;
 use super::auth::{Access, Auth, Caller};
 use super::error::{Problem, ProblemCode};
 use super::event_watch::EventWatch;
-use super::jobs::{Changed, IdempotencyKey, Job, Jobs};
+use super::jobs::{ChangeOutcome, IdempotencyKey, Job, Jobs};
 use super::response_cache::ResponseCache;
 use super::tus::store::UploadStore;
 use crate::protocol::handler::Handler;
@@ -147,6 +147,7 @@ impl Provider {
         }
     }
 
+    /// Sets the folder by which the dashboard's pages name the volume.
     pub(crate) fn for_folder(self, folder: PathBuf) -> Self {
         Self { folder: Some(folder), ..self }
     }
@@ -235,7 +236,7 @@ impl Provider {
         description: &str,
         request: impl IntoMessage,
         key: Option<IdempotencyKey<'_>>,
-    ) -> Result<Changed, Problem> {
+    ) -> Result<ChangeOutcome, Problem> {
         let message = request.into_message()?.sent_over_http();
         check_change(caller, &message)?;
         self.jobs.change(&self.handler, caller, description, message, key).await

@@ -153,11 +153,12 @@ pub(super) fn mount_containing(path: &Path) -> Result<Option<(PathBuf, Vec<u8>)>
         (Some(parent), Some(name)) => parent.canonicalize().map(|parent| parent.join(name)),
         _ => absolute.canonicalize(),
     };
-    Ok(holder_of(&resolved.unwrap_or(absolute)))
+    Ok(mount_containing_literal(&resolved.unwrap_or(absolute)))
 }
 
-/// Like [`mount_containing`], for an absolute path in which no link is followed.
-pub(super) fn holder_of(absolute: &Path) -> Option<(PathBuf, Vec<u8>)> {
+/// Like [`mount_containing`], but takes an absolute path as it is written, and follows no link in
+/// it.
+pub(super) fn mount_containing_literal(absolute: &Path) -> Option<(PathBuf, Vec<u8>)> {
     let holders = mounts().into_iter().filter_map(|mount| {
         let below = absolute.strip_prefix(&mount.mountpoint).ok()?;
         Some((below, mount))

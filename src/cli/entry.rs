@@ -4,14 +4,14 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use super::args::tree::{ParseError, command, parse};
-use super::exit::finish;
+use super::exit::report_failure;
 use super::verbs::run;
 
 /// Runs `cairn` or `mount.cairn`.
 #[must_use]
 pub fn main() -> ExitCode {
     if let Err(failure) = super::owner::drop_privileges() {
-        return finish(&failure);
+        return report_failure(&failure);
     }
 
     let words: Vec<OsString> = std::env::args_os().collect();
@@ -21,7 +21,7 @@ pub fn main() -> ExitCode {
             match super::mount::helper::translate(&words[1..]) {
                 Ok(Some(words)) => words,
                 Ok(None) => return ExitCode::SUCCESS,
-                Err(failure) => return finish(&failure),
+                Err(failure) => return report_failure(&failure),
             }
         }
         _ => words,
@@ -30,7 +30,7 @@ pub fn main() -> ExitCode {
     super::owner::set_command_line(&words);
     let arguments = match parse(words) {
         Ok(arguments) => arguments,
-        Err(ParseError::Volume(failure)) => return finish(&failure),
+        Err(ParseError::Volume(failure)) => return report_failure(&failure),
         Err(ParseError::Clap(error)) => {
             let code = u8::try_from(error.exit_code()).unwrap_or(2);
             // Ignore write errors: the reader has closed the stream.
@@ -40,13 +40,13 @@ pub fn main() -> ExitCode {
     };
 
     if let Err(error) = crate::types::sha256::check_environment() {
-        return finish(&crate::types::error::usage(error));
+        return report_failure(&crate::types::error::usage(error));
     }
 
     let result = run(arguments, command);
     super::output::print_repeats();
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => finish(&failure),
+        Err(failure) => report_failure(&failure),
     }
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use crate::runtime::Worker;
 use crate::types::error::{Error, ErrorCode, Result, failed};
 
+/// Returns the process's exit code for a kind of failure. Scripts rely on these numbers.
 pub(super) fn exit_code(code: ErrorCode) -> u8 {
     match code {
         ErrorCode::Failed | ErrorCode::Denied => 1,
@@ -18,7 +19,8 @@ pub(super) fn exit_code(code: ErrorCode) -> u8 {
     }
 }
 
-pub(super) fn finish(failure: &Error) -> ExitCode {
+/// Prints a failure to standard error, and returns its exit code.
+pub(super) fn report_failure(failure: &Error) -> ExitCode {
     super::output::print_stderr(format_args!("cairn: {failure}"));
     ExitCode::from(exit_code(failure.code))
 }

@@ -10,12 +10,15 @@ use crate::volume::mountpoint::memory::remembered_volumes;
 use crate::volume::mountpoint::transition::Transition;
 use crate::volume::owner::own_volume;
 
+/// A folder whose files are in one of this user's volumes.
 pub(super) struct Folder {
     pub path: PathBuf,
     pub target: Target,
     pub is_mounted: bool,
 }
 
+/// Returns the folder of a volume. Returns `None` if the volume is another user's, or if it is
+/// neither mounted nor the volume of an adopted folder.
 fn folder_of(volume: PathBuf) -> Option<Folder> {
     // Selecting another user's volume would run the whole command as that user.
     let volume = own_volume(&volume).ok()?;
@@ -32,7 +35,7 @@ fn folder_of(volume: PathBuf) -> Option<Folder> {
     Some(Folder { path, target, is_mounted: false })
 }
 
-/// Returns the folders in the order of their paths.
+/// Returns this user's folders, sorted by path.
 pub(super) fn own_folders() -> Vec<Folder> {
     let volumes: BTreeSet<PathBuf> = remembered_volumes().map(present_volume).collect();
     let mut folders: Vec<Folder> = volumes.into_iter().filter_map(folder_of).collect();

@@ -1,4 +1,7 @@
 //! `cairn restore --to` with a destination outside the volume.
+//!
+//! This process copies the old version from the mount with `cp -a`. The copy is made in a private
+//! directory beside the destination, and is moved there when `cp` has ended.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -149,7 +152,7 @@ impl Staging {
 struct Copied {
     files: u64,
     bytes: u64,
-    /// These were deleted, and are not among the others.
+    /// The number of incomplete files, which were deleted and are not counted in `files`.
     truncated: u64,
 }
 

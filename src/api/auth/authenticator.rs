@@ -146,7 +146,8 @@ impl Auth {
         Ok(secret)
     }
 
-    /// Starts a session, and returns its secret. `token` is the digest of the token that it ends with.
+    /// Starts a session, and returns its secret. `token` is the digest of the token that the client
+    /// signed in with. The session ends when that token becomes invalid.
     pub(super) fn begin(&self, caller: Caller, token: Option<String>) -> Result<Secret> {
         let secret = secret("session")?;
         let now = self.clock.now();

@@ -13,20 +13,23 @@ use crate::types::cid::sha256;
 
 /// A key expires when it has not been used for this time.
 const IDLE_LIMIT: Duration = Duration::from_mins(15);
+/// Maximum number of keys. A further key evicts the one that was added first.
 const CAPACITY: usize = 64;
 
-/// The digest of the token or session that authenticated a request.
+/// Identifies the client that a key belongs to, by the digest of its token or session secret.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Holder([u8; 32]);
+pub(crate) struct KeyHolder([u8; 32]);
 
-impl Holder {
+impl KeyHolder {
+    /// Identifies a request by its bearer token, or else by its session.
     pub fn of(headers: &HeaderMap, session: Option<&str>) -> Self {
         Self(sha256(bearer_token(headers).or(session).unwrap_or_default().as_bytes()))
     }
 }
 
+/// The key of the backup target at `location`, which `holder` has supplied.
 struct Unlocked {
-    holder: Holder,
+    holder: KeyHolder,
     location: String,
     key: TypedKey,
     last_used: Instant,
@@ -37,7 +40,8 @@ struct Unlocked {
 pub(crate) struct BackupKeys(Mutex<VecDeque<Unlocked>>);
 
 impl BackupKeys {
-    pub fn get(&self, holder: Holder, location: &str, now: Instant) -> Option<TypedKey> {
+    /// Returns the key that `holder` has supplied for a target, and postpones its expiry.
+    pub fn get(&self, holder: KeyHolder, location: &str, now: Instant) -> Option<TypedKey> {
         let mut keys = self.0.lock();
         keys.retain(|entry| now.duration_since(entry.last_used) < IDLE_LIMIT);
         let unlocked =
@@ -46,7 +50,8 @@ impl BackupKeys {
         Some(unlocked.key.clone())
     }
 
-    pub fn insert(&self, holder: Holder, location: String, key: TypedKey, now: Instant) {
+    /// Stores a key, in place of any that `holder` has supplied for that target before.
+    pub fn insert(&self, holder: KeyHolder, location: String, key: TypedKey, now: Instant) {
         let mut keys = self.0.lock();
         keys.retain(|entry| entry.holder != holder || entry.location != location);
         keys.push_front(Unlocked { holder, location, key, last_used: now });
@@ -54,7 +59,7 @@ impl BackupKeys {
     }
 
     /// Forgets all keys of a holder.
-    pub fn forget(&self, holder: Holder) {
+    pub fn forget(&self, holder: KeyHolder) {
         self.0.lock().retain(|entry| entry.holder != holder);
     }
 }
@@ -66,7 +71,7 @@ mod tests {
     #[test]
     fn unused_key_expires() {
         let keys = BackupKeys::default();
-        let holder = Holder([1; 32]);
+        let holder = KeyHolder([1; 32]);
         let start = Instant::now();
         keys.insert(holder, "/usb".into(), TypedKey::Passphrase("words".into()), start);
         assert!(keys.get(holder, "/other", start).is_none());

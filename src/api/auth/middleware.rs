@@ -91,7 +91,10 @@ pub(crate) fn session_cookie<'h>(headers: &'h HeaderMap, cookie: &str) -> Option
 }
 
 /// Authenticates the request. Returns the caller and whether it used a browser session.
-fn caller(provider: &Provider, headers: &HeaderMap) -> Result<Option<(Caller, bool)>, Problem> {
+fn authenticate(
+    provider: &Provider,
+    headers: &HeaderMap,
+) -> Result<Option<(Caller, bool)>, Problem> {
     if headers.contains_key(AUTHORIZATION) {
         let Some(token) = bearer_token(headers) else { return Ok(None) };
         return Ok(provider.auth.of_token(token)?.map(|caller| (caller, false)));
@@ -140,7 +143,7 @@ async fn authorize(
         return Ok(next.run(request).await);
     }
 
-    let Some((caller, is_browser)) = caller(provider, headers)? else {
+    let Some((caller, is_browser)) = authenticate(provider, headers)? else {
         let text = "authentication required: the token or session is missing, invalid or expired";
         return Err(Problem::new(ProblemCode::Unauthenticated, text));
     };

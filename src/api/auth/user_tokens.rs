@@ -28,11 +28,14 @@ const READS: [&str; 18] = [
     "/file",
     "/metrics",
 ];
+/// Path prefixes that are allowed like [`READS`].
 const READS_BELOW: [&str; 2] = ["/api/jobs/", "/api/replication/backends/"];
 /// Routes allowed for every method. [`check_change`] further restricts the operations.
 const ALL_METHODS: [&str; 3] = ["/api/replication/operation", "/api/uploads", "/files"];
+/// Path prefixes that are allowed like [`ALL_METHODS`].
 const ALL_METHODS_BELOW: [&str; 3] = ["/api/files/", "/api/uploads/", "/files/"];
 
+/// Fails if the caller is bound to a user and the request is not `allowed` for such callers.
 fn check(caller: &Caller, allowed: bool) -> Result<(), Problem> {
     let Some(user) = &caller.user else { return Ok(()) };
     if allowed {
@@ -44,6 +47,7 @@ fn check(caller: &Caller, allowed: bool) -> Result<(), Problem> {
         .hint("use a token that was created without --user, or read files at /api/files/PATH"))
 }
 
+/// Fails if the caller is bound to a user, and the route is in none of the lists above.
 pub(crate) fn check_route(caller: &Caller, method: &Method, path: &str) -> Result<(), Problem> {
     let listed = |exact: &[&str], below: &[&str]| {
         exact.contains(&path) || below.iter().any(|prefix| path.starts_with(prefix))
@@ -52,7 +56,8 @@ pub(crate) fn check_route(caller: &Caller, method: &Method, path: &str) -> Resul
     check(caller, listed(&ALL_METHODS, &ALL_METHODS_BELOW) || reads && listed(&READS, &READS_BELOW))
 }
 
-/// Allows maintenance that names no file and sends data to no new backend.
+/// Fails if the caller is bound to a user, unless the change is maintenance that names no file and
+/// sends data to no new backend.
 pub(crate) fn check_change(caller: &Caller, message: &Message) -> Result<(), Problem> {
     check(caller, message.is_open_to_user_tokens())
 }

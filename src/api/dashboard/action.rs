@@ -1,4 +1,7 @@
 //! The changes that the dashboard can request.
+//!
+//! A form names an action, and the action runs as a job. The table below gives each action the role
+//! that it requires and the words by which pages and job lists refer to it.
 
 use crate::api::auth::Role;
 

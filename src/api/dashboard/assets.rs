@@ -15,38 +15,54 @@ use crate::types::hex;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// Name, media type and content of each asset.
-const FILES: &[(&str, &str, &str)] = &[
-    ("style.css", "text/css; charset=utf-8", include_str!("assets/style.css")),
-    ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
-    ("live.js", SCRIPT, include_str!("assets/live.js")),
-    ("choose.js", SCRIPT, include_str!("assets/choose.js")),
-    ("upload.js", SCRIPT, include_str!("assets/upload.js")),
+/// A file that is served at `/assets/NAME`.
+struct Asset {
+    name: &'static str,
+    media_type: &'static str,
+    content: &'static str,
+}
+
+const FILES: &[Asset] = &[
+    Asset {
+        name: "style.css",
+        media_type: "text/css; charset=utf-8",
+        content: include_str!("assets/style.css"),
+    },
+    Asset {
+        name: "icon.svg",
+        media_type: "image/svg+xml",
+        content: include_str!("assets/icon.svg"),
+    },
+    Asset { name: "live.js", media_type: SCRIPT, content: include_str!("assets/live.js") },
+    Asset { name: "choose.js", media_type: SCRIPT, content: include_str!("assets/choose.js") },
+    Asset { name: "upload.js", media_type: SCRIPT, content: include_str!("assets/upload.js") },
 ];
 
 /// URL of the stylesheet.
-pub(super) static STYLE: LazyLock<String> = LazyLock::new(|| address("style.css"));
+pub(super) static STYLE: LazyLock<String> = LazyLock::new(|| versioned_url("style.css"));
 /// URL of the icon.
-pub(super) static ICON: LazyLock<String> = LazyLock::new(|| address("icon.svg"));
+pub(super) static ICON: LazyLock<String> = LazyLock::new(|| versioned_url("icon.svg"));
 /// URLs of all scripts.
 pub(super) static SCRIPTS: LazyLock<Vec<String>> = LazyLock::new(|| {
-    let scripts = FILES.iter().filter(|(_, kind, _)| *kind == SCRIPT);
-    scripts.map(|(name, ..)| address(name)).collect()
+    let scripts = FILES.iter().filter(|asset| asset.media_type == SCRIPT);
+    scripts.map(|script| versioned_url(script.name)).collect()
 });
 
-fn address(name: &str) -> String {
-    let asset = FILES.iter().find(|(known, ..)| *known == name);
+/// Returns the URL of an asset, with the hash of its content as the query.
+fn versioned_url(name: &str) -> String {
+    let asset = FILES.iter().find(|asset| asset.name == name);
     debug_assert!(asset.is_some(), "no asset is named {name}");
-    let bytes = asset.map_or("", |(.., content)| *content);
+    let bytes = asset.map_or("", |asset| asset.content);
     let hash = hex(&sha256(bytes.as_bytes())[..6]);
     format!("/assets/{name}?{hash}")
 }
 
 /// Serves `GET /assets/NAME`.
 pub(super) async fn asset(PathParam(name): PathParam) -> Response {
-    let Some((_, kind, bytes)) = FILES.iter().find(|(known, ..)| *known == name) else {
+    let Some(asset) = FILES.iter().find(|asset| asset.name == name) else {
         return Problem::new(ProblemCode::NotFound, "asset not found").into_response();
     };
     let cache_control = "public, max-age=31536000, immutable";
-    ([(CONTENT_TYPE, *kind), (CACHE_CONTROL, cache_control)], *bytes).into_response()
+    ([(CONTENT_TYPE, asset.media_type), (CACHE_CONTROL, cache_control)], asset.content)
+        .into_response()
 }

@@ -24,7 +24,7 @@ pub(super) struct Line<'a> {
 
 /// The time axis shared by all charts on a page.
 #[derive(Clone, Copy)]
-pub(super) struct Frame {
+pub(super) struct TimeAxis {
     pub from: i64,
     pub to: i64,
     /// Seconds between points. A gap of more than two steps breaks the line.
@@ -36,7 +36,7 @@ fn share(part: i64, total: i64) -> f64 {
     part as f64 / total.max(1) as f64
 }
 
-impl Frame {
+impl TimeAxis {
     fn path(&self, points: &[(i64, f64)], scale: f64) -> String {
         debug_assert!(scale > 0.0, "a scale of zero gives no coordinates");
         let mut path = String::new();
@@ -127,8 +127,8 @@ mod tests {
 
     #[test]
     fn line_breaks_at_gaps() {
-        let frame = Frame { from: 0, to: 1000, step: 10 };
-        let path = frame.path(&[(0, 0.0), (10, 5.0), (500, 10.0)], 10.0);
+        let axis = TimeAxis { from: 0, to: 1000, step: 10 };
+        let path = axis.path(&[(0, 0.0), (10, 5.0), (500, 10.0)], 10.0);
         assert_eq!(path, "M0.0 200.0h0L10.0 100.0M500.0 0.0h0");
     }
 

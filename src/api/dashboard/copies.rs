@@ -8,8 +8,8 @@ use crate::protocol::operations::pins::{Copy, Pin};
 use crate::protocol::operations::status::volume::Location;
 use crate::replication::{BackendState, CopyStatus};
 
-/// The ids of the unreachable backends. Their copies keep their recorded state, and count toward
-/// policies during the grace period, but cannot be read.
+/// The IDs of the unreachable backends. A copy on such a backend keeps its recorded state, and
+/// counts toward its policy during the grace period, but cannot be read.
 pub(super) struct Outages(Vec<String>);
 
 /// How the state of a copy is shown.
@@ -19,6 +19,7 @@ struct Style {
     label: &'static str,
 }
 
+/// Returns whether the copy is recorded as present, whether or not it has been verified.
 fn is_stored(copy: &Copy) -> bool {
     use CopyStatus::{Claimed, Draining, Stale, Verified};
     matches!(copy.state, Verified | Claimed | Stale | Draining)
@@ -34,6 +35,7 @@ impl Outages {
         &self.0
     }
 
+    /// Returns whether the copy is stored on an unreachable backend.
     fn affects(&self, copy: &Copy) -> bool {
         is_stored(copy) && copy.backend.as_ref().is_some_and(|id| self.0.contains(id))
     }

@@ -1,4 +1,7 @@
 //! The values of a form, and the errors found in them.
+//!
+//! A handler reads the submitted values from [`Fields`] and marks the invalid ones there. It then
+//! renders the form again from the same value, so the user sees their input beside each error.
 
 use axum::Form;
 use axum::extract::{FromRequest, Request};

@@ -1,4 +1,7 @@
 //! Describes the result of a job in sentences, on the page that started it.
+//!
+//! After a form has run a change, the browser is redirected to a page whose URL names the job. This
+//! file turns the job's progress, its error or its JSON response into the notice on that page.
 
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;
@@ -119,7 +122,7 @@ fn failure(job: &Job) -> Markup {
 }
 
 /// Decodes the job's response as the type that `describe` takes.
-fn with<R: DeserializeOwned, O: Into<Outcome>>(
+fn outcome_of<R: DeserializeOwned, O: Into<Outcome>>(
     job: &Job,
     describe: impl FnOnce(&R) -> O,
 ) -> Option<Outcome> {
@@ -127,113 +130,116 @@ fn with<R: DeserializeOwned, O: Into<Outcome>>(
     Some(describe(&response).into())
 }
 
-/// Returns `None` for a job that the dashboard did not start.
+/// Describes the response of a finished job. Returns `None` if the dashboard did not start the job,
+/// or if its response cannot be decoded.
 fn describe(job: &Job) -> Option<Outcome> {
     match Action::from_label(&job.what)? {
-        Action::CreateFolder => {
-            with(job, |response: &EditedFiles| format!("Created the folder {}.", response.path))
-        }
-        Action::Rename => with(job, |response: &EditedFiles| {
+        Action::CreateFolder => outcome_of(job, |response: &EditedFiles| {
+            format!("Created the folder {}.", response.path)
+        }),
+        Action::Rename => outcome_of(job, |response: &EditedFiles| {
             format!("Renamed {} to {}.", response.path, response.to.as_deref().unwrap_or_default())
         }),
-        Action::PromoteNode => with(job, |response: &Promoted| {
+        Action::PromoteNode => outcome_of(job, |response: &Promoted| {
             format!("Node {} is the leader, in epoch {}.", response.leader, response.epoch)
         }),
-        Action::RemoveNode => {
-            with(job, |response: &Left| format!("Node {} has left the cluster.", response.node))
-        }
-        Action::Delete => with(job, deleted),
-        Action::Replicate => with(job, replicated),
-        Action::Verify => with(job, verified),
-        Action::Retry => with(job, |response: &PinsRetried| match response.contents {
+        Action::RemoveNode => outcome_of(job, |response: &Left| {
+            format!("Node {} has left the cluster.", response.node)
+        }),
+        Action::Delete => outcome_of(job, deleted),
+        Action::Replicate => outcome_of(job, replicated),
+        Action::Verify => outcome_of(job, verified),
+        Action::Retry => outcome_of(job, |response: &PinsRetried| match response.contents {
             0 => "Nothing was waiting for a retry.".to_owned(),
             count => format!("Retrying {} now.", pins(count)),
         }),
-        Action::Postpone => with(job, |response: &PinsCancelled| match response.cancelled {
+        Action::Postpone => outcome_of(job, |response: &PinsCancelled| match response.cancelled {
             0 => "Nothing was postponed: no selected pin is waiting for copies.".to_owned(),
             count => format!("Postponed the replication of {} for a day.", pins(count)),
         }),
-        Action::Unpin => with(job, unpinned),
-        Action::CountFiles => with(job, reports::map),
-        Action::Pause => with(job, |response: &QueuePauses| format!("Paused {}.", scope(response))),
-        Action::Resume => {
-            with(job, |response: &QueuePauses| format!("Resumed {}.", scope(response)))
+        Action::Unpin => outcome_of(job, unpinned),
+        Action::CountFiles => outcome_of(job, reports::map),
+        Action::Pause => {
+            outcome_of(job, |response: &QueuePauses| format!("Paused {}.", scope(response)))
         }
-        Action::Heal => with(job, healed),
-        Action::Checkpoint => with(job, checkpointed),
-        Action::TestBackend => with(job, tested),
-        Action::AddBackend => with(job, added),
-        Action::SetBackend => with(job, |response: &ChangedBackend| {
+        Action::Resume => {
+            outcome_of(job, |response: &QueuePauses| format!("Resumed {}.", scope(response)))
+        }
+        Action::Heal => outcome_of(job, healed),
+        Action::Checkpoint => outcome_of(job, checkpointed),
+        Action::TestBackend => outcome_of(job, tested),
+        Action::AddBackend => outcome_of(job, added),
+        Action::SetBackend => outcome_of(job, |response: &ChangedBackend| {
             let text = match response.changed.len() {
                 0 => format!("The settings of {} are unchanged.", response.id),
                 _ => format!("Saved the settings of {}.", response.id),
             };
             Outcome::from(text).warn(response.warning.clone())
         }),
-        Action::RecoverBackend => with(job, recovered),
-        Action::EjectBackend => with(job, ejected),
-        Action::SetReadOnly => with(job, |response: &ReadOnlyState| {
+        Action::RecoverBackend => outcome_of(job, recovered),
+        Action::EjectBackend => outcome_of(job, ejected),
+        Action::SetReadOnly => outcome_of(job, |response: &ReadOnlyState| {
             format!(
                 "{} is now {}.",
                 response.id,
                 if response.read_only { "read-only" } else { "writable" }
             )
         }),
-        Action::Drain => with(job, drained),
-        Action::RemoveBackend => with(job, removed),
-        Action::SimulateLoss => with(job, |report: &LossReport| Outcome {
+        Action::Drain => outcome_of(job, drained),
+        Action::RemoveBackend => outcome_of(job, removed),
+        Action::SimulateLoss => outcome_of(job, |report: &LossReport| Outcome {
             is_alarming: report.lost.contents + report.uncertain.contents > 0,
             ..Outcome::from(reports::loss(report))
         }),
-        Action::Rebalance => with(job, rebalanced),
-        Action::SetPolicy | Action::PreviewPolicy => with(job, policy_set),
-        Action::DefinePolicy => with(job, |response: &DefinedPolicy| {
+        Action::Rebalance => outcome_of(job, rebalanced),
+        Action::SetPolicy | Action::PreviewPolicy => outcome_of(job, policy_set),
+        Action::DefinePolicy => outcome_of(job, |response: &DefinedPolicy| {
             Outcome::from(format!("Saved the policy {}.", response.name))
                 .warn(unknown_backends(&response.unknown_backends))
         }),
-        Action::RemovePolicy => {
-            with(job, |response: &RemovedPolicy| format!("Removed the policy {}.", response.name))
-        }
-        Action::SetSettings => with(job, |response: &ChangedSettings| {
+        Action::RemovePolicy => outcome_of(job, |response: &RemovedPolicy| {
+            format!("Removed the policy {}.", response.name)
+        }),
+        Action::SetSettings => outcome_of(job, |response: &ChangedSettings| {
             let later = response.at_next_mount.iter();
             Outcome::from("Saved the settings.".to_owned())
                 .warn(later.map(|key| format!("`{key}` takes effect at the next mount.")))
                 .warn(response.warning.clone())
         }),
-        Action::CreateSnapshot => with(job, |response: &Snapshot| {
+        Action::CreateSnapshot => outcome_of(job, |response: &Snapshot| {
             format!("Created the snapshot {} with {}.", response.name, files(response.files))
         }),
-        Action::RestoreSnapshot => with(job, |response: &RestoredTree| {
+        Action::RestoreSnapshot => outcome_of(job, |response: &RestoredTree| {
             restored(response.files, response.bytes, &response.path)
         }),
-        Action::RemoveSnapshot => with(job, |response: &RemovedSnapshot| {
+        Action::RemoveSnapshot => outcome_of(job, |response: &RemovedSnapshot| {
             format!("Deleted the snapshot {}.", response.removed)
         }),
-        Action::HoldSnapshot => with(job, |response: &Snapshot| {
+        Action::HoldSnapshot => outcome_of(job, |response: &Snapshot| {
             format!("{} is {}.", response.name, if response.held { "held" } else { "released" })
         }),
-        Action::RestoreVersion => with(job, restored_version),
+        Action::RestoreVersion => outcome_of(job, restored_version),
         Action::RestoreTrash => {
-            with(job, |response: &RestoredFile| restored(1, response.size, &response.path))
+            outcome_of(job, |response: &RestoredFile| restored(1, response.size, &response.path))
         }
-        Action::RestoreTrashPath => with(job, restored_from_trash),
-        Action::SetSchedule => with(job, |response: &ScheduleStatus| {
+        Action::RestoreTrashPath => outcome_of(job, restored_from_trash),
+        Action::SetSchedule => outcome_of(job, |response: &ScheduleStatus| {
             format!("Saved the schedule {}.", response.schedule.name)
         }),
-        Action::RunSchedule => with(job, |response: &ScheduleRun| match response.result {
+        Action::RunSchedule => outcome_of(job, |response: &ScheduleRun| match response.result {
             RunResult::Skipped => format!("Nothing has changed since {}.", response.detail),
             _ => format!("The run has finished: {} ({}).", response.detail, bytes(response.bytes)),
         }),
-        Action::RemoveSchedule => with(job, |response: &RemovedSchedule| {
+        Action::RemoveSchedule => outcome_of(job, |response: &RemovedSchedule| {
             format!("Deleted the schedule {}.", response.removed)
         }),
-        Action::CreateBackup => with(job, backed_up),
-        Action::VerifyBackups => with(job, verified_backups),
-        Action::DrillBackup => with(job, drilled),
-        Action::HoldBackup => with(job, |response: &ChangedBackup| {
+        Action::CreateBackup => outcome_of(job, backed_up),
+        Action::VerifyBackups => outcome_of(job, verified_backups),
+        Action::DrillBackup => outcome_of(job, drilled),
+        Action::HoldBackup => outcome_of(job, |response: &ChangedBackup| {
             format!("{} is {}.", response.id, response.state.as_str())
         }),
-        Action::RestoreBackup => with(job, restored_backup),
+        Action::RestoreBackup => outcome_of(job, restored_backup),
     }
 }
 
@@ -358,6 +364,7 @@ fn unpinned(response: &PinsUnpinned) -> String {
     format!("Unpinned {subject}. One copy is kept; to undo this, clear the file's policy override.")
 }
 
+/// Names what a pause applies to: all replication, or that to one backend.
 fn scope(response: &QueuePauses) -> String {
     response
         .backend

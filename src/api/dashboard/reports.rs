@@ -63,7 +63,8 @@ fn tally(part: &LossTally) -> String {
     format!("{}, {}", counted(part.contents, "pin", "pins"), bytes(part.bytes))
 }
 
-fn harm(name: &str) -> &str {
+/// Returns the words for the effect that a simulated loss has on a file.
+fn harm_label(name: &str) -> &str {
     match name {
         "uncertain" => "no verified copy left",
         "below_min" => "below minimum",
@@ -107,7 +108,7 @@ pub(super) fn loss(report: &LossReport) -> Markup {
                 summary { "Most affected files" }
                 ul {
                     @for file in &report.paths {
-                        li { (file_link(&file.path)) " " span.quiet { (harm(&file.harm)) } }
+                        li { (file_link(&file.path)) " " span.quiet { (harm_label(&file.harm)) } }
                     }
                 }
             }

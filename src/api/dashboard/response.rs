@@ -5,7 +5,7 @@ use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
 
 use super::components::{capital, sentence, words};
-use super::view::frame;
+use super::view::{Layout, Visitor};
 use crate::api::error::{Problem, ProblemCode};
 use crate::types::error::Error;
 
@@ -52,7 +52,10 @@ impl IntoResponse for ErrorPage {
             p { (sentence(hint)) }
             p { a href="/" { "Go to the overview" } }
         };
-        let is_signed_in = problem.code != ProblemCode::Unauthenticated;
-        (problem.code.status(), frame("Problem", None, is_signed_in, &body)).into_response()
+        let visitor = match problem.code {
+            ProblemCode::Unauthenticated => Visitor::SignedOut,
+            _ => Visitor::Unidentified,
+        };
+        (problem.code.status(), Layout::new("Problem", visitor).render(&body)).into_response()
     }
 }

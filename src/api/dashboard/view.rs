@@ -1,4 +1,8 @@
-//! The per-request context of page handlers, and the layout that all pages share.
+//! The context of a dashboard request, and the HTML that all pages share.
+//!
+//! A page handler takes a [`View`], through which it sends requests as the signed-in caller and
+//! runs changes as jobs. It renders only the body of its page. [`Layout`] puts the header, the
+//! navigation and the footer around that body.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -15,7 +19,7 @@ use super::components::unix_moment;
 use super::copies::Outages;
 use super::response::{ErrorPage, FormResult};
 use super::{assets, outcome};
-use crate::api::auth::backup_keys::Holder;
+use crate::api::auth::backup_keys::KeyHolder;
 use crate::api::auth::middleware::session_cookie;
 use crate::api::auth::user_tokens::check_route;
 use crate::api::auth::{Caller, Role};
@@ -26,33 +30,80 @@ use crate::protocol::operations::status::report::ListBackends;
 use crate::protocol::request::{IntoMessage, Request};
 use crate::types::{Timestamp, printable};
 
-/// The tabs, each with the path and title of its pages. A tab leads to its first page.
-const TABS: &[(&str, &[(&str, &str)])] = &[
-    ("Overview", &[("/", "Overview")]),
-    ("Files", &[("/files", "Files"), ("/deleted", "Deleted files"), ("/trash", "Trash")]),
-    ("Backups", &[("/backups", "Backups"), ("/snapshots", "Snapshots")]),
-    (
-        "Storage",
-        &[
-            ("/backends", "Backends"),
-            ("/policies", "Policies"),
-            ("/pins", "Pins"),
-            ("/cluster", CLUSTER),
+/// A link to a page in the navigation.
+struct PageLink {
+    path: &'static str,
+    /// The text of the link. The current page is the one that is rendered with this title.
+    title: &'static str,
+}
+
+/// A tab in the first row of the navigation. The second row shows the pages of the current tab.
+struct Tab {
+    name: &'static str,
+    /// The pages of the tab, of which there is at least one.
+    pages: &'static [PageLink],
+}
+
+impl Tab {
+    /// Returns the path that the tab leads to, which is that of its first page.
+    fn path(&self) -> &'static str {
+        self.pages[0].path
+    }
+
+    fn has_page(&self, title: &str) -> bool {
+        self.pages.iter().any(|page| page.title == title)
+    }
+}
+
+const TABS: &[Tab] = &[
+    Tab { name: "Overview", pages: &[PageLink { path: "/", title: "Overview" }] },
+    Tab {
+        name: "Files",
+        pages: &[
+            PageLink { path: "/files", title: "Files" },
+            PageLink { path: "/deleted", title: "Deleted files" },
+            PageLink { path: "/trash", title: "Trash" },
         ],
-    ),
-    ("Activity", &[("/activity", "Queue and jobs"), ("/events", "Events"), ("/trends", "Trends")]),
+    },
+    Tab {
+        name: "Backups",
+        pages: &[
+            PageLink { path: "/backups", title: "Backups" },
+            PageLink { path: "/snapshots", title: "Snapshots" },
+        ],
+    },
+    Tab {
+        name: "Storage",
+        pages: &[
+            PageLink { path: "/backends", title: "Backends" },
+            PageLink { path: "/policies", title: "Policies" },
+            PageLink { path: "/pins", title: "Pins" },
+            PageLink { path: "/cluster", title: CLUSTER },
+        ],
+    },
+    Tab {
+        name: "Activity",
+        pages: &[
+            PageLink { path: "/activity", title: "Queue and jobs" },
+            PageLink { path: "/events", title: "Events" },
+            PageLink { path: "/trends", title: "Trends" },
+        ],
+    },
 ];
-/// A page that most volumes have no use for. Other pages link to it if there is a cluster.
+
+/// The title of the page about the cluster. Most volumes have none, so the navigation lists that
+/// page only while it is open. Other pages link to it if there is a cluster.
 const CLUSTER: &str = "Cluster";
 
 /// Maximum number of job results shown on one page.
 const MAX_NOTICES: usize = 64;
 
-/// The context of one page request.
+/// The context of one page request, which axum extracts for each handler of the dashboard.
 pub(super) struct View {
     pub provider: Arc<Provider>,
     pub caller: Caller,
-    pub holder: Holder,
+    /// Selects the backup keys that this session or token has unlocked.
+    pub holder: KeyHolder,
     /// The jobs named by `job` query parameters, whose results the page shows.
     jobs: Vec<Job>,
 }
@@ -76,7 +127,7 @@ impl FromRequestParts<Arc<Provider>> for View {
             .collect();
 
         let holder =
-            Holder::of(&parts.headers, session_cookie(&parts.headers, &provider.site.cookie));
+            KeyHolder::of(&parts.headers, session_cookie(&parts.headers, &provider.site.cookie));
         Ok(Self { provider: Arc::clone(provider), caller, holder, jobs })
     }
 }
@@ -123,93 +174,112 @@ impl View {
         (StatusCode::SEE_OTHER, [(LOCATION, location)]).into_response()
     }
 
-    /// Wraps `body` in the layout, preceded by the results of the requested jobs.
+    /// Renders a whole page: the results of the jobs that the URL names, followed by `body`.
     pub fn page(&self, title: &str, body: &Markup) -> Markup {
         let body = html! {
             @for job in &self.jobs { (outcome::notice(job)) }
             (body)
         };
-        document(title, Some(&self.caller), true, self.provider.folder.as_deref(), &body)
+        let folder = self.provider.folder.as_deref();
+        Layout { title, visitor: Visitor::Known(&self.caller), folder }.render(&body)
     }
 }
 
-/// Wraps `body` in the shared layout. `caller` is `None` if the client is not signed in.
-pub(super) fn layout(title: &str, caller: Option<&Caller>, body: &Markup) -> Markup {
-    frame(title, caller, caller.is_some(), body)
+/// The client for whom a page is rendered, which decides what the header and the footer show.
+#[derive(Clone, Copy)]
+pub(super) enum Visitor<'c> {
+    /// A client without a session sees neither the navigation nor the footer.
+    SignedOut,
+    /// An error page does not know its caller, so it shows every tab and no name.
+    Unidentified,
+    /// A known caller sees its name, and the tabs that it may open.
+    Known(&'c Caller),
 }
 
-/// Like [`layout`]. `is_signed_in` controls whether the navigation and footer are shown.
-pub(super) fn frame(
-    title: &str,
-    caller: Option<&Caller>,
-    is_signed_in: bool,
-    body: &Markup,
-) -> Markup {
-    document(title, caller, is_signed_in, None, body)
+/// The parts of the HTML document that surround the body of every page.
+///
+/// Most handlers use it through [`View::page`]. Sign-in pages, error pages and the API reference
+/// have no [`View`], and use it directly.
+pub(super) struct Layout<'a> {
+    title: &'a str,
+    visitor: Visitor<'a>,
+    /// The folder by which the header names the volume.
+    folder: Option<&'a Path>,
 }
 
-fn document(
-    title: &str,
-    caller: Option<&Caller>,
-    is_signed_in: bool,
-    folder: Option<&Path>,
-    body: &Markup,
-) -> Markup {
-    let path = folder.map(|folder| printable(&folder.to_string_lossy()));
-    let name = folder.and_then(Path::file_name).map(|name| printable(&name.to_string_lossy()));
-    html! {
-        (DOCTYPE)
-        html lang="en" {
-            head {
-                meta charset="utf-8";
-                meta name="viewport" content="width=device-width, initial-scale=1";
-                title { (title) @if let Some(name) = &name { " · " (name) } " · Cairn" }
-                link rel="stylesheet" href=(assets::STYLE.as_str());
-                link rel="icon" type="image/svg+xml" href=(assets::ICON.as_str());
-                @for script in assets::SCRIPTS.iter() { script type="module" src=(script) {} }
-            }
-            body {
-                a.skip href="#main" { "Skip to main content" }
-                header {
-                    a.brand href="/" {
-                        img src=(assets::ICON.as_str()) alt="" width="24" height="24";
-                        "Cairn"
-                    }
-                    @if let Some(name) = &name { span.folder title=[path] { (name) } }
-                    @if let Some(caller) = caller {
-                        form.who method="post" action="/sign-out" {
-                            span.quiet { (caller.name) " · " (caller.role.as_str()) }
-                            button type="submit" { "Sign out" }
-                        }
-                    }
-                    @if is_signed_in { (navigation(title, caller)) }
+impl<'a> Layout<'a> {
+    /// Creates a layout that does not name the volume.
+    pub fn new(title: &'a str, visitor: Visitor<'a>) -> Self {
+        Self { title, visitor, folder: None }
+    }
+
+    /// Renders the whole document, with `body` as its main content.
+    pub fn render(self, body: &Markup) -> Markup {
+        let Self { title, visitor, folder } = self;
+        let is_signed_in = !matches!(visitor, Visitor::SignedOut);
+        let caller = match visitor {
+            Visitor::Known(caller) => Some(caller),
+            Visitor::SignedOut | Visitor::Unidentified => None,
+        };
+
+        let path = folder.map(|folder| printable(&folder.to_string_lossy()));
+        let name = folder.and_then(Path::file_name).map(|name| printable(&name.to_string_lossy()));
+        html! {
+            (DOCTYPE)
+            html lang="en" {
+                head {
+                    meta charset="utf-8";
+                    meta name="viewport" content="width=device-width, initial-scale=1";
+                    title { (title) @if let Some(name) = &name { " · " (name) } " · Cairn" }
+                    link rel="stylesheet" href=(assets::STYLE.as_str());
+                    link rel="icon" type="image/svg+xml" href=(assets::ICON.as_str());
+                    @for script in assets::SCRIPTS.iter() { script type="module" src=(script) {} }
                 }
-                main id="main" tabindex="-1" { (body) }
-                @if is_signed_in { (footer()) }
+                body {
+                    a.skip href="#main" { "Skip to main content" }
+                    header {
+                        a.brand href="/" {
+                            img src=(assets::ICON.as_str()) alt="" width="24" height="24";
+                            "Cairn"
+                        }
+                        @if let Some(name) = &name { span.folder title=[path] { (name) } }
+                        @if let Some(caller) = caller {
+                            form.who method="post" action="/sign-out" {
+                                span.quiet { (caller.name) " · " (caller.role.as_str()) }
+                                button type="submit" { "Sign out" }
+                            }
+                        }
+                        @if is_signed_in { (navigation(title, caller)) }
+                    }
+                    main id="main" tabindex="-1" { (body) }
+                    @if is_signed_in { (footer()) }
+                }
             }
         }
     }
 }
 
+/// Renders the tabs that `caller` may open, and the pages of the current tab if it has several.
+/// `title` identifies the current page.
 fn navigation(title: &str, caller: Option<&Caller>) -> Markup {
     let is_allowed =
         |path: &str| caller.is_none_or(|caller| check_route(caller, &Method::GET, path).is_ok());
-    let has_title = |pages: &[(&str, &str)]| pages.iter().any(|(_, name)| *name == title);
-    let siblings = TABS.iter().filter(|(_, pages)| has_title(pages)).flat_map(|(_, pages)| *pages);
-    let siblings: Vec<_> = siblings
-        .filter(|(path, name)| is_allowed(path) && (*name != CLUSTER || title == CLUSTER))
+    let current_tabs = TABS.iter().filter(|tab| tab.has_page(title));
+    let siblings: Vec<&PageLink> = current_tabs
+        .flat_map(|tab| tab.pages)
+        .filter(|page| is_allowed(page.path) && (page.title != CLUSTER || title == CLUSTER))
         .collect();
 
     html! {
         nav aria-label="Sections" {
-            @for (name, pages) in TABS.iter().filter(|tab| is_allowed(tab.1[0].0)) {
-                a href=(pages[0].0) aria-current=[has_title(pages).then_some("true")] { (name) }
+            @for tab in TABS.iter().filter(|tab| is_allowed(tab.path())) {
+                a href=(tab.path()) aria-current=[tab.has_page(title).then_some("true")] { (tab.name) }
             }
         }
         @if siblings.len() > 1 {
             nav.pages aria-label="Pages" {
-                @for (path, name) in siblings {
-                    a href=(path) aria-current=[(*name == title).then_some("page")] { (name) }
+                @for page in siblings {
+                    a href=(page.path) aria-current=[(page.title == title).then_some("page")] { (page.title) }
                 }
             }
         }

@@ -240,7 +240,7 @@ pub(super) async fn import(
 #[schema(as = Exporting)]
 pub(super) struct BackendExportRequest {
     /// CAR format version: 1, or 2 (includes an index).
-    #[serde(default = "super::car::newest")]
+    #[serde(default = "super::car::newest_version")]
     #[schema(minimum = 1, maximum = 2)]
     version: u8,
     /// IPFS Kit: must be `car`.
@@ -261,7 +261,7 @@ pub(super) async fn export(
     >,
 ) -> Result<Response, Problem> {
     caller.need_all_files()?;
-    super::car::check(version)?;
+    super::car::check_version(version)?;
     check_action(action.as_deref(), &["export"])?;
     if export_format.is_some_and(|format| format != "car") {
         return Err(usage("export_format must be `car`: an export contains the data, not a list")

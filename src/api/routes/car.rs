@@ -18,13 +18,13 @@ use crate::protocol::operations::archive::Export;
 use crate::protocol::operations::info::Info;
 
 /// Returns the newest CAR version, which is the default.
-pub(super) fn newest() -> u8 {
+pub(super) fn newest_version() -> u8 {
     2
 }
 
 /// Rejects an unsupported CAR version.
-pub(super) fn check(version: u8) -> Result<(), Problem> {
-    if !(1..=newest()).contains(&version) {
+pub(super) fn check_version(version: u8) -> Result<(), Problem> {
+    if !(1..=newest_version()).contains(&version) {
         return Err(Problem::new(ProblemCode::Usage, "version must be 1 or 2"));
     }
     Ok(())
@@ -39,7 +39,7 @@ pub(super) struct ExportRequest {
     #[serde(default)]
     path: String,
     /// CAR format version: 1, or 2 (includes an index).
-    #[serde(default = "newest")]
+    #[serde(default = "newest_version")]
     #[schema(minimum = 1, maximum = 2)]
     version: u8,
     /// Include modes, owners, times, attributes and hard links under a second root.
@@ -55,7 +55,7 @@ pub(super) async fn export(
     JsonBody(ExportRequest { path, version, metadata }): JsonBody<ExportRequest>,
 ) -> Result<Response, Problem> {
     caller.need_all_files()?;
-    check(version)?;
+    check_version(version)?;
     let path = path.into_bytes();
     archive(&provider, "export", |fd| Export { path, fd, version, metadata, salvage: false }).await
 }

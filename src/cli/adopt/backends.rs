@@ -1,4 +1,7 @@
-//! Judges the backends of an adoption from their URLs, before anything is created.
+//! Examines the backends of an adoption by their URLs, before anything is created.
+//!
+//! Backends that share a disk, a server or a bucket would be lost together, so they determine how
+//! many independent copies the new volume's policy can ask for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;

@@ -1,4 +1,7 @@
-//! `cairn adopt`.
+//! `cairn adopt`, which turns an existing folder into a mount at the same path.
+//!
+//! The command makes a [`Plan`], has the user confirm it, moves the files into a volume, and mounts
+//! that volume on the emptied folder. After an interruption, the same command continues.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,7 +19,7 @@ use super::offers::{
     describe_autostart, enable_autostart, schedule_snapshots, wants_autostart, wants_snapshots,
 };
 use super::plan::{Plan, alarm_bytes, choose_volume};
-use super::refusals::{refuse_other_folders_volume, rehearse};
+use super::refusals::{check_mountable, refuse_other_folders_volume};
 use crate::admin::adopt::move_in;
 use crate::admin::adopt::renew::renew;
 use crate::admin::adopt::report::Moved;
@@ -27,7 +30,7 @@ use crate::cli::client::Target;
 use crate::cli::key::plaintext::warn_of_plaintext;
 use crate::cli::key::setup::ensure_keys;
 use crate::cli::mount::command::{check_mountpoint, mount_existing};
-use crate::cli::mount::unit::{Unit, check_program, has_systemd, occasion};
+use crate::cli::mount::unit::{Unit, boot_or_login, check_program, has_systemd};
 use crate::cli::mount::unmount::unmount_volume;
 use crate::cli::output::{Output, is_interactive, shown};
 use crate::cli::owner::enter_or_reserve;
@@ -98,14 +101,14 @@ struct Adopted<'a> {
     moved: &'a Moved,
 }
 
-/// What the user wants besides the move.
+/// The optional set-up that follows the move: a mount at each login or boot, and daily snapshots.
 struct Extras {
     autostart: bool,
     snapshots: bool,
 }
 
 impl Extras {
-    /// Asks before the move, which may take hours.
+    /// Decides on the extras. Any question is asked before the move, which may take hours.
     fn choose(request: &Adopt, folder: &Path, volume: &Path) -> Result<Self> {
         let may_prompt = !request.yes && is_interactive();
         let autostart = request.autostart || may_prompt && wants_autostart(folder)?;
@@ -113,6 +116,7 @@ impl Extras {
     }
 }
 
+/// Runs `cairn adopt`. If the folder is a mount already, only the [`Extras`] are set up.
 pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     let folder = resolve_folder(&request.folder)?;
     if request.autostart {
@@ -149,7 +153,7 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
         plan.refuse_decryption()?;
     }
 
-    rehearse(folder)?;
+    check_mountable(folder)?;
     confirm(&plan.describe()?, request.yes)?;
     let extras = Extras::choose(request, folder, volume)?;
 
@@ -168,15 +172,7 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     })?;
     report_exceptions(&moved, output);
 
-    if renew(folder).is_err() {
-        for user in uses_below(folder).iter().filter(|user| user.kind == UseKind::WorkingDirectory)
-        {
-            output.note(&format!(
-                "warning: {user}; until it enters the folder again, its new files lie beneath the \
-                 mount, hidden and unprotected"
-            ));
-        }
-    }
+    renew_or_warn(folder, output);
     drop(reopened);
     if let Err(error) =
         Directory::open(folder).and_then(|directory| AdoptedFolder::close(volume, &directory))
@@ -193,6 +189,20 @@ pub(crate) fn adopt(request: &Adopt, output: &Output) -> Result<()> {
     conclude(&extras, folder, volume, &moved, output).and(enabled)
 }
 
+/// Replaces the emptied folder with a new directory, so that a program that is still inside it
+/// cannot write files that the mount hides. If that fails, warns of each such program.
+fn renew_or_warn(folder: &Path, output: &Output) {
+    if renew(folder).is_err() {
+        for user in uses_below(folder).iter().filter(|user| user.kind == UseKind::WorkingDirectory)
+        {
+            output.note(&format!(
+                "warning: {user}; until it enters the folder again, its new files lie beneath the \
+                 mount, hidden and unprotected"
+            ));
+        }
+    }
+}
+
 /// Restarts the daemon of a mounted folder under its unit, unless a program uses the folder.
 fn hand_over_to_unit(folder: &Path, volume: &Path, output: &Output) -> Result<()> {
     if !has_systemd() || Unit::of(folder).map_err(failed)?.is_active() {
@@ -205,7 +215,7 @@ fn hand_over_to_unit(folder: &Path, volume: &Path, output: &Output) -> Result<()
         Err(_) if mounted_at(folder)?.is_some() => {
             output.note(&format!(
                 "the folder is in use, so its unit takes over at the next {}, or after {} and {}",
-                occasion(),
+                boot_or_login(),
                 Suggestion::cairn("umount").on(volume),
                 Suggestion::cairn("mount").path(folder).on(volume)
             ));
@@ -322,6 +332,7 @@ fn settled_status(volume: &Path, output: &Output) -> Result<VolumeStatus> {
     }
 }
 
+/// Returns the instructions for recovering the folder from the backend `url` on another machine.
 fn recovery_lines(url: &str, folder: &Path, volume: &Path) -> Vec<String> {
     let recover = Suggestion::cairn("recover --from").arg(url);
     // At a terminal, the recovery goes on to mount.
@@ -338,6 +349,8 @@ fn recovery_lines(url: &str, folder: &Path, volume: &Path) -> Vec<String> {
     ]
 }
 
+/// Schedules the snapshots if they are wanted, and prints the result of the adoption. Fails if the
+/// state of the volume does not become `ok`.
 fn conclude(
     extras: &Extras,
     folder: &Path,

@@ -1,4 +1,5 @@
-//! The steps that `cairn adopt` and `cairn leave` share: the question, the session and the report.
+//! The steps that `cairn adopt` and `cairn leave` share: checking the folder, confirming the plan,
+//! opening the volume, and reporting the result.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -130,6 +131,7 @@ pub(super) fn with_volume<T>(
     Ok(value)
 }
 
+/// Prints the entries that a move had to rename, and the attributes that it could not set.
 pub(super) fn report_exceptions(moved: &Moved, output: &Output) {
     if !moved.renamed.is_empty() {
         output.note(&format!(

@@ -1,4 +1,7 @@
-//! `cairn leave`.
+//! `cairn leave`, which turns a mount into a plain folder again.
+//!
+//! The files move out of the volume, which becomes read-only. Its backends keep their copies, so
+//! `cairn adopt` can later return the folder to the same volume.
 
 use std::path::{Path, PathBuf};
 
@@ -55,6 +58,8 @@ struct Left {
     moved: Moved,
 }
 
+/// Returns the folder's volume: the mounted one, the one that `--volume` names, or the one that was
+/// last mounted there.
 fn volume_of(request: &Leave, folder: &Path, is_mounted: bool) -> Result<Target> {
     if is_mounted {
         return Target::of_volume_or_path(Some(folder.to_owned()), request.volume.clone());
@@ -72,6 +77,7 @@ fn volume_of(request: &Leave, folder: &Path, is_mounted: bool) -> Result<Target>
     Target::of_volume(Some(with_same_owner(folder, &volume)?))
 }
 
+/// Runs `cairn leave`.
 pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     let folder = &resolve_folder(&request.folder)?;
     let is_mounted = mounted_at(folder)?.is_some();
@@ -87,16 +93,7 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     }
 
     let status = target.call(&GetStatus {}, output)?;
-    let size = format!("{}, {}", counted(status.files, "file", "files"), ByteSize(status.bytes));
-    let mut plan = vec![
-        format!("Make {} a plain folder: {size}.", shown(folder)),
-        "The folder cannot be listed until it is complete, and later changes to it are not protected."
-            .into(),
-        format!("The volume {} becomes read-only.", shown(volume)),
-        "Its backends keep every file, snapshot and restore point.".into(),
-    ];
-    plan.extend(describe_users(folder)?);
-    confirm(&plan, request.yes)?;
+    confirm(&describe_plan(folder, volume, status.files, status.bytes)?, request.yes)?;
 
     std::env::set_current_dir("/").map_err(failed)?;
     let leave_command = Suggestion::cairn("leave").path(folder).on(volume);
@@ -145,6 +142,20 @@ pub(crate) fn leave(request: &Leave, output: &Output) -> Result<()> {
     };
     output.lines(&left, &lines);
     Ok(())
+}
+
+/// Returns the lines that the user confirms before the files move out of the volume.
+fn describe_plan(folder: &Path, volume: &Path, files: u64, bytes: u64) -> Result<Vec<String>> {
+    let size = format!("{}, {}", counted(files, "file", "files"), ByteSize(bytes));
+    let mut plan = vec![
+        format!("Make {} a plain folder: {size}.", shown(folder)),
+        "The folder cannot be listed until it is complete, and later changes to it are not protected."
+            .into(),
+        format!("The volume {} becomes read-only.", shown(volume)),
+        "Its backends keep every file, snapshot and restore point.".into(),
+    ];
+    plan.extend(describe_users(folder)?);
+    Ok(plan)
 }
 
 /// Makes the volume read-only. If that is refused, a volume that was mounted is mounted again.

@@ -1,10 +1,11 @@
-//! What a protected folder is offered at a terminal: its mount at each login, and daily snapshots.
+//! The optional set-up that is offered for a folder at a terminal: a systemd unit that mounts it at
+//! each login or boot, and daily snapshots.
 
 use std::path::Path;
 
 use crate::archive::backup::schedule::{ScheduleSpec, ScheduleTask};
 use crate::cli::client::Target;
-use crate::cli::mount::unit::{Unit, check_program, has_systemd, occasion};
+use crate::cli::mount::unit::{Unit, boot_or_login, check_program, has_systemd};
 use crate::cli::output::{Output, propose};
 use crate::config::Settings;
 use crate::protocol::operations::schedule::SetSchedule;
@@ -16,26 +17,28 @@ const SCHEDULE_NAME: &str = "daily";
 const KEPT_DAYS: u32 = 30;
 
 fn cannot_set_up(error: std::io::Error) -> Error {
-    failed(format!("cannot set up the mount at {}: {error}", occasion()))
+    failed(format!("cannot set up the mount at {}: {error}", boot_or_login()))
 }
 
-/// Asks, unless the folder has its unit or cannot have one.
+/// Asks whether to mount the folder automatically. Returns `false` without asking if its unit is
+/// enabled already, or if it cannot have one.
 pub(crate) fn wants_autostart(folder: &Path) -> Result<bool> {
     let is_enabled = Unit::of(folder).map_err(cannot_set_up)?.is_enabled();
     if is_enabled || !has_systemd() || check_program().is_err() {
         return Ok(false);
     }
-    propose(&format!("Mount it at every {}, and again after a crash?", occasion())).map_err(failed)
+    propose(&format!("Mount it at every {}, and again after a crash?", boot_or_login()))
+        .map_err(failed)
 }
 
 pub(crate) fn enable_autostart(folder: &Path, volume: &Path) -> Result<()> {
     remember(folder, volume).and_then(|()| Unit::of(folder)?.enable()).map_err(cannot_set_up)
 }
 
-/// Says what happens after a restart.
+/// Returns the note that says how the folder is mounted again after a restart.
 pub(crate) fn describe_autostart(folder: &Path, volume: &Path) -> Result<String> {
     let unit = Unit::of(folder).map_err(cannot_set_up)?;
-    let when = occasion();
+    let when = boot_or_login();
     let mount = Suggestion::cairn("mount").path(folder).on(volume);
     Ok(match (unit.is_enabled(), has_systemd()) {
         (true, true) => format!("{} mounts it at every {when}", unit.name),
@@ -52,7 +55,8 @@ pub(crate) fn describe_autostart(folder: &Path, volume: &Path) -> Result<String>
     })
 }
 
-/// Asks, unless the volume takes snapshots already. It need not exist yet.
+/// Asks whether to take daily snapshots. Returns `false` without asking if the volume has such a
+/// schedule already. The volume need not exist yet.
 pub(crate) fn wants_snapshots(volume: &Path) -> Result<bool> {
     let schedules = Settings::load(volume).map(|settings| settings.schedules).unwrap_or_default();
     if schedules

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use super::affected::{describe_bind_mounts, describe_users};
 use super::backends::{attainable_policy, device_of, existing, new_backends, with_defaults};
 use super::dialogue::{refuse_shared, refuse_unknown_move, with_volume};
-use super::refusals::refuse_own_needs;
+use super::refusals::refuse_files_needed_to_mount;
 use crate::admin::adopt::folder::{RESERVE_BYTES, spare_bytes};
 use crate::admin::adopt::readoption::Overlap;
 use crate::admin::adopt::survey::Survey;
@@ -31,6 +31,7 @@ use crate::volume::startup::Intent;
 /// The inodes that a new volume needs to start with, for its directories, tables and segments.
 const VOLUME_INODES: u64 = 1024;
 
+/// What an adoption will do, and the facts about the folder that the user is shown first.
 pub(super) struct Plan {
     pub folder: PathBuf,
     pub volume: PathBuf,
@@ -38,7 +39,7 @@ pub(super) struct Plan {
     pub added: Vec<BackendSpec>,
     pub policy: Policy,
     pub local: LocalChange,
-    /// The volume has left this folder.
+    /// Whether the folder returns to a volume that it left with `cairn leave`.
     pub is_return: bool,
     /// Present if the volume exists, and the adoption has yet to begin.
     overlap: Option<Overlap>,
@@ -52,8 +53,8 @@ pub(super) struct Plan {
     needed_bytes: u64,
 }
 
-/// Returns whether `volume` has left `folder`, and can take it again with one of these backends. No URL
-/// stands for all of its own.
+/// Returns whether `volume` has left `folder`, and can adopt it again with one of the backends at
+/// `urls`. If `urls` is empty, the volume's own backends are meant.
 fn can_return(volume: &Path, folder: &Path, urls: &[String]) -> bool {
     if !has_left(volume, folder) || own_volume(volume).is_err() {
         return false;
@@ -150,12 +151,25 @@ fn is_resumed(folder: &Path, volume: &Path) -> Result<bool> {
     Ok(false)
 }
 
-fn available(path: &Path) -> Result<u64> {
+fn available_bytes(path: &Path) -> Result<u64> {
     let space =
         DiskSpace::at(existing(path)).map_err(|e| failed(format!("{}: {e}", shown(path))))?;
     Ok(space.available)
 }
 
+/// Returns the free bytes that the adoption needs on the volume's filesystem.
+fn space_needed(folder: &Path, volume: &Path, role: LocalRole, survey: &Survey) -> Result<u64> {
+    let duplicated_bytes = if device_of(volume)? == device_of(folder)? {
+        survey.bytes.min(survey.largest_bytes + survey.unfreed_bytes)
+    } else if role == LocalRole::Cache {
+        survey.largest_bytes
+    } else {
+        survey.bytes
+    };
+    Ok(duplicated_bytes + RESERVE_BYTES)
+}
+
+/// Compares the folder with the files that an existing volume has.
 fn compare(volume: &Path, folder: &Path, is_return: bool, output: &Output) -> Result<Overlap> {
     // Another machine may have used the backends of a volume that has left.
     let intent = if is_return { Intent::Follow } else { Intent::Inspect };
@@ -191,6 +205,8 @@ fn describe_overlap(overlap: &Overlap) -> Vec<String> {
 }
 
 impl Plan {
+    /// Surveys the folder, and chooses the backends and the policy. Fails if the adoption must be
+    /// refused, for example for lack of space.
     pub fn new(
         folder: PathBuf,
         volume: PathBuf,
@@ -215,7 +231,7 @@ impl Plan {
         let all_backends = [&backends[..], &added[..]].concat();
         refuse_overlapping_backends(&folder, &all_backends)?;
         if !is_resumed {
-            refuse_own_needs(&folder, &all_backends)?;
+            refuse_files_needed_to_mount(&folder, &all_backends)?;
         }
 
         let is_return = has_left(&volume, &folder);
@@ -250,14 +266,7 @@ impl Plan {
         let added: Vec<BackendSpec> = added.collect::<Result<_, _>>()?;
         backends.extend(added.iter().cloned());
 
-        let duplicated_bytes = if device_of(&volume)? == device_of(&folder)? {
-            survey.bytes.min(survey.largest_bytes + survey.unfreed_bytes)
-        } else if role == LocalRole::Cache {
-            survey.largest_bytes
-        } else {
-            survey.bytes
-        };
-        let needed_bytes = duplicated_bytes + RESERVE_BYTES;
+        let needed_bytes = space_needed(&folder, &volume, role, &survey)?;
 
         let unexamined = |error| failed(format!("{}: {error}", shown(&folder)));
         let mount_flags = crate::fuse::restrictions_of(&folder).map_err(unexamined)?;
@@ -337,7 +346,7 @@ impl Plan {
     }
 
     fn check_space(&self, role: LocalRole) -> Result<()> {
-        let free = available(&self.volume)?;
+        let free = available_bytes(&self.volume)?;
         if free < self.needed_bytes {
             return Err(failed(format!(
                 "the volume {} needs {} of free space, and its disk has {}",
@@ -368,7 +377,7 @@ impl Plan {
         }
 
         for path in self.added.iter().filter_map(BackendSpec::path) {
-            let free = available(&path)?;
+            let free = available_bytes(&path)?;
             if free < self.survey.bytes {
                 return Err(failed(format!(
                     "the files take {}, and the backend {} has only {} free",
@@ -381,6 +390,7 @@ impl Plan {
         Ok(())
     }
 
+    /// Returns the lines that the user confirms before the adoption begins.
     pub fn describe(&self) -> Result<Vec<String>> {
         let Self { folder, volume, survey, policy, .. } = self;
         let verb = if self.is_resumed { "Continue to adopt" } else { "Adopt" };
@@ -396,7 +406,7 @@ impl Plan {
         }));
 
         let copies = counted(policy.target.into(), "copy", "copies");
-        let free = ByteSize(available(volume)?);
+        let free = ByteSize(available_bytes(volume)?);
         lines.extend([
             format!(
                 "  policy   {copies} of each file (min={},target={})",
@@ -414,7 +424,14 @@ impl Plan {
             "An original is removed only after a backend has its verified copy.".into(),
             "If this is interrupted, the same command continues it.".into(),
         ]);
-        lines.extend(self.overlap.iter().flat_map(describe_overlap));
+        lines.extend(self.describe_consequences()?);
+        Ok(lines)
+    }
+
+    /// Returns the lines about the side effects of the adoption, which the user may not expect.
+    fn describe_consequences(&self) -> Result<Vec<String>> {
+        let Self { folder, volume, survey, .. } = self;
+        let mut lines: Vec<String> = self.overlap.iter().flat_map(describe_overlap).collect();
         if self.local.role == Some(LocalRole::Cache) {
             lines.push("The volume is a cache: only the backends keep every file.".into());
         }

@@ -92,8 +92,9 @@ fn credential_files(spec: &BackendSpec) -> Vec<PathBuf> {
     files
 }
 
-/// Fails if the folder holds something that is needed before it is mounted.
-pub(super) fn refuse_own_needs(folder: &Path, backends: &[BackendSpec]) -> Result<()> {
+/// Fails if the folder holds something that mounting it requires, such as a backend's credentials.
+/// That file would be out of reach whenever the folder is unmounted.
+pub(super) fn refuse_files_needed_to_mount(folder: &Path, backends: &[BackendSpec]) -> Result<()> {
     let mut needs = Vec::new();
     for spec in backends {
         let role = format!("credentials of the backend \"{}\"", spec.id);
@@ -125,7 +126,7 @@ pub(super) fn refuse_own_needs(folder: &Path, backends: &[BackendSpec]) -> Resul
 }
 
 /// Fails unless the folder can be changed, and a mount is possible where it is.
-pub(super) fn rehearse(folder: &Path) -> Result<()> {
+pub(super) fn check_mountable(folder: &Path) -> Result<()> {
     if rustix::fs::access(folder, Access::WRITE_OK) == Err(Errno::ROFS) {
         return Err(failed(format!("{} is on a read-only filesystem", shown(folder))));
     }

@@ -260,6 +260,7 @@ pub(crate) enum BackendVerb {
     },
 }
 
+/// Runs a subcommand of `cairn backend`.
 pub(crate) fn backend(verb: BackendVerb, output: &Output) -> Result<()> {
     match verb {
         BackendVerb::Add { url, id, volume } => {

@@ -354,6 +354,7 @@ fn change(
     Ok(())
 }
 
+/// Runs a subcommand of `cairn backup`.
 pub(crate) fn backup(verb: BackupVerb, output: &Output) -> Result<()> {
     match verb {
         BackupVerb::Create(arguments) => create(arguments, output),

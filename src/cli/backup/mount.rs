@@ -1,4 +1,8 @@
-//! What a restore into a mount asks of its daemon: grafts, and the copies that the policy requires.
+//! Restores a backup into a mount with the help of its daemon.
+//!
+//! A graft is a change that only the volume can make. This process sends the grafts to the daemon,
+//! and supplies the blocks that they need through two pipes. After the restore, it waits for the
+//! copies that the policy requires.
 
 use std::cell::OnceCell;
 use std::os::fd::AsRawFd;
@@ -8,7 +12,7 @@ use bytes::Bytes;
 
 use crate::archive::backup::error::{BackupError, catch_damage};
 use crate::archive::backup::restore::graft::{Graft, GraftFailure, Grafter};
-use crate::cli::client::{Target, holder_of};
+use crate::cli::client::{Target, mount_containing_literal};
 use crate::cli::output::Output;
 use crate::content::Profile;
 use crate::protocol::block_pipe::serve_blocks;
@@ -32,12 +36,13 @@ pub(super) struct Mount {
 
 /// Returns the path of a directory from the root of its volume.
 fn path_in_volume(canonical: &Path) -> Result<Vec<u8>> {
-    let (_, inner) =
-        holder_of(canonical).ok_or_else(|| failed("the destination is no longer in a mount"))?;
+    let (_, inner) = mount_containing_literal(canonical)
+        .ok_or_else(|| failed("the destination is no longer in a mount"))?;
     Ok(inner)
 }
 
 impl Mount {
+    /// Describes the mount of the volume in `volume`. Another user's volume accepts no grafts.
     pub fn of(volume: &Path) -> Result<Self> {
         let Ok(dir) = own_volume(volume) else {
             let obstacle = Some(FOREIGN_MOUNT.to_owned());
@@ -97,7 +102,8 @@ impl Grafter for Mount {
         self.profile
     }
 
-    /// A node that does not lead its cluster refuses grafts, and so does an earlier release.
+    /// Returns why the daemon accepts no grafts, which an empty request finds out once. A node that
+    /// does not lead its cluster refuses them, and so does an earlier release.
     fn obstacle(&self) -> Option<&str> {
         let probe = || {
             let sent = self.send(Vec::new(), Vec::new(), &mut |_| Ok(Bytes::new()));

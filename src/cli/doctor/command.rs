@@ -34,6 +34,7 @@ pub(crate) struct Doctor {
     target: MountOrVolume,
 }
 
+/// The output of `cairn doctor`.
 #[derive(Serialize)]
 struct Report {
     problems: u64,
@@ -41,6 +42,7 @@ struct Report {
     checks: Vec<Finding>,
 }
 
+/// Runs `cairn doctor`.
 pub(crate) fn doctor(arguments: Doctor, output: &Output) -> Result<()> {
     let MountOrVolume { mountpoint, volume } = arguments.target;
     let from_environment = std::env::var_os("CAIRN_VOLUME").filter(|dir| !dir.is_empty());

@@ -18,6 +18,7 @@ const EXHAUSTED_BYTES: u64 = 96 << 20;
 /// Free space below which a disk is reported, unless that is a large share of it.
 const LOW_BYTES: u64 = 2 << 30;
 
+/// Checks that this user can write to the volume directory, and that other users cannot read it.
 pub(super) fn permissions(dir: &Path) -> Finding {
     let check = Check("permissions");
     let shown = crate::cli::output::shown(dir);
@@ -55,6 +56,7 @@ pub(super) fn permissions(dir: &Path) -> Finding {
     check.ok(format!("{shown} is writable and private"))
 }
 
+/// Checks that the directory's filesystem supports locks, sockets and fsync.
 pub(super) fn filesystem(dir: &Path) -> Finding {
     match check_folder(dir) {
         Ok(()) => Check("filesystem").ok("supports locks, sockets and fsync"),
@@ -91,6 +93,7 @@ pub(super) fn free_space(dir: &Path) -> Finding {
     }
 }
 
+/// Checks that a mounted volume still has its daemon.
 pub(super) fn mount(dir: &Path) -> Finding {
     let check = Check("mount");
     let Some(mount) = mounts().into_iter().find(|mount| is_same_directory(&mount.volume, dir))
@@ -109,11 +112,13 @@ pub(super) fn mount(dir: &Path) -> Finding {
     )
 }
 
+/// Warns of files in the mountpoint that the mount hides.
 pub(super) fn hidden_files(dir: &Path) -> Option<Finding> {
     let hidden = HiddenFiles::of(dir)?;
     Some(Check("mountpoint").warning(hidden.problem(), hidden.remedy(dir)))
 }
 
+/// Warns if the mounted files belong to another user, so that this one cannot change them.
 pub(super) fn file_owner(dir: &Path, mountpoint: &Path) -> Option<Finding> {
     let owner = foreign_owner(mountpoint)?;
     Some(Check("owner").warning("you cannot change the files", foreign_owner_advice(owner, dir)))

@@ -7,6 +7,7 @@ use serde::Serialize;
 use crate::types::error::Error;
 use crate::types::name_volume;
 
+/// How serious a finding is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Outcome {
@@ -17,6 +18,7 @@ pub(super) enum Outcome {
     Problem,
 }
 
+/// The result of one check, with the remedy unless all is well.
 #[derive(Debug, Serialize)]
 pub(super) struct Finding {
     /// The name of the check, such as `clock` or `backend s3`.

@@ -17,6 +17,7 @@ const TIMEDATECTL_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const CLOCK_FIX: &str =
     "turn on time synchronisation, for example with `sudo timedatectl set-ntp true`";
 
+/// Checks that this user can mount a FUSE filesystem.
 pub(super) fn fuse() -> Finding {
     match crate::fuse::check_support() {
         Ok(()) => Check("FUSE").ok("this user can mount"),

@@ -128,6 +128,7 @@ fn slot_row(slot: &Slot) -> SlotRow<'_> {
     }
 }
 
+/// The volume and the keyring that a subcommand of `cairn key` works on.
 struct KeyCommand<'o> {
     target: Target,
     keys: KeyStore,
@@ -136,6 +137,7 @@ struct KeyCommand<'o> {
     output: &'o Output,
 }
 
+/// Runs a subcommand of `cairn key`.
 pub(crate) fn key(verb: KeyVerb, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     let target = Target::of_volume(volume)?;
     let mut specs = Settings::load(target.volume()).map_err(usage)?.config.backends;

@@ -81,6 +81,8 @@ pub(crate) fn ensure_keys<'u>(
     create_if_needed(dir, urls, |edit| KeyStore::of_volume(dir).apply(&edit).map_err(key_failure))
 }
 
+/// Creates the first keys if `urls` has an encrypted backend and the volume has no keyring. `apply`
+/// stores them. The recovery key is printed only after that has succeeded.
 fn create_if_needed<'u>(
     dir: &Path,
     urls: impl IntoIterator<Item = &'u String>,

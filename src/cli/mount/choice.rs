@@ -1,4 +1,8 @@
-//! Chooses the volume of a mount that names none, with the help of the mountpoint's last volume.
+//! Chooses the volume that `cairn mount` uses.
+//!
+//! Each mountpoint remembers the volume that was last mounted on it. If the command names no
+//! volume, that one competes with the default volume, and the wrong choice would show the user an
+//! empty folder.
 
 use std::path::{Path, PathBuf};
 
@@ -17,6 +21,7 @@ use crate::volume::mountpoint::memory::{
 };
 use crate::volume::mountpoint::transition::Transition;
 
+/// The volume that was chosen for a mount.
 pub(super) struct Choice {
     pub volume: PathBuf,
     /// The mountpoint belongs to another volume, and the user has not asked for this one by name.
@@ -24,6 +29,9 @@ pub(super) struct Choice {
 }
 
 impl Choice {
+    /// Chooses the volume for `mountpoint`. A volume that the user names always wins. Otherwise the
+    /// remembered one is used if the mountpoint was adopted into it, or if there is no default
+    /// volume.
     pub fn of(request: &Mount, options: &Options, mountpoint: &Path) -> Result<Self> {
         let chosen = |volume| Ok(Self { volume, is_guest: false });
         let named = request.volume.as_ref().or(options.volume.as_ref());
@@ -89,8 +97,8 @@ impl Choice {
         }
     }
 
-    /// Makes this the mountpoint's volume. The mount works without that, as for a service account
-    /// that has no home directory.
+    /// Records the volume as the one that belongs to `mountpoint`, unless it is only a guest there.
+    /// A failure does not stop the mount, because a service account may have no home directory.
     pub fn remember_at(&self, mountpoint: &Path) {
         if !self.is_guest
             && let Err(error) = remember(mountpoint, &self.volume)

@@ -31,6 +31,7 @@ use crate::cli::key::plaintext::warn_of_plaintext;
 use crate::cli::key::setup::ensure_keys;
 use crate::cli::output::{Output, print_stderr, shown};
 use crate::cli::owner::enter_or_reserve;
+use crate::cli::volume::existing::{AfterWarning, warn_of_existing};
 use crate::cli::volume::setup::create_options;
 use crate::config::{Config, LocalChange, Settings};
 use crate::daemon::{MountRequest, Sharing, log_file, run_mount_with};
@@ -64,6 +65,8 @@ struct Mounted {
     volume: String,
 }
 
+/// Runs `cairn mount`. A failure is also reported to whatever started this process: the desktop for
+/// a systemd unit, and the parent for a background mount.
 pub(crate) fn mount(
     request: &Mount,
     level: Option<&str>,
@@ -98,6 +101,8 @@ pub(crate) fn mount(
     result
 }
 
+/// Chooses and prepares the volume. It then starts a daemon in the background, or with
+/// `--foreground` serves the mount in this process until it is unmounted.
 fn mount_with_options(
     request: &Mount,
     level: Option<&str>,
@@ -146,11 +151,7 @@ fn mount_with_options(
         AdoptedFolder::recognize(&dir, &mountpoint);
     }
 
-    let intent = match (mode.read_only, request.take_over || options.take_over) {
-        (true, _) => Intent::Follow,
-        (false, true) => Intent::TakeOver,
-        (false, false) => Intent::Own,
-    };
+    let intent = mount_intent(request, &options, &mode);
     let start =
         StartOptions { notify: notifier(request.ready.clone()), ..StartOptions::new(intent) };
     prepare(&dir, request, &options, &sharing, &start)?;
@@ -172,14 +173,8 @@ fn mount_with_options(
             choice.remember_at(&mountpoint);
         }
 
-        let mounted = Mounted {
-            mountpoint: mountpoint.display().to_string(),
-            volume: named_path(&dir).display().to_string(),
-        };
         if !request.quiet {
-            let access = if mode.read_only { " read-only" } else { "" };
-            let text = format!("Mounted {}{access} at {}.", shown(&dir), shown(&mountpoint));
-            output.sentence(&mounted, &text);
+            print_mounted(&dir, &mountpoint, &mode, output);
         }
 
         warn_of_setup(request, &dir, &mountpoint, &mode, store.as_deref(), output);
@@ -207,6 +202,25 @@ fn mount_with_options(
     let http = request.http.http;
     let mount = MountRequest { volume: dir, mountpoint, mode, options: kernel, ready, http };
     run_mount_with(&mount, &start, &sharing)
+}
+
+/// Returns whether the mount only reads the volume, owns it, or takes it from its owner.
+fn mount_intent(request: &Mount, options: &Options, mode: &VolumeMode) -> Intent {
+    match (mode.read_only, request.take_over || options.take_over) {
+        (true, _) => Intent::Follow,
+        (false, true) => Intent::TakeOver,
+        (false, false) => Intent::Own,
+    }
+}
+
+fn print_mounted(dir: &Path, mountpoint: &Path, mode: &VolumeMode, output: &Output) {
+    let mounted = Mounted {
+        mountpoint: mountpoint.display().to_string(),
+        volume: named_path(dir).display().to_string(),
+    };
+    let access = if mode.read_only { " read-only" } else { "" };
+    let text = format!("Mounted {}{access} at {}.", shown(dir), shown(mountpoint));
+    output.sentence(&mounted, &text);
 }
 
 /// Prints the warnings that follow a background mount. `store` is that of a cluster's node.
@@ -409,7 +423,7 @@ fn prepare_volume(
     warn_of_plaintext(dir, backends)?;
     if !Identity::exists(dir) {
         let options = create_options(backends, "", "unixfs-v1-2025", local)?;
-        crate::cli::volume::existing::warn_of_existing(dir, backends, true)?;
+        warn_of_existing(dir, backends, AfterWarning::Ask)?;
         ensure_keys(dir, backends)?;
         Volume::create(dir, &options)?;
         print_stderr(format_args!("cairn: created a new, empty volume in {}", shown(dir)));

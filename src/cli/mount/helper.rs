@@ -22,6 +22,7 @@ fn usage(problem: impl std::fmt::Display) -> Error {
     Error::new(ErrorCode::Usage, format!("{problem}\n{USAGE}"))
 }
 
+/// The parsed command line with which mount(8) has called the helper.
 #[expect(clippy::struct_excessive_bools, reason = "each field is a command-line flag")]
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Call {

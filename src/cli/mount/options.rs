@@ -32,13 +32,16 @@ const FROM_MOUNT_TABLE: &str = "user_id group_id seclabel";
 #[expect(clippy::struct_excessive_bools, reason = "each field is a mount option")]
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Options {
+    /// The `KEY=VALUE` options that override the volume's policy for this mount.
     pub policy: Vec<String>,
+    /// The flags that are passed on to the kernel, such as `nosuid`.
     pub kernel: Vec<String>,
     pub read_only: bool,
     pub remount: bool,
     pub create: bool,
     pub take_over: bool,
     pub passthrough: bool,
+    /// Whether `writes=forward` is set, with which every node of a cluster is writable.
     pub forwards: bool,
     pub no_cluster: bool,
     pub nofail: bool,
@@ -141,6 +144,7 @@ impl Options {
         Ok(())
     }
 
+    /// Returns the access times that the mount updates, according to `noatime` and `nodiratime`.
     pub fn access_times(&self) -> AccessTimes {
         let has = |word| self.kernel.iter().any(|known| known == word);
         match (has("noatime"), has("nodiratime")) {

@@ -24,6 +24,7 @@ use crate::volume::follow::create::{create_follower, set_credentials};
 use crate::volume::identity::Identity;
 use crate::volume::startup::StartOptions;
 
+/// Returns the URL of the backend to follow, from `--follow` or else from `-o follow=`.
 pub(super) fn followed<'r>(request: &'r Mount, options: &'r Options) -> Option<&'r String> {
     request.follow.as_ref().or(options.follow.as_ref())
 }
@@ -91,6 +92,8 @@ pub(super) fn recall_cluster(dir: &Path, request: &Mount, options: &mut Options)
     Ok(())
 }
 
+/// Returns whether the mount is on its own, follows a backend, or joins a cluster. Fails if its
+/// options contradict each other.
 pub(super) fn sharing_of(request: &Mount, options: &Options) -> Result<Sharing> {
     let role = request.role.or(options.role);
     let store = request.store.as_ref().or(options.store.as_ref());

@@ -28,8 +28,8 @@ fn is_system() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// Returns when the unit starts.
-pub(crate) fn occasion() -> &'static str {
+/// Returns the word for when a unit starts: `boot` for root, and `login` for other users.
+pub(crate) fn boot_or_login() -> &'static str {
     if is_system() { "boot" } else { "login" }
 }
 
@@ -98,7 +98,8 @@ fn systemctl(arguments: &[&str]) -> io::Result<()> {
     Err(io::Error::other(printable(errors.lines().next().unwrap_or("systemctl failed"))))
 }
 
-/// The unit of one folder. It is a file of its own, so that it works without the package.
+/// The systemd unit of one folder. Each has a complete unit file, so that it also works where
+/// Cairn's package and its template are not installed.
 pub(crate) struct Unit {
     directory: PathBuf,
     pub name: String,
@@ -107,8 +108,8 @@ pub(crate) struct Unit {
 }
 
 impl Unit {
-    /// The name contains the canonical path `folder` as `systemd-escape --path` prints it, or else
-    /// its hash.
+    /// Returns the unit of the canonical path `folder`. Its name contains the path as
+    /// `systemd-escape --path` prints it, or a hash if that would be too long.
     pub fn of(folder: &Path) -> io::Result<Self> {
         let path = folder.strip_prefix("/").unwrap_or(folder).as_os_str().as_bytes();
         let is_plain = |index, byte| b"/:_".contains(&byte) || byte == b'.' && index > 0;
@@ -127,6 +128,7 @@ impl Unit {
         Ok(Self { directory, name, unnamed_folder })
     }
 
+    /// Returns the path of the symbolic link that enables the unit.
     fn link(&self) -> PathBuf {
         self.directory.join(WANTS).join(&self.name)
     }
@@ -135,6 +137,7 @@ impl Unit {
         self.link().is_symlink()
     }
 
+    /// Writes the unit's file and enables it. It does not start the unit.
     pub fn enable(&self) -> io::Result<()> {
         let program = word(&program_path()?);
         let service =
@@ -157,7 +160,7 @@ impl Unit {
         systemctl(&["is-active", &self.name]).is_ok()
     }
 
-    /// Returns when the folder is mounted.
+    /// Starts the unit, and waits until the folder is mounted. A unit that fails is stopped.
     pub fn start(&self) -> io::Result<()> {
         systemctl(&["daemon-reload"])?;
         let started = systemctl(&["start", &self.name]);
@@ -168,13 +171,15 @@ impl Unit {
         started
     }
 
-    /// A unit that no manager runs, as in a session without one, is stopped already.
+    /// Stops the unit. A failure is only logged, because without a service manager the unit is not
+    /// running anyway.
     pub fn stop(&self) {
         if let Err(error) = systemctl(&["stop", &self.name]) {
             tracing::debug!(%error, "cannot stop the unit");
         }
     }
 
+    /// Stops the unit and removes its files, if it is enabled.
     pub fn disable(&self) -> io::Result<()> {
         if !self.is_enabled() {
             return Ok(());

@@ -76,6 +76,7 @@ fn volume_to_unmount(path: Option<PathBuf>, volume: Option<PathBuf>) -> Result<P
     Ok(Target::of_volume_or_path(path, volume)?.volume().to_owned())
 }
 
+/// Runs `cairn umount`.
 pub(crate) fn umount(
     target: Option<PathBuf>,
     volume: Option<PathBuf>,

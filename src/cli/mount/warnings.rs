@@ -16,6 +16,7 @@ use crate::replication::voting::MIN_VOTERS;
 use crate::types::{BackendId, Suggestion, counted};
 use crate::volume::mountpoint::transition::Transition;
 
+/// Warns that the mount will hide the files in `mountpoint`, if it has any.
 pub(super) fn warn_if_not_empty(mountpoint: &Path, volume: &Path) {
     // A volume that has left this folder is read-only, and has the same files.
     if matches!(Transition::Left.folder(volume), Ok(Some(left)) if is_same_directory(&left, mountpoint))

@@ -48,11 +48,13 @@ fn is_trusted(uid: u32) -> bool {
     uid == 0 || uid == rustix::process::geteuid().as_raw()
 }
 
+/// How the destination is written.
 enum Kind {
     Regular { directory: Directory, name: OsString },
     Stream(File),
 }
 
+/// The destination of a command's data: a regular file to replace, or a stream to write through.
 pub(in crate::cli) struct OutputFile {
     path: PathBuf,
     kind: Kind,
@@ -168,6 +170,7 @@ fn resolve(path: &Path) -> Result<Kind> {
     Err(fail(rustix::io::Errno::LOOP.into()))
 }
 
+/// Writes a regular file under a temporary name or none, and renames it when it is complete.
 fn replace<T>(
     path: &Path,
     directory: &Directory,

@@ -1,4 +1,5 @@
-//! The start of the child: it gives up everything of root's before it reads its command.
+//! The child's side of a command that root runs as a volume's owner. The child gives up root's
+//! privileges and open files before it parses its command line.
 
 use std::io;
 use std::os::fd::{AsFd, RawFd};

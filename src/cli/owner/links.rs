@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::cli::args::path::expand_home;
-use crate::cli::client::{from_root, holder_of, is_same_directory};
+use crate::cli::client::{from_root, is_same_directory, mount_containing_literal};
 use crate::cli::output::shown;
 use crate::runtime::Directory;
 use crate::types::error::{Result, failed, usage};
@@ -28,7 +28,7 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
     };
 
     let resolved = parent.canonical_path()?.join(name);
-    if holder_of(&resolved).is_some() {
+    if mount_containing_literal(&resolved).is_some() {
         return Ok(resolved);
     }
     let entry = parent.entry(name);
@@ -55,7 +55,7 @@ pub(in crate::cli) fn refuse_planted_links(typed: &Path, dir: &Path, inner: &[u8
     }
 
     let resolved = resolve(&path).map_err(|error| failed(format!("{}: {error}", shown(typed))))?;
-    match holder_of(&resolved) {
+    match mount_containing_literal(&resolved) {
         Some((holder, expected)) if expected == inner && is_same_directory(&holder, dir) => Ok(()),
         _ => Err(failed(format!("{} has changed meanwhile; run this again", shown(typed)))),
     }

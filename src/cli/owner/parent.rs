@@ -1,4 +1,5 @@
-//! Root's side: starts the child, and relays its input, its output and a request to stop.
+//! Root's side of a command that runs as a volume's owner. It starts the child process, and relays
+//! its input, its output and a request to stop.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -27,7 +28,8 @@ const HARMLESS_VARIABLES: [&str; 6] =
 const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 /// The default capacity of a pipe.
 const CHUNK_BYTES: usize = 64 << 10;
-/// The rounds after the child's exit. Another process may have its pipes, and never stop writing.
+/// The maximum rounds of copying after the child has exited. Another process may have inherited the
+/// child's pipes, and never stop writing.
 const LAST_ROUNDS: u32 = 64;
 
 /// Runs the command `words` as the user `owner`, on the volume in `dir`. Returns its exit code.

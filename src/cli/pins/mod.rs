@@ -1,4 +1,7 @@
 //! `cairn pin`: lists, verifies, replicates and unpins files.
+//!
+//! A pin is the content of a file, identified by its CID. Identical files share one pin, and so
+//! share their copies.
 
 pub(super) mod select;
 pub(super) mod text;
@@ -163,6 +166,7 @@ pub(super) enum PinVerb {
     },
 }
 
+/// Runs a subcommand of `cairn pin`.
 pub(super) fn pin(verb: PinVerb, output: &Output) -> Result<()> {
     match verb {
         PinVerb::Ls {

@@ -10,6 +10,7 @@ use crate::types::counted;
 use crate::types::error::{Result, usage};
 use crate::types::input::time::exact_local_time;
 
+/// The file that `-o` names for a table.
 pub(super) struct TableFile {
     path: PathBuf,
     file: OutputFile,

@@ -34,6 +34,7 @@ const MAX_ITEMS: usize = 2;
 /// A shorter replication lag is not mentioned.
 const MIN_SHOWN_LAG_MS: u64 = 100;
 
+/// Runs `cairn status` for one volume.
 pub(crate) fn status(
     target: MountOrVolume,
     check: bool,

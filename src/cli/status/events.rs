@@ -41,6 +41,7 @@ fn locate(path: &Path, named: MountOrVolume) -> Result<(Target, String)> {
     Ok((target, format!("/{}", String::from_utf8_lossy(&path))))
 }
 
+/// Runs `cairn events`.
 pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<()> {
     let EventsArguments {
         target,
@@ -80,23 +81,33 @@ pub(crate) fn events(arguments: EventsArguments, output: &Output) -> Result<()> 
     };
 
     if follow {
-        let response = target.subscribe(&ListEvents { query, follow }, &mut |event| {
-            print_event(output, &event, BACKEND_WIDTH);
-            true
-        });
-        let response = response.ok_or_else(|| {
-            usage(format!(
-                "{} is not mounted; run {}, or omit --follow",
-                target.volume().display(),
-                Suggestion::cairn("mount MOUNTPOINT").on(target.volume())
-            ))
-        })?;
-        if let EventsResponse::Ended { ended } = response? {
-            output.note(&ended);
-        }
-        return Ok(());
+        return follow_events(&target, query, output);
     }
 
+    print_page(&target, query, output)
+}
+
+/// Prints events as they occur, until the daemon ends the stream. Fails without a daemon.
+fn follow_events(target: &Target, query: EventQuery, output: &Output) -> Result<()> {
+    let response = target.subscribe(&ListEvents { query, follow: true }, &mut |event| {
+        print_event(output, &event, BACKEND_WIDTH);
+        true
+    });
+    let response = response.ok_or_else(|| {
+        usage(format!(
+            "{} is not mounted; run {}, or omit --follow",
+            target.volume().display(),
+            Suggestion::cairn("mount MOUNTPOINT").on(target.volume())
+        ))
+    })?;
+    if let EventsResponse::Ended { ended } = response? {
+        output.note(&ended);
+    }
+    Ok(())
+}
+
+/// Prints one page of events, and says how to get those that did not fit.
+fn print_page(target: &Target, query: EventQuery, output: &Output) -> Result<()> {
     let from_start = query.after.is_some();
     let page = target.call(&ListEvents::page(query), output)?.into_page()?;
     let backends = page.events.iter().filter_map(|event| event.backend.as_ref());

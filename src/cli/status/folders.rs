@@ -93,6 +93,7 @@ pub(super) fn has_folders() -> bool {
     !own_folders().is_empty()
 }
 
+/// Runs `cairn status --all`.
 pub(crate) fn status_of_all(check: bool, output: &Output) -> Result<()> {
     let listing = Folders { folders: in_parallel(&own_folders(), Row::of) };
     if listing.folders.is_empty() {

@@ -1,5 +1,8 @@
 //! `cairn config confirm`: enables what a recovery has disabled, and what other nodes have sent
 //! through an open etcd.
+//!
+//! Such settings wait for confirmation because anyone who could write to a backend, or reach etcd,
+//! may have made them.
 
 use serde::Serialize;
 
@@ -35,6 +38,7 @@ fn to_set_up(omitted: &[String]) -> Vec<String> {
     omitted.iter().map(|item| format!("Set up again: {}", printable(item))).collect()
 }
 
+/// Prints the settings that wait for confirmation, and changes nothing.
 pub(super) fn show(target: &Target, output: &Output) -> Result<()> {
     let mut protections = Protections::disabled(target.volume())?;
     let received = Unconfirmed::load(target.volume())?;
@@ -78,6 +82,8 @@ fn make_change(target: &Target, change: BackendChange, output: &Output) -> Resul
     }
 }
 
+/// Enables the waiting settings, or deletes them with `discard`. At a terminal, the user reviews
+/// them before they are enabled.
 pub(super) fn confirm(target: &Target, discard: bool, output: &Output) -> Result<()> {
     let needs_review = !discard && (is_interactive() || has_lost_terminal());
     let reviewed = if needs_review { Some(review(target)?) } else { None };

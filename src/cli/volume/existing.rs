@@ -7,8 +7,17 @@ use crate::types::error::{Result, failed};
 use crate::types::{Suggestion, printable};
 use crate::volume::recovery::existing_volumes;
 
-/// Warns if `backends` already hold a volume. With `confirm`, a user at a terminal must confirm.
-pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], confirm: bool) -> Result<()> {
+/// What follows the warning of [`warn_of_existing`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AfterWarning {
+    /// The command goes on.
+    Continue,
+    /// A user at a terminal must agree before the command goes on.
+    Ask,
+}
+
+/// Warns if `backends` already hold a volume, which the user may rather want to recover.
+pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], next: AfterWarning) -> Result<()> {
     let existing = existing_volumes(backends)?;
     for (url, volume) in &existing {
         print_stderr(format_args!(
@@ -28,7 +37,7 @@ pub(crate) fn warn_of_existing(dir: &Path, backends: &[String], confirm: bool) -
         ));
     }
 
-    let needs_consent = confirm && !existing.is_empty() && is_interactive();
+    let needs_consent = next == AfterWarning::Ask && !existing.is_empty() && is_interactive();
     if needs_consent && !output::ask("Create a new, empty volume anyway?").map_err(failed)? {
         return Err(failed("no volume was created"));
     }

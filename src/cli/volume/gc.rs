@@ -111,6 +111,7 @@ fn has_deleted_from_backend(pass: &GcPass) -> bool {
     matches!(pass, GcPass::Backend { collected, .. } if collected.deleted_blocks > 0)
 }
 
+/// Describes the garbage collection in one location. `run` is false for a dry run.
 fn describe(pass: &GcPass, run: bool) -> String {
     match pass {
         GcPass::Failed { backend, error } => {
@@ -171,6 +172,7 @@ fn describe_counts(id: &str, counts: &Collected, run: bool) -> String {
     parts.join("; ")
 }
 
+/// Runs `cairn gc`.
 pub(crate) fn gc(arguments: GcArguments, output: &Output) -> Result<()> {
     let GcArguments { target, backend, run, no_grace, abandon_whole, auth } = arguments;
     let target = Target::of_volume_or_path(target.mountpoint, target.volume)?;
@@ -286,6 +288,7 @@ fn restore_path(
     Err(damaged(text).with_hint("attach any backend that is missing, and restore again"))
 }
 
+/// Runs a subcommand of `cairn trash`.
 pub(crate) fn trash(verb: TrashVerb, output: &Output) -> Result<()> {
     match verb {
         TrashVerb::Ls { target, limit, after } => {

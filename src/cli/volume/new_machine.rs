@@ -11,7 +11,7 @@ use crate::cli::adopt::offers::{
     describe_autostart, enable_autostart, schedule_snapshots, wants_autostart, wants_snapshots,
 };
 use crate::cli::args::path::expand_home;
-use crate::cli::client::{Target, holder_of, is_same_directory};
+use crate::cli::client::{Target, is_same_directory, mount_containing_literal};
 use crate::cli::folders::{Folder, own_folders};
 use crate::cli::mount::command::{check_mountpoint, mount_existing};
 use crate::cli::mount::warnings::foreign_owner_advice;
@@ -203,7 +203,7 @@ pub(super) fn settle_owner(
 
 /// Returns why `folder` cannot become the mountpoint of the volume `dir`.
 fn obstacle(folder: &Path, dir: &Path) -> Option<&'static str> {
-    if holder_of(folder).is_some() {
+    if mount_containing_literal(folder).is_some() {
         return Some("is in a mounted volume");
     }
     if remembered(folder)

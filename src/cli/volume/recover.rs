@@ -1,4 +1,7 @@
-//! `cairn recover`.
+//! `cairn recover`, which rebuilds a volume directory from one of its backends.
+//!
+//! The recovery itself is in `volume::recovery`. This file selects the state to recover, reports
+//! which files are missing or unreadable, and chooses the exit code.
 
 use std::path::{Path, PathBuf};
 
@@ -91,6 +94,8 @@ fn options_of(request: &Recover) -> Result<RecoverOptions> {
     Ok(RecoverOptions { from: request.from.clone(), volume_id, local })
 }
 
+/// Runs `cairn recover`. If `--from` is a disk or a bucket with backends below it, their folders
+/// are listed or offered instead.
 pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
     let options = options_of(request)?;
     let mut dir = volume_dir(request.volume.as_ref())?;
@@ -110,6 +115,7 @@ pub(crate) fn recover(request: &Recover, output: &Output) -> Result<()> {
     }
 }
 
+/// Recovers one volume into `dir`, prints the report, and at a terminal offers to mount it.
 fn recover_into(
     request: &Recover,
     options: &RecoverOptions,
@@ -126,14 +132,7 @@ fn recover_into(
     drop(progress);
     print_repeats();
 
-    if recovery.recovered.backends.iter().any(BackendSpec::is_encrypted) {
-        // Authentication cannot reveal that the newest objects were removed.
-        let written =
-            humantime::format_rfc3339_seconds(recovery.recovered.manifest.created.to_system());
-        output.note(&format!(
-            "the recovered state was written at {written}; check that it is the latest"
-        ));
-    }
+    note_age_if_encrypted(&recovery, output);
 
     let Recovery { recovered, unreadable, settings, .. } = &recovery;
     let Unsent { earlier, missing } = &recovered.unsent;
@@ -141,7 +140,7 @@ fn recover_into(
     let display_dir = crate::types::named_path(&dir).display().to_string();
     let whole = request.whole_state(&recovery);
     let at = request.at.as_deref().or(whole.map(|state| state.name.as_str()));
-    let restored = at.map(|at| go_back(&dir, at, output)).transpose()?;
+    let restored = at.map(|at| restore_earlier_state(&dir, at, output)).transpose()?;
     if whole.is_some()
         && let Some(RestoredPath { undo: Some(undo), .. }) = &restored
     {
@@ -198,7 +197,7 @@ fn recover_into(
     let mount = Suggestion::cairn("mount MOUNTPOINT").on(&dir);
     let fetched = fetched.map_err(|error| {
         if at.is_none() {
-            whole_state::note_way_back(&recovery.wholeness, &dir, output);
+            whole_state::suggest_whole_state(&recovery.wholeness, &dir, output);
         }
         let error =
             error.after("the volume was recovered, but not all of its files were downloaded");
@@ -220,6 +219,18 @@ fn recover_into(
         line(&format!("  {}", mount.line()));
     }
     outcome
+}
+
+/// Asks the user to check the time of a state that was recovered from an encrypted volume.
+fn note_age_if_encrypted(recovery: &Recovery, output: &Output) {
+    if recovery.recovered.backends.iter().any(BackendSpec::is_encrypted) {
+        // Authentication cannot reveal that the newest objects were removed.
+        let written =
+            humantime::format_rfc3339_seconds(recovery.recovered.manifest.created.to_system());
+        output.note(&format!(
+            "the recovered state was written at {written}; check that it is the latest"
+        ));
+    }
 }
 
 fn fetch_all(dir: &Path, output: &Output) -> Result<Fetched> {
@@ -254,7 +265,7 @@ fn outcome_of(
 }
 
 /// Returns the recovered tree to an earlier state, without writing to a backend.
-fn go_back(dir: &Path, at: &str, output: &Output) -> Result<RestoredPath> {
+fn restore_earlier_state(dir: &Path, at: &str, output: &Output) -> Result<RestoredPath> {
     let request = RestorePath { path: Vec::new(), at: Some(at.to_owned()), to: None, delete: true };
     let restored =
         Target::of_volume(Some(dir.to_owned()))?.call_as(Intent::Inspect, &request, output);
@@ -336,7 +347,7 @@ fn report(recovery: &Recovery, dir: &Path) {
     }
 }
 
-/// Prints the last line. Files count as readable only once their bytes were checked.
+/// Prints the last line of the report. Files count as readable only once their bytes were checked.
 fn report_count(found: u64, total: u64, is_verified: bool) {
     let description = if is_verified { "readable files" } else { "files found, but not verified" };
     print_stderr(format_args!("cairn: {description}: {} of {}", grouped(found), grouped(total)));

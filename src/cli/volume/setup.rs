@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::Value;
 
+use super::existing::{AfterWarning, warn_of_existing};
 use crate::backends::public_warning;
 use crate::cli::args::local_store::Local;
 use crate::cli::args::path::expand_home;
@@ -104,6 +105,7 @@ pub(crate) fn volume_dir(volume: Option<&PathBuf>) -> Result<PathBuf> {
     }
 }
 
+/// Parses the policy and the CID profile of a new volume.
 pub(crate) fn create_options(
     backends: &[String],
     policy: &str,
@@ -115,12 +117,13 @@ pub(crate) fn create_options(
     Ok(CreateOptions { backends: backends.to_vec(), policy, profile, local })
 }
 
+/// Runs `cairn init`.
 pub(crate) fn init(request: &Init, output: &Output) -> Result<()> {
     let local = request.local.change();
     let options = create_options(&request.backends, &request.policy, &request.profile, local)?;
     let dir = own_new_volume(&volume_dir(request.volume.as_ref())?)?;
     if !Identity::exists(&dir) {
-        super::existing::warn_of_existing(&dir, &request.backends, false)?;
+        warn_of_existing(&dir, &request.backends, AfterWarning::Continue)?;
         crate::cli::key::plaintext::warn_of_plaintext(&dir, &request.backends)?;
         crate::cli::key::setup::ensure_keys(&dir, &request.backends)?;
     }
@@ -161,6 +164,7 @@ pub(crate) fn init(request: &Init, output: &Output) -> Result<()> {
     Ok(())
 }
 
+/// Runs a subcommand of `cairn config`.
 pub(crate) fn config(verb: ConfigVerb, volume: Option<PathBuf>, output: &Output) -> Result<()> {
     match verb {
         ConfigVerb::Show => config_show(volume, output),

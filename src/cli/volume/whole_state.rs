@@ -76,8 +76,8 @@ fn how_to_go_back(state: &WholeState, dir: &Path) -> String {
     )
 }
 
-/// Names the last whole state, if there is one to go back to.
-pub(super) fn note_way_back(wholeness: &Wholeness, dir: &Path, output: &Output) {
+/// Tells the user how to return to the last whole state, if the recovery has found one.
+pub(super) fn suggest_whole_state(wholeness: &Wholeness, dir: &Path, output: &Output) {
     if let Some(state) = &wholeness.whole {
         output.note(&how_to_go_back(state, dir));
     }
@@ -99,7 +99,7 @@ pub(super) fn outcome_of_newest(
     }
 
     if !wholeness.is_mixed {
-        note_way_back(wholeness, dir, output);
+        suggest_whole_state(wholeness, dir, output);
         return Ok(());
     }
 

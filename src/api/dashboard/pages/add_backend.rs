@@ -37,6 +37,7 @@ struct KindForm {
 }
 
 impl KindForm {
+    /// Returns one form for each title among the registered backend kinds.
     fn all() -> Vec<Self> {
         let mut forms: Vec<Self> = Vec::new();
         for kind in all_kinds() {
@@ -62,7 +63,12 @@ impl KindForm {
         })
     }
 
-    /// Returns the kind's expert settings, or else its basic ones.
+    /// Returns the settings of the kind that the form shows without unfolding.
+    fn basic(&self) -> impl Iterator<Item = &'static Setting> {
+        self.settings(false)
+    }
+
+    /// Returns the kind's expert settings if `expert` is set, and otherwise its basic ones.
     fn settings(&self, expert: bool) -> impl Iterator<Item = &'static Setting> {
         self.kind.settings.iter().filter(move |setting| {
             setting.is_expert == expert && !RESERVED_FIELDS.contains(&setting.key)
@@ -74,8 +80,10 @@ impl KindForm {
         common_settings().chain(self.settings(true))
     }
 
-    /// Builds the backend URL. If it is invalid, marks the setting that is wrong or missing, which
-    /// is the one whose removal or example value changes the error, or else the address.
+    /// Builds the backend URL from the form. If the URL is invalid, this marks the field at fault
+    /// and returns `None`. The parser does not name that field, so each setting is toggled in turn
+    /// (see [`Self::with_settings`]) to find one that changes the error. If none does, the address
+    /// is marked.
     fn url(&self, fields: &mut Fields) -> Option<String> {
         let address = match self.address(fields) {
             Ok(address) => address,
@@ -93,12 +101,10 @@ impl KindForm {
         };
 
         let mut keys: Vec<_> =
-            self.settings(false).chain(self.advanced()).map(|setting| setting.key).collect();
+            self.basic().chain(self.advanced()).map(|setting| setting.key).collect();
         keys.sort_by_key(|key| fields.non_empty(key).is_none());
-        let is_candidate = |key| {
-            fields.non_empty(key).is_some()
-                || self.settings(false).any(|setting| setting.key == key)
-        };
+        let is_candidate =
+            |key| fields.non_empty(key).is_some() || self.basic().any(|setting| setting.key == key);
         let culprit = keys.iter().find(|key| reason(**key).is_none()).or_else(|| {
             keys.iter()
                 .find(|key| is_candidate(**key) && reason(**key).as_ref() != Some(&error.reason))
@@ -139,7 +145,7 @@ impl KindForm {
     /// submitted, and gets its example value if not.
     fn with_settings(&self, address: &str, fields: &Fields, toggled: &str) -> String {
         let mut query = Serializer::new(String::new());
-        for setting in self.settings(false).chain(self.advanced()) {
+        for setting in self.basic().chain(self.advanced()) {
             let example = (setting.key == toggled).then(|| setting.example.to_owned());
             if let Some(value) = fields.non_empty(setting.key).xor(example) {
                 query.append_pair(setting.key, &value);
@@ -225,7 +231,7 @@ fn page(view: &View, form: &KindForm, fields: &Fields, outcome: &Markup) -> Mark
                 (Input::new("scheme", "Type", "The protocol or storage layout.").select(fields, &form.schemes))
             }
             (address.example(kind.address_example).required().text(fields))
-            @for setting in form.settings(false) { (input(kind, setting, fields)) }
+            @for setting in form.basic() { (input(kind, setting, fields)) }
             details open[form.advanced().any(|setting| fields.non_empty(setting.key).is_some() || fields.error(setting.key).is_some())] {
                 summary { "Advanced settings" }
                 @for setting in form.advanced() { (input(kind, setting, fields)) }
@@ -280,7 +286,7 @@ mod tests {
             // The `ca` setting is valid only with TLS.
             let by_tls = form.schemes.iter().find(|(scheme, _)| scheme.ends_with("https"));
             fields.extend(by_tls.map(|(scheme, _)| ("scheme", (*scheme).to_owned())));
-            for setting in form.settings(false).chain(common_settings()) {
+            for setting in form.basic().chain(common_settings()) {
                 let example = setting.example.split(" or ").next().unwrap();
                 fields.push((setting.key, example.to_owned()));
             }

@@ -26,7 +26,7 @@ use crate::types::{Cid, Timestamp, grouped};
 
 /// Maximum number of events per page.
 const PAGE_SIZE: usize = 100;
-/// The usual number, which a phone can still scroll through.
+/// The usual number of events per page, which a phone can still scroll through.
 const SHORT_PAGE: usize = 25;
 /// Number of recent events whose full text is searched. Older ones are found by their subject.
 const TEXT_SEARCH_WINDOW: usize = 2000;

@@ -127,7 +127,7 @@ fn alarms(active: &[Alarm]) -> Markup {
 }
 
 /// Joins up to three names and counts the rest.
-fn named(backends: &[String]) -> String {
+fn join_names(backends: &[String]) -> String {
     let (shown, others) = backends.split_at(backends.len().min(3));
     let more =
         if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
@@ -149,7 +149,7 @@ pub(super) async fn cluster_link(view: &View, status: &VolumeStatus) -> Result<M
     Ok(html! { @if is_shown { a.button href="/cluster" { "Cluster" } } })
 }
 
-/// The paths are left out unless `shows_paths`.
+/// Renders the age of the last backup. Its source and target appear only with `shows_paths`.
 fn last_backup(record: Option<&BackupRecord>, shows_paths: bool) -> Markup {
     let Some(record) = record else { return html! { "none yet" } };
     html! {
@@ -161,6 +161,7 @@ fn last_backup(record: Option<&BackupRecord>, shows_paths: bool) -> Markup {
     }
 }
 
+/// Renders the key figures: files, size, queue, last backup and last checkpoint.
 fn facts(status: &VolumeStatus, shows_paths: bool) -> Markup {
     let checkpoint = &status.checkpoint;
     let queue = &status.queue;
@@ -168,7 +169,7 @@ fn facts(status: &VolumeStatus, shows_paths: bool) -> Markup {
         dl.facts {
             (fact("Files", grouped(status.files)))
             (fact("Total size", bytes(status.bytes)))
-            @if status.pins.total > 0 { (efficiency(status)) }
+            @if status.pins.total > 0 { (fully_copied_fact(status)) }
             (fact("Waiting for copies", html! {
                 a href="/activity" { (counted(queue.pending, "file", "files")) }
                 @if queue.paused { " " (badge("warn", "paused")) }
@@ -196,7 +197,8 @@ fn percent(part: u64, total: u64) -> String {
     }
 }
 
-fn efficiency(status: &VolumeStatus) -> Markup {
+/// Renders the share of the pins that have at least their target number of copies.
+fn fully_copied_fact(status: &VolumeStatus) -> Markup {
     let pins = &status.pins;
     let outages = Outages::of(&status.backends);
     let still_counted = status.backends.iter().filter(|backend| {
@@ -205,12 +207,13 @@ fn efficiency(status: &VolumeStatus) -> Markup {
     let still_counted: Vec<String> = still_counted.map(|backend| backend.id.clone()).collect();
     let value = html! {
         (percent(pins.at_target + pins.over_max, pins.total))
-        @if !still_counted.is_empty() { small.warn { "Includes unreachable copies on " (named(&still_counted)) "." } }
+        @if !still_counted.is_empty() { small.warn { "Includes unreachable copies on " (join_names(&still_counted)) "." } }
     };
     let help = "Files with their target number of copies.";
     explained_fact("Fully copied", value, help)
 }
 
+/// Renders the bar that divides the pins by their number of copies.
 fn copy_states(status: &VolumeStatus) -> Markup {
     let pins = &status.pins;
     let too_few = if status.awaits_disk() { "warn" } else { "bad" };

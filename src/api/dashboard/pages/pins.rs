@@ -1,4 +1,7 @@
 //! The list of pins, with filters and bulk actions.
+//!
+//! A pin is the content of a file, identified by its CID. Identical files share one pin, and so
+//! share their copies.
 
 use std::cmp::Reverse;
 use std::time::SystemTime;

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::api::auth::Caller;
 use crate::api::dashboard::components::{capital, words};
-use crate::api::dashboard::view::layout;
+use crate::api::dashboard::view::{Layout, Visitor};
 use crate::api::routes::document;
 
 fn text<'v>(value: &'v Value, key: &str) -> &'v str {
@@ -103,5 +103,5 @@ pub(crate) async fn reference(Extension(caller): Extension<Caller>) -> Markup {
             }
         }
     };
-    layout("API", Some(&caller), &body)
+    Layout::new("API", Visitor::Known(&caller)).render(&body)
 }

@@ -9,10 +9,10 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 use crate::api::auth::authenticator::SESSION;
-use crate::api::auth::backup_keys::Holder;
+use crate::api::auth::backup_keys::KeyHolder;
 use crate::api::auth::middleware::session_cookie;
 use crate::api::dashboard::response::ErrorPage;
-use crate::api::dashboard::view::layout;
+use crate::api::dashboard::view::{Layout, Visitor};
 use crate::api::error::{Problem, ProblemCode};
 use crate::api::extract::QueryParams;
 use crate::api::provider::Provider;
@@ -45,9 +45,10 @@ fn form(error_text: Option<&str>) -> Markup {
         p { "On the volume's host, " code { "cairn open" } " prints a sign-in link. "
             code { "cairn token create NAME --role viewer" } " creates a token for other users." }
     };
-    layout("Sign in", None, &body)
+    Layout::new("Sign in", Visitor::SignedOut).render(&body)
 }
 
+/// Returns the `Set-Cookie` value for a session cookie that lasts `lasts_s` seconds.
 fn cookie(provider: &Provider, value: &str, lasts_s: u64) -> Result<HeaderValue, Problem> {
     let secure = if provider.site.is_secure { "; Secure" } else { "" };
     let name = &provider.site.cookie;
@@ -57,7 +58,9 @@ fn cookie(provider: &Provider, value: &str, lasts_s: u64) -> Result<HeaderValue,
         .map_err(|error| Problem::new(ProblemCode::Failed, error.to_string()))
 }
 
-fn signed_in(provider: &Provider, secret: &str) -> Result<Option<Response>, ErrorPage> {
+/// Starts a session from a sign-in code or a token, and returns the response that sets its cookie.
+/// Returns `None` if `secret` is not valid.
+fn start_session(provider: &Provider, secret: &str) -> Result<Option<Response>, ErrorPage> {
     let session = provider.auth.sign_in(secret).map_err(Problem::from)?;
     let Some(session) = session else { return Ok(None) };
     let cookie = cookie(provider, session.expose(), SESSION.as_secs())?;
@@ -70,7 +73,10 @@ fn signed_in(provider: &Provider, secret: &str) -> Result<Option<Response>, Erro
     };
     let refresh = HeaderValue::from_static("0; url=/");
     Ok(Some(
-        ([(SET_COOKIE, cookie), (REFRESH, refresh)], layout("Signed in", None, &body))
+        (
+            [(SET_COOKIE, cookie), (REFRESH, refresh)],
+            Layout::new("Signed in", Visitor::SignedOut).render(&body),
+        )
             .into_response(),
     ))
 }
@@ -83,7 +89,7 @@ pub(crate) async fn form_page(
     let Some(once) = offered.once else { return Ok(form(None).into_response()) };
     let text = "This link has expired or was already used. Run `cairn open` for a new one.";
     let refused = || (StatusCode::FORBIDDEN, form(Some(text))).into_response();
-    Ok(signed_in(&provider, &once)?.unwrap_or_else(refused))
+    Ok(start_session(&provider, &once)?.unwrap_or_else(refused))
 }
 
 /// Handles `POST /sign-in`: starts a session from a token.
@@ -93,7 +99,7 @@ pub(crate) async fn begin(
 ) -> Result<Response, ErrorPage> {
     let text = "This token is invalid or has expired.";
     let refused = || (StatusCode::FORBIDDEN, form(Some(text))).into_response();
-    Ok(signed_in(&provider, submitted.token.trim())?.unwrap_or_else(refused))
+    Ok(start_session(&provider, submitted.token.trim())?.unwrap_or_else(refused))
 }
 
 /// Handles `POST /sign-out`: ends the session and clears its cookie.
@@ -103,7 +109,7 @@ pub(crate) async fn end(
 ) -> Result<Response, ErrorPage> {
     if let Some(session) = session_cookie(&headers, &provider.site.cookie) {
         provider.auth.sign_out(session);
-        provider.backup_keys.forget(Holder::of(&headers, Some(session)));
+        provider.backup_keys.forget(KeyHolder::of(&headers, Some(session)));
     }
     let expired_cookie = cookie(&provider, "", 0)?;
     let location = HeaderValue::from_static("/sign-in");

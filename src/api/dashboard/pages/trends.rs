@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
-use crate::api::dashboard::chart::{Frame, Line, slope};
+use crate::api::dashboard::chart::{Line, TimeAxis, slope};
 use crate::api::dashboard::components::{button, bytes, format_duration, money};
 use crate::api::dashboard::fields::Fields;
 use crate::api::dashboard::response::{FormResult, Page};
@@ -46,27 +46,65 @@ pub(crate) struct TrendParams {
     span: String,
 }
 
-/// A chart's title, its metrics with their labels (empty to use the backend's ID), and its value
-/// formatter.
-type Chart = (&'static str, &'static [(&'static str, &'static str)], fn(f64) -> String);
+/// A metric of the history that a chart draws.
+struct Metric {
+    name: &'static str,
+    /// The name of its line. A metric with one series per backend uses the backends' IDs instead.
+    label: &'static str,
+}
+
+/// The definition of one chart on the page.
+struct Chart {
+    title: &'static str,
+    metrics: &'static [Metric],
+    format_value: fn(f64) -> String,
+}
 
 const CHARTS: &[Chart] = &[
-    ("Size of all files", &[("file_bytes", "Files")], size),
-    ("Files", &[("files", "Files")], number),
-    ("Used space per backend", &[("backend_bytes", "")], size),
-    ("Free space per backend", &[("backend_free_bytes", "")], size),
-    (
-        "Under-replicated pins",
-        &[
-            ("below_min", "Below minimum"),
-            ("below_target", "Below target"),
-            ("queue", "Waiting for copies"),
+    Chart {
+        title: "Size of all files",
+        metrics: &[Metric { name: "file_bytes", label: "Files" }],
+        format_value: size,
+    },
+    Chart {
+        title: "Files",
+        metrics: &[Metric { name: "files", label: "Files" }],
+        format_value: number,
+    },
+    Chart {
+        title: "Used space per backend",
+        metrics: &[Metric { name: "backend_bytes", label: "" }],
+        format_value: size,
+    },
+    Chart {
+        title: "Free space per backend",
+        metrics: &[Metric { name: "backend_free_bytes", label: "" }],
+        format_value: size,
+    },
+    Chart {
+        title: "Under-replicated pins",
+        metrics: &[
+            Metric { name: "below_min", label: "Below minimum" },
+            Metric { name: "below_target", label: "Below target" },
+            Metric { name: "queue", label: "Waiting for copies" },
         ],
-        number,
-    ),
-    ("Read latency", &[("backend_read_ms", "")], |value| format!("{} ms", number(value))),
-    ("Failed requests per minute", &[("backend_errors", "")], number),
-    ("Monthly cost of all copies", &[("cost", "Copies")], money),
+        format_value: number,
+    },
+    Chart {
+        title: "Read latency",
+        metrics: &[Metric { name: "backend_read_ms", label: "" }],
+        format_value: |value| format!("{} ms", number(value)),
+    },
+    Chart {
+        title: "Failed requests per minute",
+        metrics: &[Metric { name: "backend_errors", label: "" }],
+        format_value: number,
+    },
+    Chart {
+        title: "Monthly cost of all copies",
+        metrics: &[Metric { name: "cost", label: "Copies" }],
+        format_value: money,
+    },
 ];
 
 #[expect(clippy::cast_sign_loss, reason = "metric values are never negative")]
@@ -114,9 +152,9 @@ pub(crate) async fn trends(view: View, Query(params): Query<TrendParams>) -> Pag
                 (forecasts(&history, &status, chosen.label))
                 div.charts {
                     @for chart in CHARTS { (render_chart(&history, &status, chart)) }
-                    @if let Some((newest, points)) = stored(&history) {
+                    @if let Some((newest, points)) = storage_ratio(&history) {
                         @let line = Line { name: "All backends", colour: 0, newest, points: &points };
-                        (frame(&history).chart("Bytes stored per byte of file data", &[line], |value| format!("{value:.2} bytes")))
+                        (time_axis(&history).chart("Bytes stored per byte of file data", &[line], |value| format!("{value:.2} bytes")))
                     }
                 }
             }
@@ -176,16 +214,16 @@ fn backend_colour(history: &History, status: &VolumeStatus, id: &str) -> usize {
 }
 
 /// Returns the time axis. It starts at the first sample, so a short history fills the chart.
-fn frame(history: &History) -> Frame {
+fn time_axis(history: &History) -> TimeAxis {
     let first =
         history.series.iter().filter_map(|series| series.points.first()).map(|point| point.0);
     let from = first.min().map_or(history.from, |first| first.max(history.from));
-    Frame { from, to: history.to, step: history.step_s }
+    TimeAxis { from, to: history.to, step: history.step_s }
 }
 
 /// Returns the current and historical ratio of stored bytes to file bytes. Replication raises the
 /// ratio and deduplication lowers it.
-fn stored(history: &History) -> Option<(f64, Vec<(i64, f64)>)> {
+fn storage_ratio(history: &History) -> Option<(f64, Vec<(i64, f64)>)> {
     let series_of =
         |metric: &'static str| history.series.iter().filter(move |series| series.metric == metric);
     let files =
@@ -202,15 +240,11 @@ fn stored(history: &History) -> Option<(f64, Vec<(i64, f64)>)> {
     Some((newest, points.collect()))
 }
 
-fn render_chart(
-    history: &History,
-    status: &VolumeStatus,
-    (title, metrics, format_value): &Chart,
-) -> Markup {
+fn render_chart(history: &History, status: &VolumeStatus, chart: &Chart) -> Markup {
     let mut lines = Vec::new();
-    for (metric, name) in *metrics {
-        for series in history.series.iter().filter(|series| series.metric == *metric) {
-            let name = series.backend.as_deref().unwrap_or(name);
+    for metric in chart.metrics {
+        for series in history.series.iter().filter(|series| series.metric == metric.name) {
+            let name = series.backend.as_deref().unwrap_or(metric.label);
             let colour = series
                 .backend
                 .as_ref()
@@ -222,13 +256,13 @@ fn render_chart(
     if lines.is_empty() {
         html! {}
     } else {
-        frame(history).chart(title, &lines, *format_value)
+        time_axis(history).chart(chart.title, &lines, chart.format_value)
     }
 }
 
 /// Returns the seconds until `left` reaches zero at `rate` per second, if that is within
 /// the forecast horizon.
-fn until(left: f64, rate: f64) -> Option<f64> {
+fn seconds_until_full(left: f64, rate: f64) -> Option<f64> {
     (rate > 0.0).then(|| left / rate).filter(|seconds| *seconds < FORECAST_HORIZON_S)
 }
 
@@ -242,13 +276,13 @@ fn forecasts(history: &History, status: &VolumeStatus, span: &str) -> Markup {
         is_known = true;
         let (left, event) = match (series.metric.as_str(), &series.backend) {
             ("backend_free_bytes", Some(backend)) => {
-                (until(last, -growth), format!("{backend} will be full"))
+                (seconds_until_full(last, -growth), format!("{backend} will be full"))
             }
             ("file_bytes", _) => {
                 let alarm = status.capacity.alarm_bytes;
                 let left = size_left(alarm, last);
                 (
-                    until(left, growth),
+                    seconds_until_full(left, growth),
                     format!("total file size will reach the {} alarm threshold", bytes(alarm)),
                 )
             }
@@ -302,8 +336,8 @@ mod tests {
                 series("backend_bytes", 1e8, &[(60, 1e8), (120, 1e8)]),
             ],
         };
-        assert_eq!(stored(&history), Some((1.5, vec![(60, 2.0), (120, 1.5)])));
+        assert_eq!(storage_ratio(&history), Some((1.5, vec![(60, 2.0), (120, 1.5)])));
         history.series[0].newest = 1e6;
-        assert_eq!(stored(&history), None);
+        assert_eq!(storage_ratio(&history), None);
     }
 }

@@ -12,7 +12,8 @@ use crate::types::error::{Result, failed};
 
 /// The folder with the authority's key and the list of machines. No machine needs it.
 pub(super) const FOLDER: &str = "authority";
-/// etcd reads the authority's certificate only when it starts, so that must outlast many renewals.
+/// The lifetime of the authority's certificate. etcd reads it only at startup, so it must outlast
+/// many renewals of the machines' certificates.
 pub(super) const LIFETIME: Duration = Duration::from_hours(30 * 365 * 24);
 /// Allows for a machine whose clock is behind.
 const BACKDATING: Duration = Duration::from_hours(24);
@@ -23,6 +24,7 @@ pub(super) struct Identity {
     pub key: String,
 }
 
+/// The key that signs a cluster's certificates, and the parameters of its own certificate.
 pub(super) struct Authority {
     params: CertificateParams,
     key: KeyPair,
@@ -41,7 +43,7 @@ fn params(names: Vec<String>, subject: &str, lifetime: Duration) -> Result<Certi
 }
 
 impl Authority {
-    /// Takes the `key` of an existing authority in PEM form, or creates one.
+    /// Loads an authority from its `key` in PEM form, or creates a new one if there is no key.
     pub fn new(cluster: &str, key: Option<&str>) -> Result<Self> {
         let key = key.map_or_else(KeyPair::generate, KeyPair::from_pem).map_err(failed)?;
         let mut params = params(Vec::new(), &format!("Cairn cluster {cluster}"), LIFETIME)?;
@@ -50,6 +52,7 @@ impl Authority {
         Ok(Self { params, key })
     }
 
+    /// Returns the authority's self-signed certificate and its key.
     pub fn identity(&self) -> Result<Identity> {
         let certificate = self.params.self_signed(&self.key).map_err(failed)?.pem();
         Ok(Identity { certificate, key: self.key.serialize_pem() })

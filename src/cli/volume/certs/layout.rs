@@ -8,7 +8,8 @@ use super::machine::Machine;
 use crate::types::error::{Result, not_found, usage};
 use crate::types::{printable, shell_word};
 
-/// Stored beside the authority's key, so that a later run can add a machine.
+/// The list of a cluster's machines. It is stored beside the authority's key, so that a later run
+/// can add a machine.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Layout {
     pub cluster: String,
@@ -40,7 +41,8 @@ impl Layout {
         Ok(())
     }
 
-    /// Returns false if the cluster has this machine already.
+    /// Adds a machine, and returns `false` if it is listed already. Fails if it shares a name or a
+    /// port with a different machine.
     pub fn add(&mut self, machine: Machine) -> Result<bool> {
         let clashes =
             |known: &&Machine| known.name == machine.name || known.shares_port_with(&machine);
@@ -87,6 +89,7 @@ impl Layout {
         members.join(",")
     }
 
+    /// Returns the environment file that configures a machine's etcd member.
     pub fn etcd_settings(&self, machine: &Machine) -> String {
         let folder = self.installed(machine);
         let data = match self.in_place {
@@ -143,6 +146,7 @@ impl Layout {
         format!("etcd+https://{}/{}?{}", members.join(","), self.cluster, settings.join("&"))
     }
 
+    /// Returns the shell script with which a machine mounts the cluster.
     pub fn mount_script(&self, machine: &Machine) -> String {
         let url = self.cluster_url(machine);
         format!(
@@ -158,6 +162,7 @@ impl Layout {
         )
     }
 
+    /// Returns the shell script that runs `etcdctl` with a machine's certificate.
     pub fn etcdctl_script(&self, machine: &Machine) -> String {
         let folder = self.installed(machine);
         let file = |name: &str| quoted(&folder.join(name));

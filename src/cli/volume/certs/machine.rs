@@ -12,6 +12,7 @@ use crate::types::printable;
 
 const CLIENT_PORT: u16 = 2379;
 
+/// A machine of a cluster, with the address and the ports of its etcd member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Machine {
     /// The name of its folder and of its etcd member.
@@ -20,7 +21,7 @@ pub(super) struct Machine {
     pub address: String,
     pub client_port: u16,
     pub peer_port: u16,
-    /// It joins an etcd that is running, instead of starting one with the others.
+    /// Whether the machine joins a running etcd, instead of starting one with the others.
     pub joins: bool,
 }
 

@@ -47,6 +47,7 @@ pub(super) fn is_owner(view: &View) -> bool {
     view.caller.token_name().is_none()
 }
 
+/// Returns the form's value for a kind of encryption, and the words that describe it.
 fn choice_of(encryption: &Encryption) -> (&'static str, &'static str) {
     match encryption {
         Encryption::Passphrase => ("passphrase", "encrypted with a passphrase"),
@@ -55,16 +56,28 @@ fn choice_of(encryption: &Encryption) -> (&'static str, &'static str) {
     }
 }
 
-/// Describes the target at a typed path. For the owner, a path outside the backup folders becomes one.
-pub(super) async fn admit(
+/// The paths that [`admit_folder`] accepts as a new backup folder.
+#[derive(Clone, Copy)]
+pub(super) enum Admit {
+    /// The folder must hold a backup target already.
+    ExistingTarget,
+    /// The folder may become a target later.
+    AnyFolder,
+}
+
+/// Returns the path that the user has typed, parsed, and a description of the backup target there.
+/// Requests may only use the configured backup folders, so for the volume's owner a path outside
+/// them is first added to them.
+pub(super) async fn admit_folder(
     view: &View,
     typed: &str,
-    must_exist: bool,
+    admit: Admit,
 ) -> Result<(String, TargetDescription), Problem> {
     let path = parse_path(typed).map_err(usage)?.to_string_lossy().into_owned();
     let request = DescribeTarget { target: TargetName::Path(path.clone()) };
     match view.call(request.clone()).await {
         Err(problem) if problem.code == ProblemCode::Forbidden && is_owner(view) => {
+            let must_exist = matches!(admit, Admit::ExistingTarget);
             view.call(AddBackupFolder { path: path.clone(), must_exist }).await?;
             Ok((path, view.call(request).await?))
         }
@@ -130,6 +143,7 @@ pub(super) fn recipient_in(fields: &mut Fields, name: &str) -> String {
     text
 }
 
+/// Returns the key that the form gives, or `None` for a backup without encryption.
 fn key_in(fields: &mut Fields) -> Option<TypedKey> {
     match fields.value("encryption") {
         "none" => None,
@@ -156,13 +170,14 @@ async fn parse_form(view: &View, fields: &mut Fields) -> Option<ExportBackup> {
         return None;
     }
 
-    let (folder, description) = match admit(view, fields.value("folder"), false).await {
-        Ok(admitted) => admitted,
-        Err(problem) => {
-            fields.reject("folder", problem.detail);
-            return None;
-        }
-    };
+    let (folder, description) =
+        match admit_folder(view, fields.value("folder"), Admit::AnyFolder).await {
+            Ok(admitted) => admitted,
+            Err(problem) => {
+                fields.reject("folder", problem.detail);
+                return None;
+            }
+        };
     match description.encryption.as_ref().map(choice_of) {
         Some((choice, state)) if choice != fields.value("encryption") => {
             fields.reject(

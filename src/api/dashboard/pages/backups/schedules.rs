@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 
-use super::create::{admit, is_owner, recipient_in};
+use super::create::{Admit, admit_folder, is_owner, recipient_in};
 use super::unlock::{Target, folder_links, url_of};
 use crate::api::auth::Role;
 use crate::api::dashboard::action::Action;
@@ -261,7 +261,7 @@ async fn admit_target(
     if let Some(target) = spec.target.as_ref().filter(|target| target.starts_with('/'))
         && spec.task == ScheduleTask::Backup
         && known.iter().all(|other| other.schedule.location() != spec.location())
-        && let Err(problem) = admit(view, target, false).await
+        && let Err(problem) = admit_folder(view, target, Admit::AnyFolder).await
     {
         fields.reject("target", problem.detail);
     }
@@ -276,7 +276,7 @@ pub(crate) async fn change(view: View, mut fields: Fields) -> FormResult {
         "delete" => view.change(Action::RemoveSchedule, RemoveSchedule { name }, "/backups").await,
         "open" => {
             view.caller.need(Role::Admin)?;
-            let admitted = admit(&view, fields.value("folder"), true).await;
+            let admitted = admit_folder(&view, fields.value("folder"), Admit::ExistingTarget).await;
             match admitted {
                 Ok((path, _)) => return Ok(View::redirect(&url_of(&TargetName::Path(path)), &[])),
                 Err(problem) => fields.reject("folder", problem.detail),

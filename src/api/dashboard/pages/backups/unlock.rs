@@ -20,6 +20,7 @@ use crate::types::path_in_url;
 const HELP: &str = "It is not saved. The backups stay unlocked for this session, until 15 minutes \
                     after their last use.";
 
+/// Returns the name and the value of the form field that identifies a target.
 fn field_of(target: &TargetName) -> (&'static str, &str) {
     match target {
         TargetName::Schedule(name) => ("schedule", name),
@@ -39,11 +40,13 @@ pub(super) fn url_of(target: &TargetName) -> String {
     format!("/backups/target?{}", query_of(target))
 }
 
+/// Renders the hidden form field that identifies a target.
 pub(super) fn hidden(target: &TargetName) -> Markup {
     let (key, value) = field_of(target);
     html! { input type="hidden" name=(key) value=(value); }
 }
 
+/// Reads the target from a form or a query: a schedule's if one is named, and otherwise a folder.
 pub(super) fn target_in(fields: &Fields) -> TargetName {
     match fields.non_empty("schedule") {
         Some(name) => TargetName::Schedule(name),
@@ -51,6 +54,7 @@ pub(super) fn target_in(fields: &Fields) -> TargetName {
     }
 }
 
+/// Renders a list of links to the pages of backup folders.
 pub(super) fn folder_links(folders: &[String]) -> Markup {
     html! {
         ul.whole { @for folder in folders { li { a href=(url_of(&TargetName::Path(folder.clone()))) { (folder) } } } }
@@ -65,6 +69,7 @@ pub(super) struct Target {
 }
 
 impl Target {
+    /// Looks up the target that `fields` name, with the key that the caller has unlocked it with.
     pub async fn of(view: &View, fields: &Fields) -> Result<Self, Problem> {
         let mut name = target_in(fields);
         let description = view.call(DescribeTarget { target: name.clone() }).await?;
@@ -77,6 +82,7 @@ impl Target {
         Ok(Self { name, description })
     }
 
+    /// Returns whether the target needs a key that the caller has not supplied yet.
     pub fn is_locked(&self) -> bool {
         self.description.needs_key && !matches!(self.name, TargetName::WithKey(..))
     }
@@ -85,6 +91,7 @@ impl Target {
         self.description.encryption == Some(Encryption::Passphrase)
     }
 
+    /// Renders a warning if the target is on the same disk as the volume.
     pub fn disk_warning(&self) -> Markup {
         html! {
             @if self.description.is_on_volume_disk {
@@ -96,6 +103,7 @@ impl Target {
         }
     }
 
+    /// Renders the page that asks for the target's key. Only an admin gets the form.
     pub fn unlock_page(&self, view: &View, fields: &Fields) -> Markup {
         let label =
             if self.has_passphrase() { "Passphrase" } else { "Private key (AGE-SECRET-KEY-…)" };

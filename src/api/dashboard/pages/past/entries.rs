@@ -14,18 +14,21 @@ use crate::protocol::operations::past::{DeletedPath, Effect, ListDeleted, ListMo
 use crate::protocol::operations::restore_points::Moment;
 use crate::types::{FileKind, path_in_url, printable_path};
 
-/// The picker offers this many moments on each side of the chosen one, and as many of the rest.
+/// The number of restore points and snapshots that the time picker offers on each side of the
+/// chosen one. It also offers up to this many that are spread evenly over the whole list.
 const NEARBY_MOMENTS: usize = 100;
 /// Number of deleted entries below a folder's listing.
 const DELETED_IN_FOLDER: u16 = 10;
 
-/// Returns the address of `page` for a path at a moment, or else at its last one.
+/// Returns the URL of `page` for `path`. `at` selects a restore point or a snapshot; without it,
+/// the page shows the last one that has the path.
 pub(super) fn address(page: &str, path: &[u8], at: Option<&str>) -> String {
     let at = at.map(|at| format!("&at={}", path_in_url(at.as_bytes())));
     format!("{page}?path={}{}", path_in_url(path), at.unwrap_or_default())
 }
 
-/// Stands in for a part that failed, so that the current files can still be browsed.
+/// Renders a notice in place of a section that failed to load, so that the current files can still
+/// be browsed.
 fn unavailable(subject: &str, problem: &Problem) -> Markup {
     html! { p.notice.warn { (sentence(&format!("cannot list {subject}: {}", problem.detail))) } }
 }
@@ -67,13 +70,14 @@ fn picker(moments: &[Moment], path: &[u8], at: Option<&str>) -> Markup {
     }
 }
 
-/// Renders an entry's `label`, which for a folder leads into it.
+/// Renders an entry's `label`. The label of a folder is a link to its listing.
 pub(super) fn name(entry: &PastEntry, label: &str, at: Option<&str>) -> Markup {
     html! {
         @if entry.kind == FileKind::Directory { a href=(address("/past", &entry.path, at)) { (label) "/" } } @else { (label) }
     }
 }
 
+/// Renders the table cell with an entry's size, which is empty unless it is a file.
 pub(super) fn size(entry: &PastEntry) -> Markup {
     number("Size", html! { @if entry.kind == FileKind::File { (bytes(entry.size)) } })
 }
@@ -89,6 +93,7 @@ pub(super) fn restore_link(view: &View, entry: &PastEntry, at: Option<&str>) -> 
     }
 }
 
+/// Renders deleted paths, each with its size, the time it was last seen and a restore link.
 pub(super) fn deleted_table(view: &View, paths: &[DeletedPath]) -> Markup {
     html! {
         table.files.compact {
