@@ -15,6 +15,7 @@ use crate::types::{BackendId, Cid};
 
 /// Timeout for opening a backend.
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
+/// The number of rows at the head of the queue that [`Replicator::awaits_only_disks`] examines.
 const QUEUE_SAMPLE: usize = 1024;
 
 impl Replicator {

@@ -58,7 +58,8 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// Lets a recovery know that a write may be missing although it was acknowledged.
+    /// Records in the metadata that a write was acknowledged before a backend had it, so that a
+    /// recovery knows that it may be missing.
     pub fn note_unreplicated_acknowledgement(&self) -> std::result::Result<(), MetadataError> {
         if self.registry.write_refusal().is_some() {
             return Ok(());

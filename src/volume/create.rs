@@ -1,4 +1,7 @@
 //! Creates the folder, identity and configuration of a new volume.
+//!
+//! The identity file is written last, and only a folder that has one counts as a volume. An
+//! interrupted creation can therefore simply be run again.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -31,6 +34,11 @@ const LEFTOVERS: [&str; 8] = [
     "lost+found",
 ];
 
+/// The mode of a volume folder, which only its owner may enter.
+const PRIVATE_MODE: u32 = 0o700;
+/// The permission bits of a file's group and of other users.
+const GROUP_AND_OTHER_BITS: u32 = 0o077;
+
 impl Volume {
     /// Creates a volume: its folder, identity and settings. Initializes its backends.
     ///
@@ -54,12 +62,14 @@ impl Volume {
     }
 }
 
-/// Initializes the backends of the new volume in `dir`. Returns them without their aliases.
+/// Initializes the backends of the new volume in `dir`, and returns them. Of several URLs that may
+/// lead to the same storage, only the first is kept.
 fn initialize_backends(dir: &Path, specs: Vec<BackendSpec>) -> Result<Vec<BackendSpec>> {
     let bridge = Bridge::start(1).map_err(failed)?;
     let mut distinct: Vec<(BackendSpec, Arc<dyn Backend>)> = Vec::new();
     for spec in specs {
-        let backend = open_backend(&spec, dir, None, true)?;
+        let create_if_missing = true;
+        let backend = open_backend(&spec, dir, None, create_if_missing)?;
         let backend = backend.map_err(|e| failed(format!("backend {}: {e}", spec.id)))?;
         let is_alias = |(known, opened): &(BackendSpec, Arc<dyn Backend>)| {
             aliases::is_alias((known, opened), (&spec, &backend), &bridge) != Some(false)
@@ -94,22 +104,7 @@ pub(crate) fn prepare_folder(dir: &Path) -> Result<()> {
         )));
     }
 
-    // The folder holds all file data, regardless of the permissions inside the mount.
-    let restricted = std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o700));
-    let mode = std::fs::metadata(dir).map_err(io)?.permissions().mode();
-    // The lowest six bits are the permissions of the group and of others.
-    let is_private = mode.trailing_zeros() >= 6;
-    match restricted {
-        _ if is_private => {}
-        Ok(()) => tracing::warn!(
-            "the filesystem of {} ignores chmod: other users may be able to read every file of the volume",
-            dir.display()
-        ),
-        Err(error) if owns(dir) => return Err(unsupported(dir, "private folders (chmod)", error)),
-        Err(error) => {
-            return Err(failed(format!("cannot make {} private: {error}", dir.display())));
-        }
-    }
+    make_private(dir)?;
 
     // Only warn: offline commands may still work on this filesystem.
     if let Err(failure) = check_folder(dir) {
@@ -118,11 +113,36 @@ pub(crate) fn prepare_folder(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn owns(dir: &Path) -> bool {
+/// Closes a volume folder to other users, because it holds all file data regardless of the
+/// permissions inside the mount. A filesystem that ignores `chmod` only causes a warning.
+fn make_private(dir: &Path) -> Result<()> {
+    let chmod = std::fs::set_permissions(dir, std::fs::Permissions::from_mode(PRIVATE_MODE));
+    let metadata = std::fs::metadata(dir).map_err(|e| failed(format!("{}: {e}", dir.display())))?;
+    if metadata.permissions().mode() & GROUP_AND_OTHER_BITS == 0 {
+        return Ok(());
+    }
+
+    match chmod {
+        Ok(()) => {
+            tracing::warn!(
+                "the filesystem of {} ignores chmod: other users may be able to read every file of the volume",
+                dir.display()
+            );
+            Ok(())
+        }
+        Err(error) if may_chmod(dir) => Err(unsupported(dir, "private folders (chmod)", error)),
+        Err(error) => Err(failed(format!("cannot make {} private: {error}", dir.display()))),
+    }
+}
+
+/// Returns whether this process runs as root or as the owner of `dir`.
+fn may_chmod(dir: &Path) -> bool {
     let user = rustix::process::geteuid();
     user.is_root() || std::fs::metadata(dir).is_ok_and(|metadata| metadata.uid() == user.as_raw())
 }
 
+/// Writes a new `cairn.toml` from the template, with these backends, the default `policy` and the
+/// named policies in `definitions`.
 pub(crate) fn write_settings(
     dir: &Path,
     specs: &[BackendSpec],

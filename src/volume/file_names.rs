@@ -7,10 +7,10 @@ use crate::replication::{Alarm, AlarmKind};
 use crate::types::{Cid, printable};
 
 /// Number of example paths in an alarm that concerns many files.
-const EXAMPLES: usize = 3;
+const MAX_EXAMPLE_PATHS: usize = 3;
 
-/// Starts the list of those paths, at the end of the alarm's detail.
-const AT_RISK: &str = "(most at risk";
+/// The text that introduces the example paths at the end of an alarm's detail.
+const EXAMPLE_PATHS_PREFIX: &str = "(most at risk";
 
 /// Makes text safe for a terminal without escaping the printable paths in it a second time.
 pub(crate) fn printable_once(text: &str) -> String {
@@ -20,7 +20,7 @@ pub(crate) fn printable_once(text: &str) -> String {
 /// Returns the example paths, in their parentheses, that [`name_in_alarms`] has added to an alarm's
 /// detail. The released `Alarm` has no field for them.
 pub(crate) fn paths_at_risk(detail: &str) -> Option<&str> {
-    detail.find(AT_RISK).map(|start| &detail[start..])
+    detail.find(EXAMPLE_PATHS_PREFIX).map(|start| &detail[start..])
 }
 
 /// Returns the CIDs that `text` mentions. Stored events and alarms name contents only in their text.
@@ -79,7 +79,7 @@ pub(crate) fn name_in_alarms(finder: &PathFinder, alarms: &mut [Alarm]) -> Vec<V
         if !is_about_many(alarm) {
             return cids_in(&alarm.subject).collect();
         }
-        finder.riskiest(EXAMPLES).unwrap_or_else(|error| {
+        finder.riskiest(MAX_EXAMPLE_PATHS).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot list the files at risk");
             Vec::new()
         })
@@ -95,7 +95,7 @@ pub(crate) fn name_in_alarms(finder: &PathFinder, alarms: &mut [Alarm]) -> Vec<V
             let detail = &alarm.detail;
             let files = named.join(", ");
             alarm.detail = if is_about_many(alarm) {
-                format!("{detail} {AT_RISK}: {files})")
+                format!("{detail} {EXAMPLE_PATHS_PREFIX}: {files})")
             } else {
                 format!("{files}: {detail}")
             };

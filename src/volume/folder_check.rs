@@ -12,7 +12,7 @@ use rustix::fs::FlockOperation;
 use crate::runtime::Directory;
 use crate::types::error::{Error, Result, failed};
 
-/// Starts the name of the temporary directory, which a power cut can leave behind.
+/// The prefix of the temporary directory's name. A power cut can leave that directory behind.
 pub(super) const SCRATCH_PREFIX: &str = ".cairn-check-";
 
 /// Builds the error for a volume folder whose filesystem lacks `feature`.
@@ -70,7 +70,7 @@ fn try_calls(scratch: &Path) -> Result<(), (&'static str, io::Error)> {
     dir.sync_all().map_err(lacks("fsync of directories"))
 }
 
-/// With fewer free inodes, a large write or a checkpoint can fail.
+/// The number of free inodes below which a large write or a checkpoint can fail.
 const LEAST_FREE_INODES: u64 = 32;
 
 /// Describes the shortage, if the disk of a volume has run out of inodes.

@@ -15,7 +15,7 @@ use crate::runtime::{Shutdown, base_directory, is_replaceable};
 use crate::types::error::{Error, ErrorCode, Failure, busy, not_found};
 use crate::types::{Suggestion, Timestamp, VolumeId, WriterId};
 
-/// Marks the folder of a recovery that has not finished.
+/// The name of the file that marks the folder of a recovery that has not finished.
 pub(super) const RECOVERY_MARKER: &str = "recovering";
 
 /// The path of the default volume in the data directory.

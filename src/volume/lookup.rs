@@ -8,6 +8,7 @@ use crate::types::error::{Error, ErrorCode, PathError, Result, usage};
 use crate::types::{BackendId, Ino, Name, printable, printable_path};
 use crate::vfs::VfsError;
 
+/// Returns the kind of a filesystem error that has a standard message about a path.
 fn path_error(error: &VfsError) -> Option<PathError> {
     match error {
         VfsError::Metadata(MetadataError::NotADirectory(_)) | VfsError::Posix(Errno::NOTDIR) => {
@@ -25,6 +26,7 @@ fn path_error(error: &VfsError) -> Option<PathError> {
     }
 }
 
+/// Converts a filesystem error into an error for the user. `context` is usually the path.
 pub(crate) fn vfs_failure(error: VfsError, context: &str) -> Error {
     if let Some(error) = path_error(&error) {
         return error.at(context);
@@ -55,6 +57,7 @@ pub(crate) fn split_path(path: &[u8]) -> Result<(Vec<Name>, String)> {
     Ok((names, if shown.is_empty() { "/".into() } else { shown }))
 }
 
+/// Returns the inode at `path` in the volume, and a printable form of the path for messages.
 pub(crate) fn resolve(volume: &Volume, path: &[u8]) -> Result<(Ino, String)> {
     let (names, shown) = split_path(path)?;
     let ino = volume.vfs.resolve(&names).map_err(|e| vfs_failure(e, &shown))?;

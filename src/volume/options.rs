@@ -60,6 +60,11 @@ pub struct RecoverOptions {
     pub local: LocalChange,
 }
 
+impl RecoverOptions {
+    /// The number of backends that are known before a checkpoint is loaded: only `from`.
+    pub(super) const KNOWN_BACKENDS: usize = 1;
+}
+
 /// Validates a change to the local store's role. A cache requires a backend: without one, nothing
 /// could be evicted and no write could be acknowledged.
 ///

@@ -21,10 +21,11 @@ use crate::types::{Suggestion, named_path, pin_directory, printable};
 /// The entries whose owner shows who has created or run the volume.
 const OWNER_ENTRIES: [&str; 5] = ["volume.json", "cairn.toml", "meta", "store", "checkpoints"];
 
+/// Whose volume a directory is, as [`ownership`] decides.
 pub(crate) enum Ownership {
     /// This process may use the volume, by this path.
     Own(PathBuf),
-    /// It belongs to the user with this id.
+    /// The volume belongs to the user with this id.
     Other(u32),
 }
 
@@ -47,8 +48,8 @@ fn cannot_open(dir: &Path, error: io::Error) -> Error {
     }
 }
 
-/// Returns the user who has mounted the FUSE filesystem on `device`. It shows whichever owners that
-/// user likes.
+/// Returns the user who has mounted the FUSE filesystem on `device`. The file owners on such a
+/// filesystem prove nothing, because that user can make it report any.
 fn fuse_user(device: u64) -> Option<u32> {
     let mount = Mount::of_device(device)?;
     mount.path_option("user_id")?.to_str()?.parse().ok().filter(|user| *user != 0)

@@ -33,11 +33,12 @@ use crate::types::error::{Result, failed};
 use crate::types::{BackendId, Cid};
 use crate::vfs::EngineIndex;
 
+/// The subdirectory in which the new metadata is built.
 const STAGE: &str = "rebuild";
 /// The commit marker. It contains the name of the folder for the old metadata, or is empty to
 /// discard it.
 const READY: &str = "ready";
-/// Is present if the new metadata has the same tree as the old.
+/// A marker file that exists if the new metadata has the same tree as the old.
 const SAME_TREE: &str = "same-tree";
 
 /// The result of an attempt to fast-forward.
@@ -118,6 +119,9 @@ impl Stage {
         Ok(Self { namespace: new_namespace(&dir)?, dir })
     }
 
+    /// Makes the new metadata durable and writes the commit marker. `event` is the detail of the
+    /// event that records the rebuild. The old metadata will move to the folder `keep_old_as`, or
+    /// be discarded if that is empty.
     fn commit(self, event: &str, keep_old_as: &str) -> Result<()> {
         let event = EventRecord::new(SystemClock.now(), EventKind::Recover, "volume").detail(event);
         self.namespace.append_event(&event).map_err(failed)?;

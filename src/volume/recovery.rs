@@ -1,4 +1,9 @@
 //! `cairn recover`: builds a volume folder from the backends without writing to them.
+//!
+//! A recovery starts from the one backend that the user names, and discovers the others from its
+//! checkpoints. It loads the newest complete checkpoint and the journal, and reports the files that
+//! the backends cannot supply. The identity is written last, so an interrupted recovery never looks
+//! like a volume.
 
 mod fit;
 pub(crate) mod held_folders;
@@ -46,7 +51,7 @@ pub(crate) const SURVEY_DEADLINE: Duration = Duration::from_secs(30);
 const DISCOVERY_ROUNDS: usize = 8;
 /// How long a recovery looks for the blocks of large files, before it leaves the rest to the mount.
 const BLOCK_CHECK_TIME: Duration = Duration::from_secs(10);
-/// With more large files than this, it leaves all of them to the mount.
+/// If a volume has more large files than this, the recovery leaves all their blocks to the mount.
 const BLOCK_CHECK_FILES: u64 = 10_000;
 
 /// The result of a recovery.
@@ -59,7 +64,7 @@ pub(crate) struct Recovery {
     pub bytes: u64,
     /// The disk space that a local replica needs.
     stored_bytes: u64,
-    /// Present if this disk is too small for that: what the user must know.
+    /// A notice for the user, if this disk is too small for a local replica.
     pub space_notice: Option<String>,
     /// Number of files that were removed, because they never reached a backend.
     pub removed_files: u64,
@@ -149,7 +154,7 @@ pub(crate) fn recover(
     wanted: Wanted,
     prompt: Ask<'_>,
 ) -> Result<Recovery> {
-    check_local(&options.local, LocalRole::Replica, 1)?;
+    check_local(&options.local, LocalRole::Replica, RecoverOptions::KNOWN_BACKENDS)?;
     let dir = &super::owner::own_new_volume(dir)?;
     let lock = unfinished::begin(dir)?;
 
@@ -163,7 +168,7 @@ pub(crate) fn recover(
         Ok(credential)
     };
 
-    let (mut recovery, specs, saved) =
+    let LoadedVolume { mut recovery, specs, saved } =
         unfinished::resumable(dir, || load(dir, options, wanted, &prompt))?;
     let recovered = &recovery.recovered;
     write_settings(dir, &specs, &recovered.policy, &recovered.definitions)?;
@@ -229,7 +234,8 @@ fn not_found(error: impl std::fmt::Display) -> Error {
     Error::new(ErrorCode::NotFound, error.to_string())
 }
 
-/// A backend that fails has not shown that it lacks anything.
+/// Converts an error from loading a checkpoint. The failure of a backend is not reported as missing
+/// data, because it has not shown that the backend lacks anything.
 fn cannot_load(error: ReplicationError) -> Error {
     match error {
         ReplicationError::Backend(_) if !is_damage(&error) => failed(error),
@@ -351,14 +357,22 @@ fn authenticated_backends(
     Survey { backends, ..survey.clone() }
 }
 
-/// Builds the metadata of the recovered volume in `dir`. Returns the report, the volume's backends,
-/// and the settings that its last owner has published.
+/// The result of [`load`].
+struct LoadedVolume {
+    recovery: Recovery,
+    /// The volume's backends.
+    specs: Vec<BackendSpec>,
+    /// The settings that the volume's last owner has published.
+    saved: Option<SavedSettings>,
+}
+
+/// Builds the metadata of the recovered volume in `dir`, and finds out what the backends lack.
 fn load(
     dir: &Path,
     options: &RecoverOptions,
     wanted: Wanted,
     prompt: Ask<'_>,
-) -> Result<(Recovery, Vec<BackendSpec>, Option<SavedSettings>)> {
+) -> Result<LoadedVolume> {
     let mut discovered = Discovered::from(dir, options, prompt)?;
     for surveyed in &discovered.survey.backends {
         surveyed.backend.trust_listing();
@@ -376,8 +390,7 @@ fn load(
 
     let (backends, survey) =
         discovered.identify(&options.from, loaded.recovered.backends.clone())?;
-    let Discovered { named, source, saved, .. } = &discovered;
-    let markers = saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();
+    let markers = discovered.saved.as_ref().map(|saved| saved.markers.clone()).unwrap_or_default();
     backends.forget_dropped(&namespace).map_err(failed)?;
 
     let (files, bytes) = linked_totals(&namespace, &loaded.recovered.manifest).map_err(failed)?;
@@ -400,18 +413,11 @@ fn load(
     backends.distrust_moved(&namespace, SystemClock.now()).map_err(failed)?;
     note_backends(&namespace, &backends.specs, &survey, &recovered.manifest, &markers)?;
 
-    let dirs = (checkpoints.as_path(), &*dir.join("events"));
-    recover_events(source, &recovered.manifest, dirs, &namespace, &survey.bridge)
-        .map_err(failed)?;
-    let event = EventRecord::new(SystemClock.now(), EventKind::Recover, named.id.as_str());
-    namespace.append_event(&event.detail(recovered.to_string())).map_err(failed)?;
+    restore_event_log(dir, &discovered, &recovered, &namespace, &survey.bridge)?;
 
     let reachable: BTreeSet<BackendId> =
         survey.backends.iter().map(|surveyed| surveyed.id.clone()).collect();
-    let patches = SavedPatches::open(&checkpoints).map_err(failed)?;
-    let awaiting = patches.awaiting_files(&namespace.chains).map_err(failed)?;
-    let unreadable = unreadable(&namespace, &reachable, &awaiting, &mut losses).map_err(failed)?;
-    losses.finish().map_err(failed)?;
+    let unreadable = find_unreadable(&namespace, &checkpoints, &reachable, losses)?;
 
     let gaps = Gaps {
         has_undone_changes: recovered.unsent != Unsent::default(),
@@ -448,7 +454,7 @@ fn load(
         unchecked_files,
         lost_changes,
         has_lost_checkpoint,
-        has_unreadable_names: survey.backends.iter().all(lacks_names)
+        has_unreadable_names: survey.backends.iter().all(has_unreadable_names)
             && !survey.backends.is_empty(),
         unreachable,
         settings,
@@ -457,10 +463,45 @@ fn load(
         owner: FileOwner { uid: root.uid, gid: root.gid },
         folder: discovered.saved.as_ref().and_then(|saved| saved.folder.clone()),
     };
-    Ok((recovery, backends.specs, discovered.saved))
+    Ok(LoadedVolume { recovery, specs: backends.specs, saved: discovered.saved })
 }
 
-fn lacks_names(surveyed: &Surveyed) -> bool {
+/// Downloads the volume's event log from the backend that the user named, and adds the event of
+/// this recovery.
+fn restore_event_log(
+    dir: &Path,
+    discovered: &Discovered,
+    recovered: &Recovered,
+    namespace: &Namespace,
+    bridge: &Bridge,
+) -> Result<()> {
+    let checkpoints = dir.join("checkpoints");
+    let events = dir.join("events");
+    let dirs = (checkpoints.as_path(), events.as_path());
+    recover_events(&discovered.source, &recovered.manifest, dirs, namespace, bridge)
+        .map_err(failed)?;
+
+    let backend = discovered.named.id.as_str();
+    let event = EventRecord::new(SystemClock.now(), EventKind::Recover, backend);
+    namespace.append_event(&event.detail(recovered.to_string())).map_err(failed)?;
+    Ok(())
+}
+
+/// Finds the files that the `reachable` backends cannot supply, and completes `losses` with them.
+fn find_unreadable(
+    namespace: &Namespace,
+    checkpoints: &Path,
+    reachable: &BTreeSet<BackendId>,
+    mut losses: LossList,
+) -> Result<Unreadable> {
+    let patches = SavedPatches::open(checkpoints).map_err(failed)?;
+    let awaiting = patches.awaiting_files(&namespace.chains).map_err(failed)?;
+    let files = unreadable(namespace, reachable, &awaiting, &mut losses).map_err(failed)?;
+    losses.finish().map_err(failed)?;
+    Ok(files)
+}
+
+fn has_unreadable_names(surveyed: &Surveyed) -> bool {
     surveyed.backend.notices().iter().any(|notice| notice.topic == Topic::UnreadableNames)
 }
 

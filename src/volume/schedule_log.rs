@@ -22,9 +22,10 @@ const RETRY_DELAY: Duration = Duration::from_mins(15);
 /// The least time by which a run must be late to count as overdue.
 const MIN_LATENESS: Duration = Duration::from_mins(1);
 
-/// The subject of a schedule's alarms is this, followed by its name.
+/// The subject of a schedule's alarms is this prefix, followed by the schedule's name.
 pub(crate) const ALARM_PREFIX: &str = "schedule:";
-/// For a schedule of another node, this and the node's name follow. Neither name can contain it.
+/// Separates the schedule's name from the node's in the subject of an alarm about another node's
+/// schedule. Neither name can contain it.
 pub(crate) const NODE_SEPARATOR: char = '@';
 
 /// The deadline that a node publishes for a schedule that only it can run.
@@ -37,14 +38,14 @@ pub(crate) struct Deadline {
     pub overdue_after: Timestamp,
 }
 
-/// By the name of the node.
+/// The deadlines of the other nodes' schedules, by the name of the node.
 pub(crate) type RemoteDeadlines = BTreeMap<String, Vec<Deadline>>;
 
 /// The stored state of one schedule.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ScheduleRecord {
-    /// The task, directory and target that the rest is about.
+    /// The schedule's task, directory and target. The record starts over when they change.
     subject: String,
     /// When the schedule was first seen.
     since: Timestamp,
@@ -54,7 +55,7 @@ pub(crate) struct ScheduleRecord {
     failed: Option<(Timestamp, u32)>,
     /// The ID and the fingerprint of the last backup.
     pub backup: Option<(String, String)>,
-    /// Oldest first.
+    /// The most recent runs, oldest first.
     pub runs: Vec<ScheduleRun>,
 }
 
@@ -123,6 +124,7 @@ impl ScheduleRecord {
         self.failure().map(|run| run.result)
     }
 
+    /// Records a finished run, and drops the oldest beyond [`MAX_RUNS`].
     pub fn add(&mut self, run: ScheduleRun, started: Timestamp, ended: Timestamp) {
         match run.result {
             RunResult::Ok | RunResult::Skipped => {
@@ -143,8 +145,9 @@ impl ScheduleRecord {
     }
 }
 
+/// The contents of `schedules.json`.
 #[derive(Default, Serialize, Deserialize)]
-struct Stored {
+struct ScheduleFile {
     format: u32,
     schedules: BTreeMap<String, ScheduleRecord>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -163,7 +166,7 @@ pub(crate) struct ScheduleLog {
     records: Mutex<BTreeMap<String, ScheduleRecord>>,
     /// Locked after `records`.
     remote: Mutex<RemoteDeadlines>,
-    /// By schedule name.
+    /// The runs in progress, by the name of their schedule.
     pub active: Mutex<BTreeMap<String, ActiveRun>>,
 }
 
@@ -171,13 +174,13 @@ impl ScheduleLog {
     /// Loads the run history. If the file is missing or unreadable, the history starts empty.
     pub fn open(volume: &Path) -> Self {
         let path = volume.join("schedules.json");
-        let read =
-            std::fs::read(&path).and_then(|json| Ok(serde_json::from_slice::<Stored>(&json)?));
+        let read = std::fs::read(&path)
+            .and_then(|json| Ok(serde_json::from_slice::<ScheduleFile>(&json)?));
         let stored = read.unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::warn!(%error, "cannot read schedules.json; the schedules' history is lost");
             }
-            Stored::default()
+            ScheduleFile::default()
         });
         let records = Mutex::new(stored.schedules);
         Self { path, records, remote: Mutex::new(stored.remote), active: Mutex::default() }
@@ -294,10 +297,11 @@ impl ScheduleLog {
         }
     }
 
-    /// A failure is only logged: schedules must keep running on a full disk, and at worst a run is
-    /// repeated after the next mount.
+    /// Writes `schedules.json`. A failure is only logged: schedules must keep running on a full
+    /// disk, and at worst a run is repeated after the next mount.
     fn store(&self, records: &BTreeMap<String, ScheduleRecord>) {
-        let stored = Stored { format: FORMAT, schedules: records.clone(), remote: self.remote() };
+        let stored =
+            ScheduleFile { format: FORMAT, schedules: records.clone(), remote: self.remote() };
         let json = serde_json::to_vec(&stored).map_err(io::Error::from);
         if let Err(error) = json.and_then(|json| replace_file(&self.path, &json, 0o600)) {
             tracing::warn!(%error, "cannot save the history of the schedules");

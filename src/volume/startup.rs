@@ -45,11 +45,11 @@ const TAKEOVER_GAP: u64 = 1000;
 /// The kind of access that a session requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Intent {
-    /// Own it, unless another owner is running.
+    /// Own the volume, unless another owner is running.
     Own,
-    /// Own it, and fence a running owner.
+    /// Own the volume, and fence a running owner.
     TakeOver,
-    /// Read its newest state, and write to no backend.
+    /// Read the volume's newest state, and write to no backend.
     Follow,
     /// Read this folder's state as it is, and write to no backend.
     Inspect,
@@ -173,13 +173,7 @@ impl Startup<'_> {
         }
 
         let checkpoints = self.dir.join("checkpoints");
-        let history = LocalHistory::load(&namespace, &checkpoints, self.identity.writer).map_err(
-            |error| match error {
-                ReplicationError::Behind { .. } => damaged(error.to_string()),
-                ReplicationError::Metadata(error) => metadata_failure(self.dir, &error),
-                other => failed(other),
-            },
-        )?;
+        let history = self.load_history(&namespace, &checkpoints)?;
 
         let mut backends = self.attach_backends(&namespace)?;
         let mut session = self.session(config, &namespace)?;
@@ -234,6 +228,17 @@ impl Startup<'_> {
         }
 
         Ok(Started { namespace, backends, session, slow, follower: None })
+    }
+
+    /// Loads this folder's history. Metadata that is older than its own checkpoints is damaged.
+    fn load_history(&self, namespace: &Namespace, checkpoints: &Path) -> Result<LocalHistory> {
+        LocalHistory::load(namespace, checkpoints, self.identity.writer).map_err(
+            |error| match error {
+                ReplicationError::Behind { .. } => damaged(error.to_string()),
+                ReplicationError::Metadata(error) => metadata_failure(self.dir, &error),
+                other => failed(other),
+            },
+        )
     }
 
     fn is_elected(&self) -> bool {
@@ -442,8 +447,8 @@ impl Startup<'_> {
             let opened = opened.map(|backend| wrap::for_spec(backend, deadline, spec));
             let expected = BackendNote::load(namespace, &spec.id).map_err(failed)?.marker;
             let marker = opened.as_ref().ok().and_then(|backend| backend.id());
-            let as_expected = expected.map(|expected| Some(expected) == marker);
-            Ok((Attached { spec: spec.clone(), record, opened }, as_expected))
+            let has_expected_marker = expected.map(|expected| Some(expected) == marker);
+            Ok((Attached { spec: spec.clone(), record, opened }, has_expected_marker))
         };
 
         let attached = in_parallel(&config.backends, attach).into_iter().collect::<Result<_>>()?;
@@ -465,22 +470,23 @@ impl Startup<'_> {
             || (node.handover.is_none() && node_of(&spec.url).is_some())
     }
 
-    /// Merges the backends that are the same storage, and returns those that remain. Each comes
-    /// with whether it has the marker that was recorded for it, or `None` if none was.
+    /// Merges the backends that are the same storage, and returns those that remain. The flag
+    /// beside each of `backends` says whether it has the marker that was recorded for it, and is
+    /// `None` if none was recorded.
     fn merge_aliases(
         &self,
         namespace: &Namespace,
         mut backends: Vec<(Attached, Option<bool>)>,
     ) -> Result<Vec<Attached>> {
         // When two backends are aliases, the first in this order is kept.
-        backends.sort_by_key(|(attached, as_expected)| {
-            (*as_expected == Some(false), attached.record.draining)
+        backends.sort_by_key(|(attached, has_expected_marker)| {
+            (*has_expected_marker == Some(false), attached.record.draining)
         });
 
         let mut kept: Vec<Attached> = Vec::new();
-        for (mut attached, as_expected) in backends {
-            match self.find_alias(&attached, as_expected, &kept) {
-                Some((primary, Some(true))) if as_expected != Some(false) => {
+        for (mut attached, has_expected_marker) in backends {
+            match self.find_alias(&attached, has_expected_marker, &kept) {
+                Some((primary, Some(true))) if has_expected_marker != Some(false) => {
                     let now = SystemClock.now();
                     let notice =
                         aliases::merge(self.dir, namespace, &attached.spec.id, &primary, now)?;
@@ -502,7 +508,7 @@ impl Startup<'_> {
     fn find_alias(
         &self,
         attached: &Attached,
-        as_expected: Option<bool>,
+        has_expected_marker: Option<bool>,
         others: &[Attached],
     ) -> Option<(BackendId, Option<bool>)> {
         let backend = attached.opened.as_ref().ok()?;
@@ -515,8 +521,8 @@ impl Startup<'_> {
             );
 
             // If the probe is inconclusive, backends that were distinct before are treated as copies.
-            let is_distinct =
-                is_alias == Some(false) || (is_alias.is_none() && as_expected == Some(true));
+            let is_distinct = is_alias == Some(false)
+                || (is_alias.is_none() && has_expected_marker == Some(true));
             if !is_distinct {
                 return Some((other.spec.id.clone(), is_alias));
             }

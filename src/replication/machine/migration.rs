@@ -21,7 +21,7 @@ use crate::types::{BackendId, Cid, Timestamp};
 /// Contents per metadata page.
 const PAGE: usize = 1024;
 /// Maximum pages read in one step.
-const PAGES: usize = 32;
+const MAX_PAGES_PER_STEP: usize = 32;
 /// Delay before rescanning when all remaining contents are waiting for a backend.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Number of finished jobs whose reports are kept.
@@ -332,8 +332,11 @@ impl Machine {
             let mut after = job.after;
             let mut added = Vec::new();
             let record = job.record.clone();
-            let is_complete =
-                self.visit_contents(&record, &mut after, PAGES, &mut |root, content| {
+            let is_complete = self.visit_contents(
+                &record,
+                &mut after,
+                MAX_PAGES_PER_STEP,
+                &mut |root, content| {
                     if moves.of(root).is_some() {
                         return true;
                     }
@@ -346,7 +349,8 @@ impl Machine {
                     }
                     added.push(*root);
                     true
-                })?;
+                },
+            )?;
 
             job.after = after;
             job.added += added.len() as u64;

@@ -59,11 +59,14 @@ impl MigrationJob {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct FillLevel {
     pub(super) id: BackendId,
-    /// Bytes to move out (`excess`) or in (`deficit`).
+    /// The bytes that the backend holds above its share, which should move out.
     pub(super) excess: u64,
+    /// The bytes that the backend lacks to reach its share, which may move in.
     pub(super) deficit: u64,
 }
 
+/// The running migration jobs, by their number.
 pub(super) type ActiveMigrations = BTreeMap<u32, MigrationJob>;
 
+/// The records and final reports of the recently finished jobs, by their number.
 pub(super) type FinishedMigrations = BTreeMap<u32, (MoveRecord, MoveReport)>;

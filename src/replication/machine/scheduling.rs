@@ -451,11 +451,7 @@ impl Machine {
 
             // Skip writes that change nothing. While a backend is unreachable, this applies to
             // every content stored on it.
-            let row = self.namespace.queue_row(root)?;
-            let mut record_after = record.clone();
-            let mut row_after = row.clone();
-            self.settle_by(verdict, root, &mut record_after, &mut row_after, &moment, None);
-            if record_after != *record || row_after != row {
+            if self.would_settle_differently(root, record, verdict, &moment)? {
                 changed.push(*root);
             }
         }
@@ -475,12 +471,28 @@ impl Machine {
         }
 
         let mut sweep = self.sweep.lock();
-        sweep.after = if page.len() == PAGE { page.last().map(|(root, _)| *root) } else { None };
+        let is_full_page = page.len() == PAGE;
+        sweep.after = if is_full_page { page.last().map(|(root, _)| *root) } else { None };
         if sweep.after.is_none() {
             sweep.running = false;
             sweep.ended = Some(now);
         }
         Ok(sweep.running || has_due_work)
+    }
+
+    /// Returns whether settling a content by `verdict` would change its record or its queue row.
+    fn would_settle_differently(
+        &self,
+        root: &Cid,
+        record: &ContentRecord,
+        verdict: Verdict,
+        moment: &Moment<'_>,
+    ) -> Result<bool, MetadataError> {
+        let row = self.namespace.queue_row(root)?;
+        let mut record_after = record.clone();
+        let mut row_after = row.clone();
+        self.settle_by(verdict, root, &mut record_after, &mut row_after, moment, None);
+        Ok(record_after != *record || row_after != row)
     }
 
     /// Records the outcomes of jobs at one location in a single transaction.
@@ -561,36 +573,52 @@ impl Machine {
         }
 
         self.notify_watchers(id, outcomes);
-        {
-            let mut backend_table = self.backend_table.write();
-            backend_table.proven(id, moment.now);
-            let was_read = |(_, outcome): &(Cid, Outcome)| {
-                matches!(outcome, Outcome::Verified(_) | Outcome::Audited | Outcome::Bad(_))
-            };
-            if outcomes.iter().any(was_read) {
-                backend_table.read(id);
-            }
-        }
-
-        let is_audit_only =
-            locations.get(id).is_some_and(|location| location.settings.scrub == Scrub::Audit);
-        let mut verifications = self.verifications.lock();
-        for (root, outcome) in outcomes {
-            if matches!(outcome, Outcome::Stored(CopyState::Claimed, _))
-                || (*outcome == Outcome::Audited
-                    && !is_audit_only
-                    && !superseded_audits.contains(root))
-            {
-                verifications.add(id, root);
-            }
-        }
-        drop(verifications);
+        self.update_health(id, outcomes, moment.now);
+        self.queue_follow_up_verifications(id, outcomes, &superseded_audits, &locations);
 
         let mut queues = self.queues.lock();
         if let Some(due) = first_due {
             queues.due_at(due);
         }
         Ok(())
+    }
+
+    /// Tells the backend table when results were last recorded for `id`, and whether any of them
+    /// has read a replica there.
+    fn update_health(&self, id: &BackendId, outcomes: &[(Cid, Outcome)], now: Timestamp) {
+        let mut backend_table = self.backend_table.write();
+        backend_table.proven(id, now);
+        let was_read = |(_, outcome): &(Cid, Outcome)| {
+            matches!(outcome, Outcome::Verified(_) | Outcome::Audited | Outcome::Bad(_))
+        };
+        if outcomes.iter().any(was_read) {
+            backend_table.read(id);
+        }
+    }
+
+    /// Queues a full verification of the replicas on `id` that were only acknowledged or audited.
+    /// An audit needs none on a backend that is scrubbed by audits alone, or if a recent
+    /// verification has superseded it.
+    fn queue_follow_up_verifications(
+        &self,
+        id: &BackendId,
+        outcomes: &[(Cid, Outcome)],
+        superseded_audits: &HashSet<Cid>,
+        locations: &Locations,
+    ) {
+        let is_audit_only =
+            locations.get(id).is_some_and(|location| location.settings.scrub == Scrub::Audit);
+        let mut verifications = self.verifications.lock();
+        for (root, outcome) in outcomes {
+            let needs_verification = match outcome {
+                Outcome::Stored(CopyState::Claimed, _) => true,
+                Outcome::Audited => !is_audit_only && !superseded_audits.contains(root),
+                _ => false,
+            };
+            if needs_verification {
+                verifications.add(id, root);
+            }
+        }
     }
 
     /// Updates a record's limits, pin state and queue row from its policies, its replicas and the

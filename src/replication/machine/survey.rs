@@ -17,7 +17,7 @@ const MAX_REASONS: usize = 16;
 /// Maximum example CIDs per reason.
 const MAX_LISTED_CIDS: usize = 8;
 /// Label of the entry for reasons beyond `MAX_REASONS`.
-const OTHER: &str = "other reasons";
+const OTHER_REASONS: &str = "other reasons";
 
 /// Contents whose replication is blocked for the same reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -88,7 +88,7 @@ impl SurveyCounts {
         };
 
         let has_own_entry = self.stuck.contains_key(reason) || self.stuck.len() < MAX_REASONS;
-        let label = if has_own_entry { reason } else { OTHER };
+        let label = if has_own_entry { reason } else { OTHER_REASONS };
         let stuck = self.stuck.entry(label.to_owned()).or_default();
         stuck.contents += 1;
         stuck.below_min += u64::from(verdict.pin == PinState::BelowMin);

@@ -1,4 +1,5 @@
-//! Progress of the periodic sweep over all contents.
+//! Tracks the progress of the sweep, which periodically plans every content again. It finds the
+//! work that no write has queued, such as after a change of the backends or of the policy.
 
 use crate::types::{Cid, Timestamp};
 
@@ -8,6 +9,7 @@ pub(super) struct Sweep {
     /// Whether a sweep was requested since the last one started.
     pub(super) wanted: bool,
     pub(super) running: bool,
+    /// The last content that the running sweep has visited.
     pub(super) after: Option<Cid>,
     /// End time of the last sweep.
     pub(super) ended: Option<Timestamp>,

@@ -62,18 +62,22 @@ pub struct Resolved {
     pub steps: Vec<(Policy, Option<String>)>,
 }
 
+/// A numbered expression, and the policy that it currently resolves to.
 struct Entry {
     expression: String,
     policy: Arc<Policy>,
 }
 
+/// The state of a [`PolicyBook`], behind its lock.
 #[derive(Default)]
 struct Inner {
     base: Arc<Policy>,
     definitions: BTreeMap<String, Definition>,
     entries: BTreeMap<u32, Entry>,
     numbers: HashMap<String, u32>,
+    /// The total size of all expressions.
     bytes: usize,
+    /// A cache of the merged policy for each list of numbers.
     merged: HashMap<Vec<u32>, Arc<Policy>>,
     /// Whether any policy has a tier rule based on access time.
     by_access: bool,

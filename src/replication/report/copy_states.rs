@@ -1,7 +1,7 @@
-//! The state of a recorded replica, as every interface shows it.
+//! Derives the status of a recorded replica, so that every interface shows the same one.
 //!
-//! A record says what was last seen. Whether that still holds also depends on its backend, which may
-//! have been unreachable for too long, or be drained.
+//! A record says what was last seen. Whether that still holds also depends on its backend, which
+//! may have been unreachable for too long, or be draining.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::metadata::{CopyRecord, CopyState};
 use crate::replication::machine::{Locations, Standing};
 use crate::replication::replicator::Replicator;
 
-/// Judges replicas by the state that the backends had when it was created.
+/// A snapshot of the backends' state, from which the status of any replica can be derived.
 pub(crate) struct CopyStates(Arc<Locations>);
 
 impl Replicator {
@@ -20,8 +20,8 @@ impl Replicator {
 }
 
 impl CopyStates {
-    /// Returns what `cairn pin status` shows. That omits a replica which was released, or whose
-    /// backend has left the volume.
+    /// Returns the status that `cairn pin status` shows. Returns `None` for a replica that was
+    /// released, or whose backend has left the volume.
     pub fn status(&self, copy: &CopyRecord) -> Option<CopyStatus> {
         let (number, standing) = self.0.standing(copy)?;
         let is_draining = self.0.all.get(number)?.draining;

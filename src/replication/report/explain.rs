@@ -124,7 +124,8 @@ impl Replicator {
         // The effective policy also covers other files that share this content.
         let effective = record.map(|record| shared.machine.policy_of(record));
         let effective = effective.as_deref().unwrap_or(policy);
-        let initial = record.cloned().unwrap_or_else(|| written(policy, &locations, moment.now));
+        let initial =
+            record.cloned().unwrap_or_else(|| hypothetical_record(policy, &locations, moment.now));
         let predicted =
             forecast(&Content { root: &root, record: &initial, policy: effective }, &moment);
 
@@ -219,7 +220,7 @@ fn why_not(predicted: &Forecast, number: usize, location: &Candidate, gets_copy:
 }
 
 /// Returns the record of a hypothetical small file that was just written to the local store.
-fn written(policy: &Policy, locations: &Locations, now: Timestamp) -> ContentRecord {
+fn hypothetical_record(policy: &Policy, locations: &Locations, now: Timestamp) -> ContentRecord {
     let local_copy = locations.local_replica().map(|_| CopyRecord {
         backend: BackendId::local(),
         state: CopyState::Verified,

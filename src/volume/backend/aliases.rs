@@ -65,6 +65,7 @@ fn is_same_directory(a: &BackendSpec, b: &BackendSpec) -> bool {
     inode(a).is_some_and(|first| Some(first) == inode(b))
 }
 
+/// Returns whether a temporary name that is written through `writer` appears through `reader`.
 async fn shows_writes_of(
     writer: &Arc<dyn Backend>,
     reader: &Arc<dyn Backend>,

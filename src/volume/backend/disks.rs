@@ -13,8 +13,8 @@ use crate::replication::machine::SharedDisks;
 use crate::runtime::Medium;
 use crate::types::BackendId;
 
-/// Returns the disks that a location depends on. A backend in memory has none. A domain that the
-/// user has named, or whose `path` is unknown, is taken as one disk.
+/// Returns the physical disks that hold a location's data. A backend in memory has none. If the
+/// user has named the failure domain, or `path` is unknown, the domain is taken as one disk.
 pub(crate) fn medium_of(id: &BackendId, domain: &str, path: Option<&Path>) -> Medium {
     let as_named = Medium { disks: [domain.to_owned()].into(), opaque: None };
     let (Some(device), Some(path)) = (domain.strip_prefix("device:"), path) else {
@@ -71,12 +71,17 @@ impl DiskWatcher {
             let medium = medium_of(&location.id, &location.domain, location.path.as_deref());
             disks_by_domain.push((location.domain.as_str(), medium.disks));
         }
-        self.registry.backend_table().write().set_shared_disks(merge(&disks_by_domain, target));
+        self.registry
+            .backend_table()
+            .write()
+            .set_shared_disks(find_shared_disks(&disks_by_domain, target));
 
         self.last_target = target;
         self.last_locations = locations;
     }
 
+    /// Returns the locations that can take new copies, including the local store unless it is a
+    /// cache.
     fn locations(&self) -> Vec<Location> {
         let mut locations = Vec::new();
         let id = BackendId::local();
@@ -101,8 +106,9 @@ impl DiskWatcher {
     }
 }
 
-/// Merges the domains that share a disk, unless fewer than `target` would remain.
-fn merge(locations: &[(&str, BTreeSet<String>)], target: usize) -> SharedDisks {
+/// Groups the failure domains that share a disk, given the disks of each. Reports no sharing if
+/// fewer than `target` independent groups would remain.
+fn find_shared_disks(locations: &[(&str, BTreeSet<String>)], target: usize) -> SharedDisks {
     let mut shared = SharedDisks::default();
     let mut groups: Vec<(&str, BTreeSet<String>)> = Vec::new();
     for (domain, disks) in locations {
@@ -136,9 +142,9 @@ mod tests {
     fn domains_merge_only_if_the_target_can_be_met() {
         let on = |domain, disks: &[&str]| (domain, disks.iter().map(ToString::to_string).collect());
         let all = [on("home", &["a"]), on("data", &["a"]), on("tmp", &[]), on("usb", &["b"])];
-        let shared = merge(&all, 2);
+        let shared = find_shared_disks(&all, 2);
         assert_eq!(Vec::from_iter(shared.merged), [("data".to_owned(), "home".to_owned())]);
         assert_eq!(Vec::from_iter(shared.volatile), ["tmp"]);
-        assert_eq!(merge(&all, 3), SharedDisks::default());
+        assert_eq!(find_shared_disks(&all, 3), SharedDisks::default());
     }
 }

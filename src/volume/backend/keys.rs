@@ -1,4 +1,7 @@
 //! Moves the keyring between a volume folder and its encrypted backends.
+//!
+//! Each encrypted backend stores the keyring in key files, which a passphrase or a key opens.
+//! Setting up a backend writes them. A machine that lacks the keyring imports it from them.
 
 use std::time::Duration;
 
@@ -19,7 +22,7 @@ use crate::types::error::{Error, ErrorCode, Result, usage};
 /// Timeout for opening a backend and reading or writing its key files.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// Asks for a passphrase or a key. Returns `None` if the user has none to give.
+/// A function that asks for a passphrase or a key. It returns `None` if the user has none to give.
 pub(crate) type Ask<'a> = &'a dyn Fn() -> Result<Option<Credential>>;
 
 /// Takes the credential from the environment.

@@ -1,4 +1,7 @@
 //! Removes a backend from the configuration and the metadata.
+//!
+//! The backend first gets a *tombstone*, a record that lists the remaining backends. A machine that
+//! knows only the removed backend finds the volume through it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -47,7 +50,7 @@ impl Membership {
         }
     }
 
-    /// Tells the machines that know only this backend where the volume continues.
+    /// Writes the tombstone to backend `id`, unless that is closed or read-only.
     fn write_tombstone(&self, id: &BackendId) -> Result<()> {
         let Some(backend) = self.registry.get(id) else { return Ok(()) };
         if backend.capabilities().read_only {

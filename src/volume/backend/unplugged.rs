@@ -1,4 +1,5 @@
-//! Describes the removable disks that are unplugged, and not overdue.
+//! Describes the removable disks that are unplugged and still expected to return. A disk that has
+//! been absent for longer than its `max_away=` is overdue, and is not listed.
 
 use std::cmp::Reverse;
 
@@ -8,7 +9,7 @@ use crate::protocol::operations::status::safety::UnpluggedDisk;
 use crate::replication::{Registry, rough};
 use crate::types::{Suggestion, counted, printable};
 
-/// Returns the disks, the longest absence first. Reads only counters.
+/// Returns the unplugged disks, the one with the longest absence first. Reads only counters.
 pub(crate) fn disks(registry: &Registry, namespace: &Namespace) -> Vec<UnpluggedDisk> {
     let specs = registry.specs();
     let mut disks: Vec<_> =

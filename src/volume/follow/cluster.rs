@@ -1,4 +1,7 @@
-//! The cluster that a volume folder belongs to, as its last mount in one has named it.
+//! Remembers the cluster that a volume folder belongs to.
+//!
+//! Each mount in a cluster saves its options in `cluster/mount.json`, so that they are known later
+//! without being given again.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -9,19 +12,20 @@ use crate::protocol::operations::status::cluster::ClusterRole;
 use crate::runtime::{if_exists, replace_file};
 use crate::types::error::{Error, Result, failed};
 
-/// Exists in the folder of a volume that has been mounted in a cluster.
+/// The subdirectory with a node's cluster state. Only a volume that has been mounted in a cluster
+/// has it.
 pub(crate) const NODE_FOLDER: &str = "cluster";
 const FILE: &str = "mount.json";
 
 /// The options with which a node joins its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RememberedCluster {
-    /// It names the sources of credentials, and holds no secret.
+    /// The cluster's URL. It names the sources of credentials, and holds no secret.
     pub url: String,
     pub role: ClusterRole,
     /// The `file://` URL of the node's store.
     pub store: Option<String>,
-    /// The mount option `writes=forward`.
+    /// Whether the node was mounted with `writes=forward`.
     pub forwards: bool,
     /// The mount's flags, such as `nosuid`, that limit what the other nodes' files can do here.
     pub restrictions: Vec<String>,
@@ -36,6 +40,7 @@ fn file_error(path: &Path, cause: impl std::fmt::Display) -> Error {
 }
 
 impl RememberedCluster {
+    /// Reads the options from the volume folder `dir`. Returns `None` if it has none.
     pub fn load(dir: &Path) -> Result<Option<Self>> {
         let path = path_in(dir);
         let bytes = if_exists(std::fs::read(&path)).map_err(|error| file_error(&path, error))?;
@@ -43,6 +48,7 @@ impl RememberedCluster {
         parsed.map_err(|error| file_error(&path, error))
     }
 
+    /// Replaces the options in the volume folder `dir` atomically.
     pub fn save(&self, dir: &Path) -> Result<()> {
         let path = path_in(dir);
         let text = serde_json::to_vec_pretty(self).map_err(failed)?;
@@ -51,6 +57,7 @@ impl RememberedCluster {
             .map_err(|error| file_error(&path, error))
     }
 
+    /// Durably removes the options from the volume folder `dir`, if it has any.
     pub fn forget(dir: &Path) -> Result<()> {
         let path = path_in(dir);
         let removed = std::fs::remove_file(&path)

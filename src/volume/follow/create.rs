@@ -1,4 +1,7 @@
 //! Builds the folder of a follower from the backends, without writing to them.
+//!
+//! A follower shows a volume that another machine writes. Its folder starts from that writer's
+//! newest checkpoint, and `tail` keeps it current afterwards.
 
 use std::path::Path;
 
@@ -22,39 +25,51 @@ use crate::volume::recovery::unfinished::empty_on_failure;
 pub(crate) fn create_follower(dir: &Path, options: &RecoverOptions, prompt: Ask<'_>) -> Result<()> {
     let local =
         LocalChange { role: options.local.role.or(Some(LocalRole::Cache)), ..options.local };
-    check_local(&local, LocalRole::Replica, 1)?;
+    check_local(&local, LocalRole::Replica, RecoverOptions::KNOWN_BACKENDS)?;
     prepare_folder(dir)?;
 
     let _lock = Lock::take(dir)?;
-    let identity = empty_on_failure(dir, || {
-        let discovered = Discovered::from(dir, options, prompt)?;
-        let Some(head) = discovered.survey.heads().into_iter().next() else {
-            return Err(not_found(format!(
-                "the backend has no checkpoint of volume {}",
-                discovered.survey.volume
-            )));
-        };
-
-        let namespace = new_namespace(dir)?;
-        let checkpoints = dir.join("checkpoints");
-        head.download(&discovered.survey.sources_of(&head), &checkpoints).map_err(failed)?;
-        let loaded = load_head(&head, &namespace, &checkpoints, false).map_err(failed)?.recovered;
-
-        // A follower reads patches from its own copy of the journal.
-        if_exists(std::fs::remove_file(checkpoints.join(PATCH_FILE))).map_err(failed)?;
-        namespace.note_cache(local.role == Some(LocalRole::Cache)).map_err(failed)?;
-        namespace.holdings.save_coverage().map_err(failed)?;
-        Follower::begin(&namespace, Some(&head)).map_err(failed)?;
-
-        let (backends, _) = discovered.identify(&options.from, loaded.backends)?;
-        write_settings(dir, &backends.specs, &loaded.policy, &loaded.definitions)?;
-        if let Some(saved) = &discovered.saved {
-            saved.restore_values(dir);
-        }
-        Config::set_local(dir, &local).map_err(failed)?;
-        Ok(Identity::new(loaded.manifest.volume, loaded.manifest.profile, SystemClock.now()))
-    })?;
+    let identity = empty_on_failure(dir, || load_follower(dir, options, &local, prompt))?;
     Ok(identity.store(dir)?)
+}
+
+/// Downloads the newest checkpoint into `dir`, and writes the follower's metadata and settings.
+/// Returns the identity, which the caller stores last because it marks the folder as a volume.
+fn load_follower(
+    dir: &Path,
+    options: &RecoverOptions,
+    local: &LocalChange,
+    prompt: Ask<'_>,
+) -> Result<Identity> {
+    let discovered = Discovered::from(dir, options, prompt)?;
+    let Some(head) = discovered.survey.heads().into_iter().next() else {
+        return Err(not_found(format!(
+            "the backend has no checkpoint of volume {}",
+            discovered.survey.volume
+        )));
+    };
+
+    let namespace = new_namespace(dir)?;
+    let checkpoints = dir.join("checkpoints");
+    head.download(&discovered.survey.sources_of(&head), &checkpoints).map_err(failed)?;
+    // Another machine wrote the checkpoint, so its records of local replicas do not apply here.
+    let is_own_checkpoint = false;
+    let loaded =
+        load_head(&head, &namespace, &checkpoints, is_own_checkpoint).map_err(failed)?.recovered;
+
+    // A follower reads patches from its own copy of the journal.
+    if_exists(std::fs::remove_file(checkpoints.join(PATCH_FILE))).map_err(failed)?;
+    namespace.note_cache(local.role == Some(LocalRole::Cache)).map_err(failed)?;
+    namespace.holdings.save_coverage().map_err(failed)?;
+    Follower::begin(&namespace, Some(&head)).map_err(failed)?;
+
+    let (backends, _) = discovered.identify(&options.from, loaded.backends)?;
+    write_settings(dir, &backends.specs, &loaded.policy, &loaded.definitions)?;
+    if let Some(saved) = &discovered.saved {
+        saved.restore_values(dir);
+    }
+    Config::set_local(dir, local).map_err(failed)?;
+    Ok(Identity::new(loaded.manifest.volume, loaded.manifest.profile, SystemClock.now()))
 }
 
 /// Gives the volume's backends the credentials in `urls`. A URL with `id=` may also change that
@@ -71,9 +86,9 @@ pub(crate) fn set_credentials<'u>(
     for url in urls {
         let given = BackendSpec::parse(url, &[]).map_err(usage)?;
         let id = BackendSpec::given_id(url).map_err(usage)?;
-        let is_meant =
+        let is_addressed =
             |spec: &BackendSpec| spec.is_same_place(&given) || Some(&spec.id) == id.as_ref();
-        match specs.iter_mut().find(|spec| is_meant(spec)) {
+        match specs.iter_mut().find(|spec| is_addressed(spec)) {
             Some(known) if !known.is_same_place(&given) => *known = known.moved_to(&given),
             // A URL without credentials keeps those that the folder has.
             Some(_) if given.without_auth() == given => {}

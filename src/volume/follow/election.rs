@@ -1,4 +1,8 @@
-//! Takes over the backends for an elected node: a majority of the voters, or without voters all.
+//! Takes over the backends for a node that has been elected as the leader of its cluster.
+//!
+//! The new leader must fence the previous one, and must see every write that it acknowledged. If
+//! the volume has voting stores, a majority of them suffices. Otherwise the node needs every
+//! writable backend, unless the user forces the takeover.
 
 use std::time::Duration;
 
@@ -33,8 +37,8 @@ pub(crate) fn require_backends<'s>(
     Ok(())
 }
 
-/// Fails unless a leader could take over on the surveyed backends. Returns the election if voters
-/// decide that.
+/// Fails unless the surveyed backends suffice for a leader to take over. Returns the election if a
+/// majority of voters allows the takeover, and `None` if [`require_backends`] does.
 pub(super) fn require_quorum(
     ballot: &Ballot,
     survey: &Survey,

@@ -1,4 +1,8 @@
-//! The steps with which a session of a cluster's node makes way for the next one, or for another node.
+//! Ends a session of a cluster's node, so that its next session or another node can take over.
+//!
+//! A node starts a new session whenever its role changes. A leader that hands over uploads all its
+//! changes first. A standby, which is a former leader, compares its tree with the backends to find
+//! out whether it may lead again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -25,6 +29,7 @@ const HANDOVER_LAG: Duration = Duration::from_secs(2);
 const READ_DEADLINE: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// Returns the error for a planned handover that the leader has abandoned because of `cause`.
 pub(crate) fn refusal_to_hand_over(cause: &str) -> Error {
     Error::new(ErrorCode::Degraded, format!("the leader keeps its role: {cause}"))
         .with_hint("check the status of its volume, on that machine")
@@ -32,10 +37,10 @@ pub(crate) fn refusal_to_hand_over(cause: &str) -> Error {
 
 /// How a standby's tree compares with the backends.
 pub(crate) enum Standing {
-    /// It has everything, so the node may lead.
+    /// The standby has every change that the backends have, so it may lead.
     Current,
-    /// Another node has written since. The tree may be replaced, because the backends have all of
-    /// it, if only as this conflict.
+    /// Another node has written since, and the standby's tree may be replaced. If the standby had
+    /// changes of its own, `conflict` is the id under which they were uploaded.
     Superseded { conflict: Option<String> },
 }
 
@@ -53,8 +58,9 @@ impl Volume {
         }
     }
 
-    /// Returns the backends that a change of leader does not wait for. If the volume has voters, those
-    /// are the silent storage nodes and, unless it is forced, the backends of other kinds.
+    /// Returns the backends that a change of leader does not wait for. Without voters there are
+    /// none. With voters, they are the storage nodes that are closed or silent and, unless `force`
+    /// is set, all backends that are not storage nodes.
     pub(crate) fn dispensable_backends(&self, force: bool) -> Vec<BackendId> {
         let voting = &self.registry.voting;
         let is_dispensable = |spec: &BackendSpec| {
@@ -170,6 +176,7 @@ impl Volume {
         })
     }
 
+    /// Opens a separate, writable connection to a backend, with the configured call deadline.
     pub(super) fn open_for_writing(&self, spec: &BackendSpec) -> Result<Arc<dyn Backend>> {
         let backend = open_backend(spec, &self.dir, None, false)?.map_err(failed)?;
         let deadline = Duration::from_secs(self.config.replication.call_deadline_s);
@@ -196,6 +203,7 @@ impl Volume {
         Duration::from_millis(safety.lag_ms)
     }
 
+    /// Returns the number of files that no backend has a copy of.
     pub(crate) fn local_only_files(&self) -> u64 {
         let coverage = self.namespace.holdings.coverage();
         coverage.files(|holders| holders.copies.iter().all(|copy| copy.id.is_local()))

@@ -14,10 +14,12 @@ use crate::types::error::{Result, failed};
 use crate::types::{Ino, WriterId};
 use crate::volume::handle::Volume;
 
+/// This file exists while the backends have every change that the leader has acknowledged.
 const MARKER: &str = "cluster/replicated";
+/// The number of leftovers that are kept. Beyond it, the oldest one expires early.
 const MAX_LEFTOVERS: usize = 16;
 
-/// Notes that the folder may get acknowledged changes that no backend has.
+/// Durably removes the marker, because the folder may get acknowledged changes that no backend has.
 pub(crate) fn remove_marker(dir: &Path) -> Result<()> {
     let path = dir.join(MARKER);
     if path.exists() {
@@ -28,12 +30,14 @@ pub(crate) fn remove_marker(dir: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Returns every policy that a file of the volume can have.
 fn policies(volume: &Volume) -> Result<Vec<Arc<Policy>>> {
     let mut policies = volume.replicator.policies().all();
     policies.push(Arc::new(volume.vfs.policy_of(Ino::ROOT).map_err(failed)?));
     Ok(policies)
 }
 
+/// Returns whether a write under `policy` is acknowledged only once a backend has it.
 fn waits_for_backend(volume: &Volume, policy: &Policy) -> bool {
     if volume.registry.voting.has_voters() {
         return policy.level != Level::LocalDurability;
@@ -43,7 +47,8 @@ fn waits_for_backend(volume: &Volume, policy: &Policy) -> bool {
     policy.copies_to_wait_for(locations, is_replica) > usize::from(is_replica)
 }
 
-/// Keeps a leader's marker current. `is_fresh` says that its tree has just come from the backends.
+/// Creates or removes a leader's marker, according to whether the backends have every acknowledged
+/// change. `is_fresh` means that the leader's tree has just been loaded from the backends.
 pub(crate) fn update_marker(volume: &Volume, is_fresh: bool) -> Result<()> {
     // Without a writable backend, nothing is acknowledged.
     let has_no_available_backend = || {
@@ -92,7 +97,8 @@ pub(super) fn has_only_leftovers(volume: &Volume, survey: &Survey) -> Result<boo
         && survey.has_adopted(&history))
 }
 
-/// Returns a leftover that is older than the grace period of garbage collection, or one too many.
+/// Returns the oldest leftover if it should be discarded, because it is older than the grace period
+/// of garbage collection or there are more than [`MAX_LEFTOVERS`].
 pub(crate) fn expired(volume: &Volume) -> Option<Conflict> {
     let diverged = volume.checkpointer.diverged_heads();
     // Discarding a leftover would also resolve a conflict that is its ancestor.

@@ -1,6 +1,9 @@
 //! Tells whether a cluster's node can accept writes, now or as the next leader.
+//!
+//! An *obstacle* is a reason why it cannot, worded as a clause for the user in which "it" is the
+//! node. The functions that look for one return `None` if there is none.
 
-use crate::replication::machine::DomainSet;
+use crate::replication::machine::{Candidate, DomainSet};
 use crate::replication::voting::{Election, MIN_VOTERS};
 use crate::replication::{BackendState, cause_and_hint};
 use crate::store::StoreError;
@@ -9,13 +12,15 @@ use crate::types::error::{Result, failed};
 use crate::volume::handle::Volume;
 use crate::volume::safety::{following, stale_cause};
 
-/// The free space, beside the reserve, without which a node counts as full.
+/// A node counts as full if it has less free space than this beyond its disk's reserve.
 const MIN_FREE_BYTES: u64 = 2 << 20;
 
 impl Volume {
-    /// Returns why this node's own disk takes no writes.
+    /// Returns why this node's block store or metadata engine would refuse a write.
     pub(crate) fn disk_obstacle(&self) -> Option<String> {
-        match self.store.check_poison().and_then(|()| self.store.admit(MIN_FREE_BYTES, 0)) {
+        let owed_bytes = 0;
+        match self.store.check_poison().and_then(|()| self.store.admit(MIN_FREE_BYTES, owed_bytes))
+        {
             Ok(()) => self.namespace.engine().admit().err().map(|error| error.to_string()),
             Err(StoreError::NoSpace) => Some("its local disk is full".to_owned()),
             Err(error) => Some(error.to_string()),
@@ -41,6 +46,7 @@ impl Volume {
         Ok(())
     }
 
+    /// Returns whether the location `id` is not configured as read-only on this node.
     fn may_write_to(&self, id: &BackendId) -> bool {
         self.registry.specs().iter().all(|spec| spec.id != *id || !spec.is_read_only())
     }
@@ -48,33 +54,33 @@ impl Volume {
     /// Returns why this node could not make the copies that the policy requires.
     pub(crate) fn policy_obstacle(&self) -> Option<String> {
         let policy = self.policy_in_effect();
-        let copies = self
-            .registry
-            .locations()
-            .with(&DomainSet::default(), &policy, |location| self.may_write_to(&location.id));
-        if copies < usize::from(policy.min) {
-            let replica = if self.registry.is_local_cache() {
-                ", or mount it with --local-role replica"
-            } else {
-                ""
-            };
-            return Some(format!(
-                "it could keep {copies} of the {} required copies; add a backend{replica}",
-                policy.min
-            ));
+        let is_writable = |location: &Candidate| self.may_write_to(&location.id);
+        let copies = self.registry.locations().with(&DomainSet::default(), &policy, is_writable);
+        if copies >= usize::from(policy.min) {
+            return None;
         }
 
-        None
+        let alternative = if self.registry.is_local_cache() {
+            ", or mount it with --local-role replica"
+        } else {
+            ""
+        };
+        Some(format!(
+            "it could keep {copies} of the {} required copies; add a backend{alternative}",
+            policy.min
+        ))
     }
 
-    /// Returns the election that this node could hold now, without the store `lost`.
-    pub(crate) fn possible_election(&self, lost: Option<&BackendId>) -> Option<Election> {
-        let absent = self.dispensable_backends(false);
+    /// Returns the election that this node could hold now among the voting stores that it reaches,
+    /// leaving out `lost_store`. Returns `None` if no voters decide who leads.
+    pub(crate) fn possible_election(&self, lost_store: Option<&BackendId>) -> Option<Election> {
+        let is_forced = false;
+        let absent = self.dispensable_backends(is_forced);
         let present = self
             .registry
             .markers()
             .into_iter()
-            .filter(|(id, _)| !absent.contains(id) && Some(id) != lost);
+            .filter(|(id, _)| !absent.contains(id) && Some(id) != lost_store);
 
         Election::new(
             &self.registry.voting.known()?,
@@ -100,8 +106,10 @@ impl Volume {
         ))
     }
 
-    fn backend_obstacle(&self, lost: Option<&BackendId>) -> Option<String> {
-        if let Some(election) = self.possible_election(lost) {
+    /// Returns why the backends would not let this node lead if `lost_store` failed. With voters, a
+    /// majority of the stores must be in sync. Without them, every writable backend is needed.
+    fn backend_obstacle(&self, lost_store: Option<&BackendId>) -> Option<String> {
+        if let Some(election) = self.possible_election(lost_store) {
             let is_behind = election.sources().len() < election.set.majority();
             let obstacle = election.obstacle().or_else(|| self.unreachable_member(&election));
             if obstacle.is_none() && is_behind {
@@ -110,7 +118,7 @@ impl Volume {
             return obstacle;
         }
 
-        if lost.is_some() {
+        if lost_store.is_some() {
             return Some(format!(
                 "the leader's store is needed until {MIN_VOTERS} stores are in sync"
             ));
@@ -131,11 +139,11 @@ impl Volume {
         }
     }
 
-    /// Returns why a failover to this node would not restore writes, if the store `lost` fails with
-    /// the leader. It sends no request.
-    pub(crate) fn failover_obstacle(&self, lost: Option<&BackendId>) -> Option<String> {
+    /// Returns why a failover to this node would not restore writes. `lost_store` is the store that
+    /// would fail together with the leader. This uses only known state, and sends no request.
+    pub(crate) fn failover_obstacle(&self, lost_store: Option<&BackendId>) -> Option<String> {
         let following = self.follower.as_deref().map(following);
-        self.backend_obstacle(lost)
+        self.backend_obstacle(lost_store)
             .or_else(|| self.policy_obstacle())
             .or_else(|| self.disk_obstacle())
             .or_else(|| stale_cause(following.as_ref()?).cloned())

@@ -1,4 +1,7 @@
-//! Updates the tree of an open follower.
+//! Keeps the tree of an open follower up to date with the machine that writes the volume.
+//!
+//! Each update reads the writer's new changes from the backends. A new checkpoint also carries the
+//! writer's policies and list of backends, which the follower adopts.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,7 +1,8 @@
-//! The folder that a volume has adopted, and the directory that lies below its mount.
+//! Records the folder that a volume has adopted, and protects the directory below its mount.
 //!
-//! That directory is closed. A program that mirrors the folder while it is not mounted then fails,
-//! where it would otherwise delete the mirror.
+//! `cairn adopt` moves a folder's files into a volume, which is then mounted at the same path. The
+//! empty directory below the mount is *closed*: its mode denies access. A program that mirrors the
+//! folder while it is not mounted then fails, where it would otherwise delete the mirror.
 
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};
@@ -20,21 +21,23 @@ use crate::volume::identity::Identity;
 
 const FILE: &str = "folder.json";
 /// The longest time between the end of an adoption and its mount.
-const AT_ONCE: Duration = Duration::from_mins(1);
+const MAX_MOUNT_DELAY: Duration = Duration::from_mins(1);
 /// How many entries of the store are searched for one that is older than the mountpoint.
-const SAMPLE: usize = 256;
+const MAX_SAMPLED_ENTRIES: usize = 256;
 
+/// The path and identity of an adopted folder, stored in `folder.json`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AdoptedFolder {
     path: OsString,
-    /// With `created`, it identifies the directory after a rename.
+    /// The inode number. Together with `created`, it identifies the directory after a rename.
     inode: u64,
     created: Option<SystemTime>,
 }
 
 impl AdoptedFolder {
-    /// Returns `None` also for a recovered volume until it is mounted, and for one that release
-    /// 95125673 adopted until [`Self::recognize`] has seen it.
+    /// Returns the folder that `volume` has adopted, if it has a record of one. A recovered volume
+    /// has no record until it is mounted. One that release 95125673 adopted has none until
+    /// [`Self::recognize`] has seen it.
     pub fn of_volume(volume: &Path) -> Option<Self> {
         serde_json::from_slice(&fs::read(volume.join(FILE)).ok()?).ok()
     }
@@ -141,8 +144,9 @@ pub(crate) fn was_adopted(volume: &Path, mountpoint: &Path) -> bool {
     is_beside || was_renewed(volume, identity.created.to_system(), &path).unwrap_or(false)
 }
 
-/// That release filled the volume, replaced the emptied folder with a new directory, gave it the
-/// times of the old one, and mounted the volume at once.
+/// Returns whether the times of `directory` fit an adoption by release 95125673. That release
+/// filled the volume, replaced the emptied folder with a new directory, gave it the times of the
+/// old one, and mounted the volume at once.
 fn was_renewed(volume: &Path, volume_created: SystemTime, directory: &Path) -> io::Result<bool> {
     let metadata = directory.metadata()?;
     let created = metadata.created()?;
@@ -155,15 +159,15 @@ fn was_renewed(volume: &Path, volume_created: SystemTime, directory: &Path) -> i
     let is_recovered = birth_of(".")? > volume_created;
     // The first mount creates both. The log is replaced when it has grown large.
     let is_mounted_at_once = ["daemon.log", "store.reserve"].into_iter().any(|name| {
-        birth_of(name).is_ok_and(|birth| (created..created + AT_ONCE).contains(&birth))
+        birth_of(name).is_ok_and(|birth| (created..created + MAX_MOUNT_DELAY).contains(&birth))
     });
     if is_recovered || !is_mounted_at_once {
         return Ok(false);
     }
 
     let mut stored = fs::read_dir(volume.join("store/packs"))?
-        .take(SAMPLE)
-        .chain(fs::read_dir(volume.join("store/segments"))?.take(SAMPLE));
+        .take(MAX_SAMPLED_ENTRIES)
+        .chain(fs::read_dir(volume.join("store/segments"))?.take(MAX_SAMPLED_ENTRIES));
     Ok(stored.any(|entry| {
         entry.and_then(|entry| entry.metadata()?.created()).is_ok_and(|birth| birth <= created)
     }))

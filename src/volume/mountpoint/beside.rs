@@ -1,5 +1,5 @@
-//! A volume directory that lies beside its folder, as `.NAME.cairn`. It moves with the folder when a
-//! directory above them is renamed.
+//! Names and finds a volume directory that lies beside its mounted folder, as `.NAME.cairn`. The
+//! two move together when a directory above them is renamed.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -9,12 +9,13 @@ use crate::volume::identity::Identity;
 
 const SUFFIX: &str = ".cairn";
 
-/// Returns the name of such a volume, for a folder called `folder`.
+/// Returns `.NAME.cairn` for a folder called `NAME`.
 pub(crate) fn name_for(folder: &OsStr) -> OsString {
     OsString::from_iter([".".as_ref(), folder, SUFFIX.as_ref()])
 }
 
-/// Returns whether `volume` has such a name, which may end in a number like `-2`.
+/// Returns whether `volume` is named like `.NAME.cairn`, possibly with a number such as `-2` at the
+/// end.
 pub(crate) fn is_beside_folder(volume: &Path) -> bool {
     let name = volume.file_name().unwrap_or_default().as_bytes();
     let end = name.iter().rposition(|byte| !byte.is_ascii_digit() && *byte != b'-');
@@ -31,7 +32,7 @@ pub(crate) fn moved_with(mountpoint: &Path, source: &Path) -> Option<PathBuf> {
     Identity::exists(&beside).then_some(beside)
 }
 
-/// Returns the volume directories with such a name that are beside `folder`.
+/// Returns the volume directories beside `folder` that are named like `.NAME.cairn`.
 pub(super) fn volumes_beside(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let parent = folder.canonicalize().ok().and_then(|path| path.parent()?.read_dir().ok());
     let entries = parent.into_iter().flatten().flatten();

@@ -19,12 +19,15 @@ const MAX_ENTRIES: u64 = 10_000;
 /// How often the directory below an adopted folder is examined.
 const WATCH_INTERVAL: Duration = Duration::from_secs(5);
 
+/// A count of the files that a mount hides, stored in `hidden.json`.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HiddenFiles {
     mountpoint: OsString,
-    /// Empty files are not counted: they are a common mark of a directory that is not mounted.
+    /// The number of files. Empty ones are not counted, because they are a common mark of a
+    /// directory that is not mounted.
     files: u64,
     bytes: u64,
+    /// Whether counting stopped at [`MAX_ENTRIES`].
     is_partial: bool,
     /// The volume was mounted with `-o nonempty`.
     pub accepted: bool,
@@ -88,7 +91,8 @@ impl HiddenFiles {
         }
     }
 
-    /// Skips directories that this user cannot list, such as `lost+found`.
+    /// Adds the files below `top` to the totals. Skips directories that this user cannot list, such
+    /// as `lost+found`.
     fn count(&mut self, top: PathBuf) {
         let mut directories = vec![top];
         let mut examined = 0;
@@ -122,6 +126,7 @@ impl HiddenFiles {
         Mount::all().ok()?.iter().any(hides).then_some(hidden)
     }
 
+    /// Describes the hidden files to the user, in one sentence.
     pub fn problem(&self) -> String {
         format!(
             "The mount hides {}{} ({}) in {} itself, and Cairn does not protect hidden files.",
@@ -132,6 +137,7 @@ impl HiddenFiles {
         )
     }
 
+    /// Returns a sentence with the commands that move the hidden files into the volume.
     pub fn remedy(&self, volume: &Path) -> String {
         format!(
             "To move them into the volume, run {}, then {}.",

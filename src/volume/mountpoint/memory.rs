@@ -24,16 +24,19 @@ pub(crate) fn state_directory() -> io::Result<PathBuf> {
     base_directory("XDG_STATE_HOME", ".local/state")
 }
 
-fn links() -> io::Result<PathBuf> {
+fn link_directory() -> io::Result<PathBuf> {
     Ok(state_directory()?.join("cairn/mountpoints"))
 }
 
+/// Returns the path of the symbolic link for `mountpoint`, which is named after a digest of its
+/// canonical path.
 fn link_of(mountpoint: &Path) -> io::Result<PathBuf> {
     let digest = blake3::hash(mountpoint.canonicalize()?.as_os_str().as_bytes());
-    Ok(links()?.join(&digest.to_hex()[..32]))
+    Ok(link_directory()?.join(&digest.to_hex()[..32]))
 }
 
-/// Returns `None` if the mountpoint was remembered without an id, as by release 95125673.
+/// Returns the id of the volume that was mounted at `mountpoint`, or `None` if it was remembered
+/// without one, as by release 95125673.
 fn remembered_id(mountpoint: &Path) -> io::Result<Option<String>> {
     if_exists(fs::read_to_string(link_of(mountpoint)?.with_extension(ID_EXTENSION)))
 }
@@ -45,7 +48,7 @@ pub(crate) fn remembered(mountpoint: &Path) -> Option<PathBuf> {
 
 /// Returns the volume of each mountpoint that this user has used. Some may no longer exist.
 pub(crate) fn remembered_volumes() -> impl Iterator<Item = PathBuf> {
-    let entries = links().and_then(fs::read_dir).into_iter().flatten().flatten();
+    let entries = link_directory().and_then(fs::read_dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| fs::read_link(entry.path()).ok())
 }
 
@@ -66,7 +69,7 @@ fn volume_of_moved_folder(mountpoint: &Path) -> Option<PathBuf> {
     })
 }
 
-fn replaced(mountpoint: &Path, volume: &Path, change: &str) -> Error {
+fn replaced_volume_error(mountpoint: &Path, volume: &Path, change: &str) -> Error {
     usage(format!(
         "{} is not the volume that {} remembers: {change}",
         printable(&volume.to_string_lossy()),
@@ -82,9 +85,11 @@ fn replaced(mountpoint: &Path, volume: &Path, change: &str) -> Error {
 pub(crate) fn with_same_owner(mountpoint: &Path, volume: &Path) -> Result<PathBuf> {
     match ownership(volume)? {
         Ownership::Own(path) => Ok(path),
-        Ownership::Other(owner) => {
-            Err(replaced(mountpoint, volume, &format!("it belongs to {}", user_name(owner))))
-        }
+        Ownership::Other(owner) => Err(replaced_volume_error(
+            mountpoint,
+            volume,
+            &format!("it belongs to {}", user_name(owner)),
+        )),
     }
 }
 
@@ -93,14 +98,16 @@ pub(crate) fn with_same_identity(mountpoint: &Path, volume: &Path) -> Result<Pat
     let path = with_same_owner(mountpoint, volume)?;
     let id = Identity::load(&path)?.id.to_string();
     match remembered_id(mountpoint).map_err(failed)? {
-        Some(known) if known != id => {
-            Err(replaced(mountpoint, volume, &format!("its id is {id}, not {}", printable(&known))))
-        }
+        Some(known) if known != id => Err(replaced_volume_error(
+            mountpoint,
+            volume,
+            &format!("its id is {id}, not {}", printable(&known)),
+        )),
         _ => Ok(path),
     }
 }
 
-/// The volume need not exist yet.
+/// Records `volume` as the volume of `mountpoint`. The volume need not exist yet.
 pub(crate) fn remember(mountpoint: &Path, volume: &Path) -> io::Result<()> {
     let id = Identity::load(volume).ok().map(|identity| identity.id.to_string());
     let volume = named_path(volume);
@@ -109,21 +116,24 @@ pub(crate) fn remember(mountpoint: &Path, volume: &Path) -> io::Result<()> {
         return Ok(());
     }
 
-    let links = links()?;
+    let link_directory = link_directory()?;
     let link = link_of(mountpoint)?;
     let named = |error: io::Error| {
-        io::Error::new(error.kind(), format!("{}: {error}", printable(&links.to_string_lossy())))
+        io::Error::new(
+            error.kind(),
+            format!("{}: {error}", printable(&link_directory.to_string_lossy())),
+        )
     };
-    fs::create_dir_all(&links).map_err(named)?;
+    fs::create_dir_all(&link_directory).map_err(named)?;
 
     // After a crash, a link without an id still works, and one with another volume's would not.
     if_exists(fs::remove_file(link.with_extension(ID_EXTENSION)))?;
-    let new = tempfile::Builder::new().make_in(&links, |path| symlink(&volume, path))?;
+    let new = tempfile::Builder::new().make_in(&link_directory, |path| symlink(&volume, path))?;
     new.persist(&link).map_err(|failed| failed.error)?;
 
     match id {
         Some(id) => replace_file(&link.with_extension(ID_EXTENSION), id.as_bytes(), 0o644),
-        None => File::open(links)?.sync_all(),
+        None => File::open(link_directory)?.sync_all(),
     }
 }
 

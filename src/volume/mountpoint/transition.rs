@@ -1,4 +1,8 @@
 //! Marks a volume whose files are moving from or to a plain folder.
+//!
+//! `cairn adopt` moves a folder's files into a volume, and `cairn leave` moves them back out.
+//! Either can be interrupted, so a marker file in the volume directory keeps the volume from being
+//! used as if it were complete.
 
 use std::ffi::OsString;
 use std::fs;
@@ -11,13 +15,14 @@ use crate::runtime::{if_exists, replace_file};
 use crate::types::error::{Error, Result, failed, usage};
 use crate::types::{Suggestion, printable};
 
-/// Lists the files that still have to move. It is deleted at the end.
+/// The database of the files that still have to move. It is deleted when the move ends.
 pub(crate) const LEDGER_FILE: &str = "move.db";
 
 /// The marker of a finished leave gets this name when its folder is adopted again.
 const FORMER_LEAVE: &str = "left-before";
 
-/// Each has a file in the volume directory, which holds the path of the folder.
+/// A state in which a volume must not be mounted for writing. Each state has a marker file in the
+/// volume directory, which holds the path of the folder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Transition {
     /// `cairn adopt` has not finished. A writable mount would show only a part of the folder.
@@ -43,11 +48,13 @@ impl Transition {
         }
     }
 
+    /// Puts the volume into this state, by writing the marker for `folder`.
     pub fn begin(self, volume: &Path, folder: &Path) -> Result<()> {
         replace_file(&self.marker(volume), folder.as_os_str().as_bytes(), 0o644)
             .map_err(|error| self.failure(volume, &error))
     }
 
+    /// Takes the volume out of this state, by durably removing the marker.
     pub fn end(self, volume: &Path) -> Result<()> {
         fs::remove_file(self.marker(volume))
             .and_then(|()| fs::File::open(volume)?.sync_all())
@@ -69,6 +76,7 @@ impl Transition {
         }
     }
 
+    /// Returns the hint that tells the user how to get the volume out of this state.
     pub fn remedy(self, volume: &Path, folder: &Path) -> String {
         let adopt = Suggestion::cairn("adopt").path(folder).on(volume);
         let leave = Suggestion::cairn("leave").path(folder).on(volume);
@@ -104,7 +112,8 @@ impl Transition {
             .map_err(|error| Self::Left.failure(volume, &error))
     }
 
-    /// Returns when the leave began that this volume directory has finished, and not yet forgotten.
+    /// Returns when the last finished `cairn leave` began, even if the folder is being adopted
+    /// again. Returns `None` if there was none, or after [`Self::forget_leave`].
     pub fn time_of_leave(volume: &Path) -> Option<SystemTime> {
         let marker = if Self::has_left(volume) {
             Self::Left.marker(volume)
@@ -114,6 +123,7 @@ impl Transition {
         marker.metadata().and_then(|metadata| metadata.modified()).ok()
     }
 
+    /// Removes the marker of the earlier leave, which [`Self::begin_return`] has kept.
     pub fn forget_leave(volume: &Path) -> Result<()> {
         let removed = if_exists(fs::remove_file(volume.join(FORMER_LEAVE)));
         removed.map(drop).map_err(|error| Self::Left.failure(volume, &error))

@@ -1,4 +1,5 @@
-//! The part that a session plays for its volume.
+//! Defines the role of a session: whether it writes the volume, follows another machine or only
+//! reads.
 
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use crate::types::AccessTimes;
 use crate::volume::options::VolumeMode;
 use crate::volume::startup::StartOptions;
 
-/// Decided once, when the metadata is open.
+/// The role of a session. It is decided once, when the metadata is open.
 pub(super) enum Role {
     /// Owns the volume, and writes to its backends.
     Writer {
@@ -23,7 +24,8 @@ pub(super) enum Role {
 }
 
 impl Role {
-    /// `follower` is present if the tree has been following another machine's.
+    /// Derives the role from the start options. `follower` is present if the tree has been
+    /// following another machine's.
     pub fn decide(start: &StartOptions, follower: Option<Arc<Follower>>) -> Self {
         match follower {
             promoted if start.intent.writes() => Self::Writer { promoted },

@@ -1,4 +1,5 @@
-//! Starts the layers above the metadata, each from those below it.
+//! Starts the components of a volume that lie above the metadata: the local store, replication, the
+//! checkpointer, the filesystem and the event log. Each stage takes the results of earlier ones.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -20,9 +20,9 @@ use crate::volume::identity::{Identity, Lock};
 /// What [`check_tables`] has found.
 pub(crate) enum Tables {
     Intact,
-    /// Only the block index was damaged. This says how it was rebuilt.
+    /// Only the block index was damaged. The text describes how it was rebuilt.
     Repaired(String),
-    /// It takes [`repair_metadata`].
+    /// Other tables are damaged, so the metadata must be rebuilt with [`repair_metadata`].
     Damaged,
 }
 

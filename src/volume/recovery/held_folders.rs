@@ -1,4 +1,7 @@
-//! Lists the folders that a disk or a bucket holds, each in a backend below its top.
+//! Lists the volumes whose backends lie in subdirectories of a disk or a bucket.
+//!
+//! A user may give `cairn recover` the top of a disk that protects several folders. This list shows
+//! which ones can be recovered from it.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -24,13 +27,14 @@ const MAX_FOLDERS: usize = 100;
 const MAX_ENTRIES: usize = 1000;
 const SEARCH_DEADLINE: Duration = Duration::from_mins(2);
 
+/// A folder that can be recovered from the backend at `url`.
 pub(crate) struct HeldFolder {
     pub url: String,
-    /// Present if the backend holds several volumes.
+    /// The volume's id, if the backend holds several volumes.
     pub volume: Option<VolumeId>,
-    /// Its path, if the backend has that in plaintext.
+    /// The folder's original path, if the backend has that in plaintext.
     pub folder: Option<String>,
-    /// Its size and age, or why they are unknown.
+    /// A description of the folder's size and age, or of why they are unknown.
     pub contents: String,
 }
 

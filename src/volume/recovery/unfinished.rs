@@ -39,6 +39,7 @@ pub(super) fn begin(dir: &Path) -> Result<Lock> {
     Ok(lock)
 }
 
+/// Removes the marker of an unfinished recovery.
 pub(super) fn end(dir: &Path) -> Result<()> {
     if_exists(fs::remove_file(dir.join(RECOVERY_MARKER))).map(drop).map_err(failed)
 }
@@ -74,6 +75,7 @@ pub(in crate::volume) fn empty_on_failure<T>(
     loaded
 }
 
+/// Removes what a failed recovery has written into `dir`, including its marker.
 fn discard(dir: &Path, keep_keys: bool) -> Result<()> {
     let keys = (!keep_keys).then_some(key_store::FOLDER);
     for folder in ["meta", "checkpoints", "events", PACK_INDEX_DIR].into_iter().chain(keys) {

@@ -1,4 +1,5 @@
-//! Finds the last whole state among the restore points of a recovered tree.
+//! Finds the last whole state among the restore points of a recovered tree. A state is *whole* if
+//! it shows the volume exactly as it was at one moment.
 //!
 //! The newest state on a backend that lagged has gaps, which a recovery fills file by file. The
 //! result can mix moments: it may keep the deletion of a file, and lack the file that replaced it.
@@ -16,7 +17,9 @@ use crate::volume::workers::restore_points::mass_change::excuse_losses;
 /// The state that the user has requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wanted {
+    /// The newest version of each file that the backends have, even if that mixes moments.
     Newest,
+    /// The last whole state.
     Whole,
 }
 
@@ -35,7 +38,7 @@ pub(crate) struct WholeState {
     pub time: Timestamp,
     pub files: u64,
     pub bytes: u64,
-    /// Its files that the backends have lost since.
+    /// The number of the point's files that the backends have lost since.
     pub unreadable_files: u64,
 }
 
@@ -44,7 +47,7 @@ pub(crate) struct WholeState {
 pub(crate) struct Wholeness {
     /// Some file was rolled back or removed, or cannot be read.
     pub has_gaps: bool,
-    /// It lacks an acknowledged change, and may have later ones.
+    /// The newest state lacks an acknowledged change, and may have later ones.
     pub is_mixed: bool,
     /// The state to go back to, unless the newest one is whole or there is none.
     pub whole: Option<WholeState>,
@@ -76,8 +79,9 @@ fn choose<'p>(
     candidates.min_by_key(|point| (unreadable_in(point), std::cmp::Reverse(point.number)))
 }
 
-/// Judges a loaded tree. It lists the whole state as a restore point, and holds it if the user keeps
-/// a tree that mixes moments.
+/// Determines whether a loaded tree has gaps, and finds the last whole state if so. That state is
+/// listed as a restore point. It is also held, so that it does not expire, if the user keeps a tree
+/// that mixes moments.
 pub(super) fn examine(
     namespace: &Namespace,
     reachable: &BTreeSet<BackendId>,

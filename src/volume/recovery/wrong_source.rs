@@ -1,4 +1,6 @@
-//! Explains a source of a recovery that is no backend, by what is there or next to it.
+//! Explains why the source that the user has given to `cairn recover` is not a backend. It looks at
+//! what is there and nearby, such as backups or a backend in a subdirectory, to suggest a next
+//! step.
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;

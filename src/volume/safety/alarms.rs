@@ -65,7 +65,7 @@ const ALARMS: [ConditionAlarm; 6] = [
     },
 ];
 
-/// Starts the subject of the alarm for a backup target whose locks were not renewed.
+/// The prefix of the subject of the alarm for a backup target whose locks were not renewed.
 pub(crate) const BACKUP_LOCK_ALARM: &str = "backup_lock/";
 
 /// The subjects of a cluster's alarms.
@@ -74,8 +74,8 @@ const NO_SUCCESSOR: &str = "no_successor";
 
 pub(crate) const MASS_CHANGE_TITLE: &str = "Many files were changed at once";
 
-/// Says what an alarm is about, and names no file. Its kind does not, because several conditions
-/// share one.
+/// Returns a title for an alarm that names no file. The kind alone would not do, because several
+/// conditions share one.
 pub(crate) fn alarm_title(kind: &str, subject: &str) -> String {
     if let Some(name) = subject.strip_prefix(ALARM_PREFIX) {
         return match name.split_once(NODE_SEPARATOR) {

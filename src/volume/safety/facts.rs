@@ -1,23 +1,24 @@
-//! The inputs of the verdict on a volume's safety, as plain values.
+//! The inputs of the verdict on a volume's safety. They are plain values, so that the rules in
+//! `verdict` perform no I/O and can be tested without a volume.
 
 use crate::protocol::operations::status::safety::Following;
 use crate::types::{BackendId, Timestamp};
 
-/// The default is an empty volume without backends.
+/// The state of a volume at one moment. The default is an empty volume without backends.
 #[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 #[derive(Debug, Clone, Default)]
 pub(super) struct SafetyFacts {
-    /// Without the local store.
+    /// The facts about each backend. The local store is not among them.
     pub backends: Vec<BackendFacts>,
     pub metadata_damage: Option<String>,
     pub has_content: bool,
-    /// Includes the files that only snapshots keep.
+    /// The number of files, including those that only snapshots keep.
     pub total_files: u64,
-    /// Snapshots make that more than the files of the present tree.
+    /// Whether snapshots make `total_files` larger than the number of files in the present tree.
     pub counts_versions: bool,
     /// Files without a good copy in a reachable location.
     pub unreadable_files: u64,
-    /// Those of them that no unplugged disk has either.
+    /// Unreadable files that no unplugged disk has either.
     pub lost_files: u64,
     /// Files with damaged data that only the journal of a backend can repair.
     pub damaged_files: u64,
@@ -27,7 +28,7 @@ pub(super) struct SafetyFacts {
     pub overdue_files: u64,
     /// Files with newer changes in a backend's journal.
     pub unreplayed_files: u64,
-    /// Why those could not be counted.
+    /// The error that prevented counting `unreplayed_files`.
     pub journal_error: Option<String>,
     /// Some syncs were acknowledged from the local disk alone, and no checkpoint has them yet.
     pub has_local_syncs: bool,
@@ -46,30 +47,31 @@ pub(super) struct SafetyFacts {
     pub unchecked: Option<BackendId>,
 }
 
+/// The state of one backend at one moment.
 #[expect(clippy::struct_excessive_bools, reason = "the facts are independent")]
 #[derive(Debug, Clone)]
 pub(super) struct BackendFacts {
     pub id: BackendId,
-    /// It holds replicas on another device than the volume folder.
+    /// The backend holds replicas on another device than the volume folder.
     pub is_remote: bool,
-    /// It has been unreachable for longer than the grace period.
+    /// The backend has been unreachable for longer than the grace period.
     pub is_given_up: bool,
     pub is_unplugged: bool,
-    /// Its checkpoint and journal have every acknowledged change.
+    /// The backend's checkpoint and journal have every acknowledged change.
     pub has_every_change: bool,
     pub lacks_first_checkpoint: bool,
-    /// The records of its copies may be wrong, until its check has ended.
+    /// A check of the backend is running, and the records of its copies may be wrong until it ends.
     pub is_being_checked: bool,
-    /// It is a voter, whose store has been replaced by an empty one.
+    /// The backend is a voter whose store has been replaced by an empty one.
     pub is_wiped: bool,
-    /// It is a voter outside the in-sync set.
+    /// The backend is a voter outside the in-sync set.
     pub is_out_of_sync: bool,
-    /// Files of which it has no trusted copy.
+    /// The number of files of which the backend has no trusted copy.
     pub lacking_files: u64,
-    /// When a check last found that a recovery could start from it.
+    /// When a check last found that a recovery could start from the backend.
     pub recovery_checked: Option<Timestamp>,
-    /// Why the last such check failed.
+    /// Why the last recovery check failed.
     pub recovery_problem: Option<String>,
-    /// The moment of its whole point.
+    /// The time of the backend's whole point: the last restore point of which it has all data.
     pub whole_as_of: Option<Timestamp>,
 }

@@ -66,6 +66,7 @@ pub(crate) fn add_backlog(volume: &Volume, safety: &mut Safety) -> Result<(), Me
     Ok(())
 }
 
+/// Gathers the safety facts from a running volume, for its status and its alarms.
 pub(crate) struct Assessor {
     namespace: Arc<Namespace>,
     registry: Arc<Registry>,
@@ -112,6 +113,7 @@ impl Assessor {
         })
     }
 
+    /// Returns the verdict on the volume's present state.
     pub fn assess(&self) -> Safety {
         let facts = self.gather();
         let uncommitted = self.vfs.uncommitted();
@@ -319,6 +321,7 @@ impl Assessor {
         self.registry.is_unplugged(id) && (self.vfs.uncommitted().files > 0 || !has_every_change())
     }
 
+    /// Returns when the object locks expire on each reachable backend that has them.
     fn locks(&self) -> Vec<LockExpiry> {
         let backends = self.registry.reachable().into_iter();
         backends
@@ -349,10 +352,12 @@ fn is_remote(backend: &Candidate, locations: &Locations) -> bool {
     backend.holds_copies() && local.is_some_and(|local| local.domains[0] != backend.domains[0])
 }
 
+/// Returns whether a backend's copies would survive the loss of the volume's disk, and still count.
 fn protects(backend: &Candidate, locations: &Locations) -> bool {
     is_remote(backend, locations) && !backend.given_up
 }
 
+/// Returns whether the files with these holders have no good copy in a readable location.
 fn is_unreadable(holders: &Holders, locations: &Locations) -> bool {
     if holders.copies.is_empty() {
         // A cache holds new files without a replica record.

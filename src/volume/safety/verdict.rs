@@ -14,7 +14,7 @@ const STALE_AFTER_MS: u64 = 15_000;
 /// Returns the description of a condition, if the volume is in it.
 type Rule = fn(&SafetyFacts) -> Option<String>;
 
-/// The most serious first.
+/// The conditions and the rules that detect them, the most serious first.
 const RULES: [(ConditionKind, Rule); 15] = [
     (ConditionKind::MetadataDamaged, metadata_damaged),
     (ConditionKind::Fenced, fenced),
@@ -33,7 +33,7 @@ const RULES: [(ConditionKind, Rule); 15] = [
     (ConditionKind::RecoveryUnverified, recovery_unverified),
 ];
 
-/// Returns the conditions that deny `ok`.
+/// Returns the conditions that keep the volume from being reported as `ok`.
 pub(super) fn conditions(facts: &SafetyFacts) -> Vec<Condition> {
     let apply =
         |(kind, rule): (ConditionKind, Rule)| Some(Condition { kind, detail: rule(facts)? });
@@ -93,7 +93,8 @@ fn is_every_backend_unplugged(facts: &SafetyFacts) -> bool {
     has_remote_backend(facts) && remote_backends(facts).all(|backend| backend.is_unplugged)
 }
 
-/// Only the writer knows what is not replicated yet.
+/// Returns whether this session writes the volume. Only then does it know what is not replicated
+/// yet.
 fn is_writer(facts: &SafetyFacts) -> bool {
     facts.fence_reason.is_none() && facts.following.is_none()
 }

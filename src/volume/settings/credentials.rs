@@ -14,27 +14,27 @@ use crate::volume::backend::connect::open_backend;
 use crate::volume::handle::Volume;
 use crate::volume::record_event;
 
-/// Directories and the stores of nodes take no credentials.
+/// Returns `false` for directories and the stores of nodes, which take no credentials.
 fn may_need_credentials(spec: &BackendSpec) -> bool {
     spec.path().is_none() && node_of(&spec.url).is_none()
 }
 
-fn backends_where(volume: &Volume, is_open: bool) -> Vec<BackendSpec> {
-    let mut specs = volume.registry.specs();
-    specs.retain(|spec| {
-        may_need_credentials(spec) && volume.registry.get(&spec.id).is_some() == is_open
-    });
-    specs
+fn is_open(volume: &Volume, spec: &BackendSpec) -> bool {
+    volume.registry.get(&spec.id).is_some()
 }
 
 /// Returns the backends whose settings this node offers to the others.
 pub(crate) fn open_backends(volume: &Volume) -> Vec<BackendSpec> {
-    backends_where(volume, true)
+    let mut specs = volume.registry.specs();
+    specs.retain(|spec| may_need_credentials(spec) && is_open(volume, spec));
+    specs
 }
 
 /// Returns the backends for which this node may lack credentials.
 pub(crate) fn closed_backends(volume: &Volume) -> Vec<BackendSpec> {
-    backends_where(volume, false)
+    let mut specs = volume.registry.specs();
+    specs.retain(|spec| may_need_credentials(spec) && !is_open(volume, spec));
+    specs
 }
 
 /// Returns whether the credentials of `other` are meant for the servers of `own`.
@@ -46,7 +46,9 @@ fn failure_to_open(volume: &Volume, spec: &BackendSpec) -> Result<Option<Backend
     Ok(open_backend(&spec.read_only(), &volume.dir, None, false)?.err())
 }
 
-/// Opens a backend that `others` have open. Returns the failure, unless an outage may explain it.
+/// Tries to open the backend `own`, which other nodes have open with the settings in `others`.
+/// Returns the error if it suggests that this node lacks credentials, and `None` if the backend
+/// opens or an outage may explain the error.
 pub(crate) fn refusal(
     volume: &Volume,
     own: &BackendSpec,
@@ -88,7 +90,8 @@ pub(crate) fn adopt_confirmed(volume: &Volume) -> Result<()> {
     Ok(())
 }
 
-/// Returns false if the backend was changed, or the session replaced, in the meantime.
+/// Replaces the settings of a backend, in `cairn.toml` and in the running volume. Returns `false`
+/// if the backend was changed, or the session replaced, in the meantime.
 fn replace(volume: &Volume, old: &BackendSpec, new: BackendSpec) -> Result<bool> {
     let _membership_lock = volume.registry.arrange();
     let mut specs = volume.registry.specs();

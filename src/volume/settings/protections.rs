@@ -1,4 +1,5 @@
-//! The schedules, hooks and API tokens of a volume, as they travel through its backends.
+//! Carries a volume's *protections*, which are its schedules, hooks and API tokens, through its
+//! backends to a recovery.
 //!
 //! They run programs, send data and grant access. So a recovery enables them only if they were
 //! authenticated. It keeps the others in `disabled.json`, until the owner confirms them.
@@ -19,13 +20,14 @@ use crate::volume::workers::hooks::hook_name;
 
 const DISABLED_FILE: &str = "disabled.json";
 
+/// A set of schedules, hooks and API tokens.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Protections {
     pub schedules: Vec<ScheduleSpec>,
     pub hooks: Vec<HookConfig>,
     pub tokens: Vec<Token>,
-    /// Descriptions of those that must be set up again.
+    /// Descriptions of the protections that were left out, and must be set up again.
     pub omitted: Vec<String>,
 }
 
@@ -48,7 +50,7 @@ fn may_hold_secret(hook: &HookConfig) -> bool {
 }
 
 impl Protections {
-    /// Returns those that are in effect.
+    /// Returns the protections that are in effect.
     pub(super) fn enabled(dir: &Path, settings: &Settings) -> Self {
         let mut omitted = Vec::new();
         let tokens = TokenFile::new(dir).all().unwrap_or_else(|_| {
@@ -59,7 +61,7 @@ impl Protections {
         Self { schedules: settings.schedules.clone(), hooks, tokens, omitted }
     }
 
-    /// Returns those that await confirmation.
+    /// Returns the protections that await the owner's confirmation.
     pub fn disabled(dir: &Path) -> Result<Self> {
         let path = dir.join(DISABLED_FILE);
         let fail = |error: &dyn std::fmt::Display| failed(format!("{}: {error}", path.display()));
@@ -70,7 +72,7 @@ impl Protections {
         }
     }
 
-    /// Replaces those that await confirmation.
+    /// Stores this set as the protections that await the owner's confirmation.
     pub fn store_disabled(&self, dir: &Path) -> Result<()> {
         let path = dir.join(DISABLED_FILE);
         let stored = if self.is_empty() {
@@ -105,7 +107,7 @@ impl Protections {
         }
     }
 
-    /// Returns a description of each, without secrets.
+    /// Returns a description of each protection, without secrets.
     pub fn names(&self) -> Vec<String> {
         let schedules = self
             .schedules
@@ -116,7 +118,7 @@ impl Protections {
         names.map(|text| printable(&text)).collect()
     }
 
-    /// Returns every setting of each, for the owner's review.
+    /// Returns every setting of each protection, for the owner's review.
     pub fn details(&self) -> Vec<String> {
         fn line(kind: &str, item: &impl Serialize) -> String {
             let text = serde_json::to_string(item).unwrap_or_else(|error| error.to_string());
@@ -127,7 +129,8 @@ impl Protections {
         schedules.chain(hooks).chain(self.tokens.iter().map(|token| line("token", token))).collect()
     }
 
-    /// Returns the number of each kind that there is, in words.
+    /// Returns how many schedules, hooks and tokens there are, in words, for each kind that has
+    /// any.
     pub(super) fn counts(&self) -> Vec<String> {
         let counts = [
             (self.schedules.len(), "schedule", "schedules"),
@@ -138,7 +141,7 @@ impl Protections {
         counts.map(|(count, singular, plural)| counted(*count as u64, singular, plural)).collect()
     }
 
-    /// Returns the status's warning about disabled ones, if there are any.
+    /// Returns the warning that the status shows while any protections are disabled.
     pub fn warning(dir: &Path) -> Option<String> {
         let disabled = match Self::disabled(dir) {
             Ok(disabled) => disabled,
@@ -157,8 +160,8 @@ impl Protections {
         (!parts.is_empty()).then(|| format!("{}; run `cairn config confirm`", parts.join("; ")))
     }
 
-    /// Adds them to the volume's settings, and keeps existing ones of the same name. Returns those
-    /// that were added. Its `omitted` has the others, with the reason.
+    /// Adds these protections to the volume's settings, and keeps existing ones of the same name.
+    /// Returns the set that was added, whose `omitted` describes the others and gives the reason.
     pub fn enable(self, dir: &Path) -> Result<Self> {
         let mut settings = Settings::load(dir).map_err(failed)?;
         let mut added = Self { omitted: self.omitted, ..Self::default() };

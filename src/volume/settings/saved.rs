@@ -25,6 +25,7 @@ use crate::types::error::{Result, failed};
 use crate::types::{BackendId, ByteSize, printable};
 use crate::volume::mountpoint::adopted::AdoptedFolder;
 
+/// The settings of a volume, in the form in which they are published on its backends.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct SavedSettings {
@@ -41,7 +42,8 @@ pub(crate) struct SavedSettings {
     pub markers: BTreeMap<BackendId, Uuid>,
     #[serde(deserialize_with = "or_omitted")]
     protections: Protections,
-    /// Those that an earlier recovery has disabled. Publishing them does not authenticate them.
+    /// The protections that an earlier recovery has disabled. Publishing them does not authenticate
+    /// them.
     #[serde(deserialize_with = "or_omitted")]
     disabled: Protections,
     /// Only a holder of the volume's keys can have written these settings.
@@ -49,7 +51,7 @@ pub(crate) struct SavedSettings {
     is_authentic: bool,
 }
 
-/// The owner's record is one block, of at most 2 MiB.
+/// The size limit of the saved protections. The whole ownership record must fit one block of 2 MiB.
 const MAX_PROTECTION_BYTES: usize = 1 << 20;
 
 /// Keeps the other settings readable if a later release has saved something unknown.
@@ -65,7 +67,7 @@ fn or_omitted<'d, D: Deserializer<'d>>(deserializer: D) -> Result<Protections, D
 pub(crate) struct RestoredSettings {
     pub restored: Vec<String>,
     pub not_restored: Vec<String>,
-    /// How many of those `cairn config confirm` can enable.
+    /// How many of the settings that were not restored `cairn config confirm` can enable.
     pub disabled: usize,
 }
 

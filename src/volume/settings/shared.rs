@@ -20,16 +20,20 @@ use crate::types::error::{Result, failed};
 use crate::types::{Timestamp, cid};
 
 const FILE: &str = "cluster/settings.json";
-/// The other sections describe the machine, or travel in the manifest.
+/// The sections of `cairn.toml` that are shared. The others describe the machine, or travel in the
+/// manifest.
 const SECTIONS: [&str; 6] =
     ["commit", "restore_points", "checkpoint", "replication", "events", "capacity"];
+/// The one key in those sections that describes the machine, and is not shared.
 const MACHINE_KEY: &str = "capacity.local_alarm_bytes";
 /// The number of deletions that are remembered for nodes that are down.
 const MAX_DELETIONS: usize = 4096;
 
+/// One shared value, with the version and the node of its last change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Register {
-    /// Milliseconds since 1970, and above every version that its node had seen.
+    /// The time of the change in milliseconds since 1970, raised above every version that its node
+    /// had seen.
     version: u64,
     node: String,
     /// Null after a deletion, and for a setting's default.
@@ -42,9 +46,10 @@ impl Register {
     }
 }
 
-/// By `setting/KEY`, `schedule/NAME`, `hook/DIGEST` or `token/DIGEST`.
+/// Registers by their key: `setting/KEY`, `schedule/NAME`, `hook/DIGEST` or `token/DIGEST`.
 pub(crate) type Registers = BTreeMap<String, Register>;
 
+/// This node's copy of the shared settings, stored in `cluster/settings.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SharedSettings {
     registers: Registers,
@@ -52,8 +57,8 @@ pub(crate) struct SharedSettings {
     local: Option<BTreeMap<String, Value>>,
 }
 
-/// Returns false for a schedule whose target is a directory. The same path on another machine would
-/// be another disk.
+/// Returns whether the nodes share a schedule. They do unless its target is a directory, because
+/// the same path on another machine would be another disk.
 pub(crate) fn is_shared(spec: &ScheduleSpec) -> bool {
     !matches!(spec.location(), Ok(Location::Directory(_)))
 }

@@ -1,7 +1,9 @@
-//! What other nodes have sent through an open etcd, until the owner confirms or discards it.
+//! Holds the settings that other nodes have sent through an open etcd, until the owner confirms or
+//! discards them.
 //!
-//! Anyone can join such a cluster, so its new hooks, tokens, schedules and sources of credentials
-//! are held here. They are not passed on to other nodes, and securing etcd does not release them.
+//! Anyone can join a cluster whose etcd is open, so its new hooks, tokens, schedules and sources of
+//! credentials do not take effect at once. They are not passed on to other nodes, and securing etcd
+//! does not release them.
 
 use std::path::Path;
 
@@ -17,20 +19,26 @@ use crate::types::error::{Result, busy, failed};
 use crate::types::{cid, counted, printable};
 
 const FILE: &str = "cluster/unconfirmed.json";
-/// The limits on each list and on each item. Further ones are ignored.
+/// The limits on the length of each list and on the size of an item. Items beyond them are not
+/// held.
 const MAX_ITEMS: usize = 256;
 const MAX_ITEM_BYTES: usize = 16 << 10;
 
+/// The items that await the owner's review, and the earlier decisions. They are stored in
+/// `cluster/unconfirmed.json`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Unconfirmed {
+    /// The hooks, tokens and schedules that await review.
     held: Registers,
-    /// Their nodes keep offering them.
+    /// The registers that the owner has discarded. They are remembered because their nodes keep
+    /// offering them.
     discarded: Registers,
     pub backend_changes: Vec<BackendChange>,
     /// Backends that this node cannot open, with the sources of credentials of another node.
     pub credentials: Vec<BackendSpec>,
-    /// This node may try them, also if they have not worked so far.
+    /// The sources of credentials that the owner has confirmed. This node may try them, even if
+    /// they have not worked so far.
     pub confirmed_credentials: Vec<BackendSpec>,
     discarded_credentials: Vec<BackendSpec>,
 }
@@ -46,7 +54,8 @@ fn add_to(protections: &mut Protections, key: &str, value: &Value) -> Option<()>
     Some(())
 }
 
-/// Deletions and plain settings grant nothing.
+/// Returns whether a register is a hook, a token or a schedule. Deletions and plain settings grant
+/// nothing, so they need no confirmation.
 fn needs_confirmation(key: &str, register: &Register) -> bool {
     !register.value.is_null() && !key.starts_with("setting/")
 }
@@ -71,6 +80,7 @@ impl Unconfirmed {
         replace_file(&dir.join(FILE), json!(self).to_string().as_bytes(), 0o600).map_err(failed)
     }
 
+    /// Holds a change of the backends for review, unless the same change is held already.
     pub fn hold_change(dir: &Path, change: BackendChange) -> Result<()> {
         let _settings_lock = SharedSettings::lock();
         let mut unconfirmed = Self::load(dir)?;
@@ -197,7 +207,8 @@ impl Unconfirmed {
         printable(&format!("backend {}", json!(change)))
     }
 
-    /// Identifies what a review shows.
+    /// Returns a digest of [`Self::details`], with which [`Self::settle`] notices items that
+    /// arrived after the review.
     pub fn digest(&self) -> String {
         cid::of_raw(self.details().join("\n").as_bytes()).to_string()
     }
@@ -228,8 +239,9 @@ impl Unconfirmed {
         })
     }
 
-    /// Enables everything that is held, or discards it. Returns what that was. The changes of
-    /// backends and the use of credentials are left to the caller.
+    /// Enables everything that is held, or with `discard` discards it, and returns those items.
+    /// Fails if they do not have the digest `reviewed`. The caller applies the changes of backends
+    /// and tries the credentials.
     pub fn settle(
         dir: &Path,
         discard: bool,

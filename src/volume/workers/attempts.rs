@@ -6,24 +6,36 @@ use crate::types::Backoff;
 
 const DELAYS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(10));
 
-/// After a failure: when the next attempt is due, and the delays that follow.
+/// Runs a repeated task with exponential backoff: each failure lengthens the delay before the next
+/// attempt, and a success resets it.
 #[derive(Debug, Default)]
-pub(super) struct Attempts(Option<(Instant, Backoff)>);
+pub(super) struct Attempts {
+    /// `None` unless the last attempt failed.
+    retry: Option<Retry>,
+}
+
+/// When the next attempt is due, and the delays that follow if it fails too.
+#[derive(Debug, Clone, Copy)]
+struct Retry {
+    due: Instant,
+    delays: Backoff,
+}
 
 impl Attempts {
-    /// Calls `attempt` if it is due. It returns whether it succeeded.
+    /// Calls `attempt`, unless the delay after a failure is still running. `attempt` returns
+    /// whether it succeeded.
     pub fn run(&mut self, attempt: impl FnOnce() -> bool) {
-        let mut delays = match self.0 {
-            Some((due, _)) if due > Instant::now() => return,
-            Some((_, delays)) => delays,
+        let mut delays = match self.retry {
+            Some(retry) if retry.due > Instant::now() => return,
+            Some(retry) => retry.delays,
             None => DELAYS,
         };
 
         if attempt() {
-            self.0 = None;
+            self.retry = None;
         } else {
             let due = Instant::now() + delays.advance();
-            self.0 = Some((due, delays));
+            self.retry = Some(Retry { due, delays });
         }
     }
 }

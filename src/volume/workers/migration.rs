@@ -21,7 +21,7 @@ const EVACUATION_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The last attempt to copy the earlier versions off a backend.
 #[derive(Clone, Copy)]
-struct Attempt {
+struct LastEvacuation {
     at: Instant,
     /// The versions that still only that backend has.
     left: VersionTally,
@@ -35,7 +35,7 @@ pub(crate) struct MigrationWorker {
     journal: Arc<Journal>,
     shutdown: Shutdown,
     /// For each draining backend that no file needs any more.
-    evacuations: Mutex<HashMap<BackendId, Attempt>>,
+    evacuations: Mutex<HashMap<BackendId, LastEvacuation>>,
 }
 
 impl MigrationWorker {
@@ -80,7 +80,7 @@ impl MigrationWorker {
         }
 
         let left = Evacuation::new(&self.replicator).run(from, successor).map_err(failed)?;
-        self.evacuations.lock().insert(from.clone(), Attempt { at: Instant::now(), left });
+        self.evacuations.lock().insert(from.clone(), LastEvacuation { at: Instant::now(), left });
         Ok(left)
     }
 

@@ -42,6 +42,8 @@ const IDLE_SPENDING_SAVE_INTERVAL: Duration = Duration::from_hours(24);
 /// Hysteresis of the disk-full alarm, in percentage points below its threshold.
 const FULL_MARGIN: u64 = 5;
 
+/// The state of the monitor thread: the components that it watches, and what it saw at its last
+/// check.
 pub(crate) struct Monitor {
     events: Events,
     registry: Arc<Registry>,

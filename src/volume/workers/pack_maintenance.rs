@@ -12,6 +12,8 @@ use crate::volume::handle::Volume;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Starts the thread that maintains the packs of each reachable backend, with backoff after
+/// failures.
 pub(crate) fn start(volume: &Volume) -> std::io::Result<()> {
     let collector = Arc::clone(&volume.collector);
     let registry = Arc::clone(&volume.registry);

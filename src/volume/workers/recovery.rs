@@ -31,6 +31,7 @@ const BLOCK_CHECK_SLICE: Duration = Duration::from_secs(2);
 /// Removes a file that never reached a backend. Under a mount, that must go through the kernel.
 pub(crate) type RemoveFile<'r> = &'r dyn Fn(&ContentName) -> Result<()>;
 
+/// Completes the pending repairs, rollback and block search, as the backends become reachable.
 pub(crate) struct RecoveryWorker {
     volume: VolumeId,
     namespace: Arc<Namespace>,
@@ -95,7 +96,8 @@ impl RecoveryWorker {
         })
     }
 
-    /// A note that cannot be read counts as present, so that the attempt reports the error.
+    /// Returns whether a repair from the journal or a rollback is still pending. A note that cannot
+    /// be read counts as present, so that the attempt reports the error.
     fn awaits_backends(&self) -> bool {
         self.awaits_journal() || PendingRollback::exists(&self.namespace).unwrap_or(true)
     }
@@ -301,7 +303,8 @@ impl RecoveryWorker {
         Ok(Some(lost))
     }
 
-    /// Without a replica record, a content would pass for a new one that only a cache holds.
+    /// Records that a content's replica is lost. Without any replica record, it would pass for a
+    /// new content that only a cache holds.
     fn record_as_lost(&self, root: &Cid) -> Result<()> {
         let lost = CopyRecord {
             backend: BackendId::local(),

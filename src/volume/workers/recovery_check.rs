@@ -32,8 +32,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_hours(24);
 /// A routine check waits this long, to leave the bandwidth to the first work of a mount.
 const STARTUP_DELAY: Duration = Duration::from_mins(1);
-/// A checkpoint or a compaction can move the manifest between two requests.
+/// How often a check tries to read the manifest, which a checkpoint or a compaction can move
+/// between two requests.
 const ATTEMPTS: usize = 3;
+/// The number of consecutive checks without a result that count as a failure.
 const MAX_MISSES: u32 = 3;
 const CALL_DEADLINE: Duration = Duration::from_mins(2);
 
@@ -71,6 +73,7 @@ impl CheckRecord {
     }
 }
 
+/// Runs the recovery checks of a volume's backends, and stores a [`CheckRecord`] for each.
 pub(crate) struct RecoveryCheck {
     dir: PathBuf,
     volume: VolumeId,
@@ -128,6 +131,8 @@ impl RecoveryCheck {
         })
     }
 
+    /// Returns whether a backend should be checked: its last check did not pass, its URL has
+    /// changed, or, with `includes_routine`, the daily check is due.
     fn is_due(&self, spec: &BackendSpec, includes_routine: bool) -> bool {
         // The check replaces a record that cannot be read.
         let Ok(record) = CheckRecord::load(&self.namespace, &spec.id) else { return true };
@@ -268,6 +273,8 @@ impl RecoveryCheck {
         Ok(())
     }
 
+    /// Rewrites the backend's head and key files. If a recovery still could not start, compares the
+    /// backend with the volume again and verifies its checkpoint.
     fn repair(&self, spec: &BackendSpec, own: &Arc<dyn Backend>) -> Result<(), ReplicationError> {
         if spec.is_encrypted() {
             self.collector.reencrypt_step(&spec.id)?;

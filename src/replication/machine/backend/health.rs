@@ -81,12 +81,13 @@ pub struct Health {
     pub(super) return_check: ReturnCheck,
 }
 
-/// The check of a backend that has returned after the grace period.
+/// Whether a backend that has returned after the grace period still has to be checked as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReturnCheck {
-    /// Nothing runs such checks, so each replica is verified.
+    /// No verifier runs such checks, so each replica is verified after a return instead.
     Disabled,
     NotNeeded,
+    /// The backend has returned, and its check has not passed yet.
     Pending,
 }
 
@@ -142,6 +143,7 @@ impl Health {
     }
 
     /// Returns the values that the planner sees in [`crate::replication::machine::Locations`].
+    /// Callers compare two results to find out whether that snapshot is outdated.
     pub(crate) fn planner_view(&self) -> (BackendState, bool, Timestamp, (Duration, Duration)) {
         (self.state, self.given_up, self.trusted_since, self.pace())
     }
@@ -351,6 +353,7 @@ impl Health {
         self.end_return_check();
     }
 
+    /// Requests the check after a return, or distrusts all replicas if such checks are disabled.
     pub(super) fn require_return_check(&mut self, now: Timestamp) {
         match self.return_check {
             ReturnCheck::Disabled => self.distrust(now),

@@ -1,4 +1,5 @@
-//! One entry of the backend table. Performs no I/O.
+//! Holds what is known about one backend: its settings, health, space usage and cost. The backend
+//! table has one such [`Member`] for each backend. Performs no I/O.
 
 use std::time::Duration;
 
@@ -45,12 +46,13 @@ pub struct Member {
     /// Whether the backend gets a copy of everything.
     pub(super) complete: bool,
     pub(super) removable: Option<Removable>,
-    /// The last attempt to open it found its disk absent, as opposed to failing.
+    /// Whether the last attempt to open the backend found its disk absent, as opposed to failing.
     pub(super) is_absent: bool,
     /// Lowest free space seen since contents that did not fit were last rescheduled.
     pub(super) least_free: Option<u64>,
-    /// Bytes of its replicas: currently (`held`) and at the last usage report (`held_then`).
+    /// The bytes of the replicas that the backend holds now.
     pub(super) held: u64,
+    /// The value of `held` at the last usage report.
     pub(super) held_then: u64,
     /// Requests and egress in the current month.
     pub(super) spent: MonthlyUsage,
@@ -82,7 +84,9 @@ impl Member {
         (elapsed < self.allowed_absence()?).then_some(elapsed)
     }
 
-    /// Returns how long its replicas count in the current outage, where most backends get `usual`.
+    /// Returns how long the backend's replicas count in the current outage. That is the volume's
+    /// `usual` grace period, which `max_away=` may extend for an unplugged disk. An absent disk
+    /// that is being drained gets none.
     pub(super) fn grace(&self, usual: Duration) -> Duration {
         if self.is_absent && self.record.draining {
             // The user is replacing a disk that is gone.

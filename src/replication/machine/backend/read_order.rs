@@ -48,7 +48,7 @@ pub struct Source<'p> {
 }
 
 /// Read time assumed for an unmeasured backend that already has a read in flight.
-const UNKNOWN: Duration = Duration::from_millis(250);
+const UNMEASURED_READ_TIME: Duration = Duration::from_millis(250);
 
 /// Sort key: the primary criteria, then the tie-breakers.
 type Rank<'r> = ((bool, Trust, u128, u128), (u32, u64, &'r BackendId));
@@ -59,7 +59,7 @@ impl Source<'_> {
         let expected = if self.busy == 0 {
             self.expected_now.unwrap_or_default()
         } else {
-            self.expected.unwrap_or(UNKNOWN)
+            self.expected.unwrap_or(UNMEASURED_READ_TIME)
         };
         let micros = u64::try_from(expected.as_micros()).unwrap_or(u64::MAX);
         micros.saturating_mul(if self.holds == Holds::Verified { 1 } else { 2 })

@@ -11,7 +11,7 @@ use crate::replication::machine::time::since;
 use crate::types::Timestamp;
 
 /// Blocks up to this size, in bytes, measure the fixed latency.
-const SMALL: u64 = 64 << 10;
+const SMALL_BLOCK_BYTES: u64 = 64 << 10;
 const MIB: u64 = 1 << 20;
 /// Delay before a hedged read when the backend has no measurements.
 const HEDGE_UNKNOWN: Duration = Duration::from_millis(300);
@@ -58,7 +58,7 @@ impl Speed {
             Some(expected) => towards(self.deviation_us, took.abs_diff(expected)),
         };
 
-        if bytes <= SMALL {
+        if bytes <= SMALL_BLOCK_BYTES {
             self.response_us = Some(self.response_us.map_or(took, |before| towards(before, took)));
         } else {
             let transfer = took.saturating_sub(self.response_us.unwrap_or(0));
@@ -165,7 +165,7 @@ pub enum Trust {
 }
 
 impl PenaltyScore {
-    const WRONG: u32 = 8;
+    const WRONG_BYTES_POINTS: u32 = 8;
     const MAX_POINTS: u32 = 64;
 
     fn points(&self, now: Timestamp) -> u32 {
@@ -176,11 +176,15 @@ impl PenaltyScore {
     /// Adds the penalty for a fault observed at `now`.
     pub fn add(&mut self, fault: ReadFault, now: Timestamp) {
         let penalty = match fault {
-            ReadFault::WrongBytes => Self::WRONG,
+            ReadFault::WrongBytes => Self::WRONG_BYTES_POINTS,
             ReadFault::Missing | ReadFault::Flapped => 1,
         };
         // Minor faults never add up to the penalty for corrupt data.
-        let limit = if penalty == Self::WRONG { Self::MAX_POINTS } else { Self::WRONG - 1 };
+        let limit = if penalty == Self::WRONG_BYTES_POINTS {
+            Self::MAX_POINTS
+        } else {
+            Self::WRONG_BYTES_POINTS - 1
+        };
         let points = self.points(now);
         self.points = points.max((points + penalty).min(limit));
         debug_assert!(self.points <= Self::MAX_POINTS, "the penalty exceeds its limit");
@@ -192,7 +196,7 @@ impl PenaltyScore {
     pub fn trust(&self, now: Timestamp) -> Trust {
         match self.points(now) {
             0 => Trust::Good,
-            points if points < Self::WRONG => Trust::Doubtful,
+            points if points < Self::WRONG_BYTES_POINTS => Trust::Doubtful,
             _ => Trust::Bad,
         }
     }

@@ -4,15 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::replication::machine::planning::locations::Candidate;
 
+/// Corrections to the device failure domains, from what is known about the physical disks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct SharedDisks {
-    /// For a device's domain, that of the first device on the same disk.
+    /// Maps a device's domain to the domain of the first device on the same disk.
     pub merged: BTreeMap<String, String>,
-    /// The domains of filesystems in memory.
+    /// The domains of filesystems in memory, whose backends do not count as durable.
     pub volatile: BTreeSet<String>,
 }
 
 impl SharedDisks {
+    /// Returns `location` with its device domain and its durability corrected.
     pub(super) fn applied_to(&self, mut location: Candidate) -> Candidate {
         let device = &mut location.domains[0];
         location.durable &= location.id.is_local() || !self.volatile.contains(device);

@@ -163,7 +163,8 @@ impl BackendTable {
         }
     }
 
-    /// Must be called before backends are added, and only if the verifier will run.
+    /// Makes a backend that returns after the grace period be checked as a whole, instead of
+    /// replica by replica. Call this before backends are added, and only if the verifier will run.
     pub(crate) fn enable_return_checks(&mut self) {
         self.return_check = ReturnCheck::NotNeeded;
     }
@@ -176,6 +177,7 @@ impl BackendTable {
         self.members().filter(|(_, member)| is_pending(member)).map(|(id, _)| id.clone()).collect()
     }
 
+    /// Records that a returned backend has passed its check.
     pub(crate) fn pass_return_check(&mut self, id: &BackendId) {
         if let Some(member) = self.members.get_mut(id) {
             member.health.end_return_check();
@@ -254,7 +256,7 @@ impl BackendTable {
         self.losses += 1;
     }
 
-    /// Returns whether the backend had another upload limit.
+    /// Sets a backend's upload limit in bytes per second. Returns whether that changed it.
     pub(crate) fn set_bandwidth(&mut self, id: &BackendId, limit: Option<u64>) -> bool {
         let member = self.members.get_mut(id).filter(|member| member.settings.bandwidth != limit);
         let Some(member) = member else { return false };
@@ -341,6 +343,8 @@ impl BackendTable {
         }
     }
 
+    /// Copies a backend's failure domain into its record, and marks that for saving if it has
+    /// changed.
     fn note_domain(&mut self, id: &BackendId) {
         if let Some(member) = self.members.get_mut(id)
             && member.record.domain != member.facts.domain
@@ -611,6 +615,7 @@ impl BackendTable {
         })
     }
 
+    /// Returns whether costs exceed the ceiling, in which case cheaper backends are preferred.
     fn is_thrifty(&self) -> bool {
         let (costs, ceiling) = self.costs();
         ceiling.is_some_and(|ceiling| costs > ceiling)

@@ -10,7 +10,7 @@ use crate::replication::policy::{Policy, Strategy};
 use crate::types::{BackendId, Cid, cid};
 
 /// Size from which `strategy=size` favors free space. Below it, the strategy favors speed.
-const LARGE: u64 = 8 << 20;
+const LARGE_CONTENT_BYTES: u64 = 8 << 20;
 
 /// Reasons for skipping a backend that could accept a replica.
 const DOMAIN_TAKEN: &str = "its failure domain has a copy";
@@ -148,7 +148,7 @@ impl<'r> Ranking<'r> {
             Strategy::Balanced => Rank(0, spread(free_tenths(location))),
             Strategy::Cost => Rank(cost(location, bytes), spread(10)),
             Strategy::Priority => Rank(location.settings.priority.into(), spread(10)),
-            Strategy::Size if bytes >= LARGE => {
+            Strategy::Size if bytes >= LARGE_CONTENT_BYTES => {
                 let free = location.space.map_or(0, |(_, free)| free);
                 // Rank by log2 of the free space; hashing spreads the ties.
                 Rank(u64::from(free.leading_zeros()), spread(10))
@@ -169,7 +169,8 @@ struct Preference {
     is_no_successor: bool,
     /// Zero unless costs exceed the ceiling. Above it, price outweighs the drawbacks.
     price: u64,
-    /// It is a migration source, is not preferred, is in none of the tiers, and has recent errors.
+    /// Whether the backend is a migration source, is not preferred, is in none of the policy's
+    /// tiers, and has recent errors, in that order.
     drawbacks: [bool; 4],
 }
 

@@ -1,9 +1,12 @@
 //! The in-memory window of the durable replication queue. The caller supplies the time.
 //!
-//! The queue rows are stored in metadata table `Q`, in the same transaction as the new root. This
-//! bounded window holds newly submitted roots and one task queue per backend, riskiest first
-//! ([`Risk`], which also orders the rows). Work that does not fit is left to the next scan of the
-//! rows. A slow backend fills only its own queue.
+//! The queue has one row in the metadata for each content that needs work, written in the same
+//! transaction as the content's root. This bounded window holds newly submitted roots and one task
+//! queue per backend, riskiest first ([`Risk`], which also orders the rows). Work that does not fit
+//! is left to the next scan of the rows. A slow backend fills only its own queue.
+//!
+//! An *express* batch holds very small tasks that would otherwise wait behind large uploads. One
+//! extra worker per backend takes only such batches.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -52,15 +55,17 @@ type Tasks = BTreeMap<Key, Task>;
 
 /// A content that has queued or running tasks.
 #[derive(Debug, Clone, Copy)]
-struct Busy {
+struct BusyContent {
     /// The content's key in all queues.
     key: Key,
     /// Number of its queued and running tasks.
     tasks: usize,
 }
 
+/// The queued and running tasks of one backend, with its rate limit and measured throughput.
 #[derive(Debug, Default)]
 struct BackendQueue {
+    /// Tasks that run together in batches.
     small: Tasks,
     /// Tasks that run one at a time: large uploads, repairs, verifications and releases.
     large: Tasks,
@@ -102,7 +107,7 @@ pub struct BackendQueues {
     submitted: HashSet<Cid>,
     by_backend: HashMap<BackendId, BackendQueue>,
     /// Contents with queued or running tasks.
-    busy: HashMap<Cid, Busy>,
+    busy: HashMap<Cid, BusyContent>,
     /// Contents resubmitted while busy, to be replanned afterwards.
     resubmitted: HashSet<Cid>,
     /// Contents whose last result calls for more work, to be planned when their last task ends.
@@ -264,7 +269,7 @@ impl BackendQueues {
             }
 
             queue.insert(key, *task);
-            self.busy.entry(task.root).or_insert(Busy { key, tasks: 0 }).tasks += 1;
+            self.busy.entry(task.root).or_insert(BusyContent { key, tasks: 0 }).tasks += 1;
         }
         self.finished(&displaced);
     }
@@ -333,7 +338,7 @@ impl BackendQueues {
     /// Removes a content's queued tasks. Running tasks continue to completion.
     pub fn withdraw(&mut self, root: &Cid) {
         let mut withdrawn = Vec::new();
-        if let Some(Busy { key, .. }) = self.busy.get(root) {
+        if let Some(BusyContent { key, .. }) = self.busy.get(root) {
             for queue in self.by_backend.values_mut() {
                 withdrawn.extend(queue.remove(key).map(|task| task.root));
             }
@@ -437,7 +442,7 @@ impl BackendQueues {
             queue.take_express(blocking, is_overdrawn)
         } else {
             held_until = queue.batcher.until(queue.small.values(), BATCH_BYTES, &self.awaited, now);
-            let taken = queue.pass_backlog(blocking, worker);
+            let taken = queue.take_ahead_of_backlog(blocking, worker);
             if taken.is_empty() { queue.next(worker, held_until.is_some()) } else { taken }
         };
         queue.start_batch(&taken);
@@ -626,8 +631,13 @@ impl BackendQueue {
         taken
     }
 
-    /// Takes tasks among `keys`, if the queue holds more than one batch.
-    fn pass_backlog(&mut self, keys: impl Iterator<Item = Key>, worker: usize) -> Vec<Task> {
+    /// Takes tasks among `keys` out of their turn, if the queue holds more than one batch. Worker 0
+    /// takes only small ones.
+    fn take_ahead_of_backlog(
+        &mut self,
+        keys: impl Iterator<Item = Key>,
+        worker: usize,
+    ) -> Vec<Task> {
         if self.queued_bytes <= BATCH_BYTES {
             return Vec::new();
         }

@@ -12,8 +12,8 @@ use crate::types::{Cid, Timestamp};
 
 /// Maximum contents tracked as awaited. Further contents get the normal batching delay.
 const MAX_AWAITED: usize = 4096;
-/// A backend with such a delay is expensive to write to. A caller ends that delay only if it needs
-/// this backend.
+/// A batching delay of this length marks a backend that is expensive to write to. A waiting caller
+/// ends such a delay only if it needs that backend.
 pub(crate) const LONG_DELAY: Duration = Duration::from_secs(30);
 /// How long one request to flush lasts.
 const FLUSH_TIME: Duration = Duration::from_secs(5);
@@ -101,7 +101,7 @@ pub(crate) fn take_batch<K: Ord>(
 /// Contents that a caller is waiting for, bounded by [`MAX_AWAITED`].
 #[derive(Debug, Default)]
 pub(crate) struct AwaitedContents {
-    /// Whether each is needed on the backends with a long delay too.
+    /// Maps each awaited content to whether it is also needed on the backends with a long delay.
     roots: HashMap<Cid, bool>,
     /// When a caller last waited for all contents.
     pub flushed: Option<Timestamp>,

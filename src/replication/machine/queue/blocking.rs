@@ -1,4 +1,5 @@
-//! The contents on which a `close` or `fsync` is blocked right now. They pass a backlog.
+//! Tracks the contents on which a `close` or `fsync` is blocked right now. Their tasks are taken
+//! ahead of a backend's backlog, so that the program does not wait for unrelated uploads.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

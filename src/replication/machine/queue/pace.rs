@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+/// A queue with more bytes than this queued or in flight counts as backlogged.
 const BACKLOG_BYTES: u64 = 4 << 20;
 
 /// Backlog and throughput of one backend queue.

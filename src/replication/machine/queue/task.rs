@@ -1,4 +1,4 @@
-//! The unit of work in a per-backend queue.
+//! Defines the unit of work in a per-backend queue.
 
 use crate::replication::machine::planning::job::Job;
 use crate::types::Cid;

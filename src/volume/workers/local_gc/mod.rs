@@ -44,8 +44,8 @@ use crate::volume::handle::Volume;
 const REMOVE_BATCH: usize = 1024;
 /// Maximum number of unreferenced local pins that one pass considers while restore points exist.
 const MAX_CANDIDATES: usize = 200_000;
-/// The part of a cache that earlier versions may take. Like files that wait for their upload, the
-/// versions that no backend has may exceed it.
+/// Earlier versions may take the cache's size divided by this. Like files that wait for their
+/// upload, the versions that no backend has may exceed that share.
 const CACHE_DIVISOR: u64 = 4;
 /// How long a full disk waits for the upload of the versions that only it has. The wait must
 /// end even while the upload progresses, because programs cannot write meanwhile.
@@ -60,6 +60,7 @@ const MIN_INTERVAL: Duration = Duration::from_secs(10);
 const MIN_INTERVAL_WHEN_FULL: Duration = Duration::from_secs(2);
 /// The interval between collections while nothing changes. Each one reads and writes the disk.
 const IDLE_INTERVAL: Duration = Duration::from_hours(24);
+/// Minimum interval between updates of the stored time of the last pass.
 const NOTE_INTERVAL: Duration = Duration::from_hours(3 * 24);
 
 /// Returns how long the pins that nothing needs are remembered, in seconds: two backend passes with
@@ -86,7 +87,8 @@ pub(crate) struct Collector {
     clock: Arc<dyn Clock>,
     created: Timestamp,
     interval: Duration,
-    bytes: u64,
+    /// The amount of new garbage that starts a pass before `interval` has passed.
+    trigger_bytes: u64,
     runtime_settings: Arc<RwLock<RuntimeSettings>>,
     sole_copies: SoleCopies,
 }
@@ -106,7 +108,7 @@ struct Pacing {
     /// A pass leaves content for restore points while there is space, and blocks that were used
     /// recently. So on a full disk it is repeated without new garbage, at this growing interval.
     repeat_when_full: Duration,
-    /// The same for a cache whose eviction is blocked.
+    /// The growing interval at which a pass is repeated while the cache's eviction is blocked.
     repeat_when_stuck: Duration,
 }
 
@@ -121,7 +123,7 @@ struct Marked {
 /// The result of a pass.
 struct Pass {
     report: CollectReport,
-    /// It has spared sole copies for which there was no space.
+    /// The pass has kept versions that no backend has, although there was no space for them.
     needs_second_pass: bool,
 }
 
@@ -163,7 +165,7 @@ impl Collector {
             clock: Arc::clone(&volume.clock),
             created: volume.identity.created,
             interval: Duration::from_secs(config.collect_interval_s.max(1)),
-            bytes: config.collect_bytes.0.max(1),
+            trigger_bytes: config.collect_bytes.0.max(1),
             runtime_settings: Arc::clone(&volume.runtime_settings),
             sole_copies: SoleCopies::new(&volume.replicator),
         }
@@ -248,7 +250,8 @@ impl Collector {
         if elapsed >= interval || (is_stuck && elapsed >= pacing.repeat_when_stuck) {
             return true;
         }
-        if elapsed >= MIN_INTERVAL && (pacing.has_more_work || garbage_bytes >= self.bytes) {
+        if elapsed >= MIN_INTERVAL && (pacing.has_more_work || garbage_bytes >= self.trigger_bytes)
+        {
             return true;
         }
         if elapsed < MIN_INTERVAL_WHEN_FULL {
@@ -286,13 +289,15 @@ impl Collector {
         metrics.store_freed_bytes.inc_by(report.bytes_freed);
     }
 
+    /// Returns the time since the last recorded pass, or else since the volume folder was created.
     fn since_noted_pass(&self) -> Duration {
         // An unreadable note is replaced after the next pass.
         let noted = self.namespace.notes.read(&Note::LocalCollection).ok().flatten();
         apart(noted.unwrap_or(self.created), self.clock.now())
     }
 
-    /// The note is a change that causes one more pass, so it is written rarely.
+    /// Records the time of a pass in the metadata. That change itself causes one more pass, so it
+    /// is made only every [`NOTE_INTERVAL`].
     fn note_pass(&self) {
         if self.since_noted_pass() >= NOTE_INTERVAL
             && let Err(error) =

@@ -24,7 +24,8 @@ pub(super) enum Space {
     Exhausted,
 }
 
-/// The first pass drops no sole copy, because the other garbage or an upload may make that unnecessary.
+/// Whether a pass may drop sole copies on a full disk. Only the last one does, because the other
+/// garbage or an upload may make that unnecessary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Attempt {
     First,
@@ -34,11 +35,11 @@ pub(super) enum Attempt {
 /// The outcome of a selection for the sole copies.
 #[derive(Debug, Default)]
 pub(super) struct Selection {
-    /// Those that do not stay.
+    /// The sole copies that are dropped.
     pub lost: HashSet<Cid>,
-    /// Those that stay should be uploaded in the background.
+    /// The sole copies that stay take so much space that they should be uploaded in the background.
     pub is_crowded: bool,
-    /// Some stay only because this is the first attempt.
+    /// Some sole copies stay only because this is the first attempt.
     pub needs_second_pass: bool,
 }
 
@@ -100,6 +101,8 @@ impl Selector<'_> {
         Ok(selection)
     }
 
+    /// Returns whether a version that is not a sole copy should stay in the local store, given
+    /// space.
     fn is_wanted(
         &self,
         root: &Cid,

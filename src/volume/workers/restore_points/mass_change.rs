@@ -21,7 +21,8 @@ const DAILY_DRIFT_SHARE: u64 = 25;
 
 /// Files that are younger than this may be the output of a daily job.
 const SHORT_LIVED_S: i64 = 2 * DAY_S.cast_signed();
-/// Such files stop counting once a hold is this old, or once there are this many holds.
+/// Short-lived files stop counting as lost once a hold is this old, or once there are
+/// [`MAX_HOLDS_FOR_NEW_FILES`] holds.
 const RECURRENCE_S: u64 = 3600;
 const MAX_HOLDS_FOR_NEW_FILES: usize = 2;
 
@@ -90,7 +91,8 @@ fn mark_judged(namespace: &Namespace, lost: &FileCounts) -> Result<(), MetadataE
     }
 }
 
-/// Must be called after Cairn has replaced files for the user, so that this is not reported.
+/// Keeps the files that are lost so far from being reported as a mass change. Call this after Cairn
+/// itself has replaced files for the user.
 pub(crate) fn excuse_losses(namespace: &Namespace) -> Result<(), MetadataError> {
     let lost = count_lost_files(namespace)?;
     let points = namespace.points.list();
@@ -134,8 +136,8 @@ pub(super) struct LossWatch {
 }
 
 impl LossWatch {
-    /// Counts again after a burst, after a new point, or if `is_needed`. Returns whether the counts
-    /// are those of the present tree.
+    /// Counts the lost files again after a burst, after a new point, or if `is_needed`. Returns
+    /// whether the counts are those of the present tree.
     pub fn update(&mut self, vfs: &Vfs, is_needed: bool) -> Result<bool, MetadataError> {
         let state = TreeState::of(vfs);
         let now = Instant::now();
@@ -165,7 +167,7 @@ impl LossWatch {
         Ok(true)
     }
 
-    /// Returns whether a request or a point has not been followed by a count yet.
+    /// Returns whether a request or a new point has come since the last count.
     pub fn is_owed(&self, vfs: &Vfs) -> bool {
         let state = TreeState::of(vfs);
         self.counted_at.is_none_or(|old| TreeState { commits: state.commits, ..old } != state)

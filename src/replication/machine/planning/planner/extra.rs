@@ -1,4 +1,5 @@
-//! Plans the copies that are made although they add no failure domain.
+//! Plans the extra copies, which are made although they add no failure domain: those on backends
+//! with `complete=1`, and those on backends that share the local store's disk.
 
 use super::PlanBuilder;
 use crate::replication::backend::status::BackendState;
@@ -46,7 +47,8 @@ impl PlanBuilder<'_> {
         }
     }
 
-    /// Whether a backend may hold a copy and has none, planned or present.
+    /// Returns whether the location with this index may hold a copy and has none, planned or
+    /// present.
     fn lacks_copy(&self, number: usize) -> bool {
         let location = &self.moment.places.all[number];
         self.content.record.refs > 0
@@ -56,7 +58,7 @@ impl PlanBuilder<'_> {
             && !self.content.is_unwanted(location, self.moment)
     }
 
-    /// Returns false if the backend cannot take the copy now.
+    /// Plans a copy at the location with this index. Returns false if it cannot take one now.
     fn add_extra(&mut self, number: usize) -> bool {
         let location = &self.moment.places.all[number];
         let job = if self.classified.stale.contains(&number) && location.readable {
