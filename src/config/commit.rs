@@ -12,6 +12,7 @@ use super::error::InvalidSetting;
 pub(super) const SECTION: &str = "commit";
 const MAX_SECONDS: u64 = 24 * 60 * 60;
 
+/// The `[commit]` section.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct CommitConfig {
@@ -26,10 +27,12 @@ impl Default for CommitConfig {
 }
 
 impl CommitConfig {
+    /// Returns the longest time before a change is durable on the local disk without `fsync`.
     pub fn interval(self) -> Duration {
         Duration::from_secs(self.interval_s)
     }
 
+    /// Returns the interval at which a file that stays open is replicated.
     pub fn replicate_open(self) -> Duration {
         Duration::from_secs(self.replicate_open_s)
     }

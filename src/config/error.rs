@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
-/// A failed check of values, with the settings that it concerns. They lead to the line or the
-/// environment variable that the user has to correct.
+/// A value that is out of range or conflicts with another. The keys let the loader name the line or
+/// the environment variable that the user has to correct.
 #[derive(Debug, thiserror::Error)]
 #[error("{reason}")]
 pub(super) struct InvalidSetting {
-    /// Each is a `section.key`.
+    /// The settings concerned, each as `section.key`.
     pub keys: Vec<String>,
     pub reason: String,
 }

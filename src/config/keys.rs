@@ -39,6 +39,7 @@ impl Key {
         Self { section, name, kind, description, is_owner_only: false }
     }
 
+    /// Marks the setting as one that only the machine's owner may change. See [`is_owner_only`].
     const fn owner_only(self) -> Self {
         Self { is_owner_only: true, ..self }
     }

@@ -12,6 +12,8 @@ use crate::replication::canonical_rule;
 use crate::types::BackendId;
 use crate::types::input::word::{closest, keyword};
 
+/// Normalizes the whole file in place. Fails at the first unknown section, unknown key or bad
+/// value, with its line in `source`.
 pub(super) fn normalize(table: &mut Table, source: &Source<'_>) -> Result<(), ConfigError> {
     for (section, value) in table.iter_mut() {
         let section = section.as_str();
@@ -19,14 +21,14 @@ pub(super) fn normalize(table: &mut Table, source: &Source<'_>) -> Result<(), Co
         let is_known =
             OTHER_SECTIONS.contains(&section) || KEYS.iter().any(|key| key.section == section);
         match (section, value) {
-            ("backends", Value::Array(entries)) => backends(entries, source)?,
-            ("hooks", Value::Array(entries)) => hooks(entries, source)?,
-            ("schedules", Value::Array(entries)) => schedules(entries),
+            ("backends", Value::Array(entries)) => normalize_backends(entries, source)?,
+            ("hooks", Value::Array(entries)) => normalize_hooks(entries, source)?,
+            ("schedules", Value::Array(entries)) => normalize_schedules(entries),
             ("backends" | "hooks" | "schedules", _) => {
                 return fail(format!("start each entry with [[{section}]], in double brackets"));
             }
-            ("policies", Value::Table(policies)) => named_policies(policies, source)?,
-            (_, Value::Table(keys)) if is_known => settings(section, keys, source)?,
+            ("policies", Value::Table(policies)) => normalize_policies(policies, source)?,
+            (_, Value::Table(keys)) if is_known => normalize_section(section, keys, source)?,
             _ if is_known => {
                 return fail(format!(
                     "`{section}` is a section: write [{section}] on its own line"
@@ -40,7 +42,12 @@ pub(super) fn normalize(table: &mut Table, source: &Source<'_>) -> Result<(), Co
     Ok(())
 }
 
-fn settings(section: &str, keys: &mut Table, source: &Source<'_>) -> Result<(), ConfigError> {
+/// Converts each value of an ordinary section according to the kind of its key.
+fn normalize_section(
+    section: &str,
+    keys: &mut Table,
+    source: &Source<'_>,
+) -> Result<(), ConfigError> {
     for (name, value) in keys.iter_mut() {
         let fail = |reason: String| source.error(&[section, name], reason);
         let key = Key::find(section, name).map_err(|error| fail(error.into()))?;
@@ -50,7 +57,7 @@ fn settings(section: &str, keys: &mut Table, source: &Source<'_>) -> Result<(), 
     Ok(())
 }
 
-fn named_policies(policies: &mut Table, source: &Source<'_>) -> Result<(), ConfigError> {
+fn normalize_policies(policies: &mut Table, source: &Source<'_>) -> Result<(), ConfigError> {
     for (name, value) in policies.iter_mut() {
         let text = value.as_str().ok_or_else(|| {
             let reason = format!("[policies] {name}: expected text such as \"min=3,target=3\"");
@@ -61,7 +68,9 @@ fn named_policies(policies: &mut Table, source: &Source<'_>) -> Result<(), Confi
     Ok(())
 }
 
-fn hooks(entries: &mut [Value], source: &Source<'_>) -> Result<(), ConfigError> {
+/// Converts the durations and alarm names of each `[[hooks]]` entry, and requires `command` to be a
+/// list.
+fn normalize_hooks(entries: &mut [Value], source: &Source<'_>) -> Result<(), ConfigError> {
     for (index, entry) in entries.iter_mut().enumerate() {
         for (name, value) in entry.as_table_mut().into_iter().flat_map(Table::iter_mut) {
             let fail = |cause: String| {
@@ -86,7 +95,7 @@ fn hooks(entries: &mut [Value], source: &Source<'_>) -> Result<(), ConfigError> 
 }
 
 /// Accepts the other ways to type a schedule's values. The rest is checked when it is decoded.
-fn schedules(entries: &mut [Value]) {
+fn normalize_schedules(entries: &mut [Value]) {
     for (name, value) in entries.iter_mut().filter_map(Value::as_table_mut).flatten() {
         *value = match (name.as_str(), &*value) {
             ("task" | "compress", Value::String(word)) => keyword(word).into(),
@@ -105,7 +114,8 @@ fn schedules(entries: &mut [Value]) {
     }
 }
 
-fn backends(entries: &mut [Value], source: &Source<'_>) -> Result<(), ConfigError> {
+/// Checks that each `[[backends]]` entry has a unique `id`, a valid `url` and no other key.
+fn normalize_backends(entries: &mut [Value], source: &Source<'_>) -> Result<(), ConfigError> {
     let mut ids: Vec<BackendId> = Vec::new();
     for (index, entry) in entries.iter_mut().enumerate() {
         let fail = |name: &str, reason: String| {

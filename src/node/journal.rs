@@ -1,4 +1,7 @@
 //! Serves the journal of a storage node's store.
+//!
+//! A volume replicates its write-ahead log by storing segments of it on backends. These handlers
+//! let it create, read, list and delete the segments on a node.
 
 use std::sync::Arc;
 
@@ -20,12 +23,13 @@ use crate::backends::{BackendError, ErrorKind, JournalMode};
 const MAX_SEGMENT_BYTES: u64 = 128 << 20;
 const MAX_NAME_BYTES: usize = 200;
 
+/// Describes the store's journal for `GET /v1/node`, or returns `None` if the store has none.
 pub(super) fn support(node: &Node) -> Option<JournalSupport> {
     let exclusive = node.journal().ok()?.mode() != JournalMode::Overwrite;
     Some(JournalSupport { exclusive, votes: exclusive })
 }
 
-/// Keeps a name inside the journal's folder.
+/// Rejects a segment name that could lead out of the journal's folder.
 fn check_name(name: &str) -> Result<(), BackendError> {
     let is_valid = name.len() <= MAX_NAME_BYTES
         && !name.starts_with(votes::PREFIX)

@@ -16,7 +16,8 @@ use crate::backends::{Backend, BackendError, ErrorKind, JournalStore};
 /// Maximum number of request bodies received concurrently. Each is buffered in memory.
 const MAX_CONCURRENT_BODIES: usize = 8;
 
-/// Small bodies have their own limit, so that the uploads of a frozen leader hold up no election.
+/// Maximum number of small request bodies received concurrently. They have a separate limit, so
+/// that the stalled uploads of a frozen leader cannot delay the election of the next one.
 const MAX_SMALL_BODIES: usize = 64;
 const SMALL_BODY_BYTES: u64 = 1 << 20;
 /// Time limit for receiving a request body.
@@ -26,8 +27,8 @@ const BODY_DEADLINE: Duration = Duration::from_mins(2);
 pub(super) struct Node {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) store: Uuid,
-    /// Shared by the writers of journal segments. A listing excludes them, so that it shows no
-    /// partial segment.
+    /// Read-locked while a journal segment is written, and write-locked while the segments are
+    /// listed, so that a listing never shows a partial segment.
     pub(super) segment_writes: RwLock<()>,
     pub(super) votes: Votes,
     bodies: Semaphore,

@@ -1,6 +1,10 @@
-//! Fences the former leaders of a cluster, and keeps its in-sync set.
+//! Stores the votes with which a storage node fences the former leaders of a cluster.
 //!
-//! A volume's state is the file `vote.VOLUME.NUMBER` in the journal's folder. A change creates the
+//! For each volume, the node keeps a [`Vote`]: the newest leadership term that it has accepted, and
+//! the in-sync set of stores. A leader sends its term with each change, and the node rejects the
+//! change if it has accepted a newer term.
+//!
+//! A vote is stored as the file `vote.VOLUME.NUMBER` in the journal's folder. An update creates the
 //! next number and then deletes the earlier ones, so a torn file always has an intact predecessor.
 
 use std::collections::HashMap;
@@ -21,24 +25,30 @@ use crate::backends::peer::wire::Role;
 use crate::backends::{BackendError, ErrorKind, JournalStore};
 use crate::types::VolumeId;
 
+/// The start of the name of every vote file.
 pub(super) const PREFIX: &str = "vote.";
+/// The number of cached votes at which the cache is cleared.
 const MAX_CACHED: usize = 1024;
+/// The maximum size of an in-sync set in a request body.
 const MAX_SET_BYTES: usize = 64 << 10;
 
+/// The votes of one store, by volume.
 #[derive(Default)]
 pub(super) struct Votes {
-    /// Shared by the changes that a term has been admitted for. A new term waits for them.
-    admitted: RwLock<()>,
+    /// Read-locked while a leader's change runs. Accepting a new term takes the write lock, and so
+    /// waits for the changes of the previous term.
+    admission: RwLock<()>,
     /// Held while the files are read or written.
     files: Mutex<()>,
     cache: parking_lot::Mutex<HashMap<VolumeId, Vote>>,
 }
 
-fn name(volume: VolumeId, number: u64) -> String {
+fn file_name(volume: VolumeId, number: u64) -> String {
     format!("{PREFIX}{volume}.{number}")
 }
 
-/// Returns the stored state, and the numbers of its files in descending order.
+/// Returns the newest intact vote of `volume`, and the numbers of all its files in descending
+/// order.
 async fn load(
     store: &dyn JournalStore,
     volume: VolumeId,
@@ -51,7 +61,7 @@ async fn load(
 
     let numbers: Vec<u64> = files.iter().map(|(number, _)| *number).collect();
     for (number, len) in files {
-        let bytes = store.read_segment(&name(volume, number), len).await?.unwrap_or_default();
+        let bytes = store.read_segment(&file_name(volume, number), len).await?.unwrap_or_default();
         if let Ok(vote) = serde_json::from_slice(&bytes) {
             return Ok((vote, numbers));
         }
@@ -64,7 +74,7 @@ async fn load(
             let text = format!(
                 "journal/{} is damaged, so this store cannot vote; serve an empty directory in its \
                  place, which the leader fills",
-                name(volume, *number)
+                file_name(volume, *number)
             );
             Err(BackendError::new(ErrorKind::Unavailable, text))
         }
@@ -85,6 +95,7 @@ fn fenced(vote: &Vote) -> HttpError {
 }
 
 impl Votes {
+    /// Caches `vote` and returns it.
     fn remember(&self, volume: VolumeId, vote: Vote) -> Vote {
         let mut cache = self.cache.lock();
         if cache.len() >= MAX_CACHED {
@@ -102,6 +113,8 @@ impl Votes {
         Ok(self.remember(volume, load(store, volume).await?.0))
     }
 
+    /// Durably accepts `term`, and `set` if it is given, and returns the resulting vote. Fails with
+    /// HTTP 409 if another leader has taken over.
     async fn advance(
         &self,
         store: &dyn JournalStore,
@@ -116,14 +129,14 @@ impl Votes {
 
         // A new term waits for the changes that were admitted under the previous one.
         let _exclusive =
-            if known.term == Some(*term) { None } else { Some(self.admitted.write().await) };
+            if known.term == Some(*term) { None } else { Some(self.admission.write().await) };
         let _files = self.files.lock().await;
         let (stored, mut numbers) = load(store, volume).await?;
         let vote = stored.advanced(term, set).ok_or_else(|| fenced(&stored))?;
         let create = |number, vote: &Vote| {
             let data = json!(vote).to_string().into();
             async move {
-                let is_new = store.create_segment(&name(volume, number), data).await?;
+                let is_new = store.create_segment(&file_name(volume, number), data).await?;
                 if is_new {
                     Ok(())
                 } else {
@@ -133,19 +146,20 @@ impl Votes {
         };
 
         if numbers.iter().all(|number| *number == 0) {
-            store.delete_segments(&[name(volume, 0)]).await?;
+            store.delete_segments(&[file_name(volume, 0)]).await?;
             create(0, &stored).await?;
             numbers = vec![0];
         }
 
         create(numbers.first().map_or(0, |last| last + 1), &vote).await?;
         let vote = self.remember(volume, vote);
-        let earlier: Vec<_> = numbers.into_iter().map(|number| name(volume, number)).collect();
+        let earlier: Vec<_> = numbers.into_iter().map(|number| file_name(volume, number)).collect();
         store.delete_segments(&earlier).await?;
         Ok(vote)
     }
 }
 
+/// Returns the term that a request carries, or `None` if it has no term header.
 fn term_of(headers: &HeaderMap) -> Result<Option<Term>, BackendError> {
     let term = headers.get(TERM_HEADER).map(|value| serde_json::from_slice(value.as_bytes()));
     term.transpose().map_err(|error| BackendError::invalid(format!("{TERM_HEADER}: {error}")))
@@ -160,8 +174,11 @@ async fn detached<T: Send + 'static>(
         .map_err(|error| BackendError::new(ErrorKind::Other, error.to_string()))?
 }
 
-/// Makes a change, unless the request is from a former leader. The request's body must have been
-/// read, or a frozen client would hold up the next leader.
+/// Runs `change`, unless the request is from a former leader. A request without a term is always
+/// allowed.
+///
+/// The caller must have read the request's body already. Otherwise a frozen client would delay the
+/// next leader.
 pub(super) async fn unless_fenced<T: Send + 'static>(
     node: SharedNode,
     headers: &HeaderMap,
@@ -171,7 +188,7 @@ pub(super) async fn unless_fenced<T: Send + 'static>(
     detached(async move {
         let Some(term) = term else { return Ok(change.await?) };
         node.votes.advance(node.journal()?, &term, None).await?;
-        let _admitted = node.votes.admitted.read().await;
+        let _admitted = node.votes.admission.read().await;
         let vote = node.votes.get(node.journal()?, term.volume).await?;
         if vote.admits(&term) { Ok(change.await?) } else { Err(fenced(&vote)) }
     })

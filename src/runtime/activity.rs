@@ -22,10 +22,10 @@ pub(crate) struct Activity(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// There was activity since the last [`Activity::take_noted`].
+    /// Whether there was activity since the last [`Activity::take_noted`].
     noted: AtomicBool,
     idle: AtomicBool,
-    /// The volume is closing, and must not become idle again.
+    /// Whether the volume is closing, and so must not become idle again.
     ended: AtomicBool,
     /// Counts wake-up calls.
     wakes: Mutex<u64>,
@@ -42,7 +42,7 @@ impl Activity {
         }
     }
 
-    /// Gives every sleeping thread one round, without ending the idle state.
+    /// Wakes every sleeping thread once, without ending the idle state.
     pub fn nudge(&self) {
         if self.is_idle() {
             self.wake();

@@ -15,7 +15,8 @@ use parking_lot::Mutex;
 const MIB: usize = 1 << 20;
 /// The alignment that direct I/O needs.
 pub(crate) const ALIGNMENT: usize = 4096;
-/// A request for up to this many bytes would waste most of a pooled buffer.
+/// Buffers up to this size are allocated directly, because they would waste most of a pooled
+/// buffer.
 const MAX_UNPOOLED: usize = MIB / 2;
 /// The limit of a process that has opened no volume, as with the default memory budget.
 const DEFAULT_LIMIT: usize = 144 * MIB;
@@ -23,8 +24,9 @@ const MAX_IDLE_TIME: Duration = Duration::from_secs(3);
 
 static POOL: Mutex<Pool> = Mutex::new(Pool::new(DEFAULT_LIMIT));
 
-/// Returns the capacity of a pooled buffer for `len` bytes: a power of two, plus space for framing.
-fn class_of(len: usize) -> usize {
+/// Returns the *size class* for `len` bytes, which is the capacity of their pooled buffer: a power
+/// of two, plus space for framing.
+fn size_class(len: usize) -> usize {
     let with_framing = |size: usize| size + size / 16 + MIB / 8;
     let size = len.next_power_of_two().max(MIB);
     if size > MIB && len <= with_framing(size / 2) {
@@ -34,14 +36,14 @@ fn class_of(len: usize) -> usize {
     }
 }
 
-struct Idle {
+struct IdleBuffer {
     memory: Vec<u8>,
     since: Instant,
 }
 
 struct Pool {
     /// Oldest first.
-    idle: Vec<Idle>,
+    idle: Vec<IdleBuffer>,
     /// The capacity of all buffers, idle or in use.
     total_bytes: usize,
     limit_bytes: usize,
@@ -52,7 +54,8 @@ impl Pool {
         Self { idle: Vec::new(), total_bytes: 0, limit_bytes }
     }
 
-    /// Returns the most recently used buffer of a class, or else counts a new one.
+    /// Returns the most recently used idle buffer of a size class. If there is none, adds `class`
+    /// to the total and returns `None`, and the caller must allocate the buffer.
     fn take(&mut self, class: usize) -> Option<Vec<u8>> {
         if let Some(index) = self.idle.iter().rposition(|idle| idle.memory.capacity() == class) {
             return Some(self.idle.remove(index).memory);
@@ -61,16 +64,17 @@ impl Pool {
         None
     }
 
+    /// Takes back a buffer that was handed out with the capacity `class`.
     fn put(&mut self, class: usize, memory: Vec<u8>, now: Instant) {
         debug_assert!(self.total_bytes >= class, "a buffer returns that the pool has not counted");
         // A buffer that has outgrown its class is never taken again, and expires.
         self.total_bytes = self.total_bytes - class + memory.capacity();
-        self.idle.push(Idle { memory, since: now });
+        self.idle.push(IdleBuffer { memory, since: now });
     }
 
     /// Removes the idle buffers that exceed the limit or their time. The caller frees them after
     /// unlocking the pool.
-    fn trim(&mut self, now: Instant) -> Vec<Idle> {
+    fn trim(&mut self, now: Instant) -> Vec<IdleBuffer> {
         let mut count = 0;
         for idle in &self.idle {
             if self.total_bytes <= self.limit_bytes && now - idle.since < MAX_IDLE_TIME {
@@ -83,7 +87,7 @@ impl Pool {
     }
 }
 
-/// Sets the bytes of all buffers above which idle ones are freed.
+/// Sets the total size of all buffers, idle or in use, above which idle ones are freed.
 pub(crate) fn set_limit(bytes: usize) {
     POOL.lock().limit_bytes = bytes;
 }
@@ -140,7 +144,7 @@ impl Buffer {
             return Self { memory: Vec::with_capacity(len), class: None, start: 0 };
         }
 
-        let class = class_of(len);
+        let class = size_class(len);
         let used = POOL.lock().take(class);
         if used.is_none() {
             trim();
@@ -153,7 +157,8 @@ impl Buffer {
         }
     }
 
-    /// The buffer returns to the pool when the last handle is dropped.
+    /// Converts the buffer to [`Bytes`] without copying. The memory returns to the pool when the
+    /// last clone is dropped.
     pub fn freeze(mut self) -> Bytes {
         match self.class {
             Some(_) => Bytes::from_owner(self),
@@ -220,7 +225,7 @@ mod tests {
             filled.unwrap()
         };
 
-        let leaf = class_of(MIB);
+        let leaf = size_class(MIB);
         for len in [0, 1, MAX_UNPOOLED, leaf, MAX_UNPOOLED + 1, leaf + 1] {
             let first = make(len, 1);
             let part = first.slice(len / 3..);
@@ -243,12 +248,12 @@ mod tests {
     #[test]
     fn framed_blocks_share_the_class_of_their_data() {
         for size in [MIB, 4 * MIB, 16 * MIB, 64 * MIB] {
-            let class = class_of(size);
+            let class = size_class(size);
             assert_eq!(
-                [class_of(size * 3 / 4), class_of(size + size / 30), class_of(class)],
+                [size_class(size * 3 / 4), size_class(size + size / 30), size_class(class)],
                 [class; 3]
             );
-            assert!(class_of(class + 1) > 2 * size);
+            assert!(size_class(class + 1) > 2 * size);
         }
     }
 

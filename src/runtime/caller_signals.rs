@@ -39,6 +39,7 @@ const NON_FATAL_SIGNALS: u64 =
 /// The `PF_EXITING` flag in `/proc/TID/stat` (`include/linux/sched.h`).
 const EXITING: u64 = 0x4;
 
+/// Returns the bit of a signal in the masks of `/proc/TID/status`.
 const fn bit(signal: u32) -> u64 {
     1 << (signal - 1)
 }
@@ -126,6 +127,7 @@ impl Exit {
     }
 }
 
+/// Reads the signal state of thread `tid` from `/proc`.
 fn probe(tid: u32) -> Verdict {
     // The thread is gone, but the process that issued the request may still need the reply.
     let Ok(status) = fs::read_to_string(format!("/proc/{tid}/status")) else {
@@ -135,7 +137,8 @@ fn probe(tid: u32) -> Verdict {
     Signals::parse(&status).verdict(Exit::parse(&stat))
 }
 
-struct Entry {
+/// One blocked request, with the thread that waits for it.
+struct WaitEntry {
     tid: u32,
     since: Instant,
     /// When one of [`TERMINATION_SIGNALS`] was first seen pending.
@@ -145,8 +148,10 @@ struct Entry {
 
 #[derive(Default)]
 struct State {
-    waits: BTreeMap<u64, Entry>,
+    waits: BTreeMap<u64, WaitEntry>,
+    /// The key of the next entry in `waits`.
     next: u64,
+    /// When a wait of each thread was last cancelled. Entries expire after [`DYING_WINDOW`].
     dying: HashMap<u32, Instant>,
     /// The watcher has no waits to poll and sleeps until notified.
     idle: bool,
@@ -223,7 +228,7 @@ impl Callers {
         state.next += 1;
         state
             .waits
-            .insert(id, Entry { tid, since: now, signalled_at: None, cancel: cancel.clone() });
+            .insert(id, WaitEntry { tid, since: now, signalled_at: None, cancel: cancel.clone() });
 
         // Wake the watcher only if it is idle. This wait is too young to poll, and a caller that
         // blocks repeatedly would pay for every wake-up.
@@ -246,6 +251,7 @@ impl Callers {
 }
 
 impl Shared {
+    /// The loop of the watcher thread. It ends when [`Callers`] is dropped.
     fn run(&self) {
         loop {
             let due: Vec<(u64, u32)> = {
@@ -265,7 +271,7 @@ impl Shared {
                     return;
                 }
 
-                let is_due = |(_, entry): &(&u64, &Entry)| {
+                let is_due = |(_, entry): &(&u64, &WaitEntry)| {
                     entry.tid != 0
                         && entry.since.elapsed() >= MIN_WAIT_AGE
                         && !entry.cancel.is_cancelled()
@@ -287,6 +293,7 @@ impl Shared {
         }
     }
 
+    /// Cancels the wait `id` if `verdict` calls for it and any grace period has passed.
     fn apply_verdict(&self, id: u64, tid: u32, verdict: Verdict) {
         let mut state = self.state.lock();
         let Some(entry) = state.waits.get_mut(&id) else { return };

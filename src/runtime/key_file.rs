@@ -14,11 +14,15 @@ const QUOTES: [(char, char); 4] =
 const ROLES: [&str; 3] = ["read", "write", "admin"];
 const DEFAULT_SECTION: &str = "default";
 
+/// The reason why a key or token file cannot be used.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum KeyFileError {
+    /// A line is malformed. Holds its number and the problem.
     Line(usize, &'static str),
+    /// The file lacks the section with this name.
     NoSection(String),
     NoToken,
+    /// The file has more than one token. Holds the line numbers of two of them.
     SeveralTokens(usize, usize),
 }
 

@@ -1,7 +1,9 @@
-//! Timeouts on silence rather than on duration. See `src/docs/design/storage.md`.
+//! Timeouts that expire when work stops making progress, however long it has run.
 //!
-//! A caller watches its work with [`unless_stalled`]. The code that moves bytes or completes steps
-//! calls [`report`], which restarts the timers of all the watches around it.
+//! A large transfer on a slow line must not time out while its bytes are still moving. A caller
+//! runs its work with [`unless_stalled`], which creates a *watch*: a timer for that work. Watches
+//! can be nested. Code that moves bytes or completes a step calls [`report`], which restarts the
+//! timers of all enclosing watches. See `src/docs/design/storage.md`.
 
 use std::io::Read;
 use std::pin::pin;
@@ -16,6 +18,7 @@ use super::worker::Worker;
 
 /// A transfer that moves fewer bytes within a timeout is stalled.
 const MIN_STEP_BYTES: usize = 4 << 10;
+/// [`reporting`] reports progress once per this many items.
 const ITEMS_PER_STEP: usize = 256;
 /// How often a call looks at the progress of the calls that it may be waiting for.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -28,24 +31,30 @@ tokio::task_local! {
 #[derive(Default)]
 pub(crate) struct SharedProgress(Mutex<Option<Instant>>);
 
+/// The state of one watch's timeout.
 struct Timer {
+    /// The time from which the timeout counts.
     start: Instant,
+    /// The number of live [`Transfer`]s of this watch.
     transfers: usize,
+    /// The number of [`paused`] waits in progress. The timeout does not run while there is one.
     pauses: usize,
 }
 
+/// The timer of one call to [`unless_stalled`], with a link to the watch that encloses it.
 struct Watch {
     timer: Mutex<Timer>,
     shared: Option<Arc<SharedProgress>>,
     outer: Option<Arc<Watch>>,
 }
 
+/// Returns the innermost watch of the current task or thread.
 fn current() -> Option<Arc<Watch>> {
     CURRENT.try_with(Clone::clone).ok().flatten()
 }
 
-/// Returns a watch and those around it.
-fn chain(watch: Option<&Watch>) -> impl Iterator<Item = &Watch> {
+/// Iterates over `watch` and the watches that enclose it, innermost first.
+fn self_and_outer(watch: Option<&Watch>) -> impl Iterator<Item = &Watch> {
     std::iter::successors(watch, |watch| watch.outer.as_deref())
 }
 
@@ -55,8 +64,10 @@ impl Watch {
         Arc::new(Self { timer, shared, outer: current() })
     }
 
+    /// Makes this watch and the enclosing ones count from `start`, unless they count from a later
+    /// time.
     fn restart(&self, start: Instant) {
-        for watch in chain(Some(self)) {
+        for watch in self_and_outer(Some(self)) {
             let mut timer = watch.timer.lock();
             timer.start = timer.start.max(start);
         }
@@ -82,6 +93,9 @@ impl Watch {
 }
 
 /// Runs `work`. Drops it and returns `None` once it has made no progress for `timeout`.
+///
+/// While `work` has no [`Transfer`] of its own, the progress of other calls with the same `shared`
+/// counts too, because `work` may be queued behind them.
 pub(crate) async fn unless_stalled<T>(
     timeout: Duration,
     shared: Option<Arc<SharedProgress>>,
@@ -125,7 +139,7 @@ pub(crate) fn unless_stalled_blocking<T: Send + 'static>(
     Ok(None)
 }
 
-/// Returns `work` such that it reports to the current watches from any thread.
+/// Wraps `work` so that it reports to the caller's watches, even if it runs on another thread.
 pub(crate) fn inherit<T, F: FnOnce() -> T>(work: F) -> impl FnOnce() -> T {
     let watch = current();
     move || CURRENT.sync_scope(watch, work)
@@ -141,7 +155,7 @@ pub(crate) fn report() {
     let Some(watch) = current() else { return };
     let now = Instant::now();
     watch.restart(now);
-    for shared in chain(Some(&watch)).filter_map(|watch| watch.shared.as_ref()) {
+    for shared in self_and_outer(Some(&watch)).filter_map(|watch| watch.shared.as_ref()) {
         *shared.0.lock() = Some(now);
     }
 }
@@ -167,28 +181,30 @@ impl<R: Read> Read for ReportingReader<R> {
     }
 }
 
-/// Counts the current timeouts from `start`. For work that waits although nothing is wrong; the
-/// caller must bound that wait itself.
+/// Makes the current timeouts count from `start`. This is for work that has to wait although
+/// nothing is wrong. The caller must bound that wait itself.
 pub(crate) fn restart_deadline(start: Instant) {
     if let Some(watch) = current() {
         watch.restart(start);
     }
 }
 
-/// Stops the current timers until `wait` ends. The caller must bound it.
+/// Awaits `wait` with the current timeouts suspended, and restarts them afterwards. The caller must
+/// bound the wait itself.
 pub(crate) async fn paused<T>(wait: impl Future<Output = T>) -> T {
     let pause = Pause(current());
-    for watch in chain(pause.0.as_deref()) {
+    for watch in self_and_outer(pause.0.as_deref()) {
         watch.timer.lock().pauses += 1;
     }
     wait.await
 }
 
+/// Ends a [`paused`] wait when it is dropped, even if the wait was cancelled.
 struct Pause(Option<Arc<Watch>>);
 
 impl Drop for Pause {
     fn drop(&mut self) {
-        for watch in chain(self.0.as_deref()) {
+        for watch in self_and_outer(self.0.as_deref()) {
             let mut timer = watch.timer.lock();
             debug_assert!(timer.pauses > 0, "a pause ended that had not begun");
             timer.pauses -= 1;
@@ -197,7 +213,8 @@ impl Drop for Pause {
     }
 }
 
-/// A request in flight. While a call has one, only its own progress keeps it alive.
+/// Marks a request as in flight until it is dropped. Meanwhile, the [`SharedProgress`] of other
+/// calls does not extend the current watch.
 pub(crate) struct Transfer {
     watch: Option<Arc<Watch>>,
     unreported_bytes: usize,
@@ -212,6 +229,7 @@ impl Transfer {
         Self { watch, unreported_bytes: 0 }
     }
 
+    /// Counts received bytes, and reports progress whenever they add up to [`MIN_STEP_BYTES`].
     pub fn received(&mut self, bytes: usize) {
         self.unreported_bytes += bytes;
         if self.unreported_bytes >= MIN_STEP_BYTES {

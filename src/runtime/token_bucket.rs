@@ -33,11 +33,12 @@ impl TokenBucket {
         self.add(nanos.saturating_mul(i128::from(self.rate)));
     }
 
+    /// Removes `tokens`, even if that overdraws the bucket.
     pub fn take(&mut self, tokens: u64) {
         self.level = self.level.saturating_sub(scaled(tokens));
     }
 
-    /// Returns tokens that were taken but not used.
+    /// Puts back tokens that were taken but not used.
     pub fn refund(&mut self, tokens: u64) {
         self.add(scaled(tokens));
     }

@@ -14,16 +14,20 @@ use tokio::time::Instant;
 /// The target is at least this many times the shortest transfer, so that a server with a long
 /// response time still gets parallel requests.
 const LATENCY_FACTOR: u32 = 8;
-/// Less than this does not fill a line. It holds nothing back, and its speed admits nothing more.
+/// Fewer bytes than this do not fill a line. Any transfer is admitted while less is in flight, and
+/// a smaller transfer that ends in time does not raise the limit.
 const SMALL_BYTES: u64 = 256 << 10;
+/// The initial limit of [`TransferWindow::with_slow_start`].
 const SLOW_START_BYTES: u64 = 2 << 20;
 
 struct State {
     in_flight_bytes: u64,
     limit_bytes: u64,
+    /// The duration of the fastest transfer so far, which estimates the server's latency.
     shortest: Duration,
 }
 
+/// Limits the bytes in flight to what the line can move within a target time.
 pub(crate) struct TransferWindow {
     target: Duration,
     state: Mutex<State>,
@@ -32,7 +36,7 @@ pub(crate) struct TransferWindow {
     freed: Notify,
 }
 
-/// A transfer in flight.
+/// A transfer in flight. Its bytes count against the window until it is dropped.
 pub(crate) struct WindowSlot {
     window: Arc<TransferWindow>,
     bytes: u64,
@@ -41,6 +45,7 @@ pub(crate) struct WindowSlot {
 }
 
 impl TransferWindow {
+    /// Creates a window that has no limit until a transfer takes longer than `target`.
     pub fn new(target: Duration) -> Arc<Self> {
         let state = State { in_flight_bytes: 0, limit_bytes: u64::MAX, shortest: Duration::MAX };
         Arc::new(Self {
@@ -75,7 +80,7 @@ impl TransferWindow {
         state.in_flight_bytes < SMALL_BYTES || state.in_flight_bytes + bytes <= state.limit_bytes
     }
 
-    /// Counts a transfer that must not wait.
+    /// Admits a transfer at once, even if it exceeds the limit.
     pub fn admit_now(self: &Arc<Self>, bytes: u64) -> WindowSlot {
         let mut state = self.state.lock();
         state.in_flight_bytes += bytes;
@@ -85,7 +90,7 @@ impl TransferWindow {
 }
 
 impl WindowSlot {
-    /// Ends a transfer that has succeeded, and learns from its duration.
+    /// Ends a successful transfer, and adjusts the window's limit to the speed that it measured.
     pub fn complete(self) {
         let took = self.start.elapsed().max(Duration::from_millis(1));
         let mut state = self.window.state.lock();

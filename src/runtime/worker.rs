@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use super::activity::Activity;
 use super::shutdown::Shutdown;
 
-/// Bounded by the number of thread names in the source.
+/// The status for each thread name. Names are string literals, so the map stays small.
 static STATUSES: Mutex<BTreeMap<&'static str, WorkerStatus>> = Mutex::new(BTreeMap::new());
 
 /// The state of this process's threads that share one name.
@@ -55,7 +55,8 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    /// `name` is the whole thread name, such as `cairn-gc`. Linux shows its first 15 bytes.
+    /// Creates a worker. `name` is the whole thread name, such as `cairn-gc`, of which Linux shows
+    /// the first 15 bytes.
     pub const fn new(name: &'static str) -> Self {
         Self { name }
     }

@@ -16,6 +16,7 @@ const HTTP_SOURCES_KEY: &str = "access.http_sources";
 pub(crate) const RESTRICTIONS: [&str; 3] = ["nosuid", "nodev", "noexec"];
 const NO_FLAGS: &str = "none";
 
+/// The `[access]` section. Its settings are described in the table in `config::keys`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct AccessConfig {
@@ -42,6 +43,7 @@ impl AccessConfig {
         Some(RESTRICTIONS.into_iter().filter(is_set).collect())
     }
 
+    /// Returns the mapping of ids that `former_owner` selects. It changes no id if that is not set.
     pub fn owner_map(&self) -> OwnerMap {
         FileOwner::parse(&self.former_owner).map(OwnerMap::to_this_user).unwrap_or_default()
     }

@@ -1,7 +1,9 @@
 //! Shows the files of a former account as those of the user who mounts the volume.
 //!
-//! Nothing stored is rewritten, and new files get the former ids too. So snapshots, restore points and
-//! the next recovery all agree about the owner.
+//! After a recovery on another machine, the same person may have other numeric ids. The mount then
+//! translates between the *stored* ids and the *shown* ones. Nothing stored is rewritten, and new
+//! files are stored with the former ids too, so snapshots, restore points and the next recovery all
+//! agree about the owner.
 
 use std::fmt;
 
@@ -21,7 +23,7 @@ impl FileOwner {
         Some(Self { uid: uid.trim().parse().ok()?, gid: gid.trim().parse().ok()? })
     }
 
-    /// Returns whether this process is neither that user nor root.
+    /// Returns whether this process runs neither as this owner's user nor as root.
     pub fn is_foreign(self) -> bool {
         !geteuid().is_root() && geteuid().as_raw() != self.uid
     }
@@ -33,7 +35,8 @@ impl fmt::Display for FileOwner {
     }
 }
 
-/// The default changes no id.
+/// Translates between the `former` ids, which are stored, and the `present` ids, which the mount
+/// shows. All other ids are unchanged. The default map changes no id.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct OwnerMap {
     former: FileOwner,
@@ -45,7 +48,8 @@ fn replace(id: u32, from: u32, to: u32) -> u32 {
 }
 
 impl OwnerMap {
-    /// Maps `former` to this process's user. Root gets no map: a user's setuid program would be root's.
+    /// Maps `former` to this process's user. For root, returns the default map, because a user's
+    /// setuid program would otherwise become setuid root.
     pub(super) fn to_this_user(former: FileOwner) -> Self {
         if geteuid().is_root() {
             return Self::default();

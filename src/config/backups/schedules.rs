@@ -20,7 +20,7 @@ fn parse(volume: &Path, text: &str) -> Result<DocumentMut, ConfigError> {
 }
 
 impl Config {
-    /// Unlike [`Config::set`], it takes paths with spaces and commas.
+    /// Writes `backup.folders`. Unlike [`Config::set`], it accepts paths with spaces and commas.
     pub(crate) fn set_backup_folders(volume: &Path, folders: &[String]) -> Result<(), ConfigError> {
         Self::edit_checked(volume, |document| {
             let folders: toml_edit::Array = folders.iter().map(String::as_str).collect();

@@ -1,4 +1,5 @@
-//! `[restore_points]` and `[backup]`.
+//! `[restore_points]`, which controls the automatic restore points of a volume, and `[backup]`,
+//! which limits where HTTP clients may keep backups.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,6 +21,7 @@ pub(in crate::config) const NEW_VOLUME: &str = "\
 interval_s = 300
 ";
 
+/// The `[restore_points]` section.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct RestorePointsConfig {
@@ -34,7 +36,8 @@ impl Default for RestorePointsConfig {
 }
 
 impl RestorePointsConfig {
-    /// Returns whether every new volume has this `section.key = value`, so that no user chose it.
+    /// Returns whether `setting`, in the form `section.key = value`, is one that every new volume
+    /// gets, as opposed to one that a user chose.
     pub fn is_initial(setting: &str) -> bool {
         setting.split_once('.').is_some_and(|(section, line)| {
             section == RESTORE_POINTS && NEW_VOLUME.lines().any(|initial| initial == line)
@@ -53,6 +56,7 @@ impl RestorePointsConfig {
     }
 }
 
+/// The `[backup]` section.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct BackupConfig {

@@ -32,8 +32,9 @@ pub(super) struct Selection {
     pub dups: bool,
 }
 
-/// Streams a CAR with the blocks along `path` and the DAG at its end, which `root` names. So a
-/// receiver can pin the root.
+/// Returns a response that streams a CAR: the blocks along `path`, then those that `selection`
+/// chooses from the DAG at its end. `root` is the CID of that DAG. It becomes the root of the CAR,
+/// so that a receiver can pin it.
 pub(super) fn car(
     source: &Arc<dyn Source>,
     root: WideCid,
@@ -45,7 +46,7 @@ pub(super) fn car(
 
     tokio::spawn(async move {
         let _hold = source.hold();
-        if let Err(error) = write(&*source, root, path, selection, &send).await {
+        if let Err(error) = write_car(&*source, root, path, selection, &send).await {
             tracing::debug!(%error, %root, "cannot stream the CAR; aborting the response");
             // The client may have disconnected.
             drop(send.send(Err(error)).await);
@@ -78,7 +79,8 @@ fn children_in_range(
     overlapping
 }
 
-async fn write(
+/// Walks the DAG and passes the CAR to `send` in chunks. Fails if the client disconnects.
+async fn write_car(
     source: &dyn Source,
     root: WideCid,
     path: Resolved,

@@ -8,6 +8,8 @@ use crate::content::{Node, bucket_of, inline_block, parse_node};
 use crate::node::source::Source;
 use crate::types::{Cid, WideCid, cid};
 
+/// Returns the block `id`: from the CID itself if that contains the data, and otherwise from
+/// `source`.
 pub(super) async fn block(source: &dyn Source, id: &Cid) -> Result<Bytes, BackendError> {
     match inline_block(id) {
         Some(inline) => Ok(inline),
@@ -15,6 +17,7 @@ pub(super) async fn block(source: &dyn Source, id: &Cid) -> Result<Bytes, Backen
     }
 }
 
+/// Parses a block as a DAG node. Fails with `Unsupported` if it is not one.
 pub(super) fn node(id: &Cid, data: &Bytes) -> Result<Node, BackendError> {
     parse_node(id, data).map_err(|error| {
         BackendError::new(
@@ -35,10 +38,11 @@ pub(super) fn check_pending(links: usize) -> Result<(), BackendError> {
     Err(BackendError::new(ErrorKind::Unsupported, message))
 }
 
-/// A path below a root CID.
+/// The result of following a path from a root CID.
 pub(super) struct Resolved {
-    /// The CID and block at its end.
+    /// The CID at the end of the path.
     pub cid: Cid,
+    /// The block at the end of the path.
     pub data: Bytes,
     /// The blocks that lead there, including HAMT shards.
     pub parents: Vec<(Cid, Bytes)>,
@@ -46,6 +50,10 @@ pub(super) struct Resolved {
     pub roots: Vec<Cid>,
 }
 
+/// Follows the path `names` from `root`, through directories and the links of other IPLD blocks.
+///
+/// Fails with `NotFound` if a name does not exist, and with `Unsupported` if the path ends at a
+/// value inside a block.
 pub(super) async fn resolve(
     source: &dyn Source,
     root: WideCid,

@@ -1,4 +1,8 @@
 //! Serves the live file tree at `GET /files/PATH`.
+//!
+//! Unlike `/ipfs`, these URLs name mutable content, so clients are told to revalidate each
+//! response. The calls of a [`Tree`] block, and all but its fast path run on the blocking thread
+//! pool.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -17,9 +21,9 @@ use super::listing::{Line, Page};
 use super::range::is_not_modified;
 use super::request::{ResponseFormat, invalid, path_after, response_format, scope, wants_dups};
 use super::response::{ranged_response, redirect, set_file_headers};
-use super::state::SharedGateway;
+use super::state::{Gateway, SharedGateway};
 use super::tree::{Found, Opened, Tree};
-use super::trustless::dag;
+use super::trustless;
 use super::unixfs::{body_of, wants_json};
 use crate::backends::peer::wire::Role;
 use crate::backends::{BackendError, ErrorKind};
@@ -35,7 +39,8 @@ const CHUNK_BYTES: usize = 128 << 10;
 const BUFFERED_CHUNKS: usize = 8;
 
 /// Range and conditional headers, with which a response may not need the whole file.
-const PARTIAL: [HeaderName; 4] = [RANGE, IF_RANGE, IF_NONE_MATCH, IF_MODIFIED_SINCE];
+const RANGE_AND_CONDITION_HEADERS: [HeaderName; 4] =
+    [RANGE, IF_RANGE, IF_NONE_MATCH, IF_MODIFIED_SINCE];
 
 /// Permits for [`Tree::quick`], which blocks a runtime worker. At most half of the [`workers`] can
 /// be blocked at a time.
@@ -46,14 +51,14 @@ pub(crate) fn workers() -> usize {
     2 * std::thread::available_parallelism().map_or(2, usize::from)
 }
 
-/// Resolves a path and, if `reads` is set, reads a small file. Waking another thread costs more
-/// than both steps, so they run inline when they are fast.
+/// Resolves a path. With `reads_small_file`, also returns the content of a file that fits in one
+/// chunk. Waking another thread costs more than both steps, so they run inline when they are fast.
 async fn find(
     tree: &Arc<dyn Tree>,
     path: &[u8],
-    reads: bool,
+    reads_small_file: bool,
 ) -> Result<(Found, Option<Bytes>), BackendError> {
-    let max_bytes = if reads { CHUNK_BYTES } else { 0 };
+    let max_bytes = if reads_small_file { CHUNK_BYTES } else { 0 };
     if let Ok(_permit) = INLINE_READ_PERMITS.try_acquire()
         && let Some(found) = tree.quick(path, max_bytes)
     {
@@ -64,7 +69,7 @@ async fn find(
     let tree = Arc::clone(tree);
     run_blocking(move || {
         let found = tree.find(&path)?;
-        let is_small = reads && !found.is_directory && found.size <= CHUNK_BYTES as u64;
+        let is_small = reads_small_file && !found.is_directory && found.size <= CHUNK_BYTES as u64;
         if !is_small {
             return Ok((found, None));
         }
@@ -101,30 +106,11 @@ pub(super) async fn get(
         _ => response_format(&query, &headers, true)?,
     };
 
-    let is_plain =
-        format == ResponseFormat::Plain && PARTIAL.iter().all(|name| !headers.contains_key(name));
-    let (found, small) = find(&tree, &path, is_plain).await?;
+    let needs_whole_file = format == ResponseFormat::Plain
+        && RANGE_AND_CONDITION_HEADERS.iter().all(|name| !headers.contains_key(name));
+    let (found, content) = find(&tree, &path, needs_whole_file).await?;
     if format != ResponseFormat::Plain {
-        let hold = gateway.source.hold();
-        let scope = scope(&query)?;
-        let root = run_blocking(move || tree.cid(&found)).await?;
-        let response = dag(
-            &gateway.source,
-            root.into(),
-            &[],
-            format,
-            scope,
-            wants_dups(&query, &headers),
-            &headers,
-        )
-        .await;
-        drop(hold);
-
-        return response.map(|(mut response, _)| {
-            // The content at a path is mutable, unlike a CID.
-            response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-            response
-        });
+        return respond_with_dag(&gateway, tree, found, format, &query, &headers).await;
     }
 
     if found.is_directory {
@@ -142,11 +128,45 @@ pub(super) async fn get(
                 return Err(invalid("invalid after=; use the `next` value of the previous page"));
             }
         };
-        return directory(tree, path, after, is_json).await;
+        return respond_with_listing(tree, path, after, is_json).await;
     }
 
+    respond_with_file(tree, &path, found, content, &headers).await
+}
+
+/// Responds with the current root block, or a CAR, of the file or directory `found`.
+async fn respond_with_dag(
+    gateway: &Gateway,
+    tree: Arc<dyn Tree>,
+    found: Found,
+    format: ResponseFormat,
+    query: &HashMap<String, String>,
+    headers: &HeaderMap,
+) -> HttpResult {
+    let hold = gateway.source.hold();
+    let scope = scope(query)?;
+    let root = run_blocking(move || tree.cid(&found)).await?;
+    let dups = wants_dups(query, headers);
+    let result =
+        trustless::respond(&gateway.source, root.into(), &[], format, scope, dups, headers).await;
+    drop(hold);
+
+    let (mut response, _) = result?;
+    // The content at a path is mutable, unlike a CID.
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+    Ok(response)
+}
+
+/// Responds with the bytes of a file. `content` holds them if [`find`] has read them already.
+async fn respond_with_file(
+    tree: Arc<dyn Tree>,
+    path: &[u8],
+    found: Found,
+    content: Option<Bytes>,
+    headers: &HeaderMap,
+) -> HttpResult {
     let tag = found.tag();
-    if is_not_modified(&headers, &tag, Some(found.modified)) {
+    if is_not_modified(headers, &tag, Some(found.modified)) {
         return Ok((StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response());
     }
 
@@ -154,12 +174,12 @@ pub(super) async fn get(
     let modified = found.modified;
 
     // The file may have changed between the lookup and the read.
-    let small = small.filter(|data| data.len() as u64 == len);
-    let mut response = if let Some(data) = small {
-        ranged_response(&headers, len, &tag, |_| data.into())
+    let content = content.filter(|data| data.len() as u64 == len);
+    let mut response = if let Some(data) = content {
+        ranged_response(headers, len, &tag, |_| data.into())
     } else {
         let opened = run_blocking(move || tree.open(&found)).await?;
-        ranged_response(&headers, len, &tag, |range| body_of(pieces(opened, range)))
+        ranged_response(headers, len, &tag, |range| body_of(stream_range(opened, range)))
     };
 
     if response.status().is_success() {
@@ -179,28 +199,31 @@ fn read_chunks(
     max_chunks: usize,
 ) -> (Vec<Bytes>, Option<BackendError>) {
     let mut offset = range.start;
-    let mut pieces = Vec::with_capacity(max_chunks);
-    while offset < range.end && pieces.len() < max_chunks {
+    let mut chunks = Vec::with_capacity(max_chunks);
+    while offset < range.end && chunks.len() < max_chunks {
         match file.read(offset, CHUNK_BYTES.min((range.end - offset) as usize)) {
             // The file was truncated concurrently, so abort the response.
-            Ok(piece) if piece.is_empty() => {
+            Ok(chunk) if chunk.is_empty() => {
                 let error =
                     BackendError::new(ErrorKind::Other, "the file was truncated during the read");
-                return (pieces, Some(error));
+                return (chunks, Some(error));
             }
-            Ok(piece) => {
-                offset += piece.len() as u64;
-                pieces.push(piece);
+            Ok(chunk) => {
+                offset += chunk.len() as u64;
+                chunks.push(chunk);
             }
-            Err(error) => return (pieces, Some(error)),
+            Err(error) => return (chunks, Some(error)),
         }
     }
 
-    (pieces, None)
+    (chunks, None)
 }
 
 /// Streams a range of a file, reading only as fast as the client receives.
-fn pieces(file: Arc<dyn Opened>, range: Range<u64>) -> mpsc::Receiver<Result<Bytes, BackendError>> {
+fn stream_range(
+    file: Arc<dyn Opened>,
+    range: Range<u64>,
+) -> mpsc::Receiver<Result<Bytes, BackendError>> {
     let (send, receive) = mpsc::channel(BUFFERED_CHUNKS);
     tokio::spawn(async move {
         let mut offset = range.start;
@@ -213,12 +236,12 @@ fn pieces(file: Arc<dyn Opened>, range: Range<u64>) -> mpsc::Receiver<Result<Byt
             let end = range.end;
             let read = run_blocking(move || Ok(read_chunks(&*file, offset..end, max_chunks))).await;
             let (read, failed) = read.unwrap_or_else(|error| (Vec::new(), Some(error)));
-            offset += read.iter().map(|piece| piece.len() as u64).sum::<u64>();
+            offset += read.iter().map(|chunk| chunk.len() as u64).sum::<u64>();
 
             let is_last = failed.is_some();
             let results = read.into_iter().map(Ok).chain(failed.map(Err));
-            for (permit, piece) in permits.zip(results) {
-                permit.send(piece);
+            for (permit, chunk) in permits.zip(results) {
+                permit.send(chunk);
             }
             if is_last {
                 break;
@@ -229,7 +252,13 @@ fn pieces(file: Arc<dyn Opened>, range: Range<u64>) -> mpsc::Receiver<Result<Byt
     receive
 }
 
-async fn directory(tree: Arc<dyn Tree>, path: Vec<u8>, after: u64, is_json: bool) -> HttpResult {
+/// Responds with one page of a directory's entries, starting after the cookie `after`.
+async fn respond_with_listing(
+    tree: Arc<dyn Tree>,
+    path: Vec<u8>,
+    after: u64,
+    is_json: bool,
+) -> HttpResult {
     let directory = path.clone();
     let listed = run_blocking(move || tree.list(&directory, after, PAGE_SIZE)).await?;
     let is_full = listed.len() >= PAGE_SIZE;

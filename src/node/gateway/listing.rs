@@ -63,6 +63,7 @@ fn href(line: &Line) -> String {
     format!("./{}{}", path_in_url(&line.name), if line.is_directory { "/" } else { "" })
 }
 
+/// Renders a page as JSON, for programs.
 pub(super) fn json(page: &Page<'_>) -> Response {
     let lines: Vec<_> = page
         .lines
@@ -79,6 +80,7 @@ pub(super) fn json(page: &Page<'_>) -> Response {
         .into_response()
 }
 
+/// Renders a page as HTML, for browsers.
 pub(super) fn html(page: &Page<'_>) -> Response {
     let title = escaped(page.path);
     let mut out = format!(

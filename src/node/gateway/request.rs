@@ -28,7 +28,7 @@ pub(super) enum Scope {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DagScope {
     pub scope: Scope,
-    pub part: Option<EntityBytes>,
+    pub entity_bytes: Option<EntityBytes>,
 }
 
 /// The `entity-bytes` parameter: the byte range of a file whose blocks are requested.
@@ -49,7 +49,7 @@ impl EntityBytes {
 
     /// Resolves the range for a file of `len` bytes. The result is empty if no bytes are requested,
     /// and `None` if the range is entirely outside the file.
-    pub(super) fn of(self, len: u64) -> Option<Range<u64>> {
+    pub(super) fn resolve(self, len: u64) -> Option<Range<u64>> {
         let end = i128::from(len);
         let position = |n: i64| if n < 0 { end + i128::from(n) } else { i128::from(n) };
         let from = position(self.from);
@@ -71,18 +71,20 @@ pub(super) enum ResponseFormat {
     Raw,
     Car,
     Tar,
-    /// The block as it is, which must have this encoding.
+    /// The unchanged block, which must have this encoding.
     Codec(Encoding),
     /// The deserialized file or directory.
     Plain,
 }
 
-/// A `format` for blocks that are not `UnixFS`.
+/// A response format for JSON or CBOR blocks, which are not `UnixFS`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Encoding {
+    /// The value of `format=` that selects this encoding.
     pub name: &'static str,
     pub media_type: &'static str,
-    /// The codecs whose blocks have this encoding. It is the default for the first.
+    /// The CID codecs whose blocks have this encoding. A block of the first codec is served in this
+    /// encoding by default.
     pub codecs: &'static [u64],
 }
 
@@ -95,7 +97,7 @@ pub(super) const ENCODINGS: [Encoding; 4] = [
 pub(super) const TAR: &str = "application/x-tar";
 
 impl ResponseFormat {
-    /// Returns the value of `format=` that selects it.
+    /// Returns the value of `format=` that selects this format. `Plain` has none.
     pub fn name(self) -> Option<&'static str> {
         match self {
             Self::Raw => Some("raw"),
@@ -131,7 +133,8 @@ pub(super) fn invalid(message: impl Into<String>) -> HttpError {
     BackendError::new(ErrorKind::Invalid, message).into()
 }
 
-/// Selects the response format from `?format=`, or otherwise from `Accept`.
+/// Selects the response format from `?format=`, or otherwise from `Accept`. With `allows_plain`, a
+/// request that names no format gets [`ResponseFormat::Plain`] instead of an error.
 pub(super) fn response_format(
     query: &HashMap<String, String>,
     headers: &HeaderMap,
@@ -155,10 +158,10 @@ pub(super) fn response_format(
 /// Parses the DAG scope. `entity-bytes=` implies `dag-scope=entity`.
 pub(super) fn scope(query: &HashMap<String, String>) -> Result<DagScope, HttpError> {
     if let Some(text) = query.get("entity-bytes") {
-        let part = EntityBytes::parse(text).ok_or_else(|| {
+        let range = EntityBytes::parse(text).ok_or_else(|| {
             invalid("entity-bytes must be FROM:TO, where both are numbers or TO is *")
         })?;
-        return Ok(DagScope { scope: Scope::Entity, part: Some(part) });
+        return Ok(DagScope { scope: Scope::Entity, entity_bytes: Some(range) });
     }
 
     let scope = match query.get("dag-scope").map(String::as_str) {
@@ -167,7 +170,7 @@ pub(super) fn scope(query: &HashMap<String, String>) -> Result<DagScope, HttpErr
         Some("block") => Scope::Block,
         Some(_) => return Err(invalid("dag-scope must be block, entity or all")),
     };
-    Ok(DagScope { scope, part: None })
+    Ok(DagScope { scope, entity_bytes: None })
 }
 
 /// Returns whether duplicate blocks are requested (`dups=y`). The order is always depth-first.

@@ -15,8 +15,7 @@ use super::request::{
 };
 use super::response::{disposition, header_value, redirect};
 use super::state::{Gateway, SharedGateway};
-use super::trustless::dag;
-use super::{codec, tar, unixfs};
+use super::{codec, tar, trustless, unixfs};
 use crate::backends::peer::wire::Role;
 use crate::content::ipld;
 use crate::node::auth::role::require_role;
@@ -66,7 +65,8 @@ async fn by_cid(
         };
         if matches!(format, ResponseFormat::Raw | ResponseFormat::Car) {
             let dups = wants_dups(&query, &headers);
-            return dag(&source, root, &names, format, scope(&query)?, dups, &headers).await;
+            let scope = scope(&query)?;
+            return trustless::respond(&source, root, &names, format, scope, dups, &headers).await;
         }
 
         let resolved = resolve(&*source, root, &names).await?;

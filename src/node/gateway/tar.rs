@@ -23,13 +23,15 @@ use crate::node::error::HttpResult;
 use crate::node::source::Source;
 use crate::types::{Cid, Name};
 
+/// A tar archive consists of records of this size. File data is padded to a whole record.
 const RECORD_BYTES: u64 = 512;
-/// Linux cannot extract a longer path.
+/// The maximum length of a directory's path. Linux cannot extract a longer one.
 const MAX_PATH_BYTES: usize = 4095;
-/// A limit on the bytes of the paths that wait in a traversal, per pending link.
+/// This many bytes of waiting paths count as one link toward the limit of [`check_pending`].
 const PENDING_UNIT: usize = 100;
 
-/// A node with its path. A child shard has the path of its directory, and no header.
+/// A node that the traversal has yet to visit, with its path in the archive. A HAMT shard below a
+/// directory has the path of that directory, and gets no tar header.
 struct Pending {
     cid: Cid,
     path: PathBuf,
@@ -93,6 +95,7 @@ fn header_of(node: &Node, path: &Path) -> std::io::Result<(Bytes, u64)> {
     Ok((std::mem::take(records.get_mut()).into(), len))
 }
 
+/// Walks the tree at `root` depth-first, and passes the archive to `send` in chunks.
 async fn write(
     source: &dyn Source,
     root: Cid,
@@ -124,6 +127,8 @@ async fn write(
     send.send(zeros(2 * RECORD_BYTES)).await.map_err(disconnected)
 }
 
+/// Responds with a tar archive of the node at the end of `path`. The top entry is named after its
+/// CID.
 pub(super) fn respond(
     source: &Arc<dyn Source>,
     path: &Resolved,

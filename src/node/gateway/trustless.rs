@@ -1,4 +1,7 @@
-//! Responses of the trustless gateway specification: a raw block, or a DAG as a CAR.
+//! The responses of the trustless gateway specification: a raw block, or a DAG as a CAR archive.
+//!
+//! They are called trustless because the client receives the blocks themselves, and can verify each
+//! against its CID. The deserialized files that browsers get are served by `unixfs`.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,44 +23,65 @@ use crate::node::error::{HttpError, HttpResult};
 use crate::node::source::Source;
 use crate::types::{Cid, WideCid};
 
-/// Responds with the raw block or the CAR of the path `names` under `root`. Also returns the CIDs
-/// along the path.
-pub(super) async fn dag(
+/// Responds to a request for the path `names` below `root`: with its block if `format` is
+/// [`ResponseFormat::Raw`], and otherwise with a CAR. `dag_scope` and `dups` apply only to a CAR.
+///
+/// Also returns the CIDs along the path, starting with the root.
+pub(super) async fn respond(
     source: &Arc<dyn Source>,
     root: WideCid,
     names: &[&str],
     format: ResponseFormat,
-    DagScope { mut scope, part }: DagScope,
+    dag_scope: DagScope,
     dups: bool,
     headers: &HeaderMap,
 ) -> Result<(Response, Vec<Cid>), HttpError> {
-    let not_modified = |tag: &str| (StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response();
     if format == ResponseFormat::Raw {
-        // A range of a single block needs no more than that range.
-        let roots = match names {
-            [] => vec![root.narrow()],
-            _ => resolve(&**source, root, names).await?.roots,
-        };
-        let id = roots.last().copied().unwrap_or_default();
-        let tag = format!("\"{id}.raw\"");
-        if is_not_modified(headers, &tag, None) {
-            return Ok((not_modified(&tag), roots));
-        }
+        respond_with_block(&**source, root, names, headers).await
+    } else {
+        respond_with_car(source, root, names, dag_scope, dups, headers).await
+    }
+}
 
-        let mut response = raw(&**source, &id, headers, &tag).await?;
-        set_block_headers(&mut response, &format!("{id}.bin"), RAW, &tag)?;
-        return Ok((response, roots));
+fn not_modified(tag: &str) -> Response {
+    (StatusCode::NOT_MODIFIED, [(ETAG, tag)]).into_response()
+}
+
+/// Responds with the bytes of the one block at the end of the path.
+async fn respond_with_block(
+    source: &dyn Source,
+    root: WideCid,
+    names: &[&str],
+    headers: &HeaderMap,
+) -> Result<(Response, Vec<Cid>), HttpError> {
+    // Resolving a path reads its last block in full. An empty path skips that, so that a range
+    // request for a CID reads only the range.
+    let roots = match names {
+        [] => vec![root.narrow()],
+        _ => resolve(source, root, names).await?.roots,
+    };
+    let id = roots.last().copied().unwrap_or_default();
+    let tag = format!("\"{id}.raw\"");
+    if is_not_modified(headers, &tag, None) {
+        return Ok((not_modified(&tag), roots));
     }
 
-    // The entity tag is weak because different CARs can encode the same DAG.
-    let part_tag = part.map_or_else(String::new, |part| {
-        format!(".{}:{}", part.from, part.to.map_or("*".to_owned(), |to| to.to_string()))
-    });
-    let path_hash = xxh3_64(names.join("/").as_bytes());
-    let tag = format!(
-        "W/\"{root}.{path_hash:x}.car.{scope:?}{part_tag}{}\"",
-        if dups { ".dups" } else { "" }
-    );
+    let mut response = block_or_range(source, &id, headers, &tag).await?;
+    set_block_headers(&mut response, &format!("{id}.bin"), RAW, &tag)?;
+    Ok((response, roots))
+}
+
+/// Responds with a CAR that holds the blocks along the path, and as much of the DAG at its end as
+/// `dag_scope` selects. With `dups`, a block is repeated for each link to it.
+async fn respond_with_car(
+    source: &Arc<dyn Source>,
+    root: WideCid,
+    names: &[&str],
+    dag_scope: DagScope,
+    dups: bool,
+    headers: &HeaderMap,
+) -> Result<(Response, Vec<Cid>), HttpError> {
+    let tag = car_etag(root, names, dag_scope, dups);
     if is_not_modified(headers, &tag, None) {
         return Ok((not_modified(&tag), vec![root.narrow()]));
     }
@@ -65,29 +89,46 @@ pub(super) async fn dag(
     let path = resolve(&**source, root, names).await?;
     let id = path.cid;
     let roots = path.roots.clone();
-    let bytes = match part {
-        Some(part) => bytes_of(part, &id, &path.data)?,
+    let bytes = match dag_scope.entity_bytes {
+        Some(entity_bytes) => file_range(entity_bytes, &id, &path.data)?,
         None => None,
     };
-    if bytes.as_ref().is_some_and(Range::is_empty) {
-        scope = Scope::Block;
-    }
+    let wants_no_bytes = bytes.as_ref().is_some_and(Range::is_empty);
+    let scope = if wants_no_bytes { Scope::Block } else { dag_scope.scope };
 
     let car_root = if names.is_empty() { root } else { id.into() };
     let mut response = car(source, car_root, path, Selection { scope, bytes, dups });
 
-    let kind = if dups {
+    let media_type = if dups {
         "application/vnd.ipld.car; version=1; order=dfs; dups=y"
     } else {
         "application/vnd.ipld.car; version=1; order=dfs; dups=n"
     };
-    set_block_headers(&mut response, &format!("{id}.car"), kind, &tag)?;
+    set_block_headers(&mut response, &format!("{id}.car"), media_type, &tag)?;
     response.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("none"));
     Ok((response, roots))
 }
 
-/// Resolves `entity-bytes` against a file. Returns `None` for other nodes, which are sent whole.
-fn bytes_of(part: EntityBytes, id: &Cid, data: &Bytes) -> Result<Option<Range<u64>>, HttpError> {
+/// Returns the entity tag of a CAR. It is weak because different CARs can encode the same DAG.
+fn car_etag(root: WideCid, names: &[&str], dag_scope: DagScope, dups: bool) -> String {
+    let DagScope { scope, entity_bytes } = dag_scope;
+    let path_hash = xxh3_64(names.join("/").as_bytes());
+    let range_suffix = match entity_bytes {
+        Some(EntityBytes { from, to: Some(to) }) => format!(".{from}:{to}"),
+        Some(EntityBytes { from, to: None }) => format!(".{from}:*"),
+        None => String::new(),
+    };
+    let dups_suffix = if dups { ".dups" } else { "" };
+    format!("W/\"{root}.{path_hash:x}.car.{scope:?}{range_suffix}{dups_suffix}\"")
+}
+
+/// Converts `entity_bytes` to offsets in the file whose root block is `data`. Returns `None` for a
+/// node that is not a file, to which the parameter does not apply.
+fn file_range(
+    entity_bytes: EntityBytes,
+    id: &Cid,
+    data: &Bytes,
+) -> Result<Option<Range<u64>>, HttpError> {
     let len = match parse_node(id, data) {
         Ok(Node::Raw(data)) => data.len() as u64,
         Ok(Node::File { size, .. }) => size,
@@ -95,24 +136,29 @@ fn bytes_of(part: EntityBytes, id: &Cid, data: &Bytes) -> Result<Option<Range<u6
     };
     let out_of_range =
         || invalid(format!("entity-bytes is out of range: the file has {len} bytes"));
-    part.of(len).map(Some).ok_or_else(out_of_range)
+    entity_bytes.resolve(len).map(Some).ok_or_else(out_of_range)
 }
 
 /// Responds with a block, or with the requested range of it.
-async fn raw(source: &dyn Source, id: &Cid, headers: &HeaderMap, tag: &str) -> HttpResult {
-    let wants_part =
+async fn block_or_range(
+    source: &dyn Source,
+    id: &Cid,
+    headers: &HeaderMap,
+    tag: &str,
+) -> HttpResult {
+    let wants_range =
         headers.contains_key(axum::http::header::RANGE) && if_range_matches(headers, tag);
-    if !wants_part || inline_block(id).is_some() {
+    if !wants_range || inline_block(id).is_some() {
         let mut response = block(source, id).await?.into_response();
         response.headers_mut().insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
         return Ok(response);
     }
 
     let len = source.len(id).await?;
-    let part = match requested_range(headers, len, tag) {
+    let data = match requested_range(headers, len, tag) {
         Ok(Some(range)) => source.part(id, range).await?,
         Ok(None) => block(source, id).await?,
         Err(refused) => return Ok(refused),
     };
-    Ok(ranged_response(headers, len, tag, |_| Body::from(part)))
+    Ok(ranged_response(headers, len, tag, |_| Body::from(data)))
 }

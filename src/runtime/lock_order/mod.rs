@@ -61,7 +61,7 @@ thread_local! {
 pub(crate) struct Ordered<G> {
     guard: G,
     rank: &'static Rank,
-    /// It must be dropped on the thread that has recorded it.
+    /// Makes the guard `!Send`, because it must be dropped on the thread that recorded its rank.
     not_send: PhantomData<*const ()>,
 }
 

@@ -1,7 +1,8 @@
 //! Gives a file on another filesystem its saved owner, mode, extended attributes and times.
 //!
-//! The file is named by a descriptor, so that a link cannot redirect the changes. Their order lets
-//! in nobody, at any moment, whom both the present and the saved permissions keep out.
+//! The file is named by a descriptor, so that a symbolic link cannot redirect the changes. They are
+//! made in an order that never grants access to a user whom both the current and the saved
+//! permissions exclude.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -35,6 +36,7 @@ impl std::fmt::Display for Refusal {
     }
 }
 
+/// The attributes that a file had when it was saved.
 pub(crate) struct SavedAttributes {
     pub uid: u32,
     pub gid: u32,
@@ -80,7 +82,8 @@ impl SavedAttributes {
         self.xattrs.iter().find(|(name, _)| name == acl::ACCESS).map(|(_, value)| &value[..])
     }
 
-    /// Takes from an existing file or directory the permissions that it is not going to have.
+    /// Removes from an existing file or directory the permissions that the saved attributes do not
+    /// grant.
     pub fn restrict(&self, file: impl AsFd) -> io::Result<()> {
         let path = &descriptor_path(&file);
         let metadata = fs::metadata(path)?;
@@ -98,8 +101,9 @@ impl SavedAttributes {
         }
     }
 
-    /// Sets everything, and removes the ACLs that were not saved. Where the group or the ACL cannot
-    /// be set, the mode grants only what everybody had.
+    /// Sets all attributes, removes the ACLs that were not saved, and returns the attributes that
+    /// could not be set. If the group or the ACL cannot be set, the mode grants only what every
+    /// user had.
     pub fn apply(&self, file: impl AsFd) -> Vec<Refusal> {
         let path = &descriptor_path(&file);
         let mut refusals = Vec::new();

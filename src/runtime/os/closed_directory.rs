@@ -9,14 +9,17 @@ use std::path::Path;
 
 use super::directory::{Directory, descriptor_path};
 
-/// The owner's right to list, and every right of the other users.
+/// The mode bits that a closed directory lacks: the owner's right to list it, and all rights of the
+/// group and of others.
 const OPENING_BITS: u32 = 0o477;
 
+/// Returns whether a directory's mode lets nobody but root list it.
 pub(crate) fn is_closed(directory: &Metadata) -> bool {
     directory.mode() & OPENING_BITS == 0
 }
 
-/// Lets the owner use a closed directory until this is dropped, also if it is mounted over meanwhile.
+/// A guard that gives the owner access to a closed directory. Dropping it restores the mode, even
+/// if something has been mounted over the directory meanwhile.
 pub(crate) struct Reopened {
     /// The directory with its closed mode. `None` if nothing was changed.
     closed: Option<(File, Permissions)>,
@@ -27,7 +30,8 @@ impl Reopened {
         Self::new(&Directory::open(path)?)
     }
 
-    /// Changes nothing for root, who needs no permission.
+    /// Reopens `directory` if it is closed and belongs to this user. Changes nothing for root, who
+    /// needs no permission.
     pub fn new(directory: &Directory) -> io::Result<Self> {
         let path = descriptor_path(directory);
         let user = rustix::process::geteuid();

@@ -6,7 +6,8 @@ use std::process::{Command, Stdio};
 
 const SERVICE: &str = "org.freedesktop.Notifications";
 const OBJECT: &str = "/org/freedesktop/Notifications";
-/// The application, a notification to replace, the icon, summary, body, actions, hints and timeout.
+/// The D-Bus signature of the `Notify` call. Its arguments are the application, a notification to
+/// replace, the icon, summary, body, actions, hints and timeout.
 const SIGNATURE: &str = "susssasa{sv}i";
 
 /// Returns whether this process was started in a session with a message bus.

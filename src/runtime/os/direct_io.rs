@@ -8,11 +8,11 @@ use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
 
 use crate::runtime::buffers::ALIGNMENT;
 
-/// Less is not worth waiting for the device.
+/// Smaller writes use the page cache, because they are not worth a wait for the device.
 const MIN_BYTES: usize = 512 << 10;
 
-/// Writes `data` to the start of a file. Where its alignment and the filesystem allow, that needs
-/// neither a copy nor fresh pages. The caller must still sync the file.
+/// Writes `data` to the start of a file. Uses direct I/O if the data's alignment and the filesystem
+/// allow it, which saves a copy into fresh cache pages. The caller must still sync the file.
 pub(crate) fn write_direct(file: &File, data: &[u8]) -> io::Result<()> {
     let (pages, tail) = data.split_at(data.len() / ALIGNMENT * ALIGNMENT);
     if data.len() < MIN_BYTES || !data.as_ptr().addr().is_multiple_of(ALIGNMENT) {

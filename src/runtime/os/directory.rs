@@ -18,8 +18,11 @@ use rustix::process::geteuid;
 
 use crate::types::printable;
 
+/// Flags that open an entry of any type, without following a symbolic link.
 const ENTRY: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+/// Flags that open a directory, without following a symbolic link.
 const DIRECTORY: OFlags = ENTRY.union(OFlags::DIRECTORY);
+/// Flags that open a directory, or a symbolic link to one.
 const FOLLOWING: OFlags = DIRECTORY.difference(OFlags::NOFOLLOW);
 /// The kernel's limit on the links in one path.
 const MAX_LINKS: u32 = 40;
@@ -46,7 +49,8 @@ pub(crate) fn is_replaceable(path: &Path) -> bool {
     is_unknown || walk.is_replaceable == Some(true)
 }
 
-/// An open directory. Its paths lead through `/proc`, and are valid while it exists.
+/// An open directory. The paths that its methods return lead through `/proc/self/fd`, and are valid
+/// only until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct Directory(OwnedFd);
 
@@ -128,25 +132,30 @@ impl Directory {
         Ok(directory)
     }
 
+    /// Returns a path to the entry `name` that leads through this directory's descriptor.
     pub fn entry(&self, name: impl AsRef<Path>) -> PathBuf {
         descriptor_path(self).join(name)
     }
 
+    /// Returns a path to this directory that leads through its descriptor.
     pub fn itself(&self) -> PathBuf {
         self.entry("")
     }
 
-    /// Returns its present path, without links.
+    /// Returns the directory's current path, without symbolic links.
     pub fn canonical_path(&self) -> io::Result<PathBuf> {
         fs::read_link(descriptor_path(self))
     }
 }
 
-/// Resolves a path for root, one name at a time.
+/// Resolves a path one component at a time, so that each symbolic link can be checked before the
+/// root user follows it.
 struct Walk {
-    /// `None` if the caller does not ask. The directories are then not examined, which on a FUSE
-    /// mount would be a request to its daemon.
+    /// Whether a user other than root can replace one of the components so far. It is `None` if the
+    /// caller does not need to know, which saves a request to the daemon for each directory in a
+    /// FUSE mount.
     is_replaceable: Option<bool>,
+    /// The number of symbolic links followed so far.
     links: u32,
 }
 
@@ -171,6 +180,8 @@ impl Walk {
         Ok(directory)
     }
 
+    /// Follows the symbolic link `name`. Fails if a user other than root owns the link but not its
+    /// target.
     fn follow(&mut self, directory: OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
         let link = openat(&directory, name, ENTRY, Mode::empty())?;
         let stat = fstat(&link)?;

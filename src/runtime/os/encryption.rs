@@ -10,7 +10,7 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, major, minor};
 
 use super::mounts::Mount;
 
-/// Filesystem types, each with the name of its product.
+/// The types of encrypting filesystems that run on top of another, each with its product name.
 const STACKED: [(&str, &str); 5] = [
     ("ecryptfs", "eCryptfs"),
     ("fuse.cryfs", "CryFS"),
@@ -19,13 +19,15 @@ const STACKED: [(&str, &str); 5] = [
     ("fuse.securefs", "securefs"),
 ];
 
-/// Returns whether fscrypt encrypts a directory. A last link is not followed.
+/// Returns whether fscrypt encrypts a directory. A symbolic link at the end of the path is not
+/// followed.
 pub(crate) fn has_fscrypt(directory: &Path) -> io::Result<bool> {
     let found = rustix::fs::statx(CWD, directory, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())?;
     Ok(found.stx_attributes.contains(StatxAttributes::ENCRYPTED))
 }
 
-/// Returns what encrypts the new files of an existing directory.
+/// Returns the name of the software that encrypts new files in an existing directory, or `None` if
+/// none is detected.
 pub(crate) fn encryption_of(directory: &Path) -> io::Result<Option<&'static str>> {
     let directory = directory.canonicalize()?;
     if has_fscrypt(&directory)? {
@@ -47,8 +49,8 @@ pub(crate) fn encryption_of(directory: &Path) -> io::Result<Option<&'static str>
     Ok(is_encrypted.then_some("dm-crypt"))
 }
 
-/// Takes a block device's entry in sysfs. A logical volume or an array is encrypted if all of its
-/// members are.
+/// Returns whether dm-crypt encrypts the block device whose sysfs directory is `entry`. A logical
+/// volume or an array is encrypted if all of its members are.
 fn has_dm_crypt(entry: &Path) -> bool {
     let uuid = fs::read_to_string(entry.join("dm/uuid")).unwrap_or_default();
     if let Some(format) = uuid.strip_prefix("CRYPT-") {

@@ -13,16 +13,17 @@ use std::path::{Path, PathBuf};
 
 use super::mounts::Mount;
 
-/// Filesystems stacked deeper than this refer to themselves, through a path of another namespace.
+/// The maximum depth of stacked filesystems. A deeper stack is a cycle, caused by a path from
+/// another mount namespace.
 const MAX_DEPTH: u32 = 8;
 
 /// Where a filesystem keeps its data.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Medium {
-    /// Names such as `sda`; none if the data is in memory. A filesystem whose disks are unknown counts
-    /// as a disk of its own.
+    /// The names of the disks, such as `sda`. The set is empty if the data is in memory. A
+    /// filesystem whose disks are unknown counts as a disk of its own.
     pub disks: BTreeSet<String>,
-    /// The type of such a filesystem.
+    /// The type of the filesystem, if its disks are unknown.
     pub opaque: Option<String>,
 }
 
@@ -54,6 +55,7 @@ impl Medium {
     }
 }
 
+/// A search through the mount table and sysfs, from a filesystem down to its disks.
 #[derive(Clone, Copy)]
 struct Search<'s> {
     sysfs: &'s Path,
@@ -100,7 +102,8 @@ impl Search<'_> {
         Some(Self { depth: self.depth + 1, ..self }.filesystem(&device, path))
     }
 
-    /// The mount table names only one of the devices of a btrfs filesystem.
+    /// Returns the medium of all devices of a btrfs filesystem. The mount table names only one of
+    /// them, `source`.
     fn btrfs(self, source: &Path) -> Option<Medium> {
         let source = source.canonicalize().unwrap_or_else(|_| source.to_owned());
         let name = source.file_name()?;
@@ -140,7 +143,8 @@ fn entries(directory: &Path) -> Vec<PathBuf> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
-/// The namespaces `nvme0n1` and `nvme0n2` are parts of one drive, which is named after the first.
+/// Returns the name of the drive that holds a block device. The namespaces `nvme0n1` and `nvme0n2`
+/// are parts of one drive, which is named after the first.
 fn drive_of(name: String) -> String {
     match name.strip_prefix("nvme").and_then(|rest| rest.split_once('n')) {
         Some((controller, _)) => format!("nvme{controller}n1"),

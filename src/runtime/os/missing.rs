@@ -2,7 +2,7 @@
 
 use std::io;
 
-/// Turns "no such file" into `None`. Every other error stays one.
+/// Maps "no such file" to `Ok(None)`, and passes every other error on.
 pub(crate) fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

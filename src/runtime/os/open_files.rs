@@ -14,6 +14,7 @@ use crate::types::printable;
 /// The most uses that a scan returns, apart from those for writing.
 const MAX_USES: usize = 4096;
 
+/// The way in which a process uses a file or directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum UseKind {
     /// Open for writing, or in a shared mapping that is writable.
@@ -46,6 +47,7 @@ impl fmt::Display for FileUse {
     }
 }
 
+/// A running process, with its directory in `/proc`.
 struct Process {
     pid: u32,
     dir: PathBuf,

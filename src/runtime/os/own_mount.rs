@@ -25,12 +25,14 @@ const COPY_BYTES: usize = 1 << 20;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Leads to the thread that starts a thread for each job. Those inherit its table.
+/// The channel to the starter thread, which has the separate descriptor table. It spawns a thread
+/// for each job, and those threads inherit its table.
 static STARTER: Mutex<Option<SyncSender<Job>>> = Mutex::new(None);
 
-/// Gives this thread a table with only the standard streams. Before Linux 5.9 it keeps the shared one.
+/// Gives this thread a descriptor table of its own that holds only the standard streams. Before
+/// Linux 5.9, the thread keeps the shared table.
 #[expect(unsafe_code, reason = "neither rustix nor nix wraps close_range")]
-fn leave_descriptor_table() {
+fn unshare_descriptor_table() {
     // SAFETY: The call closes descriptors only in this thread's new table. This thread and those that
     // it starts run only the jobs of this module, which use no descriptor of another thread.
     let result =
@@ -41,6 +43,7 @@ fn leave_descriptor_table() {
     }
 }
 
+/// Returns the channel to the starter thread, and spawns that thread on first use.
 fn starter() -> io::Result<SyncSender<Job>> {
     let mut known = STARTER.lock();
     if let Some(sender) = &*known {
@@ -49,7 +52,7 @@ fn starter() -> io::Result<SyncSender<Job>> {
 
     let (sender, jobs) = sync_channel::<Job>(0);
     Worker::new("cairn-outside").run(move || {
-        leave_descriptor_table();
+        unshare_descriptor_table();
         for job in jobs {
             if let Err(error) = Worker::new("cairn-call").run(job) {
                 tracing::warn!(%error, "cannot start a thread for a call to the mount");
@@ -63,10 +66,12 @@ fn no_thread() -> io::Error {
     io::Error::other("cannot start a thread")
 }
 
+/// Runs `job` on a thread with the separate descriptor table, without waiting for it.
 fn start(job: impl FnOnce() + Send + 'static) -> io::Result<()> {
     starter()?.send(Box::new(job)).map_err(|_| no_thread())
 }
 
+/// Like [`start`], but waits for the job's result.
 fn call<T: Send + 'static>(job: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
     let (sender, receiver) = sync_channel(1);
     // The receiver outlives the job.
@@ -74,8 +79,8 @@ fn call<T: Send + 'static>(job: impl FnOnce() -> io::Result<T> + Send + 'static)
     receiver.recv().map_err(|_| no_thread())?
 }
 
-/// Separates the tables now. That flushes the files which are open, so a daemon does it before it has
-/// any on a backend that may hang.
+/// Creates the separate descriptor table now instead of on first use. Creating it flushes every
+/// open file, so a daemon calls this before it opens files on a backend that may hang.
 pub(crate) fn prepare() -> io::Result<()> {
     call(|| Ok(()))
 }
@@ -132,10 +137,11 @@ pub(crate) fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     call(move || std::fs::read(path))
 }
 
-/// Copies between a file in a mount and a pipe whose other end the mount's daemon has.
+/// Copies between a file in a mount and a pipe whose other end belongs to the mount's daemon.
 ///
-/// `io::copy` would splice, which locks the pipe while it waits for the mount. A daemon that is killed
-/// while it waits for that lock can never exit. Trait objects keep it from seeing the descriptors.
+/// Given descriptors, `io::copy` would use `splice`, which locks the pipe while it waits for the
+/// mount. A daemon that is killed while it waits for that lock can never exit. The trait objects
+/// hide the descriptors from `io::copy`.
 pub(crate) fn copy_through_memory(from: &mut dyn Read, to: &mut dyn Write) -> io::Result<u64> {
     io::copy(&mut BufReader::with_capacity(COPY_BYTES, from), to)
 }
@@ -143,12 +149,14 @@ pub(crate) fn copy_through_memory(from: &mut dyn Read, to: &mut dyn Write) -> io
 /// Finds out whether a mount serves requests, with at most one request under way.
 #[derive(Default)]
 pub(crate) struct MountProbe {
-    /// Is triggered when the latest request has returned.
+    /// A signal that is triggered when the latest `statfs` has returned.
     returned: Mutex<Option<Shutdown>>,
 }
 
 impl MountProbe {
-    /// Returns whether a `statfs`, which no cache answers and no backend delays, returns in time.
+    /// Returns whether the mount replies to `statfs` within `timeout`. The kernel does not cache
+    /// that call, and no backend can delay it. If an earlier call is still pending, waits for that
+    /// one.
     pub fn responds(&self, mountpoint: &Path, timeout: Duration) -> io::Result<bool> {
         let mut latest = self.returned.lock();
         let returned = match latest.clone() {
@@ -171,7 +179,7 @@ impl MountProbe {
     }
 }
 
-/// Also ends the wait for a job that could not start.
+/// Triggers its signal when dropped, which happens even if the job that owns it never runs.
 struct TriggerOnDrop(Shutdown);
 
 impl Drop for TriggerOnDrop {

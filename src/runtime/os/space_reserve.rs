@@ -9,6 +9,7 @@ use rustix::fs::FallocateFlags;
 
 use super::disk_space::DiskSpace;
 
+/// A file at `path` that reserves `bytes` of disk space.
 pub(crate) struct SpaceReserve {
     pub path: PathBuf,
     pub bytes: u64,
@@ -46,6 +47,7 @@ impl SpaceReserve {
         true
     }
 
+    /// Frees the reserve if [`Self::is_disk_full`].
     pub fn release_if_full(&self) {
         if self.is_disk_full() {
             self.release();

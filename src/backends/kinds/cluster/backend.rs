@@ -32,6 +32,7 @@ const MIN_VERSION: (u64, u64) = (1, 0);
 /// Timeout for discovering the cluster and its Kubo nodes.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// The identity that a cluster peer reports for itself.
 #[derive(Debug, Default, Deserialize)]
 struct Identity {
     #[serde(default)]

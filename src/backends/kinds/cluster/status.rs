@@ -108,7 +108,7 @@ impl StatusLine {
 
 impl PinStatus {
     /// Keeps only the report of `peer`, if one is given.
-    fn of(mut self, peer: Option<&str>) -> Self {
+    fn restricted_to(mut self, peer: Option<&str>) -> Self {
         if let Some(peer) = peer {
             self.peers.retain(|report| report.id == peer);
         }
@@ -198,7 +198,7 @@ impl ClusterBackend {
             if let Ok(id) = line.cid.parse::<Cid>()
                 && pending.remove(&id)
             {
-                statuses.push((id, line.into_status().of(self.peer.as_deref())));
+                statuses.push((id, line.into_status().restricted_to(self.peer.as_deref())));
             }
         }
         if pending.is_empty() { Ok(statuses) } else { Err(self.no_status_error(pending.len())) }

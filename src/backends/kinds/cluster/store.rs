@@ -61,7 +61,7 @@ impl ClusterBackend {
             let mut seen = HashSet::new();
             let distinct: Vec<&Block> =
                 generation.into_iter().filter(|block| seen.insert(block.cid)).collect();
-            let due = self.due(&distinct).await?;
+            let due = self.needing_upload(&distinct).await?;
             if due.is_empty() {
                 continue;
             }
@@ -76,7 +76,7 @@ impl ClusterBackend {
     }
 
     /// Returns the blocks that need uploading: too few peers have them, or a replica is damaged.
-    async fn due<'b>(&self, blocks: &[&'b Block]) -> Result<Vec<&'b Block>> {
+    async fn needing_upload<'b>(&self, blocks: &[&'b Block]) -> Result<Vec<&'b Block>> {
         let holders = self.holders_of(blocks.iter().map(|block| &block.cid))?;
         let statuses = self.statuses(&holders).await?;
         let no_status = PinStatus::default();

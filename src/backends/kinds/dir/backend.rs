@@ -25,8 +25,8 @@ use crate::types::{Block, Cid};
 /// Reason reported when the backend is read-only without being configured that way.
 const MOUNTED_READ_ONLY: &str = "its filesystem is mounted read-only";
 
-/// Returns the space in which a full disk can record a newer whole state, so that the data of the
-/// older one can be deleted.
+/// Returns the disk space that is reserved for checkpoints. It lets a full disk record a newer
+/// checkpoint, after which the data of the older one can be deleted.
 fn checkpoint_reserve(blocks: &Blocks) -> SpaceReserve {
     let path = blocks.root_dir.path.join("reserve-checkpoint");
     SpaceReserve { path, bytes: 8 << 20, margin_bytes: 32 << 20 }
@@ -263,7 +263,7 @@ impl Backend for DirBackend {
             let DiskSpace { capacity: size, available: free } =
                 DiskSpace::under(&blocks.root_dir.blocks)
                     .map_err(|errno| blocks.root_dir.fail("query the free space of", errno))?;
-            let used = blocks.used(blocks.counter.known());
+            let used = blocks.used(blocks.counter.used_bytes());
             let left = |limit: u64| used.map(|used| limit.saturating_sub(used).min(free));
             Ok(Usage {
                 used_bytes: used,

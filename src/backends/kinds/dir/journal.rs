@@ -1,5 +1,7 @@
-//! The journal of a directory backend. A segment is opened by name for each write, so that nothing
-//! is acknowledged from a file that was removed.
+//! The journal of a directory backend, with one file per segment in `journal/`.
+//!
+//! A segment is opened by name for each write, so that no write is acknowledged after its file was
+//! removed.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -18,7 +20,8 @@ use crate::backends::error::Result;
 use crate::backends::journal::{FOLDER, JournalMode, JournalStore};
 use crate::runtime::failpoint;
 
-/// A larger write puts a segment into large folios, which every append and flush would then walk.
+/// The maximum size of one write call. After a larger write, the kernel caches the segment in large
+/// folios, which every append and flush would then have to walk.
 const WRITE_BYTES: usize = 32 << 10;
 const SECTOR_BYTES: usize = 4096;
 
@@ -95,7 +98,8 @@ fn read(root: &Root, name: &str, len: u64) -> Result<Option<Bytes>, Errno> {
     }
 }
 
-/// Reads a segment with bad sectors. They read as damage, and not as zeros, which end a segment.
+/// Reads a segment that has bad sectors. Each bad sector is returned as damaged data rather than as
+/// zeros, because zeros would mark the end of the segment.
 fn read_by_sector(root: &Root, file: &File, len: u64) -> Result<Bytes, Errno> {
     let stored = file.metadata().map_err(|error| errno_of(&error))?.len();
     let mut data = vec![0; len.min(stored) as usize];
@@ -123,7 +127,8 @@ fn list(root: &Root) -> Result<Vec<(String, u64)>, Errno> {
     Ok(found)
 }
 
-/// Not synced: a segment that returns after a crash is obsolete, and is deleted again.
+/// Deletes segments without syncing the directory. A segment that reappears after a crash is
+/// obsolete, and is deleted again.
 fn delete(root: &Root, names: &[String]) -> Result<(), Errno> {
     let Some(dir) = folder(root)? else { return Ok(()) };
     let unlink = |name| optional(rustix::fs::unlinkat(&dir, name, AtFlags::empty())).map(drop);

@@ -1,5 +1,8 @@
 //! The pack store of a directory backend. Packs are stored as `packs/<name>`, and the head is
 //! updated under a file lock.
+//!
+//! A pack is a file that holds many small blocks. The *head* is the one mutable file of the pack
+//! layout, and records deletions.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -37,9 +40,11 @@ pub(crate) struct Packs {
     threads: Arc<Semaphore>,
 }
 
+/// The open `packs` directory, with the blocking operations on it.
 struct Folder {
     blocks: Arc<Blocks>,
     dir: OwnedFd,
+    /// The device and inode number of `dir`.
     identity: (u64, u64),
     writable: bool,
     /// Packs whose directory sync failed. They may not be durable, so they are reported as absent.
@@ -175,8 +180,8 @@ impl Folder {
         buffers::filled(size, |buf| file.read_exact_at(buf, start)).map(Some).map_err(fail)
     }
 
-    /// Returns the head. One in a bad sector has no bytes, so that it can be replaced like any other
-    /// damaged one.
+    /// Returns the head. A head in a bad sector is returned as empty, so that it can be replaced
+    /// like any other damaged head.
     fn read_head(&self) -> Result<Option<Bytes>> {
         match self.read(HEAD, None) {
             Err(error) if error.kind == ErrorKind::Corrupt => Ok(Some(Bytes::new())),

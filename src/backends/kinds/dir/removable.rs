@@ -32,12 +32,14 @@ const DISK_DIGITS: usize = 8;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Removable {
     pub max_away: Duration,
-    /// Whether it gets every file, which it does without `complete=0`.
+    /// Whether the disk receives a copy of every file. That is the default, unless the URL has
+    /// `complete=0`.
     pub is_complete: bool,
 }
 
 impl Removable {
-    /// Reads a URL that was validated when it was added.
+    /// Reads the settings from a URL that was validated when it was added. Returns `None` if the
+    /// backend is not removable.
     pub fn of(url: &str) -> Option<Self> {
         let options = UrlOptions::of(url);
         options.removable.then(|| Self {
@@ -47,7 +49,8 @@ impl Removable {
     }
 }
 
-/// Returns the `disk=` of a directory's URL. A program's own kind may use that key otherwise.
+/// Returns the value of `disk=` if `url` names a directory. A custom backend kind may use that key
+/// for something else.
 pub(crate) fn pinned_disk(url: &str) -> Option<String> {
     let is_directory = ["file:", "car:", "parquet:"].iter().any(|scheme| url.starts_with(scheme));
     if is_directory { UrlOptions::of(url).disk } else { None }

@@ -32,7 +32,7 @@ pub(super) struct Root {
     pub path: PathBuf,
     pub id: Uuid,
     pub device: u64,
-    /// The filesystem is on this host, so its lookups are never stale.
+    /// Whether the filesystem is on this host, so that its lookups are never stale.
     pub is_local: bool,
     pub dir: OwnedFd,
     pub blocks: OwnedFd,
@@ -40,10 +40,11 @@ pub(super) struct Root {
     pub sync: Syncer,
     tmp: OwnedFd,
     identity_at_open: (u64, u64),
-    /// `None` for a read-only copy without the folder.
+    /// The [`identity`] of `blocks` at open, or `None` for a read-only copy without that folder.
     blocks_identity: Option<(u64, u64)>,
 }
 
+/// Returns the device and inode number, which together identify a file.
 pub(super) fn identity(stat: &Stat) -> (u64, u64) {
     (stat.st_dev, stat.st_ino)
 }

@@ -74,8 +74,8 @@ fn try_calls(path: &Path, tmp: &OwnedFd, names: &[String; 2]) -> Result<(), Back
     }
 }
 
-/// Returns whether one directory can hold a file for each of a user's photos. FAT and exFAT search a
-/// directory from its start, and one of FAT32 is full at about 9,000 packs.
+/// Returns whether the filesystem copes with very many files in one directory. FAT and exFAT do
+/// not: they search a directory linearly, and a FAT32 directory is full at about 9,000 packs.
 pub(super) fn allows_large_directories(dir: &OwnedFd) -> bool {
     const FAT: u32 = 0x4d44;
     const EXFAT: u32 = 0x2011_bab0;

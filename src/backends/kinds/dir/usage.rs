@@ -20,12 +20,14 @@ pub(super) struct Counter {
     ended: Condvar,
 }
 
+/// The shards whose files are included in the total.
 #[derive(Default)]
 struct CountedShards {
     is_complete: bool,
     shards: HashSet<String>,
 }
 
+/// The state of the background scan.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Outcome {
     #[default]
@@ -105,7 +107,7 @@ impl Counter {
     }
 
     /// Returns the total in bytes, or `None` if the scan has not completed.
-    pub(super) fn known(&self) -> Option<u64> {
+    pub(super) fn used_bytes(&self) -> Option<u64> {
         (*self.outcome.lock() == Outcome::Known).then(|| self.used.load(Ordering::Relaxed))
     }
 

@@ -1,4 +1,7 @@
 //! Combines concurrent requests into one transaction, because each transaction costs a fee.
+//!
+//! There is no background task. Each caller queues its item and then takes its turn to send a batch
+//! from the queue, until some batch has included its own item.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -12,13 +15,17 @@ use crate::backends::error::{BackendError, ErrorKind, Result};
 const MAX_DELAY: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-type Waiting<T, R> = (T, oneshot::Sender<Result<R>>);
+/// An item, with the channel on which its caller receives the result of the batch.
+type QueuedItem<T, R> = (T, oneshot::Sender<Result<R>>);
 
-/// Its queue has one entry for each call in progress.
+/// Collects items of type `T` into batches. All items of a batch share one result of type `R`.
 pub(super) struct Batcher<T, R> {
     max_items: usize,
+    /// The number of live [`Announcement`]s.
     preparing: AtomicUsize,
-    queue: Mutex<Vec<Waiting<T, R>>>,
+    /// One entry for each call whose item has not been sent.
+    queue: Mutex<Vec<QueuedItem<T, R>>>,
+    /// Held by the caller whose turn it is to send.
     sending: tokio::sync::Mutex<()>,
 }
 
@@ -43,12 +50,15 @@ impl<T: Copy + Ord, R: Clone> Batcher<T, R> {
         }
     }
 
+    /// Announces that an item is about to be submitted. Until the guard is dropped, a batch that is
+    /// not full waits for up to [`MAX_DELAY`].
     pub fn announce(&self) -> Announcement<'_> {
         self.preparing.fetch_add(1, Ordering::AcqRel);
         Announcement(&self.preparing)
     }
 
-    /// Returns the result of the batch that `item` became part of. Any caller's `send` may send it.
+    /// Queues `item` and returns the result of the batch that includes it. That batch may be sent
+    /// by another caller's `send`, so all callers must pass equivalent functions.
     pub async fn submit<F: Future<Output = Result<R>>>(
         &self,
         item: T,
@@ -69,6 +79,7 @@ impl<T: Copy + Ord, R: Clone> Batcher<T, R> {
         }
     }
 
+    /// Waits for the announced items, sends one batch without duplicates, and passes on its result.
     async fn send_next<F: Future<Output = Result<R>>>(&self, send: &impl Fn(Vec<T>) -> F) {
         let start = Instant::now();
         let is_ready = || {

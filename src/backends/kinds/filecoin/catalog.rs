@@ -1,5 +1,9 @@
-//! [`Catalog`]: the pieces of a data set as the chain lists them, and the key of each. It makes no
-//! requests.
+//! [`Catalog`]: a local index from object keys to the pieces that store them.
+//!
+//! The chain lists the pieces of a data set by ID and CID, but an object's key is only in the
+//! header of its piece. The catalog combines both, and tracks the transactions that the chain does
+//! not show yet. It makes no requests itself: `data_set` fetches the listings and headers, and
+//! records them here.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::path::PathBuf;
@@ -20,8 +24,9 @@ const SMALL_PIECES_CACHED: usize = 1024;
 /// A transaction that is neither confirmed nor rejected after this time is sent again.
 const SUBMISSION_TTL: Duration = Duration::from_mins(20);
 
-/// A transaction that adds a piece.
+/// A transaction that adds a piece, from its request until the chain lists the piece.
 pub(super) struct Submission {
+    /// The path at which the provider reports the transaction's status.
     pub status_path: String,
     /// The lowest ID that the new piece can have. An older piece may have the same CID.
     pub first_id: u64,
@@ -29,48 +34,58 @@ pub(super) struct Submission {
     pub is_confirmed: AtomicBool,
 }
 
+/// What this process knows about a data set. Pieces are identified by their ID on the chain, which
+/// rises with each piece that is added.
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct CatalogState {
+    /// The data set's ID, once it has been found on the chain.
     pub data_set: Option<u64>,
     /// The status path of the data set's creation, until the provider has registered it.
     pub creation: Option<String>,
     /// The ID after the last piece that was listed.
     pub next_id: u64,
-    /// When the last update and the last full listing started.
+    /// When the last update from the chain started.
     pub updated: Option<Instant>,
+    /// When the last full listing started.
     pub listed: Option<Instant>,
     /// The active pieces whose removal is not scheduled.
     pieces: BTreeMap<u64, Cid>,
-    scheduled: HashSet<u64>,
+    /// The pieces whose removal the chain has scheduled.
+    scheduled_removals: HashSet<u64>,
     /// The pieces that this process has asked the provider to remove, and when.
     removing: HashMap<u64, Instant>,
+    /// The object key in the header of each piece.
     keys: HashMap<Cid, String>,
-    unsaved: usize,
+    /// The number of keys recorded since the cache file was written.
+    unsaved_keys: usize,
     /// The pieces whose header the provider does not serve intact.
     pub unreadable: HashSet<Cid>,
-    /// The pieces whose key is not known yet.
-    unnamed: BTreeSet<u64>,
+    /// The pieces that are not in `objects` yet.
+    unindexed: BTreeSet<u64>,
+    /// The IDs of the pieces of each key. The highest one holds the current value.
     objects: BTreeMap<String, BTreeSet<u64>>,
+    /// The unconfirmed transactions, by the piece that they add.
     submissions: HashMap<Cid, Arc<Submission>>,
 }
 
-impl State {
-    /// Applies a listing that started at ID `start`. One from 0 replaces what was known.
-    pub fn update(&mut self, start: u64, listed: &[(u64, Cid)], scheduled: Vec<u64>) {
+impl CatalogState {
+    /// Applies a listing of the pieces from ID `start` on, and confirms the submissions whose
+    /// pieces it contains. A listing from 0 is complete, and replaces the earlier ones.
+    pub fn update(&mut self, start: u64, listed: &[(u64, Cid)], scheduled_removals: Vec<u64>) {
         if start == 0 {
             let (ids, cids): (HashSet<u64>, HashSet<Cid>) = listed.iter().copied().unzip();
-            self.scheduled.retain(|id| ids.contains(id));
+            self.scheduled_removals.retain(|id| ids.contains(id));
             self.removing.retain(|id, _| ids.contains(id));
             self.keys.retain(|cid, _| cids.contains(cid) || self.submissions.contains_key(cid));
             self.pieces.clear();
             self.objects.clear();
-            self.unnamed.clear();
+            self.unindexed.clear();
             self.unreadable.clear();
         }
 
         self.next_id = listed.last().map_or(start, |(id, _)| id.saturating_add(1));
-        for id in scheduled {
-            self.scheduled.insert(id);
+        for id in scheduled_removals {
+            self.scheduled_removals.insert(id);
             self.forget(id);
         }
 
@@ -80,16 +95,16 @@ impl State {
             {
                 submission.is_confirmed.store(true, Ordering::Release);
             }
-            if !self.scheduled.contains(&id) {
+            if !self.scheduled_removals.contains(&id) {
                 self.pieces.insert(id, cid);
-                self.unnamed.insert(id);
+                self.unindexed.insert(id);
             }
         }
         self.submissions.retain(|_, submission| submission.sent.elapsed() < SUBMISSION_TTL);
     }
 
     fn forget(&mut self, id: u64) {
-        self.unnamed.remove(&id);
+        self.unindexed.remove(&id);
         self.removing.remove(&id);
         let Some(key) = self.pieces.remove(&id).and_then(|cid| self.keys.get(&cid)) else { return };
         let Some(ids) = self.objects.get_mut(key) else { return };
@@ -98,16 +113,18 @@ impl State {
         }
     }
 
-    pub fn learn(&mut self, piece: Cid, key: String) {
+    /// Records the object key in the header of `piece`.
+    pub fn record_key(&mut self, piece: Cid, key: String) {
         if self.keys.insert(piece, key).is_none() {
-            self.unsaved += 1;
+            self.unsaved_keys += 1;
         }
     }
 
-    /// Files the pieces whose keys are known. Returns those whose headers must still be read.
-    pub fn index(&mut self) -> Vec<Cid> {
+    /// Adds the pieces whose keys are known to the index of objects. Returns the pieces whose
+    /// headers must still be read.
+    pub fn index_pieces(&mut self) -> Vec<Cid> {
         let mut unknown = Vec::new();
-        self.unnamed.retain(|id| {
+        self.unindexed.retain(|id| {
             let Some(cid) = self.pieces.get(id) else { return false };
             if let Some(key) = self.keys.get(cid) {
                 self.objects.entry(key.clone()).or_default().insert(*id);
@@ -134,14 +151,16 @@ impl State {
         self.objects.get(key).into_iter().flatten().copied().collect()
     }
 
-    pub fn current(&self, key: &str) -> Option<Cid> {
+    /// Returns the newest piece of a key.
+    pub fn current_piece(&self, key: &str) -> Option<Cid> {
         self.pieces.get(self.objects.get(key)?.last()?).copied()
     }
 
+    /// Returns each key that starts with `folder`, in order, with its newest piece.
     pub fn objects_in(&self, folder: &str) -> Vec<(String, Cid)> {
         let keys = self.objects.range(folder.to_owned()..).map(|(key, _)| key);
         let keys = keys.take_while(|key| key.starts_with(folder));
-        keys.filter_map(|key| Some((key.clone(), self.current(key)?))).collect()
+        keys.filter_map(|key| Some((key.clone(), self.current_piece(key)?))).collect()
     }
 
     /// Returns whether the removal of a piece has been requested and may still be confirmed.
@@ -158,7 +177,7 @@ impl State {
     }
 
     /// Records a transaction. It is confirmed at once if an update has already listed its piece.
-    pub fn submit(&mut self, piece: Cid, submission: &Arc<Submission>) {
+    pub fn add_submission(&mut self, piece: Cid, submission: &Arc<Submission>) {
         if self.pieces.range(submission.first_id..).any(|(_, cid)| *cid == piece) {
             submission.is_confirmed.store(true, Ordering::Release);
         } else {
@@ -166,19 +185,23 @@ impl State {
         }
     }
 
-    pub fn withdraw(&mut self, piece: &Cid) {
+    /// Forgets the transaction for `piece`, so that the next write sends a new one.
+    pub fn remove_submission(&mut self, piece: &Cid) {
         self.submissions.remove(piece);
     }
 }
 
+/// The shared [`CatalogState`] of one data set, with its caches.
 pub(super) struct Catalog {
-    state: Mutex<State>,
-    /// Held while the chain, or the headers of new pieces, are read.
+    state: Mutex<CatalogState>,
+    /// Held while the list of pieces is read from the chain.
     pub updating: tokio::sync::Mutex<()>,
+    /// Held while the headers of new pieces are read.
     pub indexing: tokio::sync::Mutex<()>,
     /// Whole small pieces that matched their CID.
     pub small_pieces: Cache<Cid, Bytes>,
-    /// Caches the keys, which otherwise cost a request per piece at every start.
+    /// The cache of the keys, which would otherwise cost a request per piece at every start. The
+    /// file holds a SHA-256 digest, followed by the `postcard` encoding of the map that it covers.
     file: Option<PathBuf>,
 }
 
@@ -195,7 +218,10 @@ impl Catalog {
         });
 
         Self {
-            state: Mutex::new(State { keys: keys.unwrap_or_default(), ..State::default() }),
+            state: Mutex::new(CatalogState {
+                keys: keys.unwrap_or_default(),
+                ..CatalogState::default()
+            }),
             updating: tokio::sync::Mutex::default(),
             indexing: tokio::sync::Mutex::default(),
             small_pieces: Cache::new(SMALL_PIECES_CACHED),
@@ -203,7 +229,7 @@ impl Catalog {
         }
     }
 
-    pub fn state(&self) -> MutexGuard<'_, State> {
+    pub fn state(&self) -> MutexGuard<'_, CatalogState> {
         self.state.lock()
     }
 
@@ -212,10 +238,10 @@ impl Catalog {
         let Some(file) = self.file.clone() else { return };
         let keys = {
             let mut state = self.state();
-            if state.unsaved < UNSAVED_MAX {
+            if state.unsaved_keys < UNSAVED_MAX {
                 return;
             }
-            state.unsaved = 0;
+            state.unsaved_keys = 0;
             postcard::to_stdvec(&state.keys)
         };
 
@@ -241,22 +267,22 @@ mod tests {
 
     #[test]
     fn newest_piece_of_a_key_wins_until_its_removal_is_scheduled() {
-        let mut state = State::default();
+        let mut state = CatalogState::default();
         let one = of_raw(b"1");
         let two = of_raw(b"2");
         state.update(0, &[(0, one), (1, two)], Vec::new());
-        assert_eq!((state.index(), state.current("head")), (vec![one, two], None));
+        assert_eq!((state.index_pieces(), state.current_piece("head")), (vec![one, two], None));
 
         for piece in [one, two] {
-            state.learn(piece, "head".into());
+            state.record_key(piece, "head".into());
         }
-        assert_eq!((state.index(), state.current("head")), (vec![], Some(two)));
+        assert_eq!((state.index_pieces(), state.current_piece("head")), (vec![], Some(two)));
         state.update(2, &[], vec![0, 1]);
         assert_eq!(state.objects_in(""), []);
 
         // The chain lists the pieces as active until the next proving period.
         state.update(0, &[(0, one), (1, two)], Vec::new());
-        assert_eq!((state.index(), state.current("head")), (vec![], None));
+        assert_eq!((state.index_pieces(), state.current_piece("head")), (vec![], None));
     }
 
     #[tokio::test]
@@ -265,13 +291,13 @@ mod tests {
         let file = dir.path().join("places/a.listing");
         let listed: Vec<(u64, Cid)> = (0..40u8).map(|n| (n.into(), of_raw(&[n]))).collect();
         let catalog = Catalog::new(Some(file.clone()));
-        listed.iter().for_each(|(id, cid)| catalog.state().learn(*cid, id.to_string()));
+        listed.iter().for_each(|(id, cid)| catalog.state().record_key(*cid, id.to_string()));
         catalog.save().await;
 
         let unknown_after_restart = || {
             let catalog = Catalog::new(Some(file.clone()));
             catalog.state().update(0, &listed, Vec::new());
-            catalog.state().index().len()
+            catalog.state().index_pieces().len()
         };
         assert_eq!(unknown_after_restart(), 0);
 

@@ -87,7 +87,8 @@ mod abi {
     }
 }
 
-/// The contracts of a network. All but the service can change with an upgrade, so it names them.
+/// The addresses of a network's contracts. Only that of the service contract is fixed. The others
+/// can change with an upgrade, so they are read from the chain.
 pub(super) struct Contracts {
     pub chain_id: u64,
     pub service: Account,
@@ -98,6 +99,7 @@ pub(super) struct Contracts {
     session_keys: Account,
 }
 
+/// A read-only client for the contracts, through one Filecoin node.
 pub(super) struct Chain {
     rpc: Rpc,
     path: String,

@@ -1,4 +1,8 @@
 //! [`DataSet`]: stores objects as the pieces of one data set.
+//!
+//! A write uploads a piece to the provider, asks it to add the piece in a signed transaction, and
+//! waits until the chain lists it. The older pieces of the same key are then removed. A read finds
+//! the key's newest piece in the catalog, and downloads it from the provider.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -30,28 +34,32 @@ use crate::runtime::progress::restart_deadline;
 use crate::types::{Cid, counted};
 
 /// How old the catalog may be for a read. An epoch of the chain takes 30 s.
-const FRESH: Duration = Duration::from_secs(10);
+const MAX_CATALOG_AGE: Duration = Duration::from_secs(10);
 /// The interval of full listings, which show the pieces that have left the data set.
 const RELIST_INTERVAL: Duration = Duration::from_mins(10);
 /// A piece up to this size is downloaded whole, checked against its CID and cached.
-const SMALL_PIECE: u64 = 8 << 10;
+const SMALL_PIECE_BYTES: u64 = 8 << 10;
 const CONCURRENCY: usize = 16;
 /// The most pieces that Curio adds, and removes, in one transaction.
 const MAX_ADDITIONS: usize = 40;
 const MAX_REMOVALS: usize = 200;
 
+/// An object store on one Filecoin data set.
 pub(super) struct DataSet {
     settings: FilecoinSettings,
     provider: Provider,
     chain: Chain,
+    /// The session key. Without one, the data set can only be read.
     signer: Option<Signer>,
     catalog: Arc<Catalog>,
-    /// Yields the path of the transaction's status.
+    /// Batches the pieces to add. The result of a batch is the path of its transaction's status.
     additions: Batcher<Cid, String>,
+    /// Batches the IDs of the pieces to remove.
     removals: Batcher<u64, ()>,
     pub notices: Arc<Notices>,
 }
 
+/// Returns the length of the object in a piece. A piece's CID encodes its size.
 fn object_len(piece: &Cid) -> u64 {
     data_size(piece).unwrap_or(0).saturating_sub(HEADER_LEN)
 }
@@ -144,15 +152,16 @@ impl DataSet {
     /// Like [`Self::update`], and reads the headers of the new pieces.
     async fn refresh(&self, max_age: Duration) -> Result<()> {
         self.update(max_age).await?;
-        if self.catalog.state().index().is_empty() {
+        if self.catalog.state().index_pieces().is_empty() {
             return Ok(());
         }
         let _guard = self.catalog.indexing.lock().await;
-        let unknown = self.catalog.state().index();
+        let unknown = self.catalog.state().index_pieces();
         let reads: Vec<_> = unknown.into_iter().map(|piece| self.read_header(piece)).collect();
         stream::iter(reads).buffer_unordered(CONCURRENCY).try_collect::<()>().await
     }
 
+    /// Reads the key of a piece into the catalog, or marks the piece as unreadable.
     async fn read_header(&self, piece: Cid) -> Result<()> {
         let mut key = None;
         // A second read tells damage in transit from damage in storage.
@@ -168,7 +177,7 @@ impl DataSet {
         restart_deadline(tokio::time::Instant::now());
         let mut state = self.catalog.state();
         if let Some(key) = key {
-            state.learn(piece, key);
+            state.record_key(piece, key);
         } else {
             tracing::warn!(%piece, "ignoring a piece that is not served intact");
             state.unreadable.insert(piece);
@@ -180,7 +189,7 @@ impl DataSet {
     /// serves a small one damaged.
     async fn read_piece(&self, piece: &Cid, range: Range<u64>) -> Result<Option<Bytes>> {
         let len = data_size(piece).unwrap_or(0);
-        if len > SMALL_PIECE {
+        if len > SMALL_PIECE_BYTES {
             return self.provider.read(piece, range).await;
         }
 
@@ -204,10 +213,12 @@ impl DataSet {
         }
         self.refresh(max_age).await?;
         let mut state = self.catalog.state();
-        state.index();
-        Ok(state.current(key))
+        state.index_pieces();
+        Ok(state.current_piece(key))
     }
 
+    /// Returns for how many more seconds `signer` has `permission`. The wallet's own key never
+    /// expires.
     async fn key_seconds_left(&self, signer: &Signer, permission: Permission) -> Result<u64> {
         if signer.address == self.settings.wallet {
             return Ok(u64::MAX);
@@ -217,7 +228,8 @@ impl DataSet {
         Ok(until.saturating_sub(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()))
     }
 
-    /// Returns what a request is signed with, after checking that the contract will accept it.
+    /// Returns the signer and the scope for a signature, after checking that the signer has
+    /// `permission`.
     async fn authorize(&self, permission: Permission) -> Result<(&Signer, Scope)> {
         let denied = |message: String| BackendError::new(ErrorKind::Denied, message);
         let signer = self
@@ -238,7 +250,8 @@ impl DataSet {
         ))
     }
 
-    /// A provider blocks a client that keeps adding pieces to a terminated data set.
+    /// Fails with `ReadOnly` if the data set's service was terminated. A provider blocks a client
+    /// that keeps adding pieces to such a data set.
     async fn refuse_if_terminated(&self, data_set: u64) -> Result<()> {
         if self.chain.end_epoch(data_set).await?.is_none() {
             return Ok(());
@@ -291,10 +304,12 @@ impl DataSet {
         let sent = Instant::now();
         let is_confirmed = AtomicBool::new(false);
         let submission = Arc::new(Submission { status_path, first_id, sent, is_confirmed });
-        self.catalog.state().submit(piece, &submission);
+        self.catalog.state().add_submission(piece, &submission);
         Ok(submission)
     }
 
+    /// Polls until the chain lists the piece. Fails if the provider reports that the transaction
+    /// was rejected.
     async fn confirm(&self, piece: &Cid, submission: &Submission) -> Result<()> {
         let mut polling = Polling::start();
         while !submission.is_confirmed.load(Ordering::Acquire) {
@@ -303,7 +318,7 @@ impl DataSet {
             if !submission.is_confirmed.load(Ordering::Acquire)
                 && self.provider.is_rejected(&submission.status_path).await
             {
-                self.catalog.state().withdraw(piece);
+                self.catalog.state().remove_submission(piece);
                 self.catalog.state().creation.take_if(|path| *path == submission.status_path);
                 let text =
                     "the chain rejected the transaction; check the wallet's funds and allowances";
@@ -356,6 +371,7 @@ impl DataSet {
         Ok(())
     }
 
+    /// Asks the provider to remove pieces, and waits until the chain has scheduled their removal.
     async fn remove(&self, ids: &[u64]) -> Result<()> {
         self.request_removal(ids).await?;
         let mut polling = Polling::start();
@@ -370,12 +386,12 @@ impl DataSet {
 #[async_trait]
 impl Objects for DataSet {
     async fn length(&self, key: &str) -> Result<Option<u64>> {
-        Ok(self.find(key, FRESH).await?.as_ref().map(object_len))
+        Ok(self.find(key, MAX_CATALOG_AGE).await?.as_ref().map(object_len))
     }
 
     async fn read(&self, key: &str, range: Option<Range<u64>>) -> Result<Option<Bytes>> {
         // The second attempt covers a piece that was replaced after the last update.
-        for max_age in [FRESH, Duration::ZERO] {
+        for max_age in [MAX_CATALOG_AGE, Duration::ZERO] {
             let Some(piece) = self.find(key, max_age).await? else { return Ok(None) };
             let len = object_len(&piece);
             let range = range.clone().unwrap_or(0..u64::MAX);
@@ -416,15 +432,15 @@ impl Objects for DataSet {
             Some(submission) => submission,
             None => self.submit(piece, data.clone()).await?,
         };
-        self.catalog.state().learn(piece, key.to_owned());
-        if data.len() as u64 <= SMALL_PIECE {
+        self.catalog.state().record_key(piece, key.to_owned());
+        if data.len() as u64 <= SMALL_PIECE_BYTES {
             self.catalog.small_pieces.insert(piece, data);
         }
         self.confirm(&piece, &submission).await?;
 
         let mut older = {
             let mut state = self.catalog.state();
-            state.index();
+            state.index_pieces();
             state.versions(key)
         };
         older.pop();
@@ -451,10 +467,11 @@ impl Objects for DataSet {
         self.refresh(Duration::ZERO).await?;
         let objects = {
             let mut state = self.catalog.state();
-            state.index();
+            state.index_pieces();
 
             // A larger piece is a pack, whose loss shows in the blocks that are missing.
-            let is_small = |piece: &&Cid| data_size(piece).is_none_or(|len| len <= SMALL_PIECE);
+            let is_small =
+                |piece: &&Cid| data_size(piece).is_none_or(|len| len <= SMALL_PIECE_BYTES);
             let hidden = state.unreadable.iter().filter(is_small).count() as u64;
             let text = format!(
                 "the provider does not serve {}, which may name a newer checkpoint",

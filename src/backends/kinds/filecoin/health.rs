@@ -1,4 +1,8 @@
 //! Turns the chain's view of a data set into notices: funds, proofs and the session key.
+//!
+//! A provider keeps data only while it is paid, and shows that it has the data by submitting proofs
+//! to the chain. These notices warn the operator when either stops, or when the key that authorizes
+//! writes is about to expire.
 
 use std::time::Duration;
 
@@ -11,14 +15,17 @@ const SECONDS_PER_DAY: u64 = 86_400;
 const PROOF_OVERDUE_DAYS: u64 = 3;
 const KEY_WARNING_DAYS: u64 = 14;
 
-/// Times are epochs of the chain, unless they are named as seconds.
+/// The state of a data set's payments and proofs at one probe. Times are epochs of the chain,
+/// unless their name says seconds.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Standing {
+    /// The current epoch.
     pub epoch: u64,
-    /// 0 before the first proving period.
+    /// The epoch of the last proof, or 0 before the first proving period.
     pub last_proven: u64,
+    /// The epoch at which the wallet's deposit runs out.
     pub funded_until: u64,
-    /// Set once the service has been terminated.
+    /// The epoch at which the service ends, if it has been terminated.
     pub ends: Option<u64>,
     /// How long the session key remains authorized, if one is used.
     pub key_seconds_left: Option<u64>,
@@ -30,17 +37,18 @@ fn days(count: u64) -> String {
 }
 
 impl Standing {
+    /// Raises or clears each notice. Funds that last for less than `funds_alarm` raise one.
     pub fn report(&self, funds_alarm: Duration, notices: &Notices) {
-        notices.set(Topic::Funds, self.funds(funds_alarm));
-        notices.set(Topic::Proofs, self.proofs());
-        notices.set(Topic::SigningKey, self.key());
+        notices.set(Topic::Funds, self.funds_notice(funds_alarm));
+        notices.set(Topic::Proofs, self.proofs_notice());
+        notices.set(Topic::SigningKey, self.key_notice());
     }
 
     fn days_until(&self, epoch: u64) -> u64 {
         epoch.saturating_sub(self.epoch) / EPOCHS_PER_DAY
     }
 
-    fn funds(&self, alarm: Duration) -> Option<String> {
+    fn funds_notice(&self, alarm: Duration) -> Option<String> {
         if self.funded_until <= self.epoch {
             return Some(
                 "the wallet's funds have run out, so the provider may end the service".into(),
@@ -51,7 +59,7 @@ impl Standing {
             .then(|| format!("the wallet's funds last for {}", days(left)))
     }
 
-    fn proofs(&self) -> Option<String> {
+    fn proofs_notice(&self) -> Option<String> {
         let unproven = self.epoch.saturating_sub(self.last_proven) / EPOCHS_PER_DAY;
         if let Some(end) = self.ends {
             let left = days(self.days_until(end));
@@ -67,7 +75,7 @@ impl Standing {
         }
     }
 
-    fn key(&self) -> Option<String> {
+    fn key_notice(&self) -> Option<String> {
         match self.key_seconds_left? {
             0 => Some(
                 "the session key is not authorized for the wallet, so nothing can be stored".into(),

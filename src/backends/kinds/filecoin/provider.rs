@@ -1,4 +1,7 @@
 //! A client for the PDP API of a storage provider (Curio).
+//!
+//! PDP stands for Proof of Data Possession. The provider stores and serves the pieces, and sends
+//! the transactions that add them to a data set or remove them.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -19,7 +22,8 @@ use crate::types::{Backoff, Cid};
 
 /// How long the provider and the chain may take to complete one step.
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(4);
-/// A call may wait minutes for the chain, but none of its requests should.
+/// The timeout of one HTTP request. A backend call may wait minutes for the chain, but it does so
+/// by polling.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVALS: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(5));
 
@@ -46,7 +50,8 @@ static HINTS: ErrorHints = ErrorHints {
     away: "the provider's proxy cannot reach its server",
 };
 
-/// The body has the cause, such as the contract's reason for rejecting a transaction.
+/// Converts an unsuccessful response to an error. Its body holds the cause, such as the contract's
+/// reason for rejecting a transaction.
 fn of_response(
     at: &str,
     status: StatusCode,
@@ -86,6 +91,7 @@ impl Polling {
     }
 }
 
+/// A client for one storage provider.
 pub(super) struct Provider(Rpc);
 
 fn pieces(cids: &[Cid]) -> Value {

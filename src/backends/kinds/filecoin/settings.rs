@@ -14,15 +14,17 @@ use crate::types::error::{Result, usage};
 use crate::types::input::duration::parse_duration;
 
 pub(super) const AUTH_HELP: &str = "the session key, as 64 hexadecimal digits";
-/// Each piece costs a transaction, whatever its size.
+/// The default pack size. It is large because each piece costs a fee, whatever its size.
 const PACK_SIZE: usize = 32 << 20;
 const FUNDS_ALARM: Duration = Duration::from_hours(30 * 24);
 
+/// Settings parsed from the URL of a Filecoin backend.
 #[derive(Debug, Clone)]
 pub(super) struct FilecoinSettings {
     pub provider: Address,
-    /// The account that pays, and the provider's account that is paid. Zero until they are set.
+    /// The account that pays. It is zero until `wallet=` is applied.
     pub wallet: Account,
+    /// The provider's account, which is paid. It is zero until `payee=` is applied.
     pub payee: Account,
     rpc: Option<Url>,
     rpc_auth: Option<SecretSource>,

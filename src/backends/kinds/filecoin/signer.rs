@@ -57,6 +57,7 @@ impl Scope {
     }
 }
 
+/// A private key that signs requests for the wallet, with the key's address.
 #[derive(Clone)]
 pub(super) struct Signer {
     key: SigningKey,
@@ -79,7 +80,8 @@ impl Signer {
         [&signature.to_bytes()[..], &[27 + recovery.to_byte()]].concat().into()
     }
 
-    /// Authorizes a new data set that holds the piece which `add` authorizes.
+    /// Returns the `extraData` that authorizes a new data set. `add` is the result of [`Self::add`]
+    /// for its first piece.
     pub fn create(&self, scope: &Scope, payer: Address, payee: Address, add: Bytes) -> Bytes {
         let message =
             message::CreateDataSet { clientDataSetId: scope.data_set, payee, metadata: Vec::new() };
@@ -107,6 +109,7 @@ impl Signer {
         (nonce, no_metadata(), no_metadata(), self.sign(scope, &message)).abi_encode_params().into()
     }
 
+    /// Authorizes the removal of pieces.
     pub fn remove(&self, scope: &Scope, piece_ids: &[u64]) -> Bytes {
         let message = message::SchedulePieceRemovals {
             clientDataSetId: scope.data_set,

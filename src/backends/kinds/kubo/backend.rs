@@ -29,7 +29,8 @@ use crate::types::{Block, Cid};
 
 /// Oldest supported Kubo version.
 pub(super) const MIN_VERSION: (u64, u64) = (0, 40);
-/// Earlier versions lock the pin set until a listing has been read, so it must not be paused.
+/// The first Kubo version whose pin listing may be read slowly. Earlier versions lock the pin set
+/// until the whole listing has been read.
 const SNAPSHOT_LISTING_VERSION: (u64, u64) = (0, 41);
 /// Size limit of a listing that is read at once: about two million pins.
 const BUFFERED_LISTING_MAX: usize = 512 << 20;

@@ -1,4 +1,8 @@
 //! The local index from a block to the inventories that list it.
+//!
+//! An inventory is a list of blocks that share one Kubo pin (see `inventory`). Kubo cannot be asked
+//! which inventory lists a block, so this index caches that mapping. It is stale after opening, and
+//! after any pin change with an unknown outcome, until the pins are listed again.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,15 +28,15 @@ pub(crate) struct InventoryIndex {
     /// Number of events that may have changed Kubo's pins without updating the index.
     pub(super) invalidations: AtomicU64,
     /// Value of `invalidations` when the pins were last listed.
-    pub(super) settled: AtomicU64,
+    pub(super) invalidations_at_listing: AtomicU64,
 }
 
-/// Guard for a pin change in progress. Dropping it without calling `ended` marks the index stale,
+/// Guard for a pin change in progress. Dropping it without calling `confirm` marks the index stale,
 /// because the outcome is unknown.
 pub(crate) struct Change<'t>(Option<&'t AtomicU64>);
 
 impl Change<'_> {
-    pub fn ended(mut self) {
+    pub fn confirm(mut self) {
         self.0 = None;
     }
 }
@@ -61,8 +65,14 @@ impl InventoryIndex {
         let backend_id = Uuid::from_bytes(backend_id);
         let index = Index::open(dir, backend_id).map_err(|error| index_error(&error))?;
         let invalidations = AtomicU64::new(1);
-        let settled = AtomicU64::new(0);
-        Ok(Self { index, backend_id, listed_at: Mutex::default(), invalidations, settled })
+        let invalidations_at_listing = AtomicU64::new(0);
+        Ok(Self {
+            index,
+            backend_id,
+            listed_at: Mutex::default(),
+            invalidations,
+            invalidations_at_listing,
+        })
     }
 
     /// Returns a guard for a pin change that is about to start.
@@ -72,7 +82,8 @@ impl InventoryIndex {
 
     /// Returns whether Kubo may have pins that the index does not know about.
     pub fn is_stale(&self) -> bool {
-        self.settled.load(Ordering::Acquire) != self.invalidations.load(Ordering::Acquire)
+        self.invalidations_at_listing.load(Ordering::Acquire)
+            != self.invalidations.load(Ordering::Acquire)
     }
 
     /// Adds a pinned inventory to the index.
@@ -86,7 +97,7 @@ impl InventoryIndex {
 
     /// Returns the key of each inventory that lists block `id`, with the listed length. If `len` is
     /// given, only entries of that length match.
-    pub(super) fn of(&self, id: &Cid, len: Option<u64>) -> Result<Vec<(String, u64)>> {
+    pub(super) fn inventories_of(&self, id: &Cid, len: Option<u64>) -> Result<Vec<(String, u64)>> {
         let entries = self.index.find_all(id).map_err(|error| index_error(&error))?;
         let entries = entries.into_iter().map(|entry| (entry.pack, u64::from(entry.len)));
         Ok(entries.filter(|(_, found)| len.is_none_or(|len| len == *found)).collect())
@@ -94,7 +105,7 @@ impl InventoryIndex {
 
     /// Returns whether any indexed inventory lists block `id`.
     pub fn has(&self, id: &Cid) -> Result<bool> {
-        self.of(id, None).map(|entries| !entries.is_empty())
+        self.inventories_of(id, None).map(|entries| !entries.is_empty())
     }
 
     /// Lists up to `limit` blocks in digest order, starting after the cursor `after`. An empty

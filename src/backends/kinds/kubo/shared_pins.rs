@@ -78,7 +78,7 @@ impl KuboBackend {
         }
 
         *listed_at = Some(now);
-        inventories.settled.store(invalidations, Ordering::Release);
+        inventories.invalidations_at_listing.store(invalidations, Ordering::Release);
         Ok(())
     }
 
@@ -105,13 +105,23 @@ impl KuboBackend {
     async fn is_intact(&self, key: &str) -> Result<bool> {
         let holder = holder(key)?;
         let Some(id) = self.holders.inventory_of(&holder) else { return Ok(false) };
-        Ok(self.is_held(&holder).await? && self.inventory(&id).await?.is_some())
+        Ok(self.is_pinned(&holder).await? && self.inventory(&id).await?.is_some())
+    }
+
+    /// Like [`Self::pinned_among`], but lists the pins again before it omits a block, so that the
+    /// inventories of other writers count too.
+    pub(crate) async fn currently_pinned_among(&self, blocks: &[Row]) -> Result<HashSet<Cid>> {
+        let mut pinned = self.pinned_among(blocks).await?;
+        if blocks.iter().any(|(id, _)| !pinned.contains(id)) {
+            self.refresh().await?;
+            pinned.extend(self.pinned_by_inventory(blocks).await?);
+        }
+        Ok(pinned)
     }
 
     /// Returns which of `blocks`, whose data Kubo has, are protected by one of this folder's pins.
-    /// With `must_be_current`, reloads the pins before omitting a block, so that pins made by other writers
-    /// count too.
-    pub(crate) async fn held(&self, blocks: &[Row], must_be_current: bool) -> Result<HashSet<Cid>> {
+    /// It can miss an inventory that another writer has pinned since the last listing.
+    pub(crate) async fn pinned_among(&self, blocks: &[Row]) -> Result<HashSet<Cid>> {
         if blocks.is_empty() {
             return Ok(HashSet::new());
         }
@@ -120,33 +130,29 @@ impl KuboBackend {
             self.refresh().await?;
         }
 
-        let mut held = self.held_by_inventory(blocks).await?;
-        let others = blocks.iter().filter(|(id, _)| !held.contains(id));
+        let mut pinned = self.pinned_by_inventory(blocks).await?;
+        let others = blocks.iter().filter(|(id, _)| !pinned.contains(id));
         let requests: Vec<_> = others
             .map(|(id, len)| async move {
-                let is_held = self.is_held(&self.holders.of(id, *len)?).await?;
-                Ok::<_, BackendError>(is_held.then_some(*id))
+                let is_pinned = self.is_pinned(&self.holders.of(id, *len)?).await?;
+                Ok::<_, BackendError>(is_pinned.then_some(*id))
             })
             .collect();
 
-        let individually_held: Vec<Option<Cid>> =
+        let individually_pinned: Vec<Option<Cid>> =
             iter(requests).buffered(CONCURRENCY).try_collect().await?;
-        held.extend(individually_held.into_iter().flatten());
-        if must_be_current && blocks.iter().any(|(id, _)| !held.contains(id)) {
-            self.refresh().await?;
-            held.extend(self.held_by_inventory(blocks).await?);
-        }
-        Ok(held)
+        pinned.extend(individually_pinned.into_iter().flatten());
+        Ok(pinned)
     }
 
-    async fn held_by_inventory(&self, blocks: &[Row]) -> Result<HashSet<Cid>> {
+    async fn pinned_by_inventory(&self, blocks: &[Row]) -> Result<HashSet<Cid>> {
         // Terminates because every iteration but the last drops an inventory from the index.
         loop {
-            let mut held = HashSet::new();
+            let mut pinned = HashSet::new();
             let mut keys = BTreeSet::new();
             for (id, len) in blocks {
-                for (key, _) in self.inventories.of(id, Some(*len))? {
-                    held.insert(*id);
+                for (key, _) in self.inventories.inventories_of(id, Some(*len))? {
+                    pinned.insert(*id);
                     keys.insert(key);
                 }
             }
@@ -163,7 +169,7 @@ impl KuboBackend {
                 .map(|(_, key)| key.as_str())
                 .collect();
             if lost.is_empty() {
-                return Ok(held);
+                return Ok(pinned);
             }
             self.inventories.index.forget(lost);
         }
@@ -185,7 +191,7 @@ impl KuboBackend {
 
             let mut keys = BTreeSet::new();
             for id in cids {
-                for (key, len) in inventories.of(id, None)? {
+                for (key, len) in inventories.inventories_of(id, None)? {
                     lengths.insert(*id, len);
                     keys.insert(key);
                 }
@@ -208,7 +214,7 @@ impl KuboBackend {
     /// Replaces the inventories `keys` with ones that omit `cids`.
     async fn shrink(&self, keys: &[String], cids: &HashSet<Cid>) -> Result<()> {
         let change = self.inventories.change();
-        let reads: Vec<_> = keys.iter().map(|key| self.without(key, cids)).collect();
+        let reads: Vec<_> = keys.iter().map(|key| self.shrunk_inventory(key, cids)).collect();
         let changes: Vec<Option<ShrunkInventory>> =
             iter(reads).buffered(CONCURRENCY).try_collect().await?;
         let changes: Vec<ShrunkInventory> = changes.into_iter().flatten().collect();
@@ -227,14 +233,18 @@ impl KuboBackend {
         // If another writer changed an inventory first, leave the index stale so that it is
         // reloaded.
         if replacements.into_iter().all(|replaced| replaced) {
-            change.ended();
+            change.confirm();
         }
         Ok(())
     }
 
     /// Builds the replacement for inventory `key` without `cids`. Returns `None` if the inventory
     /// is lost.
-    async fn without(&self, key: &str, cids: &HashSet<Cid>) -> Result<Option<ShrunkInventory>> {
+    async fn shrunk_inventory(
+        &self,
+        key: &str,
+        cids: &HashSet<Cid>,
+    ) -> Result<Option<ShrunkInventory>> {
         let old = holder(key)?;
         let Some(id) = self.holders.inventory_of(&old) else { return Ok(None) };
         let Some(mut rows) = self.inventory(&id).await? else { return Ok(None) };

@@ -74,7 +74,7 @@ pub(crate) async fn all_pinned(at: &str, mut response: Answer, holders: &[Cid]) 
 }
 
 impl KuboBackend {
-    pub(crate) async fn is_held(&self, holder: &Cid) -> Result<bool> {
+    pub(crate) async fn is_pinned(&self, holder: &Cid) -> Result<bool> {
         let argument = holder.to_string();
         let arguments = [("arg", argument.as_str()), ("type", "recursive")];
         match self.rpc.send("pin/ls", &arguments, None).await {
@@ -112,7 +112,7 @@ impl KuboBackend {
             Presence::Present(len) => Some((*id, *len)),
             Presence::Absent | Presence::Unknown => None,
         });
-        let held = self.held(&with_data.collect::<Vec<_>>(), true).await?;
+        let held = self.currently_pinned_among(&with_data.collect::<Vec<_>>()).await?;
         let require_pin = |(id, found): (&Cid, Presence)| match found {
             Presence::Present(_) if !held.contains(id) => Presence::Absent,
             found => found,
@@ -133,7 +133,7 @@ impl KuboBackend {
     pub(crate) async fn put_all(&self, blocks: &[Block]) -> Result<()> {
         blocks.iter().try_for_each(check::block)?;
         for generation in generations(blocks) {
-            let due = self.due(generation).await?;
+            let due = self.needing_upload(generation).await?;
             if !due.is_empty() {
                 let bytes = due.iter().map(|block| block.data.len() as u64).sum();
                 self.refuse_beyond_capacity(bytes).await?;
@@ -148,7 +148,7 @@ impl KuboBackend {
     ///
     /// Pinned blocks are skipped. Kubo removes an existing pin before recreating it, and a crash in
     /// between would unpin data that others rely on.
-    async fn due<'b>(&self, mut blocks: Vec<&'b Block>) -> Result<Vec<&'b Block>> {
+    async fn needing_upload<'b>(&self, mut blocks: Vec<&'b Block>) -> Result<Vec<&'b Block>> {
         let mut seen = HashSet::new();
         blocks.retain(|block| seen.insert(block.cid));
 
@@ -173,7 +173,7 @@ impl KuboBackend {
             (*has_bytes == Presence::Present(len)).then_some((block.cid, len))
         });
 
-        let held = self.held(&with_full_length.collect::<Vec<_>>(), false).await?;
+        let held = self.pinned_among(&with_full_length.collect::<Vec<_>>()).await?;
         let due: Vec<_> = blocks
             .into_iter()
             .zip(has_bytes)
@@ -213,7 +213,7 @@ impl KuboBackend {
         for (holder, rows, _) in &inventories {
             self.inventories.add(holder, rows)?;
         }
-        change.ended();
+        change.confirm();
         Ok(())
     }
 

@@ -73,7 +73,7 @@ impl KuboBackend {
             }
 
             self.inventories.add(&holder, rows)?;
-            change.ended();
+            change.confirm();
         }
 
         Ok(())

@@ -47,7 +47,7 @@ pub(crate) trait Objects: Send + Sync + 'static {
     -> Result<Vec<(String, u64)>, BackendError>;
 }
 
-/// Returns the store for `objects`.
+/// Wraps `objects` in a [`Store`], on which an object backend can be opened.
 pub(crate) fn store_of(
     objects: Arc<dyn Objects>,
     about: Description,
@@ -62,7 +62,8 @@ pub(crate) fn store_of(
     })
 }
 
-/// opendal requires a builder to have a default value, which holds no store.
+/// The opendal builder for an [`Objects`] store. opendal requires a builder to have a default
+/// value, which holds no store.
 #[derive(Default)]
 struct Adapter(Option<Arc<dyn Objects>>);
 
@@ -74,6 +75,7 @@ impl Builder for Adapter {
     }
 }
 
+/// An [`Objects`] store as an opendal service.
 struct Adapted(Arc<dyn Objects>);
 
 impl fmt::Debug for Adapted {

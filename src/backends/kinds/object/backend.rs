@@ -56,7 +56,7 @@ impl ObjectBackend {
             client::block_on_open(&store.about.location, deadline, open_or_create)?;
         let backend = Self::new(store, id, options);
         if ignores_conditions {
-            backend.bucket.without_conditions();
+            backend.bucket.disable_conditions();
         }
         Ok(backend)
     }

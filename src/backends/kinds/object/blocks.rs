@@ -82,7 +82,7 @@ impl Bucket {
                             return Ok(());
                         }
                     }
-                    Some(501) => self.without_conditions(),
+                    Some(501) => self.disable_conditions(),
                     // A store may respond with 412 and close the connection before reading the
                     // body, which loses the response. Check whether the object exists.
                     None if is_broken(&error) => {
@@ -101,7 +101,7 @@ impl Bucket {
         // Write unconditionally: the existing object is damaged or may be archived, or
         // conditional writes are not available.
         let before =
-            if self.counter.counts() { self.length(&key).await.map_err(fail)? } else { None };
+            if self.counter.is_enabled() { self.length(&key).await.map_err(fail)? } else { None };
         self.store.blocks.write(&key, block.data.clone()).await.map_err(fail)?;
         if let Some(before) = before {
             self.counter.removed(&key, before);
@@ -262,7 +262,7 @@ impl Bucket {
         let keys: Vec<String> = distinct.iter().map(|cid| key_of_cid(cid)).collect();
         let fail = |error| self.fail("remove blocks from", error);
         let mut lengths = Vec::new();
-        if self.counter.counts() {
+        if self.counter.is_enabled() {
             let requests: Vec<_> = keys.iter().map(|key| self.length(key)).collect();
             lengths =
                 stream::iter(requests).buffered(CONCURRENCY).try_collect().await.map_err(fail)?;

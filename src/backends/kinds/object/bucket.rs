@@ -167,9 +167,10 @@ pub(super) struct Bucket {
     conditional: AtomicBool,
     /// Set once the store has rejected a quoted `ETag` and accepted the bare one.
     pub(super) wants_bare_etags: AtomicBool,
-    /// For a store that packs every block: whether `blocks` had objects when it was first needed,
-    /// and whether one has been written since.
+    /// Whether the `blocks` folder had any objects when it was first checked. It is used only for a
+    /// store that packs every block.
     pub(super) had_blocks: OnceCell<bool>,
+    /// Whether this process has written a block as a separate object.
     pub(super) wrote_blocks: AtomicBool,
     pub(super) name_cache: NameCache,
     pub(super) paused: PausedListings,
@@ -198,7 +199,7 @@ impl Bucket {
 
     /// Disables conditional writes after the store rejected or ignored a condition. From then on,
     /// the last writer wins.
-    pub(super) fn without_conditions(&self) {
+    pub(super) fn disable_conditions(&self) {
         if self.conditional.swap(false, Ordering::Relaxed) {
             let endpoint = &self.store.about.location;
             tracing::warn!(endpoint, "conditional writes are not supported; set conditional=0");
@@ -212,12 +213,12 @@ impl Bucket {
     pub(super) async fn space(&self) -> Result<(Option<u64>, Option<u64>)> {
         let Some(extension) = &self.store.extension else { return Ok((None, None)) };
         let reported = extension.space(self.store.small.context()).await;
-        let (used, free) = reported.map_err(|error| self.fail("query the free space of", error))?;
-        let total = match (used, free) {
+        let space = reported.map_err(|error| self.fail("query the free space of", error))?;
+        let total = match (space.used, space.available) {
             (Some(used), Some(free)) => Some(used.saturating_add(free)),
             _ => None,
         };
-        Ok((total, free))
+        Ok((total, space.available))
     }
 
     pub(super) fn fail(&self, action: &str, error: opendal::Error) -> BackendError {

@@ -30,6 +30,7 @@ pub(super) struct Counter {
     /// Bytes in packs, as reported by the pack index.
     packed: AtomicU64,
     state: Mutex<State>,
+    /// Whether the listing has ended, in success or failure.
     ended: watch::Sender<bool>,
 }
 
@@ -45,9 +46,12 @@ struct State {
 /// been listed; the listing picks up the other changes itself.
 #[derive(Default)]
 enum Phase {
+    /// No page has been listed.
     #[default]
     Nothing,
+    /// The keys up to and including this one have been counted.
     UpTo(String),
+    /// The listing is complete.
     All,
 }
 
@@ -58,12 +62,12 @@ impl Counter {
     }
 
     /// Returns whether a capacity is set. Without one, nothing is counted.
-    pub fn counts(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.capacity.is_some()
     }
 
     /// Returns the bytes used, or `None` until the listing has finished.
-    pub fn known(&self) -> Option<u64> {
+    pub fn used_bytes(&self) -> Option<u64> {
         let state = self.state.lock();
         let used = state.used.saturating_add(self.packed.load(Ordering::Relaxed));
         matches!(state.phase, Phase::All).then_some(used)
@@ -74,8 +78,9 @@ impl Counter {
         self.packed.store(bytes, Ordering::Relaxed);
     }
 
+    /// Applies `change` to the total, if the listing has already counted `key`.
     fn change(&self, key: &str, change: impl FnOnce(u64) -> u64) {
-        if !self.counts() {
+        if !self.is_enabled() {
             return;
         }
 
@@ -100,6 +105,7 @@ impl Counter {
         self.change(key, |used| used.saturating_sub(bytes));
     }
 
+    /// Adds a page of the listing. `last` is its last key, or `None` if it is the final page.
     fn add_page(&self, bytes: u64, last: Option<String>) {
         let mut state = self.state.lock();
         debug_assert!(!matches!(state.phase, Phase::All), "a page follows the end of the listing");
@@ -108,7 +114,7 @@ impl Counter {
     }
 
     /// Resets the counter so that the next caller restarts the listing.
-    fn failed(&self) {
+    fn reset(&self) {
         *self.state.lock() = State::default();
     }
 }
@@ -125,7 +131,7 @@ pub(super) fn usage(
         return Usage { used_bytes: None, capacity_bytes: size, available_bytes: free };
     };
     start(bucket);
-    let used_bytes = bucket.counter.known();
+    let used_bytes = bucket.counter.used_bytes();
     let left = |used| capacity.saturating_sub(used).min(free.unwrap_or(u64::MAX));
     let capacity_bytes = Some(capacity.min(size.unwrap_or(u64::MAX)));
     Usage { used_bytes, capacity_bytes, available_bytes: used_bytes.map(left) }
@@ -134,7 +140,7 @@ pub(super) fn usage(
 /// Starts the background listing if it is needed and has not started yet.
 pub(super) fn start(bucket: &Arc<Bucket>) {
     let counter = &bucket.counter;
-    if !counter.counts() {
+    if !counter.is_enabled() {
         return;
     }
     let was_started = std::mem::replace(&mut counter.state.lock().started, true);
@@ -151,7 +157,7 @@ pub(super) fn start(bucket: &Arc<Bucket>) {
         {
             let location = &bucket.store.about.location;
             tracing::warn!(place = location, %error, "cannot compute the backend's usage");
-            bucket.counter.failed();
+            bucket.counter.reset();
         }
 
         if let Some(bucket) = weak.upgrade() {
@@ -160,6 +166,7 @@ pub(super) fn start(bucket: &Arc<Bucket>) {
     });
 }
 
+/// Lists all blocks, and adds each page to the bucket's counter.
 async fn count(weak: &Weak<Bucket>) -> Result<()> {
     let mut from: Option<String> = None;
     loop {
@@ -218,7 +225,7 @@ pub(super) async fn refuse_beyond_capacity(bucket: &Arc<Bucket>, bytes: u64) -> 
 
     start(bucket);
     let mut ended = counter.ended.subscribe();
-    while counter.known().is_none() && !*ended.borrow_and_update() {
+    while counter.used_bytes().is_none() && !*ended.borrow_and_update() {
         // The wait ends when the listing does, or at the caller's deadline.
         ended.changed().await.map_err(|error| {
             BackendError::new(ErrorKind::Unavailable, "the backend was closed").caused_by(error)
@@ -226,7 +233,7 @@ pub(super) async fn refuse_beyond_capacity(bucket: &Arc<Bucket>, bytes: u64) -> 
     }
 
     let location = &bucket.store.about.location;
-    let Some(used) = counter.known() else {
+    let Some(used) = counter.used_bytes() else {
         let message = format!(
             "cannot enforce the capacity of {location}: its blocks could not be counted; see the log"
         );
@@ -250,7 +257,7 @@ mod tests {
     fn what_comes_while_blocks_are_counted_is_counted_once() {
         let counter = Counter::new(Some(100));
         counter.added("b", 1);
-        assert_eq!(counter.known(), None);
+        assert_eq!(counter.used_bytes(), None);
 
         // The listing has seen `a` and `b`, but not yet `z`.
         counter.add_page(2, Some("m".into()));
@@ -258,15 +265,15 @@ mod tests {
         counter.added("z", 10);
         counter.removed("a", 1);
         counter.add_page(10, None);
-        assert_eq!(counter.known(), Some(21));
+        assert_eq!(counter.used_bytes(), Some(21));
         counter.removed("z", 10);
         counter.removed("z", 100);
-        assert_eq!(counter.known(), Some(0));
+        assert_eq!(counter.used_bytes(), Some(0));
 
         let none = Counter::new(None);
         counter.hold(7);
-        assert_eq!(counter.known(), Some(7));
+        assert_eq!(counter.used_bytes(), Some(7));
         none.added("a", 1);
-        assert!(!none.counts() && none.known().is_none());
+        assert!(!none.is_enabled() && none.used_bytes().is_none());
     }
 }

@@ -10,7 +10,7 @@ use super::bucket::Bucket;
 use super::error::{is_briefly_throttled, status_of};
 use super::store::{PROBE, Store, VersionTags};
 
-/// GCS and R2 accept one write per second to a key.
+/// The pause before an overwrite is repeated. GCS and R2 accept one write per second to a key.
 const OVERWRITE_INTERVAL: Duration = Duration::from_millis(1100);
 const OVERWRITE_RETRIES: usize = 3;
 

@@ -37,7 +37,7 @@ impl JournalStore for ObjectBackend {
             match bucket.overwrite(&key, &data, if_new).await {
                 Ok(()) => return Ok(true),
                 Err(error) if already_exists(&error) => return Ok(false),
-                Err(error) if status_of(&error) == Some(501) => bucket.without_conditions(),
+                Err(error) if status_of(&error) == Some(501) => bucket.disable_conditions(),
                 Err(error) => return Err(fail(error)),
             }
         }

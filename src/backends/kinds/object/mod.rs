@@ -41,4 +41,4 @@ mod trials;
 pub(super) use self::backend::ObjectBackend;
 pub(super) use self::keys::BLOCKS;
 pub(super) use self::plain_folder::ObjectFolder;
-pub(crate) use self::store::{Description, Extension, PROBE, Store, VersionTags};
+pub(crate) use self::store::{Description, Extension, PROBE, Space, Store, VersionTags};

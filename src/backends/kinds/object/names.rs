@@ -18,11 +18,12 @@ const NAMES: &str = "names/";
 const OBJECT_MAX: u64 = 4096;
 /// Maximum number of names in one listing. Each volume keeps a few dozen.
 const NAMES_MAX: usize = 100_000;
-/// The starts of the names that form a *series*: a number of 20 digits follows, and the highest counts.
+/// The prefixes that mark a name as part of a *series*. A number of [`SERIES_DIGITS`] digits
+/// follows the prefix, and the name with the highest number is the current one.
 const SERIES: [&str; 2] = ["/manifest-", "/life-"];
 const SERIES_DIGITS: usize = 20;
-/// A listing has only this many names of a series. With keys that cannot delete, a series grows
-/// without end, and each name would cost a request.
+/// The maximum number of names of one series that a listing returns. If the credentials cannot
+/// delete, a series grows without end, and each name would cost a request.
 const LISTED_OF_SERIES: usize = 256;
 /// Maximum number of entries in the [`NameCache`].
 const NAME_CACHE_MAX: usize = 4096;
@@ -106,7 +107,7 @@ impl Bucket {
                             Replaced::NoTag => {}
                         }
                     }
-                    Some(501) => self.without_conditions(),
+                    Some(501) => self.disable_conditions(),
                     _ => return Err(fail(error)),
                 },
             }
@@ -150,7 +151,8 @@ impl Bucket {
         Ok(Some(check::name_value(&data)))
     }
 
-    /// Returns the names that start with `prefix`, sorted. Of a long series, it returns the last.
+    /// Returns the names that start with `prefix`, sorted. Of each series, only the newest
+    /// [`LISTED_OF_SERIES`] are included.
     pub(crate) async fn names(&self, prefix: &str) -> Result<Vec<(String, Cid)>> {
         let fail = |error| self.fail("list the names of", error);
         let folder = prefix.rsplit_once('/').map_or("", |(folder, _)| folder);
@@ -232,6 +234,7 @@ impl Bucket {
     }
 }
 
+/// The outcome of a conditional overwrite of a name.
 enum Replaced {
     Done,
     /// No tag to make the write conditional on: the name was deleted, or the store has no tags.

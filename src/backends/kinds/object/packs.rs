@@ -189,7 +189,7 @@ impl PackStore for Packs {
             match written {
                 Ok(()) => return Ok(true),
                 Err(error) => match status_of(&error) {
-                    Some(501) => bucket.without_conditions(),
+                    Some(501) => bucket.disable_conditions(),
                     // The head may already be ours, if an earlier attempt succeeded but its
                     // response was lost.
                     Some(404 | 409 | 412) => return self.is_head(&head).await,

@@ -84,13 +84,23 @@ impl Store {
     }
 }
 
+/// The used and available bytes of a store. Each is `None` if the store does not report it.
+pub(crate) struct Space {
+    pub used: Option<u64>,
+    pub available: Option<u64>,
+}
+
+impl Space {
+    pub const UNKNOWN: Self = Self { used: None, available: None };
+}
+
 /// Optional operations of a backend kind, beyond reading and writing objects.
 #[async_trait]
 pub(crate) trait Extension: Send + Sync {
     /// Returns the used and the available bytes, where known. The volume calls this at every probe
     /// interval, also while it is idle.
-    async fn space(&self, _: &OperationContext) -> opendal::Result<(Option<u64>, Option<u64>)> {
-        Ok((None, None))
+    async fn space(&self, _: &OperationContext) -> opendal::Result<Space> {
+        Ok(Space::UNKNOWN)
     }
 
     /// Flushes an object that is visible. Returns `false` if a power failure could still lose it.

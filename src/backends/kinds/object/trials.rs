@@ -1,4 +1,8 @@
 //! Tries the requests that a backend makes only under load, during GC or after a fault.
+//!
+//! A store can pass an ordinary probe and still fail at a large upload or a batch deletion, or
+//! accept a damaged upload. Each trial makes one such request with scratch objects, so that the
+//! defect shows before real data depends on it.
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -61,7 +65,9 @@ impl Bucket {
         }
     }
 
-    /// GC deletes the separate objects of packed blocks, most or all of which do not exist.
+    /// Checks that a batch deletion removes an existing object and tolerates absent keys. GC relies
+    /// on the latter when it deletes the separate objects of packed blocks, most or all of which do
+    /// not exist.
     async fn try_batch_deletion(&self) -> Result<()> {
         let key = scratch_key();
         let written = self.store.small.write(&key, "test\n").await;

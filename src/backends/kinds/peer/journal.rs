@@ -12,7 +12,7 @@ use crate::backends::journal::vote::{InSyncSet, Term, Vote, Voter};
 use crate::backends::journal::{JournalMode, JournalStore};
 use crate::types::VolumeId;
 
-/// Enough for 600,000 segments.
+/// The size limit of a listing of segments, in bytes. It is enough for 600,000 segments.
 const LISTING_MAX: usize = 64 << 20;
 
 #[async_trait]

@@ -1,7 +1,8 @@
-//! Resolves `cairn+node://NAME`, the store that a cluster's node serves from its mount.
+//! Resolves `cairn+node://NAME`, the store that a node of a cluster serves from its mount.
 //!
-//! Its address and certificate change with each mount. A process belongs to at most one cluster,
-//! whose view of etcd keeps this table current.
+//! A node's address and certificate change with each mount, so the URL holds only its name, and
+//! this module keeps a process-wide table of the current routes. A process belongs to at most one
+//! cluster, which updates the table from etcd.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,9 +20,10 @@ use crate::types::error::{Result, usage};
 pub(super) const SCHEME: &str = "cairn+node";
 /// The name in every node's certificate. A client trusts only the one certificate that it expects.
 pub(crate) const SERVER_NAME: &str = "cairn-peer";
-/// Where a node's peer server has the routes of its store.
+/// The path under which a node's peer server serves its store.
 pub(crate) const STORE_PATH: &str = "/store";
 
+/// The route to each node's store, by node name.
 static ROUTES: RwLock<BTreeMap<String, Route>> = RwLock::new(BTreeMap::new());
 
 /// The peer server of a node, with this process's credentials for it.
@@ -33,6 +35,8 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
+    /// Returns a builder for a client that connects to this server, trusts only its certificate,
+    /// and sends the credentials.
     pub fn client(&self) -> Result<ClientBuilder> {
         let certificate = Certificate::from_pem(self.certificate.as_bytes()).map_err(usage)?;
         Ok(client::builder(None, true)?
@@ -46,13 +50,16 @@ impl Endpoint {
     }
 }
 
+/// The way to reach a node's store.
 #[derive(Clone)]
 pub(crate) enum Route {
+    /// Through the peer server of the node's mount.
     Served(Endpoint),
     /// This machine's own store, while no mount serves it.
     Direct(Arc<dyn Backend>),
 }
 
+/// Sets the route to a node's store, or removes it if `route` is `None`.
 pub(crate) fn set_route(node: &str, route: Option<Route>) {
     match route {
         Some(route) => ROUTES.write().insert(node.to_owned(), route),
@@ -64,6 +71,7 @@ pub(crate) fn clear_routes() {
     ROUTES.write().clear();
 }
 
+/// Returns the route to a node's store. Fails with `Unavailable` if there is none.
 pub(super) fn route(node: &str) -> Result<Route, BackendError> {
     let routes = ROUTES.read();
     routes.get(node).cloned().ok_or_else(|| {

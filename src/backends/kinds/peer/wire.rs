@@ -58,6 +58,7 @@ pub(crate) struct Description {
     pub journal: Option<JournalSupport>,
 }
 
+/// The journal features of a storage node.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct JournalSupport {
     /// Creating a segment never replaces one.

@@ -37,6 +37,7 @@ pub(crate) struct PinataAccount {
     pub(super) unfinished: UnfinishedUploads,
 }
 
+/// Checks that Pinata accepts the credentials.
 pub(super) async fn handshake(rpc: &Rpc) -> Result<()> {
     let response = rpc.request(Method::GET, "files/public", &[("limit", "1")], None).await?;
     response.json::<serde_json::Value>().await.map(drop)

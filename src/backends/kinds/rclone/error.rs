@@ -77,11 +77,19 @@ pub(super) fn is_rejected_login(text: &str) -> bool {
     REJECTED_LOGINS.iter().any(|part| lower.contains(part))
 }
 
-/// Converts the error text of a call. `is_upload` decides what Drive's limit message means.
-pub(super) fn of_text(text: &str, is_upload: bool) -> BackendError {
+/// The kind of call that failed. One of Drive's messages means its daily upload limit only in
+/// response to an upload.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum CallKind {
+    Upload,
+    Other,
+}
+
+/// Converts the error text of a call to a backend error with a hint.
+pub(super) fn of_text(text: &str, call: CallKind) -> BackendError {
     let failed = |kind, hint| BackendError::new(kind, format!("rclone: {}; {hint}", said(text)));
     // Drive tells its daily limit from its rate limit only by the case of this sentence.
-    let daily = if is_upload && text.contains("User rate limit exceeded.") {
+    let daily = if call == CallKind::Upload && text.contains("User rate limit exceeded.") {
         Some(failed(ErrorKind::Full, "Drive accepts 750 GB a day; uploads resume by themselves"))
     } else if text.contains("downloadQuotaExceeded") || text.contains("dailyLimitExceeded") {
         Some(failed(ErrorKind::Throttled, "a daily limit of Drive is reached; retrying later"))
@@ -104,7 +112,8 @@ mod tests {
 
     #[test]
     fn drive_limits_are_told_apart() {
-        let drive = |text: &str| of_text(&format!("googleapi: Error 403: {text}"), true);
+        let drive =
+            |text: &str| of_text(&format!("googleapi: Error 403: {text}"), CallKind::Upload);
         let daily = drive("User rate limit exceeded., userRateLimitExceeded");
         assert_eq!((daily.kind, daily.retry_after_ms), (ErrorKind::Full, Some(3_600_000)));
 
@@ -117,6 +126,6 @@ mod tests {
 
         let full = drive("The user's Drive storage quota has been exceeded., storageQuotaExceeded");
         assert_eq!((full.kind, full.retry_after_ms), (ErrorKind::Full, None));
-        assert_eq!(of_text("unexpected EOF", false).kind, ErrorKind::Other);
+        assert_eq!(of_text("unexpected EOF", CallKind::Other).kind, ErrorKind::Other);
     }
 }

@@ -22,7 +22,7 @@ use crate::backends::kinds::kubo::is_too_old;
 use crate::runtime::Worker;
 use crate::types::Secret;
 
-/// Earlier versions lack Unix sockets, or write files in place.
+/// The oldest supported version of rclone. Earlier ones lack Unix sockets, or write files in place.
 const MIN_VERSION: (u64, u64) = (1, 63);
 const START_DEADLINE: Duration = Duration::from_secs(25);
 const START_POLL: Duration = Duration::from_millis(20);
@@ -44,7 +44,8 @@ const REMOTE_OPTIONS: [(&str, &str); 7] = [
     ("RCLONE_JOTTACLOUD_HARD_DELETE", "true"),
     ("RCLONE_MEGA_HARD_DELETE", "true"),
 ];
-/// Cleans up if Cairn is killed: `read` returns when Cairn's end of the pipe closes.
+/// A shell script that kills rclone (`$1`) and removes its directory (`$2`) if Cairn is killed. Its
+/// `read` returns when Cairn's end of the pipe closes.
 const WATCHDOG: &str = r#"read -r _; kill "$1"; rm -rf -- "$2""#;
 
 /// The rclone program and its configuration file.
@@ -110,9 +111,9 @@ impl Launcher {
 }
 
 /// A child process that is killed on drop.
-struct Owned(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Owned {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         if let Err(error) = self.0.kill().and_then(|()| self.0.wait()) {
             tracing::debug!(%error, "cannot stop a child process");
@@ -120,10 +121,11 @@ impl Drop for Owned {
     }
 }
 
-/// One `rclone rcd` process. The fields are dropped in order, so the watchdog never sees a stale ID.
+/// One `rclone rcd` process. The watchdog is declared first so that it is killed first, and never
+/// signals a process ID that has been reused.
 pub(super) struct Server {
-    _watchdog: Owned,
-    child: Mutex<Owned>,
+    _watchdog: KillOnDrop,
+    child: Mutex<KillOnDrop>,
     dir: TempDir,
     client: Client,
     password: Secret,
@@ -150,12 +152,12 @@ impl Server {
 
         // Ctrl-C on a foreground mount must not kill rclone while the mount is still writing.
         command.process_group(0).stdout(Stdio::null()).stderr(Stdio::piped());
-        let mut child = Owned(command.spawn()?);
+        let mut child = KillOnDrop(command.spawn()?);
         let mut watchdog = Command::new("/bin/sh");
         watchdog.args(["-c", WATCHDOG, "cairn-rclone", &child.0.id().to_string()]).arg(dir.path());
         watchdog.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
 
-        let watchdog = Owned(watchdog.current_dir("/").spawn()?);
+        let watchdog = KillOnDrop(watchdog.current_dir("/").spawn()?);
         let last_log_line = Arc::<Mutex<String>>::default();
         if let Some(log) = child.0.stderr.take() {
             let last = Arc::clone(&last_log_line);

@@ -18,15 +18,15 @@ use serde_json::{Value, json};
 use tokio::sync::{OnceCell, Semaphore};
 use uuid::Uuid;
 
-use super::error::{DAILY_LIMIT_DELAY_MS, is_rejected_login, of_text};
+use super::error::{CallKind, DAILY_LIMIT_DELAY_MS, is_rejected_login, of_text};
 use super::process::{Launcher, Server, Supervisor};
 use crate::backends::error::{BackendError, ErrorKind, Result};
 use crate::backends::http::client::TransportFailure;
 use crate::backends::http::rejections::{Login, PAUSE_NOTE};
 use crate::backends::http::{lost_requests, send_queues};
-use crate::backends::kinds::object::Extension;
 use crate::backends::kinds::object::adapter::Objects;
 use crate::backends::kinds::object::transport::read_body;
+use crate::backends::kinds::object::{Extension, Space};
 use crate::backends::marker::{MARKER, SECOND_MARKER};
 use crate::backends::pacing::admit_request;
 use crate::runtime::progress::restart_deadline;
@@ -56,6 +56,7 @@ struct Features {
     public_link: bool,
 }
 
+/// A file or folder, as rclone lists it.
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Item {
@@ -71,8 +72,10 @@ impl Item {
     }
 }
 
+/// An object store on one folder of an rclone remote.
 pub(super) struct Remote {
     rclone: Supervisor,
+    /// The folder in rclone's notation, `REMOTE:PATH`.
     fs: String,
     /// Changes with the configuration file, if the URL names one.
     login: Login,
@@ -132,7 +135,7 @@ impl Remote {
     }
 
     /// Returns the body of a successful response, or `None` for a missing object or folder.
-    async fn send(&self, request: RequestBuilder, is_upload: bool) -> Result<Option<Bytes>> {
+    async fn send(&self, request: RequestBuilder, kind: CallKind) -> Result<Option<Bytes>> {
         #[derive(Deserialize)]
         struct Failed {
             error: String,
@@ -140,7 +143,7 @@ impl Remote {
         admit_request().await;
         let _permit = self.calls.acquire().await.map_err(|error| other_error(error.to_string()))?;
         if self.login.is_paused() {
-            return Err(of_text(&format!("401 Unauthorized {PAUSE_NOTE}"), is_upload));
+            return Err(of_text(&format!("401 Unauthorized {PAUSE_NOTE}"), kind));
         }
 
         let (client, request) = request.build_split();
@@ -173,7 +176,7 @@ impl Remote {
         if status == StatusCode::NOT_FOUND && is_absent {
             Ok(None)
         } else {
-            Err(of_text(&text, is_upload))
+            Err(of_text(&text, kind))
         }
     }
 
@@ -184,8 +187,8 @@ impl Remote {
         arguments: Value,
     ) -> Result<Option<T>> {
         let request = server.request(Method::POST, method).header(CONTENT_TYPE, "application/json");
-        let is_upload = method == "operations/copyfile";
-        let body = self.send(request.body(arguments.to_string()), is_upload).await?;
+        let kind = if method == "operations/copyfile" { CallKind::Upload } else { CallKind::Other };
+        let body = self.send(request.body(arguments.to_string()), kind).await?;
         let parsed = body.map(|body| serde_json::from_slice(&body)).transpose();
         parsed.map_err(|error| {
             other_error(format!("rclone's response to {method} is invalid: {error}"))
@@ -266,7 +269,7 @@ impl Remote {
         if output.status.success() {
             Ok(())
         } else {
-            Err(of_text(log.lines().last().unwrap_or_default(), false))
+            Err(of_text(log.lines().last().unwrap_or_default(), CallKind::Other))
         }
     }
 
@@ -347,7 +350,7 @@ impl Objects for Remote {
             request = request.header(RANGE, format!("bytes={}-{}", range.start, range.end - 1));
         }
 
-        match self.send(request, false).await {
+        match self.send(request, CallKind::Other).await {
             // The download route also answers with 404 if it cannot open an object that exists.
             Err(error) if error.kind == ErrorKind::Other && self.length(key).await?.is_none() => {
                 Ok(None)
@@ -412,7 +415,7 @@ impl Objects for Remote {
 
 #[async_trait]
 impl Extension for Remote {
-    async fn space(&self, _: &OperationContext) -> opendal::Result<(Option<u64>, Option<u64>)> {
+    async fn space(&self, _: &OperationContext) -> opendal::Result<Space> {
         #[derive(Default, Deserialize)]
         struct About {
             total: Option<u64>,
@@ -420,7 +423,7 @@ impl Extension for Remote {
         }
 
         if !self.features.about {
-            return Ok((None, None));
+            return Ok(Space::UNKNOWN);
         }
 
         let about = self.call_existing("operations/about", json!({ "fs": self.fs })).await;
@@ -433,7 +436,7 @@ impl Extension for Remote {
             (Some(total), Some(free)) => Some(total.saturating_sub(free)),
             _ => None,
         };
-        Ok((used, free))
+        Ok(Space { used, available: free })
     }
 
     async fn probe(&self) -> Result<()> {

@@ -15,14 +15,17 @@ pub(super) const USAGE: &str = "rclone://REMOTE/PATH";
 pub(super) const DRIVE_USAGE: &str = "gdrive://FOLDER";
 /// The name of the remote in the configuration file of a Drive account.
 pub(super) const DRIVE_REMOTE: &str = "drive";
-/// Drive creates about two files a second, whatever their size.
+/// The default pack size for Google Drive, which creates about two files a second whatever their
+/// size.
 const DRIVE_PACK_SIZE: usize = 32 << 20;
 const PATH_MAX: usize = 512;
 
+/// Settings parsed from the URL of an rclone or Google Drive backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RcloneSettings {
     remote: String,
-    /// Has no slash at its end, and one at its start only if it is absolute.
+    /// The folder on the remote. It has no trailing slash, and a leading one only if it is
+    /// absolute.
     path: String,
     /// Set for Google Drive: the name under which the sign-in is stored.
     pub(super) account: Option<String>,

@@ -80,7 +80,7 @@ impl ProvideCredential for Credentials {
     }
 }
 
-/// The files and programs of this machine.
+/// Lets the credential providers read files and run programs on this machine.
 #[derive(Debug)]
 struct Host;
 

@@ -22,23 +22,26 @@ use crate::backends::kinds::object::error::explain;
 use crate::backends::marker::MARKER;
 use crate::runtime::progress::restart_deadline;
 
-/// A name or segment reappears if it was deleted no earlier than this before the last one was
-/// written.
+/// A deleted name or journal segment reappears if it was deleted at most this long before the last
+/// write to its folder, or later.
 const UNDELETE_WINDOW_MS: i64 = 10 * 60 * 1000;
 /// The names of the objects of a backup target.
 const BACKUP_NAMES: &str = "names/cairn-backup/";
 const KEYS_MAX: usize = 2_000_000;
 /// The number of listed versions between two passes that drop keys which will not reappear.
 const PRUNE_INTERVAL: usize = 100_000;
-/// Keys at the end of the listing whose versions may be incomplete. A page has at most 1,000.
+/// The number of keys at the end of a running listing that are not pruned, because more of their
+/// versions may follow. A page has at most 1,000 keys.
 const UNFINISHED_KEYS: usize = 2000;
 
+/// The newest version of one key, and the time of its newest delete marker.
 #[derive(Default)]
 struct History {
     newest: Option<Version>,
     deleted_ms: Option<i64>,
 }
 
+/// One stored version of an object. Times are Unix milliseconds.
 #[derive(Clone)]
 struct Version {
     id: String,
@@ -67,8 +70,12 @@ impl Folder {
         }
     }
 
-    /// Drops the names of a backup target that a prune has deleted. It deletes them after its last
-    /// write, but before it releases its lock, while the target still has its configuration.
+    /// Drops the names that a prune of a backup target deleted on purpose, so that they do not
+    /// reappear.
+    ///
+    /// A prune deletes names after its last write, so their times alone do not identify them. They
+    /// are recognized by having been deleted before an exclusive lock was released, at a time when
+    /// the target's configuration still existed.
     fn drop_pruned_backups(&mut self) {
         let deleted = |key: &str| self.keys.get(key).and_then(|history| history.deleted_ms);
         let emptied_ms = deleted(&format!("{BACKUP_NAMES}config/target.json")).unwrap_or(i64::MAX);
@@ -85,19 +92,21 @@ impl Folder {
         });
     }
 
-    /// Drops the keys that were deleted long before the last write, except among the last `spared`.
-    fn prune(&mut self, spared: usize) {
+    /// Drops the keys that were deleted long before the last write, except among the last `keep_last`.
+    fn prune(&mut self, keep_last: usize) {
         let mut remaining = self.keys.len();
         let horizon = self.last_write_ms - UNDELETE_WINDOW_MS;
         self.keys.retain(|_, History { newest, deleted_ms }| {
             remaining -= 1;
             let written = newest.as_ref().map_or(0, |version| version.written_ms);
-            remaining < spared
+            remaining < keep_last
                 || deleted_ms.is_none_or(|time_ms| time_ms < written || time_ms >= horizon)
         });
     }
 }
 
+/// A read-only object store that serves the newest version of each key, even if the key was deleted
+/// afterwards.
 pub(super) struct PastVersions {
     operator: Operator,
     location: String,

@@ -88,7 +88,7 @@ fn attributes(mode: u32) -> FileAttributes {
 }
 
 /// Maps the expected status `code` to `Ok(None)`.
-fn unless<T>(result: SftpResult<T>, code: StatusCode) -> SftpResult<Option<T>> {
+fn none_on_status<T>(result: SftpResult<T>, code: StatusCode) -> SftpResult<Option<T>> {
     match result {
         Err(Error::Status(status)) if status.status_code == code => Ok(None),
         other => other.map(Some),
@@ -242,7 +242,7 @@ impl Connection {
     /// Returns the attributes of `path` without following symbolic links, or `None` if it does not
     /// exist.
     pub async fn lstat(&self, path: &str) -> Result<Option<FileAttributes>, Failure> {
-        let found = unless(self.session.lstat(path).await, StatusCode::NoSuchFile);
+        let found = none_on_status(self.session.lstat(path).await, StatusCode::NoSuchFile);
         Ok(self.observe(found)?.map(|found| found.attrs))
     }
 
@@ -263,7 +263,7 @@ impl Connection {
 
     /// Removes a file. Returns `false` if it did not exist.
     pub async fn remove(&self, path: &str) -> Result<bool, Failure> {
-        let removed = unless(self.session.remove(path).await, StatusCode::NoSuchFile);
+        let removed = none_on_status(self.session.remove(path).await, StatusCode::NoSuchFile);
         Ok(self.observe(removed)?.is_some())
     }
 
@@ -291,7 +291,7 @@ impl Connection {
             return Ok(false);
         }
 
-        match unless(self.session.hardlink(from, to).await, StatusCode::OpUnsupported) {
+        match none_on_status(self.session.hardlink(from, to).await, StatusCode::OpUnsupported) {
             Err(Error::Status(status)) if status.status_code == StatusCode::Failure => {
                 if self.lstat(to).await?.is_some() {
                     return Ok(true);
@@ -320,13 +320,13 @@ impl Connection {
         self: &Arc<Self>,
         path: &str,
     ) -> Result<Option<Vec<(String, FileAttributes)>>, Failure> {
-        let opened = unless(self.session.opendir(path).await, StatusCode::NoSuchFile);
+        let opened = none_on_status(self.session.opendir(path).await, StatusCode::NoSuchFile);
         let Some(opened) = self.observe(opened)? else { return Ok(None) };
         let folder =
             Handle { connection: Arc::clone(self), id: Some(opened.handle), temporary: None };
         let mut found = Vec::new();
         loop {
-            let page = unless(self.session.readdir(folder.id()).await, StatusCode::Eof);
+            let page = none_on_status(self.session.readdir(folder.id()).await, StatusCode::Eof);
             let Some(page) = self.observe(page)? else { break };
             let files =
                 page.files.into_iter().filter(|file| !matches!(&*file.filename, "." | ".."));
@@ -374,7 +374,8 @@ impl Connection {
         let start = range.start.min(len);
         let end = range.end.min(len);
         let parts = (start..end).step_by(self.chunk as usize);
-        let reads = parts.map(|offset| self.part(file.id(), offset..end.min(offset + self.chunk)));
+        let reads =
+            parts.map(|offset| self.read_chunk(file.id(), offset..end.min(offset + self.chunk)));
         let reads: Vec<_> = reads.collect();
         let mut parts: Vec<Bytes> = iter(reads).buffered(CONCURRENCY).try_collect().await?;
         file.close().await?;
@@ -383,7 +384,8 @@ impl Connection {
         Ok(Some((bytes, len)))
     }
 
-    async fn part(&self, handle: &str, range: Range<u64>) -> Result<Bytes, Failure> {
+    /// Reads a range that fits in one request, and asks for the rest if the server returns less.
+    async fn read_chunk(&self, handle: &str, range: Range<u64>) -> Result<Bytes, Failure> {
         debug_assert!(range.end - range.start <= self.chunk, "a read exceeds the server's limit");
 
         let wanted = (range.end - range.start) as usize;
@@ -391,8 +393,10 @@ impl Connection {
         while bytes.len() < wanted {
             let offset = range.start + bytes.len() as u64;
             let left = wanted - bytes.len();
-            let read =
-                unless(self.session.read(handle, offset, left as u32).await, StatusCode::Eof);
+            let read = none_on_status(
+                self.session.read(handle, offset, left as u32).await,
+                StatusCode::Eof,
+            );
             let Some(read) = self.observe(read)? else { return Err(Failure::Short) };
             if read.data.is_empty() || read.data.len() > left {
                 return Err(Failure::Short);
@@ -439,7 +443,7 @@ impl Connection {
             return Ok(None);
         }
 
-        let reported = unless(self.session.statvfs(path).await, StatusCode::OpUnsupported);
+        let reported = none_on_status(self.session.statvfs(path).await, StatusCode::OpUnsupported);
         let Some(reported) = self.observe(reported)? else { return Ok(None) };
         let bytes = |blocks: u64| blocks.saturating_mul(reported.fragment_size);
         let used = reported.blocks.saturating_sub(reported.blocks_free);
@@ -565,7 +569,7 @@ impl ConnectionPool {
     ///
     /// If a reused connection turns out to be broken, retries on the next one. After a server
     /// outage, every idle connection is in that state.
-    pub async fn on<T, Work>(&self, work: impl Fn(Arc<Connection>) -> Work) -> Result<T, Failure>
+    pub async fn run<T, Work>(&self, work: impl Fn(Arc<Connection>) -> Work) -> Result<T, Failure>
     where
         Work: Future<Output = Result<T, Failure>>,
     {
@@ -580,6 +584,7 @@ impl ConnectionPool {
         connection.unless_silent(work(Arc::clone(&connection))).await
     }
 
+    /// Returns the connection of the next slot, and whether it had to be newly opened.
     async fn connection(&self) -> Result<(Arc<Connection>, bool), Failure> {
         let requested = Instant::now();
         let index = self.next.fetch_add(1, Ordering::Relaxed) % POOL_SIZE;

@@ -12,7 +12,7 @@ use super::error::Failure;
 use super::root::RemoteDir;
 use crate::backends::error::Result;
 use crate::backends::kinds::object::adapter::{Objects, failed};
-use crate::backends::kinds::object::{BLOCKS, Extension, PROBE};
+use crate::backends::kinds::object::{BLOCKS, Extension, PROBE, Space};
 use crate::types::Block;
 
 /// The longest file that is read whole. Offsets within a pack are 32 bits wide.
@@ -33,7 +33,7 @@ impl Objects for RemoteDir {
     async fn length(&self, key: &str) -> Result<Option<u64>> {
         Ok(self
             .pool
-            .on(|connection| async move { length(&connection, &self.path(key)).await })
+            .run(|connection| async move { length(&connection, &self.path(key)).await })
             .await?)
     }
 
@@ -47,7 +47,7 @@ impl Objects for RemoteDir {
         let read = |connection: Arc<Connection>| async move {
             connection.read(&self.path(key), range.clone(), limit).await
         };
-        Ok(self.pool.on(read).await?.map(|(data, _)| data))
+        Ok(self.pool.run(read).await?.map(|(data, _)| data))
     }
 
     async fn write(&self, key: &str, data: Bytes) -> Result<()> {
@@ -75,7 +75,7 @@ impl Objects for RemoteDir {
             self.sync(&connection, folder).await
         };
 
-        match self.pool.on(write).await {
+        match self.pool.run(write).await {
             Ok(()) => Ok(()),
             Err(failure) => Err(self.explain_write(failure, len).await),
         }
@@ -90,13 +90,13 @@ impl Objects for RemoteDir {
                 synced => synced,
             }
         };
-        Ok(self.pool.on(remove).await?)
+        Ok(self.pool.run(remove).await?)
     }
 
     async fn list(&self, folder: &str, _: bool) -> Result<Vec<(String, u64)>> {
         let path = &self.path(folder.trim_end_matches('/'));
         let found =
-            self.pool.on(|connection| async move { connection.entries(path).await }).await?;
+            self.pool.run(|connection| async move { connection.entries(path).await }).await?;
         let entries = found.into_iter().flatten().filter_map(|(name, attributes)| {
             // A shard may be a symbolic link to a directory on another disk.
             if attributes.file_type().is_dir()
@@ -118,18 +118,19 @@ impl Objects for RemoteDir {
 
 #[async_trait]
 impl Extension for RemoteDir {
-    async fn space(&self, _: &OperationContext) -> opendal::Result<(Option<u64>, Option<u64>)> {
+    async fn space(&self, _: &OperationContext) -> opendal::Result<Space> {
         let disk =
-            self.pool.on(|connection| async move { connection.disk(&self.root).await }).await;
+            self.pool.run(|connection| async move { connection.disk(&self.root).await }).await;
         let disk = disk.map_err(failed)?;
-        let Some(disk) = disk else { return Ok((None, None)) };
-        Ok((Some(disk.capacity.saturating_sub(disk.available)), Some(disk.available)))
+        let Some(disk) = disk else { return Ok(Space::UNKNOWN) };
+        let used = disk.capacity.saturating_sub(disk.available);
+        Ok(Space { used: Some(used), available: Some(disk.available) })
     }
 
     async fn make_durable(&self, key: &str) -> opendal::Result<bool> {
         let (folder, _) = split(key);
         let synced =
-            self.pool.on(|connection| async move { self.sync(&connection, folder).await }).await;
+            self.pool.run(|connection| async move { self.sync(&connection, folder).await }).await;
         synced.map(|()| !self.is_suspect(folder)).map_err(failed)
     }
 }

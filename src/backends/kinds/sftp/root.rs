@@ -30,7 +30,8 @@ pub(super) struct RemoteDir {
     pub pool: ConnectionPool,
     /// Path of the directory, as sent to the server.
     pub root: String,
-    /// Whether the directory is no backend, but holds files that were copied there.
+    /// Whether the directory holds ordinary files that were copied there, instead of a backend's
+    /// layout.
     pub is_plain_folder: bool,
     shards: Mutex<HashMap<String, Shard>>,
 }
@@ -39,8 +40,11 @@ pub(super) struct RemoteDir {
 /// can still be lost in a power failure.
 #[derive(Default)]
 struct Shard {
+    /// The number of renames into the directory that have ended.
     renames: u64,
+    /// The number of renames in progress.
     renaming: u64,
+    /// The value of `renames` that the last successful sync covers.
     synced: Option<u64>,
     /// Set after a failed sync. Entries from that time may never reach the disk, and a second sync
     /// would not report the error.
@@ -194,7 +198,7 @@ async fn remove_stale(connection: &Arc<Connection>, root: &str) -> Result<(), Fa
 }
 
 impl RemoteDir {
-    /// Connects on first use.
+    /// Creates the directory's client, which connects on first use.
     pub fn new(settings: SftpSettings, is_plain_folder: bool) -> Self {
         let root = settings.folder().to_owned();
         Self {
@@ -215,7 +219,7 @@ impl RemoteDir {
         if failure.is_unexplained() {
             let probe =
                 |connection: Arc<Connection>| async move { connection.disk(&self.root).await };
-            match self.pool.on(probe).await {
+            match self.pool.run(probe).await {
                 Ok(Some(disk)) if disk.is_read_only => {
                     let message = "its filesystem is mounted read-only there";
                     return BackendError::new(ErrorKind::ReadOnly, message);

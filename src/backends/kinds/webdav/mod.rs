@@ -23,7 +23,7 @@ use url::Url;
 use self::service::Dav;
 use super::object::open::open_store;
 use super::object::settings::{CommonSettings, flag, object_store_config};
-use super::object::{Description, Extension, Store, VersionTags};
+use super::object::{Description, Extension, Space, Store, VersionTags};
 use crate::backends::backend::Backend;
 use crate::backends::error::{BackendError, ErrorKind};
 use crate::backends::http::address::AUTH_HELP;
@@ -165,10 +165,7 @@ impl WebdavSettings {
 
 #[async_trait]
 impl Extension for Dav {
-    async fn space(
-        &self,
-        context: &OperationContext,
-    ) -> opendal::Result<(Option<u64>, Option<u64>)> {
+    async fn space(&self, context: &OperationContext) -> opendal::Result<Space> {
         Dav::space(self, context).await
     }
 }

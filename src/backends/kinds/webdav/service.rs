@@ -31,6 +31,7 @@ use uuid::Uuid;
 
 use super::propfind::{Resource, ends_with_error, inside, resources};
 use crate::backends::http::rejections::{Login, PAUSE_NOTE};
+use crate::backends::kinds::object::Space;
 use crate::backends::kinds::object::error::{Cause, Failure, status_of};
 
 /// Objects in this directory are written in place, without a temporary name.
@@ -43,7 +44,8 @@ const NEW: &str = "NEW-";
 const STALE_AGE: Duration = Duration::from_hours(24);
 /// Number of directory listings prefetched concurrently.
 const LIST_PREFETCH: usize = 4;
-/// A file that is renamed during a listing can make the server abort it.
+/// The maximum number of attempts at a listing. A server may abort one if a file is renamed
+/// meanwhile.
 const LIST_ATTEMPTS: usize = 4;
 /// Number of retries, with increasing backoff, when the target is locked (HTTP 423).
 const LOCKED_RETRIES: u32 = 8;
@@ -51,10 +53,28 @@ const LOCKED_BACKOFF: Duration = Duration::from_millis(20);
 const LIST_QUERY: &str = "<D:resourcetype/><D:getcontentlength/><D:getlastmodified/>";
 const QUOTA_QUERY: &str = "<D:quota-used-bytes/><D:quota-available-bytes/>";
 
+/// Whether a write may replace an existing object.
+#[derive(Clone, Copy)]
+enum Overwrite {
+    Allowed,
+    Forbidden,
+}
+
+impl Overwrite {
+    /// Returns the value for the `Overwrite` header of a `MOVE` request.
+    fn header_value(self) -> &'static str {
+        match self {
+            Self::Allowed => "T",
+            Self::Forbidden => "F",
+        }
+    }
+}
+
 /// An opendal service rooted at a directory on a `WebDAV` server.
 #[derive(Clone, Default)]
 pub(crate) struct Dav(Arc<Server>);
 
+/// The address, credentials and directory cache that the clones of a [`Dav`] share.
 #[derive(Default)]
 struct Server {
     /// Base URL, such as `http://HOST:PORT`.
@@ -156,7 +176,9 @@ impl Dav {
         response
     }
 
-    async fn find(
+    /// Requests the `properties` of a resource, and with a `depth` of 1 those of its children too.
+    /// Repeats a listing that the server has aborted.
+    async fn propfind(
         &self,
         ctx: &OperationContext,
         server_path: &str,
@@ -221,17 +243,19 @@ impl Dav {
         }
     }
 
+    /// Writes an object atomically. Retries if the name is locked, or if a directory may have been
+    /// removed.
     async fn put(
         &self,
         ctx: &OperationContext,
         path: &str,
         data: Buffer,
-        is_new: bool,
+        overwrite: Overwrite,
     ) -> Result<()> {
         let mut lock_retries = 0;
         let mut has_retried = false;
         loop {
-            let result = self.put_once(ctx, path, data.clone(), is_new).await;
+            let result = self.put_once(ctx, path, data.clone(), overwrite).await;
             match result.as_ref().err().and_then(status_of) {
                 // Another client is creating or removing this name.
                 Some(423) if lock_retries < LOCKED_RETRIES => {
@@ -249,12 +273,14 @@ impl Dav {
         }
     }
 
+    /// Uploads an object under a temporary name and moves it into place. An object in [`TMP`] is
+    /// written directly.
     async fn put_once(
         &self,
         ctx: &OperationContext,
         path: &str,
         data: Buffer,
-        is_new: bool,
+        overwrite: Overwrite,
     ) -> Result<()> {
         let folder = path.rfind('/').map_or("", |end| &path[..=end]);
         self.create_folders(ctx, folder).await?;
@@ -264,7 +290,7 @@ impl Dav {
 
         let temporary = self.absolute(&format!("{folder}{NEW}{}", Uuid::new_v4().simple()));
         let moved = match self.send(ctx, self.request("PUT", &temporary), data).await {
-            Ok(_) => self.move_into_place(ctx, &temporary, path, is_new).await,
+            Ok(_) => self.move_into_place(ctx, &temporary, path, overwrite).await,
             Err(error) => Err(error),
         };
 
@@ -285,11 +311,11 @@ impl Dav {
         ctx: &OperationContext,
         temporary: &str,
         path: &str,
-        is_new: bool,
+        overwrite: Overwrite,
     ) -> Result<()> {
         let request =
             self.request("MOVE", temporary).header("Destination", self.url(&self.absolute(path)));
-        let request = request.header("Overwrite", if is_new { "F" } else { "T" });
+        let request = request.header("Overwrite", overwrite.header_value());
         match self.send(ctx, request, Buffer::new()).await?.status().as_u16() {
             // Multi-Status reports per-resource failures and is not expected for a single file.
             207 => Err(unexpected("the MOVE request failed")),
@@ -300,7 +326,7 @@ impl Dav {
     /// Lists one directory of the backend in key order. Subdirectories end with a slash.
     async fn folder(&self, ctx: &OperationContext, path: &str) -> Result<Vec<oio::Entry>> {
         let server_path = self.absolute(path);
-        let found = match self.find(ctx, &server_path, "1", LIST_QUERY).await {
+        let found = match self.propfind(ctx, &server_path, "1", LIST_QUERY).await {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             other => other?,
         };
@@ -383,9 +409,10 @@ impl Dav {
     }
 
     /// Returns the used and available bytes, if the server reports them (RFC 4331).
-    pub async fn space(&self, ctx: &OperationContext) -> Result<(Option<u64>, Option<u64>)> {
-        let found = self.find(ctx, &self.0.folder, "0", QUOTA_QUERY).await?;
-        Ok(found.first().map_or((None, None), |resource| (resource.used, resource.available)))
+    pub async fn space(&self, ctx: &OperationContext) -> Result<Space> {
+        let found = self.propfind(ctx, &self.0.folder, "0", QUOTA_QUERY).await?;
+        let Some(root) = found.first() else { return Ok(Space::UNKNOWN) };
+        Ok(Space { used: root.used, available: root.available })
     }
 }
 
@@ -394,7 +421,7 @@ pub(crate) struct Call {
     dav: Dav,
     ctx: OperationContext,
     path: String,
-    is_new: bool,
+    overwrite: Overwrite,
 }
 
 impl oio::StreamRead for Call {
@@ -414,7 +441,7 @@ impl oio::StreamRead for Call {
 impl oio::OneShotWrite for Call {
     async fn write_once(&self, data: Buffer) -> Result<Metadata> {
         let len = data.len() as u64;
-        self.dav.put(&self.ctx, &self.path, data, self.is_new).await?;
+        self.dav.put(&self.ctx, &self.path, data, self.overwrite).await?;
         Ok(MetadataBuilder::file(len).build())
     }
 }
@@ -436,8 +463,8 @@ impl oio::List for Walk {
 }
 
 impl Dav {
-    fn call(&self, ctx: &OperationContext, path: &str, is_new: bool) -> Call {
-        Call { dav: self.clone(), ctx: ctx.clone(), path: path.to_owned(), is_new }
+    fn call(&self, ctx: &OperationContext, path: &str, overwrite: Overwrite) -> Call {
+        Call { dav: self.clone(), ctx: ctx.clone(), path: path.to_owned(), overwrite }
     }
 }
 
@@ -470,7 +497,7 @@ impl Service for Dav {
     }
 
     async fn stat(&self, ctx: &OperationContext, path: &str, _: OpStat) -> Result<RpStat> {
-        let found = self.find(ctx, &self.absolute(path), "0", LIST_QUERY).await?;
+        let found = self.propfind(ctx, &self.absolute(path), "0", LIST_QUERY).await?;
         let found = found.first().map(|resource| (resource.is_folder, resource.len));
         match found {
             Some((true, _)) => Ok(RpStat::new(MetadataBuilder::dir().build())),
@@ -480,15 +507,17 @@ impl Service for Dav {
     }
 
     fn read(&self, ctx: &OperationContext, path: &str, _: OpRead) -> Result<Self::Reader> {
-        Ok(oio::StreamReader::new(self.call(ctx, path, false)))
+        Ok(oio::StreamReader::new(self.call(ctx, path, Overwrite::Allowed)))
     }
 
     fn write(&self, ctx: &OperationContext, path: &str, args: OpWrite) -> Result<Self::Writer> {
-        Ok(oio::OneShotWriter::new(self.call(ctx, path, args.if_not_exists())))
+        let overwrite =
+            if args.if_not_exists() { Overwrite::Forbidden } else { Overwrite::Allowed };
+        Ok(oio::OneShotWriter::new(self.call(ctx, path, overwrite)))
     }
 
     fn delete(&self, ctx: &OperationContext) -> Result<Self::Deleter> {
-        Ok(oio::OneShotDeleter::new(self.call(ctx, "", false)))
+        Ok(oio::OneShotDeleter::new(self.call(ctx, "", Overwrite::Allowed)))
     }
 
     fn list(&self, ctx: &OperationContext, path: &str, args: OpList) -> Result<Self::Lister> {

@@ -21,12 +21,13 @@ tokio::task_local! {
     static IS_DAMAGING: ();
 }
 
-/// Runs `upload`, and flips one bit of its body after the checksums were computed.
+/// Runs `upload`, and flips one bit of its body after the checksums were computed. This tests
+/// whether the store really checks them.
 pub(crate) async fn with_damage<T>(upload: impl Future<Output = T>) -> T {
     IS_DAMAGING.scope((), upload).await
 }
 
-/// Returns the bytes to send for `body`.
+/// Returns the bytes to send for `body`. They are unchanged except within [`with_damage`].
 pub(super) fn as_sent(body: &Bytes) -> Bytes {
     if IS_DAMAGING.try_with(|()| ()).is_err() || body.is_empty() {
         return body.clone();
@@ -52,7 +53,8 @@ fn has_query(request: &Parts, part: &str) -> bool {
     request.uri.query().is_some_and(|query| query.contains(part))
 }
 
-/// Returns whether GCS has stored the object in `body`, if its response says.
+/// Returns whether the MD5 in a GCS response matches the object that was uploaded in `body`, or
+/// `None` if the response has no MD5.
 fn gcs_verdict(request: &Parts, body: &[u8], response: &[u8]) -> Option<bool> {
     let object: serde_json::Value = serde_json::from_slice(response).ok()?;
     let mut data = body;
@@ -65,16 +67,21 @@ fn gcs_verdict(request: &Parts, body: &[u8], response: &[u8]) -> Option<bool> {
     Some(object["md5Hash"].as_str()? == md5(data))
 }
 
+/// What the responses of one store have shown about its support for upload checksums.
 #[derive(Debug, Default)]
 pub(crate) struct Checksums {
+    /// Set once the store has confirmed the checksum of an upload.
     confirmed: AtomicBool,
-    /// Some upload had a wrong checksum or none. New copies are read back from then on.
+    /// Set once the store has reported a wrong checksum for an upload, or none. New copies are read
+    /// back from then on.
     unconfirmed: AtomicBool,
-    /// The store accepts only one checksum per request, as R2 does.
+    /// Set if the store accepts only one checksum per request, as R2 does.
     refuses_both: AtomicBool,
 }
 
 impl Checksums {
+    /// Returns whether there has been an upload, and the store has confirmed the checksum of every
+    /// one.
     pub fn are_confirmed(&self) -> bool {
         self.confirmed.load(Ordering::Acquire) && !self.unconfirmed.load(Ordering::Acquire)
     }

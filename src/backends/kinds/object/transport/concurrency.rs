@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 const MAX_REQUESTS: usize = 32;
 const MIN_REQUESTS: usize = 2;
-/// The limit rises by one after this many times as many responses.
+/// The limit rises by one after `ROUNDS_PER_STEP * limit` responses.
 const ROUNDS_PER_STEP: usize = 4;
 /// For this long after a response, a refused connection does not mean that the server is down.
 const RECENT: Duration = Duration::from_secs(2);
@@ -19,12 +19,15 @@ const RECENT: Duration = Duration::from_secs(2);
 struct State {
     limit: usize,
     in_flight: usize,
-    /// Permits in use that must not return, because the limit has fallen.
+    /// The number of permits in use that will be discarded instead of returned, because the limit
+    /// has fallen.
     excess: usize,
+    /// The number of responses since the limit last changed.
     responses: usize,
     last_response: Option<Instant>,
 }
 
+/// An adaptive limit on the concurrent requests to one server.
 pub(super) struct Concurrency {
     permits: Semaphore,
     state: Mutex<State>,
@@ -50,19 +53,23 @@ impl Default for Concurrency {
 }
 
 impl Concurrency {
+    /// Waits until another request may be sent.
     pub async fn acquire(&self) -> Result<Permit<'_>, AcquireError> {
         let permit = self.permits.acquire().await?;
         self.state.lock().in_flight += 1;
         Ok(Permit { concurrency: self, permit: Some(permit) })
     }
 
-    /// Returns whether a refused connection may be one too many. On a slow line, the requests that use
-    /// up the server's limit can take much longer than [`RECENT`].
+    /// Returns whether a refused connection could be due to the server's connection limit, rather
+    /// than to an outage. That is so if the server has responded recently, or has responded before
+    /// and requests are still in flight. On a slow line, those can take much longer than
+    /// [`RECENT`].
     pub fn may_be_at_limit(&self) -> bool {
         let state = self.state.lock();
         state.last_response.is_some_and(|at| state.in_flight > 0 || at.elapsed() < RECENT)
     }
 
+    /// Records a response, and raises the limit after enough of them.
     pub fn note_response(&self) {
         let mut state = self.state.lock();
         state.last_response = Some(Instant::now());
@@ -80,8 +87,8 @@ impl Concurrency {
         }
     }
 
-    /// Lowers the limit to the number of other requests in flight. One that fails almost alone says
-    /// nothing about their number.
+    /// Records a refused request, and lowers the limit to the number of other requests in flight.
+    /// If there are hardly any, the refusal says nothing about the server's limit and is ignored.
     pub fn note_refusal(&self) {
         let mut state = self.state.lock();
         let others = state.in_flight.saturating_sub(1);

@@ -31,12 +31,14 @@ use crate::runtime::progress::{self, Transfer};
 use crate::runtime::{TransferWindow, buffers};
 use crate::types::error::Result;
 
-/// With this many, a server that fails one request in 20 fails one in three million for good.
+/// The maximum number of attempts per request. If a server fails one attempt in 20, about one
+/// request in three million fails all five.
 const ATTEMPTS: u32 = 5;
 /// The longest pause before the second attempt. It doubles for each further one.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
-/// The uploads in flight should end within this time. Smaller ones than `BULK_BYTES` never wait.
+/// The time within which the uploads in flight should end. Further uploads wait for their turn.
 const UPLOAD_TIME: Duration = Duration::from_secs(10);
+/// An upload that is smaller than this never waits for other uploads.
 const BULK_BYTES: u64 = 256 << 10;
 /// Maximum response size: that of the largest range of a pack. Blocks and listing pages are smaller.
 const RESPONSE_MAX: usize = super::packs::PART as usize;
@@ -100,8 +102,8 @@ impl Transport {
         Ok(response)
     }
 
-    /// Sends a request until it gets a result that a repetition would not change. Callers allow for a
-    /// conditional write whose earlier attempt has succeeded.
+    /// Sends a request, and repeats it after transient failures. A conditional write can therefore
+    /// fail because its own earlier attempt succeeded, which callers must allow for.
     async fn exchange(
         &self,
         parts: &Parts,

@@ -1,7 +1,9 @@
-//! The connections of a transport, which it shares with another if their server limits connections.
+//! The HTTP connections of a transport, which it shares with another transport if their server
+//! limits connections.
 //!
-//! A backend and a backup target may be on one server. The idle connections of one would use up its limit,
-//! so a transport whose request is refused gives up its own connections for those of the other.
+//! A backend and a backup target may be on the same server, where the idle connections of one could
+//! use up the server's limit. A transport whose request is refused therefore drops its own
+//! connections and joins those of the other.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, OnceLock, Weak};
@@ -28,7 +30,7 @@ pub(super) struct Connections {
     pub queues: SendQueues,
     pub concurrency: Concurrency,
     ca: Option<PathBuf>,
-    /// Set by the first response.
+    /// The scheme, host and port of the server. The first response sets it.
     origin: OnceLock<String>,
 }
 
@@ -43,6 +45,7 @@ impl Connections {
         Option::as_ref(&self.unpooled).unwrap_or(&self.client)
     }
 
+    /// Records a response. The first one makes these connections available to other transports.
     pub fn note_response(self: &Arc<Self>, uri: &Uri) {
         self.concurrency.note_response();
         if self.origin.get().is_none() && self.origin.set(origin_of(uri)).is_ok() {
@@ -75,8 +78,9 @@ impl Pool {
         Arc::clone(&self.0.lock())
     }
 
-    /// Replaces the `refused` connections by others to the server of `uri` that trust the same
-    /// certificates. Returns false if this process has none.
+    /// Replaces the `refused` connections with those of another transport to the server of `uri`
+    /// that trusts the same certificates. Returns whether they have been replaced, by this call or
+    /// a concurrent one.
     pub fn join_other(&self, refused: &Arc<Connections>, uri: &Uri) -> bool {
         let mut joinable = JOINABLE.lock();
         let mut current = self.0.lock();

@@ -8,7 +8,7 @@ use super::header;
 use crate::backends::kinds::object::error::{Cause, Failure, element};
 use crate::backends::notice::{Notices, Topic};
 
-/// Raises the notices that the response to an upload to `host` gives reason for.
+/// Raises notices about the server `host`, based on the headers of its response to an upload.
 pub(super) fn observe_upload(host: &str, headers: &HeaderMap, notices: &Notices) {
     let version = ["x-amz-version-id", "x-ms-version-id"].into_iter();
     let version =
@@ -37,15 +37,16 @@ pub(super) fn observe_upload(host: &str, headers: &HeaderMap, notices: &Notices)
         .raise(Topic::Unflushed, format!("{unflushed}, so a power cut there can lose synced data"));
 }
 
-/// rclone calls itself `AmazonS3`, but derives its host ID from the request ID.
+/// Returns whether the response is from rclone's S3 server. That calls itself `AmazonS3`, but
+/// derives its host ID from the request ID.
 fn is_rclone(headers: &HeaderMap) -> bool {
     let derived =
         header(headers, "x-amz-request-id").map(|id| BASE64.encode(id.repeat(4).as_bytes()));
     derived.is_some() && derived.as_deref() == header(headers, "x-amz-id-2")
 }
 
-/// Converts the response to a batch deletion into one without errors, or fails with the first error.
-/// An absent key is none, although Garage reports it as one.
+/// Converts the response to a batch deletion into one without errors, or fails with its first
+/// error. An absent key does not count as an error, although Garage reports it as one.
 pub(super) fn batch_deletion(body: Bytes) -> Result<Bytes, Failure> {
     let text = String::from_utf8_lossy(&body);
     let mut errors = text.split("<Error>").skip(1).peekable();

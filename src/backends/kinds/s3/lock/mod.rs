@@ -1,8 +1,9 @@
-//! S3 Object Lock: tests that a store has it, and renews the locks of existing objects.
+//! S3 Object Lock: tests that a store enforces it, and renews the locks of existing objects.
 //!
-//! Checkpoints and backups share old packs, so an object must stay locked for as long as it is in
-//! use. Each gets a quarter more than `lock=` asks for, and all are renewed before that quarter has
-//! passed.
+//! A locked object cannot be deleted before its retention date. New checkpoints and backups keep
+//! referring to old packs, so an object must stay locked for as long as it is in use. Each object
+//! is locked for a quarter longer than `lock=` asks for, and all locks are renewed before that
+//! extra quarter has passed.
 
 mod renewal;
 mod transport;
@@ -25,7 +26,8 @@ use crate::backends::kinds::object::error::{Failure, explain, failure_of, status
 
 /// The object that records the last complete renewal.
 const LAST_RENEWAL: &str = "tmp/lock-renewal";
-/// A store rejects the requests of a machine whose clock is further off.
+/// The largest possible difference between this machine's clock and the store's. A store rejects
+/// the requests of a machine whose clock is further off.
 const CLOCK_SKEW: Duration = Duration::from_mins(16);
 const NEEDS_LOCK: &str = "lock= needs a bucket with Object Lock enabled";
 const CONCURRENCY: usize = 8;
@@ -38,11 +40,12 @@ fn now_s() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs()
 }
 
-/// The contents of [`LAST_RENEWAL`], in seconds.
+/// The record of the last renewal, stored as JSON in [`LAST_RENEWAL`]. Times are Unix seconds.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Renewed {
     /// The start of the last renewal of all objects.
     started: u64,
+    /// The value of `lock=` at that renewal, in seconds.
     period: u64,
     /// The start of the last renewal of the newer objects, which may have been written without
     /// `lock=`.
@@ -58,7 +61,7 @@ impl Renewed {
         retain_until(unix_time(self.started), Duration::from_secs(self.period))
     }
 
-    /// Returns the settings that ask for this lock.
+    /// Returns the URL settings `lock` and `lock_mode` that this record was written with.
     pub fn settings(self) -> BTreeMap<String, String> {
         let mode = if self.is_governance { "governance" } else { "compliance" };
         [("lock".into(), format!("{}s", self.period)), ("lock_mode".into(), mode.into())].into()
@@ -69,8 +72,9 @@ impl Renewed {
         unix_time(self.started + self.period / 6)
     }
 
-    /// Returns whether this renewal makes one of all objects unnecessary. Under another period,
-    /// objects may have been written with a shorter lock.
+    /// Returns whether this renewal is recent enough that `next` may skip the objects that it
+    /// renewed. The periods must be equal, because otherwise objects may have been written with a
+    /// shorter lock.
     fn covers(self, next: Self) -> bool {
         self.period == next.period
             && self.started.max(self.checked) <= next.started
@@ -95,7 +99,7 @@ pub(super) async fn read_record(operator: &Operator, location: &str) -> Result<O
     Ok(record.filter(is_plausible))
 }
 
-/// The Object Lock of one prefix.
+/// Tests and renews the locks of the objects under one prefix.
 #[derive(Clone)]
 pub(crate) struct ObjectLock {
     transport: LockingTransport,
@@ -147,6 +151,8 @@ impl ObjectLock {
         Err(BackendError::new(ErrorKind::Unsupported, text))
     }
 
+    /// Tests the lock of the scratch object `key`. Returns a phrase that says what the store does
+    /// wrong, or `None` if the lock holds.
     async fn find_defect(
         &self,
         key: &str,
@@ -176,6 +182,7 @@ impl ObjectLock {
         }
     }
 
+    /// Returns the stored record of the last renewal, unless it was made with another period.
     async fn last_renewal(&self) -> Result<Option<Renewed>> {
         let last = read_record(&self.operator, &self.location).await?;
         Ok(last.filter(|last| last.period == self.transport.lock.period.as_secs()))
@@ -193,6 +200,7 @@ impl ObjectLock {
         self.renew_after(self.last_renewal().await?).await
     }
 
+    /// Like [`Self::renew`], given the record of the last renewal.
     async fn renew_after(&self, last: Option<Renewed>) -> Result<Renewed> {
         self.test().await?;
         let now = now_s();

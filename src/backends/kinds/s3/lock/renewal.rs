@@ -11,19 +11,22 @@ use tokio::task::AbortHandle;
 
 use super::{ObjectLock, Renewed};
 use crate::backends::error::{BackendError, ErrorKind};
-use crate::backends::kinds::object::Extension;
+use crate::backends::kinds::object::{Extension, Space};
 use crate::backends::notice::Topic;
 use crate::backends::pacing::{request_rate, with_request_rate};
 
-/// How often a failed renewal is repeated, and a due one is looked for.
+/// The interval between checks for a due renewal. A failed renewal is repeated at the next check.
 const CHECK_INTERVAL: Duration = Duration::from_mins(30);
 
+/// The state that a [`Renewal`] shares with its background task.
 struct State {
     lock: ObjectLock,
-    /// Kept here after the first read, because anyone with the keys can rewrite the stored record.
+    /// The last renewal. It is read from the store only until this process has renewed the locks,
+    /// because anyone with the keys can rewrite the stored record.
     last: Mutex<Option<Renewed>>,
     has_renewed: AtomicBool,
-    /// The store rejects locked uploads, which the unlocked write of a probe does not show.
+    /// Whether the store rejected the last locked upload. An ordinary probe would not notice,
+    /// because its write is not locked.
     rejects_uploads: AtomicBool,
 }
 
@@ -46,8 +49,10 @@ impl State {
     }
 }
 
+/// The [`Extension`] of an S3 backend with `lock=`, which keeps its locks renewed.
 pub(crate) struct Renewal {
     state: Arc<State>,
+    /// When the latest background task started, and the handle that aborts it.
     last_check: Mutex<Option<(Instant, AbortHandle)>>,
 }
 
@@ -73,8 +78,9 @@ impl Drop for Renewal {
 
 #[async_trait]
 impl Extension for Renewal {
-    /// Reports nothing. The volume calls this at every probe interval, so it starts the renewals.
-    async fn space(&self, _: &OperationContext) -> opendal::Result<(Option<u64>, Option<u64>)> {
+    /// Reports no space, but starts a renewal check if one is due. The volume calls this method at
+    /// every probe interval even while it is idle, so it serves as the timer.
+    async fn space(&self, _: &OperationContext) -> opendal::Result<Space> {
         let mut last = self.last_check.lock();
         let is_due = last
             .as_ref()
@@ -88,7 +94,7 @@ impl Extension for Renewal {
             *last = Some((Instant::now(), task.abort_handle()));
         }
 
-        Ok((None, None))
+        Ok(Space::UNKNOWN)
     }
 
     async fn probe(&self) -> Result<(), BackendError> {

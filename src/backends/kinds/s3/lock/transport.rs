@@ -33,7 +33,8 @@ pub(crate) struct Lock {
     pub mode: &'static str,
 }
 
-/// Returns the end of a lock that is set at `time`.
+/// Returns the end of a lock that is set at `time`. It lasts a quarter longer than `period`, which
+/// leaves time to renew it.
 pub(super) fn retain_until(time: SystemTime, period: Duration) -> SystemTime {
     time + period + period / 4
 }
@@ -42,15 +43,18 @@ fn date(time: SystemTime) -> String {
     humantime::format_rfc3339_seconds(time).to_string()
 }
 
+/// Returns the error for a request that could not be built.
 pub(super) fn unsent(cause: impl std::error::Error + Send + Sync + 'static) -> Error {
     Error::new(ErrorKind::Unexpected, "cannot build or sign the request").set_source(cause)
 }
 
+/// Awaits `request`, and fails once it has made no progress for [`REQUEST_DEADLINE`].
 pub(super) async fn in_time<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
     let timed_out = || Err(Error::new(ErrorKind::Unexpected, "the request timed out"));
     unless_stalled(REQUEST_DEADLINE, None, request).await.unwrap_or_else(timed_out)
 }
 
+/// A transport that signs each request, and locks the objects that it uploads.
 #[derive(Clone)]
 pub(crate) struct LockingTransport {
     pub(super) inner: Transport,
