@@ -36,8 +36,11 @@ pub(super) struct BusyPoll {
 
 #[derive(Default)]
 struct State {
+    /// The thread that sent the latest requests.
     caller: u32,
+    /// The number of consecutive requests from `caller`.
     streak: u64,
+    /// The thread that polls the device while the others are parked.
     serving: Option<ThreadId>,
     /// Number of parked threads.
     parked: usize,

@@ -9,13 +9,15 @@ const MAX_WRITE: u32 = 1 << 20;
 /// reader uses about a dozen. For an ordinary user the kernel caps this at `max_user_bgreq`.
 const MAX_BACKGROUND: u16 = 4096;
 
-/// These are left off on purpose:
+/// The features that every mount requests. These others are left off on purpose:
 ///
-/// - the writeback cache, which would hide the time of a write, and a full disk, from the writer;
-/// - `O_TRUNC` in `open`, which the kernel would send before it finds that the file is being
-///   executed, and which would leave setuid on the file;
-/// - asynchronous direct I/O, after which the kernel (6.18, fs/fuse/file.c) keeps stale pages
-///   that a reader loaded during the write.
+/// The writeback cache would hide the time of a write, and a full disk, from the writer.
+///
+/// With `O_TRUNC` in `open`, the kernel would truncate before it finds that the file is being
+/// executed, and would leave setuid on the file.
+///
+/// After asynchronous direct I/O, the kernel (6.18, fs/fuse/file.c) keeps stale pages that a reader
+/// loaded during the write.
 const WANTED: [InitFlags; 7] = [
     // The kernel enforces ACLs. New inodes inherit them here, so the umask is applied here too.
     InitFlags::FUSE_POSIX_ACL,
@@ -28,13 +30,15 @@ const WANTED: [InitFlags; 7] = [
     InitFlags::FUSE_HANDLE_KILLPRIV_V2,
 ];
 
+/// The features of a mount that forwards its calls, whose locks the cluster's leader manages.
 const FORWARDING: [InitFlags; 2] = [InitFlags::FUSE_POSIX_LOCKS, InitFlags::FUSE_FLOCK_LOCKS];
-/// A mount that forwards caches no names of files, so these would save it no lookup.
+/// The features of every other mount. A mount that forwards caches no names of files, so these
+/// would save it no lookup.
 const NOT_FORWARDING: [InitFlags; 2] =
     [InitFlags::FUSE_DO_READDIRPLUS, InitFlags::FUSE_READDIRPLUS_AUTO];
 
-/// If other machines change the files (`is_shared`), the kernel drops the pages of a file whose
-/// modification time has changed.
+/// Requests the features and limits for a mount. If other machines change the files (`is_shared`),
+/// the kernel is also told to drop the pages of a file whose modification time has changed.
 pub(super) fn negotiate(config: &mut KernelConfig, is_shared: bool, forwards: bool) {
     let for_role = if forwards { FORWARDING } else { NOT_FORWARDING };
     let for_sharing = is_shared.then_some(InitFlags::FUSE_AUTO_INVAL_DATA);

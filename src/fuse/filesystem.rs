@@ -39,6 +39,7 @@ use crate::vfs::{ActiveVfs, DirEntry, HandleId, SetAttr};
 /// Reads of at least this size are kernel readahead, which sends several requests concurrently.
 const READ_AHEAD: u32 = 128 << 10;
 
+/// The filesystem that the `fuser` crate calls for each kernel request.
 pub(super) struct CairnFs {
     /// Serves the requests: `forwarding` if the mount forwards its calls, and otherwise `active`.
     pub fs: Arc<dyn Operations>,

@@ -24,11 +24,17 @@ const SET_FSXATTR: Opcode = opcode::write::<[u8; FSXATTR_BYTES]>(b'X', 32);
 
 /// A supported ioctl.
 pub(super) enum Ioctl {
-    GetFlags { shift: u32, bytes: usize },
+    /// Reads the flags. The reply is `bytes` long, and has the flags shifted right by `shift`.
+    GetFlags {
+        shift: u32,
+        bytes: usize,
+    },
     SetFlags(InodeFlags),
 }
 
 impl Ioctl {
+    /// Decodes a request. Fails with `ENOTTY` for an unknown command, and with `EOPNOTSUPP` for a
+    /// setting that is not supported.
     pub fn decode(command: u32, input: &[u8], output_bytes: u32) -> Result<Self, fuser::Errno> {
         let bytes = FSXATTR_BYTES.min(output_bytes as usize);
         match (command, input.split_first_chunk()) {

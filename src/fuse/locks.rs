@@ -5,6 +5,7 @@ use fuser::{Errno, INodeNo, LockOwner, ReplyLock};
 use crate::types::Ino;
 use crate::vfs::forward::{Lock, LockMode};
 
+/// Converts a request for a POSIX lock on the bytes `first..=last`.
 pub(super) fn decode_lock(
     ino: INodeNo,
     owner: LockOwner,
@@ -22,6 +23,7 @@ pub(super) fn decode_lock(
     Ok(Lock { ino: Ino(ino.0), owner: owner.0, is_flock: false, mode, first, last, pid })
 }
 
+/// Replies to `F_GETLK` with the conflicting lock, or with `F_UNLCK` if there is none.
 pub(super) fn send_conflict(reply: ReplyLock, conflict: Option<Lock>) {
     let Some(lock) = conflict else { return reply.locked(0, 0, libc::F_UNLCK, 0) };
     let kind = if lock.mode == LockMode::Shared { libc::F_RDLCK } else { libc::F_WRLCK };

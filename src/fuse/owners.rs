@@ -6,6 +6,7 @@ use super::reply::send_created;
 use crate::config::OwnerMap;
 use crate::vfs::interface::{Entry, Opened};
 
+/// Translates between the user and group IDs that are stored and those that the kernel sees.
 #[derive(Clone, Copy)]
 pub(super) struct Owners(pub OwnerMap);
 
@@ -15,6 +16,7 @@ impl Owners {
         Owner { uid: self.0.stored_uid(caller.uid), gid: self.0.stored_gid(caller.gid) }
     }
 
+    /// Returns `entry` with the owner and group that the kernel is to see.
     pub fn shown(self, mut entry: Entry) -> Entry {
         entry.record.uid = self.0.shown_uid(entry.record.uid);
         entry.record.gid = self.0.shown_gid(entry.record.gid);
@@ -26,6 +28,7 @@ impl Owners {
         move |reply, entry| send(reply, self.shown(entry))
     }
 
+    /// Like [`Self::sending`], for the reply to a creation.
     pub fn sending_created(self) -> impl FnOnce(ReplyCreate, (Entry, Opened)) {
         move |reply, (entry, opened)| send_created(reply, (self.shown(entry), opened))
     }

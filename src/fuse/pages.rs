@@ -25,6 +25,7 @@ struct State {
     has_thread: bool,
 }
 
+/// The queue of files whose pages the kernel must drop, and the thread that notifies it.
 #[derive(Default)]
 pub(super) struct StalePages {
     notifier: OnceLock<Notifier>,
@@ -51,6 +52,7 @@ impl StalePages {
         self.start_thread(&mut state);
     }
 
+    /// Notes that a read of `ino` waits for a backend, until the result is dropped.
     pub fn waiting_read(self: &Arc<Self>, ino: Ino) -> WaitingRead {
         *self.state.lock().waiting_reads.entry(ino).or_default() += 1;
         WaitingRead { pages: Arc::clone(self), ino }

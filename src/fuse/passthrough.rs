@@ -18,6 +18,7 @@ use crate::types::Ino;
 use crate::vfs::HandleId;
 use crate::vfs::interface::{Opened, Operations};
 
+/// The open handles of an inode, and the mode that they all share.
 #[derive(Default)]
 struct OpenInode {
     handles: HashSet<HandleId>,
@@ -26,6 +27,7 @@ struct OpenInode {
     backing: Arc<OnceLock<Option<BackingId>>>,
 }
 
+/// Chooses the backing file of each open inode, and keeps it until the last release.
 pub(super) struct Passthrough {
     opened: Mutex<HashMap<Ino, OpenInode>>,
     warned: Once,

@@ -15,7 +15,8 @@ use crate::vfs::VfsError;
 use crate::vfs::caller::CALLING_THREAD;
 use crate::vfs::interface::{Response, StepResult, Steps};
 
-/// Programs repeat a call after EINTR, but the leader may have run one that was forwarded.
+/// The operations that must not run twice. Programs repeat a call after `EINTR`, but the leader may
+/// already have run one that was forwarded.
 const UNREPEATABLE: [&str; 8] =
     ["create", "link", "removexattr", "rename", "rmdir", "setxattr", "unlink", "write"];
 

@@ -55,6 +55,7 @@ impl Drop for ThreadPool {
     }
 }
 
+/// The loop of one thread, which runs jobs until the pool is closed and its queue is empty.
 fn work(queue: &Mutex<Queue>) {
     let mut queue = queue.lock();
     let wake = Arc::new(Condvar::new());

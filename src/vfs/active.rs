@@ -29,15 +29,18 @@ use crate::metadata::{InodeFlags, InodeRecord, NewNode, RenameMode};
 use crate::runtime::{Step, buffers};
 use crate::types::{Acl, Ino, Name, Timestamp, acl};
 
-/// The only writer notifies the kernel of the changes that bypass it.
+/// How long the kernel may cache a reply on a mount that no other machine changes. It can be long,
+/// because this daemon notifies the kernel of the changes that bypass it.
 const EXCLUSIVE_TTL: Duration = Duration::from_hours(1);
-/// Other machines may change the tree this long after this one has stopped writing.
+/// How long the kernel may cache a reply on a mount that other machines share. They may change the
+/// tree only this long after this machine has stopped writing.
 pub(crate) const SHARED_TTL: Duration = Duration::from_secs(1);
 /// Number of files whose pages the kernel may keep from one open to the next.
 pub(super) const CACHED_FILES: usize = 65_536;
 
+/// Implements [`Operations`] on the current [`Vfs`], and decides what the kernel may cache.
 pub(crate) struct ActiveVfs {
-    /// Shared with the requests that wait, which continue on a replacement.
+    /// The filesystem. Requests that wait share this, so that they continue on a replacement.
     current: Arc<RwLock<Arc<Vfs>>>,
     /// On a mount whose tree other machines change: each file's version and ctime at its last open.
     opened: Option<Cache<Ino, (u64, Timestamp)>>,
@@ -46,7 +49,7 @@ pub(crate) struct ActiveVfs {
 }
 
 impl ActiveVfs {
-    /// `is_shared` says that another machine writes the tree, or may do so later.
+    /// Wraps `vfs`. `is_shared` says that another machine writes the tree, or may do so later.
     pub fn new(vfs: Arc<Vfs>, is_shared: bool) -> Arc<Self> {
         let opened = is_shared.then(|| Cache::new(CACHED_FILES));
         Arc::new(Self {
@@ -109,6 +112,7 @@ impl ActiveVfs {
             && opened.get(&ino) != Some((record.version, record.ctime))
     }
 
+    /// Builds the reply for an inode, which the kernel may cache only if it `may_keep`.
     fn entry(&self, ino: Ino, record: InodeRecord, may_keep: bool) -> Entry {
         if self.appends.as_ref().is_some_and(|appends| appends.is_growing(ino, &record)) {
             // The kernel passes a reply that this overtakes on to `stat`, but does not apply it.
@@ -124,6 +128,7 @@ impl ActiveVfs {
         }
     }
 
+    /// Returns whether the reads and writes of a new handle must bypass the page cache.
     fn is_direct(&self, id: HandleId) -> bool {
         let vfs = self.get();
         if !self.allows_direct_io.load(Ordering::Relaxed) {
@@ -153,6 +158,7 @@ impl ActiveVfs {
         }
     }
 
+    /// Creates an inode, and takes the kernel reference that its entry carries.
     fn make_referenced(&self, parent: Ino, name: &Name, node: NewNode) -> Result<Entry> {
         let vfs = self.get();
         let created = vfs.create(parent, name, &NewNode { now: vfs.shared.clock.now(), ..node })?;

@@ -24,29 +24,41 @@ const QUIET: Duration = Duration::from_mins(1);
 /// A file that is unchanged for this long is worth caching.
 const SETTLED_S: i64 = 24 * 3600;
 
+/// Returns whether another machine is likely to append to a file: it has changed recently, and is
+/// not part of a snapshot or a restore point.
 pub(super) fn may_grow(ino: Ino, record: &InodeRecord, now: Timestamp) -> bool {
     !ino.is_frozen() && now.seconds.saturating_sub(record.mtime.seconds) < SETTLED_S
 }
 
+/// The recent appends to one file.
 #[derive(Clone, Copy)]
 struct Tracked {
     /// The mode, owner and group that the kernel is known to have.
-    permissions: [u32; 3],
+    permissions: Permissions,
     /// The time and end offset of the last write that began within a page.
     last_write: Option<(Instant, u64)>,
 }
 
 impl Tracked {
+    /// Returns the end offset of the last append, unless that is older than `QUIET`.
     fn recent_end(&self) -> Option<u64> {
         let (time, end) = self.last_write?;
         (time.elapsed() < QUIET).then_some(end)
     }
 }
 
-fn permissions(record: &InodeRecord) -> [u32; 3] {
-    [record.mode, record.uid, record.gid]
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Permissions {
+    mode: u32,
+    uid: u32,
+    gid: u32,
 }
 
+fn permissions(record: &InodeRecord) -> Permissions {
+    Permissions { mode: record.mode, uid: record.uid, gid: record.gid }
+}
+
+/// The recently opened files of a shared mount, and their last appends.
 pub(super) struct Appends(Cache<Ino, Tracked>);
 
 impl Appends {
@@ -64,6 +76,8 @@ impl Appends {
         known.is_some()
     }
 
+    /// Notes a write to a file that is tracked. Appends are recorded from the first write on that
+    /// begins within a page.
     pub fn note_write(&self, ino: Ino, offset: u64, len: usize) {
         let is_partial = !offset.is_multiple_of(MIN_PAGE_BYTES);
         if let Some(file) = self.0.get(&ino)

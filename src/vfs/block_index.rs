@@ -2,26 +2,33 @@
 //! log and one flush.
 
 use std::collections::HashMap;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 
 use crate::metadata::{Engine, MetadataError, keys, transact};
 use crate::store::{BlockIndex, IndexChange, IndexMark, Location, StoreError};
 use crate::types::{Checksum, Cid, RangeChecksums, SegmentId};
 
-/// Maximum index changes per transaction.
-const PAGE: usize = 4096;
-const LOCATION_BYTES: usize = 20;
+const MAX_CHANGES_PER_TRANSACTION: usize = 4096;
 
-/// A block index over an engine. Keys: `B` cid, `P` segment; see `metadata::keys`.
-/// A location is 20 bytes: segment, offset (u64 BE), length (u32 BE). The checksum of a large
-/// block may follow (u64 BE), and then those of its ranges; see [`RangeChecksums`].
+// The fields of the location with which a block's row begins.
+const SEGMENT_FIELD: Range<usize> = 0..8;
+const OFFSET_FIELD: Range<usize> = 8..16;
+const LENGTH_FIELD: Range<usize> = 16..20;
+const LOCATION_BYTES: usize = LENGTH_FIELD.end;
+
+/// A block index that is stored in a metadata engine.
+///
+/// It has one row for each block, under the prefix `B` and the CID, and one for each segment, under
+/// the prefix `P`; see `metadata::keys`. A block's row begins with its location, in big-endian
+/// order: the segment (8 bytes), the offset (8 bytes) and the length (4 bytes). The checksum of a
+/// large block may follow (8 bytes), and then those of its ranges; see [`RangeChecksums`].
 pub struct EngineIndex {
     /// The engine that stores the index rows.
     pub engine: Arc<dyn Engine>,
 }
 
-fn of_engine(error: MetadataError) -> StoreError {
+fn to_store_error(error: MetadataError) -> StoreError {
     match error {
         MetadataError::NoSpace => StoreError::NoSpace,
         other => failed(other),
@@ -41,13 +48,12 @@ fn encode(location: &Location) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> Result<Location, StoreError> {
-    let part = |range: std::ops::Range<usize>| {
-        bytes.get(range).ok_or_else(|| failed("truncated block location"))
-    };
+    let part =
+        |range: Range<usize>| bytes.get(range).ok_or_else(|| failed("truncated block location"));
     Ok(Location {
-        segment: SegmentId(u64::from_be_bytes(part(0..8)?.try_into().map_err(failed)?)),
-        offset: u64::from_be_bytes(part(8..16)?.try_into().map_err(failed)?),
-        len: u32::from_be_bytes(part(16..20)?.try_into().map_err(failed)?),
+        segment: SegmentId(u64::from_be_bytes(part(SEGMENT_FIELD)?.try_into().map_err(failed)?)),
+        offset: u64::from_be_bytes(part(OFFSET_FIELD)?.try_into().map_err(failed)?),
+        len: u32::from_be_bytes(part(LENGTH_FIELD)?.try_into().map_err(failed)?),
     })
 }
 
@@ -60,7 +66,7 @@ impl EngineIndex {
     ) -> Result<(), StoreError> {
         // A crash between two pages leaves a prefix applied, so some blocks have no row that refers
         // to them.
-        for page in changes.chunks(PAGE) {
+        for page in changes.chunks(MAX_CHANGES_PER_TRANSACTION) {
             transact(self.engine.as_ref(), |tx| {
                 for change in page {
                     match change {
@@ -81,7 +87,7 @@ impl EngineIndex {
 
                 Ok(())
             })
-            .map_err(of_engine)?;
+            .map_err(to_store_error)?;
         }
 
         Ok(())

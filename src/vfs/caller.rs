@@ -1,4 +1,7 @@
 //! The process behind a request, as proc(5) describes it.
+//!
+//! A FUSE request names only a thread, a user and a group. Supplementary groups, capabilities,
+//! ancestors and open files are read from `/proc` when they are needed.
 
 use std::cell::Cell;
 use std::fs::{read_dir, read_to_string};
@@ -14,6 +17,7 @@ thread_local! {
     pub(crate) static CALLING_THREAD: Cell<u32> = const { Cell::new(0) };
 }
 
+/// Returns the rest of the first line that starts with `key`, or an empty string.
 fn field<'t>(text: &'t str, key: &str) -> &'t str {
     text.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default().trim()
 }
@@ -52,18 +56,20 @@ pub(super) fn open_inodes(thread: u32) -> Vec<Ino> {
     descriptors.flatten().filter_map(inode).collect()
 }
 
+/// The credentials of a process that travel with a forwarded call.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Credentials {
     groups: Vec<u32>,
     keeps_privileges: bool,
 }
 
-/// The IDs are absent only on an idmapped mount, which is not negotiated.
+/// The process that made a request. Its IDs would be absent only on an idmapped mount, which is not
+/// negotiated.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Caller {
     pub uid: Option<u32>,
     pub gid: Option<u32>,
-    /// 0 for a process on another machine.
+    /// The ID of the calling thread, or 0 for a process on another machine.
     #[serde(skip)]
     pid: u32,
     credentials: Option<Credentials>,

@@ -56,8 +56,8 @@ impl VfsError {
             Self::Latched(errno, _) => return *errno,
             Self::Posix(errno) => *errno,
             Self::InvalidPolicy(_) => Os::INVAL,
-            Self::Metadata(error) => of_metadata(error),
-            Self::Store(error) => of_store(error),
+            Self::Metadata(error) => errno_of_metadata(error),
+            Self::Store(error) => errno_of_store(error),
             // Content that cannot be decoded counts as corruption.
             Self::Content(
                 ContentError::Malformed { .. }
@@ -79,9 +79,9 @@ impl VfsError {
                 | ReplicationError::Fenced { .. }
                 | ReplicationError::Behind { .. } => Os::IO,
                 ReplicationError::NotCollected { .. } => Os::AGAIN,
-                ReplicationError::Io(source) => of_io(source),
-                ReplicationError::Metadata(error) => of_metadata(error),
-                ReplicationError::Store(error) => of_store(error),
+                ReplicationError::Io(source) => errno_of_io(source),
+                ReplicationError::Metadata(error) => errno_of_metadata(error),
+                ReplicationError::Store(error) => errno_of_store(error),
                 ReplicationError::ShuttingDown => Os::SHUTDOWN,
                 ReplicationError::TooManyPolicies(_) => Os::NOSPC,
             },
@@ -90,14 +90,14 @@ impl VfsError {
     }
 }
 
-fn of_io(error: &std::io::Error) -> Os {
+fn errno_of_io(error: &std::io::Error) -> Os {
     match error.raw_os_error().map(Os::from_raw_os_error) {
         Some(full @ (Os::NOSPC | Os::DQUOT)) => full,
         _ => Os::IO,
     }
 }
 
-fn of_metadata(error: &MetadataError) -> Os {
+fn errno_of_metadata(error: &MetadataError) -> Os {
     match error {
         MetadataError::NotFound => Os::NOENT,
         MetadataError::Exists => Os::EXIST,
@@ -120,11 +120,11 @@ fn of_metadata(error: &MetadataError) -> Os {
         | MetadataError::Unopenable(_)
         | MetadataError::Storage(_)
         | MetadataError::Checkpoint(_) => Os::IO,
-        MetadataError::Io(error) => of_io(error),
+        MetadataError::Io(error) => errno_of_io(error),
     }
 }
 
-fn of_store(error: &StoreError) -> Os {
+fn errno_of_store(error: &StoreError) -> Os {
     match error {
         StoreError::NoSpace => Os::NOSPC,
         StoreError::TooLarge => Os::FBIG,

@@ -32,12 +32,13 @@ pub struct OpenOptions {
     pub no_access_time: bool,
 }
 
+/// One open of a file, from `open` until its last descriptor is closed.
 pub(crate) struct Handle {
     pub node: Arc<Node>,
     pub options: OpenOptions,
-    /// It was open for writing when this node stopped being a cluster's leader.
+    /// The handle was open for writing when this node stopped being a cluster's leader.
     pub is_revoked: bool,
-    /// It is revoked, but no other node has changed the tree since.
+    /// The handle is revoked, but no other node has changed the tree since.
     pub may_resume: bool,
     /// Number of changes made through this handle.
     changes: AtomicU64,
@@ -75,12 +76,12 @@ impl Handle {
 
     /// Records a write for the next close to flush, and clears the interrupted flag.
     pub fn note_write(&self) {
-        self.changed();
+        self.note_change();
         self.interrupted.store(false, Ordering::Release);
     }
 
     /// Records a change that the next close must flush.
-    pub fn changed(&self) {
+    pub fn note_change(&self) {
         self.changes.fetch_add(1, Ordering::AcqRel);
     }
 
@@ -100,7 +101,7 @@ impl Handle {
     }
 
     /// Returns the failure of an earlier commit if it has not been reported to this handle yet.
-    pub fn deliver(&self) -> Result<()> {
+    pub fn check_failures(&self) -> Result<()> {
         if self.is_revoked {
             return Err(rustix::io::Errno::ROFS.into());
         }
@@ -113,7 +114,8 @@ impl Handle {
     }
 }
 
-/// Skipped at a replacement, because a late caller may still open files in the old filesystem.
+/// The handle numbers that are skipped when a filesystem is replaced, because a late caller may
+/// still open files in the old one.
 const HANDLE_GAP: u64 = 1 << 32;
 
 /// The open handles. A number is never used twice.

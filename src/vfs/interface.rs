@@ -22,12 +22,14 @@ use crate::runtime::Step;
 use crate::types::{Ino, InvalidName, Name};
 
 pub(crate) type StepResult<T> = Result<Step<T, VfsError>>;
-/// Continues a request. It blocks only on local resources, and holds no lock between calls.
+/// The remaining work of a request, which is called once for each step. A step blocks only on local
+/// resources, and no lock is held between steps.
 pub(crate) type Steps<T> = Box<dyn FnMut() -> StepResult<T> + Send>;
 
+/// The result of a request, or the work that is left before it has one.
 pub(crate) enum Response<T> {
     Ready(Result<T>),
-    /// The steps follow when the future has resolved.
+    /// The request waits for the future, and then continues with the steps.
     Waiting(BoxFuture<'static, Result<()>>, Steps<T>),
     /// Nothing has been done yet, because the first step may block for long.
     Blocking(Steps<T>),
@@ -52,28 +54,32 @@ pub(crate) struct CacheTimes {
 }
 
 impl CacheTimes {
+    /// Returns these times if the kernel `may_keep` the reply, and otherwise zero.
     pub fn only_if(self, may_keep: bool) -> Self {
         if may_keep { self } else { Self::default() }
     }
 }
 
+/// An inode's attributes, as a reply gives them to the kernel.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub ino: Ino,
     pub record: InodeRecord,
     pub times: CacheTimes,
-    /// Its reads and writes may bypass the page cache, so small ones are slow.
+    /// The file's reads and writes may bypass the page cache, so small ones are slow.
     #[serde(skip)]
     pub prefers_large_io: bool,
 }
 
+/// The result of looking up a name.
 #[expect(clippy::large_enum_variant, reason = "a lookup must not allocate for its result")]
 pub(crate) enum Lookup {
     Found(Entry),
-    /// The kernel may deny the name for this long.
+    /// The name does not exist, and the kernel may remember that for this long.
     Absent(Duration),
 }
 
+/// A new handle, and how the kernel is to treat it.
 #[derive(Clone, Copy)]
 pub(crate) struct Opened {
     pub id: HandleId,
@@ -93,6 +99,7 @@ pub(crate) struct Position {
     pub offset: u64,
 }
 
+/// The properties of one write request.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct WriteMode {
     /// The kernel writes back pages of a memory mapping.
@@ -103,6 +110,7 @@ pub(crate) struct WriteMode {
     pub appends: Option<bool>,
 }
 
+/// Validates a name from the kernel. Fails with `ENAMETOOLONG` or `EINVAL`.
 pub(crate) fn parse_name(name: &[u8]) -> Result<Name> {
     Name::new(name).map_err(|error| match error {
         InvalidName::TooLong => Errno::NAMETOOLONG.into(),
@@ -116,9 +124,12 @@ pub(crate) trait Operations: Send + Sync {
     fn is_shared(&self) -> bool;
     /// Notes that the kernel can map a file whose handle bypasses the page cache (Linux 6.6).
     fn allow_direct_io(&self);
-    /// `name` may be `.` or `..`, by which NFS servers find an inode from its number.
+    /// Looks up `name` in `parent`. The name may be `.` or `..`, by which NFS servers find an inode
+    /// from its number.
     fn lookup(&self, parent: Ino, name: &[u8]) -> Response<Lookup>;
+    /// Drops this many of the kernel's references to an inode.
     fn forget(&self, ino: Ino, references: u64);
+    /// Drops all of the kernel's references, as at an unmount.
     fn forget_all(&self);
     fn attributes(&self, ino: Ino) -> Response<Entry>;
     /// Returns the attributes by which the kernel checks its pages before a read. No program sees
@@ -128,9 +139,11 @@ pub(crate) trait Operations: Send + Sync {
     fn flags(&self, ino: Ino) -> Response<InodeFlags>;
     fn set_flags(&self, ino: Ino, flags: InodeFlags, caller: Caller) -> Response<()>;
     fn read_link(&self, ino: Ino) -> Response<Vec<u8>>;
-    /// The filesystem replaces the time in `node` with its own, here and below.
+    /// Creates an inode without opening it. The filesystem replaces the time in `node` with its
+    /// own, as it does in `create` and `create_unnamed`.
     fn make(&self, parent: Ino, name: &Name, node: NewNode) -> Response<Entry>;
-    /// Unless it `is_exclusive`, it may open a file that another machine has just created.
+    /// Creates and opens a file. Unless `is_exclusive` is set, this may open a file that another
+    /// machine has just created.
     fn create(
         &self,
         parent: Ino,
@@ -164,6 +177,8 @@ pub(crate) trait Operations: Send + Sync {
     fn read(&self, at: Position, len: usize) -> Response<Bytes>;
     fn write(&self, at: Position, data: &[u8], mode: WriteMode) -> Response<()>;
     fn fallocate(&self, at: Position, len: u64, mode: i32, caller: Caller) -> Response<()>;
+    /// Returns the offset of the next hole if `to_hole` is set, and otherwise that of the next
+    /// data.
     fn seek(&self, from: Position, to_hole: bool) -> Response<u64>;
     fn copy(&self, from: Position, to: Position, len: u64, caller: Caller) -> Response<u64>;
     /// Serves a close by the process whose POSIX locks have this `owner`.
@@ -175,7 +190,7 @@ pub(crate) trait Operations: Send + Sync {
     fn sync_directory(&self, ino: Ino) -> Response<()>;
     fn stat_fs(&self, ino: Ino) -> Response<StatFs>;
     fn get_xattr(&self, ino: Ino, name: &[u8], caller: Caller) -> Response<Vec<u8>>;
-    /// `flags` are those of setxattr(2).
+    /// Sets an extended attribute. `flags` are those of setxattr(2).
     fn set_xattr(
         &self,
         ino: Ino,

@@ -101,6 +101,7 @@ pub(crate) struct Failures {
 }
 
 impl Failures {
+    /// Records a new failure, which each open handle will then report once.
     pub fn add(&mut self, errno: Errno, text: String) {
         self.count += 1;
         self.last = Some((errno, text));
@@ -164,6 +165,7 @@ impl NodeTable {
         self.shard(ino).lock().get(&ino).cloned()
     }
 
+    /// Returns the node of an inode, and creates it from the result of `load` if there is none.
     pub fn get_or_load(
         &self,
         ino: Ino,

@@ -20,8 +20,9 @@ pub(crate) struct NodeState {
     flags: Option<InodeFlags>,
     /// Uncommitted data.
     staging: Option<Staging>,
-    /// The patches of `staging` that this session has journaled, and the changes after them.
+    /// The patches of `staging` that this session has journaled.
     chain: Option<Chain>,
+    /// The changes that came after `chain`, or after the last commit.
     unjournaled: DirtyRanges,
     /// This file's share of the dirty-memory total, in bytes.
     charged: u64,
@@ -69,6 +70,8 @@ impl NodeState {
         self.dirty
     }
 
+    /// Returns whether the metadata has a staged record of the file, through which its staged data
+    /// survives a crash.
     pub fn is_recorded(&self) -> bool {
         self.recorded
     }
@@ -78,7 +81,7 @@ impl NodeState {
     }
 
     /// Returns the staged data. A caller that changes its bytes reports that with
-    /// [`Self::changed`].
+    /// [`Self::mark_dirty`].
     pub fn staging_mut(&mut self) -> Option<&mut Staging> {
         self.staging.as_mut()
     }
@@ -143,6 +146,7 @@ impl NodeState {
         self.owed = owed;
     }
 
+    /// Returns the file's flags, and calls `load` for them if they are not cached yet.
     pub fn flags_or<E>(
         &mut self,
         load: impl FnOnce() -> Result<InodeFlags, E>,
@@ -154,7 +158,7 @@ impl NodeState {
     }
 
     /// Makes the file dirty, with the size of its staged data. `time` becomes its mtime and ctime.
-    pub fn changed(&mut self, time: Option<Timestamp>) {
+    pub fn mark_dirty(&mut self, time: Option<Timestamp>) {
         self.record.size = self.staging().map_or(self.record.size, Staging::len);
         if let Some(time) = time {
             self.record.mtime = time;
@@ -167,7 +171,7 @@ impl NodeState {
     pub fn adopt(&mut self, staging: Staging, mtime: Timestamp) {
         self.staging = Some(staging);
         self.unjournaled.invalidate();
-        self.changed(None);
+        self.mark_dirty(None);
         self.record.ctime = self.record.ctime_with(mtime);
         self.record.mtime = mtime;
     }
@@ -176,12 +180,13 @@ impl NodeState {
         self.recorded = true;
     }
 
-    /// Returns whether the file was synced before.
+    /// Notes a sync, and returns whether the file was synced before.
     pub fn note_sync(&mut self) -> bool {
         std::mem::replace(&mut self.synced, true)
     }
 
-    /// Follows [`Self::take_staging`], with the commit that replaced the content, if any.
+    /// Marks the file as clean, after [`Self::take_staging`]. `commit` is the commit that has
+    /// replaced the content, if any.
     pub fn mark_clean(&mut self, commit: Option<&ContentCommit>) {
         debug_assert!(self.staging.is_none(), "a file with staged data is marked clean");
 

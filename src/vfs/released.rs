@@ -13,7 +13,7 @@ use super::ops::attr::{SetAttr, StatFs};
 use super::ops::dir::DirEntry;
 use super::ops::graft::Making;
 use super::ops::snapshots::Progress;
-use super::ops::sync::Next;
+use super::ops::sync::SyncStep;
 use super::read::fetched_blocks::FetchedBlocks;
 use crate::content::Link;
 use crate::metadata::{
@@ -461,12 +461,12 @@ impl Vfs {
     }
 
     /// The steps of [`Vfs::flush`].
-    pub fn flush_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> Next + Send + use<> {
+    pub fn flush_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> SyncStep + Send + use<> {
         self.syncs.flush_steps(id)
     }
 
     /// The steps of [`Vfs::fsync`].
-    pub fn fsync_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> Next + Send + use<> {
+    pub fn fsync_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> SyncStep + Send + use<> {
         self.syncs.fsync_steps(id)
     }
 

@@ -1,4 +1,5 @@
-//! The lower layers, and the tables and queues through which components meet.
+//! The state that the filesystem's components have in common: the lower layers, and the tables and
+//! queues through which the components communicate.
 
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ use crate::replication::{Checkpointer, Journal, Replicator};
 use crate::runtime::Clock;
 use crate::store::LocalStore;
 
-/// Each component takes the fields that it needs when it is built, and cannot reach the others.
+/// The parts from which components are built. Each component takes the fields that it needs when it
+/// is built, and cannot reach the others.
 pub(crate) struct Shared {
     pub namespace: Arc<Namespace>,
     pub store: Arc<LocalStore>,

@@ -34,7 +34,8 @@ impl WriteAccess {
         self.refuse_fenced()
     }
 
-    /// A fenced mount accepts no new data, not even through descriptors that are already open.
+    /// Fails if the mount is fenced, frozen or a follower. Such a mount accepts no new data, not
+    /// even through descriptors that are already open.
     pub fn refuse_fenced(&self) -> Result<(), VfsError> {
         if self.following.is_following() || self.is_frozen() || self.checkpointer.is_fenced() {
             return Err(rustix::io::Errno::ROFS.into());

@@ -33,6 +33,7 @@ component! {
 }
 
 impl DirtyBudget {
+    /// Returns a counter that increases with each change to uncommitted data.
     pub fn changes(&self) -> u64 {
         self.changes.load(Ordering::Acquire)
     }
@@ -56,6 +57,7 @@ impl DirtyBudget {
         self.memory_bytes.load(Ordering::Relaxed)
     }
 
+    /// Returns the disk space that the commits of the dirty files will need.
     pub fn owed_bytes(&self) -> u64 {
         self.owed_bytes.load(Ordering::Relaxed)
     }
@@ -105,6 +107,7 @@ impl DirtyBudget {
         Ok(held.map_err(|error| StoreError::io(self.store.root(), error))?)
     }
 
+    /// Returns the bytes of blocked writes that are buffered in memory.
     pub fn held_bytes(&self) -> u64 {
         self.spool.held().0
     }

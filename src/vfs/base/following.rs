@@ -33,6 +33,7 @@ const DELETED_TIME: Duration = Duration::from_secs(10);
 const MAX_DELETED: usize = 4096;
 const EVERY_INODE: CreateScope = CreateScope { parent: Ino::ROOT, first_ino: Ino(0) };
 
+/// The state that only a follower has.
 #[derive(Default)]
 struct Following {
     /// Locked for writing while an update becomes visible.
@@ -47,6 +48,7 @@ struct Following {
     was_read: AtomicBool,
 }
 
+/// An inode as it was before an update changed or deleted it.
 struct LastState {
     record: InodeRecord,
     patched: Option<Arc<PatchedFile>>,

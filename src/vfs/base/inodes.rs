@@ -50,12 +50,15 @@ impl Inodes {
         }
     }
 
-    pub fn stripe(&self, directory: Ino) -> OrderedMutexGuard<'_, ()> {
+    /// Takes the lock that serializes changes to a directory's entries. Several directories share
+    /// each lock.
+    pub fn lock_directory(&self, directory: Ino) -> OrderedMutexGuard<'_, ()> {
         self.stripes[(directory.0 as usize) % STRIPES].lock()
     }
 
-    /// Locks the stripes of two directories, in a fixed order to avoid deadlock.
-    pub fn two_stripes(
+    /// Locks two directories, in a fixed order to avoid deadlock. There is only one guard if they
+    /// share a lock.
+    pub fn lock_two_directories(
         &self,
         from: Ino,
         to: Ino,
@@ -150,6 +153,7 @@ impl Inodes {
         Ok(())
     }
 
+    /// Looks up an inode by its number. Fails with `NotFound` if it has no name.
     pub fn by_number(&self, ino: Ino) -> Result<(Ino, InodeRecord)> {
         let record = self.record(ino)?;
         if record.nlink == 0 {

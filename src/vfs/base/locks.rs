@@ -1,4 +1,7 @@
 //! Locks the state of files, without blocking a request's thread on a commit.
+//!
+//! A commit or a sync holds a file's lock during disk I/O, and marks the file as *busy* meanwhile.
+//! A request that finds its file busy is aborted, and runs again when a commit has ended.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -34,6 +37,7 @@ component! {
 }
 
 impl FileLocks {
+    /// Returns a receiver that fires at each [`Self::wake_readers`], as at the end of a commit.
     pub fn watch_commits(&self) -> watch::Receiver<u64> {
         self.commits_ended.subscribe()
     }

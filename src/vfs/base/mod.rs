@@ -23,7 +23,7 @@ use super::read::content::ContentReader;
 use super::read::demand_fetch::DemandFetch;
 use super::shared::Shared;
 
-/// Each component may use those before it.
+/// The shared components. Each may use those that are listed before it.
 pub(crate) struct Base {
     pub kernel: Arc<KernelCaches>,
     pub budget: Arc<DirtyBudget>,

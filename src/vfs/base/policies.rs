@@ -61,6 +61,8 @@ struct Walk<'v> {
 }
 
 impl Walk<'_> {
+    /// Adds the policy `numbers` of one file to the pin `root`, and writes the batch when it is
+    /// full.
     fn content(&mut self, root: Cid, numbers: Vec<u32>) -> Result<()> {
         if let Some(known) = self.batch.get_mut(&root) {
             merge_policies(&mut known.numbers, &numbers);
@@ -79,6 +81,7 @@ impl Walk<'_> {
         Ok(())
     }
 
+    /// Stores the policies of the pins in the batch.
     fn write(&mut self) -> Result<()> {
         if self.policies.policy_walker.is_stopped() {
             return Err(Errno::SHUTDOWN.into());
@@ -120,6 +123,7 @@ impl Policies {
         started.map_err(|e| VfsError::Replication(e.into()))
     }
 
+    /// Sets the volume's policy for future writes.
     pub fn set_policy(&self, policy: Policy) {
         *self.policy.write() = policy;
         self.policy_changed();
@@ -135,6 +139,7 @@ impl Policies {
         self.policy_walker.version()
     }
 
+    /// Resolves policy names again after their definitions have changed.
     pub fn definitions_changed(&self) {
         self.policy_changed();
         self.policy_walker.wake();
@@ -183,6 +188,7 @@ impl Policies {
         }
     }
 
+    /// Like `rules_at`, with `load` supplying the inode records.
     fn rules_by(ino: Ino, load: impl Fn(Ino) -> Result<InodeRecord>) -> Result<Vec<(Ino, String)>> {
         let mut rules = Vec::new();
         let mut next = Some(ino);
@@ -203,6 +209,8 @@ impl Policies {
         Ok(rules)
     }
 
+    /// Returns the rules that apply to an inode in `directory` whose own rule is `text`, root
+    /// first.
     fn rules(&self, directory: Option<Ino>, text: &str) -> Result<Vec<String>> {
         let inherited = match directory {
             Some(directory) => match self.rules_at(directory) {
@@ -365,6 +373,7 @@ impl Policies {
         Ok(())
     }
 
+    /// Validates `rule` for an inode, and returns the policy that would result.
     pub fn check_rule(&self, ino: Ino, rule: &str) -> Result<Policy> {
         let inode = self.inodes.record(ino)?;
         let inherited = self.policy_below((ino != Ino::ROOT).then_some(inode.parent), "")?;
@@ -382,6 +391,8 @@ impl Policies {
         Ok(())
     }
 
+    /// Validates and stores an inode's rule. Unlike [`Self::set_policy_at`], it leaves the walk to
+    /// its caller.
     pub fn set_rule(&self, ino: Ino, rule: &str) -> Result<()> {
         self.access.refuse_read_only(&[ino])?;
         self.check_rule(ino, rule)?;
@@ -415,6 +426,7 @@ impl Policies {
         Ok(())
     }
 
+    /// Runs the requested walks until none is left.
     fn walk_due(&self) -> Result<()> {
         let _exclusive = self.policy_walker.lock_walks();
         loop {
@@ -568,6 +580,7 @@ impl Policies {
         self.policy_walker.wake();
     }
 
+    /// Sets an inode's rule from the value of the attribute `user.cairn.policy`.
     pub fn set_policy_text(&self, ino: Ino, value: &[u8]) -> Result<()> {
         let text = std::str::from_utf8(value).map_err(|_| Errno::INVAL)?;
         // C programs often count the terminator, and a value read from a file may have a BOM.
@@ -579,6 +592,7 @@ impl Policies {
         result
     }
 
+    /// Returns whether a file's policy wants copies on backends.
     pub fn needs_copies(&self, node: &Node) -> bool {
         // The commit reports a policy that cannot be read.
         self.policy_of(node.ino).map_or(true, |policy| self.replicator.wants_copies(&policy))

@@ -176,6 +176,7 @@ impl ReadTimes {
         Ok(())
     }
 
+    /// Returns the access time of `ino` that is not written yet, if any.
     pub fn pending_atime(&self, ino: Ino) -> Option<PendingAtime> {
         self.pending_atimes.get(ino)
     }

@@ -18,8 +18,9 @@ use crate::types::Ino;
 const MAX_WALKS: usize = 2;
 const MIN_CAPACITY: usize = 16;
 
+/// The links of the directories whose CID has been computed and is still valid.
 pub(crate) struct DirectoryCidCache {
-    /// Each with the version at which it was computed.
+    /// The link of each directory, with the tree version at which it was computed.
     links: Cache<Ino, (Link, u64)>,
     tree_version: AtomicU64,
     walk_permits: Arc<Semaphore>,

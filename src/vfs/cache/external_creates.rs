@@ -20,6 +20,7 @@ pub(crate) struct CreateScope {
     pub first_ino: Ino,
 }
 
+/// The creations in progress, and the leases on failed lookups that they must wait for.
 #[derive(Default)]
 pub(crate) struct ExternalCreates {
     /// Rises when a creation begins and when it ends.
@@ -41,6 +42,7 @@ impl ExternalCreates {
         self.negative_dentries.left(scope.parent, name, Instant::now())
     }
 
+    /// Ends a creation that [`Self::begin`] has registered.
     pub fn end(&self, scope: CreateScope) {
         // The version rises first, so that a lookup that misses the entry sees the new version.
         self.version.fetch_add(1, Ordering::SeqCst);
@@ -56,6 +58,7 @@ impl ExternalCreates {
         }
     }
 
+    /// Returns the version to take before reading attributes that the kernel may cache.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::SeqCst)
     }

@@ -14,6 +14,7 @@ use crate::types::Ino;
 const STRIPES: usize = 256;
 const MIN_CAPACITY: usize = 16;
 
+/// A bounded cache of inode records, with the versions that keep stale records out of it.
 pub(crate) struct InodeCache {
     records: Cache<Ino, InodeRecord>,
     versions: Vec<Mutex<u64>>,
@@ -41,7 +42,7 @@ impl InodeCache {
         self.records.get(&ino)
     }
 
-    /// The version to read before loading or changing a record.
+    /// Returns the version that a caller must read before it loads or changes a record.
     pub fn version(&self, ino: Ino) -> u64 {
         self.lock(ino).version()
     }
@@ -71,7 +72,8 @@ impl InodeCache {
         *guard.version += 1;
     }
 
-    /// Must be called after each change of the stored record.
+    /// Drops a record and raises its version. It must be called after each change of the stored
+    /// record.
     pub fn invalidate(&self, ino: Ino) {
         self.lock(ino).invalidate(ino);
     }

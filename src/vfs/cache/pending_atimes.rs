@@ -1,4 +1,7 @@
 //! Access times that wait in memory to be written to their inode records.
+//!
+//! Writing each one at once would cost every read a transaction. Until a time is written, it is
+//! laid over the stored record.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
@@ -76,6 +79,7 @@ impl PendingAtimes {
         pending.len()
     }
 
+    /// Returns the times for one transaction. They stay pending until [`Self::remove_written`].
     pub fn next_batch(&self) -> Vec<(Ino, PendingAtime)> {
         self.pending
             .lock()
@@ -85,6 +89,7 @@ impl PendingAtimes {
             .collect()
     }
 
+    /// Removes the times that were written, unless a newer access has replaced them.
     pub fn remove_written(&self, written: &[(Ino, PendingAtime)]) {
         let mut pending = self.pending.lock();
         for (ino, access) in written {

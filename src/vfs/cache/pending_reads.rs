@@ -1,4 +1,7 @@
 //! Last-read times that wait in memory to be written to their content records.
+//!
+//! Policies whose tiers move replicas by access time need them. Writing each one at once would cost
+//! every read a transaction.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -30,6 +33,7 @@ pub(crate) struct PendingReads {
 pub(crate) struct ReadThrottle(AtomicI64);
 
 impl PendingReads {
+    /// Notes a read of the content `root`, unless the table is full.
     pub fn put(&self, root: Cid, now_s: i64) {
         let mut pending = self.pending.lock();
         if pending.len() < MAX_PENDING_READS || pending.contains_key(&root) {
@@ -47,6 +51,7 @@ impl PendingReads {
         })
     }
 
+    /// Returns the times for one transaction. They stay pending until [`Self::remove_written`].
     pub fn next_batch(&self) -> Vec<(Cid, i64)> {
         self.pending
             .lock()
@@ -56,6 +61,7 @@ impl PendingReads {
             .collect()
     }
 
+    /// Removes the times that were written, unless a newer read has replaced them.
     pub fn remove_written(&self, page: &[(Cid, i64)]) {
         let mut pending = self.pending.lock();
         for (root, read_s) in page {

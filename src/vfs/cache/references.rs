@@ -20,6 +20,7 @@ const GROUP: u64 = 8;
 /// A shard with a smaller capacity is not worth shrinking.
 const MIN_CAPACITY: usize = 256;
 
+/// The number of references that the kernel has to each inode.
 pub(crate) struct References {
     shards: Vec<Mutex<Shard>>,
     in_use: AtomicBool,

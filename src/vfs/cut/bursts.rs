@@ -1,4 +1,5 @@
-//! Detects where a burst of changes begins.
+//! Detects where a burst of changes begins, so that a restore point can be created just before it.
+//! A mistaken `rm -r` can then be undone without losing the work that preceded it.
 //!
 //! A burst begins after a quiet time without any change. Since some volumes are never quiet, one
 //! also begins with a removal after a quiet time without removals. Temporary files are removed all
@@ -28,29 +29,35 @@ const PERMIT_INTERVAL: Duration = Duration::from_mins(1);
 /// How strongly a change suggests that a burst begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BurstSign {
+    /// The first removal after a quiet time.
     Strong,
-    /// It leaves half of the permits to the strong signs.
+    /// A sign that ordinary work shows often. It may use only half of the permits, which leaves the
+    /// rest to the strong signs.
     Weak,
 }
 
 /// Notes an event at `now`, and returns whether `quiet` has passed since the `last` one.
-fn is_first(last: &mut Option<Instant>, now: Instant, quiet: Duration) -> bool {
+fn ends_quiet_time(last: &mut Option<Instant>, now: Instant, quiet: Duration) -> bool {
     last.replace(now).is_none_or(|last| now - last >= quiet)
 }
 
 #[derive(Default)]
 struct State {
+    /// The time of the last removal.
     removed: Option<Instant>,
+    /// The time of the last removal of a file that was too old to be a temporary one.
     removed_old: Option<Instant>,
+    /// When a file that had not changed recently was last opened to be overwritten.
     overwritten: Option<Instant>,
     /// The time at which all permits are available again.
     replenished: Option<Instant>,
-    /// Number of restores in progress, whose replacements are no losses.
+    /// The number of restores in progress. The files that they replace do not count as losses.
     restores: u32,
 }
 
 impl State {
-    /// Returns `None` if no permit is available.
+    /// Returns the value of `replenished` after one more permit is taken, or `None` if no permit is
+    /// available.
     fn replenished_after_permit(&self, sign: BurstSign, now: Instant) -> Option<Instant> {
         let permits = if sign == BurstSign::Strong { MAX_PERMITS } else { MAX_PERMITS / 2 };
         let replenished = self.replenished.map_or(now, |time| time.max(now)) + PERMIT_INTERVAL;
@@ -69,9 +76,12 @@ impl Drop for IntendedLosses<'_> {
     }
 }
 
+/// Counts the changes to a volume, detects the start of bursts, and limits the rate of the restore
+/// points that they cause.
 #[derive(Default)]
 pub(crate) struct Bursts {
-    /// Set once automatic restore points are maintained; `None` inside if only at intervals.
+    /// The quiet time that precedes a burst. It is set once automatic restore points are
+    /// maintained, to `None` if those are created only at intervals.
     quiet: OnceLock<Option<Duration>>,
     requests: AtomicU64,
     writes: AtomicU64,
@@ -100,6 +110,7 @@ impl Bursts {
         self.writes.fetch_add(1, Ordering::SeqCst);
     }
 
+    /// Returns the number of changes to staged data so far.
     pub fn writes(&self) -> u64 {
         self.writes.load(Ordering::SeqCst)
     }
@@ -120,8 +131,8 @@ impl Bursts {
         let mut state = self.state.lock();
         let follows_new_files = self.new_files.swap(0, Ordering::Relaxed) >= NEW_FILES;
         let is_old = time.seconds.saturating_sub(record.mtime.seconds) >= TEMPORARY_S;
-        let is_first_old = is_old && is_first(&mut state.removed_old, now, quiet);
-        if is_first(&mut state.removed, now, quiet) || is_first_old {
+        let is_first_old = is_old && ends_quiet_time(&mut state.removed_old, now, quiet);
+        if ends_quiet_time(&mut state.removed, now, quiet) || is_first_old {
             return Some(BurstSign::Strong);
         }
         follows_new_files.then_some(BurstSign::Weak)
@@ -141,7 +152,8 @@ impl Bursts {
             return None;
         }
 
-        let starts_series = is_first(&mut self.state.lock().overwritten, Instant::now(), quiet);
+        let starts_series =
+            ends_quiet_time(&mut self.state.lock().overwritten, Instant::now(), quiet);
         starts_series.then_some(BurstSign::Weak)
     }
 

@@ -1,4 +1,8 @@
 //! Records what each file had at the moment of a cut, before anything changes it.
+//!
+//! A cut does not stop writers. While it is being taken, whoever is about to change or commit a
+//! dirty file first hands the file's present state to the cut. Only the first such state of each
+//! file is kept.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -15,32 +19,36 @@ use crate::vfs::node_state::NodeState;
 
 /// The data of a file that was uncommitted at a cut.
 pub(super) enum CapturedFile {
-    /// It was committed without a further change.
+    /// The file was committed after the cut, without a further change.
     Committed(Box<ContentCommit>),
+    /// The file's staged data, frozen as it was at the cut.
     Frozen(Box<FrozenData>),
 }
 
+/// An unchanging view of a file's uncommitted data.
 pub(super) struct FrozenData {
-    /// Has the base content, and the modification time of the staged data.
+    /// The file's record, with the base content and the modification time of the staged data.
     pub record: InodeRecord,
     pub staging: FrozenStaging,
-    /// The leaves that were hashed before.
+    /// The leaves that were already hashed, by index.
     pub known: BTreeMap<u64, Link>,
 }
 
+/// Freezes the staged data of a file. Returns `None` if it has no uncommitted data.
 fn freeze(state: &mut NodeState) -> Option<CapturedFile> {
     if !state.is_dirty() {
         return None;
     }
 
     let staging = state.staging_mut()?.freeze();
-    let hashes = state.hashes_mut().of(staging.id()).iter();
+    let hashes = state.hashes_mut().for_staging(staging.id()).iter();
     let current = hashes.filter(|(leaf, hash)| staging.generation(**leaf) == hash.generation);
     let known = current.map(|(leaf, hash)| (*leaf, hash.link)).collect();
     let record = state.record().clone();
     Some(CapturedFile::Frozen(Box::new(FrozenData { record, staging, known })))
 }
 
+/// The files that one cut has captured so far.
 #[derive(Default)]
 struct Files {
     /// Inodes from this number on were created after the cut.
@@ -63,6 +71,7 @@ impl Default for Captures {
 }
 
 impl Captures {
+    /// Gives the result of `file` to each active cut that has not captured `ino` yet.
     fn note(&self, ino: Ino, mut file: impl FnMut() -> Option<CapturedFile>) {
         if self.count.load(Ordering::SeqCst) == 0 {
             return;
@@ -78,12 +87,14 @@ impl Captures {
         }
     }
 
-    /// Must be called under the file's lock, before its staged data is changed or discarded.
+    /// Freezes a file for the active cuts. It must be called under the file's lock, before its
+    /// staged data is changed or discarded.
     pub fn before_change(&self, ino: Ino, state: &mut NodeState) {
         self.note(ino, || freeze(state));
     }
 
-    /// Must be called after a commit, before the file's lock is released.
+    /// Gives a file's new content to the active cuts. It must be called after the commit, before
+    /// the file's lock is released.
     pub fn committed(&self, commit: &ContentCommit) {
         self.note(commit.ino, || Some(CapturedFile::Committed(Box::new(commit.clone()))));
     }
@@ -101,7 +112,8 @@ impl Capture {
         Self { captures: Arc::clone(captures), files }
     }
 
-    /// Must be called at the moment of the cut, while no metadata can be committed.
+    /// Starts capturing the files below the inode number `first_new`. It must be called at the
+    /// moment of the cut, while no metadata can be committed.
     pub fn begin(&self, first_new: Ino) {
         self.files.lock().first_new = first_new.0;
         let mut active = self.captures.active.write();

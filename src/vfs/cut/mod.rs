@@ -27,7 +27,8 @@ pub(crate) use self::bursts::BurstSign;
 
 /// A directory tree, or one file, at one moment.
 pub(crate) struct Cut<'v> {
-    /// Outside the part that the cut was taken of, files may lack their uncommitted data.
+    /// The metadata at that moment. Outside the part of the tree that the cut was taken of, files
+    /// may lack their uncommitted data.
     pub view: TreeView<'v>,
     pub time: Timestamp,
     /// The files whose content in the view was not committed at that moment.
@@ -59,6 +60,7 @@ impl Cut<'_> {
     }
 }
 
+/// Returns the root CIDs of those commits that need replicas.
 fn roots_of(commits: &[ContentCommit]) -> Vec<Cid> {
     commits.iter().filter(|commit| commit.enqueue).filter_map(|commit| commit.root).collect()
 }

@@ -1,4 +1,9 @@
 //! Makes a cut permanent as a restore point.
+//!
+//! A point is created in two phases. *Beginning* it fixes its moment, which takes one small
+//! transaction, so a request can do that just before it removes a file. *Finishing* it stores the
+//! data that open files had at that moment, and may happen later. Only one point is in progress at
+//! a time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,10 +38,11 @@ use crate::vfs::write::WritePath;
 use crate::vfs::write::commit::Committer;
 use crate::vfs::write::content_builder::ContentBuilder;
 
-/// The most uncommitted data for whose sealing a request waits.
+/// The limits on the uncommitted files and bytes whose sealing a request may wait for.
 const QUICK_FILES: usize = 64;
 const QUICK_BYTES: u64 = 4 << 20;
-/// Ends that wait if the disk stalls, or if a block has to be downloaded after all.
+/// The longest time that a request waits for a point to be finished, in case the disk stalls or a
+/// block has to be downloaded after all.
 const QUICK_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Returns the commit of content whose blocks are neither uploaded nor kept.
@@ -127,8 +133,8 @@ impl PointMaker {
         self.finish_begun(&mut self.point.lock())
     }
 
-    /// Must be called with no lock held, before a file loses a name or is truncated. If that starts
-    /// a burst, it fixes the moment of a restore point, which takes one small transaction.
+    /// Begins a restore point if the removal of `record` starts a burst. It must be called with no
+    /// lock held, before the file loses a name or is truncated.
     pub fn before_removal(self: &Arc<Self>, record: &InodeRecord) {
         self.before_burst(self.bursts.note_removal(record, self.clock.now()));
     }
@@ -206,8 +212,9 @@ impl PointMaker {
         }
     }
 
-    /// Only one point can be in progress. Unless the previous one is quickly finished, it has to
-    /// serve for this burst too.
+    /// Begins a point, if the rate limit allows it and anything has changed. Only one point can be
+    /// in progress, so unless the previous one is quickly finished, that one has to serve for this
+    /// burst too.
     fn begin_point_before_burst(self: &Arc<Self>, sign: BurstSign) -> Result<()> {
         let bursts = &self.bursts;
         if !bursts.has_permit(sign) {
@@ -240,6 +247,7 @@ impl PointMaker {
         Ok(())
     }
 
+    /// Fixes the moment of a new point, and starts capturing the dirty files.
     fn begin_point(&self, kind: PointKind<'_>) -> Result<BegunPoint> {
         let hold = self.store.hold();
         let writes = self.bursts.writes();
@@ -289,6 +297,7 @@ impl PointMaker {
         Ok(point)
     }
 
+    /// Turns the captured files into content, as blocks or as deltas, and returns their commits.
     fn seal_point(
         &self,
         point: &RestorePoint,
@@ -330,8 +339,9 @@ impl PointMaker {
         Ok(sealed)
     }
 
-    /// Returns content that is not stored, for a file whose data could not be read. A restore then
-    /// names the file as lost, where its previous content would silently belong to another moment.
+    /// Returns a commit with a random CID that no store has, for a file whose data could not be
+    /// read. A restore then reports the file as lost, instead of silently giving it content from
+    /// another moment.
     fn lost_content(&self, ino: Ino, row: &InodeRecord) -> ContentCommit {
         let link =
             Link { cid: cid::of_raw(uuid::Uuid::new_v4().as_bytes()), size: row.size, tsize: 0 };

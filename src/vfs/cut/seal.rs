@@ -1,4 +1,7 @@
 //! Takes cuts, and turns the frozen data of each file into blocks while its writer continues.
+//!
+//! To *seal* a file here means to hash and store the data that it had at the cut. The live file
+//! stays dirty, and is committed later as usual.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,9 +40,11 @@ pub(super) struct SealedEdit {
     pub changes: Changed,
 }
 
+/// The content that a file had at a cut.
 pub(super) struct SealedFile {
     pub commit: ContentCommit,
-    /// `None` if the file's own commit has made the content.
+    /// The difference from the committed content, or `None` if the file's own commit has made the
+    /// content.
     pub edit: Option<SealedEdit>,
 }
 
@@ -87,6 +92,7 @@ impl Cuts {
         }
     }
 
+    /// Makes the blocks that [`Self::seal`] has stored durable.
     pub fn sync_sealed(&self, sealed: &[ContentCommit]) -> Result<()> {
         if sealed.is_empty() {
             return Ok(());
@@ -127,7 +133,7 @@ impl Cuts {
             && let Some(mut state) = node.state.try_write()
             && state.staging().is_some_and(|live| live.id() == staging)
         {
-            let known = state.hashes_mut().of(staging);
+            let known = state.hashes_mut().for_staging(staging);
             for (index, hash) in hashes {
                 if known.get(&index).is_none_or(|newest| newest.generation < hash.generation) {
                     known.insert(index, hash);

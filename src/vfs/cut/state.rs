@@ -12,17 +12,20 @@ use crate::types::{Cid, Ino};
 pub(super) struct BegunPoint {
     pub point: RestorePoint,
     pub capture: Capture,
-    /// `Bursts::writes` before that moment.
+    /// The value of `Bursts::writes` just before the point's moment.
     pub writes: u64,
+    /// Keeps garbage collection from deleting the point's content until it is finished.
     pub hold: Hold,
 }
 
+/// The restore point in progress, and what the next point needs to know of the last.
 #[derive(Default)]
 pub(super) struct PointState {
     pub begun: Option<BegunPoint>,
     /// So little was uncommitted at the moment of `begun` that a request may finish it.
     pub is_quick: bool,
-    /// `Bursts::writes` before the newest point.
+    /// The value of `Bursts::writes` just before the newest point. A higher value shows that a file
+    /// has been written since.
     pub writes: u64,
     /// The deltas of the newest automatic point.
     pub deltas: ChainTips,
@@ -32,8 +35,11 @@ pub(super) type ChainTips = HashMap<Ino, ChainTip>;
 
 /// The newest delta of a file.
 pub(super) struct ChainTip {
+    /// The root CID of the file version that the delta leads to.
     pub root: Cid,
+    /// The committed content that the chain of deltas starts from.
     pub base: Option<Cid>,
+    /// The number of deltas in the chain.
     pub length: usize,
     /// The leaves that differ from the base, with which the next state is compared.
     pub leaves: BTreeMap<u64, Link>,

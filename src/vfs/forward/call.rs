@@ -1,5 +1,8 @@
-//! The calls that a node forwards, and the leader's responses. Any change to their encoding needs a
-//! new `PROTOCOL_VERSION`. A new variant goes last, which leaves the earlier versions intact.
+//! The calls that a node forwards to the cluster's leader, and the leader's answers.
+//!
+//! These types are the wire format: postcard encodes their variants and fields by position. Any
+//! change to their encoding needs a new `PROTOCOL_VERSION`. A new variant goes last, which leaves
+//! the earlier versions intact. The `resume` module defines the terms that concern a failover.
 
 use bytes::Bytes;
 use rustix::io::Errno;
@@ -20,10 +23,12 @@ use crate::vfs::ops::dir::DirEntry;
 pub(super) const MAX_DATA_BYTES: usize = 1 << 20;
 /// The total [`Call::weight`] that a node may have in flight.
 pub(super) const MAX_WEIGHT: usize = 4096;
+/// The bytes of memory that one unit of [`Call::weight`] stands for.
 const BYTES_PER_WEIGHT: usize = 16 << 10;
+/// The size that is assumed for a directory listing or for extended attributes.
 const MAX_LIST_BYTES: usize = 64 << 10;
 
-/// The payload of a frame, which is not encoded with its message.
+/// File data in a call or an answer. It is encoded as nothing, and travels as the frame's payload.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(from = "()", into = "()")]
 pub(super) struct Data(pub Bytes);
@@ -46,10 +51,11 @@ impl Data {
     }
 }
 
+/// The file that a [`Call::Open`] opens or creates.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum OpenTarget {
     Existing(Ino),
-    /// Without a name, it is an `O_TMPFILE`.
+    /// A file to create in `parent`. Without a name, it is an `O_TMPFILE`.
     New {
         parent: Ino,
         name: Option<Name>,
@@ -58,7 +64,7 @@ pub(super) enum OpenTarget {
     },
 }
 
-/// A call without effect, which may be repeated.
+/// A call that changes nothing, and may therefore be repeated.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Query {
     Lookup { parent: Ino, name: Vec<u8> },
@@ -74,7 +80,8 @@ pub(super) enum Query {
     TestLock(Lock),
 }
 
-/// A change that no `close` follows.
+/// A change to the attributes of an inode, or to the entries of a directory. The inode is named by
+/// the enclosing [`Call::Edit`].
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Edit {
     SetAttributes(SetAttr),
@@ -89,7 +96,7 @@ pub(super) enum Edit {
 }
 
 impl Edit {
-    /// Returns the entry that it creates or removes in its directory.
+    /// Returns the name of the directory entry that the edit creates or removes.
     pub fn name(&self) -> Option<&Name> {
         match self {
             Self::Make { name, .. }
@@ -101,7 +108,7 @@ impl Edit {
         }
     }
 
-    /// Returns whether it gives the same result when it is applied twice in a row.
+    /// Returns whether the edit gives the same result when it is applied twice in a row.
     pub fn can_be_replayed(&self) -> bool {
         matches!(
             self,
@@ -110,67 +117,70 @@ impl Edit {
     }
 }
 
-/// Identifies a change among those of its client.
+/// Identifies a change among those of its client, so that a leader recognises a repetition.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(super) struct CallNumber {
-    /// Where its receipt is kept. A logged change has none.
+    /// The slot in which the leader keeps the change's receipt. A logged change has no receipt, and
+    /// sends 0.
     pub slot: u16,
+    /// Rises with each change that the client makes.
     pub serial: u64,
     pub attempt: Attempt,
 }
 
+/// Says whether a numbered change has been sent before, and what became of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Attempt {
-    /// No leader has run it.
+    /// No leader has run the change.
     First,
-    /// It was sent in an earlier session, and not answered.
+    /// The change was sent in an earlier session and not answered, so it may have been applied.
     Repeat,
-    /// An earlier leader has applied it, to a file of at least this size.
+    /// An earlier leader has applied the change, to a file of at least `min_size` bytes.
     Replay { min_size: u64 },
 }
 
-/// The creation of a file that is not durable yet.
+/// The creation of a file, which the client keeps for a replay until the file is durable.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Creation {
     pub serial: u64,
     pub parent: Ino,
     pub name: Option<Name>,
-    /// Its time is the file's time of birth.
+    /// The new file's attributes. Their time is the file's time of birth.
     pub node: NewNode,
 }
 
-/// The steps with which a session takes over from the last one. Its client replays its changes
-/// before `Locks`.
+/// The steps with which a client restores its state in a new session, in the order in which they
+/// are sent. The client replays its logged changes before `Locks`.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Reclaim {
+    /// Introduces the client, with the ID that an earlier session gave it, if any.
     Begin(Option<ClientId>),
-    File {
-        id: HandleId,
-        ino: Ino,
-        options: OpenOptions,
-        creation: Option<Box<Creation>>,
-    },
+    /// Reopens a file under the handle `id`. With a `creation`, a missing file is created again.
+    File { id: HandleId, ino: Ino, options: OpenOptions, creation: Option<Box<Creation>> },
     /// Replaces all locks of the client.
     Locks(Vec<Lock>),
+    /// Says that the client has nothing more to reclaim.
     End,
 }
 
-/// A leader's knowledge of a client's earlier session.
+/// How much a leader knows of the earlier session of a client that reconnects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Continuity {
-    /// Nothing, so others may have taken its locks and changed its files.
+    /// The leader does not know the client, so others may have taken its locks and changed its
+    /// files.
     Lost,
-    /// It has all of the client's changes.
+    /// The client has already been served in this term, so the leader has all of its changes.
     SameTerm,
-    /// It has the durable ones, and waits for the client to replay the others.
+    /// The leader has the client's durable changes, and waits for it to replay the others.
     NewTerm,
 }
 
+/// An operation that a node's mount sends to the leader.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Call {
     Query(Query),
-    /// Changes the file or directory `ino`. It is as durable as a closed file when it is answered,
-    /// or with a `writer`, when that handle is closed.
+    /// Changes the file or directory `ino`. The change is as durable as a closed file by the time
+    /// of the answer. If `writer` names a handle, it becomes durable when that handle is closed.
     Edit {
         ino: Ino,
         edit: Edit,
@@ -204,14 +214,15 @@ pub(super) enum Call {
     Flush(HandleId),
     Fsync(HandleId),
     SyncDirectory(Ino),
-    /// With a `ticket`, it waits for the lock.
+    /// Takes or releases a lock. With a `ticket`, the call waits while the lock is blocked.
     SetLock {
         lock: Lock,
         ticket: Option<u64>,
     },
+    /// Ends the wait of the `SetLock` that has this ticket.
     CancelLock(u64),
-    /// A descriptor with this `flock` is being closed. If it is the last, the kernel reports that
-    /// only after `close` has returned.
+    /// Announces that a descriptor with this `flock` is being closed. If that descriptor is the
+    /// last one, the kernel reports the release only after `close` has returned.
     MayUnlock(Lock),
     Reclaim(Reclaim),
 }
@@ -229,7 +240,8 @@ impl From<Call> for Request {
 }
 
 impl Request {
-    /// Returns whether it may run during a grace period.
+    /// Returns whether the request restores a client's state, and so may run during a new leader's
+    /// grace period.
     pub fn is_reclaim(&self) -> bool {
         let is_resent = self.number.is_some_and(|number| number.attempt != Attempt::First);
         matches!(self.call, Call::Reclaim(_) | Call::Release(_))
@@ -238,7 +250,8 @@ impl Request {
 }
 
 impl Call {
-    /// Returns the handles that it uses. The one that it writes to is last.
+    /// Returns the handles that the call uses, so that the caller can translate them. The handle
+    /// that it writes to is last.
     pub fn handles(&mut self) -> Vec<&mut HandleId> {
         match self {
             Self::Query(Query::Read { at, .. } | Query::Seek { from: at, .. })
@@ -250,7 +263,7 @@ impl Call {
         }
     }
 
-    /// Returns the file or directory that it changes.
+    /// Returns the file or directory that the call changes, if any.
     pub fn changed(&self) -> Option<Ino> {
         match self {
             Self::Edit { ino, .. }
@@ -262,7 +275,8 @@ impl Call {
         }
     }
 
-    /// Returns whether it is a change that is answered before it is durable, and can be replayed.
+    /// Returns whether the call is a change that the leader answers before it is durable. The
+    /// client keeps such a change in its write log for a replay.
     pub fn is_logged(&self) -> bool {
         match self {
             Self::Write { .. } | Self::Allocate { .. } => true,
@@ -271,7 +285,8 @@ impl Call {
         }
     }
 
-    /// Returns whether it has no effect that outlasts its session.
+    /// Returns whether the call has no effect that outlasts its session, so that it can be sent
+    /// again when its outcome is unknown.
     pub fn is_repeatable(&self) -> bool {
         self.changed().is_none()
             && !matches!(
@@ -280,13 +295,13 @@ impl Call {
             )
     }
 
-    /// Returns the bytes that it is charged in a log. Even a tiny change is charged one unit of
-    /// weight, which bounds the number of changes.
+    /// Returns the bytes that the call is charged in a write log. Even a tiny change is charged one
+    /// unit of weight, which bounds the number of changes.
     pub fn memory(&self) -> u64 {
         u64::from(self.weight()) * BYTES_PER_WEIGHT as u64
     }
 
-    /// Estimates the memory of the call and its answer.
+    /// Estimates the memory of the call and its answer, in units of `BYTES_PER_WEIGHT`.
     pub fn weight(&self) -> u32 {
         let bytes = match self {
             Self::Write { data, .. } => data.0.len(),
@@ -299,6 +314,7 @@ impl Call {
     }
 }
 
+/// The leader's response to a call that has succeeded.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Answer {
     Done,
@@ -309,33 +325,38 @@ pub(super) enum Answer {
     },
     Flags(InodeFlags),
     Data(Data),
-    /// The file has this content, which the caller can read from the stores.
+    /// Answers a read with the CID of the file's committed content, which the caller can then read
+    /// from the stores.
     Sealed {
         cid: Cid,
         size: u64,
     },
+    /// The bytes that a copy has transferred, or the offset that a seek has found.
     Number(u64),
     Listing(Vec<DirEntry>),
     Names(Vec<Vec<u8>>),
     StatFs(StatFs),
-    /// Whether the handle's changes now outlast a failover.
+    /// Answers a flush or an `fsync`. True means that the handle's changes now outlast a failover.
     Synced(bool),
-    /// Whether the owner now has any lock on the file. Of two answers, the higher `order` is the
-    /// later.
+    /// Answers `SetLock`. `holds` says whether the owner now has any lock on the file. Of two
+    /// answers, the one with the higher `order` is the later.
     Locked {
         holds: bool,
         order: u64,
     },
+    /// Answers `TestLock` with a lock that blocks the tested one, if any.
     Conflict(Option<Lock>),
+    /// Answers [`Reclaim::Begin`] with the ID that the client has from now on.
     Resumed {
         client: ClientId,
         continuity: Continuity,
     },
-    /// The locks that another client has reclaimed first.
+    /// Answers [`Reclaim::Locks`] with the locks that could not be reclaimed.
     Refused(Vec<Lock>),
     /// An `Open` has created this file, which is not durable yet.
     Created(Box<Entry>),
-    /// Answers a logged write or allocation. If it `appends`, it was written at `size_before`.
+    /// Answers a logged write or allocation. If `appends` is set, the data was written at the
+    /// offset `size_before`.
     Written {
         size_before: u64,
         appends: bool,
@@ -345,13 +366,14 @@ pub(super) enum Answer {
     NotApplied,
 }
 
+/// The reason why a call has no [`Answer`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Fault {
-    /// With this errno.
+    /// The call has failed with this errno.
     Failed(i32),
     /// Nothing was done, so the call may go to the next leader.
     NotRun,
-    /// The session ended during the call.
+    /// The session ended during the call, which may or may not have taken effect.
     Unknown,
 }
 
@@ -367,6 +389,7 @@ impl From<VfsError> for Fault {
     }
 }
 
+/// The result of sending a call once.
 pub(super) type Outcome<T = Answer> = Result<T, Fault>;
 
 /// Returns EIO with a cause for the log.

@@ -1,4 +1,8 @@
-//! Sends a mount's calls over the current link, and waits for the next one during a failover.
+//! Sends a mount's calls to the cluster's leader, and carries them across a failover.
+//!
+//! A call is attempted on the current link until a leader has certainly run it. Each change gets a
+//! number, by which the next leader recognises it. A write is answered at once, and stays in the
+//! file's write log until a sync. Other changes are answered when they are durable.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,22 +33,34 @@ use crate::vfs::error::Result;
 use crate::vfs::handle::{HandleId, OpenOptions};
 use crate::vfs::interface::{CacheTimes, Entry, Opened, Operations, Position};
 
+/// The pause between two attempts of a call.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The kernel rejects a reply with a larger errno.
 pub(super) const MAX_ERRNO: i32 = 511;
 const UNKNOWN_OUTCOME: &str =
     "the leader was lost during the call, which may or may not have taken effect";
 
+/// The system call for which a handle is synced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum SyncKind {
+    /// A `close`, which is skipped if the handle has no unflushed changes.
+    Flush,
+    Fsync,
+}
+
+/// The state of a forwarding mount that outlasts its links: its open files, locks and caches.
 pub(super) struct Client {
-    pub own: Arc<ActiveVfs>,
+    /// This node's own filesystem, which follows the leader's tree unless this node leads.
+    pub own_vfs: Arc<ActiveVfs>,
     pub bridge: Bridge,
-    /// The last link that the mount has moved to completely.
+    /// The link that calls go to. It is replaced only when a reconnection is complete.
     pub link: RwLock<Arc<Link>>,
-    /// Shared by each attempt until it has recorded its answer. A reconnection excludes them.
+    /// Each attempt holds this lock for reading until it has recorded its answer. A reconnection
+    /// holds it for writing, so that no call runs meanwhile.
     pub attempts: tokio::sync::RwLock<()>,
     /// The identity of this mount, which lasts across leaders.
     pub id: Mutex<Option<ClientId>>,
-    /// How often a session has begun that could not resume the one before.
+    /// The number of *breaks*: sessions that could not resume the one before them.
     breaks: AtomicU64,
     slots: Slots,
     pub files: OpenFiles,
@@ -58,7 +74,7 @@ pub(super) struct Client {
     pub is_starting: AtomicBool,
 }
 
-/// Ends a log's change in flight when its caller stops waiting.
+/// Removes the pending change from a write log on drop, also if its caller has stopped waiting.
 struct InFlight<'l>(&'l WriteLog);
 
 impl Drop for InFlight<'_> {
@@ -68,10 +84,10 @@ impl Drop for InFlight<'_> {
 }
 
 impl Client {
-    pub fn new(own: &Arc<ActiveVfs>, link: Arc<Link>, patience: Duration) -> Arc<Self> {
+    pub fn new(own_vfs: &Arc<ActiveVfs>, link: Arc<Link>, patience: Duration) -> Arc<Self> {
         Arc::new(Self {
-            own: Arc::clone(own),
-            bridge: own.get().bridge().clone(),
+            own_vfs: Arc::clone(own_vfs),
+            bridge: own_vfs.get().bridge().clone(),
             link: RwLock::new(link),
             attempts: tokio::sync::RwLock::default(),
             id: Mutex::default(),
@@ -87,6 +103,8 @@ impl Client {
         })
     }
 
+    /// Returns how many sessions could not resume the one before them. A change in this number
+    /// means that locks and unanswered changes may have been lost.
     pub fn breaks(&self) -> u64 {
         self.breaks.load(Ordering::Acquire)
     }
@@ -101,8 +119,8 @@ impl Client {
     }
 
     /// Returns a file's path for the log, as far as this node's own tree has it.
-    pub fn describe(&self, ino: Ino) -> String {
-        self.own.get().base.inodes.event_subject(ino)
+    pub fn path_for_log(&self, ino: Ino) -> String {
+        self.own_vfs.get().base.inodes.event_subject(ino)
     }
 
     /// Invalidates the cached data, so that the next reads go to the leader.
@@ -111,8 +129,9 @@ impl Client {
         self.xattrs.invalidate_all();
     }
 
-    /// Makes attempts until one has certainly run. Unless the call `is_repeatable`, one whose
-    /// outcome is unknown is repeated only in a session that resumes its own.
+    /// Calls `attempt` with the current link until the call has certainly run, or no leader has
+    /// accepted it within the client's patience. Unless the call `is_repeatable`, an attempt with
+    /// an unknown outcome is repeated only in a session that resumes the one that it was sent in.
     pub async fn retry<T, F>(
         &self,
         is_repeatable: bool,
@@ -168,11 +187,11 @@ impl Client {
     async fn without_leader(&self, call: &Call) -> Outcome {
         match call {
             Call::Query(Query::Attributes(Ino::ROOT)) => {
-                let entry = resolve(self.own.attributes(Ino::ROOT)).await?;
+                let entry = resolve(self.own_vfs.attributes(Ino::ROOT)).await?;
                 Ok(Answer::Entry(Box::new(Entry { times: CacheTimes::default(), ..entry })))
             }
             Call::Query(Query::StatFs(Ino::ROOT)) => {
-                Ok(Answer::StatFs(resolve(self.own.stat_fs(Ino::ROOT)).await?))
+                Ok(Answer::StatFs(resolve(self.own_vfs.stat_fs(Ino::ROOT)).await?))
             }
             _ => Err(Fault::NotRun),
         }
@@ -184,7 +203,8 @@ impl Client {
         !must_wait && !link.ended().is_cancelled()
     }
 
-    /// Sends a call once. `files` are those of its handles.
+    /// Sends a call once. `files` are the open files of its handles, in the same order, and
+    /// `thread` is the thread that made the request.
     async fn attempt(
         &self,
         link: &Arc<Link>,
@@ -197,7 +217,7 @@ impl Client {
             return self.without_leader(&call).await;
         }
         let changed = call.changed();
-        if changed.is_some() && self.held.is_misled(thread) {
+        if changed.is_some() && self.held.may_rely_on_lost_lock(thread) {
             tracing::warn!(
                 thread,
                 "refusing a change by a program whose lock was lost in a failover"
@@ -255,6 +275,7 @@ impl Client {
             && self.pages.has_changed_since_open(entry.ino, &entry.record)
     }
 
+    /// Runs a call at the leader on behalf of `thread`, and returns its answer.
     pub async fn call(&self, mut call: Call, thread: u32) -> Result<Answer> {
         let handles = call.handles().into_iter().map(|id| self.files.get(*id));
         let mut files = handles.collect::<Result<Vec<_>>>()?;
@@ -371,6 +392,7 @@ impl Client {
         self.retry(false, attempt).await
     }
 
+    /// Opens or creates a file at the leader, and adds it to this mount's open files.
     pub async fn open(
         &self,
         target: OpenTarget,
@@ -409,7 +431,7 @@ impl Client {
                 }
             }
 
-            let now = self.own.get().shared.clock.now();
+            let now = self.own_vfs.get().shared.clock.now();
             let opened = self.pages.open(file.id, &entry, options, is_append_only, now);
             Ok((entry, opened))
         };
@@ -425,7 +447,7 @@ impl Client {
             if let Ok(file) = self.files.get(id)
                 && let Err(Fault::Failed(_)) = self.files.bind(&file, &link, &self.bridge).await
             {
-                let path = self.describe(file.ino);
+                let path = self.path_for_log(file.ino);
                 tracing::warn!(
                     path,
                     "an open file was deleted or has lost its unsynced writes in a failover"
@@ -434,7 +456,10 @@ impl Client {
         }
     }
 
-    pub async fn sync(&self, id: HandleId, is_fsync: bool) -> Result<()> {
+    /// Flushes or syncs a handle at the leader. If that makes its changes durable, they are dropped
+    /// from the file's write log.
+    pub async fn sync(&self, id: HandleId, kind: SyncKind) -> Result<()> {
+        let is_fsync = kind == SyncKind::Fsync;
         let file = self.files.get(id)?;
         let changes = match file.unflushed() {
             Some(changes) => changes,
@@ -483,7 +508,7 @@ impl Client {
         if content.is_none() && may_cache {
             let answer = request(true).await?;
             let Answer::Sealed { cid, size } = answer else { return take_data(answer) };
-            let record = self.own.get().namespace().content(&cid)?;
+            let record = self.own_vfs.get().namespace().content(&cid)?;
             let is_reachable = record.is_some_and(|record| record.is_elsewhere());
             content = Some(Sealed { cid, size, generation, requested_at, is_reachable });
             *file.sealed.content.lock() = content;
@@ -494,8 +519,9 @@ impl Client {
             && at.offset < content.size
         {
             let reading = Arc::clone(&file);
-            let response =
-                self.own.retrying(move |vfs| reading.sealed.read(vfs, &content, at.offset, len));
+            let response = self
+                .own_vfs
+                .retrying(move |vfs| reading.sealed.read(vfs, &content, at.offset, len));
             match resolve(response).await {
                 Ok(bytes) => return Ok(bytes),
                 Err(error) => {

@@ -1,4 +1,7 @@
-//! A node's end of its connection to the leader, which matches answers to calls.
+//! A node's end of its connection to the leader.
+//!
+//! Many calls are in flight on one connection. Each gets an ID, by which its answer is matched to
+//! the waiting caller. The calls' total weight is limited, which bounds the memory at both ends.
 
 use std::collections::HashMap;
 use std::io;
@@ -22,13 +25,16 @@ use crate::runtime::Cancel;
 const MISSED_HEARTBEATS: u32 = 3;
 
 struct State {
-    /// `None` once the connection has ended.
+    /// Sends frames to the leader. It is `None` once the connection has ended.
     frames: Option<Sender>,
+    /// The unanswered calls by ID, each with its caller and the weight that it holds.
     pending: HashMap<u64, (oneshot::Sender<Outcome>, OwnedSemaphorePermit)>,
     last_received: Instant,
+    /// The leader has ended the session in order; see [`FromLeader::Drained`].
     is_drained: bool,
 }
 
+/// A connection to a leader on another node.
 pub(crate) struct Connection {
     state: Mutex<State>,
     weight: Arc<Semaphore>,
@@ -58,7 +64,8 @@ impl Drop for CallGuard<'_> {
 }
 
 impl Connection {
-    /// Returns the connection and the body of its request.
+    /// Returns a connection, and the body of the HTTP request that carries its calls. `resumes`
+    /// says whether the leader can resume sessions.
     pub fn new(resumes: bool) -> (Arc<Self>, Outgoing) {
         let (frames, body) = channel();
         let state = State {
@@ -82,6 +89,7 @@ impl Connection {
         self.state.lock().is_drained
     }
 
+    /// Sends a request, and waits for its answer or for the end of the connection.
     pub(super) async fn call(&self, request: Request) -> Outcome {
         let Request { call, number } = request;
         let weight = Arc::clone(&self.weight)
@@ -118,7 +126,8 @@ impl Connection {
         }
     }
 
-    /// Reads the body of the response until the connection ends.
+    /// Reads the body of the HTTP response until the connection ends, and then fails the calls that
+    /// are still unanswered.
     pub async fn receive(self: Arc<Self>, input: impl Stream<Item = io::Result<Bytes>> + Unpin) {
         tokio::select! {
             result = self.deliver(input) => if let Err(error) = result {
@@ -133,6 +142,7 @@ impl Connection {
         state.pending.clear();
     }
 
+    /// Passes each answer in `input` to the caller that waits for it.
     async fn deliver(
         &self,
         mut input: impl Stream<Item = io::Result<Bytes>> + Unpin,

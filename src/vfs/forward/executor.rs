@@ -1,4 +1,8 @@
-//! Runs one session's calls on the filesystem. The calling node's kernel has checked permissions.
+//! Runs the calls of one session on the leader's filesystem.
+//!
+//! The executor owns the files that the session has open, and translates the node's handle numbers
+//! into the leader's. It relies on the permission checks that the calling node's kernel has made.
+//! Ordering and repetition of changes are left to `resume::sequencer`.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -9,7 +13,7 @@ use rustix::io::Errno;
 
 use super::call::{Answer, Call, Data, Edit, MAX_DATA_BYTES, OpenTarget, Query, io_error};
 use super::lock_table::{Lock, LockMode, RELEASE_DELAY};
-use super::resume::durability::Temporary;
+use super::resume::durability::TemporaryHandle;
 use super::resume::term::Term;
 use super::task::resolve;
 use crate::metadata::{ClientId, NewNode};
@@ -20,15 +24,18 @@ use crate::vfs::filesystem::Vfs;
 use crate::vfs::handle::{Handle, HandleId, OpenOptions};
 use crate::vfs::interface::{Entry, Lookup, Operations, Position, WriteMode};
 
+/// The number of files that one session may have open.
 pub(super) const MAX_HANDLES: usize = 65_536;
 /// An inode outlives its name for this long after a lookup, for the `open` that follows. The other
 /// kernel may never forget it, because it does not learn of the removal.
 const REFERENCE_TIME: Duration = Duration::from_secs(2);
 const MAX_REFERENCES: usize = 65_536;
+/// The number of directory entries that one listing call reads.
 const LISTING_ENTRIES: usize = 128;
 /// A smaller file is read from the leader, in fewer requests than from a store.
 const MIN_SEALED_BYTES: u64 = 1 << 20;
-/// The same for a node with a store of its own. Below this, the data adds little to the answer.
+/// Replaces `MIN_SEALED_BYTES` for a node with a store of its own. Below this size, the data adds
+/// little to the answer.
 const MIN_SEALED_BYTES_WITH_STORE: u64 = 1 << 10;
 /// Each connection to a database in WAL mode has a lock on this byte of its `-shm` file, for as
 /// long as it has that file mapped (sqlite.org/walformat.html).
@@ -37,6 +44,7 @@ const WAL_INDEX_BYTE: u64 = 128;
 const CREATE_ATTEMPTS: usize = 16;
 const RELEASE_POLL: Duration = Duration::from_millis(2);
 
+/// The open files and inode references of one session on the leader.
 pub(super) struct Executor {
     session: u64,
     /// Set once a mount that can resume has introduced itself.
@@ -44,8 +52,9 @@ pub(super) struct Executor {
     fs: Arc<ActiveVfs>,
     term: Arc<Term>,
     min_sealed_bytes: u64,
-    /// By the node's number for each.
+    /// The leader's handle and the inode of each open file, by the node's number for that handle.
     handles: Mutex<HashMap<HandleId, (HandleId, Ino)>>,
+    /// The inode references that the session holds, oldest first, each with the time it was taken.
     references: Mutex<VecDeque<(Instant, Ino)>>,
 }
 
@@ -54,7 +63,7 @@ fn has_errno(error: &VfsError, errno: Errno) -> bool {
 }
 
 /// Returns the inode that the node's kernel has found for a call.
-fn subject(call: &Call) -> Option<Ino> {
+fn target_inode(call: &Call) -> Option<Ino> {
     match call {
         Call::Query(
             Query::Lookup { parent: ino, .. }
@@ -95,7 +104,7 @@ impl Executor {
         self.client.get().copied()
     }
 
-    /// Fails unless the session is new.
+    /// Ties the session to a client. Fails if it already has a client or an open file.
     pub fn set_client(&self, client: ClientId) -> Result<()> {
         if !self.handles.lock().is_empty() || self.client.set(client).is_err() {
             return Err(Errno::INVAL.into());
@@ -103,7 +112,8 @@ impl Executor {
         Ok(())
     }
 
-    /// Returns its number in the lock table. The locks of a client outlast its session.
+    /// Returns the number under which the lock table knows this session. That is the client's ID if
+    /// there is one, because the locks of a client outlast its session.
     fn lock_owner(&self) -> u64 {
         self.client().map_or(self.session, |client| client.0)
     }
@@ -140,11 +150,13 @@ impl Executor {
         self.vfs().base.access.refuse_fenced().is_err()
     }
 
-    fn referenced(&self, entry: Entry) -> Box<Entry> {
+    /// Takes over the reference that `entry` carries, until `REFERENCE_TIME` has passed.
+    fn hold_reference(&self, entry: Entry) -> Box<Entry> {
         self.references.lock().push_back((Instant::now(), entry.ino));
         Box::new(entry)
     }
 
+    /// Drops the inode references that are older than `REFERENCE_TIME`, or exceed their limit.
     pub fn expire_references(&self) {
         let mut references = self.references.lock();
         let overdue = references.partition_point(|(taken, _)| taken.elapsed() >= REFERENCE_TIME);
@@ -164,6 +176,8 @@ impl Executor {
         self.vfs().release(id).and(noted)
     }
 
+    /// Releases the session's handles and references, and the locks that are held under its own
+    /// number.
     pub fn release_all(&self) {
         self.term.locks.lock().remove_session(self.session);
 
@@ -182,6 +196,7 @@ impl Executor {
         }
     }
 
+    /// Syncs every file that the session has open for writing, and then the names.
     pub async fn sync_all(&self) -> Result<()> {
         let handles: Vec<_> = self.handles.lock().values().map(|(id, _)| *id).collect();
         let is_writing =
@@ -201,6 +216,7 @@ impl Executor {
         resolve(self.fs.sync_directory(Ino::ROOT)).await
     }
 
+    /// Runs a call that names the node's handles.
     pub async fn run(&self, mut call: Call) -> Result<Answer> {
         for id in call.handles() {
             *id = self.handles.lock().get(id).ok_or(Errno::BADF)?.0;
@@ -210,7 +226,7 @@ impl Executor {
             self.vfs().base.access.refuse_fenced()?;
         }
 
-        let subject = subject(&call);
+        let subject = target_inode(&call);
         let is_gone = |ino| !self.vfs().attributes(ino).is_ok_and(|record| record.nlink > 0);
         match self.dispatch(call).await {
             // This makes the node's kernel resolve the path again.
@@ -314,12 +330,13 @@ impl Executor {
 
     async fn lookup(&self, parent: Ino, name: &[u8]) -> Result<Box<Entry>> {
         match resolve(self.fs.lookup(parent, name)).await? {
-            Lookup::Found(entry) => Ok(self.referenced(entry)),
+            Lookup::Found(entry) => Ok(self.hold_reference(entry)),
             Lookup::Absent(_) => Err(Errno::NOENT.into()),
         }
     }
 
-    /// Returns the CID of a handle's file, if the node should read it from the stores.
+    /// Returns the answer that names the CID of a handle's file, if the node should read the data
+    /// from the stores.
     fn sealed(&self, id: HandleId) -> Option<Answer> {
         let handle = self.vfs().shared.handles.get(id).ok()?;
         let state = handle.node.state.try_read()?;
@@ -363,7 +380,7 @@ impl Executor {
 
     async fn edit(&self, ino: Ino, edit: Edit) -> Result<Answer> {
         let fs = &self.fs;
-        let named = |entry| Answer::Entry(self.referenced(entry));
+        let named = |entry| Answer::Entry(self.hold_reference(entry));
         let response = match edit {
             Edit::SetAttributes(set) => {
                 return Ok(Answer::Entry(Box::new(resolve(fs.set_attributes(ino, set)).await?)));
@@ -388,7 +405,8 @@ impl Executor {
         resolve(response).await.map(|()| Answer::Done)
     }
 
-    /// The caller outlives this leader, so it must not build on a change that a failover would
+    /// Applies an edit and waits until it is durable, or leaves that to the close of `writer`. The
+    /// calling program outlives this leader, so it must not build on a change that a failover would
     /// undo.
     async fn edit_durably(&self, ino: Ino, edit: Edit, writer: Option<HandleId>) -> Result<Answer> {
         let vfs = self.vfs();
@@ -400,7 +418,7 @@ impl Executor {
                 vfs.shared.handles.get(id)?.note_write();
             } else if waits && truncates {
                 let options = OpenOptions { write: true, ..OpenOptions::default() };
-                Temporary::open(Arc::clone(&vfs), ino, options)?.fsync().await?;
+                TemporaryHandle::open(Arc::clone(&vfs), ino, options)?.fsync().await?;
             } else if waits {
                 resolve(self.fs.sync_directory(ino)).await?;
             }
@@ -424,7 +442,7 @@ impl Executor {
         for _ in 0..CREATE_ATTEMPTS {
             match resolve(self.fs.make(parent, name, node.clone())).await {
                 Err(error) if has_errno(&error, Errno::EXIST) && !is_exclusive => {}
-                created => return Ok((self.referenced(created?).ino, true)),
+                created => return Ok((self.hold_reference(created?).ino, true)),
             }
 
             let found = match self.lookup(parent, name.as_bytes()).await {
@@ -458,7 +476,7 @@ impl Executor {
             OpenTarget::New { parent, name: None, node, is_exclusive } => {
                 let (entry, opened) =
                     resolve(fs.create_unnamed(parent, node, options, !is_exclusive)).await?;
-                (self.referenced(entry).ino, opened)
+                (self.hold_reference(entry).ino, opened)
             }
             OpenTarget::New { parent, name: Some(name), node, is_exclusive } => {
                 let (ino, is_created) = self.create(parent, &name, node, is_exclusive).await?;
@@ -482,7 +500,7 @@ impl Executor {
 
         let vfs = self.vfs();
         if creates {
-            vfs.shared.handles.get(opened.id)?.changed();
+            vfs.shared.handles.get(opened.id)?.note_change();
         }
 
         let entry = Box::new(resolve(fs.attributes(ino)).await?);

@@ -1,4 +1,8 @@
-//! The files that this node's programs have open, which outlast a session.
+//! The files that programs have open on a forwarding mount.
+//!
+//! An open file outlasts the session that opened it. Its *binding* is the handle that stands for it
+//! in the current session, and is replaced after a failover. Each file also counts its changes, so
+//! that a close knows whether it must flush, and whether a failover has lost any.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,7 +21,7 @@ use crate::types::Ino;
 use crate::vfs::error::Result;
 use crate::vfs::handle::{HandleId, OpenOptions};
 
-/// A handle in one session, which is released on drop.
+/// A handle in one session on the leader. Dropping the binding releases that handle.
 pub(super) struct Binding {
     link: Arc<Link>,
     pub id: HandleId,
@@ -48,10 +52,11 @@ impl Drop for Binding {
 
 struct State {
     binding: Binding,
+    /// The number of changes that were made through the handle.
     changes: u64,
-    /// How many of them outlast a failover.
+    /// The number of those changes that would outlast a failover.
     durable: u64,
-    /// Some of them were lost in a failover.
+    /// Some changes were lost in a failover, so every further call on the handle fails.
     has_failed: bool,
 }
 
@@ -71,6 +76,7 @@ impl State {
     }
 }
 
+/// A file handle of this mount. The kernel knows it by `id`, whichever session serves it.
 pub(super) struct OpenFile {
     pub id: HandleId,
     pub ino: Ino,
@@ -101,6 +107,7 @@ impl OpenFile {
         state.has_failed |= state.changes > state.durable;
     }
 
+    /// Replaces the file's handle on the leader by one in a new session.
     pub fn rebind(&self, binding: Binding) {
         self.state.lock().binding = binding;
     }
@@ -117,6 +124,7 @@ impl OpenFile {
     }
 }
 
+/// The table of a forwarding mount's open files.
 #[derive(Default)]
 pub(super) struct OpenFiles {
     last_id: AtomicU64,
@@ -127,6 +135,7 @@ pub(super) struct OpenFiles {
 }
 
 impl OpenFiles {
+    /// Chooses the number of a new handle in `link`. The caller still has to open it there.
     pub fn new_binding(&self, link: &Arc<Link>, bridge: &Bridge) -> Binding {
         let id = HandleId(self.last_id.fetch_add(1, Ordering::Relaxed) + 1);
         Binding { link: Arc::clone(link), id, bridge: bridge.clone(), is_released: false }
@@ -185,7 +194,7 @@ impl OpenFiles {
         writers.into_iter().filter_map(dirty).collect()
     }
 
-    /// Returns a handle of `ino` that still works.
+    /// Returns any handle of `ino` that has not lost changes in a failover.
     pub fn any_of(&self, ino: Ino) -> Option<Arc<OpenFile>> {
         let open = self.open.read();
         open.values().find(|file| file.ino == ino && !file.state.lock().has_failed).cloned()

@@ -1,5 +1,8 @@
-//! The frames in the two bodies of a node's HTTP request to the leader: a little-endian 32-bit
-//! length, a message in postcard's encoding, and its payload. An empty frame is a heartbeat.
+//! The framing of forwarded calls. A node makes one long HTTP request to the leader, whose body
+//! carries the calls, while the body of the response carries the answers.
+//!
+//! A frame is a little-endian 32-bit length, a message in postcard's encoding, and the message's
+//! payload. An empty frame is a heartbeat.
 
 use std::io;
 use std::pin::Pin;
@@ -17,8 +20,10 @@ use tokio::time::{Interval, MissedTickBehavior};
 use super::call::{Answer, Call, CallNumber, MAX_DATA_BYTES, Outcome};
 use crate::runtime::buffers::Buffer;
 
+/// The version of the forwarding protocol that this release speaks.
 pub(crate) const PROTOCOL_VERSION: u32 = 3;
-/// This version has no numbered calls and no reclaims, and is otherwise the same.
+/// The oldest version that is still supported. It has no numbered calls and no reclaims, and is
+/// otherwise the same.
 pub(crate) const OLDEST_PROTOCOL_VERSION: u32 = 2;
 const HEADER_BYTES: usize = 4;
 const MAX_FRAME_BYTES: usize = MAX_DATA_BYTES + 4096;
@@ -26,21 +31,26 @@ pub(super) const HEARTBEAT: Duration = Duration::from_millis(250);
 /// A connection ends after this long without a byte, even if both nodes have their leases.
 const SILENCE: Duration = Duration::from_secs(30);
 
+/// A message from a node. Each begins with the ID that the connection has given the call.
 #[derive(Serialize, Deserialize)]
 pub(super) enum ToLeader {
     Call(u64, Box<Call>),
-    /// Ends a call before any later one begins. It is still answered.
+    /// Ends a call before any later one begins. The cancelled call is still answered.
     Cancel(u64),
+    /// A change, with the number by which a later leader recognises it.
     Numbered(u64, CallNumber, Box<Call>),
 }
 
+/// A message from the leader.
 #[derive(Serialize, Deserialize)]
 pub(super) enum FromLeader {
+    /// The outcome of the call with this ID.
     Answer(u64, Outcome),
     /// The session has ended in order: its changes are durable, and no unanswered call has run.
     Drained,
 }
 
+/// The content of a frame, in either direction.
 pub(super) trait Message: Serialize + DeserializeOwned {
     /// Returns the file data, which follows the encoded message so that neither end copies it.
     fn payload(&mut self) -> Option<&mut Bytes>;
@@ -72,6 +82,7 @@ fn check_length(len: usize) -> io::Result<usize> {
     Ok(len)
 }
 
+/// A frame that is ready to be sent, in two parts so that its payload is not copied.
 pub(super) struct Encoded {
     /// The length and the message.
     pub head: Bytes,
@@ -102,6 +113,7 @@ fn top_up(part: &mut Vec<u8>, len: usize, input: &mut Bytes) {
     part.extend_from_slice(&input.split_to(input.len().min(len - part.len())));
 }
 
+/// Reassembles messages from a body that arrives in chunks of any size.
 #[derive(Default)]
 pub(super) struct Decoder {
     input: Bytes,
@@ -147,7 +159,8 @@ impl Decoder {
 type Queued = (Encoded, Option<OwnedSemaphorePermit>);
 pub(super) type Sender = mpsc::UnboundedSender<Queued>;
 
-/// A body of frames, which ends with its last sender.
+/// An HTTP body that sends the queued frames, and heartbeats. It ends when its last [`Sender`] is
+/// dropped.
 pub(crate) struct Outgoing {
     frames: mpsc::UnboundedReceiver<Queued>,
     /// The rest of the frame whose head was sent last.
@@ -155,6 +168,7 @@ pub(crate) struct Outgoing {
     heartbeat: Interval,
 }
 
+/// Returns an HTTP body, and the sender that queues frames for it.
 pub(super) fn channel() -> (Sender, Outgoing) {
     let (sender, frames) = mpsc::unbounded_channel();
     let mut heartbeat = tokio::time::interval(HEARTBEAT);

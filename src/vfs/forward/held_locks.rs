@@ -19,13 +19,16 @@ use crate::types::Ino;
 use crate::vfs::caller::{ancestry, open_inodes};
 use crate::vfs::handle::HandleId;
 
-/// An owner that has locks on a file.
+/// An owner that has locks on a file. The owner's ranges are recorded apart from this.
 #[derive(Clone)]
 pub(super) struct Held {
+    /// A request of the owner, which identifies the file, the owner and its process.
     pub lock: Lock,
+    /// The handle that the owner's locks are tied to.
     pub handle: HandleId,
     /// Orders the answers to one owner's threads in one session, which can overtake each other.
     pub order: u64,
+    /// A failover has ended the owner's locks without the program's knowledge.
     pub is_lost: bool,
 }
 
@@ -38,7 +41,9 @@ impl Held {
 #[derive(Default)]
 struct State {
     by_inode: HashMap<Ino, Vec<Held>>,
+    /// The ranges that a new session has to reclaim.
     ranges: LockTable,
+    /// False if no owner has lost locks, which saves each change a search.
     may_have_lost: bool,
     /// The owners whose locks a close is about to release.
     closing: Vec<Held>,
@@ -73,6 +78,7 @@ impl State {
     }
 }
 
+/// This node's own record of the locks that the leader has granted to its programs.
 #[derive(Default)]
 pub(super) struct HeldLocks {
     state: Mutex<State>,
@@ -89,6 +95,7 @@ impl HeldLocks {
         ended
     }
 
+    /// Notes that a close has released the locks of an owner, and wakes that owner's new requests.
     pub fn end_close(&self, lock: &Lock) {
         let closing = &mut self.state.lock().closing;
         let is_same = |held: &Held| held.lock.ino == lock.ino && held.has_owner_of(lock);
@@ -112,7 +119,8 @@ impl HeldLocks {
         }
     }
 
-    pub fn on(&self, ino: Ino) -> Vec<Held> {
+    /// Returns the owners that have locks on a file.
+    pub fn owners_on(&self, ino: Ino) -> Vec<Held> {
         self.state.lock().by_inode.get(&ino).cloned().unwrap_or_default()
     }
 
@@ -139,7 +147,7 @@ impl HeldLocks {
                 let last = held.last.min(requested.last);
                 ranges.record(Lock { first, last, ..requested });
             } else if requested.is_flock && waits {
-                ranges.record(requested.release());
+                ranges.record(requested.to_full_unlock());
             }
         }
     }
@@ -151,7 +159,7 @@ impl HeldLocks {
             // A later response has already reported that the owner has locks.
             return state.ranges.record(held.lock);
         }
-        state.ranges.record(if holds { held.lock } else { held.lock.release() });
+        state.ranges.record(if holds { held.lock } else { held.lock.to_full_unlock() });
 
         if let Some(known) = state.remove_owner(&held.lock) {
             // A request to unlock names no process.
@@ -165,11 +173,12 @@ impl HeldLocks {
     /// Forgets all locks of an owner on a file. Returns whether they were lost.
     pub fn remove(&self, lock: &Lock) -> bool {
         let mut state = self.state.lock();
-        state.ranges.record(lock.release());
+        state.ranges.record(lock.to_full_unlock());
         state.remove_owner(lock).is_some_and(|held| held.is_lost)
     }
 
-    /// Returns the ranges for a new session, whose answers have an order of their own.
+    /// Returns the ranges that a new session must reclaim. It also resets each owner's `order`,
+    /// because the new session numbers its answers afresh.
     pub fn to_reclaim(&self) -> Vec<Lock> {
         let mut state = self.state.lock();
         for held in state.by_inode.values_mut().flatten() {
@@ -179,10 +188,10 @@ impl HeldLocks {
     }
 
     /// Marks all locks of the owners of these ranges as lost.
-    pub fn lose(&self, refused: &[Lock]) {
+    pub fn mark_lost(&self, refused: &[Lock]) {
         let mut state = self.state.lock();
         for lock in refused {
-            state.ranges.record(lock.release());
+            state.ranges.record(lock.to_full_unlock());
             let owners = state.by_inode.get_mut(&lock.ino).into_iter().flatten();
             for held in owners.filter(|held| held.has_owner_of(lock)) {
                 held.is_lost = true;
@@ -191,10 +200,10 @@ impl HeldLocks {
         }
     }
 
-    pub fn lose_all(&self) {
+    pub fn mark_all_lost(&self) {
         let locks: Vec<Lock> =
             self.state.lock().by_inode.values().flatten().map(|held| held.lock).collect();
-        self.lose(&locks);
+        self.mark_lost(&locks);
     }
 
     pub fn lost(&self) -> Vec<Held> {
@@ -210,9 +219,10 @@ impl HeldLocks {
     }
 
     /// Returns whether a thread may rely on a lost lock. A lock often guards other files, and
-    /// flock(1) passes it on to a child. So that is any thread with the locked file open, unless it
-    /// or an ancestor has locked that file since.
-    pub fn is_misled(&self, thread: u32) -> bool {
+    /// flock(1) passes it on to a child. So this is true for the process that took the lock, and
+    /// for any thread that has the locked file open, unless it or an ancestor has locked that file
+    /// since.
+    pub fn may_rely_on_lost_lock(&self, thread: u32) -> bool {
         let lost = self.lost();
         if lost.is_empty() {
             return false;
@@ -220,8 +230,9 @@ impl HeldLocks {
 
         let family = ancestry(thread);
         let open = open_inodes(thread);
-        let has_locked =
-            |ino| self.on(ino).iter().any(|held| !held.is_lost && family.contains(&held.lock.pid));
+        let has_locked = |ino| {
+            self.owners_on(ino).iter().any(|held| !held.is_lost && family.contains(&held.lock.pid))
+        };
         lost.iter().any(|Held { lock, .. }| {
             family.first() == Some(&lock.pid) || (open.contains(&lock.ino) && !has_locked(lock.ino))
         })

@@ -1,4 +1,8 @@
-//! The sessions that run on this node.
+//! The leader's side of forwarding: admits the sessions of the nodes, and ends them.
+//!
+//! Every node has a host, because any node may be elected. While it leads, the host has a term and
+//! one session for each node's mount, its own included. While there is no leader, it can serve its
+//! own mount with a session that only reads.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,12 +19,13 @@ use crate::vfs::error::Result;
 /// After this long, a drain leaves the remaining sessions to end as in a failover.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Owns the sessions that run on this node, and the term that they belong to.
 pub(crate) struct Host {
     active: Arc<ActiveVfs>,
     /// The last term in which this node has led.
     term: Mutex<Option<Arc<Term>>>,
     sessions: Mutex<Vec<Arc<Session>>>,
-    /// The number of the last session. None begins while this is locked.
+    /// The number of the last session. No session begins while this is locked.
     admission: Mutex<u64>,
 }
 
@@ -100,6 +105,7 @@ impl Host {
         self.sweep_sessions();
     }
 
+    /// Expires the clients that will not return, and ends the grace period if it is complete.
     fn review_clients(&self, term: &Arc<Term>, has_lease: &dyn Fn(&str) -> bool) -> Result<()> {
         let patience = term.leadership.patience;
         let mut expired = term.roster.lock().overdue(Instant::now(), patience, has_lease);

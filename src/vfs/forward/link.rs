@@ -1,4 +1,5 @@
-//! The session that a mount's calls go to.
+//! The route from a mount to the session that runs its calls. It hides whether that session is on
+//! another node or in this process.
 
 use std::sync::Arc;
 
@@ -7,7 +8,9 @@ use super::connection::Connection;
 use super::session::Session;
 use crate::runtime::Cancel;
 
+/// The route to one session. A mount gets a new link for each session.
 pub(crate) enum Link {
+    /// Another node leads, and is reached over this connection.
     Remote(Arc<Connection>),
     /// This node leads, or there is no leader and its own tree serves the reads.
     Local(Arc<Session>),
@@ -25,8 +28,8 @@ impl Link {
         }
     }
 
-    /// Returns whether its leader can take over from an earlier session, and lets a successor do
-    /// so.
+    /// Returns whether the link's leader can resume an earlier session, and lets its own successor
+    /// resume this one.
     pub(super) fn resumes(&self) -> bool {
         match self {
             Self::Remote(connection) => connection.resumes,
@@ -34,6 +37,7 @@ impl Link {
         }
     }
 
+    /// Returns the signal that the session has ended. Cancelling it ends the link.
     pub fn ended(&self) -> &Cancel {
         match self {
             Self::Remote(connection) => &connection.ended,
@@ -41,7 +45,7 @@ impl Link {
         }
     }
 
-    /// Returns whether it has ended with all of its changes durable.
+    /// Returns whether the session has ended with all of its changes durable.
     pub(super) fn is_drained(&self) -> bool {
         match self {
             Self::Remote(connection) => connection.is_drained(),
@@ -49,6 +53,7 @@ impl Link {
         }
     }
 
+    /// Returns whether the link leads to a leader, and so accepts changes.
     pub fn is_writable(&self) -> bool {
         match self {
             Self::Remote(_) => true,

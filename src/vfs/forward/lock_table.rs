@@ -12,7 +12,8 @@ use crate::types::Ino;
 
 /// Ranges that one session may hold.
 const MAX_LOCKS: usize = 16_384;
-/// Its waiting requests. They must leave part of `MAX_WEIGHT` for other calls.
+/// Waiting requests that one session may have. They must leave part of `MAX_WEIGHT` for other
+/// calls.
 const MAX_WAITERS: usize = 1024;
 /// How long after a close the release of its `flock` is expected.
 pub(super) const RELEASE_DELAY: Duration = Duration::from_millis(500);
@@ -24,12 +25,13 @@ pub(crate) enum LockMode {
     Unlocked,
 }
 
+/// A lock on the bytes `first..=last` of a file, or a request to take or release one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Lock {
     pub ino: Ino,
     /// The kernel's number for a process or an open file.
     pub owner: u64,
-    /// These never conflict with POSIX locks.
+    /// The lock is from flock(2). Such locks never conflict with POSIX locks.
     pub is_flock: bool,
     pub mode: LockMode,
     pub first: u64,
@@ -44,12 +46,22 @@ impl Lock {
         self.first <= self.last && self.last <= Self::END
     }
 
-    /// Returns the request that releases everything that its owner has on the file.
-    pub(super) fn release(self) -> Self {
+    /// Returns the request that releases every lock that this lock's owner has on the file.
+    pub(super) fn to_full_unlock(self) -> Self {
         Self { mode: LockMode::Unlocked, first: 0, last: Self::END, ..self }
     }
 }
 
+/// Identifies the owner of a lock in the whole cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct OwnerId {
+    session: u64,
+    /// The number that the session's kernel has for the owner.
+    owner: u64,
+    is_flock: bool,
+}
+
+/// A held or requested lock, with the session that it belongs to.
 #[derive(Clone, Copy)]
 struct Claim {
     session: u64,
@@ -63,8 +75,8 @@ impl Claim {
         Self { session, lock, closed: None }
     }
 
-    fn owner(&self) -> (u64, u64, bool) {
-        (self.session, self.lock.owner, self.lock.is_flock)
+    fn owner(&self) -> OwnerId {
+        OwnerId { session: self.session, owner: self.lock.owner, is_flock: self.lock.is_flock }
     }
 
     fn blocks(&self, requested: &Self) -> bool {
@@ -77,18 +89,23 @@ impl Claim {
     }
 }
 
+/// A request that waits until no other lock blocks it.
 struct Waiter {
     claim: Claim,
     ticket: u64,
     granted: oneshot::Sender<()>,
 }
 
+/// The locks that are held and awaited. The leader has the table for the cluster, and each node
+/// keeps one as a copy of its own locks.
 #[derive(Default)]
 pub(super) struct LockTable {
     held: HashMap<Ino, Vec<Claim>>,
     /// The number of ranges of each session.
     counts: HashMap<u64, usize>,
+    /// The waiting requests, oldest first.
     waiters: Vec<Waiter>,
+    /// Counts the changes to the table, which gives the leader's answers their order.
     pub changes: u64,
 }
 
@@ -101,17 +118,20 @@ impl LockTable {
         self.held.get(&ino).into_iter().flatten()
     }
 
-    /// Returns a conflicting lock. That of another machine has the process ID 0.
+    /// Returns a lock that conflicts with `lock`, if any. A lock of another session is reported
+    /// with the process ID 0.
     pub fn test(&self, session: u64, lock: Lock) -> Option<Lock> {
         let found = self.blockers(Claim::new(session, lock)).next()?;
         Some(Lock { pid: if found.session == session { found.lock.pid } else { 0 }, ..found.lock })
     }
 
+    /// Returns whether the owner of `lock` has any lock on that file.
     pub fn holds(&self, session: u64, lock: Lock) -> bool {
         let owner = Claim::new(session, lock).owner();
         self.claims_on(lock.ino).any(|held| held.owner() == owner)
     }
 
+    /// Notes that the owner of `lock` is closing a descriptor, so its locks may soon be released.
     pub fn note_close(&mut self, session: u64, lock: Lock) {
         let owner = Claim::new(session, lock).owner();
         let claims = self.held.get_mut(&lock.ino).into_iter().flatten();
@@ -197,8 +217,9 @@ impl LockTable {
         reached.contains(&requested.owner())
     }
 
-    /// Takes, changes or releases a lock. With a `ticket`, it may instead return a wait, which
-    /// fails if it is cancelled.
+    /// Takes, changes or releases a lock. A blocked request fails with `EAGAIN`, unless it has a
+    /// `ticket`. Then this returns a receiver that fires when the lock is granted, and fails if the
+    /// ticket is cancelled.
     pub fn set(
         &mut self,
         session: u64,
@@ -237,7 +258,7 @@ impl LockTable {
 
         if lock.is_flock {
             // As flock(2) describes, a conversion first releases the old lock.
-            self.apply(Claim::new(session, lock.release()));
+            self.apply(Claim::new(session, lock.to_full_unlock()));
         } else if self.would_deadlock(claim) {
             return Err(Errno::DEADLK);
         }
@@ -359,7 +380,7 @@ mod tests {
             .collect();
         assert_eq!(waits.len(), MAX_WAITERS);
         assert!(table.set(3, whole, Some(0)).unwrap().is_some());
-        table.set(1, whole.release(), None).unwrap();
+        table.set(1, whole.to_full_unlock(), None).unwrap();
         table.set(1, range(Shared, 20, 20), None).unwrap();
     }
 

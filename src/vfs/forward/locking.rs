@@ -1,4 +1,7 @@
-//! A node's requests for locks. Locking revalidates the file, and unlocking flushes it.
+//! Sends a node's lock requests to the leader.
+//!
+//! Programs use locks to hand a file from one machine to another. Taking a lock therefore
+//! invalidates this node's cached data, and releasing one first flushes the file's writes.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -8,7 +11,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::call::{Answer, Call, Fault, Outcome, extract, io_error};
-use super::client::{Client, RETRY_DELAY};
+use super::client::{Client, RETRY_DELAY, SyncKind};
 use super::held_locks::Held;
 use super::link::Link;
 use super::lock_table::{Lock, LockMode};
@@ -27,11 +30,14 @@ pub(super) struct LockRequest {
     pub client: Arc<Client>,
     pub handle: HandleId,
     pub lock: Lock,
+    /// Set if the request waits while it is blocked. A cancellation names this number.
     pub ticket: Option<u64>,
+    /// Cancelled when the calling program receives a signal.
     pub interrupted: Cancel,
 }
 
 impl LockRequest {
+    /// Takes or releases the lock, on whichever leader accepts the request.
     pub async fn run(self) -> Result<()> {
         let Self { client, lock, .. } = &self;
         client.held.await_earlier_closes(lock, self.handle).await;
@@ -41,13 +47,13 @@ impl LockRequest {
             let Some(held) = client.held.owner_of(lock) else { return Ok(()) };
             for (file, _) in client.files.dirty(lock.ino) {
                 // A handle that is released meanwhile was flushed by its close.
-                let synced = client.sync(file.id, false).await;
+                let synced = client.sync(file.id, SyncKind::Flush).await;
                 if client.files.get(file.id).is_ok() {
                     flushed = flushed.and(synced);
                 }
             }
 
-            if *lock == lock.release() {
+            if *lock == lock.to_full_unlock() {
                 return flushed.and(release(client, held).await);
             }
         }
@@ -81,10 +87,11 @@ impl LockRequest {
             Ok(answer).and_then(extract!(Answer::Locked { holds, order } => (holds, order)))?;
         self.client.held.update(Held { lock, handle, order, is_lost: false }, holds);
         self.client.invalidate_all();
-        self.client.own.get().base.kernel.invalidate_attributes(lock.ino);
+        self.client.own_vfs.get().base.kernel.invalidate_attributes(lock.ino);
         Ok(())
     }
 
+    /// Once the caller is signalled, keeps asking the leader to end the wait. Never returns.
     async fn cancel_on_signal(&self, link: &Link) -> Infallible {
         let Some(ticket) = self.ticket else { return std::future::pending().await };
         self.interrupted.cancelled().await;
@@ -96,12 +103,12 @@ impl LockRequest {
     }
 }
 
-/// Releases all locks of an owner on a file. Fails if they may have ended before.
+/// Releases all locks of an owner on a file. Fails if a failover may have ended them earlier.
 async fn release(client: &Client, held: Held) -> Result<()> {
     let breaks = client.breaks();
     let was_lost = client.held.remove(&held.lock);
 
-    let lock = held.lock.release();
+    let lock = held.lock.to_full_unlock();
     let unlock = |link: Arc<Link>, _| async move {
         if link.ended().is_cancelled() {
             return Err(Fault::NotRun);
@@ -139,6 +146,8 @@ impl Drop for ClosingOwner {
 pub(super) struct Closing(Vec<ClosingOwner>);
 
 impl Closing {
+    /// Collects the owners on `ino` for which `is_ended` holds. Their new requests wait until their
+    /// locks are released.
     pub fn begin(client: &Arc<Client>, ino: Ino, is_ended: impl Fn(&Held) -> bool) -> Self {
         let owners = client.held.begin_close(ino, is_ended).into_iter();
         Self(owners.map(|held| ClosingOwner { client: Arc::clone(client), held }).collect())

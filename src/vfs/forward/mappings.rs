@@ -11,10 +11,11 @@ use super::client::Client;
 use crate::types::{Ino, Timestamp};
 use crate::vfs::active::SHARED_TTL;
 
+/// The state of the open files at the last check for changes.
 #[derive(Default)]
 pub(super) struct Mappings {
     checked: Option<Instant>,
-    /// The version and the ctime of each open file at that time.
+    /// The version and the ctime of each open file at the last check.
     stamps: HashMap<Ino, (u64, Timestamp)>,
 }
 
@@ -26,7 +27,7 @@ impl Mappings {
         }
         self.checked = Some(Instant::now());
 
-        let vfs = Arc::clone(&client.own.get());
+        let vfs = Arc::clone(&client.own_vfs.get());
         let previous_stamps = std::mem::take(&mut self.stamps);
         for ino in client.files.logs.open_files() {
             // A new file may not have reached this node's tree yet.

@@ -1,4 +1,7 @@
 //! The filesystem of a mount with `writes=forward`.
+//!
+//! It turns each kernel request into a call to the cluster's leader, and the answer into a reply.
+//! The `client` module does the sending, and the retries across a failover.
 
 use std::fs::File;
 use std::io;
@@ -11,7 +14,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::call::{Answer, Call, Data, Edit, OpenTarget, Query, extract};
-use super::client::Client;
+use super::client::{Client, SyncKind};
 use super::link::Link;
 use super::lock_table::Lock;
 use super::locking::{Closing, Interruptible, LockRequest};
@@ -36,9 +39,17 @@ use crate::vfs::ops::xattr::VIRTUAL_PREFIX;
 /// How long a request keeps its thread while it waits for the leader.
 const THREAD_PATIENCE: Duration = Duration::from_millis(2);
 
+/// Whether a request may block on a disk flush when this node runs it as the leader.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DiskUse {
+    MaySync,
+    NoSync,
+}
+
+/// Implements [`Operations`] by forwarding them to the leader.
 pub(crate) struct ForwardingVfs {
     client: Arc<Client>,
-    /// The client may still be moving to it.
+    /// The link that was set last. The client may still be reconnecting to it.
     newest_link: Mutex<Arc<Link>>,
     log_budget: Arc<LogBudget>,
     mappings: Mutex<Mappings>,
@@ -46,11 +57,13 @@ pub(crate) struct ForwardingVfs {
 }
 
 impl ForwardingVfs {
-    pub fn new(own: &Arc<ActiveVfs>, link: Link, patience: Duration) -> Arc<Self> {
+    /// Creates the filesystem on top of this node's `own_vfs`. A call fails once no leader has
+    /// accepted it for `patience`.
+    pub fn new(own_vfs: &Arc<ActiveVfs>, link: Link, patience: Duration) -> Arc<Self> {
         let link = Arc::new(link);
-        let client = Client::new(own, Arc::clone(&link), patience);
+        let client = Client::new(own_vfs, Arc::clone(&link), patience);
         Arc::new(Self {
-            log_budget: LogBudget::new(&client, own.get().shared.options.dirty_bytes),
+            log_budget: LogBudget::new(&client, own_vfs.get().shared.options.dirty_bytes),
             client,
             newest_link: Mutex::new(link),
             mappings: Mutex::default(),
@@ -81,10 +94,11 @@ impl ForwardingVfs {
         self.mappings.lock().refresh(&self.client);
     }
 
-    /// Starts `work`. On the leader, work that `may_sync` stays off the threads that read requests.
+    /// Starts `work`, which gets the client and the ID of the calling thread. If this node leads,
+    /// work that may sync stays off the threads that read the kernel's requests.
     fn run<T: 'static, F>(
         &self,
-        may_sync: bool,
+        disk_use: DiskUse,
         work: impl FnOnce(Arc<Client>, u32) -> F,
     ) -> Response<T>
     where
@@ -95,22 +109,26 @@ impl ForwardingVfs {
             THREAD_PATIENCE,
             work(Arc::clone(&self.client), CALLING_THREAD.get()),
         );
-        if may_sync && matches!(*self.current_link(), Link::Local(_)) {
+        if disk_use == DiskUse::MaySync && matches!(*self.current_link(), Link::Local(_)) {
             Response::Blocking(steps)
         } else {
             Response::start(steps)
         }
     }
 
+    /// Forwards a call, and converts its answer with `take`. A change first waits for space in the
+    /// write logs.
     fn call<T: 'static>(&self, call: Call, take: fn(Answer) -> Result<T>) -> Response<T> {
-        let may_sync = match &call {
-            Call::Query(Query::GetXattr { name, .. }) => name.starts_with(VIRTUAL_PREFIX),
-            Call::Query(_) | Call::Write { .. } => false,
-            _ => true,
+        let disk_use = match &call {
+            Call::Query(Query::GetXattr { name, .. }) if name.starts_with(VIRTUAL_PREFIX) => {
+                DiskUse::MaySync
+            }
+            Call::Query(_) | Call::Write { .. } => DiskUse::NoSync,
+            _ => DiskUse::MaySync,
         };
 
         let budget = call.changed().map(|_| Arc::clone(&self.log_budget));
-        self.run(may_sync, |client, thread| async move {
+        self.run(disk_use, |client, thread| async move {
             if let Some(budget) = budget {
                 budget.await_capacity().await;
             }
@@ -131,7 +149,9 @@ impl ForwardingVfs {
     }
 
     fn open_new(&self, target: OpenTarget, options: OpenOptions) -> Response<(Entry, Opened)> {
-        self.run(false, |client, thread| async move { client.open(target, options, thread).await })
+        self.run(DiskUse::NoSync, |client, thread| async move {
+            client.open(target, options, thread).await
+        })
     }
 
     /// Returns some of the entries after `cookie`, or none at the end.
@@ -143,7 +163,8 @@ impl ForwardingVfs {
         self.query(Query::TestLock(lock), extract!(Answer::Conflict(found) => found))
     }
 
-    /// Only [`Self::interrupt`] with the number of this `request` may end it early.
+    /// Takes or releases a lock. A wait for it ends early only if [`Self::interrupt`] is called
+    /// with the number of this `request`.
     pub fn set_lock(
         &self,
         request: u64,
@@ -154,7 +175,7 @@ impl ForwardingVfs {
         let interrupted = Cancel::default();
         let interruptible = Arc::clone(&self.interruptible);
         interruptible.lock().insert(request, interrupted.clone());
-        self.run(true, |client, _| async move {
+        self.run(DiskUse::MaySync, |client, _| async move {
             let ticket = waits.then_some(request);
             let result = LockRequest { client, handle, lock, ticket, interrupted }.run().await;
             interruptible.lock().remove(&request);
@@ -162,6 +183,7 @@ impl ForwardingVfs {
         })
     }
 
+    /// Ends the wait of the lock request with this number, whose caller has received a signal.
     pub fn interrupt(&self, request: u64) {
         if let Some(interrupted) = self.interruptible.lock().get(&request) {
             interrupted.cancel();
@@ -185,7 +207,7 @@ impl Operations for ForwardingVfs {
         )
     }
 
-    /// The leader lets references expire instead.
+    /// Does nothing, because the leader lets its references expire.
     fn forget(&self, _: Ino, _: u64) {}
 
     fn forget_all(&self) {}
@@ -195,7 +217,7 @@ impl Operations for ForwardingVfs {
     }
 
     fn revalidate(&self, ino: Ino) -> Response<Entry> {
-        self.run(false, |client, thread| async move {
+        self.run(DiskUse::NoSync, |client, thread| async move {
             let answer = client.call(Call::Query(Query::Attributes(ino)), thread).await;
             let entry = answer.and_then(extract!(Answer::Entry(entry) => *entry))?;
             if !client.hides_change(&entry) {
@@ -280,19 +302,19 @@ impl Operations for ForwardingVfs {
     }
 
     fn open(&self, ino: Ino, options: OpenOptions) -> Response<Opened> {
-        self.run(false, |client, thread| async move {
+        self.run(DiskUse::NoSync, |client, thread| async move {
             let (_, opened) = client.open(OpenTarget::Existing(ino), options, thread).await?;
             Ok(opened)
         })
     }
 
-    /// Another machine may change any file.
+    /// Lends no file, because another machine may change any of them.
     fn lend(&self, _: Ino, _: &mut dyn FnMut(&File) -> io::Result<()>) -> Result<()> {
         Ok(())
     }
 
     fn read(&self, at: Position, len: usize) -> Response<Bytes> {
-        self.run(false, |client, _| async move { client.read(at, len).await })
+        self.run(DiskUse::NoSync, |client, _| async move { client.read(at, len).await })
     }
 
     fn write(&self, at: Position, data: &[u8], mode: WriteMode) -> Response<()> {
@@ -320,15 +342,16 @@ impl Operations for ForwardingVfs {
 
     fn flush(&self, id: HandleId, owner: u64) -> Response<()> {
         let is_dirty = self.client.files.get(id).is_ok_and(|file| file.unflushed().is_some());
-        self.run(is_dirty, |client, _| async move {
+        let disk_use = if is_dirty { DiskUse::MaySync } else { DiskUse::NoSync };
+        self.run(disk_use, |client, _| async move {
             let ino = client.files.get(id)?.ino;
-            let mut locks = client.held.on(ino).into_iter();
+            let mut locks = client.held.owners_on(ino).into_iter();
             let flock = locks.find(|held| held.handle == id && held.lock.is_flock);
             let closing = Closing::begin(&client, ino, |held| {
                 held.lock.owner == owner && !held.lock.is_flock
             });
 
-            let flushed = client.sync(id, false).await;
+            let flushed = client.sync(id, SyncKind::Flush).await;
             if let Some(held) = flock {
                 // It is only a hint, which the next leader can do without.
                 let link = Arc::clone(&client.link.read());
@@ -339,14 +362,17 @@ impl Operations for ForwardingVfs {
     }
 
     fn fsync(&self, id: HandleId) -> Response<()> {
-        self.run(true, |client, _| async move { client.sync(id, true).await })
+        self.run(
+            DiskUse::MaySync,
+            |client, _| async move { client.sync(id, SyncKind::Fsync).await },
+        )
     }
 
-    /// The handle has stayed dirty, so its close flushes again.
+    /// Does nothing: the handle has stayed dirty, so its close flushes again.
     fn interrupted(&self, _: HandleId) {}
 
     fn release(&self, id: HandleId) -> Response<()> {
-        self.run(false, |client, _| async move {
+        self.run(DiskUse::NoSync, |client, _| async move {
             let file = client.files.get(id)?;
             client.files.remove(&file);
             client.windows.remove(id);
@@ -367,7 +393,7 @@ impl Operations for ForwardingVfs {
     fn get_xattr(&self, ino: Ino, name: &[u8], caller: Caller) -> Response<Vec<u8>> {
         // Each node has a volume folder of its own.
         if ino == Ino::ROOT && name.strip_prefix(VIRTUAL_PREFIX) == Some(b"volume") {
-            return self.client.own.get_xattr(ino, name, caller);
+            return self.client.own_vfs.get_xattr(ino, name, caller);
         }
 
         let is_virtual = name.starts_with(VIRTUAL_PREFIX);

@@ -1,5 +1,8 @@
-//! The data that a node may read without a call to the leader: the kernel's pages, and sealed
-//! content.
+//! Decides which data a node may read without a call to the leader.
+//!
+//! The kernel keeps a file's pages from one open to the next if the file has not changed. And the
+//! leader can answer a read of a committed file with its CID. The node then reads that *sealed*
+//! content from the stores, for as long as the answer is fresh.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,14 +30,15 @@ const STRIPES: usize = 1024;
 /// A failed listing of leaves is repeated after this many times its duration.
 const LISTING_BACKOFF: u32 = 100;
 
+/// Tracks whether the data that this node has cached of each file is still valid.
 pub(super) struct Pages {
     pub allows_direct_io: AtomicBool,
     /// Each file's version and ctime at its last open.
     opened: Cache<Ino, (u64, Timestamp)>,
-    /// Each counts the occasions on which a program may have learnt of a change to one of its
-    /// files.
+    /// Counts the occasions on which a program may have learnt of a change to a file. Files share
+    /// the counters by their inode numbers.
     generations: Vec<AtomicU64>,
-    /// The same for a change to any file, as after taking a lock.
+    /// Counts the occasions that concern every file, such as taking a lock.
     global_generation: AtomicU64,
 }
 
@@ -48,6 +52,7 @@ impl Pages {
         }
     }
 
+    /// Returns the file's generation. Data that was cached in an earlier one must not be used.
     pub fn generation(&self, ino: Ino) -> u64 {
         self.generations[ino.0 as usize % STRIPES].load(Ordering::Acquire)
             + self.global_generation.load(Ordering::Acquire)
@@ -66,6 +71,7 @@ impl Pages {
         self.opened.get(&ino) != Some((record.version, record.ctime))
     }
 
+    /// Notes an open, and decides whether the kernel keeps its pages or bypasses its cache.
     pub fn open(
         &self,
         id: HandleId,
@@ -86,11 +92,12 @@ impl Pages {
     }
 }
 
-/// A file's content, as the leader has named it.
+/// The committed content of a file, which the leader has named in answer to a read.
 #[derive(Clone, Copy)]
 pub(super) struct Sealed {
     pub cid: Cid,
     pub size: u64,
+    /// The file's [`Pages::generation`] before the leader was asked.
     pub generation: u64,
     pub requested_at: Instant,
     /// This node knows of a store that has it, and no read from there has failed.
@@ -105,6 +112,7 @@ struct LeafList {
     retry_at: Instant,
 }
 
+/// Reads the sealed content of one open file from the stores.
 #[derive(Default)]
 pub(super) struct SealedReader {
     pub content: Mutex<Option<Sealed>>,
@@ -113,6 +121,8 @@ pub(super) struct SealedReader {
 }
 
 impl SealedReader {
+    /// Returns the content that the leader named last, unless it has expired or is from another
+    /// generation.
     pub fn current(&self, generation: u64) -> Option<Sealed> {
         self.content.lock().filter(|cached| {
             cached.generation == generation && cached.requested_at.elapsed() < SHARED_TTL

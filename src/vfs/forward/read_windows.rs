@@ -1,5 +1,8 @@
-//! Reads ahead at the leader for programs that read a file in small pieces. The kernel does not, on
-//! a descriptor that bypasses its cache.
+//! Readahead at the leader, for programs that read a file in small pieces.
+//!
+//! The kernel does not read ahead on a descriptor that bypasses its cache, so each small read would
+//! be a round trip. A sequential reader therefore requests more than it needs, and the following
+//! reads are served from that answer, its *window*.
 
 use std::time::Instant;
 
@@ -12,7 +15,8 @@ use crate::vfs::interface::Position;
 
 /// A window ends no later than at a multiple of this, so it reaches into no further leaf.
 const WINDOW_BYTES: usize = 128 << 10;
-/// A short burst can be much faster than the network.
+/// The largest factor by which a window exceeds the one before it. A short burst of reads can be
+/// much faster than the network.
 const MAX_GROWTH: u128 = 4;
 const MAX_WINDOWS: usize = 64;
 
@@ -21,14 +25,15 @@ const MAX_WINDOWS: usize = 64;
 pub(super) struct Window {
     pub offset: u64,
     pub data: Bytes,
-    /// The file's generation and the time, from before the call.
+    /// The file's generation before the call was sent.
     pub generation: u64,
     pub requested_at: Instant,
 }
 
 impl Window {
-    /// Returns how much the network and the program, at their pace with this window, would get
-    /// through in half a lifetime. A window that expires half read is transferred again.
+    /// Returns the length of the next window: the bytes that the network and the program, at their
+    /// pace with this window, would get through in half of `SHARED_TTL`. A window that expires half
+    /// read is transferred again.
     fn next_len(&self) -> usize {
         let len = self.data.len() as u128;
         let paced =
@@ -37,6 +42,7 @@ impl Window {
     }
 }
 
+/// The latest window of each handle.
 pub(super) struct ReadWindows(Cache<HandleId, Window>);
 
 impl ReadWindows {
@@ -44,7 +50,8 @@ impl ReadWindows {
         Self(Cache::new(MAX_WINDOWS))
     }
 
-    /// Returns only a whole range, because the file may have grown.
+    /// Returns the requested bytes if the handle's window is fresh and has all of them. A short
+    /// result would look like the end of a file that may have grown.
     pub fn get(&self, at: Position, len: usize, generation: u64) -> Option<Bytes> {
         let window = self.0.get(&at.handle)?;
         let start = at.offset.checked_sub(window.offset)? as usize;

@@ -1,4 +1,7 @@
 //! The leader's end of a node's connection.
+//!
+//! It decodes the calls, runs them concurrently in the node's session, and sends each answer when
+//! it is ready. The session ends with the connection.
 
 use std::collections::HashMap;
 use std::io;
@@ -16,11 +19,15 @@ use super::session::Session;
 use super::task::off_runtime;
 use crate::runtime::Cancel;
 
+/// Serves one connection.
 struct Server {
     session: Arc<Session>,
     frames: Sender,
+    /// Limits the total weight of the calls that are running, or whose answers are unsent.
     weight: Arc<Semaphore>,
+    /// The signal that cancels each running call, by the call's ID.
     running: HashMap<u64, Cancel>,
+    /// One task for each call, which returns the call's ID.
     tasks: JoinSet<io::Result<u64>>,
 }
 
@@ -95,6 +102,7 @@ impl Server {
         Ok(())
     }
 
+    /// Cancels a call, and waits until it has ended.
     async fn cancel(&mut self, id: u64) -> io::Result<()> {
         while let Some(cancel) = self.running.get(&id) {
             cancel.cancel();

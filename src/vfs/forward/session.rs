@@ -1,4 +1,8 @@
-//! The lifetime of one node's connection and handles on the leader.
+//! A session: the leader's state for one connection of one node's mount.
+//!
+//! A session ends with its connection, with the leader's term, or with the node's lease. No call
+//! has any effect after that. Its handles stay open until the client has reclaimed its files in a
+//! new session, or has expired.
 
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,13 +25,15 @@ use crate::vfs::error::Result;
 /// A node that requests a session.
 pub(crate) struct Applicant {
     pub node: String,
-    /// Returns whether its present lease still lasts.
+    /// Returns whether the node's present lease still lasts.
     pub has_lease: Validity,
+    /// The node has a store of its own, from which it can read committed files.
     pub has_store: bool,
-    /// It speaks a version of the protocol in which a session can be resumed.
+    /// The node speaks a version of the protocol in which a session can be resumed.
     pub resumes: bool,
 }
 
+/// Runs the calls of one node's mount until the session ends.
 pub(crate) struct Session {
     pub(super) node: String,
     number: u64,
@@ -35,20 +41,21 @@ pub(crate) struct Session {
     pub(super) bridge: Bridge,
     pub(super) ended: Cancel,
     pub(super) disconnected: Cancel,
-    /// When its end was first noticed.
+    /// When the end of the session was first noticed.
     ended_at: OnceLock<Instant>,
     has_lease: Validity,
     term: Arc<Term>,
     sequencer: Sequencer,
-    /// Shared during each step of a call, so that none overlaps the release of the locks.
+    /// Held for reading during each poll of a call, and for writing when the session ends, so that
+    /// no call overlaps the release of the session's locks.
     steps: RwLock<()>,
-    /// Shared during each call that is not repeatable.
+    /// Held for reading during each call that is not repeatable, and for writing during a pause.
     changes: tokio::sync::RwLock<()>,
     is_drained: AtomicBool,
 }
 
 impl Session {
-    /// Without a `term`, the session only reads this node's own tree.
+    /// Creates a session. Without a `term`, it only reads this node's own tree.
     pub(super) fn new(
         number: u64,
         applicant: Applicant,
@@ -80,6 +87,7 @@ impl Session {
         self.sequencer.executor.client()
     }
 
+    /// Returns whether the session has ended, and ends it if its term, lease or client has expired.
     fn has_ended(&self) -> bool {
         let is_expired = |client| !self.term.roster.lock().contains(client);
         if self.is_writable
@@ -96,6 +104,7 @@ impl Session {
         self.is_drained.load(Ordering::Acquire)
     }
 
+    /// Runs a request. During a grace period, only reclaims run, and other requests wait.
     pub(super) async fn call(&self, request: Request) -> Outcome {
         if !self.term.grace_ended.is_cancelled() && !request.is_reclaim() {
             tokio::select! {
@@ -133,7 +142,8 @@ impl Session {
         self.is_writable && self.sequencer.executor.is_fenced()
     }
 
-    /// Fails if the session ends before the call does.
+    /// Runs a request, and checks before each poll that the session still lasts. The outer result
+    /// is a fault if the session ends before the call does.
     async fn run_in_steps(&self, request: Request) -> Outcome<Result<Answer>> {
         let mut work = Box::pin(self.sequencer.run(request));
         let mut ended = std::pin::pin!(self.ended.cancelled());
@@ -177,8 +187,8 @@ impl Session {
         drop(self.steps.write());
     }
 
-    /// Returns its client if the session has ended, and no next one is to be expected. During a
-    /// handover, no client can reconnect.
+    /// Returns the session's client if the session has ended and the client is not expected to
+    /// reconnect. A delay during a handover does not count, because no client can reconnect then.
     pub(super) fn abandoned_client(&self, is_handing_over: bool) -> Option<ClientId> {
         let client = self.client()?;
         if !self.has_ended() || !self.term.is_valid() {
@@ -197,7 +207,7 @@ impl Session {
         let executor = &self.sequencer.executor;
         executor.expire_references();
 
-        let is_needed = |client| self.term.roster.lock().needs(client, self.number);
+        let is_needed = |client| self.term.roster.lock().needs_handles_of(client, self.number);
         if !self.has_ended() {
             return false;
         }

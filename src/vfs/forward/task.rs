@@ -1,4 +1,6 @@
 //! Runs futures that may block on the local disk, and so must stay off the runtime's own threads.
+//!
+//! It also converts between futures and the steps of a [`Response`], in both directions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,6 +15,7 @@ use crate::runtime::{Bridge, Step};
 use crate::vfs::error::Result;
 use crate::vfs::interface::{Response, Steps};
 
+/// The waker of a polled future. It wakes both a parked thread and a task that waits.
 struct Signal {
     thread: Thread,
     is_woken: AtomicBool,

@@ -24,6 +24,7 @@ struct State {
     invalidated: Instant,
 }
 
+/// Remembers for a short time whether each inode had extended attributes.
 pub(super) struct XattrPresence(Mutex<State>);
 
 impl XattrPresence {
@@ -31,6 +32,8 @@ impl XattrPresence {
         Self(Mutex::new(State { inodes: Cache::new(CACHED_INODES), invalidated: Instant::now() }))
     }
 
+    /// Records what an answer said about an inode, unless a call that was `sent` later has been
+    /// answered already.
     pub fn record(&self, ino: Ino, has_xattrs: bool, sent: Instant) {
         let inodes = &mut self.0.lock().inodes;
         if inodes.get(&ino).is_none_or(|observation| observation.sent <= sent) {
@@ -38,11 +41,12 @@ impl XattrPresence {
         }
     }
 
-    /// Also invalidates the answers that are still in flight.
+    /// Invalidates every observation, including those in answers that are still in flight.
     pub fn invalidate_all(&self) {
         self.0.lock().invalidated = Instant::now();
     }
 
+    /// Returns whether a fresh answer has shown that the inode has no extended attributes.
     pub fn has_none(&self, ino: Ino) -> bool {
         let state = self.0.lock();
         state.inodes.get(&ino).is_some_and(|observation| {

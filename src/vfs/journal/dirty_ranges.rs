@@ -1,4 +1,7 @@
 //! The byte ranges of a file that changed since its last patch or commit.
+//!
+//! The next journal patch of the file carries the bytes in these ranges. Once a change cannot be
+//! described in this way, the file has to be committed instead.
 
 use std::ops::Range;
 
@@ -9,6 +12,7 @@ const PAGE: u64 = 4096;
 /// A file with more separate ranges than half of this is committed instead.
 const MAX_RANGES: usize = 2048;
 
+/// The writes and truncations of one file that the journal does not have yet.
 #[derive(Debug, Default)]
 pub(crate) struct DirtyRanges {
     ranges: Vec<Range<u64>>,
@@ -19,7 +23,7 @@ pub(crate) struct DirtyRanges {
 }
 
 impl DirtyRanges {
-    pub fn wrote(&mut self, range: Range<u64>) {
+    pub fn note_write(&mut self, range: Range<u64>) {
         if self.unknown {
             return;
         }
@@ -38,10 +42,11 @@ impl DirtyRanges {
         }
     }
 
-    pub fn truncated(&mut self, size: u64) {
+    pub fn note_truncation(&mut self, size: u64) {
         self.keep = Some(self.keep.map_or(size, |keep| keep.min(size)));
     }
 
+    /// Notes a change that a patch cannot describe, such as a new hole.
     pub fn invalidate(&mut self) {
         *self = Self { unknown: true, ..Self::default() };
     }
@@ -88,9 +93,9 @@ mod tests {
     fn only_ranges_within_the_base_grow_to_pages() {
         let mut dirty = DirtyRanges::default();
         for range in [20_000..20_010, 10..20, 4000..4100, 30_000..40_000] {
-            dirty.wrote(range);
+            dirty.note_write(range);
         }
-        dirty.truncated(35_000);
+        dirty.note_truncation(35_000);
         let ranges = vec![0..8192, 20_000..20_010, 30_000..35_000];
         assert_eq!(dirty.edit(35_000, 5000), Some(Edit { keep: 35_000, size: 35_000, ranges }));
     }
@@ -98,9 +103,9 @@ mod tests {
     #[test]
     fn rewrites_merge_and_scattered_writes_overflow() {
         let mut dirty = DirtyRanges::default();
-        (0..10_000).for_each(|_| dirty.wrote(5..6));
+        (0..10_000).for_each(|_| dirty.note_write(5..6));
         assert_eq!(dirty.edit(1 << 20, 0).unwrap().bytes(), 1);
-        (0..10_000).for_each(|n| dirty.wrote(n * 2..n * 2 + 1));
+        (0..10_000).for_each(|n| dirty.note_write(n * 2..n * 2 + 1));
         assert_eq!(dirty.edit(1 << 20, 0), None);
     }
 }

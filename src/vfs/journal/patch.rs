@@ -1,7 +1,9 @@
-//! Puts a file's uncommitted changes into the journal.
+//! Puts a file's uncommitted changes into the journal, as a *patch* with the changed bytes.
 //!
-//! Leaves the changes of an open file in the journal until sealing them is worth its bytes (see
-//! `src/docs/design/metadata.md`). Sealing uploads every leaf that a write has touched.
+//! A patch makes a small change durable on the backends without hashing. The commit of a journaled
+//! file, called *sealing*, uploads every leaf that a write has touched. The changes of an open file
+//! therefore stay in the journal until sealing is worth its bytes (see
+//! `src/docs/design/metadata.md`).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,23 +26,25 @@ use crate::vfs::shared::Shared;
 use crate::vfs::write::pending::Changes;
 use crate::vfs::write::staged::Flusher;
 
-/// Journaled bytes are uploaded twice, so a larger change is committed instead.
+/// The usual size limit of a patch. Journaled bytes are uploaded twice, so a larger change is
+/// committed instead.
 const SMALL_PATCH_BYTES: u64 = 1 << 20;
 /// The limit for a change that fills less than half of the leaves that it touches.
 const SCATTERED_PATCH_BYTES: u64 = 4 << 20;
 /// A file is sealed if that uploads at most this many times the bytes written, or `CHEAP_BYTES`.
 const MAX_AMPLIFICATION: u64 = 2;
 const CHEAP_BYTES: u64 = 4 << 20;
-/// The scrub does not read the journal, so no change stays there for longer.
+/// The longest time that a change stays in the journal, which the scrub does not read.
 const MAX_AGE: Duration = Duration::from_hours(6);
 const LOCK_WAIT: Duration = Duration::from_millis(100);
 
+/// The result of trying to put a file's changes into the journal.
 pub(crate) enum Patched {
     /// The chain has all of the file's changes.
     Added(Chain),
     /// The committed content must be replicated first.
     NeedsBase,
-    /// A commit or another sync has the file.
+    /// A commit or another sync holds the file's lock.
     Busy,
     /// The file must be committed instead.
     Unsuitable,
@@ -66,7 +70,7 @@ impl Patcher {
         self.patch_node(&handle.node, quorum, |state| self.flusher.sync_bytes_of(handle, state))
     }
 
-    /// `sync` makes the staging file durable.
+    /// Does the work of [`Self::patch`]. `sync` is called to make the staging file durable.
     fn patch_node(
         &self,
         node: &Node,

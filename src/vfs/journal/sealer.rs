@@ -83,6 +83,8 @@ impl Sealer {
         })
     }
 
+    /// Does one round of the background work: queues the files that are due for sealing, releases
+    /// chains, and writes a checkpoint or a record if one is due.
     fn seal_tick(&self, last_checkpoint: &mut Instant) -> Result<()> {
         let chains = self.chains.all();
         let must_trim = self.journal.is_large() && self.may_checkpoint(*last_checkpoint);
@@ -125,7 +127,8 @@ impl Sealer {
         is_batch_due_at(&files, self.clock.instant())
     }
 
-    /// Writes a record if the changes that no record has would otherwise exceed the batching delay.
+    /// Writes a journal record if the changes that are in no record yet would otherwise exceed the
+    /// batching delay.
     fn record_if_due(&self) -> Result<()> {
         // Called for its side effect: it drops the change times that have been replicated.
         self.journal.lag();
@@ -186,6 +189,7 @@ impl Sealer {
         Ok(())
     }
 
+    /// Returns whether a chain may be released; see [`Self::release_chains`].
     fn is_obsolete(&self, ino: Ino, chain: &Chain, acknowledging: bool) -> Result<bool> {
         let Some(inode) = self.tree.linked_inode(ino)? else { return Ok(true) };
         if !chain.is_sealed(&inode) {
@@ -241,6 +245,7 @@ impl Sealer {
     }
 }
 
+/// Returns whether a batch of closed files has reached a limit, or has been quiet for long enough.
 fn is_batch_due_at(files: &[Changes], now: Instant) -> bool {
     let is_quiet = |closed: Instant| now.saturating_duration_since(closed) >= QUIET;
     files.len() >= BATCH_FILES
@@ -262,7 +267,7 @@ mod tests {
         let close = || file.update(|changes| changes.closed = Some(clock.instant()));
         let is_due = || is_batch_due_at(file.get().as_slice(), clock.instant());
 
-        file.changed(clock.instant());
+        file.note_change(clock.instant());
         close();
         assert!(!is_due());
         clock.advance(QUIET);

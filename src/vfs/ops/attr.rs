@@ -67,7 +67,7 @@ pub struct SetAttr {
 }
 
 impl SetAttr {
-    /// Returns whether it changes no more than a write does, as `touch` without a date.
+    /// Returns whether the request changes no more than a write would, like `touch` without a date.
     fn is_touch(&self) -> bool {
         (self.mode, self.uid, self.gid, self.size) == (None, None, None, None)
             && matches!((self.atime, self.mtime), (None, None) | (Some(None), Some(None)))
@@ -254,7 +254,7 @@ impl Attributes {
                     self.chains.set_mtime(ino, mtime)?;
                 } else if state.is_dirty() {
                     // The staged record has an mtime of its own.
-                    node.pending.changed(self.clock.instant());
+                    node.pending.note_change(self.clock.instant());
                 }
             }
         } else {
@@ -265,6 +265,7 @@ impl Attributes {
         Ok(())
     }
 
+    /// Returns whether a write or a change of owner would clear setuid or setgid.
     pub fn has_privileges(&self, ino: Ino) -> Result<bool> {
         let is_privileged =
             |row: &InodeRecord| row.kind == FileKind::File && privileges(row.mode) != 0;

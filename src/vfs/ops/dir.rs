@@ -124,7 +124,7 @@ impl Directories {
     }
 
     fn create_as(&self, ino: Ino, parent: Ino, name: &Name, node: &NewNode) -> Result<Created> {
-        let _stripe = self.inodes.stripe(parent);
+        let _stripe = self.inodes.lock_directory(parent);
         let parent_version = self.inode_cache.version(parent);
         let child_version = self.inode_cache.version(ino);
         let created = self.entries.create_as(ino, parent, name, node)?;
@@ -159,7 +159,7 @@ impl Directories {
     pub fn link(&self, ino: Ino, parent: Ino, name: &Name) -> Result<InodeRecord> {
         self.access.refuse_read_only(&[ino, parent])?;
         self.locks.refuse_busy(ino)?;
-        let _stripe = self.inodes.stripe(parent);
+        let _stripe = self.inodes.lock_directory(parent);
         let old_parent = self.inodes.record(ino)?.parent;
         self.entries.link(ino, parent, name, self.clock.now())?;
         self.inodes.reload(&[ino, parent])?;
@@ -182,7 +182,7 @@ impl Directories {
         self.locks.refuse_busy_name(parent, name)?;
         self.orphans.release_reserve_if_full();
         self.restore_points.before_unlink(parent, name);
-        let _stripe = self.inodes.stripe(parent);
+        let _stripe = self.inodes.lock_directory(parent);
 
         // Hold the version lock, so that a concurrent open sees the change and reloads the record.
         let mut version_guard = None;
@@ -210,7 +210,7 @@ impl Directories {
         self.access.refuse_read_only(&[parent])?;
         self.orphans.release_reserve_if_full();
         self.restore_points.before_unlink(parent, name);
-        let _stripe = self.inodes.stripe(parent);
+        let _stripe = self.inodes.lock_directory(parent);
         let removed = self.entries.rmdir(parent, name, self.clock.now())?;
         self.inodes.reload(&[parent])?;
         self.inodes.invalidate_directory_cids(parent)?;
@@ -229,7 +229,7 @@ impl Directories {
             self.restore_points.before_unlink(new_parent, new_name);
         }
 
-        let _stripes = self.inodes.two_stripes(old_parent, new_parent);
+        let _stripes = self.inodes.lock_two_directories(old_parent, new_parent);
         let needs_walk = self.policies.have_different_rules(old_parent, new_parent)?;
         let removed = self.renamer.rename_and_walk(from, to, mode, self.clock.now(), needs_walk)?;
 
@@ -276,6 +276,7 @@ impl Directories {
         }
     }
 
+    /// Passes the entries after `cookie` to `is_full`, until it returns true or the directory ends.
     pub fn list_until(
         &self,
         ino: Ino,
@@ -293,6 +294,8 @@ impl Directories {
         }
     }
 
+    /// Returns up to `limit` stored entries after `cookie`. At the start of the directory, `.` and
+    /// `..` precede them.
     pub fn read_directory(&self, ino: Ino, cookie: u64, limit: usize) -> Result<Vec<DirEntry>> {
         let mut entries = Vec::new();
         if cookie < DOT_DOT {
@@ -322,6 +325,7 @@ impl Directories {
         Ok(entries)
     }
 
+    /// Resolves a path from the root without following symlinks.
     pub fn resolve(&self, path: &[Name]) -> Result<Ino> {
         let mut ino = Ino::ROOT;
         for name in path {

@@ -33,13 +33,15 @@ use crate::vfs::write::WritePath;
 use crate::vfs::write::commit::Committer;
 use crate::vfs::write::staged::Flusher;
 
-/// A partly processed directory.
+/// A directory on the stack of a tree walk, whose entries are partly processed.
 struct Frame {
     ino: Ino,
     name: String,
     /// The rest of the current page of entries.
     page: std::vec::IntoIter<(Name, DentryRecord)>,
+    /// The last name that was read, after which the next page begins.
     after: Option<Name>,
+    /// The entries whose links have been computed.
     built: Vec<DirectoryEntry>,
 }
 
@@ -89,6 +91,8 @@ component! {
 }
 
 impl CidCalculator {
+    /// Returns the steps that compute the link to an inode's current content. A dirty file is
+    /// committed first, and a directory is walked on another thread.
     pub fn link_steps(
         self: &Arc<Self>,
         ino: Ino,
@@ -164,6 +168,7 @@ impl CidCalculator {
         }
     }
 
+    /// Computes a directory's link at a new cut, using and filling the cache of directory CIDs.
     fn cached_link(&self, ino: Ino, is_cancelled: &dyn Fn() -> bool) -> Result<Link> {
         self.committer.commit_closed_files();
         let version = self.directory_cids.version();
@@ -360,7 +365,8 @@ impl CidCalculator {
     }
 }
 
-/// A [`Link`] cannot hold a long inline CID, so that comes from the inode's origin.
+/// Returns the CID to show for `link`. A [`Link`] cannot hold a long inline CID, so such a CID
+/// comes from the inode's origin.
 fn shown_cid(origin: Option<&Origin>, link: &Link) -> WideCid {
     let imported = origin.and_then(Origin::wide_cid);
     imported.filter(|id| id.narrow() == link.cid).unwrap_or_else(|| link.cid.into())

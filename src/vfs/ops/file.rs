@@ -79,6 +79,7 @@ component! {
 }
 
 impl OpenFiles {
+    /// Opens a regular file, after checking that the mount and the file's flags permit `options`.
     pub fn open_file(&self, ino: Ino, options: OpenOptions) -> Result<HandleId> {
         if options.write || options.truncate {
             self.access.refuse_read_only(&[ino])?;
@@ -93,6 +94,7 @@ impl OpenFiles {
         self.open_retaining(ino, options, self.deltas.rebuild_browsed(ino, &|| false)?)
     }
 
+    /// Creates the handle. It keeps the `rebuilt` blocks in the store for as long as it is open.
     fn open_retaining(
         &self,
         ino: Ino,
@@ -126,7 +128,7 @@ impl OpenFiles {
                 self.release(id)?;
                 return Err(error);
             }
-            handle.changed();
+            handle.note_change();
         }
 
         // Reads from the page cache never reach the daemon, so the open counts as a read. The
@@ -193,6 +195,7 @@ impl OpenFiles {
         result
     }
 
+    /// Implements `lseek` with `SEEK_HOLE` if `hole` is set, and otherwise with `SEEK_DATA`.
     pub fn seek(&self, id: HandleId, offset: u64, hole: bool) -> Result<u64> {
         let handle = self.handles.get(id)?;
         if let Some(size) = self.following.patched(handle.node.ino).map(|file| file.chain.size) {
@@ -246,7 +249,7 @@ impl OpenFiles {
             && to_offset == 0
             && let Some(copied) = self.writer.share_content(&source.node, &target.node, len)?
         {
-            target.changed();
+            target.note_change();
             return Ok(copied);
         }
 
@@ -286,6 +289,7 @@ impl OpenFiles {
         Ok(len as u64)
     }
 
+    /// Releases a handle. The file's last release queues its commit, or frees it if it has no name.
     pub fn release(&self, id: HandleId) -> Result<()> {
         let Some(handle) = self.handles.remove(id) else { return Ok(()) };
         let node = Arc::clone(&handle.node);
@@ -341,7 +345,7 @@ impl OpenFiles {
         reopened.is_revoked = !write && (handle.options.write || handle.is_revoked);
         reopened.may_resume = is_intact && !write;
         if is_intact && handle.unflushed().is_some() {
-            reopened.changed();
+            reopened.note_change();
         }
         Ok(reopened)
     }
@@ -409,6 +413,7 @@ impl OpenFiles {
         Ok((ino, created.inode, id))
     }
 
+    /// Returns the steps of a copy between files, which wait for missing blocks without a thread.
     pub fn copy_steps(
         self: &Arc<Self>,
         from: HandleId,

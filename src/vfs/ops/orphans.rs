@@ -90,7 +90,8 @@ impl Orphans {
         }
     }
 
-    /// FORGET has no reply that could carry an error.
+    /// Calls [`Self::release_orphan`] and only logs a failure, because FORGET has no reply that
+    /// could carry an error.
     pub fn release_forgotten(&self, ino: Ino) {
         if let Err(error) = self.release_orphan(ino) {
             tracing::warn!(%ino, %error, "cannot delete an unlinked inode; the next mount retries");
@@ -160,10 +161,12 @@ impl Orphans {
         kept.into_iter().try_for_each(|ino| self.release_orphan(ino))
     }
 
+    /// Returns whether a kernel has ever taken a reference to any inode.
     pub fn has_references(&self) -> bool {
         self.references.in_use()
     }
 
+    /// Takes over the kernel's references from the filesystem that this one replaces.
     pub fn take_references(&self, old: &Self) {
         self.references.take_from(&old.references);
     }

@@ -63,6 +63,7 @@ impl Snapshots {
         Ok(created)
     }
 
+    /// Removes a snapshot. Fails with `EBUSY` while one of its files is open.
     pub fn remove_snapshot(&self, name: &Name) -> Result<(), VfsError> {
         self.access.refuse_read_only(&[])?;
         let top = self.tree.lookup(Ino::SNAPSHOTS, name)?.ino;

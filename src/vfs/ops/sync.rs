@@ -89,7 +89,8 @@ component! {
 }
 
 impl Syncs {
-    pub fn flush_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> Next + Send + use<> {
+    /// Returns the steps of a `close`, which do nothing unless the handle has unflushed changes.
+    pub fn flush_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> SyncStep + Send + use<> {
         // Later writes through a duplicate descriptor are left to that descriptor's close.
         self.sync_steps(id, Handle::unflushed, |request, changes| {
             let next = request.flush()?;
@@ -101,12 +102,13 @@ impl Syncs {
         })
     }
 
-    pub fn fsync_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> Next + Send + use<> {
+    /// Returns the steps of an `fsync`, which make the file's data and name durable.
+    pub fn fsync_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> SyncStep + Send + use<> {
         self.sync_steps(id, |_| Some(()), |request, ()| request.fsync())
     }
 
     /// Like an `fsync`, but puts the data into blocks even if it is small or the file has no name.
-    pub fn seal_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> Next + Send + use<> {
+    pub fn seal_steps(self: &Arc<Self>, id: HandleId) -> impl FnMut() -> SyncStep + Send + use<> {
         self.sync_steps(id, |_| Some(()), |request, ()| request.seal())
     }
 
@@ -116,8 +118,8 @@ impl Syncs {
         self: &Arc<Self>,
         id: HandleId,
         prepare: fn(&Handle) -> Option<T>,
-        step: fn(&mut SyncRequest, T) -> Next,
-    ) -> impl FnMut() -> Next + Send + use<T> {
+        step: fn(&mut SyncRequest, T) -> SyncStep,
+    ) -> impl FnMut() -> SyncStep + Send + use<T> {
         let syncs = Arc::clone(self);
         let mut in_progress = None;
         move || {
@@ -126,7 +128,7 @@ impl Syncs {
             }
 
             let handle = syncs.handles.get(id)?;
-            handle.deliver()?;
+            handle.check_failures()?;
             let Some(prepared) = prepare(&handle) else { return Ok(Step::Done(())) };
             if syncs.following.is_following() {
                 return Ok(Step::Done(()));
@@ -142,10 +144,11 @@ impl Syncs {
     pub fn interrupted(&self, id: HandleId) {
         if let Ok(handle) = self.handles.get(id) {
             handle.interrupted.store(true, Ordering::Release);
-            handle.changed();
+            handle.note_change();
         }
     }
 
+    /// Returns the steps that make all names as durable as the policy of `ino` requires.
     pub fn sync_directory_steps(
         self: &Arc<Self>,
         ino: Ino,
@@ -220,6 +223,7 @@ impl Syncs {
         }
     }
 
+    /// Returns whether the policy of `ino` makes a close wait for durability.
     pub fn waits_on_close(&self, ino: Ino) -> Result<bool> {
         Ok(self.policies.policy_of(ino)?.wait_on == WaitOn::Close)
     }
@@ -231,11 +235,13 @@ impl Syncs {
             && self.journal.serves(&Quorum { policy, with_metadata: false }))
     }
 
+    /// Returns whether a later close of this handle may have to wait or report an error.
     pub fn close_waits(&self, id: HandleId) -> bool {
         let Ok(handle) = self.handles.get(id) else { return false };
         handle.options.write && self.waits_on_close(handle.node.ino).unwrap_or(true)
     }
 
+    /// Returns whether a flush of this handle would have to wait now.
     pub fn flush_waits(&self, id: HandleId) -> bool {
         let Ok(handle) = self.handles.get(id) else { return false };
         handle.unflushed().is_some() && self.waits_on_close(handle.node.ino).unwrap_or(false)
@@ -299,7 +305,7 @@ impl SyncRequest {
         })
     }
 
-    fn flush(&mut self) -> Next {
+    fn flush(&mut self) -> SyncStep {
         if let Stage::Begin = self.stage {
             if self.has_no_name() {
                 return Ok(Step::Done(()));
@@ -324,7 +330,7 @@ impl SyncRequest {
         Ok(next)
     }
 
-    fn fsync(&mut self) -> Next {
+    fn fsync(&mut self) -> SyncStep {
         if let Stage::Begin = self.stage {
             self.quorum.with_metadata = true;
             if self.has_no_name() && !self.is_linkable() {
@@ -351,7 +357,7 @@ impl SyncRequest {
         }
     }
 
-    fn seal(&mut self) -> Next {
+    fn seal(&mut self) -> SyncStep {
         if let Stage::Begin = self.stage {
             self.quorum.with_metadata = true;
             return Ok(self.commit());
@@ -363,7 +369,7 @@ impl SyncRequest {
     }
 
     /// Takes the next step towards the policy's level.
-    fn replicate(&mut self) -> Next {
+    fn replicate(&mut self) -> SyncStep {
         let ino = self.handle.node.ino;
         loop {
             match &mut self.stage {
@@ -406,7 +412,8 @@ impl SyncRequest {
         }
     }
 
-    fn journal_or_commit(&mut self) -> Next {
+    /// Puts the file's changes into the journal if it can, and otherwise starts a commit.
+    fn journal_or_commit(&mut self) -> SyncStep {
         if self.is_local() || !self.syncs.journal.serves(&self.quorum) {
             return Ok(self.commit());
         }
@@ -444,13 +451,14 @@ impl SyncRequest {
         self.handle.node.row().nlink == 0
     }
 
-    /// Programs sync an `O_TMPFILE` file before they link it, so its `fsync` must do all the work.
+    /// Returns whether the file is from `O_TMPFILE` and may still get a name. Programs sync such a
+    /// file before they link it, so its `fsync` must do all the work.
     fn is_linkable(&self) -> bool {
         self.handle.node.linkable.load(Ordering::Acquire)
     }
 
     /// Completes a sync. Later closes need not report an earlier interruption.
-    fn synced(&self) -> Next {
+    fn synced(&self) -> SyncStep {
         self.syncs.replicator.registry().refuse_if_fenced().map_err(ReplicationError::from)?;
         self.handle.interrupted.store(false, Ordering::Release);
         Ok(Step::Done(()))
@@ -512,7 +520,7 @@ impl SyncRequest {
 }
 
 /// The result of one step of a sync.
-pub(crate) type Next = Result<Step<(), VfsError>>;
+pub(crate) type SyncStep = Result<Step<(), VfsError>>;
 
 /// The outcome of a wait for a record, for the step that follows it.
 #[derive(Clone, Default)]
@@ -520,7 +528,7 @@ struct RecordWait(Arc<OnceLock<Receipt>>);
 
 impl RecordWait {
     /// Writes a record of all changes so far, and returns the wait for it and for `chain`.
-    pub fn begin(&self, syncs: &Syncs, quorum: &Quorum, chain: Option<&Chain>) -> Next {
+    pub fn begin(&self, syncs: &Syncs, quorum: &Quorum, chain: Option<&Chain>) -> SyncStep {
         let ticket = syncs.flusher.persisting(|| Ok(syncs.journal.flush(chain)?))?;
         let journal = Arc::clone(&syncs.journal);
         let quorum = quorum.clone();
@@ -546,7 +554,7 @@ enum NameSync {
 }
 
 impl NameSync {
-    pub fn step(&mut self, syncs: &Syncs, quorum: &Quorum) -> Next {
+    pub fn step(&mut self, syncs: &Syncs, quorum: &Quorum) -> SyncStep {
         match std::mem::replace(self, Self::Done) {
             Self::Begin if syncs.journal.serves(quorum) => {
                 let wait = RecordWait::default();
@@ -560,7 +568,8 @@ impl NameSync {
     }
 }
 
-fn checkpoint(syncs: &Syncs, quorum: &Quorum) -> Next {
+/// Records a checkpoint, and returns the wait until it has the copies that `quorum` requires.
+fn checkpoint(syncs: &Syncs, quorum: &Quorum) -> SyncStep {
     let recorded = syncs.flusher.persisting(|| Ok(syncs.checkpointer.record(&quorum.policy)?))?;
     let Some(sequence) = recorded else { return Ok(Step::Done(())) };
 

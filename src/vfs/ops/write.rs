@@ -81,7 +81,7 @@ impl FileWriter {
         appends: Option<bool>,
     ) -> Result<u64> {
         let handle = self.handles.get(id)?;
-        handle.deliver()?;
+        handle.check_failures()?;
         self.access.refuse_fenced()?;
 
         let mut state = self.locks.write_node(&handle.node)?;
@@ -124,7 +124,7 @@ impl FileWriter {
             staging.write_at(offset, data, base)
         })?;
 
-        state.unjournaled_mut().wrote(offset..end);
+        state.unjournaled_mut().note_write(offset..end);
         handle.node.pending.update(|changes| changes.written += data.len() as u64);
         self.hasher.note_written(&handle.node, state, offset, data.len() as u64);
         handle.note_write();
@@ -169,7 +169,7 @@ impl FileWriter {
                 state.unjournaled_mut().invalidate();
                 self.undo_growth(state);
                 if state.is_dirty() {
-                    node.pending.changed(self.clock.instant());
+                    node.pending.note_change(self.clock.instant());
                 }
             }
 
@@ -181,8 +181,8 @@ impl FileWriter {
         }
 
         self.budget.account_dirty_bytes(state);
-        state.changed(Some(self.clock.now()));
-        node.pending.changed(self.clock.instant());
+        state.mark_dirty(Some(self.clock.now()));
+        node.pending.note_change(self.clock.instant());
         Ok(())
     }
 
@@ -198,7 +198,7 @@ impl FileWriter {
         let base = self.reader.base_of(&record, staging.original_size());
         if let Err(error) = staging.set_len(record.size, &base) {
             tracing::warn!(%error, "cannot undo a failed write; the file keeps its new size");
-            state.changed(None);
+            state.mark_dirty(None);
         }
     }
 
@@ -226,7 +226,7 @@ impl FileWriter {
             return Ok(());
         }
         self.change(node, &mut state, size, |staging, base| staging.set_len(size, base))?;
-        state.unjournaled_mut().truncated(size);
+        state.unjournaled_mut().note_truncation(size);
 
         // The data whose commit failed is gone. If that failed on every retry, as the edit of a
         // lost leaf does, the file could otherwise never be overwritten.
@@ -236,6 +236,7 @@ impl FileWriter {
         Ok(())
     }
 
+    /// Implements `fallocate`: preallocates, punches a hole or zeroes a range.
     pub fn fallocate(&self, id: HandleId, range: Range<u64>, mode: i32) -> Result<()> {
         use rustix::fs::FallocateFlags as Flags;
 
@@ -246,7 +247,7 @@ impl FileWriter {
         }
 
         self.access.refuse_fenced()?;
-        handle.deliver()?;
+        handle.check_failures()?;
 
         let keep_size = flags.contains(Flags::KEEP_SIZE);
         let operation = flags - Flags::KEEP_SIZE;
@@ -284,7 +285,7 @@ impl FileWriter {
             // A patch cannot describe a hole.
             state.unjournaled_mut().invalidate();
         }
-        handle.changed();
+        handle.note_change();
         changed
     }
 

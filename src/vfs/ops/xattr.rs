@@ -67,6 +67,7 @@ component! {
 }
 
 impl Xattrs {
+    /// Returns the steps that read a virtual attribute. Some attributes commit dirty data first.
     pub fn get_xattr_steps(
         self: &Arc<Self>,
         ino: Ino,
@@ -187,6 +188,7 @@ impl Xattrs {
         }
     }
 
+    /// Sets an extended attribute. `create` and `replace` are the flags of setxattr(2).
     pub fn set_xattr(
         &self,
         ino: Ino,

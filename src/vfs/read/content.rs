@@ -28,7 +28,8 @@ use crate::vfs::shared::Shared;
 
 /// How long a read waits for patches that are on no backend yet.
 const PATCH_WAIT: Duration = Duration::from_mins(1);
-/// The same on a node that is cut off from its cluster, where only its own store can have them.
+/// Replaces `PATCH_WAIT` on a node that is cut off from its cluster, where only its own store can
+/// have the patches.
 const LONE_PATCH_WAIT: Duration = Duration::from_secs(5);
 /// Open files with at most this many leaves cache their leaf list (80 bytes per leaf: 5 MiB for 64
 /// GiB).
@@ -94,6 +95,7 @@ component! {
 }
 
 impl ContentReader {
+    /// Returns a reader of the committed content of `record`, which is `size` bytes long.
     pub fn base_of<'v>(&'v self, record: &InodeRecord, size: u64) -> BaseContent<'v> {
         self.content_of(record.content, size)
     }
@@ -117,8 +119,9 @@ impl ContentReader {
         read
     }
 
-    /// Eviction finds a leaf only through its nodes, which it may have dropped since the leaves
-    /// were listed. So a cache walks the DAG for each download, and fetches the nodes again.
+    /// Returns whether a download must walk the DAG even if the leaves are listed. Eviction finds a
+    /// leaf only through its nodes, which it may have dropped since the listing, so a cache fetches
+    /// them again.
     fn needs_nodes_for_downloads(&self) -> bool {
         self.store.budget().is_some()
     }

@@ -24,6 +24,8 @@ use crate::types::macros::component;
 use crate::vfs::error::{Result, VfsError};
 use crate::vfs::shared::Shared;
 
+/// The state of one [`DemandFetch::with_fetched`] call: the blocks that earlier attempts have
+/// fetched, and what this attempt has found missing.
 struct Scope {
     fetched: FetchedBlocks,
     missing: Option<Missing>,

@@ -1,4 +1,7 @@
 //! The blocks that one request has fetched, kept between its attempts.
+//!
+//! A fetched block normally goes into the local store. If that is full, the request keeps the block
+//! in memory, so that a read can still succeed.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -38,6 +41,7 @@ impl FetchedBlocks {
         self.0.lock().permit.is_some()
     }
 
+    /// Keeps a block in memory, and drops the oldest ones beyond `MAX_KEPT_BYTES`.
     pub(super) fn put(&self, id: Cid, data: Bytes) {
         let mut blocks = self.0.lock();
         blocks.bytes += data.len();

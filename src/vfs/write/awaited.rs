@@ -13,6 +13,8 @@ use crate::replication::ReplicationError;
 use crate::types::Ino;
 use crate::vfs::error::Result;
 
+/// The files that cannot be opened until their missing journal patches are found, or are known to
+/// be lost.
 pub(crate) struct AwaitedChains {
     chains: Arc<Chains>,
     files: Mutex<BTreeSet<Ino>>,
@@ -23,15 +25,18 @@ impl AwaitedChains {
         Self { chains: Arc::clone(chains), files: Mutex::default() }
     }
 
+    /// Replaces the set of waiting files.
     pub fn begin(&self, files: BTreeSet<Ino>) {
         *self.files.lock() = files;
     }
 
+    /// Lets a file be opened again.
     pub fn end(&self, ino: Ino) {
         self.files.lock().remove(&ino);
     }
 
-    /// Returns the files that still wait. One that was deleted or replaced has lost its chain.
+    /// Returns the files that still wait. A file that was deleted or replaced has no chain any
+    /// more, and is left out.
     pub fn files(&self) -> Vec<Ino> {
         let mut files: Vec<Ino> = self.files.lock().iter().copied().collect();
         files.retain(|ino| self.chains.get(*ino).is_some());
@@ -42,7 +47,7 @@ impl AwaitedChains {
         self.files.lock().contains(&ino)
     }
 
-    /// Fails if the file waits.
+    /// Fails if the file is waiting for its patches.
     pub fn refuse(&self, ino: Ino) -> Result<()> {
         if !self.contains(ino) {
             return Ok(());

@@ -27,9 +27,10 @@ use crate::vfs::node::{Node, NodeTable};
 use crate::vfs::read::demand_fetch::{Missing, can_defer, defer};
 use crate::vfs::shared::Shared;
 
-/// Enough to commit, upload, request a verification, verify and evict.
+/// The number of rounds that may free nothing before writes go on. It is enough to commit, upload,
+/// request a verification, verify and evict.
 const MAX_ROUNDS: u32 = 6;
-/// Ends a round if the evictor does not respond.
+/// A round ends after this long if the evictor does not respond.
 const EVICTOR_DEADLINE: Duration = Duration::from_mins(2);
 /// How long writes do not wait again after a wait that freed nothing, unless an upload succeeds.
 const STALL_PAUSE: Duration = Duration::from_secs(30);
@@ -45,7 +46,7 @@ struct State {
 /// The end of a wait that freed nothing.
 struct Stall {
     since: Instant,
-    /// The total of uploaded bytes at that time.
+    /// The total of uploaded bytes when the wait ended.
     bytes_sent: u64,
 }
 
@@ -53,21 +54,24 @@ struct Stall {
 #[derive(Clone, Copy)]
 struct Streak {
     rounds: u32,
-    /// The smallest size of the store during them.
+    /// The smallest size of the store during these rounds.
     least_used: u64,
-    /// When the first of them began.
+    /// When the first of these rounds began.
     started: Instant,
 }
 
+/// The round that writers are waiting for.
 struct Round {
-    /// Includes this round.
+    /// The rounds since the store last shrank, including this one.
     streak: Streak,
-    /// The commits that it has requested and that have not ended.
+    /// The commits that this round has requested and that have not ended.
     commits: Vec<Receiver<CommitOutcome>>,
-    /// The contents of the replication queue at its start that are still there.
+    /// The contents that were in the replication queue when the round began, and are not known to
+    /// be done.
     queued: Vec<Cid>,
-    /// When they were last worked on, and the evictor's passes until then.
+    /// When the round's commits or uploads were last seen in progress.
     busy_at: Instant,
+    /// The number of passes that the evictor had made at `busy_at`.
     passes: u64,
 }
 

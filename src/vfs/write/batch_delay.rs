@@ -1,4 +1,7 @@
-//! The batching delay for commits that no caller waits for. See `src/docs/design/writes.md`.
+//! The delay before a commit that no caller waits for. See `src/docs/design/writes.md`.
+//!
+//! All files of a batch share one disk flush, so it pays to wait briefly for more of them. Each new
+//! file extends the delay, up to a fixed limit.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,8 @@
 //! Commits that are blocked until blocks of the file's base content are fetched from a backend.
+//!
+//! A commit needs the old bytes of each leaf that was only partly overwritten. If those are not in
+//! the local store, the file leaves its batch, so that the other files need not wait for the
+//! download.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -13,6 +17,7 @@ use crate::types::Ino;
 /// Maximum number of files whose blocks are fetched concurrently.
 const MAX_CONCURRENT_FETCHES: usize = 256;
 
+/// The files whose commit waits for a download, and the callers that wait for those commits.
 pub(crate) struct BlockedCommits {
     permits: Arc<Semaphore>,
     /// The waiters of each blocked file. A file is fetched once, however many commits are requested

@@ -218,7 +218,7 @@ impl Committer {
 
         // Write-behind keeps uploading while it hashes, and does not block the files' writers.
         let batch_len = self.leaf_hasher.hash_batch_len();
-        self.hash_queue.finish(batch_len, |ino| requests.contains_key(&ino));
+        self.hash_queue.wait_for_files(batch_len, |ino| requests.contains_key(&ino));
         let policy_changes = self.policies.policy_changes();
 
         // Protects the blocks from garbage collection until their records are written.
@@ -379,7 +379,7 @@ impl Committer {
             if let Some(error) = failures.get(&node.ino) {
                 self.commit_failed(node, error);
             } else if !state.is_dirty() || state.record().nlink == 0 {
-                self.retries.ended(node.ino);
+                self.retries.remove(node.ino);
             }
         }
     }
@@ -501,6 +501,8 @@ impl Committer {
         }
     }
 
+    /// Writes one file's commit in a transaction of its own. Returns whether its inode got the new
+    /// root.
     fn commit_alone(&self, commit: &ContentCommit) -> Result<bool> {
         let applied = self.catalog.commit_contents(std::slice::from_ref(commit))?;
         Ok(applied == [true])
@@ -545,14 +547,15 @@ impl Committer {
     fn commit_failed(&self, node: &Node, error: &VfsError) {
         tracing::error!(ino = %node.ino, %error, "cannot commit a file; keeping its data and retrying");
         node.failures.lock().add(error.errno(), error.to_string());
-        self.retries.failed(node.ino);
+        self.retries.note_failure(node.ino);
     }
 
+    /// Queues the failed commits whose backoff has passed.
     fn retry_due(&self) {
         for ino in self.retries.due() {
             match self.nodes.get(ino) {
                 Some(node) => self.commit_later(&node),
-                None => self.retries.ended(ino),
+                None => self.retries.remove(ino),
             }
         }
     }
@@ -573,6 +576,7 @@ impl Committer {
         result
     }
 
+    /// Syncs and records the staged data of one file, so that the next mount can commit it.
     fn record_node(&self, node: &Arc<Node>) -> Result<()> {
         let mut state = node.state.write();
         if !state.is_dirty() || state.record().nlink == 0 {

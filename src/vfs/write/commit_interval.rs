@@ -29,10 +29,12 @@ use crate::vfs::node::{Node, NodeTable};
 use crate::vfs::options::VfsOptions;
 use crate::vfs::shared::Shared;
 
-/// A flush starts between the third and the fourth tick after a change,
-/// which leaves one tick for the disk. Files that are closed sooner cost no extra flush.
+/// The age in ticks at which a change is flushed. The flush starts between the third and the fourth
+/// tick after the change, which leaves one tick for the disk. Files that are closed sooner cost no
+/// extra flush.
 const FLUSH_AFTER_TICKS: u32 = 3;
-/// A write holds a file's lock only briefly. A commit holds it longer, and makes it durable itself.
+/// How long a tick waits for a file's lock. A write holds that lock only briefly. A commit holds it
+/// longer, but makes the file durable itself.
 const LOCK_WAIT: Duration = Duration::from_millis(100);
 
 /// Changes to files that are neither committed nor journaled, and therefore on no backend.
@@ -40,6 +42,7 @@ const LOCK_WAIT: Duration = Duration::from_millis(100);
 pub(crate) struct Uncommitted {
     pub files: u64,
     pub bytes: u64,
+    /// The age of the oldest of the changes.
     pub oldest: Duration,
     /// The longest time that one of the files has been closed.
     pub oldest_closed: Duration,
@@ -103,7 +106,7 @@ impl IntervalFlush {
             if changes.age(now) >= intervals.replication
                 && !changes.commit_queued
                 && self.policies.needs_copies(&node)
-                && !self.is_left_in_journal(&node, &changes, now)
+                && !self.try_leave_in_journal(&node, &changes, now)
             {
                 node.pending.update(|changes| changes.commit_queued = true);
                 self.committer.commit_later(&node);
@@ -119,7 +122,7 @@ impl IntervalFlush {
         self.flusher.persist()
     }
 
-    /// The dirty files that have a name; a crash deletes the others anyway.
+    /// Returns the dirty files that have a name. A crash deletes the others anyway.
     fn changed_files(&self) -> impl Iterator<Item = (Arc<Node>, Changes)> + use<> {
         self.nodes.all().into_iter().filter_map(|node| {
             let changes = node.pending.get()?;
@@ -129,13 +132,17 @@ impl IntervalFlush {
         })
     }
 
-    fn is_left_in_journal(&self, node: &Node, changes: &Changes, now: Instant) -> bool {
+    /// Tries to put a file's changes into the journal. Returns false if it must be committed
+    /// instead.
+    fn try_leave_in_journal(&self, node: &Node, changes: &Changes, now: Instant) -> bool {
         self.patcher.defer_seal(node, changes, now).unwrap_or_else(|error| {
             tracing::warn!(ino = %node.ino, %error, "cannot journal an open file; committing it");
             false
         })
     }
 
+    /// Makes a file's staged data durable, unless the file is busy. A failure is latched in the
+    /// file.
     fn flush_timed(&self, node: &Node, changes: &Changes) {
         if node.is_busy() {
             return;
@@ -160,6 +167,7 @@ impl IntervalFlush {
         }
     }
 
+    /// Returns the totals of the changes that no backend has yet, for the status.
     pub fn uncommitted(&self) -> Uncommitted {
         self.uncommitted_at(self.clock.instant(), self.commit_timer.intervals())
     }

@@ -12,6 +12,7 @@ use crate::vfs::error::VfsError;
 /// Ticks per local interval.
 pub(crate) const TICKS: u32 = 5;
 
+/// The time limits for data that no program syncs.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CommitIntervals {
     /// Every change is durable on the local disk within this time.
@@ -20,6 +21,7 @@ pub(crate) struct CommitIntervals {
     pub replication: Duration,
 }
 
+/// Starts and stops the timer's thread.
 #[derive(Default)]
 pub(crate) struct CommitTimer {
     intervals: OnceLock<CommitIntervals>,
@@ -66,11 +68,12 @@ impl CommitTimer {
         Worker::new("cairn-interval").run(run)
     }
 
-    /// `None` until the timer is started.
+    /// Returns the intervals, or `None` until the timer is started.
     pub fn intervals(&self) -> Option<&CommitIntervals> {
         self.intervals.get()
     }
 
+    /// Stops the thread, after waiting for a tick that is in progress.
     pub fn stop(&self) {
         *self.stop.requested.lock() = true;
         self.stop.changed.notify_all();

@@ -1,4 +1,8 @@
 //! Builds the DAG and the content record of a changed file, for commits, cuts and imports.
+//!
+//! The caller supplies the hashes of the changed leaves. The builder combines them with the
+//! unchanged parts of the file's base content, and returns a commit: the new root CID and the
+//! record that replication keeps for it.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -24,13 +28,14 @@ use crate::vfs::options::VfsOptions;
 use crate::vfs::read::demand_fetch::DemandFetch;
 use crate::vfs::shared::Shared;
 
-/// A file whose changed leaves are hashed.
+/// The input for building a file's new DAG: its base content, and the hashes of its changed leaves.
 pub(crate) struct Rebuild<'r> {
     pub ino: Ino,
-    /// Has the base content and the new modification time.
+    /// The file's record, with the base content and the new modification time.
     pub record: &'r InodeRecord,
-    /// The size of the base.
+    /// The size of the base content.
     pub original_size: u64,
+    /// The new size of the file.
     pub size: u64,
     pub changes: &'r Changed,
 }
@@ -78,6 +83,7 @@ impl ContentBuilder {
         Ok((commit, nodes))
     }
 
+    /// Like [`Self::changed_nodes`], but appends the new blocks to the local store.
     pub fn store_nodes(
         &self,
         rebuild: &Rebuild<'_>,
@@ -88,6 +94,7 @@ impl ContentBuilder {
         Ok(commit)
     }
 
+    /// Hashes one leaf, appends it to the local store, and returns its link.
     pub fn store_leaf(&self, bytes: Vec<u8>) -> Result<Link> {
         self.store.admit(bytes.len() as u64, self.budget.owed_bytes())?;
         self.count_hashed(bytes.len() as u64);

@@ -1,9 +1,12 @@
-//! Makes files readable again after a crash or a recovery.
+//! Makes files readable again after a crash, or after a recovery from the backends.
 //!
-//! It turns downloaded patches into staged files, which are then adopted like those of a crash.
+//! A crash leaves staging files, which the next mount *adopts* as uncommitted changes and then
+//! commits. A recovery leaves journal patches instead. Those are replayed into staging files, which
+//! are adopted in the same way.
 //!
-//! After a crash, a staging file is rebuilt from the journal too. Its own checksums cannot tell
-//! damage from a later write in place.
+//! After a crash, a staging file is also rebuilt from the journal if that has its changes, because
+//! its own checksums cannot tell damage from a later write in place. A damaged file that an
+//! unreachable backend may be able to repair is *held*: it cannot be opened until then.
 
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -70,8 +73,8 @@ component! {
 }
 
 impl CrashRecovery {
-    /// Stages every chain whose patches are all saved. The files of the others await theirs. Needs
-    /// no backend, and can be repeated after a crash.
+    /// Replays every chain whose patches have all been downloaded. The files of the other chains
+    /// wait for their missing patches. This needs no backend, and can be repeated after a crash.
     pub fn replay_patches(&self) -> Result<()> {
         let patches = SavedPatches::open(self.checkpointer.dir())?;
         let staged_chains =
@@ -101,7 +104,8 @@ impl CrashRecovery {
     }
 
     /// Repairs the held files from the saved patches, and lets them be opened. `is_final` means
-    /// that no further patches will turn up, so the others are adopted as they are.
+    /// that no further patches will turn up, so the files that cannot be repaired are adopted as
+    /// they are.
     pub fn repair_held_files(&self, patches: &SavedPatches, is_final: bool) -> Result<()> {
         let staged_chains = self.chains.staged_chains()?;
         for ino in self.stranded.held() {
@@ -131,7 +135,8 @@ impl CrashRecovery {
     }
 
     /// Replays the chains that `patches` complete, and lets their files be opened. If `is_final`,
-    /// the other files get the patches that exist. Returns those, which have lost changes.
+    /// the other waiting files get the patches that exist. Returns the files that have thereby lost
+    /// changes.
     pub fn replay_awaited(&self, patches: &SavedPatches, is_final: bool) -> Result<Vec<Ino>> {
         let mut rolled_back = Vec::new();
         for ino in self.awaited.files() {
@@ -291,6 +296,8 @@ impl CrashRecovery {
         Ok(local.len() == expected.len())
     }
 
+    /// Applies the saved patches of a chain to a new staging on top of the file's committed
+    /// content.
     fn replay_chain(&self, ino: Ino, chain: &Chain, patches: &SavedPatches) -> Result<Staging> {
         let inode = self.tree.inode(ino)?;
         let mut staging = self.store.stage(ino, inode.size, self.budget.staging_options());
@@ -318,6 +325,7 @@ impl CrashRecovery {
         Ok(staging)
     }
 
+    /// Writes the staged record of a replayed chain to the metadata, and returns it.
     fn record_replayed(&self, ino: Ino, chain: &Chain, staging: &Staging) -> Result<StagedRecord> {
         let staged = StagedRecord {
             size: staging.len(),
@@ -410,8 +418,9 @@ impl CrashRecovery {
     /// or their row or staging file is damaged.
     pub fn has_stranded_bytes(&self) -> Result<bool> {
         let is_adopted = |ino| self.nodes.get(ino).is_some_and(|node| node.pending.get().is_some());
-        self.stranded
-            .exist(|| Ok(self.staged_rows.staged()?.iter().any(|(ino, _)| !is_adopted(*ino))))
+        self.stranded.has_stranded_data(|| {
+            Ok(self.staged_rows.staged()?.iter().any(|(ino, _)| !is_adopted(*ino)))
+        })
     }
 
     /// Returns the files that cannot be opened until a backend's journal repairs them.
@@ -538,7 +547,7 @@ impl CrashRecovery {
     ) -> Result<()> {
         let size = staging.len();
         state.adopt(staging, mtime);
-        node.pending.changed(self.clock.instant());
+        node.pending.note_change(self.clock.instant());
         node.pending.update(|changes| {
             changes.acknowledged = true;
             changes.written = size;
@@ -559,6 +568,7 @@ impl CrashRecovery {
 /// The result of [`CrashRecovery::roll_back`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rollback {
+    /// The inode has its previous content again.
     Restored,
     /// The journal had all of the lost content.
     Rebuilt,

@@ -92,7 +92,7 @@ impl FileHasher {
         };
 
         let StagedLeaves { data: dirty, zeros } = self.complete_leaves(staging, &record)?;
-        let known = hashes.of(staging.id());
+        let known = hashes.for_staging(staging.id());
         let mut changes = Changed { leaves: BTreeMap::new(), zeros };
         let mut blocks = self.hash_dirty_leaves(staging, &dirty, known, &mut changes)?;
         self.punch_zero_leaves(staging, &changes)?;

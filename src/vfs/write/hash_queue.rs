@@ -29,7 +29,7 @@ pub(crate) struct LeafRange {
     pub node: Weak<Node>,
     pub leaves: Range<u64>,
     since: Instant,
-    /// Whether a commit waits for it. Such ranges come first, and do not grow.
+    /// A commit waits for this range. Such ranges come first in the queue, and do not grow.
     is_awaited: bool,
 }
 
@@ -42,6 +42,7 @@ impl LeafRange {
 enum Job {
     /// The number of a batch, and its leaves.
     Hash(u64, Vec<LeafRange>),
+    /// Closes an unlinked file, which makes the disk free its space.
     Free(Unlinked),
 }
 
@@ -69,6 +70,8 @@ impl Queue {
         })
     }
 
+    /// Removes up to `free_slots` leaves from the front of the queue, and registers them as a
+    /// running batch.
     fn take_batch(&mut self, mut free_slots: u64) -> Job {
         let mut batch = Vec::new();
         while free_slots > 0
@@ -186,7 +189,7 @@ impl HashQueue {
     /// Waits until the leaves that are queued now for the chosen files are hashed, or hashing
     /// stalls. Fewer than `batch_len` are left to the commit, which hashes them in one batch with
     /// the files' last leaves. The caller must not hold the lock of any file.
-    pub fn finish(&self, batch_len: usize, is_chosen: impl Fn(Ino) -> bool) {
+    pub fn wait_for_files(&self, batch_len: usize, is_chosen: impl Fn(Ino) -> bool) {
         let mut queue = self.shared.queue.lock();
         let chosen = queue.ranges.iter().filter(|range| is_chosen(range.ino));
         if chosen.map(LeafRange::leaf_count).sum::<u64>() < batch_len as u64 {

@@ -1,4 +1,7 @@
 //! The leaf hashes of one staging that were computed before its commit.
+//!
+//! Each write to a leaf raises that leaf's *generation*. A hash is kept with the generation that it
+//! was computed for, so the commit can tell whether it is still valid.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -7,6 +10,7 @@ use super::streaming_upload::StreamingUpload;
 use crate::content::Link;
 use crate::types::{RangeChecksums, SegmentId};
 
+/// The hash of one leaf, which is valid while the leaf stays in the same generation.
 #[derive(Debug, Clone)]
 pub(crate) struct LeafHash {
     /// The generation of the leaf that was hashed.
@@ -20,7 +24,7 @@ pub(crate) struct LeafHash {
 #[derive(Default)]
 pub(crate) struct LeafHashes {
     staging: Option<SegmentId>,
-    /// By leaf index.
+    /// The hashes by leaf index.
     leaves: BTreeMap<u64, LeafHash>,
     /// The byte range of the latest run of sequential writes.
     pub run: Range<u64>,
@@ -35,7 +39,7 @@ impl LeafHashes {
     }
 
     /// Returns the known hashes for `staging`, discarding those of any other staging.
-    pub fn of(&mut self, staging: SegmentId) -> &mut BTreeMap<u64, LeafHash> {
+    pub fn for_staging(&mut self, staging: SegmentId) -> &mut BTreeMap<u64, LeafHash> {
         if self.staging.replace(staging) != Some(staging) {
             self.leaves.clear();
             self.upload = StreamingUpload::default();

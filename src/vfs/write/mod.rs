@@ -34,7 +34,7 @@ use super::journal::patch::Patcher;
 use super::journal::sealer::Sealer;
 use super::shared::Shared;
 
-/// Each component may use those before it.
+/// The components of the write path. Each may use those that are listed before it.
 pub(crate) struct WritePath {
     pub builder: Arc<ContentBuilder>,
     pub hasher: Arc<LeafHasher>,

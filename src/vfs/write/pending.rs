@@ -7,28 +7,31 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Changed only under the write lock of the file's state, except by the commit timer's flags.
+/// The summary of one file's uncommitted changes, or `None` while the file is clean. It changes
+/// only under the write lock of the file's state, except for the flags that the commit timer sets.
 #[derive(Default)]
 pub(crate) struct Pending(Mutex<Option<Changes>>);
 
+/// How old and how large a file's uncommitted changes are, and how far they have been saved.
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Changes {
-    /// The first change since the last commit.
+    /// The time of the first change since the last commit.
     pub dirty_since: Instant,
-    /// The same, or when the commit timer last put the changes into the journal instead.
+    /// Equals `dirty_since`, until the commit timer puts the changes into the journal instead of
+    /// committing them. It is then the time at which that last happened.
     pub uncommitted_since: Instant,
-    /// The first change that is not durable on the local disk.
+    /// The time of the first change that is not durable on the local disk.
     pub unflushed_since: Option<Instant>,
     /// Bytes written since the last commit; an overwritten byte counts again.
     pub written: u64,
-    /// An `fsync` has acknowledged some of them.
+    /// An `fsync` has acknowledged some of the changes.
     pub acknowledged: bool,
     /// The timer has queued a commit. If it fails, the committer's own backoff takes over.
     pub commit_queued: bool,
     /// A timed flush has failed, and the failure was reported.
     pub flush_failed: bool,
-    /// All of them are in the journal.
+    /// All of the changes are in the journal.
     pub journaled: bool,
     /// When the file was closed, if it has not changed since.
     pub closed: Option<Instant>,
@@ -46,7 +49,7 @@ impl Pending {
     }
 
     /// Notes a change of the file's bytes, size or mtime.
-    pub fn changed(&self, now: Instant) {
+    pub fn note_change(&self, now: Instant) {
         let mut pending = self.0.lock();
         let changes = pending.get_or_insert_with(|| Changes {
             dirty_since: now,
@@ -69,14 +72,14 @@ impl Pending {
         self.get().is_some_and(|changes| changes.journaled)
     }
 
-    /// Does nothing if the file is clean.
+    /// Applies `change` to the summary. Does nothing if the file is clean.
     pub fn update(&self, change: impl FnOnce(&mut Changes)) {
         if let Some(changes) = self.0.lock().as_mut() {
             change(changes);
         }
     }
 
-    /// The changes were committed or discarded.
+    /// Marks the file as clean, after its changes were committed or discarded.
     pub fn clear(&self) {
         *self.0.lock() = None;
     }

@@ -27,7 +27,8 @@ struct Retry {
 }
 
 impl RetrySchedule {
-    pub fn failed(&self, ino: Ino) {
+    /// Schedules a retry of the file's commit. Each further failure lengthens the delay.
+    pub fn note_failure(&self, ino: Ino) {
         let mut files = self.files.lock();
         let retry = files.entry(ino).and_modify(|retry| {
             retry.backoff.advance();
@@ -37,7 +38,8 @@ impl RetrySchedule {
         self.count.store(files.len(), Ordering::Release);
     }
 
-    pub fn ended(&self, ino: Ino) {
+    /// Removes a file that needs no further retry.
+    pub fn remove(&self, ino: Ino) {
         if self.count.load(Ordering::Acquire) > 0 {
             let mut files = self.files.lock();
             files.remove(&ino);

@@ -1,4 +1,7 @@
 //! Tracks the synced data that a crash left and that this mount has not adopted.
+//!
+//! A mount normally adopts such data as uncommitted changes. It cannot if it is read-only, or if
+//! the data is damaged, which leaves that data *stranded*.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -9,9 +12,11 @@ use rustix::io::Errno;
 use crate::types::Ino;
 use crate::vfs::error::{Result, VfsError};
 
+/// Remembers whether there is stranded data, and which damaged files must not be opened.
 #[derive(Default)]
 pub(crate) struct StrandedFiles {
-    /// A scan has found none. Only a crash makes more.
+    /// A scan has found no stranded data. Only a crash can create more, so no further scan is
+    /// needed.
     is_clear: AtomicBool,
     /// Files whose local data is damaged, while a backend that may have it in its journal is
     /// unreachable. They cannot be opened, or the damaged data would replace the good copy.
@@ -20,7 +25,7 @@ pub(crate) struct StrandedFiles {
 
 impl StrandedFiles {
     /// Returns the result of `scan`, which is skipped once it has found nothing.
-    pub fn exist(&self, scan: impl FnOnce() -> Result<bool>) -> Result<bool> {
+    pub fn has_stranded_data(&self, scan: impl FnOnce() -> Result<bool>) -> Result<bool> {
         if self.is_clear.load(Ordering::Relaxed) {
             return Ok(false);
         }
@@ -29,6 +34,7 @@ impl StrandedFiles {
         Ok(found)
     }
 
+    /// Keeps a damaged file from being opened until it is released.
     pub fn hold(&self, ino: Ino) {
         self.held.lock().insert(ino);
     }

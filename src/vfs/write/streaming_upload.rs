@@ -19,7 +19,8 @@ pub(crate) const RUN_LEAVES: usize = 32;
 #[derive(Default)]
 pub(crate) struct RetainedLeaves(Arc<AtomicU64>);
 
-/// The bytes that were hashed.
+/// The bytes of a leaf as they were hashed. They count towards [`RetainedLeaves`] until this is
+/// dropped.
 pub(crate) struct RetainedLeaf {
     data: Bytes,
     total: Arc<AtomicU64>,
@@ -51,11 +52,13 @@ pub(crate) struct StagedLeaf {
     pub index: u64,
     pub link: Link,
     pub reader: LeafReader,
-    /// Protects a leaf that was not retained, and is therefore read again.
+    /// Detects a change to a leaf that was not retained, and is therefore read again for its
+    /// upload.
     pub checksum: Checksum,
     pub retained: Option<RetainedLeaf>,
 }
 
+/// Up to [`RUN_LEAVES`] leaves that are uploaded together.
 #[derive(Default)]
 struct LeafRun(HashMap<Cid, StagedLeaf>);
 

@@ -113,6 +113,7 @@ impl LeafHasher {
         self.hash_queue.push(node, filled);
     }
 
+    /// Hashes one batch of the write-behind queue.
     fn hash_written_leaves(&self, ranges: &[LeafRange]) {
         let mut leaves = Vec::new();
         for range in ranges {
@@ -127,6 +128,7 @@ impl LeafHasher {
         }
     }
 
+    /// Reads a full leaf for hashing. Returns `None` if it is hashed already or cannot be read.
     fn read_written(&self, node: &Arc<Node>, index: u64) -> Option<WrittenLeaf> {
         let state = node.state.read();
         let staging = state.staging()?;
@@ -169,7 +171,7 @@ impl LeafHasher {
         if is_unchanged {
             let checksum = checksums.whole();
             let hash = LeafHash { generation, link, checksums: Some(checksums) };
-            let previous = state.hashes_mut().of(id).insert(index, hash);
+            let previous = state.hashes_mut().for_staging(id).insert(index, hash);
             // Upload each leaf only once, or a file that is overwritten repeatedly would fill the
             // backends.
             if previous.is_none()
@@ -209,7 +211,7 @@ impl LeafHasher {
     /// Returns the leaf if neither a commit nor an upload will read it again.
     fn uncacheable_leaf(&self, state: &mut NodeState, index: u64) -> Option<LeafReader> {
         let id = state.staging()?.id();
-        let hashed = state.hashes_mut().of(id).get(&index)?.generation;
+        let hashed = state.hashes_mut().for_staging(id).get(&index)?.generation;
         let reader =
             state.staging()?.leaf_reader(index).filter(|leaf| leaf.generation() == hashed)?;
         let policy = self.policies.policy_of_locked(state.record()).ok()?;

@@ -1,4 +1,7 @@
-//! The content of a delta: the changed bytes in the order of the index, the index, and a trailer.
+//! The stored format of a delta, which is the difference between two versions of a file.
+//!
+//! A delta has three parts: the changed bytes, an [`Index`] that says where they belong, and a
+//! trailer. The changed bytes are in the order of the index's leaves and ranges.
 
 use std::io;
 use std::ops::Range;
@@ -7,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::Cid;
 
-/// The length of the index as 8 bytes in little-endian order, and the format's version.
+/// The length of the trailer, which has the length of the index as 8 bytes in little-endian order,
+/// followed by one byte with the format's version.
 pub(super) const TRAILER_LEN: usize = 9;
 const VERSION: u8 = 1;
 /// The unit in which two leaves are compared.
@@ -61,6 +65,8 @@ impl LeafEdit {
         self.ranges.iter().map(ExactSizeIterator::len).sum()
     }
 
+    /// Turns `leaf` into its new state. `data` has the bytes of the edit's ranges, one after the
+    /// other.
     pub fn apply(&self, leaf: &mut Vec<u8>, mut data: &[u8]) -> io::Result<()> {
         leaf.resize(self.size as usize, 0);
         for range in &self.ranges {
@@ -77,7 +83,7 @@ impl LeafEdit {
 }
 
 impl Index {
-    /// Returns the index with the trailer.
+    /// Encodes the index, followed by the trailer.
     pub fn encode(&self) -> io::Result<Vec<u8>> {
         let mut bytes = postcard::to_stdvec(self).map_err(io::Error::other)?;
         bytes.extend((bytes.len() as u64).to_le_bytes());
@@ -85,6 +91,7 @@ impl Index {
         Ok(bytes)
     }
 
+    /// Returns the length of the encoded index that a trailer gives.
     pub fn len_in(trailer: [u8; TRAILER_LEN]) -> io::Result<u64> {
         match trailer {
             [len @ .., VERSION] => Ok(u64::from_le_bytes(len)),
@@ -92,7 +99,7 @@ impl Index {
         }
     }
 
-    /// Fails if an edit exceeds `leaf_size`.
+    /// Decodes an index without its trailer. Fails if an edit exceeds `leaf_size`.
     pub fn decode(bytes: &[u8], leaf_size: u32) -> io::Result<Self> {
         let fits =
             |edit: &LeafEdit| edit.size <= leaf_size && edit.data_len() <= edit.size as usize;

@@ -1,4 +1,7 @@
 //! Rebuilds the blocks of a version from its base and its deltas.
+//!
+//! The version is an open file in an automatic restore point, whose changed leaves were never
+//! uploaded. They are recreated in the local store by applying each delta's edits, oldest first.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,7 +30,9 @@ fn invalid(error: io::Error) -> VfsError {
 /// An edit of a leaf, and where its bytes are.
 struct StoredEdit {
     edit: LeafEdit,
+    /// The position in the chain of the delta that has the edit.
     delta: usize,
+    /// The offset of the edit's bytes in that delta.
     offset: u64,
 }
 

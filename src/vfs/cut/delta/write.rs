@@ -1,4 +1,8 @@
 //! Makes the delta of a file that a restore point has sealed.
+//!
+//! A delta is worth making when a few written bytes have changed many leaves. It continues the
+//! file's chain of deltas from the previous restore point if it can, and otherwise starts a new
+//! chain on the file's committed content.
 
 use super::format::{Index, LeafEdit};
 use super::{Deltas, base_leaf};
@@ -10,7 +14,8 @@ use crate::vfs::error::{Result, VfsError};
 use crate::vfs::journal::patch::is_costly_to_upload;
 use crate::vfs::write::content_builder::Rebuild;
 
-/// Further files of one point are uploaded as blocks.
+/// The number of files that one restore point stores as deltas. Further files are uploaded as
+/// blocks.
 const MAX_FILES: usize = 64;
 /// A chain retains its leaves, and may take at most this part of a cache for them.
 const CACHE_DIVISOR: u64 = 4;
@@ -18,8 +23,9 @@ const CACHE_DIVISOR: u64 = 4;
 /// Stores the deltas of one restore point.
 pub(in crate::vfs::cut) struct DeltaWriter<'v> {
     deltas: &'v Deltas,
-    /// Those of the previous point.
+    /// The newest delta of each file in the previous restore point.
     previous_tips: ChainTips,
+    /// The newest delta of each file in this restore point.
     tips: ChainTips,
 }
 
@@ -33,7 +39,7 @@ impl<'v> DeltaWriter<'v> {
     }
 
     /// Stores a delta for a sealed file, unless its leaves are worth uploading. Returns whether the
-    /// point can do without them.
+    /// restore point can do without uploading those leaves.
     pub fn add(&mut self, commit: &ContentCommit, edit: &SealedEdit) -> Result<bool> {
         let deltas = self.deltas;
         let Some(root) = commit.root else { return Ok(false) };
@@ -87,7 +93,8 @@ impl<'v> DeltaWriter<'v> {
     }
 }
 
-/// A delta cannot say that a leaf is no longer changed, as after a truncation.
+/// Returns whether the new version can be stored as a delta on top of `tip`. A delta cannot say
+/// that a leaf is no longer changed, as after a truncation.
 fn can_continue(deltas: &Deltas, tip: &ChainTip, edit: &SealedEdit) -> Result<bool> {
     Ok(tip.base == edit.base.content
         && tip.length < MAX_DELTA_CHAIN

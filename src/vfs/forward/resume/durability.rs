@@ -1,4 +1,8 @@
-//! The syncs that the leader makes by itself, so that a successor needs at most one log for a file.
+//! The syncs that the leader makes on its own, so that a successor needs at most one client's log
+//! to restore a file.
+//!
+//! Before another client changes a file, the leader makes the current writer's changes durable, and
+//! records in that writer's mark that its log must not be replayed.
 
 use std::sync::Arc;
 
@@ -12,13 +16,13 @@ use crate::vfs::forward::task::resolve;
 use crate::vfs::handle::{HandleId, OpenOptions};
 use crate::vfs::interface::Response;
 
-/// A handle that ends with its call.
-pub(in crate::vfs::forward) struct Temporary {
+/// A handle that the leader opens for its own use. Dropping it releases the handle.
+pub(in crate::vfs::forward) struct TemporaryHandle {
     vfs: Arc<Vfs>,
     pub id: HandleId,
 }
 
-impl Temporary {
+impl TemporaryHandle {
     pub fn open(vfs: Arc<Vfs>, ino: Ino, options: OpenOptions) -> Result<Self> {
         let id = vfs.open_file(ino, OpenOptions { no_access_time: true, ..options })?;
         Ok(Self { vfs, id })
@@ -33,7 +37,7 @@ impl Temporary {
     }
 }
 
-impl Drop for Temporary {
+impl Drop for TemporaryHandle {
     fn drop(&mut self) {
         if let Err(error) = self.vfs.release(self.id) {
             tracing::warn!(%error, "cannot close a file that the leader has opened for a node");
@@ -42,11 +46,11 @@ impl Drop for Temporary {
 }
 
 /// Makes a file's present data durable, also if it has no name.
-pub(in crate::vfs::forward) async fn save(term: &Term, ino: Ino) -> Result<()> {
+pub(in crate::vfs::forward) async fn make_durable(term: &Term, ino: Ino) -> Result<()> {
     let vfs = term.writable_vfs()?;
     let tenure_before = term.files.tenure(ino);
     let is_nameless = vfs.attributes(ino)?.nlink == 0;
-    let file = Temporary::open(vfs, ino, OpenOptions::default())?;
+    let file = TemporaryHandle::open(vfs, ino, OpenOptions::default())?;
 
     if is_nameless {
         file.seal().await?;
@@ -71,11 +75,11 @@ pub(in crate::vfs::forward) async fn keep_without_name(
     term: &Term,
     permit: &FilePermit<'_>,
 ) -> Result<()> {
-    let file = Temporary::open(term.writable_vfs()?, permit.ino, OpenOptions::default())?;
+    let file = TemporaryHandle::open(term.writable_vfs()?, permit.ino, OpenOptions::default())?;
     file.seal().await?;
 
     term.rows()?.keep(permit.ino)?;
-    void_log(term, permit)
+    mark_log_obsolete(term, permit)
 }
 
 /// Makes the writer's changes durable, and notes that it must not replay them.
@@ -84,13 +88,17 @@ pub(in crate::vfs::forward) async fn end_tenure(
     permit: &FilePermit<'_>,
 ) -> Result<()> {
     if permit.tenure().is_some_and(|tenure| !tenure.is_synced) {
-        save(term, permit.ino).await?;
+        make_durable(term, permit.ino).await?;
     }
-    void_log(term, permit)
+    mark_log_obsolete(term, permit)
 }
 
-/// Marks the writer's log as obsolete.
-pub(in crate::vfs::forward) fn void_log(term: &Term, permit: &FilePermit<'_>) -> Result<()> {
+/// Ends the tenure of the file's writer, and records in its mark that its log must not be replayed.
+/// The changes in that log must be durable already.
+pub(in crate::vfs::forward) fn mark_log_obsolete(
+    term: &Term,
+    permit: &FilePermit<'_>,
+) -> Result<()> {
     let Some(tenure) = permit.tenure() else { return Ok(()) };
     let rows = term.rows()?;
 
@@ -101,7 +109,8 @@ pub(in crate::vfs::forward) fn void_log(term: &Term, permit: &FilePermit<'_>) ->
     Ok(())
 }
 
-/// Prepares a change that `client` will log. `None` is a mount that keeps no log.
+/// Prepares a file for a change that `client` will log, by ending the tenure of any other writer.
+/// `None` stands for a mount that keeps no log.
 pub(in crate::vfs::forward) async fn take_over(
     term: &Term,
     permit: &FilePermit<'_>,

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
-use crate::vfs::forward::client::Client;
+use crate::vfs::forward::client::{Client, SyncKind};
 use crate::vfs::forward::task::off_runtime;
 
-/// Smaller logs would make a sync for every few writes.
+/// The smallest limit for the logs. A smaller one would cause a sync after every few writes.
 const MIN_BYTES: u64 = 8 << 20;
 
+/// Makes a mount's changes wait while its write logs take too much memory.
 pub(in crate::vfs::forward) struct LogBudget {
     client: Arc<Client>,
     limit_bytes: u64,
@@ -16,7 +17,8 @@ pub(in crate::vfs::forward) struct LogBudget {
 }
 
 impl LogBudget {
-    /// Each sync holds up a stream of writes, so one is made only for every `dirty_bytes`.
+    /// Allows the logs twice `dirty_bytes`. Each sync holds up a stream of writes, so this makes
+    /// only one for every `dirty_bytes` that are written.
     pub fn new(client: &Arc<Client>, dirty_bytes: u64) -> Arc<Self> {
         Arc::new(Self {
             client: Arc::clone(client),
@@ -52,10 +54,10 @@ impl LogBudget {
         let Some(id) = files.any_of(log.ino).map(|file| file.id) else { return log.discard() };
 
         // As on one machine, writes go on while the backends fail, and the close reports that.
-        if let Err(error) = self.client.sync(id, true).await
+        if let Err(error) = self.client.sync(id, SyncKind::Fsync).await
             && files.get(id).is_ok()
         {
-            let path = self.client.describe(log.ino);
+            let path = self.client.path_for_log(log.ino);
             tracing::warn!(%error, path, "cannot sync an open file, whose writes would not outlast a failover");
             log.discard();
         }

@@ -8,6 +8,18 @@
 //! On the leader, the `sequencer` decides by the `rules` what becomes of each change. A file has at
 //! most one client with unsynced changes, its *writer* (`shared_files`, `durability`). So each file
 //! has one log, and the order of that log is the order in which the old leader applied it.
+//!
+//! The leader keeps three kinds of rows in the replicated metadata for its successor:
+//!
+//! A *receipt* is the result of a change that was answered only when it was durable. A repetition
+//! of that change finds the receipt, and is not applied again.
+//!
+//! A *mark* belongs to one client and one file. It has the serial number up to which the client's
+//! log is durable and must not be replayed. It may also have an *intent*: the serial number of a
+//! change that the leader was about to apply, and the file's size before it.
+//!
+//! A *kept* file is one that a successor must not delete, although it has no name or no replicated
+//! content, because a client has it open.
 
 pub(super) mod durability;
 pub(super) mod log_budget;

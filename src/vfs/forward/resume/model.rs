@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::roster::Roster;
-use super::rules::{Facts, Verdict, Writer, judge, needs_intent};
+use super::rules::{FileFacts, Verdict, Writer, judge, needs_intent};
 use super::shared_files::Tenure;
 use super::write_log::{WriteLog, WriteLogs};
 use crate::metadata::{ClientId, Intent, WriteMark};
@@ -206,7 +206,7 @@ impl Model {
             None => Writer::None,
         };
 
-        let facts = Facts { mark: self.rows.marks[node], writer, size, appends };
+        let facts = FileFacts { mark: self.rows.marks[node], writer, size, appends };
         let offset = match (judge(number, facts), call) {
             (Verdict::Apply, Call::Write { at, .. }) if is_replay => Some(at.offset),
             (Verdict::Apply, _) => None,
@@ -341,7 +341,7 @@ impl Model {
         let now = Instant::now();
         let mut roster = Roster::default();
         for (node, name) in NODES.iter().enumerate() {
-            roster.expect(ClientId(node as u64), name, now);
+            roster.add_previous_client(ClientId(node as u64), name, now);
         }
 
         let first = self.random.usize(..2);

@@ -22,7 +22,8 @@ use crate::vfs::handle::OpenOptions;
 /// How many files are reclaimed at a time.
 const PARALLEL_FILES: usize = 32;
 
-/// Makes `link` the one that calls go to. If that fails, it ends the link.
+/// Makes `link` the one that the client's calls go to. If the reconnection fails, the link is
+/// ended.
 pub(in crate::vfs::forward) async fn reconnect(client: Arc<Client>, link: Arc<Link>) {
     let paused = client.attempts.write().await;
     if link.ended().is_cancelled() {
@@ -42,6 +43,7 @@ pub(in crate::vfs::forward) async fn reconnect(client: Arc<Client>, link: Arc<Li
     client.reopen_all().await;
 }
 
+/// One attempt to restore a client's state in the session of a new link.
 #[derive(Clone, Copy)]
 struct Reconnection<'r> {
     client: &'r Client,
@@ -82,7 +84,7 @@ impl Reconnection<'_> {
 
         let answer = self.reclaim(Reclaim::Locks(client.held.to_reclaim())).await?;
         let refused = Ok(answer).and_then(extract!(Answer::Refused(locks) => locks))?;
-        client.held.lose(&refused);
+        client.held.mark_lost(&refused);
         self.reclaim(Reclaim::End).await.map(drop)
     }
 
@@ -90,10 +92,11 @@ impl Reconnection<'_> {
         self.link.call(Call::Reclaim(step)).await
     }
 
-    /// The leader knows nothing of this client, so others may have used its files and locks.
+    /// Gives up the client's locks and unsynced changes. The leader does not know this client, so
+    /// others may have used its files and locks.
     fn lose_everything(self) {
         self.client.note_break();
-        self.client.held.lose_all();
+        self.client.held.mark_all_lost();
         for file in self.client.files.all() {
             if !file.log.is_empty() {
                 file.fail_if_dirty();
@@ -106,7 +109,8 @@ impl Reconnection<'_> {
         }
     }
 
-    /// Fails only if the link has ended. Any other failure is left to the file's handles.
+    /// Reopens the handles of one file, and replays its log if the leader is new. Fails only if the
+    /// link has ended. Any other failure is reported through the file's handles.
     async fn resume_file(self, handles: Vec<Arc<OpenFile>>, continuity: Continuity) -> Outcome<()> {
         let Some(log) = handles.first().map(|file| Arc::clone(&file.log)) else { return Ok(()) };
         let replays = continuity == Continuity::NewTerm;
@@ -124,7 +128,7 @@ impl Reconnection<'_> {
         let Fault::Failed(errno) = fault else { return Err(fault) };
         // A file without changes may be one that another node has yet to create again.
         if !log.is_empty() {
-            let path = self.client.describe(log.ino);
+            let path = self.client.path_for_log(log.ino);
             let error = Errno::from_raw_os_error(errno.clamp(1, MAX_ERRNO));
             tracing::warn!(path, %error, "an open file has lost its unsynced writes in a failover");
             for file in &handles {
@@ -181,6 +185,7 @@ impl Reconnection<'_> {
     }
 }
 
+/// Fails the change that was in flight, if any, with `EIO`.
 fn fail_unanswered(log: &WriteLog) {
     if let Some((serial, call)) = log.unanswered() {
         log.resolve(serial, &call, Err(Errno::IO.into()));

@@ -1,4 +1,7 @@
 //! The clients that a leader knows, and those that its grace period waits for.
+//!
+//! A new leader begins with the clients of its predecessor. Its grace period lasts until each of
+//! them has reclaimed its state, or has been removed as overdue.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,23 +15,24 @@ const ABSENCE: Duration = Duration::from_secs(2);
 
 struct Client {
     node: String,
-    /// Its latest session in this term.
+    /// The client's latest session in this term, or `None` until it has connected.
     session: Option<u64>,
-    /// The latest session in which it has reclaimed everything.
+    /// The latest session in which the client has reclaimed all of its state.
     reclaimed_in: Option<u64>,
     last_contact: Instant,
-    /// Its node has connected with another mount.
+    /// The client's node has connected with another mount, so this client will not return.
     is_replaced: bool,
 }
 
+/// The clients of one term, and how far each has come with its reclaim.
 #[derive(Default)]
 pub(in crate::vfs::forward) struct Roster {
     clients: BTreeMap<ClientId, Client>,
 }
 
 impl Roster {
-    /// Adds a client of the previous leader.
-    pub fn expect(&mut self, client: ClientId, node: &str, now: Instant) {
+    /// Adds a client of the previous leader, which the grace period then waits for.
+    pub fn add_previous_client(&mut self, client: ClientId, node: &str, now: Instant) {
         let node = node.to_owned();
         let expected = Client {
             node,
@@ -102,7 +106,7 @@ impl Roster {
     }
 
     /// Returns whether the client still depends on the handles of `session`, which has ended.
-    pub fn needs(&self, id: ClientId, session: u64) -> bool {
+    pub fn needs_handles_of(&self, id: ClientId, session: u64) -> bool {
         self.clients.get(&id).is_some_and(|client| client.reclaimed_in <= Some(session))
     }
 
@@ -111,7 +115,8 @@ impl Roster {
         self.clients.values().all(|client| client.reclaimed_in.is_some())
     }
 
-    /// Returns the clients that are not worth waiting for.
+    /// Returns the clients to expire: those that another mount has replaced, and those that have
+    /// been silent for too long without finishing their reclaim.
     pub fn overdue(
         &self,
         now: Instant,

@@ -7,13 +7,15 @@
 use crate::metadata::WriteMark;
 use crate::vfs::forward::call::{Attempt, CallNumber};
 
-/// The leader's state at the arrival of a change.
+/// The leader's knowledge of a file when a change to it arrives.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::vfs::forward) struct Facts {
-    /// The caller's mark for the file.
+pub(in crate::vfs::forward) struct FileFacts {
+    /// The calling client's mark for the file.
     pub mark: WriteMark,
     pub writer: Writer,
+    /// The file's present size.
     pub size: u64,
+    /// The change is a write at the end of the file.
     pub appends: bool,
 }
 
@@ -25,23 +27,24 @@ pub(in crate::vfs::forward) enum Writer {
     Other,
 }
 
+/// What the leader does with a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::vfs::forward) enum Verdict {
+    /// The change is applied as it was sent.
     Apply,
     /// The append may be in the file already, so it is written at the offset that it had.
-    Rewrite {
-        offset: u64,
-    },
-    /// It is durable, and would now overwrite later changes.
+    Rewrite { offset: u64 },
+    /// The change is already durable. Applying it again would overwrite later changes.
     Skip,
-    /// No surviving state has it. The caller sends it again after the grace period.
+    /// The change has left no trace in the file. The caller sends it again after the grace period.
     NotApplied,
     /// The file lacks an earlier change, so the result would differ from what the program saw.
     Gap,
 }
 
-pub(in crate::vfs::forward) fn judge(number: CallNumber, facts: Facts) -> Verdict {
-    let Facts { mark, writer, size, appends } = facts;
+/// Decides what the leader does with the change that has this `number`.
+pub(in crate::vfs::forward) fn judge(number: CallNumber, facts: FileFacts) -> Verdict {
+    let FileFacts { mark, writer, size, appends } = facts;
     match number.attempt {
         Attempt::First => Verdict::Apply,
         _ if number.serial <= mark.durable_through => Verdict::Skip,
@@ -62,8 +65,9 @@ pub(in crate::vfs::forward) fn judge(number: CallNumber, facts: Facts) -> Verdic
     }
 }
 
-/// Returns whether a change must be announced in its caller's mark before it is applied. Otherwise
-/// the caller's log shows a successor that nobody else can have changed the file since.
+/// Returns whether the leader must record an intent in the caller's mark before it applies a
+/// change. Where none is needed, the caller's log shows a successor that nobody else can have
+/// changed the file since.
 pub(in crate::vfs::forward) fn needs_intent(appends: bool, has_unsynced_changes: bool) -> bool {
     appends || !has_unsynced_changes
 }

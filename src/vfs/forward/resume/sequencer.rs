@@ -9,8 +9,10 @@ use std::time::Instant;
 
 use rustix::io::Errno;
 
-use super::durability::{Temporary, end_tenure, keep_without_name, save, take_over, void_log};
-use super::rules::{Facts, Verdict, Writer, judge, needs_intent};
+use super::durability::{
+    TemporaryHandle, end_tenure, keep_without_name, make_durable, mark_log_obsolete, take_over,
+};
+use super::rules::{FileFacts, Verdict, Writer, judge, needs_intent};
 use super::shared_files::FilePermit;
 use super::term::Term;
 use crate::metadata::{
@@ -28,13 +30,14 @@ use crate::vfs::handle::{HandleId, OpenOptions};
 use crate::vfs::interface::Position;
 use crate::vfs::ops::attr::SetAttr;
 
-/// A change of a client that can resume.
+/// Identifies a change of a client that can resume.
 #[derive(Clone, Copy)]
 struct Numbered {
     client: ClientId,
     number: CallNumber,
 }
 
+/// Wraps a session's [`Executor`], and adds the permits, marks and receipts that a failover needs.
 pub(in crate::vfs::forward) struct Sequencer {
     pub executor: Executor,
     term: Arc<Term>,
@@ -53,6 +56,7 @@ impl Sequencer {
         Self { executor, term: Arc::clone(term), node: node.to_owned(), session }
     }
 
+    /// Runs a request by the method that its kind of call needs.
     pub async fn run(&self, request: Request) -> Result<Answer> {
         let Request { call, number } = request;
         let client = self.executor.client();
@@ -89,7 +93,7 @@ impl Sequencer {
     pub async fn sync_all(&self) -> Result<()> {
         if let Some(client) = self.executor.client() {
             for ino in self.term.files.unsynced_files_of(client) {
-                let saved = save(&self.term, ino).await;
+                let saved = make_durable(&self.term, ino).await;
                 // The node may release the file meanwhile.
                 if self.term.files.tenure(ino).is_some() {
                     saved?;
@@ -126,7 +130,8 @@ impl Sequencer {
             None => Writer::None,
         };
 
-        let rewrite_at = match judge(number, Facts { mark, writer, size: record.size, appends }) {
+        let rewrite_at = match judge(number, FileFacts { mark, writer, size: record.size, appends })
+        {
             Verdict::Apply if writer != Writer::Other => None,
             Verdict::Rewrite { offset } if writer != Writer::Other => Some(offset),
             Verdict::Skip => return self.answer_again(ino, &call, 0).await,
@@ -184,7 +189,7 @@ impl Sequencer {
     /// Applies a change that was permitted before. The handle that it came through may be closed.
     async fn apply_again(&self, ino: Ino, call: Call, offset: Option<u64>) -> Result<Answer> {
         let options = OpenOptions { write: true, append: true, ..OpenOptions::default() };
-        let file = Temporary::open(self.term.writable_vfs()?, ino, options)?;
+        let file = TemporaryHandle::open(self.term.writable_vfs()?, ino, options)?;
 
         let call = match call {
             Call::Write { at, data, mode } => {
@@ -256,6 +261,8 @@ impl Sequencer {
         Ok(self.term.rows()?.set_receipt(client, number.slot, receipt)?)
     }
 
+    /// Runs a change that is not logged, unless its receipt shows that an earlier attempt has done
+    /// so.
     async fn change_durably(
         &self,
         ino: Ino,
@@ -279,13 +286,14 @@ impl Sequencer {
 
         // The next write would otherwise be replayed over the bytes that this has cut off.
         if self.executor.client().is_some() && !self.executor.vfs().syncs.journals_on_close(ino)? {
-            save(&self.term, ino).await?;
+            make_durable(&self.term, ino).await?;
         }
         self.add_receipt(numbered, 0)?;
         Ok(answer)
     }
 
-    /// A copy cannot be replayed, because its source may change. So it is synced at once.
+    /// Runs a copy between files, and syncs it at once. A copy cannot be replayed, because its
+    /// source may change.
     async fn copy(&self, ino: Ino, call: Call, numbered: Option<Numbered>) -> Result<Answer> {
         let permit = self.term.files.acquire(ino).await;
         take_over(&self.term, &permit, numbered.map(|numbered| numbered.client)).await?;
@@ -294,14 +302,16 @@ impl Sequencer {
         if numbered.is_some()
             && let Answer::Number(copied) = &answer
         {
-            save(&self.term, ino).await?;
-            void_log(&self.term, &permit)?;
+            make_durable(&self.term, ino).await?;
+            mark_log_obsolete(&self.term, &permit)?;
             self.add_receipt(numbered, *copied)?;
         }
         Ok(answer)
     }
 
-    /// A log may begin with the creation of its file, which is void once the file's names change.
+    /// Runs a change of a directory entry, after ending the tenures of the files that it involves.
+    /// A log may begin with the creation of its file, which must not be replayed once the file's
+    /// names have changed.
     async fn change_name(
         &self,
         parent: Ino,
@@ -335,7 +345,7 @@ impl Sequencer {
         let answer = self.run_with_receipt(call, parent, Some(name), numbered).await?;
         if let Some(permit) = unsaved {
             self.term.rows()?.stop_keeping(permit.ino)?;
-            void_log(&self.term, permit)?;
+            mark_log_obsolete(&self.term, permit)?;
         }
         Ok(answer)
     }
@@ -359,6 +369,7 @@ impl Sequencer {
         }
     }
 
+    /// Makes a file that clients have open durable, before one of its names is removed.
     async fn prepare_removal(&self, permit: &FilePermit<'_>) -> Result<()> {
         if self.term.files.users(permit.ino).is_empty() {
             return Ok(());
@@ -381,7 +392,7 @@ impl Sequencer {
 
         // The file was deleted after the caller's lookup.
         if matches!(&answer, Answer::Opened { entry, .. } if entry.record.nlink == 0)
-            && let Err(error) = save(&self.term, ino).await
+            && let Err(error) = make_durable(&self.term, ino).await
         {
             tracing::warn!(%error, %ino, "a deleted open file will not outlast a failover");
         }
@@ -442,12 +453,12 @@ impl Sequencer {
         let is_fsync = matches!(call, Call::Fsync(_));
 
         // The log has the changes of the client's other handles too.
-        handle.changed();
+        handle.note_change();
         let answer = self.executor.run(call).await?;
 
         // After its last close, a client has no log of a file that others may still read.
         if is_nameless && (is_fsync || self.term.files.users(ino).len() > 1) {
-            save(&self.term, ino).await?;
+            make_durable(&self.term, ino).await?;
             return Ok(Answer::Synced(true));
         }
         if matches!(answer, Answer::Synced(true))
@@ -458,6 +469,7 @@ impl Sequencer {
         Ok(answer)
     }
 
+    /// Runs one step with which a client restores its state.
     async fn reclaim(&self, step: Reclaim) -> Result<Answer> {
         if let Reclaim::Begin(named) = step {
             let (client, continuity) = self.term.connect(named, &self.node, self.session)?;

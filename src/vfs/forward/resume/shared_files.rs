@@ -1,4 +1,7 @@
 //! The files that the clients have open on the leader, and the one writer of each.
+//!
+//! A file's *writer* is the only client whose log may have changes to it, and its time in that role
+//! is its *tenure*. Calls that could affect a tenure take the file's permit, one at a time.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,13 +12,14 @@ use tokio::sync::OwnedMutexGuard;
 use crate::metadata::ClientId;
 use crate::types::Ino;
 
-/// The client that may have changes to a file in its log. It stays the writer after a sync, because
-/// the answer to that may not have reached it.
+/// A client's time as the writer of a file. The client stays the writer after a sync, because the
+/// answer to that sync may not have reached it.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::vfs::forward) struct Tenure {
     pub client: ClientId,
-    /// The serial number of its last change that was applied.
+    /// The serial number of the writer's last change that was applied.
     pub serial: u64,
+    /// All changes up to `serial` are durable.
     pub is_synced: bool,
 }
 
@@ -39,12 +43,13 @@ impl SharedFile {
 
 /// Which of the handles of a file have ended with a release.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::vfs::forward) enum Closed {
+pub(in crate::vfs::forward) enum ClosedHandles {
     Handle,
     AllOfClient,
     All,
 }
 
+/// The leader's table of the files that clients have open, or that a call is using.
 #[derive(Default)]
 pub(in crate::vfs::forward) struct SharedFiles(Mutex<HashMap<Ino, SharedFile>>);
 
@@ -57,6 +62,7 @@ pub(in crate::vfs::forward) struct FilePermit<'f> {
 }
 
 impl SharedFiles {
+    /// Waits for the permit of a file.
     pub async fn acquire(&self, ino: Ino) -> FilePermit<'_> {
         let lock = self.change(ino, |file| {
             file.calls += 1;
@@ -71,18 +77,19 @@ impl SharedFiles {
         self.change(ino, |file| *file.opens.entry(client).or_default() += 1);
     }
 
-    /// A client drops its log of a file before it releases its last handle.
-    pub fn note_release(&self, ino: Ino, client: ClientId) -> Closed {
+    /// Notes that a client has released a handle. Its last release also ends its tenure, because a
+    /// client drops its log of a file before that.
+    pub fn note_release(&self, ino: Ino, client: ClientId) -> ClosedHandles {
         self.change(ino, |file| {
             let handles = file.opens.remove(&client).unwrap_or(0);
             debug_assert!(handles > 0, "a handle was released twice");
             if handles > 1 {
                 file.opens.insert(client, handles - 1);
-                return Closed::Handle;
+                return ClosedHandles::Handle;
             }
 
             file.tenure.take_if(|tenure| tenure.client == client);
-            if file.opens.is_empty() { Closed::All } else { Closed::AllOfClient }
+            if file.opens.is_empty() { ClosedHandles::All } else { ClosedHandles::AllOfClient }
         })
     }
 

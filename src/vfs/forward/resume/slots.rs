@@ -13,13 +13,15 @@ use crate::vfs::forward::call::io_error;
 
 const MAX_SLOTS: u16 = 256;
 
+/// Hands out the serial numbers and the slots of one client's changes.
 pub(in crate::vfs::forward) struct Slots {
     last_serial: AtomicU64,
-    /// The one that was used last is at the end.
+    /// The free slots. The one that was used last is at the end, and is used next.
     free: Mutex<Vec<u16>>,
     available: Semaphore,
 }
 
+/// A slot that one call is using. Dropping it frees the slot.
 pub(in crate::vfs::forward) struct Slot<'s> {
     slots: &'s Slots,
     pub number: u16,
@@ -39,6 +41,7 @@ impl Slots {
         self.last_serial.fetch_add(1, Ordering::Relaxed) + 1
     }
 
+    /// Waits for a free slot.
     pub async fn take(&self) -> Result<Slot<'_>> {
         let no_slot = || io_error("a call has found no free slot");
         let permit = self.available.acquire().await.map_err(|_| no_slot())?;

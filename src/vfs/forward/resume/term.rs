@@ -1,4 +1,8 @@
-//! The state that the sessions of one leader share: its clients, their locks and their open files.
+//! A *term* is one node's time as the leader. This module has the state that all sessions of a term
+//! share: its clients, their locks and their open files.
+//!
+//! A term begins with a grace period, in which the clients of the previous leader reclaim their
+//! state and no other call runs.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -8,7 +12,7 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::roster::Roster;
-use super::shared_files::{Closed, SharedFiles};
+use super::shared_files::{ClosedHandles, SharedFiles};
 use crate::metadata::{ClientId, ClientRecord, ClientRows};
 use crate::runtime::Cancel;
 use crate::types::Ino;
@@ -29,20 +33,22 @@ pub(crate) type Validity = Arc<dyn Fn() -> bool + Send + Sync>;
 pub(crate) struct Leadership {
     pub epoch: u64,
     pub is_valid: Validity,
-    /// Every node of the cluster keeps the rows of the clients current when it leads.
+    /// Every node of the cluster is known to keep the clients' rows current when it leads, so rows
+    /// from before the previous term can be trusted too.
     pub is_known_to_resume: bool,
     /// How long a client that has a lease may be silent before it loses its locks and its log.
     pub patience: Duration,
 }
 
+/// The state that the sessions of one leader share.
 pub(in crate::vfs::forward) struct Term {
     pub leadership: Leadership,
-    /// Each term has a filesystem of its own, which refuses changes after it.
+    /// The term's own filesystem, which refuses changes once the term has ended.
     vfs: Weak<Vfs>,
     pub locks: Mutex<LockTable>,
     pub files: SharedFiles,
     pub roster: Mutex<Roster>,
-    /// Until then, only calls that reclaim are run.
+    /// Cancelled at the end of the grace period. Until then, only calls that reclaim are run.
     pub grace_ended: Cancel,
     is_closed: AtomicBool,
 }
@@ -67,7 +73,7 @@ impl Term {
         for (client, record) in vfs.shared.namespace.clients.clients()? {
             // A leader in between may have given away a client's locks without a note.
             if record.epoch + 1 == leadership.epoch || leadership.is_known_to_resume {
-                roster.expect(client, &record.node, Instant::now());
+                roster.add_previous_client(client, &record.node, Instant::now());
             }
         }
         Ok(Self::new(leadership, Arc::downgrade(vfs), roster))
@@ -101,6 +107,8 @@ impl Term {
         Ok(vfs)
     }
 
+    /// Returns the metadata rows that are kept for a successor. Fails with `EROFS` unless the
+    /// filesystem accepts changes.
     pub fn rows(&self) -> Result<Arc<ClientRows>> {
         Ok(Arc::clone(&self.writable_vfs()?.shared.namespace.clients))
     }
@@ -112,6 +120,7 @@ impl Term {
         resolve(Response::Blocking(Box::new(steps))).await
     }
 
+    /// Like [`Self::publish`] for the root, but waits only briefly and only logs a failure.
     pub async fn try_to_publish(&self) {
         match tokio::time::timeout(PUBLICATION_PATIENCE, self.publish(Ino::ROOT)).await {
             Ok(Ok(())) => {}
@@ -151,10 +160,10 @@ impl Term {
             return Ok(());
         }
 
-        if closed >= Closed::AllOfClient {
+        if closed >= ClosedHandles::AllOfClient {
             rows.remove_mark(client, ino)?;
         }
-        if closed == Closed::All && self.grace_ended.is_cancelled() {
+        if closed == ClosedHandles::All && self.grace_ended.is_cancelled() {
             rows.stop_keeping(ino)?;
         }
         Ok(())
@@ -203,6 +212,8 @@ impl Term {
         Ok(())
     }
 
+    /// Removes the rows of the clients that have not returned, and releases the kept files that
+    /// nobody has reopened.
     fn remove_unclaimed(&self, vfs: &Vfs, roster: &Roster) -> Result<()> {
         let rows = &vfs.shared.namespace.clients;
         rows.retain_clients(|client| roster.contains(client))?;

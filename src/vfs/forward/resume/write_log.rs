@@ -1,5 +1,8 @@
-//! A client's changes to its open files that are not durable yet, in the order of their
-//! application.
+//! A client's changes to its open files that are not durable yet.
+//!
+//! The leader answers a write before it is replicated, so a failover can lose it. The client
+//! therefore keeps each file's changes, in the order in which they were applied, until a sync has
+//! made them durable. After a failover it replays them on the new leader.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -16,7 +19,7 @@ use crate::vfs::ops::attr::SetAttr;
 #[derive(Clone)]
 pub(in crate::vfs::forward) struct Logged {
     pub serial: u64,
-    /// A write has the offset at which it was applied.
+    /// The change. For a write, its position is the offset at which it was applied.
     pub call: Call,
     /// The size of the file before a write, and otherwise 0.
     pub size_before: u64,
@@ -26,15 +29,16 @@ pub(in crate::vfs::forward) struct Logged {
 struct Pending {
     serial: u64,
     call: Call,
-    /// Set by the reconnection that has repeated it.
+    /// Set when the change is answered, possibly to a reconnection that has repeated it.
     outcome: Option<Outcome>,
 }
 
 #[derive(Default)]
 struct State {
+    /// The creation of the file, until that is durable.
     creation: Option<Creation>,
     changes: VecDeque<Logged>,
-    /// The file's mtime after those changes, unless they have left it alone.
+    /// The file's mtime after `changes`, unless they have left it alone.
     mtime: Option<Timestamp>,
     /// The serial number of the last change that is not durable, and not in the log either.
     unlogged: Option<u64>,
@@ -53,7 +57,8 @@ pub(in crate::vfs::forward) struct WriteLog {
     total_bytes: Arc<AtomicU64>,
 }
 
-fn truncation(call: &Call) -> Option<u64> {
+/// Returns the size that a call truncates its file to, if it does.
+fn truncated_size(call: &Call) -> Option<u64> {
     let Call::Edit { edit: Edit::SetAttributes(set), .. } = call else { return None };
     set.size
 }
@@ -65,13 +70,15 @@ impl WriteLog {
         state.creation = Some(creation);
     }
 
-    /// Notes a change that a leader of an earlier release has applied.
+    /// Notes a change that was applied by a leader of an earlier release, and so cannot be
+    /// replayed.
     pub fn note_unlogged(&self, serial: u64) {
         let mut state = self.state.lock();
         state.last_serial = state.last_serial.max(serial);
         state.unlogged = Some(state.last_serial);
     }
 
+    /// Records the change that is about to be sent. The caller must hold `permit`.
     pub fn begin(&self, serial: u64, call: &Call) {
         self.state.lock().pending = Some(Pending { serial, call: call.clone(), outcome: None });
     }
@@ -143,6 +150,7 @@ impl WriteLog {
         self.state.lock().last_serial
     }
 
+    /// Drops the changes up to the serial number `through`, which a sync has made durable.
     pub fn note_durable(&self, through: u64) {
         let mut state = self.state.lock();
         state.creation.take_if(|creation| creation.serial <= through);
@@ -189,6 +197,7 @@ impl WriteLog {
         state.creation.is_none() && state.changes.is_empty() && state.unlogged.is_none()
     }
 
+    /// Returns whether the log has every change that is not durable.
     pub fn can_replay(&self) -> bool {
         self.state.lock().unlogged.is_none()
     }
@@ -209,17 +218,18 @@ impl WriteLog {
         Some(Logged { serial, call, size_before: 0 })
     }
 
-    /// Returns the changes, each with the least size that the file can have when it is replayed.
-    /// The successor may have any later truncation already.
+    /// Returns the changes in order, each with the smallest size that the file can have when it is
+    /// replayed. That size allows for later truncations, which the new leader may have already.
     pub fn to_replay(&self) -> Vec<(Logged, u64)> {
         let state = self.state.lock();
-        let pending = state.pending.as_ref().and_then(|pending| truncation(&pending.call));
+        let pending = state.pending.as_ref().and_then(|pending| truncated_size(&pending.call));
         let mut later_truncation = pending.unwrap_or(u64::MAX);
 
         let mut changes = Vec::new();
         for change in state.changes.iter().rev() {
             changes.push((change.clone(), change.size_before.min(later_truncation)));
-            later_truncation = later_truncation.min(truncation(&change.call).unwrap_or(u64::MAX));
+            later_truncation =
+                later_truncation.min(truncated_size(&change.call).unwrap_or(u64::MAX));
         }
         changes.reverse();
         changes
@@ -235,7 +245,7 @@ impl Drop for WriteLog {
 /// The logs of all open files.
 #[derive(Default)]
 pub(in crate::vfs::forward) struct WriteLogs {
-    /// Each with the number of its handles.
+    /// The log of each open file, with the number of the file's handles.
     open: Mutex<HashMap<Ino, (Arc<WriteLog>, usize)>>,
     total_bytes: Arc<AtomicU64>,
 }
@@ -256,7 +266,7 @@ impl WriteLogs {
         Arc::clone(log)
     }
 
-    /// Drops the log with its last handle.
+    /// Notes the release of a handle, and drops the file's log with the last one.
     pub fn close(&self, ino: Ino) {
         let mut open = self.open.lock();
         let Some((_, handles)) = open.get_mut(&ino) else { return };
