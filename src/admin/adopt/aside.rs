@@ -22,8 +22,8 @@ use crate::runtime::{Directory, UseKind, has_writer, rename_new, uses_below};
 use crate::types::{FileKind, Ino};
 use crate::vfs::Vfs;
 
-/// Held while originals are set aside. The signal handler takes it before it ends the process, so
-/// that a signal never leaves files under their private names.
+/// Held while originals are set aside. The signal handler waits for it before it ends the process,
+/// so that no files are left under their private names. A second signal ends the process at once.
 pub(crate) static SET_ASIDE: Mutex<()> = Mutex::new(());
 
 /// The path of an original that is set aside. It is valid while this value exists.

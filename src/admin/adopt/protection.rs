@@ -1,7 +1,7 @@
 //! Waits until files are *protected*: a backend could restore them if the volume's disk were lost.
 //!
 //! That takes a verified copy of their data, and a checkpoint with their names. A move frees the
-//! space of a file only after both.
+//! space of a file only after both, except that `cairn leave --force` does not wait.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
