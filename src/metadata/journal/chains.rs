@@ -83,8 +83,8 @@ impl Chains {
         Ok(found)
     }
 
-    /// Returns the files whose staged record, left by a crash, has the size and modification time
-    /// at which the file's chain ends.
+    /// Returns the linked files whose staged record, left by a crash, has the size and modification
+    /// time at which the file's chain ends. Files whose chain is already sealed are left out.
     pub fn staged_chains(&self) -> Result<Vec<(Ino, Chain, StagedRecord)>> {
         let mut found = Vec::new();
         if self.count() == 0 {

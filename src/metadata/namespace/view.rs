@@ -90,7 +90,7 @@ impl<'n> TreeView<'n> {
         decode(key, &self.rows.get(key)?.ok_or_else(|| damaged(key, "the row is missing"))?)
     }
 
-    /// Returns an inode's record, or fails with `NotFound`.
+    /// Returns an inode's record. A missing row is reported as damage, not as `NotFound`.
     pub fn inode(&self, ino: Ino) -> Result<InodeRecord> {
         self.row(&keys::inode(ino))
     }

@@ -22,7 +22,7 @@ pub(crate) enum Redone {
     Nothing,
     /// The changes before a damaged commit were restored, and later ones are lost.
     UpToDamage,
-    /// Every change in the log was restored.
+    /// Every commit from the checkpoint to the end of the log was repeated.
     All,
 }
 
