@@ -715,7 +715,7 @@ impl Registry {
     }
 
     /// Records a failed call, and cancels the backend's other calls if it is now down. `unread`
-    /// says that the call was to verify a replica.
+    /// says that the call was to verify a replica, and was not merely throttled.
     fn report_change(&self, id: &BackendId, error: &BackendError, unread: bool) {
         let mut entries = self.entries.write();
         let Some(entry) = entries.get_mut(id) else { return };

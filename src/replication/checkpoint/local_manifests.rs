@@ -1,7 +1,7 @@
 //! Reads and prunes the manifests in the volume's `checkpoints` directory.
 //!
-//! Each file or folder there is named `base-`, `delta-` or `manifest-`, followed by the sequence
-//! number of the checkpoint that wrote it.
+//! A checkpoint's files and folders are named `base-`, `delta-` or `manifest-`, followed by its
+//! sequence number.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

@@ -97,8 +97,8 @@ impl<'r> Retention<'r> {
         self.forget_replicas(id, &batch)
     }
 
-    /// Like [`Self::is_kept_on`], but ignores fallbacks, and versions in listed points that another
-    /// readable backend has too.
+    /// Like [`Self::is_kept_on`], but ignores fallbacks, and versions in listed or held points that
+    /// another readable backend has too.
     fn is_indispensable_on(
         &self,
         id: &BackendId,

@@ -45,8 +45,8 @@ pub(super) struct Appender {
 }
 
 impl Appender {
-    /// Writes batches until the stream ends. A failed write ends the backend's run of records, and
-    /// is not retried.
+    /// Writes batches until the backend has no run of records, or the journal stops. A failed write
+    /// ends the run, and is not retried.
     pub fn run(self) {
         let streams = self.checkpointer.streams();
         let mut open = None::<OpenSegment>;

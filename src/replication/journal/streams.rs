@@ -38,8 +38,8 @@ pub(super) struct Target {
     pub backend: Arc<dyn Backend>,
     /// Cancelled when the backend goes down.
     pub down: Cancel,
-    /// The least time between two writes that no caller waits for. A backend for which this is not
-    /// zero is called *paced*.
+    /// The time between two writes, unless a caller needs a record on this backend or the queue
+    /// grows large. A backend for which this is not zero is called *paced*.
     pub pace: Duration,
 }
 
@@ -187,7 +187,7 @@ impl Streams {
         }
     }
 
-    /// Returns a receiver that fires when a backend has made progress.
+    /// Returns a receiver that fires when a backend has stored records, or its run has ended.
     pub(super) fn subscribe(&self) -> watch::Receiver<()> {
         self.progress.subscribe()
     }

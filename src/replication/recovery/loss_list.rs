@@ -15,7 +15,7 @@ use crate::types::{Ino, Name, printable_path};
 pub(crate) enum Loss {
     /// The file has an earlier content than its last one.
     RolledBack,
-    /// The file was removed, because none of its contents reached a backend.
+    /// The file was removed, because no backend has its last content or a known earlier one.
     Removed,
     /// No reachable backend has the file's content.
     Unreadable,

@@ -1,7 +1,7 @@
 //! The deadline of a wait for uploads.
 //!
-//! A blocked system call must end after a fixed time. Other callers may wait for as long as their
-//! data is still being uploaded, however large it is.
+//! A blocked system call ends after a fixed time, unless an in-sync set must have its write. Other
+//! callers may wait for as long as their data is still being uploaded, however large it is.
 
 use std::time::{Duration, Instant};
 
