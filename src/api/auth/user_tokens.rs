@@ -47,7 +47,7 @@ fn check(caller: &Caller, allowed: bool) -> Result<(), Problem> {
         .hint("use a token that was created without --user, or read files at /api/files/PATH"))
 }
 
-/// Fails if the caller is bound to a user, and the route is in none of the lists above.
+/// Fails if the caller is bound to a user, and the lists above do not allow `method` on the route.
 pub(crate) fn check_route(caller: &Caller, method: &Method, path: &str) -> Result<(), Problem> {
     let listed = |exact: &[&str], below: &[&str]| {
         exact.contains(&path) || below.iter().any(|prefix| path.starts_with(prefix))

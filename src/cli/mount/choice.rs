@@ -29,9 +29,9 @@ pub(super) struct Choice {
 }
 
 impl Choice {
-    /// Chooses the volume for `mountpoint`. A volume that the user names always wins. Otherwise the
-    /// remembered one is used if the mountpoint was adopted into it, or if there is no default
-    /// volume.
+    /// Chooses the volume for `mountpoint`. A volume that the user names is used as it is.
+    /// Otherwise the remembered one is used with `--remembered`, if the mountpoint was adopted into
+    /// it, or if there is no default volume.
     pub fn of(request: &Mount, options: &Options, mountpoint: &Path) -> Result<Self> {
         let chosen = |volume| Ok(Self { volume, is_guest: false });
         let named = request.volume.as_ref().or(options.volume.as_ref());
