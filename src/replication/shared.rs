@@ -58,8 +58,8 @@ pub(super) struct Shared {
 }
 
 impl Shared {
-    /// Records in the metadata that a write was acknowledged before a backend had it, so that a
-    /// recovery knows that it may be missing.
+    /// Records in the metadata that a write is about to be acknowledged without all its required
+    /// replicas, so that a recovery knows that it may be missing.
     pub fn note_unreplicated_acknowledgement(&self) -> std::result::Result<(), MetadataError> {
         if self.registry.write_refusal().is_some() {
             return Ok(());

@@ -14,7 +14,7 @@ use crate::types::error::{Result, failed};
 use crate::types::{Ino, WriterId};
 use crate::volume::handle::Volume;
 
-/// This file exists while the backends have every change that the leader has acknowledged.
+/// This file exists only while the backends have every change that the leader has acknowledged.
 const MARKER: &str = "cluster/replicated";
 /// The number of leftovers that are kept. Beyond it, the oldest one expires early.
 const MAX_LEFTOVERS: usize = 16;

@@ -60,7 +60,8 @@ pub(super) struct BackendFacts {
     /// The backend's checkpoint and journal have every acknowledged change.
     pub has_every_change: bool,
     pub lacks_first_checkpoint: bool,
-    /// A check of the backend is running, and the records of its copies may be wrong until it ends.
+    /// The records of the backend's copies may be wrong, because its check has not ended or has
+    /// found damage that is not recorded yet.
     pub is_being_checked: bool,
     /// The backend is a voter whose store has been replaced by an empty one.
     pub is_wiped: bool,

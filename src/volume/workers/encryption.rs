@@ -38,8 +38,8 @@ pub(crate) fn needs_pass(state: &StateFile) -> bool {
 /// Stores the current keys on backend `id`, and re-encrypts as much as is possible now. Calls
 /// `on_step` after each step.
 ///
-/// The journal is never rewritten. If work remains, it is deleted once a checkpoint covers it, and
-/// re-encryption runs once more.
+/// The journal is never rewritten. If work remains, the journal is deleted once a checkpoint covers
+/// it, and re-encryption runs once more.
 pub(crate) fn pass(
     collector: &BackendCollector,
     id: &BackendId,
