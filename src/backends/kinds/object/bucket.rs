@@ -170,7 +170,7 @@ pub(super) struct Bucket {
     /// Whether the `blocks` folder had any objects when it was first checked. It is used only for a
     /// store that packs every block.
     pub(super) had_blocks: OnceCell<bool>,
-    /// Whether this process has written a block as a separate object.
+    /// Whether this process has tried to write a block as a separate object.
     pub(super) wrote_blocks: AtomicBool,
     pub(super) name_cache: NameCache,
     pub(super) paused: PausedListings,

@@ -106,7 +106,7 @@ impl Folder {
 }
 
 /// A read-only object store that serves the newest version of each key, even if the key was deleted
-/// afterwards.
+/// afterwards. Names and journal segments that were deleted in normal operation stay deleted.
 pub(super) struct PastVersions {
     operator: Operator,
     location: String,
